@@ -15,5 +15,5 @@ podSecurityContext:
   # containerd's socket belongs to the group `docker`, which is 412 on Container-Optimized OS. For nodes with Ubuntu, add
   # the number that `getent group docker` shows there.
   supplementalGroups: [0, 412]
-# Outside of kube-system, GKE refuses pods with the default class, unless a ResourceQuota of the namespace allows it.
-priorityClassName: ""
+# Outside of kube-system, GKE refuses pods with a critical priority, unless a ResourceQuota of the namespace allows it.
+priorityQuota: true

@@ -149,10 +149,8 @@ imagePullSecrets:
 nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with pick (.Values.affinity | default dict) "nodeAffinity" }}
 affinity:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
+  {{- include "rykte.nodeAffinity" . | nindent 2 }}
 # Tolerate tainted nodes, since there may be no others. Unreachable nodes have the effect NoExecute.
 tolerations: [{operator: Exists, effect: NoSchedule}]
 {{- end }}

@@ -59,10 +59,8 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with $v.affinity }}
       affinity:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- include "rykte.affinity" . | nindent 8 }}
       # 30 s for running requests, 5 s to leave the gossip and exit, and 5 s more for a busy node.
       terminationGracePeriodSeconds: {{ add (include "rykte.preStopSeconds" .) 40 }}
       securityContext:

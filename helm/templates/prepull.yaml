@@ -69,7 +69,7 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- $affinity := pick ($v.affinity | default dict) "nodeAffinity" }}
+      {{- $affinity := include "rykte.nodeAffinity" $ | fromYaml }}
       {{- if $entry.copies }}
       {{- $oneForEachNode := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
       {{- $_ := set $affinity "podAntiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $oneForEachNode)) }}
@@ -80,10 +80,8 @@ spec:
           labelSelector:
             {{- toYaml $selector | nindent 12 }}
       {{- end }}
-      {{- with $affinity }}
       affinity:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- toYaml $affinity | nindent 8 }}
       # An image can name a stop signal that the sleeping program ignores.
       terminationGracePeriodSeconds: 1
       securityContext:

@@ -38,6 +38,19 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ include "rykte.namespace" . }}}
+{{- if and $v.priorityQuota $v.priorityClassName }}
+---
+# Helm has already deleted the release's quota, and the DaemonSet's pods would be refused without one.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  {{- include "rykte.metadata" (list . "uninstall" "-uninstall") | nindent 2 }}
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+{{ include "rykte.priorityQuota" . }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -75,10 +88,8 @@ spec:
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with $v.affinity }}
       affinity:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- include "rykte.affinity" . | nindent 8 }}
       # Include nodes that are cordoned or temporarily unreachable.
       tolerations: [{operator: Exists}]
       terminationGracePeriodSeconds: 5

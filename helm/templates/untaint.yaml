@@ -84,9 +84,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       affinity:
-        {{- with pick ($v.affinity | default dict) "nodeAffinity" }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- include "rykte.nodeAffinity" . | nindent 8 }}
         # Not required, since a cluster may have only one node.
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:

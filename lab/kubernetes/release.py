@@ -159,7 +159,8 @@ class Release:
     def away_from(self, node: str) -> Iterator[None]:
         """Remove this node's mirror, and start it again afterwards. The other mirrors keep running."""
         path = f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}"
-        strategy = self._cluster.api.get(path)["spec"]["updateStrategy"]
+        daemon_set = self._cluster.api.get(path)
+        before = daemon_set["spec"]
         terms = [{"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]}]}]
         affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
         away = {"updateStrategy": {"type": "OnDelete"}, "template": {"spec": {"affinity": affinity}}}
@@ -168,8 +169,11 @@ class Release:
             eventually(lambda: all(pod.node != node for pod in self.pods()), 60, f"{node} has no mirror")
             yield
         finally:
-            back = {"updateStrategy": strategy, "template": {"spec": {"affinity": None}}}
+            affinity = before["template"]["spec"]["affinity"]
+            back = {"updateStrategy": before["updateStrategy"], "template": {"spec": {"affinity": affinity}}}
             self._cluster.api.patch(path, {"spec": back})
+            # Give the fields back to Helm. Its server-side apply would otherwise refuse to change the affinity.
+            self._cluster.api.patch(path, {"metadata": {"managedFields": daemon_set["metadata"]["managedFields"]}})
 
     def present(self) -> None:
         """Call `install`, unless the release comes from an earlier such call. Wait until it is ready."""

@@ -2,6 +2,10 @@
 
 from typing import Any
 
+import yaml
+
+from lab.kubernetes.helm import CHART
+
 #: Kinds of custom resources. The schemas of Kubernetes don't contain them.
 FOREIGN = {"ServiceMonitor", "PrometheusRule", "GrafanaDashboard"}
 #: How the kinds without a namespace begin.
@@ -12,7 +16,16 @@ NO_INJECTION = {
     "linkerd.io/inject": "disabled",
     **{f"instrumentation.opentelemetry.io/inject-{each}": "false" for each in ("dotnet", "java", "nodejs", "python")},
 }
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+#: The term of a node affinity that leaves out the nodes that can't run a mirror.
+SUPPORTED_NODES = {
+    "matchExpressions": [
+        {"key": "eks.amazonaws.com/compute-type", "operator": "NotIn", "values": ["fargate", "auto"]},
+        {"key": "type", "operator": "NotIn", "values": ["virtual-kubelet"]},
+    ]
+}
 
+GKE = yaml.safe_load((CHART / "distributions/gke.yaml").read_text())
 NODE_PORT = {"access.kind": "nodePort", "networkPolicy.nodeCIDRs": ["10.0.0.0/16", "fd00::/64"]}
 AUTOSCALED = {"access.kind": "hostNetwork", "startupTaint.enabled": True}
 SERF = {"gossip.engine": "serf", "gossip.serf.image.repository": "registry.example/serf"}
@@ -55,6 +68,7 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
             "extraVolumes": [{"name": "v", "emptyDir": {}}],
             "extraInitContainers": [{"name": "first", "image": "registry.example/first"}],
             "affinity": {"nodeAffinity": {}},
+            "priorityQuota": True,
             "networkPolicy.metricsFrom": [{"namespaceSelector": {}}],
             "mirroredRegistries": ["docker.io", "https://reg.test:5000"],
             "prePull": [*PRE_PULL, {"images": ["[fd00::1]:5000/1", "true"]}, {"images": ["vault"], "copies": 1}],

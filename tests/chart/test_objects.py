@@ -13,7 +13,7 @@ import yaml
 
 from lab.kubernetes.helm import rendered
 from tests.chart.conftest import CHART, NEWEST, Render, only
-from tests.chart.matrix import NODE_PORT, PRE_PULL
+from tests.chart.matrix import NODE_PORT, PRE_PULL, REQUIRED, SUPPORTED_NODES
 
 FIRST, SECOND = "BBBBBBBBBBBBBBBBBBBBBB==", "AAAAAAAAAAAAAAAAAAAAAA=="
 LABELS = {"app.kubernetes.io/name": "rykte", "app.kubernetes.io/instance": "rykte"}
@@ -72,7 +72,8 @@ def test_no_pod_with_the_key_runs_on_a_locked_out_node(render):
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
     specs = [each.get("spec", {}) for each in render({"affinity": affinity, "gossip.existingSecret": "new-keys"})]
     pods = [spec.get("template", {}).get("spec", spec) for spec in specs]
-    assert [pod.get("affinity") for pod in pods if "new-keys" in str(pod)] == [affinity] * 2
+    expected = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [terms[0] | SUPPORTED_NODES]}}}
+    assert [pod.get("affinity") for pod in pods if "new-keys" in str(pod)] == [expected] * 2
 
 
 def test_services(render):

@@ -8,7 +8,7 @@ import pytest
 from app import __version__
 from lab.kubernetes.helm import refusal
 from tests.chart.conftest import Render, only
-from tests.chart.matrix import NO_INJECTION, PRE_PULL
+from tests.chart.matrix import NO_INJECTION, PRE_PULL, REQUIRED, SUPPORTED_NODES
 
 GOOD = {"images": ["redis:8"]}
 
@@ -32,7 +32,8 @@ def test_all_matching_nodes(render):
     spec = only(render({"prePull": PRE_PULL, **values}), "DaemonSet", "-pull-vllm-openai")["spec"]
     pod = spec["template"]["spec"]
     assert pod["nodeSelector"] == {"kubernetes.io/os": "linux", "pool": "gpu"}
-    assert pod["affinity"] == node_affinity
+    required = {REQUIRED: {"nodeSelectorTerms": [SUPPORTED_NODES]}}
+    assert pod["affinity"] == {"nodeAffinity": node_affinity["nodeAffinity"] | required}
     assert pod["tolerations"] == PRE_PULL[0]["tolerations"]
     assert pod["imagePullSecrets"] == [{"name": "hub"}, {"name": "own"}]
     assert spec["updateStrategy"]["rollingUpdate"]["maxUnavailable"] == "100%"

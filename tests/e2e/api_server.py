@@ -1,5 +1,6 @@
 """A real etcd and kube-apiserver on a loopback address, without kubelets. RBAC is enabled."""
 
+import json
 import subprocess
 import tempfile
 import time
@@ -19,6 +20,20 @@ from lab.programs import program
 ADMIN = "admin"
 _START_S = 180.0
 _ANSWER_S = 60.0
+#: As on GKE, a pod with a critical priority needs a ResourceQuota that allows it.
+_ADMISSION = """
+apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+  - name: ResourceQuota
+    configuration:
+      apiVersion: apiserver.config.k8s.io/v1
+      kind: ResourceQuotaConfiguration
+      limitedResources:
+        - resource: pods
+          matchScopes:
+            - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
+"""
 
 
 class ApiServer:
@@ -34,6 +49,9 @@ class ApiServer:
         (self._root / "account.key").write_bytes(_signing_key())
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.url = f"https://{self._host}:{PORT}"
+        (self._root / "admission.yaml").write_text(_ADMISSION)
+        self.kubeconfig = self._root / "kubeconfig"
+        self.kubeconfig.write_text(self._kubeconfig_text())
 
     def __enter__(self) -> Self:
         self._run("etcd", self._etcd_command())
@@ -61,6 +79,12 @@ class ApiServer:
     def stop(self) -> None:
         """Kill the API server. etcd keeps its data."""
         self._kill("kube-apiserver")
+
+    def start_controllers(self, *names: str) -> None:
+        """Start kube-controller-manager with only these controllers."""
+        command = [str(program("kubernetes-server", "kube-controller-manager")), f"--kubeconfig={self.kubeconfig}"]
+        command += [f"--controllers={','.join(names)}", "--leader-elect=false", "--secure-port=0"]
+        self._run("kube-controller-manager", command)
 
     def admin(self, method: str, path: str, document: Any = None) -> dict[str, Any]:
         """Send a request as an administrator. Fails the test if the server refuses it."""
@@ -103,6 +127,16 @@ class ApiServer:
         """Return the last lines of the logs of etcd and the API server."""
         return "\n".join((self._root / f"{name}.log").read_text()[-4000:] for name in self._processes)
 
+    def _kubeconfig_text(self) -> str:
+        cluster = {"server": self.url, "certificate-authority": str(self._certificate)}
+        document = {
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": ADMIN, "user": {"token": ADMIN}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": ADMIN}}],
+            "current-context": "test",
+        }
+        return json.dumps(document)
+
     def _etcd_command(self) -> list[str]:
         peers = f"http://{self._host}:2380"
         return [
@@ -125,6 +159,7 @@ class ApiServer:
             f"--secure-port={PORT}",
             f"--cert-dir={self._certificate.parent}",
             "--authorization-mode=RBAC",
+            f"--admission-control-config-file={self._root}/admission.yaml",
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={self._root}/account.key",
             f"--service-account-signing-key-file={self._root}/account.key",

@@ -1,14 +1,19 @@
-"""A real API server accepts the chart's objects with strict validation."""
+"""A real API server accepts the chart's objects with strict validation, and admits its pods."""
 
 import json
 import re
+import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import pytest
 import yaml
 
-from lab.kubernetes.helm import rendered
-from tests.chart.matrix import CLUSTER_WIDE, FOREIGN, MATRIX, PRE_PULL
+from lab.kubernetes.helm import CHART, NEEDED, rendered
+from lab.nodes.waiting import eventually
+from lab.programs import program
+from tests.chart.matrix import CLUSTER_WIDE, FOREIGN, GKE, MATRIX, PRE_PULL, REQUIRED
 from tests.e2e.api_server import ApiServer
 
 
@@ -71,3 +76,79 @@ def test_pre_pull_pods_are_restricted(server: ApiServer) -> None:
     }
     assert "violates PodSecurity" in problems["rykte"]
     assert problems["rykte-pull-vllm-openai"] == problems["rykte-pull-vault"] == ""
+
+
+#: The labels of an ordinary node, and of those that can't run a mirror.
+NODES = {
+    "real": {},
+    "fargate": {"eks.amazonaws.com/compute-type": "fargate"},
+    "auto-mode": {"eks.amazonaws.com/compute-type": "auto"},
+    "virtual": {"type": "virtual-kubelet"},
+}
+MANAGED = "/api/v1/namespaces/managed"
+
+
+@contextmanager
+def helm_running(server: ApiServer, *words: str) -> Iterator[None]:
+    """Run Helm in the namespace `managed` during the block, and then wait until it has succeeded."""
+    variables = {"KUBECONFIG": str(server.kubeconfig), "HOME": str(server.kubeconfig.parent)}
+    with subprocess.Popen([program("helm"), "--namespace=managed", *words], env=variables) as process:
+        try:
+            yield
+            assert process.wait() == 0
+        finally:
+            process.kill()
+
+
+def admitted_pod(server: ApiServer, component: str) -> dict[str, Any]:
+    """Wait until this component has a pod, and return it."""
+    path = f"{MANAGED}/pods?labelSelector=app.kubernetes.io/component={component}"
+    return eventually(lambda: server.admin("GET", path)["items"][0], 30, f"a pod of {component} is admitted")
+
+
+def finish_pod(server: ApiServer, component: str) -> None:
+    """Report that this component's pod has succeeded, as its kubelet would."""
+    pod = admitted_pod(server, component)
+    server.admin("PUT", f"{MANAGED}/pods/{pod['metadata']['name']}/status", pod | {"status": {"phase": "Succeeded"}})
+
+
+def assert_critical_on_the_real_node(server: ApiServer, daemon_set: str, component: str) -> None:
+    """The DaemonSet has a critical pod for the ordinary node, and wants no others."""
+    pod = admitted_pod(server, component)["spec"]
+    assert pod["priorityClassName"] == "system-node-critical"
+    assert pod["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0]["matchFields"][0]["values"] == ["real"]
+    path = f"/apis/apps/v1/namespaces/managed/daemonsets/{daemon_set}"
+    assert eventually(lambda: server.admin("GET", path)["status"]["desiredNumberScheduled"], 30, "it has a status") == 1
+
+
+def test_a_managed_cluster(server: ApiServer) -> None:
+    """With GKE's rule for priorities, all pods from install to uninstall are admitted, and virtual nodes get none."""
+    server.start_controllers("daemonset", "deployment", "replicaset", "job")
+    server.account("managed", "default")
+    for name, labels in NODES.items():
+        metadata = {"name": name, "labels": {"kubernetes.io/os": "linux", **labels}}
+        server.admin("POST", "/api/v1/nodes", {"metadata": metadata})
+    critical = {"priorityClassName": "system-node-critical", "containers": [{"name": "a", "image": "a"}]}
+    refusal = server.check(f"{MANAGED}/pods", json.dumps({"metadata": {"name": "a"}, "spec": critical}))
+    assert "insufficient quota" in refusal
+
+    terms = [{"matchExpressions": [{"key": key, "operator": "Exists"}]} for key in ("type", "kubernetes.io/os")]
+    values = {
+        **NEEDED,
+        **GKE,
+        "affinity.nodeAffinity": {REQUIRED: {"nodeSelectorTerms": terms}},
+        "startupTaint.enabled": True,
+        "prePull": PRE_PULL,
+        "admissionPolicies.enabled": False,  # they would apply to the other tests too
+    }
+    settings = [f"--set-json={name}={json.dumps(value)}" for name, value in values.items()]
+    with helm_running(server, "install", "rykte", str(CHART), *settings):
+        assert_critical_on_the_real_node(server, "rykte", "mirror")
+        admitted_pod(server, "untaint")
+        admitted_pod(server, "pre-pull")
+    with helm_running(server, "test", "rykte"):
+        finish_pod(server, "test")
+    with helm_running(server, "uninstall", "rykte"):
+        assert_critical_on_the_real_node(server, "rykte-uninstall", "uninstall")
+        finish_pod(server, "uninstall-wait")
+    assert server.admin("GET", f"{MANAGED}/resourcequotas")["items"] == []
