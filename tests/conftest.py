@@ -15,6 +15,8 @@ import os  # noqa: E402  - nothing may be imported before the patch
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 # A command that finds no mirror must not go on to the developer's own cluster.
 os.environ["KUBECONFIG"] = os.devnull
+# If the tests run in a pod, their mirrors must not expect that pod in the lab's containerds.
+os.environ.pop("KUBERNETES_SERVICE_HOST", None)
 
 import gc  # noqa: E402
 from collections.abc import Iterator  # noqa: E402

@@ -93,6 +93,7 @@ class NodeInspection:
         except StoreError as error:
             yield self._silence(error)
         else:
+            yield from self._inspect_runtime()
             yield from self._inspect_snapshotter()
             if self.node is not None:
                 yield from self.node.judge_store()
@@ -143,6 +144,19 @@ class NodeInspection:
         with suppress(StoreError):
             if (found := self.containerd.namespaces()) and wanted not in found:
                 yield Finding("namespace-missing", f"containerd has no namespace {wanted}, only {join_names(found)}")
+
+    def _inspect_runtime(self) -> Iterator[Finding]:
+        """In a pod, check that the kubelet uses this containerd, which must then list at least this pod."""
+        if not self.in_pod:
+            return
+        socket = self.places.containerd_socket
+        try:
+            if not self.containerd.sandboxes():
+                yield Finding("runtime-differs", f"the containerd at {socket} runs no pod")
+        except NotServed:
+            yield Finding("runtime-differs", f"the containerd at {socket} has not loaded its CRI plugin")
+        except StoreError:
+            return  # a containerd that is busy or starting may still be the right one
 
     def _inspect_snapshotter(self) -> Iterator[Finding]:
         with suppress(StoreError):

@@ -5,6 +5,7 @@ the name in its field 1. The credential of a pull is an AuthConfig in field 2, w
 in field 2, or an identity token in field 5. The response to a pull has the id of the image.
 """
 
+import json
 import os
 import re
 import time
@@ -92,6 +93,25 @@ def answers(socket: Path) -> bool:
         return False
     with _channel(str(socket)) as channel:
         return _call(channel, "/runtime.v1.ImageService/ListImages", b"", 1.0).ok
+
+
+def record_pod(socket: Path) -> None:
+    """Store the record of a pod, without running it. After its next start, containerd lists the pod as ended.
+
+    The record is a Container of containerd's containers.proto, with the label and the extension of the CRI plugin.
+    """
+    pod = {"ID": "pod", "Name": "pod", "Config": {"metadata": {"name": "pod"}}}
+    extension = _field(1, b"github.com/containerd/cri/pkg/store/sandbox/Metadata")
+    extension += _field(2, json.dumps({"Version": "v1", "Metadata": pod}).encode())
+    label = _field(2, _field(1, b"io.cri-containerd.kind") + _field(2, b"sandbox"))
+    runtime = _field(4, _field(1, b"io.containerd.runc.v2"))
+    spec = _field(5, _field(1, b"types.containerd.io/opencontainers/runtime-spec/1/Spec") + _field(2, b"{}"))
+    extensions = _field(10, _field(1, b"io.cri-containerd.sandbox.metadata") + _field(2, extension))
+    container = _field(1, b"pod") + label + runtime + spec + extensions
+    with _channel(str(socket)) as channel:
+        path = "/containerd.services.containers.v1.Containers/Create"
+        create: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(path)
+        create(_field(1, container), timeout=60, metadata=(("containerd-namespace", "k8s.io"),))
 
 
 def _channel(socket: str) -> grpc.Channel:

@@ -22,6 +22,7 @@ import yaml
 from lab.kubernetes.helm import CHART, rendered
 from lab.nodes.command import run
 from lab.nodes.containerd import RELEASES
+from lab.nodes.cri import record_pod
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process, inside
@@ -71,6 +72,11 @@ class Installation(Lab):
                     _write(path, file.text.replace("$COMPANY_CA", company_ca))
                 path.chmod(file.mode)
             self._move_containerd(node)
+        self.start_containerds()
+        # A real node's containerd lists the mirror's pod. Without any pod, the doctor reports `runtime-differs`.
+        for node in self.nodes.values():
+            record_pod(node.containerd.socket)
+            node.containerd.process.stop()
         self.start_containerds()
 
     def _start_registry(self, name: str, settings: Spec) -> str:

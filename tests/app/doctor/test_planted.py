@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from app.content.containerd.api import NotServed
-from app.content.values import StoreUnavailable
+from app.content.values import StoreError, StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Skipped, Topic
 from app.doctor.network import Identity
 from app.hosts.files import HostsFiles
@@ -203,6 +203,14 @@ def _store(**values: Any) -> Plant:
 
 def _reported(fault: str) -> tuple[Plant, str, str, tuple[str, ...]]:
     return lambda scene: scene.more.update(problems={fault: "its own text"}), fault, "its own text", ()
+
+
+def _runtime(pods: int | StoreError) -> Plant:
+    def plant(scene: Scene) -> None:
+        scene.in_pod = True
+        scene.containerd.pods = pods
+
+    return plant
 
 
 def _other_namespace(scene: Scene) -> None:
@@ -404,6 +412,8 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "bad key file": _reported("key-file-unusable"),
     "no links": _reported("layers-not-kept"),
     "chunks": _reported("chunks-unsafe"),
+    "another runtime": (_runtime(0), "runtime-differs", "runs no pod", ()),
+    "another runtime, no CRI": (_runtime(NotServed("unknown service")), "runtime-differs", "its CRI plugin", ()),
     "another namespace": (_other_namespace, "namespace-missing", "no namespace k8s.io, only moby", ()),
     "no agent": (_status(addresses={"agent": "[::1]:7373"}), "agent-silent", "[::1]:7373: timed out", ()),
     "other keys": (_foreign, "gossip-foreign", "12 packets", ()),
@@ -812,6 +822,14 @@ def test_docker_is_stopped(scene: Scene) -> None:
     _docker()(scene)
     scene.docker.error = StoreUnavailable("nobody listens")
     assert scene.diagnose() == Diagnosis(skipped=(Skipped(Topic.DOCKER, "nobody listens"),))
+
+
+def test_no_sign_of_another_runtime(scene: Scene) -> None:
+    """A plain host needs no pods, and a containerd that fails to list them may still be the kubelet's."""
+    scene.containerd.pods = 0
+    assert scene.found() == []
+    _runtime(StoreUnavailable("timed out"))(scene)
+    assert scene.found() == []
 
 
 def test_containerd_without_cri(scene: Scene) -> None:
