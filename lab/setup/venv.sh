@@ -17,6 +17,7 @@ debian_install() {
     DEBIAN_FRONTEND=noninteractive "${apt[@]}" install -y --no-install-recommends "$@" >/dev/null
 }
 
+[ "$(uname -s)" = Linux ] || fail "a mirror runs only on Linux; on this machine, try it with kind: docs/start/kubernetes.md"
 if ! command -v "$python" >/dev/null; then
     [ "$python" = python3 ] || fail "no $python on this machine; give another with PYTHON="
     debian_install python3 python3-venv
