@@ -160,8 +160,9 @@ class LatestTag:
 class TagSource(Source, Protocol):
     """A source with several holders, which may have different digests for a tag."""
 
-    def resolve(self, query: Query, own: Content | None) -> LatestTag | None:
+    def resolve(self, query: Query, own: Content | None, import_age_s: float) -> LatestTag | None:
         """Return the latest content of the query's tag, or None if nobody delivers it.
 
-        `own` is what this node has for the tag. It is the result unless another digest has a later confirmation.
+        `own` is what this node has for the tag. It is the result unless another digest has a later confirmation,
+        which is also younger than `import_age_s` (see `TagRule.import_age_s`).
         """

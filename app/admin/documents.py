@@ -588,7 +588,7 @@ class Explanation(Document, frozen=True):
 
     - With the scope `cluster`, it is about a node that has nothing of the image. Only `obstacles` are then of `node`.
     - `summary` begins with the failed pulls of the image, on any node.
-    - `image` is the full name. `digest` is what it means to the nodes that have it; the registry may know a newer one.
+    - `image` is the full name. `digest` is the one that the cluster would choose; the registry may know a newer one.
     - `resolver` says who resolves the tag, and `resolver_text` why. It is null for a name with a digest.
     - `holders` have the tag or digest. `hidden` says why nodes would not tell that they have it.
     - `parts` and the three sums are null if no node gives the manifest.

@@ -33,14 +33,18 @@ class Comparison:
         near: Sequence[Member],
         showing: Callable[[Digest], Mapping[str, bool]],
         now: float,
+        imported_at: float = -inf,
     ) -> None:
         """`holders` are the peers that may have the tag. `near` is a sample of them, from this node's zone first.
 
         `showing` returns the names of the peers whose filters show this digest for the tag, and for each whether
         it has had another one in between.
+
+        If `first` is this node's import, only a confirmation after `imported_at` replaces it.
         """
         self.leader = first.descriptor
         self._confirmed_at = _confirmed_at(first, now)
+        self._imported_at = imported_at
         self._showing = showing
         self._ends_at = now + settings.MAX_COMPARISON_S
         self._shown = {self.leader.digest: showing(self.leader.digest)}  # has each digest seen so far
@@ -71,9 +75,14 @@ class Comparison:
             return
         before = self.leader.digest
         digest = answer.descriptor.digest
-        if _confirmed_at(answer, received_at) > self._confirmed_at:
-            self._confirmed_at = _confirmed_at(answer, received_at)
+        confirmed_at = _confirmed_at(answer, received_at)
+        if confirmed_at > max(self._confirmed_at, self._imported_at):
+            self._confirmed_at = confirmed_at
             self.leader = answer.descriptor
+        elif confirmed_at > self._confirmed_at and digest != before:
+            # The import stays, but loses any confirmation from an earlier pull. This pull removes containerd's mark
+            # of an import, so the next one would otherwise take the image for an outdated download, and replace it.
+            self._confirmed_at = -inf
         if is_new := digest not in self._shown:
             self._shown[digest] = self._showing(digest)
         if is_new or self.leader.digest != before:

@@ -9,6 +9,7 @@ decide.
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from math import inf
 from random import Random
 from typing import TypeAlias
 
@@ -128,30 +129,27 @@ class Resolver:
             return Searched((), [*failed, *((each, SourceFailure.SLOW) for each in skipped)]), None
         return Searched([verdict.winner, *verdict.others, *skipped]), verdict.hit
 
-    def compare(self, query: Query, first: Hit, senders: Collection[str] = ()) -> Comparison:
+    def compare(self, query: Query, first: Hit, senders: Collection[str] = (), import_age_s: float = inf) -> Comparison:
         """Compare the `first` digest of a tag with those of the other holders, and return the finished comparison.
 
-        `senders` are the peers that have sent `first`, and need no probe.
+        This decides the digest for pulls and for `rykte explain`, so it records nothing about the tag.
+        `senders` are the peers that have sent `first`, and need no probe. If `first` is this node's own digest, pass
+        `TagRule.import_age_s`.
         """
         tag = query.key
-        comparison = self._begin_comparison(tag, first, senders)
-        if comparison.counts.unheard:
+        imported_at = self.clock() - import_age_s
+        comparison = self._begin_comparison(tag, first, senders, imported_at)
+        if comparison.counts.unheard and not query.client.is_measuring:
             # The holders may disagree. If thousands of nodes then ask at the same moment, the few with the new image
             # can't respond in time, and many pods get the old one. Case: `test_a_moved_tag_among_many_holders`.
             gevent.sleep(self.rng.uniform(0, COMPARISON_DELAY_S * self.directory.cluster_size))
-            comparison = self._begin_comparison(tag, replace(first, age_s=comparison.age_s(self.clock())), senders)
+            first = replace(first, age_s=comparison.age_s(self.clock()))
+            comparison = self._begin_comparison(tag, first, senders, imported_at)
         self._comparisons += 1
         try:
             self._ask_holders(query, comparison)
         finally:
             self._comparisons -= 1
-        if comparison.has_conflict:
-            self.metrics.tag_conflicts.inc()
-            log.warning(
-                "nodes have different digests for a tag: using the one that its registry confirmed last",
-                key=str(tag),
-                digest=str(comparison.leader.digest),
-            )
         return comparison
 
     def judge(self, query: Query, member: Member, head: ResponseHead, offset: int = 0) -> Answer:
@@ -217,13 +215,15 @@ class Resolver:
         finally:
             answers.put((member, answer))
 
-    def _begin_comparison(self, tag: Key, first: Hit, senders: Collection[str]) -> Comparison:
+    def _begin_comparison(self, tag: Key, first: Hit, senders: Collection[str], imported_at: float) -> Comparison:
         directory = self.directory
         holders = directory.candidates(tag.fingerprint)
         self.rng.shuffle(holders)  # or all nodes would ask the same ones
         near = directory.sample(tag.fingerprint, MAX_RANKED)
         now = self.clock()
-        comparison = Comparison(first, holders, near, lambda it: directory.unrevoked(tag.fingerprint_with(it)), now)
+        comparison = Comparison(
+            first, holders, near, lambda it: directory.unrevoked(tag.fingerprint_with(it)), now, imported_at
+        )
         for name in senders:
             comparison.record_answer(name, first, now)
         return comparison

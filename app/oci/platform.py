@@ -4,6 +4,7 @@ Names follow the OCI image spec (image-index.md). Rykte runs on amd64 and arm64 
 """
 
 import os
+from collections.abc import Collection
 
 # Architectures for which the kernel and Go have different names. Image indexes use Go's names.
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -20,3 +21,8 @@ def platform_of(document: object) -> str:
     if not isinstance(described, dict) or not described.get("os") or not described.get("architecture"):
         return ""
     return f"{described['os']!s:.64}/{described['architecture']!s:.64}"
+
+
+def lacks_own_platform(platforms: Collection[str]) -> bool:
+    """Return whether an index lists only other platforms than this machine's. An empty name fits every machine."""
+    return bool(platforms) and {"", own_platform()}.isdisjoint(platforms)

@@ -247,6 +247,34 @@ def test_immutable_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     assert second.points_to(f"{IMMUTABLE}:platforms") == str(new.digest)
 
 
+def explain_and_pull(node: Node, reference: str) -> str:
+    """Pull a tag, and return its digest. `rykte explain` must name that digest beforehand, and count no conflict."""
+    conflicts = node.rykte.sample("rykte_tag_conflicts_total")
+    explained = node.rykte.api(f"explain?image={NAME}/{reference}")
+    assert node.rykte.sample("rykte_tag_conflicts_total") == conflicts
+    node.pull(reference)
+    assert node.points_to(reference) == explained["digest"]
+    return explained["digest"]
+
+
+@pytest.mark.parametrize("platform", ["amd64", "arm64"])
+def test_a_pull_keeps_an_import(shared_lab: Lab, nodes: Sequence[Node], platform: str) -> None:
+    """An imported immutable tag outlasts pulls, although a peer has pulled another image before, for any platform."""
+    importer, peer, newcomer, _ = nodes
+    reference = f"{IMMUTABLE}:{platform}"
+    pulled = push_for_two_platforms(shared_lab, IMMUTABLE, platform, platform)
+    peer.pull_by_ctr(reference, "--platform", f"linux/{platform}")
+    eventually(partial(_has_confirmation, peer, str(pulled.digest)), 10, "the peer has saved the confirmation")
+    imported = build_image([tar_layer({"data": reference.encode()})])
+    importer.containerd.import_as_k3s(f"{NAME}/{reference}", imported)
+    for at, holder in (importer, peer), (newcomer, peer), (newcomer, importer):
+        wait_until_served(at, holder, reference)
+    for _ in range(2):  # the first pull removes containerd's mark of an import
+        assert explain_and_pull(importer, reference) == str(imported.digest)
+    assert importer.rykte.api(f"explain?image={NAME}/{reference}&scope=cluster")["digest"] == str(pulled.digest)
+    assert explain_and_pull(newcomer, reference) == str(pulled.digest)
+
+
 # -- the registry is down -------------------------------------------------------
 
 
@@ -305,8 +333,7 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
     for holder in first, second, nodes[3]:
         wait_until_served(third, holder, reference)
     with refusing(shared_lab):
-        third.pull(reference)
-        assert third.points_to(reference) == new.digest
+        assert explain_and_pull(third, reference) == new.digest
         assert third.rykte.api("status")["registries"] == {NAME: "down"}
         assert third.rykte.api("doctor")["outages"] == [NAME]
         newest = push(shared_lab, "team/differs", "newest")

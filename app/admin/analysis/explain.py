@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Literal, TypeAlias
 
 from gevent.pool import Pool
@@ -14,15 +15,16 @@ from app.admin.documents import MAX_NUMBER, ExplainedPart, Explanation, FindingI
 from app.admin.reporting.status import NodeStatus
 from app.content.values import Descriptor, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
+from app.doctor.diagnosis import join_names
 from app.doctor.regular import PullObstacles
 from app.fetch.resolver import Resolver
 from app.oci.key import ALGORITHMS, Digest, Key, Tag, parse_typed_name
-from app.oci.platform import own_platform
+from app.oci.platform import lacks_own_platform, own_platform
 from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.probe import Hit, path_of, read_answer
 from app.peers.tags import node_name
-from app.source import Kind
+from app.source import Client, Kind, Query, Source
 from app.upstream.rule import TagRule
 from gossip.membership import Member
 
@@ -41,11 +43,21 @@ _Answers: TypeAlias = Sequence[tuple[Member, Digest | None]]
 _Parts: TypeAlias = Sequence[tuple[Digest, ExplainedPart]]
 
 
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    """The digest to which the cluster would resolve a tag."""
+
+    digest: Digest
+    is_arbitrary: bool = False  # no holder has a confirmation, so the first one that responds decides
+    lacks_platform: bool = False  # see `LatestTag`
+
+
 @dataclass(eq=False)
 class Explainer:
     """Predicts where each part of an image would come from."""
 
     node: NodeStatus
+    local: Source
     peers: Peers
     resolver: Resolver
     tag_rule: TagRule
@@ -60,7 +72,7 @@ class Explainer:
 
     def for_new_node(self, outages: Collection[str]) -> "Explainer":
         """Return an explainer for a node without images, which has this node as a peer, and these registries down."""
-        return Explainer(self.node, self.peers, self.resolver, self.tag_rule, self.obstacles, True, outages)
+        return Explainer(self.node, self.local, self.peers, self.resolver, self.tag_rule, self.obstacles, True, outages)
 
     def explain(self, text: str) -> Explanation:
         """Explain an image as people type it. For a digest alone, only the holders are found. Raises `InvalidName`."""
@@ -80,10 +92,10 @@ class Explainer:
     def _explain_image(self, key: Key) -> Explanation:
         answers = self._ask_holders(key, is_image=True)
         told = self._from_answers(key, answers)
+        choice = None
         if isinstance(key.reference, Tag):
-            has_holder = told.digest is not None and told.hidden is None
-            by_cluster, why = self.tag_rule.predict(key, has_holder, key.registry in self.outages)
-            told = replace(told, resolver="cluster" if by_cluster else "registry", resolver_text=why)
+            choice = self._choose(key) if told.hidden is None else None
+            told = self._with_resolver(told, key, choice)
         is_hidden = self.is_for_new_node and told.hidden
         found = None if told.digest is None or is_hidden else self._parts(key, Digest.parse(told.digest))
         if found is None:
@@ -92,7 +104,9 @@ class Explainer:
             parts = [part for _, part in found]
             local, peers, registry = (sum(each.size for each in parts if each.source == at) for at in _SOURCES)
             told = replace(told, parts=parts, local=local, from_peers=peers, from_registry=registry)
-            sentences = [_summary(parts), *self._doubts(answers, found)]
+            sentences = [_summary(parts), *self._doubts(found)]
+        if choice is not None:
+            sentences += _disagreement(answers, choice)
         if reason := self._store.inventory.over_budget().get(key):
             not_shared = f"This node has the image, but does not share it: {reason}."
             sentences = [not_shared, *sentences] if found else [not_shared]
@@ -100,6 +114,35 @@ class Explainer:
             where = f" on {told.node}" if self.is_for_new_node else ""
             sentences.append(f"But a fault{where} may keep containerd from the mirror.")
         return replace(told, summary=" ".join(sentences), obstacles=obstacles)
+
+    def _choose(self, tag: Key) -> _Choice | None:
+        """Run the comparison by which the cluster resolves the tag for a pull. Return None if no node serves it."""
+        query = Query(Kind.MANIFEST, tag, client=Client(is_measuring=True))
+        local = self.local.find(query)
+        first = Hit(local.descriptor, local.age_s) if local else self.resolver.search(query)[1]
+        if first is None:
+            return None
+        has_tag = local is not None and not self.is_for_new_node
+        comparison = self.resolver.compare(query, first, (), self.tag_rule.import_age_s(tag) if has_tag else inf)
+        digest = comparison.leader.digest
+        if has_tag and digest == first.descriptor.digest:
+            return _Choice(digest)
+        manifest = self._read_manifest(tag, digest)
+        return _Choice(
+            digest,
+            is_arbitrary=comparison.age_s(time.monotonic()) is None,
+            lacks_platform=manifest is not None and lacks_own_platform(manifest.platforms),
+        )
+
+    def _with_resolver(self, told: Explanation, tag: Key, choice: _Choice | None) -> Explanation:
+        """Add who would resolve the tag, and the digest that the cluster would choose."""
+        is_down = tag.registry in self.outages
+        if choice is None:
+            by_cluster, why = self.tag_rule.predict(tag, False, is_down)
+        else:
+            by_cluster, why = self.tag_rule.predict(tag, True, is_down, choice.lacks_platform)
+            told = replace(told, digest=str(choice.digest))
+        return replace(told, resolver="cluster" if by_cluster else "registry", resolver_text=why)
 
     def _from_answers(self, key: Key, answers: _Answers) -> Explanation:
         """Return an explanation that only says who has the key, and what it means to them."""
@@ -122,11 +165,8 @@ class Explainer:
             obstacles=[],
         )
 
-    def _doubts(self, answers: _Answers, parts: _Parts) -> Iterator[str]:
+    def _doubts(self, parts: _Parts) -> Iterator[str]:
         """Yield a sentence for each reason why a real pull may download other layers."""
-        confirmed = [(member, said) for member, said in answers if said]
-        if len({said for _, said in confirmed}) > 1:
-            yield f"The tag means different images on different nodes; this is that of {node_name(confirmed[0][0])}."
         if self.is_for_new_node:
             return
         lacking = (digest for digest, each in parts if each.kind == "layer" and each.source != "local")
@@ -211,6 +251,15 @@ class Explainer:
             head = self.peers.head(member, path_of(Kind.BLOB, key), {}, _PROBE_TIMEOUT_S)
             return isinstance(read_answer(key, head), Hit)
         return False
+
+
+def _disagreement(answers: _Answers, choice: _Choice) -> Iterator[str]:
+    """Yield sentences about the holders that have another digest for the tag, if there are any."""
+    others = [node_name(member) for member, said in answers if said and said != choice.digest]
+    if others:
+        yield f"The tag means another image on {join_names(others)}."
+        if choice.is_arbitrary:
+            yield "The registry has confirmed none of these images, so the cluster may choose any of them."
 
 
 def _summary(parts: Sequence[ExplainedPart]) -> str:

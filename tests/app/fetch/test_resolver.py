@@ -1,5 +1,7 @@
 """The resolver, with real connections to peers on loopback."""
 
+from math import inf
+
 import gevent
 import pytest
 from gevent import socket
@@ -12,6 +14,7 @@ from app.fetch.steps import Searched, SourceFailure
 from app.local.body import TAIL_BYTES
 from app.oci.key import Digest
 from app.peers.probe import Hit
+from app.source import Content
 from lab.fakes import peers as fake_peers
 from lab.fakes.peers import FakePeer, good, members, query_for, tag_query
 from tests.app.fetch.clients import LONG, relay
@@ -63,13 +66,25 @@ def test_first_peers_do_not_respond() -> None:
 
 
 def test_peers_with_different_digests_for_a_tag() -> None:
-    """If peers have different digests for a tag, the one that the registry confirmed last is used. This is counted."""
+    """If peers have different digests for a tag, the latest confirmation wins. Only a pull counts the conflict."""
     old, new = good(b"old", extra={"Rykte-Tag-Age": "2000.5"}), good(b"new", extra={"Rykte-Tag-Age": "1000.5"})
     with relay(old, new) as bench:
         comparison = bench.resolver.compare(tag_query(), OWN)
         assert (comparison.winners, comparison.leader.digest) == ([bench.holders[1].member], Digest.of(b"new"))
         assert comparison.age_s(bench.resolver.clock()) == pytest.approx(1000.5, abs=100)
+        assert bench.count("rykte_tag_conflicts_total") == 0
+        bench.source.resolve(tag_query(), Content(OWN.descriptor, None, OWN.age_s), inf)
         assert bench.count("rykte_tag_conflicts_total") == 1
+
+
+@pytest.mark.parametrize("age_s", [None, 9000.0], ids=["never pulled", "pulled long ago"])
+@pytest.mark.parametrize(("import_age_s", "is_kept"), [(10.0, True), (5000.0, False)])
+def test_an_import_beside_a_pulled_image(age_s: float | None, import_age_s: float, is_kept: bool) -> None:
+    """Only a confirmation after the import replaces it, and an import that stays has no confirmation afterwards."""
+    with relay(good(b"pulled", extra={"Rykte-Tag-Age": "1000.5"})) as bench:
+        comparison = bench.resolver.compare(tag_query(), Hit(OWN.descriptor, age_s), (), import_age_s)
+        assert (comparison.leader == OWN.descriptor) is is_kept
+        assert (comparison.age_s(bench.resolver.clock()) is None) is is_kept
 
 
 @pytest.mark.parametrize("turn_away", [fake_peers.status(503), fake_peers.closing])

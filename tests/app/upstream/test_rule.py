@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from itertools import count
+from math import inf
 from typing import Any
 
 import gevent
@@ -553,3 +554,17 @@ def test_no_slow_pull_makes_a_new_image_look_old(make: Make, tag: Key, leased: l
     bench.store.locked = {NEW.digest}
     bench.wait(3)
     assert bench.record(NEW) == 3
+
+
+@pytest.mark.parametrize(
+    ("immutable", "is_imported", "age_s", "expected_s"),
+    [(".", True, 50.0, 5), (".", False, None, 5), (".", False, 50.0, inf), (NO_TAG, True, None, inf)],
+)
+def test_the_age_of_an_import(
+    make: Make, immutable: str, is_imported: bool, age_s: float | None, expected_s: float
+) -> None:
+    """An immutable tag counts as imported if containerd marks it so, or if it has no confirmation."""
+    bench = make(immutable)
+    bench.store.inventory.put_image(Image(NAME, OLD.target, bench.clock.now - 5, is_imported=is_imported))
+    bench.rule.confirmations.add(TAG, OLD.digest, age_s)
+    assert (bench.rule.import_age_s(TAG), bench.rule.import_age_s(UNHELD)) == (expected_s, inf)

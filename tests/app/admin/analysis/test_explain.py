@@ -1,8 +1,9 @@
 """What would happen if the node pulled an image."""
 
 import socket
+import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
@@ -11,11 +12,16 @@ from app.access.access import Access
 from app.admin.analysis.explain import Explainer
 from app.admin.documents import Explanation, to_json
 from app.doctor.diagnosis import Diagnosis, Finding
+from app.fetch.comparison import Comparison
+from app.local.verification import Verifier
 from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.oci.platform import own_platform
 from app.peers.client import Peers
+from app.peers.probe import Hit
+from app.source import Query
 from gossip.membership import Member
 from lab.fakes.peers import FakePeer, Request, dead_member, good, status
+from lab.fakes.permissive import make_local_source
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import build_image, build_index
 from tests.app.admin.scene import NAME, Scene
@@ -30,6 +36,7 @@ class Bench:
     def __init__(self) -> None:
         self.blobs = {str(digest): blob.content for digest, blob in IMAGE.blobs.items()}
         self.peer = FakePeer(self._serve)
+        self.tag = Hit(IMAGE.target, 60.0)  # the peer's response for the tag
         self.obstacles = Diagnosis()
         self.asked: list[Key] = []
         self.upstream = FakeUpstream()
@@ -44,16 +51,32 @@ class Bench:
             self.scene.directory.holders[claimed.fingerprint] = [dead_member(), self.peer.member]
 
     def explain(self, text: str = NAME, *, new_node: bool = False) -> Explanation:
-        with closing(Peers("node-1", Access((), lambda: 0.0), doubts_members=False)) as peers:
+        store = self.scene.store
+        verifier = Verifier(store, self.scene.metrics)
+        local = make_local_source(store, verifier)
+        with ExitStack() as stack:
+            stack.callback(verifier.stop)
+            peers = stack.enter_context(closing(Peers("node-1", Access((), lambda: 0.0), doubts_members=False)))
             explainer = Explainer(
-                self.scene.status, peers, self, self.rule, SimpleNamespace(of=lambda _: self.obstacles)
+                self.scene.status, local, peers, self, self.rule, SimpleNamespace(of=lambda _: self.obstacles)
             )
             return (explainer.for_new_node(()) if new_node else explainer).explain(text)
 
     def confirm(self, member: Member, key: Key) -> Digest | None:
         self.asked.append(key)
-        digest = IMAGE.digest if isinstance(key.reference, Tag) else key.reference
+        digest = self.tag.descriptor.digest if isinstance(key.reference, Tag) else key.reference
         return digest if member is self.peer.member and str(digest) in self.blobs else None
+
+    def search(self, query: Query) -> tuple[None, Hit | None]:
+        is_held = self.scene.directory.candidates(query.key.fingerprint) and self.confirm(self.peer.member, query.key)
+        return None, self.tag if is_held else None
+
+    def compare(self, query: Query, first: Hit, _senders: object, import_age_s: float) -> Comparison:
+        now = time.monotonic()
+        comparison = Comparison(first, [self.peer.member], [], lambda _digest: {}, now, now - import_age_s)
+        if self.confirm(self.peer.member, query.key):
+            comparison.record_answer(self.peer.member.name, self.tag, now)
+        return comparison
 
     def _serve(self, peer: FakePeer, connection: socket.socket, request: Request) -> bool:
         content = self.blobs.get(request.target.partition("?")[0].rpartition("/")[2])
@@ -164,10 +187,36 @@ def test_digests_of_parts_are_cut(bench: Bench, what: str) -> None:
     assert not any(each.hex.encode() in to_json(explained) for each in hidden)
 
 
-def test_moved_tag(bench: Bench) -> None:
-    """If the nodes don't agree on a tag, the summary says whose image it describes."""
-    bench.scene.store.put_image(NAME, build_image([b"older"]))
-    assert bench.explain().summary.endswith("different images on different nodes; this is that of node-1.")
+@pytest.mark.parametrize(
+    ("immutable", "new_node", "loser"), [("none", False, "node-1"), (".", False, "peer-a"), (".", True, "node-1")]
+)
+def test_moved_tag(bench: Bench, immutable: str, new_node: bool, loser: str) -> None:
+    """A peer's pulled image wins, unless this very node keeps its import, and the summary names the other holder."""
+    bench.configure(immutable_tags=immutable)
+    imported = bench.scene.store.put_image(NAME, build_image([b"imported"]), bench.upstream.clock.now)
+    explained = bench.explain(new_node=new_node)
+    assert explained.digest == str(IMAGE.digest if loser == "node-1" else imported)
+    assert explained.summary.endswith(f"The tag means another image on {loser}.")
+
+
+def test_different_imports(bench: Bench) -> None:
+    """If no holder has a confirmation, the summary promises no digest to a node that lacks the tag."""
+    bench.tag = Hit(IMAGE.target, None)
+    bench.scene.store.put_image(NAME, build_image([b"imported"]))
+    assert "may choose any of them" in bench.explain(new_node=True).summary
+    assert "may choose any of them" not in bench.explain().summary
+
+
+def test_an_immutable_tag_for_other_platforms(bench: Bench) -> None:
+    """As in a pull, the registry resolves an immutable tag if the peers' index lacks this node's platform."""
+    bench.configure(immutable_tags=".")
+    foreign = build_index({"plan9/mips": OWN})
+    bench.tag = Hit(foreign.target, 60.0)
+    bench.blobs[str(foreign.digest)] = foreign.top.content
+    bench.scene.directory.holders[foreign.digest.fingerprint] = [bench.peer.member]
+    explained = bench.explain()
+    assert explained.resolver == "registry"
+    assert "other platforms" in (explained.resolver_text or "")
 
 
 def test_discarded_layers(bench: Bench) -> None:
