@@ -78,7 +78,7 @@ LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --genera
 .PHONY: help root privileged setup setup-pulls containerd image-venv cluster-parts
 .PHONY: run demo test test-parts lint unit unit-image unit-newest chart docs workflows simulation integration e2e
 .PHONY: periodic $(PERIODIC:%=periodic-%) containerd-newest profiles faults soak seeds fuzz bench image release release-check publish
-.PHONY: format screenshots reference version lock vendor proto clean FORCE
+.PHONY: format screenshots reference version release-docs lock vendor proto clean FORCE
 .PHONY: $(APP) $(UNIT) $(SIMULATION) $(REAL) $(PROFILES)
 .DEFAULT_GOAL := help
 
@@ -289,6 +289,11 @@ screenshots: setup
 version:
 	sed -i -E 's/^(version|appVersion): .*/\1: $(VERSION)/' helm/Chart.yaml
 	sed -i -E 's|(registry.example/rykte:)[0-9][-.0-9a-z]*|\1$(VERSION)|' Containerfile docs/start/kubernetes.md docs/how-to/build-image.md
+
+# The default of REGISTRY is only for trials, and must not get into the docs.
+release-docs: $(VENV)/.test
+	$(BIN)/python -m release.pages --registry="$$REGISTRY" --url="$$SOURCE_URL"
+	@$(BIN)/mdformat $(MARKDOWN)
 
 lock: $(VENV)/.test
 	$(LOCK) $(UPGRADE) setup.cfg -o requirements/run.txt

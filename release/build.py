@@ -20,6 +20,7 @@ import yaml
 
 from app import __version__ as VERSION  # noqa: N812
 from app.oci.key import Digest
+from release.pages import switched
 
 ROOT = Path(__file__).parents[1]
 ARCHITECTURES = ("amd64", "arm64")
@@ -87,9 +88,8 @@ def prepare_chart(chart: Path, registry: str, digest: Digest, url: str, notes: s
     # The values are changed as text, which keeps their comments.
     _replace(chart / "values.yaml", r'^(image:\n(?:  .*\n)*?  repository: )""', rf'\1"{repository}"')
     _replace(chart / "README.md", r'^(\| `image\.repository` \| )`""`', rf'\1`"{repository}"`')
-    published = f"oci://{registry}/charts/rykte --version {VERSION}"
-    _replace(chart / "README.md", r"\./helm (.*) --set image\.repository=\S+", rf"{published} \1")
-    (chart / "README.md").write_text(with_absolute_links((chart / "README.md").read_text(), "helm", url))
+    readme = switched((chart / "README.md").read_text(), registry, url, VERSION)
+    (chart / "README.md").write_text(with_absolute_links(readme, "helm", url))
     shutil.copy(ROOT / "LICENSE", chart)
 
     platforms = [f"linux/{each}" for each in ARCHITECTURES]

@@ -22,7 +22,7 @@ def shell_blocks(page: str, heading: str, placeholders: Mapping[str, str] | None
     for found in _HEADING_OR_BLOCK.finditer((ROOT / page).read_text()):
         current = found["heading"] or current
         if current == heading and found["language"] == "sh":
-            blocks.append(dedent(found["text"]))
+            blocks.append(for_checkout(dedent(found["text"])))
     if not blocks:
         raise LookupError(f"{page} has no shell block under the heading {heading!r}")
     for placeholder, value in (placeholders or {}).items():
@@ -30,3 +30,14 @@ def shell_blocks(page: str, heading: str, placeholders: Mapping[str, str] | None
             raise LookupError(f"no shell block under {heading!r} in {page} has {placeholder!r}")
         blocks = [block.replace(placeholder, value) for block in blocks]
     return blocks
+
+
+def for_checkout(commands: str) -> str:
+    """Return the commands with the checkout's chart in place of the published one.
+
+    After `make release-docs`, the pages name a published chart, but the tests must still run the code at hand.
+    """
+    chart = r'oci://\S+/charts/rykte --version (?:"[^"]+"|\S+)'
+    install = "install rykte ./helm --namespace rykte --set image.repository=registry.example/rykte"
+    commands = re.sub(f"install rykte {chart} --namespace rykte", install, commands)
+    return re.sub(chart, "./helm", commands)

@@ -76,9 +76,10 @@ def certs_before(cluster: Cluster) -> dict[str, dict[str, tuple[int, bytes]]]:
 
 @pytest.fixture(scope="module")
 def mirrors(cluster: Cluster, certs_before: object) -> Release:
-    """The project's image, built and pushed as the start page says, and the chart, which is not installed yet."""
+    """The project's image, built and pushed as the docs say, and the chart, which is not installed yet."""
     image = build_image(cluster.directory)  # downloads the packages, since the operator's computer has no internet
-    build, _install = shell_blocks(START_PAGE, "Install", {"registry.example/rykte": f"{VENDOR}/{REPOSITORY}"})
+    placeholders = {"registry.example/rykte": f"{VENDOR}/{REPOSITORY}"}
+    _with_docker, build = shell_blocks("docs/how-to/build-image.md", "Build the image", placeholders)
     cluster.paste(build)
     return Release(cluster, image, is_pushed=True)
 
@@ -198,7 +199,7 @@ def assert_nothing_is_left(cluster: Cluster, certs_before: object) -> None:
 
 def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release) -> None:
     """After the start page's install, each node has a closed mirror that knows the others, and containerd uses it."""
-    _build, install = shell_blocks(START_PAGE, "Install", OWN_IMAGE)
+    *_build, install = shell_blocks(START_PAGE, "Install", OWN_IMAGE)
     cluster.paste(install)
     eventually(mirrors.stands, 120, "all mirrors know each other")
     assert {pod.node for pod in mirrors.pods()} == set(NODES)

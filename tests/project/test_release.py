@@ -26,7 +26,7 @@ def test_the_chart_has_the_version():
     assert (chart["version"], chart["appVersion"]) == (__version__, __version__)
 
 
-@pytest.mark.parametrize("file", ["Containerfile", "docs/start/kubernetes.md", "docs/how-to/build-image.md"])
+@pytest.mark.parametrize("file", ["Containerfile", "docs/how-to/build-image.md"])
 def test_the_docs_build_the_version(file):
     """The documented commands build the tag that the chart installs. If this fails, run `make version`."""
     assert set(re.findall(r"registry.example/rykte:(\d[-.\w]*)", (ROOT / file).read_text())) == {__version__}
