@@ -5,11 +5,13 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
 import zipfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -17,16 +19,20 @@ import pytest
 import requests
 
 from app import __version__
+from app.oci.key import Digest
 from lab.built_image import open_layer
 from lab.images import write_layout
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.images import pause_image
+from lab.kubernetes.release import Pod
 from lab.loopback.mirrors import LoopbackNode
 from lab.nodes.command import CommandFailed, run
+from lab.nodes.puller import Puller
 from lab.nodes.upstream import LOGIN
 from lab.nodes.upstream import NAME as HOST
 from lab.nodes.waiting import eventually
-from release.build import ARCHITECTURES, ROOT
+from release.build import ARCHITECTURES, ROOT, prepare_chart
+from release.pages import switched, users_pages
 from tests.project.test_requirements import metadata, names, pins
 
 pytestmark = pytest.mark.timeout(3600)  # the first build downloads and compiles all layers
@@ -35,6 +41,13 @@ REGISTRY, URL = f"{HOST}/team", "https://git.example/team/rykte"
 IMAGE, CHART = f"{REGISTRY}/rykte:{__version__}", f"{REGISTRY}/charts/rykte"
 WEB_UI = ROOT / "app/admin/http/web_ui"
 SLOW_S = 600
+NAMESPACE = "--namespace=rykte"
+INSTALL = ("install", "rykte", f"oci://{CHART}", f"--version={__version__}", "--plain-http", NAMESPACE)
+NEXT_VERSION = "99.0.0"
+#: The port of the web server that stands in for GitHub, on the operator's computer.
+SOURCE_PORT = 8000
+#: A command that reads the chart, in a block or in a sentence, with its continuation lines.
+HELM_COMMAND = re.compile(r"helm (?:install|upgrade|template)(?: --install)? rykte (?:\\\n|[^`\n])+")
 
 
 @pytest.fixture(scope="module")
@@ -147,13 +160,112 @@ def test_signatures(cluster: Cluster, files: Path) -> None:
         cluster.run("cosign", "verify", *remote, cluster.push(pause_image(), "team/other"))
 
 
-def test_helm_install(cluster: Cluster, files: Path) -> None:
+def published_pages(url: str) -> str:
+    """Return the text of all users' pages after `make release-docs`."""
+    return "\n".join(switched(page.read_text(), REGISTRY, url, __version__) for page in users_pages())
+
+
+def test_the_downloads_of_the_pages(files: Path) -> None:
+    """The switched pages download the wheel and the requirements by the names that they have in the release."""
+    wanted = re.findall(rf"{URL}/releases/download/v{__version__}/([\w.-]+)", published_pages(URL))
+    assert set(wanted) == {file.name for pattern in ("*.whl", "requirements.txt") for file in files.glob(pattern)}
+
+
+@pytest.fixture
+def source_url(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The address of a web server that has the repository's files at the same paths as GitHub."""
+    site = tmp_path_factory.mktemp("site")
+    (site / "raw").mkdir()
+    (site / f"raw/v{__version__}").symlink_to(ROOT)
+    options = ("--bind=127.0.0.1", f"--directory={site}", str(SOURCE_PORT))
+    with cluster.start(sys.executable, "-u", "-m", "http.server", *options) as server:
+        try:
+            assert "Serving" in server.stdout.readline()
+            yield f"http://127.0.0.1:{SOURCE_PORT}"
+        finally:
+            server.kill()
+
+
+@pytest.fixture
+def trial(cluster: Cluster) -> Iterator[Cluster]:
+    """The cluster with the `nodeSelector` that two pages remove. No pod starts. Use it before `installed`."""
+    cluster.helm(*INSTALL, "--create-namespace", "--set=nodeSelector.mirror=rykte")
+    yield cluster
+    cluster.helm("uninstall", "rykte", NAMESPACE, "--no-hooks")
+
+
+def test_the_helm_commands_of_the_pages(trial: Cluster, files: Path, source_url: str, tmp_path: Path) -> None:
+    """Without a checkout, a dry run of each Helm command of the switched pages gives the released image."""
+    for name in ("values.yaml", "rykte.yaml"):  # the pages tell the reader to write these
+        (tmp_path / name).touch()
+    commands = {each.partition(" | kubectl")[0] for each in HELM_COMMAND.findall(published_pages(source_url))}
+    assert any("gossip.existingSecret" in each for each in commands), "the runbook that locks out a node is missing"
+    for command in sorted(commands):
+        dry_run = command.replace(" rykte ", " rykte --plain-http --dry-run=server ", 1)
+        assert (files / "image.txt").read_text().strip() in trial.paste(dry_run, directory=tmp_path), command
+
+
+@pytest.fixture(scope="module")
+def installed(cluster: Cluster) -> Cluster:
+    """The cluster after one `helm install` without values."""
+    cluster.helm(*INSTALL, "--create-namespace")
+    wait_for_rollout(cluster)
+    return cluster
+
+
+def wait_for_rollout(cluster: Cluster) -> None:
+    eventually(partial(cluster.run, "kubectl", NAMESPACE, "rollout", "status", "daemonset/rykte"), 200, "the rollout")
+
+
+def test_helm_install(installed: Cluster, files: Path) -> None:
     """One `helm install` without values runs the released image on each node, by digest, and `helm test` passes."""
-    namespace = "--namespace=rykte"
-    chart = (f"oci://{CHART}", f"--version={__version__}", "--plain-http")
-    cluster.helm("install", "rykte", *chart, namespace, "--create-namespace")
-    eventually(partial(cluster.run, "kubectl", namespace, "rollout", "status", "daemonset/rykte"), 200, "the rollout")
-    images = cluster.run("kubectl", namespace, "get", "pods", "--output=jsonpath={.items[*].spec..image}")
+    images = installed.run("kubectl", NAMESPACE, "get", "pods", "--output=jsonpath={.items[*].spec..image}")
     assert set(images.split()) == {(files / "image.txt").read_text().strip()}
     # on a busy machine, the doctor can find a fault for a moment
-    eventually(partial(cluster.helm, "test", "rykte", namespace), 100, "helm test passes")
+    eventually(partial(installed.helm, "test", "rykte", NAMESPACE), 100, "helm test passes")
+
+
+def publish_next_release(cluster: Cluster, directory: Path) -> str:
+    """Publish a second release, and return its image. To save a build, the image only gains the variable RELEASE."""
+    name = f"{REGISTRY}/rykte:{NEXT_VERSION}"
+    cluster.run("crane", "--insecure", "mutate", IMAGE, f"--env=RELEASE={NEXT_VERSION}", f"--tag={name}")
+    digest = Digest.parse(cluster.run("crane", "--insecure", "digest", name).strip())
+    chart = shutil.copytree(ROOT / "helm", directory / "helm")
+    prepare_chart(chart, REGISTRY, digest, URL, "")
+    (chart / "Chart.yaml").write_text((chart / "Chart.yaml").read_text().replace(__version__, NEXT_VERSION))
+    cluster.helm("package", f"--destination={directory}", str(chart))
+    cluster.helm("push", "--plain-http", f"{directory}/rykte-{NEXT_VERSION}.tgz", f"oci://{REGISTRY}/charts")
+    return f"{name}@{digest}"
+
+
+# This test comes last, because the others expect the first release.
+def test_helm_upgrade(installed: Cluster, tmp_path: Path) -> None:
+    """An upgrade to the next release runs its image on each node, even with `--reuse-values`, and no pull fails."""
+    image = publish_next_release(installed, tmp_path)
+    held = {name: installed.push(pause_image(name.encode()), f"team/held-by-{name}") for name in installed.nodes}
+    for name, node in installed.nodes.items():
+        assert node.pull(held[name]).outcome().ok
+    with ExitStack() as stack:
+        pullers = []
+        for name, node in installed.nodes.items():
+            puller = Puller(node.socket, [held[other] for other in held if other != name])
+            stack.callback(puller.kill)
+            puller.wait_for_pulls(1)
+            pullers.append(puller)
+        chart = (f"oci://{CHART}", f"--version={NEXT_VERSION}", "--plain-http")
+        installed.helm("upgrade", "rykte", *chart, NAMESPACE, "--reuse-values")
+        wait_for_rollout(installed)
+        for puller in pullers:
+            puller.wait_for_pulls(2)  # the second one has begun after the rollout
+            assert [each for each in puller.finish() if not each.ok] == []
+
+    get_mirrors = ("kubectl", NAMESPACE, "get", "pods", "--selector=app.kubernetes.io/component=mirror")
+
+    def get_images() -> set[str]:
+        return set(installed.run(*get_mirrors, "--output=jsonpath={.items[*].spec..image}").split())
+
+    eventually(lambda: get_images() == {image}, 30, f"all mirrors have the image {image}")
+    pods = map(Pod.of, json.loads(installed.run(*get_mirrors, "--output=json"))["items"])
+    script = "import os; print(os.environ['RELEASE'])"
+    running = {pod.node: installed.nodes[pod.node].execute(pod.container, "python3", "-c", script) for pod in pods}
+    assert running == dict.fromkeys(installed.nodes, f"{NEXT_VERSION}\n")
