@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from gossip.membership import Member
 
-#: Version of the protocol between mirrors: deltas, filters and anti-entropy. Members with a different version are not
-#: used as peers.
+#: Version of the protocol between mirrors: signatures, keys and messages. Members with a different version are not
+#: used as peers. tests/golden/README.md says which changes need a new version.
 PROTOCOL_VERSION = "2"
 #: All gossip tags that this program can set.
 TAG_NAMES = frozenset({"node", "v", "http", "start", "since", "herd", "zone"})
