@@ -71,6 +71,10 @@ def _mount_programs(programs: list[Path]) -> None:
     Path("usr/local/bin").mkdir()
     for program in programs:
         _mount_file(program, Path("usr/local/bin", program.name))
+    # A program that has its own libraries looks for them at their path on the machine; see lab/setup/programs.sh.
+    for libraries in {program.resolve().with_name("libraries") for program in programs}:
+        if libraries.exists():
+            _mount("--mkdir", "-o", "bind,ro", libraries, f".{libraries}")
 
 
 def _mount_devices() -> None:

@@ -41,6 +41,7 @@ declare -A sources=(
     [memberlist]="go_build lab/setup/memberlist"
     [micromamba]="rattler micromamba 2.9.0 8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"
     [npm]="conda_environment nodejs==26.8.2[sha256=d2ffa873e897f12ba93ed14074264175dbe3476f0481dcdb8e9346d05a93f183]"
+    [patchelf]="debian bookworm patchelf"
     [promtool]="debian trixie promtool"
     [python-$python_version]="conda_environment python=$python_version"
     [python-3.15]="conda_environment python=3.15"
@@ -57,7 +58,7 @@ fail() {
 # Unpacks packages of a Debian suite, whichever this machine has. PATTERN is a regular expression that selects some of their dependencies, too.
 # usage: debian SUITE PACKAGE[,PACKAGE...] [PATTERN]
 debian() {
-    local address names packages own=(
+    local address binaries names packages own=(
         -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=/dev/null -o "Dir::State::Lists=$work/lists"
         -o "Dir::Cache=$work" -o "APT::Sandbox::User=$(id -un)"
         # Fail if a list is missing, after retries of one minute.
@@ -71,14 +72,49 @@ debian() {
     mkdir -p "$work/lists/partial"
     apt-get -qq "${own[@]}" update
     IFS=, read -ra names <<<"$2"
-    mapfile -t packages < <(apt-cache "${own[@]}" depends --recurse --important "${names[@]}" |
-        grep -xE "${3:-${2//,/|}}" | sort -u)
+    apt-cache "${own[@]}" depends --recurse --important "${names[@]}" | sort -u >"$work/needed" || true
+    mapfile -t packages < <(grep -xE "${3:-${2//,/|}}" "$work/needed")
     [ "${#packages[@]}" -gt 0 ] || fail "Debian $1 has no $2"
     (cd "$work" && apt-get -qq "${own[@]}" download "${packages[@]}")
     for package in "$work"/*.deb; do
         dpkg-deb -x "$package" "$work/tree"
     done
     ln -s usr/bin "$work/tree/bin"
+
+    # Any new build in a later suite may need newer libraries than this machine has. It then gets those of its own suite.
+    mapfile -t binaries < <(lacking_libraries "$work/tree")
+    [ "${#binaries[@]}" -gt 0 ] || return 0
+    [ "$2" != patchelf ] || fail "patchelf of Debian $1 does not run on this machine"
+    mapfile -t packages < <(grep -E '^z?lib' "$work/needed")
+    mkdir "$work/libraries"
+    (cd "$work/libraries" && apt-get -qq "${own[@]}" download "${packages[@]}")
+    for package in "$work"/libraries/*.deb; do
+        dpkg-deb -x "$package" "$work/libraries/tree"
+    done
+    link_with "$work/libraries/tree/usr/lib/$(uname -m)-linux-gnu" "${binaries[@]}"
+}
+
+# Prints the programs in a directory that can't start with this machine's libraries.
+# usage: lacking_libraries DIRECTORY
+lacking_libraries() {
+    local binary
+    find "$1" -type f -executable | while read -r binary; do
+        [[ $(LC_ALL=C ldd "$binary" 2>&1) != *"not found"* ]] || printf '%s\n' "$binary"
+    done
+}
+
+# Lets programs use the loader and the libraries in a directory. A wrapper script would not do, since containerd's shim starts
+# its own binary again. The directory moves into `bin`, because nodes with their own root directory see only that.
+# usage: link_with DIRECTORY BINARY...
+link_with() {
+    local binary loader patchelf=$cache/patchelf/bin/patchelf libraries=$destination/usr/bin/libraries
+    (get patchelf)
+    mv "$1" "$work/tree/usr/bin/libraries"
+    for binary in "${@:2}"; do
+        loader=$("$patchelf" --print-interpreter "$binary")
+        "$patchelf" --set-interpreter "$libraries/${loader##*/}" "$binary"
+        "$patchelf" --force-rpath --set-rpath "$libraries" "$binary" # unlike a RUNPATH, it applies to the libraries too
+    done
 }
 
 # Runs a package client: the one in PATH, or else the one of the table above.
@@ -148,19 +184,20 @@ go_build() {
 }
 
 get() {
-    local source state
+    local destination source state
     [ -n "${sources[$1]:-}" ] || fail "$1 is not one of: ${!sources[*]}"
     read -ra source <<<"${sources[$1]}"
     state=$({
         printf '%s\n' "${source[*]}"
         [ "${source[0]}" != go_build ] || cat "$root/${source[1]}"/*
     } | sha256sum | head -c 12)
-    if [ ! -e "$cache/$1-$state" ]; then
+    destination=$(realpath "$cache")/$1-$state
+    if [ ! -e "$destination" ]; then
         printf 'getting %s from %s\n' "$1" "${source[*]:0:3}"
         work=$(mktemp -d "$cache/new.XXXXXX")
         mkdir "$work/tree"
         "${source[@]}"
-        mv "$work/tree" "$cache/$1-$state"
+        mv "$work/tree" "$destination"
     fi
     ln -sfn "$1-$state" "$cache/$1"
 }
