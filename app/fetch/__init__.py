@@ -1,4 +1,4 @@
-"""Gets content from the peers for a client on this node. ARCHITECTURE.md follows one layer through these files.
+"""Gets content from the peers for a client on this node. docs/explanation/internals.md follows one layer.
 
 `app/herd/__init__.py` explains roots, parents and coordinators, and `wait.py` explains empty responses.
 
