@@ -10,6 +10,7 @@ fetch the new filter. Until then requests for a deleted key are answered with 40
 The key that shows a tag's digest can't wait for that, and tags move too often to fetch all filters each time. Such a
 key is *revoked* instead: the node adds a second key, its *tombstone*, and the next rebuild leaves both out. If the
 tag moves back before that, the tombstone gets a tombstone too, so a key counts if it has an even number of them.
+Case: `test_a_tag_that_moves_twice_in_a_minute`.
 
 This module does no I/O. Callers pass the time and the random source.
 """

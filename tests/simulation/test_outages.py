@@ -314,3 +314,46 @@ def test_holders_agree_after_a_rollback(simulator: Simulator, moves: int) -> Non
     (attempt,) = outcome.pulls[-1].attempts
     assert (attempt.image, attempt.is_resolved_by_mirror) == ("ab"[moves % 2], True)
     assert attempt.mirror_wait_s < 0.02
+
+
+def images_in_outage(simulator: Simulator, starts_s: Sequence[tuple[int, float]], *faults: Fault) -> list[str]:
+    """Let hosts pull a tag at these times, with one attempt each. Return the images that they get in the outage.
+
+    The tag means "a" at first, "b" from 3 s on, and "c" from 14 s on. The registry fails just before `AT_S`.
+    """
+    images = [Image(name, [1000], pushed_to="app", pushed_at_s=at_s) for name, at_s in (("a", 0), ("b", 3), ("c", 14))]
+    pulls = [Pull(host, "a", at_s, by_tag=True, max_failures=1) for host, at_s in starts_s]
+    hosts = [Host(NEW)] * len({each.host for each in pulls})
+    outage = RegistryFault(503, AT_S - 1, FOREVER_S)
+    outcome = simulator.run(Scenario(hosts, images, pulls, faults, registry_faults=[outage]))
+    print(*outcome.log, sep="\n")
+    assert not outcome.errors
+    return [each.attempts[-1].image for each in outcome.pulls if each.pull.at_s >= AT_S]
+
+
+def test_a_tag_that_moves_twice_in_a_minute(simulator: Simulator) -> None:
+    """A holder's filter still has the bits of its previous digest, but its tombstone makes the other node ask it."""
+    assert images_in_outage(simulator, [(0, 1), (0, 4), (1, 5), (0, 15), (1, AT_S)]) == ["c"]
+
+
+def test_the_only_holder_of_the_winner_keeps_it(simulator: Simulator) -> None:
+    """A node's own image takes part in the comparison, so a peer's older one does not replace it."""
+    assert images_in_outage(simulator, [(0, 1), (1, 4), (1, AT_S)]) == ["b"]
+
+
+def test_a_copy_of_the_winner_is_no_older(simulator: Simulator) -> None:
+    """A node stores the winner's date with its image, so that image still wins when its first holder has gone."""
+    gone = Fault(Mishap.CRASH, 40, 40, host=2)
+    assert images_in_outage(simulator, [(0, 1), (1, 4), (2, 15), (0, AT_S), (1, 60), (0, 60)], gone) == ["c"] * 3
+
+
+def test_a_copy_of_the_winner_is_no_newer(simulator: Simulator) -> None:
+    """An old image that has won while the holder of the new one was away loses when that holder has returned."""
+    away = Fault(Mishap.CRASH, 18, 20, host=1)
+    assert images_in_outage(simulator, [(0, 1), (1, 4), (2, AT_S), (2, 65), (1, 65)], away) == ["a", "b", "b"]
+
+
+def test_a_winner_that_is_not_delivered(simulator: Simulator) -> None:
+    """If the latest image's only holder sends a damaged manifest, the pull fails instead of getting an older image."""
+    lies = Fault(Mishap.LIE, 18, 40, host=1)
+    assert images_in_outage(simulator, [(0, 1), (1, 4), (0, AT_S)], lies) == [""]

@@ -432,7 +432,8 @@ def scenario_of(seed: int) -> Scenario:
     if seed % 28 == 26:  # only even seeds have a deadline
         return _with_crawling_holders(scenario, rng)
     if seed % 11 in (2, 6, 9):
-        return _with_moved_tags(scenario, Random(f"moved tags {seed}"))
+        scenario = _with_moved_tags(scenario, Random(f"moved tags {seed}"))
+        return _with_second_wave(scenario, Random(f"second wave {seed}"))
     scenario = _with_set_ups(_with_busy_hosts(scenario, rng) if is_busy else scenario, Random(f"set-ups {seed}"))
     return _with_outage_behind_login(scenario) if needs_login and seed % 8 == 7 else scenario
 
@@ -479,6 +480,33 @@ def _with_moved_tags(scenario: Scenario, rng: Random) -> Scenario:
         later_uplink=None,
         patience_s=60,
         has_tiny_samples=rng.random() < 0.7,
+    )
+
+
+def _with_second_wave(scenario: Scenario, rng: Random) -> Scenario:
+    """In two of three seeds, prolong the outage, and let the hosts pull one of the moved tags again.
+
+    The hosts that got its latest image from the registry are away during one of the two waves. The result of the second
+    wave then depends on the dates that the mirrors have stored in the first.
+    """
+    if rng.random() < 1 / 3:
+        return scenario
+    (outage,) = scenario.registry_faults
+    name = rng.choice(scenario.images).repository
+    pushed_at_s = max(each.pushed_at_s for each in scenario.images if each.repository == name)
+    holders = [each.host for each in scenario.pulls if each.image == name and pushed_at_s < each.at_s < outage.at_s]
+    have_returned = rng.random() < 0.5
+    away_at_s = outage.at_s + (0.5 if have_returned else 50)
+    faults = [Fault(Mishap.CRASH, away_at_s, 28, host) for host in holders]
+    # By this time, `truth.py` expects all mirrors to know of the first wave, and of the holders that have returned.
+    at_s = outage.at_s + 55
+    hosts = [host for host in range(len(scenario.hosts)) if have_returned or host not in holders]
+    pulls = [Pull(host, name, round(at_s + rng.uniform(0, 5), 3), by_tag=True) for host in hosts]
+    return replace(
+        scenario,
+        pulls=[*scenario.pulls, *pulls],
+        faults=[*scenario.faults, *faults],
+        registry_faults=[replace(outage, for_s=80)],
     )
 
 
