@@ -21,6 +21,7 @@ _FOR_CLUSTERS = {
     "images": "List the images, and how many nodes have each.",
     "explain": "Show whether an image would come from peers, and if not, why.",
     "doctor": "Look for known faults around the mirrors, and name the fixes.",
+    "pre-pull": "Pull images to the nodes of a workload before its update.",
     "ui": "Open the web UI that shows the whole cluster.",
     "version": "Show the versions of this command and of the mirrors.",
 }
@@ -33,7 +34,7 @@ _FOR_NODES = {
     "agent-config": "Write the gossip key into a configuration file for a Serf agent.",
 }
 #: Only the chart runs these, so `--help` does not list them.
-_FOR_THE_CHART = ("init-secret", "pre-pull", "uninstall", "untaint")
+_FOR_THE_CHART = ("init-secret", "init-sleeper", "uninstall", "untaint")
 #: These need packages that setup.cfg installs only on Linux.
 _FOR_LINUX = ("serve", "mirror", *_FOR_THE_CHART)
 

@@ -5,5 +5,5 @@ It also runs on systems other than Linux, and the mirror never imports it. Each 
 - `api.py` sends their requests. `kubectl.py` reaches a mirror from outside its cluster, and `pods.py` compares the
   mirrors with their pods.
 - `terminal.py`, `wording.py` and `waterfall.py` print the results.
-- `measure.py` makes the download of `rykte explain --measure`.
+- `measure.py` makes the download of `rykte explain --measure`, and `sleepers.py` the pods of `rykte pre-pull`.
 """

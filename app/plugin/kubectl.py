@@ -80,7 +80,7 @@ _TUNNEL_POLL_INTERVAL_S = 0.02
 
 
 class KubectlError(click.ClickException):
-    """No mirror can be reached. The message says what to do."""
+    """kubectl has failed, or has reached no mirror. The message says what to do."""
 
     exit_code = 3  # `Exit.NO_ANSWER`
 
@@ -263,10 +263,14 @@ class Tunnel:
         return done.stdout
 
     def _command(self, *words: str) -> list[str]:
-        if (program := shutil.which("kubectl")) is None:
-            raise KubectlError("kubectl is not in the PATH: install it, or give a mirror's address by --api")
-        given = {"kubeconfig": self.kubeconfig, "context": self.context}
-        return [program, *words, *(f"--{name}={value}" for name, value in given.items() if value)]
+        return kubectl_command(*words, kubeconfig=self.kubeconfig, context=self.context)
+
+
+def kubectl_command(*words: str, **flags: str | None) -> list[str]:
+    """Return a command of kubectl, with those flags that have a value. Raises `KubectlError`."""
+    if (program := shutil.which("kubectl")) is None:
+        raise KubectlError("kubectl is not in the PATH: install it. Commands that ask a mirror also work with --api")
+    return [program, *words, *(f"--{name}={value}" for name, value in flags.items() if value)]
 
 
 def _failure(pod: Pod, said: str) -> KubectlError:

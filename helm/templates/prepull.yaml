@@ -90,7 +90,7 @@ spec:
         - name: wait-for-mirror
           image: {{ include "rykte.image" $ | quote }}
           imagePullPolicy: {{ $v.image.pullPolicy }}
-          command: [rykte, pre-pull]
+          command: [rykte, init-sleeper]
           args: [--program={{ $program }}, --host={{ include "rykte.name" $ }}-local, --port={{ $v.ports.metrics }}]
           env:
             - {{ $uid }}

@@ -139,7 +139,7 @@ def test_commands_do_not_import_the_server() -> None:
     """The commands that ask a node import none of its parts. Others don't import rich."""
     heavy = ("flask", "grpc", "structlog", "gunicorn", "prometheus_client", "gossip", "app.admin.http.api", "pygments")
     script = (
-        "import sys; from app.commands import pre_pull, serve; print('rich.console' in sys.modules);"
+        "import sys; from app.commands import init_sleeper, serve; print('rich.console' in sys.modules);"
         "from app.plugin import explain, images, pulls, status;"
         f"print([name for name in {heavy!r} if name in sys.modules])"
     )

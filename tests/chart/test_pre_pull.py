@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from app import __version__
+from app.plugin.sleepers import daemon_set
 from lab.kubernetes.helm import refusal
 from tests.chart.conftest import Render, only
 from tests.chart.matrix import NO_INJECTION, PRE_PULL, REQUIRED, SUPPORTED_NODES
@@ -66,6 +67,21 @@ def test_the_pods_only_sleep(render):
             "cluster-autoscaler.kubernetes.io/safe-to-evict": "true",
             **NO_INJECTION,
         }
+
+
+def test_the_command_has_the_same_safety_settings(render):
+    """The pods of `kubectl rykte pre-pull` differ only in their names, nodes and resources, and wait for no mirror."""
+
+    def settings(template: dict[str, Any]) -> list[Any]:
+        pod = dict(template["spec"])
+        (container,), (init,) = pod.pop("containers"), pod.pop("initContainers")
+        own = {"name", "resources", "nodeSelector", "affinity", "tolerations"}
+        shared = [{key: value for key, value in each.items() if key not in own} for each in (pod, container)]
+        command = [*init["command"], *init.get("args", ())][:3]
+        return [template["metadata"]["annotations"], *shared, command, init["securityContext"], init["volumeMounts"]]
+
+    (chart,) = entries(render, {"prePull": [GOOD]}).values()
+    assert settings(daemon_set("a", {}, GOOD["images"], (), "rykte")["spec"]["template"]) == settings(chart["template"])
 
 
 def test_the_pods_can_reach_their_mirror(render):

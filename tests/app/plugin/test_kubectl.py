@@ -408,7 +408,7 @@ def test_version_without_a_mirror() -> None:
 def test_help_hides_what_only_the_chart_runs() -> None:
     """The plugin does not list the commands for a node either."""
     assert "  serve " in run("", "--help").stdout
-    assert [each for each in ("init-secret", "pre-pull", "uninstall") if each in run("", "--help").stdout] == []
+    assert [each for each in ("init-secret", "init-sleeper", "uninstall") if each in run("", "--help").stdout] == []
     assert "  serve " not in _plugin("--help").stdout
 
 
@@ -421,7 +421,7 @@ def test_a_mirror_runs_only_on_linux(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_commands_import_nothing_that_needs_linux() -> None:
     """They import no package that setup.cfg installs only on Linux, and no module or function that Windows lacks."""
     for_clusters = [
-        f"app.plugin.{each}" for each in ("status", "pulls", "images", "explain", "doctor", "ui", "version")
+        f"app.plugin.{each}" for each in ("status", "pulls", "images", "explain", "doctor", "pre_pull", "ui", "version")
     ]
     for_nodes = [f"app.commands.{each}" for each in ("keygen", "token", "agent_config")]
     modules = ", ".join(for_clusters + for_nodes)

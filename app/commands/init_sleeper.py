@@ -1,4 +1,4 @@
-"""`rykte pre-pull`: the init container of the pods that keep images on a node (the chart's value `prePull`).
+"""`rykte init-sleeper`: the init container of the pods that keep images on a node (decision 15).
 
 The pod has one more container for each image. The kubelet pulls these images when this command has ended.
 """
@@ -20,15 +20,16 @@ _POLL_INTERVAL_S = 1.0
 
 @click.command()
 @click.option("--program", required=True, type=Path, metavar="FILE", help="Where to copy the program that sleeps.")
-@click.option("--host", required=True, metavar="NAME", help="A Service that leads only to this node's ready mirror.")
-@click.option("--port", required=True, type=click.IntRange(1, 65535), metavar="PORT", help="The port of this Service.")
-def pre_pull(program: Path, host: str, port: int) -> None:
-    """Copy a program that sleeps for the pod's other containers, and wait until this node's mirror is ready."""
+@click.option("--host", metavar="NAME", help="A Service that leads only to this node's ready mirror.")
+@click.option("--port", default=7951, type=click.IntRange(1, 65535), metavar="PORT", help="The port of this Service.")
+def init_sleeper(program: Path, host: str | None, port: int) -> None:
+    """Copy a program that sleeps for the pod's other containers. With --host, wait until the mirror is ready."""
     try:
         shutil.copy(shutil.which(_SLEEPER) or _SLEEPER, program)
     except OSError as error:
         raise click.ClickException(f"{_SLEEPER} can't be copied to {program}: {error}") from error
-    click.echo(wait_for_mirror(lambda: socket.create_connection((host, port), _POLL_INTERVAL_S).close()))
+    if host:
+        click.echo(wait_for_mirror(lambda: socket.create_connection((host, port), _POLL_INTERVAL_S).close()))
 
 
 def wait_for_mirror(

@@ -1,4 +1,4 @@
-"""`rykte pre-pull`: prepares a pod that keeps images on its node."""
+"""`rykte init-sleeper`: prepares a pod that keeps images on its node."""
 
 import os
 import socket
@@ -6,7 +6,7 @@ import socket
 from click.testing import CliRunner
 
 from app.cli import cli
-from app.commands.pre_pull import wait_for_mirror
+from app.commands.init_sleeper import wait_for_mirror
 
 
 class Mirror:
@@ -47,7 +47,7 @@ def test_copies_the_program(tmp_path):
     source.chmod(0o755)
     target.mkdir()
     with socket.create_server(("127.0.0.1", 0)) as mirror:
-        words = ["pre-pull", f"--program={target}/sleep", "--host=127.0.0.1", f"--port={mirror.getsockname()[1]}"]
+        words = ["init-sleeper", f"--program={target}/sleep", "--host=127.0.0.1", f"--port={mirror.getsockname()[1]}"]
         for _ in range(2):
             assert CliRunner(env={"PATH": str(tmp_path)}).invoke(cli, words).exit_code == 0
         assert "catatonit can't be copied" in CliRunner(env={"PATH": "/missing"}).invoke(cli, words).stderr
