@@ -37,6 +37,9 @@ BENCHMARKS = {
     ),
     "busy-node": Benchmark("bench.busy_node", "pulls on a node whose CPUs are full", "--rounds 1 --megabytes 5"),
     "new-nodes": Benchmark("bench.new_nodes", "the first pod of a node that joins a cluster", "--joins 1", _CLUSTER),
+    "rolling": Benchmark(
+        "bench.rolling", "a rolling update, also after a pre-pull", "--nodes 1 --rounds 1 --megabytes 5", _CLUSTER
+    ),
     "fleet": Benchmark("bench.fleet", "simulated rollouts on up to 5,000 nodes", "slow --nodes 6 --seeds 1 --no-save"),
     "fleet-real": Benchmark(
         "bench.fleet.real", "a simulated rollout beside a real one", "--nodes 3 --rounds 1", _CONTAINERDS
