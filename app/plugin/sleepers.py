@@ -63,7 +63,8 @@ def daemon_set(subject: str, source: Spec, images: Sequence[str], nodes: Collect
     """
     words = "-".join(re.findall("[a-z0-9]+", subject.lower()))[:38].rstrip("-")
     name = f"rykte-pull-{words}-{hashlib.sha256(subject.encode()).hexdigest()[:6]}"
-    pod = {key: source[key] for key in ("imagePullSecrets", "serviceAccountName", "runtimeClassName") if key in source}
+    inherited = "imagePullSecrets", "serviceAccountName", "runtimeClassName"
+    pod: Spec = {key: source[key] for key in inherited if key in source}
     pod |= {
         "nodeSelector": {"kubernetes.io/os": "linux", **source.get("nodeSelector", {})},
         "tolerations": [*source.get("tolerations", ()), *_TOLERATIONS],
@@ -78,7 +79,8 @@ def daemon_set(subject: str, source: Spec, images: Sequence[str], nodes: Collect
     if any(each.get("imagePullPolicy") == "Always" for each in source.get("containers", ())):
         pod["containers"] = [each | {"imagePullPolicy": "Always"} for each in pod["containers"]]
     if sleeper:
-        init = _container("init-sleeper", sleeper) | {"command": ["rykte", "init-sleeper", f"--program={_PROGRAM}"]}
+        init = _container("init-sleeper", sleeper)
+        init["command"] = ["rykte", "init-sleeper", f"--program={_PROGRAM}"]
         del init["volumeMounts"][0]["readOnly"]
         pod["initContainers"] = [init]
     terms = source.get("affinity", {}).get("nodeAffinity", {}).get(_REQUIRED, {}).get("nodeSelectorTerms")
