@@ -320,7 +320,7 @@ def test_a_pods_events_name_the_cause(cluster: Cluster, mirrors: Release) -> Non
         finally:
             cluster.run("kubectl", "delete", "pods", *causes, "--wait=false")
 
-    needs_login = "no basic auth credentials"
+    needs_login = "(no basic auth credentials|without a login got 401 Unauthorized)"  # the second for a digest
     with cluster.upstream.login_needed(), upstream_blocked(cluster, refusing=["n3"]):
         expect(
             ("no-secret", "n1", right, needs_login),

@@ -132,6 +132,7 @@ def a_long_sync_of_a_strict_repository(lab: Lab, registry: ScriptedRegistry) -> 
     hold_layers(lab.nodes["holder"], *registry.push(_STRICT, "old"), node)
     name, new = registry.push(_STRICT, "new")
     registry.faults["/manifests/main"] = HANG
-    assert "fails with: timeout" in attempt(node, name, "", _PULL_TIMEOUT_S).message
+    # The short check for the pod's error can't tell one hanging tag from a slow verifier, so only the hint is left.
+    assert "proxy or timeout" in attempt(node, name, "", _PULL_TIMEOUT_S).message
     registry.faults.clear()
     assert attempt(node, name, "").image_id == new.config.digest

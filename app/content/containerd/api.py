@@ -381,7 +381,7 @@ class ContainerdApi:
     @contextmanager
     def _auth_stream(self, secret: PullSecret | None, metadata: _Metadata, timeout_s: float) -> Iterator[str]:
         """Yield the name of a stream on which containerd gets this secret whenever it asks, or "" if there is none."""
-        if secret is None or secret.is_empty:
+        if secret is None:  # an empty one is sent, so that the error says that the pod has no credentials
             yield ""
             return
         name = f"rykte-{secrets.token_hex(16)}"
