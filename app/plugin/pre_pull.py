@@ -81,7 +81,8 @@ class PrePullState:
         yield Paragraph(f"{bar}the images are on {self.done:,} of {counted(self.total or 0, 'node')}")
         nodes: dict[str, list[str]] = {}
         for node, lack in self.lacks.items():
-            nodes.setdefault(lack.reason or "pulling", []).append(node)
+            state = "failed" if lack.is_final else "pulling" if lack.is_pulling else "waiting"
+            nodes.setdefault(f"{state} ({lack.reason})" if lack.reason else state, []).append(node)
         for reason in list(nodes)[:_MAX_REASONS_SHOWN]:
             yield Bullet(f"{join_names(nodes[reason])}: {reason}")
         if self.refusal:

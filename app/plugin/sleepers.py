@@ -147,7 +147,7 @@ class Sleepers:
         status = pod["status"]
         if "nodeName" not in pod["spec"]:
             said = " ".join(each.get("message", "") for each in status.get("conditions", ()))
-            return Lack(f"the pod is not scheduled. {said.partition(' preemption:')[0]}".strip())
+            return Lack(f"the pod is not scheduled: {said.partition('. ')[0]}".strip(": "))
         if status.get("phase") == "Failed":
             return Lack(status.get("message", "the pod has failed"))
         if "containerStatuses" not in status:

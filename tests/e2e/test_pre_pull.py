@@ -184,6 +184,6 @@ def test_nodes_that_take_no_pod(cluster: Cluster) -> None:
     cluster.run_pod("filler", "n2", pushed(cluster, "filler", 1), container=filler)
     eventually(partial(cluster.pod_runs, "filler"), 60, "n2 is full")
     said = failure(cluster, "deployment/web", "--all-nodes", image)
-    assert re.search("1 of 3 nodes\n  - lost: .*may not be ready\n  - n2: .*Insufficient cpu", said)
+    assert re.search("1 of 3 nodes\n  - lost: .*may not be ready.\n  - n2: .*Insufficient cpu", said)
     assert cluster.nodes["n1"].has_blob(layer.digest)
     assert cluster.pod_runs("filler")
