@@ -154,7 +154,7 @@ def test_attacker_with_the_address_of_containerd() -> None:
 
 
 def test_requests_that_need_no_credential() -> None:
-    """Each one is served, but replaces an older connection of its client. The first entry gets such requests."""
+    """Each one is served, but replaces an older connection of its client. containerd's login is such a request."""
     with listening(hello, 1000) as listener, ExitStack() as opened:
         held = []
         for _ in range(100):
