@@ -121,7 +121,9 @@ def watch(
                 # command's own changes do so too.
                 handled_list = listed
                 handled, now = now, read_times()
-                if now != handled and not has_new_list:
+                # If only the directories for checks have followed an operator's edit, the next edit must not wait.
+                has_rewritten = any(path.endswith("/hosts.toml") for path, _ in now.items() ^ handled.items())
+                if has_rewritten and not has_new_list:
                     pause_s = REWRITE_INTERVAL_S
             before = now
         sleep(LIST_POLL_INTERVAL_S)

@@ -19,6 +19,7 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
+from app.hosts.routes import CHECKS_DIRECTORY
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from lab.built_image import build_image
 from lab.docs.blocks import shell_blocks
@@ -107,6 +108,7 @@ def upstream_blocked(cluster: Cluster, *, refusing: Sequence[str]) -> Iterator[N
 def without_mirror(node: Node) -> Iterator[None]:
     """Write invalid TOML into the node's hosts.toml files. containerd ignores such files, and the chart keeps them."""
     written = {it: it.read_bytes() for it in node.certs.glob("*/hosts.toml")}
+    checks = set(node.certs.glob(f"{CHECKS_DIRECTORY}/*"))
     try:
         for file in written:
             file.write_text("server = ")
@@ -114,6 +116,7 @@ def without_mirror(node: Node) -> Iterator[None]:
     finally:
         for file, content in written.items():
             file.write_bytes(content)
+        eventually(lambda: checks <= set(node.certs.glob(f"{CHECKS_DIRECTORY}/*")), 90, "watch-hosts has run")
 
 
 def pushed(cluster: Cluster, name: str, size: int = 6 * MEBIBYTE) -> str:

@@ -269,3 +269,19 @@ def test_the_time_of_the_list(tmp_path: Path) -> None:
     assert list_time(str(file)) is list_time("") is None
     file.touch()
     assert list_time(str(file)) == file.stat().st_ctime_ns
+
+
+def test_a_mistake_that_is_mended(written: Node) -> None:
+    """A run that changes only the directories for checks causes no long pause, in which checks would be impossible."""
+
+    def add_with_checks() -> int:
+        written.runs.append(written.now_s)
+        HostsFiles(written.certs_dir).add([Registry.parse("_default")], Mirrors((MIRROR,)), with_checks=True)
+        return 0
+
+    right = (written.certs_dir / "k3s.test" / HOSTS_FILE).read_text()
+    add_with_checks()
+    written.write("k3s.test", "server = ")
+    with pytest.raises(TestOver):
+        written.watch(lambda: written.write("k3s.test", right), run=add_with_checks)
+    assert written.runs[2] == 2 * HOSTS_POLL_INTERVAL_S
