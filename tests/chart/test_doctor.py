@@ -34,7 +34,8 @@ def test_paths_are_the_same_as_on_the_node(render, values):
     pod, container = mirror(render, values)
     volumes = {each["name"]: each for each in pod["volumes"]}
     mounts = {PurePosixPath(each["mountPath"]): each for each in container["volumeMounts"]}
-    assert all(each["readOnly"] for each in container["volumeMounts"])
+    writable = [volumes[each["name"]] for each in container["volumeMounts"] if not each.get("readOnly")]
+    assert writable in ([], [{"name": "exchange", "emptyDir": {"medium": "Memory"}}])
     variables = {each["name"]: each.get("value") for each in container["env"]}
     for name in PLACES:
         place = PurePosixPath(variables[name])
