@@ -102,10 +102,18 @@ def test_a_long_outage(simulator: Simulator, layout: Layout) -> None:
     assert outcome.checks < 70
 
 
-@all_layouts
-@pytest.mark.parametrize(("release", "check_s"), [(OLD, 100), (NEW, 30)])
+def test_a_hang_with_containerd_1(simulator: Simulator) -> None:
+    """Its checks ask for a random tag, which may be all that hangs. So other tags still wait for the registry."""
+    pulls, _ = run(simulator, RegistryFault(None, 10, 260), starts_s=[AT_S, 160], containerd=OLD)
+    assert attempts(pulls) == [(1, "registry")] * 2
+
+
+@pytest.mark.parametrize(
+    ("release", "check_s", "layout"),
+    [("2.1.9", 100, Layout.WRAP), (OLD, 100, Layout.SINGLE), (NEW, 30, Layout.WRAP), (NEW, 30, Layout.SINGLE)],
+)
 def test_a_registry_that_hangs(simulator: Simulator, release: str, check_s: float, layout: Layout) -> None:
-    """While a pull hangs, a check's timeout proves the outage. Later pulls work, although 1.x would wait for ever."""
+    """While a pull hangs, a check's timeout proves the outage. Later pulls work, although 2.1 would wait for ever."""
     hangs = RegistryFault(None, 10, 260)
     pulls, _ = run(simulator, hangs, starts_s=[AT_S, AT_S + check_s + 6, 160, 271], containerd=release, layout=layout)
     assert attempts(pulls[1:]) == [(1, "cluster"), (1, "cluster"), (1, "registry")]
