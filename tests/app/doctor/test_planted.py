@@ -145,6 +145,7 @@ _AS_SERVER = f'server = "https://harbor.test:8443/v2/hub"\n[host."{MIRROR}"]\n'
 _AS_HOST = f'[host."{MIRROR}"]\n[host."https://harbor.test"]\n'
 _NO_TAGS = 'capabilities = ["pull"]\n'
 _SINGLE = f'[host."{MIRROR}/single/v2"]\n'
+_SERVER_AS_HOST = f'{HEAD}{INCLUDES}server = "https://a.test"\n[host."{MIRROR}"]\n[host."https://a.test"]\n{_NO_TAGS}'
 _SORTED = f'[host."{MIRROR}"]\n[host."{MIRROR}/last/v2"]\n[host."https://a.test"]\n'
 
 _BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
@@ -492,6 +493,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "strict registry as a host": (_behind_harbor(_AS_HOST, strict=("harbor.test/hub/",)), *_BEHIND),
     "last entry before the registry": (_default_as_it_is(_SORTED), "hosts-wrong-order", "_default/hosts.toml", ()),
     "only _default": (_default_as_it_is(f'[host."{MIRROR}"]'), "hosts-single-entry", "reg.test:5000 (", ()),
+    "the server is a host too": (_default_as_it_is(_SERVER_AS_HOST), "hosts-single-entry", "docker.io (", ()),
     "single entry and a cache": (_default_as_it_is(f"{_SINGLE}[host.cache]"), "hosts-single-entry", "docker.io (", ()),
     "unseen file": (_link("a.test/hosts.toml"), "hosts-left", "a.test/hosts.toml is a link to /unseen", ()),
     "unseen directory": (_link("a.test"), "hosts-left", "a.test is a link to /unseen", ()),
