@@ -262,13 +262,7 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
     old = document.pop("host", {})
     ours = {url: {**old.get(url, {}), **mirrors.table(url)} for url in mirrors.urls}
     behind = {url: table for url, table in old.items() if url not in ours}
-    hosts: Hosts = ours | behind
-    if mirrors.upstream and not (is_local(registry.host) or registry.host == DOCTOR_REGISTRY):
-        is_alone = registry.host != DEFAULT and not existing.is_shared
-        wrapped = with_entries(hosts, document, registry.host if is_alone else None)
-        # The server's copy must not bring the first IPv6 address, or containerd 1.x would ignore the whole file.
-        if mirrors.is_surely_2 or _has_ipv6(hosts) or not _has_ipv6(wrapped):
-            hosts = wrapped
+    hosts = _wrapped(ours | behind, document, registry, mirrors, is_shared=existing.is_shared)
     # an existing file with an IPv6 address in a dotted key was written for containerd 1.x
     was_dotted = _has_ipv6(behind) and not BRACKETS.search((existing.content or b"").decode())
     if was_dotted and not mirrors.is_surely_2:
@@ -276,6 +270,15 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
     if mirrors.containerd < 2 and _has_ipv6(ours):
         return _with_dotted_keys(document, hosts, hosts.keys() - behind.keys())
     return tomli_w.dumps({**document, "host": hosts})
+
+
+def _wrapped(hosts: Hosts, server: Mapping[str, Any], registry: Registry, mirrors: Mirrors, is_shared: bool) -> Hosts:
+    """Return the hosts wrapped by the mirror, or unchanged if it could not bridge an outage of this registry."""
+    if not mirrors.upstream or is_local(registry.host) or registry.host == DOCTOR_REGISTRY:
+        return hosts
+    wrapped = with_entries(hosts, server, None if registry.host == DEFAULT or is_shared else registry.host)
+    # The server's copy must not bring the first IPv6 address, or containerd 1.x would ignore the whole file.
+    return wrapped if mirrors.is_surely_2 or _has_ipv6(hosts) or not _has_ipv6(wrapped) else hosts
 
 
 def _has_ipv6(urls: Collection[str]) -> bool:
