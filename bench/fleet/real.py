@@ -24,7 +24,7 @@ _MBIT = 125_000
 def _run_real(fleet: Fleet, rounds: int) -> None:
     names = [f"n{number}" for number in range(fleet.nodes)]
     case = Case(fleet.nodes, [fleet.layers_mb], uplink=int(fleet.uplink / _MBIT), links=int(fleet.sends / _MBIT))
-    with Lab(RELEASES["containerd-2.4"], names, immutable_tags="") as lab:
+    with Lab(RELEASES["containerd-2.4"], names) as lab:
         lab.heal()
         for number, node in enumerate(lab.nodes.values()):
             node.rykte.options = ("--zone", f"zone{number % fleet.zones}") if fleet.zones > 1 else ()
