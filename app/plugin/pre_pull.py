@@ -224,7 +224,9 @@ def wait_for_images(
             if is_final or (state.total and not is_pulling and clock() - changed_at > _STALL_TIMEOUT_S):
                 raise click.ClickException("some nodes did not get the images, for the reasons above")
         pause_s = max(_MIN_POLL_INTERVAL_S, clock() - polled_at)  # a list of thousands of pods is expensive
-    raise click.ClickException(f"some nodes still lack the images after {timeout_s:g} s: give a longer --timeout")
+    raise click.ClickException(
+        f"some nodes still lack the images after {timeout_s:g} s: fix any errors above, or give a longer --timeout"
+    )
 
 
 def _poll(namespace: _Namespace, name: str, uid: str, nodes: Collection[str], sleepers: Sleepers) -> PrePullState:
