@@ -75,7 +75,7 @@ def _navigation(root: Path) -> list[dict[str, object]]:
     unlisted = set(index.parent.rglob("*.md")) - {index}
     for section in index.read_text().split("\n## ")[1:]:
         links = re.findall(r"^(?:-|\d+\.) \[(.+?)\]\((.+?)\)", section, re.MULTILINE)
-        pages = {title: (index.parent / path).resolve() for title, path in links}
+        pages = {title.replace("`", ""): (index.parent / path).resolve() for title, path in links}
         unlisted -= set(pages.values())
         navigation.append({section.partition("\n")[0]: [{k: str(v.relative_to(root))} for k, v in pages.items()]})
     if unlisted:
