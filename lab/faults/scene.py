@@ -56,6 +56,10 @@ class Scene:
             for name in HOLDERS:  # they would still expect the speed of earlier rows
                 self.lab.nodes[name].rykte.process.stop()
             self.lab.upstream.namespace.slow_down(registry_megabit_per_s)
+            # The oldest mirror keeps the measured speed, so it must not be a holder whose link the row fills. If all
+            # its replies came too late, the deadline would assume a fast registry, and send a layer there.
+            if others := HOLDERS[len(self.holders) :]:
+                self.lab.start_mirrors(*others)
         self.lab.start_mirrors(*HOLDERS)
         self.lab.upstream.push(self.image, self._repository, "v1")
         for holder in self.holders:
