@@ -4,6 +4,8 @@ All credentials come from the keys of the key file (`--key-file`), which all nod
 
 - containerd sends a token, the same on all nodes. `rykte mirror add` writes it into hosts.toml. Other
   clients send the same token as a password (RFC 7617).
+- If containerd logs in at the mirror, it sends a *login token* for the rest of that pull. A login token names its node,
+  its client and its end, so it is of little use to a thief.
 - A mirror signs each request to another mirror. The signature covers the address that the request goes to and the time,
   so an attacker that receives the request can't send it to another node, or keep it for later.
 - The response to a signed request carries a proof. It covers the request's signature, and everything that the
@@ -13,6 +15,7 @@ All credentials come from the keys of the key file (`--key-file`), which all nod
 import base64
 import hashlib
 import hmac
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -43,6 +46,9 @@ PROOF = "Rykte-Proof"
 #: Maximum difference between the clocks of two mirrors. An attacker can repeat a recorded request for this time.
 CLOCK_TOLERANCE_S = 300
 
+#: How long a login token is valid. It must outlast the longest pull, since containerd logs in only once in each.
+LOGIN_TOKEN_TTL_S = 6 * 3600
+
 #: Header fields that signatures and proofs cover.
 _SIGNED = (CONTENT_DIGEST,)
 _SIGNED_RESPONSE_HEADERS = (
@@ -51,6 +57,7 @@ _SIGNED_RESPONSE_HEADERS = (
 )
 _SCHEME = "Rykte"
 _TIME_DIGITS = 12
+_LOGIN_TOKEN = re.compile(r"Bearer rykte-login\.(?P<ticket>\w+)\.(?P<expires_at>\d{1,12})\.(?P<mac>\w*)", re.ASCII)
 #: Minimum time between two log lines, so that a flood of refused requests does not fill the log.
 _LOG_INTERVAL_S = 1.0
 
@@ -81,6 +88,12 @@ def password(key: bytes) -> str:
 def containerd_token(key: bytes) -> str:
     """Return the `Authorization` header that containerd sends. It is made from this HTTP key."""
     return f"Bearer {password(key)}"
+
+
+def ticket_of(authorization: str) -> str:
+    """Return the ticket's ID if this header has a login token, and otherwise "". It does not verify the token."""
+    token = _LOGIN_TOKEN.fullmatch(authorization)
+    return token["ticket"] if token else ""
 
 
 def content_digest(body: bytes) -> str:
@@ -145,6 +158,23 @@ class Access:
             return False
         return self.is_containerd(f"Bearer {login.partition(':')[2]}")
 
+    def login_token(self, node: str, client: str, ticket_id: str) -> str:
+        """Return a token that this node accepts from the address `client`, for `LOGIN_TOKEN_TTL_S`.
+
+        The node need not remember it, so the rest of a pull works even if the mirror restarts.
+        """
+        expires_at = str(int(self._clock()) + LOGIN_TOKEN_TTL_S)
+        mac = _mac(self._keys[0], "login", node, client, ticket_id, expires_at) if self._keys else ""
+        return f"rykte-login.{ticket_id}.{expires_at}.{mac}"
+
+    def has_login_token(self, authorization: str, node: str, client: str) -> bool:
+        """Return whether this header has a login token that is valid now, at this node, and from this address."""
+        token = _LOGIN_TOKEN.fullmatch(authorization)
+        if token is None or int(token["expires_at"]) <= self._clock():
+            return False
+        fields = node, client, token["ticket"], token["expires_at"]
+        return any(_equal(token["mac"], _mac(key, "login", *fields)) for key in self._keys)
+
     def signer(self, environ: Mapping[str, Any], own_address: Callable[[], str]) -> bytes:
         """Return the key that another mirror's request is signed with. Raises `Denied`.
 
@@ -187,6 +217,7 @@ class AccessLayer:
     metrics: Metrics
     clock: Callable[[], float]  # monotonic
     own_address: Callable[[], str]  # see `Access.signer`
+    node_name: str  # unlike the address, it stays the same when the mirror's pod is replaced
     is_open: bool
     _next_line: float = field(default=0.0, init=False)
     _unreported: int = field(default=0, init=False)
@@ -202,15 +233,14 @@ class AccessLayer:
 
     def admits(self, environ: Mapping[str, Any]) -> bool:
         """Return whether a request with this environment would be served."""
-        needs_no_signature = self.is_open or self.access.has_token(environ.get("HTTP_AUTHORIZATION", ""))
         with suppress(Denied):
-            return needs_no_signature or bool(self.access.signer(environ, self.own_address))
+            return self.is_open or self._is_client(environ) or bool(self.access.signer(environ, self.own_address))
         return False
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
         authorization = environ.get("HTTP_AUTHORIZATION", "")
         key = b""
-        if self.access.has_token(authorization):
+        if self._is_client(environ):
             environ.pop(_FORWARDED_BY, None)
         elif authorization or not self.is_open:
             try:
@@ -223,6 +253,16 @@ class AccessLayer:
                     return ()
         environ[ADMITTED] = True
         return self.app(environ, partial(_prove, key, authorization, start_response) if key else start_response)
+
+    def _is_client(self, environ: Mapping[str, Any]) -> bool:
+        authorization = environ.get("HTTP_AUTHORIZATION", "")
+        if self.access.has_token(authorization):
+            return True
+        return self.access.has_login_token(authorization, self.node_name, environ.get("REMOTE_ADDR", ""))
+
+    def login_token(self, client: str, ticket_id: str) -> str:
+        """Return the token for a client that has logged in; see `Access.login_token`."""
+        return self.access.login_token(self.node_name, client, ticket_id)
 
 
 def _challenge(environ: Mapping[str, Any]) -> list[tuple[str, str]]:

@@ -3,15 +3,19 @@
 There are two reasons to send containerd away, and have it come back:
 
 - **The decision needs the pod's pull secret.** The mirror responds 401, and names itself as the token service.
-  containerd posts the secret there, or sends a GET if the pod has none. It then repeats its request with the token that
-  it has received: its usual one, followed by the ticket. A Basic challenge would not do, since the password would
-  replace the usual token for the rest of the pull.
+  containerd posts the secret there, or sends a GET if the pod has none. It then repeats its request with the login
+  token that it has received, which names the ticket. A Basic challenge would not do, since the pod's password would
+  replace containerd's token for the rest of the pull.
 - **The decision takes long.** From 2.3 on, containerd waits only 30 s for a response. So the mirror redirects the
   request to the same entry, with the ticket in the query. That is the only redirect that containerd follows.
+
+A tenant can read the URL of a failed request in their pod's events, and their own registry can send containerd to any
+URL for a login. So a ticket's ID opens nothing, and the login also needs a password, which such an error hides.
 
 Sources: the token authentication of the distribution project, and containerd's `remotes/docker/authorizer.go`.
 """
 
+import base64
 import hmac
 import json
 import secrets
@@ -26,6 +30,7 @@ from gevent import Greenlet
 from gevent.pool import Group
 from gevent.queue import Empty, Queue
 
+from app.access.access import AccessLayer, ticket_of
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
 from app.source import Query
@@ -38,8 +43,6 @@ RETURN_TIMEOUT_S = 5.0
 #: counts as none: a proxy may respond 502 to a header above 8 KB, and a tenant could fake an outage with that.
 MAX_SECRET_BYTES = 6000
 _LOGIN_PATH = "/login/"
-_SEPARATOR = ".ticket-"
-_TICKET = "rykte.ticket"  # in WSGI's environment
 _PROXY_HEADERS = ("HTTP_VIA", "HTTP_FORWARDED", "HTTP_X_FORWARDED_FOR")
 
 
@@ -50,17 +53,30 @@ class Ticket:
     id: str
     query: Query
     client: str  # containerd's address
-    token: str = field(repr=False)
+    authorization: str = field(repr=False)  # of the request
     mirror_address: str  # see `SecretSource`
     awaits_login: bool = False
+    _user_info: str = field(default_factory=lambda: f"rykte:{secrets.token_hex(16)}", repr=False)
     responses: "Queue[OciResponse]" = field(default_factory=Queue)
     logins: "Queue[PullSecret]" = field(default_factory=Queue)
 
     def ask_for_secret(self) -> PullSecret:
-        challenge = f'Bearer realm="http://{self.mirror_address}{_LOGIN_PATH}{self.id}",service="rykte"'
+        # Go sends a URL's password as Basic authentication, and prints `***` for it if the request fails.
+        realm = f"http://{self._user_info}@{self.mirror_address}{_LOGIN_PATH}{self.id}"
+        challenge = f'Bearer realm="{realm}",service="rykte"'
         self.awaits_login = True
         self.responses.put(OciResponse("401 Unauthorized", [("WWW-Authenticate", challenge), ("Content-Length", "0")]))
         return self.logins.get()
+
+    def accepts_login(self, client: str, authorization: str) -> bool:
+        """Return whether a login comes from the pull that was challenged.
+
+        Newer containerds send the headers of hosts.toml to the token service too, and so send their token instead of
+        the password.
+        """
+        basic = f"Basic {base64.b64encode(self._user_info.encode()).decode()}"
+        is_known = any(hmac.compare_digest(authorization.encode(), it.encode()) for it in (basic, self.authorization))
+        return self.awaits_login and client == self.client and bool(authorization) and is_known
 
 
 class Tickets:
@@ -100,14 +116,15 @@ class Tickets:
     def is_login(self, environ: Mapping[str, Any]) -> bool:
         """Return whether containerd comes with this request for its token. Each ticket allows that once."""
         away = self._away.get(environ["PATH_INFO"].removeprefix(_LOGIN_PATH))
-        return away is not None and away[0].awaits_login and away[0].client == environ["REMOTE_ADDR"]
+        return away is not None and away[0].accepts_login(environ["REMOTE_ADDR"], environ.get("HTTP_AUTHORIZATION", ""))
 
-    def log_in(self, environ: Mapping[str, Any]) -> OciResponse:
-        """Pass the secret to the waiting decision, and return the token. Call this only if `is_login`."""
+    def log_in(self, environ: Mapping[str, Any], access_layer: AccessLayer) -> OciResponse:
+        """Pass the secret to the waiting decision, and return a login token. Call this only if `is_login`."""
         ticket, _, _ = self._away[environ["PATH_INFO"].removeprefix(_LOGIN_PATH)]
         ticket.awaits_login = False
         ticket.logins.put(self._read_secret(environ))
-        token = f"{ticket.token}{_SEPARATOR}{ticket.id}"
+        token = access_layer.login_token(ticket.client, ticket.id)
+        # With `expires_in`, containerd would log in again after that time, and the ticket would be gone.
         body = json.dumps({"token": token, "access_token": token}).encode()
         headers = [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
         # An open connection would keep the bytes of its last request, and so the secret.
@@ -124,16 +141,18 @@ class Tickets:
     def _begin(
         self, query: Query, environ: Mapping[str, Any], decide: Callable[[Ticket], OciResponse]
     ) -> "tuple[Ticket, Greenlet[..., None]]":
-        scheme, _, token = environ.get("HTTP_AUTHORIZATION", "Bearer").partition(" ")
-        # containerd logs in only once in a pull. If its token has a ticket already, a 401 would only fail the request.
-        can_log_in = query.containerd_major is not None and scheme == "Bearer" and _TICKET not in environ
+        authorization = environ.get("HTTP_AUTHORIZATION", "")
+        is_containerd = query.containerd_major is not None and authorization.partition(" ")[0] in ("", "Bearer")
+        # containerd logs in only once in a pull. If it has a login token already, a 401 would only fail the request.
+        can_log_in = is_containerd and not ticket_of(authorization)
         is_direct = not any(name in environ for name in _PROXY_HEADERS)
         address = environ.get("HTTP_HOST", "") if can_log_in and is_direct else ""
-        ticket = Ticket(secrets.token_hex(16), query, environ["REMOTE_ADDR"], token, address)
+        ticket = Ticket(secrets.token_hex(16), query, environ["REMOTE_ADDR"], authorization, address)
         return ticket, self._greenlets.spawn(lambda: ticket.responses.put(decide(ticket)))
 
     def _resume(self, query: Query, environ: Mapping[str, Any]) -> "tuple[Ticket, Greenlet[..., None]] | None":
-        ticket_id = dict(parse_qsl(environ["QUERY_STRING"])).get("ticket") or environ.get(_TICKET, "")
+        parameters = dict(parse_qsl(environ["QUERY_STRING"]))
+        ticket_id = parameters.get("ticket") or ticket_of(environ.get("HTTP_AUTHORIZATION", ""))
         if ticket_id not in self._away or self._away[ticket_id][0].query != query:
             return None
         ticket, decision, timer = self._away.pop(ticket_id)
@@ -144,12 +163,3 @@ class Tickets:
         gevent.sleep(self._return_timeout_s)
         if away := self._away.pop(ticket_id, None):
             away[1].kill()
-
-
-def split_token(environ: Mapping[str, Any]) -> dict[str, str]:
-    """Return the changes to the environment that take the ticket out of containerd's token, if it has one.
-
-    This needs no state, so the rest of a pull works even if the mirror restarts.
-    """
-    token, separator, ticket_id = environ.get("HTTP_AUTHORIZATION", "").partition(_SEPARATOR)
-    return {"HTTP_AUTHORIZATION": token, _TICKET: ticket_id} if separator else {}

@@ -118,6 +118,11 @@ class Namespace:
         """Drop the TCP packets that this host sends to its own port."""
         self._iptables("-A", "INPUT", "-i", "lo", "-p", "tcp", "--dport", str(port), "-j", "DROP")
 
+    def reset_local(self, text: str) -> None:
+        """Reset each TCP connection within this host as soon as it sends this text."""
+        match = ("-i", "lo", "-p", "tcp", "-m", "string", "--algo", "bm", "--string", text)
+        self._iptables("-A", "INPUT", *match, "-j", "REJECT", "--reject-with", "tcp-reset")
+
     def swallow_large(self, address: str) -> None:
         """Drop packets from this address that are larger than an overlay's MTU."""
         self._iptables("-A", "INPUT", "-s", address, "-m", "length", "--length", "1356:65535", "-j", "DROP")
@@ -137,7 +142,7 @@ class Namespace:
         _ip(self.name, "link set eth0 down")
 
     def mend(self) -> None:
-        """Undo `cut`, each `swallow`, `redirect`, `queue_packets` and `unplug`. Does nothing if nothing is broken."""
+        """Undo `cut`, each `swallow`, `reset_local`, `redirect`, `queue_packets` and `unplug`, if there was any."""
         if self._is_broken:
             self._iptables("-F", "INPUT")
             self._iptables("-F", "OUTPUT")

@@ -287,7 +287,7 @@ def _secret(_environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
     return [b"secret"]
 
 
-_GATE = AccessLayer(_ACCESS, _secret, Metrics(), float, str, is_open=False)
+_GATE = AccessLayer(_ACCESS, _secret, Metrics(), float, str, "node", is_open=False)
 
 
 def documents(data: bytes) -> None:

@@ -87,7 +87,7 @@ def _credentials() -> Examples:
         "REMOTE_ADDR": "::1",
     }
     responses = []
-    layer = access.AccessLayer(signer, respond, Metrics(), lambda: 0, lambda: _HOST, is_open=False)
+    layer = access.AccessLayer(signer, respond, Metrics(), lambda: 0, lambda: _HOST, "node", is_open=False)
     layer(request, lambda status, headers: responses.append((status, dict(headers))))
     yield "response with its proof", responses[0]
 

@@ -35,7 +35,7 @@ def main() -> None:
     access, metrics = Access(read_http_keys(Path(sys.argv[2])), time.time), Metrics()
 
     def app(environ: dict[str, Any], start_response: Any) -> Any:
-        return AccessLayer(access, _respond, metrics, time.monotonic, lambda: environ["HTTP_HOST"], is_open=False)(
+        return AccessLayer(access, _respond, metrics, time.monotonic, lambda: environ["HTTP_HOST"], "hostile", False)(
             environ, start_response
         )
 

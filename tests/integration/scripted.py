@@ -18,7 +18,7 @@ from typing import Any, Self
 
 import gevent
 from gevent.event import Event
-from gevent.pywsgi import WSGIServer
+from gevent.pywsgi import WSGIHandler, WSGIServer
 
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
@@ -56,8 +56,10 @@ class Received:
     client: str
     method: str
     path: str
+    query: str
     headers: dict[str, str]
     body: bytes
+    tls: str  # the version, the cipher and the client's certificate; empty for plain HTTP
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,14 +87,18 @@ class ScriptedRegistry:
         self.single_faults: dict[str, int] = {}
         #: The status for all requests with this `Authorization`, which is empty if they have none.
         self.login_faults: dict[str, int] = {}
-        #: Like a gateway, it responds 502 to requests that lack one of these header fields, named as in WSGI.
-        self.needed_headers: set[str] = set()
+        #: The URL of its token service, if that is not its own.
+        self.realm = ""
+        #: Called for each request, which waits meanwhile.
+        self.on_request: Callable[[Received], object] = lambda _: None
         self._lab = lab
         self._contents: dict[str, _Reply] = {}
         self._tls = {}
         if certificate is not None:
             context = self._tls["ssl_context"] = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(lab.directory / f"{certificate}.crt", lab.directory / f"{certificate}.key")
+            context.verify_mode = ssl.CERT_OPTIONAL  # a client may show the certificate `UNTRUSTED`
+            context.load_verify_locations(lab.directory / f"{UNTRUSTED}.crt")
 
     def __enter__(self) -> Self:
         with self._lab.upstream.namespace.entered():
@@ -133,10 +139,11 @@ class ScriptedRegistry:
         self._contents[f"/v2/{place}/{digest}"] = _Reply(200, headers, body)
 
     def _serve(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
-        headers = {name: value for name, value in environ.items() if name.startswith("HTTP_")}
-        body = environ["wsgi.input"].read()
-        request = Received(environ["REMOTE_ADDR"], environ["REQUEST_METHOD"], environ["PATH_INFO"], headers, body)
+        headers = {name: value for name, value in environ.items() if name.startswith(("HTTP_", "CONTENT_"))}
+        head = (environ[name] for name in ("REMOTE_ADDR", "REQUEST_METHOD", "PATH_INFO", "QUERY_STRING"))
+        request = Received(*head, headers, environ["wsgi.input"].read(), environ["tls"])
         self.received.append(request)
+        self.on_request(request)
         reply = self._reply(request)
         if reply.status == HANG:
             Event().wait()
@@ -146,8 +153,6 @@ class ScriptedRegistry:
 
     def _reply(self, request: Received) -> _Reply:
         path, given = request.path, request.headers.get("HTTP_AUTHORIZATION", "")
-        if path.startswith("/v2/") and not self.needed_headers <= request.headers.keys():
-            return _Reply(502)
         if given in self.login_faults:
             return _Reply(self.login_faults[given])
         if path.startswith("/token"):
@@ -159,7 +164,7 @@ class ScriptedRegistry:
         if "basic" in path and given != basic(LOGIN):
             return _Reply(401, {"WWW-Authenticate": 'Basic realm="test"'})
         if "basic" not in path and not given.startswith(MEMBER if "private" in path else "Bearer "):
-            realm = f"{'https' if self._tls else 'http'}://{self.name}/token/{path.split('/')[2]}"
+            realm = self.realm or f"{'https' if self._tls else 'http'}://{self.name}/token/{path.split('/')[2]}"
             error = ',error="insufficient_scope"' if given else ""
             return _Reply(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'})
         return self._fault(path) or self._contents.get(path, _Reply(404))
@@ -172,7 +177,16 @@ class ScriptedRegistry:
         return None
 
 
+class _TlsHandler(WSGIHandler):
+    def get_environ(self) -> dict[str, Any]:
+        is_tls = isinstance(self.socket, ssl.SSLSocket)
+        tls = f"{self.socket.cipher()}, client certificate {self.socket.getpeercert()}" if is_tls else ""
+        return super().get_environ() | {"tls": tls}
+
+
 class _QuietServer(WSGIServer):
+    handler_class = _TlsHandler
+
     def wrap_socket_and_handle(self, client_socket: Any, address: Any) -> None:
         try:
             super().wrap_socket_and_handle(client_socket, address)

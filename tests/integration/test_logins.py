@@ -1,5 +1,6 @@
 """Checks with the pod's pull secret: which image a pod gets from a registry with a login, and where its secret goes."""
 
+import re
 import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from tests.integration.scripted import (
     STALE,
     TRUSTED,
     UNTRUSTED,
+    Received,
     ScriptedRegistry,
     at_once,
     attempt,
@@ -34,6 +36,7 @@ from tests.integration.scripted import (
     move_tag,
     start_pod,
 )
+from tests.integration.test_tags import wait_until_known
 
 WRONG = "puller:revoked-password"
 _TOKEN_FALLBACK, _BASIC_FALLBACK = f"private-{STALE}", f"basic-{STALE}"
@@ -159,6 +162,56 @@ def test_the_limits_of_a_proof(shared_lab: Lab) -> None:
         time.sleep(MIN_OUTAGE_S)
         gevent.spawn_later(3, registry.login_faults.clear)
         assert words[attempt(node, name).image_id] == "new"
+
+
+# -- what a login at the mirror is good for -------------------------------------
+
+
+@pytest.mark.parametrize("login", ["", WRONG])
+def test_a_pods_error_opens_no_login(shared_lab: Lab, release: Release, login: str) -> None:
+    """A tenant whose login at the mirror has failed on its way gets no token by the URL in their pod's error."""
+    holder, node = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry, ScriptedRegistry(shared_lab) as thief:
+        name, _ = move_tag(registry, "private", holder, node)
+        # A 404 for the pull's own requests, so that the pod shows the error of the login.
+        registry.login_faults[""] = 404
+        registry.on_request = lambda request: "/rykte-check-" in request.path and registry.login_faults.clear()
+        node.namespace.reset_local(" /login/")
+        try:
+            error = attempt(node, name, login).message
+        finally:
+            node.namespace.mend()
+        shown = error if release.config_version() == 2 else node.containerd.process.log.read_text()
+        thief.realm = re.findall(r"http://[^\"]*/login/\w+", shown)[-1]
+        refusal = attempt(node, thief.push("public")[0], login).message
+    assert "401" in refusal
+    assert "rykte" not in str([each.headers.get("HTTP_AUTHORIZATION") for each in thief.received])
+
+
+def test_a_restart_after_a_login(shared_lab: Lab, release: Release) -> None:
+    """The pull still gets its layers from a peer, although 1.x now sends the login token instead of its own."""
+    holder, node = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        name, words = move_tag(registry, "private", holder, node)
+        _, image = registry.push("private", "old")
+        registry.single_faults |= _ONE_503
+        registry.faults["/blobs/"] = 503
+        requests: list[Received] = []
+        # The pull asks for the tag before the login and after it. Only a check of containerd 2 asks for it in between.
+        expected_requests = 2 if release.config_version() == 2 else 3
+
+        def restart(request: Received) -> None:
+            if request.headers.get("HTTP_AUTHORIZATION") == MEMBER and request.path.endswith("/main"):
+                requests.append(request)
+                if len(requests) == expected_requests:
+                    node.rykte.stop()
+                    shared_lab.start_mirrors(node.name)
+                    wait_until_known(node, holder, *image.digests)
+
+        registry.on_request = restart
+        with sniffing(node, LOGIN) as interfaces:
+            assert words[attempt(node, name).image_id] == "old"
+    assert (interfaces, len(requests)) == ({"lo"}, expected_requests)
 
 
 # -- where the secret goes ------------------------------------------------------

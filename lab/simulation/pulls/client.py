@@ -14,6 +14,7 @@
 
 import json
 import re
+from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -134,11 +135,7 @@ class HostClient:
                 break
         if status == 404:
             raise _RequestFailed(f"{self._name}: not found", status)
-        step = f"unexpected status from {method} request to {url}"
-        if self._host.release < (1, 7):
-            parts = urlsplit(url)
-            step = f"pulling from host {parts.netloc} failed with status code [{' '.join(parts.path.split('/')[-2:])}]"
-        raise _RequestFailed(f"{step}: {response.status_text}", status)
+        raise _RequestFailed(f"unexpected status from {method} request to {url}: {response.status_text}", status)
 
     def _log_in(self, entry: HostEntry, challenge: str) -> None:
         if realm := re.match('Bearer realm="([^"]*)"', challenge):
@@ -149,11 +146,14 @@ class HostClient:
             self._logins.add(entry)
 
     def _fetch_token(self, entry: HostEntry, realm: str) -> str:
+        user_info, _, place = realm.removeprefix("http://").partition("@")
+        realm = f"http://{place}"
+        fields = f"Authorization: Basic {b64encode(user_info.encode()).decode()}\r\n"
         if self._secret is Secret.NONE:
-            response = self._send(entry, "GET", realm, "")
+            response = self._send(entry, "GET", realm, fields)
         else:
             form = urlencode({"grant_type": "password", "username": registry.USER, "password": self._secret.value})
-            fields = f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(form)}\r\n"
+            fields += f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(form)}\r\n"
             response = self._send(entry, "POST", realm, fields, form)
         if response.status != 200:
             raise _RequestFailed(f"failed to authorize: unexpected status: {response.status}")

@@ -53,6 +53,7 @@ class Mirror:
             self.metrics,
             lambda: self._time,
             lambda: own_address,
+            "node",
             is_open=is_open,
         )
 

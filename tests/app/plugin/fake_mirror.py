@@ -64,7 +64,7 @@ class Registry:
     def close(self, key: bytes) -> None:
         """From now on, serve only clients with this key."""
         access = Access([key], time.time)
-        self.gate = AccessLayer(access, self._serve, Metrics(), float, lambda: self.url[7:], is_open=False)
+        self.gate = AccessLayer(access, self._serve, Metrics(), float, lambda: self.url[7:], "node", is_open=False)
 
     def _serve(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         reference = environ["PATH_INFO"].rpartition("/")[2]

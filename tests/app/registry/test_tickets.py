@@ -1,5 +1,6 @@
 """How the mirror gets a pod's secret from containerd, and keeps a request waiting."""
 
+import base64
 import gc
 import json
 from collections.abc import Callable, Iterator
@@ -13,10 +14,12 @@ from structlog.testing import capture_logs
 from werkzeug.test import create_environ
 from werkzeug.wrappers import Response
 
+from app.access.access import LOGIN_TOKEN_TTL_S, Access, AccessLayer, password
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
 from app.registry.tickets import MAX_SECRET_BYTES, Ticket, Tickets
 from app.source import Kind, Query
+from app.telemetry.metrics import Metrics
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
 from tests.app.registry.test_entries import IMAGE, TAG, TOKEN, Port
@@ -36,16 +39,19 @@ def environ_of(
     return environ | {"REMOTE_ADDR": client, "REMOTE_PORT": "1"}
 
 
-def realm_path(challenge: str) -> str:
-    assert challenge.startswith(f'Bearer realm="http://{MIRROR_ADDRESS}/')
-    return urlsplit(challenge.split('"')[1]).path
+def login_of(challenge: str) -> tuple[str, str]:
+    """Return the path and the `Authorization` header with which Go would follow a challenge."""
+    realm = urlsplit(challenge.split('"')[1])
+    user_info, _, address = realm.netloc.partition("@")
+    assert (realm.scheme, address) == ("http", MIRROR_ADDRESS)
+    return realm.path, f"Basic {base64.b64encode(user_info.encode()).decode()}"
 
 
 class LoginPort(Port):
     """The port of a node whose registry hangs for the secret in `FORM`, and refuses everybody else."""
 
-    def __init__(self, *, is_open: bool = False) -> None:
-        super().__init__(is_open=is_open)
+    def __init__(self, *, is_open: bool = False, node_name: str = "node") -> None:
+        super().__init__(is_open=is_open, node_name=node_name)
         self.upstream.result = CheckResult.DENIES
         self.upstream.logins["hunter2"] = CheckResult.SILENT
         self._token = {} if is_open else TOKEN
@@ -53,16 +59,18 @@ class LoginPort(Port):
     def send(self, path: str, *args: Any, **more: Any) -> Response:
         return Response.from_app(self.layer, environ_of(path, *args, **more), buffered=True)
 
-    def challenge(self) -> str:
-        """Request the tag, and return the path at which the mirror wants the secret."""
+    def challenge(self) -> tuple[str, str]:
+        """Request the tag, and return the path at which the mirror wants the secret, and the login's credential."""
         response = self.send(TAG_PATH, **self._token)
         assert response.status_code == 401
-        return realm_path(response.headers["WWW-Authenticate"])
+        return login_of(response.headers["WWW-Authenticate"])
 
     def log_in(self, form: bytes = FORM) -> str:
         """Follow a challenge, and return the `Authorization` header for the rest of the pull."""
-        response = self.send(self.challenge(), "POST" if form else "GET", form)
+        path, credential = self.challenge()
+        response = self.send(path, "POST" if form else "GET", form, Authorization=credential)
         assert response.headers["Connection"] == "close"
+        assert set(json.loads(response.data)) == {"token", "access_token"}
         return "Bearer " + json.loads(response.data)["access_token" if form else "token"]
 
 
@@ -94,11 +102,42 @@ def test_a_login(make: Make, is_open: bool) -> None:
 
 
 def test_a_ticket_allows_one_login_from_its_client(make: Make) -> None:
-    """The response has containerd's token, so neither a guess, nor another address, nor a repetition may get it."""
+    """The response has a token, so neither a guess, nor another address, nor a repetition may get it."""
     port = make()
-    path = port.challenge()
+    path, credential = port.challenge()
     logins = [(f"/login/{'0' * 32}", "127.0.0.1"), (path, "10.0.0.9"), (path, "127.0.0.1"), (path, "127.0.0.1")]
-    assert [port.send(to, "POST", FORM, client).status_code for to, client in logins] == [401, 401, 200, 401]
+    responses = [port.send(to, "POST", FORM, client, Authorization=credential) for to, client in logins]
+    assert [each.status_code for each in responses] == [401, 401, 200, 401]
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_a_url_allows_no_login(make: Make, method: str) -> None:
+    """A pod's error shows the ticket, and the login's URL without its password. containerd's token does allow one."""
+    port = make()
+    path, _ = port.challenge()
+    hidden = "Basic " + base64.b64encode(b"rykte:***").decode()
+    attempts = [{}, {"Authorization": ""}, {"Authorization": hidden}, {"Authorization": "Bearer \xe9"}, TOKEN]
+    assert [port.send(path, method, **each).status_code for each in attempts] == [401, 401, 401, 401, 200]
+
+
+def test_a_login_token_is_worth_little(make: Make) -> None:
+    """It does not reveal the token of all nodes, and opens nothing from another address, at another node, or later."""
+    port = make()
+    token = port.log_in()
+
+    def status(at: LoginPort, client: str = "127.0.0.1") -> int:
+        response = at.send(BLOB_PATH, client=client, Authorization=token)
+        assert at.layer.admits(environ_of(BLOB_PATH, client=client, Authorization=token)) == (
+            response.status_code == 200
+        )
+        return response.status_code
+
+    assert password(b"key").removeprefix("rykte_") not in token
+    assert [status(port), status(port, "10.0.0.9"), status(make(node_name="other"))] == [200, 401, 401]
+    port.clock.now += LOGIN_TOKEN_TTL_S - 3600
+    assert status(port) == 200
+    port.clock.now += 3600
+    assert status(port) == 401
 
 
 def test_a_ticket_belongs_to_one_request(make: Make) -> None:
@@ -109,11 +148,14 @@ def test_a_ticket_belongs_to_one_request(make: Make) -> None:
     assert [port.send(path, Authorization=token).status_code for path in paths] == [404, 200, 404]
 
 
-def test_a_ticket_is_no_credential(make: Make) -> None:
-    """It is refused behind a wrong token."""
+@pytest.mark.parametrize("part", [1, 2, 3], ids=["ticket", "end", "signature"])
+def test_a_login_token_can_not_be_changed(make: Make, part: int) -> None:
+    """It is refused if one of its parts is longer or missing."""
     port = make()
-    token = port.log_in().replace(TOKEN["Authorization"], "Bearer wrong")
-    assert port.send(TAG_PATH, Authorization=token).status_code == 401
+    parts = port.log_in().split(".")
+    for changed in parts[part] + "1", "":
+        token = ".".join([*parts[:part], changed, *parts[part + 1 :]])
+        assert port.send(TAG_PATH, Authorization=token).status_code == 401
 
 
 @pytest.mark.parametrize("is_open", [False, True])
@@ -156,7 +198,8 @@ def test_no_secret_outlives_its_request(make: Make) -> None:
 
 def post_secret(tickets: Tickets, form: bytes, decide: Callable[[Ticket], OciResponse]) -> None:
     challenge = dict(tickets.respond(QUERY, environ_of(TAG_PATH), decide).headers)["WWW-Authenticate"]
-    tickets.log_in(environ_of(realm_path(challenge), "POST", form))
+    access_layer = AccessLayer(Access((), float), Response(), Metrics(), float, str, "node", is_open=True)
+    tickets.log_in(environ_of(login_of(challenge)[0], "POST", form), access_layer)
 
 
 def test_which_secrets_are_the_same() -> None:
@@ -201,10 +244,10 @@ def test_a_long_decision() -> None:
 
     path = TAG_PATH
     for _ in range(3):
-        location = dict(tickets.respond(QUERY, environ_of(path), decide).headers)["Location"]
+        location = dict(tickets.respond(QUERY, environ_of(path, **TOKEN), decide).headers)["Location"]
         path = TAG_PATH.partition("?")[0] + location
     assert path == f"{TAG_PATH}&ticket={runs[0]}"
-    assert not tickets.is_login(environ_of(f"/login/{runs[0]}"))
+    assert not tickets.is_login(environ_of(f"/login/{runs[0]}", **TOKEN))
     is_due.set()
     gevent.idle()
     assert (tickets.respond(QUERY, environ_of(path), decide), len(runs)) == (DONE, 1)
