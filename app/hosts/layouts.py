@@ -15,8 +15,9 @@ from app.oci.key import api_host
 Hosts: TypeAlias = Mapping[str, Mapping[str, Any]]
 
 #: The `dial_timeout` of the server's copy. Without it, a registry that drops packets would cost each pull 30 s more. It
-#: covers one lost SYN, which is repeated after 1 s. A slower connection still works, since `server` has no such limit.
-_COPY_DIAL_TIMEOUT = "1500ms"
+#: includes the look-up, which takes 5 s if the first name server is dead. With a shorter limit, each request to a
+#: healthy registry would then fail at first, and cause a check. A still slower connection works by `server`.
+_COPY_DIAL_TIMEOUT = "7s"
 _RESOLVES = ("pull", "resolve")
 #: The options that don't change how containerd talks to a host.
 _NEUTRAL = {"server", "host", "capabilities", "dial_timeout"}

@@ -34,14 +34,16 @@ _STRICT = "public-strict"
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """One node finds the dead address first for the registry, and another one has it as its name server."""
-    with chart_lab(release, ("holder", "usual", "two-addresses", "slow-dns")) as lab:
+    """One node finds the dead address first for the registry, and two others have it as their name server."""
+    with chart_lab(release, ("holder", "usual", "two-addresses", "dead-dns", "slow-dns")) as lab:
         machine = lab.upstream.namespace
         run("ip", "-n", machine.name, "address", "add", f"{_DEAD}/24", "dev", "eth0")
         machine.swallow("udp", 53)
         for node, name, text in (
             ("two-addresses", "hosts", f"{_DEAD} {HOST}\n{(lab.directory / 'hosts').read_text()}"),
-            ("slow-dns", "resolv.conf", f"nameserver {_DEAD}\nsearch .\noptions timeout:2 attempts:1\n"),
+            ("dead-dns", "resolv.conf", f"nameserver {_DEAD}\nsearch .\noptions attempts:1\n"),
+            ("dead-dns", "nsswitch.conf", "hosts: dns files\n"),
+            ("slow-dns", "resolv.conf", f"nameserver {_DEAD}\nsearch .\noptions timeout:8 attempts:1\n"),
             ("slow-dns", "nsswitch.conf", "hosts: dns files\n"),
         ):
             file = lab.directory / node / name
@@ -57,7 +59,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 @pytest.mark.containerd("containerd-1.7", "containerd-2.4")
 def test_slow_and_silent_registries(shared_lab: Lab, release: Release) -> None:
     """A slow registry still resolves its tags and refuses strangers, while a peer's image bridges a silent one."""
-    scenarios = [a_dead_address, a_dead_address_and_no_secret, a_slow_name_server, dropped_packets]
+    scenarios = [a_dead_address, a_dead_address_and_no_secret, a_dead_name_server, a_slow_name_server]
+    scenarios += [dropped_packets]
     if release.label == "containerd-2.4":  # before 2.3, the pod's own request would wait for ever
         scenarios += [a_hang, a_hang_behind_the_login, a_long_sync, a_long_sync_of_a_strict_repository]
 
@@ -88,6 +91,13 @@ def a_dead_address(lab: Lab, registry: ScriptedRegistry) -> None:
 
 def a_dead_address_and_no_secret(lab: Lab, registry: ScriptedRegistry) -> None:
     assert Workload(lab, registry, "two-addresses").start("") == "error"
+
+
+def a_dead_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
+    """The lookup takes the resolver's usual 5 s. That is no failure, so no check repeats the request."""
+    assert Workload(lab, registry, "dead-dns").start(LOGIN) == "new"
+    own = [each for each in registry.received if each.client == lab.nodes["dead-dns"].namespace.address]
+    assert [each.headers.get("HTTP_AUTHORIZATION") for each in own if each.method == "HEAD"] == [None, MEMBER]
 
 
 def a_slow_name_server(lab: Lab, registry: ScriptedRegistry) -> None:

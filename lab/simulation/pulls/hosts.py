@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from app.config.values import seconds
 from app.hosts.files import HostsFiles
 from app.hosts.plan import Mirrors, Registry
 from lab.simulation.pulls import registry
@@ -55,5 +56,5 @@ def _entry(url: str, table: Mapping[str, Any]) -> HostEntry:
         url if table.get("override_path") else f"{url.removesuffix('/v2')}/v2",
         "resolve" in table.get("capabilities", ["resolve"]),
         "".join(f"{name}: {value}\r\n" for name, value in table.get("header", {}).items()),
-        int(table["dial_timeout"].removesuffix("ms")) / 1000 if "dial_timeout" in table else None,
+        seconds(table["dial_timeout"]) if "dial_timeout" in table else None,
     )

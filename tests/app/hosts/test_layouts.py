@@ -52,7 +52,7 @@ def test_layouts(registry: str | None, server: dict[str, Any], others: dict[str,
 def test_a_registry_with_options(option: dict[str, Any]) -> None:
     """The copy of the server has them too, and a short timeout for connecting."""
     hosts = with_entries({MIRROR: OWN}, {"server": REGISTRY, **option}, "a.test")
-    assert hosts == {MIRROR: OWN, REGISTRY: {"capabilities": BOTH, "dial_timeout": "1500ms", **option}, LAST: OWN}
+    assert hosts == {MIRROR: OWN, REGISTRY: {"capabilities": BOTH, "dial_timeout": "7s", **option}, LAST: OWN}
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ def test_the_file_for_docker_hub() -> None:
         '    "pull",',
         '    "resolve",',
         "]",
-        'dial_timeout = "1500ms"',
+        'dial_timeout = "7s"',
         "",
         '[host."http://127.0.0.1:5000/last/v2"]',
         "capabilities = [",
