@@ -23,6 +23,7 @@ from app.hosts.plan import (
     later_directories,
     parse_mirror,
 )
+from app.hosts.routes import RegistryHeaders
 from app.oci.key import DOCTOR_REGISTRY, canonical
 
 # The characters that the name of a header field may have (RFC 9110, section 5.6.2).
@@ -108,7 +109,7 @@ _certs_dir_option = click.option(
     type=_FILE,
     metavar="FILE",
     help="containerd's configuration; by default config.toml beside --certs-dir. If its config_path has further"
-    " directories, their hosts and certificates are kept too.",
+    " directories, their hosts and certificates are kept too. Registry checks get its registry.headers.",
 )
 @click.option(
     "--key-file",
@@ -157,7 +158,7 @@ def add(
     `_default` for those registries. `--watch` covers directories that are added later.
     """
     containerd_config = containerd_config or certs_dir.parent / "config.toml"
-    later, is_surely_2 = _read_config(containerd_config, certs_dir)
+    later, is_surely_2, headers = _read_config(containerd_config, certs_dir)
     if watch:
         _watch(certs_dir, exchange_dir, containerd_config, *later, *filter(None, (header_file, key_file)))
     mistakes: list[str] = []
@@ -179,7 +180,7 @@ def add(
         # `rykte doctor` pulls from this registry to see whether containerd asks the mirror
         parsed.append(Registry(DOCTOR_REGISTRY, wanted.urls[0]))
     in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, a missing directory may exist on the node
-    files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()])
+    files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()], headers=headers)
     strict = _strict(strict_registries, prefixes)
     learned = _learned(files, exchange_dir) if exchange_dir and wanted.upstream and wanted.resolve_tags else None
     _report(
@@ -214,15 +215,16 @@ def _save_routes(directory: Path, certs_dir: Path, containerd_config: Path) -> N
         raise click.ClickException(problem) from error
 
 
-def _read_config(file: Path, certs_dir: Path) -> tuple[list[Path], bool]:
-    """Return the directories after `certs_dir` in containerd's `config_path`, and whether the file needs 2.x."""
-    from app.doctor.containerd import ContainerdSettings, Unreadable, read_configuration
+def _read_config(file: Path, certs_dir: Path) -> tuple[list[Path], bool, RegistryHeaders]:
+    """Return the directories after `certs_dir` in `config_path`, whether the file needs 2.x, and its headers."""
+    from app.doctor.containerd import ContainerdSettings, Unreadable, read_configuration, read_registry_headers
 
     try:
         config_path, version = ContainerdSettings.from_file(file).config_path, read_configuration(file).get("version")
     except Unreadable:  # containerd needs no file
         config_path = version = None
-    return later_directories(config_path, certs_dir), isinstance(version, int) and version >= 3
+    is_surely_2 = isinstance(version, int) and version >= 3
+    return later_directories(config_path, certs_dir), is_surely_2, read_registry_headers(file) or {}
 
 
 def _strict(texts: Sequence[str], prefixes: Sequence[str]) -> list[Registry]:

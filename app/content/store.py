@@ -216,9 +216,7 @@ class ContentStore:
         """Let containerd pull an image, and return its error; see `ContainerdApi.try_pull`."""
         return ""
 
-    def try_resolve(
-        self, _name: str, _timeout_s: float, _secret: PullSecret | None, _host_dir: str, _headers: Mapping[str, str], /
-    ) -> str:
+    def try_resolve(self, _name: str, _timeout_s: float, _secret: PullSecret | None, _host_dir: str, /) -> str:
         """Let containerd resolve a name, and return its error; see `ContainerdApi.try_resolve`."""
         return ""
 

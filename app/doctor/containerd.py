@@ -14,7 +14,7 @@ from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
 from app.hosts.files import read_routes
 from app.hosts.plan import DEFAULT_CONFIG_PATH
-from app.hosts.routes import Routes
+from app.hosts.routes import RegistryHeaders, Routes
 from app.oci.key import InvalidName, parse_registry
 
 #: The plugin that has the settings: its names since version 3 of the configuration format, in version 2, and in
@@ -158,14 +158,19 @@ def find_certs_dir(config: Config) -> Path:
 
 def find_routes(certs_dir: Path, config_file: Path) -> Routes:
     """Return the routes as this process can read them."""
-    routes = Routes(str(certs_dir.absolute()), read_routes(certs_dir))
+    headers = read_registry_headers(config_file)
+    return Routes(str(certs_dir.absolute()), read_routes(certs_dir, headers or {}), knows_headers=headers is not None)
+
+
+def read_registry_headers(config_file: Path) -> RegistryHeaders | None:
+    """Return the `registry.headers` of containerd's configuration, or None if that can't be read."""
     try:
         plugins = read_configuration(config_file).get("plugins", {})
         tables = [plugins.get(name, {}).get("registry", {}).get("headers", {}) for name in reversed(_PLUGINS)]
-        return replace(routes, headers={name: ", ".join(values) for each in tables for name, values in each.items()})
+        return {name: list(map(str, values)) for each in tables for name, values in each.items()}
     except (Unreadable, AttributeError, TypeError, ValueError) as error:
         is_missing = isinstance(error.__cause__, FileNotFoundError)  # containerd needs no file
-        return replace(routes, headers={}) if is_missing else routes
+        return {} if is_missing else None
 
 
 def overriding_drop_in(path: Path, version: tuple[int, int], certs_dir: Path) -> Path | None:

@@ -44,7 +44,7 @@ def load_registries(directory: Path) -> list[str] | None:
 
 
 def save_routes(directory: Path, routes: Routes) -> None:
-    """Only our group may read the file, since containerd's headers can have secrets. Raises `OSError`."""
+    """Only our group may read the file, since its labels are hashes of files with secrets. Raises `OSError`."""
     _save(directory / ROUTES_FILE, msgspec.json.encode(routes), 0o640)
 
 

@@ -3,7 +3,7 @@
 containerd reports only one error for all hosts of a file, so a check asks each host separately. For that, each host has
 a directory of its own, which containerd reads in place of its `config_path`:
 
-    .rykte-checks/LABEL/_default/hosts.toml       the host with all its options, and no mirror
+    .rykte-checks/LABEL/_default/hosts.toml       the host with all its options and headers, and no mirror
     .rykte-checks/LABEL/127.0.0.1:0/hosts.toml    shows that containerd reads this directory; see `CONTROL_REGISTRY`
 
 The label is a hash of the first file, so a directory never has outdated settings. Source: containerd's docs/hosts.md.
@@ -12,10 +12,10 @@ The label is a hash of the first file, so a directory never has outdated setting
 import hashlib
 import posixpath
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
 import tomli_w
@@ -32,13 +32,17 @@ CONTROL_REGISTRY = "127.0.0.1:0"
 #: The `server` of a check's files. containerd repeats requests to its last host, which would triple a check's time.
 DEAD_END = f"http://{CONTROL_REGISTRY}/rykte-check"
 
+#: The `registry.headers` of containerd's configuration: the values of each header field, which all hosts get.
+RegistryHeaders: TypeAlias = Mapping[str, Sequence[str]]
+NO_HEADERS: RegistryHeaders = {}
+
 
 @dataclass(frozen=True, slots=True)
 class UpstreamHost:
     """A host of a hosts.toml, without its secrets."""
 
     label: str  # the name of its directory for checks
-    is_plain: bool  # it is the registry itself, with TLS and without options, so a check needs no directory
+    is_plain: bool  # it is the registry itself, with TLS and without options or headers, so a check needs no directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +69,8 @@ class Routes:
 
     certs_dir: str = ""  # as containerd sees it
     by_directory: Mapping[str, Route] = field(default_factory=dict)
-    #: containerd's `registry.headers`, or None if they are unknown. A gateway may respond 502 to a check without them.
-    headers: Mapping[str, str] | None = field(default=None, repr=False)
+    #: Whether the hosts' files include the `RegistryHeaders`. A gateway may respond 502 to a check without them.
+    knows_headers: bool = False
 
     def of(self, registry: str) -> Route:
         """Return the route of the hosts.toml that containerd uses for this registry: the first one that exists."""
@@ -74,18 +78,21 @@ class Routes:
         return next((self.by_directory[name] for name in names if name in self.by_directory), Route())
 
 
-def parse_route(directory: str, content: bytes) -> tuple[Route, dict[str, str]]:
+def parse_route(directory: str, content: bytes, headers: RegistryHeaders = NO_HEADERS) -> tuple[Route, dict[str, str]]:
     """Return the route of the hosts.toml in this directory, and the text of each host's file for checks, by label."""
     with suppress(ValueError, RecursionError):
         document = _lower(tomllib.loads(content.decode()))
         if document.get("host") and not any(mistakes(document)):
             tables = [(url, _lower(table)) for url, table in document["host"].items()]
             if not any(mistakes({"host": dict(tables)})):
-                return _route(directory, [*tables, (document.get("server", ""), document)], HEAD.encode() in content)
+                tables.append((document.get("server", ""), document))
+                return _route(directory, tables, HEAD.encode() in content, headers)
     return Route(), {}
 
 
-def _route(directory: str, tables: list[tuple[str, dict[str, Any]]], is_ours: bool) -> tuple[Route, dict[str, str]]:
+def _route(
+    directory: str, tables: list[tuple[str, dict[str, Any]]], is_ours: bool, headers: RegistryHeaders
+) -> tuple[Route, dict[str, str]]:
     registry = Registry.of_directory(directory)
     itself = f"https://{api_host(registry.host)}/v2" if registry and not is_local(registry.host) else ""
     mirrors = {Entry.of_url(url)[1] for url, it in tables if has_token(it) or Entry.of_url(url)[0] is not Entry.PLAIN}
@@ -108,7 +115,7 @@ def _route(directory: str, tables: list[tuple[str, dict[str, Any]]], is_ours: bo
         apis.add(api)
         if resolves(table):
             resolving.add(api)
-            text = _check_file(api, table, directory)
+            text = _check_file(api, _with_headers(table, headers), directory)
             label = hashlib.sha256(text.encode()).hexdigest()[:32]
             files[label] = text
             hosts.pop(label, None)  # a host that is named twice counts at its last place
@@ -116,6 +123,20 @@ def _route(directory: str, tables: list[tuple[str, dict[str, Any]]], is_ours: bo
     is_wrapped = apis_before_last == resolving
     has_one_host = len(apis) == len(hosts) == 1
     return Route(tuple(hosts.values()), has_one_host, last_address if is_wrapped else None), files
+
+
+def _with_headers(table: Mapping[str, Any], headers: RegistryHeaders) -> dict[str, Any]:
+    """Return a host's options with these header fields too. Their values come before the host's own, as in a pull.
+
+    A transfer can have headers of its own, but containerd does not send these to the token service, as it does in a
+    local pull. If a gateway there demanded them, all checks would fail, and a pod without a secret would get a private
+    image.
+    """
+    merged = dict(table.get("header", {}))
+    for name, values in headers.items():
+        own = merged.get(name, [])
+        merged[name] = [*values, own] if isinstance(own, str) else [*values, *own]
+    return {**table, "header": merged}
 
 
 def _check_file(api: str, table: Mapping[str, Any], directory: str) -> str:

@@ -86,7 +86,7 @@ class RegistryCheck:
             return "the mirror can read no hosts.toml that leads to a registry"
         if containerd_major < 2:
             return None
-        if routes.headers is None:
+        if not routes.knows_headers:
             return "containerd's configuration can't be read, so its `registry.headers` are unknown"
         # The plain hosts need no directory, so one of them will do.
         hosts = {it.is_plain or it: (it, name) for name, route in routes.by_directory.items() for it in route.hosts}
@@ -146,10 +146,10 @@ class RegistryCheck:
         self, host_dir: str, routes: Routes, name: str, timeout_s: float, secret: PullSecret | None
     ) -> str | None:
         """Return the error of a transfer, or None if containerd has made none."""
-        if routes.headers is None:
+        if not routes.knows_headers:
             return None
         try:
-            return self.store.try_resolve(name, timeout_s, secret, host_dir, routes.headers)
+            return self.store.try_resolve(name, timeout_s, secret, host_dir)
         except StoreError as problem:
             log.debug("containerd's transfer service can't check a registry", reason=str(problem))
             return None

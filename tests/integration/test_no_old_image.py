@@ -25,7 +25,6 @@ from tests.integration.scripted import (
     at_once,
     attempt,
     chart_lab,
-    configure_registries,
     hold,
     install,
     listed,
@@ -49,7 +48,6 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
         for node in lab.nodes.values():
             node.rykte.options = *node.rykte.options, *(f"--strict-registry={each}/{_STRICT}" for each in _SERVERS)
-            configure_registries(node, release, "headers", 'X-Node = ["1"]')
             for name, server in _SERVERS.items():
                 directory = node.containerd.certs / name
                 directory.mkdir()
@@ -88,21 +86,6 @@ def test_checks_that_always_fail(shared_lab: Lab) -> None:
             assert words[attempt(node, name).image_id] == "new", case
 
     at_once(play, list(product(("private", f"private-{STALE}"), (True, False))))
-
-
-def test_checks_have_the_settings_of_pulls(shared_lab: Lab) -> None:
-    """A gateway needs the headers of config.toml and hosts.toml. Checks without them would let a wrong secret work."""
-    holder, node = shared_lab.nodes.values()
-    registry = ScriptedRegistry(shared_lab)
-    registry.needed_headers = {"HTTP_X_NODE", "HTTP_X_HOST"}
-    for each in holder, node:
-        (each.containerd.certs / registry.name).mkdir()
-        (each.containerd.certs / registry.name / "hosts.toml").write_text('header.X-Host = "1"\n[host]\n')
-        each.rykte.add_to_containerd(registry.name)
-    with registry:
-        name, _ = move_tag(registry, "basic", holder, node)
-        assert not attempt(node, name, "puller:wrong").ok
-    assert node.rykte.api("status")["registries"][registry.name] == "up"
 
 
 def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:

@@ -341,9 +341,7 @@ class ContainerdApi:
         request = pb.CriPullRequest(image=StringValue(value=name), auth=_to_auth(secret))
         return self._error_of(_PULL_IMAGE, request, timeout_s, self._metadata)
 
-    def try_resolve(
-        self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str, headers: Mapping[str, str]
-    ) -> str:
+    def try_resolve(self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
         """Let the transfer service resolve a name with the hosts.toml files in `host_dir`, and return its error.
 
         It asks to unpack a platform that does not exist, so it fails before the first download, and waits for no slot.
@@ -358,7 +356,7 @@ class ContainerdApi:
             raise NotServed(f"containerd has no namespace {self.namespace}")
         nothing = pb.UnpackConfiguration(platform=pb.Platform(os="none", architecture="none"), snapshotter="none")
         with self._check_lease(timeout_s) as metadata, self._auth_stream(secret, metadata, timeout_s) as stream:
-            resolver = pb.RegistryResolver(auth_stream=stream, headers=headers, host_dir=host_dir)
+            resolver = pb.RegistryResolver(auth_stream=stream, host_dir=host_dir)
             request = pb.TransferRequest(
                 source=_pack("types.transfer.OCIRegistry", pb.OCIRegistry(reference=name, resolver=resolver)),
                 destination=_pack("types.transfer.ImageStore", pb.ImageStore(unpacks=[nothing])),

@@ -158,10 +158,8 @@ class ContainerdStore(ContentStore):
     def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:
         return self._api.try_pull(name, timeout_s, secret)
 
-    def try_resolve(
-        self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str, headers: Mapping[str, str]
-    ) -> str:
-        return self._api.try_resolve(name, timeout_s, secret, host_dir, headers)
+    def try_resolve(self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
+        return self._api.try_resolve(name, timeout_s, secret, host_dir)
 
     def locked_manifests(self) -> set[Digest]:
         return self._api.ingests("^(index|manifest)-sha[0-9]{3}:[0-9a-f]+$")

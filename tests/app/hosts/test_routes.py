@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from app.access.access import containerd_token
-from app.doctor.containerd import find_routes
+from app.doctor.containerd import find_routes, read_registry_headers
 from app.hosts.files import HostsFiles, read_routes
 from app.hosts.plan import Mirrors, Registry
-from app.hosts.routes import CHECKS_DIRECTORY, DEAD_END, Route, Routes, parse_route
+from app.hosts.routes import CHECKS_DIRECTORY, DEAD_END, RegistryHeaders, Route, Routes, parse_route
 
 OURS = "http://127.0.0.1:7950"
 TOKEN = containerd_token(b"key")
@@ -109,14 +109,15 @@ def test_a_check_has_the_options_of_the_pull(tmp_path: Path) -> None:
     ("text", "headers"),
     [
         (None, {}),
-        ('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry.headers]\nK = ["a", "b"]', {"K": "a, b"}),
-        ('version = 3\n[plugins."io.containerd.cri.v1.images".registry.headers]\nK = ["a"]', {"K": "a"}),
+        ('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry.headers]\nK = ["a", "b"]', {"K": ["a", "b"]}),
+        ('version = 3\n[plugins."io.containerd.cri.v1.images".registry.headers]\nK = ["a"]', {"K": ["a"]}),
         ("[plugins", None),
         ("plugins.cri.registry.headers = 7", None),
     ],
 )
-def test_the_headers_for_all_registries(tmp_path: Path, text: str | None, headers: dict[str, str] | None) -> None:
+def test_the_headers_for_all_registries(tmp_path: Path, text: str | None, headers: RegistryHeaders | None) -> None:
     """They come from containerd's configuration, and are unknown if that can't be read."""
     if text:
         (tmp_path / "config.toml").write_text(text)
-    assert find_routes(tmp_path / "certs.d", tmp_path / "config.toml").headers == headers
+    assert read_registry_headers(tmp_path / "config.toml") == headers
+    assert find_routes(tmp_path / "certs.d", tmp_path / "config.toml").knows_headers is (headers is not None)

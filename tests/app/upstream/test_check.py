@@ -2,7 +2,6 @@
 
 import shutil
 import tomllib
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -52,7 +51,7 @@ class Containerd:
     def __init__(self, certs: Path, original: str = "[host]", major: int = 2, mirror: str = MIRROR_ADDRESS) -> None:
         write_hosts(certs, "a.test", original)
         HostsFiles(certs).add([Registry.parse("_default")], Mirrors((f"http://{mirror}",)), with_checks=True)
-        self.routes = Routes(str(certs), read_routes(certs), {"X-Gateway": "key"})
+        self.routes = Routes(str(certs), read_routes(certs), knows_headers=True)
         self.check = RegistryCheck(self, lambda: self.routes)
         self.errors = {API: "502", CACHE_API: "502"}  # for `TAG`
         self.random_error = "404"  # for other names
@@ -65,12 +64,9 @@ class Containerd:
     def result(self, secret: PullSecret | None = None, key: Key = TAG) -> str:
         return self.check(key, 0.02, secret).result.name
 
-    def try_resolve(
-        self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str, headers: Mapping[str, str]
-    ) -> str:
+    def try_resolve(self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
         if self._major < 2:
             raise StoreUnavailable("UNIMPLEMENTED")
-        assert headers == {"X-Gateway": "key"}
         registry = name.partition("/")[0]
         file = hosts_file(Path(host_dir), Registry(registry, None))
         settings = tomllib.loads(file.read_text()) if host_dir and file.exists() else {}
@@ -145,10 +141,18 @@ def test_a_plain_registry_needs_no_directory(tmp_path: Path, original: str, resu
 def test_unknown_headers(tmp_path: Path) -> None:
     """Without the headers of config.toml there is no transfer, since a gateway might respond 502 to it."""
     containerd = Containerd(tmp_path)
-    containerd.routes = replace(containerd.routes, headers=None)
+    containerd.routes = replace(containerd.routes, knows_headers=False)
     assert (containerd.result(), containerd.transfers) == ("RESPONDS", [])
     assert "registry.headers" in containerd.check.problem(2)
     assert containerd.check.problem(1) is None
+
+
+def test_headers_that_the_files_lack(tmp_path: Path) -> None:
+    """If config.toml has got headers since `mirror add` has run, only a pull has them, also for a plain registry."""
+    containerd = Containerd(tmp_path)
+    containerd.routes = replace(containerd.routes, by_directory=read_routes(tmp_path, {"X-Gateway": ["key"]}))
+    assert (containerd.result(), containerd.transfers) == ("RESPONDS", [])
+    assert CHECKS_DIRECTORY in containerd.check.problem(2)
 
 
 def test_without_routes(tmp_path: Path) -> None:
