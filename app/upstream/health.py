@@ -168,6 +168,11 @@ class RegistryHealth:
         """Return whether the latest check without a secret has failed: that of this name, or of the whole registry."""
         return any(self._streak(scope, ANONYMOUS, now) for scope in (name, None))
 
+    def fails_for_real_name(self, name: Key, now: float) -> bool:
+        """Like `is_failing`, but the check must have asked for the name of a pull, and not for a random one."""
+        streaks = (self._streak(scope, ANONYMOUS, now) for scope in (name, None))
+        return any(each and not each.last_report.is_for_random_name for each in streaks)
+
     def is_down(self, key: Key | None, secret_id: str, now: float) -> bool:
         """Return whether the checks with this secret show an outage: of the whole registry, or of this name."""
         streaks = (self._streak(scope, secret_id, now) for scope in (key, None))

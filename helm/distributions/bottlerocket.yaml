@@ -6,7 +6,7 @@
 #
 # Bottlerocket sorts the endpoints by their text, so the mirror can't have its usual entry behind the registry. The path `/single`
 # tells it so. In an outage, a pod then starts at its second attempt. It does not start if the registry fails only behind its login,
-# or has another endpoint, such as a cache. `staleTags` has no effect.
+# or has another endpoint, such as a cache. `staleTags` has no effect. With containerd 1.x, pods survive hardly any outage.
 #
 # `*` does not apply to a registry that has its own entry in `mirrors` or `credentials`. Give each of these an entry in
 # `mirrors`, with the endpoint above.

@@ -83,8 +83,10 @@ def test_a_healthy_registry_is_never_checked(simulator: Simulator, layout: Layou
     assert (outcome.errors, outcome.checks) == ([], 0)
 
 
-@all_layouts
-@pytest.mark.parametrize(("path", "count", "release"), [("", 1, OLD), ("manifests", 20, NEW)])
+@pytest.mark.parametrize(
+    ("path", "count", "release", "layout"),
+    [("", 1, OLD, Layout.WRAP), ("", 1, NEW, Layout.SINGLE), *(("manifests", 20, NEW, each) for each in Layout)],
+)
 def test_the_first_pull_in_an_outage(simulator: Simulator, path: str, count: int, release: str, layout: Layout) -> None:
     """The first attempt gets each image within 12 s, if the registry has its own hosts.toml."""
     outage = RegistryFault(503, 10, FOREVER_S, path)
@@ -110,7 +112,7 @@ def test_a_hang_with_containerd_1(simulator: Simulator) -> None:
 
 @pytest.mark.parametrize(
     ("release", "check_s", "layout"),
-    [("2.1.9", 100, Layout.WRAP), (OLD, 100, Layout.SINGLE), (NEW, 30, Layout.WRAP), (NEW, 30, Layout.SINGLE)],
+    [("2.1.9", 100, Layout.WRAP), ("2.1.9", 100, Layout.SINGLE), (NEW, 30, Layout.WRAP), (NEW, 30, Layout.SINGLE)],
 )
 def test_a_registry_that_hangs(simulator: Simulator, release: str, check_s: float, layout: Layout) -> None:
     """While a pull hangs, a check's timeout proves the outage. Later pulls work, although 2.1 would wait for ever."""
@@ -130,6 +132,21 @@ def test_a_cache_that_syncs_another_image(simulator: Simulator, syncing: int) ->
     syncs = RegistryFault(None, 29, 150, "/large./manifests/v1")
     outcome = simulator.run(replace(scenario, registry_faults=[syncs], patience_s=300))
     assert any("registry is down" in line for line in outcome.log)
+    assert (outcome.errors, [each.image for each in outcome.pulls[-1].attempts]) == ([], ["new"])
+
+
+@all_layouts
+@both_releases
+@pytest.mark.parametrize("status", [500, None])
+def test_a_cache_whose_upstream_is_down(simulator: Simulator, status: int | None, release: str, layout: Layout) -> None:
+    """It fails or hangs for all tags but one. A failed pull of another tag gives nobody that one's old image."""
+    images = [Image("old", [1000], pushed_to="app"), Image("new", [1000], pushed_to="app", pushed_at_s=5)]
+    pulls = [Pull(0, "old", by_tag=True), Pull(0, "gone", by_tag=True), Pull(1, "gone", AT_S, by_tag=True)]
+    pulls += [Pull(1, "new", 150, by_tag=True)]
+    lacks = RegistryFault(status, 10, 260, "/gone/|/manifests/rykte-check")
+    scenario = Scenario([Host(release, layout=layout)] * 2, [*images, Image("gone", [1000])], pulls, patience_s=300)
+    outcome = simulator.run(replace(scenario, registry_faults=[lacks]))
+    assert outcome.checks > 0
     assert (outcome.errors, [each.image for each in outcome.pulls[-1].attempts]) == ([], ["new"])
 
 
