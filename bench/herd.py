@@ -34,7 +34,7 @@ from pathlib import Path
 from threading import Event, Thread
 
 from lab.nodes import tiny_cells
-from lab.nodes.containerd import RELEASES, Release
+from lab.nodes.containerd import DEFAULT_RELEASE, RELEASES, Release
 from lab.nodes.cri import Call
 from lab.nodes.herd import unpack_and_discard
 from lab.nodes.image import Image
@@ -393,7 +393,7 @@ def main() -> None:
     for row, text in _MORE_ROWS.items():
         parser.add_argument(f"--{row}", action="append_const", const=row, dest="rows", help=f"also measure {text}")
     options = parser.parse_args()
-    releases = [RELEASES[label] for label in options.containerd or ["containerd-1.6"]]
+    releases = [RELEASES[label] for label in options.containerd or [DEFAULT_RELEASE.label]]
     print(", ".join(release.label for release in releases))
     print(f"{'case':29} uplink  on disk     done    late  still  mirrors' CPU  containerds' CPU  idle", flush=True)
     failed = sum(

@@ -5,7 +5,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 
-_CONTAINERDS = ("lab/setup/programs.sh containerd-1.6 containerd-2.4",)
+_CONTAINERDS = ("lab/setup/programs.sh containerd-1.7 containerd-2.4",)
 _CLUSTER = ("make --silent cluster-parts",)
 _NGINX = "lab/setup/packages.sh nginx-light"
 _OTHER_SERVERS = (_NGINX, "lab/setup/programs.sh gomirror")

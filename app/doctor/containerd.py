@@ -212,7 +212,7 @@ def _pulls_locally(table: Mapping[str, Any]) -> bool:
 
 
 def parse_version(text: str) -> tuple[int, int]:
-    """Return major and minor of containerd's version (`v1.7.34`, `1.6.20~ds1`, `2.2.1+unknown`), or (0, 0)."""
+    """Return major and minor of containerd's version (`v1.7.34`, `1.7.24~ds1`, `2.2.1+unknown`), or (0, 0)."""
     match = re.search(r"(\d+)\.(\d+)", text)
     return (int(match[1]), int(match[2])) if match else (0, 0)
 

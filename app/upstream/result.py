@@ -1,6 +1,6 @@
 """What a registry has done in a check, and how containerd's error shows that. Pure.
 
-The texts are those of containerd 1.6 to 2.4, and of Go's HTTP client. `tests/integration/test_check.py` pins them.
+The texts are those of containerd 1.7 to 2.4, and of Go's HTTP client. `tests/integration/test_check.py` pins them.
 """
 
 import re
@@ -83,7 +83,7 @@ _STEPS = re.compile(
     r'failed to resolve (image|reference "[^"]*"): '
     r'((failed to (do request|authorize|authorize redirect|fetch (anonymous|oauth) token)|(Head|Get|Post) "[^"]*"): )*'
 )
-_STATUS = r"(unexpected status( from [A-Z]+ request to \S+)?|pulling from host \S+ failed with status code \[[^]]*]): "
+_STATUS = r"unexpected status( from [A-Z]+ request to \S+)?: "
 _DIAL = r"(proxyconnect tcp: )?dial tcp"
 _LOOKUP = rf"{_DIAL}: lookup \S+( on \S+)?:( (dial|read|write) (udp|tcp) \S+)?"
 _NO_WAY = r"(connect|read|write): (connection (refused|timed out)|no route to host|host is down|network is unreachable)"

@@ -46,7 +46,7 @@ def main() -> None:
         if not any(fnmatch(name, pattern) for name in known):
             parser.error(f"no case matches {pattern!r}; choose from {', '.join(known)}")
     cases = {name: case for name, case in known.items() if any(fnmatch(name, each) for each in options.patterns)}
-    releases = [RELEASES[label] for label in options.containerd or ("containerd-1.6", "containerd-2.4")]
+    releases = [RELEASES[label] for label in options.containerd or ("containerd-1.7", "containerd-2.4")]
     print(f"{'case':31}{'containerd':11}{'seconds':>14}  allowed  {'copies':13}{'idle':12}verdict", flush=True)
     missed = sum(not _compare(name, cases[name], release, options) for name, release in product(cases, releases))
     if missed:
@@ -59,7 +59,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     names = f"{', '.join(CASES)}, random-SEED; {_HUGE} runs only if it is named"
     parser.add_argument("patterns", nargs="*", default=["*"], metavar="PATTERN", help=f"such as 'root-*'. {names}")
-    parser.add_argument("--containerd", action="append", choices=RELEASES, help="default: 1.6 and 2.4")
+    parser.add_argument("--containerd", action="append", choices=RELEASES, help="default: 1.7 and 2.4")
     parser.add_argument("--seeds", type=int, default=8, metavar="N", help="the random cases have the seeds 1 to N")
     parser.add_argument("--options", type=shlex.split, default=[], help="for the mirrors: --options='--no-herd'")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the logs of each case to this directory")

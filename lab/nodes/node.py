@@ -55,8 +55,8 @@ class Node:
         """Wait for the result of a pull. If it has failed, also wait until containerd has deleted what it has left.
 
         The kubelet waits 10 s before it retries, and containerd usually cleans up meanwhile. A quicker retry can fail
-        without a request, because it uses a complete download with wrong bytes. Before 1.6.37 and 1.7.23, it can also
-        build on a snapshot that is being deleted (containerd's issue 3787).
+        without a request, because it uses a complete download with wrong bytes. Before 1.7.23, it can also build on a
+        snapshot that is being deleted (containerd's issue 3787).
         """
         outcome = call.outcome()
         if not outcome.ok:

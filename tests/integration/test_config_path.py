@@ -16,7 +16,7 @@ from lab.nodes.containerd import Release
 CERTS = "/etc/containerd/certs.d"
 OLD_PLUGIN, NEW_PLUGIN = "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"
 CRI = f'plugins."{OLD_PLUGIN}"'
-#: containerd 1.6 ignores relative patterns. `Machine.write` inserts a path that the doctor can read too.
+#: Early releases of 1.7 ignore relative patterns. `Machine.write` inserts a path that the doctor can read too.
 IMPORTS = 'version = 2\nimports = ["$ETC/conf.d/*.toml"]\n'
 
 #: Runs a command with the node's directory as /etc/containerd. All that containerd writes elsewhere is in memory.

@@ -51,7 +51,7 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
         cases = {
             (f"{registry.name}/private:main", ""): "pull access denied",
             (f"{registry.name}/private:main", WRONG): "401 Unauthorized",
-            (f"{registry.name}/basic:main", ""): "no basic auth credentials|401 Unauthorized",  # the second on 1.6
+            (f"{registry.name}/basic:main", ""): "no basic auth credentials",
             (f"{registry.name}/basic:main", WRONG): "401 Unauthorized",
             (f"{registry.name}/private:none", WRONG): "401 Unauthorized",
             (f"{registry.name}/private:none", LOGIN): "not found",

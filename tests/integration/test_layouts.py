@@ -1,7 +1,7 @@
 """Each layout of certs.d with which containerd pulls over TLS still works after `rykte mirror add`.
 
 `LAYOUTS` has a row for each way in which containerd finds hosts or certificates. Source: its package
-`remotes/docker/config` and the function `hostDirFromRoots` of its CRI plugin, in the versions 1.6 and 2.4.
+`remotes/docker/config` and the function `hostDirFromRoots` of its CRI plugin, in the versions 1.x and 2.4.
 """
 
 import shutil

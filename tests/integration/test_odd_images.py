@@ -65,17 +65,14 @@ class _Oddities:
         self.containerd.put_image(NAMESPACE, f"{NAME}:good", self.good)
         self.containerd.put_name(NAMESPACE, f"{NAME}:platforms", self.platforms.target)
 
-    def put_no_utf8(self) -> bool:
-        """Add a name and a label that are not UTF-8. Return whether containerd accepts them, as 1.6 does."""
+    def try_no_utf8(self) -> None:
+        """Check that containerd refuses a name and a label that are not UTF-8, since the store could not list them."""
         target = {1: OCI_MANIFEST, 2: str(self.good.digest), 3: self.good.target.size}
-        try:
+        with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
             self.containerd.call(NAMESPACE, "images.v1.Images/Create", {1: encode({1: _NO_UTF8, 3: encode(target)})})
-            labels = [encode({1: b"\xff", 2: b"\xfe"}), encode({1: "containerd.io/gc.root", 2: "test"})]
-            info = encode({1: str(self.good.layers[0].digest), 5: labels})
+        info = encode({1: str(self.good.layers[0].digest), 5: [encode({1: b"\xff", 2: b"\xfe"})]})
+        with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
             self.containerd.call(NAMESPACE, "content.v1.Content/Update", {1: info, 2: encode({1: "labels"})})
-        except grpc.RpcError:
-            return False
-        return True
 
     @property
     def served(self) -> dict[str, Digest]:
@@ -109,8 +106,7 @@ def test_odd_images(release: Release, tmp_path: Path, when: str) -> None:
             store.start(watcher)
             assert store.listed.wait(TIMEOUT_S)
         oddities.put()
-        takes_no_utf8 = oddities.put_no_utf8()
-        assert takes_no_utf8 or not release.check().startswith("1.6")
+        oddities.try_no_utf8()
         if when == "before the store":
             store.start(watcher)
         watcher.wait(lambda: watcher.tags() == oddities.served and watcher.digests() == oddities.content)

@@ -10,7 +10,7 @@ from lab.nodes.waiting import eventually
 _REPOSITORY, _BLOBS = "team/asked-twice", 144
 
 
-@pytest.mark.containerd("containerd-1.6", "containerd-2")
+@pytest.mark.containerd("containerd-1.7", "containerd-2")
 def test_repeated_requests(shared_lab: Lab):
     """144 blobs with one, two and three holders are each requested twice in a row, and are found each time."""
     lab, image = shared_lab, Image.of("asked-twice", *range(1000, 1000 + _BLOBS))

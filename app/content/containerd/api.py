@@ -2,7 +2,7 @@
 
 This is the only module that imports gRPC, and it converts gRPC errors into `StoreError`s. Calls block their greenlet,
 not the process. Methods are called by path, so only the messages in `proto/containerd.proto` are generated, and one
-client works with containerd 1.6 to 2.x.
+client works with containerd 1.7 to 2.x.
 
 Any client of containerd can set names, media types and labels. An invalid value affects only its image or blob.
 
@@ -36,7 +36,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
-from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, StringValue
+from google.protobuf.wrappers_pb2 import BoolValue, StringValue
 
 from app.background import in_turns
 from app.content.containerd import containerd_pb2 as pb
@@ -77,7 +77,7 @@ _SOCKET_PROBLEMS = {
 _SERVICES = "/containerd.services."
 _SOURCE_LABEL = "containerd.io/distribution.source."
 # An archive names its images by these annotations. An import leaves them on the image's target, and a pull leaves none.
-_NAME_ANNOTATIONS = (b"io.containerd.image.name", b"org.opencontainers.image.ref.name")
+_NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 # The garbage collector follows every label that begins with the first text. The mirror's labels end with a layer's
 # hex digits. The last kind is no link: it lets a mirror know after a restart which layers it has dropped.
 _LINK_LABEL = "containerd.io/gc.ref.content."
@@ -224,11 +224,7 @@ class ContainerdApi:
         mask = FieldMask(paths=[f"labels.{kind}{layer.hex}" for kind in kinds for layer in (*keep, *drop, *forget)])
         if not mask.paths:
             return  # an empty mask would mean all labels
-        labels = [
-            pb.Label(key=f"{kind}{layer.hex}".encode(), value=str(layer).encode())
-            for kind, layers in kinds.items()
-            for layer in layers
-        ]
+        labels = [pb.Label(key=kind + each.hex, value=str(each)) for kind, layers in kinds.items() for each in layers]
         request = pb.UpdateContentRequest(info=pb.Info(digest=str(manifest), labels=labels), update_mask=mask)
         self._call("content.v1.Content/Update", request, Empty)
 
@@ -248,7 +244,7 @@ class ContainerdApi:
     def save_confirmation(self, manifest: Digest, fingerprint: int, at: float) -> None:
         """Set an entry of the manifest's `ContentInfo.confirmations`. Raises `NotFound`."""
         name = f"{_CONFIRMED_LABEL}{fingerprint:016x}"
-        info = pb.Info(digest=str(manifest), labels=[pb.Label(key=name.encode(), value=f"{at:.3f}".encode())])
+        info = pb.Info(digest=str(manifest), labels=[pb.Label(key=name, value=f"{at:.3f}")])
         request = pb.UpdateContentRequest(info=info, update_mask=FieldMask(paths=[f"labels.{name}"]))
         self._call("content.v1.Content/Update", request, Empty)
 
@@ -368,7 +364,7 @@ class ContainerdApi:
         """Yield the metadata for calls under a new lease. Without one, containerd would never free a stream."""
         name = _CHECK_LEASE + secrets.token_hex(8)
         expiry = Timestamp(seconds=int(time.time() + timeout_s + _GRPC_LIST_TIMEOUT_S))  # in case the mirror is killed
-        label = pb.Label(key=_EXPIRY_LABEL.encode(), value=expiry.ToJsonString().encode())
+        label = pb.Label(key=_EXPIRY_LABEL, value=expiry.ToJsonString())
         try:
             self._call("leases.v1.Leases/Create", pb.Lease(id=name, labels=[label]), Empty)
             yield (*self._metadata, ("containerd-lease", name))
@@ -428,7 +424,7 @@ class ContainerdApi:
     def _names(self, envelopes: Iterator[pb.Envelope]) -> Iterator[str]:
         with self._translated():
             for envelope in envelopes:
-                name = to_text(BytesValue.FromString(envelope.event.value).value)
+                name = StringValue.FromString(envelope.event.value).value
                 if envelope.namespace == self.namespace and not is_image_id(name):
                     yield name
         raise StoreUnavailable(f"containerd at {self._socket_path} ended the event stream")
@@ -550,11 +546,6 @@ class RemoteContents:
             return None
 
 
-def to_text(content: bytes) -> str:
-    """Decode a text. Invalid UTF-8 becomes a printable text that is not a valid name."""
-    return content.decode(errors="backslashreplace")
-
-
 def is_image_id(name: str) -> bool:
     """Return whether this is a bare digest, which CRI stores as an additional name for each image."""
     return Digest.parse_or_none(name) is not None
@@ -564,14 +555,14 @@ def to_image(image: pb.Image) -> Image | None:
     """Convert an image's record. Returns None if the target's digest is invalid."""
     if (digest := Digest.parse_or_none(image.target.digest)) is None:
         return None
-    target = Descriptor(digest, image.target.size, bounded_type(to_text(image.target.media_type)))
+    target = Descriptor(digest, image.target.size, bounded_type(image.target.media_type))
     is_imported = any(each.key in _NAME_ANNOTATIONS for each in image.target.annotations)
-    return Image(to_text(image.name), target, _seconds(image.updated_at), _seconds(image.created_at), is_imported)
+    return Image(image.name, target, _seconds(image.updated_at), _seconds(image.created_at), is_imported)
 
 
-def _to_digests(refs: Iterable[bytes]) -> set[Digest]:
+def _to_digests(refs: Iterable[str]) -> set[Digest]:
     """Return the digests with which these refs end."""
-    texts = (to_text(each).rpartition("-")[2].rpartition("@")[2] for each in in_turns(refs))
+    texts = (each.rpartition("-")[2].rpartition("@")[2] for each in in_turns(refs))
     return set(filter(None, map(Digest.parse_or_none, texts)))
 
 
@@ -581,21 +572,20 @@ def _seconds(at: Timestamp) -> float:
 
 def to_content(info: pb.Info) -> ContentInfo:
     """Convert a blob's record. Its labels contain the repositories it was pulled from, without the registry's port."""
-    prefix = _SOURCE_LABEL.encode()
-    sources = _to_sources(frozenset((each.key, each.value) for each in info.labels if each.key.startswith(prefix)))
-    labels = (_CONFIRMATION.fullmatch(to_text(label.key + b"=" + label.value)) for label in info.labels)
+    sources = _to_sources(frozenset((it.key, it.value) for it in info.labels if it.key.startswith(_SOURCE_LABEL)))
+    labels = (_CONFIRMATION.fullmatch(f"{label.key}={label.value}") for label in info.labels)
     confirmations = {int(each[1], 16): float(each[2]) for each in labels if each}
     return ContentInfo(info.size, sources, _seconds(info.created_at) or None, confirmations)
 
 
 @lru_cache(maxsize=256)
-def _to_sources(labels: frozenset[tuple[bytes, bytes]]) -> frozenset[tuple[str, str]]:
+def _to_sources(labels: frozenset[tuple[str, str]]) -> frozenset[tuple[str, str]]:
     """Convert the source labels. The blobs of an image share the result, since it may have many repositories."""
     sources = set()
     for name, repositories in labels:
-        host = to_text(name).removeprefix(_SOURCE_LABEL)
+        host = name.removeprefix(_SOURCE_LABEL)
         host = f"[{host}]" if ":" in host else host  # image names write IPv6 addresses in brackets, labels don't
-        sources |= {(host, repository) for repository in to_text(repositories).split(",") if repository}
+        sources |= {(host, repository) for repository in repositories.split(",") if repository}
     return frozenset(sources)
 
 
@@ -616,8 +606,8 @@ def to_links(info: pb.Info) -> Links:
     by_mirror = set[Digest]()
     dropped = set[Digest]()
     for label in info.labels:
-        name = to_text(label.key)
-        if (digest := Digest.parse_or_none(to_text(label.value))) is None:
+        name = label.key
+        if (digest := Digest.parse_or_none(label.value)) is None:
             continue
         if name.startswith(_LINK_LABEL):
             (by_mirror if name.startswith(_MIRROR_LINK_LABEL) else by_containerd).add(digest)

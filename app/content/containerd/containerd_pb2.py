@@ -28,7 +28,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from google.protobuf import wrappers_pb2 as google_dot_protobuf_dot_wrappers__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x10\x63ontainerd.proto\x12\x10rykte.containerd\x1a\x19google/protobuf/any.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1egoogle/protobuf/wrappers.proto\"J\n\x16ListNamespacesResponse\x12\x30\n\nnamespaces\x18\x01 \x03(\x0b\x32\x1c.google.protobuf.StringValue\"\x1a\n\x07\x46ilters\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"|\n\x06Plugin\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\x07\x65xports\x18\x05 \x03(\x0b\x32%.rykte.containerd.Plugin.ExportsEntry\x1a.\n\x0c\x45xportsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"<\n\x0fPluginsResponse\x12)\n\x07plugins\x18\x01 \x03(\x0b\x32\x18.rykte.containerd.Plugin\"l\n\nDescriptor\x12\x12\n\nmedia_type\x18\x01 \x01(\x0c\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x03\x12,\n\x0b\x61nnotations\x18\x05 \x03(\x0b\x32\x17.rykte.containerd.Label\"\xa3\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12,\n\x06target\x18\x03 \x01(\x0b\x32\x1c.rykte.containerd.Descriptor\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.rykte.containerd.Image\"}\n\x04Info\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x03\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x06labels\x18\x05 \x03(\x0b\x32\x17.rykte.containerd.Label\"#\n\x05Label\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\";\n\x13ListContentResponse\x12$\n\x04info\x18\x01 \x03(\x0b\x32\x16.rykte.containerd.Info\"\x15\n\x06Status\x12\x0b\n\x03ref\x18\x03 \x01(\x0c\"B\n\x14ListStatusesResponse\x12*\n\x08statuses\x18\x01 \x03(\x0b\x32\x18.rykte.containerd.Status\"m\n\x14UpdateContentRequest\x12$\n\x04info\x18\x01 \x01(\x0b\x32\x16.rykte.containerd.Info\x12/\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"c\n\x13WriteContentRequest\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\x05\x12\x0b\n\x03ref\x18\x02 \x01(\t\x12\r\n\x05total\x18\x03 \x01(\x03\x12\x10\n\x08\x65xpected\x18\x04 \x01(\t\x12\x0e\n\x06offset\x18\x05 \x01(\x03\"B\n\x12ReadContentRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x03\x12\x0c\n\x04size\x18\x03 \x01(\x03\"#\n\x13ReadContentResponse\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"l\n\x05Lease\x12\n\n\x02id\x18\x01 \x01(\t\x12.\n\ncreated_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x06labels\x18\x03 \x03(\x0b\x32\x17.rykte.containerd.Label\"=\n\x12ListLeasesResponse\x12\'\n\x06leases\x18\x01 \x03(\x0b\x32\x17.rykte.containerd.Lease\"G\n\x15ListResourcesResponse\x12.\n\tresources\x18\x01 \x03(\x0b\x32\x1b.google.protobuf.BytesValue\".\n\x12\x44\x65leteLeaseRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04sync\x18\x02 \x01(\x08\"b\n\x0fTransferRequest\x12$\n\x06source\x18\x01 \x01(\x0b\x32\x14.google.protobuf.Any\x12)\n\x0b\x64\x65stination\x18\x02 \x01(\x0b\x32\x14.google.protobuf.Any\"V\n\x0bOCIRegistry\x12\x11\n\treference\x18\x01 \x01(\t\x12\x34\n\x08resolver\x18\x02 \x01(\x0b\x32\".rykte.containerd.RegistryResolver\"\xab\x01\n\x10RegistryResolver\x12\x13\n\x0b\x61uth_stream\x18\x01 \x01(\t\x12@\n\x07headers\x18\x02 \x03(\x0b\x32/.rykte.containerd.RegistryResolver.HeadersEntry\x12\x10\n\x08host_dir\x18\x03 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"D\n\nImageStore\x12\x36\n\x07unpacks\x18\n \x03(\x0b\x32%.rykte.containerd.UnpackConfiguration\"X\n\x13UnpackConfiguration\x12,\n\x08platform\x18\x01 \x01(\x0b\x32\x1a.rykte.containerd.Platform\x12\x13\n\x0bsnapshotter\x18\x02 \x01(\t\",\n\x08Platform\x12\n\n\x02os\x18\x01 \x01(\t\x12\x14\n\x0c\x61rchitecture\x18\x02 \x01(\t\"C\n\x0c\x41uthResponse\x12\x11\n\tauth_type\x18\x01 \x01(\x05\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x10\n\x08username\x18\x03 \x01(\t\"B\n\x08\x45nvelope\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12#\n\x05\x65vent\x18\x04 \x01(\x0b\x32\x14.google.protobuf.Any\"}\n\x11\x43riStatusResponse\x12;\n\x04info\x18\x02 \x03(\x0b\x32-.rykte.containerd.CriStatusResponse.InfoEntry\x1a+\n\tInfoEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8d\x02\n\nCriSandbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_at\x18\x04 \x01(\x03\x12\x38\n\x06labels\x18\x05 \x03(\x0b\x32(.rykte.containerd.CriSandbox.LabelsEntry\x12\x42\n\x0b\x61nnotations\x18\x06 \x03(\x0b\x32-.rykte.containerd.CriSandbox.AnnotationsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a\x32\n\x10\x41nnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"C\n\x14\x43riSandboxesResponse\x12+\n\x05items\x18\x01 \x03(\x0b\x32\x1c.rykte.containerd.CriSandbox\"9\n\x0c\x43riContainer\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12\x11\n\timage_ref\x18\x05 \x01(\x0c\"K\n\x15\x43riContainersResponse\x12\x32\n\ncontainers\x18\x01 \x03(\x0b\x32\x1e.rykte.containerd.CriContainer\"<\n\rCriFilesystem\x12+\n\x05\x66s_id\x18\x02 \x01(\x0b\x32\x1c.google.protobuf.StringValue\"T\n\x16\x43riFilesystemsResponse\x12:\n\x11image_filesystems\x18\x01 \x03(\x0b\x32\x1f.rykte.containerd.CriFilesystem\"f\n\x0e\x43riPullRequest\x12+\n\x05image\x18\x01 \x01(\x0b\x32\x1c.google.protobuf.StringValue\x12\'\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x19.rykte.containerd.CriAuth\"E\n\x07\x43riAuth\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x16\n\x0eidentity_token\x18\x05 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x10\x63ontainerd.proto\x12\x10rykte.containerd\x1a\x19google/protobuf/any.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1egoogle/protobuf/wrappers.proto\"J\n\x16ListNamespacesResponse\x12\x30\n\nnamespaces\x18\x01 \x03(\x0b\x32\x1c.google.protobuf.StringValue\"\x1a\n\x07\x46ilters\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"|\n\x06Plugin\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\x07\x65xports\x18\x05 \x03(\x0b\x32%.rykte.containerd.Plugin.ExportsEntry\x1a.\n\x0c\x45xportsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"<\n\x0fPluginsResponse\x12)\n\x07plugins\x18\x01 \x03(\x0b\x32\x18.rykte.containerd.Plugin\"l\n\nDescriptor\x12\x12\n\nmedia_type\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x03\x12,\n\x0b\x61nnotations\x18\x05 \x03(\x0b\x32\x17.rykte.containerd.Label\"\xa3\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x06target\x18\x03 \x01(\x0b\x32\x1c.rykte.containerd.Descriptor\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.rykte.containerd.Image\"}\n\x04Info\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x03\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x06labels\x18\x05 \x03(\x0b\x32\x17.rykte.containerd.Label\"#\n\x05Label\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\";\n\x13ListContentResponse\x12$\n\x04info\x18\x01 \x03(\x0b\x32\x16.rykte.containerd.Info\"\x15\n\x06Status\x12\x0b\n\x03ref\x18\x03 \x01(\t\"B\n\x14ListStatusesResponse\x12*\n\x08statuses\x18\x01 \x03(\x0b\x32\x18.rykte.containerd.Status\"m\n\x14UpdateContentRequest\x12$\n\x04info\x18\x01 \x01(\x0b\x32\x16.rykte.containerd.Info\x12/\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"c\n\x13WriteContentRequest\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\x05\x12\x0b\n\x03ref\x18\x02 \x01(\t\x12\r\n\x05total\x18\x03 \x01(\x03\x12\x10\n\x08\x65xpected\x18\x04 \x01(\t\x12\x0e\n\x06offset\x18\x05 \x01(\x03\"B\n\x12ReadContentRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x03\x12\x0c\n\x04size\x18\x03 \x01(\x03\"#\n\x13ReadContentResponse\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"l\n\x05Lease\x12\n\n\x02id\x18\x01 \x01(\t\x12.\n\ncreated_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x06labels\x18\x03 \x03(\x0b\x32\x17.rykte.containerd.Label\"=\n\x12ListLeasesResponse\x12\'\n\x06leases\x18\x01 \x03(\x0b\x32\x17.rykte.containerd.Lease\"H\n\x15ListResourcesResponse\x12/\n\tresources\x18\x01 \x03(\x0b\x32\x1c.google.protobuf.StringValue\".\n\x12\x44\x65leteLeaseRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04sync\x18\x02 \x01(\x08\"b\n\x0fTransferRequest\x12$\n\x06source\x18\x01 \x01(\x0b\x32\x14.google.protobuf.Any\x12)\n\x0b\x64\x65stination\x18\x02 \x01(\x0b\x32\x14.google.protobuf.Any\"V\n\x0bOCIRegistry\x12\x11\n\treference\x18\x01 \x01(\t\x12\x34\n\x08resolver\x18\x02 \x01(\x0b\x32\".rykte.containerd.RegistryResolver\"9\n\x10RegistryResolver\x12\x13\n\x0b\x61uth_stream\x18\x01 \x01(\t\x12\x10\n\x08host_dir\x18\x03 \x01(\t\"D\n\nImageStore\x12\x36\n\x07unpacks\x18\n \x03(\x0b\x32%.rykte.containerd.UnpackConfiguration\"X\n\x13UnpackConfiguration\x12,\n\x08platform\x18\x01 \x01(\x0b\x32\x1a.rykte.containerd.Platform\x12\x13\n\x0bsnapshotter\x18\x02 \x01(\t\",\n\x08Platform\x12\n\n\x02os\x18\x01 \x01(\t\x12\x14\n\x0c\x61rchitecture\x18\x02 \x01(\t\"C\n\x0c\x41uthResponse\x12\x11\n\tauth_type\x18\x01 \x01(\x05\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x10\n\x08username\x18\x03 \x01(\t\"B\n\x08\x45nvelope\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12#\n\x05\x65vent\x18\x04 \x01(\x0b\x32\x14.google.protobuf.Any\"}\n\x11\x43riStatusResponse\x12;\n\x04info\x18\x02 \x03(\x0b\x32-.rykte.containerd.CriStatusResponse.InfoEntry\x1a+\n\tInfoEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8d\x02\n\nCriSandbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_at\x18\x04 \x01(\x03\x12\x38\n\x06labels\x18\x05 \x03(\x0b\x32(.rykte.containerd.CriSandbox.LabelsEntry\x12\x42\n\x0b\x61nnotations\x18\x06 \x03(\x0b\x32-.rykte.containerd.CriSandbox.AnnotationsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a\x32\n\x10\x41nnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"C\n\x14\x43riSandboxesResponse\x12+\n\x05items\x18\x01 \x03(\x0b\x32\x1c.rykte.containerd.CriSandbox\"9\n\x0c\x43riContainer\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12\x11\n\timage_ref\x18\x05 \x01(\t\"K\n\x15\x43riContainersResponse\x12\x32\n\ncontainers\x18\x01 \x03(\x0b\x32\x1e.rykte.containerd.CriContainer\"<\n\rCriFilesystem\x12+\n\x05\x66s_id\x18\x02 \x01(\x0b\x32\x1c.google.protobuf.StringValue\"T\n\x16\x43riFilesystemsResponse\x12:\n\x11image_filesystems\x18\x01 \x03(\x0b\x32\x1f.rykte.containerd.CriFilesystem\"f\n\x0e\x43riPullRequest\x12+\n\x05image\x18\x01 \x01(\x0b\x32\x1c.google.protobuf.StringValue\x12\'\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x19.rykte.containerd.CriAuth\"E\n\x07\x43riAuth\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x16\n\x0eidentity_token\x18\x05 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,8 +37,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PLUGIN_EXPORTSENTRY']._loaded_options = None
   _globals['_PLUGIN_EXPORTSENTRY']._serialized_options = b'8\001'
-  _globals['_REGISTRYRESOLVER_HEADERSENTRY']._loaded_options = None
-  _globals['_REGISTRYRESOLVER_HEADERSENTRY']._serialized_options = b'8\001'
   _globals['_CRISTATUSRESPONSE_INFOENTRY']._loaded_options = None
   _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_options = b'8\001'
   _globals['_CRISANDBOX_LABELSENTRY']._loaded_options = None
@@ -84,49 +82,47 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTLEASESRESPONSE']._serialized_start=1538
   _globals['_LISTLEASESRESPONSE']._serialized_end=1599
   _globals['_LISTRESOURCESRESPONSE']._serialized_start=1601
-  _globals['_LISTRESOURCESRESPONSE']._serialized_end=1672
-  _globals['_DELETELEASEREQUEST']._serialized_start=1674
-  _globals['_DELETELEASEREQUEST']._serialized_end=1720
-  _globals['_TRANSFERREQUEST']._serialized_start=1722
-  _globals['_TRANSFERREQUEST']._serialized_end=1820
-  _globals['_OCIREGISTRY']._serialized_start=1822
-  _globals['_OCIREGISTRY']._serialized_end=1908
+  _globals['_LISTRESOURCESRESPONSE']._serialized_end=1673
+  _globals['_DELETELEASEREQUEST']._serialized_start=1675
+  _globals['_DELETELEASEREQUEST']._serialized_end=1721
+  _globals['_TRANSFERREQUEST']._serialized_start=1723
+  _globals['_TRANSFERREQUEST']._serialized_end=1821
+  _globals['_OCIREGISTRY']._serialized_start=1823
+  _globals['_OCIREGISTRY']._serialized_end=1909
   _globals['_REGISTRYRESOLVER']._serialized_start=1911
-  _globals['_REGISTRYRESOLVER']._serialized_end=2082
-  _globals['_REGISTRYRESOLVER_HEADERSENTRY']._serialized_start=2036
-  _globals['_REGISTRYRESOLVER_HEADERSENTRY']._serialized_end=2082
-  _globals['_IMAGESTORE']._serialized_start=2084
-  _globals['_IMAGESTORE']._serialized_end=2152
-  _globals['_UNPACKCONFIGURATION']._serialized_start=2154
-  _globals['_UNPACKCONFIGURATION']._serialized_end=2242
-  _globals['_PLATFORM']._serialized_start=2244
-  _globals['_PLATFORM']._serialized_end=2288
-  _globals['_AUTHRESPONSE']._serialized_start=2290
-  _globals['_AUTHRESPONSE']._serialized_end=2357
-  _globals['_ENVELOPE']._serialized_start=2359
-  _globals['_ENVELOPE']._serialized_end=2425
-  _globals['_CRISTATUSRESPONSE']._serialized_start=2427
-  _globals['_CRISTATUSRESPONSE']._serialized_end=2552
-  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_start=2509
-  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_end=2552
-  _globals['_CRISANDBOX']._serialized_start=2555
-  _globals['_CRISANDBOX']._serialized_end=2824
-  _globals['_CRISANDBOX_LABELSENTRY']._serialized_start=2727
-  _globals['_CRISANDBOX_LABELSENTRY']._serialized_end=2772
-  _globals['_CRISANDBOX_ANNOTATIONSENTRY']._serialized_start=2774
-  _globals['_CRISANDBOX_ANNOTATIONSENTRY']._serialized_end=2824
-  _globals['_CRISANDBOXESRESPONSE']._serialized_start=2826
-  _globals['_CRISANDBOXESRESPONSE']._serialized_end=2893
-  _globals['_CRICONTAINER']._serialized_start=2895
-  _globals['_CRICONTAINER']._serialized_end=2952
-  _globals['_CRICONTAINERSRESPONSE']._serialized_start=2954
-  _globals['_CRICONTAINERSRESPONSE']._serialized_end=3029
-  _globals['_CRIFILESYSTEM']._serialized_start=3031
-  _globals['_CRIFILESYSTEM']._serialized_end=3091
-  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_start=3093
-  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_end=3177
-  _globals['_CRIPULLREQUEST']._serialized_start=3179
-  _globals['_CRIPULLREQUEST']._serialized_end=3281
-  _globals['_CRIAUTH']._serialized_start=3283
-  _globals['_CRIAUTH']._serialized_end=3352
+  _globals['_REGISTRYRESOLVER']._serialized_end=1968
+  _globals['_IMAGESTORE']._serialized_start=1970
+  _globals['_IMAGESTORE']._serialized_end=2038
+  _globals['_UNPACKCONFIGURATION']._serialized_start=2040
+  _globals['_UNPACKCONFIGURATION']._serialized_end=2128
+  _globals['_PLATFORM']._serialized_start=2130
+  _globals['_PLATFORM']._serialized_end=2174
+  _globals['_AUTHRESPONSE']._serialized_start=2176
+  _globals['_AUTHRESPONSE']._serialized_end=2243
+  _globals['_ENVELOPE']._serialized_start=2245
+  _globals['_ENVELOPE']._serialized_end=2311
+  _globals['_CRISTATUSRESPONSE']._serialized_start=2313
+  _globals['_CRISTATUSRESPONSE']._serialized_end=2438
+  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_start=2395
+  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_end=2438
+  _globals['_CRISANDBOX']._serialized_start=2441
+  _globals['_CRISANDBOX']._serialized_end=2710
+  _globals['_CRISANDBOX_LABELSENTRY']._serialized_start=2613
+  _globals['_CRISANDBOX_LABELSENTRY']._serialized_end=2658
+  _globals['_CRISANDBOX_ANNOTATIONSENTRY']._serialized_start=2660
+  _globals['_CRISANDBOX_ANNOTATIONSENTRY']._serialized_end=2710
+  _globals['_CRISANDBOXESRESPONSE']._serialized_start=2712
+  _globals['_CRISANDBOXESRESPONSE']._serialized_end=2779
+  _globals['_CRICONTAINER']._serialized_start=2781
+  _globals['_CRICONTAINER']._serialized_end=2838
+  _globals['_CRICONTAINERSRESPONSE']._serialized_start=2840
+  _globals['_CRICONTAINERSRESPONSE']._serialized_end=2915
+  _globals['_CRIFILESYSTEM']._serialized_start=2917
+  _globals['_CRIFILESYSTEM']._serialized_end=2977
+  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_start=2979
+  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_end=3063
+  _globals['_CRIPULLREQUEST']._serialized_start=3065
+  _globals['_CRIPULLREQUEST']._serialized_end=3167
+  _globals['_CRIAUTH']._serialized_start=3169
+  _globals['_CRIAUTH']._serialized_end=3238
 # @@protoc_insertion_point(module_scope)

@@ -64,7 +64,7 @@ _SECOND_LISTING_DELAY_S = 1.5
 _LISTING_DELAY_S = 1.0  # delay of a listing when it is not enough to look up single blobs
 _WATCH_RETRY_INTERVAL_S = 60.0
 # A blob's file is in place before containerd's database has its record: 3 to 11 ms, or up to 40 ms during a pull
-# (measured with containerd 1.6 and 2.3). So a lookup that fails is repeated after these pauses. A file that stays
+# (measured with containerd 1.x and 2.3). So a lookup that fails is repeated after these pauses. A file that stays
 # unknown belongs to another namespace.
 _LOOKUP_PAUSES_S = (0.001, 0.001, 0.002, 0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
 # For the same reason, a listing does not remove a download that ended less than this long ago. A busy disk can delay

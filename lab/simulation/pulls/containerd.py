@@ -45,7 +45,7 @@ from gevent.pool import Group
 from gevent.queue import Queue
 from gevent.socket import socket, wait_read
 from google.protobuf.any_pb2 import Any as Packed
-from google.protobuf.wrappers_pb2 import BytesValue, StringValue
+from google.protobuf.wrappers_pb2 import StringValue
 
 from app.content.containerd import containerd_pb2 as pb
 from lab.simulation.pulls import registry
@@ -297,8 +297,8 @@ class Containerd:
             max_pause_s = min(2 * max_pause_s, _MAX_LOCK_PAUSE_S)
 
     def _name(self, name: str, top: Blob) -> None:
-        target = pb.Descriptor(media_type=top.media_type.encode(), digest=top.digest, size=top.size)
-        self.images[name] = pb.Image(name=name.encode(), target=target, updated_at=_now())
+        target = pb.Descriptor(media_type=top.media_type, digest=top.digest, size=top.size)
+        self.images[name] = pb.Image(name=name, target=target, updated_at=_now())
         for notify in self.subscribers:
             notify(name)
 
@@ -422,11 +422,11 @@ class Containerd:
         new = pb.Info(digest=blob.digest, size=blob.size, created_at=_now())
         info = self.contents.setdefault(blob.digest, new)
         if not info.labels:
-            info.labels.add(key=f"containerd.io/distribution.source.{registry.ADDRESS[0]}".encode())
+            info.labels.add(key=f"containerd.io/distribution.source.{registry.ADDRESS[0]}")
             links_only_config = self.host.discards_layers and blob.media_type == registry.MANIFEST
             for number, child in enumerate(blob.children[:1] if links_only_config else blob.children):
-                info.labels.add(key=b"containerd.io/gc.ref.content.%d" % number, value=child.digest.encode())
-        info.labels[0].value = b",".join(sorted({*info.labels[0].value.split(b","), repository.encode()} - {b""}))
+                info.labels.add(key=f"containerd.io/gc.ref.content.{number}", value=child.digest)
+        info.labels[0].value = ",".join(sorted({*info.labels[0].value.split(","), repository} - {""}))
 
     def _download(self, job: Job, writer: Writer) -> None:
         """Request the rest of a blob from the first host that has it. Return when the blob or a body ends."""
@@ -586,19 +586,19 @@ class Channel:
                 )
             case "Leases/ListResources" if request.value in containerd.leases:
                 return pb.ListResourcesResponse(
-                    resources=[{"value": it.encode()} for it in containerd.leases[request.value].resources]
+                    resources=[{"value": it} for it in containerd.leases[request.value].resources]
                 )
             case "Content/List":
                 return [pb.ListContentResponse(info=containerd.contents.values())]
             case "Content/ListStatuses":
                 pattern = re.fullmatch('ref~="(.*)"', request.filters[0])[1]
                 refs = (each for each in containerd.ingests if re.search(pattern, each))
-                return pb.ListStatusesResponse(statuses=[{"ref": each.encode()} for each in refs])
+                return pb.ListStatusesResponse(statuses=[{"ref": each} for each in refs])
             case "Content/Info" if request.value in containerd.contents:
                 return pb.ListContentResponse(info=[containerd.contents[request.value]])
             case "Content/Update" if request.info.digest in containerd.contents:
                 info = containerd.contents[request.info.digest]
-                kept = [each for each in info.labels if f"labels.{each.key.decode()}" not in request.update_mask.paths]
+                kept = [each for each in info.labels if f"labels.{each.key}" not in request.update_mask.paths]
                 new = pb.Info(digest=info.digest, size=info.size, created_at=info.created_at)
                 new.labels.extend([*kept, *request.info.labels])
                 containerd.contents[info.digest] = new
@@ -653,7 +653,7 @@ class _Events:
 
     def __iter__(self) -> Iterator[pb.Envelope]:
         for name in self._names:
-            yield pb.Envelope(namespace="k8s.io", event={"value": BytesValue(value=name.encode()).SerializeToString()})
+            yield pb.Envelope(namespace="k8s.io", event={"value": StringValue(value=name).SerializeToString()})
 
     def cancel(self) -> None:
         pass

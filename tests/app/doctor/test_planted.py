@@ -36,7 +36,7 @@ def _config(text: str) -> Plant:
 def _status_of_1x(**registry: object) -> Plant:
     def plant(scene: Scene) -> None:
         _not_asked(scene)
-        scene.containerd.said_version = "1.6.20~ds1"
+        scene.containerd.said_version = "1.7.24~ds1"
         scene.containerd.said_configuration = {
             "registry": {"configPath": "", **registry},
             "containerd": {"snapshotter": "a"},

@@ -367,7 +367,7 @@ def test_warning_about_chunks(registry: Registry, version: str, warnings: int) -
 
 @pytest.mark.parametrize(
     ("agent", "status", "has_body"),
-    [("containerd/1.6.20", 424, False), ("buildkit/v0.25", 404, False), ("skopeo/1.9.3", 404, True)],
+    [("containerd/1.7.24", 424, False), ("buildkit/v0.25", 404, False), ("skopeo/1.9.3", 404, True)],
 )
 def test_body_of_a_miss(registry: Registry, agent: str, status: int, has_body: bool) -> None:
     """Only containerd gets a hint. Clients with its code get no body, so that they keep their connection."""

@@ -91,7 +91,6 @@ def test_a_tag_is_no_error(tag: str) -> None:
         (f"{_STATUS}: 503 Service Unavailable", "FAILS"),
         (f"{_STATUS}: 429 Too Many Requests", "LIMITS"),
         (f"{_STATUS}: 401 Unauthorized", "DENIES"),
-        ("pulling from host a.test failed with status code [manifests v1]: 502 Bad Gateway", "FAILS"),
         (f"failed to authorize: failed to fetch anonymous token: {_STATUS}: 500 Internal Server Error", "FAILS"),
         ('failed to authorize: failed to fetch oauth token: Post "https://a.test/token": EOF', "UNREACHABLE"),
         ("pull access denied, repository does not exist or may require authorization: server message: EOF", "DENIES"),

@@ -12,7 +12,7 @@ import grpc._common
 import pytest
 from gevent import socket
 from google.protobuf.any_pb2 import Any
-from google.protobuf.wrappers_pb2 import BytesValue
+from google.protobuf.wrappers_pb2 import StringValue
 
 from app.content.containerd import containerd_pb2 as pb
 from app.content.containerd.api import (
@@ -24,10 +24,9 @@ from app.content.containerd.api import (
     to_image,
     to_links,
     to_remote_snapshotter,
-    to_text,
 )
 from app.content.values import ContentInfo, Descriptor, NotFound, PullSecret, StoreUnavailable
-from app.oci.key import Digest, InvalidName, parse_image_name
+from app.oci.key import Digest
 
 DIGEST = Digest.of(b"x")
 
@@ -41,8 +40,8 @@ def test_prepare_grpc_twice() -> None:
 
 def test_changed_images(api: ContainerdApi) -> None:
     """Each event about an image gives the image's name. Image ids and other namespaces are ignored."""
-    names = [b"r.test/x:1", str(DIGEST).encode(), b"r.test/y:1"]
-    events = [Any(type_url="whatever", value=BytesValue(value=name).SerializeToString()) for name in names]
+    names = ["r.test/x:1", str(DIGEST), "r.test/y:1"]
+    events = [Any(type_url="whatever", value=StringValue(value=name).SerializeToString()) for name in names]
     envelopes = [pb.Envelope(namespace=api.namespace, event=event) for event in events]
     changed = api._names(iter([pb.Envelope(namespace="other", event=events[2]), *envelopes]))
     assert [next(changed), next(changed)] == ["r.test/x:1", "r.test/y:1"]
@@ -52,7 +51,7 @@ def test_changed_images(api: ContainerdApi) -> None:
 
 def test_image() -> None:
     """An image is returned with its target and time. One with an unknown digest algorithm is ignored."""
-    image = pb.Image(name=b"r.test/x:1", target=pb.Descriptor(media_type=b"t", digest=str(DIGEST), size=7))
+    image = pb.Image(name="r.test/x:1", target=pb.Descriptor(media_type="t", digest=str(DIGEST), size=7))
     image.updated_at.seconds, image.updated_at.nanos = 12, 500_000_000
     found = to_image(image)
     assert found is not None
@@ -63,12 +62,12 @@ def test_image() -> None:
 
 @pytest.mark.parametrize(
     ("key", "is_imported"),
-    [(b"io.containerd.image.name", True), (b"org.opencontainers.image.ref.name", True), (b"\xff", False)],
+    [("io.containerd.image.name", True), ("org.opencontainers.image.ref.name", True), ("other", False)],
 )
-def test_an_import(key: bytes, is_imported: bool) -> None:
-    """Only the key of a name annotation marks an import. An annotation that is not UTF-8 does no harm."""
-    annotation = pb.Label(key=key, value=b"\xff io.containerd.image.name")
-    image = pb.Image(name=b"r.test/x:1", target=pb.Descriptor(digest=str(DIGEST), annotations=[annotation]))
+def test_an_import(key: str, is_imported: bool) -> None:
+    """Only the key of a name annotation marks an import."""
+    annotation = pb.Label(key=key, value="io.containerd.image.name")
+    image = pb.Image(name="r.test/x:1", target=pb.Descriptor(digest=str(DIGEST), annotations=[annotation]))
     found = to_image(pb.Image.FromString(image.SerializeToString()))
     assert found is not None
     assert found.is_imported is is_imported
@@ -83,7 +82,7 @@ def test_source_labels() -> None:
         "containerd.io/uncompressed": str(DIGEST),
         "containerd.io/distribution.source.empty.test": "",
     }
-    entries = [pb.Label(key=key.encode(), value=value.encode()) for key, value in labels.items()]
+    entries = [pb.Label(key=key, value=value) for key, value in labels.items()]
     content = to_content(pb.Info(digest=str(DIGEST), size=7, labels=entries))
     assert content.size == 7
     assert content.sources == {("r.test", "a/b"), ("r.test", "c"), ("s.test", "d"), ("[fd00::1]", "e")}
@@ -98,7 +97,7 @@ def test_links() -> None:
         "containerd.io/gc.ref.content.l.0": "no digest",
         "containerd.io/uncompressed": str(DIGEST),
     }
-    links = to_links(pb.Info(labels=[pb.Label(key=key.encode(), value=to.encode()) for key, to in labels.items()]))
+    links = to_links(pb.Info(labels=[pb.Label(key=key, value=to) for key, to in labels.items()]))
     assert (links.by_containerd, links.by_mirror) == ({config}, {layer})
 
 
@@ -135,17 +134,9 @@ def test_image_ids() -> None:
 
 def test_labels_are_a_map() -> None:
     """In protobuf, a map and our list of entries have the same encoding."""
-    entry = pb.Label(key=b"a", value=b"b").SerializeToString()
+    entry = pb.Label(key="a", value="b").SerializeToString()
     plugin = pb.Plugin(exports={"a": "b"}).SerializeToString()
     assert plugin[1:] == bytes([len(entry)]) + entry
-
-
-def test_name_is_not_utf8() -> None:
-    """A name that is not UTF-8 is changed into one that can be logged, but that no request can have."""
-    name = to_text(b"r.test/\xff\xfe:1")
-    name.encode("ascii")
-    with pytest.raises(InvalidName):
-        parse_image_name(name)
 
 
 @pytest.fixture
