@@ -10,7 +10,6 @@ from lab.simulation.pulls import Run, Simulator
 from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
     NO_DEADLINE,
     ONE_SLOT,
     ORDERS,
@@ -108,9 +107,9 @@ def test_a_frozen_holder_of_the_manifest(run: Run) -> None:
 def test_a_congested_holder(simulator: Simulator) -> None:
     """In an outage, a pull gets the image from a holder whose round trip takes seconds."""
     outage = Fault(Mishap.BLOCK, -1, 300, 1)
-    outcome = simulator.run(held([host(latency_s=1.2)], [host(containerd=NEW)], [MB], outage, at_s=30))
-    # The second attempt works. containerd dials twice for a digest, so the check proves the outage only after 65 s.
-    assert outcome.pulls[-1].seconds < 80
+    outcome = simulator.run(held([host(latency_s=1.2)], [host()], [MB], outage, at_s=30))
+    # The second attempt works. containerd dials twice for a digest, so the check proves the outage only after 76 s.
+    assert outcome.pulls[-1].seconds < 93
 
 
 def test_the_own_download_has_the_upload_slot(run: Run) -> None:
@@ -203,7 +202,7 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
     """A host gets an image of which it is the root, while the layers of another one wait for a stuck root."""
     images = [Image("a", [5 * MB] * 3), Image("b", [20 * MB], has_index=True)]
     pulls = [Pull(0, "a"), Pull(1, "a", 0.24), Pull(1, "b", 0.2)]
-    hosts = [host(), host(containerd=NEW, chunks=chunks)]
+    hosts = [host(), host(chunks=chunks)]
     outcome = run(Scenario(hosts, images, pulls, [Fault(Mishap.BLOCK, 0.07, 14, 0)]))
     assert outcome.pulls[-1].seconds < 2
 
@@ -216,7 +215,7 @@ def test_a_busy_holder_refuses(run: Run) -> None:
 
 def test_all_slots_wait_for_minutes(run: Run) -> None:
     """Before containerd would cancel the pull, the child turns to the layers that the root is downloading."""
-    hosts = [host(), host(containerd=NEW, order=_BACKWARDS)]
+    hosts = [host(), host(order=_BACKWARDS)]
     assert run(herd(hosts, [19 * MB] * 3 + [1_500_000] * 6, uplink=0.3 * MB)).copies < 1.01
 
 
@@ -229,26 +228,26 @@ def test_all_slots_wait_for_minutes(run: Run) -> None:
     ids=["few", "many"],
 )
 def test_first_layers_last(run: Run, order: Sequence[int], layers: list[int], max_s: float) -> None:
-    """The child keeps up with a root whose containerd has drawn a bad order."""
-    hosts = [host(25 * MB, containerd=NEW, order=order), host()]
+    """A child that requests the layers in order keeps up with a root whose containerd has drawn a bad order."""
+    hosts = [host(25 * MB, order=order), host(order=range(40))]
     assert run(herd(hosts, layers)).pulls[-1].seconds < max_s
 
 
 @pytest.mark.parametrize("layers", [[MB] * 12, [15 * MB] * 5], ids=["few bytes", "few layers"])
 def test_a_small_pull(run: Run, layers: list[int]) -> None:
     """No layer is requested twice."""
-    assert requests(run(herd([host(containerd=NEW, order=_BACKWARDS)], layers, uplink=_FAST))) == len(layers) + 3
+    assert requests(run(herd([host(order=_BACKWARDS)], layers, uplink=_FAST))) == len(layers) + 3
 
 
 def test_a_larger_pull_follows(run: Run) -> None:
     """The layers of the first pull don't move behind it."""
     images, pulls = [Image("a", [6 * MB] * 12), Image("b", [50 * MB] * 4)], [Pull(0, "a"), Pull(0, "b", 0.001)]
-    assert run(Scenario([host(containerd=NEW, order=ORDERS[11])], images, pulls)).pulls[0].seconds < 5
+    assert run(Scenario([host(order=ORDERS[11])], images, pulls)).pulls[0].seconds < 5
 
 
 def test_an_earlier_pull(run: Run) -> None:
     """It is ahead in the root's queue anyway. So the layers are ordered, and the child keeps up."""
-    hosts = [host(25 * MB, containerd=NEW, order=ORDERS[11]), host()]
+    hosts = [host(25 * MB, order=ORDERS[11]), host()]
     images = [Image("a", [30 * MB]), Image("b", [8 * MB] * 9)]
     assert run(Scenario(hosts, images, [Pull(0, "a"), Pull(0, "b", 0.1), Pull(1, "b", 0.15)])).pulls[-1].seconds < 5.2
 
@@ -263,7 +262,7 @@ def test_a_small_layer_in_a_chain(run: Run) -> None:
 
 def test_a_small_layer_takes_long(run: Run) -> None:
     """containerd 2 gets a head before it would go to the registry."""
-    assert run(held([loner(100_000)], [host(containerd=NEW)], [4 * MB])).pulls[-1].registry_bytes < _NO_LAYER
+    assert run(held([loner(100_000)], [host()], [4 * MB])).pulls[-1].registry_bytes < _NO_LAYER
 
 
 @pytest.mark.parametrize(("first", "second", "max_s"), [(60, 60, 0.58), (1, 25, 6), (125, 5, 0.45)])

@@ -11,7 +11,8 @@ from typing import Any
 
 MB = 1_000_000
 PLATFORMS = "amd64", "arm64"
-OLD, NEW = "1.6.20", "2.4.0"
+#: The oldest series of containerd that Rykte supports, and a maintained one.
+OLD, NEW = "1.7.24", "2.4.0"
 #: The orders in which containerd 2.4 got 40 layers in 14 pulls, on two cores. In two, the first layers come last.
 ORDERS = [tuple(map(int, line.split())) for line in Path(__file__).with_name("orders.txt").read_text().splitlines()]
 #: The options of a mirror that never lets a pull fall back to the registry.
@@ -52,7 +53,7 @@ class Layout(Enum):
 class Host:
     """A machine with a containerd and a mirror. `options` are those of `rykte serve`, like `{"herd": "false"}`."""
 
-    containerd: str = OLD
+    containerd: str = NEW
     #: Whether containerd 2 downloads in chunks (`concurrent_layer_fetch_buffer`).
     chunks: bool = False
     link: float = 125 * MB
