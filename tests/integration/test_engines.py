@@ -1,6 +1,9 @@
-"""Membership and pulls work with each engine, and with both in one cluster: `swim`, `serf` with agents, and mixed."""
+"""Membership and pulls work with the default engine.
 
-from collections.abc import Iterator, Sequence
+`tests/serf/test_pulls_with_agents.py` runs the same tests with Serf agents, and with both engines in one cluster.
+"""
+
+from collections.abc import Iterator
 
 import pytest
 
@@ -11,7 +14,6 @@ from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 
-_ENGINES = {"swim": ("swim",), "serf": ("serf",), "mixed": ("swim", "serf")}
 #: An agent finds a dead member after about 6 s, and reports members up to 3 s late.
 _SEEN_S = 30
 #: `eventually` waits three times as long for a returning node. That is less than the 33 s for which a cluster ignores a
@@ -19,11 +21,10 @@ _SEEN_S = 30
 _AT_ONCE_S = 10
 
 
-@pytest.fixture(scope="module", params=_ENGINES.values(), ids=_ENGINES)
-def shared_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """A lab of three nodes, which is not started yet. All tests run once with each entry of `_ENGINES`."""
-    engines: Sequence[str] = request.param
-    with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3"), engines) as lab:
+@pytest.fixture(scope="module")
+def shared_lab() -> Iterator[Lab]:
+    """A lab of three nodes, which is not started yet."""
+    with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3")) as lab:
         yield lab
 
 

@@ -1,0 +1,30 @@
+"""Runs the tests of `tests/integration/test_engines.py` with Serf agents, and with both engines in one cluster."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from lab.nodes.containerd import DEFAULT_RELEASE
+from lab.nodes.lab import Lab
+from tests.integration.test_engines import (
+    lab,
+    test_gossip_restarted,
+    test_killed_node_returns_with_another_address,
+    test_late_joiner,
+    test_pull_from_peers,
+)
+
+__all__ = [
+    "lab",
+    "test_gossip_restarted",
+    "test_killed_node_returns_with_another_address",
+    "test_late_joiner",
+    "test_pull_from_peers",
+]
+
+
+@pytest.fixture(scope="module", params=[("serf",), ("swim", "serf")], ids=["serf", "mixed"])
+def shared_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
+    """A lab of three nodes with these engines, which is not started yet."""
+    with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3"), request.param) as created:
+        yield created
