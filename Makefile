@@ -16,6 +16,9 @@ IMAGE_VENV := $(VENV)/image
 PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
 SECTION := @lab/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
+# The lab runs containerd's long-term release, which Go builds, unless RYKTE_TEST_CONTAINERD2 names another binary.
+LTS := containerd-2.3
+DEBIAN_CONTAINERD := $(CACHE)/programs/containerd-2-debian/bin/containerd
 VENDOR := $(CURDIR)/app/admin/http/web_ui/vendor
 MARKDOWN := *.md docs helm tests
 PYTEST := $(BIN)/python -m pytest -q
@@ -32,6 +35,7 @@ SUITE = $(if $(ARGS),$(PYTEST) $(or $(FILES),$(1)) $(ARGS),$(call SIDE_BY_SIDE,$
 CLUSTERS ?= $(shell nproc)
 
 files_in = $(wildcard $(1:%=tests/%/test_*.py))
+integration = $(1:%=tests/integration/test_%.py)
 # Names a second run of these files with another containerd: $(call with,1.7,FILES).
 with = $(addsuffix @containerd-$(1),$(2))
 UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/chart
@@ -44,13 +48,12 @@ SIMULATION := $(call files_in,simulation)
 INTEGRATION := $(call files_in,integration)
 # The integration tests that `make test` runs.
 PULLS := tests/integration/test_pull.py tests/integration/test_check.py
-# The integration tests that the presubmit repeats with containerd 1.7.
-PULLS_AND_TAGS := tests/integration/test_pull.py tests/integration/test_tags.py
-# Those that the job `versions` repeats with 1.7 and 2.4 too. With 1.6, it repeats all.
-FAULTS := tests/integration/test_faults.py
-BY_VERSION := $(FAULTS) $(patsubst %,tests/integration/test_%.py,keeping check config_path parallel_pulls errors no_old_image logins)
-# Those that depend most on containerd's undocumented behaviour. They also run with 2.3, and with the newest releases.
-BY_SERIES := $(PULLS_AND_TAGS) $(patsubst %,tests/integration/test_%.py,check errors logins no_old_image)
+# Those that the presubmit repeats with containerd 1.7. The job `versions` repeats all others.
+WITH_OLDEST := tests/integration/test_pull.py
+# Those that depend most on containerd's undocumented behaviour. They also run with the newest release of each series.
+BY_SERIES := $(call integration,pull tags check errors logins no_old_image wire)
+# Those that the job `versions` repeats with 2.4.
+BY_VERSION := $(BY_SERIES) $(call integration,faults keeping config_path parallel_pulls layouts)
 E2E := $(call files_in,e2e)
 SERF := $(call files_in,serf)
 # The tests that run with Debian's Serf agent, and again with the current one.
@@ -62,7 +65,7 @@ PERIODIC := versions clusters serf stress release
 LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/e2e/test_day_two.py \
   tests/versions/test_chunked_rollouts.py tests/fuzz $(APP) chart \
   $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules cells) \
-  $(foreach name,tags faults image pull engines,tests/integration/test_$(name).py $(call with,1.7,tests/integration/test_$(name).py))
+  $(foreach name,tags faults image pull,tests/integration/test_$(name).py $(call with,1.7,tests/integration/test_$(name).py))
 # The sizes of the job `stress`. A release needs larger ones: see docs/how-to/release.md.
 SEEDS ?= 200
 SOAK_MINUTES ?= 5
@@ -88,6 +91,9 @@ help: ## list these commands
 run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls in the web UI; ARGS=--once stops after the first pull
 	@$(BIN)/python -m demo.loopback $(ARGS)
 
+# A newcomer's first commands take Debian's containerd, so that they need not wait for a build with Go.
+demo $(if $(ALL),,test): export RYKTE_TEST_CONTAINERD2 ?= $(DEBIAN_CONTAINERD)
+
 demo: setup ## the same with real containerds that share one download; ARGS='--nodes 12 --port 8080'
 	@$(BIN)/python -m demo.lab $(ARGS)
 
@@ -108,7 +114,8 @@ setup-pulls: privileged $(VENV)/.test containerd image-venv
 
 containerd: privileged | $(BIN)/python
 	@lab/setup/packages.sh docker-registry iproute2 iptables openssl
-	$(if $(RYKTE_TEST_CONTAINERD2),,@lab/setup/programs.sh containerd-2)
+	$(if $(RYKTE_TEST_CONTAINERD2),,@lab/setup/programs.sh $(LTS))
+	$(if $(filter $(DEBIAN_CONTAINERD),$(RYKTE_TEST_CONTAINERD2)),@lab/setup/programs.sh containerd-2-debian)
 
 # It waits for the first environment, since both write rykte.egg-info.
 image-venv: $(IMAGE_VENV)/pyvenv.cfg | $(VENV)/.run
@@ -116,11 +123,11 @@ image-venv: $(IMAGE_VENV)/pyvenv.cfg | $(VENV)/.run
 
 cluster-parts: setup
 	@lab/setup/packages.sh catatonit containernetworking-plugins jq
-	$(SECTION) "programs" lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
+	$(SECTION) "programs" lab/setup/programs.sh $(LTS) coredns etcd helm kubectl kubernetes-node kubernetes-server
 
 # --- The presubmit (.ci/run)
 
-test: ## run lint, unit, chart, docs and real pulls, as far as you can on this machine; ALL=1 fails if a part is left out
+test: ## run lint, unit, chart, docs and real pulls, as far as you can on this machine; ALL=1 leaves nothing out
 	@lab/setup/test.sh $(SUBMAKE)
 
 # Installs what the PARTS of `make test` need, and runs them.
@@ -155,7 +162,7 @@ simulation: $(VENV)/.test ## run the tests with simulated clusters
 
 integration: setup ## run the tests with real containerds, a registry and Chromium
 	@lab/setup/programs.sh axe-core containerd-1.7
-	$(call SUITE,$(INTEGRATION),$(filter-out $(PULLS),$(INTEGRATION)) $(call with,1.7,$(PULLS_AND_TAGS)))
+	$(call SUITE,$(INTEGRATION),$(filter-out $(PULLS),$(INTEGRATION)) $(call with,1.7,$(WITH_OLDEST)))
 
 # Only test_cluster.py needs the oldest Helm, and the Serf agent that Go builds.
 e2e: cluster-parts ## test the chart on Kubernetes clusters; FILES=tests/e2e/test_install.py is the presubmit's part
@@ -185,11 +192,11 @@ periodic: privileged ## run all that is too slow for the presubmit; JOB=versions
 	@status=0; for job in $(or $(JOB),$(PERIODIC)); do \
 	  lab/setup/part.sh "job $$job" $(SUBMAKE) --keep-going periodic-$$job || status=1; done; exit $$status
 
+# The presubmit has run the long-term release. Debian's build runs the tests that plain `make test` gives to it.
 periodic-versions: setup
-	$(SECTION) "programs" lab/setup/programs.sh axe-core conformance containerd-1.6 containerd-1.7 containerd-2.3 containerd-2.4 docker
-	$(call SIDE_BY_SIDE,$(call with,2.4,$(PULLS_AND_TAGS) $(BY_VERSION) tests/integration/test_layouts.py) \
-	  $(call with,2.4-chunks,tests/integration/test_pull.py $(FAULTS)) $(call with,1.7,$(BY_VERSION)) $(call files_in,versions) \
-	  $(call with,2.3,$(BY_SERIES)) $(call with,1.6,$(BY_RELEASE)))
+	$(SECTION) "programs" lab/setup/programs.sh axe-core conformance containerd-1.7 containerd-2-debian containerd-2.4 docker
+	$(call SIDE_BY_SIDE,$(call files_in,versions) $(call with,2.4,$(BY_VERSION)) $(call with,2.4-chunks,$(call integration,pull faults)) \
+	  $(call with,1.7,$(filter-out $(WITH_OLDEST),$(BY_RELEASE))) $(call with,2-debian,$(PULLS)))
 
 # The files that have a test which `--containerd` changes.
 BY_RELEASE = $(or $(shell $(PYTEST) --collect-only --per-release tests/integration | sed -n 's/::.*//p' | sort -u), \
@@ -219,7 +226,7 @@ periodic-release: release-check unit-newest
 	@$(SUBMAKE) bench NAME=--smallest
 
 profiles: setup
-	@lab/setup/programs.sh containerd-1.7 containerd-2.4 helm
+	@lab/setup/programs.sh containerd-1.7 $(LTS) containerd-2.4 helm
 	$(call SIDE_BY_SIDE,$(PROFILES))
 
 $(PROFILES): root

@@ -10,6 +10,7 @@ from uuid import uuid4
 from app.oci.key import Digest
 from lab.kubernetes.disk import CERTS, KUBELET_SETTINGS, SOCKET
 from lab.nodes.command import CommandFailed, run
+from lab.nodes.containerd import LTS
 from lab.nodes.cri import Call
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process
@@ -18,7 +19,7 @@ from lab.programs import program
 
 _MACHINE = Path(__file__).with_name("machine.py")
 _PROGRAMS = {
-    "containerd-2": ("containerd", "containerd-shim-runc-v2", "ctr"),
+    LTS: ("containerd", "containerd-shim-runc-v2", "ctr"),
     "kubernetes-node": ("kubeadm", "kubelet"),
 }
 _ALL_UNUSED = {"imageMinimumGCAge": "1ns", "imageMaximumGCAge": "2ns"}

@@ -34,7 +34,7 @@ class Release:
         """Return the version. Raises `RuntimeError` if the program is missing, or is not what the label says."""
         series = self.label.split("-")[1]
         if not os.access(self.binary, os.X_OK):
-            raise RuntimeError(f"no containerd at {self.binary}: run `lab/setup/programs.sh containerd-{series}`")
+            raise RuntimeError(f"no containerd at {self.binary}: get it with lab/setup/programs.sh")
         version = run(str(self.binary), "--version").split()[2]
         if not version.removeprefix("v").startswith(f"{series}."):
             raise RuntimeError(f"{self.binary} is containerd {version}, but the tests expect {series}")
@@ -52,17 +52,20 @@ def _release(program: str, label: str = "", *, in_chunks: bool = False) -> Relea
     return Release(label or program, directory(program) / "containerd", in_chunks)
 
 
-#: The release that `make setup` gets, and that the tests use unless they are told otherwise.
-DEFAULT_RELEASE = _release("containerd-2")
+#: The program of containerd's current long-term release. `make setup` gets it, and the clusters run it.
+LTS = "containerd-2.3"
+#: The release that the tests use unless they are told otherwise. Plain `make test` and `make demo` set the variable to
+#: Debian's build, so that they need no Go.
+DEFAULT_RELEASE = _release(LTS, "containerd-2")
 if _own := os.environ.get("RYKTE_TEST_CONTAINERD2"):
     DEFAULT_RELEASE = Release("containerd-2", Path(_own))
 #: All releases that `lab/setup/programs.sh` can get, by label.
 RELEASES = {
     release.label: release
     for release in (
-        _release("containerd-1.6"),
         _release("containerd-1.7"),
         DEFAULT_RELEASE,
+        _release("containerd-2-debian"),
         _release("containerd-2.3"),
         _release("containerd-2.4"),
         _release("containerd-2.4", "containerd-2.4-chunks", in_chunks=True),
@@ -137,8 +140,9 @@ class Home:
         return ["env", path, str(self._release.binary), "--config", str(self.config)]
 
     def ctr(self, namespace: str, *words: str) -> list[str]:
-        """Return a `ctr` command for this containerd."""
-        return [str(self._release.ctr), "--address", str(self.socket), "--namespace", namespace, *words]
+        """Return a `ctr` command for this containerd. Its warnings, as about cgroup v1, would mix with the output."""
+        quiet = "env", "CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS=true"
+        return [*quiet, str(self._release.ctr), "--address", str(self.socket), "--namespace", namespace, *words]
 
 
 class Containerd:
@@ -176,8 +180,12 @@ class Containerd:
         return self.content / "blobs" / digest.replace(":", "/")
 
     def ctr(self, *words: str, timeout_s: float = 60.0, namespace: str = "k8s.io") -> str:
-        """Run `ctr` on this node and return its output. In 1.6, `ctr` itself downloads the images, not the daemon."""
+        """Run `ctr` on this node and return its output."""
         return run(*inside(self._namespace, self._hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
+
+    def ctr_command(self, *words: str) -> list[str]:
+        """Return a `ctr` command for a caller that runs it in the background, outside the node's namespace."""
+        return self._home.ctr("k8s.io", *words)
 
     def import_as_k3s(self, name: str, image: TestImage) -> None:
         """Import an image as k3s and RKE2 do from `agent/images`: pinned, named by digest too, with source labels."""
@@ -196,7 +204,7 @@ class Containerd:
     @contextmanager
     def locking(self, ref: str) -> Iterator[None]:
         """Keep a download open, such as `layer-DIGEST`, as a pull from a slow registry does. Other pulls must wait."""
-        with Popen(self._home.ctr("k8s.io", "content", "ingest", ref), stdin=PIPE) as writer:
+        with Popen(self.ctr_command("content", "ingest", ref), stdin=PIPE) as writer:
             try:
                 eventually(lambda: ref in self.ctr("content", "active"), 10, f"{ref} is locked")
                 yield

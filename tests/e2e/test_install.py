@@ -12,6 +12,7 @@ from lab.built_image import build_image
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.release import Release
 from lab.nodes import leftovers
+from lab.nodes.containerd import LTS
 from lab.nodes.waiting import eventually
 from tests.e2e.test_cluster import assert_nothing_is_left, files, pushed, upstream_blocked
 
@@ -28,6 +29,8 @@ def cluster() -> Iterator[Cluster]:
 def test_from_install_to_uninstall(cluster: Cluster) -> None:
     """With the chart's defaults, a pod starts from a peer's copy, an upgrade keeps the key, and nothing is left."""
     mirrors = Release(cluster, build_image(cluster.directory))
+    runtimes = mirrors.kubectl("get", "nodes", "--output=jsonpath={..containerRuntimeVersion}").split()
+    assert [each.replace("://", "-").rpartition(".")[0] for each in runtimes] == [LTS] * len(NODES), runtimes
     certs_before = {name: files(node.certs) for name, node in cluster.nodes.items()}
     mirrors.install_plain()
     read_key = partial(mirrors.kubectl, "get", "secret/rykte-gossip", "--output=jsonpath={.data.keys}")

@@ -10,7 +10,6 @@ from uuid import uuid4
 import pytest
 
 from lab.built_image import NAME, PYTHON_VERSION, ROOT, SUITE, BuiltImage, build_image
-from lab.nodes.containerd import RELEASES
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE
 from lab.nodes.lab import Lab
@@ -64,10 +63,9 @@ class _Container:
         """Start the container with `ctr`, which forwards signals, and exits with the container's exit code."""
         words = ["--rm", "--read-only", "--net-host", "--user", self._user, *_WITHOUT_CAPABILITIES, "--seccomp"]
         words += ["--snapshotter", self._containerd.snapshotter, *options, NAME, f"c{uuid4().hex[:8]}", *command]
-        # the `ctr` of containerd 1.6 can't set a user
-        ctr = [RELEASES["containerd-2"].ctr, "--address", self._containerd.socket, "--namespace", "k8s.io"]
+        ctr = self._containerd.ctr_command("run", *words)
         with self._log.open("wb") as log:
-            self._running = subprocess.Popen([*ctr, "run", *words], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self._running = subprocess.Popen(ctr, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def terminate(self) -> None:
         """Send SIGTERM without waiting."""

@@ -50,7 +50,25 @@ def test_parts_that_are_left_out(tmp_path, machine, parts, left_out, status):
     done = run_with(tmp_path, programs, "make", "test", "SUBMAKE=submake")
     lines = done.stdout.splitlines()
     assert (done.returncode, lines[0]) == (status, f"PARTS={parts}")
-    assert re.findall(r"left out: (\w+), which needs \w", "".join(lines[-len(left_out) :])) == left_out
+    assert re.findall(r"left out: (\w+), which needs \w", "".join(lines[-len(left_out) - 1 :])) == left_out
+    assert lines[-1].startswith("left to `make test ALL=1`: the slow tests")
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("make test", ["quick", "containerd-2-debian"]),
+        ("make test ALL=1", ["containerd-2.3"]),
+        ("env RYKTE_TEST_QUICK=1 RYKTE_TEST_CONTAINERD2=/bin/other .ci/run", ["containerd-2.3"]),
+    ],
+)
+def test_quick_or_complete(tmp_path, command, expected):
+    """Only plain `make test` leaves out tests and takes Debian's containerd. The presubmit ends if a part fails."""
+    submake = 'echo "${RYKTE_TEST_QUICK:+quick}"; MAKEFLAGS= make --dry-run setup-pulls; exit 1'
+    machine = {"unshare": "true", "awk": "echo ffffffff", "submake": submake}
+    done = run_with(tmp_path, PLAIN_CONTAINER | machine, "env", "MAKEFLAGS=SUBMAKE=submake", *command.split())
+    assert re.findall(r"^(?:lab/setup/programs.sh )?(quick|containerd\S*)$", done.stdout, re.MULTILINE) == expected
+    assert done.returncode == 2
 
 
 @pytest.mark.parametrize("command", [".ci/run", "make demo", "make integration", "make periodic"])
