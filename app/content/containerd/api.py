@@ -316,7 +316,7 @@ class ContainerdApi:
         """Return the node's pods, also those that have ended. Raises `NotServed` if the CRI plugin is not loaded."""
         pods = self._call("/runtime.v1.RuntimeService/ListPodSandbox", Empty(), pb.CriSandboxesResponse).items
         listed = self._call("/runtime.v1.RuntimeService/ListContainers", Empty(), pb.CriContainersResponse)
-        images: dict[str, list[bytes]] = {}
+        images: dict[str, list[str]] = {}
         for container in listed.containers:
             images.setdefault(container.pod_sandbox_id, []).append(container.image_ref)
         return [
