@@ -13,7 +13,7 @@ from app.config.option import parse_all
 from app.config.values import duration, strict_registry
 from app.hosts import watch as watcher
 from app.hosts.exchange import REGISTRIES_FILE, load_registries, save_routes
-from app.hosts.files import BACKUP_DIRECTORY, WATCH_FILE, HostsChange, HostsFiles
+from app.hosts.files import HostsChange, HostsFiles, WatchRun
 from app.hosts.plan import (
     DEFAULT,
     DEFAULT_DIAL_TIMEOUT,
@@ -124,10 +124,14 @@ _certs_dir_option = click.option(
     type=_FILE,
     metavar="DIR",
     help="The --exchange-dir of `rykte serve`. With --registry _default, each registry that the mirror lists there gets"
-    " a file of its own. Use it with --watch.",
+    " a file of its own. Use it with --watch, which removes these files when it stops.",
 )
 @click.option("--replace", is_flag=True, help="Also restore the files of registries that only an earlier call named.")
 @click.option("--watch", is_flag=True, help="Keep running, and repeat this when hosts.toml files change.")
+# Only `app/hosts/watch.py` gives these.
+@click.option("--busy", multiple=True, hidden=True)
+@click.option("--watch-mark", type=int, hidden=True)
+@click.option("--forget", is_flag=True, hidden=True)
 def add(
     certs_dir: Path,
     registries: Sequence[str],
@@ -139,14 +143,17 @@ def add(
     exchange_dir: Path | None,
     replace: bool,
     watch: bool,
+    busy: Sequence[str],
+    watch_mark: int | None,
+    forget: bool,
     **settings: Any,  # fields of `Mirrors`
 ) -> None:
     """Let containerd ask the mirrors before the registries.
 
-    Hosts and certificates that containerd used before stay in use, after the mirrors. Only hosts that get a token of
-    Rykte are replaced: they are the mirrors of other nodes. `mirror remove` restores the files. Running this again
-    changes nothing; with other options or certificates it updates the files. If the settings of a registry can't be
-    kept, they are reported and not changed.
+    This inserts marked blocks into the hosts.toml files, and `mirror remove` takes them out. Your own text stays, and
+    its hosts and certificates stay in use, after the mirrors. Only hosts that get a token of Rykte are replaced: they
+    are the mirrors of other nodes. Run this again after you have changed a file, a certificate or an option. If the
+    settings of a registry can't be kept, they are reported, and the registry gets no mirror.
 
     Pulls by tag survive an outage only if their registry has a file of its own. So name your registries beside
     `_default`, or use --watch and --exchange-dir. The directory .rykte-checks lets containerd check whether they are
@@ -165,6 +172,12 @@ def add(
     parsed = _registries(registries, mistakes)
     options = dict(parse_all("--mirror", mirrors, parse_mirror, mistakes))
     prefixes = parse_all("--strict-registry", strict_registries, strict_registry, mistakes)
+    in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, a missing directory may exist on the node
+    files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()], headers=headers)
+    if forget:  # it needs no key, whose loss may be why the watch ends
+        if not mistakes:
+            _report(certs_dir, lambda: files.forget(_strict(strict_registries, prefixes)))
+        return
     parse_all("--dial-timeout", [settings["dial_timeout"]], duration("1ms", "5m"), mistakes)
     if not settings["upstream"] and not settings["resolve_tags"]:
         mistakes.append("--no-upstream and --no-resolve-tags leave nobody to resolve a tag: drop one of them")
@@ -179,27 +192,36 @@ def add(
     if not covers_all:
         # `rykte doctor` pulls from this registry to see whether containerd asks the mirror
         parsed.append(Registry(DOCTOR_REGISTRY, wanted.urls[0]))
-    in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, a missing directory may exist on the node
-    files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()], headers=headers)
-    strict = _strict(strict_registries, prefixes)
-    learned = _learned(files, exchange_dir) if exchange_dir and wanted.upstream and wanted.resolve_tags else None
-    _report(
-        certs_dir, lambda: files.add(parsed, wanted, replace=replace, strict=strict, learned=learned, with_checks=True)
+    outcomes = _report(
+        certs_dir,
+        lambda: files.add(
+            parsed,
+            wanted,
+            replace=replace,
+            strict=_strict(strict_registries, prefixes),
+            learned=_learned(files, wanted, exchange_dir, replace=replace),
+            with_checks=True,
+            watch=WatchRun(busy, watch_mark),
+        ),
     )
     if exchange_dir:
         _save_routes(exchange_dir, certs_dir, containerd_config)
+    if watch_mark is not None and any(each.done not in ("unchanged", "kept") for each in outcomes):
+        sys.exit(watcher.UNCONFIRMED)
 
 
 @mirror.command()
 @_certs_dir_option
 def remove(certs_dir: Path) -> None:
-    """Undo `mirror add`: restore each hosts.toml as it was before, byte for byte."""
+    """Undo `mirror add`: leave each hosts.toml as it would be without Rykte."""
     if not _report(certs_dir, HostsFiles(certs_dir).remove):
         click.echo(f"nothing to restore in {certs_dir}")
 
 
-def _learned(files: HostsFiles, exchange_dir: Path) -> list[str]:
+def _learned(files: HostsFiles, wanted: Mirrors, exchange_dir: Path | None, *, replace: bool) -> list[str]:
     """Return the registries that the node uses. Until a restarted mirror has listed them, the earlier ones stay."""
+    if exchange_dir is None or not (wanted.upstream and wanted.resolve_tags):
+        return [] if replace else files.learned()
     listed = load_registries(exchange_dir)
     return files.learned() if listed is None else listed
 
@@ -312,10 +334,5 @@ def _watch(certs_dir: Path, exchange_dir: Path | None, *files: Path) -> NoReturn
     """Replace this process by one that runs the same command now, and again when hosts.toml files or `files` change."""
     command = [sys.executable, *(word for word in sys.orig_argv[1:] if word != "--watch")]
     program = [sys.executable, "-IS", watcher.__file__]
-    places = [
-        certs_dir,
-        certs_dir / BACKUP_DIRECTORY / WATCH_FILE,
-        exchange_dir / REGISTRIES_FILE if exchange_dir else "",
-        *files,
-    ]
+    places = [certs_dir, exchange_dir / REGISTRIES_FILE if exchange_dir else "", *files]
     os.execv(program[0], [*program, *map(str, places), "--", *command])  # noqa: S606  # there is no shell

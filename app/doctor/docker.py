@@ -3,6 +3,7 @@
 Source: the Docker Engine API (`/info`, `/images/create`), and `daemon/hosts.go` of Moby 28.
 """
 
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -12,12 +13,14 @@ from urllib.parse import urlencode
 
 import gevent
 import msgspec
+import tomli_w
 from gevent import socket
 
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import Finding, join_names
 from app.hosts.files import hosts_file
-from app.hosts.plan import HEAD, Registry
+from app.hosts.layouts import MARK
+from app.hosts.plan import Registry
 
 DOCKER_NAMESPACE = "moby"  # the containerd namespace of Docker's images
 DOCKER_CERTS_DIR = Path("/etc/docker/certs.d")  # the only directory in which Docker looks for hosts.toml files
@@ -63,10 +66,11 @@ def _ignored(settings: _Registries, certs_dir: Path) -> Iterator[str]:
 
     def lacks(registry: str, *replacements: str) -> bool:
         try:
-            text = hosts_file(certs_dir, Registry(registry, None)).read_text()
-        except (OSError, ValueError):
+            document = tomllib.loads(hosts_file(certs_dir, Registry(registry, None)).read_text())
+        except (OSError, ValueError, RecursionError):
             return False
-        return HEAD in text and not any(each in text for each in replacements)
+        text = "\n" + tomli_w.dumps(document)  # without the operator's comments and indents
+        return MARK in text and not any(each in text for each in replacements)
 
     for name, index in (settings.index_configs or {}).items():
         if not index.secure and lacks(name, f"http://{name}", "skip_verify", "\nca = "):

@@ -14,7 +14,7 @@ TEMPORARY_DIRECTORY = ".rykte-tmp"
 
 @dataclass(frozen=True, slots=True)
 class FileSnapshot:
-    """A file's content and attributes. For a symbolic link: the target's content and mode, and its path in `link`."""
+    """A file's content and attributes. A symbolic link has no content, and its target in `link`."""
 
     content: bytes
     mode: int
@@ -27,19 +27,14 @@ class FileSnapshot:
 class Files:
     """Operations on files. They raise OSError with the file's name. Tests replace this class to simulate crashes."""
 
-    def snapshot(self, path: Path, home: Path | None = None) -> FileSnapshot | None:
-        """Return the file, or None if there is none. Raises OSError for a directory or device.
-
-        `home` is the directory in which a relative link starts, if the link is a copy of one in that directory.
-        """
+    def snapshot(self, path: Path) -> FileSnapshot | None:
+        """Return the file, or None if there is none. Raises OSError for a directory or device."""
         try:
             about = path.lstat()
         except (FileNotFoundError, NotADirectoryError):
             return None
         if stat.S_ISLNK(about.st_mode):
-            target = (home or path.parent) / path.readlink()
-            content, mode = (target.read_bytes(), target.stat().st_mode) if target.exists() else (b"", 0o600)
-            return FileSnapshot(content, stat.S_IMODE(mode), about.st_uid, about.st_gid, link=str(path.readlink()))
+            return FileSnapshot(b"", 0o644, about.st_uid, about.st_gid, link=str(path.readlink()))
         if not stat.S_ISREG(about.st_mode):
             raise OSError(0, "is not a regular file", str(path))
         mode = stat.S_IMODE(about.st_mode)
@@ -47,20 +42,33 @@ class Files:
 
     def place(self, path: Path, wanted: FileSnapshot) -> None:
         """Replace the file atomically. Its directory has to exist."""
+        self.rename(self.write_temporary(path, wanted), path)
+
+    def write_temporary(self, path: Path, wanted: FileSnapshot) -> Path:
+        """Write the file under its temporary name, and return that."""
         temporary = self.temporary(path)
         self.discard(temporary)
         self.write(temporary, wanted)
+        return temporary
+
+    def swap(self, path: Path, old: FileSnapshot | None, new: FileSnapshot) -> None:
+        """Like `place`, but raise OSError if the file is no longer `old`. Another program's edit would be lost."""
+        temporary = self.write_temporary(path, new)
+        if self.snapshot(path) != old:
+            self.discard(temporary)
+            raise OSError(0, "was changed by another program just now: run this again", str(path))
         self.rename(temporary, path)
 
-    def place_with_directory(self, path: Path, wanted: FileSnapshot, mode: int) -> None:
-        """Create a directory that has this file from its first moment."""
+    def place_with_directory(self, path: Path, wanted: FileSnapshot, mode: int, mark: str) -> None:
+        """Create a directory that has this file and the empty directory `mark` from its first moment."""
         temporary = path.parent.with_name(TEMPORARY_DIRECTORY)
-        self.make_directory(temporary, mode)
+        for directory in temporary, temporary / mark:
+            self.make_directory(directory, mode)
         self.place(temporary / path.name, wanted)
         self.rename(temporary, path.parent)
 
     def discard_with_directory(self, path: Path) -> None:
-        """Remove a directory that has only this file, both at the same moment."""
+        """Remove this file and its whole directory, both at the same moment."""
         temporary = path.parent.with_name(TEMPORARY_DIRECTORY)
         self.discard_tree(temporary)
         self.rename(path.parent, temporary)
@@ -98,7 +106,8 @@ class Files:
         with os.fdopen(descriptor, "wb") as file:
             file.write(wanted.content)
             file.flush()
-            if (wanted.uid, wanted.gid) != (os.geteuid(), os.getegid()):
+            about = os.fstat(descriptor)
+            if (wanted.uid, wanted.gid) != (about.st_uid, about.st_gid):
                 os.fchown(descriptor, wanted.uid, wanted.gid)
             os.fchmod(descriptor, wanted.mode)
             if wanted.mtime_ns is not None:
@@ -111,11 +120,9 @@ class Files:
 
     def discard(self, path: Path) -> None:
         """Remove a file, if it exists."""
-        try:
-            path.unlink()
-        except (FileNotFoundError, NotADirectoryError):
-            return
-        self._flush_directory(path.parent)
+        if os.path.lexists(path):  # on a read-only disk, `unlink` fails for a missing file too
+            path.unlink(missing_ok=True)
+            self._flush_directory(path.parent)
 
     def make_directory(self, path: Path, mode: int) -> None:
         """Create a directory and those above it, if it does not exist."""

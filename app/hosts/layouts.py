@@ -5,7 +5,7 @@ because containerd always asks `server` last. A file that can't name its registr
 first of these entries, and its pulls by tag fail in an outage. Decision 11 explains the design.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any, TypeAlias
 
 from app.oci.entry import Entry
@@ -18,9 +18,11 @@ Hosts: TypeAlias = Mapping[str, Mapping[str, Any]]
 #: includes the look-up, which takes 5 s if the first name server is dead. With a shorter limit, each request to a
 #: healthy registry would then fail at first, and cause a check. A still slower connection works by `server`.
 _COPY_DIAL_TIMEOUT = "7s"
+#: An option that containerd ignores. Each table of ours has it, and so has the top of a file in which all is ours.
+MARK = "written_by_rykte"
 _RESOLVES = ("pull", "resolve")
 #: The options that don't change how containerd talks to a host.
-_NEUTRAL = {"server", "host", "capabilities", "dial_timeout"}
+_NEUTRAL = {"server", "host", "capabilities", "dial_timeout", MARK}
 
 
 def with_entries(hosts: Hosts, server: Mapping[str, Any], registry: str | None) -> Hosts:
@@ -33,22 +35,29 @@ def with_entries(hosts: Hosts, server: Mapping[str, Any], registry: str | None) 
     last = Entry.LAST.url(mirror)
     if Entry.of_url(last)[0] is not Entry.LAST or not resolves(own):
         return hosts
-    url, table = _as_host(server, registry)
-    # A host with the server's URL stands in for it only if it can do the same. Otherwise containerd would reach the
-    # last entry although the server works.
-    is_asked = url in hosts and resolves(hosts[url]) and options_of(server).items() <= options_of(hosts[url]).items()
-    if is_asked or not resolves(server):
+    url = server.get("server") or (f"https://{api_host(registry)}" if registry else "")
+    options = server_options(server)
+    if not resolves(options) or (url in hosts and _stands_in(hosts[url], options, url)):
         return {**hosts, last: own}
+    copy = {"capabilities": list(_RESOLVES), "dial_timeout": _COPY_DIAL_TIMEOUT, **options, MARK: True}
     # Never name one registry in a file that others use too. They would get that registry's image of the same name.
-    return {**hosts, url: table, last: own} if url and url not in hosts else hosts
+    return {**hosts, url: copy, last: own} if url and url not in hosts else hosts
 
 
-def without_entries(hosts: Hosts, server: Mapping[str, Any], registry: str, mirrors: Collection[str]) -> Hosts:
-    """Return the hosts without these mirrors, and without the copy of the server that `with_entries` has added."""
-    has_last = any(Entry.LAST.url(mirror) in hosts for mirror in mirrors)
-    kept = [(url, table) for url, table in hosts.items() if Entry.of_url(url)[1] not in mirrors]
-    is_copy = has_last and kept[-1:] == [_as_host(server, registry)]
-    return dict(kept[:-1] if is_copy else kept)
+def _stands_in(host: Mapping[str, Any], server: Mapping[str, Any], url: str) -> bool:
+    """Return whether a host with the server's URL does what the server does.
+
+    If it did not, containerd would reach the last entry although the server works.
+    """
+    options = options_of(host)
+    has_other_path = "override_path" in options.keys() - options_of(server) and not url.rstrip("/").endswith("/v2")
+    return resolves(host) and options_of(server).items() <= options.items() and not has_other_path
+
+
+def server_options(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options at the top of a file that apply. Without a `server`, containerd ignores two of them."""
+    ignored = ("server", "host") if document.get("server") else ("server", "host", "capabilities", "override_path")
+    return {name: value for name, value in document.items() if name.lower() not in ignored}
 
 
 def resolves(table: Mapping[str, Any]) -> bool:
@@ -60,13 +69,3 @@ def resolves(table: Mapping[str, Any]) -> bool:
 def options_of(table: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that change how containerd talks to a host."""
     return {name.lower(): value for name, value in table.items() if value and name.lower() not in _NEUTRAL}
-
-
-def _as_host(server: Mapping[str, Any], registry: str | None) -> tuple[str, dict[str, Any]]:
-    """Return the URL and the options of a host that does the same as the server. The URL is empty if it is unknown."""
-    options = {name: value for name, value in server.items() if name not in ("server", "capabilities", "host")}
-    url = server.get("server", "")
-    if registry and not url:
-        url = f"https://{api_host(registry)}"
-        options.pop("override_path", None)  # containerd ignores it without a `server`
-    return url, {"capabilities": list(_RESOLVES), "dial_timeout": _COPY_DIAL_TIMEOUT, **options}

@@ -20,8 +20,8 @@ from urllib.parse import urlsplit
 
 import tomli_w
 
-from app.hosts.layouts import options_of, resolves
-from app.hosts.plan import DEFAULT, HEAD, Registry, has_token, mistakes, moved
+from app.hosts.layouts import MARK, options_of, resolves, server_options
+from app.hosts.plan import DEFAULT, Registry, has_token, mistakes, moved
 from app.oci.entry import Entry
 from app.oci.key import api_host, is_local
 
@@ -85,18 +85,17 @@ def parse_route(directory: str, content: bytes, headers: RegistryHeaders = NO_HE
         if document.get("host") and not any(mistakes(document)):
             tables = [(url, _lower(table)) for url, table in document["host"].items()]
             if not any(mistakes({"host": dict(tables)})):
-                tables.append((document.get("server", ""), document))
-                return _route(directory, tables, HEAD.encode() in content, headers)
+                return _route(directory, [*tables, (document.get("server", ""), server_options(document))], headers)
     return Route(), {}
 
 
 def _route(
-    directory: str, tables: list[tuple[str, dict[str, Any]]], is_ours: bool, headers: RegistryHeaders
+    directory: str, tables: list[tuple[str, dict[str, Any]]], headers: RegistryHeaders
 ) -> tuple[Route, dict[str, str]]:
     registry = Registry.of_directory(directory)
     itself = f"https://{api_host(registry.host)}/v2" if registry and not is_local(registry.host) else ""
     mirrors = {Entry.of_url(url)[1] for url, it in tables if has_token(it) or Entry.of_url(url)[0] is not Entry.PLAIN}
-    if is_ours:  # with `--open`, only its place shows the mirror
+    if MARK in tables[0][1]:  # with `--open`, only its place shows the mirror
         mirrors.add(tables[0][0])
     apis: set[str] = set()
     hosts: dict[str, UpstreamHost] = {}

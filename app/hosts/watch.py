@@ -1,12 +1,13 @@
 """Run a command at once, and again whenever a hosts.toml or the mirror's list of registries changes.
 
-    watch.py CERTS_DIR MARK LIST [PATH…] -- COMMAND…
+    watch.py CERTS_DIR LIST [PATH…] -- COMMAND…
 
 `rykte mirror add --watch` replaces itself by this program. It runs on each node all the time, so it imports almost
 nothing: it takes 3 MB of memory, and the command would take 12 MB.
 """
 
 import _signal  # type: ignore[import-not-found]  # `signal` would take another 0.8 MB
+import fcntl
 import os
 import sys
 import time
@@ -19,72 +20,104 @@ if TYPE_CHECKING:
 LIST_POLL_INTERVAL_S = 1
 #: How often to look for other changes.
 HOSTS_POLL_INTERVAL_S = 5
-#: How long to wait for those after a run that has undone some. Another program may change the files back each time.
-REWRITE_INTERVAL_S = 60
+#: When to try again for a directory that could not be written, that keeps changing, or that a program changes back.
+RETRY_INTERVAL_S = 60
+#: The command's exit code if it has changed a file or failed to, so that only another run can confirm the result.
+UNCONFIRMED = 75
+#: In the certs directory; see `Mark`.
+MARK_FILE = ".rykte-watch"
+#: How much of each file is compared.
+_MAX_BYTES = 65536
 
 
-def change_times(certs_dir: str, backup: str, others: "Sequence[str]") -> dict[str, int]:
-    """Return when these paths, the directories in them, and their hosts.toml files last changed.
+def read_states(certs_dir: str, others: "Sequence[str]") -> dict[str, int]:
+    """Return a hash for each of `others`, and for each entry of the directories, that covers its hosts.toml too."""
+    paths = [*others, *(f"{root}/{name}" for root in (certs_dir, *others) for name in _names(root))]
+    return {path: hash((_state(path), _state(f"{path}/hosts.toml"), _state(_link_target(path)))) for path in paths}
 
-    If an original hosts.toml in `backup` is a link, its target counts too.
-    """
-    directories = [f"{root}/{name}" for root in (certs_dir, *others) for name in _names(root)]
-    paths = [*others, *directories, *(f"{directory}/hosts.toml" for directory in directories)]
-    times = {}
-    for name in _names(backup):
-        try:
-            paths.append(os.path.join(certs_dir, name, os.readlink(f"{backup}/{name}/hosts.toml")))
-        except OSError:  # it is no link
-            continue
-    for path in paths:
-        try:
-            times[path] = os.stat(path).st_ctime_ns
-        except OSError:  # there is no such file, or `rykte mirror add` will report the error
-            continue
-    return times
+
+def _state(path: str) -> object:
+    """Return a directory's names or a file's content. Times would never settle if a program kept copying a file."""
+    try:
+        about = os.stat(path)
+    except (OSError, ValueError):  # it is missing, or `rykte mirror add` will report the error
+        return None
+    return about.st_mode, about.st_uid, about.st_gid, _content(path), *_names(path)
+
+
+def _content(path: str) -> bytes:
+    try:
+        with open(path if os.path.isfile(path) else os.devnull, "rb") as file:  # a pipe would block
+            return file.read(_MAX_BYTES)
+    except OSError:
+        return b""
+
+
+def _link_target(directory: str) -> str:
+    """Return where the link leads that our hosts.toml has replaced (see `blocks.py`), or ""."""
+    link = _content(f"{directory}/hosts.toml").partition(b" link=")[2].partition(b"\n")[0].strip()
+    try:  # importing `urllib` takes memory
+        link = link.replace(b"%", b"\\x").decode("unicode_escape").encode("latin-1")
+    except UnicodeError:
+        return ""
+    return os.path.join(directory, os.fsdecode(link)) if link else ""
 
 
 def _names(directory: str) -> list[str]:
     try:
-        return os.listdir(directory)
+        return sorted(os.listdir(directory))
     except OSError:  # it is missing, or a file
         return []
 
 
 class Mark:
-    """A file in the directory of the backups that this process keeps open.
+    """A file that each watch keeps open, with a shared lock.
 
     `rykte mirror remove` writes into it, and deletes it. Other programs only delete or move it.
     """
 
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self._descriptor: int | None = None
+    def __init__(self, certs_dir: str) -> None:
+        self._path = f"{certs_dir}/{MARK_FILE}"
+        #: The command inherits it, and so sees a removal that has come after its start.
+        self.descriptor: int | None = None
 
     def poll_removal(self) -> bool:
         """Return whether `rykte mirror remove` was run. If not, create the file unless it exists."""
-        if self._descriptor is not None:
-            about = os.fstat(self._descriptor)
-            if about.st_size or self._is_in_place(about):
-                return about.st_size > 0
+        if self.descriptor is not None:
+            is_in_place = self._is_in_place(self.descriptor)  # first, or a removal in between would look like a loss
+            is_removed = os.fstat(self.descriptor).st_size > 0
+            if is_in_place or is_removed:
+                return is_removed
             self.close()
         try:  # importing `contextlib` takes memory
-            os.makedirs(os.path.dirname(self._path), 0o700, exist_ok=True)
-            self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            os.makedirs(os.path.dirname(self._path), 0o755, exist_ok=True)
+            self.descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
+            os.set_inheritable(self.descriptor, True)
+            fcntl.flock(self.descriptor, fcntl.LOCK_SH)
         except OSError:  # `rykte mirror add` will report the error
             pass
         return False
 
-    def _is_in_place(self, about: os.stat_result) -> bool:
+    def release(self) -> bool:
+        """Give up the shared lock, and return whether no other watch is running, as one is in a surge upgrade."""
         try:
-            return os.path.samestat(about, os.stat(self._path))
-        except OSError:
+            if self.descriptor is not None:
+                fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+                fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
             return False
+        return True
 
     def close(self) -> None:
-        if self._descriptor is not None:
-            os.close(self._descriptor)
-        self._descriptor = None
+        if self.descriptor is not None:
+            os.close(self.descriptor)
+        self.descriptor = None
+
+    def _is_in_place(self, descriptor: int) -> bool:
+        try:
+            return os.path.samestat(os.fstat(descriptor), os.stat(self._path))
+        except OSError:
+            return False
 
 
 def list_time(path: str) -> int | None:
@@ -96,60 +129,78 @@ def list_time(path: str) -> int | None:
 
 
 def watch(
-    read_times: "Callable[[], dict[str, int]]",
+    read: "Callable[[], dict[str, int]]",
     read_list_time: "Callable[[], int | None]",
-    run: "Callable[[], int]",
+    run: "Callable[[set[str]], int]",
     sleep: "Callable[[float], None]",
-    mark: Mark,
-) -> int | None:
-    """Call `run` now and when file times change. Return its exit code if it fails, or None after `mirror remove`.
+    is_over: "Callable[[], bool]",
+) -> int:
+    """Call `run` now, and when a path's state has changed and settled. Return its exit code if it fails, or else 0.
 
-    It runs only if no hosts.toml has changed since the previous poll. So other programs can finish their files.
+    `run` gets the paths that have changed since the previous poll, so that other programs can finish their files.
     """
-    handled = before = handled_list = None
-    pause_s = 0
-    while not mark.poll_removal():
+    previous = read()
+    handled: dict[str, int] = {}  # as it was before the last run, so that a change during the run causes another one
+    # The state that a run has replaced, and until when it causes no further run. A program may bring it back each time.
+    replaced: dict[str, tuple[int | None, int]] = {}
+    handled_list = None
+    code = clock = retry_at = 0
+    while code in (0, UNCONFIRMED) and not is_over():
         listed = read_list_time()
-        has_new_list = listed != handled_list
-        if has_new_list or pause_s <= 0:
-            now = read_times()
-            pause_s = HOSTS_POLL_INTERVAL_S
-            if before is None or (now == before and (has_new_list or now != handled)):
-                if code := run():
-                    return code
-                # Remember the state before the run, so that any change during the run causes another run. The
-                # command's own changes do so too.
+        is_poll = clock % HOSTS_POLL_INTERVAL_S == 0
+        if is_poll or listed != handled_list:
+            now = read()
+            busy = _differences(now, previous)
+            replaced = {path: (state, until) for path, (state, until) in replaced.items() if clock < until}
+            paused = {path for path, (state, _) in replaced.items() if now.get(path) == state}
+            if _differences(now, handled) - busy - paused or listed != handled_list or clock >= retry_at:
+                code = run(busy)
+                handled = now | dict.fromkeys(busy, 0)
                 handled_list = listed
-                handled, now = now, read_times()
-                # If only the directories for checks have followed an operator's edit, the next edit must not wait.
-                has_rewritten = any(path.endswith("/hosts.toml") for path, _ in now.items() ^ handled.items())
-                if has_rewritten and not has_new_list:
-                    pause_s = REWRITE_INTERVAL_S
-            before = now
+                retry_at = clock + RETRY_INTERVAL_S
+                replaced |= {path: (now.get(path), retry_at) for path in _differences(now, read())}
+            elif now == handled and not code:
+                retry_at = clock + RETRY_INTERVAL_S
+            previous = now if is_poll else previous
         sleep(LIST_POLL_INTERVAL_S)
-        pause_s -= LIST_POLL_INTERVAL_S
-    return None
+        clock += LIST_POLL_INTERVAL_S
+    return 0 if code == UNCONFIRMED else code
+
+
+def _differences(one: dict[str, int], other: dict[str, int]) -> set[str]:
+    return {path for path, _ in one.items() ^ other.items()}
 
 
 def main(arguments: list[str]) -> int:
-    """Return the exit code. Ends at once on SIGTERM, even as process 1 of a container."""
+    """Return the exit code. Ends on SIGTERM, even as process 1 of a container."""
     end = arguments.index("--")
-    (certs_dir, mark, registries, *others), command = arguments[:end], arguments[end + 1 :]
+    (certs_dir, registries, *others), command = arguments[:end], arguments[end + 1 :]
+    signals: list[int] = []
     for number in (_signal.SIGINT, _signal.SIGTERM):
-        _signal.signal(number, lambda *_: sys.exit())
-    code = watch(
-        lambda: change_times(certs_dir, os.path.dirname(mark), others),
-        lambda: list_time(registries),
-        lambda: os.spawnv(os.P_WAIT, command[0], command),
-        time.sleep,
-        Mark(mark),
-    )
+        _signal.signal(number, lambda received, _: signals.append(received))
+    mark = Mark(certs_dir)
+    mark.poll_removal()
+
+    def run(busy: set[str]) -> int:
+        words = [f"--busy={path.removeprefix(f'{certs_dir}/')}" for path in busy]
+        words += [] if mark.descriptor is None else [f"--watch-mark={mark.descriptor}"]
+        return os.spawnv(os.P_WAIT, command[0], [*command, *words])
+
     # The command also fails if the directory was deleted on the node. The container's next start mounts the new one.
-    if code is not None:
-        return code
-    print(f"`rykte mirror remove` was run: {certs_dir} is left alone until the next start", flush=True)
-    while True:  # if this process ended, Kubernetes would start it again
-        _signal.pause()
+    code = watch(
+        lambda: read_states(certs_dir, others),
+        lambda: list_time(registries),
+        run,
+        time.sleep,
+        lambda: bool(signals) or mark.poll_removal(),
+    )
+    if mark.poll_removal():
+        print(f"`rykte mirror remove` was run: {certs_dir} is left alone until the next start", flush=True)
+        while not signals:  # if this process ended, Kubernetes would start it again
+            time.sleep(LIST_POLL_INTERVAL_S)
+    elif registries and mark.release():  # without a watch, learned files would hide all later changes to `_default`
+        os.spawnv(os.P_WAIT, command[0], [*command, "--forget"])
+    return 0 if signals else code
 
 
 if __name__ == "__main__":

@@ -260,15 +260,15 @@ def test_mirror_add_covers_the_doctors_image(tmp_path: Path) -> None:
     assert text.count("[host.") == 1
 
 
-def test_mirror_remove_keeps_an_edited_file(tmp_path: Path) -> None:
-    """`mirror remove` keeps a file that was edited, and reports it on stderr. The exit code is 0."""
+def test_mirror_remove_keeps_what_was_appended(tmp_path: Path) -> None:
+    """`mirror remove` leaves the operator's text in a file that `mirror add` has created."""
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--registry", "a.test", "--mirror", "http://127.0.0.1:5000"]
     _run(*add)
     file = tmp_path / "a.test" / "hosts.toml"
     file.write_text(f"{file.read_text()}# mine\n")
     result = _run("mirror", "remove", "--certs-dir", str(tmp_path))
-    assert (result.exit_code, result.stdout.splitlines()[0]) == (0, f"kept {tmp_path}/a.test")
-    assert result.stderr == f"note: {file} was edited since rykte wrote it\n"
+    assert (result.exit_code, result.stdout.splitlines()[0]) == (0, f"restored {tmp_path}/a.test")
+    assert file.read_text() == "# mine\n"
 
 
 def test_mirror_add_reports_all_mistakes_at_once(tmp_path: Path) -> None:

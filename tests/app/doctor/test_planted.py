@@ -10,10 +10,14 @@ from app.content.containerd.api import NotServed
 from app.content.values import StoreError, StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Skipped, Topic
 from app.doctor.network import Identity
+from app.hosts.blocks import BEGIN
 from app.hosts.files import HostsFiles
-from app.hosts.plan import HEAD, INCLUDES, Mirrors, Registry
+from app.hosts.layouts import MARK
+from app.hosts.plan import Mirrors, Registry
 from tests.app.doctor.scene import MIRROR, Scene
 
+#: The start of a file that `mirror add` has created.
+HEAD = f"{BEGIN}{MARK} = true\n"
 Plant = Callable[[Scene], None]
 _OLD = 'version = 2\n[plugins."io.containerd.grpc.v1.cri".registry]\n  config_path = "{}"\n'
 _NEW = 'version = 3\n[plugins."io.containerd.cri.v1.images".registry]\n  config_path = "{}"\n'
@@ -145,7 +149,7 @@ _AS_SERVER = f'server = "https://harbor.test:8443/v2/hub"\n[host."{MIRROR}"]\n'
 _AS_HOST = f'[host."{MIRROR}"]\n[host."https://harbor.test"]\n'
 _NO_TAGS = 'capabilities = ["pull"]\n'
 _SINGLE = f'[host."{MIRROR}/single/v2"]\n'
-_SERVER_AS_HOST = f'{HEAD}{INCLUDES}server = "https://a.test"\n[host."{MIRROR}"]\n[host."https://a.test"]\n{_NO_TAGS}'
+_SERVER_AS_HOST = f'{BEGIN}server = "https://a.test"\n[host."{MIRROR}"]\n[host."https://a.test"]\n{_NO_TAGS}'
 _SORTED = f'[host."{MIRROR}"]\n[host."{MIRROR}/last/v2"]\n[host."https://a.test"]\n'
 
 _BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
@@ -330,12 +334,12 @@ def _link(name: str) -> Plant:
     return plant
 
 
-def _after_add(name: str, settings: str = "") -> Plant:
+def _after_add(name: str, settings: str = "", head: str = HEAD) -> Plant:
     """Create a file after `mirror add` has written `_default`. `later.d` follows in `config_path`."""
 
     def plant(scene: Scene) -> None:
         scene.config.write_text(_OLD.format(f"{scene.certs}:{scene.certs.with_name('later.d')}"))
-        scene.write_hosts("_default", f'{HEAD}{settings}[host."{MIRROR}"]\n')
+        scene.write_hosts("_default", f'{head}{settings}[host."{MIRROR}"]\n')
         (scene.certs / name).parent.mkdir(parents=True, exist_ok=True)
         (scene.certs / name).touch()
 
@@ -687,7 +691,7 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _needs_no_check,
         _strict("reg.test/team/"),
         _after_add("_default/ca.crt", 'ca = ["ca.crt"]\n'),
-        _after_add("_default/unused.crt", INCLUDES),
+        _after_add("_default/unused.crt", head=BEGIN),
         _not_to_be_mirrored,
         _closed("docker.io"),
         _closed_with_own_registry,

@@ -20,7 +20,7 @@ from app.hosts.exchange import (
     save_registries,
     save_routes,
 )
-from app.hosts.files import BACKUP_DIRECTORY, HostsFiles
+from app.hosts.files import LOCK_FILE, HostsFiles
 from app.hosts.plan import Mirrors, Registry
 from app.hosts.routes import Routes
 from tests.app.hosts.test_routes import CACHE, OURS, write_hosts
@@ -53,7 +53,7 @@ def hosts(certs: Path, name: str = "a.test") -> list[str]:
 
 def test_invalid_names(tmp_path: Path) -> None:
     """No name can leave the directory, hit one of our own, or add text to a file."""
-    names = ["", ".", "..", "../x", "/etc", "a/b", "_default", BACKUP_DIRECTORY, "a.test_1_", 'a"]', "a\r", "a\0", "ä"]
+    names = ["", ".", "..", "../x", "/etc", "a/b", "_default", LOCK_FILE, "a.test_1_", 'a"]', "a\r", "a\0", "ä"]
     names += ["a" * 256, "a:0", "u@a.test", "[fe80::1%/..]", "localhost:5000", "127.0.0.1", "[::1]:1", "rykte.invalid"]
     save_registries(tmp_path, [*names, "a.test"])
     assert load_registries(tmp_path) == ["a.test"]
@@ -122,12 +122,29 @@ def test_the_operators_file_wins(certs: Path, registry: str, directory: str) -> 
     assert [(each.name, (each / "hosts.toml").read_text()) for each in certs.iterdir()] == [(directory, CACHE)]
 
 
-def test_learned_files_that_lose_their_backup(certs: Path) -> None:
-    """They still go with `mirror remove`."""
-    add(certs, ["a.test"])
-    shutil.rmtree(certs / BACKUP_DIRECTORY)
-    add(certs, ["a.test"])
+def test_an_emptied_directory_stays_ours(certs: Path) -> None:
+    """After a purge of all files it gets `_default`'s settings again, or goes, instead of hiding them."""
+    for finish, left in (lambda: add(certs, ["a.test"]), True), (HostsFiles(certs).remove, False):
+        add(certs, ["a.test"])
+        (certs / "a.test/hosts.toml").rename(certs / "a.test/hosts.toml.bak")
+        write_hosts(certs, "_default", CACHE)
+        finish()
+        assert hosts(certs) == WITH_CACHE if left else not (certs / "a.test").exists()
+
+
+def test_what_a_watch_removes_when_it_stops(certs: Path) -> None:
+    """Only the learned directories go: not those that are named, strict, or keep a later directory visible."""
+    later = certs.with_name("later.d")
+    write_hosts(later, "later.test", CACHE)
+    certs.with_name("config.toml").write_text(
+        f'version = 3\n[plugins."io.containerd.cri.v1.images".registry]\nconfig_path = "{certs}:{later}"\n'
+    )
+    needed = {"named.test", "strict.test", "later.test"}
+    options = "--registry=named.test", "--strict-registry=strict.test"
+    assert add(certs, ["a.test", *needed], *options) == {"a.test", *needed}
+    assert add(certs, ["a.test", *needed], *options, "--forget") == needed
     HostsFiles(certs).remove()
+    add(certs, ["a.test"], *options, "--forget")
     assert list(certs.iterdir()) == []
 
 

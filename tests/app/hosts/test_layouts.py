@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.hosts.layouts import resolves, with_entries
+from app.hosts.layouts import MARK, resolves, with_entries
 from app.oci.entry import Entry
 
 MIRROR, REGISTRY, CACHE = "http://127.0.0.1:5000", "https://a.test", "https://cache.test"
@@ -33,9 +33,12 @@ OPTIONS = [CA, {"client": "c.crt"}, {"skip_verify": True}, {"header": {"X": "1"}
         (None, {"server": REGISTRY}, {}, [MIRROR, REGISTRY, LAST]),
         ("a.test", {"server": REGISTRY, **CA}, {REGISTRY: CA}, [MIRROR, REGISTRY, LAST]),  # as k3s writes it
         ("a.test", {"server": REGISTRY}, {REGISTRY: CA}, [MIRROR, REGISTRY, LAST]),
-        ("a.test", PULLS, {CACHE: {}}, [MIRROR, CACHE, LAST]),
+        ("a.test", PULLS, {CACHE: {}}, [MIRROR, CACHE, REGISTRY, LAST]),  # containerd ignores these capabilities
+        ("a.test", {"server": REGISTRY, **PULLS}, {CACHE: {}}, [MIRROR, CACHE, LAST]),
         # single
         ("a.test", {}, {CACHE: {}, REGISTRY: PULLS}, [MIRROR, CACHE, REGISTRY]),
+        ("a.test", {"server": CACHE}, {CACHE: {"override_path": True}}, [MIRROR, CACHE]),
+        (None, PULLS, {CACHE: {}}, [MIRROR, CACHE]),
         (None, {}, {}, [MIRROR]),
         (None, CA, {}, [MIRROR]),
         (None, CA, {CACHE: {}}, [MIRROR, CACHE]),
@@ -52,7 +55,8 @@ def test_layouts(registry: str | None, server: dict[str, Any], others: dict[str,
 def test_a_registry_with_options(option: dict[str, Any]) -> None:
     """The copy of the server has them too, and a short timeout for connecting."""
     hosts = with_entries({MIRROR: OWN}, {"server": REGISTRY, **option}, "a.test")
-    assert hosts == {MIRROR: OWN, REGISTRY: {"capabilities": BOTH, "dial_timeout": "7s", **option}, LAST: OWN}
+    copy = {"capabilities": BOTH, "dial_timeout": "7s", **option, MARK: True}
+    assert hosts == {MIRROR: OWN, REGISTRY: copy, LAST: OWN}
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.access.access import containerd_token
+from app.hosts.layouts import MARK
 from app.hosts.plan import (
     DEFAULT,
     OPTIONS,
@@ -18,8 +19,8 @@ from app.hosts.plan import (
     OriginalSettings,
     Registry,
     hosts_toml,
+    hosts_with_tables,
     later_directories,
-    names_any,
     parse_mirror,
 )
 
@@ -36,29 +37,9 @@ def _parsed(registry: Registry = _HUB, mirrors: Mirrors = _MIRRORS, **existing: 
 
 def test_the_file_for_docker_hub() -> None:
     """The whole file for Docker Hub: the mirror, the host of the registry's API, and the mirror again."""
-    assert hosts_toml(_HUB, _MIRRORS, OriginalSettings()).decode().splitlines() == [
-        "# Written by `rykte mirror add`. `rykte mirror remove` gives back what was here before.",
-        '[host."http://127.0.0.1:5000"]',
-        "capabilities = [",
-        '    "pull",',
-        '    "resolve",',
-        "]",
-        'dial_timeout = "200ms"',
-        "",
-        '[host."https://registry-1.docker.io"]',
-        "capabilities = [",
-        '    "pull",',
-        '    "resolve",',
-        "]",
-        'dial_timeout = "7s"',
-        "",
-        '[host."http://127.0.0.1:5000/last/v2"]',
-        "capabilities = [",
-        '    "pull",',
-        '    "resolve",',
-        "]",
-        'dial_timeout = "200ms"',
-    ]
+    table = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", MARK: True}
+    assert _parsed().keys() == {MARK, "host"}
+    assert list(_parsed()["host"].items()) == [(_URL, table), (_COPY, table | {"dial_timeout": "7s"}), (_LAST, table)]
 
 
 def test_default_has_no_server() -> None:
@@ -121,7 +102,7 @@ def test_invalid_registry(text: str, words: str) -> None:
         ("[::1]_80_", "[::1]:80"),
         ("_default", None),
         ("_backup", None),
-        (".rykte-backup", None),
+        (".rykte-checks", None),
         ("lost+found", None),
         ("docker.io~", None),
     ],
@@ -182,7 +163,7 @@ def test_mirror_with_a_path_and_options(text: str, url: str | None, options: dic
         options = tomllib.loads(f"a = {text.partition(' ')[2]}")["a"]
     assert found[1] == options
     entry = _parsed(mirrors=Mirrors((found[0],), options=dict([found])))["host"][found[0]]
-    assert entry == {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", **options}
+    assert entry == {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", **options, MARK: True}
 
 
 def test_ipv4_address_in_brackets() -> None:
@@ -204,7 +185,7 @@ def test_mirrors_keep_their_order() -> None:
 def test_no_resolve_tags() -> None:
     """With `resolve_tags=False`, containerd asks the mirror only for digests."""
     entry = _parsed(mirrors=Mirrors((_URL,), resolve_tags=False, dial_timeout="1s"))["host"][_URL]
-    assert entry == {"capabilities": ["pull"], "dial_timeout": "1s"}
+    assert entry == {"capabilities": ["pull"], "dial_timeout": "1s", MARK: True}
 
 
 @pytest.mark.parametrize(
@@ -278,7 +259,7 @@ def test_existing_host_is_a_mirror() -> None:
     old = b'[host."https://a.test"]\n[host."http://127.0.0.1:5000"]\nca = "x.crt"\ncapabilities = ["push"]\n'
     new = _parsed(path="p", content=old)
     assert list(new["host"]) == [_URL, "https://a.test", _COPY, _LAST]
-    assert new["host"][_URL] == {"ca": "x.crt", "capabilities": ["pull", "resolve"], "dial_timeout": "200ms"}
+    assert new["host"][_URL] == {"ca": "x.crt", **_MIRRORS.table(_URL)}
 
 
 def test_certificates_in_the_directory() -> None:
@@ -395,19 +376,26 @@ def test_all_settings_are_kept(root: dict[str, Any], hosts: dict[str, dict[str, 
     assert hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", new)) == new
 
 
-@pytest.mark.parametrize(
-    ("content", "expected"),
-    [
-        (b'[host."http://127.0.0.1:5000"]', True),
-        (b'broken ( [host."http://127.0.0.1:5000"]\xff', True),
-        (b'[host."http://127.0.0.1:50001"]', False),
-        (b'[host."http://127.0.0.1:5000.test"]', False),
-        (b"", False),
-    ],
-)
-def test_whether_a_file_names_our_mirrors(content: bytes, expected: bool) -> None:
-    """`names_any` also finds a mirror in a file that is no valid TOML."""
-    assert names_any(content, [_URL]) is expected
+@pytest.mark.parametrize("text", ['"https://a.test" = {}', '"https://a.test".ca = "x"', '"http://[::2]".ca = "x"'])
+def test_a_host_without_a_table_gets_none(text: str) -> None:
+    """containerd 2 skips it, and must go on doing so. It may be the server, so there is no last entry either."""
+    content = f'[host."https://first.test"]\n[host]\n{text}\n[host."https://last.test"]\n'.encode()
+    new = hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", content))
+    assert list(tomllib.loads(new.decode())["host"]) == [_URL, *tomllib.loads(content.decode())["host"]]
+    assert hosts_with_tables(new) == {_URL, "https://first.test", "https://last.test"}
+
+
+def test_a_further_mirror_that_is_the_operators_host() -> None:
+    """It keeps its options, and so still resolves tags."""
+    content = b'[host."https://cache.test"]\nca = "x"\n'
+    hosts = _parsed(mirrors=Mirrors((_URL, "https://cache.test")), content=content)["host"]
+    assert hosts["https://cache.test"] == {"ca": "x"}
+
+
+def test_a_server_in_capitals() -> None:
+    """The file is refused, since a copy of the wrong server would bypass the operator's cache."""
+    with pytest.raises(MirrorError, match="`Server`: write it in lower case"):
+        _parsed(mirrors=Mirrors((_URL,), is_surely_2=True), content=b'Server = "https://cache.test"\n[host]\n')
 
 
 @pytest.mark.parametrize("containerd", [1, 2])

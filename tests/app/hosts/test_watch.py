@@ -1,15 +1,25 @@
 """`mirror add --watch` on a real directory that other programs change."""
 
+import re
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from app.hosts.files import BACKUP_DIRECTORY, HOSTS_FILE, WATCH_FILE, HostsFiles
+from app.hosts.files import HOSTS_FILE, HostsFiles, WatchRun
 from app.hosts.plan import Mirrors, Registry
-from app.hosts.watch import HOSTS_POLL_INTERVAL_S, REWRITE_INTERVAL_S, Mark, change_times, list_time, watch
+from app.hosts.watch import (
+    HOSTS_POLL_INTERVAL_S,
+    MARK_FILE,
+    RETRY_INTERVAL_S,
+    UNCONFIRMED,
+    Mark,
+    list_time,
+    read_states,
+    watch,
+)
 
 MIRROR = "http://127.0.0.1:7950"
 THEIRS = '[host."https://cache.test"]\n'
@@ -32,34 +42,38 @@ class Node:
         self.now_s = 0.0
         #: The time of each call of `add`.
         self.runs: list[float] = []
+        self.learned: list[str] = []
+        self.mark = Mark(str(certs_dir))
         self._changes: list[Callable[[], object]] = []
 
     def write(self, registry: str, text: str = THEIRS) -> None:
         """Write in place, like an editor."""
         file = self.certs_dir / registry / HOSTS_FILE
         file.parent.mkdir(exist_ok=True)
-        before = self.read_times()
-        while self.read_times() == before:  # file times advance only every few milliseconds
-            file.write_text(text)
+        file.write_text(text)
 
-    def read_times(self) -> dict[str, int]:
-        others = (self.key_file, self.certs_dir.with_name("later.d"))
-        return change_times(str(self.certs_dir), str(self.certs_dir / BACKUP_DIRECTORY), [*map(str, others)])
+    def read(self) -> dict[str, int]:
+        return read_states(str(self.certs_dir), [str(self.key_file), str(self.certs_dir.with_name("later.d"))])
 
     def is_mirrored(self, registry: str) -> bool:
         return MIRROR in (self.certs_dir / registry / HOSTS_FILE).read_text()
 
-    def add(self) -> int:
+    def add(self, busy: Collection[str] = ()) -> int:
         """Add the mirror, like `rykte mirror add`. Return the exit code."""
         self.runs.append(self.now_s)
-        HostsFiles(self.certs_dir).add([Registry.parse("_default")], Mirrors((MIRROR,)), replace=True)
-        return 0
+        run = WatchRun([Path(each).name for each in busy], self.mark.descriptor)
+        files = HostsFiles(self.certs_dir)
+        done = files.add(
+            [Registry.parse("_default")], Mirrors((MIRROR,)), replace=True, learned=self.learned, watch=run
+        )
+        return 0 if all(each.done == "unchanged" for each in done) else UNCONFIRMED
 
-    def watch(self, *changes: Callable[[], object], run: Callable[[], int] | None = None) -> int | None:
+    def watch(self, *changes: Callable[[], object], run: Callable[[Collection[str]], int] | None = None) -> int:
         """Make one of `changes` in each poll interval. Raises `TestOver` some time after the last one."""
         self._changes = [*changes, *[lambda: None] * 20]
-        with closing(Mark(str(self.certs_dir / BACKUP_DIRECTORY / WATCH_FILE))) as mark:
-            return watch(self.read_times, lambda: self.list_time, run or self.add, self._sleep, mark)
+        with closing(self.mark):
+            self.mark.poll_removal()
+            return watch(self.read, lambda: self.list_time, run or self.add, self._sleep, self.mark.poll_removal)
 
     def _sleep(self, seconds: float) -> None:
         self.now_s += seconds
@@ -91,7 +105,7 @@ def test_runs_at_the_start(node: Node) -> None:
     with pytest.raises(TestOver):
         node.watch()
     assert node.is_mirrored("_default")
-    assert node.runs == [0, REWRITE_INTERVAL_S]
+    assert node.runs == [0, 2 * HOSTS_POLL_INTERVAL_S]
 
 
 def _k3s_restarts(node: Node) -> None:
@@ -148,41 +162,83 @@ def test_a_program_that_always_writes_again(written: Node) -> None:
     """If another program always restores its files, there is a long pause after each run."""
     with pytest.raises(TestOver):
         written.watch(*[lambda: written.write("reg.test"), lambda: None] * 30)
-    waited_s = written.runs[-1]
-    assert len(written.runs) <= 2 + waited_s / REWRITE_INTERVAL_S
+    _at_start, *while_it_lasts, _to_confirm = written.runs
+    assert while_it_lasts == [2 * HOSTS_POLL_INTERVAL_S + number * RETRY_INTERVAL_S for number in range(6)]
+
+
+@pytest.mark.parametrize("comment", ["", "# {}\n"], ids=["same text", "new text"])
+def test_a_busy_neighbour_holds_nobody_up(written: Node, comment: str) -> None:
+    """Learned files follow each change of `_default` within two polls, also back to an earlier text."""
+    written.learned = ["used.test"]
+    caches = iter(["one", "two", "one"])
+    followed = []
+
+    def rewrite() -> None:
+        written.write("reg.test", comment.format(written.now_s) + THEIRS)
+
+    def move() -> None:
+        rewrite()
+        written.write("_default", f'[host."https://{next(caches)}.test"]\n')
+
+    def look() -> None:
+        rewrite()
+        followed.extend(re.findall(r"(one|two)\.test", (written.certs_dir / "used.test" / HOSTS_FILE).read_text()))
+
+    with pytest.raises(TestOver):
+        written.watch(rewrite, rewrite, *[move, rewrite, look] * 3)
+    assert followed == ["one", "two", "one"]
+
+
+def test_a_failed_write_is_repeated(written: Node) -> None:
+    """That needs no further change, and ends when the write has worked."""
+    codes = [UNCONFIRMED, UNCONFIRMED, 0]
+    with pytest.raises(TestOver):
+        written.watch(*[lambda: None] * 30, run=lambda _: written.runs.append(written.now_s) or codes.pop(0))
+    assert written.runs == [0, RETRY_INTERVAL_S, 2 * RETRY_INTERVAL_S]
+
+
+def test_a_run_that_has_begun_does_not_undo_remove(written: Node) -> None:
+    """It writes nothing if `mirror remove` has got the lock first."""
+
+    def run(busy: Collection[str]) -> int:
+        HostsFiles(written.certs_dir).remove()
+        return written.add(busy)
+
+    written.watch(run=run)
+    assert [each.name for each in written.certs_dir.iterdir()] == ["k3s.test"]
+    assert not written.is_mirrored("k3s.test")
+
+
+def test_only_the_last_watch_knows_that_it_is(tmp_path: Path) -> None:
+    """In a surge upgrade, the old pod must leave the learned files to the new one."""
+    with closing(Mark(str(tmp_path))) as old, closing(Mark(str(tmp_path))) as new:
+        assert [old.poll_removal(), new.poll_removal(), old.release(), new.release()] == [False, False, False, True]
 
 
 def test_writes_nothing_after_remove(written: Node) -> None:
     """The watch ends when `mirror remove` has restored the files."""
-    assert written.watch(HostsFiles(written.certs_dir).remove) is None
+    assert written.watch(HostsFiles(written.certs_dir).remove) == 0
     assert written.now_s == HOSTS_POLL_INTERVAL_S
     assert written.runs == [0]
     assert (written.certs_dir / "k3s.test" / HOSTS_FILE).read_text() == GENERATED
 
 
-def test_remove_that_keeps_a_backup(written: Node) -> None:
-    """The watch also ends if `mirror remove` leaves the backup of an edited file."""
-    written.write("k3s.test", f'[host."{MIRROR}"]\n')
-    assert written.watch(HostsFiles(written.certs_dir).remove) is None
-    assert not (written.certs_dir / "_default").exists()
-
-
 def _talos_syncs(node: Node) -> None:
     """Write the configured files, and delete all other directories, as Talos does."""
     node.write("k3s.test")
-    for name in ("_default", BACKUP_DIRECTORY):
-        shutil.rmtree(node.certs_dir / name)
+    shutil.rmtree(node.certs_dir / "_default")
+    (node.certs_dir / MARK_FILE).unlink()
 
 
 def test_unknown_directories_are_deleted(written: Node) -> None:
-    """If another program deletes the backups too, the watch writes the files again, and still notices `remove`."""
+    """If another program deletes its mark too, the watch writes the files again, and still notices `remove`."""
 
     def check_and_remove() -> None:
         assert written.is_mirrored("_default")
         assert written.is_mirrored("k3s.test")
         HostsFiles(written.certs_dir).remove()
 
-    assert written.watch(lambda: _talos_syncs(written), lambda: None, check_and_remove) is None
+    assert written.watch(lambda: _talos_syncs(written), lambda: None, check_and_remove) == 0
     assert [each.name for each in written.certs_dir.iterdir()] == ["k3s.test"]
     assert (written.certs_dir / "k3s.test" / HOSTS_FILE).read_text() == THEIRS
 
@@ -200,7 +256,7 @@ def _spegel_cleans_up(node: Node) -> None:
     """Replace all files by those in `_backup`, as Spegel's uninstall does."""
     backup = (node.certs_dir / "_backup").rename(node.certs_dir.with_name("_backup"))
     for each in list(node.certs_dir.iterdir()):
-        shutil.rmtree(each)
+        shutil.rmtree(each) if each.is_dir() else each.unlink()
     for each in list(backup.iterdir()):
         each.rename(node.certs_dir / each.name)
 
@@ -220,22 +276,22 @@ def test_spegel_is_uninstalled(node: Node) -> None:
     assert [(each.name, (each / HOSTS_FILE).read_text()) for each in node.certs_dir.iterdir()] == [("own.test", THEIRS)]
 
 
-def test_backups_are_moved(written: Node) -> None:
-    """If another program moves the backups away, the watch still notices `remove`."""
+def test_all_files_are_moved(written: Node) -> None:
+    """If another program moves its mark away, the watch still notices `remove`."""
     remove = HostsFiles(written.certs_dir).remove
-    assert written.watch(lambda: _spegel_starts(written), lambda: None, remove) is None
+    assert written.watch(lambda: _spegel_starts(written), lambda: None, remove) == 0
     assert not written.is_mirrored("_default")
 
 
 def test_target_of_a_link_changes(written: Node) -> None:
     """If our file has replaced a link, it follows the changes of the link's target."""
-    (written.certs_dir.parent / "shared").mkdir()
-    (written.certs_dir.parent / "shared" / HOSTS_FILE).write_text(THEIRS)
+    (written.certs_dir.parent / "shared é%").mkdir()
+    (written.certs_dir.parent / "shared é%" / HOSTS_FILE).write_text(THEIRS)
     (written.certs_dir / "a.test").mkdir()
-    (written.certs_dir / "a.test" / HOSTS_FILE).symlink_to(f"../../shared/{HOSTS_FILE}")
+    (written.certs_dir / "a.test" / HOSTS_FILE).symlink_to(f"../../shared é%/{HOSTS_FILE}")
     written.add()
     with pytest.raises(TestOver):
-        written.watch(lambda: written.write("../shared", '[host."https://new.test"]\n'))
+        written.watch(lambda: written.write("../shared é%", '[host."https://new.test"]\n'))
     assert "new.test" in (written.certs_dir / "a.test" / HOSTS_FILE).read_text()
 
 
@@ -249,7 +305,7 @@ def test_later_directory_changes(written: Node) -> None:
 
 def test_command_fails(written: Node) -> None:
     """If the command fails, the watch ends with its exit code."""
-    assert written.watch(run=lambda: 2) == 2
+    assert written.watch(run=lambda _: 2) == 2
 
 
 def test_the_long_pause_delays_no_new_list(written: Node) -> None:
@@ -260,7 +316,7 @@ def test_the_long_pause_delays_no_new_list(written: Node) -> None:
 
     with pytest.raises(TestOver):
         written.watch(lambda: written.write("reg.test"), lambda: None, list_registries, list_registries)
-    assert written.runs == [polls * HOSTS_POLL_INTERVAL_S for polls in (0, 2, 3, 4)]
+    assert written.runs[:4] == [polls * HOSTS_POLL_INTERVAL_S for polls in (0, 2, 3, 4)]
 
 
 def test_the_time_of_the_list(tmp_path: Path) -> None:
@@ -274,13 +330,13 @@ def test_the_time_of_the_list(tmp_path: Path) -> None:
 def test_a_mistake_that_is_mended(written: Node) -> None:
     """A run that changes only the directories for checks causes no long pause, in which checks would be impossible."""
 
-    def add_with_checks() -> int:
+    def add_with_checks(_busy: Collection[str]) -> int:
         written.runs.append(written.now_s)
         HostsFiles(written.certs_dir).add([Registry.parse("_default")], Mirrors((MIRROR,)), with_checks=True)
         return 0
 
     right = (written.certs_dir / "k3s.test" / HOSTS_FILE).read_text()
-    add_with_checks()
+    add_with_checks(())
     written.write("k3s.test", "server = ")
     with pytest.raises(TestOver):
         written.watch(lambda: written.write("k3s.test", right), run=add_with_checks)
