@@ -47,9 +47,13 @@ def _status(hint: str) -> OciResponse:
 
 
 def _resolve_hint(registry: str, last_check: CheckReport | None) -> str:
+    seen = f"fell back to {registry}, whose last check"
+    if last_check is not None and last_check.result is CheckResult.WORKS:
+        # A token service refuses a wrong password even for a public image, and this check has sent none.
+        causes = "the pull secret may be wrong, or the registry temporarily unavailable"
+        return f"{seen} without a login worked; if the pull fails, {causes} (see containerd's log)"
     if last_check is None or not last_check.error:
         return _unknown(registry, "login, certificate, proxy or timeout", "log")
-    seen = f"fell back to {registry}, whose last check"
     if last_check.result is CheckResult.DENIES:
         # This check has no secret, so it can't tell a wrong pull secret from a login that fails for everybody.
         causes = "the pull secret or the name may be wrong, or the login temporarily unavailable"

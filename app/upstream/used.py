@@ -1,7 +1,10 @@
 """Lists the registries that this node uses, so that `rykte mirror add --watch` gives each its own hosts.toml.
 
+A registry is listed only after it has worked: this node has an image of it, or some node has the requested tag. An
+operator who mends a failed first pull would otherwise find our file in the place where theirs belongs.
+
 A tenant can invent any number of names, and with wildcard DNS even pull images from them. So the list has two parts,
-which can't displace each other: the registries of the node's oldest images, and those of the latest requests.
+which can't displace each other: the registries of the node's oldest images, and those that were used last.
 """
 
 from dataclasses import dataclass
@@ -18,8 +21,8 @@ from app.limited_dict import LimitedDict
 
 log = structlog.get_logger()
 
-#: The places for registries of requests. Those whose tag no node has are evicted first.
-_MAX_REQUESTED = 32
+#: The places for the registries that were used last.
+_MAX_RECENT = 32
 #: Minimum time between two lists, each of which costs a run of the command. The kubelet retries a pull after 10 s.
 _LIST_INTERVAL_S = 3.0
 
@@ -32,7 +35,7 @@ class UsedRegistries:
     exchange_dir: Path | None
 
     def __post_init__(self) -> None:
-        self._requested: LimitedDict[str, bool] = LimitedDict(_MAX_REQUESTED, need=int)
+        self._recent: LimitedDict[str, None] = LimitedDict(_MAX_RECENT)
         self._listed: set[str] = set()
         self._task = BackgroundTask("listing registries", self._update, retry_s=_LIST_INTERVAL_S)
 
@@ -43,10 +46,10 @@ class UsedRegistries:
     def stop(self) -> None:
         self._task.stop()
 
-    def record_use(self, registry: str, *, has_holder: bool) -> None:
-        """Record a request for a tag of this registry, or a new image of it."""
+    def record_use(self, registry: str) -> None:
+        """Record a new image of this registry, or a request for one of its tags that some node has."""
         if is_learnable(registry):
-            self._requested[registry] = has_holder or self._requested.get(registry, False)
+            self._recent[registry] = None
             if registry not in self._listed:
                 self._task.wake()
 
@@ -55,7 +58,7 @@ class UsedRegistries:
         self.store.listed.wait()  # an incomplete list would remove the files from before a restart
         images = sorted(self.store.inventory.images(), key=lambda image: image.created_at)
         of_images = dict.fromkeys(image.name.partition("/")[0] for image in in_turns(images))
-        names = {*list(filter(is_learnable, of_images))[: MAX_LEARNED - _MAX_REQUESTED], *self._requested}
+        names = {*list(filter(is_learnable, of_images))[: MAX_LEARNED - _MAX_RECENT], *self._recent}
         try:
             save_registries(self.exchange_dir, sorted(names))
             self._listed = names

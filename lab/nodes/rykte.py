@@ -86,7 +86,7 @@ class Rykte:
         with redirect_stdout(io.StringIO()):  # keep this output out of the benchmarks' tables
             cli.main(["mirror", "add", *words, *map(str, options)], standalone_mode=False)
 
-    def start_watch_hosts(self) -> None:
+    def start_watch_hosts(self, *options: str) -> None:
         """Let `rykte mirror add --watch` write all files, as in the chart. Call this before the mirror's start."""
         exchange = self.watch_hosts.log.with_name("exchange")
         exchange.mkdir(exist_ok=True)
@@ -94,7 +94,7 @@ class Rykte:
         self._command += ["--exchange-dir", str(exchange)]
         words = f"mirror add --watch --replace --registry _default --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
         paths = "--certs-dir", self._containerd.certs, "--key-file", self.key_file, "--exchange-dir", exchange
-        self.watch_hosts.command = [str(word) for word in (COMMAND, *words, *paths)]
+        self.watch_hosts.command = [str(word) for word in (COMMAND, *words, *paths, *options)]
         self.watch_hosts.start()
 
     def start(self) -> None:

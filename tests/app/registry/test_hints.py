@@ -21,7 +21,8 @@ def download_hint(kind: Kind) -> str:
 
 def test_a_cause_that_nobody_has_seen() -> None:
     """The hint says that the cause is unknown, and where the error is. It never says that something is not found."""
-    hints = [resolve_hint(each) for each in (None, *map(CheckReport, CheckResult))]
+    failed = [CheckReport(each) for each in CheckResult if each is not CheckResult.WORKS]
+    hints = [resolve_hint(each) for each in (None, *failed)]
     hints += [download_hint(each) for each in (Kind.MANIFEST, Kind.BLOB)]
     for hint in hints:
         assert "unknown" in hint
@@ -39,6 +40,12 @@ def test_a_cause_behind_the_login() -> None:
     """A check ends at the login, so the hint does not blame the pull secret alone."""
     hint = resolve_hint(CheckReport(CheckResult.DENIES, "401 Unauthorized"))
     assert all(each in hint for each in ("401 Unauthorized", "pull secret", "temporarily unavailable"))
+
+
+def test_a_pull_that_fails_although_a_check_works() -> None:
+    """The check has no secret, so the hint names the pull secret as a possible cause."""
+    hint = resolve_hint(CheckReport(CheckResult.WORKS))
+    assert all(each in hint for each in ("without a login worked", "pull secret may be", "temporarily unavailable"))
 
 
 def test_the_words_for_a_retry() -> None:

@@ -31,7 +31,7 @@ def test_nothing_is_listed_before_the_images_are_known(tmp_path: Path) -> None:
     used.store.listed.clear()
     used.start()
     for name in "requested.test", "localhost:5000":
-        used.record_use(name, has_holder=False)
+        used.record_use(name)
     gevent.idle()
     used.stop()
     assert load_registries(tmp_path) is None
@@ -40,24 +40,15 @@ def test_nothing_is_listed_before_the_images_are_known(tmp_path: Path) -> None:
     assert list_once(used) == ["a.test", "b.test:5000", "requested.test"]
 
 
-def test_invented_requests_displace_no_real_one(tmp_path: Path) -> None:
-    """A registry whose tag some node has stays listed, even after a request for a tag that none has."""
-    used = UsedRegistries(FakeStore(), tmp_path)
-    used.record_use("real.test", has_holder=True)
-    for name in "real.test", *(f"a{number}.test" for number in range(1000)):
-        used.record_use(name, has_holder=False)
-    assert "real.test" in list_once(used)
-
-
 def test_invented_images_displace_no_real_one(tmp_path: Path) -> None:
     """With wildcard DNS, a tenant displaces neither the registry of an older image nor that of a later request."""
     used = UsedRegistries(FakeStore(), tmp_path)
     for number in range(2 * MAX_LEARNED):
         used.store.inventory.put_image(Image(f"a{number}.test/app:v1", IMAGE.target, 2.0, created_at=2.0))
-        used.record_use(f"a{number}.test", has_holder=True)
+        used.record_use(f"a{number}.test")
     used.store.inventory.put_image(Image("old.test/app:v1", IMAGE.target, 3.0, created_at=1.0))
     used.store.put_image("a0.test/other:v1", IMAGE)  # stores the content of all these images
-    used.record_use("new.test", has_holder=False)
+    used.record_use("new.test")
     names = list_once(used)
     assert {"old.test", "new.test"} <= set(names)
     assert len(names) <= MAX_LEARNED
