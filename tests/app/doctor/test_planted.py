@@ -125,6 +125,11 @@ def _default_as_it_is(text: str) -> Plant:
     return lambda scene: scene.write_hosts("_default", text, as_it_is=True)
 
 
+def _as_kubespray(scene: Scene) -> None:
+    hosts = f'[host."{MIRROR}"]\n[host."https://registry-1.docker.io"]\n'
+    scene.write_hosts("docker.io", f'server = "https://docker.io"\n{hosts}')
+
+
 def _learned(scene: Scene) -> None:
     """Let `mirror add` write the files, for the registries of the node's images."""
     scene.network.credential = "Bearer new"
@@ -499,6 +504,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "only _default": (_default_as_it_is(f'[host."{MIRROR}"]'), "hosts-single-entry", "reg.test:5000 (", ()),
     "the server is a host too": (_default_as_it_is(_SERVER_AS_HOST), "hosts-single-entry", "docker.io (", ()),
     "single entry and a cache": (_default_as_it_is(f"{_SINGLE}[host.cache]"), "hosts-single-entry", "docker.io (", ()),
+    "kubespray": (_as_kubespray, "hosts-server-wrong", "docker.io/hosts.toml: https://docker.io", ()),
     "unseen file": (_link("a.test/hosts.toml"), "hosts-left", "a.test/hosts.toml is a link to /unseen", ()),
     "unseen directory": (_link("a.test"), "hosts-left", "a.test is a link to /unseen", ()),
     "no host table": (_own_directory("a.test", 'server = "b.test"\n'), "hosts-left", "add the line [host]", ()),
