@@ -6,10 +6,16 @@ No pull may fail. The mirrors of two nodes are never restarted, and their memory
 Their memory must not grow in the second half. After the last pull, when idle connections are closed, they must have as
 many descriptors as before the first pull. While a node pulls, its containerd is not restarted and its link is not cut,
 because such a pull would also fail without a mirror.
+
+Each node runs the real `watch-hosts`, which is killed and stopped too, while an operator changes the hosts.toml files.
+At the end, each file must name the mirror again. After `mirror remove`, the files must equal those of a control, which
+has had the same changes without Rykte.
 """
 
 import argparse
 import random
+import re
+import shutil
 import sys
 import time
 from collections import Counter
@@ -19,14 +25,18 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from app.hosts.files import HOSTS_FILE
+from app.hosts.plan import DEFAULT
 from lab.browser import Browser
+from lab.nodes import command
 from lab.nodes.containerd import RELEASES, Release
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.port_forward import forwarded
-from lab.nodes.rykte import METRICS_PORT
+from lab.nodes.rykte import COMMAND, METRICS_PORT, REGISTRY_PORT
+from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 
 STEADY = ("n1", "n2")
@@ -69,8 +79,85 @@ class Outage:
     cut_off: bool = False
 
 
+class Operator:
+    """Changes the hosts.toml files of one node, and in the same way those of a control without Rykte.
+
+    Pulls work after each change, also before `watch-hosts` has seen it. While the registry has no directory of the
+    operator's, `_default` leads to it, and it gets a learned file.
+    """
+
+    def __init__(self, node: Node, rng: random.Random) -> None:
+        self._node = node
+        self._rng = rng
+        self._certs = node.containerd.certs
+        self._control = self._certs.with_name("control.d")
+        self._revision = 0
+        for root in self._certs, self._control:
+            self._replace(root / DEFAULT / HOSTS_FILE)
+
+    def change(self) -> str:
+        """Make one change, and return its kind."""
+        self._revision += 1
+        name = self._rng.choice((DEFAULT, NAME, NAME, "other.test"))
+        edits = {"file replaced": self._replace}
+        if (self._control / name).exists():
+            edits |= {"host appended": self._append, "file edited": self._substitute}
+            if name != DEFAULT:
+                edits["directory deleted"] = self._delete
+        kind = self._rng.choice(list(edits))
+        for root in self._certs, self._control:
+            edits[kind](root / name / HOSTS_FILE)
+        return kind
+
+    def uninstall(self) -> list[str]:
+        """Wait until all files name the mirror, and run `mirror remove`. Return what is wrong afterwards."""
+        eventually(self._is_mirrored, 90, f"all hosts.toml files of {self._node.name} name the mirror")
+        command.run(str(COMMAND), "mirror", "remove", f"--certs-dir={self._certs}")
+        self._node.rykte.watch_hosts.stop()
+        ours, control = _tree(self._certs), _tree(self._control)
+        token = self._node.rykte.token.removeprefix("Bearer ")
+        faults = [f"{path} has the token" for path, (_, text) in ours.items() if token in text]
+        for path in sorted({path for path, _ in ours.items() ^ control.items()}):
+            faults.append(f"{path} is {ours.get(path)}, and without Rykte {control.get(path)}")
+        return [f"{self._node.name}: {fault}" for fault in faults]
+
+    def _is_mirrored(self) -> bool:
+        return all(f":{REGISTRY_PORT}" in file.read_text() for file in self._certs.glob(f"*/{HOSTS_FILE}"))
+
+    def _replace(self, file: Path) -> None:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        self._write(file, f'server = "http://{NAME}"\nheader.X-Revision = "{self._revision}"\n[host]\n', 0o644)
+
+    def _append(self, file: Path) -> None:
+        """Append a cache that refuses connections, as `cat >>` does."""
+        with file.open("a") as opened:
+            opened.write(f'[host."http://127.0.0.1:1/cache-{self._revision}"]\n')
+
+    def _substitute(self, file: Path) -> None:
+        """Change a value as `sed -i` does, which also finds our copies of it."""
+        text = re.sub(r'X-Revision = "\d+"', f'X-Revision = "{self._revision}"', file.read_text())
+        self._write(file, text, file.stat().st_mode)
+
+    def _delete(self, file: Path) -> None:
+        shutil.rmtree(file.parent.rename(self._certs.with_name("deleted")))  # the watch may be writing there
+
+    def _write(self, file: Path, text: str, mode: int) -> None:
+        new = self._certs.with_name("new.toml")
+        new.write_text(text)
+        new.chmod(mode)
+        new.rename(file)
+
+
+def _tree(root: Path) -> dict[str, tuple[str, str]]:
+    """Return the mode and the text of everything below a directory, by its relative path."""
+    return {
+        str(path.relative_to(root)): (oct(path.stat().st_mode), path.read_text() if path.is_file() else "")
+        for path in root.rglob("*")
+    }
+
+
 class Soak:
-    """One run in a lab.
+    """One run in a lab. Create it before `watch-hosts` starts, since it writes the operator's first files.
 
     `failed` has the failed pulls. `usage` has samples of the memory and descriptors of the `STEADY` mirrors.
     `left_open` says how many more descriptors each of these mirrors has at the end than at the start.
@@ -84,6 +171,7 @@ class Soak:
         self._running: list[Running] = []
         self._outages: list[Outage] = []
         self._pushed = 0
+        self._operators = {name: Operator(node, self._rng) for name, node in lab.nodes.items()}
         self.done: Counter[str] = Counter()
         self.failed: list[str] = []
         self.usage: list[dict[str, Usage]] = []
@@ -116,10 +204,13 @@ class Soak:
                 return
             time.sleep(1)
 
+    def uninstall(self) -> list[str]:
+        """Remove the mirrors from the hosts.toml files, and return how these differ from the controls."""
+        return [fault for operator in self._operators.values() for fault in operator.uninstall()]
+
     def _act(self) -> None:
-        acts = (
-            [self._pull] * 12 + [self._remove] * 3 + [self._kill, self._terminate, self._restart_containerd, self._cut]
-        )
+        acts = [self._pull] * 12 + [self._remove] * 3 + [self._change_files] * 2
+        acts += [self._kill, self._terminate, self._end_watch, self._restart_containerd, self._cut]
         self._rng.choice(acts)()
         time.sleep(self._rng.uniform(0.05, 0.4))
 
@@ -184,6 +275,22 @@ class Soak:
         node.rykte.process.stop(timeout_s=40)
         self._until_later(node, node.rykte.process.start)
         self.done["mirror stopped"] += 1
+
+    def _end_watch(self) -> None:
+        node = self._rng.choice(list(self._lab.nodes.values()))
+        watch = node.rykte.watch_hosts
+        if self._rng.random() < 0.5:
+            watch.kill()
+            self.done["watch killed"] += 1
+        else:
+            watch.stop(timeout_s=40)
+            self.done["watch stopped"] += 1
+        self._until_later(node, watch.start)
+
+    def _change_files(self) -> None:
+        node = self._rng.choice(list(self._lab.nodes.values()))
+        if self._is_idle(node):  # a new directory is empty for a moment, which would fail a pull without Rykte too
+            self.done[self._operators[node.name].change()] += 1
 
     def _restart_containerd(self) -> None:
         node = self._victim()
@@ -261,11 +368,14 @@ def soak(release: Release, minutes: float, seed: int, *, with_web_ui: bool = Fal
     """Run the test, print the result, and return whether everything was right."""
     with Lab(release, NODES) as lab:
         lab.heal()
-        lab.start_mirrors()
         run = Soak(lab, seed)
+        for node in lab.nodes.values():
+            node.rykte.start_watch_hosts()
+        lab.start_mirrors()
         with watching(lab.nodes[STEADY[0]]) if with_web_ui else nullcontext():
             run.run(minutes * 60)
         run.rest()
+        wrong_files = run.uninstall()
     print(f"{release.label}, {minutes:g} minutes, seed {seed}: {dict(run.done)}")
     grown = False
     for name in STEADY:
@@ -277,10 +387,10 @@ def soak(release: Release, minutes: float, seed: int, *, with_web_ui: bool = Fal
             f"  {name} grew in the second half by {by} KiB; idle, it has {left:+d} descriptors compared with the start"
         )
         grown = grown or by > _GROWTH_KIB or left > _LEFT_OPEN
-    for failure in run.failed:
+    for failure in *run.failed, *wrong_files:
         print(f"  FAILED {failure}")
-    print(f"{len(run.failed)} pulls failed of {run.done['pull']}")
-    return not run.failed and not grown
+    print(f"{len(run.failed)} pulls failed of {run.done['pull']}; {len(wrong_files)} faults in the files")
+    return not run.failed and not wrong_files and not grown
 
 
 def main() -> int:
