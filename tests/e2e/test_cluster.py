@@ -8,6 +8,7 @@ import base64
 import json
 import random
 import re
+import shutil
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -19,6 +20,7 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
+from app.hosts.files import MADE_MARK
 from app.hosts.routes import CHECKS_DIRECTORY
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from lab.built_image import build_image
@@ -106,17 +108,25 @@ def upstream_blocked(cluster: Cluster, *, refusing: Sequence[str]) -> Iterator[N
 
 @contextmanager
 def without_mirror(node: Node) -> Iterator[None]:
-    """Write invalid TOML into the node's hosts.toml files. containerd ignores such files, and the chart keeps them."""
+    """Write invalid TOML into the node's hosts.toml files. containerd ignores such files, and the chart keeps them.
+
+    That makes them the operator's files, whose directories an uninstall would leave. So the directories that
+    `watch-hosts` had created are deleted at the end, and it creates them again.
+    """
     written = {it: it.read_bytes() for it in node.certs.glob("*/hosts.toml")}
-    checks = set(node.certs.glob(f"{CHECKS_DIRECTORY}/*"))
+    made = [mark.parent for mark in node.certs.glob(f"*/{MADE_MARK}")]
+    expected = [*written, *node.certs.glob(f"{CHECKS_DIRECTORY}/*")]
     try:
         for file in written:
             file.write_text("server = ")
         yield
     finally:
         for file, content in written.items():
-            file.write_bytes(content)
-        eventually(lambda: checks <= set(node.certs.glob(f"{CHECKS_DIRECTORY}/*")), 90, "watch-hosts has run")
+            if file.parent in made:
+                shutil.rmtree(file.parent)
+            else:
+                file.write_bytes(content)
+        eventually(lambda: all(path.exists() for path in expected), 90, "watch-hosts has run")
 
 
 def pushed(cluster: Cluster, name: str, size: int = 6 * MEBIBYTE) -> str:

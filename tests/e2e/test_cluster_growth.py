@@ -8,6 +8,7 @@ of join can show.
 import json
 import random
 import re
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -264,8 +265,9 @@ def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirr
         cluster.join("seeded", taints=[TAINT])
         wait_for_pods(cluster, "seeded")
         eventually(partial(mirrors.alive, "seeded"), 120, "the node's mirror runs")
-        written = "".join(file.read_text() for file in node.certs.glob("*/hosts.toml"))
-        assert not any(seed in written for seed in seeds)
+        # The script's lines are still in the files, but as comments.
+        settings = str([tomllib.loads(file.read_text()) for file in node.certs.glob("*/hosts.toml")])
+        assert not any(seed in settings for seed in seeds)
         said = cluster.run("kubectl", "rykte", "doctor")
     assert "3 nodes inspected" in said
 
