@@ -61,9 +61,9 @@ def server_options(document: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def resolves(table: Mapping[str, Any]) -> bool:
-    """Return whether containerd asks a host with these options for tags."""
+    """Return whether containerd asks a host with these options for tags. That takes both capabilities."""
     capabilities = next((value for name, value in table.items() if name.lower() == "capabilities"), None)
-    return "resolve" in map(str.lower, capabilities or _RESOLVES)
+    return set(_RESOLVES) <= set(map(str.lower, capabilities or _RESOLVES))
 
 
 def options_of(table: Mapping[str, Any]) -> dict[str, Any]:

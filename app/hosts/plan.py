@@ -48,6 +48,7 @@ BRACKETS = re.compile(r"""^\s*\[\s*host\s*\.\s*["']([^"'\n]*\[[^"'\n]*)""", re.M
 TABLE_HEADER = rb"""^[ \t]*\[\[?[ \t]*["']?[\w-]+["']?[ \t]*[.\]].*"""
 
 _BRACKETED_IPV4 = re.compile(r"(?<=://)\[([0-9.]+)\]", re.ASCII)
+_INLINE_TABLE = re.compile(rb"""^[ \t]*["'][^"'\n]*["'][ \t]*=[ \t]*\{""", re.MULTILINE)
 _PORT_DIRECTORY = re.compile(r"^(.+)_([0-9]+)_$", re.ASCII)
 _DURATION = re.compile(r"([0-9]+(\.[0-9]*)?(ns|us|µs|ms|s|m|h))+", re.ASCII)
 #: Matches containerd's token of any key, since the cluster's key may have changed after the node has booted.
@@ -102,8 +103,9 @@ def mistakes(document: Mapping[str, Any]) -> Iterator[str]:
         yield "`host` has to be a table of tables"
         return
     for table in (document, *hosts.values()):
-        for name, (is_right, words) in OPTIONS.items():
-            if name in table and not is_right(table[name]):
+        for name in (name for name in table if name.lower() in OPTIONS):  # containerd ignores the case
+            is_right, words = OPTIONS[name.lower()]
+            if not is_right(table[name]):
                 yield f"`{name}` has to be {words}"
 
 
@@ -263,11 +265,13 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
     """Return the document with the mirrors as its first hosts, in a form that the node's containerd reads."""
     old = document.pop("host", {})
     first, *others = mirrors.urls
+    dotted = old.keys() - {first} - hosts_with_tables(existing.content or b"")
+    if _INLINE_TABLE.search(existing.content or b""):  # containerd 1.x asks such a host first, wherever it stands
+        old = {url: old[url] for url in old if url in dotted} | old
     ours = {first: old.pop(first, {}) | mirrors.table(first)}
     # A further mirror that is the operator's host too stays as it is. It may be the only one that can resolve tags.
     ours |= {url: mirrors.table(url) for url in others if url not in old}
     hosts: Hosts = ours | old
-    dotted = old.keys() - hosts_with_tables(existing.content or b"")
     if not dotted:  # containerd 2 may skip the server's stand-in, and then reach the last entry too early
         hosts = _wrapped(hosts, document, registry, mirrors, is_shared=existing.is_shared)
     if mirrors.containerd < 2 and _has_ipv6(ours):
@@ -343,7 +347,8 @@ def ambiguity(document: Mapping[str, Any], registry: Registry, *, is_surely_2: b
 def _dotted(table: Mapping[str, Any], prefix: str = "") -> str:
     """Return a TOML table, written as keys with dots."""
     lines = ""
-    for key, value in table.items():
+    # containerd 2.3 crashes on a dotted `skip_verify` that is not the first key of its host.
+    for key, value in sorted(table.items(), key=lambda item: item[0].lower() != "skip_verify"):
         if isinstance(value, Mapping):
             name = tomli_w.dumps({key: 0}).removesuffix(" = 0\n")
             lines += _dotted(value, f"{prefix}{name}.")

@@ -84,8 +84,7 @@ def parse_route(directory: str, content: bytes, headers: RegistryHeaders = NO_HE
         document = _lower(tomllib.loads(content.decode()))
         if document.get("host") and not any(mistakes(document)):
             tables = [(url, _lower(table)) for url, table in document["host"].items()]
-            if not any(mistakes({"host": dict(tables)})):
-                return _route(directory, [*tables, (document.get("server", ""), server_options(document))], headers)
+            return _route(directory, [*tables, (document.get("server", ""), server_options(document))], headers)
     return Route(), {}
 
 

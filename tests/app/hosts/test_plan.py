@@ -381,7 +381,9 @@ def test_a_host_without_a_table_gets_none(text: str) -> None:
     """containerd 2 skips it, and must go on doing so. It may be the server, so there is no last entry either."""
     content = f'[host."https://first.test"]\n[host]\n{text}\n[host."https://last.test"]\n'.encode()
     new = hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", content))
-    assert list(tomllib.loads(new.decode())["host"]) == [_URL, *tomllib.loads(content.decode())["host"]]
+    first, own, last = tomllib.loads(content.decode())["host"]
+    order = [own, first, last] if "{" in text else [first, own, last]  # containerd 1.x asks an inline host first
+    assert list(tomllib.loads(new.decode())["host"]) == [_URL, *order]
     assert hosts_with_tables(new) == {_URL, "https://first.test", "https://last.test"}
 
 

@@ -37,7 +37,7 @@ def write_hosts(certs: Path, name: str, text: str) -> None:
         (COPY + CACHE, "http://c/v2 https://a.test/v2", False),
         (COPY + "skip_verify = true", "https://a.test/v2 https://a.test/v2", False),
         (CACHE + PULLS, "https://a.test/v2", False),
-        (f'{PULLS}{CACHE}Capabilities = ["Resolve"]', "http://c/v2 https://a.test/v2", False),
+        (f'{PULLS}{CACHE}Capabilities = ["Pull", "Resolve"]', "http://c/v2 https://a.test/v2", False),
         (f'server = "r.test"\n{PULLS}{CACHE}', "http://c/v2", False),
         (f'server = "{OURS}"\n{PLAIN}', "", False),
         (f'[host."{OURS}".header]\nAuthorization = ["Basic x"]', f"{OURS}/v2 https://a.test/v2", False),
