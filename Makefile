@@ -49,7 +49,7 @@ INTEGRATION := $(call files_in,integration)
 # The integration tests that `make test` runs.
 PULLS := tests/integration/test_pull.py tests/integration/test_check.py
 # Those that the presubmit repeats with containerd 1.7. The job `versions` repeats all others.
-WITH_OLDEST := tests/integration/test_pull.py
+WITH_OLDEST := $(call integration,pull hosts_shapes)
 # Those that depend most on containerd's undocumented behaviour. They also run with the newest release of each series.
 BY_SERIES := $(call integration,pull tags check errors logins no_old_image wire)
 # Those that the job `versions` repeats with 2.4.

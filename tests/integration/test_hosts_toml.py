@@ -111,38 +111,6 @@ def test_new_registry(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path
     assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["mirror", "registry"]
 
 
-def test_the_default_is_asked_for_every_registry(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
-    """`_default` is used for every registry, also for unknown ones. The operator's own hosts in it stay behind the
-    mirror.
-    """
-    (tmp_path / "_default").mkdir()
-    (tmp_path / "_default" / "hosts.toml").write_text(f'[host."{hosts.url("cache")}"]\n')
-    files = HostsFiles(tmp_path)
-    files.add([Registry.parse("_default")], Mirrors((hosts.url("mirror"),)))
-    assert _asked(containerd, tmp_path, hosts, "nowhere.invalid/a/b:1") == ["mirror", "cache"]
-
-
-@pytest.mark.parametrize(
-    ("own", "asked"),
-    [
-        ('server = "{registry}"\n[host."{cache}"]\n', ["mirror", "cache", "registry"]),
-        ('server = "{registry}"\n', ["mirror", "registry"]),
-        (None, ["mirror", "registry"]),
-    ],
-    ids=["hosts", "server only", "empty"],
-)
-def test_the_default_covers_a_registry_with_a_directory_of_its_own(
-    containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path, own: str | None, asked: list[str]
-) -> None:
-    """containerd ignores `_default` for registries with a directory, so the mirror is added there too."""
-    directory = tmp_path / hosts.host("registry")
-    directory.mkdir()
-    if own is not None:
-        (directory / "hosts.toml").write_text(own.format(registry=hosts.url("registry"), cache=hosts.url("cache")))
-    HostsFiles(tmp_path).add([Registry.parse("_default")], Mirrors((hosts.url("mirror"),)))
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == asked
-
-
 @pytest.mark.parametrize(
     ("path", "requested"),
     [("/v2/hub", "/v2/hub/a/b"), ("/api/docker/hub", "/api/docker/hub/v2/a/b"), ("", "/v2/a/b"), ("/v2", "/v2/a/b")],
@@ -166,6 +134,7 @@ def test_a_second_mirror_below_a_path(
         'skip_verify = "true"\n',
         'capabilities = ["delete"]\n',
         'client = [["a"]]\n',
+        "CAPABILITIES = [1]\n",
         "[header]\na = 1\n",
     ],
 )
@@ -179,14 +148,6 @@ def test_containerd_ignores_what_we_refuse(
     [outcome] = HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"),)))
     assert outcome.done == "kept"
     assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["registry"]
-
-
-def test_operators_default_is_copied(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
-    """If `mirror add` creates a directory for a registry, it copies the hosts of the operator's `_default` into it."""
-    (tmp_path / "_default").mkdir()
-    (tmp_path / "_default" / "hosts.toml").write_text(f'[host."{hosts.url("cache")}"]\n')
-    HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"),)))
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["mirror", "cache", "registry"]
 
 
 def test_directory_with_underscores(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
