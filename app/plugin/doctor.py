@@ -53,8 +53,9 @@ _POD_FAULTS = {
     NodeState.STARTING: "mirror-in-transition",
     NodeState.STOPPING: "mirror-in-transition",
 }
-#: Pulls can fail for reasons that the doctor does not inspect, such as a certificate or a full disk.
-_SEE_PULLS = "; for failed pulls, see `rykte pulls`"
+#: Pulls can fail for reasons that the doctor does not inspect, such as a wrong tag or a full disk. Only the
+#: pod's events show them all, since `rykte pulls` lists a pull only from its first download on.
+_SEE_EVENTS = "; if a pull fails, see the pod's events"
 
 
 def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -285,7 +286,7 @@ def _text(seen: DiagnosisInfo) -> Iterator[Block]:
     yield from with_advice(seen.findings)
     yield from (Paragraph(f"not inspected: {each.topic}: {each.reason}") for each in seen.skipped)
     if not seen.findings:
-        healthy = Paragraph(f"the mirror is healthy{_SEE_PULLS}", "green")
+        healthy = Paragraph(f"the mirror is healthy{_SEE_EVENTS}", "green")
         yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.skipped else healthy
 
 
@@ -299,7 +300,7 @@ def _text_of_all(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
         yield from advice(first)
     yield from _skipped_topics(nodes)
     is_healthy = not any(seen.findings or seen.skipped for seen in nodes)
-    healthy = f", the mirrors are healthy{_SEE_PULLS}"
+    healthy = f", the mirrors are healthy{_SEE_EVENTS}"
     inspected = sum(all(each.name not in _POD_FAULTS.values() for each in seen.findings) for seen in nodes)
     yield Paragraph(f"{counted(inspected, 'node')} inspected{healthy if is_healthy else ''}")
 

@@ -25,7 +25,7 @@ def test_a_healthy_node(node: NodeApi) -> None:
     """For a healthy node, the command prints one line and exits with 0."""
     node.answers(_seen("n1"))
     result = _run("--api", node.url)
-    assert (result.exit_code, result.stdout) == (0, "the mirror is healthy; for failed pulls, see `rykte pulls`\n")
+    assert (result.exit_code, result.stdout) == (0, "the mirror is healthy; if a pull fails, see the pod's events\n")
     result = _run("--api", node.url, "--json")
     assert (result.exit_code, json.loads(result.stdout)["healthy"]) == (0, True)
 
@@ -112,7 +112,7 @@ def test_every_diagnoses_itself(cluster: list[NodeApi]) -> None:
     result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
     assert (result.exit_code, result.stdout) == (
         0,
-        "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+        "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events\n",
     )
     assert [node.asked for node in cluster] == [[(DOCTOR_PATH, "")]] * 3
 
@@ -152,7 +152,7 @@ def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
     first, second, *_, last = result.stdout.splitlines()
     assert (result.exit_code, first) == (0, "outage: z.test is down for 2 nodes")
     assert "and 245 more" in second
-    assert last == "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`"
+    assert last == "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events"
     assert _run("--api", cluster[0].url).stdout.startswith("outage: z.test is down")
 
 
@@ -166,7 +166,7 @@ def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPat
     result = _run(*arguments)
     assert (result.exit_code, result.stdout) == (
         0,
-        "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+        "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events\n",
     )
     assert "no room for more than 3 addresses" in result.stderr
 

@@ -104,7 +104,7 @@ def kubectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: str) -> FakeKu
         ("pulls", "No pull running in the cluster."),
         ("images", "0 images in the cluster."),
         ("explain redis:7", "image docker.io/library/redis:7"),
-        ("doctor", "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`"),
+        ("doctor", "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events"),
         ("version", f"mirrors {__version__} on 3 nodes"),
         ("status --node node-0", "node node-0"),
     ],
