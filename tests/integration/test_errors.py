@@ -160,7 +160,7 @@ def test_secrets_stay_secret(shared_lab: Lab, settings: str, is_shared: bool, en
 
 
 def test_an_index_without_the_platform(shared_lab: Lab, release: Release) -> None:
-    """The pull is listed as failed. containerd 2 keeps the index, so the cause is listed too."""
+    """The pull is listed as failed. Its cause names the platform, even if containerd has deleted the index."""
     node = shared_lab.nodes["node"]
     with ScriptedRegistry(shared_lab) as registry:
         name, _ = registry.push("private", only_for="s390x")
@@ -168,6 +168,8 @@ def test_an_index_without_the_platform(shared_lab: Lab, release: Release) -> Non
         ((state, problem),) = eventually(lambda: listed(node, name), 30, "the pull is listed")
     assert state == "failed"
     assert "platform" in str(problem) or release.config_version() == 2
+    (pull_id,) = (each["id"] for each in node.rykte.api("pulls?limit=100")["finished"] if each["image"] == name)
+    assert "platform" in str(node.rykte.api(f"pulls/{pull_id}")["cause"])
 
 
 @pytest.mark.containerd("containerd-2")

@@ -94,6 +94,10 @@ def failure(pull: PullInfo) -> Cause | None:
         return _failed("All bytes arrived, but containerd did not finish unpacking.", hint)
     if _starved(pull):
         return None
+    if pull.parts and all(each.kind == "manifest" and each.state == "complete" for each in pull.parts):
+        # containerd 1.7 at once deletes an index that lacks its platform, so the mirror can't read it to be sure.
+        hint = "The image may lack this node's platform."
+        return _failed("containerd received an index or manifest, but the mirror saw no request for a layer.", hint)
     if any(each.state == "failed" and 0 < each.size == each.received for each in pull.parts):
         hint = "The bytes may be wrong, or the node's disk may be full."
         return _failed("containerd received all bytes of a blob, but did not store it.", hint)

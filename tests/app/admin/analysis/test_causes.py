@@ -133,6 +133,16 @@ def test_a_failed_pull() -> None:
     assert "full disk" in said
 
 
+@pytest.mark.parametrize(("state", "is_whole"), [("complete", True), ("failed", False)])
+def test_a_pull_that_ends_at_its_index(state: str, is_whole: bool) -> None:
+    """If the whole index has arrived, the platform is suspected, and neither the transfer nor the disk."""
+    pull = _pull([SegmentInfo("registry", 0, 0.2, 304)])
+    index = replace(pull.parts[0], kind="manifest", state=state, size=304, received=304 if is_whole else 100)
+    said = _said(replace(pull, state="failed", parts=[index]), [])
+    assert ("may lack this node's platform" in said) == is_whole
+    assert ("transfer" in said or "disk" in said) != is_whole
+
+
 def test_the_first_cause_comes_before_a_fallback() -> None:
     """A fallback does not hide the failover that has led to it."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)], failovers=[Failover("n2", 2, "closed")])
