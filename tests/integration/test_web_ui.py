@@ -329,6 +329,19 @@ def test_an_outage_comes_first(page: Page) -> None:
     assert not page.browser.shows("a0.example", ".outage")
 
 
+def test_the_uptime_is_not_cut_off(page: Page) -> None:
+    """A long version and a long uptime fit into their cell on a laptop's screen."""
+    fleet = fake_cluster()
+    for mirror, version in zip(fleet.mirrors, ("0.1.0-rc.2", "0.1.0", "0.10.0-rc.12+g0123456789abcdef"), strict=True):
+        mirror.state = replace(mirror.state, version=version, started_at=mirror.state.started_at - 400 * 86400)
+    page.serve(fleet)
+    page.open("nodes", "up 400 days")
+    for width in 1280, 1360:
+        page.browser.look(width, 800)
+        cut = "[...document.querySelectorAll('td')].filter((cell) => cell.scrollWidth > cell.clientWidth)"
+        assert page.browser.run(f"return {cut}.map((cell) => cell.innerText)") == []
+
+
 def test_every_view_is_accessible(page: Page) -> None:
     """axe-core finds nothing serious in the light and the dark scheme, and each view fits a phone."""
     fleet = fake_cluster(nodes=5, images=3, pulling=3)

@@ -61,7 +61,7 @@ function table(shown, { node: asked, now_at, since_at }, route) {
         </td>
         <td><span class="status ${kind}">${icon(kind)}${text}</span></td>
         <td class="from-wide cut">${node.host}${node.zone ? html` <span class="muted">${node.zone}</span>` : nothing}</td>
-        <td class="from-wide cut">${node.version ?? dash} ${node.started_at ? html`<span class="muted">up ${roughly(now_at - node.started_at)}</span>` : nothing}</td>
+        <td class="from-wide version">${node.version ?? dash} ${node.started_at ? html`<span class="muted uptime">up ${roughly(now_at - node.started_at)}</span>` : nothing}</td>
         <td class="figure from-medium">${traffic("from_peers")}</td>
         <td class="figure from-medium">${traffic("from_registries")}</td>
         <td class="figure from-medium">${traffic("to_peers")}</td>
@@ -72,7 +72,7 @@ function table(shown, { node: asked, now_at, since_at }, route) {
     <div class="card">
       <table>
         <thead><tr>
-          <th>Node</th><th class="w-m">State</th><th class="from-wide w-l">Address and zone</th><th class="from-wide w-m">Version</th>
+          <th>Node</th><th class="w-m">State</th><th class="from-wide w-l">Address and zone</th><th class="from-wide w-version">Version</th>
           <th class="figure from-medium w-m">${key("peers", "From peers")}</th><th class="figure from-medium w-m">${key("registry", "From registries")}</th>
           <th class="figure from-medium w-s">To peers</th>
         </tr></thead>
