@@ -2,26 +2,29 @@
 
 import json
 import re
+import secrets
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from math import inf
 
 import click
 
 from app.config.values import seconds
 from app.doctor.diagnosis import join_names
+from app.plugin import sleepers
 from app.plugin.kubectl import KubectlError, kubectl_command
-from app.plugin.sleepers import LABEL, Lack, Sleepers, Spec, daemon_set, selector_text, spec_for_selector
+from app.plugin.sleepers import EVENT_REASONS, LABEL, RUN_LABEL, PrePullState, Sleepers, Spec
 from app.plugin.terminal import Block, Bullet, Paragraph, Terminal
 from app.plugin.wording import counted
 
 _WORKLOAD = re.compile(r"(deploy(ments?)?|daemonsets?|ds|statefulsets?|sts)(\.apps)?/[a-z0-9.-]+", re.IGNORECASE)
-#: If no kubelet is pulling, and nothing has changed for this long, the remaining nodes are given up.
-_STALL_TIMEOUT_S = 30.0
+#: How kubectl reports that the API server has refused a request.
+_REFUSAL = re.compile(r"^(Error from server|The .* is invalid)", re.MULTILINE)
 _MIN_POLL_INTERVAL_S = 1.0
 _KUBECTL_TIMEOUT_S = 120.0
 _BAR_WIDTH = 30
@@ -29,8 +32,12 @@ _BAR_WIDTH = 30
 _MAX_REASONS_SHOWN = 5
 
 
-class _Replaced(click.ClickException):
-    """The DaemonSet is no longer that of this run, which must therefore not delete it."""
+class _Refused(KubectlError):
+    """kubectl works, and the API server has refused the request."""
+
+
+class _NoNodes(Exception):
+    """The workload is missing or has no pods, as before its first deployment."""
 
 
 @dataclass(frozen=True)
@@ -39,58 +46,58 @@ class _Namespace:
 
     flags: dict[str, str | None]
 
-    def run(self, *words: str, manifest: Spec | None = None, stderr: int | None = None) -> str:
+    def run(self, *words: str, manifest: Spec | None = None, is_quiet: bool = False) -> str:
+        """`is_quiet`: print kubectl's errors, but not its warnings."""
         command = kubectl_command(*words, **self.flags)
         text = json.dumps(manifest) if manifest else None
         try:
-            return subprocess.run(  # noqa: S603 - no shell
-                command,
-                input=text,
-                stdout=subprocess.PIPE,
-                stderr=stderr,
-                encoding="utf-8",
-                timeout=_KUBECTL_TIMEOUT_S,
-                check=True,
-            ).stdout
-        except subprocess.SubprocessError as error:
-            raise KubectlError(f"`kubectl {' '.join(words[:2])}` has failed, or has not responded") from error
+            done = subprocess.run(  # noqa: S603 - no shell
+                command, input=text, capture_output=True, encoding="utf-8", timeout=_KUBECTL_TIMEOUT_S, check=False
+            )
+        except subprocess.TimeoutExpired as error:
+            raise KubectlError(f"`kubectl {' '.join(words[:2])}` has not responded") from error
+        if done.returncode or not is_quiet:
+            click.echo(done.stderr, nl=False, err=True)
+        if done.returncode:
+            raise (_Refused if _REFUSAL.search(done.stderr) else KubectlError)(f"`kubectl {words[0]}` has failed")
+        return done.stdout
 
     def get(self, *words: str) -> Spec:
         return dict(json.loads(self.run("get", *words, "--output=json") or "{}"))
 
-    def delete(self, name: str) -> None:
-        """Delete the DaemonSet and its pods, if it exists."""
-        if self.run("delete", f"daemonset/{name}", "--ignore-not-found"):
-            # A pod on a node that is not ready would wait for its kubelet for ever. kubectl's warning does not apply.
-            pending = f"--selector={LABEL}={name}", "--field-selector=status.phase=Pending", "--ignore-not-found"
-            self.run("delete", "pods", *pending, "--force", "--wait=false", stderr=subprocess.DEVNULL)
+    def events(self, *reasons: str) -> list[Spec]:
+        return [each for it in reasons for each in self.get("events", f"--field-selector=reason={it}")["items"]]
+
+    def patch(self, name: str, change: Spec) -> None:
+        self.run(
+            "patch", f"daemonset/{name}", "--type=merge", "--patch-file=/dev/stdin", manifest=change, is_quiet=True
+        )
+
+    def delete(self, selector: str) -> None:
+        """Delete a DaemonSet and its pods. By force, or a pod on a lost node would wait for its kubelet for ever."""
+        words = f"--selector={selector}", "--ignore-not-found", "--force", "--wait=false"
+        self.run("delete", "daemonsets,pods", *words, is_quiet=True)
 
 
-@dataclass(frozen=True)
-class PrePullState:
-    """What one poll has shown. `lacks` has the reason for each node that lacks an image, if its name is known."""
-
-    total: int | None = None  # None until the DaemonSet's controller has counted its nodes
-    done: int = 0
-    lacks: dict[str, Lack] = field(default_factory=dict)
-    refusal: str = ""  # why the API server refuses further pods
-
-    def blocks(self, *, with_bar: bool) -> Iterator[Block]:
-        filled = _BAR_WIDTH * self.done // (self.total or 1)
-        bar = f"{'█' * filled}{'░' * (_BAR_WIDTH - filled)} " if with_bar else ""
-        yield Paragraph(f"{bar}the images are on {self.done:,} of {counted(self.total or 0, 'node')}")
-        nodes: dict[str, list[str]] = {}
-        for node, lack in self.lacks.items():
-            state = "failed" if lack.is_final else "pulling" if lack.is_pulling else "waiting"
-            nodes.setdefault(f"{state} ({lack.reason})" if lack.reason else state, []).append(node)
-        for reason in list(nodes)[:_MAX_REASONS_SHOWN]:
-            yield Bullet(f"{join_names(nodes[reason])}: {reason}")
-        if self.refusal:
-            yield Bullet(self.refusal)
+def _blocks(state: PrePullState, elapsed_s: float | None) -> Iterator[Block]:
+    """With `elapsed_s`, begin with a bar for a terminal."""
+    line = f"the images are on {state.done:,} of {counted(state.total or 0, 'node')}"
+    if elapsed_s is not None:
+        filled = _BAR_WIDTH * state.done // (state.total or 1)
+        line = f"{'█' * filled}{'░' * (_BAR_WIDTH - filled)} {elapsed_s // 60:.0f}:{int(elapsed_s % 60):02} {line}"
+    yield Paragraph(line)
+    nodes: dict[str, list[str]] = {}
+    for node, (stage, reason) in state.lacks.items():
+        nodes.setdefault(f"{stage} ({reason})" if reason else stage, []).append(node)
+    for reason in list(nodes)[:_MAX_REASONS_SHOWN]:
+        yield Bullet(f"{join_names(nodes[reason])}: {reason}")
+    if state.refusal:
+        yield Bullet(state.refusal)
 
 
 @click.command(
-    epilog="Exit codes: 0 all chosen nodes have all images, 1 some don't, 2 invalid arguments, 3 kubectl has failed."
+    epilog="Exit codes: 0 the update can begin, 1 a kubelet can't pull an image, 2 invalid arguments, 3 kubectl has"
+    " failed."
 )
 @click.argument("names", nargs=-1, required=True, metavar="[TYPE/NAME] IMAGE...")
 @click.option("--all-nodes", is_flag=True, help="Choose all nodes that could run the workload, not only those that do.")
@@ -98,7 +105,16 @@ class PrePullState:
 @click.option(
     "--timeout", type=seconds, default="30m", metavar="DURATION", help="Give up after this time; 0s is never."
 )
-@click.option("--keep", is_flag=True, help="Keep the pods after a success, so that the kubelets keep the images.")
+@click.option("--require-all", is_flag=True, help="Fail instead of a warning if some node has not got the images.")
+@click.option(
+    "--overrides",
+    type=sleepers.parse_overrides,
+    default="{}",
+    metavar="JSON",
+    help="Merge this into the pods' template, for the labels or resources that a policy demands. An object in place of"
+    " `containers` applies to each container.",
+)
+@click.option("--keep", is_flag=True, help="Keep the pods afterwards, so that the kubelets keep the images.")
 @click.option(
     "--sleeper-image",
     metavar="IMAGE",
@@ -121,6 +137,8 @@ def pre_pull(
     all_nodes: bool,
     selector: str | None,
     timeout: float,
+    require_all: bool,
+    overrides: Spec,
     keep: bool,
     sleeper_image: str | None,
     dry_run: str | None,
@@ -131,120 +149,140 @@ def pre_pull(
 
     It creates a DaemonSet with the workload's pull secrets, waits until the images are there, and deletes it. The pods
     run no code of the images. You need the role `edit` in the namespace.
+
+    A pre-pull only saves time, so it fails only if a kubelet can't pull an image. A full or lost node, a quota, a
+    policy or the timeout gives a warning.
     """
     namespace = _Namespace(flags)
     workload = names[0] if _WORKLOAD.fullmatch(names[0]) else ""
     images = list(dict.fromkeys(names[1:] if workload else names))
     if bool(workload) == bool(selector) or not images:
         raise click.UsageError("give either a workload, such as daemonset/agent, or --selector, and then the images")
-    subject, source, nodes = _choose_by_labels(selector) if selector else _choose(namespace, workload, all_nodes)
-    manifest = daemon_set(subject, source, images, nodes, sleeper_image)
     if (keep or dry_run) and not sleeper_image:
         click.echo("warning: without --sleeper-image, the pods stay in CrashLoopBackOff after their pull", err=True)
+    try:
+        subject, source, nodes = _choose_by_labels(selector) if selector else _choose(namespace, workload, all_nodes)
+    except _NoNodes as error:
+        _conclude(PrePullState(ending=str(error)), is_strict=require_all or bool(dry_run))
+        return
+    manifest = sleepers.daemon_set(subject, source, images, nodes, sleeper_image, overrides)
     if dry_run:
         words = "create", "--filename=-", f"--dry-run={dry_run}", f"--output={output}"
         click.echo(namespace.run(*words, manifest=manifest), nl=False)
     else:
-        _pull(namespace, manifest, nodes, timeout or inf, keep=keep)
+        _conclude(_pull(namespace, manifest, nodes, timeout or inf, keep=keep), is_strict=require_all)
+
+
+def _conclude(state: PrePullState, *, is_strict: bool) -> None:
+    """Fail only for a reason that would break the update too."""
+    if state.has_pull_error:
+        raise click.ClickException("a kubelet can't pull an image: see its error above")
+    if state.is_complete:
+        return
+    unchecked = "" if state.done else ". No node has got the images, so a wrong name would not have been noticed"
+    if is_strict:
+        raise click.ClickException(state.ending + unchecked)
+    click.echo(f"warning: {state.ending}{unchecked}", err=True)
 
 
 def _choose_by_labels(selector: str) -> tuple[str, Spec, set[str]]:
     try:
-        return selector, spec_for_selector(selector), set()
+        return selector, sleepers.spec_for_selector(selector), set()
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
 
 def _choose(namespace: _Namespace, name: str, all_nodes: bool) -> tuple[str, Spec, set[str]]:
-    """Return a workload's full name, the spec of its pods, and their nodes unless `all_nodes`."""
-    workload = namespace.get(name)
+    """Return a workload's full name, the spec of its pods, and their nodes unless `all_nodes`. Raises `_NoNodes`."""
+    workload = namespace.get(name, "--ignore-not-found")
+    if not workload:
+        raise _NoNodes(f"{name} does not exist in this namespace")
     nodes = set()
     if not all_nodes:
-        selector = f"--selector={selector_text(workload['spec']['selector'])}"
+        selector = f"--selector={sleepers.selector_text(workload['spec']['selector'])}"
         running = "--field-selector=status.phase!=Failed,status.phase!=Succeeded"
         nodes = set(
             namespace.run("get", "pods", selector, running, "--output=jsonpath={.items[*].spec.nodeName}").split()
         )
         if not nodes:
-            raise click.ClickException(f"no node runs {name}: give --all-nodes for all that could")
+            raise _NoNodes(f"no node runs {name}: give --all-nodes for all that could")
+        if workload["kind"] == "Deployment":
+            click.echo("note: a Deployment's new pods may land on other nodes; --all-nodes covers these too", err=True)
     return f"{workload['kind']}/{workload['metadata']['name']}", workload["spec"]["template"]["spec"], nodes
 
 
-def _pull(namespace: _Namespace, manifest: Spec, nodes: Collection[str], timeout_s: float, *, keep: bool) -> None:
+def _pull(
+    namespace: _Namespace, manifest: Spec, nodes: Collection[str], timeout_s: float, *, keep: bool
+) -> PrePullState:
+    """Create the DaemonSet in place of an earlier one, follow it, and delete it."""
     name = manifest["metadata"]["name"]
-    terminal = Terminal()
-    sleepers = Sleepers()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # a cancelled pipeline must clean up too
-    namespace.delete(name)
-    stays = False
+    run = secrets.token_hex(8)
+    for number in signal.SIGTERM, signal.SIGHUP:  # a cancelled pipeline or a closed terminal must clean up too
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+    needs_cleanup = True
     try:
-        uid = namespace.run("create", "--filename=-", "--output=jsonpath={.metadata.uid}", manifest=manifest)
-        with terminal.live() if terminal.is_interactive else nullcontext(terminal.show) as show:
-            wait_for_images(
-                lambda: _poll(namespace, name, uid, nodes, sleepers),
-                lambda state: show(state.blocks(with_bar=terminal.is_interactive)),
-                timeout_s,
-            )
-        stays = keep
-    except _Replaced:
-        stays = True
-        raise
+        try:
+            old_events = {each["metadata"]["resourceVersion"] for each in namespace.events("FailedCreate")}
+            namespace.delete(f"{LABEL}={name}")
+            namespace.run("create", "--filename=-", manifest=sleepers.for_run(manifest, run))
+        except _Refused:
+            needs_cleanup = False
+            return PrePullState(ending="the API server has refused the pre-pull, for the reason above")
+        progress = Sleepers(nodes, old_events)
+        state = _follow(lambda: _poll(namespace, run, progress, keep=keep), timeout_s)
+        if keep and not (state.must_go or state.has_pull_error):
+            # On a node that is not ready, pods that stay would otherwise be evicted and created again without end.
+            namespace.patch(name, {"spec": {"template": manifest["spec"]["template"]}})
+            needs_cleanup = False
+            click.echo(f"daemonset/{name} keeps the images until you delete it")
+        return state
     finally:
-        if not stays:
-            namespace.delete(name)
-    if keep:
-        click.echo(f"daemonset/{name} keeps the images until you delete it")
+        if needs_cleanup:
+            namespace.delete(f"{RUN_LABEL}={run}")
+
+
+def _follow(poll: Callable[[], PrePullState], timeout_s: float) -> PrePullState:
+    terminal = Terminal()
+    show_changes = lru_cache(maxsize=1)(terminal.show)  # a log needs no line for each poll
+    with terminal.live() if terminal.is_interactive else nullcontext(show_changes) as show:
+        return wait_for_images(
+            poll,
+            lambda state, elapsed_s: show(tuple(_blocks(state, elapsed_s if terminal.is_interactive else None))),
+            timeout_s,
+        )
 
 
 def wait_for_images(
     poll: Callable[[], PrePullState],
-    show: Callable[[PrePullState], None],
+    show: Callable[[PrePullState, float], object],
     timeout_s: float,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
-) -> None:
-    """Show each new state until all nodes have the images. Raises `ClickException` if they won't get them in time."""
+) -> PrePullState:
+    """Show each state with the seconds since the start, and return the last one: it is complete, or has an `ending`."""
     state = PrePullState()
-    began_at = changed_at = clock()
+    began_at = clock()
     pause_s = _MIN_POLL_INTERVAL_S
-    while clock() - began_at < timeout_s:
+    while not (state.is_complete or state.ending):
+        if clock() - began_at >= timeout_s:
+            return replace(state, ending=f"some nodes still lack the images after {timeout_s:g} s (--timeout)")
         sleep(pause_s)
         polled_at = clock()
         with suppress(KubectlError):  # kubectl has printed its error, and the pulls go on without the API server
-            if (found := poll()) != state:
-                state = found
-                changed_at = clock()
-                show(state)
-            if state.total == 0:
-                raise click.ClickException("no node matches the labels, the affinity and the tolerations")
-            if state.done == state.total:
-                return
-            is_final = state.done + sum(each.is_final for each in state.lacks.values()) == state.total
-            is_pulling = any(each.is_pulling for each in state.lacks.values())
-            if is_final or (state.total and not is_pulling and clock() - changed_at > _STALL_TIMEOUT_S):
-                raise click.ClickException("some nodes did not get the images, for the reasons above")
+            state = poll()
+        if state.total is not None:
+            show(state, clock() - began_at)
         pause_s = max(_MIN_POLL_INTERVAL_S, clock() - polled_at)  # a list of thousands of pods is expensive
-    raise click.ClickException(
-        f"some nodes still lack the images after {timeout_s:g} s: fix any errors above, or give a longer --timeout"
-    )
+    return state
 
 
-def _poll(namespace: _Namespace, name: str, uid: str, nodes: Collection[str], sleepers: Sleepers) -> PrePullState:
-    items = namespace.get("daemonsets,pods", f"--selector={LABEL}={name}")["items"]
-    status = next((each["status"] for each in items if each["metadata"]["uid"] == uid), None)
-    if status is None:
-        raise _Replaced(f"daemonset/{name} was deleted, or another run has replaced it")
-    if not status.get("observedGeneration") and not status.get("desiredNumberScheduled"):
-        return PrePullState()
-    pods = (it for it in items if any(owner["uid"] == uid for owner in it["metadata"].get("ownerReferences", ())))
-    found = sleepers.record(pods)
-    refusal = ""
-    if len(found) < status["desiredNumberScheduled"]:
-        events = namespace.get("events", f"--field-selector=involvedObject.uid={uid},reason=FailedCreate")["items"]
-        refusal = events[0]["message"] if events else ""
-        no_pod = Lack("it has no pod yet")
-    else:
-        no_pod = Lack("it gets no pod: it is gone, or its labels or taints no longer suit the workload")
-    found = {**dict.fromkeys(nodes, no_pod), **found}
-    lacks = {node: lack for node, lack in sorted(found.items()) if lack}
-    return PrePullState(max(len(found), status["desiredNumberScheduled"]), len(found) - len(lacks), lacks, refusal)
+def _poll(namespace: _Namespace, run: str, progress: Sleepers, *, keep: bool) -> PrePullState:
+    items = namespace.get("daemonsets,pods", f"--selector={RUN_LABEL}={run}")["items"]
+    own = next((each for each in items if each["kind"] == "DaemonSet"), None)
+    pods = [each for each in items if each is not own]
+    state = progress.record(own, pods, namespace.events(*EVENT_REASONS), time.monotonic())
+    if own and not (keep or state.ending or state.is_complete) and (change := progress.release(own)):
+        with suppress(KubectlError):  # the next poll tries again
+            namespace.patch(own["metadata"]["name"], change)
+    return state

@@ -81,7 +81,9 @@ def test_the_command_has_the_same_safety_settings(render):
         return [template["metadata"]["annotations"], *shared, command, init["securityContext"], init["volumeMounts"]]
 
     (chart,) = entries(render, {"prePull": [GOOD]}).values()
-    assert settings(daemon_set("a", {}, GOOD["images"], (), "rykte")["spec"]["template"]) == settings(chart["template"])
+    assert settings(daemon_set("a", {}, GOOD["images"], (), "rykte", {})["spec"]["template"]) == settings(
+        chart["template"]
+    )
 
 
 def test_the_pods_can_reach_their_mirror(render):

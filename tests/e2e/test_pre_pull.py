@@ -3,9 +3,11 @@
 import json
 import re
 import signal
+import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
-from subprocess import PIPE
+from subprocess import PIPE, STDOUT
 from typing import Any
 
 import pytest
@@ -77,11 +79,41 @@ def pre_pull(cluster: Cluster, *words: str) -> str:
 
 
 def failure(cluster: Cluster, *words: str) -> str:
-    """Run the command, which must fail before its timeout. Return what it prints."""
-    with pytest.raises(CommandFailed, match="exit 1: Error: some nodes did not get the images") as failed:
+    """Run the command, which must report a kubelet's error. Return what it prints."""
+    with pytest.raises(CommandFailed, match=r"(?s)exit 1: .*Error: a kubelet can't pull") as failed:
         pre_pull(cluster, *words)
     print(failed.value)
     return str(failed.value)
+
+
+def warning(cluster: Cluster, *words: str) -> str:
+    """Run the command, which must end with a warning before its timeout. Return what it prints."""
+    running = cluster.start(*command(cluster, *words), stderr=STDOUT)
+    said = running.communicate()[0]
+    print(said)
+    assert (running.returncode, "warning: " in said) == (0, True)
+    return said
+
+
+@contextmanager
+def silent_registry(cluster: Cluster) -> Iterator[None]:
+    """Drop its packets, so that pulls hang without an error."""
+    cluster.upstream.namespace.cut()
+    try:
+        yield
+    finally:
+        cluster.upstream.namespace.mend()
+
+
+@contextmanager
+def quota(cluster: Cluster, limit: str) -> Iterator[None]:
+    cluster.run("kubectl", "create", "quota", "few", f"--hard={limit}")
+    try:
+        path = f"{CORE}/namespaces/default/resourcequotas/few"
+        eventually(lambda: cluster.api.get(path)["status"].get("used"), 30, "the quota counts")
+        yield
+    finally:
+        cluster.run("kubectl", "delete", "quota/few")
 
 
 def test_an_update_after_a_pre_pull(cluster: Cluster) -> None:
@@ -135,8 +167,8 @@ def test_one_failed_attempt(cluster: Cluster) -> None:
 
 
 def test_interruptions(cluster: Cluster) -> None:
-    """Ctrl-C, SIGTERM and the timeout leave nothing. A run replaces the DaemonSet that a killed one has left."""
-    for number in signal.SIGINT, signal.SIGTERM, signal.SIGKILL:
+    """Signals and the timeout leave nothing. A run replaces the DaemonSet that a killed one has left."""
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL:
         # A shell lets the programs that it starts in the background ignore SIGINT.
         running = cluster.start("env", "--default-signal", *command(cluster, "ds/agent", MISSING), stderr=PIPE)
         assert "0 of 2 nodes" in running.stdout.readline()
@@ -145,8 +177,16 @@ def test_interruptions(cluster: Cluster) -> None:
         assert running.returncode
         assert ("rykte-pull" in cluster.run("kubectl", "get", "daemonsets")) == (number == signal.SIGKILL)
     pre_pull(cluster, "daemonset/agent", pushed(cluster, "second-run", 1))
-    with pytest.raises(CommandFailed, match="still lack the images after 3 s"):
-        pre_pull(cluster, "daemonset/agent", MISSING, "--timeout=3s")
+    with silent_registry(cluster):
+        said = warning(cluster, "daemonset/agent", MISSING, "--timeout=3s")
+    assert re.search("still lack the images after 3 s.* would not have been noticed", said)
+
+
+def test_two_pipelines(cluster: Cluster) -> None:
+    """Of two runs for the same workload at the same moment, at least one works, and neither fails."""
+    images = [pushed(cluster, f"pipeline-{each}", 1) for each in "ab"]
+    said = at_once(lambda image: pre_pull(cluster, "daemonset/agent", image), images)
+    assert any(each.endswith("the images are on 2 of 2 nodes\n") for each in said)
 
 
 def test_pods_that_stay(cluster: Cluster) -> None:
@@ -163,13 +203,39 @@ def test_pods_that_stay(cluster: Cluster) -> None:
 
 
 def test_a_quota(cluster: Cluster) -> None:
-    """The command shows why the API server refuses its pods."""
-    cluster.run("kubectl", "create", "quota", "few", "--hard=pods=3")
-    eventually(lambda: cluster.api.get(f"{CORE}/namespaces/default/resourcequotas/few")["status"], 30, "it counts")
+    """Nodes take turns in its last place. Without room for the pods or the DaemonSet, the update may still begin."""
+    with quota(cluster, "pods=4"):
+        assert pre_pull(cluster, "daemonset/agent", pushed(cluster, "turns", 1)).endswith("on 2 of 2 nodes\n")
+    for limit in "pods=3", "count/daemonsets.apps=1":
+        with quota(cluster, limit):
+            assert "exceeded quota: few" in warning(cluster, "daemonset/agent", MISSING)
+
+
+@pytest.mark.parametrize("words", [(), ("--all-nodes",)], ids=["its nodes", "all nodes"])
+def test_a_real_pod_needs_the_quota(cluster: Cluster, words: tuple[str, ...]) -> None:
+    """The pre-pull stops although its own pull still hangs, and the Deployment gets its pod."""
+    with quota(cluster, "pods=4"), silent_registry(cluster):
+        running = cluster.start(*command(cluster, "deployment/web", *words, MISSING), stderr=STDOUT)
+        eventually(lambda: pods(cluster), 60, "the pre-pull fills the quota")
+        cluster.run("kubectl", "scale", "deployment/web", "--replicas=2")
+        began_at = time.monotonic()
+        eventually(lambda: len(pods(cluster, "app=web")) == 2, 120, "the real pod is created")
+        print(f"the real pod was created after {time.monotonic() - began_at:.1f} s")
+        said = running.communicate()[0]
+    cluster.run("kubectl", "scale", "deployment/web", "--replicas=1")
+    eventually(lambda: len(pods(cluster, "app=web")) == 1, 60, "the second pod is gone")
+    assert (running.returncode, "a quota has refused a pod of replicaset/web" in said) == (0, True)
+
+
+def test_overrides(cluster: Cluster) -> None:
+    """The pods pass a LimitRange that would refuse them."""
+    limits = {"metadata": {"name": "least"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "10m"}}]}}
+    cluster.api.post(f"{CORE}/namespaces/default/limitranges", limits)
+    change = json.dumps({"spec": {"containers": {"resources": {"requests": {"cpu": "10m"}}}}})
     try:
-        assert "exceeded quota: few" in failure(cluster, "daemonset/agent", MISSING)
+        pre_pull(cluster, "ds/agent", pushed(cluster, "limited", 1), "--require-all", f"--overrides={change}")
     finally:
-        cluster.run("kubectl", "delete", "quota/few")
+        cluster.run("kubectl", "delete", "limitrange/least")
 
 
 def test_nodes_that_take_no_pod(cluster: Cluster) -> None:
@@ -183,7 +249,7 @@ def test_nodes_that_take_no_pod(cluster: Cluster) -> None:
     filler = {"securityContext": RESTRICTED, "resources": {"requests": {"cpu": f"{cores * 1000 - int(used)}m"}}}
     cluster.run_pod("filler", "n2", pushed(cluster, "filler", 1), container=filler)
     eventually(partial(cluster.pod_runs, "filler"), 60, "n2 is full")
-    said = failure(cluster, "deployment/web", "--all-nodes", image)
-    assert re.search("1 of 3 nodes\n  - lost: .*may not be ready.\n  - n2: .*Insufficient cpu", said)
+    said = warning(cluster, "deployment/web", "--all-nodes", image)
+    assert re.search("1 of 3 nodes\n  - lost: skipped .*not ready.*\n  - n2: skipped .*Insufficient cpu", said)
     assert cluster.nodes["n1"].has_blob(layer.digest)
     assert cluster.pod_runs("filler")

@@ -1,54 +1,190 @@
-"""When `kubectl rykte pre-pull` ends. `tests/e2e/test_pre_pull.py` runs it on a cluster."""
+"""When and how `kubectl rykte pre-pull` ends. `tests/e2e/test_pre_pull.py` runs it on a cluster."""
 
-from contextlib import nullcontext
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
-from click import ClickException
 from click.testing import CliRunner
 
 from app.cli import cli
 from app.plugin.kubectl import KubectlError
-from app.plugin.pre_pull import PrePullState, wait_for_images
-from app.plugin.sleepers import Lack
+from app.plugin.pre_pull import wait_for_images
+from app.plugin.sleepers import Lack, PrePullState, Sleepers, Spec, Stage, daemon_set, spec_for_selector
 
-PULLING, FULL, FAILED = Lack("", is_pulling=True), Lack("full"), Lack("not found", is_final=True)
-
-
-def of_two(*lacks: Lack) -> PrePullState:
-    return PrePullState(2, 2 - len(lacks), {f"n{number}": lack for number, lack in enumerate(lacks)})
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
-@pytest.mark.parametrize(
-    ("states", "error", "ends_at"),
-    [
-        ({0: PrePullState(), 100: of_two(PULLING), 500: of_two()}, "", 500),
-        ({0: of_two(FULL), 20: of_two()}, "", 20),
-        ({0: of_two(FULL), 5: None, 100: of_two()}, "", 100),
-        ({0: of_two(FULL, PULLING), 100: of_two(FULL)}, "did not get the images", 131),
-        ({0: of_two(FAILED, PULLING), 100: of_two(FAILED)}, "did not get the images", 100),
-        ({0: of_two(PULLING)}, "after 600 s", 600),
-        ({0: PrePullState(0)}, "no node matches", 1),
-    ],
-    ids=["slow", "full for a moment", "no API server", "full", "one fails", "timeout", "no node"],
-)
-def test_the_end(states: dict[int, PrePullState | None], error: str, ends_at: int) -> None:
-    """It waits for as long as some node pulls, succeeds only with all nodes, and shows each state once."""
+def own(desired: int, nodes: Sequence[str] = (), source: Spec | None = None) -> Spec:
+    manifest = daemon_set("a", source or {}, ["a:1"], nodes, None, {})
+    manifest["metadata"] |= {"uid": "own", "generation": 1}
+    return manifest | {"status": {"observedGeneration": 1, "desiredNumberScheduled": desired}}
+
+
+def container(name: str, reason: str) -> Spec:
+    """Without a reason to wait, it has been created."""
+    return {
+        "name": name,
+        "imageID": "" if reason else "a@b",
+        "state": {"waiting": {"reason": reason, "message": "why"}},
+    }
+
+
+def pod(node: str, *reasons: str, **status: object) -> Spec:
+    """Return a pod whose containers wait for these reasons."""
+    status["containerStatuses"] = [container(f"image-{number}", each) for number, each in enumerate(reasons)]
+    spec = own(1, [node])["spec"]["template"]["spec"]
+    return {"metadata": {"name": node, "uid": node}, "spec": spec, "status": status}
+
+
+def event(uid: str, reason: str, message: str = "", version: str = "new") -> Spec:
+    about = {"uid": uid, "kind": "ReplicaSet", "name": "rykte-pull-a" if uid == "own" else uid}
+    about["fieldPath"] = "spec.containers{image-0}"
+    return {"metadata": {"resourceVersion": version}, "involvedObject": about, "reason": reason, "message": message}
+
+
+DONE, CREATING = pod("n1", ""), pod("n2", "ContainerCreating")
+PULLING = event("n2", "Pulling")
+NO_ADDRESS = event("n2", "FailedCreatePodSandBox", "sandbox: failed to allocate: no IP addresses available")
+QUOTA = event("own", "FailedCreate", "exceeded quota: few")
+FULL = pod("n2", conditions=[{"type": "PodScheduled", "status": "False", "message": "Too many pods. More"}])
+EVICTED = {"type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager"}
+
+
+def mesh(reason: str) -> Spec:
+    return pod("n2", "PodInitializing", initContainerStatuses=[container("mesh", reason)])
+
+
+def failing(node: str) -> dict[int, list[Spec]]:
+    """Return a pod's three attempts, by their time."""
+    reasons = {0: "ErrImagePull", 5: "ImagePullBackOff", 15: "ErrImagePull", 20: "ImagePullBackOff", 45: "ErrImagePull"}
+    return {at: [pod(node, reason)] for at, reason in reasons.items()}
+
+
+#: What the API server has from which second on, when the run ends, and what it last says about the second node.
+STORIES: dict[str, tuple[dict[int, list[Spec] | None], int, str]] = {
+    "slow": ({0: [DONE, CREATING, PULLING], 500: [pod("n2", "CreateContainerError")]}, 500, ""),
+    "no API server": ({0: [DONE, FULL], 5: None, 100: [pod("n2", "")]}, 100, ""),
+    "full for a moment": ({0: [DONE, FULL], 20: [DONE, CREATING], 400: [pod("n2", "")]}, 400, ""),
+    "one failed sandbox": ({0: [DONE, CREATING, NO_ADDRESS, PULLING]}, 600, "pulling"),
+    "one of two images": ({0: [DONE, pod("n2", "", "ContainerCreating"), PULLING]}, 600, "pulling"),
+    "a late kubelet": ({0: [DONE, pod("n2")]}, 600, "waiting"),
+    "a late sandbox": ({0: [DONE, CREATING]}, 600, "waiting"),
+    "a late controller": ({0: [DONE]}, 600, "waiting it has no pod"),
+    "a slow init container": ({0: [DONE, mesh("PodInitializing")]}, 600, "waiting"),
+    "full": ({0: [DONE, FULL]}, 32, "skipped the pod is not scheduled: Too many pods"),
+    "no address": ({0: [DONE, CREATING, NO_ADDRESS]}, 32, "skipped the pod can't start: to allocate: no IP"),
+    "lost": ({0: [DONE, pod("n2", "ContainerCreating", conditions=[EVICTED]), PULLING]}, 32, "skipped the node is not"),
+    "an init container fails": ({0: [DONE, mesh("CrashLoopBackOff")]}, 32, "skipped the init container mesh"),
+    "its image is missing": ({0: [DONE, mesh("ErrImagePull")]}, 32, "skipped the init container mesh"),
+    "a quota with room for one": ({0: [pod("n1", "ContainerCreating"), QUOTA], 99: [DONE, QUOTA]}, 130, "waiting"),
+}
+
+
+def play(story: dict[int, list[Spec] | None], desired: int = 2) -> tuple[PrePullState, float]:
     pauses: list[float] = []
-    shown: list[PrePullState] = []
+    sleepers = Sleepers(["n1", "n2"], {"old"})
 
     def poll() -> PrePullState:
-        if (state := states[max(at for at in states if at <= sum(pauses))]) is None:
+        if (items := story[max(at for at in story if at <= sum(pauses))]) is None:
             raise KubectlError("no response")
-        return state
+        pods = [each for each in items if "spec" in each]
+        return sleepers.record(own(desired), pods, [each for each in items if "reason" in each], sum(pauses))
 
-    with pytest.raises(ClickException, match=error) if error else nullcontext():
-        wait_for_images(poll, shown.append, 600, lambda: sum(pauses), pauses.append)
-    assert sum(pauses) == ends_at
-    assert shown == [each for each in states.values() if each and each.total is not None]
+    return wait_for_images(poll, lambda *_: None, 600, lambda: sum(pauses), pauses.append), sum(pauses)
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_no_reason_to_fail(name: str) -> None:
+    """A node is given up only for a lasting cause, never because it is late, and only its event means a pull."""
+    story, ends_at, lack = STORIES[name]
+    state, took_s = play(story)
+    assert (took_s, state.has_pull_error, state.is_complete, bool(state.ending)) == (
+        ends_at,
+        False,
+        not lack,
+        bool(lack),
+    )
+    assert " ".join(state.lacks.get("n2", ())).startswith(lack)
+
+
+def test_one_kubelet_that_can_not_pull() -> None:
+    """Its third attempt is a failure. That ends the run at once, unless some node has shown that the name is right."""
+    for others in [], [DONE], [pod("n1", "ContainerCreating")]:
+        state, took_s = play({at: pods + others for at, pods in failing("n2").items()})
+        assert (state.has_pull_error, state.lacks["n2"], took_s) == (True, Lack(Stage.FAILED, "why"), 45)
+    _, took_s = play({at: [*pods, DONE, pod("n3", "ContainerCreating")] for at, pods in failing("n2").items()}, 3)
+    assert took_s == 600
+
+
+@pytest.mark.parametrize("others", [[], [DONE]])
+def test_an_error_at_the_timeout(others: list[Spec]) -> None:
+    """It stays in the status during the next download, so it counts only if no node has got the images."""
+    state, took_s = play({0: [pod("n2", "ErrImagePull"), *others]})
+    assert (state.has_pull_error, took_s) == (not others, 600)
+
+
+def test_the_quota_refuses_another_pod() -> None:
+    """The run stops at once, but not for a refusal from before it, or for one of its own pods."""
+    old, new = (event("web", "FailedCreate", "exceeded quota: few", version) for version in ("old", "new"))
+    state, took_s = play({0: [CREATING, QUOTA, old], 50: [CREATING, QUOTA, new]})
+    assert (took_s, state.must_go, state.has_pull_error) == (50, True, False)
+    assert "replicaset/web" in state.ending
+
+
+@pytest.mark.parametrize(("nodes", "source"), [(["n1", "n2"], {}), ([], {}), ([], spec_for_selector("pool=gpu"))])
+def test_a_node_that_is_done_leaves(nodes: list[str], source: Spec) -> None:
+    """The patch names it once, and it still counts when its pod has gone."""
+    sleepers, current = Sleepers(nodes, ()), own(2, nodes, source)
+    sleepers.record(current, [pod("n1", "ContainerCreating"), CREATING], [], 0)
+    assert sleepers.release(current) is None
+    for desired, done in (1, DONE), (0, pod("n2", "")):
+        sleepers.record(current, [done], [], 0)
+        patch = sleepers.release(current)
+        assert patch is not None
+        current["metadata"] |= patch["metadata"]
+        current["spec"]["template"]["spec"] |= patch["spec"]["template"]["spec"]
+        current["status"]["desiredNumberScheduled"] = desired
+        state = sleepers.record(current, [], [], 0)
+        assert (state.done, state.total, sleepers.release(current)) == (2 - desired, 2, None)
+    (term,) = current["spec"]["template"]["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
+    assert [each["values"] for each in term.get("matchFields", ())] == ([] if nodes else [["n1"], ["n2"]])
+    assert ("matchExpressions" in term) == bool(source)
 
 
 @pytest.mark.parametrize(
-    "words", ["a:1", "ds/agent", "ds/agent a:1 -l b", "job/a a:1", "-l a=b=c a:1", "-l a b --timeout 5"]
+    ("script", "words", "code"),
+    [
+        ("true", "ds/missing", 0),
+        ("true", "ds/missing --require-all", 1),
+        ("true", "ds/missing --dry-run=client", 1),
+        ("echo 'Error from server (Forbidden): no' >&2; exit 1", "-l a", 0),
+        ("echo 'Error from server (Forbidden): no' >&2; exit 1", "-l a --require-all", 1),
+        ("echo 'Unable to connect to the server' >&2; exit 1", "-l a", 3),
+        ("echo 'Unable to connect to the server' >&2; exit 1", "ds/agent", 3),
+    ],
+)
+def test_exit_codes(tmp_path: Path, script: str, words: str, code: int) -> None:
+    """A missing workload and a refusal are warnings, which say that nothing was checked. A failing kubectl is none."""
+    (tmp_path / "kubectl").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "kubectl").chmod(0o755)
+    command = [sys.executable, "-m", "app", "pre-pull", *words.split(), "a:1"]
+    done = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+    assert (done.returncode, "would not have been noticed" in done.stderr) == (code, code != 3)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "a:1",
+        "ds/agent",
+        "ds/agent a:1 -l b",
+        "job/a a:1",
+        "-l a=b=c a:1",
+        "-l a b --timeout 5",
+        "-l a b --overrides []",
+    ],
 )
 def test_wrong_arguments(words: str) -> None:
     """They are refused before kubectl runs."""

@@ -1,28 +1,16 @@
 """The pods of `kubectl rykte pre-pull`. `tests/chart/test_pre_pull.py` compares them with the chart's."""
 
+import json
+
 import pytest
 
-from app.plugin.sleepers import LABEL, Lack, Sleepers, Spec, daemon_set, selector_text, spec_for_selector
+from app.plugin.sleepers import LABEL, Spec, daemon_set, parse_overrides, selector_text, spec_for_selector
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def pod_spec(source: Spec, *nodes: str) -> Spec:
-    return daemon_set("DaemonSet/agent", source, ["a:1"], nodes, None)["spec"]["template"]["spec"]
-
-
-def pod(*reasons: str) -> Spec:
-    """Return a pod on n1 whose containers wait for these reasons. One without a reason has been created."""
-    statuses = [
-        {
-            "name": str(number),
-            "imageID": "" if reason else "a@b",
-            "state": {"waiting": {"reason": reason, "message": "why"}},
-        }
-        for number, reason in enumerate(reasons)
-    ]
-    spec = pod_spec({}, "n1") | {"nodeName": "n1"}
-    return {"metadata": {"name": "pod"}, "spec": spec, "status": {"containerStatuses": statuses}}
+    return daemon_set("DaemonSet/agent", source, ["a:1"], nodes, None, {})["spec"]["template"]["spec"]
 
 
 def test_what_comes_from_the_workload() -> None:
@@ -41,7 +29,8 @@ def test_what_comes_from_the_workload() -> None:
 def test_names() -> None:
     """Workloads with long and similar names get different DaemonSets, whose names fit into a label."""
     names = {
-        daemon_set(f"Deployment/{'a.' * 100}{end}", {}, ["a"], (), None)["metadata"]["labels"][LABEL] for end in "12"
+        daemon_set(f"Deployment/{'a.' * 100}{end}", {}, ["a"], (), None, {})["metadata"]["labels"][LABEL]
+        for end in "12"
     }
     assert [len(each) <= 63 for each in names] == [True, True]
 
@@ -60,15 +49,29 @@ def test_wrong_selectors(text: str) -> None:
         spec_for_selector(text)
 
 
-def test_all_images_count() -> None:
-    """A node is done when the kubelet has come to each container, even if it can't create one."""
-    assert Sleepers().record([pod("", "ContainerCreating")]) == {"n1": Lack("", is_pulling=True)}
-    assert Sleepers().record([pod("", "CreateContainerError")]) == {"n1": None}
+def test_overrides() -> None:
+    """They reach each container, keep the other settings, and can't take the pods' own label away."""
+    resources = {"requests": {"cpu": "10m"}, "limits": {"cpu": None}}
+    change = {"metadata": {"labels": {"team": "shop", LABEL: None}}, "spec": {"containers": {"resources": resources}}}
+    manifest = daemon_set("a", {}, ["a:1", "b:1"], (), "rykte", parse_overrides(json.dumps(change)))
+    template = manifest["spec"]["template"]
+    assert template["metadata"]["labels"] == {"team": "shop", **manifest["spec"]["selector"]["matchLabels"]}
+    wanted = {"requests": {"cpu": "10m", "memory": "4Mi"}, "limits": {"memory": "64Mi"}}
+    assert [each["resources"] for kind in ("initContainers", "containers") for each in template["spec"][kind]] == [
+        wanted
+    ] * 3
 
 
-def test_attempts_count_and_polls_do_not() -> None:
-    """An error stays in the status during the next download. Only the third failed attempt is final."""
-    sleepers = Sleepers()
-    for reason in (["ErrImagePull"] * 100 + ["ImagePullBackOff"] * 100) * 2:
-        assert sleepers.record([pod(reason)]) == {"n1": Lack("why", is_pulling=True)}
-    assert sleepers.record([pod("ErrImagePull")]) == {"n1": Lack("why", is_final=True)}
+@pytest.mark.parametrize(
+    "pod",
+    [
+        *({"containers": {name: None}} for name in ("command", "env", "lifecycle", "startupProbe", "volumeMounts")),
+        *({name: []} for name in ("containers", "initContainers", "ephemeralContainers", "volumes")),
+        None,
+    ],
+    ids=str,
+)
+def test_overrides_run_no_code(pod: Spec | None) -> None:
+    """Whatever could start a program of the image is refused."""
+    with pytest.raises(ValueError, match=r"must|give the parts"):
+        parse_overrides(json.dumps({"spec": pod}))
