@@ -3,7 +3,7 @@
 import sys
 
 # After a change, run `make version`.
-__version__ = "0.1.0-rc.1"
+__version__ = "0.1.0-rc.2"
 
 # structlog imports rich if it can, which costs each process 3 MB and 90 ms. This entry makes the import fail.
 # Only `app/plugin/terminal.py` needs rich, and removes the entry.
