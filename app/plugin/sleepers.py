@@ -365,8 +365,9 @@ def _obstacle(pod: Spec, events: Sequence[Spec]) -> str:
             origin = "from --sleeper-image" if is_own else "which a webhook has added"
             return f"the init container {each['name']}, {origin}, fails"
     failures = [each["message"] for each in events if each["reason"] == "FailedCreatePodSandBox"]
-    has_no_sandbox = failures and not status.get("podIP")
-    return f"the pod can't start: {failures[-1].rpartition(': failed ')[2]}" if has_no_sandbox else ""
+    if failures and not status.get("podIP"):
+        return f"the pod can't start: {re.split(': (?=failed )', failures[-1])[-1]}"  # the innermost error
+    return ""
 
 
 def _released(own: Spec) -> int:

@@ -74,7 +74,7 @@ STORIES: dict[str, tuple[dict[int, list[Spec] | None], int, str]] = {
     "a late controller": ({0: [DONE]}, 600, "waiting it has no pod"),
     "a slow init container": ({0: [DONE, mesh("PodInitializing")]}, 600, "waiting"),
     "full": ({0: [DONE, FULL]}, 32, "skipped the pod is not scheduled: Too many pods"),
-    "no address": ({0: [DONE, CREATING, NO_ADDRESS]}, 32, "skipped the pod can't start: to allocate: no IP"),
+    "no address": ({0: [DONE, CREATING, NO_ADDRESS]}, 32, "skipped the pod can't start: failed to allocate: no IP"),
     "lost": ({0: [DONE, pod("n2", "ContainerCreating", conditions=[EVICTED]), PULLING]}, 32, "skipped the node is not"),
     "an init container fails": ({0: [DONE, mesh("CrashLoopBackOff")]}, 32, "skipped the init container mesh"),
     "its image is missing": ({0: [DONE, mesh("ErrImagePull")]}, 32, "skipped the init container mesh"),
