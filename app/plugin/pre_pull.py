@@ -232,8 +232,8 @@ def _pull(
         progress = Sleepers(nodes, old_events)
         state = _follow(lambda: _poll(namespace, run, progress, keep=keep), timeout_s)
         if keep and not (state.must_go or state.has_pull_error):
-            # On a node that is not ready, pods that stay would otherwise be evicted and created again without end.
-            namespace.patch(name, {"spec": {"template": manifest["spec"]["template"]}})
+            # Undo `for_run`, or pods on a node that is not ready would be evicted and created again without end.
+            namespace.patch(name, {"spec": manifest["spec"]})
             needs_cleanup = False
             click.echo(f"daemonset/{name} keeps the images until you delete it")
         return state

@@ -113,7 +113,7 @@ def daemon_set(
     template = _merged({"metadata": {"annotations": _ANNOTATIONS}, "spec": pod}, overrides)
     spec = {
         "selector": {"matchLabels": labels},
-        "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}},
+        "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "100%"}},
         "template": _merged(template, {"metadata": {"labels": labels}}),
     }
     return {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": name, "labels": labels}, "spec": spec}

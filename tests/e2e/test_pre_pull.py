@@ -190,10 +190,12 @@ def test_two_pipelines(cluster: Cluster) -> None:
 
 
 def test_pods_that_stay(cluster: Cluster) -> None:
-    """With Rykte's image, the printed DaemonSet gets ready. Without it, kept pods run no program of their image."""
+    """With Rykte's image, printed and kept DaemonSets get ready. Without it, pods run no program of their image."""
     manifest = pre_pull(cluster, "ds/agent", push_data(cluster, "kept")[0], f"--sleeper-image={IMAGE}", "--dry-run")
     assert not pods(cluster)
     name = cluster.run("kubectl", "--as=tenant", "apply", "--filename=-", "--output=name", text=manifest).strip()
+    cluster.run("kubectl", "rollout", "status", name)
+    pre_pull(cluster, "ds/agent", push_data(cluster, "kept-too")[0], f"--sleeper-image={IMAGE}", "--keep")
     cluster.run("kubectl", "rollout", "status", name)
     pre_pull(cluster, "ds/agent", cluster.push(usurping_image("/dev/rykte/sleep-$(POD_UID)"), "test/usurper"), "--keep")
     eventually(
