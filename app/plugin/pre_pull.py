@@ -25,6 +25,9 @@ from app.plugin.wording import counted
 _WORKLOAD = re.compile(r"(deploy(ments?)?|daemonsets?|ds|statefulsets?|sts)(\.apps)?/[a-z0-9.-]+", re.IGNORECASE)
 #: How kubectl reports that the API server has refused a request.
 _REFUSAL = re.compile(r"^(Error from server|The .* is invalid)", re.MULTILINE)
+_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+#: The pulls go on without the API server, so failed polls end the run only after this time. A token may have expired.
+_POLL_FAILURE_TIMEOUT_S = 300.0
 _MIN_POLL_INTERVAL_S = 1.0
 _KUBECTL_TIMEOUT_S = 120.0
 _BAR_WIDTH = 30
@@ -58,6 +61,8 @@ class _Namespace:
             raise KubectlError(f"`kubectl {' '.join(words[:2])}` has not responded") from error
         if done.returncode or not is_quiet:
             click.echo(done.stderr, nl=False, err=True)
+        if "strict decoding error" in done.stderr and done.returncode:
+            raise click.UsageError("--overrides has a field that pods don't have: see above")
         if done.returncode:
             raise (_Refused if _REFUSAL.search(done.stderr) else KubectlError)(f"`kubectl {words[0]}` has failed")
         return done.stdout
@@ -156,7 +161,7 @@ def pre_pull(
     namespace = _Namespace(flags)
     workload = names[0] if _WORKLOAD.fullmatch(names[0]) else ""
     images = list(dict.fromkeys(names[1:] if workload else names))
-    if bool(workload) == bool(selector) or not images:
+    if bool(workload) == bool(selector) or not (images and all(images)):
         raise click.UsageError("give either a workload, such as daemonset/agent, or --selector, and then the images")
     if (keep or dry_run) and not sleeper_image:
         click.echo("warning: without --sleeper-image, the pods stay in CrashLoopBackOff after their pull", err=True)
@@ -217,9 +222,9 @@ def _pull(
     """Create the DaemonSet in place of an earlier one, follow it, and delete it."""
     name = manifest["metadata"]["name"]
     run = secrets.token_hex(8)
-    for number in signal.SIGTERM, signal.SIGHUP:  # a cancelled pipeline or a closed terminal must clean up too
+    for number in _SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler)
+            signal.signal(number, _interrupt)
     needs_cleanup = True
     try:
         try:
@@ -242,6 +247,13 @@ def _pull(
             namespace.delete(f"{RUN_LABEL}={run}")
 
 
+def _interrupt(*_: object) -> None:
+    """End the run. A closed terminal sends its signal twice, and the second one must not stop the clean-up."""
+    for number in _SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt
+
+
 def _follow(poll: Callable[[], PrePullState], timeout_s: float) -> PrePullState:
     terminal = Terminal()
     show_changes = lru_cache(maxsize=1)(terminal.show)  # a log needs no line for each poll
@@ -262,15 +274,19 @@ def wait_for_images(
 ) -> PrePullState:
     """Show each state with the seconds since the start, and return the last one: it is complete, or has an `ending`."""
     state = PrePullState()
-    began_at = clock()
+    began_at = heard_at = clock()
     pause_s = _MIN_POLL_INTERVAL_S
     while not (state.is_complete or state.ending):
         if clock() - began_at >= timeout_s:
             return replace(state, ending=f"some nodes still lack the images after {timeout_s:g} s (--timeout)")
         sleep(pause_s)
         polled_at = clock()
-        with suppress(KubectlError):  # kubectl has printed its error, and the pulls go on without the API server
+        try:
             state = poll()
+            heard_at = clock()
+        except KubectlError:  # kubectl has printed its error
+            if clock() - heard_at > _POLL_FAILURE_TIMEOUT_S:
+                raise
         if state.total is not None:
             show(state, clock() - began_at)
         pause_s = max(_MIN_POLL_INTERVAL_S, clock() - polled_at)  # a list of thousands of pods is expensive

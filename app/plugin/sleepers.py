@@ -45,7 +45,7 @@ _RELEASED = "rykte/released-nodes"
 _CONTAINER_OVERRIDES = {"resources", "securityContext", "imagePullPolicy"}
 _OWN_CONTAINER = re.compile(r"image-[0-9]+|init-sleeper")
 _REQUIREMENT = re.compile(r"(!?)([\w./-]+)(?:\s*(==?|!=)\s*([\w.-]*)|\s+(in|notin)\s*\(([\w.,\s-]*)\))?")
-_PULL_ERRORS = ("ErrImagePull", "RegistryUnavailable", "SignatureValidationFailed")
+_PULL_ERRORS = ("ErrImagePull", "ImageInspectError", "RegistryUnavailable", "SignatureValidationFailed")
 
 
 def spec_for_selector(selector: str) -> Spec:
@@ -335,9 +335,9 @@ class Sleepers:
         key = pod, status["name"]
         waiting = status["state"].get("waiting", {})
         reason = waiting.get("reason", "")
-        if status.get("imageID") or reason == "CreateContainerError":  # the kubelet creates a container after its pull
+        if status.get("imageID") or reason.startswith("CreateContainer"):  # the kubelet does that after the pull
             return None
-        if reason == "InvalidImageName":
+        if reason in ("InvalidImageName", "ErrImageNeverPull"):
             return Lack(Stage.FAILED, waiting.get("message", reason))
         # Count the attempts, and not the time: the status keeps an old error while the next attempt downloads.
         if reason in _PULL_ERRORS and self._reasons.get(key) != reason:

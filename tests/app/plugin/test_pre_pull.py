@@ -65,6 +65,7 @@ def failing(node: str) -> dict[int, list[Spec]]:
 #: What the API server has from which second on, when the run ends, and what it last says about the second node.
 STORIES: dict[str, tuple[dict[int, list[Spec] | None], int, str]] = {
     "slow": ({0: [DONE, CREATING, PULLING], 500: [pod("n2", "CreateContainerError")]}, 500, ""),
+    "a Secret is missing": ({0: [DONE, pod("n2", "CreateContainerConfigError")]}, 1, ""),
     "no API server": ({0: [DONE, FULL], 5: None, 100: [pod("n2", "")]}, 100, ""),
     "full for a moment": ({0: [DONE, FULL], 20: [DONE, CREATING], 400: [pod("n2", "")]}, 400, ""),
     "one failed sandbox": ({0: [DONE, CREATING, NO_ADDRESS, PULLING]}, 600, "pulling"),
@@ -125,6 +126,12 @@ def test_an_error_at_the_timeout(others: list[Spec]) -> None:
     assert (state.has_pull_error, took_s) == (not others, 600)
 
 
+def test_a_kubectl_that_keeps_failing() -> None:
+    """The run does not wait for its timeout, which may be endless."""
+    with pytest.raises(KubectlError):
+        play({0: [CREATING], 5: None})
+
+
 def test_the_quota_refuses_another_pod() -> None:
     """The run stops at once, but not for a refusal from before it, or for one of its own pods."""
     old, new = (event("web", "FailedCreate", "exceeded quota: few", version) for version in ("old", "new"))
@@ -153,6 +160,14 @@ def test_a_node_that_is_done_leaves(nodes: list[str], source: Spec) -> None:
     assert ("matchExpressions" in term) == bool(source)
 
 
+def run(directory: Path, script: str, words: str) -> subprocess.CompletedProcess[str]:
+    """Run the command with this shell script as its kubectl."""
+    (directory / "kubectl").write_text(f"#!/bin/sh\n{script}\n")
+    (directory / "kubectl").chmod(0o755)
+    command = ["/usr/bin/env", "--default-signal", sys.executable, "-m", "app", "pre-pull", *words.split(), "a:1"]
+    return subprocess.run(command, env={"PATH": str(directory)}, capture_output=True, text=True, check=False)
+
+
 @pytest.mark.parametrize(
     ("script", "words", "code"),
     [
@@ -161,17 +176,26 @@ def test_a_node_that_is_done_leaves(nodes: list[str], source: Spec) -> None:
         ("true", "ds/missing --dry-run=client", 1),
         ("echo 'Error from server (Forbidden): no' >&2; exit 1", "-l a", 0),
         ("echo 'Error from server (Forbidden): no' >&2; exit 1", "-l a --require-all", 1),
+        ("echo 'Error from server (BadRequest): strict decoding error' >&2; exit 1", "-l a", 2),
         ("echo 'Unable to connect to the server' >&2; exit 1", "-l a", 3),
         ("echo 'Unable to connect to the server' >&2; exit 1", "ds/agent", 3),
     ],
 )
 def test_exit_codes(tmp_path: Path, script: str, words: str, code: int) -> None:
     """A missing workload and a refusal are warnings, which say that nothing was checked. A failing kubectl is none."""
-    (tmp_path / "kubectl").write_text(f"#!/bin/sh\n{script}\n")
-    (tmp_path / "kubectl").chmod(0o755)
-    command = [sys.executable, "-m", "app", "pre-pull", *words.split(), "a:1"]
-    done = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
-    assert (done.returncode, "would not have been noticed" in done.stderr) == (code, code != 3)
+    done = run(tmp_path, script, words)
+    assert (done.returncode, "would not have been noticed" in done.stderr) == (code, code < 2)
+
+
+def test_a_second_signal(tmp_path: Path) -> None:
+    """It does not stop the clean-up. kubectl itself sends one signal as it creates, and one as it deletes."""
+    script = f"""case "$*" in
+        create*) kill -HUP $PPID ;;
+        delete*-run=*) kill -HUP $PPID $$; /bin/sleep 0.2; echo >{tmp_path}/deleted ;;
+        *) echo '{{"items": []}}' ;;
+    esac"""
+    assert run(tmp_path, script, "-l a").returncode == 1
+    assert (tmp_path / "deleted").exists()
 
 
 @pytest.mark.parametrize(
