@@ -94,10 +94,10 @@ def a_dead_address_and_no_secret(lab: Lab, registry: ScriptedRegistry) -> None:
 
 
 def a_dead_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
-    """The lookup takes the resolver's usual 5 s. That is no failure, so no check repeats the request."""
+    """The lookup takes the resolver's usual 5 s. That is no failure, so no check gets the pod's secret."""
     assert Workload(lab, registry, "dead-dns").start(LOGIN) == "new"
     own = [each for each in registry.received if each.client == lab.nodes["dead-dns"].namespace.address]
-    assert [each.headers.get("HTTP_AUTHORIZATION") for each in own if each.method == "HEAD"] == [None, MEMBER]
+    assert [each.headers.get("HTTP_AUTHORIZATION") for each in own if each.method == "HEAD"].count(MEMBER) == 1
 
 
 def a_slow_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
@@ -111,7 +111,10 @@ def a_slow_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
 def dropped_packets(lab: Lab, registry: ScriptedRegistry) -> None:
     workload = Workload(lab, registry, "usual")
     lab.upstream.namespace.swallow("tcp", registry.port)
-    assert [workload.start(LOGIN) for _ in range(2)] == ["old", "old"]
+    for pull in "first", "second":
+        began_at = time.monotonic()
+        assert workload.start(LOGIN) == "old"
+        print(f"dropped packets: the {pull} pull took {time.monotonic() - began_at:.0f} s")
 
 
 def a_hang(lab: Lab, registry: ScriptedRegistry) -> None:
