@@ -11,6 +11,8 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import inf
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import click
 
@@ -25,7 +27,7 @@ from app.plugin.wording import counted
 _WORKLOAD = re.compile(r"(deploy(ments?)?|daemonsets?|ds|statefulsets?|sts)(\.apps)?/[a-z0-9.-]+", re.IGNORECASE)
 #: How kubectl reports that the API server has refused a request.
 _REFUSAL = re.compile(r"^(Error from server|The .* is invalid)", re.MULTILINE)
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]  # Windows lacks the last
 #: The pulls go on without the API server, so failed polls end the run only after this time. A token may have expired.
 _POLL_FAILURE_TIMEOUT_S = 300.0
 _MIN_POLL_INTERVAL_S = 1.0
@@ -74,9 +76,10 @@ class _Namespace:
         return [each for it in reasons for each in self.get("events", f"--field-selector=reason={it}")["items"]]
 
     def patch(self, name: str, change: Spec) -> None:
-        self.run(
-            "patch", f"daemonset/{name}", "--type=merge", "--patch-file=/dev/stdin", manifest=change, is_quiet=True
-        )
+        with TemporaryDirectory() as directory:  # thousands of nodes don't fit into an argument
+            file = Path(directory, "patch.json")
+            file.write_text(json.dumps(change))
+            self.run("patch", f"daemonset/{name}", "--type=merge", f"--patch-file={file}", is_quiet=True)
 
     def delete(self, selector: str) -> None:
         """Delete a DaemonSet and its pods. By force, or a pod on a lost node would wait for its kubelet for ever."""
