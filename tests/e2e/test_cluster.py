@@ -545,6 +545,9 @@ class Pulling:
                 pullers[node] = Puller(self._cluster.nodes[node].socket, wanted)
                 stack.callback(pullers[node].kill)
             yield ends
+            # In an outage, a new mirror's first pull takes 10 s, so a quick upgrade can end after very few pulls.
+            for puller in pullers.values():
+                puller.wait_for_pulls(5)
             ends |= {node: puller.finish() for node, puller in pullers.items()}
 
 
