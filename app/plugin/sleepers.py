@@ -264,8 +264,12 @@ class Sleepers:
         return self._state
 
     def release(self, own: Spec) -> Spec | None:
-        """Return the patch that takes all nodes with a result out of the DaemonSet, which frees their quota."""
-        if _released(own) == len(self._results):
+        """Return the patch that takes all nodes with a result out of the DaemonSet, which frees their quota.
+
+        While pods are refused, there is always one. Any change makes the controller try again at once, whereas its own
+        back-off soon reaches minutes, and the next node would not get the free place.
+        """
+        if _released(own) == len(self._results) and not self._state.refusal:
             return None
         affinity = own["spec"]["template"]["spec"].get("affinity", {})
         terms = affinity.get("nodeAffinity", {}).get(_REQUIRED, {}).get("nodeSelectorTerms", [{}])
@@ -277,7 +281,8 @@ class Sleepers:
                 kept = [it for it in each.get("matchFields", ()) if it != names.get(it["values"][0])]
                 each["matchFields"] = [*kept, *names.values()]
         pod = {"affinity": {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": terms}}}}
-        metadata = {"uid": own["metadata"]["uid"], "annotations": {_RELEASED: str(len(self._results))}}
+        annotations = {_RELEASED: str(len(self._results)), "rykte/patched-from": own["metadata"]["resourceVersion"]}
+        metadata = {"uid": own["metadata"]["uid"], "annotations": annotations}
         return {"metadata": metadata, "spec": {"template": {"spec": pod}}}
 
     def _settle(self, node: str, lack: Lack | None, now: float) -> None:

@@ -18,7 +18,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 def own(desired: int, nodes: Sequence[str] = (), source: Spec | None = None) -> Spec:
     manifest = daemon_set("a", source or {}, ["a:1"], nodes, None, {})
-    manifest["metadata"] |= {"uid": "own", "generation": 1}
+    manifest["metadata"] |= {"uid": "own", "generation": 1, "resourceVersion": "7"}
     return manifest | {"status": {"observedGeneration": 1, "desiredNumberScheduled": desired}}
 
 
