@@ -101,7 +101,7 @@ def test_a_wrong_password(mirrors: Mirrors, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        (MOVING, "--immutable-tags"),
+        (MOVING, "the registry resolves this tag"),
         (PRIVATE, "--strict-registry"),
         (by_digest(PRIVATE), "--strict-registry"),
         (by_digest(EXCLUDED), "--registry-filter"),
