@@ -86,7 +86,22 @@ _STEPS = re.compile(
 _STATUS = r"unexpected status( from [A-Z]+ request to \S+)?: "
 _DIAL = r"(proxyconnect tcp: )?dial tcp"
 _LOOKUP = rf"{_DIAL}: lookup \S+( on \S+)?:( (dial|read|write) (udp|tcp) \S+)?"
-_NO_WAY = r"(connect|read|write): (connection (refused|timed out)|no route to host|host is down|network is unreachable)"
+#: Go's words for the errnos by which the kernel says that there is no way to a host. A shortage on the node itself,
+#: such as of ports or file descriptors, is not among them: a tenant can cause it, and the registry works meanwhile.
+_NO_WAY_ERRORS = (
+    "connection refused",
+    "connection timed out",
+    "no route to host",
+    "host is down",
+    "network is unreachable",
+    "network is down",
+    "machine is not on the network",  # ICMP's "host isolated"
+    "protocol not available",  # a firewall that rejects with ICMP's "protocol unreachable"
+    "operation not permitted",  # a Service without backends, with the eBPF load balancer of Cilium or Calico
+    "invalid argument",  # a `blackhole` route
+    "permission denied",  # a `prohibit` route, or ICMPv6's "administratively prohibited"
+)
+_NO_WAY = rf"(connect|read|write): ({'|'.join(_NO_WAY_ERRORS)})"
 _BROKEN = (
     r"(proxyconnect tcp: |net/http: HTTP/1.x transport connection broken: )?"
     r"((read|write) tcp \S+ (read|write): (connection (reset by peer|timed out)|broken pipe)|(unexpected )?EOF)$"
@@ -131,6 +146,8 @@ _PHRASES = (
     "connection reset by peer",
     "no route to host",
     "network is unreachable",
+    # These need their system call, since words such as "invalid argument" also end errors of other kinds.
+    *(f"connect: {each}" for each in _NO_WAY_ERRORS),
     "unexpected EOF",
     # Go reports the status of a proxy without its number.
     *(responses[status] for status in (407, 500, 502, 503, 504)),

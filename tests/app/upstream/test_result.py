@@ -78,6 +78,46 @@ def test_reports(error: str, reported: str) -> None:
     assert report(read_error(text), text).error == reported
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        "connection refused",
+        "connection timed out",
+        "no route to host",
+        "host is down",
+        "network is unreachable",
+        "network is down",
+        "machine is not on the network",
+        "protocol not available",
+        "operation not permitted",
+        "invalid argument",
+        "permission denied",
+    ],
+)
+@pytest.mark.parametrize("step", ["dial tcp 10.0.0.1:443", "proxyconnect tcp: dial tcp 10.0.0.1:3128"])
+def test_the_kernel_knows_no_way(step: str, words: str) -> None:
+    """Each such errno counts towards an outage and is reported, but not if it comes from another call."""
+    text = f"{_HEAD.format('v1')}: {step}: connect: {words}"
+    assert read_error(text) is CheckResult.UNREACHABLE
+    assert report(CheckResult.UNREACHABLE, text).error.endswith(words)
+    assert read_error(f"{_HEAD.format('v1')}: {step}: socket: {words}") is CheckResult.ERRS
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "dial tcp 10.0.0.1:443: connect: cannot assign requested address",
+        "dial tcp 10.0.0.1:443: connect: resource temporarily unavailable",
+        "dial tcp 10.0.0.1:443: connect: no buffer space available",
+        "dial tcp 10.0.0.1:443: socket: too many open files",
+        "Unable to connect",
+    ],
+)
+def test_errors_that_prove_no_outage(error: str) -> None:
+    """A shortage on the node says nothing about the registry, and a proxy's own words are not understood."""
+    assert read_error(f"{_HEAD.format('v1')}: {error}") is CheckResult.ERRS
+
+
 @pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])
 def test_a_tag_is_no_error(tag: str) -> None:
     """A tenant can't choose the result by the name of an image."""
