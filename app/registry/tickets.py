@@ -10,7 +10,9 @@ There are two reasons to send containerd away, and have it come back:
   request to the same entry, with the ticket in the query. That is the only redirect that containerd follows.
 
 A tenant can read the URL of a failed request in their pod's events, and their own registry can send containerd to any
-URL for a login. So a ticket's ID opens nothing, and the login also needs a password, which such an error hides.
+URL for a login. So a ticket's ID opens nothing, and the login also needs a password. Go hides that password if the
+request fails without a status, but containerd prints it after an error status. So a mirror that has no room for a login
+closes the connection instead (`app/server/listener.py`).
 
 Sources: the token authentication of the distribution project, and containerd's `remotes/docker/authorizer.go`.
 """
@@ -33,7 +35,7 @@ from gevent.queue import Empty, Queue
 from app.access.access import AccessLayer, ticket_of
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
-from app.source import Query
+from app.source import LOGIN_PATH, Query
 
 #: Time between two redirects of a waiting request. Go follows ten redirects, which covers `MAX_WAIT_S`.
 REDIRECT_INTERVAL_S = 20.0
@@ -42,7 +44,6 @@ RETURN_TIMEOUT_S = 5.0
 #: Maximum size of a posted secret. The longest usual ones, of ECR and Google, have about 3,000 bytes. A longer one
 #: counts as none: a proxy may respond 502 to a header above 8 KB, and a tenant could fake an outage with that.
 MAX_SECRET_BYTES = 6000
-_LOGIN_PATH = "/login/"
 _PROXY_HEADERS = ("HTTP_VIA", "HTTP_FORWARDED", "HTTP_X_FORWARDED_FOR")
 
 
@@ -62,7 +63,7 @@ class Ticket:
 
     def ask_for_secret(self) -> PullSecret:
         # Go sends a URL's password as Basic authentication, and prints `***` for it if the request fails.
-        realm = f"http://{self._user_info}@{self.mirror_address}{_LOGIN_PATH}{self.id}"
+        realm = f"http://{self._user_info}@{self.mirror_address}{LOGIN_PATH}{self.id}"
         challenge = f'Bearer realm="{realm}",service="rykte"'
         self.awaits_login = True
         self.responses.put(OciResponse("401 Unauthorized", [("WWW-Authenticate", challenge), ("Content-Length", "0")]))
@@ -115,12 +116,12 @@ class Tickets:
 
     def is_login(self, environ: Mapping[str, Any]) -> bool:
         """Return whether containerd comes with this request for its token. Each ticket allows that once."""
-        away = self._away.get(environ["PATH_INFO"].removeprefix(_LOGIN_PATH))
+        away = self._away.get(environ["PATH_INFO"].removeprefix(LOGIN_PATH))
         return away is not None and away[0].accepts_login(environ["REMOTE_ADDR"], environ.get("HTTP_AUTHORIZATION", ""))
 
     def log_in(self, environ: Mapping[str, Any], access_layer: AccessLayer) -> OciResponse:
         """Pass the secret to the waiting decision, and return a login token. Call this only if `is_login`."""
-        ticket, _, _ = self._away[environ["PATH_INFO"].removeprefix(_LOGIN_PATH)]
+        ticket, _, _ = self._away[environ["PATH_INFO"].removeprefix(LOGIN_PATH)]
         ticket.awaits_login = False
         ticket.logins.put(self._read_secret(environ))
         token = access_layer.login_token(ticket.client, ticket.id)

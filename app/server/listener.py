@@ -25,7 +25,7 @@ from gunicorn.config import Config as GunicornConfig
 from app.net.address import client_address
 from app.server.connection import TLS_HANDSHAKE, Connection, decline_tls
 from app.server.plain_head import environ_of
-from app.source import ResponseBody, WsgiApp
+from app.source import LOGIN_PATH, ResponseBody, WsgiApp
 from app.transfer.sockets import bind, end, shut_down
 
 #: If a client has too many connections, each new one has to send a request that is admitted within this time. So an
@@ -247,8 +247,13 @@ def _client_of(host: str) -> str:
     return str(address) if address.version == 4 else f"{IPv6Address(int(address) >> 64 << 64)}/64"
 
 
-def _turn_away(_environ: dict[str, Any], start_response: Any) -> ResponseBody:
+def _turn_away(environ: dict[str, Any], start_response: Any) -> ResponseBody:
     """Respond with 503, which sends containerd to the next host at once, and tells a mirror to try again later."""
+    # A login gets no status at all. After one, containerd would put the login's URL into the pod's error, with a
+    # password that is still valid.
+    if environ["PATH_INFO"].startswith(LOGIN_PATH):
+        raise ConnectionAbortedError("no room for a login")
+
     headers = [("Content-Type", "application/json"), ("Content-Length", str(len(_TURNED_AWAY_BODY)))]
     start_response("503 Service Unavailable", headers)
     return [_TURNED_AWAY_BODY]

@@ -11,7 +11,7 @@ from gevent import socket
 from gevent.event import Event
 
 from app.server.listener import Listener, _client_of
-from app.source import ADMITTED, WsgiApp
+from app.source import ADMITTED, LOGIN_PATH, WsgiApp
 from tests.app.server.test_connection import settings
 from tests.http_client import Client
 
@@ -92,6 +92,20 @@ def test_too_many_busy_connections() -> None:
         with Client(listener.address) as second:
             refused = second.get("/")
             assert (refused.status, refused.headers["connection"]) == (503, "close")
+            assert second.ended()
+        gate.open.set()
+        assert first.answer().body == b"halfhalf"
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_a_login_to_a_full_port_gets_no_status(method: str) -> None:
+    """After a status, containerd would put the password of the login's URL into the pod's error."""
+    gate = Gate()
+    with listening(gate, max_connections=1) as listener, Client(listener.address) as first:
+        first.send("GET / HTTP/1.1", "Host: t")
+        gate.entered.wait()
+        with Client(listener.address) as second:
+            second.send(f"{method} {LOGIN_PATH}ticket HTTP/1.1", "Host: t")
             assert second.ended()
         gate.open.set()
         assert first.answer().body == b"halfhalf"
