@@ -13,7 +13,8 @@ class Entry(Enum):
 
     #: Comes before the registry, and serves content. Other mirrors and other clients use this path too.
     PLAIN = ""
-    #: Follows all other hosts. It only resolves names, since `PLAIN` has had its turn for the content.
+    #: Follows all other hosts. It resolves names, but `PLAIN` has had its turn for the content. The exception is a
+    #: manifest that `PLAIN` has declined for the sake of a lazy cache (`app/upstream/lazy_caches.py`).
     LAST = "/last"
     #: Like `PLAIN`, on a node whose files can't have a last entry. Bottlerocket sorts their hosts by name.
     SINGLE = "/single"

@@ -14,6 +14,7 @@ from gevent.pool import Group
 
 from app.background import BackgroundTask
 from app.limited_dict import LimitedDict
+from app.oci.key import Key
 from app.pulls.resolve import ResolveRequest
 from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_INTERVAL_S
 from app.upstream.health import CHECK_TIMEOUT_S
@@ -45,6 +46,7 @@ class PullWatcher:
         self._clock = clock
         self._watched: LimitedDict[ResolveRequest, _Watched] = LimitedDict(_MAX_WATCHED, lambda each: each.has_holder)
         self._checks = Group()
+        self._checked_names: list[Key] = []  # those of the running checks
         self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
@@ -61,6 +63,10 @@ class PullWatcher:
             self._task.wake()
         if request not in self._watched:
             self._watched[request] = _Watched(has_holder)
+
+    def is_checking(self, name: Key) -> bool:
+        """Return whether a pull of this name has waited for `CHECK_DELAY_S`, and its check has no result yet."""
+        return name in self._checked_names
 
     def update(self) -> float:
         """Update all watched pulls. Return the seconds until the next call."""
@@ -92,10 +98,13 @@ class PullWatcher:
         return not any(each.is_alive for each in request.leases)
 
     def _check(self, request: ResolveRequest) -> None:
+        self._checked_names.append(request.key)
         try:
             self._registries.check_unresolved(request.key, request.at)
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("checking a registry failed")
+        finally:
+            self._checked_names.remove(request.key)
 
 
 def _lacks_digest(request: ResolveRequest) -> bool:

@@ -26,6 +26,7 @@ from app.server.master import serve
 from app.server.worker import StartError
 from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
+from app.upstream.lazy_caches import LazyCacheRule
 from lab.fakes.admin import fake_cluster
 from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
@@ -68,6 +69,7 @@ class FakeService:
             make_doctor_filter(),
             make_uploads(metrics),
             rule,
+            LazyCacheRule(rule.pulls, rule.registries),
             rule.registries,
             NoMonitor(),
             Tickets(),

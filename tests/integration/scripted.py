@@ -93,6 +93,8 @@ class ScriptedRegistry:
         self.on_request: Callable[[Received], object] = lambda _: None
         self._lab = lab
         self._contents: dict[str, _Reply] = {}
+        #: As a lazy cache, it has only the blobs that these manifests list. None if it has all.
+        self._sent_manifests: list[bytes] | None = None
         self._tls = {}
         if certificate is not None:
             context = self._tls["ssl_context"] = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -134,6 +136,14 @@ class ScriptedRegistry:
         self._contents[f"/v2/{repository}/manifests/main"] = self._contents[f"/v2/{repository}/manifests/{top.digest}"]
         return f"{self.name}/{repository}:main", image
 
+    def digest_of(self, repository: str) -> str:
+        """Return the digest that the tag `main` means."""
+        return self._contents[f"/v2/{repository}/manifests/main"].headers["Docker-Content-Digest"]
+
+    def become_lazy(self) -> None:
+        """Forget all blobs. Like Quay's proxy, get each back only when a manifest that lists it is downloaded."""
+        self._sent_manifests = []
+
     def _store(self, place: str, digest: str, body: bytes, media_type: str) -> None:
         headers = {"Content-Type": media_type, "Docker-Content-Digest": digest}
         self._contents[f"/v2/{place}/{digest}"] = _Reply(200, headers, body)
@@ -167,7 +177,20 @@ class ScriptedRegistry:
             realm = self.realm or f"{'https' if self._tls else 'http'}://{self.name}/token/{path.split('/')[2]}"
             error = ',error="insufficient_scope"' if given else ""
             return _Reply(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'})
-        return self._fault(path) or self._contents.get(path, _Reply(404))
+        return self._fault(path) or self._content(request)
+
+    def _content(self, request: Received) -> _Reply:
+        reply = self._contents.get(request.path, _Reply(404))
+        if self._sent_manifests is None:
+            return reply
+
+        if "/blobs/" in request.path:
+            digest = request.path.rpartition("/")[2].encode()
+            return reply if any(digest in manifest for manifest in self._sent_manifests) else _Reply(404)
+
+        if request.method == "GET":
+            self._sent_manifests.append(reply.body)
+        return reply
 
     def _fault(self, path: str) -> _Reply | None:
         for pattern, status in (self.faults | self.single_faults).items():

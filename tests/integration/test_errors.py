@@ -76,6 +76,29 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
             assert [error for cause, error in pairs if not re.search(cause, error) or "maybe" in error] == []
 
 
+def test_errors_of_a_digest(shared_lab: Lab) -> None:
+    """A pod that pins a digest reads the same cause as without Rykte, at its first attempt."""
+    _, node, bare = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry, ScriptedRegistry(shared_lab, UNTRUSTED) as untrusted:
+        digests = {repository: registry.push(repository)[1].digest for repository in ("private", "basic", "429")}
+        registry.faults = {"^/v2/429/": 429}
+        cases = {
+            (f"{registry.name}/private@{digests['private']}", ""): "pull access denied",
+            (f"{registry.name}/private@{digests['private']}", WRONG): "401 Unauthorized",
+            (f"{registry.name}/private@{digests['basic']}", LOGIN): "not found",
+            (f"{registry.name}/basic@{digests['basic']}", ""): "no basic auth credentials",
+            (f"{registry.name}/basic@{digests['basic']}", WRONG): "401 Unauthorized",
+            (f"{registry.name}/429@{digests['429']}", LOGIN): "429 Too Many Requests",
+            (f"{untrusted.name}/app@{digests['private']}", LOGIN): "certificate signed by unknown authority",
+            (f"{HOST}:1/app@{digests['private']}", LOGIN): "connection refused",
+        }
+        node.rykte.add_to_containerd(f"{HOST}:1")
+        for at in bare, node:
+            errors = at_once(lambda case, at=at: attempt(at, *case).message, list(cases))
+            pairs = zip(cases.values(), errors, strict=True)
+            assert [error for cause, error in pairs if cause not in error or "maybe" in error] == []
+
+
 def test_errors_in_downloads(shared_lab: Lab) -> None:
     """A failed manifest, config or layer shows a hint, and never the mirror's "not found"."""
     _, node, bare = shared_lab.nodes.values()

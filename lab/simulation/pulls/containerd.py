@@ -181,6 +181,7 @@ class Containerd:
         self._locks: defaultdict[str, Slots] = defaultdict(Slots)
         self.contents: dict[str, pb.Info] = {}
         self.images: dict[str, pb.Image] = {}
+        self._tops: dict[str, Blob] = {}  # the index or manifest of each name
         #: The lease of each running pull and check.
         self.leases: dict[str, Lease] = {}
         #: The refs of the unfinished downloads. A cancelled pull leaves its own behind, until the garbage is collected.
@@ -299,6 +300,7 @@ class Containerd:
     def _name(self, name: str, top: Blob) -> None:
         target = pb.Descriptor(media_type=top.media_type, digest=top.digest, size=top.size)
         self.images[name] = pb.Image(name=name, target=target, updated_at=_now())
+        self._tops[name] = top
         for notify in self.subscribers:
             notify(name)
 
@@ -357,11 +359,26 @@ class Containerd:
         return SimpleNamespace(total=self.host.disk_bytes, free=self.host.disk_bytes - used)
 
     def collect_garbage(self) -> None:
-        """Delete the files of cancelled downloads."""
+        """Delete the files of cancelled downloads; see also `Host.deletes_unused_blobs`."""
         for directory in (self.root / "ingest").iterdir():
             if self._locks[f"sha256:{directory.name}"].is_free:
                 del self.ingests[(directory / "ref").read_text().rpartition("/")[2]]
                 shutil.rmtree(directory)
+
+        if self.host.deletes_unused_blobs:
+            used = {blob.digest for name in self.images for blob in self._tops[name].walk()}
+            used.update(digest for lease in self.leases.values() for digest in lease.resources)
+            self._delete_blobs([digest for digest in self.contents if digest not in used])
+
+    def delete_layers(self) -> None:
+        """Delete the layers of all images, as `discard_unpacked_layers` did before Rykte was installed."""
+        blobs = [blob for name in self.images for blob in self._tops[name].walk()]
+        self._delete_blobs([blob.digest for blob in blobs if blob.ref.startswith("layer-")])
+
+    def _delete_blobs(self, digests: Sequence[str]) -> None:
+        for digest in digests:
+            if self.contents.pop(digest, None):
+                (self.root / "blobs/sha256" / digest.partition(":")[2]).unlink()
 
     def _mix(self, layers: list[Blob]) -> None:
         """Put the layers in the order of their requests. A measured order is cut or stretched to their number."""

@@ -130,6 +130,8 @@ class Registry:
             for image in scenario.images
             for blob in self.images[image.name].walk()
         }
+        #: As a lazy cache, it has only the blobs with these digests. None if it has all.
+        self._cached: set[str] | None = None
         self._needs_login = scenario.needs_login
         self._first_byte_s = scenario.first_byte_s
         self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, stream=scenario.stream)
@@ -139,6 +141,10 @@ class Registry:
         """Let the tags of this image point to it."""
         for tag in image.tags:
             self._paths[f"/v2/{image.repository}/manifests/{tag}"] = self.images[image.name]
+
+    def become_lazy(self) -> None:
+        """Forget all blobs. Like Quay's proxy, get each back only when a manifest that lists it is downloaded."""
+        self._cached = set()
 
     def _accept(self) -> None:
         listener = socket()
@@ -151,6 +157,18 @@ class Registry:
         with closing(client), suppress(OSError):
             while True:
                 self._respond(client, read_head(client))
+
+    def _fetch(self, method: str, path: str) -> Blob | None:
+        """Return the content of a request. A lazy cache also gets what that content lists."""
+        blob = self._paths.get(path)
+        if blob is None or self._cached is None:
+            return blob
+        if "/blobs/" in path and blob.digest not in self._cached:
+            return None
+
+        if method == "GET":
+            self._cached.update(child.digest for child in blob.children)
+        return blob
 
     def _respond(self, client: socket, request: str) -> None:
         method, path, _ = request.split(" ", 2)
@@ -173,7 +191,7 @@ class Registry:
         if not is_admitted:
             client.sendall(b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic\r\nContent-Length: 0\r\n\r\n")
             return
-        if (blob := self._paths.get(path)) is None:
+        if (blob := self._fetch(method, path)) is None:
             client.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % (b"200 OK" if path == "/v2/" else b"404 No"))
             return
         if "/blobs/" in path and LOOP.sockets[client.fileno()].peer.machine.is_refused:

@@ -82,6 +82,9 @@ class Host:
     has_firewall: bool = False
     #: containerd links no manifest to its layers (`discard_unpacked_layers`). The model does not delete them.
     discards_layers: bool = False
+    #: After a failed attempt, containerd deletes the blobs that no image and no running pull has, as a real one does.
+    #: Otherwise the model keeps them, and a retry requests no manifest.
+    deletes_unused_blobs: bool = False
     #: Another namespace has the same blobs, so their files stay when the images are removed.
     shares_blobs: bool = False
     #: The size of a disk that has only the blobs. With 0, the mirror measures the real disk.
@@ -173,10 +176,11 @@ class Mishap(Enum):
     CANCEL = "the pulls are cancelled"
     REBOOT = "the machine is off"
     REMOVE = "the images are removed"
+    DISCARD = "the layers are deleted, and the manifests stay"
 
 
 #: The seeds don't draw these for a rollout.
-_NOT_DRAWN = Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE, Mishap.QUEUE, Mishap.CRAWL
+_NOT_DRAWN = Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE, Mishap.DISCARD, Mishap.QUEUE, Mishap.CRAWL
 
 
 @dataclass(frozen=True)
@@ -241,6 +245,8 @@ class Scenario:
     cell_hosts: float | None = None
     #: Shrinks the product's samples of holders and its pools of probes, so that six hosts meet what six hundred do.
     has_tiny_samples: bool = False
+    #: From this time on, the registry is an empty lazy cache: it has a blob only after a request for its manifest.
+    lazy_from_s: float = inf
 
     def image_of(self, pull: Pull) -> Image:
         (image,) = (each for each in self.images if each.name == pull.image)

@@ -16,6 +16,7 @@ from app.registry.record import RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
+from app.upstream.lazy_caches import LazyCacheRule
 from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
@@ -70,6 +71,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
         **more,
     }
     settings["registries"] = settings["tag_rule"].registries
+    settings["lazy_cache_rule"] = LazyCacheRule(settings["tag_rule"].pulls, settings["registries"])
     return ContentHandler(
         [make_local_source(store, Verifier(store, metrics))], NoPeers(), recorder, **settings
     ), metrics

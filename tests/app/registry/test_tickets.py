@@ -22,7 +22,7 @@ from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
-from tests.app.registry.test_entries import IMAGE, TAG, TOKEN, Port
+from tests.app.registry.test_entries import ABSENT, IMAGE, TAG, TOKEN, Port
 
 TAG_PATH = "/last/v2/app/manifests/v1?ns=a.test"
 BLOB_PATH = f"/v2/app/blobs/{IMAGE.config.digest}?ns=a.test"
@@ -253,7 +253,8 @@ def test_a_long_decision() -> None:
     assert (tickets.respond(QUERY, environ_of(path), decide), len(runs)) == (DONE, 1)
 
 
-@pytest.mark.parametrize(("ns", "status"), [("b.test", 401), ("strict.test", 307)])
-def test_no_secret_of_a_strict_registry(make: Make, ns: str, status: int) -> None:
+@pytest.mark.parametrize("reference", ["v1", str(ABSENT)])
+@pytest.mark.parametrize(("ns", "status"), [("b.test", 401), ("strict.test", 307), ("excluded.test", 307)])
+def test_no_secret_of_a_strict_registry(make: Make, reference: str, ns: str, status: int) -> None:
     """The mirror asks for a secret to find the cause of a failure, but never for a name that it may not serve."""
-    assert make().ask("/last", "manifests/v1", ns=ns, Host=MIRROR_ADDRESS).status == status
+    assert make().ask("/last", f"manifests/{reference}", ns=ns, Host=MIRROR_ADDRESS).status == status

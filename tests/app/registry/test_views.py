@@ -25,6 +25,7 @@ from app.registry.views import FastLayer, create_app
 from app.source import Body, Content, Interrupted, Query, SourceGone, Span, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
+from app.upstream.lazy_caches import LazyCacheRule
 from app.upstream.rule import TagRule
 from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
@@ -139,6 +140,7 @@ class Registry:
             make_doctor_filter(exclusion),
             self.uploads or make_uploads(self.metrics),
             rule,
+            LazyCacheRule(rule.pulls, rule.registries),
             rule.registries,
             NoMonitor(),
             Tickets(),

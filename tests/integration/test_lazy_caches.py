@@ -1,0 +1,72 @@
+"""A peer has an image's manifests but no layer, and the registry is a cache that fetches images on demand."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from app.oci.platform import own_platform
+from lab.nodes.containerd import Release
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import LOGIN
+from lab.nodes.waiting import eventually
+from tests.integration.scripted import ScriptedRegistry, attempt, chart_lab, hold, install, listed
+
+
+@pytest.fixture(scope="module")
+def shared_lab(release: Release) -> Iterator[Lab]:
+    with chart_lab(release, ("holder", "node")) as lab:
+        install(lab)
+        yield lab
+
+
+def hold_without_layers(lab: Lab, name: str, image: Image) -> None:
+    holder, node = lab.nodes.values()
+    hold(holder, name, image, node)
+    holder.containerd.ctr("content", "delete", *(layer.digest for layer in image.layers))
+    holder.collect_garbage()
+    assert not any(holder.has_file(layer.digest) for layer in image.layers)
+
+
+def fail_first_attempt(node: Node, name: str, image: Image) -> None:
+    """Let an attempt fail, and wait for what happens during the kubelet's back-off."""
+    assert "missing blob" in attempt(node, name).message
+    eventually(lambda: listed(node, name), 30, "the failed pull is listed")
+    eventually(lambda: not node.has_file(image.digest), 30, "containerd has deleted the manifest")
+
+
+@pytest.mark.parametrize("by_tag", [False, True])
+@pytest.mark.parametrize("has_index", [False, True])
+def test_the_second_attempt_works(shared_lab: Lab, by_tag: bool, has_index: bool) -> None:
+    """The cache gets the manifest's request, and so fetches the layers."""
+    node = shared_lab.nodes["node"]
+    with ScriptedRegistry(shared_lab) as registry:
+        tag, image = registry.push("private", only_for=own_platform().partition("/")[2] if has_index else "")
+        hold_without_layers(shared_lab, tag, image)
+        name = tag if by_tag else f"{registry.name}/private@{registry.digest_of('private')}"
+        registry.become_lazy()
+
+        fail_first_attempt(node, name, image)
+        assert attempt(node, name).image_id == image.config.digest
+
+
+@pytest.mark.parametrize("status", [429, 503])
+def test_a_registry_that_fails(shared_lab: Lab, status: int) -> None:
+    """If a peer has the layers by the second attempt, that works although the registry refuses the manifest."""
+    holder, node = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        tag, image = registry.push("private")
+        hold_without_layers(shared_lab, tag, image)
+        name = f"{registry.name}/private@{image.digest}"
+        registry.faults = {"/blobs/": status}
+        fail_first_attempt(node, name, image)
+
+        registry.faults = {}
+        holder.containerd.ctr("content", "fetch", "--user", LOGIN, "--skip-verify", tag)
+        hold(holder, tag, image, node)
+
+        registry.faults = {"^/v2/": status}
+        registry.received.clear()
+        assert attempt(node, name).image_id == image.config.digest
+    assert any(request.path.endswith(f"/manifests/{image.digest}") for request in registry.received)
