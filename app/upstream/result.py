@@ -97,11 +97,14 @@ _NO_WAY_ERRORS = (
     "network is down",
     "machine is not on the network",  # ICMP's "host isolated"
     "protocol not available",  # a firewall that rejects with ICMP's "protocol unreachable"
+)
+#: These say so only while connecting. A write gets the first two if the node's conntrack or neighbour table is full.
+_CONNECT_ERRORS = (
     "operation not permitted",  # a Service without backends, with the eBPF load balancer of Cilium or Calico
     "invalid argument",  # a `blackhole` route
     "permission denied",  # a `prohibit` route, or ICMPv6's "administratively prohibited"
 )
-_NO_WAY = rf"(connect|read|write): ({'|'.join(_NO_WAY_ERRORS)})"
+_NO_WAY = rf"((connect|read|write): ({'|'.join(_NO_WAY_ERRORS)})|connect: ({'|'.join(_CONNECT_ERRORS)}))"
 _BROKEN = (
     r"(proxyconnect tcp: |net/http: HTTP/1.x transport connection broken: )?"
     r"((read|write) tcp \S+ (read|write): (connection (reset by peer|timed out)|broken pipe)|(unexpected )?EOF)$"
@@ -147,7 +150,7 @@ _PHRASES = (
     "no route to host",
     "network is unreachable",
     # These need their system call, since words such as "invalid argument" also end errors of other kinds.
-    *(f"connect: {each}" for each in _NO_WAY_ERRORS),
+    *(f"connect: {each}" for each in (*_NO_WAY_ERRORS, *_CONNECT_ERRORS)),
     "unexpected EOF",
     # Go reports the status of a proxy without its number.
     *(responses[status] for status in (407, 500, 502, 503, 504)),

@@ -110,6 +110,8 @@ def test_the_kernel_knows_no_way(step: str, words: str) -> None:
         "dial tcp 10.0.0.1:443: connect: resource temporarily unavailable",
         "dial tcp 10.0.0.1:443: connect: no buffer space available",
         "dial tcp 10.0.0.1:443: socket: too many open files",
+        f"{_LOOKUP}: write udp [::1]:4->[::1]:53: write: operation not permitted",
+        f"{_LOOKUP}: write udp [::1]:4->[::1]:53: write: invalid argument",
         "Unable to connect",
     ],
 )
