@@ -10,16 +10,17 @@ So the next attempt goes like this:
     PLAIN declines the manifest ► the registry sends it, and fetches the layers
                                 ► or the registry fails, and LAST serves the manifest
 
-The mirror can't see why a layer has failed, so this also happens after a 429 or in an outage. The last entry makes that
-harmless. Without one, the attempt fails, and the one after it gets the cluster's manifest again.
+The mirror can't see why a layer has failed, so this also happens after a 429 or a server error. But it happens only
+while the pull needs the registry anyway, for a layer that no peer has. If the registry sends layers and refuses
+manifests, the last entry saves the attempt. Without a last entry, the attempt after it gets the cluster's manifest.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from app.oci.entry import Entry
 from app.pulls.record import Origin, Pull
 from app.pulls.table import Pulls
-from app.source import Kind, Query
+from app.source import Kind, Query, Source
 from app.upstream.registries import Registries
 
 
@@ -29,30 +30,39 @@ class LazyCacheRule:
 
     pulls: Pulls
     registries: Registries
+    peers: Source
 
     def must_decline(self, query: Query) -> bool:
-        """Return whether the registry must get this request before the cluster serves it."""
-        if query.entry is Entry.LAST or not self._follows_refused_layers(query):
+        """Return whether the registry must get this request before the cluster serves it. May wait for peers."""
+        attempt = self._refused_attempt(query)
+        if attempt is None or query.entry is Entry.LAST:
             return False
 
         # A registry that is down would only delay the pull. If it hangs, containerd before 2.3 would wait for ever.
-        return not self.registries.is_down(query.key)
+        if self.registries.is_down(query.key):
+            return False
+
+        # The same goes for an outage that nobody has proved yet, so leave the registry out if the peers have all parts
+        # by now. Ask them, because a filter that matches by mistake would keep the pull failing for ever.
+        # Case: `test_a_silent_registry`.
+        missing_blobs = (Query(Kind.BLOB, replace(query.key, reference=digest)) for digest, _ in attempt.open_parts())
+        return any(self.peers.find(blob) is None for blob in missing_blobs)
 
     def must_serve(self, query: Query) -> bool:
         """Return whether the last entry must search for this manifest, since the plain entry may have declined it."""
-        return query.entry is Entry.LAST and self._follows_refused_layers(query)
+        return query.entry is Entry.LAST and self._refused_attempt(query) is not None
 
-    def _follows_refused_layers(self, query: Query) -> bool:
-        """Return whether containerd downloads a manifest whose last attempt may have failed at a lazy cache."""
+    def _refused_attempt(self, query: Query) -> Pull | None:
+        """Return the last attempt of the manifest that containerd downloads, if it may have failed at a lazy cache."""
         if not (query.kind is Kind.MANIFEST and query.is_download and query.client.is_containerd):
-            return False
+            return None
 
         attempt = self.pulls.failed_attempt(query.key)
         if attempt is None or not _may_have_met_lazy_cache(attempt):
-            return False
+            return None
 
-        # In an air gap, no host follows the mirror, so declining the manifest would only fail another attempt.
-        return self.registries.check.has_registry(query.key)
+        # In an air gap, no registry follows the mirror, so declining the manifest would only fail another attempt.
+        return attempt if self.registries.check.has_registry(query.key) else None
 
 
 def _may_have_met_lazy_cache(attempt: Pull) -> bool:

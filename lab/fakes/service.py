@@ -69,7 +69,7 @@ class FakeService:
             make_doctor_filter(),
             make_uploads(metrics),
             rule,
-            LazyCacheRule(rule.pulls, rule.registries),
+            LazyCacheRule(rule.pulls, rule.registries, NoPeers()),
             rule.registries,
             NoMonitor(),
             Tickets(),

@@ -51,9 +51,25 @@ def test_the_second_attempt_works(shared_lab: Lab, by_tag: bool, has_index: bool
         assert attempt(node, name).image_id == image.config.digest
 
 
+def test_a_registry_that_limits_manifests(shared_lab: Lab) -> None:
+    """The last entry serves the manifest that the registry refuses, so the second attempt works."""
+    node = shared_lab.nodes["node"]
+    with ScriptedRegistry(shared_lab) as registry:
+        tag, image = registry.push("private")
+        hold_without_layers(shared_lab, tag, image)
+        name = f"{registry.name}/private@{image.digest}"
+        registry.faults = {"/blobs/": 503}
+        fail_first_attempt(node, name, image)
+
+        registry.faults = {"/manifests/": 429}
+        registry.received.clear()
+        assert attempt(node, name).image_id == image.config.digest
+    assert any(request.path.endswith(f"/manifests/{image.digest}") for request in registry.received)
+
+
 @pytest.mark.parametrize("status", [429, 503])
 def test_a_registry_that_fails(shared_lab: Lab, status: int) -> None:
-    """If a peer has the layers by the second attempt, that works although the registry refuses the manifest."""
+    """If a peer has the layers by the second attempt, that works without a request to the registry."""
     holder, node = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         tag, image = registry.push("private")
@@ -69,4 +85,4 @@ def test_a_registry_that_fails(shared_lab: Lab, status: int) -> None:
         registry.faults = {"^/v2/": status}
         registry.received.clear()
         assert attempt(node, name).image_id == image.config.digest
-    assert any(request.path.endswith(f"/manifests/{image.digest}") for request in registry.received)
+    assert registry.received == []

@@ -7,6 +7,7 @@ import pytest
 
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.scenario import (
+    BACK_OFF_S,
     MB,
     NEW,
     OLD,
@@ -88,3 +89,22 @@ def test_a_registry_that_refuses_manifests(
     scenario = without_layers([Host(layout=layout)], has_index=True)
     outcome = run_to_end(simulator, replace(scenario, registry_faults=faults))
     assert len(outcome.pulls[-1].failures) == failed_attempts
+
+
+@pytest.mark.parametrize("release", [OLD, NEW])
+def test_a_silent_registry(simulator: Simulator, release: str) -> None:
+    """If a peer has the layers by the second attempt, that does not wait for a registry that has begun to hang."""
+    scenario = without_layers([Host(release)])
+    second_holder = Pull(host=2, image="app")
+    holder_restarts = Fault(Mishap.RESTART, _PULL_AT_S - 2, for_s=5, host=2)
+    registry_faults = [RegistryFault(503, _PULL_AT_S - 1, for_s=3), RegistryFault(None, _PULL_AT_S + 2, for_s=120)]
+    scenario = replace(
+        scenario,
+        hosts=[*scenario.hosts, Host()],
+        pulls=[second_holder, *scenario.pulls],
+        faults=[*scenario.faults, holder_restarts],
+        registry_faults=registry_faults,
+    )
+    pull = run_to_end(simulator, scenario).pulls[-1]
+    assert len(pull.failures) == 1
+    assert pull.seconds < BACK_OFF_S + 2

@@ -71,7 +71,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
         **more,
     }
     settings["registries"] = settings["tag_rule"].registries
-    settings["lazy_cache_rule"] = LazyCacheRule(settings["tag_rule"].pulls, settings["registries"])
+    settings["lazy_cache_rule"] = LazyCacheRule(settings["tag_rule"].pulls, settings["registries"], NoPeers())
     return ContentHandler(
         [make_local_source(store, Verifier(store, metrics))], NoPeers(), recorder, **settings
     ), metrics

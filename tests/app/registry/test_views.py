@@ -140,7 +140,7 @@ class Registry:
             make_doctor_filter(exclusion),
             self.uploads or make_uploads(self.metrics),
             rule,
-            LazyCacheRule(rule.pulls, rule.registries),
+            LazyCacheRule(rule.pulls, rule.registries, self.peers),
             rule.registries,
             NoMonitor(),
             Tickets(),

@@ -10,6 +10,7 @@ from app.pulls.record import Origin
 from app.pulls.settings import FAILED_PULL_TTL_S
 from app.source import Client, Kind
 from app.upstream.lazy_caches import LazyCacheRule
+from lab.fakes.permissive import NoPeers
 from lab.fakes.upstream import FakeUpstream
 from tests.app.pulls.scene import IMAGE, MB, TAG, PullScene, query
 
@@ -20,7 +21,7 @@ class Scene(PullScene):
     def __init__(self) -> None:
         super().__init__()
         self.upstream = FakeUpstream(clock=self.clock)
-        self.rule = LazyCacheRule(self.pulls, self.upstream.registries)
+        self.rule = LazyCacheRule(self.pulls, self.upstream.registries, NoPeers())
 
     def fail_attempt(
         self, *, manifest_from: Origin = Origin.PEERS, layer_from: Origin = Origin.REGISTRY, layer_bytes: int = 0
