@@ -54,10 +54,17 @@ class Files:
     def swap(self, path: Path, old: FileSnapshot | None, new: FileSnapshot) -> None:
         """Like `place`, but raise OSError if the file is no longer `old`. Another program's edit would be lost."""
         temporary = self.write_temporary(path, new)
-        if self.snapshot(path) != old:
+        try:
+            self.require_unchanged(path, old)
+        except OSError:
             self.discard(temporary)
-            raise OSError(0, "was changed by another program just now: run this again", str(path))
+            raise
         self.rename(temporary, path)
+
+    def require_unchanged(self, path: Path, old: FileSnapshot | None) -> None:
+        """Raise OSError if the file is no longer `old`."""
+        if self.snapshot(path) != old:
+            raise OSError(0, "was changed by another program just now: run this again", str(path))
 
     def place_with_directory(self, path: Path, wanted: FileSnapshot, mode: int, mark: str) -> None:
         """Create a directory that has this file and the empty directory `mark` from its first moment."""

@@ -44,7 +44,7 @@ def _leaves(parent: click.Context, names: Iterable[str]) -> Iterator[click.Conte
         context = click.Context(parent.command.get_command(parent, name), parent, name)
         if isinstance(context.command, click.Group):
             yield from _leaves(context, context.command.list_commands(context))
-        else:
+        elif not context.command.hidden:
             yield context
 
 

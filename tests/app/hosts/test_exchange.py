@@ -132,7 +132,7 @@ def test_an_emptied_directory_stays_ours(certs: Path) -> None:
         assert hosts(certs) == WITH_CACHE if left else not (certs / "a.test").exists()
 
 
-def test_what_a_watch_removes_when_it_stops(certs: Path) -> None:
+def test_what_forget_removes(certs: Path) -> None:
     """Only the learned directories go: not those that are named, strict, or keep a later directory visible."""
     later = certs.with_name("later.d")
     write_hosts(later, "later.test", CACHE)
@@ -142,9 +142,13 @@ def test_what_a_watch_removes_when_it_stops(certs: Path) -> None:
     needed = {"named.test", "strict.test", "later.test"}
     options = "--registry=named.test", "--strict-registry=strict.test"
     assert add(certs, ["a.test", *needed], *options) == {"a.test", *needed}
-    assert add(certs, ["a.test", *needed], *options, "--forget") == needed
+
+    forget = ["mirror", "forget", f"--certs-dir={certs}", f"--containerd-config={certs.with_name('config.toml')}"]
+    assert CliRunner().invoke(cli, [*forget, "--strict-registry=strict.test"]).exit_code == 0
+    assert {each.name for each in certs.glob("[!._]*")} == needed
+
     HostsFiles(certs).remove()
-    add(certs, ["a.test"], *options, "--forget")
+    assert CliRunner().invoke(cli, [*forget, "--strict-registry=strict.test"]).exit_code == 0
     assert list(certs.iterdir()) == []
 
 

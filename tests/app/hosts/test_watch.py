@@ -2,12 +2,18 @@
 
 import re
 import shutil
-from collections.abc import Callable, Collection
-from contextlib import closing
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from app.cli import cli
+from app.hosts.exchange import ROUTES_FILE, save_registries
 from app.hosts.files import HOSTS_FILE, HostsFiles, WatchRun
 from app.hosts.plan import Mirrors, Registry
 from app.hosts.watch import (
@@ -20,6 +26,7 @@ from app.hosts.watch import (
     read_states,
     watch,
 )
+from lab.nodes.waiting import eventually
 
 MIRROR = "http://127.0.0.1:7950"
 THEIRS = '[host."https://cache.test"]\n'
@@ -341,3 +348,102 @@ def test_a_mistake_that_is_mended(written: Node) -> None:
     with pytest.raises(TestOver):
         written.watch(lambda: written.write("k3s.test", right), run=add_with_checks)
     assert written.runs[2] == 2 * HOSTS_POLL_INTERVAL_S
+
+
+@pytest.fixture
+def certs(tmp_path: Path) -> Path:
+    """A certs directory with one file of the operator."""
+    node = Node(tmp_path / "certs.d")
+    node.certs_dir.mkdir()
+    node.write("own.test")
+    return node.certs_dir
+
+
+@contextmanager
+def real_watch(certs: Path, pod: Path, *options: str) -> Iterator["subprocess.Popen[bytes]"]:
+    """Start the real command with its files in `pod`, and wait until it has written. The node uses used.test."""
+    pod.mkdir()
+    (pod / "headers").write_text("X-Team: web\n")
+    save_registries(pod, ["used.test"])
+    command = [sys.executable, "-m", "app", "mirror", "add", "--watch", "--replace", f"--mirror={MIRROR}"]
+    registries = ["--registry=_default", "--strict-registry=strict.test"]
+    places = [f"--certs-dir={certs}", f"--exchange-dir={pod}", f"--header-file={pod / 'headers'}"]
+    with subprocess.Popen([*command, *registries, *places, *options]) as process:
+        try:
+            eventually((pod / ROUTES_FILE).exists, 30, "the watch has written all files")
+            yield process
+        finally:
+            process.kill()
+
+
+def mirrored(certs: Path) -> set[str]:
+    return {file.parent.name for file in certs.glob(f"*/{HOSTS_FILE}") if MIRROR in file.read_text()}
+
+
+def assert_as_without_rykte(certs: Path) -> None:
+    assert [str(path.relative_to(certs)) for path in certs.rglob("*")] == ["own.test", "own.test/hosts.toml"]
+    assert (certs / "own.test" / HOSTS_FILE).read_text() == THEIRS
+
+
+def test_a_signal_removes_everything(certs: Path, tmp_path: Path) -> None:
+    """With `--remove-on-stop`, a signal leaves nothing. That is also true if the watch could no longer write."""
+    with real_watch(certs, tmp_path / "pod", "--remove-on-stop") as process:
+        assert mirrored(certs) == {"_default", "own.test", "strict.test", "used.test"}
+        process.terminate()
+        (tmp_path / "pod/headers").unlink()
+        assert process.wait(60) == 0
+    assert_as_without_rykte(certs)
+
+
+def test_a_signal_without_remove_on_stop(certs: Path, tmp_path: Path) -> None:
+    """Only the learned files go, so that an air gap would stay closed."""
+    with real_watch(certs, tmp_path / "pod") as process:
+        process.terminate()
+        assert process.wait(60) == 0
+    assert mirrored(certs) == {"_default", "own.test", "strict.test"}
+
+
+@pytest.mark.slow
+def test_an_error_leaves_the_mirror_in_use(certs: Path, tmp_path: Path) -> None:
+    """If a broken Secret ends the watch, only the learned files go, even with `--remove-on-stop`."""
+    with real_watch(certs, tmp_path / "pod", "--remove-on-stop") as process:
+        (tmp_path / "pod/headers").write_text("no header")
+        save_registries(tmp_path / "pod", ["used.test", "new.test"])  # causes a run at once
+        assert process.wait(90) == 2
+    assert mirrored(certs) == {"_default", "own.test", "strict.test"}
+
+
+@pytest.mark.slow
+def test_only_the_last_watch_removes(certs: Path, tmp_path: Path) -> None:
+    """If a new pod starts before the old one has stopped, the files stay until the new one stops too."""
+    with (
+        real_watch(certs, tmp_path / "old", "--remove-on-stop") as old,
+        real_watch(certs, tmp_path / "new", "--remove-on-stop") as new,
+    ):
+        new.send_signal(signal.SIGSTOP)  # or it could write the files again before this test looks
+        old.terminate()
+        assert old.wait(60) == 0
+        assert mirrored(certs) == {"_default", "own.test", "strict.test", "used.test"}
+
+        new.send_signal(signal.SIGCONT)
+        new.send_signal(signal.SIGINT)
+        assert new.wait(60) == 0
+    assert_as_without_rykte(certs)
+
+
+def test_a_watch_that_starts_during_a_withdrawal(written: Node) -> None:
+    """It has opened the old watch's mark, but does not take the withdrawal for `remove`, and writes the files again."""
+    written.mark.poll_removal()
+    HostsFiles(written.certs_dir).withdraw()
+    assert not written.is_mirrored("k3s.test")
+    with pytest.raises(TestOver):
+        written.watch()
+    assert written.is_mirrored("k3s.test")
+
+
+def test_remove_on_stop_needs_a_watch(certs: Path) -> None:
+    """Without `--watch`, the option is refused, since the operator would rely on it in vain."""
+    words = [f"--certs-dir={certs}", "--registry=_default", f"--mirror={MIRROR}", "--remove-on-stop"]
+    result = CliRunner().invoke(cli, ["mirror", "add", *words])
+    assert (result.exit_code, "without --watch" in result.stderr) == (2, True)
+    assert_as_without_rykte(certs)
