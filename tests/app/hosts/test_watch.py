@@ -386,7 +386,7 @@ def assert_as_without_rykte(certs: Path) -> None:
 
 
 def test_a_signal_removes_everything(certs: Path, tmp_path: Path) -> None:
-    """With `--remove-on-stop`, a signal leaves nothing. That is also true if the watch could no longer write."""
+    """With `--remove-on-stop`, a signal leaves nothing. That needs no Secret, which may be deleted too."""
     with real_watch(certs, tmp_path / "pod", "--remove-on-stop") as process:
         assert mirrored(certs) == {"_default", "own.test", "strict.test", "used.test"}
         process.terminate()
