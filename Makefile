@@ -226,6 +226,7 @@ periodic-release: release-check unit-newest
 	@$(SUBMAKE) bench NAME=--smallest
 
 profiles: setup
+	@lab/setup/packages.sh catatonit
 	@lab/setup/programs.sh containerd-1.7 $(LTS) containerd-2.4 helm
 	$(call SIDE_BY_SIDE,$(PROFILES))
 

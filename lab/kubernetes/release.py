@@ -11,6 +11,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from app import __version__
+from app.hosts.layouts import MARK
 from app.oci.key import Digest
 from lab.built_image import BuiltImage
 from lab.docs.blocks import shell_blocks
@@ -39,6 +40,7 @@ _GET = (
 )
 _TURN_IT_OFF = "docs/how-to/turn-it-off.md"
 _PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
+#: Because of the `http://` registry, the blocks stay in hosts.toml when a pod stops. With `install_plain`, they go.
 _FOR_TESTS = {
     "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR}"],
     "log__level": "debug",
@@ -112,13 +114,13 @@ class Release:
             self._cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
 
     def turn_off(self) -> None:
-        """Stop all mirrors with the command of the docs. Wait until they are gone, and all nodes refuse containerd."""
+        """Stop all mirrors with the command of the docs. Wait until they are gone, and containerd reaches none."""
         (block,) = shell_blocks(_TURN_IT_OFF, "Stop all mirrors")
         started = time.monotonic()
         self._cluster.paste(block)
         self._is_off = True
-        eventually(lambda: all(map(self._refuses_containerd, self._cluster.nodes)), 60, "all nodes refuse containerd")
-        print(f"all nodes refuse containerd after {time.monotonic() - started:.1f} s")
+        eventually(lambda: all(map(self._is_bypassed, self._cluster.nodes)), 60, "containerd reaches no mirror")
+        print(f"containerd reaches no mirror after {time.monotonic() - started:.1f} s")
         eventually(lambda: not self.pods(), 60, "all mirrors are gone")
         print(f"all mirrors are gone after {time.monotonic() - started:.1f} s")
 
@@ -129,11 +131,16 @@ class Release:
         self._is_off = False
         eventually(self.stands, 120, "all mirrors are ready and know each other")
 
-    def _refuses_containerd(self, name: str) -> bool:
-        """Return whether the node refuses connections to the first host of its hosts.toml. Raises `TimeoutError`."""
+    def _is_bypassed(self, name: str) -> bool:
+        """Return whether the node's hosts.toml names no mirror that takes connections. Raises `TimeoutError`."""
         node = self._cluster.nodes[name]
         hosts = tomllib.loads((node.certs / REGISTRY / "hosts.toml").read_text())["host"]
-        mirror = urlsplit(next(iter(hosts)))
+        first_host = next(iter(hosts))
+        if MARK not in hosts[first_host]:
+            return True
+
+        # With some values, the blocks stay without the pod.
+        mirror = urlsplit(first_host)
         try:
             node.namespace.connect(mirror.port, mirror.hostname, 1.0).close()
         except ConnectionRefusedError:

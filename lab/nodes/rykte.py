@@ -92,7 +92,8 @@ class Rykte:
         exchange.mkdir(exist_ok=True)
         exchange.chmod(0o1777)  # like an emptyDir
         self._command += ["--exchange-dir", str(exchange)]
-        words = f"mirror add --watch --replace --registry _default --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
+        words = ["mirror", "add", "--watch", "--remove-on-stop", "--replace", "--registry", "_default"]
+        words += ["--mirror", f"http://127.0.0.1:{REGISTRY_PORT}"]
         paths = "--certs-dir", self._containerd.certs, "--key-file", self.key_file, "--exchange-dir", exchange
         self.watch_hosts.command = [str(word) for word in (COMMAND, *words, *paths, *options)]
         self.watch_hosts.start()

@@ -747,6 +747,7 @@ def test_the_rendered_chart(cluster: Cluster, mirrors: Release, certs_before: ob
     all_are_healthy(cluster, mirrors)
 
     mirrors.kubectl("delete", "daemonset/rykte", "--cascade=foreground")
+    assert {name: files(node.certs) for name, node in cluster.nodes.items()} == certs_before
     run_hook()
     assert {name: files(node.certs) for name, node in cluster.nodes.items()} == certs_before
     mirrors.kubectl("delete", "--filename=-", "--ignore-not-found", "--wait=false", text=upgrade)

@@ -1,6 +1,6 @@
 """An autoscaled kubeadm cluster in its first week: tenants, a scale-down, an outage, bad upgrades and a quota.
 
-The tests build on each other, and the last one uninstalls the chart.
+The tests build on each other, and the last one deletes the namespace.
 """
 
 import json
@@ -17,12 +17,14 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.helm import CHART
 from lab.kubernetes.images import pause_image
+from lab.kubernetes.registry import VENDOR
 from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
 from lab.nodes.command import CommandFailed
 from lab.nodes.http import ask
+from lab.nodes.puller import Puller
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.waiting import eventually
-from tests.e2e.test_cluster import upstream_blocked
+from tests.e2e.test_cluster import files, push_data, upstream_blocked
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
@@ -41,7 +43,13 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def mirrors(cluster: Cluster) -> Release:
+def certs_before(cluster: Cluster) -> dict[str, object]:
+    """The hosts.toml files of each node before the chart was installed."""
+    return {name: files(node.certs) for name, node in cluster.nodes.items()}
+
+
+@pytest.fixture(scope="module")
+def mirrors(cluster: Cluster, certs_before: object) -> Release:
     """The chart. Revision 1 has a hostPort on all addresses, and revision 2 the values for autoscaled clusters."""
     release = Release(cluster, build_image(cluster.directory))
     release.install_plain(access__hostIP="", **AT_ONCE)
@@ -237,6 +245,42 @@ def test_a_namespace_with_rules(cluster: Cluster, mirrors: Release) -> None:
     mirrors.restart()
     mirrors.test()
     mirrors.uninstall()
-    files = [file for node in cluster.nodes.values() for file in node.certs.glob("*/hosts.toml")]
-    assert [file for file in files if str(REGISTRY_PORT) in file.read_text()] == []
+    left = [file for node in cluster.nodes.values() for file in node.certs.glob("*/hosts.toml")]
+    assert [file for file in left if str(REGISTRY_PORT) in file.read_text()] == []
     assert not cluster.run("kubectl", "get", "validatingadmissionpolicies", "--output=name")
+
+
+def test_an_air_gap_stays_closed(cluster: Cluster, mirrors: Release) -> None:
+    """No pull gets to the registry while the pods of an air gap are replaced, or while there are none."""
+    mirrors.install_plain(containerd__hosts__upstream=False, **AT_ONCE)
+    image, layer = push_data(cluster, "outside")
+    puller = Puller(cluster.nodes["n2"].socket, [image])
+    try:
+        mirrors.turn_off()
+        puller.wait_for_pulls(2)  # the second one has begun after the pod has gone
+        mirrors.turn_on()
+        outcomes = puller.finish()
+    finally:
+        puller.kill()
+    assert [each for each in outcomes if each.ok] == []
+    assert cluster.sent_bytes(layer) == 0
+
+
+def test_the_namespace_is_deleted(cluster: Cluster, mirrors: Release, certs_before: dict[str, object]) -> None:
+    """With the default values, no hook is needed to leave certs.d as it was, and no pull fails meanwhile."""
+    mirrors.install_plain(**AT_ONCE)
+    for node in cluster.nodes.values():
+        eventually((node.certs / VENDOR).exists, 30, "the registries of the node's images have their files")
+
+    puller = Puller(cluster.nodes["n2"].socket, [push_data(cluster, "meanwhile")[0]])
+    try:
+        cluster.run("kubectl", "delete", "namespace", NAMESPACE, "--wait=false")
+        eventually(lambda: not mirrors.pods(), 60, "all mirrors are gone")
+        puller.wait_for_pulls(2)
+        outcomes = puller.finish()
+    finally:
+        puller.kill()
+    assert [each for each in outcomes if not each.ok] == []
+    assert {name: files(node.certs) for name, node in cluster.nodes.items()} == {
+        name: certs_before[name] for name in cluster.nodes
+    }

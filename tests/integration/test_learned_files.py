@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from app.hosts.files import HostsFiles
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -61,8 +60,7 @@ def test_from_install_to_uninstall(lab: Lab) -> None:
     learned = certs / used.name / "hosts.toml"
     eventually(lambda: "X-Team" in learned.read_text(), 90, "the learned file follows _default")
     node.rykte.watch_hosts.stop()
-    assert directories(node) == {"_default"}
-    HostsFiles(certs).remove()
+    assert (certs / "_default/hosts.toml").read_text() == 'header.X-Team = "web"\n[host]\n'
     assert [str(path.relative_to(certs)) for path in certs.rglob("*")] == ["_default", "_default/hosts.toml"]
 
 
@@ -97,7 +95,7 @@ def test_a_registry_that_has_never_worked(lab: Lab) -> None:
 
 
 def test_a_watch_that_ends(lab: Lab) -> None:
-    """A killed watch leaves its files to the next one. That removes them when it stops, but not a strict registry's."""
+    """A killed watch leaves its files to the next one. That removes them all when it stops."""
     node = lab.nodes["node"]
     watch = node.rykte.watch_hosts
     with ScriptedRegistry(lab) as used:
@@ -113,4 +111,4 @@ def test_a_watch_that_ends(lab: Lab) -> None:
     watch.start()
     eventually(lambda: f"certs.d/{used.name}" in watch.tail(), 30, "the next watch has run")
     watch.stop(timeout_s=60)
-    assert directories(node) == {"_default", "strict.test"}
+    assert directories(node) == set()

@@ -142,10 +142,13 @@ class Installation(Lab):
             results[words[1]] = self._run(self.nodes["n1"], pod, container | {"command": words, "args": []}, "--json")
         return results
 
-    def uninstall(self) -> None:
-        """Stop the pods, and run the hook. There is no API server, so it does not ask whether the mirrors are gone."""
+    def stop_pods(self) -> None:
+        """Stop all containers with the pod's grace period."""
         for process in self.containers.values():
-            process.stop()
+            process.stop(self.pod["terminationGracePeriodSeconds"])
+
+    def run_uninstall_hook(self) -> None:
+        """Run the hook. There is no API server, so it does not ask whether the mirrors are gone."""
         hooks = [each for each in self._objects if "helm.sh/hook" in each["metadata"].get("annotations", ())]
         for pod in (each["spec"]["template"]["spec"] for each in hooks if each["kind"] == "DaemonSet"):
             (hook,) = pod["initContainers"]
@@ -172,14 +175,16 @@ class Installation(Lab):
             for each in container["volumeMounts"]
         }
         context = pod["securityContext"] | container["securityContext"]
-        assert context["capabilities"] == {"drop": ["ALL"]}
+        assert context["capabilities"]["drop"] == ["ALL"]
+        capabilities = ",".join(["-all", *(f"+{name.lower()}" for name in context["capabilities"].get("add", ()))])
         groups = ",".join(map(str, [context["runAsGroup"], *context.get("supplementalGroups", ())]))
         user = [f"--reuid={context['runAsUser']}", f"--regid={context['runAsGroup']}", f"--groups={groups}"]
         variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", **environment(node, container)}
         return [
             *_enter(root, "ro" if context["readOnlyRootFilesystem"] else "rw", mounts, COMMAND.parent),
             *(f"{name}={value}" for name, value in variables.items()),
-            *("setpriv", *user, "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs", "--pdeathsig=KILL"),
+            *("setpriv", *user, f"--bounding-set={capabilities}", "--inh-caps=-all"),
+            *("--no-new-privs", "--pdeathsig=KILL"),
             *container["command"],
             *(re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word) for word in container.get("args", ())),
         ]

@@ -65,7 +65,9 @@ def test_story(cluster: Installation) -> None:
         assert_helm_test(cluster, limits)
 
     assert all(process.is_running() for process in cluster.containers.values())
-    cluster.uninstall()
+    cluster.stop_pods()
+    assert list(map(cluster.files, nodes)) == files
+    cluster.run_uninstall_hook()
     assert list(map(cluster.files, nodes)) == files
     for registry in (PUBLIC, COMPANY):
         pull(second, f"{registry}/rykte:v1", own)
