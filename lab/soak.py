@@ -7,7 +7,8 @@ Their memory must not grow in the second half. After the last pull, when idle co
 many descriptors as before the first pull. While a node pulls, its containerd is not restarted and its link is not cut,
 because such a pull would also fail without a mirror.
 
-Each node runs the real `watch-hosts`, which is killed and stopped too, while an operator changes the hosts.toml files.
+Each node runs the real `watch-hosts` while an operator changes the hosts.toml files. It is killed too, which leaves its
+blocks, and stopped, which takes them out.
 At the end, each file must name the mirror again. After `mirror remove`, the files must equal those of a control, which
 has had the same changes without Rykte.
 """
