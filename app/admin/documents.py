@@ -20,6 +20,8 @@ from app.doctor.diagnosis import Diagnosis, Finding
 MAX_NUMBER = 2**53 - 1
 #: The header of a response that was too large. It has the number of entries that were left out of its lists.
 LEFT_OUT = "Rykte-Left-Out"
+#: Maximum number of hosts that are named as possible senders beside the registry. More would not fit into a sentence.
+MAX_OTHER_HOSTS = 4
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 Amount: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_NUMBER)]
@@ -456,6 +458,8 @@ class PullInfo(Document, frozen=True):
     - `rollout` is the `id` of the first known pull of its rollout. The pulls in a `RolloutInfo` don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd received no manifest for its platform. Such a pull has failed, and has no layers.
+    - `other_hosts` are the further hosts of the registry's hosts.toml, such as a cache. The mirror can't see which host
+      containerd has used, so they may have sent the bytes of `from_registry`. Empty if there are no such bytes.
     - `parts` is also empty for the largest pulls of a report or pull history that would be too large.
     """
 
@@ -486,6 +490,7 @@ class PullInfo(Document, frozen=True):
     shares_slots: bool = False
     starved_s: Amount = 0
     rollout: str | msgspec.UnsetType = msgspec.UNSET
+    other_hosts: Annotated[list[str], msgspec.Meta(max_length=MAX_OTHER_HOSTS)] = []
 
     @property
     def is_over(self) -> bool:

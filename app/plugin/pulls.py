@@ -11,6 +11,7 @@ from typing import NoReturn
 import click
 from msgspec.structs import replace
 
+from app.admin.analysis.causes import registry_or_other_hosts
 from app.admin.analysis.rollouts import end_of, start_of
 from app.admin.documents import Cause, ImageList, NodeList, PartInfo, PullInfo, PullList, RolloutInfo
 from app.admin.units import duration, rate, size, span
@@ -68,7 +69,9 @@ _FINISHED = (
 @click.command(epilog=EXIT_CODES)
 @click.argument("what", metavar="[ID|IMAGE|pod/NAME]", required=False)
 @click.option("--watch", "-w", is_flag=True, help="Keep the view up to date, until Ctrl-C or the end of the pull ID.")
-@click.option("--rollout", is_flag=True, help="Show the pull ID beside those of the same image on other nodes.")
+@click.option(
+    "--rollout", is_flag=True, help="Show the rollout that the pull ID belongs to, or the latest one of IMAGE."
+)
 @cluster_option
 @asks_node
 def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bool, what: str | None) -> None:
@@ -339,6 +342,9 @@ def _story(pull: PullInfo) -> Iterator[Block]:
         remaining = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
         state = f"running for {duration(pull.seconds)}{remaining}"
     speed = f", at {rate(pull.bytes_per_s)}" if pull.bytes_per_s else ""
+    from_registry = size(pull.from_registry)
+    if pull.other_hosts:
+        from_registry += f", from the {registry_or_other_hosts([pull])}"
     yield Fields(
         [
             ("image", pull.image),
@@ -347,7 +353,7 @@ def _story(pull: PullInfo) -> Iterator[Block]:
             ("state", Styled(state, _result(pull).style)),
             ("received", f"{size(pull.received)} of {size(pull.size)}{speed}"),
             ("peers", size(pull.from_peers)),
-            ("registry", size(pull.from_registry)),
+            ("registry", from_registry),
         ]
     )
     if pull.cause:
@@ -409,9 +415,22 @@ def _part(part: PartInfo, timeline: Line) -> list[Cell]:
 # -- --rollout --
 
 
-def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: bool) -> NoReturn:
-    if watch or not _ID.fullmatch(pull_id or ""):
-        raise click.UsageError("--rollout needs the ID of one of its pulls, and can't be used with --watch")
+def _latest_pull_id(api: ApiClient, images: list[str]) -> str:
+    """Return the ID of the pull of these images that began last. After `--node` or a pod, only that node counts."""
+    cluster = api.is_any_node or not api.tunnel
+    known = _search(api, images, cluster=cluster, may_be_empty=False)
+    latest = max([*known.running, *known.finished], key=start_of, default=None)
+    if latest is None:
+        missing = counted(known.unknown_nodes, "node")
+        raise ApiError(f"no recent pull of {', '.join(images)} is known, but this leaves out {missing}.")
+    return latest.id
+
+
+def _show_rollout(api: ApiClient, what: str | None, *, watch: bool, as_json: bool) -> NoReturn:
+    if watch or not what:
+        raise click.UsageError("--rollout needs an image or the ID of a pull, and can't be used with --watch")
+
+    pull_id = what if _ID.fullmatch(what) else _latest_pull_id(api, _images_of(what, api))
     rollout = api.collect(f"/api/v1/rollouts/{pull_id}", RolloutInfo, cluster=False)
     found = rollout.pulls
     axis = Axis(min(map(start_of, found)), max(map(end_of, found)))

@@ -16,7 +16,7 @@ from lab.nodes.interception import Fault
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import METRICS_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import NAME, PORT
 from lab.nodes.waiting import eventually
 from tests.integration.test_tags import wait_until_served
 
@@ -202,3 +202,19 @@ def test_cancelled_and_unseen_pulls(shared_lab: Lab) -> None:
     line = logged(node, "unseen", 12)
     assert (line["fallback_reasons"], line["from_registry"]) == ("unseen", pytest.approx(12 * MEBIBYTE, rel=_CLOSE))
     assert node.rykte.sample("rykte_registry_bytes_total") - before == pytest.approx(12 * MEBIBYTE, rel=_CLOSE)
+
+
+def test_a_cache_is_named_as_a_possible_sender(shared_lab: Lab) -> None:
+    """If a further host of hosts.toml sends an image, the rollout names it, also when another node is asked."""
+    node, other, _ = shared_lab.nodes.values()
+    cache = f"{shared_lab.upstream.namespace.address}:{PORT}"  # the lab's registry under another name
+    (node.containerd.certs / NAME).mkdir()
+    (node.containerd.certs / NAME / "hosts.toml").write_text(f'server = "http://{NAME}"\n[host."http://{cache}"]\n')
+    shared_lab.start_mirrors(node.name, other.name)
+    push(shared_lab, "cached", 2)
+    node.pull("cached:v1")
+
+    eventually(lambda: other.rykte.api("pulls?scope=cluster")["finished"], 30, "the pull is listed")
+    _, rollout = other.rykte.run("pulls", "cached", "--rollout")
+    assert [pull["other_hosts"] for pull in rollout["pulls"]] == [[cache]]
+    assert rollout["summary"].startswith(f"The registry or {cache} sent ")

@@ -227,6 +227,22 @@ def test_nodes_that_copy_from_each_other(page: Page) -> None:
     assert page.browser.texts(".details > :first-child") == ["from node-1", "from node-0"]
 
 
+def test_a_cache_is_named_beside_the_registry(page: Page) -> None:
+    """The rollout and the root's pull name a further host of hosts.toml. A pull from peers does not."""
+    fleet = fake_cluster(nodes=2, pulling=2)
+    root, child = fleet.mirrors
+    pull = replace(root.state.running[0], other_hosts=["cache.example"])
+    root.state = replace(root.state, running=[pull])
+    page.serve(fleet)
+
+    note = "The registry's bytes may have come from cache.example"
+    page.open("pulls", note)
+    page.open(f"pulls/{pull.id}", f"Running on {root.name}")
+    assert page.browser.shows(note)
+    page.open(f"pulls/{child.state.running[0].id}", f"Running on {child.name}")
+    assert not page.browser.shows(note)
+
+
 def test_an_attempt_without_a_manifest(page: Page) -> None:
     """The list and the pull's own view give the reason, and no figures of a download."""
     fleet = fake_cluster(nodes=2)

@@ -20,7 +20,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from app.admin.documents import Cause, CauseKind, Failover, PartInfo, PullInfo, SegmentInfo
+from app.admin.documents import MAX_OTHER_HOSTS, Cause, CauseKind, Failover, PartInfo, PullInfo, SegmentInfo
 from app.admin.units import duration, rate, size, span
 from app.doctor.diagnosis import join_names
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
@@ -102,6 +102,12 @@ def failure(pull: PullInfo) -> Cause | None:
         hint = "The bytes may be wrong, or the node's disk may be full."
         return _failed("containerd received all bytes of a blob, but did not store it.", hint)
     return _registry_failure(pull)
+
+
+def registry_or_other_hosts(pulls: Iterable[PullInfo]) -> str:
+    """Return who may have sent the bytes that these pulls count as the registry's: `registry or cache.example`."""
+    hosts = list(dict.fromkeys(host for pull in pulls for host in pull.other_hosts))
+    return " or ".join(["registry", *map(_name, hosts[:MAX_OTHER_HOSTS])])
 
 
 def _registry_failure(pull: PullInfo) -> Cause | None:
@@ -409,7 +415,9 @@ class _Inquiry:
 
     def _registry_download(self, segments: Sequence[SegmentInfo], nodes: Sequence[str]) -> Cause:
         """Describe what the registry sent to these nodes, and compare its speed with that of other downloads."""
-        evidence = [f"The registry sent {_amount(segments)} to {join_names(nodes)}."]
+        pulls = chain([self._pull], *self._herd.values())
+        sender = registry_or_other_hosts(each for each in pulls if each.node in nodes)
+        evidence = [f"The {sender} sent {_amount(segments)} to {join_names(nodes)}."]
         found = Cause(CauseKind.REGISTRY, "The download from the registry took the most time", evidence)
         if not _solid_speed(segments) or _moving_s(segments) < _MIN_SAMPLE_S:
             return found
@@ -424,8 +432,8 @@ class _Inquiry:
         speeds = ((_solid_speed(its), node) for node, its in self._registry_segments(period).items())
         best, fastest = max(speeds, default=(0.0, ""))
         if speed <= _MAX_SLOW_SHARE * best and best >= _MAX_SLOW_SHARE * usual:
-            found = _extended(found, [f"Meanwhile, the registry sent {rate(best)} to {_name(fastest)}."])
-            return replace(found, hint=f"Check the network between the registry and {join_names(nodes)}.")
+            found = _extended(found, [f"Meanwhile, the {sender} sent {rate(best)} to {_name(fastest)}."])
+            return replace(found, hint=f"Check the network between the {sender} and {join_names(nodes)}.")
         if speed > _MAX_SLOW_SHARE * usual:
             return found
         # Nodes that download at the same time share the uplink. Each is then slow, although the registry is not.
@@ -433,14 +441,14 @@ class _Inquiry:
         total = _total_speed(list(chain(*meanwhile.values())), _period_of(segments))
         if total > _MAX_SLOW_SHARE * usual:
             return _extended(found, [f"Meanwhile, it sent {rate(total)} to {len(meanwhile)} nodes together."])
-        evidence = [*found.evidence, f"In earlier pulls, the registry sent {rate(usual)}."]
+        evidence = [*found.evidence, f"In earlier pulls, the {sender} sent {rate(usual)}."]
         if rivals := self._rivals(_bytes(segments)):
             evidence.append(f"Meanwhile, nodes also downloaded {join_names(rivals)} from a registry.")
         return Cause(
             CauseKind.SLOW_REGISTRY,
             "The download from the registry was slower than in earlier pulls",
             evidence,
-            f"Check the registry, and the network between it and the nodes. {found.hint or ''}".rstrip(),
+            f"Check the {sender}, and the network between it and the nodes. {found.hint or ''}".rstrip(),
         )
 
     def _registry_segments(self, period: _Period) -> dict[str, list[SegmentInfo]]:

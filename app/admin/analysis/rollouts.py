@@ -3,7 +3,7 @@
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from app.admin.analysis.causes import cause
+from app.admin.analysis.causes import cause, registry_or_other_hosts
 from app.admin.documents import PullInfo, RolloutInfo
 from app.doctor.diagnosis import join_names
 
@@ -83,12 +83,13 @@ def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown:
     """Return the document for a result of `rollout_of`. The `unknown` nodes may have pulls that nobody reports."""
     incomplete = sorted({*unknown, *(each.node for each in pulls if each.took_s is None and not each.problem)})
     copies = sum(each.from_registry for each in pulls) / max(1, *(each.size for each in pulls))
+    sender = registry_or_other_hosts(pulls)
     summary = []
     if incomplete:
         gaps = join_names(incomplete)
-        summary.append(f"The registry sent at least {copies:.1f} copies: the records of {gaps} have a gap.")
+        summary.append(f"The {sender} sent at least {copies:.1f} copies: the records of {gaps} have a gap.")
     elif any(each.state != "failed" for each in pulls):
-        summary.append(f"The registry sent {copies:.1f} copies.")
+        summary.append(f"The {sender} sent {copies:.1f} copies.")
     worst, sentences = _worst(pulls)
     return RolloutInfo(" ".join(summary + sentences), copies, incomplete, pulls, cause(worst, others))
 

@@ -22,12 +22,14 @@ from app.admin.documents import MAX_NUMBER, Amount, Count, Document, FindingInfo
 from app.admin.reporting.bounds import fit_entries, fit_pulls
 from app.admin.reporting.collector import MAX_REPORT_BYTES
 from app.admin.reporting.new_nodes import NEW_NODE_TTL_S, Arrival, arrival_of
+from app.admin.reporting.other_hosts import read_other_hosts
 from app.admin.reporting.progress import describe
 from app.admin.reporting.pull_history import HOUR_S, Details, Hour, PullHistories, Totals, counted_since
 from app.admin.reporting.status import NodeStatus
 from app.background import BackgroundTask, in_turns
 from app.content.values import Descriptor, StoreError
 from app.content.walk import manifests_for
+from app.doctor.containerd import find_certs_dir
 from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.oci.platform import own_platform
 from app.pulls import record
@@ -242,6 +244,9 @@ class Reports:
         found = self._finished.get(pull)
         if found is None:
             found = describe(pull, self.node.config.node_name, self.clock(), self.wall_clock() - self.clock())
+            if found.from_registry:
+                hosts = read_other_hosts(find_certs_dir(self.node.config), pull.key.registry)
+                found = replace(found, other_hosts=hosts)
         if pull.state.is_over:
             self._finished[pull] = found
         return found

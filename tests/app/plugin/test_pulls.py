@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from app.admin.analysis.rollouts import describe_rollout, rollout_of
 from app.admin.documents import Cause, CauseKind, Failover, PartInfo, PullInfo, PullList, SegmentInfo
-from lab.fakes.admin import MB, FakeFleet
+from lab.fakes.admin import MB, FakeFleet, fake_pull
 from tests.app.plugin.node_api import NodeApi, run, without_colours, words
 
 _PARTS = [
@@ -134,6 +134,38 @@ def test_rollout(node: NodeApi) -> None:
         "of-n1 n1 ·····▒▒▒▒▒░░░░░░░░░░ 20.0s 120.0 MB done",
     ]
     assert run(node.url, "pulls", "--rollout").exit_code == 2
+
+
+def test_the_latest_rollout_of_an_image(fleet: FakeFleet, api: str) -> None:
+    """`IMAGE --rollout` shows the rollout that began last, also if it still runs, and only on other nodes."""
+    for mirror in fleet.mirrors[1:]:
+        mirror.state = replace(mirror.state, running=[fake_pull(mirror.name, "registry.example/shop/web:2.0", 0.01)])
+
+    assert words(run(api, "pulls", "shop/web", "--rollout"))[0] == "2 pulls of registry.example/shop/web:2.0."
+    assert words(run(api, "pulls", "web:1.9", "--rollout"))[0] == "3 pulls of registry.example/shop/web:1.9."
+    assert "no recent pull of redis " in run(api, "pulls", "redis", "--rollout").stderr
+    assert run(api, "pulls", "shop/web", "--rollout", "--watch").exit_code == 2
+
+
+def test_a_rollout_that_a_silent_node_may_have(fleet: FakeFleet, api: str) -> None:
+    """If no pull of the image is known, the error says that a node's report is missing."""
+    fleet.mirrors[2].fault = "refuses"
+    result = run(api, "pulls", "redis", "--rollout")
+    assert (result.exit_code, "leaves out 1 node" in result.stderr) == (3, True)
+
+
+def test_a_cache_is_named_beside_the_registry(fleet: FakeFleet, api: str) -> None:
+    """The further hosts of the root's hosts.toml are possible senders, also in the cause of the nodes that waited."""
+    root, child, _ = fleet.mirrors
+    pull = replace(root.state.finished[0], other_hosts=["cache.example"])
+    root.state = replace(root.state, finished=[pull])
+
+    def said(*arguments: str) -> str:
+        return " ".join(words(run(api, "pulls", *arguments)))
+
+    assert "MB, from the registry or cache.example" in said(pull.id)
+    assert "The registry or cache.example sent 1.0 copies." in said(pull.id, "--rollout")
+    assert "- The registry or cache.example sent " in said(child.state.finished[0].id)
 
 
 def test_pulls_of_other_nodes(fleet: FakeFleet, api: str) -> None:

@@ -20,6 +20,8 @@ const FEW = 8;
 const COLUMN = 24;
 /** Names in the graph and in columns have at most this many letters. */
 const TINY = 13;
+/** At most this many hosts of hosts.toml are named beside the registry, as in the API's sentences. */
+const MAX_OTHER_HOSTS = 4;
 /**
  * Sizes in the graph, in pixels. A name beside its node needs a row of `label`, and one above or below it needs `between`.
  * In a tree with more than `depth` levels, the names are above and below the lines in turn.
@@ -145,6 +147,7 @@ function card(rollout, most, dead = new Set()) {
             · began at ${clock(rollout.began_at)}
             ${failed.length ? html`<span class="tag error">${number(failed.length)} failed</span>` : nothing}
           </p>
+          ${otherHosts(pulls)}
         </div>
         <dl class="facts">
           ${pulls.length > 1 ? fact("Nodes done", html`${number(done.length)} <span class="muted">of ${number(pulls.length)}</span>`) : nothing}
@@ -163,6 +166,13 @@ function card(rollout, most, dead = new Set()) {
       </div>
     </article>
   `;
+}
+
+/** Names the further hosts of hosts.toml, since the mirror can't see which host has sent the registry's bytes. */
+function otherHosts(pulls) {
+  const hosts = [...new Set(pulls.flatMap((pull) => pull.other_hosts))].slice(0, MAX_OTHER_HOSTS);
+  if (!hosts.length) return nothing;
+  return html`<p class="muted">The registry's bytes may have come from ${hosts.join(" or ")}, which hosts.toml also names.</p>`;
 }
 
 /** Shows the cause of a slow or failed pull: the headline, the evidence and the hint. */
@@ -294,6 +304,7 @@ function story(pull) {
         <div>
           ${title}
           <p class="muted"><span class="tag ${kind}">${state}</span> on ${nodeLink(pull.node)} · began at ${clock(pull.began_at)} · <code>${pull.id}</code></p>
+          ${otherHosts([pull])}
         </div>
         <dl class="facts">
           ${fact(key("peers", "Peers"), bytes(pull.from_peers))} ${fact(key("registry", "Registry"), bytes(pull.from_registry))}
