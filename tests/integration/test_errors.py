@@ -127,12 +127,9 @@ def test_containerd_is_never_redirected(shared_lab: Lab) -> None:
     assert [each for each in registry.received if "HTTP_REFERER" in each.headers] == []
 
 
-@pytest.mark.parametrize(("repository", "login_requests"), [("public", 3), ("private", 3), ("basic", 1)])
-def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str, login_requests: int) -> None:
-    """Apart from one more login, the registry gets the same requests as without Rykte.
-
-    A login is a request that gets a 401, and for a token also a POST and a GET.
-    """
+@pytest.mark.parametrize("repository", ["public", "private", "basic"])
+def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str) -> None:
+    """The registry gets the same requests as without Rykte, and no further login."""
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         name, image = registry.push(repository)
@@ -144,7 +141,7 @@ def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str, login_requ
         counts.append((sorted((each.method, each.path) for each in served), len(own)))
     (served_without, without), (served_with, with_mirror) = counts
     assert served_with == served_without
-    assert with_mirror <= without + login_requests
+    assert with_mirror <= without
 
 
 @pytest.mark.parametrize(
