@@ -25,7 +25,7 @@ BENCHMARKS = {
     "peers": Benchmark(
         "bench.peers",
         "the same pulls with no mirror, a cache, Spegel, Dragonfly and Rykte",
-        "new --runs 1 --scale 4 --no-save",
+        "footprint new update --runs 1 --scale 4 --no-save",
         (*_CONTAINERDS, _NGINX),
     ),
     "herd": Benchmark("bench.herd", "many nodes pull a new image at once", "small --off --without", _CONTAINERDS),

@@ -5,10 +5,18 @@ import os
 import subprocess
 import sys
 import time
+from array import array
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 Results = dict[str, Any]
+
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+# The bits of an entry in /proc/PID/pagemap; see the kernel's Documentation/admin-guide/mm/pagemap.rst.
+_IS_PRESENT = 1 << 63
+_IS_OF_FILE = 1 << 61
+_FRAME_NUMBER = (1 << 55) - 1
 
 
 def tree(pid: int) -> list[int]:
@@ -34,7 +42,35 @@ def cpu_seconds(pid: int) -> float:
 
 def resident_megabytes(pid: int) -> float:
     """Return the resident memory of one process in MB."""
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * _PAGE_BYTES / 1e6
+
+
+def distinct_megabytes(pids: Iterable[int], *, with_files: bool = True) -> float:
+    """Return the resident memory of these processes in MB, with each page counted once. Needs root.
+
+    The sum of their resident sizes would count twice what gunicorn's master shares with its worker. The proportional
+    size would be too low, since it divides the pages of files among all nodes of the lab.
+    """
+    entries = [entry for pid in pids for entry in _resident_pages(pid)]
+    frames = {entry & _FRAME_NUMBER for entry in entries if with_files or not entry & _IS_OF_FILE}
+    if frames == {0}:
+        raise SystemExit("the kernel hides the numbers of pages: run this benchmark with CAP_SYS_ADMIN")
+    return len(frames) * _PAGE_BYTES / 1e6
+
+
+def _resident_pages(pid: int) -> Iterator[int]:
+    """Yield the pagemap's entry for each page that the process has in memory."""
+    with Path(f"/proc/{pid}/pagemap").open("rb") as pagemap:
+        for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
+            addresses, rights = line.split()[:2]
+            # Go reserves gigabytes without any rights, which would take long to read.
+            if rights.startswith("---"):
+                continue
+
+            first, end = (int(address, 16) // _PAGE_BYTES for address in addresses.split("-"))
+            entries = array("Q")
+            entries.frombytes(os.pread(pagemap.fileno(), (end - first) * entries.itemsize, first * entries.itemsize))
+            yield from (entry for entry in entries if entry & _IS_PRESENT)
 
 
 def proportional_megabytes(pid: int) -> float:

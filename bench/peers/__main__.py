@@ -72,11 +72,13 @@ def _measure(options: argparse.Namespace, results: dict[str, Any], directory: Pa
     candidates += [dragonfly.Dragonfly(options.dragonfly)] if options.dragonfly else []
     candidates += [Rykte()]
     release = RELEASES["containerd-2.4"]
-    conditions = _conditions(release.check(), candidates)
+    containerd = release.check()
     contents = {name: _content(name, options.scale, directory) for name in CASES if name in (options.cases or CASES)}
     for name, content in contents.items():
         results[name] = {"title": CASES[name].title, "image": _describe(content), "figures": CASES[name].figures}
-        results[name] |= {"conditions": conditions, "busy": [], "runs": {each.name: [] for each in candidates}}
+        able = [each for each in candidates if CASES[name].suits(each)]
+        results[name] |= {"conditions": _conditions(containerd, able), "busy": []}
+        results[name]["runs"] = {each.name: [] for each in able}
     began = time.monotonic()
     for turn in range(options.runs):
         first = turn % len(candidates)

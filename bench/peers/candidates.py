@@ -6,6 +6,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from app import __version__
+from bench.peers.front import SECURE_NAME
 from lab.nodes.command import run
 from lab.nodes.http import ask
 from lab.nodes.lab import Lab
@@ -13,9 +14,12 @@ from lab.nodes.network import Namespace
 from lab.nodes.node import Node
 from lab.nodes.process import Process
 from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 
 NODES = ("n1", "n2", "n3", "n4")
 _PORT = 5000
+#: The time in which all nodes have learned a new registry, although they share two cores.
+_LEARNING_S = 8.0
 #: Requests for a slice of a blob that is on its way wait for that download. Without slices, they would wait for the
 #: whole blob, and chunks would gain nothing. A tag is kept for a second, and during an outage.
 _NGINX = """\
@@ -60,6 +64,8 @@ class NoMirror:
     #: Whether all cases of a run share one lab, because the candidate takes long to start. Rykte needs a new lab for
     #: each case, since it would expect the registry's speed of the previous one.
     keeps_lab = False
+    #: Whether our settings for the candidate also cover the registry with TLS and a login.
+    has_secure_registry = True
 
     def version(self) -> str:
         return ""
@@ -75,15 +81,24 @@ class NoMirror:
         """Start all processes, and wait until they are ready."""
         self._start(self.processes)
 
+    def settle(self) -> None:
+        """Wait for the work that a node's first pull from a registry causes, which a later rollout would not meet."""
+
     def check(self) -> None:
         """Stop the benchmark if a process has ended. Pulls would go on without it, and give false figures."""
-        for node, process in self.processes.items():
-            if not process.is_running():
-                raise SystemExit(f"{self.name} has ended on {node.name}. Its log ends with:\n{process.tail(10)}")
+        for node in self.processes:
+            for process in self.processes_on(node):
+                if not process.is_running():
+                    raise SystemExit(f"{self.name} has ended on {node.name}. Its log ends with:\n{process.tail(10)}")
 
     def close(self) -> None:
-        for process in self.processes.values():
-            process.kill()  # a graceful stop would take seconds
+        for node in self.processes:
+            for process in self.processes_on(node):
+                process.kill()  # a graceful stop would take seconds
+
+    def processes_on(self, host: Node) -> list[Process]:
+        """Return all that the candidate runs on this host, like the containers of a pod."""
+        return [self.processes[host]] if host in self.processes else []
 
     def storage(self, node: Node) -> Path:
         """Return the directory for what the candidate stores on this host, besides containerd's content."""
@@ -118,6 +133,7 @@ class Cache(NoMirror):
     """nginx as a pull-through cache that merges requests, on a host of its own."""
 
     name = "Cache (nginx)"
+    has_secure_registry = False
 
     def version(self) -> str:
         return f"nginx {run('sh', '-c', 'nginx -v 2>&1').strip().rpartition('/')[2]}"
@@ -135,7 +151,7 @@ class Cache(NoMirror):
 
 
 class Rykte(NoMirror):
-    """Rykte from this checkout."""
+    """Rykte from this checkout, with the two containers of its chart: the mirror and `watch-hosts`."""
 
     name = "Rykte"
 
@@ -150,7 +166,19 @@ class Rykte(NoMirror):
             self.processes[node] = node.rykte.process
 
     def start(self) -> None:
+        for node in self.nodes:
+            node.rykte.start_watch_hosts("--registry", f"http://{NAME}", "--registry", f"https://{SECURE_NAME}")
         self.lab.start_mirrors(*NODES)
+        for node in self.nodes:
+            for registry in NAME, SECURE_NAME:
+                eventually((node.containerd.certs / registry / "hosts.toml").exists, 30, "hosts.toml is written")
+
+    def settle(self) -> None:
+        # Within 4 s, `watch-hosts` learns of the registry, and starts a short process that writes the files again.
+        time.sleep(_LEARNING_S)
+
+    def processes_on(self, host: Node) -> list[Process]:
+        return [host.rykte.process, host.rykte.watch_hosts]
 
 
 class Spegel(NoMirror):
@@ -177,7 +205,7 @@ class Spegel(NoMirror):
             certs = f"--containerd-registry-config-path={containerd.certs}"
             # The chart mirrors all registries. The lab's registry must be named, because it has no TLS.
             words = [
-                f"--mirrored-registries=http://{NAME}",
+                *("--mirrored-registries", f"http://{NAME}", f"https://{SECURE_NAME}"),
                 f"--mirror-targets=http://{node.namespace.address}:{_PORT}",
             ]
             run(str(self._binary), "configuration", certs, *words)

@@ -6,15 +6,17 @@ The images are small and the links slow, so that the network decides, although a
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 
-from bench.dataplane.measure import cpu_seconds, resident_megabytes, tree
+from bench.dataplane.measure import cpu_seconds, distinct_megabytes, tree
 from bench.peers.candidates import NODES, NoMirror
+from bench.peers.front import SECURE_NAME, secure_front
 from lab.nodes.containerd import Containerd, Release
-from lab.nodes.image import Image
+from lab.nodes.cri import Call
+from lab.nodes.image import Image, Layer
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 
@@ -30,6 +32,9 @@ _LINK_MBIT = 100
 _FAULT_LIMIT_S = 30.0
 #: Mirrors get this time after a pull, to tell each other what they have.
 _SPREAD_S = 1.0
+_UPDATE_ROUND_TRIP_MS = 30
+#: A run of `update` is the median of this many versions, because a single pull of less than a second varies too much.
+_UPDATES = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +102,8 @@ class Stage:
         return result | {"copies": (self._registry_bytes() - sent) / size}
 
     def _cpu_s(self) -> float:
-        return sum(cpu_seconds(each.pid) for each in self.candidate.processes.values() if each.is_running())
+        processes = (each for host in self.candidate.processes for each in self.candidate.processes_on(host))
+        return sum(cpu_seconds(each.pid) for each in processes if each.is_running())
 
     def _registry_bytes(self) -> int:
         """Return the bytes that the registry has sent, when it has stopped. A cache may still download after a pull."""
@@ -116,7 +122,9 @@ def _footprint(stage: Stage) -> Result:
         return result
     time.sleep(3)
     result = {}
-    memory = {host: sum(map(resident_megabytes, tree(it.pid))) for host, it in candidate.processes.items()}
+    memory = {}
+    for host in candidate.processes:
+        memory[host] = distinct_megabytes(pid for each in candidate.processes_on(host) for pid in tree(each.pid))
     disk = {host: sum(it.stat().st_size for it in candidate.storage(host).rglob("*")) / 1e6 for host in memory}
     for name, by_host in ("memory_mb", memory), ("disk_mb", disk):
         result[name] = mean(by_host.get(node, 0.0) for node in stage.nodes)
@@ -154,6 +162,36 @@ def _held(stage: Stage) -> Result:
         return stage.pull(stage.nodes[1:2])
 
 
+def _update(stage: Stage) -> Result:
+    """Replace the image's last layer, and let two nodes pull the new version one after the other."""
+    assert isinstance(stage.content.source, Image)
+    *base, last = stage.content.source.layers
+    repository = stage.content.repository
+    for node in stage.nodes:
+        _pull_securely(node, stage.image)
+    stage.candidate.settle()
+
+    first_s = []
+    further_s = []
+    with stage.upstream.far_away(_UPDATE_ROUND_TRIP_MS):
+        for number in range(_UPDATES):
+            tag = f"update-{number}"
+            stage.upstream.push(Image((*base, Layer(tag, last.file_size))), repository, tag)
+            first_s.append(_pull_securely(stage.nodes[0], f"{repository}:{tag}"))
+            time.sleep(_SPREAD_S)
+            further_s.append(_pull_securely(stage.nodes[1], f"{repository}:{tag}"))
+    stage.candidate.check()
+    return {"first_s": median(first_s), "further_s": median(further_s)}
+
+
+def _pull_securely(node: Node, image: str) -> float:
+    """Pull from the registry with TLS and a login, and return the seconds."""
+    outcome = Call(node.containerd.socket, "PullImage", f"{SECURE_NAME}/{image}", 60).outcome()
+    if not outcome.ok:
+        raise SystemExit(f"{node.name} can't pull {image}: {outcome.status}: {outcome.message}")
+    return outcome.seconds
+
+
 def _moved_tag(stage: Stage) -> Result:
     stage.seed()
     newer = Image.of("newer", 100_000)
@@ -179,7 +217,7 @@ def _downloader_lost(stage: Stage) -> Result:
         (((address, _), _),) = (stage.upstream.sent_on_connections() - before).most_common(1)
         host = next(each for each in stage.candidate.lab.nodes.values() if each.namespace.address == address)
         host.namespace.cut()
-        for process in filter(None, (host.containerd.process, stage.candidate.processes.get(host))):
+        for process in host.containerd.process, *stage.candidate.processes_on(host):
             process.kill()
         return host
 
@@ -199,6 +237,11 @@ class Case:
     layers_mb: Sequence[float] = (30, 15, 10, 5)
     #: Changes the configuration of each containerd.
     configure: Callable[[Containerd], None] = lambda _containerd: None
+    #: Whether it pulls from the registry with TLS and a login.
+    is_secure: bool = False
+
+    def suits(self, candidate: NoMirror) -> bool:
+        return candidate.has_secure_registry or not self.is_secure
 
 
 #: For a candidate that `keeps_lab`, the first case needs empty disks, and the last one destroys a host.
@@ -212,9 +255,22 @@ CASES = {
     "chunks": Case(
         "The same with parallel chunks in containerd", _connections, layers_mb=[60], configure=Containerd.use_chunks
     ),
+    "cri-chunks": Case(
+        "The same with chunks, but containerd discards layers",
+        _connections,
+        layers_mb=[60],
+        configure=Containerd.discard_layers_and_use_chunks,
+    ),
     "fast-registry": Case("The registry has no limit", _fast_registry, layers_mb=()),
     "held": Case("One node pulls what another has", _held, ("seconds", "cpu_s")),
     "discards": Case("The same, but containerd discards layers", _held, configure=Containerd.discard_layers),
+    "update": Case(
+        f"A new layer of 2 MB, from a registry {_UPDATE_ROUND_TRIP_MS} ms away with TLS and a login",
+        _update,
+        ("first_s", "further_s"),
+        layers_mb=(0.2, 0.2, 0.2, 0.2, 0.2, 2),
+        is_secure=True,
+    ),
     "moved-tag": Case("A tag has moved, and another node has the old image", _moved_tag, (), [0.1]),
     "outage": Case("The registry is down, and another node has the image", _outage, ("seconds",), [5]),
     "downloader-lost": Case("The machine that downloads dies halfway", _downloader_lost, layers_mb=[60]),
@@ -223,8 +279,13 @@ CASES = {
 
 def measure(candidate: NoMirror, contents: Mapping[str, Content], release: Release) -> Iterator[tuple[str, Result]]:
     """Run the named cases with their images, and yield each name with its result. A failed pull is a result too."""
-    for names in [list(contents)] if candidate.keeps_lab else [[name] for name in contents]:
-        with Lab(release, NODES) as lab, closing(candidate):
+    suitable = [name for name in contents if CASES[name].suits(candidate)]
+    if not suitable:
+        return
+
+    for names in [suitable] if candidate.keeps_lab else [[name] for name in suitable]:
+        is_secure = any(CASES[name].is_secure for name in names)
+        with Lab(release, NODES) as lab, closing(candidate), secure_front(lab) if is_secure else nullcontext():
             lab.start_upstream()
             candidate.install(lab)
             for name in names:
@@ -233,6 +294,7 @@ def measure(candidate: NoMirror, contents: Mapping[str, Content], release: Relea
                         candidate.start()
                     # In a real cluster, a rollout is not the first pull of a node.
                     Stage(candidate, Content("earlier", Image.of(f"before-{name}", 1000), 1000)).pull(candidate.nodes)
+                    candidate.settle()
                     yield name, CASES[name].measure(Stage(candidate, contents[name]))
 
 

@@ -30,6 +30,7 @@ class Dragonfly(NoMirror):
 
     name = "Dragonfly"
     keeps_lab = True
+    has_secure_registry = False
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.resolve()

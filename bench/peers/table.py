@@ -15,6 +15,8 @@ Record = Mapping[str, Any]
 Runs = Sequence[Mapping[str, Any]]
 FIGURES = {
     "seconds": "seconds",
+    "first_s": "seconds of the first node",
+    "further_s": "seconds of a further node",
     "copies": "copies from the registry",
     "cpu_s": "CPU seconds of the mirrors",
     "memory_mb": "MB of memory on each node",

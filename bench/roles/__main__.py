@@ -3,7 +3,8 @@
 The mirror has a key, and a real containerd with 60 images. Each other member has as many, and gets a new one every
 hour. The mirror joins them, and is then the coordinator of a layer, the aggregator and the only holder of a tag, for
 clients that all come within one second. It also collects the reports for `status --cluster`, `images --cluster` and the
-web UI. Each line has the mirror's CPU time in that role, and the peak of its processes' resident memory.
+web UI. Each line has the mirror's CPU time in that role, and the peak of the pod's memory, in which `watch-hosts` is
+included and each page counts once. The last figure leaves out the pages of files, which the kernel can drop.
 
 Lost clients are a result. The benchmark fails if a command prints nothing, or if the mirror refuses a request.
 
@@ -38,7 +39,7 @@ import requests
 from app.oci.key import Digest, parse_image_name
 from app.peers.probe import path_of
 from app.source import Kind
-from bench.dataplane.measure import cpu_seconds
+from bench.dataplane.measure import cpu_seconds, distinct_megabytes
 from bench.overhead.crowd import Crowd
 from bench.roles.clients import Client, ClientLost, hurry_layer, report_rate, resolve_tag, share_layer
 from bench.roles.reports import HANDLERS, LAYERS, image_name
@@ -46,6 +47,7 @@ from lab.images import build_image, write_archive
 from lab.loopback.mirrors import LoopbackNode, wait_for
 from lab.programs import program
 
+_MB_PER_MIB = 2**20 / 1e6
 _HELD_IMAGES = 60
 _IMAGE_EVERY_S = 3600.0
 #: The clients of a role come within this time.
@@ -87,11 +89,28 @@ def containerd(root: Path) -> Iterator[tuple[str, ...]]:
             daemon.kill()
 
 
+@contextmanager
+def watch_hosts(root: Path, key_file: Path) -> Iterator[tuple[int, tuple[str, ...]]]:
+    """Run the second container of the chart's pod. Yield its process id, and the mirror's options for it."""
+    exchange = root / "exchange"
+    exchange.mkdir()
+    shared = "--certs-dir", str(root / "certs.d"), "--exchange-dir", str(exchange)
+    words = ["mirror", "add", "--watch", "--replace", "--registry", "_default", "--mirror", "http://127.0.0.1:7950"]
+    command = [sys.executable, "-m", "app", *words, "--key-file", str(key_file), *shared]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as watch:
+        try:
+            wait_for("hosts.toml is written", (root / "certs.d/_default/hosts.toml").exists)
+            yield watch.pid, shared
+        finally:
+            watch.kill()
+
+
 class Roles:
     """Gives the mirror one role after another, and prints a line for each."""
 
-    def __init__(self, node: LoopbackNode, crowd: Crowd) -> None:
+    def __init__(self, node: LoopbackNode, crowd: Crowd, watch_pid: int) -> None:
         self._node = node
+        self._watch_pid = watch_pid
         self._crowd = crowd
         self._began_at = time.monotonic()
         self._cpu_before_s = 0.0
@@ -190,13 +209,17 @@ class Roles:
         """Print the figures since the previous line."""
         cpu_s = self._cpu_s()
         now = time.monotonic()
-        peak_mib = sum(map(_take_peak_mib, self._node.processes()))
-        print(
-            f"{role:30}{now - self._began_at:8.1f}{cpu_s - self._cpu_before_s:7.1f}{peak_mib:6.0f}  {result}",
-            flush=True,
-        )
+
+        # The kernel records a peak only for each process, so add what they have freed since then to the present pages.
+        pids = [*self._node.processes(), self._watch_pid]
+        freed_mib = sum(map(_take_freed_mib, pids))
+        peak_mib = freed_mib + distinct_megabytes(pids) / _MB_PER_MIB
+        anonymous_mib = freed_mib + distinct_megabytes(pids, with_files=False) / _MB_PER_MIB
+
+        times = f"{now - self._began_at:8.1f}{cpu_s - self._cpu_before_s:7.1f}"
+        print(f"{role:30}{times}{peak_mib:6.0f}{anonymous_mib:10.0f}  {result}", flush=True)
         self._cpu_before_s = cpu_s
-        self._began_at = now
+        self._began_at = time.monotonic()
 
 
 def _after_pause(condition: Callable[[], bool]) -> bool:
@@ -214,17 +237,17 @@ def _outcome(client: Client, run: Callable[[], None]) -> str:
     return "served"
 
 
-def _take_peak_mib(pid: int) -> float:
-    """Return the peak of a process's resident memory since the previous call."""
-    (kib,) = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+def _take_freed_mib(pid: int) -> float:
+    """Return how far a process's resident memory is below its peak since the previous call."""
+    peak_kib, present_kib = re.findall(r"Vm(?:HWM|RSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
     Path(f"/proc/{pid}/clear_refs").write_text("5")
-    return int(kib) / 1024
+    return (int(peak_kib) - int(present_kib)) / 1024
 
 
-def measure(node: LoopbackNode, crowd: Crowd, counts: list[int], seconds: float) -> bool:
+def measure(node: LoopbackNode, crowd: Crowd, watch_pid: int, counts: list[int], seconds: float) -> bool:
     """Print the figures of all roles, and return whether the commands have succeeded."""
-    print(f"{f'{len(crowd.puppets) + 1} members':30}{'seconds':>8}{'CPU s':>7}{'MiB':>6}")
-    roles = Roles(node, crowd)
+    print(f"{f'{len(crowd.puppets) + 1} members':30}{'seconds':>8}{'CPU s':>7}{'MiB':>6}{'no files':>10}")
+    roles = Roles(node, crowd, watch_pid)
     roles.join()
     crowd.talk()
     roles.costs()
@@ -266,10 +289,11 @@ def main() -> str | None:
         stack.callback(crowd.stop)
         crowd.start()
         store = stack.enter_context(containerd(root))
-        node.options = (*store, "--zone", "zone-0", "--bootstrap", "static", "--bootstrap-peers", crowd.seed)
+        watch_pid, hosts = stack.enter_context(watch_hosts(root, node.key_file))
+        node.options = (*store, *hosts, "--zone", "zone-0", "--bootstrap", "static", "--bootstrap-peers", crowd.seed)
         stack.callback(node.stop)
         gc.disable()  # a collection would stop all clients for a moment, and their requests would then come in a burst
-        has_passed = measure(node, crowd, options.clients, options.seconds)
+        has_passed = measure(node, crowd, watch_pid, options.clients, options.seconds)
         node.kill()  # an orderly end would only take time
     return None if has_passed else "a command has printed no result"
 

@@ -118,6 +118,12 @@ ADVISED_CHUNKS = """\
   max_concurrent_downloads = 8
   concurrent_layer_fetch_buffer = 8388608
 """
+_CRI_IMAGES = '[plugins."io.containerd.cri.v1.images"]\n'
+#: What that page advises for nodes that discard layers. There, the CRI plugin pulls without the transfer service.
+ADVISED_CRI_CHUNKS = f"""\
+{_CRI_IMAGES}  max_concurrent_downloads = 8
+  concurrent_layer_fetch_buffer = 8388608
+"""
 
 
 class Home:
@@ -174,6 +180,11 @@ class Containerd:
     def use_chunks(self) -> None:
         """Give containerd the `ADVISED_CHUNKS` from its next start on."""
         self.config.write_text(f"{self.config.read_text()}\n{ADVISED_CHUNKS}")
+
+    def discard_layers_and_use_chunks(self) -> None:
+        """Let containerd discard layers from its next start on, and give it the `ADVISED_CRI_CHUNKS`."""
+        self.discard_layers()
+        self.config.write_text(self.config.read_text().replace(_CRI_IMAGES, ADVISED_CRI_CHUNKS))
 
     def blob(self, digest: str) -> Path:
         """Return the path of a complete blob."""

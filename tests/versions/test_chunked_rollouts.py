@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.nodes.containerd import ADVISED_CHUNKS, Release
+from lab.nodes.containerd import ADVISED_CHUNKS, ADVISED_CRI_CHUNKS, Release
 from lab.nodes.herd import pull_everywhere
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
@@ -38,7 +38,9 @@ def peak_bytes(node: Node) -> int:
 
 def test_the_page_advises_these_settings() -> None:
     """The tests of this file are about the settings that users copy."""
-    assert ADVISED_CHUNKS in (Path(__file__).parents[2] / "docs/how-to/large-images.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/how-to/large-images.md").read_text()
+    assert ADVISED_CHUNKS in page
+    assert ADVISED_CRI_CHUNKS in page
 
 
 @pytest.mark.timeout(900)
@@ -64,6 +66,31 @@ def test_one_download(shared_lab: Lab, images: list[Image]) -> None:
     assert sum(each.status == 206 for each in upstream.requests()) > 1.5 * len(layers)
     assert copies <= 1.1
     assert max(peaks_mb) < 1000
+
+
+def test_nodes_that_discard_layers(release: Release) -> None:
+    """With the CRI plugin's settings, the registry sends about one copy in chunks, and a later node needs none."""
+    image = Image.of("discarded", 70 * MEBIBYTE)
+    (layer,) = image.layers
+    with Lab(release, ("n1", "n2", "n3")) as lab:
+        *first_nodes, later = lab.nodes.values()
+        for node in lab.nodes.values():
+            node.containerd.discard_layers_and_use_chunks()
+        lab.heal()
+        lab.start_mirrors()
+        lab.upstream.push(image, "discarded", "v1")
+
+        with lab.upstream.slow_connections(CONNECTION_MBIT):
+            calls = [node.start_pull("discarded:v1", timeout_s=120) for node in first_nodes]
+            outcomes = [call.outcome() for call in calls]
+        assert all(each.ok for each in outcomes), outcomes
+        assert sum(each.status == 206 and layer.digest in each.path for each in lab.upstream.requests()) >= 8
+        assert lab.upstream.namespace.sent_bytes() <= 1.1 * layer.size
+
+        for node in first_nodes:
+            node.collect_garbage()
+        wait_until_known(later, first_nodes[0], *image.digests)
+        lab.pull_from_peers(later, f"discarded@{image.digest}")
 
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["its processes are killed", "its machine vanishes"])

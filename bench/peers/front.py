@@ -1,0 +1,86 @@
+"""Makes the lab's registry look like one in a cloud, where round trips decide the time of a small pull.
+
+nginx adds TLS, demands a token, and redirects each request for a blob to another host. A pull of one new layer then
+takes ten requests, where the lab's plain registry needs four.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from lab.nodes.command import run
+from lab.nodes.lab import Lab
+from lab.nodes.process import Process
+from lab.nodes.upstream import PORT
+from lab.nodes.waiting import eventually
+
+SECURE_NAME = "secure.test"
+_STORAGE_NAME = "storage.test"
+_NGINX = """\
+daemon off;
+master_process off;
+user root;
+pid {home}/nginx.pid;
+error_log stderr;
+events {{}}
+http {{
+  access_log off;
+  proxy_buffering off;
+  ssl_certificate {home}/certificate.pem;
+  ssl_certificate_key {home}/key.pem;
+  ssl_protocols TLSv1.3;
+  server {{
+    listen 443 ssl;
+    server_name {registry};
+    location = /token {{
+      default_type application/json;
+      return 200 '{{"token": "right", "expires_in": 300}}';
+    }}
+    location / {{
+      if ($http_authorization != "Bearer right") {{
+        add_header WWW-Authenticate 'Bearer realm="https://{registry}/token",service="registry"' always;
+        return 401;
+      }}
+      if ($uri ~ /blobs/) {{
+        return 307 https://{storage}$uri;
+      }}
+      proxy_pass http://127.0.0.1:{port};
+    }}
+  }}
+  server {{
+    listen 443 ssl;
+    server_name {storage};
+    location / {{
+      proxy_pass http://127.0.0.1:{port};
+    }}
+  }}
+}}
+"""
+
+
+@contextmanager
+def secure_front(lab: Lab) -> Iterator[None]:
+    """Serve the registry's images under `SECURE_NAME` too. The containerds trust it from their next start on."""
+    home = lab.directory / "front"
+    home.mkdir()
+    hosts = lab.directory / "hosts"
+    with hosts.open("a") as file:
+        file.write(f"{lab.upstream.namespace.address} {SECURE_NAME} {_STORAGE_NAME}\n")
+
+    certificate = home / "certificate.pem"
+    key = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", str(home / "key.pem")
+    names = "-subj", "/CN=lab", "-addext", f"subjectAltName=DNS:{SECURE_NAME},DNS:{_STORAGE_NAME}"
+    run("openssl", "req", "-x509", *key, *names, "-out", str(certificate))
+    for node in lab.nodes.values():
+        process = node.containerd.process
+        process.command = ["env", f"SSL_CERT_FILE={certificate}", *process.command]
+
+    config = home / "nginx.conf"
+    config.write_text(_NGINX.format(home=home, registry=SECURE_NAME, storage=_STORAGE_NAME, port=PORT))
+    nginx = Process(["nginx", "-c", config], lab.upstream.namespace, hosts, home / "nginx.log")
+    nginx.start()
+    try:
+        eventually(partial(lab.upstream.listens, 443), 10, "the registry's front listens")
+        yield
+    finally:
+        nginx.kill()
