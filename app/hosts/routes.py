@@ -56,6 +56,8 @@ class Route:
     has_one_host: bool = False  # apart from the mirror, also counting those that serve only digests
     #: The `host:port` of the last entry, if containerd gets there only after all `hosts` have failed.
     last_address: str | None = None
+    #: The `host:port` of each host but the mirror, in containerd's order, and without a URL's password or path.
+    host_names: tuple[str, ...] = ()
 
     @property
     def secret_address(self) -> str | None:
@@ -77,6 +79,11 @@ class Routes:
         names = (*Registry(registry, None).directories, DEFAULT)
         return next((self.by_directory[name] for name in names if name in self.by_directory), Route())
 
+    def other_hosts(self, registry: str) -> list[str]:
+        """Return the hosts that containerd may ask apart from the mirror and the registry itself, such as a cache."""
+        own_names = registry.removesuffix(":443"), api_host(registry)
+        return [name for name in self.of(registry).host_names if name not in own_names]
+
 
 def parse_route(directory: str, content: bytes, headers: RegistryHeaders = NO_HEADERS) -> tuple[Route, dict[str, str]]:
     """Return the route of the hosts.toml in this directory, and the text of each host's file for checks, by label."""
@@ -96,7 +103,7 @@ def _route(
     mirrors = {Entry.of_url(url)[1] for url, it in tables if has_token(it) or Entry.of_url(url)[0] is not Entry.PLAIN}
     if MARK in tables[0][1]:  # with `--open`, only its place shows the mirror
         mirrors.add(tables[0][0])
-    apis: set[str] = set()
+    apis: dict[str, None] = {}  # a set that keeps containerd's order
     hosts: dict[str, UpstreamHost] = {}
     files: dict[str, str] = {}
     last_address = None
@@ -110,7 +117,7 @@ def _route(
         if address in mirrors:
             continue
         api = _api(url, table) if url else itself
-        apis.add(api)
+        apis[api] = None
         if resolves(table):
             resolving.add(api)
             text = _check_file(api, _with_headers(table, headers), directory)
@@ -120,7 +127,13 @@ def _route(
             hosts[label] = UpstreamHost(label, is_plain=text == _check_file(itself, {}, directory))
     is_wrapped = apis_before_last == resolving
     has_one_host = len(apis) == len(hosts) == 1
-    return Route(tuple(hosts.values()), has_one_host, last_address if is_wrapped else None), files
+    host_names = tuple(dict.fromkeys(_host_name(api) for api in apis if api))
+    return Route(tuple(hosts.values()), has_one_host, last_address if is_wrapped else None, host_names), files
+
+
+def _host_name(api: str) -> str:
+    """Return only the host and port. The rest of a URL may have a password, and reports go to anybody who asks."""
+    return urlsplit(api).netloc.rpartition("@")[2].removesuffix(":443")
 
 
 def _with_headers(table: Mapping[str, Any], headers: RegistryHeaders) -> dict[str, Any]:

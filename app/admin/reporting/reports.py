@@ -18,18 +18,27 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from app import __version__
-from app.admin.documents import MAX_NUMBER, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
+from app.admin.documents import (
+    MAX_NUMBER,
+    MAX_OTHER_HOSTS,
+    Amount,
+    Count,
+    Document,
+    FindingInfo,
+    PullInfo,
+    Sample,
+    Traffic,
+)
 from app.admin.reporting.bounds import fit_entries, fit_pulls
 from app.admin.reporting.collector import MAX_REPORT_BYTES
 from app.admin.reporting.new_nodes import NEW_NODE_TTL_S, Arrival, arrival_of
-from app.admin.reporting.other_hosts import read_other_hosts
 from app.admin.reporting.progress import describe
 from app.admin.reporting.pull_history import HOUR_S, Details, Hour, PullHistories, Totals, counted_since
 from app.admin.reporting.status import NodeStatus
 from app.background import BackgroundTask, in_turns
 from app.content.values import Descriptor, StoreError
 from app.content.walk import manifests_for
-from app.doctor.containerd import find_certs_dir
+from app.hosts.routes import Routes
 from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.oci.platform import own_platform
 from app.pulls import record
@@ -102,6 +111,7 @@ class Reports:
     node: NodeStatus
     pulls: Pulls
     histories: PullHistories
+    routes: Callable[[], Routes]  # they can change while the mirror runs
     clock: Callable[[], float] = time.monotonic  # that of `pulls`
     wall_clock: Callable[[], float] = time.time
     _history: deque[Sample] = field(
@@ -244,9 +254,10 @@ class Reports:
         found = self._finished.get(pull)
         if found is None:
             found = describe(pull, self.node.config.node_name, self.clock(), self.wall_clock() - self.clock())
+            # The mirror sees these bytes arrive, but not who sends them. If hosts.toml has a cache, naming only the
+            # registry would send the operator to look for a slow download in the wrong place.
             if found.from_registry:
-                hosts = read_other_hosts(find_certs_dir(self.node.config), pull.key.registry)
-                found = replace(found, other_hosts=hosts)
+                found = replace(found, other_hosts=self.routes().other_hosts(pull.registry)[:MAX_OTHER_HOSTS])
         if pull.state.is_over:
             self._finished[pull] = found
         return found

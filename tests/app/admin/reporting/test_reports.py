@@ -9,6 +9,7 @@ from app.admin.reporting.bounds import read_document
 from app.admin.reporting.collector import MAX_REPORT_BYTES
 from app.admin.reporting.pull_history import PullHistories
 from app.admin.reporting.reports import TRAFFIC_TTL_S, ImagesReport, Reports, StateReport
+from app.hosts.routes import Routes
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
 from app.source import Kind
@@ -24,7 +25,7 @@ class Bench:
         self.scene = Scene(self.store, **options)
         self.clock.now = 10_000.0
         pull_histories = PullHistories(self.scene.node, SimpleNamespace(post=lambda *_: b""), self.clock)
-        self.reports = Reports(self.scene.status, self.pulling.pulls, pull_histories, self.clock, self.clock)
+        self.reports = Reports(self.scene.status, self.pulling.pulls, pull_histories, Routes, self.clock, self.clock)
 
     def pull(self) -> None:
         self.pulling.begin()

@@ -4,10 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from app.admin.documents import MAX_OTHER_HOSTS
-from app.admin.reporting.other_hosts import read_other_hosts
-from app.hosts.files import HostsFiles
+from app.hosts.files import HostsFiles, read_routes
 from app.hosts.plan import Mirrors, Registry
+from app.hosts.routes import Routes
+
+
+def read_other_hosts(certs_dir: Path, registry: str) -> list[str]:
+    return Routes(str(certs_dir), read_routes(certs_dir)).other_hosts(registry)
 
 
 def _write(certs_dir: Path, directory: str, text: str) -> None:
@@ -37,10 +40,10 @@ def test_only_the_operators_hosts_are_named(tmp_path: Path, own_file: str, expec
     assert read_other_hosts(tmp_path, "docker.io") == expected
 
 
-def test_many_hosts_of_the_default_file(tmp_path: Path) -> None:
-    """`_default` counts for a registry without a directory, and the list stays short enough for a peer to accept it."""
+def test_the_hosts_of_the_default_file(tmp_path: Path) -> None:
+    """`_default` counts for a registry without a directory."""
     _write(tmp_path, "_default", "".join(f'[host."cache-{number}"]\n' for number in range(20)))
-    assert read_other_hosts(tmp_path, "quay.io") == [f"cache-{number}" for number in range(MAX_OTHER_HOSTS)]
+    assert read_other_hosts(tmp_path, "quay.io") == [f"cache-{number}" for number in range(20)]
 
 
 @pytest.mark.parametrize("text", ["no TOML", "host = 1", 'server = 1\n[host."cache"]', '[host."http://["]'])
