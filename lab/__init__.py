@@ -18,6 +18,7 @@ What they need:
   setup/        scripts that install packages and programs; `programs.py` returns the programs' paths
   profiles/     the containerd settings of EKS, AKS, GKE and other distributions
   images.py     builds small images in memory; `built_image.py` builds Rykte's own image
+  constants.py  changes a constant of the product, and fails if that was renamed
   browser.py    drives Chromium
   docs/         builds the docs site, generates the reference pages, and reads the pages' commands for the tests
 

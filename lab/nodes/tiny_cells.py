@@ -5,13 +5,17 @@ python -P tiny_cells.py SCRIPT [ARGUMENT...]
 
 import runpy
 import sys
+from pathlib import Path
 
 
 def main() -> None:
     """Run SCRIPT as the main program."""
+    # Only the product is installed in the mirrors' environment, and -P leaves this checkout out of the path.
+    sys.path.append(str(Path(__file__).parents[2]))
     from app.peers import cells
+    from lab.constants import set_constant
 
-    cells.MAX_CELL_NODES = 3
+    set_constant(cells, "MAX_CELL_NODES", 3)
     sys.argv = sys.argv[1:]
     runpy.run_path(sys.argv[0], run_name="__main__")
 

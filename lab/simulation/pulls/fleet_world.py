@@ -25,6 +25,7 @@ from app.config.config import Config
 from app.directory import announcer
 from app.doctor.regular import NodeDoctor
 from gossip.membership import Member, MembershipListener
+from lab.constants import set_constant
 from lab.simulation.pulls import network
 from lab.simulation.pulls.fleet import FleetScenario
 from lab.simulation.pulls.kernel import KERNEL, LOOP, IoWatcher
@@ -40,7 +41,7 @@ class FleetWorld(World):
     def __init__(self, scenario: FleetScenario, folder: Path) -> None:
         app.content.watch.open_inotify = app.content.growth.open_inotify = _Inotify
         _Inotify.schedule()
-        app.directory.antientropy.MAX_REQUESTS = 0
+        set_constant(app.directory.antientropy, "MAX_REQUESTS", 0)
         NodeDoctor.start = lambda _self: None
         network.allow_speed(min(scenario.buffered_for, max(host.receives or host.link for host in scenario.hosts)))
         Config.encrypts_gossip = True  # as with the real engine; otherwise each new peer would first get a HEAD request
@@ -51,8 +52,8 @@ class FleetWorld(World):
         super().__init__(scenario, folder)
         if scenario.synchronised_at_s:
             delay_s = scenario.synchronised_at_s - self.now_s()
-            KERNEL.call_later(delay_s, setattr, announcer, "SUPPRESS_HOLDERS", announcer.SUPPRESS_HOLDERS)
-            announcer.SUPPRESS_HOLDERS = inf
+            KERNEL.call_later(delay_s, set_constant, announcer, "SUPPRESS_HOLDERS", announcer.SUPPRESS_HOLDERS)
+            set_constant(announcer, "SUPPRESS_HOLDERS", inf)
 
 
 class _CalmEngine(ModelEngine):
