@@ -9,6 +9,7 @@ from app.content.store import ContentStore
 from app.herd.client import CoordinatorClient
 from app.herd.members import SharingMembers
 from app.herd.messages import PREFIX
+from app.herd.paces import Paces
 from app.herd.parent import GrowingSource
 from app.herd.reporter import Reporter
 from app.herd.roots import Roots
@@ -34,13 +35,14 @@ class Herd:
         membership: Membership,
         store: ContentStore,
         pulls: Pulls,
+        paces: Paces,
         clock: Callable[[], float],
         metrics: Metrics,
         *,
         is_on: bool,
     ) -> None:
         self._is_on = is_on
-        self._roots = roots = Roots(pulls, clock)
+        self._roots = roots = Roots(pulls, paces, clock)
         self._membership = membership
         self._store = store
         self._growth = GrowthWatcher()
@@ -48,7 +50,7 @@ class Herd:
         server = CoordinatorServer(sharers, peers, lambda wants: self._reporter.wants(wants), clock)
         client = CoordinatorClient(sharers, peers, server, clock)
         self._reporter: Reporter = Reporter(store, pulls, roots, self._growth, sharers, client, clock)
-        self._sharing = ShareServices(sharers, client, roots, self._reporter, clock, metrics)
+        self._sharing = ShareServices(sharers, client, roots, paces, self._reporter, clock, metrics)
         #: Where other mirrors get content from, besides the store.
         self.sources = (GrowingSource(store, self._growth, self._reporter, pulls),) if is_on else ()
         #: Responds to other mirrors; see `MessageLayer`.

@@ -8,9 +8,9 @@ from app.telemetry.metrics import Metrics
 log = structlog.get_logger()
 
 
-def count_pull(pull: Pull, metrics: Metrics, now: float) -> None:
+def count_pull(pull: Pull, metrics: Metrics, now: float, *, has_fallen_back: bool) -> None:
     """Call this once for each pull that is listed as finished."""
-    metrics.pulls.labels(pull.state, "yes" if pull.has_fallen_back else "no").inc()
+    metrics.pulls.labels(pull.state, "yes" if has_fallen_back else "no").inc()
     seconds = pull.seconds(now)
     parts = pull.parts.values()
     # Record the duration only if the mirror has seen a request of the pull. Otherwise it does not know when the

@@ -253,7 +253,10 @@ class Reports:
         """Return the document of a pull. That of a finished one is made only once."""
         found = self._finished.get(pull)
         if found is None:
-            found = describe(pull, self.node.config.node_name, self.clock(), self.wall_clock() - self.clock())
+            epoch = self.wall_clock() - self.clock()
+            has_fallen_back = self.pulls.has_fallen_back(pull)
+            found = describe(pull, self.node.config.node_name, self.clock(), epoch, has_fallen_back=has_fallen_back)
+
             # The mirror sees these bytes arrive, but not who sends them. If hosts.toml has a cache, naming only the
             # registry would send the operator to look for a slow download in the wrong place.
             if found.from_registry:

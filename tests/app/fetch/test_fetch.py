@@ -8,6 +8,7 @@ from gevent import socket
 from structlog.testing import capture_logs
 
 from app.herd.herd import Herd
+from app.herd.paces import Paces
 from app.oci.key import Digest
 from app.peers.cells import MAX_CELL_NODES
 from app.source import Kind
@@ -24,7 +25,7 @@ def sharing(*behaviours: Behaviour) -> Iterator[RelayBench]:
     """Yield a bench that shares downloads. No member coordinates them, unless the test gives it the tag `herd`."""
     with relay(*behaviours) as bench:
         parts = bench.peers, bench.directory.membership, bench.store, bench.pulls
-        bench.source.herd = Herd(*parts, bench.clock, bench.metrics, is_on=True)
+        bench.source.herd = Herd(*parts, Paces(), bench.clock, bench.metrics, is_on=True)
         try:
             yield bench
         finally:

@@ -2,6 +2,7 @@
 
 from random import Random
 
+from app.herd.paces import Paces
 from app.herd.roots import Roots
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
@@ -24,7 +25,8 @@ class Pulling:
         self.clock = FakeClock()
         self.metrics = Metrics()
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission or make_admission(), Random(1))
-        self.roots = Roots(self.pulls, self.clock)
+        self.paces = Paces()
+        self.roots = Roots(self.pulls, self.paces, self.clock)
 
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:
         """Record a request of containerd, and return its pull."""

@@ -13,7 +13,13 @@ FIRST, SECOND, THIRD = IMAGE.layers
 
 
 def described(scene: PullScene) -> PullInfo:
-    return describe((scene.pulls.running or scene.pulls.finished)[-1], "node-1", scene.clock.now, epoch=1000.0)
+    return describe(
+        (scene.pulls.running or scene.pulls.finished)[-1],
+        "node-1",
+        scene.clock.now,
+        epoch=1000.0,
+        has_fallen_back=False,
+    )
 
 
 def test_running_pull() -> None:
