@@ -1,6 +1,11 @@
-"""Sends a blob of this node's store to a client: by sendfile(2) if there is a file, otherwise by reading.
+"""Sends a blob of this node's store to a client.
 
-gevent's own `socket.sendfile` reads and sends 8 KiB at a time, which gives a third of the throughput.
+A file goes from the page cache to the socket by sendfile(2). We call that ourselves, because gevent's `socket.sendfile`
+reads and sends 8 KiB at a time, which gives a third of the throughput. Where sendfile(2) can't be used, we copy the
+bytes through Python.
+
+Either way, we send slice by slice, so that other requests can run in between. And if the blob's verification is still
+running, the body keeps in step with it; see `_sendable_end_before_verdict`.
 """
 
 import errno
@@ -8,159 +13,221 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 
 import gevent
 from gevent.socket import socket
 
 from app.content.values import Blob, StoreError
-from app.local.verification import Verdict, Verification
+from app.local.hashing import Verdict, Verification
 from app.source import Interrupted, Span
 from app.transfer.scheduler import FairScheduler
 from app.transfer.sockets import SLICE_BYTES, wait_writable
 
-#: How far ahead of the transfer the kernel is asked to read. Then few slices have to wait for the disk.
-_READ_AHEAD_BYTES = 8 * 1024 * 1024
-#: Size of the first slice of a body that has several. It is small, and sent before the kernel is asked to read ahead
-#: (60 us for a cached file), so that the client soon gets the first byte.
-_FIRST_SLICE_BYTES = 64 * 1024
-#: Slice size if only one body is being sent, and its file is cached. With `SLICE_BYTES`, the body takes a fifth longer.
-_LONE_SLICE_BYTES = 4 * SLICE_BYTES
-#: Bytes at a body's end that are held back until its blob is verified. No client accepts a body without its end.
+#: Size of a body's tail, which is held back until the verdict. No client accepts a body without its end.
 TAIL_BYTES = 128 * 1024
-#: If the verification of a blob makes no progress for this long, the disk counts as hanging.
+#: If a verification makes no progress for this long, we assume that the disk hangs, and end the body.
 _DISK_TIMEOUT_S = 30.0
-#: Errors that mean that this file system has no sendfile(2).
-_NO_SENDFILE = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.ESPIPE)
+#: How far ahead of the body the kernel should have read the file, so that few slices have to wait for the disk.
+_READ_AHEAD_BYTES = 8 * 1024 * 1024
+#: Size of the first slice of a body that has several.
+_FIRST_SLICE_BYTES = 64 * 1024
+#: Slice size for a cached file while no other body is being sent. With `SLICE_BYTES`, it would take a fifth longer.
+_LARGE_SLICE_BYTES = 4 * SLICE_BYTES
+_SENDFILE_UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.ESPIPE)
+
+
+class _SendfileUnsupported(Exception):
+    """The blob's file system has no sendfile(2)."""
+
+
+class _ReadError(Exception):
+    """The next bytes of the blob can't be read. The text says why."""
+
+
+class _PageCache(Enum):
+    """Whether a byte of a file can be read without waiting for the disk."""
+
+    HIT = auto()
+    MISS = auto()  # also for a byte beyond the end of the file
+    UNKNOWN = auto()  # the file system or this Python can't tell
 
 
 @dataclass(eq=False, slots=True)
 class LocalBody:
-    """A `Body` with the bytes `span` of an open blob. `close` closes the blob too.
-
-    Without a `verification`, the blob was verified before. A `verification` runs while the body is sent: when it has
-    hashed half of the blob, at most half of `span` has been sent. So the bytes arrive steadily. If most of them came at
-    once and the rest much later, another mirror would treat the pause as a stall.
-    """
+    """The `Body` with one span of an open blob; see `app/source.py`."""
 
     blob: Blob
     span: Span
-    scheduler: FairScheduler  # shared by all bodies from this store
-    verification: Verification | None
-    on_read_error: Callable[[str], None]  # gets the reason if the disk has a fault
-    sent: int = 0
+    scheduler: FairScheduler  # lets all bodies from this store take turns
+    verification: Verification | None  # None for a trusted blob
+    on_read_error: Callable[[str], None]  # is called with the reason if the blob's file can't be read
+    sent: int = 0  # bytes
 
     @property
     def _offset(self) -> int:
+        """The position in the blob of the next byte to send."""
         return self.span.start + self.sent
 
-    def _released(self) -> int:
-        """Return the end of the bytes that may be sent now. Blocks until there are some. Raises `Interrupted`."""
-        span = self.span
-        verification = self.verification
-        if verification is None:
-            return span.stop
-        while verification.verdict is None:
-            verified = span.length * verification.hashed // verification.blob.size
-            stop = min(span.start + verified, span.stop - TAIL_BYTES)
-            if stop > self._offset:
-                return stop
-            if not verification.wait_beyond(verification.hashed, _DISK_TIMEOUT_S):
-                raise Interrupted(f"the verification of {verification.digest} hangs after {verification.hashed} bytes")
-        if verification.verdict is Verdict.RIGHT:
-            return span.stop
-        raise Interrupted(f"{verification.digest} can't be trusted, {self.sent} bytes were sent: {verification.reason}")
-
-    def _report_read_error(self, reason: str) -> Interrupted:
-        # A blob without a file is read through containerd. If that fails, the disk is not at fault.
-        if self.blob.fileno() is not None:
-            self.on_read_error(reason)
-        return Interrupted(f"byte {self._offset} of {self.span.stop} can't be read: {reason}")
+    @property
+    def _is_complete(self) -> bool:
+        return self._offset >= self.span.stop
 
     def send_to(self, client: socket) -> None:
-        descriptor = self.blob.fileno()
+        """Send the whole span. Raises `Interrupted` if the blob or its verification fails, `OSError` for the client."""
+        fd = self.blob.fileno()
         self.scheduler.bodies += 1
         try:
-            if descriptor is None or not self._send_file(descriptor, client):
-                self._send_read(client)
+            if fd is not None:
+                with suppress(_SendfileUnsupported):
+                    self._send_by_sendfile(fd, client)
+            if not self._is_complete:
+                self._send_by_copying(client)
+        except _ReadError as error:
+            # A blob without a file is read through containerd. If that fails, the disk is not at fault.
+            if fd is not None:
+                self.on_read_error(str(error))
+            raise Interrupted(f"byte {self._offset} of {self.span.stop} can't be read: {error}") from error
         finally:
             self.scheduler.bodies -= 1
 
     def close(self) -> None:
         self.blob.close()
 
-    def _send_file(self, descriptor: int, client: socket) -> bool:
-        """Send the file by sendfile(2). Return False if the file system does not support that."""
-        slice_bytes = SLICE_BYTES
-        advised = self._offset
+    def _send_by_sendfile(self, fd: int, client: socket) -> None:
+        """Send the span inside the kernel. Raises `_SendfileUnsupported` and `_ReadError`."""
+        max_slice_bytes = SLICE_BYTES
+        next_read_ahead_offset = self._offset
+
+        # The client should soon get its first byte. So a long body begins with a small slice, which even goes before
+        # the request to read ahead: that takes 60 microseconds for a cached file.
         if self.span.length > SLICE_BYTES:
-            slice_bytes = _FIRST_SLICE_BYTES
-            advised += slice_bytes
-        slices = 0
-        while self._offset < self.span.stop:
-            if self._offset >= advised:
-                advised = self._offset + _READ_AHEAD_BYTES
-                os.posix_fadvise(descriptor, self._offset, 2 * _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
-            count = min(slice_bytes, self._released() - self._offset)
+            max_slice_bytes = _FIRST_SLICE_BYTES
+            next_read_ahead_offset += _FIRST_SLICE_BYTES
+
+        sent_slices = 0
+        while not self._is_complete:
+            # Request twice the distance, so that one half is still ahead of us when we make the next request.
+            if self._offset >= next_read_ahead_offset:
+                os.posix_fadvise(fd, self._offset, 2 * _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+                next_read_ahead_offset = self._offset + _READ_AHEAD_BYTES
+
+            slice_bytes = min(max_slice_bytes, self._wait_for_sendable_bytes())
+            self._wait_for_disk(fd, slice_bytes)
             try:
-                sent = self._send_slice(descriptor, client, count)
-            except BlockingIOError:
+                sent_bytes = _sendfile(client, fd, self._offset, slice_bytes)
+            except BlockingIOError:  # the socket's buffer is full
                 wait_writable(client)
                 continue
-            if sent is None:
-                return False
-            self.sent += sent
-            slices += 1
-            if self._offset < self.span.stop:
-                if sent < count:
-                    wait_writable(client)
-                self.scheduler.wait(slices)
-                lone = self.scheduler.bodies == 1 and _is_cached(descriptor, self._offset + _LONE_SLICE_BYTES - 1)
-                slice_bytes = _LONE_SLICE_BYTES if lone else SLICE_BYTES
-        return True
+            self.sent += sent_bytes
+            sent_slices += 1
+            if self._is_complete:
+                return
 
-    def _send_slice(self, descriptor: int, client: socket, count: int) -> int | None:
-        """Send up to `count` bytes, and return how many; None without sendfile(2). Raises `BlockingIOError`."""
-        if _is_cached(descriptor, self._offset + count - 1) is False:
-            with self.scheduler.disk_readers:
-                gevent.get_hub().threadpool.apply(_load, (descriptor, self._offset, count))
-        try:
-            sent = os.sendfile(client.fileno(), descriptor, self._offset, count)
-        except OSError as error:
-            if error.errno in _NO_SENDFILE:
-                return None
-            if error.errno == errno.EIO:
-                raise self._report_read_error(str(error)) from error
-            raise
-        if sent == 0:
-            raise self._report_read_error("the file is shorter")
-        return sent
+            # Wait until the socket has room again if it took only a part of the slice, and then for this body's turn.
+            if sent_bytes < slice_bytes:
+                wait_writable(client)
+            self.scheduler.wait(sent_slices)
+            max_slice_bytes = self._next_slice_limit(fd)
 
-    def _send_read(self, client: socket) -> None:
-        while self._offset < self.span.stop:
-            count = min(SLICE_BYTES, self._released() - self._offset)
+    def _wait_for_disk(self, fd: int, slice_bytes: int) -> None:
+        """Let a thread load the next slice if it is not cached. sendfile(2) would block the whole hub to read it."""
+        last_byte = self._offset + slice_bytes - 1
+        if _probe_page_cache(fd, last_byte) is _PageCache.MISS:
+            with self.scheduler.disk_readers:  # a semaphore, so that bodies don't take all of the pool's threads
+                gevent.get_hub().threadpool.apply(_load_into_page_cache, (fd, self._offset, slice_bytes))
+
+    def _next_slice_limit(self, fd: int) -> int:
+        """Return the maximum size of the next slice: large only if its bytes are cached and no other body runs."""
+        is_only_body = self.scheduler.bodies == 1
+        last_byte = self._offset + _LARGE_SLICE_BYTES - 1
+        if is_only_body and _probe_page_cache(fd, last_byte) is _PageCache.HIT:
+            return _LARGE_SLICE_BYTES
+        return SLICE_BYTES
+
+    def _send_by_copying(self, client: socket) -> None:
+        """Read the rest of the span into memory and send it, slice by slice. Raises `_ReadError`."""
+        while not self._is_complete:
+            slice_bytes = min(SLICE_BYTES, self._wait_for_sendable_bytes())
             try:
-                chunk = self.blob.pread(count, self._offset)
+                chunk = self.blob.pread(slice_bytes, self._offset)
             except StoreError as error:
-                raise self._report_read_error(str(error)) from error
+                raise _ReadError(str(error)) from error
             if not chunk:
-                raise self._report_read_error("the blob is shorter than expected")
+                raise _ReadError("the blob is shorter than expected")
+
             client.sendall(chunk)
             self.sent += len(chunk)
-            if self._offset < self.span.stop:
-                wait_writable(client)
+            if not self._is_complete:
+                wait_writable(client)  # this lets other requests run, even if the socket has room
+
+    def _wait_for_sendable_bytes(self) -> int:
+        """Wait until the verification allows further bytes to be sent, and return how many. Raises `Interrupted`."""
+        remaining_bytes = self.span.stop - self._offset
+        verification = self.verification
+        if verification is None:
+            return remaining_bytes
+
+        digest = verification.digest
+        while verification.verdict is None:
+            sendable_end = _sendable_end_before_verdict(self.span, verification)
+            if sendable_end > self._offset:
+                return sendable_end - self._offset
+            if not verification.wait_for_progress(_DISK_TIMEOUT_S):
+                raise Interrupted(f"the verification of {digest} hangs after {verification.hashed_bytes} bytes")
+
+        if verification.verdict is not Verdict.RIGHT:
+            raise Interrupted(f"{digest} can't be trusted, {self.sent} bytes were sent: {verification.reason}")
+        return remaining_bytes
 
 
-def _is_cached(descriptor: int, offset: int) -> bool | None:
-    """Return whether this byte can be read without waiting for the disk. False beyond the end, None if unknown."""
+def _sendable_end_before_verdict(span: Span, verification: Verification) -> int:
+    """Return the offset in the blob up to which the span may be sent while the verification is running.
+
+    Only the whole blob has a digest, so none of these bytes is known to be right. What protects the client is that we
+    hold back the span's tail. But if we sent all the rest at once, a long pause would follow, which a peer would take
+    for a stall. So the span advances in proportion to the hash.
+
+    For example, when 100 MiB of a 500 MiB blob are hashed, we may send 100 MiB of the whole blob, or the first 2 MiB of
+    any span of 10 MiB. A span of at most `TAIL_BYTES` is all tail, so none of it is sent before the verdict.
+    """
+    proportional_bytes = span.length * verification.hashed_bytes // verification.blob.size
+    tail_start = span.stop - TAIL_BYTES
+    return min(span.start + proportional_bytes, tail_start)
+
+
+def _sendfile(client: socket, fd: int, offset: int, max_bytes: int) -> int:
+    """Send as many of these bytes as the socket takes, and return their number.
+
+    Raises `BlockingIOError` if it takes none, and also `_SendfileUnsupported` and `_ReadError`.
+    """
     try:
-        return os.preadv(descriptor, [bytearray(1)], offset, os.RWF_NOWAIT) == 1
+        sent_bytes = os.sendfile(client.fileno(), fd, offset, max_bytes)
+    except OSError as error:
+        if error.errno in _SENDFILE_UNSUPPORTED_ERRNOS:
+            raise _SendfileUnsupported from error
+        if error.errno == errno.EIO:
+            raise _ReadError(str(error)) from error
+        raise
+
+    if sent_bytes == 0:
+        raise _ReadError("the file is shorter")
+    return sent_bytes
+
+
+def _probe_page_cache(fd: int, offset: int) -> _PageCache:
+    """Try to read one byte, with a flag that makes the call fail instead of waiting for the disk."""
+    try:
+        read_bytes = os.preadv(fd, [bytearray(1)], offset, os.RWF_NOWAIT)
     except BlockingIOError:
-        return False
+        return _PageCache.MISS
     except (OSError, AttributeError):  # a Python that was built for an old C library, such as conda's, lacks the flag
-        return None
+        return _PageCache.UNKNOWN
+    return _PageCache.HIT if read_bytes == 1 else _PageCache.MISS
 
 
-def _load(descriptor: int, offset: int, count: int) -> None:
-    """Wait until these bytes are in the page cache. This runs in a native thread, so that the hub does not wait."""
-    with suppress(OSError), open(os.devnull, "wb", buffering=0) as nowhere:  # noqa: PTH123 - a constant path
-        os.sendfile(nowhere.fileno(), descriptor, offset, count)  # the hub's own call will report an error
+def _load_into_page_cache(fd: int, offset: int, count: int) -> None:
+    """Make the kernel read these bytes, by sending them to /dev/null. This blocks, so run it in a native thread."""
+    # Ignore errors: if the bytes really can't be read, the sendfile(2) to the client fails too, and reports it.
+    with suppress(OSError), open(os.devnull, "wb", buffering=0) as devnull:  # noqa: PTH123 - a constant path
+        os.sendfile(devnull.fileno(), fd, offset, count)

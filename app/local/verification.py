@@ -1,290 +1,198 @@
-"""Verifies the content on this node's disk, so that a file that is found damaged is not served.
+"""Knows which blobs of the store are trusted, verifies the others, and acts on the verdicts.
 
-containerd refuses wrong bytes, but then its pull fails without a request to the next host in hosts.toml. So damaged
-content must look as if it were absent. Content counts as right if this process has hashed it, or has seen containerd
-commit it, because containerd hashes what it commits. This is valid until the file changes, or a peer gets wrong bytes.
-Everything else is hashed when it is first served, or by the background verification. File times are not used for this:
-if the clock was wrong, old content could seem to be newer than this process.
+    untrusted ──┬── verdict RIGHT ──────────────► trusted
+                └── verdict WRONG, UNREADABLE ──► quarantined
 
-Native threads read and hash: SHA-256 releases the interpreter's lock, and a slow disk blocks a thread, not the hub.
+**Trust.** The store keeps it in memory, in `inventory.verified`, so each start of the mirror begins without any.
+Besides our verdicts, `app/content` adds the manifests and larger blobs whose download it has watched, since containerd
+hashes what it downloads. A file that merely looks newer than this process earns no trust: the clock may have been off.
+
+Trust applies to one state of the file, so it ends when the file is written to or replaced. A fault of the disk leaves
+the state as it is, and shows only in a read error or in a peer's report (`rehash.py`).
+
+**Quarantine** also applies to one state, so a blob is served again once containerd has downloaded it anew. We don't
+cause that download: the store's log line asks the operator for it. After a read error, which may be temporary, the
+quarantine also expires by itself, and the blob is then untrusted. The same goes for any blob without a file.
 """
 
-import hashlib
 import os
-import time
-from collections import deque
-from collections.abc import Callable
-from contextlib import closing, suppress
-from dataclasses import dataclass, field
-from enum import Enum
-from typing import Any
+from dataclasses import dataclass
+from typing import NamedTuple
 
 import gevent
 import structlog
-from gevent.event import Event
-from gevent.lock import BoundedSemaphore
 from gevent.pool import Group
 
 from app.background import BackgroundTask
 from app.content.store import ContentStore
 from app.content.values import Blob, NotFound, StoreError
+from app.local.hashing import BlobHasher, Verdict, Verification
 from app.oci.key import Digest
-from app.peers.messages import BadMessage
 from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
 
-#: Number of bytes that a thread hashes at a time. That takes about 4 ms; switching threads adds a fiftieth.
-STEP_BYTES = 8 * 1024 * 1024
-_READ_BYTES = 1024 * 1024
-#: If a step and its wait for a thread take longer than this, the next step has only `_READ_BYTES`. So if many clients
-#: request content from a slow disk, each of them gets some bytes soon. Other mirrors give up after 2 s without bytes.
-_MAX_STEP_S = 0.1
-#: Maximum number of threads for hashing. The hub's pool has ten, and the calls to containerd need the others.
-_THREADS = 2
-#: Time limit for ending the running verifications. A step takes longer only on a disk that hangs.
-_HASH_STOP_TIMEOUT_S = 5.0
-#: The rate of verifications that no client waits for. It takes 1 % of a core and a fifth of what a small cloud disk can
-#: read. 50 GB take 33 minutes.
-_IDLE_BYTES_PER_S = 25_000_000
-#: Time between two background verifications. One that finds nothing to hash costs an open(2) and an fstat(2) for each
-#: blob.
-_SCRUB_INTERVAL_S = 600.0
-_FIRST_SCRUB_DELAY_S = 5.0
-#: Peers can have a blob hashed again, but only once in this time: many nodes may get wrong bytes at once.
-_BLOB_REHASH_INTERVAL_S = 60.0
-#: One peer can do so this often. A failed pull may end with a report for each of its running downloads.
-_REHASHES_PER_PEER = 8
-_PEER_REHASHES_TTL_S = 600.0  # then the peer's count begins again
-#: Maximum number of rehashes to remember. The oldest are forgotten first.
-_MAX_REHASHES = 1024
+#: The rate at which the background verification hashes. It takes 1 % of a core and a fifth of what a small cloud disk
+#: can read. 50 GB take 33 minutes.
+_BACKGROUND_BYTES_PER_S = 25_000_000
+#: Pause between two rounds of the background verification. A round that finds nothing to hash costs an open(2) and an
+#: fstat(2) for each blob.
+_ROUND_INTERVAL_S = 600.0
+_FIRST_ROUND_DELAY_S = 5.0
+#: How long `stop` waits for the verifications. Each ends after its current step, which is short unless the disk hangs.
+_STOP_TIMEOUT_S = 5.0
 
 
-class Verdict(Enum):
-    RIGHT = "right"
-    WRONG = "wrong"
-    UNREADABLE = "unreadable"
-    UNKNOWN = "unknown"  # the verification was ended early, or containerd did not return the bytes
+class RoundProgress(NamedTuple):
+    """How far the current or last round of the background verification has come."""
 
-
-@dataclass(eq=False)
-class Verification:
-    """Verifies one blob, for all clients that wait for the result. Closes the blob at the end."""
-
-    digest: Digest
-    blob: Blob
-    hashed: int = 0  # the number of bytes that have been hashed
-    verdict: Verdict | None = None  # None while the verification runs
-    reason: str = ""  # explains every verdict but `RIGHT`
-    hurried: Event = field(default_factory=Event)  # set when a client waits: until then, the rate is limited
-    _progress: Event = field(default_factory=Event)
-
-    def wait_beyond(self, hashed: int, timeout_s: float) -> bool:
-        """Wait until more than `hashed` bytes are hashed, or there is a verdict. Return False after `timeout_s`."""
-        deadline = time.monotonic() + timeout_s
-        while self.verdict is None and self.hashed <= hashed:
-            if not self._progress.wait(deadline - time.monotonic()):
-                return False
-        return True
-
-    def wait(self, timeout_s: float) -> Verdict | None:
-        """Return the verdict, or None after `timeout_s`."""
-        self.wait_beyond(self.blob.size, timeout_s)
-        return self.verdict
-
-    def advance(self, count: int) -> None:
-        self.hashed += count
-        self._notify()
-
-    def settle(self, verdict: Verdict) -> None:
-        self.blob.close()
-        self.verdict = verdict
-        self._notify()
-
-    def _notify(self) -> None:
-        progress, self._progress = self._progress, Event()
-        progress.set()
+    done_blobs: int  # hashed or skipped
+    total_blobs: int
 
 
 @dataclass(eq=False)
 class Verifier:
-    """Knows which blobs of the store are right, and hashes the others."""
+    """Runs the verifications of this node's blobs, each in a greenlet of its own."""
 
     store: ContentStore
     metrics: Metrics
-    idle_bytes_per_s: int = _IDLE_BYTES_PER_S
-    clock: Callable[[], float] = time.monotonic
+    background_bytes_per_s: int = _BACKGROUND_BYTES_PER_S
 
     def __post_init__(self) -> None:
+        self._hasher = BlobHasher(throttled_bytes_per_s=self.background_bytes_per_s)
         self._running: dict[Digest, Verification] = {}
-        self._rehashes: deque[tuple[float, Digest, str]] = deque(maxlen=_MAX_REHASHES)  # when, what, for which peer
-        self._threads = BoundedSemaphore(_THREADS)
         self._greenlets = Group()
-        self._background = BackgroundTask("verifier", self.verify_all, retry_s=_SCRUB_INTERVAL_S)
-        self._stopped = False
-        #: How many blobs the last background verification has done, and how many there are.
-        self.progress = (0, 0)
-        self.metrics.unverified_blobs.set_function(lambda: self.progress[1] - self.progress[0])
+
+        self._background = BackgroundTask("verifier", self.run_background_round, retry_s=_ROUND_INTERVAL_S)
+        self.progress = RoundProgress(0, 0)
+        self.metrics.unverified_blobs.set_function(lambda: self.progress.total_blobs - self.progress.done_blobs)
 
     def start(self) -> None:
-        """Verify all content in the background, again and again."""
-        self._background.start(_FIRST_SCRUB_DELAY_S)
+        """Start the background verification. The other methods work without it."""
+        self._background.start(after_s=_FIRST_ROUND_DELAY_S)
 
     def stop(self) -> None:
-        """End all verifications. Idempotent."""
-        self._stopped = True
+        """End all verifications. May be called twice."""
+        self._hasher.stop()
         self._background.stop()
-        for verification in self._running.values():
-            verification.hurried.set()
-        self._greenlets.join(timeout=_HASH_STOP_TIMEOUT_S)
 
-    def is_right(self, digest: Digest, state: tuple[int, ...] | None) -> bool:
-        """Return whether the bytes of a blob with this `Blob.state` are known to be right."""
+        # A throttled verification may be in a pause. Wake it, so that it notices the stop.
+        for verification in self._running.values():
+            verification.unthrottle()
+        self._greenlets.join(timeout=_STOP_TIMEOUT_S)
+
+    # -- trust and quarantine --
+
+    def is_trusted(self, digest: Digest, state: tuple[int, ...] | None) -> bool:
+        """Return whether the blob is known to be right in this state. A missing blob has the state None."""
         return state is not None and self.store.inventory.verified.get(digest) == state
 
-    def verify(self, digest: Digest, blob: Blob, *, hurry: bool = True) -> Verification:
-        """Return the running verification, or start one; `hurry` if a client waits. Raises `StoreError`."""
-        verification = self._running.get(digest)
-        if verification is None or verification.blob.state != blob.state:
-            verification = Verification(
-                digest, self.store.open(digest)
-            )  # open it again: the caller may close `blob` early
-            if verification.blob.state != blob.state:
-                verification.settle(Verdict.UNKNOWN)
-                raise NotFound(f"{digest} was replaced just now")
-            self._running[digest] = verification
-            self._greenlets.spawn(self._run, verification)
-        if hurry:
-            verification.hurried.set()
-        return verification
-
-    def answer(self, what: str, body: bytes, sender: str) -> bytes:
-        """Respond to the message of a peer's `Rejections`. Raises `BadMessage`."""
-        digest = Digest.parse_or_none(body.decode("latin-1"))
-        if what != "rehash" or digest is None:
-            raise BadMessage(f"expected `rehash` with a digest, but got {what!r:.50} with {body!r:.100}")
-        self.rehash(digest, sender)
-        return b""
-
-    def rehash(self, digest: Digest, peer: str) -> None:
-        """Stop trusting a blob, and hash it again, because the peer at this address got wrong bytes for it.
-
-        Does nothing if the blob is not trusted anyway, or if the blob or the peer has reached its limit.
-        """
-        now = self.clock()
-        is_recent = any(each == digest and now - at < _BLOB_REHASH_INTERVAL_S for at, each, _ in self._rehashes)
-        caused = sum(each == peer and now - at < _PEER_REHASHES_TTL_S for at, _, each in self._rehashes)
-        if is_recent or caused >= _REHASHES_PER_PEER or self.store.inventory.verified.pop(digest, None) is None:
-            return
-        self._rehashes.append((now, digest, peer))
-        log.warning("a peer got wrong bytes for a blob, verifying it again", digest=str(digest), peer=peer)
-        with suppress(StoreError), closing(self.store.open(digest)) as blob:
-            self.verify(digest, blob)
+    def revoke_trust(self, digest: Digest) -> bool:
+        """Stop trusting the blob. Return False if there was no trust to revoke."""
+        trusted_state = self.store.inventory.verified.pop(digest, None)
+        return trusted_state is not None
 
     def record_read_error(self, digest: Digest, state: tuple[int, ...], reason: str) -> None:
-        """Handle a read error: the blob is not served for some time, and then verified again."""
+        """Count the error, and put the blob into a quarantine that expires, since the disk may recover."""
         self.metrics.read_errors.inc()
         self.store.quarantine(digest, state, reason, passing=True)
 
-    def verify_all(self) -> float:
-        """Hash everything that is not known to be right. Returns the seconds until the next time.
+    # -- one verification --
 
-        The newest content comes first: in a rollout, other nodes request what this one pulled last.
+    def verify(self, digest: Digest, blob: Blob) -> Verification:
+        """Like `verify_throttled`, but the verification runs at full speed from now on, whoever has started it."""
+        verification = self.verify_throttled(digest, blob)
+        verification.unthrottle()
+        return verification
+
+    def verify_throttled(self, digest: Digest, blob: Blob) -> Verification:
+        """Return the blob's running verification, or start one at the background rate.
+
+        Does not wait for the verdict. Raises `StoreError` if the blob can't be opened again, or has been replaced.
         """
-        contents = self.store.contents
-        digests = sorted(contents, key=lambda each: contents[each].committed_at or 0.0, reverse=True)
-        self.progress = 0, len(digests)
-        for done, digest in enumerate(digests, 1):
-            self._verify_idly(digest)
-            self.progress = done, len(digests)
-            gevent.sleep(0)
-        return _SCRUB_INTERVAL_S
+        running = self._running.get(digest)
+        if running is not None and running.blob.state == blob.state:
+            return running
 
-    def _verify_idly(self, digest: Digest) -> None:
+        # The verification opens the blob for itself, because the caller may close `blob` before the verdict.
+        own_blob = self.store.open(digest)
+        if own_blob.state != blob.state:  # the verdict would say nothing about the caller's file
+            own_blob.close()
+            raise NotFound(f"{digest} was replaced just now")
+
+        verification = Verification(digest, own_blob)
+        self._running[digest] = verification
+        self._greenlets.spawn(self._run_verification, verification)
+        return verification
+
+    def _run_verification(self, verification: Verification) -> None:
+        digest = verification.digest
+        verdict = Verdict.UNKNOWN
+        try:
+            verdict, verification.reason = self._hasher.hash_blob(verification)
+            self._record_verdict(verification, verdict)
+        except Exception:  # a greenlet has no caller that could handle the error
+            log.exception("verification of a blob failed", digest=str(digest))
+        finally:
+            # If the file was replaced meanwhile, the entry may belong to the verification of the new file.
+            if self._running.get(digest) is verification:
+                del self._running[digest]
+            # Wake the waiting requests last, so that the store already agrees with the verdict that they see.
+            verification.finish(verdict)
+
+    def _record_verdict(self, verification: Verification, verdict: Verdict) -> None:
+        """Update the metrics, and trust or quarantine the blob."""
+        digest = verification.digest
+        state = verification.blob.state
+        self.metrics.verified_bytes.labels("local").inc(verification.hashed_bytes)
+
+        match verdict:
+            case Verdict.RIGHT:
+                self.store.mark_verified(digest, state)
+            case Verdict.WRONG:
+                self.metrics.verification_failures.labels("local").inc()
+                self.store.quarantine(digest, state, verification.reason)
+            case Verdict.UNREADABLE:
+                self.record_read_error(digest, state, verification.reason)
+            case Verdict.UNKNOWN:  # the blob stays untrusted, so the next request tries again
+                log.info("blob not verified", digest=str(digest), reason=verification.reason)
+
+    # -- the background verification --
+
+    def run_background_round(self) -> float:
+        """Verify all untrusted blobs that have a file, one after another. Return the seconds until the next round."""
+        # The newest blobs come first: in a rollout, other nodes request what this one has pulled last.
+        contents = self.store.contents
+        newest_first = sorted(contents, key=lambda digest: contents[digest].committed_at or 0.0, reverse=True)
+
+        self.progress = RoundProgress(0, len(newest_first))
+        for done_blobs, digest in enumerate(newest_first, 1):
+            self._verify_in_background(digest)
+            self.progress = RoundProgress(done_blobs, len(newest_first))
+            gevent.sleep(0)  # let other greenlets run, even if no blob needs hashing
+        return _ROUND_INTERVAL_S
+
+    def _verify_in_background(self, digest: Digest) -> None:
+        """Verify the blob if it is untrusted and has a file, and wait for the verdict however long that takes."""
         try:
             blob = self.store.open(digest)
         except StoreError:
-            return  # deleted, or not readable now
+            return  # it was deleted, or the next round will try again
+
         try:
-            descriptor = blob.fileno()
-            # Without access to the file, containerd would have to send the whole content.
-            if descriptor is None or self.is_right(digest, blob.state):
+            fd = blob.fileno()
+            if fd is None:  # containerd would have to send us its whole store
                 return
-            verification = self.verify(digest, blob, hurry=False)
-            while verification.wait(60.0) is None:
-                pass
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # leave the page cache to others
+            if self.is_trusted(digest, blob.state):
+                return
+
+            verification = self.verify_throttled(digest, blob)
+            while verification.verdict is None:
+                verification.wait_for_verdict(timeout_s=60.0)
+
+            # Hashing has put the file into the page cache, where usually nobody needs it. Leave the room to others.
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         except (StoreError, OSError) as error:
             log.debug("blob not verified", digest=str(digest), reason=str(error))
         finally:
             blob.close()
-
-    def _run(self, verification: Verification) -> None:
-        """Run a verification. The store gets the verdict before the waiting clients, so that all see the same state."""
-        verdict = Verdict.UNKNOWN
-        try:
-            verdict, verification.reason = self._hash(verification)
-            self.metrics.verified_bytes.labels("local").inc(verification.hashed)
-            match verdict:
-                case Verdict.RIGHT:
-                    self.store.mark_verified(verification.digest, verification.blob.state)
-                case Verdict.WRONG:
-                    self.metrics.verification_failures.labels("local").inc()
-                    self.store.quarantine(verification.digest, verification.blob.state, verification.reason)
-                case Verdict.UNREADABLE:
-                    self.record_read_error(verification.digest, verification.blob.state, verification.reason)
-                case Verdict.UNKNOWN:
-                    log.info("blob not verified", digest=str(verification.digest), reason=verification.reason)
-        except Exception:  # a greenlet has no caller that could handle the error
-            log.exception("verification of a blob failed", digest=str(verification.digest))
-        finally:
-            if self._running.get(verification.digest) is verification:
-                del self._running[verification.digest]
-            verification.settle(verdict)
-
-    def _hash(self, verification: Verification) -> tuple[Verdict, str]:
-        """Return the verdict and the reason for it."""
-        state = hashlib.new(verification.digest.algorithm)
-        size = verification.blob.size
-        step = _READ_BYTES
-        while verification.hashed < size:
-            began = time.monotonic()
-            if self._stopped:
-                return Verdict.UNKNOWN, "ended early"
-            try:
-                count = self._hash_step(state, verification.blob, verification.hashed, step)
-            except StoreError as error:
-                return Verdict.UNKNOWN, str(error)
-            except OSError as error:
-                return Verdict.UNREADABLE, f"can't be read after byte {verification.hashed}: {error.strerror}"
-            if not count:
-                return Verdict.UNREADABLE, f"ends at byte {verification.hashed} of {size}"
-            step = STEP_BYTES if time.monotonic() - began < _MAX_STEP_S else _READ_BYTES
-            verification.advance(count)
-            verification.hurried.wait(count / self.idle_bytes_per_s)
-        if state.hexdigest() == verification.digest.hex:
-            return Verdict.RIGHT, ""
-        return Verdict.WRONG, f"its bytes have {verification.digest.algorithm}:{state.hexdigest()}"
-
-    def _hash_step(self, state: Any, blob: Blob, offset: int, maximum: int) -> int:
-        """Hash the next bytes in a thread, and return their number; 0 at the end. Raises `StoreError` and `OSError`."""
-        pool = gevent.get_hub().threadpool
-        descriptor = blob.fileno()
-        if descriptor is None:  # containerd sends the content, and only gevent's thread can call containerd
-            chunk = blob.pread(maximum, offset)
-            with self._threads:
-                pool.apply(state.update, (chunk,))
-            return len(chunk)
-        with self._threads:
-            count: int = pool.apply(_hash_file, (state, descriptor, offset, min(maximum, blob.size - offset)))
-        return count
-
-
-def _hash_file(state: Any, descriptor: int, offset: int, count: int) -> int:
-    """Hash a part of a file. This runs in a native thread, so it must not use gevent."""
-    view = memoryview(bytearray(min(_READ_BYTES, count)))
-    done = 0
-    while done < count and (got := os.preadv(descriptor, [view[: count - done]], offset + done)):
-        state.update(view[:got])
-        done += got
-    return done

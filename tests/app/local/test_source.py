@@ -11,8 +11,9 @@ from structlog.testing import capture_logs
 
 from app.content.values import Blob, Descriptor, Image, StoreUnavailable
 from app.local.body import TAIL_BYTES, LocalBody
+from app.local.hashing import STEP_BYTES, Verdict, Verification
 from app.local.source import LocalSource
-from app.local.verification import STEP_BYTES, Verdict, Verification, Verifier
+from app.local.verification import Verifier
 from app.oci.key import Digest, Key
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.source import VERIFIED_BYTES, Interrupted, Kind, Query, SourceGone, Span
@@ -248,7 +249,7 @@ def test_damaged_large_content_can_not_be_opened() -> None:
     store, metrics = FakeStore(), Metrics()
     digest = store.put_blob(bytes(VERIFIED_BYTES + 1))
     store.damage(digest, bytes(VERIFIED_BYTES) + b"x")
-    source = source_of(store, metrics, head_start_s=60.0)
+    source = source_of(store, metrics, large_blob_timeout_s=60.0)
     content = source.find(query(Kind.BLOB, str(digest)))
     assert content is not None
     with pytest.raises(SourceGone, match="can't be trusted"):
@@ -273,7 +274,7 @@ def test_damaged_content_with_a_slow_check_ends_early() -> None:
     store = FakeStore()
     digest = store.put_blob(bytes(VERIFIED_BYTES + 1))
     store.damage(digest, bytes(VERIFIED_BYTES) + b"x")
-    source = source_of(store, head_start_s=0.0)
+    source = source_of(store, large_blob_timeout_s=0.0)
     content = source.find(query(Kind.BLOB, str(digest)))
     assert content is not None
     body = content.open(Span(0, VERIFIED_BYTES + 1))
@@ -357,13 +358,13 @@ def test_a_body_is_never_ahead_of_its_check(span: Span) -> None:
     verification, blob = Verification(DIGEST, MemoryBlob(CONTENT)), RecordedBlob(CONTENT)
     sending = gevent.spawn(receive, LocalBody(blob, span, FairScheduler(), verification, pytest.fail))
     for share in (3, 2, 1):
-        verification.advance(len(CONTENT) // share - verification.hashed)
+        verification.record_step(len(CONTENT) // share - verification.hashed_bytes)
         most = min(span.length // share, span.length - TAIL_BYTES)
         with gevent.Timeout(10):
             while blob.read - span.start < most - 1:
                 gevent.sleep(0.001)
         assert blob.read - span.start <= most
-    verification.settle(Verdict.RIGHT)
+    verification.finish(Verdict.RIGHT)
     assert sending.get() == (CONTENT[span.start : span.stop], None)
 
 

@@ -12,8 +12,10 @@ from structlog.testing import capture_logs
 
 from app.content.blob import BlobFiles, FileBlob
 from app.content.values import Blob, ContentInfo, NotFound, StoreUnavailable
-from app.local import verification
-from app.local.verification import STEP_BYTES, Verdict, Verifier, _hash_file
+from app.local import hashing
+from app.local.hashing import STEP_BYTES, Verdict, _hash_file_range
+from app.local.rehash import RehashHandler
+from app.local.verification import Verifier
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
@@ -29,19 +31,20 @@ FAST = 1 << 40
 class Bench:
     """A store and its verifier."""
 
-    def __init__(self, store: FakeStore | None = None, idle_bytes_per_s: int = FAST) -> None:
+    def __init__(self, store: FakeStore | None = None, background_bytes_per_s: int = FAST) -> None:
         self.store = store or FakeStore()
         self.metrics = Metrics()
         self.clock = FakeClock()
-        self.verifier = Verifier(self.store, self.metrics, idle_bytes_per_s, self.clock)
+        self.verifier = Verifier(self.store, self.metrics, background_bytes_per_s)
+        self.rehash_handler = RehashHandler(self.store, self.verifier, self.clock)
 
-    def is_right(self, digest: Digest) -> bool:
+    def is_trusted(self, digest: Digest) -> bool:
         with closing(self.store.open(digest)) as blob:
-            return self.verifier.is_right(digest, blob.state)
+            return self.verifier.is_trusted(digest, blob.state)
 
     def verdict(self, digest: Digest) -> Verdict | None:
         with closing(self.store.open(digest)) as blob:
-            return self.verifier.verify(digest, blob).wait(TIMEOUT_S)
+            return self.verifier.verify(digest, blob).wait_for_verdict(TIMEOUT_S)
 
     def count(self, name: str, **labels: str) -> float:
         return self.metrics.registry.get_sample_value(name, labels) or 0.0
@@ -59,9 +62,9 @@ def bench(request: pytest.FixtureRequest) -> Iterator[Bench]:
 def test_right_bytes(bench: Bench, algorithm: str) -> None:
     """Content with the right hash counts as verified from then on, for each digest algorithm."""
     digest = bench.store.put_blob(CONTENT, algorithm=algorithm)
-    assert not bench.is_right(digest)
+    assert not bench.is_trusted(digest)
     assert bench.verdict(digest) is Verdict.RIGHT
-    assert bench.is_right(digest)
+    assert bench.is_trusted(digest)
     assert bench.count("rykte_verified_bytes_total", source="local") == len(CONTENT)
 
 
@@ -75,8 +78,8 @@ def test_rehash_finds_damage(bench: Bench) -> None:
     digest = bench.store.put_blob(CONTENT)
     bench.store.damage(digest, CONTENT[::-1])
     bench.store.mark_verified(digest, bench.store.reader.state(digest) or ())
-    bench.verifier.rehash(digest, "10.0.0.2")
-    assert not bench.is_right(digest)
+    bench.rehash_handler.rehash(digest, "10.0.0.2")
+    assert not bench.is_trusted(digest)
     wait(lambda: bench.store.quarantined() == 1)
 
 
@@ -86,10 +89,10 @@ def test_rehashes_are_limited(bench: Bench) -> None:
 
     def is_rehashed(digest: Digest, peer: str) -> bool:
         assert bench.verdict(digest) is Verdict.RIGHT
-        bench.verifier.rehash(digest, peer)
-        return not bench.is_right(digest)
+        bench.rehash_handler.rehash(digest, peer)
+        return not bench.is_trusted(digest)
 
-    bench.verifier.rehash(Digest.of(b"not here"), "a")
+    bench.rehash_handler.rehash(Digest.of(b"not here"), "a")
     assert [is_rehashed(digest, "a") for digest in digests] == [True] * 8 + [False] * 2
     assert [is_rehashed(digest, "b") for digest in (digests[0], digests[9])] == [False, True]
     bench.clock.now += 61
@@ -119,9 +122,9 @@ def test_clients_share_a_running_check(bench: Bench) -> None:
     digest = bench.store.put_blob(CONTENT)
     with closing(bench.store.open(digest)) as blob:
         verifications = [bench.verifier.verify(digest, blob) for _ in range(5)]
-        verifications.append(bench.verifier.verify(digest, blob, hurry=False))
+        verifications.append(bench.verifier.verify_throttled(digest, blob))
     assert len(set(map(id, verifications))) == 1
-    assert {verification.wait(TIMEOUT_S) for verification in verifications} == {Verdict.RIGHT}
+    assert {verification.wait_for_verdict(TIMEOUT_S) for verification in verifications} == {Verdict.RIGHT}
     assert bench.count("rykte_verified_bytes_total", source="local") == len(CONTENT)
 
 
@@ -129,21 +132,21 @@ def test_a_background_check_needs_no_client(bench: Bench) -> None:
     """A slow verification in the background runs to its end, even if nobody waits for it."""
     digest = bench.store.put_blob(bytes(STEP_BYTES + 1))
     with closing(bench.store.open(digest)) as blob:
-        verification = bench.verifier.verify(digest, blob, hurry=False)
-    assert verification.wait(TIMEOUT_S) is Verdict.RIGHT
-    assert bench.is_right(digest)
+        verification = bench.verifier.verify_throttled(digest, blob)
+    assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.RIGHT
+    assert bench.is_trusted(digest)
 
 
 def test_a_client_speeds_up_a_background_check() -> None:
     """If a client requests content that is being verified slowly, the verification continues at full speed."""
-    bench = Bench(idle_bytes_per_s=1)
+    bench = Bench(background_bytes_per_s=1)
     digest = bench.store.put_blob(bytes(3 * STEP_BYTES))
     with closing(bench.store.open(digest)) as blob:
-        slow = bench.verifier.verify(digest, blob, hurry=False)
-        assert slow.wait_beyond(0, TIMEOUT_S)
+        slow = bench.verifier.verify_throttled(digest, blob)
+        assert slow.wait_for_progress(TIMEOUT_S)
         verification = bench.verifier.verify(digest, blob)
         assert verification is slow
-        assert verification.wait(TIMEOUT_S) is Verdict.RIGHT
+        assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.RIGHT
     bench.verifier.stop()
 
 
@@ -154,10 +157,10 @@ def test_slow_disk(monkeypatch: pytest.MonkeyPatch, long_s: float, steps: list[i
 
     def hash_file(state: Any, descriptor: int, offset: int, count: int) -> int:
         counts.append(count >> 20)
-        return _hash_file(state, descriptor, offset, count)
+        return _hash_file_range(state, descriptor, offset, count)
 
-    monkeypatch.setattr(verification, "_hash_file", hash_file)
-    monkeypatch.setattr(verification, "_MAX_STEP_S", long_s)
+    monkeypatch.setattr(hashing, "_hash_file_range", hash_file)
+    monkeypatch.setattr(hashing, "_SLOW_STEP_S", long_s)
     bench = Bench(FakeStore(has_files=True))
     assert bench.verdict(bench.store.put_blob(bytes(11 << 20))) is Verdict.RIGHT
     assert counts == steps
@@ -166,11 +169,11 @@ def test_slow_disk(monkeypatch: pytest.MonkeyPatch, long_s: float, steps: list[i
 
 def test_stop_ends_running_checks() -> None:
     """`stop` ends all verifications, also those that pause at the moment."""
-    bench = Bench(idle_bytes_per_s=1)
+    bench = Bench(background_bytes_per_s=1)
     digest = bench.store.put_blob(bytes(2 * STEP_BYTES))
     with closing(bench.store.open(digest)) as blob:
-        verification = bench.verifier.verify(digest, blob, hurry=False)
-    assert verification.wait_beyond(0, TIMEOUT_S)
+        verification = bench.verifier.verify_throttled(digest, blob)
+    assert verification.wait_for_progress(TIMEOUT_S)
     bench.verifier.stop()
     assert verification.verdict is Verdict.UNKNOWN
 
@@ -215,7 +218,7 @@ def test_file_becomes_shorter(disk: Bench) -> None:
     with closing(disk.store.open(digest)) as blob:
         verification = disk.verifier.verify(digest, blob)
         os.truncate(path, 10)
-        assert verification.wait(TIMEOUT_S) is Verdict.UNREADABLE
+        assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.UNREADABLE
     assert disk.count("rykte_read_errors_total") == 1
     with pytest.raises(NotFound):
         disk.store.stat(digest)
@@ -243,7 +246,7 @@ def test_a_replaced_file_is_checked_again(disk: Bench) -> None:
     digest = Digest.of(CONTENT)
     assert disk.verdict(digest) is Verdict.RIGHT
     replace_file(path, CONTENT)
-    assert not disk.is_right(digest)
+    assert not disk.is_trusted(digest)
     assert disk.verdict(digest) is Verdict.RIGHT
     replace_file(path, CONTENT[:-1] + b"x")
     assert disk.verdict(digest) is Verdict.WRONG
@@ -272,7 +275,7 @@ def test_content_that_containerd_has_verified(disk: Bench, seen: bool, changed: 
         on_disk(disk).see_commit(digest)
     if changed:
         path.write_bytes(CONTENT)
-    assert disk.is_right(digest) is trusted
+    assert disk.is_trusted(digest) is trusted
 
 
 @pytest.mark.parametrize("committed_at", [0.0, 1.0, 4e9], ids=["unset", "long ago", "in the future"])
@@ -319,7 +322,7 @@ def test_all_content_is_hashed_once(opened: Bench) -> None:
     for content in contents:
         opened.store.put_blob(content)
     for _ in range(2):
-        opened.verifier.verify_all()
+        opened.verifier.run_background_round()
         assert hashed(opened) == sum(map(len, contents))
     assert opened.verifier.progress == (250, 250)
     assert opened.count("rykte_unverified_blobs") == 0
@@ -329,7 +332,7 @@ def test_the_background_check_finds_damage(opened: Bench) -> None:
     """Damaged content that the background verification finds is no longer advertised."""
     good, bad = opened.store.put_blob(b"good"), opened.store.put_blob(b"right")
     opened.store.damage(bad, b"wrong")
-    opened.verifier.verify_all()
+    opened.verifier.run_background_round()
     assert list(opened.store.contents) == [good]
     assert opened.count("rykte_verification_failures_total", source="local") == 1
 
@@ -339,7 +342,7 @@ def test_the_newest_content_is_checked_first(opened: Bench) -> None:
     old = opened.store.put_blob(b"old", committed_at=10.0)
     unknown = opened.store.put_blob(b"unknown")
     new = opened.store.put_blob(b"new", committed_at=20.0)
-    opened.verifier.verify_all()
+    opened.verifier.run_background_round()
     assert list(dict.fromkeys(opened.store.opened)) == [new, old, unknown]
 
 
@@ -347,19 +350,19 @@ def test_content_that_can_not_be_opened_is_checked_later(opened: Bench) -> None:
     """Content that can't be opened is skipped, and tried again in the next round."""
     away, here = opened.store.put_blob(b"away"), opened.store.put_blob(b"here")
     opened.store.away = {away}
-    opened.verifier.verify_all()
+    opened.verifier.run_background_round()
     assert hashed(opened) == 4
     opened.store.away = set()
-    opened.verifier.verify_all()
+    opened.verifier.run_background_round()
     assert hashed(opened) == 8
-    assert opened.is_right(here)
+    assert opened.is_trusted(here)
 
 
 def test_content_without_files_is_not_checked() -> None:
     """Without access to the files, there is no background verification: containerd would have to send all content."""
     bench = Bench(OpenedStore(has_files=False))
     bench.store.put_blob(b"content")
-    bench.verifier.verify_all()
+    bench.verifier.run_background_round()
     assert hashed(bench) == 0
 
 
@@ -369,5 +372,5 @@ def test_stop_ends_the_background_check(opened: Bench) -> None:
     opened.verifier.start()
     opened.verifier.stop()
     opened.verifier.stop()
-    opened.verifier.verify_all()
+    opened.verifier.run_background_round()
     assert hashed(opened) == 0
