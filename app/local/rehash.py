@@ -64,7 +64,7 @@ class RehashHandler:
         if self._was_rehashed_recently(digest, now) or self._has_peer_reached_limit(peer_address, now):
             return
 
-        # An untrusted blob needs no rehash, since the next download verifies it anyway.
+        # An untrusted blob needs no rehash, since it is verified anyway when it is next served.
         was_trusted = self.verifier.revoke_trust(digest)
         if not was_trusted:
             return

@@ -11,8 +11,8 @@ Trust applies to one state of the file, so it ends when the file is written to o
 the state as it is, and shows only in a read error or in a peer's report (`rehash.py`).
 
 **Quarantine** also applies to one state, so a blob is served again once containerd has downloaded it anew. We don't
-cause that download: the store's log line asks the operator for it. After a read error, which may be temporary, the
-quarantine also expires by itself, and the blob is then untrusted. The same goes for any blob without a file.
+cause that download: the store's log line asks the operator for it. A quarantine also expires by itself if it follows
+a read error, which may be temporary, or if the blob has no file that could show a change. The blob is then untrusted.
 """
 
 import os
