@@ -1,5 +1,38 @@
-"""Keeps the layers that containerd would discard after unpacking (docs/decisions/0014-keeping-layers.md).
+"""Keeps the layers that containerd would delete after unpacking them, so that this node can serve them to its peers.
 
-- `retention.py`: links the layers to their manifest, and removes the links
-- `room.py`: how much room the disk has for them, and which go first
+containerd's garbage collector keeps a layer only while a label of its manifest refers to it. With
+`discard_unpacked_layers`, as on EKS, GKE, Talos and kind, containerd sets such a label only for the image's config, and
+so the layers vanish when the pull ends. The collector follows the labels of any client, so we add the missing ones.
+The layers then live as long as their image. Since they could fill the disk, which fails pulls and evicts pods, we also
+remove labels when space runs short.
+
+One pull goes like this:
+
+1. containerd downloads and stores the manifest, and then asks the mirror for the config or a layer.
+2. The mirror holds that request back while we make room on the disk and link the layers. A pull can't end while it
+   waits for a response, so the links are there before the collector may take the layers.
+3. From then on, a background task measures the disk, and drops layers if less than the reserve is free.
+
+Read the files in this order:
+
+- `retention.py`: when we act, in a request and in the background. It is all that the node sees of this package.
+- `linker.py`: which layers get links, and all writes to containerd.
+- `room.py`: the rules for how many bytes must go, and which layers go first.
+- `dropper.py`: collects the facts for those rules, and applies them.
+
+Terms:
+
+- *link*: a label of a manifest that protects one blob from the garbage collector. A layer with our link is *kept*.
+- *drop* a layer: replace our links with labels that say "dropped", to free its space. containerd does not download an
+  unpacked layer again, so we can't undo that.
+- *forget* a layer: remove both kinds of label, because we don't want to keep it at all.
+- *record*: containerd's database entry for a blob in one namespace, which has the labels. All namespaces share the
+  blob's *file*, which can therefore exist without a record in ours.
+- *reserve*: the disk space that we leave free. The *shortage* is what it lacks.
+- *latest image*: the one that was pulled last from its repository. The older ones are *replaced*.
+- *part* (from `app/pulls`): a manifest, config or layer of a pull.
+- containerd *names* an image when its pull has succeeded. Only then does the store's *inventory* list the image.
+- *holder*: a peer that has a layer, according to the cluster's *directory*.
+
+docs/decisions/0014-keeping-layers.md has the alternatives that we rejected.
 """

@@ -1,57 +1,144 @@
-"""How much room the disk has for kept layers, and which of them go first. Pure."""
+"""The rules for how many bytes of kept layers must go, and which layers go first. No I/O.
+
+The kubelet frees space too, by removing unused images, but it can't free the layers of images in use. So we let it act
+first, and drop layers just before it would evict pods. With the defaults of both, on a disk of 100 GB:
+
+    below 16.0 GB free   the kubelet removes unused images
+    below 15.5 GB free   we drop layers: this is the reserve
+    below 15.0 GB free   the kubelet may evict pods: this is `min_free_percent` (--min-free-disk)
+"""
 
 import hashlib
-from collections.abc import Collection
+from collections.abc import Collection, Set
+from dataclasses import dataclass
 from itertools import islice
+from math import inf
+from typing import NamedTuple
 
 from app.content.values import Disk
 from app.oci.key import Digest
 
-#: Least disk space that a download needs, per byte: itself, and its unpacked files. No manifest tells their size. A
-#: higher estimate would drop layers for nothing, which can't be undone. The next measurement corrects a lower one.
-_SPACE_PER_BYTE = 2
-#: Assume that no disk fills faster than this. With `_MARGIN_PERCENT`, it sets the time between two measurements.
-_FILLS_BYTES_PER_S = 2e9
-#: Layers are dropped this far above the limit. It must be less than 1: the kubelet may evict below 15 % free, and
-#: removes unused images only below 16 %. With a larger reserve, all kept layers would go before one old image does.
-_MARGIN_PERCENT = 0.5
-#: Maximum room for bytes that have not arrived, since a manifest can claim any size. It lasts 0.1 s: time for a drop.
-_MAX_CLAIMED_BYTES = 200_000_000
-#: Copies beyond this many are equally spare. That limits the work in a large cluster.
+#: The kubelet begins to remove unused images this far above `min_free_percent`.
+_IMAGE_REMOVAL_MARGIN_PERCENT = 1
+#: The reserve is this far above `min_free_percent`. It must be less than `_IMAGE_REMOVAL_MARGIN_PERCENT`, or we would
+#: drop all kept layers before the kubelet removes one unused image.
+_RESERVE_MARGIN_PERCENT = 0.5
+#: We assume that no disk fills faster than this, and measure the disk often enough for that rate.
+_MAX_FILL_BYTES_PER_S = 2e9
+#: A download needs space for itself and for its unpacked files, whose size no manifest tells. This estimate is low on
+#: purpose: the next measurement corrects a low one, whereas a high one would drop layers for nothing.
+_DISK_BYTES_PER_DOWNLOADED_BYTE = 2
+#: The most room that we make in advance, since a manifest can claim any size. A larger pull gets the rest while it
+#: fills the disk. Even at `_MAX_FILL_BYTES_PER_S`, this room leaves time for the next drop.
+_MAX_ADVANCE_BYTES = 200_000_000
+#: `spareness` stops counting at this many holders, which limits the work in a large cluster.
 _ENOUGH_COPIES = 8
 
 
+# -- how much must go --
+
+
 def shortage(disk: Disk, min_free_percent: int, download_bytes: int = 0) -> int:
-    """Return how many bytes must be freed, so that the reserve is left after these downloads. Negative: left over."""
-    reserve = int(disk.size * (min_free_percent + _MARGIN_PERCENT) / 100)
-    return reserve + min(download_bytes * _SPACE_PER_BYTE, _MAX_CLAIMED_BYTES) - disk.free
+    """Return how many bytes must be freed for the reserve, and in advance for downloads. Negative: bytes to spare."""
+    reserve_bytes = int(disk.size * (min_free_percent + _RESERVE_MARGIN_PERCENT) / 100)
+    advance_bytes = min(download_bytes * _DISK_BYTES_PER_DOWNLOADED_BYTE, _MAX_ADVANCE_BYTES)
+    return reserve_bytes + advance_bytes - disk.free
 
 
-def gap(disk: Disk) -> int:
-    """Return the bytes between the reserve and the kubelet's limit for removing unused images.
+def measurement_interval_s(disk: Disk, min_free_percent: int) -> float:
+    """Return how long the next measurement can wait: until the fastest writer could reach `min_free_percent`.
 
-    After a drop that frees this much more than the shortage, the kubelet removes nothing. If that repeats, unused
-    images fill the disk, and the layers of running ones must go.
+    With 20 of 100 GB free and `min_free_percent` at 15, that is the time to write 5 GB, or 2.5 s at 2 GB/s.
     """
-    return int(disk.size * (1 - _MARGIN_PERCENT) / 100)
+    # A disk that is short already counts as having just the reserve, since the caller drops layers.
+    spare_bytes = max(0, -shortage(disk, min_free_percent))
+    margin_bytes = disk.size * _RESERVE_MARGIN_PERCENT / 100
+    return (spare_bytes + margin_bytes) / _MAX_FILL_BYTES_PER_S
 
 
-def safe_s(disk: Disk, min_free_percent: int) -> float:
-    """Return the seconds in which the disk can't get fuller than the limit, whoever writes to it."""
-    return (max(0, -shortage(disk, min_free_percent)) + disk.size * _MARGIN_PERCENT / 100) / _FILLS_BYTES_PER_S
+@dataclass(frozen=True, slots=True)
+class SpaceNeed:
+    """What one measurement of the disk asks us to free."""
+
+    shortage_now: float  # in bytes
+    shortage_after_downloads: float  # the same, plus the room that running pulls get in advance
+    #: If a drop frees this much more than the shortage, the kubelet sees no reason to remove unused images.
+    harmful_excess_bytes: int
 
 
-def spareness(layer: Digest, own_name: str, holders: Collection[str]) -> tuple[int, int]:
-    """Return a sort key for this node's copy of a layer. The greatest is dropped first. `holders` are the other nodes.
+#: On a disk that we can't measure, any kept layer might be the one that fills it. So all of them are dropped.
+UNLIMITED_NEED = SpaceNeed(shortage_now=inf, shortage_after_downloads=inf, harmful_excess_bytes=0)
+
+
+def space_need(disk: Disk, min_free_percent: int, download_bytes: int) -> SpaceNeed:
+    """Return the need of a disk to which containerd is going to download `download_bytes`."""
+    return SpaceNeed(
+        shortage_now=shortage(disk, min_free_percent),
+        shortage_after_downloads=shortage(disk, min_free_percent, download_bytes),
+        harmful_excess_bytes=int(disk.size * (_IMAGE_REMOVAL_MARGIN_PERCENT - _RESERVE_MARGIN_PERCENT) / 100),
+    )
+
+
+# -- which layers go first --
+
+
+@dataclass(frozen=True, slots=True)
+class Tier:
+    """Layers that may be dropped until `goal_bytes` are freed. What earlier tiers have freed counts too."""
+
+    layers: Set[Digest]
+    goal_bytes: float
+    excess_limit_bytes: float = inf  # a layer that would overshoot the goal by this much is skipped
+
+    def should_drop(self, layer_bytes: int, freed_bytes: int) -> bool:
+        is_needed = freed_bytes < self.goal_bytes
+        frees_too_much = freed_bytes + layer_bytes >= self.goal_bytes + self.excess_limit_bytes
+        return is_needed and not frees_too_much
+
+
+def drop_tiers(
+    need: SpaceNeed, *, kept: Set[Digest], latest: Set[Digest], in_use: Set[Digest], pending_bytes: int
+) -> list[Tier]:
+    """Return the kept layers in tiers, in the order in which they go. Within a tier, `Spareness` decides.
+
+    `latest` has the layers of the latest images, and `in_use` the parts of unfinished pulls. `pending_bytes` is the
+    size of the layers in use that are dropped already, and will be deleted when their pulls end.
+    """
+    idle = kept - in_use
+    replaced = idle - latest
+    return [
+        # Replaced images go first, since they probably run no longer. We begin with the layers that leave the disk full
+        # enough for the kubelet to remove unused images. If every drop freed more, those images would pile up until
+        # only the layers of running images are left to drop. In the module's example, with 15.4 GB free, a layer of
+        # 0.3 GB goes in this tier (15.7 GB free), and one of 2 GB does not (17.4 GB).
+        Tier(replaced, need.shortage_after_downloads, excess_limit_bytes=need.harmful_excess_bytes),
+        # If that is not enough, the larger ones follow, and then the layers of the latest images.
+        Tier(replaced, need.shortage_after_downloads),
+        Tier(idle & latest, need.shortage_after_downloads),
+        # containerd deletes a layer in use only when its pull ends, so dropping it makes no room for the downloads.
+        # It goes only if the disk is too full already, and the earlier drops won't mend that.
+        Tier(kept & in_use, need.shortage_now - pending_bytes),
+    ]
+
+
+class Spareness(NamedTuple):
+    """How well the cluster can do without this node's copy of a layer. The greatest value is dropped first."""
+
+    earlier_holders: int  # those before this node in the layer's order of holders, up to `_ENOUGH_COPIES`
+    all_holders: int  # breaks ties, so that a layer that no peer has goes last
+
+
+def spareness(layer: Digest, own_name: str, holders: Collection[str]) -> Spareness:
+    """Return the spareness of this node's copy of a layer. `holders` are the names of the peers that have it.
 
     Nodes with the same images fill their disks at the same time. If each only counted the holders, all would drop the
-    same layer. So the holders of a layer have an order (rendezvous hashing), and each counts those before it. For the
-    first one, its copy is the last copy.
+    same layer. So each layer puts its nodes into an order of its own (rendezvous hashing), and a node counts those
+    before it. Of three nodes, one counts 2 and drops the layer early, while one counts 0 and treats it as a last copy.
     """
 
-    def place(name: str) -> bytes:
+    def position(name: str) -> bytes:
         return hashlib.blake2b(f"{layer} {name}".encode()).digest()
 
-    own = place(own_name)
-    before = (name for name in holders if place(name) < own)
-    return len(list(islice(before, _ENOUGH_COPIES))), len(holders)
+    own_position = position(own_name)
+    earlier = (name for name in holders if position(name) < own_position)
+    return Spareness(earlier_holders=len(list(islice(earlier, _ENOUGH_COPIES))), all_holders=len(holders))

@@ -15,7 +15,8 @@ from app.content.values import Disk, Image, NotFound, StoreUnavailable
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, parse_image_name
 from app.pulls.table import Pulls
-from app.retention.retention import MAX_LAYERS, MAX_LINKS, LayerRetention
+from app.retention.linker import MAX_LAYERS, MAX_LINKS
+from app.retention.retention import LayerRetention
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock

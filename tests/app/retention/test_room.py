@@ -4,7 +4,7 @@ import pytest
 
 from app.content.values import Disk
 from app.oci.key import Digest
-from app.retention.room import safe_s, shortage, spareness
+from app.retention.room import measurement_interval_s, shortage, spareness
 
 GB = 10**9
 
@@ -18,7 +18,7 @@ def test_shortage(free: int, download: float, short: float) -> None:
 @pytest.mark.parametrize("free", [16, 30, 100])
 def test_measured_before_the_limit_of_the_kubelet(free: int) -> None:
     """A disk that gets 2 GB/s is measured again while 15 % are free, but not much earlier."""
-    assert free * GB - 2 * GB * safe_s(Disk(100 * GB, free * GB), 15) == pytest.approx(15 * GB)
+    assert free * GB - 2 * GB * measurement_interval_s(Disk(100 * GB, free * GB), 15) == pytest.approx(15 * GB)
 
 
 def test_nodes_that_drop_at_once() -> None:

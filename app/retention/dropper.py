@@ -1,0 +1,128 @@
+"""Measures the disk, and drops kept layers by the rules of `room.py`."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+
+from gevent.lock import BoundedSemaphore
+
+from app.background import in_turns
+from app.content.containerd.store import ContainerdStore
+from app.directory.service import DirectoryService
+from app.oci.key import Digest
+from app.pulls.table import Pulls
+from app.retention import room
+from app.retention.linker import Linker
+
+#: A pull's lease protects its layers from the collector. After it has named the image, containerd needs up to this long
+#: to end that lease, and to delete the layers that we have dropped meanwhile.
+_CONTENT_LEASE_TTL_S = 2.0
+
+
+@dataclass(eq=False)
+class Dropper:
+    """Keeps the reserve free, as far as kept layers are in its way."""
+
+    linker: Linker
+    store: ContainerdStore
+    pulls: Pulls
+    directory: DirectoryService
+    clock: Callable[[], float]
+    min_free_percent: int
+
+    def __post_init__(self) -> None:
+        self._lock = BoundedSemaphore()  # without it, two pulls would both make room for the same shortage
+
+    def make_room(self) -> float:
+        """Drop layers if the disk is too full, and free all layers that have lost their links. Raises `StoreError`.
+
+        Returns the seconds until the disk must be measured again, or infinity if that can wait for the next kept layer.
+        """
+        with self._lock:
+            interval_s = inf
+            if any(manifest.kept for manifest in self.linker.manifests.values()):
+                interval_s = self._measure_and_drop()
+            self.linker.collect_garbage()
+        return interval_s
+
+    def _measure_and_drop(self) -> float:
+        """Drop as many layers as the disk needs. Return the seconds until it must be measured again."""
+        disk = self.store.disk()
+        if disk is None:
+            need = room.UNLIMITED_NEED
+            interval_s = inf
+        else:
+            need = room.space_need(disk, self.min_free_percent, self._bytes_to_download())
+            interval_s = room.measurement_interval_s(disk, self.min_free_percent)
+        if need.shortage_after_downloads <= 0:
+            return interval_s
+
+        # With nothing to drop, it is useless to watch a full disk. The next layer that arrives causes a measurement.
+        kept_sizes = self.linker.kept_sizes()
+        if not kept_sizes:
+            return inf
+
+        if layers := self._choose_layers(need, kept_sizes):
+            self.linker.drop(layers)
+        return interval_s
+
+    def _choose_layers(self, need: room.SpaceNeed, kept_sizes: Mapping[Digest, int]) -> frozenset[Digest]:
+        """Return the layers to drop for this need."""
+        in_use = self._parts_in_use()
+        just_released = self._parts_of_just_named_images() - in_use
+
+        # A layer that we drop during its pull stays on the disk until the pull's lease ends. If we did not count it,
+        # each measurement until then would drop more layers for the same shortage.
+        stored = self.store.contents
+        undeleted = {layer for layer in self.linker.dropped_layers() - kept_sizes.keys() if layer in stored}
+        pending_bytes = sum(stored[layer].size for layer in undeleted & in_use)
+        # Once the image is named, the deletion is so near that the space counts as freed, also for other downloads.
+        freed_bytes = sum(stored[layer].size for layer in undeleted & just_released)
+
+        tiers = room.drop_tiers(
+            need, kept=kept_sizes.keys(), latest=self.linker.latest_layers(), in_use=in_use, pending_bytes=pending_bytes
+        )
+        return self._take_from_tiers(tiers, kept_sizes, freed_bytes)
+
+    def _take_from_tiers(
+        self, tiers: Sequence[room.Tier], sizes: Mapping[Digest, int], freed_bytes: int
+    ) -> frozenset[Digest]:
+        """Return the layers that reach each tier's goal, if `freed_bytes` are freed already."""
+        chosen = set[Digest]()
+        for tier in tiers:
+            # The most spare layer goes first, and of equally spare ones the largest. Each costs a search for its
+            # holders, so we let other greenlets run in between (`in_turns`), and rank none if the goal is reached.
+            is_needed = freed_bytes < tier.goal_bytes
+            ranks = {layer: (self._spareness(layer), sizes[layer]) for layer in in_turns(tier.layers) if is_needed}
+
+            for layer in sorted(ranks, key=ranks.__getitem__, reverse=True):
+                if layer not in chosen and tier.should_drop(sizes[layer], freed_bytes):
+                    chosen.add(layer)
+                    freed_bytes += sizes[layer]
+        return frozenset(chosen)
+
+    # -- the facts for the rules --
+
+    def _spareness(self, layer: Digest) -> room.Spareness:
+        holders = [member.name for member in self.directory.candidates(layer.fingerprint)]
+        return room.spareness(layer, own_name=self.directory.membership.local().name, holders=holders)
+
+    def _bytes_to_download(self) -> int:
+        """Return how much containerd will still download for its running pulls. A shared part counts once."""
+        pulls = (pull for pull in self.pulls.running if pull.is_containerd)
+        parts = {digest: part for pull in pulls for digest, part in pull.open_parts()}
+
+        # containerd skips the layers that it has unpacked for another image, even if their blobs are gone. So a part
+        # counts only if no image lists it, in which case the inventory has no media type for it.
+        inventory = self.store.inventory
+        return sum(part.missing for digest, part in parts.items() if inventory.media_type(digest) is None)
+
+    def _parts_in_use(self) -> set[Digest]:
+        """Return the parts of the pulls that still download or unpack."""
+        return {digest for pull in self.pulls.running if pull.ready_at is None for digest in pull.parts}
+
+    def _parts_of_just_named_images(self) -> set[Digest]:
+        """Return the parts of the pulls that have succeeded, but whose leases may still exist."""
+        since = self.clock() - _CONTENT_LEASE_TTL_S
+        pulls = (*self.pulls.running, *self.pulls.finished)
+        return {digest for pull in pulls if pull.ready_at and pull.ready_at > since for digest in pull.parts}

@@ -1,0 +1,207 @@
+"""Writes our labels to containerd's manifests, and knows which layers they keep.
+
+The labels are the only durable state: after a restart, `Linker.try_update` reads them again for each manifest.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import structlog
+
+from app.content.containerd.api import ContainerdApi, Links
+from app.content.containerd.store import ContainerdStore
+from app.content.values import Descriptor, NotFound
+from app.content.walk import MAX_IMAGE_WEIGHT
+from app.oci.admission import Admission
+from app.oci.key import Digest
+
+log = structlog.get_logger()
+
+#: Maximum number of our links on one manifest. Setting 1,000 takes 50 ms, and real images have at most 127 layers.
+MAX_LAYERS = 1_000
+#: Maximum number of layers in all tracked manifests: enough for 2,000 images with 25 each.
+MAX_LINKS = 50_000
+
+
+@dataclass(frozen=True, slots=True)
+class TrackedManifest:
+    """A manifest that this node may serve, and whose layers containerd would discard."""
+
+    config: Digest
+    #: The first `MAX_LAYERS` layers that containerd has not linked. While `Linker.is_on`, each is kept or dropped.
+    layers: Collection[Digest]
+    kept: frozenset[Digest]
+    dropped: frozenset[Digest]
+
+
+@dataclass(eq=False)
+class Linker:
+    """Links the layers of the images that this node may serve, and forgets those of all other images.
+
+    If containerd links the layers itself, nothing is written. A method that calls containerd lets other greenlets run,
+    and raises `StoreError` if the call fails.
+    """
+
+    api: ContainerdApi
+    store: ContainerdStore
+    admission: Admission
+    is_on: bool  # if False, all layers are forgotten
+    on_links_changed: Callable[[], None]  # called when `try_update` has linked or forgotten a manifest's layers
+
+    def __post_init__(self) -> None:
+        self.manifests: dict[Digest, TrackedManifest] = {}  # limited by `MAX_LINKS`; only this class changes it
+        self._layers_to_adopt: dict[Digest, int] = {}  # the sizes of the layers that wait for `adopt_layers`
+        self._needs_collection = False  # whether we have removed links since we last ran the garbage collector
+
+    # -- what is kept --
+
+    def kept_sizes(self) -> dict[Digest, int]:
+        """Return the kept layers that are on the disk, with their sizes."""
+        stored = self.store.contents
+        layers = (layer for digest, manifest in self.manifests.items() if digest in stored for layer in manifest.kept)
+        return {layer: stored[layer].size for layer in layers if layer in stored}
+
+    def dropped_layers(self) -> set[Digest]:
+        """Return the layers that any manifest marks as dropped. They may still be on the disk, or kept by another."""
+        return set[Digest]().union(*(manifest.dropped for manifest in self.manifests.values()))
+
+    def latest_layers(self) -> set[Digest]:
+        """Return the layers of each repository's latest image, whether they are kept or not."""
+        inventory = self.store.inventory
+        pulled_at: dict[Digest, float] = {}
+        for manifest in self.manifests:
+            # An image's name points to its *target*: the manifest itself, or an index that lists it.
+            if manifest in inventory.contents and (targets := inventory.targets(manifest)):
+                pulled_at[manifest] = max(image.updated_at for target in targets for image in inventory.named(target))
+
+        latest_by_repository = {}
+        for manifest in sorted(pulled_at, key=pulled_at.__getitem__):
+            for repository in inventory.repositories(manifest):
+                latest_by_repository[repository] = manifest  # replaces the older ones
+        return {layer for manifest in set(latest_by_repository.values()) for layer in self.manifests[manifest].layers}
+
+    def prune(self) -> None:
+        """Stop tracking the manifests that the store no longer has. Their labels have gone with them."""
+        stored = self.store.contents
+        for digest in [digest for digest in self.manifests if digest not in stored]:
+            del self.manifests[digest]
+
+    # -- adding links --
+
+    def try_update(self, digest: Digest) -> bool:
+        """Give a manifest the labels that it should have. Return False if it is too early to tell which those are."""
+        try:
+            links = self.api.links(digest)
+            repositories = links.sources | self.store.inventory.repositories(digest)
+
+            # containerd sets all its links in one call. Before that, every containerd looks like one that discards.
+            if not links.by_containerd:
+                return False
+            # If some repositories are excluded, we can't tell yet whether we may serve a manifest of unknown origin.
+            if self.admission.restricted and not repositories:
+                return False
+
+            # This comes after the checks above, so that their retries don't read a large manifest again and again. It
+            # reads the file, since containerd may request the config before the store lists the manifest.
+            manifest = self.store.load_manifest(digest)
+            # An index has no layers, and the store skips an image that would take too much memory (its weight).
+            if manifest and manifest.children and not manifest.is_index and manifest.weight <= MAX_IMAGE_WEIGHT:
+                config, *layers = manifest.children
+                may_serve = self.admission.admits_any(repositories)
+                self._update_labels(digest, links, config.digest, servable_layers=layers if may_serve else ())
+        except NotFound:  # the file is there some milliseconds before containerd's record
+            return False
+
+        self._enforce_max_links()
+        return manifest is not None
+
+    def _update_labels(
+        self, manifest: Digest, links: Links, config: Digest, servable_layers: Sequence[Descriptor]
+    ) -> None:
+        """Label the servable layers that containerd would discard, forget all others, and track the result."""
+        discardable = [layer for layer in servable_layers if layer.digest not in links.by_containerd]
+        sizes = {layer.digest: layer.size for layer in discardable[:MAX_LAYERS]}
+        wanted = frozenset(sizes if self.is_on else ())
+        self._link_and_forget(manifest, links, wanted, sizes)
+
+        dropped = wanted & links.dropped
+        # A new image on a dropped base lacks that base too. It gets labels of its own for that, so that we still report
+        # the loss after the old image is removed.
+        if lost_base := self._dropped_elsewhere(manifest, wanted - dropped):
+            self.api.link(manifest, drop=lost_base)
+            dropped |= lost_base
+
+        self.manifests.pop(manifest, None)
+        if sizes:
+            self.manifests[manifest] = TrackedManifest(config, tuple(sizes), kept=wanted - dropped, dropped=dropped)
+
+    def _link_and_forget(
+        self, manifest: Digest, links: Links, wanted: frozenset[Digest], sizes: Mapping[Digest, int]
+    ) -> None:
+        """Link the wanted layers, and forget all others."""
+        # A dropped layer has a label too, so it is not linked again.
+        labelled = links.by_mirror | links.dropped
+        if wanted == labelled:
+            return
+
+        new_layers = wanted - labelled
+        self.api.link(manifest, keep=new_layers, forget=labelled - wanted)
+        if links.by_mirror - wanted:
+            self._needs_collection = True
+
+        # If a layer's file was there before our link, the collector may have deleted its record already.
+        has_file = self.store.reader.holds
+        self._layers_to_adopt.update({layer: sizes[layer] for layer in new_layers if has_file(layer, sizes[layer])})
+
+        self.on_links_changed()
+        log.debug("links to layers changed", manifest=str(manifest), layers=len(wanted))
+
+    def _dropped_elsewhere(self, manifest: Digest, layers: frozenset[Digest]) -> set[Digest]:
+        """Return those of a manifest's layers that are missing because they were dropped for another image."""
+        missing = {layer for layer in layers if layer not in self.store.contents}
+        # Until containerd has named the image, its pull may still download them.
+        if missing and self.store.inventory.targets(manifest):
+            return missing & self.dropped_layers()
+        return set()
+
+    def adopt_layers(self) -> None:
+        """Make new records for the layers that we have linked too late, as a pull would make them from the files.
+
+        If another namespace has all files of an image, its pull downloads nothing. We then learn of it only after the
+        collector has deleted the layers' records in our namespace.
+        """
+        for layer, size in list(self._layers_to_adopt.items()):
+            self.store.adopt(layer, size)  # does nothing if the record exists
+            del self._layers_to_adopt[layer]
+
+    # -- removing links --
+
+    def _enforce_max_links(self) -> None:
+        """Forget the manifests with the most layers, until the rest is within `MAX_LINKS`."""
+        while sum(len(manifest.layers) for manifest in self.manifests.values()) > MAX_LINKS:
+            digest = max(self.manifests, key=lambda each: len(self.manifests[each].layers))
+            longest = self.manifests[digest]
+            with suppress(NotFound):  # the image was removed
+                self.api.link(digest, forget=longest.kept | longest.dropped)
+            self.manifests.pop(digest, None)
+            if longest.kept:
+                self._needs_collection = True
+            log.warning("this node's images have too many layers, those of one are not kept", manifest=str(digest))
+
+    def drop(self, layers: frozenset[Digest]) -> None:
+        """Drop these layers from all manifests that keep them. Only `collect_garbage` frees their space."""
+        for digest, manifest in list(self.manifests.items()):
+            if lost := manifest.kept & layers:
+                with suppress(NotFound):  # the image was removed
+                    self.api.link(digest, drop=lost)
+                self.manifests[digest] = replace(manifest, kept=manifest.kept - lost, dropped=manifest.dropped | lost)
+                self._needs_collection = True
+        log.info("dropped kept layers to leave room on the disk (--min-free-disk)", layers=len(layers))
+
+    def collect_garbage(self) -> None:
+        """Run the garbage collector if we have removed links. containerd would run it only after its next deletion."""
+        if self._needs_collection:
+            self.api.collect_garbage()
+            self._needs_collection = False
+            log.info("deleted layers that are no longer kept")
