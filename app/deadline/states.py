@@ -9,7 +9,7 @@
                      │           ▼ UNSENT
               UNSENT └───────► WAIVED
 
-`deadlines.py` sends the events about the time and the client, and `returns.py` sends `RETURNED` and `UNSENT`.
+`deadlines.py` sends the events about the time and the client, and `retries.py` sends `RETURNED` and `UNSENT`.
 """
 
 from dataclasses import dataclass

@@ -2,7 +2,7 @@
 
 import pytest
 
-from app.deadline.returns import Returns
+from app.deadline.retries import Returns
 from app.deadline.states import DeadlineState
 from app.pulls.record import FallbackReason, PullState
 from lab.images import TestImage, build_index
