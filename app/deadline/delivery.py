@@ -1,7 +1,13 @@
-"""Finds out whether a registry can deliver, before a pull leaves its peers for it."""
+"""Finds out whether a registry can deliver, before a pull leaves its peers for it.
+
+A pull that fell back to a dead registry would hang or fail there, although slow peers have the image. So we first let
+containerd ask the registry about the content, which `app/upstream` calls a *check*. The check has no pull secret,
+and takes a while, so its result alone does not always settle the question.
+"""
 
 from collections.abc import Callable
 from math import inf
+from typing import NamedTuple
 
 from gevent.pool import Group
 
@@ -16,14 +22,22 @@ from app.upstream.result import CheckResult
 _FRESH_DIGEST_TTL_S = 5.0
 
 
+class _Check(NamedTuple):
+    result: CheckResult
+    expires_at: float
+
+
+#: Stands for a check until it ends. It never expires, so that no second check of the same content starts meanwhile.
+_RUNNING_CHECK = _Check(CheckResult.UNKNOWN, expires_at=inf)
+
+
 class DeliveryChecks:
-    """Runs checks in the background, and caches their results. Use it from one hub only."""
+    """Runs checks in the background, and caches their results. Use it from one gevent hub only."""
 
     def __init__(self, registries: Registries, clock: Callable[[], float]) -> None:
         self._registries = registries
         self._clock = clock
-        #: The latest result about some content, and until when it counts.
-        self._results: LimitedDict[Key, tuple[CheckResult, float]] = LimitedDict(MAX_RUNNING)
+        self._latest_checks: LimitedDict[Key, _Check] = LimitedDict(MAX_RUNNING)
         self._greenlets = Group()
 
     def stop(self) -> None:
@@ -33,35 +47,45 @@ class DeliveryChecks:
     def check_delivery(self, key: Key, resolved_at: float) -> bool:
         """Return whether the registry could deliver this manifest or blob. Does not block, but may start a check.
 
-        The deadline asks this first, since a late pull that falls back to a dead registry would hang or fail there.
-
-        A check of a distant registry takes a second, and a small pull would miss its deadline if it waited for that. So
-        while the check runs, it is enough that the registry has just resolved this pull's own tag, at the time
-        `resolved_at`. If no check is possible, that counts for `FAILURE_TTL_S`. Other pulls never count: an outage may
-        have begun since.
+        `resolved_at` is when the registry resolved the tag of the pull that asks, or -inf if it has not.
         """
         now = self._clock()
         health = self._registries.health_of(key)
-        result, until = self._results.get(key, (CheckResult.UNKNOWN, -inf))
-        if now >= until:
-            result = CheckResult.UNKNOWN
-            until = inf  # marks a running check
-            self._results[key] = result, until
-            self._greenlets.spawn(self._check, key)
-        if result is CheckResult.UNKNOWN:
-            within_s = _FRESH_DIGEST_TTL_S if until == inf else FAILURE_TTL_S
-            return now - resolved_at < within_s and not health.is_failing(key, now)
-        # Count a 401, a 403 or an unknown error as "can deliver". This check has no secret, so a late pull could
-        # otherwise never fall back to a private registry. The exception is that this node's last real pull, which had a
-        # credential, received no digest either.
-        is_accepted = not result.is_refusal and max(health.pulled_at, resolved_at) >= health.failed_at
-        return result is CheckResult.WORKS or is_accepted
+        check = self._find_or_start_check(key, now)
+        if check.result is CheckResult.WORKS:
+            return True
+        if check.result.is_refusal:  # an outage, a 404 or the like: no pull secret would help
+            return False
 
-    def _check(self, key: Key) -> None:
+        # The check is still running, or containerd could not make it. A distant registry takes a second to check, and a
+        # small pull would miss its deadline if it waited for that. So it is enough that the registry has recently
+        # resolved this pull's own tag. Other pulls don't count, since an outage may have begun after them.
+        if check.result is CheckResult.UNKNOWN:
+            digest_ttl_s = _FRESH_DIGEST_TTL_S if check is _RUNNING_CHECK else FAILURE_TTL_S
+            return now - resolved_at < digest_ttl_s and not health.is_failing(key, now)
+
+        # What remains is a 401, a 403 or an error that we don't understand. That must count as "can deliver", or a pull
+        # could never fall back to a private registry. The exception is that this node's last real pull, which had its
+        # secret, received no digest either.
+        last_pull_resolved_at = max(health.pulled_at, resolved_at)
+        return last_pull_resolved_at >= health.failed_at
+
+    def _find_or_start_check(self, key: Key, now: float) -> _Check:
+        check = self._latest_checks.get(key)
+        if check is not None and now < check.expires_at:
+            return check
+
+        self._latest_checks[key] = _RUNNING_CHECK
+        self._greenlets.spawn(self._run_check, key)
+        return _RUNNING_CHECK
+
+    def _run_check(self, key: Key) -> None:
         result = CheckResult.UNKNOWN
         try:
             result = self._registries.check_once(key).result
         finally:
-            is_undecided = result.is_failure and not self._registries.is_down(key)
-            ttl_s = CHECK_INTERVAL_S if is_undecided else OUTAGE_CHECK_INTERVAL_S
-            self._results[key] = result, self._clock() + ttl_s
+            # A failure that has not proved an outage yet may be brief, so it is checked again soon. All other results,
+            # good ones too, are kept for the longer interval at which `app/upstream` checks during an outage.
+            may_be_brief = result.is_failure and not self._registries.is_down(key)
+            ttl_s = CHECK_INTERVAL_S if may_be_brief else OUTAGE_CHECK_INTERVAL_S
+            self._latest_checks[key] = _Check(result, expires_at=self._clock() + ttl_s)

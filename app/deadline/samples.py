@@ -1,10 +1,13 @@
-"""Measures how fast this node downloads from each registry. The aggregator combines the samples of all nodes."""
+"""Measures how fast this node downloads from each registry.
+
+The mirror never sees those bytes, since containerd fetches them itself. But `app/pulls` watches containerd's growing
+files, and tells us at each tick which layers are on their way, and how much each has grown.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 
-from app.deadline.aggregator import RateSample
 from app.limited_dict import LimitedDict
 from app.pulls.record import FallbackReason, Origin, Part, Pull
 from app.pulls.settings import MAX_RUNNING
@@ -12,51 +15,76 @@ from app.pulls.table import Pulls
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 
+@dataclass(eq=False, slots=True)
+class SpeedSample:
+    """One measurement of a registry's speed. It lasts for as long as some layer is on its way from there."""
+
+    number: int  # counts this node's samples, from 0
+    began_at: float
+    measured_at: float
+    #: What containerd's files showed at `measured_at`, and how much more may have arrived without being written yet.
+    written_bytes: int = 0
+    unwritten_bytes: int = 0
+    is_over: bool = False
+
+    @property
+    def duration_s(self) -> float:
+        return self.measured_at - self.began_at
+
+
 @dataclass(eq=False)
 class SpeedSamples:
-    """A sample of a registry lasts for as long as some layer is on its way from there."""
+    """Listens to `app/pulls`, and keeps the latest sample of each registry."""
 
     pulls: Pulls
     clock: Callable[[], float]
     #: By registry.
-    latest: LimitedDict[str, RateSample] = field(init=False)
+    latest: LimitedDict[str, SpeedSample] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.latest = LimitedDict(MAX_RUNNING, lambda sample: not sample.is_over)
-        self._numbers = count()
-        self.pulls.counter.registry_sent.connect(self._add_bytes)
-        self.pulls.downloads_found.connect(self._update)
+        self.latest = LimitedDict(MAX_RUNNING, need=lambda sample: not sample.is_over)
+        self._sample_numbers = count()
+        self.pulls.counter.registry_sent.connect(self._on_registry_bytes)
+        self.pulls.downloads_found.connect(self._on_downloads_found)
 
-    def _add_bytes(self, pull: Pull, part: Part, size: int) -> None:
+    def _on_registry_bytes(self, pull: Pull, part: Part, size: int) -> None:
         """Record that this many bytes of a part have arrived from the registry."""
         # Measure only with layers whose request the mirror has seen. For other layers, it does not know when the
         # download began. They would seem to have arrived in a millisecond, and pulls from peers would look late next to
         # such a fast registry.
-        if part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN:
-            sample = self._ensure_sample(pull.registry, part)
-            sample.received += size
-            sample.seen_at = self.clock()
+        is_start_known = part.fallback_reason is not FallbackReason.UNSEEN
+        if part.is_layer and is_start_known:
+            sample = self._find_or_begin_sample(pull.registry, part)
+            sample.written_bytes += size
+            sample.measured_at = self.clock()
 
-    def _update(self, downloads: Sequence[tuple[Pull, Part]], now: float) -> None:
+    def _on_downloads_found(self, downloads: Sequence[tuple[Pull, Part]], now: float) -> None:
         """Prolong the samples of the registries from which these layers are on their way, and end the others."""
-        unwritten: dict[str, list[int]] = {}  # for each layer, the bytes that may be on their way into its file
+        unwritten_by_registry: dict[str, list[int]] = {}
         for pull, layer in downloads:
-            self._ensure_sample(pull.registry, layer).seen_at = now
-            unwritten.setdefault(pull.registry, []).append(min(layer.missing, PIECE_BYTES))
+            sample = self._find_or_begin_sample(pull.registry, layer)
+            sample.measured_at = now
+            unwritten_by_registry.setdefault(pull.registry, []).append(min(layer.missing, PIECE_BYTES))
+
         for registry, sample in self.latest.items():
-            sample.is_over = registry not in unwritten
-            sample.unseen = sum(sorted(unwritten.get(registry, ()))[-DOWNLOAD_SLOTS:])
+            sample.is_over = registry not in unwritten_by_registry
+            # Only the layers that have a download slot get bytes. Assume that those hide the most.
+            unwritten_by_layer = sorted(unwritten_by_registry.get(registry, ()))
+            sample.unwritten_bytes = sum(unwritten_by_layer[-DOWNLOAD_SLOTS:])
 
-    def _ensure_sample(self, registry: str, part: Part) -> RateSample:
-        """Return the running measurement of this registry's speed, or begin one.
-
-        A new one counts from the earliest request among the layers that are now on their way from the registry.
-        """
+    def _find_or_begin_sample(self, registry: str, layer: Part) -> SpeedSample:
+        """Return the running sample of the registry from which this layer comes."""
         sample = self.latest.get(registry)
-        if sample is None or sample.is_over:
-            pulls = (pull for pull in self.pulls.running if pull.registry == registry)
-            waiting = (each for pull in pulls for _, each in pull.open_parts())
-            layers = (each for each in (part, *waiting) if each.is_layer and each.origin is Origin.REGISTRY)
-            began_at = min(each.left_at for each in layers)
-            sample = self.latest[registry] = RateSample(next(self._numbers), began_at, self.clock())
+        if sample is not None and not sample.is_over:
+            return sample
+
+        # A new sample counts from the moment at which the first of the current layers went to the registry.
+        parts = [layer]
+        for pull in self.pulls.running:
+            if pull.registry == registry:
+                parts.extend(part for _, part in pull.open_parts())
+        began_at = min(part.left_at for part in parts if part.is_layer and part.origin is Origin.REGISTRY)
+
+        sample = SpeedSample(next(self._sample_numbers), began_at, measured_at=self.clock())
+        self.latest[registry] = sample
         return sample

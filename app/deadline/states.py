@@ -1,15 +1,12 @@
-"""The states of a pull's deadline (docs/decisions/0016-deadline.md). Pure.
+"""The states of a pull's deadline, which say where its requests go. Pure.
 
-               LATE
-    RUNNING ──────────────────► EXPIRED
-       │    ◄──────────────────    │
-       │     ON_TIME, RETURNED     │
-       └─────────────┬─────────────┘
-        OTHER_CLIENT ├─► EXEMPT ─┐
-                     │           ▼ UNSENT
-              UNSENT └───────► WAIVED
+    RUNNING ─────────────── FALLBACK_DUE ────────────────► EXPIRED
+    RUNNING ◄──── FALLBACK_NOT_DUE, CONNECTION_BROKE ───── EXPIRED
 
-`deadlines.py` sends the events about the time and the client, and `retries.py` sends `RETURNED` and `UNSENT`.
+    RUNNING, EXPIRED ────── OTHER_CLIENT ────────────────► EXEMPT
+    any state ───────────── NOTHING_DELIVERED ───────────► WAIVED
+
+A pull that is `EXEMPT` or `WAIVED` never falls back as a whole again.
 """
 
 from dataclasses import dataclass
@@ -31,32 +28,39 @@ class DeadlineState(Enum):
 
 
 class DeadlineEvent(Enum):
-    """What can change the state."""
+    """What can change the state. `deadlines.py` sends the first three events, and `retries.py` the others."""
 
-    LATE = auto()  # the pull lags too much, the registry works, and this node may be a canary
-    ON_TIME = auto()  # it no longer lags too much: the image is larger than was known, or the registry slower
-    RETURNED = auto()  # containerd requests a part again after the registry has sent some of it: a connection broke
-    UNSENT = auto()  # containerd comes back without a byte from the registry, for a part that a peer may have
-    OTHER_CLIENT = auto()  # the client is not containerd, so it might not continue at the registry
+    #: The pull is late, the registry works, and this node may go there.
+    FALLBACK_DUE = auto()
+    #: One of these conditions does not hold. For an expired deadline, it means that the pull has all its bytes or is no
+    #: longer late: the image is larger than was known, or the registry slower.
+    FALLBACK_NOT_DUE = auto()
+    #: The client is not containerd.
+    OTHER_CLIENT = auto()
+    #: containerd requests a part again after the registry has sent some of it.
+    CONNECTION_BROKE = auto()
+    #: containerd comes back without a byte from the registry, for a part that a peer may have.
+    NOTHING_DELIVERED = auto()
 
 
 #: For each event: the states that it changes, and the state that follows.
 _TRANSITIONS = {
-    DeadlineEvent.LATE: ({DeadlineState.RUNNING}, DeadlineState.EXPIRED),
-    DeadlineEvent.ON_TIME: ({DeadlineState.EXPIRED}, DeadlineState.RUNNING),
-    DeadlineEvent.RETURNED: ({DeadlineState.EXPIRED}, DeadlineState.RUNNING),
-    DeadlineEvent.UNSENT: (set(DeadlineState), DeadlineState.WAIVED),
+    DeadlineEvent.FALLBACK_DUE: ({DeadlineState.RUNNING}, DeadlineState.EXPIRED),
+    DeadlineEvent.FALLBACK_NOT_DUE: ({DeadlineState.EXPIRED}, DeadlineState.RUNNING),
     DeadlineEvent.OTHER_CLIENT: ({DeadlineState.RUNNING, DeadlineState.EXPIRED}, DeadlineState.EXEMPT),
+    DeadlineEvent.CONNECTION_BROKE: ({DeadlineState.EXPIRED}, DeadlineState.RUNNING),
+    DeadlineEvent.NOTHING_DELIVERED: (set(DeadlineState), DeadlineState.WAIVED),
 }
 
 
 @dataclass(slots=True)
 class Deadline:
-    """The deadline of one pull. Only `apply` changes it."""
+    """The state of one pull's deadline. It holds no time, since that moves with each byte; see `lag.py`."""
 
     state: DeadlineState = DeadlineState.RUNNING
 
     def apply(self, event: DeadlineEvent) -> None:
+        """Change the state, or ignore the event if this state has no transition for it."""
         sources, target = _TRANSITIONS[event]
         if self.state in sources:
             self.state = target

@@ -14,8 +14,9 @@ from gevent.socket import wait_read, wait_write
 from msgspec.structs import replace
 
 from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
-from app.deadline.aggregator import RATE_INTERVAL_S, RateReport, RegistryRate
 from app.deadline.exchange import AGGREGATOR_TIMEOUT_S, RATES_PREFIX
+from app.deadline.messages import RateReport, RegistryRate
+from app.deadline.settings import RATE_INTERVAL_S
 from app.fetch.settings import COMPARISON_RETRY_INTERVAL_S, COMPARISON_TIMEOUT_S, SHORT_WAIT_TIMEOUT_S
 from app.herd.messages import PREFIX, Advice, AskAgain, ParentRequest, Report
 from app.herd.settings import (

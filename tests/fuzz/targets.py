@@ -26,7 +26,8 @@ from app.admin.reporting.collector import NodeReport, ReportRequest
 from app.content.layout import parse_index
 from app.content.values import Descriptor
 from app.content.walk import MalformedManifest, to_manifest, walk
-from app.deadline.aggregator import RateAggregator, RateReport, RegistryRate
+from app.deadline.aggregator import RateAggregator
+from app.deadline.messages import RateReport, RegistryRate
 from app.directory import DirectoryError, antientropy
 from app.directory.antientropy import KINDS
 from app.directory.bloom import Bloom

@@ -23,7 +23,7 @@ from app.admin.reporting.collector import ReportRequest
 from app.admin.reporting.pull_history import Details, PullHistory
 from app.admin.reporting.reports import HeldImage, ImagesReport, StateReport
 from app.config.config import Config
-from app.deadline.aggregator import RateReport, RegistryRate
+from app.deadline.messages import RateReport, RegistryRate
 from app.directory import antientropy
 from app.directory.announcer import tombstone_of
 from app.directory.bloom import MAX_LOG2, MIN_LOG2, Bloom, positions

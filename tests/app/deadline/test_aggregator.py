@@ -5,15 +5,11 @@ from math import inf
 
 import pytest
 
-from app.deadline.aggregator import (
-    MAX_PAUSE_S,
-    RATE_INTERVAL_S,
-    PeakRate,
-    RateAggregator,
-    RateReport,
-    RateSample,
-    RegistryRate,
-)
+from app.deadline.aggregator import RateAggregator
+from app.deadline.messages import RateReport, RegistryRate
+from app.deadline.peak_rate import PeakRate
+from app.deadline.samples import SpeedSample
+from app.deadline.settings import MAX_PAUSE_S, RATE_INTERVAL_S
 from lab.fakes.clock import FakeClock
 
 MB = 1_000_000
@@ -139,12 +135,12 @@ def test_peak_rate() -> None:
     """A node's best speed limits its expected rate, but only after it has tried the registry, and not for ever."""
     peak_rate = PeakRate()
     for second, received in enumerate((0, 50 * MB, 60 * MB)):
-        peak_rate.measure(second, received)
-    peak_rate.record_sample("r", RateSample(0, 0.0, 3.0, received=1000))
-    assert peak_rate.limit("r", 3) == inf
-    peak_rate.record_sample("r", RateSample(1, 0.0, 3.0, received=30 * MB))
-    assert peak_rate.limit("r", 3) == pytest.approx(50 * MB, rel=0.1)
-    assert peak_rate.limit("other", 3) == peak_rate.limit("r", 7200) == inf
+        peak_rate.record_total(second, received)
+    peak_rate.record_sample("r", SpeedSample(0, 0.0, 3.0, written_bytes=1000))
+    assert peak_rate.max_expected_rate("r", 3) == inf
+    peak_rate.record_sample("r", SpeedSample(1, 0.0, 3.0, written_bytes=30 * MB))
+    assert peak_rate.max_expected_rate("r", 3) == pytest.approx(50 * MB, rel=0.1)
+    assert peak_rate.max_expected_rate("other", 3) == peak_rate.max_expected_rate("r", 7200) == inf
 
 
 def test_a_refused_download_is_no_measurement(board: Board) -> None:

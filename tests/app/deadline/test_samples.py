@@ -21,9 +21,9 @@ def test_a_sample() -> None:
     scene.grow(FIRST, 5 * MB)
     scene.wait(1)
     sample = samples.latest[REGISTRY]
-    assert (sample.received, sample.unseen, sample.is_over) == (5 * MB, 2 * PIECE_BYTES, False)
+    assert (sample.written_bytes, sample.unwritten_bytes, sample.is_over) == (5 * MB, 2 * PIECE_BYTES, False)
     for layer in (FIRST, SECOND):
         scene.commit(layer)
     scene.wait(1)
-    assert (sample.received, sample.unseen, sample.is_over) == (20 * MB, 0, True)
-    assert sample.seen_at - sample.began_at == pytest.approx(1)
+    assert (sample.written_bytes, sample.unwritten_bytes, sample.is_over) == (20 * MB, 0, True)
+    assert sample.duration_s == pytest.approx(1)

@@ -14,7 +14,7 @@ def after(*events: DeadlineEvent) -> Deadline:
     return deadline
 
 
-@pytest.mark.parametrize("event", [DeadlineEvent.UNSENT, DeadlineEvent.OTHER_CLIENT])
+@pytest.mark.parametrize("event", [DeadlineEvent.NOTHING_DELIVERED, DeadlineEvent.OTHER_CLIENT])
 def test_a_pull_that_would_fail_never_falls_back(event: DeadlineEvent) -> None:
     """If the registry refuses a pull, or its client can't go there, no other events make the deadline expire."""
     for before, *later in product(DeadlineEvent, repeat=3):
@@ -23,6 +23,6 @@ def test_a_pull_that_would_fail_never_falls_back(event: DeadlineEvent) -> None:
 
 def test_a_broken_connection_keeps_the_deadline() -> None:
     """A pull that returns from the registry can fall back again."""
-    late = DeadlineEvent.LATE
-    assert after(late, late, DeadlineEvent.RETURNED).state is DeadlineState.RUNNING
-    assert after(late, late, DeadlineEvent.RETURNED, late).state is DeadlineState.EXPIRED
+    late = DeadlineEvent.FALLBACK_DUE
+    assert after(late, late, DeadlineEvent.CONNECTION_BROKE).state is DeadlineState.RUNNING
+    assert after(late, late, DeadlineEvent.CONNECTION_BROKE, late).state is DeadlineState.EXPIRED
