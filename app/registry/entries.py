@@ -1,7 +1,4 @@
-"""The outermost layer of the registry port. It finds a request's `Entry`, and responds to containerd's login.
-
-That login is the only request that needs no token, since it comes to get one (`tickets.py`).
-"""
+"""The outermost layer of the registry port, which tells our entries in hosts.toml apart by their path prefix."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -15,19 +12,23 @@ from app.source import ENTRY, ResponseBody
 
 @dataclass(frozen=True, slots=True)
 class EntryLayer:
-    """Leaves all other requests to `access_layer`."""
+    """Finds each request's `Entry`, responds to containerd's login, and passes all else to `access_layer`."""
 
     tickets: Tickets
     access_layer: AccessLayer
 
     def admits(self, environ: Mapping[str, Any]) -> bool:
-        """See `AccessLayer.admits`."""
+        """Return whether the request has a valid credential. The server asks if a client has too many connections."""
         return self.access_layer.admits(environ)
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
+        # `/last/v2/app/…` becomes `Entry.LAST` and `/v2/app/…`, so the inner layers see the same paths for all entries.
         environ[ENTRY], environ["PATH_INFO"] = Entry.of_path(environ["PATH_INFO"])
+
+        # A login comes to get a token, so it can't be required to have one. Its ticket authenticates it instead.
         if self.tickets.is_login(environ):
             response = self.tickets.log_in(environ, self.access_layer)
             start_response(response.status, response.headers)
             return response.body
+
         return self.access_layer(environ, start_response)

@@ -1,18 +1,36 @@
-"""Lets one decision about a tag span several HTTP requests of containerd. A random *ticket* connects them.
+"""Keeps containerd waiting while we decide how to resolve a name, and gets the pod's pull secret from it.
 
-There are two reasons to send containerd away, and have it come back:
+The work on such a HEAD request is called a *decision* here. It runs in a greenlet of its own, because we sometimes have
+to respond before it has ended, in a way that makes containerd repeat the request. The repeated request names a random
+*ticket*, by which we find the running decision. There are two reasons to send containerd away like this.
 
-- **The decision needs the pod's pull secret.** The mirror responds 401, and names itself as the token service.
-  containerd posts the secret there, or sends a GET if the pod has none. It then repeats its request with the login
-  token that it has received, which names the ticket. A Basic challenge would not do, since the pod's password would
-  replace containerd's token for the rest of the pull.
-- **The decision takes long.** From 2.3 on, containerd waits only 30 s for a response. So the mirror redirects the
-  request to the same entry, with the ticket in the query. That is the only redirect that containerd follows.
+**The decision needs the pod's pull secret**, to check the registry with it. containerd gives the secret to the token
+service of a host that demands a login, so we demand one:
 
-A tenant can read the URL of a failed request in their pod's events, and their own registry can send containerd to any
-URL for a login. So a ticket's ID opens nothing, and the login also needs a password. Go hides that password if the
-request fails without a status, but containerd prints it after an error status. So a mirror that has no room for a login
-closes the connection instead (`app/server/listener.py`).
+1. containerd sends the HEAD.
+2. We respond 401, and name our own address as the token service: `http://rykte:<password>@<mirror>/login/<ticket>`.
+3. containerd posts the secret there, or sends a GET if the pod has none.
+4. We pass the secret to the decision, and respond with a *login token*, which contains the ticket's ID.
+5. containerd repeats the HEAD with the login token, and gets the decision's response.
+
+A Basic challenge would not do, since for the rest of the pull, the pod's password would replace the token from
+hosts.toml by which we admit containerd.
+
+**The decision takes long.** From 2.3 on, containerd waits only 30 s for a response:
+
+1. containerd sends the HEAD.
+2. After `REDIRECT_INTERVAL_S`, we respond 307 with the same path, and with `ticket=<ticket>` in the query.
+3. containerd follows that redirect, and waits again. This repeats until the decision has ended.
+
+That is the only real redirect that we send. The 307 of hints.py leads nowhere.
+
+**Why a login has a password.** A tenant, who can start pods and run a registry, could otherwise steal a login token.
+Their pod's events show the URL of a failed request, and with it a ticket's ID. Their registry could then name that
+ticket's login as its own token service. containerd would log in here, and send our token to the tenant's registry.
+
+So the ID alone opens no login, and the password must stay out of the pod's events. Go hides it if a request fails
+without a status, but containerd prints it after an error status. Therefore a mirror that has too many connections
+closes that of a login, where others get a 503 (app/server/listener.py).
 
 Sources: the token authentication of the distribution project, and containerd's `remotes/docker/authorizer.go`.
 """
@@ -21,10 +39,9 @@ import base64
 import hmac
 import json
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
 import gevent
@@ -35,132 +52,215 @@ from gevent.queue import Empty, Queue
 from app.access.access import AccessLayer, ticket_of
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
+from app.registry.parsing import Environ
 from app.source import LOGIN_PATH, Query
 
-#: Time between two redirects of a waiting request. Go follows ten redirects, which covers `MAX_WAIT_S`.
+#: Time between two redirects of a waiting request. Go follows ten redirects, which must cover the longest decision
+#: (`MAX_WAIT_S` in app/upstream/decision.py).
 REDIRECT_INTERVAL_S = 20.0
-#: containerd comes back within milliseconds. After this time its pull is over, and the mirror drops the secret.
+#: How long a decision goes on after a 401 or 307, unless containerd repeats its request. That normally takes
+#: milliseconds, so after this time the pull is over. Ending the decision also drops the secret.
 RETURN_TIMEOUT_S = 5.0
+#: How long we wait for the body of a login. If it does not arrive, the pod counts as one without a secret.
+_LOGIN_BODY_TIMEOUT_S = 5.0
 #: Maximum size of a posted secret. The longest usual ones, of ECR and Google, have about 3,000 bytes. A longer one
-#: counts as none: a proxy may respond 502 to a header above 8 KB, and a tenant could fake an outage with that.
+#: counts as none, because a check sends the secret in a header, and a proxy may respond 502 to a header above 8 KB.
+#: That would look like an outage of the registry, so a tenant could fake one with a huge secret.
 MAX_SECRET_BYTES = 6000
 _PROXY_HEADERS = ("HTTP_VIA", "HTTP_FORWARDED", "HTTP_X_FORWARDED_FOR")
 
 
 @dataclass(eq=False)
 class Ticket:
-    """One request whose decision is running. It is the `SecretSource` of `app/upstream/rule.py`."""
+    """A decision's link to containerd. It implements `SecretSource` of app/upstream/rule.py."""
 
     id: str
     query: Query
-    client: str  # containerd's address
-    authorization: str = field(repr=False)  # of the request
-    mirror_address: str  # see `SecretSource`
+    #: The IP address and the `Authorization` header of containerd's first request.
+    client_address: str
+    authorization: str = field(repr=False)
+    #: The `host:port` at which containerd would log in. If it is empty, `TagRule` does not call `ask_for_secret`.
+    mirror_address: str
+    #: True from the 401 until the login.
     awaits_login: bool = False
-    _user_info: str = field(default_factory=lambda: f"rykte:{secrets.token_hex(16)}", repr=False)
+    _login_user_info: str = field(default_factory=lambda: f"rykte:{secrets.token_hex(16)}", repr=False)
+    #: From the decision to containerd's open request: the 401 if there is one, and then the final response.
     responses: "Queue[OciResponse]" = field(default_factory=Queue)
-    logins: "Queue[PullSecret]" = field(default_factory=Queue)
+    #: From the login to the decision.
+    posted_secrets: "Queue[PullSecret]" = field(default_factory=Queue)
 
     def ask_for_secret(self) -> PullSecret:
+        """Respond 401 to containerd's open request, and wait for the secret of its login. The decision calls this."""
         # Go sends a URL's password as Basic authentication, and prints `***` for it if the request fails.
-        realm = f"http://{self._user_info}@{self.mirror_address}{LOGIN_PATH}{self.id}"
+        realm = f"http://{self._login_user_info}@{self.mirror_address}{LOGIN_PATH}{self.id}"
         challenge = f'Bearer realm="{realm}",service="rykte"'
         self.awaits_login = True
         self.responses.put(OciResponse("401 Unauthorized", [("WWW-Authenticate", challenge), ("Content-Length", "0")]))
-        return self.logins.get()
 
-    def accepts_login(self, client: str, authorization: str) -> bool:
-        """Return whether a login comes from the pull that was challenged.
+        return self.posted_secrets.get()
 
-        Newer containerds send the headers of hosts.toml to the token service too, and so send their token instead of
-        the password.
-        """
-        basic = f"Basic {base64.b64encode(self._user_info.encode()).decode()}"
-        is_known = any(hmac.compare_digest(authorization.encode(), it.encode()) for it in (basic, self.authorization))
-        return self.awaits_login and client == self.client and bool(authorization) and is_known
+    def accepts_login(self, client_address: str, authorization: str) -> bool:
+        """Return whether a login comes from the pull that got our 401."""
+        if not self.awaits_login or client_address != self.client_address or not authorization:
+            return False
+
+        # Newer containerds send the headers of hosts.toml to the token service too. Their login therefore has the same
+        # header as their first request, instead of the URL's password.
+        with_password = f"Basic {base64.b64encode(self._login_user_info.encode()).decode()}"
+        accepted_headers = (with_password, self.authorization)
+        return any(hmac.compare_digest(authorization.encode(), header.encode()) for header in accepted_headers)
+
+
+@dataclass(frozen=True, slots=True)
+class _Decision:
+    ticket: Ticket
+    greenlet: "Greenlet[..., None]"
+
+
+@dataclass(frozen=True, slots=True)
+class _ExpectedReturn:
+    """We have sent containerd away, and wait for it to repeat its request."""
+
+    decision: _Decision
+    expiry_timer: "Greenlet[..., None]"
 
 
 class Tickets:
-    """The running decisions. Each has an open request or has just had one, which limits their number."""
+    """Runs the decisions. Each has an open request or has just had one, which limits their number."""
 
     def __init__(
         self, redirect_interval_s: float = REDIRECT_INTERVAL_S, return_timeout_s: float = RETURN_TIMEOUT_S
     ) -> None:
         self._redirect_interval_s = redirect_interval_s
         self._return_timeout_s = return_timeout_s
-        #: The tickets whose client is to come back, each with its decision, and the timer that ends the wait.
-        self._away: dict[str, tuple[Ticket, Greenlet[..., None], Greenlet[..., None]]] = {}
+        #: By the ticket's ID. A decision is not listed while its request is open.
+        self._expected_returns: dict[str, _ExpectedReturn] = {}
         self._greenlets = Group()
-        #: The key of `PullSecret.id`, which differs in each process.
-        self._id_key = secrets.token_bytes(32)
+        #: The key of the hash in `PullSecret.id`. That hash outlives the secret, and is useless in another process.
+        self._secret_hash_key = secrets.token_bytes(32)
 
     def stop(self) -> None:
         """End all decisions. Idempotent."""
         self._greenlets.kill()
 
-    def respond(self, query: Query, environ: Mapping[str, Any], decide: Callable[[Ticket], OciResponse]) -> OciResponse:
-        """Return the result of `decide`, or a response after which containerd repeats this HEAD request.
+    # -- containerd's HEAD requests --
 
-        `decide` runs once, in a greenlet of its own, and must raise no `Exception`.
+    def respond(self, query: Query, environ: Environ, decide: Callable[[Ticket], OciResponse]) -> OciResponse:
+        """Return the result of `decide`, or a 401 or 307 after which containerd repeats this request.
+
+        `decide` runs only for the first of these requests, and must raise no `Exception`.
         """
-        ticket, decision = self._resume(query, environ) or self._begin(query, environ, decide)
+        decision = self._resume_decision(query, environ) or self._begin_decision(query, environ, decide)
+        ticket = decision.ticket
+
         try:
             response = ticket.responses.get(timeout=self._redirect_interval_s)
-            if not ticket.awaits_login:
-                return response
-        except Empty:
-            target = f"?{urlencode({'ns': query.key.registry, 'ticket': ticket.id})}"
-            response = OciResponse("307 TEMPORARY REDIRECT", [("Location", target), ("Content-Length", "0")])
-        self._away[ticket.id] = ticket, decision, self._greenlets.spawn(self._expire, ticket.id)
+        except Empty:  # the decision takes long
+            self._expect_return(decision)
+            return _redirect_with_ticket(ticket)
+
+        if ticket.awaits_login:  # the decision needs the secret, so this response is its 401 and not its result
+            self._expect_return(decision)
         return response
 
-    def is_login(self, environ: Mapping[str, Any]) -> bool:
-        """Return whether containerd comes with this request for its token. Each ticket allows that once."""
-        away = self._away.get(environ["PATH_INFO"].removeprefix(LOGIN_PATH))
-        return away is not None and away[0].accepts_login(environ["REMOTE_ADDR"], environ.get("HTTP_AUTHORIZATION", ""))
+    def _begin_decision(self, query: Query, environ: Environ, decide: Callable[[Ticket], OciResponse]) -> _Decision:
+        ticket = Ticket(
+            id=secrets.token_hex(16),
+            query=query,
+            client_address=environ["REMOTE_ADDR"],
+            authorization=environ.get("HTTP_AUTHORIZATION", ""),
+            mirror_address=environ.get("HTTP_HOST", "") if _can_log_in(query, environ) else "",
+        )
+        greenlet = self._greenlets.spawn(lambda: ticket.responses.put(decide(ticket)))
+        return _Decision(ticket, greenlet)
 
-    def log_in(self, environ: Mapping[str, Any], access_layer: AccessLayer) -> OciResponse:
-        """Pass the secret to the waiting decision, and return a login token. Call this only if `is_login`."""
-        ticket, _, _ = self._away[environ["PATH_INFO"].removeprefix(LOGIN_PATH)]
-        ticket.awaits_login = False
-        ticket.logins.put(self._read_secret(environ))
-        token = access_layer.login_token(ticket.client, ticket.id)
-        # With `expires_in`, containerd would log in again after that time, and the ticket would be gone.
-        body = json.dumps({"token": token, "access_token": token}).encode()
-        headers = [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
-        # An open connection would keep the bytes of its last request, and so the secret.
-        return OciResponse("200 OK", [*headers, ("Connection", "close")], (body,))
-
-    def _read_secret(self, environ: Mapping[str, Any]) -> PullSecret:
-        body = b""
-        with suppress(OSError), gevent.Timeout(RETURN_TIMEOUT_S, TimeoutError):
-            body = environ["wsgi.input"].read(MAX_SECRET_BYTES + 1)
-        form = dict(parse_qsl(body.decode(errors="replace"))) if len(body) <= MAX_SECRET_BYTES else {}
-        fields = [form.get(name, "") for name in ("username", "password", "refresh_token")]
-        return PullSecret(hmac.digest(self._id_key, json.dumps(fields).encode(), "sha256").hex(), *fields)
-
-    def _begin(
-        self, query: Query, environ: Mapping[str, Any], decide: Callable[[Ticket], OciResponse]
-    ) -> "tuple[Ticket, Greenlet[..., None]]":
-        authorization = environ.get("HTTP_AUTHORIZATION", "")
-        is_containerd = query.containerd_major is not None and authorization.partition(" ")[0] in ("", "Bearer")
-        # containerd logs in only once in a pull. If it has a login token already, a 401 would only fail the request.
-        can_log_in = is_containerd and not ticket_of(authorization)
-        is_direct = not any(name in environ for name in _PROXY_HEADERS)
-        address = environ.get("HTTP_HOST", "") if can_log_in and is_direct else ""
-        ticket = Ticket(secrets.token_hex(16), query, environ["REMOTE_ADDR"], authorization, address)
-        return ticket, self._greenlets.spawn(lambda: ticket.responses.put(decide(ticket)))
-
-    def _resume(self, query: Query, environ: Mapping[str, Any]) -> "tuple[Ticket, Greenlet[..., None]] | None":
+    def _resume_decision(self, query: Query, environ: Environ) -> _Decision | None:
+        """Take up the decision for which this request comes back. Return None if there is none."""
+        # After a 307, the ticket's ID is in the URL. After a 401, it is in the login token.
         parameters = dict(parse_qsl(environ["QUERY_STRING"]))
         ticket_id = parameters.get("ticket") or ticket_of(environ.get("HTTP_AUTHORIZATION", ""))
-        if ticket_id not in self._away or self._away[ticket_id][0].query != query:
-            return None
-        ticket, decision, timer = self._away.pop(ticket_id)
-        timer.kill()
-        return ticket, decision
 
-    def _expire(self, ticket_id: str) -> None:
+        # A request for another name must not get this decision's result.
+        expected = self._expected_returns.get(ticket_id)
+        if expected is None or expected.decision.ticket.query != query:
+            return None
+
+        del self._expected_returns[ticket_id]
+        expected.expiry_timer.kill()
+        return expected.decision
+
+    def _expect_return(self, decision: _Decision) -> None:
+        ticket_id = decision.ticket.id
+        expiry_timer = self._greenlets.spawn(self._end_decision_after_timeout, ticket_id)
+        self._expected_returns[ticket_id] = _ExpectedReturn(decision, expiry_timer)
+
+    def _end_decision_after_timeout(self, ticket_id: str) -> None:
         gevent.sleep(self._return_timeout_s)
-        if away := self._away.pop(ticket_id, None):
-            away[1].kill()
+        if expected := self._expected_returns.pop(ticket_id, None):
+            expected.decision.greenlet.kill()
+
+    # -- containerd's login --
+
+    def is_login(self, environ: Environ) -> bool:
+        """Return whether this request is a login that a ticket is waiting for, with the right credential."""
+        expected = self._expected_returns.get(_ticket_id_in_path(environ))
+        if expected is None:
+            return False
+        return expected.decision.ticket.accepts_login(environ["REMOTE_ADDR"], environ.get("HTTP_AUTHORIZATION", ""))
+
+    def log_in(self, environ: Environ, access_layer: AccessLayer) -> OciResponse:
+        """Pass the secret to the waiting decision, and respond with a login token. Call this only if `is_login`."""
+        ticket = self._expected_returns[_ticket_id_in_path(environ)].decision.ticket
+        ticket.awaits_login = False  # so that a repeated login gets no token
+        ticket.posted_secrets.put(self._read_secret(environ))
+
+        # We send no `expires_in`: containerd would log in again after that time, and the ticket would be gone.
+        login_token = access_layer.login_token(ticket.client_address, ticket.id)
+        body = json.dumps({"token": login_token, "access_token": login_token}).encode()
+        headers = [
+            ("Content-Type", "application/json"),
+            ("Content-Length", str(len(body))),
+            # An open connection would keep the bytes of its last request in memory, and so the secret.
+            ("Connection", "close"),
+        ]
+        return OciResponse("200 OK", headers, (body,))
+
+    def _read_secret(self, environ: Environ) -> PullSecret:
+        """Return the secret in a login's form. It is empty if the form is missing, late or too long."""
+        body = b""
+        with suppress(OSError), gevent.Timeout(_LOGIN_BODY_TIMEOUT_S, TimeoutError):
+            body = environ["wsgi.input"].read(MAX_SECRET_BYTES + 1)
+        if len(body) > MAX_SECRET_BYTES:
+            body = b""
+
+        form = dict(parse_qsl(body.decode(errors="replace")))
+        credentials = [form.get(name, "") for name in ("username", "password", "refresh_token")]
+        secret_id = hmac.digest(self._secret_hash_key, json.dumps(credentials).encode(), "sha256").hex()
+        return PullSecret(secret_id, *credentials)
+
+
+def _can_log_in(query: Query, environ: Environ) -> bool:
+    """Return whether we may ask the client of this request for its pull secret."""
+    # Only containerd is asked. It sends a Bearer token, or none if the mirror demands none.
+    authorization = environ.get("HTTP_AUTHORIZATION", "")
+    scheme = authorization.partition(" ")[0]
+    if query.containerd_major is None or scheme not in ("", "Bearer"):
+        return False
+
+    # containerd logs in only once in a pull. If it has a login token already, a 401 would only fail the request.
+    if ticket_of(authorization):
+        return False
+
+    # The login is plain HTTP, so a proxy between containerd and us could read the secret.
+    return not any(header in environ for header in _PROXY_HEADERS)
+
+
+def _redirect_with_ticket(ticket: Ticket) -> OciResponse:
+    """Return a redirect that changes only the URL's query, so that containerd comes back to the same entry."""
+    location = f"?{urlencode({'ns': ticket.query.key.registry, 'ticket': ticket.id})}"
+    return OciResponse("307 TEMPORARY REDIRECT", [("Location", location), ("Content-Length", "0")])
+
+
+def _ticket_id_in_path(environ: Environ) -> str:
+    path: str = environ["PATH_INFO"]
+    return path.removeprefix(LOGIN_PATH)

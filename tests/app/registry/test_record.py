@@ -9,7 +9,7 @@ import pytest
 
 from app.content.values import Descriptor
 from app.oci.key import Digest
-from app.registry.record import DeferredCalls, RecordedBody, RequestRecord, RequestRecorder
+from app.registry.record import DeferredCalls, FoundContent, RecordedBody, RequestRecord, RequestRecorder
 from app.source import Content
 from app.telemetry.metrics import Metrics
 from lab.fakes.peers import query_for
@@ -51,19 +51,27 @@ def test_a_postponed_call_fails() -> None:
 def test_limited_number_of_labels() -> None:
     """A registry has its own label if it is configured, or among the first ones with a hit. The rest share `other`."""
     recorder = RequestRecorder(metrics := Metrics(), ["docker.io"])
-    assert recorder.label("docker.io", "miss") == "docker.io"
-    assert recorder.label("quay.io", "miss") == "other"
-    assert recorder.label("quay.io", "hit") == "other"  # until Prometheus has seen its time series at 0
+    content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: pytest.fail("opened"))
+
+    def label_after(registry: str, outcome: str) -> str:
+        query = query_for(b"layer")
+        query = replace(query, key=replace(query.key, registry=registry))
+        RequestRecord(recorder, query, "GET", FoundContent("local", content) if outcome == "hit" else None).close()
+        return recorder.registry_label(registry)
+
+    assert label_after("docker.io", "miss") == "docker.io"
+    assert label_after("quay.io", "miss") == "other"
+    assert label_after("quay.io", "hit") == "other"  # until Prometheus has seen its time series at 0
     assert metrics.registry.get_sample_value("rykte_mirror_requests_total", {"registry": "quay.io", **HIT}) == 0
     list(metrics.registry.collect())
-    assert recorder.label("quay.io", "miss") == "quay.io"
+    assert label_after("quay.io", "miss") == "quay.io"
     for number in range(1000):
-        recorder.label(f"registry-{number}.example", "hit")
+        label_after(f"registry-{number}.example", "hit")
     list(metrics.registry.collect())
-    labels = {recorder.label(f"registry-{number}.example", "hit") for number in range(1000)}
+    labels = {label_after(f"registry-{number}.example", "hit") for number in range(1000)}
     assert 30 < len(labels) < 50
     assert "other" in labels
-    assert recorder.label("docker.io", "hit") == "docker.io"
+    assert label_after("docker.io", "hit") == "docker.io"
 
 
 def test_counters_move_with_a_body() -> None:
@@ -79,7 +87,9 @@ def test_counters_move_with_a_body() -> None:
 
     body = SimpleNamespace(sent=0, send_to=send_to, close=lambda: None)
     content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: body)
-    recorded = RecordedBody(body, RequestRecord(RequestRecorder(metrics, []), query, "GET", ("local", content)))
+    recorded = RecordedBody(
+        body, RequestRecord(RequestRecorder(metrics, []), query, "GET", FoundContent("local", content))
+    )
     recorded.send_to(None)
     recorded.close()
     assert [*seen, metrics.traffic().to_peers] == [1, 3, 5]
@@ -91,7 +101,7 @@ def test_empty_response_is_no_hit(peers: tuple[str, ...], outcome: str) -> None:
     """A response that ends before any peer is found counts as refused, since the client will repeat its request."""
     metrics, query = Metrics(), query_for(b"layer")
     content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: pytest.fail("opened"), peers=lambda: peers)
-    RequestRecord(RequestRecorder(metrics, [query.key.registry]), query, "GET", ("peer", content)).close(
+    RequestRecord(RequestRecorder(metrics, [query.key.registry]), query, "GET", FoundContent("peer", content)).close(
         problem="ended early"
     )
     labels = {"registry": query.key.registry, "kind": "blob", "source": "peer", "outcome": outcome}
