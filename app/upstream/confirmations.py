@@ -5,6 +5,9 @@ In an outage, nodes may have different digests for the same tag, and the one wit
 The timestamp of containerd's image record can't serve for this. An import changes it too, and so does a pull whose tag
 the cluster has resolved, so an old image could look new. The mirror therefore saves each confirmation with the manifest
 in containerd. There it survives a restart of the mirror, and is deleted with the image.
+
+The time of a confirmation comes from the first of three places that has one: our memory, the store, or a guess from the
+manifest's download. The guess is for images that were pulled before the mirror was installed, or while it was away.
 """
 
 from collections.abc import Callable
@@ -15,90 +18,106 @@ from app.content.values import Image
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key, has_repository
 
-#: The time of a tag that the registry has never confirmed, as far as anybody knows.
+#: In place of a time: the registry has never confirmed the tag, as far as anybody knows. Unlike a missing record, this
+#: is a result, which is saved and rules out the guess.
 _NEVER = 0.0
 #: A confirmation that lies at most this far in the future is still taken for a recent one.
 _MAX_CLOCK_ERROR_S = 60.0
-#: Maximum number of confirmations in memory. The others are read from the store.
+#: Maximum size of each table in memory. Older confirmations are read from the store.
 _MAX_KEPT = 4096
 
 
 @dataclass(eq=False)
 class Confirmations:
-    """See the module's description."""
+    """The latest confirmation of each tag and digest on this node."""
 
     store: ContentStore
     clock: Callable[[], float]  # wall clock in seconds
-    _latest: LimitedDict[tuple[Key, Digest], float] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
-    _seen: LimitedDict[Digest, None] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
+    _in_memory: LimitedDict[tuple[Key, Digest], float] = field(
+        default_factory=lambda: LimitedDict(_MAX_KEPT), init=False
+    )
+    #: The set of manifests that pulls through this mirror have named. Their download is no basis for a guess.
+    _pulled_manifests: LimitedDict[Digest, None] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
 
-    def record_manifest(self, digest: Digest) -> None:
-        """Record that a pull through the mirror names this manifest.
+    def age_s(self, tag: Key, image: Image) -> float | None:
+        """Return how long ago the registry confirmed that the tag means this image. None if that is unknown."""
+        confirmed_at = self._confirmed_at(tag, image)
+        age_s = self.clock() - confirmed_at
+        if confirmed_at == _NEVER:
+            return None
 
-        A tag without a saved confirmation is dated by the download of its manifest; see `_pulled_without_mirror_at`.
-        This pull would mislead that guess: a pull by digest makes even an imported manifest look downloaded, although
-        the registry has confirmed no tag. So the result of the guess is saved now, and it is not made again.
-
-        Only the image's first tag is saved. The guess never applies to later ones, and there may be thousands.
-        """
-        inventory = self.store.inventory
-        tag = min(inventory.tags(digest), key=lambda each: inventory.resolve(each).created_at, default=None)
-        if tag is not None and (tag, digest) not in self._latest:
-            self._latest[tag, digest] = self._at(tag, inventory.resolve(tag))
-            self.save(tag, digest)
-        self._seen[digest] = None
+        # After the clock was set back, a confirmation can lie in the future. With the age 0, it would win every outage.
+        if age_s < -_MAX_CLOCK_ERROR_S:
+            return None
+        return max(0.0, age_s)
 
     def add(self, tag: Key, digest: Digest, age_s: float | None) -> None:
         """Record that the registry confirmed the tag `age_s` ago, to this node or a peer. None means never."""
-        at = _NEVER if age_s is None else self.clock() - age_s
-        self._latest[tag, digest] = round(at, 3)  # as exact as the store
-        self.record_manifest(digest)
+        confirmed_at = _NEVER if age_s is None else self.clock() - age_s
+        self._in_memory[tag, digest] = round(confirmed_at, 3)  # as exact as the store
+        self.record_pull_of_manifest(digest)
         self.save(tag, digest)
 
-    def has(self, tag: Key, digest: Digest) -> bool:
-        """Return whether a mirror has recorded a confirmation, or that there was none."""
-        return (tag, digest) in self._latest or self._saved(tag, digest) is not None
+    def record_pull_of_manifest(self, digest: Digest) -> None:
+        """Record that a pull through the mirror names this manifest.
+
+        Such a pull would mislead a later guess. For example, an operator imports `app:1`, and a pod then pulls the same
+        image by its digest. The manifest now looks downloaded, although the registry has never confirmed `app:1`. So we
+        settle the tag's confirmation before that happens, and make no guess for this manifest afterwards.
+        """
+        # The guess applies only to the image's first tag, so we skip the others, of which there may be thousands.
+        inventory = self.store.inventory
+        first_tag = min(inventory.tags(digest), key=lambda tag: inventory.resolve(tag).created_at, default=None)
+        if first_tag is not None and (first_tag, digest) not in self._in_memory:
+            self._in_memory[first_tag, digest] = self._confirmed_at(first_tag, inventory.resolve(first_tag))
+            self.save(first_tag, digest)
+
+        self._pulled_manifests[digest] = None
 
     def save(self, tag: Key, digest: Digest) -> None:
         """Write the tag's confirmation to the store, unless the store has it already.
 
         The store can't save it before it has the manifest, so call this again when containerd has stored the image.
         """
-        saved = self._saved(tag, digest)
-        # If a pull through the mirror has named this manifest, and no confirmation is known, save "never" explicitly.
-        # After a restart, the mirror would otherwise take the time of the manifest's download for a confirmation.
-        default = _NEVER if saved is None and digest in self._seen else saved
-        at = self._latest.get((tag, digest), default)
-        if at is not None and at != saved:
-            self.store.save_confirmation(tag, digest, at)
+        in_store = self._read_from_store(tag, digest)
+        in_memory = self._in_memory.get((tag, digest))
+        if in_memory is not None:
+            if in_memory != in_store:
+                self.store.save_confirmation(tag, digest, in_memory)
+            return
 
-    def age_s(self, tag: Key, image: Image) -> float | None:
-        """Return how long ago the registry confirmed that the tag means this image. None if that is unknown."""
-        at = self._at(tag, image)
-        age_s = self.clock() - at
-        # After the clock was set back, a confirmation can lie in the future. With the age 0, it would win every outage.
-        return None if at == _NEVER or age_s < -_MAX_CLOCK_ERROR_S else max(0.0, age_s)
+        # No confirmation is known for a manifest that came through the mirror, so save "never". After a restart, the
+        # mirror would otherwise take the time of the manifest's download for a confirmation.
+        if in_store is None and digest in self._pulled_manifests:
+            self.store.save_confirmation(tag, digest, _NEVER)
 
-    def _at(self, tag: Key, image: Image) -> float:
+    def _confirmed_at(self, tag: Key, image: Image) -> float:
         digest = image.target.digest
-        at = self._latest.get((tag, digest), self._saved(tag, digest))
-        return round(self._pulled_without_mirror_at(tag, image), 3) if at is None else at
+        recorded_at = self._in_memory.get((tag, digest), self._read_from_store(tag, digest))
+        if recorded_at is not None:
+            return recorded_at
+        return round(self._guess_confirmed_at(tag, image), 3)
 
-    def _saved(self, tag: Key, digest: Digest) -> float | None:
-        content = self.store.contents.get(digest)
-        return None if content is None else content.confirmations.get(tag.fingerprint)
+    def _read_from_store(self, tag: Key, digest: Digest) -> float | None:
+        manifest = self.store.contents.get(digest)
+        return None if manifest is None else manifest.confirmations.get(tag.fingerprint)
 
-    def _pulled_without_mirror_at(self, tag: Key, image: Image) -> float:
-        """Guess the confirmation of a tag whose pull no mirror has seen: the time when its manifest was stored.
-
-        Return `_NEVER` unless a pull of this very tag has brought the manifest. A source repository alone does not
-        prove a pull, because k3s and RKE2 give their imports one. A tag that somebody has added by hand is recognized
-        because it is not the image's first name.
-        """
-        content = self.store.contents.get(image.target.digest)
-        if content is None or content.confirmations or image.target.digest in self._seen:
+    def _guess_confirmed_at(self, tag: Key, image: Image) -> float:
+        """Return when the manifest was stored, if a pull of this tag has brought it unseen by a mirror, or `_NEVER`."""
+        digest = image.target.digest
+        manifest = self.store.contents.get(digest)
+        if manifest is None:
             return _NEVER
-        if image.is_imported or not has_repository(content.sources, tag):
+
+        # A mirror has seen a pull of this image, and would have recorded a confirmation of this tag.
+        if manifest.confirmations or digest in self._pulled_manifests:
             return _NEVER
-        is_first = all(image.created_at <= each.created_at for each in self.store.inventory.named(image.target.digest))
-        return content.committed_at if is_first and content.committed_at else _NEVER
+
+        # A pull labels the manifest with its repository. That alone proves no pull, because k3s and RKE2 give their
+        # imports such a label too.
+        if image.is_imported or not has_repository(manifest.sources, tag):
+            return _NEVER
+
+        # A tag that somebody has added by hand is not the image's first name.
+        is_first_name = all(image.created_at <= other.created_at for other in self.store.inventory.named(digest))
+        return manifest.committed_at if is_first_name and manifest.committed_at else _NEVER

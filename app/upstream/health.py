@@ -1,33 +1,62 @@
 """What this node's pulls and checks have shown of one registry. Pure; times are those of a monotonic clock.
 
-Failed checks add up to an outage when they have lasted for `MIN_OUTAGE_S` without a success in between: those of one
-name, or all of the registry. Checks with a pull secret count only for that secret, since a registry can fail for one
-account and refuse another. `decision.py` says what an outage means for a request.
+A single error, or the restart of a registry, must not give a pod an old image. So failed checks are collected in
+*streaks*, and only a streak that has lasted for `MIN_OUTAGE_S` is an outage. If checks fail at 5, 7, 9, 11, 13 and
+15 s, the outage begins at 15 s. Two failures at 5 and 15 s are none, since the registry may have worked in between.
+
+A failure normally extends two streaks: that of its name, and that of the whole registry. Each pull secret has streaks
+of its own, since a registry can fail for one account and deny another. A streak ends in one of three ways:
+
+- A check with the same secret gets a result that is no failure, even a 401 or a 404 (`record_check`).
+- A pull gets a digest (`record_pull`). That ends the streaks of all secrets, unless a later pull was left unresolved.
+- No further check fails for a while (`_Streak.ttl_s`).
+
+The first two end the streak of the whole registry and that of their own name, but not those of other names.
+
+| The registry     | if                                                        | It matters for                       |
+| ---------------- | --------------------------------------------------------- | ------------------------------------ |
+| `is_failing`     | checks without a secret have a streak, however short      | `is_suspect`, and a pull's deadline  |
+| `is_suspect`     | it is failing, and the last pull is recent and unresolved | checking before containerd has asked |
+| `has_outage`     | a streak with the given secret has lasted long enough     | letting the cluster resolve a tag    |
+
+`outage_report` is for those who only need to know that a registry is down, such as the status. It resolves no tag.
 """
 
 from dataclasses import dataclass
 from math import inf
+from typing import NamedTuple
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Key
 from app.upstream.result import CheckReport, CheckResult
+from app.upstream.stale import StaleAttempts
 
-#: A failed pull counts for this long. It must last until the kubelet's next attempt, which comes after five minutes at
-#: most.
+#: What an unresolved attempt has shown counts for this long. That must last until the kubelet's next attempt, which
+#: comes after five minutes at most.
 FAILURE_TTL_S = 360.0
-#: Failures are an outage when they have lasted this long. A single error, or the restart of a registry, is none.
+#: Failures are an outage when they have lasted this long.
 MIN_OUTAGE_S = 10.0
 #: Our own time limit of a check, for containerd before 2.3, which waits for a response for ever. It must be far longer
 #: than a slow pull that works: each dead address of the registry or its token service costs such a pull 15 s.
 CHECK_TIMEOUT_S = 100.0
-#: The time limit while the registry accepts no connections. Otherwise each pull in that outage would wait for 30 s.
+#: The time limit of a *short* check, which is used where a long wait would gain nothing. For example, each pull would
+#: otherwise wait for 30 s while the registry accepts no connections.
 SHORT_CHECK_TIMEOUT_S = 5.0
 CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
+#: An outage behind the login counts for this long after its last check, since no background check could see it end.
+_LOGIN_OUTAGE_TTL_S = 10.0
 #: In place of `PullSecret.id`, for checks without any credential.
 ANONYMOUS = ""
-#: Maximum number of entries in each table.
-_MAX_ENTRIES = 256
+#: In place of a name, for what concerns all names of the registry.
+WHOLE_REGISTRY = None
+#: Maximum number of records in each table.
+_MAX_RECORDS = 256
+
+
+class _DatedReport(NamedTuple):
+    report: CheckReport
+    at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +65,7 @@ class _Streak:
 
     first_at: float
     last_at: float
-    duration_s: float  # of the last one
+    last_duration_s: float
     last_report: CheckReport
 
     @property
@@ -46,163 +75,186 @@ class _Streak:
     def ttl_s(self, secret_id: str) -> float:
         """Return for how long after its last check the streak still counts.
 
-        The registry may have worked in a longer pause, and a short error would then get a pod an old image. Only checks
-        without a secret are repeated in the background, so only their proof lasts until the next one has ended.
+        The registry may have worked during a longer pause, and one more error would then get a pod an old image.
         """
         if not self.is_outage:
             return 2 * CHECK_INTERVAL_S
-        return 2 * OUTAGE_CHECK_INTERVAL_S + self.duration_s if secret_id == ANONYMOUS else MIN_OUTAGE_S
+        if secret_id != ANONYMOUS:
+            return _LOGIN_OUTAGE_TTL_S
+        # Checks without a secret are repeated in the background, so the outage lasts until the next one has ended.
+        return 2 * OUTAGE_CHECK_INTERVAL_S + self.last_duration_s
 
 
 class RegistryHealth:
-    """See the module's description."""
+    """The streaks of one registry, its latest checks, and the times of its latest pulls."""
 
     def __init__(self) -> None:
-        #: The latest check without a secret of each name, and when it ended, until a pull of the name gets a digest.
-        self.reports: LimitedDict[Key, tuple[CheckReport, float]] = LimitedDict(_MAX_ENTRIES)
-        #: When a real pull last received a digest, and when one was last found without.
-        self.pulled_at = self.failed_at = -inf
+        #: The start of the latest pull that has got a digest.
+        self.pulled_at = -inf
+        #: The start of the latest pull that was found without a digest.
+        self.failed_at = -inf
         #: When the registry last gave a digest to a pull, or a response to a check that is no failure (such as a 404).
         self.responded_at = -inf
         #: Whether the registry has ever delivered an image, to this node or another. A pod can invent any number of
-        #: registries. Without this flag, invented registries would evict real ones from the tables, and be reported as
-        #: down.
+        #: registries. Without this flag, those would evict real ones from the tables, and be reported as down.
         self.has_delivered = False
-        # By name and secret. The name None stands for the whole registry.
-        self._streaks: LimitedDict[tuple[Key | None, str], _Streak] = LimitedDict(_MAX_ENTRIES)
-        # The error of an outage that only pulls can see, and when one last saw it.
-        self._pull_outage: tuple[CheckReport | None, float] = None, -inf
-        # The attempts that have failed for a stale tag: the name, the secret and the time of each, oldest first.
-        self._failures: list[tuple[Key, str, float]] = []
+        self.stale_attempts = StaleAttempts(_MAX_RECORDS, ttl_s=FAILURE_TTL_S)
+
+        # By name or `WHOLE_REGISTRY`, and by the secret's id.
+        self._streaks: LimitedDict[tuple[Key | None, str], _Streak] = LimitedDict(_MAX_RECORDS)
+        # The latest check without a secret of each name, until a pull of the name gets a digest.
+        self._anonymous_checks: LimitedDict[Key, _DatedReport] = LimitedDict(_MAX_RECORDS)
+        # The latest sign of an outage behind the login. It outlasts the streak, so that the status keeps showing it.
+        self._login_outage: _DatedReport | None = None
 
     @property
-    def entries(self) -> int:
-        """The number of entries in all tables."""
-        return len(self.reports) + len(self._streaks) + len(self._failures)
+    def record_count(self) -> int:
+        """The size of all tables together, by which `Registries` limits their memory."""
+        return len(self._anonymous_checks) + len(self._streaks) + len(self.stale_attempts)
 
-    def record_pull(self, name: Key, at: float) -> None:
-        """Record that the registry has given a digest to a pull that began at this time.
+    # -- what pulls have shown --
 
-        That ends an outage, unless another pull has failed since. A large download may end long after the outage began.
-        """
+    def record_pull(self, name: Key, began_at: float) -> None:
+        """Record that the registry has given a digest to a pull that began at this time."""
         self.has_delivered = True
-        self._forget_failures(name)
-        if at >= self.failed_at:  # equal if this very pull was found without a digest, and was only slow
-            self.pulled_at = max(self.pulled_at, at)
-            self.responded_at = max(self.responded_at, at)
-            self.reports.pop(name, None)
-            self._pull_outage = None, -inf
-            for scope in [each for each in self._streaks if each[0] in (name, None)]:
-                del self._streaks[scope]
+        self.stale_attempts.forget(name)
 
-    def record_unresolved(self, at: float) -> None:
-        """Record that a pull that began at this time was found without a digest."""
-        self.failed_at = max(self.failed_at, at)
-
-    def record_delivery(self) -> None:
-        """Record that some node has an image of this registry."""
-        self.has_delivered = True
-
-    def record_check(self, key: Key, secret_id: str, report: CheckReport, began_at: float, now: float) -> None:
-        """Record the result of a check. Pass no timeout of a short one."""
-        result = report.result
-        # Ignore a check that has no result, or that began before a real pull received a digest. The failure of such an
-        # outdated check would bring back an outage that the pull has just ended.
-        if result is CheckResult.UNKNOWN or began_at < self.pulled_at:
+        # A large download may end long after an outage began, so it ends none if a later pull was left unresolved.
+        # Equal times mean that this very pull was found without a digest, and was only slow.
+        if began_at < self.failed_at:
             return
+
+        self.pulled_at = max(self.pulled_at, began_at)
+        self.responded_at = max(self.responded_at, began_at)
+        self._anonymous_checks.pop(name, None)
+        self._login_outage = None
+        for scope, secret_id in list(self._streaks):
+            if scope in (name, WHOLE_REGISTRY):
+                del self._streaks[scope, secret_id]
+
+    def record_unresolved_pull(self, began_at: float) -> None:
+        self.failed_at = max(self.failed_at, began_at)
+
+    def record_login_outage(self, report: CheckReport, began_at: float, now: float) -> None:
+        """Record an outage for `outage_report`, unless a pull has worked that began after the one that shows it."""
+        if began_at >= self.pulled_at:
+            self.record_unresolved_pull(began_at)
+            self._login_outage = _DatedReport(report, now)
+
+    # -- what checks have shown --
+
+    def record_check(self, name: Key, secret_id: str, report: CheckReport, began_at: float, now: float) -> None:
+        """Record the result of a check that has just ended, which extends or ends streaks."""
+        if report.result is CheckResult.UNKNOWN:
+            return
+
+        # A pull that began after this check has got a digest. The outdated check must not bring the outage back.
+        if began_at < self.pulled_at:
+            return
+
         if secret_id == ANONYMOUS:
-            self.reports[key] = report, now
-        if result is CheckResult.WORKS:
-            self._forget_failures(key)
-        if not result.is_failure:
+            self._anonymous_checks[name] = _DatedReport(report, now)
+        if report.result is CheckResult.WORKS:
+            self.stale_attempts.forget(name)
+
+        if report.result.is_failure:
+            self._record_failure(name, secret_id, report, began_at, now)
+        else:
             self.responded_at = now
-            for name in key, None:
-                self._streaks.pop((name, secret_id), None)
-            return
+            for scope in name, WHOLE_REGISTRY:
+                self._streaks.pop((scope, secret_id), None)
+
+    def _record_failure(self, name: Key, secret_id: str, report: CheckReport, began_at: float, now: float) -> None:
         # A timeout counts from the start of its check, since the registry has failed for all that time. An error shows
         # only one moment, even if it took long to arrive.
-        first_at = began_at if result is CheckResult.SILENT else now
-        # If the registry has responded for another name during the check, count the failure only for this name.
-        # Otherwise one broken repository, which a tenant may own, would count as an outage of the whole registry. In an
-        # outage behind the login, it keeps responding to those without the secret.
-        is_general = began_at >= self.responded_at or secret_id != ANONYMOUS
-        for name in (key, None) if is_general else (key,):
-            known = self._streak(name, secret_id, began_at)
-            since = min(first_at, known.first_at) if known else first_at
-            self._streaks[name, secret_id] = _Streak(since, now, now - began_at, report)
-        if secret_id != ANONYMOUS and self.is_down(key, secret_id, now):
-            self.record_pull_outage(report, began_at, now)
+        failing_since = began_at if report.result is CheckResult.SILENT else now
 
-    def record_pull_outage(self, report: CheckReport, began_at: float, now: float) -> None:
-        """Record an outage that no background check can see. It shows in `outage_report`, and resolves no tag."""
-        if began_at >= self.pulled_at:
-            self.record_unresolved(began_at)
-            self._pull_outage = report, now
+        # If the registry has responded to another request during this check, the failure counts only for this name.
+        # Otherwise one broken repository, which a tenant may own, would be an outage of the whole registry. Checks with
+        # a secret are exempt, because a registry that is down behind its login keeps responding to the others.
+        is_only_this_name = secret_id == ANONYMOUS and began_at < self.responded_at
+        scopes = [name] if is_only_this_name else [name, WHOLE_REGISTRY]
 
-    def record_failure(self, name: Key, secret_id: str, now: float) -> None:
-        """Record that an attempt has failed for a stale tag."""
-        self._failures = [*self._failures, (name, secret_id, now)][-_MAX_ENTRIES:]
+        for scope in scopes:
+            streak = self._live_streak(scope, secret_id, began_at)
+            first_at = min(failing_since, streak.first_at) if streak else failing_since
+            self._streaks[scope, secret_id] = _Streak(
+                first_at, last_at=now, last_duration_s=now - began_at, last_report=report
+            )
 
-    def use_failure(self, name: Key, secret_id: str, now: float) -> None:
-        """Forget the oldest failure, so that each failed attempt allows only one retry from the cluster.
+        if secret_id != ANONYMOUS and self.has_outage(name, secret_id, now):
+            self.record_login_outage(report, began_at, now)
 
-        Otherwise a pod whose first secret gets a 404 would get the old image for ever, since the kubelet would never
-        try its second one.
-        """
-        self._failures.remove((name, secret_id, self.first_failure_at(name, secret_id, now)))
+    # -- questions --
 
-    def first_failure_at(self, name: Key, secret_id: str | None, now: float) -> float:
-        """Return the time of the oldest failure that still counts, or `now`. Without `secret_id`, any secret counts."""
-        times = (at for key, its_id, at in self._failures if key == name and secret_id in (its_id, None))
-        return next((at for at in times if now - at < FAILURE_TTL_S), now)
+    def is_failing(self, name: Key, now: float) -> bool:
+        """Return whether checks without a secret have a streak, for this name or for the whole registry."""
+        return bool(self._live_streaks(name, ANONYMOUS, now))
+
+    def is_failing_for_real_name(self, name: Key, now: float) -> bool:
+        """Like `is_failing`, but the check must have asked for the name of a pull, and not for a random one."""
+        return any(not streak.last_report.is_for_random_name for streak in self._live_streaks(name, ANONYMOUS, now))
 
     def is_suspect(self, name: Key, now: float) -> bool:
-        """Return whether a real pull has recently failed, no later one has worked, and the checks are failing too.
+        """Return whether a pull was recently left unresolved, no later one has worked, and checks are failing too.
 
         Checks without a secret are not enough, since they can fail for ever while real pulls would work.
         """
-        has_failed = self.failed_at > self.pulled_at and now - self.failed_at < FAILURE_TTL_S
-        return has_failed and self.is_failing(name, now)
+        is_latest_pull_unresolved = self.failed_at > self.pulled_at and now - self.failed_at < FAILURE_TTL_S
+        return is_latest_pull_unresolved and self.is_failing(name, now)
 
-    def is_failing(self, name: Key, now: float) -> bool:
-        """Return whether the latest check without a secret has failed: that of this name, or of the whole registry."""
-        return any(self._streak(scope, ANONYMOUS, now) for scope in (name, None))
+    def has_outage(self, name: Key | None, secret_id: str, now: float) -> bool:
+        """Return whether the checks with this secret show an outage. `name` may be `WHOLE_REGISTRY`."""
+        return any(streak.is_outage for streak in self._live_streaks(name, secret_id, now))
 
-    def fails_for_real_name(self, name: Key, now: float) -> bool:
-        """Like `is_failing`, but the check must have asked for the name of a pull, and not for a random one."""
-        streaks = (self._streak(scope, ANONYMOUS, now) for scope in (name, None))
-        return any(each and not each.last_report.is_for_random_name for each in streaks)
+    def has_slow_outage(self, name: Key, now: float) -> bool:
+        """Return whether checks without a secret show an outage, and the latest took longer than a short one may."""
+        streak = self._live_streak(name, ANONYMOUS, now)
+        if streak is None:
+            streak = self._live_streak(WHOLE_REGISTRY, ANONYMOUS, now)
+            if streak is None:
+                return False
 
-    def is_down(self, key: Key | None, secret_id: str, now: float) -> bool:
-        """Return whether the checks with this secret show an outage: of the whole registry, or of this name."""
-        streaks = (self._streak(scope, secret_id, now) for scope in (key, None))
-        return any(each and each.is_outage for each in streaks)
+            # A cache whose own upstream hangs still resolves the tags that it has, which a random name can't show. So
+            # such a check counts for other names only if it could not even connect. Otherwise a single pull of a
+            # missing tag would keep all other pulls from the cache.
+            if streak.last_report.is_for_random_name and not streak.last_report.accepts_no_connection:
+                return False
 
-    def hangs(self, name: Key, now: float) -> bool:
-        """Return whether the checks without a secret show an outage, and the latest one was slow."""
-        general = self._streak(None, ANONYMOUS, now)
-        # A cache whose own upstream hangs still resolves the tags that it has. Checks of random names can't see that,
-        # so a single pull of a missing tag would keep all others from the cache.
-        if general and general.last_report.is_for_random_name and not general.last_report.accepts_no_connection:
-            general = None
-        streak = self._streak(name, ANONYMOUS, now) or general
-        return bool(streak and streak.duration_s > SHORT_CHECK_TIMEOUT_S) and self.is_down(name, ANONYMOUS, now)
+        return streak.last_duration_s > SHORT_CHECK_TIMEOUT_S and self.has_outage(name, ANONYMOUS, now)
 
     def drops_packets(self, name: Key, now: float) -> bool:
-        """Return whether the registry `hangs`, and the latest check could not even connect to it."""
-        streak = self._streak(None, ANONYMOUS, now)
-        return bool(streak and streak.last_report.accepts_no_connection) and self.hangs(name, now)
+        """Return whether there is a slow outage, and the registry's latest check could not even connect."""
+        streak = self._live_streak(WHOLE_REGISTRY, ANONYMOUS, now)
+        return streak is not None and streak.last_report.accepts_no_connection and self.has_slow_outage(name, now)
 
     def outage_report(self, now: float) -> CheckReport | None:
-        """Return the latest error if the whole registry is down, be it only behind its login."""
-        if self.reports and self.is_down(None, ANONYMOUS, now):
-            return next(reversed(self.reports.values()))[0]
-        report, at = self._pull_outage
-        return report if now - at < FAILURE_TTL_S else None
+        """Return the latest report of an outage of the whole registry, or of a recent one behind the login."""
+        if self._anonymous_checks and self.has_outage(WHOLE_REGISTRY, ANONYMOUS, now):
+            latest_check = next(reversed(self._anonymous_checks.values()))
+            return latest_check.report
 
-    def _streak(self, name: Key | None, secret_id: str, now: float) -> _Streak | None:
-        streak = self._streaks.get((name, secret_id))
+        if self._login_outage and now - self._login_outage.at < FAILURE_TTL_S:
+            return self._login_outage.report
+        return None
+
+    def recent_report(self, name: Key, now: float) -> CheckReport | None:
+        """Return this very name's recent check without a secret, or else the `outage_report`."""
+        check = self._anonymous_checks.get(name)
+        if check and now - check.at < FAILURE_TTL_S:
+            return check.report
+        return self.outage_report(now)
+
+    def report_since(self, name: Key, since: float) -> CheckReport | None:
+        """Return this very name's latest check without a secret, unless it ended before that time."""
+        check = self._anonymous_checks.get(name)
+        return check.report if check and check.at >= since else None
+
+    def _live_streaks(self, name: Key | None, secret_id: str, now: float) -> list[_Streak]:
+        """Return the streaks that count for a name now: its own, and that of the whole registry."""
+        streaks = (self._live_streak(scope, secret_id, now) for scope in (name, WHOLE_REGISTRY))
+        return [streak for streak in streaks if streak]
+
+    def _live_streak(self, scope: Key | None, secret_id: str, now: float) -> _Streak | None:
+        streak = self._streaks.get((scope, secret_id))
         return streak if streak and now - streak.last_at < streak.ttl_s(secret_id) else None
-
-    def _forget_failures(self, name: Key) -> None:
-        self._failures = [each for each in self._failures if each[0] != name]

@@ -1,4 +1,4 @@
-"""Lets the registry see a manifest's request again, after an attempt in which it has refused the layers.
+"""Lets the registry see a manifest's request again, after an attempt in which it has sent no layers.
 
 A *lazy cache*, such as zot or Quay's proxy, fetches an image only when a client asks for its manifest. Until then, it
 responds 404 for the image's layers. Suppose that a peer has the manifest, but no node has a layer, as is usual where
@@ -34,7 +34,7 @@ class LazyCacheRule:
 
     def must_decline(self, query: Query) -> bool:
         """Return whether the registry must get this request before the cluster serves it. May wait for peers."""
-        attempt = self._refused_attempt(query)
+        attempt = self._attempt_without_layers(query)
         if attempt is None or query.entry is Entry.LAST:
             return False
 
@@ -43,16 +43,16 @@ class LazyCacheRule:
             return False
 
         # The same goes for an outage that nobody has proved yet, so leave the registry out if the peers have all parts
-        # by now. Ask them, because a filter that matches by mistake would keep the pull failing for ever.
+        # by now. Ask them, because a peer's Bloom filter can match by mistake, and the pull would then fail for ever.
         # Case: `test_a_silent_registry`.
         missing_blobs = (Query(Kind.BLOB, replace(query.key, reference=digest)) for digest, _ in attempt.open_parts())
         return any(self.peers.find(blob) is None for blob in missing_blobs)
 
     def must_serve(self, query: Query) -> bool:
         """Return whether the last entry must search for this manifest, since the plain entry may have declined it."""
-        return query.entry is Entry.LAST and self._refused_attempt(query) is not None
+        return query.entry is Entry.LAST and self._attempt_without_layers(query) is not None
 
-    def _refused_attempt(self, query: Query) -> Pull | None:
+    def _attempt_without_layers(self, query: Query) -> Pull | None:
         """Return the last attempt of the manifest that containerd downloads, if it may have failed at a lazy cache."""
         if not (query.kind is Kind.MANIFEST and query.is_download and query.client.is_containerd):
             return None

@@ -1,5 +1,8 @@
 """Lists the registries that this node uses, so that `rykte mirror add --watch` gives each its own hosts.toml.
 
+The last entry must stand behind the registry, and the `_default` hosts.toml can't name one. So each registry needs a
+file of its own. That command writes them, and reads our list from a directory that it shares with the mirror.
+
 A registry is listed only after it has worked: this node has an image of it, or some node has the requested tag. An
 operator who mends a failed first pull would otherwise find our file in the place where theirs belongs.
 
@@ -21,7 +24,7 @@ from app.limited_dict import LimitedDict
 
 log = structlog.get_logger()
 
-#: The places for the registries that were used last.
+#: This many of the list's `MAX_LEARNED` places are for the registries that were used last.
 _MAX_RECENT = 32
 #: Minimum time between two lists, each of which costs a run of the command. The kubelet retries a pull after 10 s.
 _LIST_INTERVAL_S = 3.0
@@ -37,7 +40,7 @@ class UsedRegistries:
     def __post_init__(self) -> None:
         self._recent: LimitedDict[str, None] = LimitedDict(_MAX_RECENT)
         self._listed: set[str] = set()
-        self._task = BackgroundTask("listing registries", self._update, retry_s=_LIST_INTERVAL_S)
+        self._task = BackgroundTask("listing registries", self._write_list, retry_s=_LIST_INTERVAL_S)
 
     def start(self) -> None:
         if self.exchange_dir:
@@ -53,16 +56,24 @@ class UsedRegistries:
             if registry not in self._listed:
                 self._task.wake()
 
-    def _update(self) -> float:
+    def _write_list(self) -> float:
+        """Write the list, and return `inf`, so that the task runs again only when it is woken."""
         assert self.exchange_dir is not None
         self.store.listed.wait()  # an incomplete list would remove the files from before a restart
-        images = sorted(self.store.inventory.images(), key=lambda image: image.created_at)
-        of_images = dict.fromkeys(image.name.partition("/")[0] for image in in_turns(images))
-        names = {*list(filter(is_learnable, of_images))[: MAX_LEARNED - _MAX_RECENT], *self._recent}
+
+        registries = {*self._registries_of_oldest_images(), *self._recent}
         try:
-            save_registries(self.exchange_dir, sorted(names))
-            self._listed = names
+            save_registries(self.exchange_dir, sorted(registries))
+            self._listed = registries
         except OSError as error:
             log.warning("new registries get no hosts.toml: let the mirror write to --exchange-dir", error=str(error))
+
         gevent.sleep(_LIST_INTERVAL_S)
         return inf
+
+    def _registries_of_oldest_images(self) -> list[str]:
+        images = sorted(self.store.inventory.images(), key=lambda image: image.created_at)
+        # `in_turns` lets other greenlets run during a long list, and the dict drops duplicates but keeps the order.
+        registries = dict.fromkeys(image.name.partition("/")[0] for image in in_turns(images))
+        learnable = [registry for registry in registries if is_learnable(registry)]
+        return learnable[: MAX_LEARNED - _MAX_RECENT]

@@ -3,6 +3,9 @@
 If a pull gets its digest, the watcher records a success. If it has none after `CHECK_DELAY_S`, the watcher starts a
 check, since containerd does not always report a failure: before 2.3 it waits for a registry for ever, and some
 hosts.toml files have no entry behind the registry.
+
+The mirror does not see the registry's response. It has to go by the pull's later requests, and by its *lease*, which
+containerd holds for as long as a pull runs. A lease names no image, so several may fit (`app/pulls/resolve.py`).
 """
 
 from collections.abc import Callable
@@ -23,30 +26,34 @@ from app.upstream.result import WORKS, CheckReport, CheckResult
 
 log = structlog.get_logger()
 
-#: A working registry gives a digest within this time, so healthy pulls cause no check.
+#: A working registry usually gives a digest well within this time, so healthy pulls rarely cause a check.
 CHECK_DELAY_S = 5.0
 #: Maximum number of watched pulls. Those whose name some node has are evicted last: a pod can invent any other name.
 _MAX_WATCHED = 512
 #: Maximum number of checks that watched pulls cause at the same time. Further ones wait.
 _MAX_CHECKS = 16
-_HANGS = CheckReport(CheckResult.SILENT, f"a pull has waited more than {CHECK_TIMEOUT_S:.0f} s for its digest")
+_HANGING_PULL_REPORT = CheckReport(
+    CheckResult.SILENT, f"a pull has waited more than {CHECK_TIMEOUT_S:.0f} s for its digest"
+)
 
 
 @dataclass(slots=True)
-class _Watched:
+class _WatchedPull:
     has_holder: bool
-    has_check: bool = False
+    has_started_check: bool = False
 
 
 class PullWatcher:
-    """See the module's description. Use it from one hub only. `clock` is monotonic."""
+    """Follows each declined pull in a background task. Use it from one gevent hub only. `clock` is monotonic."""
 
     def __init__(self, registries: Registries, clock: Callable[[], float]) -> None:
         self._registries = registries
         self._clock = clock
-        self._watched: LimitedDict[ResolveRequest, _Watched] = LimitedDict(_MAX_WATCHED, lambda each: each.has_holder)
+        self._watched: LimitedDict[ResolveRequest, _WatchedPull] = LimitedDict(
+            _MAX_WATCHED, need=lambda pull: pull.has_holder
+        )
         self._checks = Group()
-        self._checked_names: list[Key] = []  # those of the running checks
+        self._names_in_check: list[Key] = []
         self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
@@ -62,51 +69,64 @@ class PullWatcher:
         if not self._watched:
             self._task.wake()
         if request not in self._watched:
-            self._watched[request] = _Watched(has_holder)
+            self._watched[request] = _WatchedPull(has_holder)
 
     def is_checking(self, name: Key) -> bool:
         """Return whether a pull of this name has waited for `CHECK_DELAY_S`, and its check has no result yet."""
-        return name in self._checked_names
+        return name in self._names_in_check
 
     def update(self) -> float:
         """Update all watched pulls. Return the seconds until the next call."""
         for request, watched in list(self._watched.items()):
-            if self._advance(request, watched):
+            is_finished = self._update_pull(request, watched)
+            if is_finished:
                 del self._watched[request]
         return LEASE_INTERVAL_S if self._watched else inf
 
-    def _advance(self, request: ResolveRequest, watched: _Watched) -> bool:
-        """Do what is due for this pull. Return whether nothing is left to do."""
+    def _update_pull(self, request: ResolveRequest, watched: _WatchedPull) -> bool:
+        """Do what is due for this pull. Return whether it need not be watched any longer."""
         age_s = self._clock() - request.at
+
+        # A digest from the cluster says nothing about the registry, and a lease that was left behind would never end.
         if request.resolution.resolver != "registry" or age_s > ABANDONED_TIMEOUT_S:
             return True
+
         if request.has_digest:
             self._registries.record_pull(request.key, request.at)
             return True
+
         if age_s < CHECK_DELAY_S:
             return False
-        if not watched.has_check and _lacks_digest(request):
+
+        if not watched.has_started_check and _may_lack_digest(request):
             if len(self._checks) < _MAX_CHECKS:
-                watched.has_check = True
-                self._checks.spawn(self._check, request)
+                watched.has_started_check = True
+                self._checks.spawn(self._check_pull, request)
             return False
+
         # If the registry hangs behind its login, checks don't see it, and an older containerd never comes back with the
         # secret. Without this, the status would say "up" while the pull blocks the node.
-        is_waiting = bool(request.leases) and all(each.is_alive and each.may_lack_digest for each in request.leases)
-        if is_waiting and age_s > CHECK_TIMEOUT_S and self._registries.last_report(request.key) != WORKS:
-            self._registries.record_pull_outage(request.key, _HANGS, request.at)
-        return not any(each.is_alive for each in request.leases)
+        is_hanging = age_s > CHECK_TIMEOUT_S and _still_waits_for_digest(request)
+        if is_hanging and self._registries.last_report(request.key) != WORKS:
+            self._registries.record_login_outage(request.key, _HANGING_PULL_REPORT, request.at)
 
-    def _check(self, request: ResolveRequest) -> None:
-        self._checked_names.append(request.key)
+        return not any(lease.is_alive for lease in request.leases)
+
+    def _check_pull(self, request: ResolveRequest) -> None:
+        self._names_in_check.append(request.key)
         try:
             self._registries.check_unresolved(request.key, request.at)
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("checking a registry failed")
         finally:
-            self._checked_names.remove(request.key)
+            self._names_in_check.remove(request.key)
 
 
-def _lacks_digest(request: ResolveRequest) -> bool:
-    """Return whether a check is worthwhile. It is not if the pull only waits for a download slot, or for a manifest."""
-    return not request.leases or any(each.may_lack_digest for each in request.leases)
+def _may_lack_digest(request: ResolveRequest) -> bool:
+    """Return False if the leases show that the pull has its digest, and only waits for a download, for example."""
+    return not request.leases or any(lease.may_lack_digest for lease in request.leases)
+
+
+def _still_waits_for_digest(request: ResolveRequest) -> bool:
+    """Return whether the pull is still running without a sign of a digest, whichever of the leases is its own."""
+    return bool(request.leases) and all(lease.is_alive and lease.may_lack_digest for lease in request.leases)

@@ -36,7 +36,7 @@ def failing(*times: float, key: Key = TAG, secret_id: str = ANONYMOUS) -> Regist
 def test_failures_must_last(times: list[float], is_down: bool) -> None:
     """An outage needs failures over ten seconds. Single ones with a long pause between them are none."""
     health = failing(*times)
-    assert [health.is_down(key, ANONYMOUS, times[-1]) for key in (TAG, OTHER, None)] == [is_down] * 3
+    assert [health.has_outage(key, ANONYMOUS, times[-1]) for key in (TAG, OTHER, None)] == [is_down] * 3
 
 
 @given(st.lists(st.tuples(st.floats(0, 30), st.sampled_from([TAG, OTHER]), st.sampled_from(CheckResult)), max_size=40))
@@ -49,7 +49,7 @@ def test_no_outage_soon_after_a_verdict(checks: list[tuple[float, Key, CheckResu
         health.record_check(key, ANONYMOUS, CheckReport(result), began_at, now)
         if key == TAG and not result.is_failure and result is not CheckResult.UNKNOWN:
             verdict_at = now
-        assert not health.is_down(TAG, ANONYMOUS, now) or now - verdict_at >= MIN_OUTAGE_S - 1e-6
+        assert not health.has_outage(TAG, ANONYMOUS, now) or now - verdict_at >= MIN_OUTAGE_S - 1e-6
 
 
 def test_one_slow_error() -> None:
@@ -57,26 +57,26 @@ def test_one_slow_error() -> None:
     for result in (FAILS, SILENT):
         health = failing()
         health.record_check(TAG, ANONYMOUS, CheckReport(result), 5.0, 5.0 + CHECK_TIMEOUT_S)
-        assert health.is_down(TAG, ANONYMOUS, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
-        assert health.hangs(TAG, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
+        assert health.has_outage(TAG, ANONYMOUS, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
+        assert health.has_slow_outage(TAG, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
 
 
 def test_a_check_that_says_nothing() -> None:
     """A check that did not reach the registry neither ends nor proves an outage."""
     health = failing(*range(5, 16, 2))
     health.record_check(TAG, ANONYMOUS, CheckReport(CheckResult.UNKNOWN), 16, 16)
-    assert health.is_down(TAG, ANONYMOUS, 16)
+    assert health.has_outage(TAG, ANONYMOUS, 16)
     health = failing(5)
     for at in range(6, 30):
         health.record_check(TAG, ANONYMOUS, CheckReport(CheckResult.UNKNOWN), at, at)
-    assert not health.is_down(TAG, ANONYMOUS, 30)
+    assert not health.has_outage(TAG, ANONYMOUS, 30)
 
 
 def test_a_broken_repository() -> None:
     """If other tags get a verdict, the outage is only one of the tag that fails."""
     health = failing(*range(5, 16, 2))
     health.record_check(OTHER, ANONYMOUS, CheckReport(CheckResult.DENIES), 16, 16)
-    assert [health.is_down(key, ANONYMOUS, 16) for key in (TAG, OTHER, None)] == [True, False, False]
+    assert [health.has_outage(key, ANONYMOUS, 16) for key in (TAG, OTHER, None)] == [True, False, False]
     assert [health.is_suspect(key, 16) for key in (TAG, OTHER)] == [True, False]
 
 
@@ -85,7 +85,7 @@ def test_a_pull_ends_the_outage() -> None:
     health = failing(*range(5, 16, 2), key=OTHER)
     health.record_pull(TAG, 17)
     health.record_check(OTHER, ANONYMOUS, CheckReport(SILENT), 16, 31)
-    assert not health.is_down(TAG, ANONYMOUS, 31)
+    assert not health.has_outage(TAG, ANONYMOUS, 31)
 
 
 def test_a_failed_pull_is_needed() -> None:
@@ -93,7 +93,7 @@ def test_a_failed_pull_is_needed() -> None:
     health = RegistryHealth()
     for at in range(0, 20, 2):
         health.record_check(MANIFEST, ANONYMOUS, CheckReport(FAILS), at, at)
-    assert health.is_down(MANIFEST, ANONYMOUS, 20)
+    assert health.has_outage(MANIFEST, ANONYMOUS, 20)
     assert not health.is_suspect(TAG, 20)
     health = failing(*range(5, 400, 2))
     assert health.is_suspect(TAG, FAILURE_TTL_S - 1)
@@ -104,16 +104,16 @@ def test_a_long_download_does_not_end_the_outage() -> None:
     """Its digest is older than the failed pull."""
     health = failing(*range(5, 16, 2))
     health.record_pull(OTHER, -1)
-    assert health.is_down(TAG, ANONYMOUS, 16)
+    assert health.has_outage(TAG, ANONYMOUS, 16)
 
 
 def test_a_slow_pull_has_not_failed() -> None:
     """If the digest arrives late, the pull no longer counts as failed."""
     health = failing()
     health.record_check(TAG, ANONYMOUS, CheckReport(SILENT), 5, 20)
-    assert health.hangs(TAG, 20)
+    assert health.has_slow_outage(TAG, 20)
     health.record_pull(TAG, 0.0)
-    assert not health.is_down(TAG, ANONYMOUS, 21)
+    assert not health.has_outage(TAG, ANONYMOUS, 21)
     health.record_check(TAG, ANONYMOUS, CheckReport(SILENT), 21, 36)
     assert not health.is_suspect(TAG, 36)
 
@@ -121,14 +121,14 @@ def test_a_slow_pull_has_not_failed() -> None:
 def test_only_a_slow_outage_hangs() -> None:
     """A registry that fails at once keeps no pull waiting, so pulls are still redirected to it."""
     health = failing(*range(5, 16, 2))
-    assert (health.is_down(TAG, ANONYMOUS, 16), health.hangs(TAG, 16)) == (True, False)
+    assert (health.has_outage(TAG, ANONYMOUS, 16), health.has_slow_outage(TAG, 16)) == (True, False)
 
 
 def test_a_proof_counts_for_one_secret() -> None:
     """It covers the secret's other names, but neither another secret nor a pull without one."""
     health = failing(*range(5, 16, 2), secret_id="a")
-    assert [health.is_down(TAG, each, 16) for each in ("a", "b", ANONYMOUS)] == [True, False, False]
-    assert health.is_down(OTHER, "a", 16)
+    assert [health.has_outage(TAG, each, 16) for each in ("a", "b", ANONYMOUS)] == [True, False, False]
+    assert health.has_outage(OTHER, "a", 16)
     assert not health.is_suspect(TAG, 16)
 
 
@@ -136,7 +136,7 @@ def test_a_proof_counts_for_one_secret() -> None:
 def test_a_proof_with_a_secret_lasts_ten_seconds(pause_s: float, is_down: bool) -> None:
     """After a longer pause, a single error is no outage."""
     health = failing(*range(5, 16, 2), 15 + pause_s, secret_id="a")
-    assert health.is_down(TAG, "a", 15 + pause_s) is is_down
+    assert health.has_outage(TAG, "a", 15 + pause_s) is is_down
 
 
 @pytest.mark.parametrize(("secret_id", "is_down"), [("a", False), ("b", True), (ANONYMOUS, True)])
@@ -144,7 +144,7 @@ def test_which_refusal_ends_a_proof(secret_id: str, is_down: bool) -> None:
     """Only that of the same secret does, since a registry that fails behind its login still refuses others."""
     health = failing(*range(5, 16, 2), secret_id="a")
     health.record_check(TAG, secret_id, CheckReport(CheckResult.DENIES), 16, 16)
-    assert health.is_down(TAG, "a", 16) is is_down
+    assert health.has_outage(TAG, "a", 16) is is_down
 
 
 def test_an_outage_behind_the_login_is_reported() -> None:
@@ -153,7 +153,7 @@ def test_an_outage_behind_the_login_is_reported() -> None:
     health = failing(*range(5, 16, 2), secret_id="a")
     assert [health.outage_report(at + FAILURE_TTL_S) for at in (14, 15)] == [CheckReport(FAILS), None]
     health.record_pull(TAG, 16)
-    assert (health.outage_report(16), health.is_down(TAG, "a", 16)) == (None, False)
+    assert (health.outage_report(16), health.has_outage(TAG, "a", 16)) == (None, False)
 
 
 @pytest.mark.parametrize(("error", "others_hang"), [("timeout", False), ("i/o timeout", True)])
@@ -161,4 +161,4 @@ def test_a_random_name_that_hangs(error: str, others_hang: bool) -> None:
     """A cache may hang only for tags that it lacks. Other pulls skip it only if it accepts no connections."""
     health = failing()
     health.record_check(TAG, ANONYMOUS, CheckReport(SILENT, error, is_for_random_name=True), 0, 60)
-    assert (health.hangs(TAG, 60), health.hangs(OTHER, 60)) == (True, others_hang)
+    assert (health.has_slow_outage(TAG, 60), health.has_slow_outage(OTHER, 60)) == (True, others_hang)

@@ -2,17 +2,8 @@
 
 import pytest
 
-from app.upstream.result import (
-    OWN_TIMEOUT,
-    UNKNOWN,
-    WORKS,
-    CheckReport,
-    CheckResult,
-    combine,
-    may_refuse_secret,
-    read_error,
-    report,
-)
+from app.upstream.error_texts import OWN_TIMEOUT, make_report, may_deny_secret, read_result
+from app.upstream.result import UNKNOWN, WORKS, CheckReport, CheckResult, combine_hosts
 
 _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
 _LOOKUP = "dial tcp: lookup a.test on [::1]:53"
@@ -55,7 +46,7 @@ _DATES = "x509: certificate has expired or is not yet valid: current time 2026-0
 )
 def test_errors(error: str, result: CheckResult) -> None:
     """A failure of the way to the registry counts as an outage. An error that is not understood does not."""
-    assert read_error(f"{_HEAD.format('v1')}: {error}") is result
+    assert read_result(f"{_HEAD.format('v1')}: {error}") is result
 
 
 @pytest.mark.parametrize(
@@ -75,7 +66,7 @@ def test_errors(error: str, result: CheckResult) -> None:
 def test_reports(error: str, reported: str) -> None:
     """A report has the status and its standard phrase, but never words that the registry has chosen."""
     text = f"{_HEAD.format('v1')}: {error}"
-    assert report(read_error(text), text).error == reported
+    assert make_report(read_result(text), text).error == reported
 
 
 @pytest.mark.parametrize(
@@ -98,9 +89,9 @@ def test_reports(error: str, reported: str) -> None:
 def test_the_kernel_knows_no_way(step: str, words: str) -> None:
     """Each such errno counts towards an outage and is reported, but not if it comes from another call."""
     text = f"{_HEAD.format('v1')}: {step}: connect: {words}"
-    assert read_error(text) is CheckResult.UNREACHABLE
-    assert report(CheckResult.UNREACHABLE, text).error.endswith(words)
-    assert read_error(f"{_HEAD.format('v1')}: {step}: socket: {words}") is CheckResult.ERRS
+    assert read_result(text) is CheckResult.UNREACHABLE
+    assert make_report(CheckResult.UNREACHABLE, text).error.endswith(words)
+    assert read_result(f"{_HEAD.format('v1')}: {step}: socket: {words}") is CheckResult.ERRS
 
 
 @pytest.mark.parametrize(
@@ -117,13 +108,13 @@ def test_the_kernel_knows_no_way(step: str, words: str) -> None:
 )
 def test_errors_that_prove_no_outage(error: str) -> None:
     """A shortage on the node says nothing about the registry, and a proxy's own words are not understood."""
-    assert read_error(f"{_HEAD.format('v1')}: {error}") is CheckResult.ERRS
+    assert read_result(f"{_HEAD.format('v1')}: {error}") is CheckResult.ERRS
 
 
 @pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])
 def test_a_tag_is_no_error(tag: str) -> None:
     """A tenant can't choose the result by the name of an image."""
-    assert read_error(f"{_HEAD.format(tag)}: a.test:{tag}/app:{tag}") is CheckResult.ERRS
+    assert read_result(f"{_HEAD.format(tag)}: a.test:{tag}/app:{tag}") is CheckResult.ERRS
 
 
 @pytest.mark.parametrize("start", _STARTS)
@@ -141,7 +132,7 @@ def test_a_tag_is_no_error(tag: str) -> None:
 )
 def test_responses(start: str, error: str, result: str) -> None:
     """A transfer and a pull report the responses of a registry and of its token service in the same words."""
-    assert read_error(f"{start}: {error}") is CheckResult[result]
+    assert read_result(f"{start}: {error}") is CheckResult[result]
 
 
 @pytest.mark.parametrize("start", [*_STARTS, _HEAD, f"{_STARTS[0]}: failed to do request"])
@@ -166,7 +157,7 @@ def test_responses(start: str, error: str, result: str) -> None:
 )
 def test_an_unknown_cause_is_no_failure(start: str, error: str) -> None:
     """That holds even if it contains the words of a known one."""
-    assert read_error(f"{start}: {error}") is CheckResult.ERRS
+    assert read_result(f"{start}: {error}") is CheckResult.ERRS
 
 
 @pytest.mark.parametrize(
@@ -183,12 +174,12 @@ def test_an_unknown_cause_is_no_failure(start: str, error: str) -> None:
 )
 def test_the_error_of_a_later_step(error: str, result: str) -> None:
     """Only an error in resolving is the registry's, and only those of the unpacker and a verifier show a digest."""
-    assert read_error(error) is CheckResult[result]
+    assert read_result(error) is CheckResult[result]
 
 
 def test_our_own_timeout() -> None:
     """The time limit of a check is reported as a timeout."""
-    assert report(read_error(OWN_TIMEOUT), OWN_TIMEOUT) == CheckReport(CheckResult.SILENT, "timeout")
+    assert make_report(read_result(OWN_TIMEOUT), OWN_TIMEOUT) == CheckReport(CheckResult.SILENT, "timeout")
 
 
 @pytest.mark.parametrize(
@@ -196,12 +187,12 @@ def test_our_own_timeout() -> None:
 )
 def test_a_broken_connection_may_refuse_a_secret(error: str) -> None:
     """A proxy may hang up on a tenant's invented password, which must not count as an outage."""
-    assert may_refuse_secret(f'failed to resolve reference "x": Head "https://a.test/v2/app/manifests/v1": {error}')
+    assert may_deny_secret(f'failed to resolve reference "x": Head "https://a.test/v2/app/manifests/v1": {error}')
 
 
 def _report(error: str) -> CheckReport:
     text = f"{_HEAD.format('v1')}: {error}"
-    return report(read_error(text), text)
+    return make_report(read_result(text), text)
 
 
 @pytest.mark.parametrize(
@@ -219,8 +210,8 @@ def _report(error: str) -> CheckReport:
 def test_a_host_without_a_vote(useless: str, error: str) -> None:
     """A host that can never serve a pull hides no other host's result, and is no outage on its own."""
     reports = [_report(useless), _report(error)]
-    assert combine(reports) == combine(reports[::-1]) == _report(error)
-    assert not combine(reports[:1]).result.is_failure
+    assert combine_hosts(reports) == combine_hosts(reports[::-1]) == _report(error)
+    assert not combine_hosts(reports[:1]).result.is_failure
 
 
 @pytest.mark.parametrize(
@@ -229,7 +220,7 @@ def test_a_host_without_a_vote(useless: str, error: str) -> None:
 def test_a_host_that_may_work(other: CheckReport) -> None:
     """Beside such a host, a server error is no failure of the check."""
     reports = [other, _report("unexpected status: 502 Bad Gateway")]
-    assert combine(reports).result is combine(reports[::-1]).result is other.result
+    assert combine_hosts(reports).result is combine_hosts(reports[::-1]).result is other.result
 
 
 @pytest.mark.parametrize(
@@ -237,12 +228,14 @@ def test_a_host_that_may_work(other: CheckReport) -> None:
 )
 def test_a_refusal_beside_a_failing_host(other: str, is_failing: bool) -> None:
     """The result says that another host is down, since the secret may be meant for that one."""
-    assert combine([_report("unexpected status: 401 Unauthorized"), _report(other)]).has_failing_host is is_failing
+    assert (
+        combine_hosts([_report("unexpected status: 401 Unauthorized"), _report(other)]).has_failing_host is is_failing
+    )
 
 
 def test_a_busy_cache_before_a_blocked_registry() -> None:
     """If one host accepts connections and hangs, dropped packets to another don't earn later pulls a short check."""
-    busy = report(CheckResult.SILENT, "net/http: timeout awaiting response headers")
-    blocked = report(CheckResult.SILENT, "dial tcp 192.0.2.1:443: i/o timeout")
-    assert combine([blocked, blocked]).accepts_no_connection
-    assert not combine([busy, blocked]).accepts_no_connection
+    busy = make_report(CheckResult.SILENT, "net/http: timeout awaiting response headers")
+    blocked = make_report(CheckResult.SILENT, "dial tcp 192.0.2.1:443: i/o timeout")
+    assert combine_hosts([blocked, blocked]).accepts_no_connection
+    assert not combine_hosts([busy, blocked]).accepts_no_connection

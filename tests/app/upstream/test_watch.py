@@ -154,7 +154,7 @@ def test_a_registry_that_hangs_behind_its_login(scene: WatchScene) -> None:
     assert registries.summary() == {REGISTRY: "up"}
     scene.run(2)
     assert registries.summary() == {REGISTRY: "down"}
-    assert not registries.health_of(TAG).is_down(TAG, ANONYMOUS, scene.clock())
+    assert not registries.health_of(TAG).has_outage(TAG, ANONYMOUS, scene.clock())
     assert not registries.hangs(TAG)
     registries.record_pull(TAG, scene.clock())
     scene.run()
