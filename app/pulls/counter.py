@@ -1,9 +1,14 @@
 """Counts the bytes of each part, by where they come from.
 
-The mirror knows the bytes that it relays from peers. It sees those from the registry in containerd's growing files.
+The mirror knows the bytes that it relays from peers. Those from the registry don't pass through it, so it watches
+containerd's ingests grow. Either way, it learns an offset, and the growth counts for the part's current `origin`. For
+example, peers send 4 MB of a layer of 10 MB and fail. containerd requests the layer again from 4 MB on, which changes
+the origin to the registry, and the other 6 MB count there.
+
+The totals show operators how much traffic the mirror has saved.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from app.content.store import ContentStore
@@ -13,12 +18,11 @@ from app.pulls.record import FallbackReason, Origin, Part, Pull
 from app.signals import Signal
 from app.telemetry.metrics import Metrics
 
-#: How long containerd may need to create the files of all layers, after its first request for a layer. Until then, a
-#: layer without a file does not count as skipped; see `mark_skipped`.
+#: How long containerd may need to create the ingests of all layers, after its first request for a layer.
 _INGEST_TIMEOUT_S = 1.0
-#: With many layers, `_INGEST_TIMEOUT_S` is extended to this time for each file. A busy node needs that long, and may
-#: create the files of the first layers last.
-_LAYER_INGEST_TIMEOUT_S = 0.1
+#: With many layers, that time is extended to this much for each ingest. A busy node needs that long, and may create the
+#: ingests of the first layers last.
+_PER_INGEST_TIMEOUT_S = 0.1
 
 
 @dataclass(eq=False)
@@ -29,32 +33,36 @@ class ByteCounter:
     manifests: Manifests
     metrics: Metrics
     clock: Callable[[], float]
-    #: The bytes of all pulls so far, and when the last ones arrived.
+    #: By how many bytes all parts have advanced so far, and when one last did. This measures progress, not traffic: it
+    #: includes local bytes, and a shared layer counts for each of its pulls.
     received: int = field(default=0, init=False)
     received_at: float = field(default=0.0, init=False)
     #: This many bytes of a part have arrived from the registry.
     registry_sent: Signal[[Pull, Part, int]] = field(default_factory=Signal, init=False)
 
     def advance(self, pull: Pull, part: Part, offset: int) -> None:
-        """Record that containerd has this many bytes of a part. New ones count for the part's origin."""
-        more = offset - part.offset
+        """Record that containerd has this many bytes of a part."""
+        new_bytes = offset - part.offset
         now = self.clock()
-        if more <= 0:
+        if new_bytes <= 0:
             return
+
         part.offset = offset
         part.first_byte_at = part.first_byte_at or now
-        part.add_bytes(more, now)
+        part.add_to_segments(new_bytes, now)
         pull.active_at = now
         pull.silent_s = 0.0
-        self.received += more
+        self.received += new_bytes
         self.received_at = now
+
+        # The bytes are no traffic of this pull if they are local, or if it has not requested the part.
         if part.origin is Origin.PEERS:
-            part.from_peers += more
-            self.metrics.peer_bytes.inc(more)
+            part.from_peers += new_bytes
+            self.metrics.peer_bytes.inc(new_bytes)
         elif part.origin is Origin.REGISTRY:
-            part.from_registry += more
-            self.metrics.registry_bytes.inc(more)
-            self.registry_sent.send(pull, part, more)
+            part.from_registry += new_bytes
+            self.metrics.registry_bytes.inc(new_bytes)
+            self.registry_sent.send(pull, part, new_bytes)
 
     def complete(self, pull: Pull, part: Part, size: int) -> None:
         """Record that containerd has all of a part, which has this size."""
@@ -64,76 +72,100 @@ class ByteCounter:
             part.is_complete = True
             part.complete_at = self.clock()
 
-    def read_files(self, pull: Pull, ingests: Collection[Digest]) -> Iterator[Part]:
-        """Update the requested parts, and yield the layers that are on their way from the registry."""
+    # -- in each tick --
+
+    def read_progress(self, pull: Pull, ingests: Collection[Digest]) -> list[Part]:
+        """Update the requested parts from containerd's files. Return the layers on their way from the registry."""
+        layers_from_registry = []
         for digest, part in list(pull.open_parts()):
             if part.origin is None:
                 continue
             if digest not in ingests:
-                # The part is not being downloaded, so mark it complete if its file exists. The store does not report a
-                # blob that it had before, or a blob of another namespace, and such a part would stay open.
-                state = self.store.reader.state(digest)
-                if state is not None:
-                    # If the file does not have the size that the manifest claims, count only the bytes that were seen.
-                    # If a huge false size counted as received, this node's total would exceed what other nodes accept,
-                    # and they would refuse its reports.
-                    has_false_size = state and not self.store.reader.holds(digest, part.size)
-                    size = part.offset if has_false_size else (part.size or part.offset)
-                    self.complete(pull, part, size)
+                self._complete_if_on_disk(pull, part, digest)
             elif part.origin is Origin.REGISTRY and (ingest := self.store.ingest(digest)) is not None:
                 part.size = part.size or ingest.total or 0
                 self.advance(pull, part, ingest.offset)
                 if part.is_layer:
-                    yield part
+                    layers_from_registry.append(part)
+        return layers_from_registry
 
-    def mark_skipped(self, pull: Pull, ingests: Collection[Digest]) -> None:
+    def _complete_if_on_disk(self, pull: Pull, part: Part, digest: Digest) -> None:
+        """Complete a part whose file exists.
+
+        The store reports no blob that it had before, and none of another namespace. Such a part would stay open.
+        """
+        file_state = self.store.reader.state(digest)
+        if file_state is None:
+            return
+
+        # A tenant's manifest can claim any size. If a huge one counted as received, `received` would exceed what other
+        # nodes accept, and they would refuse this node's progress reports. So count only the bytes that were seen.
+        can_see_file = bool(file_state)  # the state is empty if the blob is read through containerd's API
+        has_false_size = can_see_file and not self.store.reader.holds(digest, part.size)
+        is_size_known = part.size and not has_false_size
+        self.complete(pull, part, part.size if is_size_known else part.offset)
+
+    def mark_skipped_layers(self, pull: Pull, ingests: Collection[Digest]) -> None:
         """Mark the layers before the first one that containerd downloads as skipped.
 
         containerd does not request the base layers that it has unpacked, even if it has discarded their blobs. They
-        would count as missing for ever. The mark waits until containerd has had time to begin all its downloads: if it
-        came too early on a root, another node would download the same layers from the registry as a second root.
+        would count as missing for ever.
         """
         if pull.layers_at is None:
             return
-        files = sum(digest in ingests for digest in pull.parts)
-        if self.clock() >= pull.layers_at + max(_INGEST_TIMEOUT_S, files * _LAYER_INGEST_TIMEOUT_S):
-            has_begun = False
-            for digest, part in pull.parts.items():
-                if part.is_layer and (part.origin is not None or digest in ingests):
-                    has_begun = True
-                part.is_skipped = part.is_layer and not has_begun
+
+        # Wait until containerd has had time to begin all its downloads. This node may be the one that downloads the
+        # image for the whole cluster, and if it seemed to skip a layer, a second node would go to the registry for it.
+        ingest_count = sum(digest in ingests for digest in pull.parts)
+        timeout_s = max(_INGEST_TIMEOUT_S, ingest_count * _PER_INGEST_TIMEOUT_S)
+        if self.clock() < pull.layers_at + timeout_s:
+            return
+
+        is_before_first_download = True
+        for digest, part in pull.parts.items():
+            if part.is_layer and (part.origin is not None or digest in ingests):
+                is_before_first_download = False
+            part.is_skipped = part.is_layer and is_before_first_download
+
+    # -- at the end of a pull --
 
     def record_success(self, pull: Pull) -> None:
-        """Count the rest of a pull that is done."""
+        """Count the bytes of a successful pull that the mirror could not see, and close its open parts."""
         if self.store.remote_snapshotter and pull.ready_at is not None and pull.is_containerd:
-            self._count_snapshotter(pull)
+            self._count_snapshotter_layers(pull)
         for _, part in list(pull.open_parts()):
-            self._assume_done(part)
+            self._close_part(part)
 
-    def _count_snapshotter(self, pull: Pull) -> None:
-        """Count the layers that a remote snapshotter has downloaded.
+    def _count_snapshotter_layers(self, pull: Pull) -> None:
+        """Count the layers that a remote snapshotter, such as SOCI, has downloaded in containerd's place.
 
         The mirror can't see its downloads. So each layer that containerd has not requested counts in full as one from
-        the registry, unless this node had it before. The reported saving is then too low rather than too high.
+        the registry, unless this node had it before. The saved traffic is then shown too low rather than too high.
         """
-        targets = self.store.inventory.targets
-        images = self.manifests.targets(pull)
+        own_targets = self.manifests.stored_targets(pull)
         for digest, part in pull.parts.items():
+            if not part.is_layer or part.origin is not None:
+                continue
             was_complete_before = part.is_complete and part.complete_at is None
-            was_here = was_complete_before or targets(digest) - images  # or another image has the layer
-            if part.is_layer and part.origin is None and not was_here:
-                part.origin = Origin.REGISTRY
-                part.fallback_reason = FallbackReason.SNAPSHOTTER
-                part.offset = 0
-                part.is_complete = part.is_skipped = False
-                self._assume_done(part)
-                pull.active_at = self.clock()
+            other_images_with_layer = self.store.inventory.targets(digest) - own_targets
+            if was_complete_before or other_images_with_layer:
+                continue
 
-    def _assume_done(self, part: Part) -> None:
-        """Complete a part of a pull that is done. The client had it already, or the mirror has missed its end."""
+            part.origin = Origin.REGISTRY
+            part.fallback_reason = FallbackReason.SNAPSHOTTER
+            part.offset = 0
+            part.is_complete = False
+            part.is_skipped = False
+            self._close_part(part)
+            pull.active_at = self.clock()
+
+    def _close_part(self, part: Part) -> None:
+        """Close a part of a successful pull. Either the client did not need it, or the mirror has missed its end."""
         if part.origin is Origin.REGISTRY:
             part.from_registry += part.missing
             self.metrics.registry_bytes.inc(part.missing)
             part.offset = part.size
-        part.is_skipped = part.origin is None
-        part.is_complete = part.origin is not None
+
+        was_requested = part.origin is not None
+        part.is_complete = was_requested
+        part.is_skipped = not was_requested

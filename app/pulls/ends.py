@@ -1,8 +1,22 @@
-"""Decides when a pull is over, and whether it has succeeded.
+"""Decides when a pull is over, and whether it has succeeded. `Pulls` then ends it.
 
-A pull has failed if its lease ends without an image. For other clients than containerd, for builds and for other
-namespaces, the mirror sees no such lease and no image. These pulls end when they are idle, and their files show whether
-they have succeeded.
+containerd reports a success by storing the image, but it reports no failure. Silence proves nothing either, since a
+healthy pull may wait minutes for a download slot. So the main rule is: **a pull has failed if its lease ends without an
+image.** For example, a poll at 30.0 s still finds the lease, and containerd gives up at 30.2 s. The poll at 32.0 s ends
+the pull, if `_IDLE_TIMEOUT_S` is 2 s, and its record says that it failed after 30 s.
+
+For three kinds of pull, the mirror can see neither such a lease nor an image: those of other clients than containerd,
+those of image builds, and those into another namespace. They end when they are idle, and their parts show the result.
+
+    sign of the end                                                 rule
+    containerd has stored the image                                 `is_over_at_tick`
+    another client or a build is idle                               `is_over_at_tick`
+    the lease lives on, but its client seems to have been killed    `is_over_at_tick`
+    containerd is idle, and no lease holds the pull's digests       `is_over_at_poll`
+    a new attempt begins, and the old one's lease is gone           `is_over_at_retry`
+
+`Pulls` also ends a pull whose finished manifest is requested again, and one that it must evict. Whatever has ended a
+pull, `has_succeeded` gives the result.
 """
 
 from collections.abc import Callable, Collection
@@ -14,12 +28,15 @@ from app.pulls.counter import ByteCounter
 from app.pulls.leases import Leases
 from app.pulls.manifests import Manifests
 from app.pulls.record import Origin, Pull
-from app.pulls.settings import ABANDONED_TIMEOUT_S, PULL_IDLE_TIMEOUT_S, RESOLVE_TIMEOUT_S
+from app.pulls.settings import ABANDONED_TIMEOUT_S, RESOLVE_TIMEOUT_S
+
+#: A pull is idle after this time without a sign of life. Clients pause less between two requests.
+_IDLE_TIMEOUT_S = 2.0
 
 
 @dataclass(eq=False)
 class PullEnds:
-    """Says whether a pull is over, and with which result. `Pulls` then ends it."""
+    """The rules for the end of a running pull."""
 
     store: ContentStore
     leases: Leases
@@ -27,61 +44,104 @@ class PullEnds:
     counter: ByteCounter
     clock: Callable[[], float]
 
-    def has_lost_lease(self, pull: Pull) -> bool:
-        """Return whether a lease has listed this pull, none does now, and no request of it is open."""
-        had_lease = pull.has_lease and pull.is_in_namespace and pull.leased_at is not None
-        return had_lease and not (pull.waiting_requests or self.leases.lists_any(pull.marks))
+    # -- is it over? --
 
-    def has_unleased_download(self, pull: Pull, ingests: Collection[Digest]) -> bool:
-        """Return whether a build, or a pull into another namespace, is downloading one of its parts.
-
-        The mirror can't track these pulls by a lease. Without this sign of life, they would end as idle in the middle
-        of a long download from the registry.
-        """
-        if pull.is_in_namespace and not pull.is_builder:
+    def is_over_at_tick(self, pull: Pull) -> bool:
+        """Return whether a pull is over for another reason than the end of its lease."""
+        if pull.waiting_requests:
             return False
-        digests = (pull.children or ()) if pull.is_at_index else [digest for digest, _ in pull.open_parts()]
-        return any(self.store.is_unshared(digest) or (pull.is_builder and digest in ingests) for digest in digests)
 
-    def is_over(self, pull: Pull) -> bool:
-        """Return whether a pull is over, whatever the leases say."""
         now = self.clock()
-        is_idle = not pull.has_lease and now - pull.seen_at >= PULL_IDLE_TIMEOUT_S
-        if pull.ready_at is not None or is_idle:
+        if pull.ready_at is not None:
             return True
+        if not pull.is_tracked_by_lease and _is_idle(pull, now):
+            return True
+
         # End a pull after a very long silence, even if its lease is alive: a client that is killed leaves its lease
         # behind for a day. But keep the pull while other pulls receive bytes, since it may only be waiting for their
         # download slots.
-        is_silent = now - pull.active_at > ABANDONED_TIMEOUT_S
-        return is_silent and now - self.counter.received_at > RESOLVE_TIMEOUT_S
+        is_pull_silent = now - pull.active_at > ABANDONED_TIMEOUT_S
+        is_node_silent = now - self.counter.received_at > RESOLVE_TIMEOUT_S
+        return is_pull_silent and is_node_silent
 
-    def is_done(self, pull: Pull) -> bool:
+    def is_over_at_poll(self, pull: Pull, polled_at: float) -> bool:
+        """Return whether a pull is over for which the poll at this time has found no lease.
+
+        The pull must be idle too, since its image may be reported a little late, or its lease may be in another
+        namespace.
+        """
+        return not pull.waiting_requests and _is_idle(pull, polled_at)
+
+    def is_over_at_retry(self, pull: Pull) -> bool:
+        """Return whether a pull is over now that a new attempt for its image begins. It need not be idle for that."""
+        had_lease = pull.is_tracked_by_lease and pull.is_in_namespace and pull.found_alive_at is not None
+        if not had_lease or pull.waiting_requests:
+            return False
+        return not self.leases.holds_any(pull.identifying_digests)
+
+    def has_download_without_lease(self, pull: Pull, ingests: Collection[Digest]) -> bool:
+        """Return whether a build, or a pull into another namespace, is downloading one of its parts.
+
+        No lease shows that these pulls are alive. Without this sign of life, they would end as idle in the middle of a
+        long download from the registry.
+        """
+        if pull.is_in_namespace and not pull.is_builder:
+            return False
+
+        needed = (pull.children or ()) if pull.is_at_index else [digest for digest, _ in pull.open_parts()]
+        for digest in needed:
+            is_in_other_namespace = self.store.is_unshared(digest)
+            if is_in_other_namespace or (pull.is_builder and digest in ingests):
+                return True
+        return False
+
+    # -- with which result? --
+
+    def has_succeeded(self, pull: Pull) -> bool:
         """Return whether a pull that is over has succeeded."""
         if pull.ready_at is not None:
             return True
-        if not pull.is_containerd:
-            # The mirror can't watch another client at the registry, and assumes that it succeeds there. So the pull has
-            # failed only if a part from the peers is incomplete.
-            return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
-        # The mirror has seen no image for this pull. The pull counts as failed if its manifest is in the containerd
-        # namespace that the mirror watches, since a successful pull would have left an image there. The exception is
-        # that an older image already has that manifest, and no lease of the pull was seen. The pull may then have gone
-        # into another namespace, whose images the mirror can't see, and a success would be reported as a failure. The
-        # rules below count such a pull as done if containerd has all the blobs that it needed.
-        if pull.has_lease and pull.is_in_namespace and (pull.leased_at is not None or not self.manifests.targets(pull)):
-            return False
-        if pull.is_at_index:
-            # A pull that has requested only the index has succeeded if containerd has one of the index's manifests.
-            # containerd does not request a manifest whose file it has, even if that file is in another namespace.
-            return self.manifests.has_any(pull.children or ())
-        # The pull has succeeded if no part is missing. Parts that were never requested may be missing if containerd has
-        # requested no layer at all, since it then has all layers unpacked already.
-        return all(part.origin is None and pull.layers_at is None for _, part in pull.open_parts())
 
-    def problem(self, pull: Pull) -> str | None:
-        """Return why a pull has failed before its layers, or None."""
+        # The mirror can't watch another client at the registry, and assumes that it succeeds there. So the pull has
+        # failed only if a part from the peers is incomplete.
+        if not pull.is_containerd:
+            return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
+
+        # No image has appeared, which proves a failure if the mirror would have seen one.
+        if self._would_see_image(pull):
+            return False
+        return self._has_needed_blobs(pull)
+
+    def _would_see_image(self, pull: Pull) -> bool:
+        """Return whether a success of this pull would have left an image in the store's namespace."""
+        if not (pull.is_tracked_by_lease and pull.is_in_namespace):
+            return False
+
+        # `is_in_namespace` can mislead if an older image has put the manifest there. Unless the pull was found alive,
+        # it may then have gone into another namespace, and its success would be reported as a failure.
+        return pull.found_alive_at is not None or not self.manifests.stored_targets(pull)
+
+    def _has_needed_blobs(self, pull: Pull) -> bool:
+        # containerd does not request a manifest whose file it has, even if that file is in another namespace. So a pull
+        # can succeed although it has requested only the index.
+        if pull.is_at_index:
+            return self.manifests.has_any_child(pull)
+
+        # If containerd has requested no layer at all, it has them all unpacked, and needs only what it has requested.
+        if pull.layers_at is None:
+            return all(part.origin is None for _, part in pull.open_parts())
+        return not any(pull.open_parts())
+
+    def diagnose_failure(self, pull: Pull) -> str | None:
+        """Return why a pull has failed before its layers, or None if the cause is unknown. May load its manifest."""
         if pull.awaits_manifest:
             return "fell back to the registry, but no manifest has arrived: the registry may hang or limit the rate"
+
+        self.manifests.load_children(pull)
         if self.manifests.lacks_platform(pull):
             return "resolved to an index, of which containerd took no image: it may lack this platform"
         return None
+
+
+def _is_idle(pull: Pull, now: float) -> bool:
+    return now - pull.seen_at >= _IDLE_TIMEOUT_S

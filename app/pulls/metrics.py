@@ -8,23 +8,30 @@ from app.telemetry.metrics import Metrics
 log = structlog.get_logger()
 
 
-def count_pull(pull: Pull, metrics: Metrics, now: float, *, has_fallen_back: bool) -> None:
-    """Call this once for each pull that is listed as finished."""
+def report_finished_pull(pull: Pull, metrics: Metrics, now: float, *, has_fallen_back: bool) -> None:
+    """Count and log a pull. Call this once for each pull that enters `Pulls.finished`."""
     metrics.pulls.labels(pull.state, "yes" if has_fallen_back else "no").inc()
     seconds = pull.seconds(now)
-    parts = pull.parts.values()
+
     # Record the duration only if the mirror has seen a request of the pull. Otherwise it does not know when the
     # pull began, and the duration would be wrong.
-    if pull.state is PullState.DONE and any(part.requested_at for part in parts):
-        source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
-        metrics.pull_duration.labels(source).observe(seconds)
-    reasons = {part.fallback_reason for part in parts if part.fallback_reason and part.from_registry}
-    details = {
+    if pull.state is PullState.DONE and any(part.requested_at for part in pull.parts.values()):
+        main_origin = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
+        metrics.pull_duration.labels(main_origin).observe(seconds)
+
+    _log_pull(pull, seconds)
+
+
+def _log_pull(pull: Pull, seconds: float) -> None:
+    parts = pull.parts.values()
+    lost_peers = {f"{lost.node}:{lost.reason}" for part in parts for lost in part.losses}
+    fallback_reasons = {part.fallback_reason for part in parts if part.fallback_reason and part.from_registry}
+    optional_fields = {
         "problem": pull.problem,
         "slowest_peer": pull.slowest_peer,
         "failovers": sum(part.failovers for part in parts),
-        "lost_peers": ",".join(sorted({f"{each.node}:{each.reason}" for part in parts for each in part.losses})),
-        "fallback_reasons": ",".join(sorted(reasons)),
+        "lost_peers": ",".join(sorted(lost_peers)),
+        "fallback_reasons": ",".join(sorted(fallback_reasons)),
     }
     log.info(
         "pull",
@@ -34,5 +41,5 @@ def count_pull(pull: Pull, metrics: Metrics, now: float, *, has_fallen_back: boo
         seconds=round(seconds, 2),
         from_peers=pull.from_peers,
         from_registry=pull.from_registry,
-        **{name: value for name, value in details.items() if value},
+        **{name: value for name, value in optional_fields.items() if value},
     )

@@ -1,79 +1,99 @@
-"""Finds the name of each pull.
+"""Finds the image name of each pull.
 
-Downloads name only a repository and a digest. The tag is in a pull's `ResolveRequest`, and in
-the event of its image. The request gives a guess while the pull runs, and the event decides.
+A download names only a repository and a digest, so a new `Pull` is called `shop/web@sha256:…`. The tag appears twice:
+before the downloads in the pull's `ResolveRequest`, and after them in the stored image. The request allows a guess
+while the pull runs, and the image decides.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from app.limited_dict import LimitedDict
-from app.oci.key import Key, Tag
+from app.oci.key import Digest, Key, Tag
 from app.pulls.leases import Leases
 from app.pulls.record import Pull
 from app.pulls.resolve import ResolveRequest
 from app.pulls.settings import RESOLVE_TIMEOUT_S
 from app.source import Query
 
-#: Maximum number of names whose latest request is kept.
-_MAX_REQUESTS = 1024
+#: Maximum number of names whose latest resolve request is kept.
+_MAX_NAMES = 1024
 
 
 @dataclass(eq=False)
 class PullNames:
-    """The resolve requests whose images containerd has not stored yet."""
+    """Remembers the resolve requests, and names the pulls after them."""
 
     leases: Leases
     clock: Callable[[], float]
 
     def __post_init__(self) -> None:
-        #: The latest request of each name. Those without a living lease are evicted first.
-        self._requests: LimitedDict[Key, ResolveRequest] = LimitedDict(_MAX_REQUESTS, _has_living_lease)
+        #: The latest request for each name, until its image is stored. Those without a living lease are evicted first.
+        self._latest_requests: LimitedDict[Key, ResolveRequest] = LimitedDict(_MAX_NAMES, _has_living_lease)
 
     def record_request(self, query: Query) -> None:
-        """Record a request for a manifest, if it resolves a name. May block; see `Leases.attach_leases`."""
-        if query.begins_pull or isinstance(query.key.reference, Tag):
-            request = ResolveRequest(query.key, self.clock())
-            self._requests[query.key] = self.leases.attach_leases(request) if query.begins_pull else request
+        """Record a request for a manifest, if it resolves a name. May block to list the leases."""
+        name = query.key
+        if query.begins_pull:
+            self._latest_requests[name] = self.leases.attach_leases(ResolveRequest(name, self.clock()))
+        elif isinstance(name.reference, Tag):  # as from another client than containerd
+            self._latest_requests[name] = ResolveRequest(name, self.clock())
 
     def latest_request(self, name: Key) -> ResolveRequest:
         """Return the latest resolve request for this name, or a new one if none is known."""
-        return self._requests.get(name) or ResolveRequest(name, self.clock())
+        return self._latest_requests.get(name) or ResolveRequest(name, self.clock())
 
     def pop_request(self, name: Key, stored_at: float) -> ResolveRequest | None:
         """Remove and return the request that has led to an image, which containerd has stored at this time."""
-        return self._requests.pop(name) if name in self._requests and self._requests[name].at <= stored_at else None
+        request = self._latest_requests.get(name)
+        if request is None or request.at > stored_at:
+            return None
+        return self._latest_requests.pop(name)
 
-    def confirm(self, pull: Pull, name: Key, request: ResolveRequest | None) -> None:
-        """Give a pull the name of its image's event. `request` is the result of `pop_request`."""
-        # The CRI plugin also names each image by its digest. If the tag has moved again at once, only that is seen.
-        if request or isinstance(name.reference, Tag) or pull.name == pull.key.image_name:
-            _take_name(pull, request or ResolveRequest(name, pull.began_at))
+    def confirm_name(self, pull: Pull, name: Key, request: ResolveRequest | None) -> None:
+        """Give a pull the name under which containerd has stored its image. `request` comes from `pop_request`."""
+        # For the kubelet, containerd stores each image under its digest too. If the tag moves again at once, the mirror
+        # sees only this extra name. Nobody has asked for it, so it must not replace the name that was guessed.
+        is_extra_name = request is None and not isinstance(name.reference, Tag)
+        if is_extra_name and not pull.is_named_by_key:
+            return
+        _name_after(pull, request or ResolveRequest(name, pull.began_at))
 
-    def guess(self, pull: Pull) -> None:
-        """Give a running pull the name that containerd has resolved for it, if only one request fits.
-
-        A request fits if it names the pull's index or manifest, or its lease lists that. Failing that, any tag of the
-        repository fits that has not led to a download yet.
-        """
+    def guess_name(self, pull: Pull) -> None:
+        """Name a running pull after its resolve request, if exactly one request fits."""
         now = self.clock()
-        top = pull.index or pull.manifest
-        repository = pull.key.repository_name
-        # A later pull of the same tag replaces a request in `_requests`, but not on its lease.
-        known = (*self._requests.values(), *self.leases.requests_listing(top))
+        requests = self._requests_before(pull)
+
+        # The best evidence is a request for the pull's target itself, or one whose lease holds that target.
+        target = pull.target
+        fitting = [request for request in requests if target and _leads_to(request, target)]
+
+        # Failing that, any tag of the repository fits whose first download is still to come.
+        if not fitting:
+            tag_requests = (request for request in requests if isinstance(request.key.reference, Tag))
+            fitting = [request for request in tag_requests if _awaits_first_download(request, now)]
+
+        if len(fitting) == 1:
+            _name_after(pull, fitting[0])
+
+    def _requests_before(self, pull: Pull) -> list[ResolveRequest]:
+        """Return the requests for the pull's repository that came before its first download, one for each name."""
+        # A second pod's request for the same tag replaces the first one in `_latest_requests`, but not on its lease. So
+        # the requests of the leases are added, and since they come last, they win in `by_name`.
+        known = (*self._latest_requests.values(), *self.leases.requests_with_lease_holding(pull.target))
+
         # Leave out later requests before choosing one per name. Otherwise a second pod's request would hide the pull's
         # own, and another tag of the repository would seem to be the only one that fits.
+        repository = pull.key.repository_name
         earlier = (each for each in known if each.key.repository_name == repository and each.at <= pull.began_at)
-        requests = {each.key: each for each in earlier}.values()
-        own = [each for each in requests if top and (each.key.reference == top or each.lists(top))]
-        if not own:
-            own = [each for each in requests if isinstance(each.key.reference, Tag) and _awaits_record(each, now)]
-        if len(own) == 1:
-            _take_name(pull, own[0])
+        by_name = {request.key: request for request in earlier}
+        return list(by_name.values())
 
 
-def _take_name(pull: Pull, request: ResolveRequest) -> None:
+def _name_after(pull: Pull, request: ResolveRequest) -> None:
+    """Record that this request has led to this pull."""
     request.has_digest = True
+
     # Leave a pull unchanged if it has this name already. `request` may be a second pod's request for the same name,
     # and would overwrite the times of the first pod.
     if pull.name != request.key.image_name:
@@ -82,8 +102,12 @@ def _take_name(pull: Pull, request: ResolveRequest) -> None:
         pull.resolution = request.resolution
 
 
-def _awaits_record(request: ResolveRequest, now: float) -> bool:
-    """Return whether this request has not led to a download yet, so it may own its repository's next manifest."""
+def _leads_to(request: ResolveRequest, target: Digest) -> bool:
+    return request.key.reference == target or request.has_lease_holding(target)
+
+
+def _awaits_first_download(request: ResolveRequest, now: float) -> bool:
+    """Return whether the pull of this request may still be running, and has downloaded nothing."""
     if request.has_digest:
         return False
     if request.leases:

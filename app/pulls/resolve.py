@@ -1,9 +1,13 @@
-"""A pull's resolve request, and containerd's leases that may belong to it. Pure. Times are monotonic.
+"""A pull's resolve request, and the leases that may belong to it. Pure; `leases.py` fills in both.
 
-Each pull begins with a HEAD request for the image's name. If the registry resolves the name, the mirror may see nothing
-more for minutes: the pull can wait for a download slot, or for another pull that downloads the same manifest. Its lease
-shows that it is still running. The mirror uses leases to name pulls, to notice that one hangs, and to date
-confirmations. In an outage, those dates decide which digest of a tag wins.
+Each pull of containerd begins with a *resolve request*: a HEAD request that asks which digest a name has. Normally the
+mirror leaves the answer to the registry, and may then see nothing more for minutes, because the pull waits for a
+download slot, or for another pull that downloads the same manifest. Only the pull's lease tells whether it has got its
+digest, still hangs at the registry, or has ended.
+
+But a lease carries no image name, so only time connects it with a request. A request's *candidates* are the young
+leases that were still empty when it arrived. Usually there is just one. If two pods start at the same moment, both
+requests get both leases, and every conclusion must allow for that.
 """
 
 from dataclasses import dataclass, field
@@ -19,13 +23,13 @@ class Lease:
 
     id: str
     created_at: float
-    #: The earliest request of each name that may own this lease. It has no image name, so only the time connects them.
+    #: The requests that have this lease as a candidate. Of several with the same name, only the earliest is here.
     requests: dict[Key, "ResolveRequest"] = field(default_factory=dict)
-    #: The first parts that the lease has listed, including the top manifest. Empty until the pull opens a download.
+    #: The first digests that the lease was found to hold, including the target. Empty until the pull opens a download.
     digests: set[Digest] = field(default_factory=set)
-    #: The manifests that other pulls were downloading while this lease listed nothing. If this pull needs one of them,
+    #: The manifests that other pulls were downloading while this lease was empty. If this pull needs one of them,
     #: containerd makes it wait for that download, so the lease stays empty although the pull has its digest.
-    awaited: set[Digest] = field(default_factory=set)
+    awaited_manifests: set[Digest] = field(default_factory=set)
     #: When the mirror found it gone.
     ended_at: float = inf
 
@@ -35,30 +39,40 @@ class Lease:
 
     @property
     def may_lack_digest(self) -> bool:
-        """Whether nothing shows that its pull has got a digest.
+        """Whether nothing suggests that the name of this lease's pull was resolved.
 
-        A pull of an image that the node has is too quick to list anything. But its lease ends with it, so it owns this
-        one if all others that it may own are alive. Case: `test_a_healthy_registry_is_never_checked`.
+        `app/upstream/watch.py` then suspects that the registry has failed the pull, and checks the registry.
         """
-        done = (each for each in self.requests.values() if each.has_image)
-        is_done = not self.is_alive and any(all(it is self or it.is_alive for it in each.leases) for each in done)
-        return not (self.digests or self.awaited or is_done)
+        if self.digests or self.awaited_manifests:
+            return False
+        if self.is_alive:
+            return True
+
+        # The lease has ended empty. That also happens after a success: if the node has the image already, the pull is
+        # over before a poll reads its lease. Suppose that a request with the candidates A and B has got its image, and
+        # A has ended while B is alive. A pull's lease ends with the pull, so A was the lease of that successful pull.
+        # Case: `test_a_healthy_registry_is_never_checked`.
+        successful_requests = (request for request in self.requests.values() if request.has_image)
+        return not any(self._are_other_candidates_alive(request) for request in successful_requests)
+
+    def _are_other_candidates_alive(self, request: "ResolveRequest") -> bool:
+        return all(lease.is_alive for lease in request.leases if lease is not self)
 
 
 @dataclass(eq=False, slots=True)
 class ResolveRequest:
-    """The request with which a pull begins. `key` is the image's name, with a tag or a digest."""
+    """The request with which a pull begins. `key` is the image's name, and `at` the time of the request."""
 
     key: Key
     at: float
     resolution: TagResolution = field(default_factory=TagResolution)
-    #: The leases of which one may belong to this pull. Empty if the mirror sees none, as for another namespace.
+    #: The candidates, one of which may be this pull's lease. Empty if the mirror sees none, as for another namespace.
     leases: list[Lease] = field(default_factory=list)
     #: Whether the name was resolved for certain: a download was matched to it, or containerd has stored its image.
     has_digest: bool = False
-    #: Whether containerd has stored an image of this name while one of its leases was alive.
+    #: Whether containerd has stored an image of this name while one of the candidates was alive.
     has_image: bool = False
 
-    def lists(self, digest: Digest) -> bool:
-        """Return whether one of its living leases lists this digest."""
-        return any(each.is_alive and digest in each.digests for each in self.leases)
+    def has_lease_holding(self, digest: Digest) -> bool:
+        """Return whether a living candidate holds this digest."""
+        return any(lease.is_alive and digest in lease.digests for lease in self.leases)
