@@ -90,8 +90,8 @@ class PullEnds:
 
         needed = (pull.children or ()) if pull.is_at_index else [digest for digest, _ in pull.open_parts()]
         for digest in needed:
-            is_in_other_namespace = self.store.is_unshared(digest)
-            if is_in_other_namespace or (pull.is_builder and digest in ingests):
+            has_hidden_ingest = self.store.is_unshared(digest)  # usually one of another namespace
+            if has_hidden_ingest or (pull.is_builder and digest in ingests):
                 return True
         return False
 

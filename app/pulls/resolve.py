@@ -6,8 +6,8 @@ download slot, or for another pull that downloads the same manifest. Only the pu
 digest, still hangs at the registry, or has ended.
 
 But a lease carries no image name, so only time connects it with a request. A request's *candidates* are the young
-leases that were still empty when it arrived. Usually there is just one. If two pods start at the same moment, both
-requests get both leases, and every conclusion must allow for that.
+leases that were empty when it arrived, as far as the mirror knew. Usually there is just one. If two pods start at the
+same moment, both requests get both leases, and every conclusion must allow for that.
 """
 
 from dataclasses import dataclass, field
