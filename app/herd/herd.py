@@ -1,4 +1,4 @@
-"""What other packages see of shared downloads."""
+"""Builds the objects with which a node shares downloads, and connects them with the other packages."""
 
 import time
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from app.herd.reporter import Reporter
 from app.herd.roots import Roots
 from app.herd.server import CoordinatorServer
 from app.herd.settings import ANNOUNCE_INTERVAL_S
-from app.herd.share import Share, ShareServices
+from app.herd.share import LinkServices, Share
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.messages import MAX_BYTES
@@ -27,7 +27,7 @@ from gossip.membership import Membership
 
 
 class Herd:
-    """The parts with which a node shares downloads. Without `is_on` (`--no-herd`), they do nothing."""
+    """This node's part in all herds. Without `is_on` (`--no-herd`), it shares nothing."""
 
     def __init__(
         self,
@@ -42,25 +42,30 @@ class Herd:
         is_on: bool,
     ) -> None:
         self._is_on = is_on
-        self._roots = roots = Roots(pulls, paces, clock)
         self._membership = membership
         self._store = store
+        self._roots = Roots(pulls, paces, clock)
         self._growth = GrowthWatcher()
-        self._sharers = sharers = SharingMembers(membership, clock)
-        server = CoordinatorServer(sharers, peers, lambda wants: self._reporter.wants(wants), clock)
-        client = CoordinatorClient(sharers, peers, server, clock)
-        self._reporter: Reporter = Reporter(store, pulls, roots, self._growth, sharers, client, clock)
-        self._sharing = ShareServices(sharers, client, roots, paces, self._reporter, clock, metrics)
+        self._members = SharingMembers(membership, clock)
+
+        # The reporter needs the client, which needs the server, which needs the reporter. The lambda breaks that cycle.
+        server = CoordinatorServer(self._members, peers, lambda query: self._reporter.answer_root_query(query), clock)
+        client = CoordinatorClient(self._members, peers, server, clock)
+        self._reporter: Reporter = Reporter(store, pulls, self._roots, self._growth, self._members, client, clock)
+        self._link_services = LinkServices(
+            self._members, client, pulls, self._roots, paces, self._reporter, clock, metrics
+        )
+
         #: Where other mirrors get content from, besides the store.
         self.sources = (GrowingSource(store, self._growth, self._reporter, pulls),) if is_on else ()
-        #: Responds to other mirrors; see `MessageLayer`.
+        #: For `MessageLayer`: the handler of the herd's messages and their size limit, by the start of their path.
         self.services = {PREFIX: (server.answer, MAX_BYTES)} if is_on else {}
-        self._announcing = BackgroundTask("sharing downloads", self._announce, retry_s=ANNOUNCE_INTERVAL_S)
+        self._announcing = BackgroundTask("sharing downloads", self._update_gossip_tag, retry_s=ANNOUNCE_INTERVAL_S)
 
     def start(self) -> None:
-        """Call this when the store has listed its content."""
+        """Begin to share downloads. Call this when the store has listed its content."""
         if self._is_on:
-            self._announcing.start(self._announce())
+            self._announcing.start(self._update_gossip_tag())
             self._reporter.resume()
 
     def stop(self) -> None:
@@ -70,62 +75,76 @@ class Herd:
         self._growth.stop()
 
     def share(self, query: Query) -> Share | None:
-        """Return the request's `Share`, or None if this node can't pass the content on: nobody may then wait for it."""
+        """Return the request's link to its herd, or None if this node can't pass the blob on to others."""
         digest = query.key.reference
-        store = self._store
-        # A pull by digest begins with a HEAD request for the manifest, which a cell shares too. Otherwise thousands of
-        # nodes would send it to the first holder, and keep that root from its work. Case: `test_thousands_of_nodes`.
-        is_resolve = query.begins_pull and query.kind is Kind.MANIFEST
-        is_shared = query.start is not None or (is_resolve and bool(self._sharers.cell))
-        if not (self._is_on and is_shared and isinstance(digest, Digest)):
+        if not self._is_kind_of_request_shared(query) or not self._is_on or not isinstance(digest, Digest):
             return None
+
+        # Children copy containerd's growing file, so the store must work, and must be able to read that file.
+        store = self._store
         if store.files_problem or store.problem or store.is_unshared(digest):
             return None
+
+        # A node with a remote snapshotter shares only requests for layers. One for the manifest or config is the usual
+        # way to become the image's root. But the snapshotter may fetch the layers itself, and the other nodes would
+        # then wait for them in vain. Case: `test_nobody_waits_for_a_remote_snapshotter`.
         pull = self._roots.pull_of(digest, query.key.registry)
-        # If this node uses a remote snapshotter, it shares only requests for layers. Sharing a request for the manifest
-        # or config could make it the image's root: the node that downloads the image from the registry for all others.
-        # But the snapshotter may fetch the layers itself, and the other nodes would then wait for them in vain.
-        # Case: `test_nobody_waits_for_a_remote_snapshotter`.
         if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
             return None
-        return Share(self._sharing, query, digest, pull)
 
-    def can_share(self, node: str, /) -> bool:
+        return Share(self._link_services, query, digest, pull)
+
+    def _is_kind_of_request_shared(self, query: Query) -> bool:
+        if query.start is not None:  # it asks for a body
+            return True
+
+        # A pull by digest begins with a HEAD request for the manifest, which a cell shares too. Otherwise thousands of
+        # nodes would send it to the first holder, and keep that root from its work. Case: `test_thousands_of_nodes`.
+        return query.begins_pull and query.kind is Kind.MANIFEST and bool(self._members.cell)
+
+    def can_share(self, name_of_node: str, /) -> bool:
         """Return whether the node with this name shares downloads.
 
         Such a node can ask a coordinator for another source, so this node may refuse its requests when it is busy.
         """
-        return self._is_on and bool(self._sharers.member_name(node))
+        return self._is_on and bool(self._members.member_name(name_of_node))
 
     def caught_up(self) -> int:
         """Return how many children have received all bytes that this node has of their content."""
         return self._growth.waiting
 
     def status(self) -> dict[str, list[str]]:
-        """Return node names: `parents` send new content to this node, and `children` get new content from it.
+        """Return for the status API with which nodes this one shares downloads now, by their node names.
 
-        `waits_for`: the roots that this node waits for. `awaited_by`: some nodes that wait for this one.
+        - `parents` send a blob to this node, and `children` get one from it.
+        - `waits_for` has the roots that this node waits for, and `awaited_by` some nodes that wait for this one.
         """
         if not self._is_on:
             return {}
-        names = {member.name: node_name(member) for member in self._membership.members()}
-        downloads = self._reporter.downloads.values()
-        members = {
-            "parents": {each.parent for each in downloads} - {""},
-            "waits_for": {self._roots.root(each.pull) for each in self._sharing.waiting} - {"", self._sharers.own},
-            "awaited_by": {name for each in downloads for name in each.awaited_by},
-        }
-        nodes = {key: sorted({names.get(name, name) for name in each}) for key, each in members.items()}
-        return nodes | {"children": sorted({node for node, _ in self._reporter.children})}
+        node_names = {member.name: node_name(member) for member in self._membership.members()}
 
-    def _announce(self) -> float:
-        """Keep the gossip tag `herd` up to date, and return when to check again.
+        def to_node_names(member_names: set[str]) -> list[str]:
+            return sorted({node_names.get(name, name) for name in member_names})
+
+        downloads = self._reporter.downloads.values()
+        awaited_roots = {self._roots.root_of(link.pull) for link in self._link_services.waiting_since}
+        return {
+            "parents": to_node_names({download.parent for download in downloads} - {""}),
+            "waits_for": to_node_names(awaited_roots - {"", self._members.own_name}),
+            "awaited_by": to_node_names({name for download in downloads for name in download.awaited_by}),
+            "children": sorted({child for child, _ in self._reporter.children}),
+        }
+
+    def _update_gossip_tag(self) -> float:
+        """Keep the gossip tag `herd` up to date, and return when to check again. It says since when this node shares.
 
         A node that can't read containerd's files asks no coordinator, and so must clear the tag. Otherwise busy peers
         would refuse its requests, expecting it to get another source from a coordinator.
         """
         tags = self._membership.local().tags
         can_share = self._store.files_problem is None
-        if can_share is not bool(tags.get("herd")):
-            self._membership.set_tags({**tags, "herd": str(int(time.time())) if can_share else ""})
+        is_announced = bool(tags.get("herd"))
+        if can_share != is_announced:
+            sharing_since = str(int(time.time())) if can_share else ""
+            self._membership.set_tags({**tags, "herd": sharing_since})
         return ANNOUNCE_INTERVAL_S

@@ -1,6 +1,6 @@
 """What the herd knows about the speed of this node's pulls. Pure.
 
-Only `app/deadline` knows how fast each registry should be, so it records these two judgements at each tick.
+Only `app/deadline` knows how fast each registry should be, so it records two results here whenever it judges a pull.
 """
 
 from weakref import WeakKeyDictionary
@@ -9,7 +9,7 @@ from app.pulls.record import Pull
 
 
 class Paces:
-    """Keeps the latest judgements of a pull for as long as its record exists."""
+    """Keeps the latest results for a pull for as long as its record exists."""
 
     def __init__(self) -> None:
         self._is_slow: WeakKeyDictionary[Pull, bool] = WeakKeyDictionary()
@@ -26,5 +26,5 @@ class Paces:
         return self._is_slow.get(pull, False)
 
     def root_wait_budget_s(self, pull: Pull) -> float:
-        """Return how long this pull can afford to wait for a root whose mirror restarts. 0 before its first tick."""
+        """Return how long this pull can afford to wait for a root whose mirror restarts. 0 until it was judged."""
         return self._root_wait_budgets_s.get(pull, 0.0)

@@ -1,6 +1,7 @@
 """The timing and the shapes of shared downloads. Durations are in seconds. Nodes with different values work together.
 
-A chain *forks* when a node gets a second child. A *piece* is what containerd writes at once.
+A chain *forks* when a node gets a second child. A *piece* is what containerd writes at once, and a *small* blob has at
+most `SMALL_BYTES`. Both are a mebibyte; see `app/source.py`.
 """
 
 from app.source import PIECE_BYTES
@@ -29,9 +30,13 @@ SETTLE_INTERVAL_S = 0.003
 
 #: Time between two reports of a download from the registry. The first byte and the end are reported at once. Each
 #: report costs two nodes a millisecond of CPU time.
-ROOT_REPORT_INTERVAL_S = 0.5
-#: Another node takes over a download if no report arrives for this long. A download that is reported, but does not
-#: grow, is not taken over: only its node knows whether it is stuck, or whether other downloads use up the link.
+REGISTRY_REPORT_INTERVAL_S = 0.5
+#: Maximum time between two looks at a growing file, so that a report is sent when it is due. inotify tells of most
+#: changes sooner.
+FILE_CHECK_INTERVAL_S = REGISTRY_REPORT_INTERVAL_S
+#: A coordinator stops counting on a download if no report arrives for this long. It does count on one that is reported,
+#: but does not grow: only its node knows whether it is stuck, or whether other downloads use up the link. This is also
+#: how long we wait for a silent root (`root_check.py`), and for a download's file to appear (`follower.py`).
 PROGRESS_TTL_S = 3.0
 #: Maximum extra time that nodes wait for a root's mirror to restart, before another node downloads a second copy. A
 #: busy kubelet needs 10 s for a restart. A crash loop's back-off takes longer, and is not awaited.
@@ -79,9 +84,9 @@ ROOT_QUERY_INTERVAL_S = 1.0
 #: A node is slow if it receives less than this share of what its parent could send it. The limit can be strict, because
 #: a wrong verdict only takes the node's children away.
 MIN_SPEED_RATIO = 0.75
-#: A cell's gate resigns if it receives less than this share of what its parent receives. This limit is low, because a
+#: A cell gate resigns if it receives less than this share of what its parent receives. This limit is low, because a
 #: gate that is a parent in the cluster and in its cell gives each child only a third of its speed.
-MIN_GATE_SHARE = 0.25
+MIN_CELL_GATE_RATIO = 0.25
 #: A node can be slow only if it is this many bytes behind its parent. Files grow in whole pieces, so on a slow link one
 #: piece more or less changes the measured speed a lot, and healthy chains would be reordered.
 #: Case: `test_coarse_measurements`.
@@ -93,15 +98,15 @@ SPEED_INTERVAL_S = 1.0
 
 #: Number of members that can be coordinators: those that started first, since all other nodes know them. New nodes,
 #: which often pull the same images at the same time, may not know each other yet.
-#: No simulated case has so many nodes that join: see `test_the_oldest_members_coordinate`.
+#: See `test_the_oldest_members_coordinate`.
 MAX_COORDINATORS = 32
 #: How often a node checks whether it can share downloads, and tells the others if that has changed.
 ANNOUNCE_INTERVAL_S = 5.0
 #: A coordinator that has no parent for a node keeps its long poll open for this long at most.
 MAX_LONG_POLL_S = 2.0
-#: Maximum number of requests that a coordinator holds. It responds to further ones at once.
+#: Maximum number of long polls that a coordinator keeps open. It responds to further ones at once.
 MAX_LONG_POLLS = 512
-#: Time limit for the response of a coordinator, in addition to the hold.
+#: Time limit for the response of a coordinator, in addition to the long poll.
 COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. It is below `COORDINATOR_TIMEOUT_S`; otherwise a coordinator that
 #: waits for a frozen root would look dead to the asking node.

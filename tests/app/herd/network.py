@@ -37,9 +37,9 @@ class Node:
 
     def __init__(self, membership: Membership, peers: "Client", clock: Callable[[], float]) -> None:
         self.wanted = RootQueryReply(False)
-        self.sharers = SharingMembers(membership, clock)
-        self.server = CoordinatorServer(self.sharers, peers, lambda _wants: self.wanted, clock)
-        self._client = CoordinatorClient(self.sharers, peers, self.server, clock)
+        self.members = SharingMembers(membership, clock)
+        self.server = CoordinatorServer(self.members, peers, lambda _wants: self.wanted, clock)
+        self._client = CoordinatorClient(self.members, peers, self.server, clock)
 
     def send(self, message: ToCoordinator) -> PeerMessage | None:
         if isinstance(message, ParentRequest):

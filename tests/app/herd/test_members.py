@@ -30,7 +30,7 @@ def test_the_oldest_members_coordinate() -> None:
         network.members["a"].learn(Member(f"m{number}", "10.1.0.1", 7946, MemberState.ALIVE, tags))
     old = {"http": "7950", "node": "old"}
     network.members["a"].learn(Member("old", "10.1.0.1", 7946, MemberState.ALIVE, old))
-    own = network.nodes["a"].sharers
+    own = network.nodes["a"].members
     first = {own.coordinators(Digest.of(str(number).encode()))[0].name for number in range(500)}
     assert first == {"a", *(f"m{number}" for number in range(31))}
     assert own.member_name("node-49")
@@ -42,7 +42,7 @@ def test_a_cell_has_its_own_coordinators() -> None:
     network = Network("a")
     for number in range(3 * MAX_CELL_NODES):
         network.members["a"].learn(Member(f"m{number}", "10.1.0.1", 7946, MemberState.ALIVE, {"herd": "1"}))
-    own = network.nodes["a"].sharers
+    own = network.nodes["a"].members
     coordinators = {each.name for each in own.coordinators(Digest.of(b"layer"), in_cell=True)}
     assert coordinators
     assert coordinators <= set(own.cell)

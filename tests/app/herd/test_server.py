@@ -75,7 +75,7 @@ def test_root_has_to_confirm(network: Network, wanted: RootQueryReply, expected:
 def test_root_is_frozen(long_poll_ms: int) -> None:
     """Even if the coordinator asks a frozen root at the last moment, it responds before the asking node gives up."""
     network = Network("a", "b", "c")
-    coordinator, root, node = (member.name for member in network.nodes["a"].sharers.coordinators(DIGEST))
+    coordinator, root, node = (member.name for member in network.nodes["a"].members.coordinators(DIGEST))
     network.down = {root}
     assert type(network.nodes[node].send(ask(node, root=root, long_poll_ms=long_poll_ms))) is AskAgain
     assert network.sent == [(coordinator, "ParentRequest"), (root, "RootQuery")]
@@ -125,7 +125,7 @@ def test_old_member_of_a_restarted_node() -> None:
     for start in "12":
         network.members[f"b-{start}"].set_tags({"http": "7950", "node": "b", "herd": start})
     it, network.nodes["b-2"].wanted = network.nodes["a"], RootQueryReply(True)
-    assert {member.name for member in it.sharers.coordinators(DIGEST)} == {"a", "b-2"}
+    assert {member.name for member in it.members.coordinators(DIGEST)} == {"a", "b-2"}
     assert type(it.send(ask("a", root="b-0"))) is AskAgain
 
 

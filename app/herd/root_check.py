@@ -1,0 +1,122 @@
+"""Lets a coordinator find out whether nodes should go on waiting for an image's root.
+
+A root that has not begun to download a blob sends no reports about it. It may be busy with other layers, but it may
+also be dead, or have no need for this blob. So the coordinator asks it, once for all waiting nodes.
+
+A root that does not respond is not lost at once. Its containerd goes on downloading while its mirror restarts or
+pauses, and a new root would cost a second copy. Case: `test_the_mirror_of_the_root_restarts`.
+
+| The root's mirror | The nodes |
+| --- | --- |
+| says yes | wait |
+| closes the connection, or is silent | wait for `PROGRESS_TTL_S` from the first failure |
+| refuses the connection | wait for that time, and for up to `MAX_RESTART_S` more |
+| is no live member | wait only for the rest of such a time, if it has begun |
+| says no, or fails in another way | get `RootLost`, and one of them becomes the new root |
+"""
+
+from collections.abc import Callable
+
+from app.herd import settings
+from app.herd.coordinator import Coordinator
+from app.herd.members import SharingMembers
+from app.herd.messages import ParentRequest, Report, RootQuery, RootQueryReply
+from app.herd.post import post_message
+from app.limited_dict import LimitedDict
+from app.oci.key import Digest
+from app.peers.client import Peers
+from app.peers.errors import PeerError
+from app.peers.tags import node_name
+from gossip.membership import Member
+
+#: The values of `PeerError.reason` that a mirror causes while it restarts or pauses.
+_PASSING_FAILURES = ("refused", "closed", "timeout")
+
+
+class RootChecker:
+    """Asks roots for this node's coordinator. `answer_locally` replies if this node is the root itself."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        members: SharingMembers,
+        peers: Peers,
+        answer_locally: Callable[[RootQuery], RootQueryReply],
+        clock: Callable[[], float],
+    ) -> None:
+        self._coordinator = coordinator
+        self._members = members
+        self._peers = peers
+        self._answer_locally = answer_locally
+        self._clock = clock
+        #: The keys of the herds whose root is being asked right now.
+        self.herds_in_check: set[Digest] = set()
+        #: The roots whose mirror does not respond, and until when nodes wait for it to come back.
+        self._grace_ends_at: LimitedDict[str, float] = LimitedDict(settings.MAX_LONG_POLLS)
+
+    def check_root(self, root: str, request: ParentRequest) -> bool:
+        """Ask the root about the request's blob, and return whether nodes should go on waiting for it. Blocks."""
+        member = self._current_member(root)
+        if member is None:  # it has left the gossip, but may be restarting
+            return self._clock() < self._grace_ends_at.get(root, 0.0)
+        if member.name == request.node:  # a restarted node must not wait for itself
+            return False
+
+        self.herds_in_check.add(request.herd)
+        try:
+            reply = self._ask_member(member, RootQuery(request.digest, registry=request.registry))
+        except PeerError as error:
+            grace_ends_at = self._grace_ends_at.setdefault(root, _end_of_grace(self._clock(), request, error))
+            return self._clock() < grace_ends_at and error.reason in _PASSING_FAILURES
+        finally:
+            self.herds_in_check.discard(request.herd)
+        self._grace_ends_at.pop(root, None)
+
+        # A root that already has the blob, for example a base layer, will never report a download of it. So we report
+        # in its name, or the waiting nodes would get no parent. Case: `test_the_root_has_the_base`.
+        if reply.size is not None:
+            self._coordinator.report(_report_of_complete_blob(request, member.name, reply.size))
+        return reply.is_pulled
+
+    def _current_member(self, root: str) -> Member | None:
+        """Return the member that now runs on the root's node.
+
+        A restarted mirror has a new member name, and the old member would never respond.
+        """
+        named_member = self._members.member(root)
+        if named_member is None:
+            root_node_name = root.rpartition("-")[0]  # a member's name is that of its node, with a suffix
+        else:
+            root_node_name = node_name(named_member)
+        newest_name = self._members.member_name(root_node_name)
+        return self._members.member(newest_name) or named_member
+
+    def _ask_member(self, member: Member, query: RootQuery) -> RootQueryReply:
+        if member.name == self._members.own_name:
+            return self._answer_locally(query)
+        reply: RootQueryReply = post_message(self._peers, member, query, RootQueryReply, settings.ROOT_QUERY_TIMEOUT_S)
+        return reply
+
+
+def _end_of_grace(now: float, request: ParentRequest, error: PeerError) -> float:
+    """Return until when nodes wait for a root whose mirror has just begun to fail with this error."""
+    ends_at = now + settings.PROGRESS_TTL_S
+
+    # A refused connection shows that the machine is still up, so the mirror also gets the time that the pull can spare.
+    if error.reason == "refused":
+        ends_at += min(request.spare_ms / 1000, settings.MAX_RESTART_S)
+    return ends_at
+
+
+def _report_of_complete_blob(request: ParentRequest, holder: str, size: int) -> Report:
+    return Report(
+        digest=request.digest,
+        node=holder,
+        offset=size,
+        total=size,
+        upstream=False,
+        received=0,
+        complete=True,
+        ended=False,
+        registry=request.registry,
+    )

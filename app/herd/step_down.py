@@ -1,0 +1,73 @@
+"""Lets this node give up the role of a root or a cell gate if it is too slow for the nodes that depend on it.
+
+A coordinator can move a slow node within its herd (`slow_nodes.py`), but not the node at the top, which has no parent
+there. That node steps down by itself: it stops sharing its download, and so the coordinator chooses another one.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import gevent
+import structlog
+from gevent.pool import Group
+
+from app.content.growth import GrowthWatcher
+from app.content.store import ContentStore
+from app.herd import settings
+from app.herd.download import ReportedDownload
+from app.herd.members import CELL_GATE_LEVELS, SharingMembers
+from app.herd.roots import Roots
+from app.oci.key import Digest
+
+log = structlog.get_logger()
+
+
+@dataclass(eq=False)
+class StepDown:
+    """`DownloadFollower` calls both public methods at each look at a growing file."""
+
+    _store: ContentStore
+    _roots: Roots
+    _growth: GrowthWatcher
+    _members: SharingMembers
+    #: The list `Reporter.children`, which keeps changing.
+    _children: Sequence[tuple[str, Digest]]
+    _greenlets: Group
+
+    def hand_over_root_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
+        """Let a child that copies this blob become the image's root, if `Roots.must_hand_over` demands that."""
+        child_node_name = next((node_name for node_name, copied in self._children if copied == digest), None)
+        if child_node_name is None:
+            return
+        pull = self._roots.pull_of(digest, download.registry)
+        if pull is None or not self._roots.must_hand_over(pull):
+            return
+
+        log.info("this node downloads slowly, another one replaces it as the root", image=pull.name)
+        self._roots.hand_over(pull, successor=self._members.member_name(child_node_name))
+        for part_digest, _ in pull.open_parts():
+            self._stop_sharing(part_digest)
+
+    def resign_as_cell_gate_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
+        """Let another node become the cell's gate, if two replies in a row have said that this one is far behind.
+
+        Otherwise hundreds of nodes would get only its speed, and then miss their deadlines.
+        Case: `test_a_slow_gate_of_a_cell`.
+        """
+        if download.levels == CELL_GATE_LEVELS and download.far_behind_replies > 1:
+            log.info("this node receives slowly, another one brings the layer into its cell", digest=str(digest))
+            download.far_behind_replies = 0
+            self._stop_sharing(digest)
+
+    def _stop_sharing(self, digest: Digest) -> None:
+        """Make the children and the follower treat the download as given up. containerd continues it for this node."""
+        ingest = self._store.ingest(digest)
+        if ingest is None:
+            return
+
+        # A file stays private only while somebody watches it. So we watch it for a while ourselves, since children that
+        # the coordinator has already sent here may still arrive.
+        watch = self._growth.watch(ingest.path)
+        self._growth.keep_private(ingest.path)
+        timer = self._greenlets.spawn(gevent.sleep, settings.PROGRESS_TTL_S)
+        timer.rawlink(lambda _timer: watch.close())  # also if `Reporter.stop` kills the timer
