@@ -41,7 +41,7 @@ class RateAggregator:
         #: The time of the last turn that a node has been given for its next report.
         self._last_turn_at = 0.0
 
-    def report(self, report: RateReport) -> RegistryRate:
+    def reply_to(self, report: RateReport) -> RegistryRate:
         """Record a node's report, and return the reply."""
         now = self._clock()
         state = self._registries.get(report.registry) or _RegistryState()
@@ -51,7 +51,7 @@ class RateAggregator:
             estimate.inherit_rate(report.known.alone)
 
         # A refresh reads all nodes, which is too slow to do for each report.
-        if now >= state.refreshed_at + settings.RATE_INTERVAL_S:
+        if now >= state.refreshed_at + settings.RATE_REPORT_PAUSE_S:
             state.refreshed_at = now
             estimate.refresh(now)
             state.canaries.refresh(now)
@@ -84,7 +84,7 @@ class RateAggregator:
         """
         next_turn_at = max(now, self._last_turn_at) + _MIN_REPORT_GAP_S
         self._last_turn_at = min(next_turn_at, now + settings.MAX_PAUSE_S)
-        return max(settings.RATE_INTERVAL_S, self._last_turn_at - now)
+        return max(settings.RATE_REPORT_PAUSE_S, self._last_turn_at - now)
 
     def _evict_excess_nodes(self) -> None:
         """Evict nodes until all registries together have at most `MAX_REMEMBERED_NODES`.
@@ -113,9 +113,9 @@ class CellAggregator:
         self._aggregator = RateAggregator(clock)
         self._next_forward_at = 0.0
 
-    def report(self, report: RateReport, cluster_rate: RegistryRate, cells_in_zone: float) -> RegistryRate:
+    def reply_to(self, report: RateReport, cluster_rate: RegistryRate, cells_in_zone: float) -> RegistryRate:
         """Record a node's report, and return the reply. `cluster_rate` is what the cluster's aggregator last said."""
-        cell_reply = self._aggregator.report(report)
+        cell_reply = self._aggregator.reply_to(report)
 
         # The cluster's aggregator must hear some of the samples, and the late nodes that have won a place in the cell.
         now = self._clock()

@@ -13,8 +13,8 @@ from gevent.pool import Group
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Key
-from app.pulls.settings import MAX_RUNNING
-from app.upstream.health import CHECK_INTERVAL_S, FAILURE_TTL_S, OUTAGE_CHECK_INTERVAL_S
+from app.pulls.settings import MAX_RUNNING_PULLS
+from app.upstream.health import ATTEMPT_TTL_S, CHECK_INTERVAL_S, OUTAGE_CHECK_INTERVAL_S
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
 
@@ -37,7 +37,7 @@ class DeliveryChecks:
     def __init__(self, registries: Registries, clock: Callable[[], float]) -> None:
         self._registries = registries
         self._clock = clock
-        self._latest_checks: LimitedDict[Key, _Check] = LimitedDict(MAX_RUNNING)
+        self._latest_checks: LimitedDict[Key, _Check] = LimitedDict(MAX_RUNNING_PULLS)
         self._greenlets = Group()
 
     def stop(self) -> None:
@@ -54,21 +54,21 @@ class DeliveryChecks:
         check = self._find_or_start_check(key, now)
         if check.result is CheckResult.WORKS:
             return True
-        if check.result.is_refusal:  # an outage, a 404 or the like: no pull secret would help
+        if check.result.rules_out_fallback:  # an outage, a 404 or the like: no pull secret would help
             return False
 
         # The check is still running, or containerd could not make it. A distant registry takes a second to check, and a
         # small pull would miss its deadline if it waited for that. So it is enough that the registry has recently
         # resolved this pull's own tag. Other pulls don't count, since an outage may have begun after them.
         if check.result is CheckResult.UNKNOWN:
-            digest_ttl_s = _FRESH_DIGEST_TTL_S if check is _RUNNING_CHECK else FAILURE_TTL_S
+            digest_ttl_s = _FRESH_DIGEST_TTL_S if check is _RUNNING_CHECK else ATTEMPT_TTL_S
             return now - resolved_at < digest_ttl_s and not health.is_failing(key, now)
 
         # What remains is a 401, a 403 or an error that we don't understand. That must count as "can deliver", or a pull
         # could never fall back to a private registry. The exception is that this node's last real pull, which had its
         # secret, received no digest either.
         last_pull_resolved_at = max(health.pulled_at, resolved_at)
-        return last_pull_resolved_at >= health.failed_at
+        return last_pull_resolved_at >= health.unresolved_at
 
     def _find_or_start_check(self, key: Key, now: float) -> _Check:
         check = self._latest_checks.get(key)

@@ -10,7 +10,7 @@ from itertools import count
 
 from app.limited_dict import LimitedDict
 from app.pulls.record import FallbackReason, Origin, Part, Pull
-from app.pulls.settings import MAX_RUNNING
+from app.pulls.settings import MAX_RUNNING_PULLS
 from app.pulls.table import Pulls
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
@@ -42,7 +42,7 @@ class SpeedSamples:
     latest: LimitedDict[str, SpeedSample] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.latest = LimitedDict(MAX_RUNNING, need=lambda sample: not sample.is_over)
+        self.latest = LimitedDict(MAX_RUNNING_PULLS, need=lambda sample: not sample.is_over)
         self._sample_numbers = count()
         self.pulls.counter.registry_sent.connect(self._on_registry_bytes)
         self.pulls.downloads_found.connect(self._on_downloads_found)
@@ -83,7 +83,7 @@ class SpeedSamples:
         for pull in self.pulls.running:
             if pull.registry == registry:
                 parts.extend(part for _, part in pull.open_parts())
-        began_at = min(part.left_at for part in parts if part.is_layer and part.origin is Origin.REGISTRY)
+        began_at = min(part.download_began_at for part in parts if part.is_layer and part.origin is Origin.REGISTRY)
 
         sample = SpeedSample(next(self._sample_numbers), began_at, measured_at=self.clock())
         self.latest[registry] = sample

@@ -52,7 +52,7 @@ MIN_SHARE_TO_STAY_CANARY = 0.25
 # -- the reports (`exchange.py`, `aggregator.py`) --
 
 #: A node that pulls pauses this long between two reports, or longer if the aggregator asks for it.
-RATE_INTERVAL_S = 0.4
+RATE_REPORT_PAUSE_S = 0.4
 #: The longest pause that the aggregator asks for, and that a node accepts.
 MAX_PAUSE_S = 10.0
 #: Maximum number of registries in a table. A pod can invent any number of them.

@@ -51,8 +51,8 @@ class NodeInspection:
     `node` is the node's description of itself. Without it, only containerd and its files are inspected.
 
     `noted` returns the digests of the test images that containerd has requested from this node's mirror. `in_pod`: this
-    process runs in a pod, whose loopback addresses are not those of the node. `try_check` is `RegistryCheck.problem`,
-    or None to leave that out.
+    process runs in a pod, whose loopback addresses are not those of the node. `try_check` is
+    `RegistryChecker.find_problem`, or None to leave that out.
     """
 
     places: NodePaths

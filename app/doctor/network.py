@@ -14,7 +14,7 @@ from gevent import socket  # obeys gevent's timeouts, even in commands where the
 
 from app.access.access import Access
 from app.net.address import Address, host_port
-from app.registry.doctor import LARGE
+from app.registry.doctor import LARGE_RESPONSE_PARAMETER
 
 _RETRY_DELAY_S = 3.0
 _CHUNK_BYTES = 8192
@@ -58,7 +58,7 @@ class Network:
 
     def download(self, address: Address) -> None:
         """Return when a response of many packets has arrived."""
-        with self._response(address, f"/v2/?{LARGE}") as response:
+        with self._response(address, f"/v2/?{LARGE_RESPONSE_PARAMETER}") as response:
             while response.read(_CHUNK_BYTES):
                 pass
 

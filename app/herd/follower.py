@@ -170,7 +170,7 @@ class DownloadFollower:
 
         containerd may keep the file of a failed pull. If the reports went on, other nodes would wait for it in vain.
         """
-        return pull is not None and pull.state.is_over and not any(self._pulls.with_part(digest))
+        return pull is not None and pull.state.is_over and not any(self._pulls.running_with_part(digest))
 
     def _is_stuck(self, download: ReportedDownload, progress: _FileProgress, max_silence_s: float) -> bool:
         """Return whether the whole node receives nothing, or this download has begun and then stalled."""

@@ -9,13 +9,13 @@ from app.content.store import ContentStore
 from app.herd.client import CoordinatorClient
 from app.herd.members import SharingMembers
 from app.herd.messages import PREFIX
-from app.herd.paces import Paces
+from app.herd.paces import PullPaces
 from app.herd.parent import GrowingSource
 from app.herd.reporter import Reporter
 from app.herd.roots import Roots
 from app.herd.server import CoordinatorServer
 from app.herd.settings import ANNOUNCE_INTERVAL_S
-from app.herd.share import LinkServices, Share
+from app.herd.share import HerdLink, LinkServices
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.messages import MAX_BYTES
@@ -26,7 +26,7 @@ from app.telemetry.metrics import Metrics
 from gossip.membership import Membership
 
 
-class Herd:
+class HerdService:
     """This node's part in all herds. Without `is_on` (`--no-herd`), it shares nothing."""
 
     def __init__(
@@ -35,7 +35,7 @@ class Herd:
         membership: Membership,
         store: ContentStore,
         pulls: Pulls,
-        paces: Paces,
+        paces: PullPaces,
         clock: Callable[[], float],
         metrics: Metrics,
         *,
@@ -74,7 +74,7 @@ class Herd:
         self._reporter.stop()
         self._growth.stop()
 
-    def share(self, query: Query) -> Share | None:
+    def link_for(self, query: Query) -> HerdLink | None:
         """Return the request's link to its herd, or None if this node can't pass the blob on to others."""
         digest = query.key.reference
         if not self._is_kind_of_request_shared(query) or not self._is_on or not isinstance(digest, Digest):
@@ -92,7 +92,7 @@ class Herd:
         if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
             return None
 
-        return Share(self._link_services, query, digest, pull)
+        return HerdLink(self._link_services, query, digest, pull)
 
     def _is_kind_of_request_shared(self, query: Query) -> bool:
         if query.start is not None:  # it asks for a body
@@ -109,7 +109,7 @@ class Herd:
         """
         return self._is_on and bool(self._members.member_name(name_of_node))
 
-    def caught_up(self) -> int:
+    def count_caught_up_children(self) -> int:
         """Return how many children have received all bytes that this node has of their content."""
         return self._growth.waiting
 

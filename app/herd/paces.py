@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from app.pulls.record import Pull
 
 
-class Paces:
+class PullPaces:
     """Keeps the latest results for a pull for as long as its record exists."""
 
     def __init__(self) -> None:

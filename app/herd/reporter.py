@@ -254,7 +254,7 @@ class Reporter:
             complete=is_complete,
             ended=is_given_up,
             parent=download.parent,
-            waits_for_containerd=any(pull.waits_for_containerd for pull in self._pulls.with_part(digest)),
+            waits_for_containerd=any(pull.waits_for_containerd for pull in self._pulls.running_with_part(digest)),
             registry=download.registry,
         )
 

@@ -62,14 +62,14 @@ class RootChecker:
         if member.name == request.node:  # a restarted node must not wait for itself
             return False
 
-        self.herds_in_check.add(request.herd)
+        self.herds_in_check.add(request.herd_key)
         try:
             reply = self._ask_member(member, RootQuery(request.digest, registry=request.registry))
         except PeerError as error:
             grace_ends_at = self._grace_ends_at.setdefault(root, _end_of_grace(self._clock(), request, error))
             return self._clock() < grace_ends_at and error.reason in _PASSING_FAILURES
         finally:
-            self.herds_in_check.discard(request.herd)
+            self.herds_in_check.discard(request.herd_key)
         self._grace_ends_at.pop(root, None)
 
         # A root that already has the blob, for example a base layer, will never report a download of it. So we report

@@ -16,7 +16,7 @@ import structlog
 
 from app.content.store import ContentStore
 from app.content.values import StoreError
-from app.local.verification import Verifier
+from app.local.verifier import Verifier
 from app.oci.key import Digest
 from app.peers.messages import BadMessage
 

@@ -111,14 +111,14 @@ class ByteCounter:
         containerd does not request the base layers that it has unpacked, even if it has discarded their blobs. They
         would count as missing for ever.
         """
-        if pull.layers_at is None:
+        if pull.first_layer_requested_at is None:
             return
 
         # Wait until containerd has had time to begin all its downloads. This node may be the one that downloads the
         # image for the whole cluster, and if it seemed to skip a layer, a second node would go to the registry for it.
         ingest_count = sum(digest in ingests for digest in pull.parts)
         timeout_s = max(_INGEST_TIMEOUT_S, ingest_count * _PER_INGEST_TIMEOUT_S)
-        if self.clock() < pull.layers_at + timeout_s:
+        if self.clock() < pull.first_layer_requested_at + timeout_s:
             return
 
         is_before_first_download = True

@@ -128,7 +128,7 @@ class PullEnds:
             return self.manifests.has_any_child(pull)
 
         # If containerd has requested no layer at all, it has them all unpacked, and needs only what it has requested.
-        if pull.layers_at is None:
+        if pull.first_layer_requested_at is None:
             return all(part.origin is None for _, part in pull.open_parts())
         return not any(pull.open_parts())
 
@@ -144,4 +144,4 @@ class PullEnds:
 
 
 def _is_idle(pull: Pull, now: float) -> bool:
-    return now - pull.seen_at >= _IDLE_TIMEOUT_S
+    return now - pull.last_sign_of_life_at >= _IDLE_TIMEOUT_S

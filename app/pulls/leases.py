@@ -110,7 +110,7 @@ class Leases:
             if request and request.at <= stored_at < request.at + _QUICK_PULL_TIMEOUT_S:
                 request.has_digest = True
 
-    def began_at(self, name: Key, image: Image) -> float | None:
+    def pull_began_at(self, name: Key, image: Image) -> float | None:
         """Return when the earliest pull began that can have stored this image. None if none has, as for an import.
 
         This is taken as the time at which the registry confirmed the tag. In an outage, the cluster serves the digest

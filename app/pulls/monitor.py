@@ -13,7 +13,7 @@ from app.background import BackgroundTask
 from app.content.values import StoreError
 from app.oci.key import DOCTOR_REGISTRY
 from app.pulls.record import Origin, Part, Pull
-from app.pulls.settings import LEASE_INTERVAL_S, TICK_INTERVAL_S
+from app.pulls.settings import LEASE_POLL_INTERVAL_S, TICK_INTERVAL_S
 from app.pulls.table import Pulls
 from app.signals import Signal
 from app.source import Query
@@ -46,7 +46,7 @@ class PullMonitor:
         self._is_polling = False
         self._tick_task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
         # Leases are polled in a separate task. Otherwise a slow call of containerd would delay the ticks.
-        self._poll_task = BackgroundTask("watching leases", self._poll_leases, retry_s=LEASE_INTERVAL_S)
+        self._poll_task = BackgroundTask("watching leases", self._poll_leases, retry_s=LEASE_POLL_INTERVAL_S)
 
     def start(self) -> None:
         self._tick_task.start(inf)
@@ -125,7 +125,7 @@ class PullMonitor:
 
         # If this tick is late, the mirror had no CPU time or was frozen. That does not delay a pull that only unpacks,
         # or only downloads from the registry.
-        needs_mirror = pull.waiting_requests or not (pull.is_whole or pull.is_at_registry)
+        needs_mirror = pull.waiting_requests or not (pull.has_all_parts or pull.is_at_registry)
         if needs_mirror:
             tick_delay_s = passed_s - TICK_INTERVAL_S
             pull_age_s = now - pull.began_at
@@ -142,4 +142,4 @@ class PullMonitor:
         if not self._is_polling:
             return inf
         poll_s = self._clock() - began_at
-        return max(LEASE_INTERVAL_S, poll_s / _MAX_POLL_TIME_SHARE)
+        return max(LEASE_POLL_INTERVAL_S, poll_s / _MAX_POLL_TIME_SHARE)

@@ -12,11 +12,11 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
 from app.pulls.manifests import Manifests
 from app.pulls.record import FallbackReason, Origin, Part, Pull
-from app.pulls.settings import FAILED_PULL_TTL_S, MAX_PARTS_PER_PULL
+from app.pulls.settings import MAX_PARTS_PER_PULL, PULL_RETRY_TIMEOUT_S
 from app.telemetry.metrics import Metrics
 
 #: A blob is forgotten if no image has claimed it within this time.
-_BLOB_TTL_S = FAILED_PULL_TTL_S
+_BLOB_TTL_S = PULL_RETRY_TIMEOUT_S
 
 
 @dataclass(eq=False)
@@ -38,7 +38,7 @@ class UnseenBlobs:
             is_complete=True,
             from_registry=size,
             fallback_reason=FallbackReason.UNSEEN,
-            left_at=self.clock(),  # the real beginning is unknown
+            download_began_at=self.clock(),  # the real beginning is unknown
             complete_at=self.clock(),
         )
         self.metrics.registry_bytes.inc(size)
@@ -46,7 +46,7 @@ class UnseenBlobs:
     def take_pull(self, name: Key, target: Digest) -> Pull | None:
         """Move the blobs of this image into a new record, whose ID the caller sets. None if it has no blob here."""
         now = self.clock()
-        expired = [digest for digest, part in self._parts.items() if now - part.left_at > _BLOB_TTL_S]
+        expired = [digest for digest, part in self._parts.items() if now - part.download_began_at > _BLOB_TTL_S]
         for digest in expired:
             del self._parts[digest]
         if not self._parts:
@@ -63,7 +63,7 @@ class UnseenBlobs:
             else:
                 part.is_skipped = not part.is_complete
 
-        arrival_times = [part.left_at for part in unseen_parts.values()]
+        arrival_times = [part.download_began_at for part in unseen_parts.values()]
         pull.began_at = min(arrival_times)
         pull.active_at = max(arrival_times)
         return pull

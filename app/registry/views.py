@@ -20,7 +20,7 @@ from app.directory import DirectoryError
 from app.net.address import client_address
 from app.peers.messages import BadMessage, MessageHandler
 from app.registry.content import ContentHandler
-from app.registry.doctor import DOCTOR_PATH, LARGE
+from app.registry.doctor import DOCTOR_PATH, LARGE_RESPONSE_PARAMETER
 from app.registry.oci import API_VERSION, OciError, OciFault, OciResponse
 from app.registry.parsing import PEER_NAME_HEADER
 from app.source import ResponseBody, WsgiApp
@@ -144,7 +144,7 @@ def _to_flask(response: OciResponse) -> Response:
 def _version_response(node_name: str) -> Response:
     """Respond to `GET /v2/`, by which a client learns that this is a registry."""
     body = b"{}"
-    if LARGE in request.args:
+    if LARGE_RESPONSE_PARAMETER in request.args:
         body += b" " * _LARGE_RESPONSE_BYTES
     headers = [API_VERSION, ("Rykte-Node", node_name), ("Rykte-Version", __version__)]
     return Response(body, headers=headers, content_type="application/json")

@@ -38,7 +38,7 @@ _ENOUGH_COPIES = 8
 # -- how much must go --
 
 
-def shortage(disk: Disk, min_free_percent: int, download_bytes: int = 0) -> int:
+def shortage_bytes(disk: Disk, min_free_percent: int, download_bytes: int = 0) -> int:
     """Return how many bytes must be freed for the reserve, and in advance for downloads. Negative: bytes to spare."""
     reserve_bytes = int(disk.size * (min_free_percent + _RESERVE_MARGIN_PERCENT) / 100)
     advance_bytes = min(download_bytes * _DISK_BYTES_PER_DOWNLOADED_BYTE, _MAX_ADVANCE_BYTES)
@@ -51,7 +51,7 @@ def measurement_interval_s(disk: Disk, min_free_percent: int) -> float:
     With 20 of 100 GB free and `min_free_percent` at 15, that is the time to write 5 GB, or 2.5 s at 2 GB/s.
     """
     # A disk that is short already counts as having just the reserve, since the caller drops layers.
-    spare_bytes = max(0, -shortage(disk, min_free_percent))
+    spare_bytes = max(0, -shortage_bytes(disk, min_free_percent))
     margin_bytes = disk.size * _RESERVE_MARGIN_PERCENT / 100
     return (spare_bytes + margin_bytes) / _MAX_FILL_BYTES_PER_S
 
@@ -73,8 +73,8 @@ UNLIMITED_NEED = SpaceNeed(shortage_now=inf, shortage_after_downloads=inf, harmf
 def space_need(disk: Disk, min_free_percent: int, download_bytes: int) -> SpaceNeed:
     """Return the need of a disk to which containerd is going to download `download_bytes`."""
     return SpaceNeed(
-        shortage_now=shortage(disk, min_free_percent),
-        shortage_after_downloads=shortage(disk, min_free_percent, download_bytes),
+        shortage_now=shortage_bytes(disk, min_free_percent),
+        shortage_after_downloads=shortage_bytes(disk, min_free_percent, download_bytes),
         harmful_excess_bytes=int(disk.size * (_IMAGE_REMOVAL_MARGIN_PERCENT - _RESERVE_MARGIN_PERCENT) / 100),
     )
 

@@ -36,7 +36,7 @@ BUSY_BODIES = DOWNLOAD_SLOTS
 
 
 class SharedDownloads(Protocol):
-    """What the uploads ask `Herd` in `app/herd/herd.py`."""
+    """What the uploads ask `HerdService` in `app/herd/herd.py`."""
 
     def can_share(self, node: str, /) -> bool:
         """Return whether this peer asks coordinators. A busy node refuses such peers, unless they force it.
@@ -44,7 +44,7 @@ class SharedDownloads(Protocol):
         The coordinator may know another node that has the content, or that is just downloading it.
         """
 
-    def caught_up(self) -> int:
+    def count_caught_up_children(self) -> int:
         """Return how many running bodies wait for their file to grow."""
 
 
@@ -78,7 +78,7 @@ class Uploads:
         """
         if peer is None or size <= SMALL_BYTES:
             return open_body()
-        is_busy = self.running >= BUSY_BODIES and self.running > self.herd.caught_up()
+        is_busy = self.running >= BUSY_BODIES and self.running > self.herd.count_caught_up_children()
         if is_busy and not is_forced and self.herd.can_share(peer):
             raise NoSlot
         has_slot = size > WITHOUT_SLOT_BYTES

@@ -51,7 +51,7 @@ class Confirmations:
             return None
         return max(0.0, age_s)
 
-    def add(self, tag: Key, digest: Digest, age_s: float | None) -> None:
+    def record_confirmation(self, tag: Key, digest: Digest, age_s: float | None) -> None:
         """Record that the registry confirmed the tag `age_s` ago, to this node or a peer. None means never."""
         confirmed_at = _NEVER if age_s is None else self.clock() - age_s
         self._in_memory[tag, digest] = round(confirmed_at, 3)  # as exact as the store

@@ -33,7 +33,7 @@ from app.upstream.stale import StaleAttempts
 
 #: What an unresolved attempt has shown counts for this long. That must last until the kubelet's next attempt, which
 #: comes after five minutes at most.
-FAILURE_TTL_S = 360.0
+ATTEMPT_TTL_S = 360.0
 #: Failures are an outage when they have lasted this long.
 MIN_OUTAGE_S = 10.0
 #: Our own time limit of a check, for containerd before 2.3, which waits for a response for ever. It must be far longer
@@ -92,13 +92,13 @@ class RegistryHealth:
         #: The start of the latest pull that has got a digest.
         self.pulled_at = -inf
         #: The start of the latest pull that was found without a digest.
-        self.failed_at = -inf
+        self.unresolved_at = -inf
         #: When the registry last gave a digest to a pull, or a response to a check that is no failure (such as a 404).
         self.responded_at = -inf
         #: Whether the registry has ever delivered an image, to this node or another. A pod can invent any number of
         #: registries. Without this flag, those would evict real ones from the tables, and be reported as down.
         self.has_delivered = False
-        self.stale_attempts = StaleAttempts(_MAX_RECORDS, ttl_s=FAILURE_TTL_S)
+        self.stale_attempts = StaleAttempts(_MAX_RECORDS, ttl_s=ATTEMPT_TTL_S)
 
         # By name or `WHOLE_REGISTRY`, and by the secret's id.
         self._streaks: LimitedDict[tuple[Key | None, str], _Streak] = LimitedDict(_MAX_RECORDS)
@@ -121,7 +121,7 @@ class RegistryHealth:
 
         # A large download may end long after an outage began, so it ends none if a later pull was left unresolved.
         # Equal times mean that this very pull was found without a digest, and was only slow.
-        if began_at < self.failed_at:
+        if began_at < self.unresolved_at:
             return
 
         self.pulled_at = max(self.pulled_at, began_at)
@@ -133,7 +133,7 @@ class RegistryHealth:
                 del self._streaks[scope, secret_id]
 
     def record_unresolved_pull(self, began_at: float) -> None:
-        self.failed_at = max(self.failed_at, began_at)
+        self.unresolved_at = max(self.unresolved_at, began_at)
 
     def record_login_outage(self, report: CheckReport, began_at: float, now: float) -> None:
         """Record an outage for `outage_report`, unless a pull has worked that began after the one that shows it."""
@@ -200,7 +200,7 @@ class RegistryHealth:
 
         Checks without a secret are not enough, since they can fail for ever while real pulls would work.
         """
-        is_latest_pull_unresolved = self.failed_at > self.pulled_at and now - self.failed_at < FAILURE_TTL_S
+        is_latest_pull_unresolved = self.unresolved_at > self.pulled_at and now - self.unresolved_at < ATTEMPT_TTL_S
         return is_latest_pull_unresolved and self.is_failing(name, now)
 
     def has_outage(self, name: Key | None, secret_id: str, now: float) -> bool:
@@ -234,14 +234,14 @@ class RegistryHealth:
             latest_check = next(reversed(self._anonymous_checks.values()))
             return latest_check.report
 
-        if self._login_outage and now - self._login_outage.at < FAILURE_TTL_S:
+        if self._login_outage and now - self._login_outage.at < ATTEMPT_TTL_S:
             return self._login_outage.report
         return None
 
     def recent_report(self, name: Key, now: float) -> CheckReport | None:
         """Return this very name's recent check without a secret, or else the `outage_report`."""
         check = self._anonymous_checks.get(name)
-        if check and now - check.at < FAILURE_TTL_S:
+        if check and now - check.at < ATTEMPT_TTL_S:
             return check.report
         return self.outage_report(now)
 

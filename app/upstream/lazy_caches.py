@@ -62,7 +62,7 @@ class LazyCacheRule:
             return None
 
         # In an air gap, no registry follows the mirror, so declining the manifest would only fail another attempt.
-        return attempt if self.registries.check.has_registry(query.key) else None
+        return attempt if self.registries.checker.has_registry(query.key) else None
 
 
 def _may_have_met_lazy_cache(attempt: Pull) -> bool:

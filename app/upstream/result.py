@@ -42,7 +42,7 @@ class CheckResult(Enum):
         return self in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.RESPONDS, CheckResult.LIMITS)
 
     @property
-    def is_refusal(self) -> bool:
+    def rules_out_fallback(self) -> bool:
         """Whether a late pull should expect nothing from this registry, and stay with its peers (`app/deadline`)."""
         return self.is_failure or self in (CheckResult.LACKS, CheckResult.LIMITS, CheckResult.UNTRUSTED)
 

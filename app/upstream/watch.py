@@ -19,7 +19,7 @@ from app.background import BackgroundTask
 from app.limited_dict import LimitedDict
 from app.oci.key import Key
 from app.pulls.resolve import ResolveRequest
-from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_INTERVAL_S
+from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_POLL_INTERVAL_S
 from app.upstream.health import CHECK_TIMEOUT_S
 from app.upstream.registries import Registries
 from app.upstream.result import WORKS, CheckReport, CheckResult
@@ -54,7 +54,7 @@ class PullWatcher:
         )
         self._checks = Group()
         self._names_in_check: list[Key] = []
-        self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_INTERVAL_S)
+        self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_POLL_INTERVAL_S)
 
     def start(self) -> None:
         self._task.start(inf)
@@ -81,7 +81,7 @@ class PullWatcher:
             is_finished = self._update_pull(request, watched)
             if is_finished:
                 del self._watched[request]
-        return LEASE_INTERVAL_S if self._watched else inf
+        return LEASE_POLL_INTERVAL_S if self._watched else inf
 
     def _update_pull(self, request: ResolveRequest, watched: _WatchedPull) -> bool:
         """Do what is due for this pull. Return whether it need not be watched any longer."""
@@ -115,7 +115,7 @@ class PullWatcher:
     def _check_pull(self, request: ResolveRequest) -> None:
         self._names_in_check.append(request.key)
         try:
-            self._registries.check_unresolved(request.key, request.at)
+            self._registries.check_unresolved_pull(request.key, request.at)
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("checking a registry failed")
         finally:

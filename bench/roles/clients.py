@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.deadline.exchange import AGGREGATOR_TIMEOUT_S, RATES_PREFIX
 from app.deadline.messages import RateReport, RegistryRate
-from app.deadline.settings import RATE_INTERVAL_S
+from app.deadline.settings import RATE_REPORT_PAUSE_S
 from app.fetch.settings import COMPARISON_RETRY_INTERVAL_S, COMPARISON_TIMEOUT_S, SHORT_WAIT_TIMEOUT_S
 from app.herd.messages import PREFIX, Advice, AskAgain, ParentRequest, Report
 from app.herd.settings import (
@@ -195,7 +195,7 @@ def report_rate(client: Client) -> Callable[[], None]:
         end = time.monotonic() + _PULL_S
         while True:
             rate: RegistryRate = parse_message(client.send(report, AGGREGATOR_TIMEOUT_S), RegistryRate)
-            pause_s = max(RATE_INTERVAL_S, rate.pause_ms / 1000)
+            pause_s = max(RATE_REPORT_PAUSE_S, rate.pause_ms / 1000)
             if time.monotonic() + pause_s > end:
                 return
             time.sleep(pause_s)

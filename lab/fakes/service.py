@@ -16,7 +16,7 @@ import gevent
 from gevent.monkey import get_original
 
 from app.admin.http.views import create_admin
-from app.local.verification import Verifier
+from app.local.verifier import Verifier
 from app.oci.key import Digest
 from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
@@ -28,7 +28,7 @@ from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
 from app.upstream.lazy_caches import LazyCacheRule
 from lab.fakes.admin import fake_cluster
-from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
+from lab.fakes.permissive import NoMonitor, NoPeers, make_exclusions, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import make_tag_rule
 
@@ -66,7 +66,7 @@ class FakeService:
             NoPeers(),
             RequestRecorder(metrics, ["docker.io"]),
             "docker.io",
-            make_doctor_filter(),
+            make_exclusions(),
             make_uploads(metrics),
             rule,
             LazyCacheRule(rule.pulls, rule.registries, NoPeers()),

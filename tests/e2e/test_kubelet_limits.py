@@ -12,7 +12,7 @@ from gevent.pool import Group
 
 from app.config.config import Config
 from app.content.values import Disk
-from app.retention.room import shortage
+from app.retention.room import shortage_bytes
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import Settings
 from lab.kubernetes.kubeadm import KUBELET
@@ -52,7 +52,7 @@ def test_the_kubelet_acts_first() -> None:
         disk, log = node.root / "var/lib", node.root / "var/log/kubelet.log"
         reserve = Config.from_options({"gossip_addr": "127.0.0.1:1", "open": "true"}).min_free_disk
         size, _, free = shutil.disk_usage(disk)
-        left_over = -shortage(Disk(size, free), reserve)
+        left_over = -shortage_bytes(Disk(size, free), reserve)
         run("fallocate", "-l", str(left_over - size * 3 // 1000), str(disk / "filler"))  # 15.8 % stay free
         # The kubelet collects images without a control plane too, but then nobody can authorize its clients.
         alone = {"authentication": {"webhook": {"enabled": False}}, "authorization": {"mode": "AlwaysAllow"}}
@@ -64,4 +64,4 @@ def test_the_kubelet_acts_first() -> None:
             output = "--property=StandardOutput=append:/var/log/kubelet.log"
             node.run("systemd-run", output, "kubelet", "--config=/etc/kubelet.json")
             eventually(lambda: b"over the high threshold" in log.read_bytes(), 30, "the kubelet collects images")
-        assert shortage(Disk(size, shutil.disk_usage(disk).free), reserve) < 0
+        assert shortage_bytes(Disk(size, shutil.disk_usage(disk).free), reserve) < 0

@@ -343,7 +343,7 @@ def peer_message(data: bytes) -> None:
         case Report():
             Coordinator(float, lambda _node: "").report(message)
         case RateReport():
-            parse_message(RateAggregator(float).report(message).to_json(), RegistryRate)
+            parse_message(RateAggregator(float).reply_to(message).to_json(), RegistryRate)
         case RegistryRate():
             assert message.expected_rate > 0
 

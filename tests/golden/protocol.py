@@ -153,7 +153,7 @@ def _messages() -> Examples:
     image = HeldImage([str(_TAG)], str(_DIGEST), "", 1, is_complete=True)
     yield "example of ImagesReport", json.loads(to_json(ImagesReport("linux/amd64", [image])))
     yield "digest in a rejection", str(_DIGEST)
-    yield "name of a herd", str(request.herd)
+    yield "name of a herd", str(request.herd_key)
     yield "rank of a coordinator", coordinator_rank(_DIGEST, "n1-abcdef").hex()
     yield "number of coordinators", MAX_COORDINATORS
 

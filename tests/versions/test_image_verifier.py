@@ -10,7 +10,7 @@ import pytest
 from app.content.containerd.api import ContainerdApi
 from app.doctor.containerd import find_routes
 from app.oci.key import parse_image_name
-from app.upstream.check import RegistryCheck
+from app.upstream.check import RegistryChecker
 from app.upstream.result import UNKNOWN, WORKS
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
@@ -68,6 +68,6 @@ def test_checks_run_the_verifier(shared_lab: Lab) -> None:
     """Its verdict shows that the registry works, and a check that ends before the verdict is no failure."""
     containerd = shared_lab.nodes["node"].containerd
     with ScriptedRegistry(shared_lab) as registry, closing(ContainerdApi(containerd.socket, "k8s.io")) as api:
-        check = RegistryCheck(api, partial(find_routes, containerd.certs, containerd.config))
+        check = RegistryChecker(api, partial(find_routes, containerd.certs, containerd.config))
         name = parse_image_name(registry.push("public")[0])
         assert at_once(partial(check, name), [60, 6]) == [WORKS, UNKNOWN]

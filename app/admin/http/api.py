@@ -33,7 +33,7 @@ from app.doctor.regular import NodeDoctor
 from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
 from app.peers.client import Peers
 from app.peers.messages import BadMessage
-from app.upstream.health import FAILURE_TTL_S
+from app.upstream.health import ATTEMPT_TTL_S
 from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
@@ -186,7 +186,7 @@ class Api:
         if asked.scope == "cluster":
             explainer = explainer.for_new_node({each.registry for each in overview.outages_of(reports)})
         told = explainer.explain(asked.image)
-        failures = overview.failures_of(reports, image, self.wall_clock() - FAILURE_TTL_S)
+        failures = overview.failures_of(reports, image, self.wall_clock() - ATTEMPT_TTL_S)
         return replace(told, summary=" ".join([*failures, told.summary]))
 
     def diagnose(self, max_age_s: float = 0.0) -> DiagnosisInfo:

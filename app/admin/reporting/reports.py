@@ -156,7 +156,7 @@ class Reports:
     def save(self, *, is_stopping: bool = False) -> float:
         """Write the pull history, and send it if it has changed. Return the seconds until the next call."""
         # Save pulls that are still unpacking as done. If the mirror ends now, no later run would learn of them.
-        whole = (each for each in reversed(self._open_pulls(for_peer=True)) if each.is_whole)
+        whole = (each for each in reversed(self._open_pulls(for_peer=True)) if each.has_all_parts)
         pulls = map(self._describe, whole)
         ended = [replace(it, state="done", unpacking_s=None) for it in pulls if it.received]
         details = Details(self._whole_history(), ended + self._finished_pulls(_SAVED_PULLS, for_peer=True))

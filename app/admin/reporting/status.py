@@ -24,8 +24,8 @@ from app.content.store import ContentStore
 from app.directory.directory import MissCause
 from app.directory.service import DirectoryService
 from app.doctor.diagnosis import Diagnosis
-from app.herd.herd import Herd
-from app.local.verification import Verifier
+from app.herd.herd import HerdService
+from app.local.verifier import Verifier
 from app.net.address import host_port
 from app.oci.key import Digest
 from app.peers.tags import latest_starts, node_name, registry_port, zone
@@ -56,7 +56,7 @@ class NodeStatus:
     verifier: Verifier
     keys: KeyFile
     registries: Registries
-    herd: Herd
+    herd: HerdService
     #: `NodeDoctor.latest`. The doctor reads this status, so it does not exist yet when the status is built.
     diagnosis: Callable[[], Diagnosis | None]
     started: float = field(default_factory=time.monotonic)
@@ -91,7 +91,7 @@ class NodeStatus:
                 kept_bytes=int(total(self.metrics.kept_bytes)),
                 dropped_layers=int(total(self.metrics.dropped_layers)),
                 incomplete_images=int(total(self.metrics.incomplete_images)),
-                verified=Verified(*self.verifier.progress),
+                verified=Verified(*self.verifier.round_progress),
                 over_budget=self._over_budget(),
             ),
             traffic=self.traffic(),

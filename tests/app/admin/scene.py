@@ -56,7 +56,7 @@ class Scene:
             directory=self.directory,  # type: ignore[arg-type]
             health=SimpleNamespace(not_ready=lambda: reason),
             keys=SimpleNamespace(count=lambda: keys),
-            verifier=SimpleNamespace(progress=(3, 7)),
+            verifier=SimpleNamespace(round_progress=(3, 7)),
             metrics=self.metrics,
             diagnosis=lambda: self.diagnosis,
             registries=SimpleNamespace(summary=lambda: self.registries, errors=dict),

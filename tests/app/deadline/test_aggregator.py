@@ -9,7 +9,7 @@ from app.deadline.aggregator import RateAggregator
 from app.deadline.messages import RateReport, RegistryRate
 from app.deadline.peak_rate import PeakRate
 from app.deadline.samples import SpeedSample
-from app.deadline.settings import MAX_PAUSE_S, RATE_INTERVAL_S
+from app.deadline.settings import MAX_PAUSE_S, RATE_REPORT_PAUSE_S
 from lab.fakes.clock import FakeClock
 
 MB = 1_000_000
@@ -24,35 +24,35 @@ class Board:
     def download(self, *speeds: float, seconds: float = 4.0, waiting: int = 0) -> RegistryRate:
         """Let one node for each speed download at the same time. Return the reply to a node that pulls later."""
         self._samples += 1
-        steps = round(seconds / RATE_INTERVAL_S)
+        steps = round(seconds / RATE_REPORT_PAUSE_S)
         for step in range(1, steps + 1):
-            self.clock.now += RATE_INTERVAL_S + 0.001
+            self.clock.now += RATE_REPORT_PAUSE_S + 0.001
             for node, speed in enumerate(speeds):
                 figures = (
                     self._samples,
-                    int(speed * step * RATE_INTERVAL_S),
-                    int(1000 * step * RATE_INTERVAL_S),
+                    int(speed * step * RATE_REPORT_PAUSE_S),
+                    int(1000 * step * RATE_REPORT_PAUSE_S),
                 )
-                self.speeds.report(RateReport(f"n{node}", "r", *figures, is_downloading=step < steps))
+                self.speeds.reply_to(RateReport(f"n{node}", "r", *figures, is_downloading=step < steps))
             for node in range(waiting):
-                self.speeds.report(RateReport(f"child{node}", "r"))
+                self.speeds.reply_to(RateReport(f"child{node}", "r"))
             if step == steps - 1:
-                self.during = self.speeds.report(RateReport("later", "r"))
+                self.during = self.speeds.reply_to(RateReport("later", "r"))
         self.clock.now += 10
-        return self.speeds.report(RateReport("later", "r"))
+        return self.speeds.reply_to(RateReport("later", "r"))
 
     def late(self, nodes: int, speed: Callable[[int], float], seconds: float) -> int:
         """Let nodes be late. `speed` returns what each of so many canaries gets. Return the number of canaries."""
         sample_s: dict[int, float] = {}
-        for _ in range(round(seconds / RATE_INTERVAL_S)):
-            self.clock.now += RATE_INTERVAL_S + 0.001
-            sample_s = {node: each + RATE_INTERVAL_S for node, each in sample_s.items()}
+        for _ in range(round(seconds / RATE_REPORT_PAUSE_S)):
+            self.clock.now += RATE_REPORT_PAUSE_S + 0.001
+            sample_s = {node: each + RATE_REPORT_PAUSE_S for node, each in sample_s.items()}
             for node in range(nodes):
                 report = RateReport(f"late{node}", "r", wanted_speed=5 * MB)
                 if node in sample_s:
                     figures = 1, int(speed(len(sample_s)) * sample_s[node]), int(1000 * sample_s[node])
                     report = RateReport(report.node, "r", *figures, is_downloading=True)
-                if self.speeds.report(report).is_canary:
+                if self.speeds.reply_to(report).is_canary:
                     sample_s.setdefault(node, 0.0)
         return len(sample_s)
 
@@ -101,9 +101,9 @@ def test_nodes_that_download_one_after_another(board: Board, nodes: str, apart_s
     board.download(20 * MB)
     for node, speed in zip(nodes, (3 * MB, 2 * MB, MB), strict=True):
         board.clock.now += apart_s
-        board.speeds.report(RateReport(node, "r", 1, 3 * speed, 3000, is_downloading=True))
+        board.speeds.reply_to(RateReport(node, "r", 1, 3 * speed, 3000, is_downloading=True))
     board.clock.now += 0.5
-    assert board.speeds.report(RateReport("late", "r")).expected_rate == pytest.approx(expected_rate * MB, rel=0.01)
+    assert board.speeds.reply_to(RateReport("late", "r")).expected_rate == pytest.approx(expected_rate * MB, rel=0.01)
 
 
 @pytest.mark.parametrize(
@@ -120,9 +120,9 @@ def test_canaries(board: Board, link: int, uplink: int, canaries: int) -> None:
 @pytest.mark.parametrize(("wanted_speed", "follows"), [(5 * MB, True), (7 * MB, False)])
 def test_each_node_has_its_own_reason_to_follow(board: Board, wanted_speed: int, follows: bool) -> None:
     """A canary has surely got 6 MB/s, and perhaps 9. Only a node for which 6 is enough follows it."""
-    board.speeds.report(RateReport("canary", "r", 1, 9 * MB, 1000, unseen=3 * MB, wanted_speed=20 * MB))
+    board.speeds.reply_to(RateReport("canary", "r", 1, 9 * MB, 1000, unseen=3 * MB, wanted_speed=20 * MB))
     board.clock.now += 1
-    assert board.speeds.report(RateReport("late", "r", wanted_speed=wanted_speed)).is_canary is follows
+    assert board.speeds.reply_to(RateReport("late", "r", wanted_speed=wanted_speed)).is_canary is follows
 
 
 def test_canaries_without_a_way_to_the_registry(board: Board) -> None:
@@ -145,8 +145,8 @@ def test_peak_rate() -> None:
 
 def test_a_refused_download_is_no_measurement(board: Board) -> None:
     """A sample that ends without bytes is forgotten."""
-    assert board.speeds.report(RateReport("n1", "r", 1, 3 * MB, 9000, is_downloading=True)).alone
-    assert not board.speeds.report(RateReport("n1", "r", 1, 0, 9000)).alone
+    assert board.speeds.reply_to(RateReport("n1", "r", 1, 3 * MB, 9000, is_downloading=True)).alone
+    assert not board.speeds.reply_to(RateReport("n1", "r", 1, 0, 9000)).alone
 
 
 def test_reports_are_bounded(board: Board) -> None:
@@ -155,7 +155,7 @@ def test_reports_are_bounded(board: Board) -> None:
     for step in range(300):
         board.clock.now += 0.1
         for node in [node for node, at in due_at.items() if at <= board.clock.now]:
-            reply = board.speeds.report(RateReport(str(node), "r"))
+            reply = board.speeds.reply_to(RateReport(str(node), "r"))
             due_at[node] = board.clock.now + reply.pause_ms / 1000
             reports += step >= 100
     assert reports / 20 < 550

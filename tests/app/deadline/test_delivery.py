@@ -8,7 +8,7 @@ import pytest
 
 from app.deadline.delivery import DeliveryChecks
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import CHECK_INTERVAL_S, FAILURE_TTL_S
+from app.upstream.health import ATTEMPT_TTL_S, CHECK_INTERVAL_S
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import FakeUpstream
 
@@ -35,7 +35,7 @@ def delivery(upstream: FakeUpstream) -> Iterator[DeliveryChecks]:
     ("result", "last_pull", "can_deliver"),
     [
         (CheckResult.WORKS, None, True),
-        *((result, True, False) for result in CheckResult if result.is_refusal),
+        *((result, True, False) for result in CheckResult if result.rules_out_fallback),
         (CheckResult.DENIES, None, True),
         (CheckResult.DENIES, True, True),
         (CheckResult.DENIES, False, False),
@@ -51,7 +51,7 @@ def test_can_deliver(
     upstream.result = result
     resolved_at = upstream.clock() if last_pull else -inf
     if last_pull is False:
-        upstream.registries.check_unresolved(TAG, upstream.clock())
+        upstream.registries.check_unresolved_pull(TAG, upstream.clock())
     upstream.clock.now += 5  # the digest no longer stands in for a running check
     assert [delivery.check_delivery(MANIFEST, resolved_at) for _ in range(2)] == [False, False]
     gevent.idle()
@@ -66,7 +66,7 @@ def test_an_earlier_digest_does_not_show_that_the_registry_is_up(
     """If checks can't tell, as during an upgrade, only the pull's own digest counts, and only for some minutes."""
     upstream.result = CheckResult.UNKNOWN
     upstream.registries.record_pull(TAG, upstream.clock())
-    resolved_at = upstream.clock() - FAILURE_TTL_S if is_own else -inf
+    resolved_at = upstream.clock() - ATTEMPT_TTL_S if is_own else -inf
     assert not delivery.check_delivery(MANIFEST, resolved_at)
     gevent.idle()
     assert not delivery.check_delivery(MANIFEST, resolved_at)

@@ -7,8 +7,8 @@ from dataclasses import replace
 from gevent import socket
 from structlog.testing import capture_logs
 
-from app.herd.herd import Herd
-from app.herd.paces import Paces
+from app.herd.herd import HerdService
+from app.herd.paces import PullPaces
 from app.oci.key import Digest
 from app.peers.cells import MAX_CELL_NODES
 from app.source import Kind
@@ -25,7 +25,7 @@ def sharing(*behaviours: Behaviour) -> Iterator[RelayBench]:
     """Yield a bench that shares downloads. No member coordinates them, unless the test gives it the tag `herd`."""
     with relay(*behaviours) as bench:
         parts = bench.peers, bench.directory.membership, bench.store, bench.pulls
-        bench.source.herd = Herd(*parts, Paces(), bench.clock, bench.metrics, is_on=True)
+        bench.source.herd = HerdService(*parts, PullPaces(), bench.clock, bench.metrics, is_on=True)
         try:
             yield bench
         finally:
@@ -55,5 +55,7 @@ def test_a_cell_shares_only_the_head_of_a_manifest() -> None:
     with sharing() as bench:
         names = (f"n{number}" for number in range(3 * MAX_CELL_NODES))
         bench.directory.members = [Member(name, "127.0.0.1", 7946, MemberState.ALIVE, {"herd": "1"}) for name in names]
-        shares = {kind: bench.source.herd.share(replace(query_for(CONTENT, kind), begins_pull=True)) for kind in Kind}
+        shares = {
+            kind: bench.source.herd.link_for(replace(query_for(CONTENT, kind), begins_pull=True)) for kind in Kind
+        }
     assert [kind for kind, share in shares.items() if share] == [Kind.MANIFEST]

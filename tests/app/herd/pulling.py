@@ -2,7 +2,7 @@
 
 from random import Random
 
-from app.herd.paces import Paces
+from app.herd.paces import PullPaces
 from app.herd.roots import Roots
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
@@ -25,7 +25,7 @@ class Pulling:
         self.clock = FakeClock()
         self.metrics = Metrics()
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission or make_admission(), Random(1))
-        self.paces = Paces()
+        self.paces = PullPaces()
         self.roots = Roots(self.pulls, self.paces, self.clock)
 
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:

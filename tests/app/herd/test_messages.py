@@ -78,10 +78,13 @@ def test_a_wrong_value(field: str, value: object) -> None:
 
 def test_each_registry_has_its_own_herd() -> None:
     """The herds of a digest differ by registry. Without a registry, the herd is the digest."""
-    assert len({RootQuery(DIGEST, registry=name).herd for name in ("a.example", "b.example", "a.example", "")}) == 3
-    assert RootQuery(DIGEST).herd == DIGEST
+    assert len({RootQuery(DIGEST, registry=name).herd_key for name in ("a.example", "b.example", "a.example", "")}) == 3
+    assert RootQuery(DIGEST).herd_key == DIGEST
 
 
 def test_a_cell_has_its_own_herd() -> None:
     """A mirror that coordinates a digest both for its cell and for the cluster keeps the two herds apart."""
-    assert RootQuery(DIGEST, registry="a.example", in_cell=True).herd != RootQuery(DIGEST, registry="a.example").herd
+    assert (
+        RootQuery(DIGEST, registry="a.example", in_cell=True).herd_key
+        != RootQuery(DIGEST, registry="a.example").herd_key
+    )

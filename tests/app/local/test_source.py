@@ -13,7 +13,7 @@ from app.content.values import Blob, Descriptor, Image, StoreUnavailable
 from app.local.body import TAIL_BYTES, LocalBody
 from app.local.hashing import STEP_BYTES, Verdict, Verification
 from app.local.source import LocalSource
-from app.local.verification import Verifier
+from app.local.verifier import Verifier
 from app.oci.key import Digest, Key
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.source import VERIFIED_BYTES, Interrupted, Kind, Query, SourceGone, Span

@@ -15,7 +15,7 @@ from app.content.values import Blob, ContentInfo, NotFound, StoreUnavailable
 from app.local import hashing
 from app.local.hashing import STEP_BYTES, Verdict, _hash_file_range
 from app.local.rehash import RehashHandler
-from app.local.verification import Verifier
+from app.local.verifier import Verifier
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
@@ -324,7 +324,7 @@ def test_all_content_is_hashed_once(opened: Bench) -> None:
     for _ in range(2):
         opened.verifier.run_background_round()
         assert hashed(opened) == sum(map(len, contents))
-    assert opened.verifier.progress == (250, 250)
+    assert opened.verifier.round_progress == (250, 250)
     assert opened.count("rykte_unverified_blobs") == 0
 
 

@@ -9,7 +9,7 @@ import pytest
 from werkzeug.test import create_environ
 
 from app.access.access import FORWARDED_BY
-from app.local.verification import Verifier
+from app.local.verifier import Verifier
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
@@ -17,7 +17,7 @@ from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
 from app.upstream.lazy_caches import LazyCacheRule
-from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
+from lab.fakes.permissive import NoMonitor, NoPeers, make_exclusions, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import build_image
@@ -63,7 +63,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
     recorder = RequestRecorder(metrics, ["docker.io"])
     settings = {
         "default_registry": "docker.io",
-        "doctor_filter": make_doctor_filter(lambda key, _: "private" if key.registry == "private.io" else None),
+        "exclusions": make_exclusions(lambda key, _: "private" if key.registry == "private.io" else None),
         "uploads": make_uploads(metrics),
         "monitor": NoMonitor(),
         "tag_rule": make_tag_rule(store),
@@ -104,7 +104,7 @@ def test_a_bug_looks_the_same_both_ways() -> None:
     def broken(_key: Key, _is_manifest: bool) -> str | None:
         raise RuntimeError("a bug")
 
-    fast, flask = make_servers(doctor_filter=make_doctor_filter(broken))
+    fast, flask = make_servers(exclusions=make_exclusions(broken))
     path = f"/v2/a/blobs/{Digest.of(b'layer one')}"
     assert fast.ask("GET", path, {}) == flask.ask("GET", path, {})
     assert fast.heard["status"] == "500 INTERNAL SERVER ERROR"

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from werkzeug.test import TestResponse, create_environ
 
 from app.content.values import Descriptor
-from app.local.verification import Verifier
+from app.local.verifier import Verifier
 from app.oci.admission import Admission
 from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
@@ -27,7 +27,7 @@ from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.lazy_caches import LazyCacheRule
 from app.upstream.rule import TagRule
-from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_doctor_filter, make_local_source, make_uploads
+from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_exclusions, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image
@@ -137,7 +137,7 @@ class Registry:
             self.peers,
             recorder,
             default_registry,
-            make_doctor_filter(exclusion),
+            make_exclusions(exclusion),
             self.uploads or make_uploads(self.metrics),
             rule,
             LazyCacheRule(rule.pulls, rule.registries, self.peers),
@@ -440,7 +440,7 @@ def test_damaged_content_is_not_served(registry: Registry) -> None:
 def test_only_mirrors_get_the_age_of_a_tag(registry: Registry) -> None:
     """Only other mirrors get the header that says how long ago the registry confirmed the tag."""
     registry.tag_rule = make_tag_rule(registry.store)
-    registry.tag_rule.confirmations.add(parse_image_name(NAME), registry.image.digest, 5.0)
+    registry.tag_rule.confirmations.record_confirmation(parse_image_name(NAME), registry.image.digest, 5.0)
     client = registry.client()
     path = "/v2/library/nginx/manifests/1.27"
     assert float(client.head(path, headers=FORWARDED).headers["Rykte-Tag-Age"]) > 0

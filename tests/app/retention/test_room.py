@@ -4,7 +4,7 @@ import pytest
 
 from app.content.values import Disk
 from app.oci.key import Digest
-from app.retention.room import measurement_interval_s, shortage, spareness
+from app.retention.room import measurement_interval_s, shortage_bytes, spareness
 
 GB = 10**9
 
@@ -12,7 +12,7 @@ GB = 10**9
 @pytest.mark.parametrize(("free", "download", "short"), [(16, 0, -0.5), (15, 0, 0.5), (15, 0.05, 0.6), (16, 1e6, -0.3)])
 def test_shortage(free: int, download: float, short: float) -> None:
     """The reserve is between the kubelet's two limits. A download counts twice, but a huge claim counts little."""
-    assert shortage(Disk(100 * GB, free * GB), 15, int(download * GB)) == pytest.approx(short * GB)
+    assert shortage_bytes(Disk(100 * GB, free * GB), 15, int(download * GB)) == pytest.approx(short * GB)
 
 
 @pytest.mark.parametrize("free", [16, 30, 100])

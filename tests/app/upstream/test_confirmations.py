@@ -28,7 +28,7 @@ def store_with(source: str) -> FakeStore:
 def test_a_restart(age_s: float | None, expected: float | None) -> None:
     """A new mirror knows what the one before has recorded, whatever has happened to the image's record."""
     store = store_with("app")
-    Confirmations(store, lambda: NOW).add(TAG, IMAGE.digest, age_s)
+    Confirmations(store, lambda: NOW).record_confirmation(TAG, IMAGE.digest, age_s)
     assert Confirmations(store, lambda: NOW).age_s(TAG, Image(NAME, IMAGE.target, updated_at=NOW)) == expected
 
 
@@ -47,7 +47,7 @@ def test_an_import_with_a_source() -> None:
     confirmations = Confirmations(store_with("app"), lambda: NOW)
     imported = Image(NAME, IMAGE.target, NOW, is_imported=True)
     assert confirmations.age_s(TAG, imported) is None
-    confirmations.add(TAG, IMAGE.digest, 30.0)
+    confirmations.record_confirmation(TAG, IMAGE.digest, 30.0)
     assert confirmations.age_s(TAG, imported) == 30.0
 
 
@@ -62,7 +62,7 @@ def test_a_pull_by_digest() -> None:
 def test_an_old_tag_that_is_moved_by_hand() -> None:
     """Its record is the image's oldest, but the image was pulled under another tag. Earlier tags keep their time."""
     store, other = store_with("app"), parse_image_name("a.test:5000/app:v1")
-    Confirmations(store, lambda: NOW).add(other, IMAGE.digest, 0.0)
+    Confirmations(store, lambda: NOW).record_confirmation(other, IMAGE.digest, 0.0)
     restarted, moved = Confirmations(store, lambda: NOW), Image("a.test:5000/app:moved", IMAGE.target, NOW)
     assert restarted.age_s(parse_image_name(moved.name), moved) is None
     assert restarted.age_s(TAG, Image(NAME, IMAGE.target, NOW)) == NOW - PULLED_AT
@@ -89,5 +89,5 @@ def test_an_image_with_many_tags() -> None:
 def test_a_clock_that_is_set_back(back_s: float, age_s: float | None) -> None:
     """A confirmation far in the future has no age. With the age 0, its image would win every outage."""
     store = store_with("app")
-    Confirmations(store, lambda: NOW).add(TAG, IMAGE.digest, 0.0)
+    Confirmations(store, lambda: NOW).record_confirmation(TAG, IMAGE.digest, 0.0)
     assert Confirmations(store, lambda: NOW - back_s).age_s(TAG, Image(NAME, IMAGE.target, NOW)) == age_s

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ANONYMOUS, CHECK_TIMEOUT_S, FAILURE_TTL_S, MIN_OUTAGE_S, RegistryHealth
+from app.upstream.health import ANONYMOUS, ATTEMPT_TTL_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, RegistryHealth
 from app.upstream.result import CheckReport, CheckResult
 
 TAG, OTHER = map(parse_image_name, ("a.test/app:v1", "a.test/other:v1"))
@@ -17,7 +17,7 @@ FAILS, SILENT = CheckResult.FAILS, CheckResult.SILENT
 def failing(*times: float, key: Key = TAG, secret_id: str = ANONYMOUS) -> RegistryHealth:
     """Return a registry whose pull at 0 got no digest, and whose checks failed at these times."""
     health = RegistryHealth()
-    health.failed_at = 0.0
+    health.unresolved_at = 0.0
     for at in times:
         health.record_check(key, secret_id, CheckReport(FAILS), at, at)
     return health
@@ -96,8 +96,8 @@ def test_a_failed_pull_is_needed() -> None:
     assert health.has_outage(MANIFEST, ANONYMOUS, 20)
     assert not health.is_suspect(TAG, 20)
     health = failing(*range(5, 400, 2))
-    assert health.is_suspect(TAG, FAILURE_TTL_S - 1)
-    assert not health.is_suspect(TAG, FAILURE_TTL_S + 1)
+    assert health.is_suspect(TAG, ATTEMPT_TTL_S - 1)
+    assert not health.is_suspect(TAG, ATTEMPT_TTL_S + 1)
 
 
 def test_a_long_download_does_not_end_the_outage() -> None:
@@ -151,7 +151,7 @@ def test_an_outage_behind_the_login_is_reported() -> None:
     """It shows from its proof until a pull works, or none has failed for some minutes."""
     assert failing(5, 7, secret_id="a").outage_report(7) is None
     health = failing(*range(5, 16, 2), secret_id="a")
-    assert [health.outage_report(at + FAILURE_TTL_S) for at in (14, 15)] == [CheckReport(FAILS), None]
+    assert [health.outage_report(at + ATTEMPT_TTL_S) for at in (14, 15)] == [CheckReport(FAILS), None]
     health.record_pull(TAG, 16)
     assert (health.outage_report(16), health.has_outage(TAG, "a", 16)) == (None, False)
 

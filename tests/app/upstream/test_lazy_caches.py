@@ -7,7 +7,7 @@ import pytest
 
 from app.oci.entry import Entry
 from app.pulls.record import Origin
-from app.pulls.settings import FAILED_PULL_TTL_S
+from app.pulls.settings import PULL_RETRY_TIMEOUT_S
 from app.source import Client, Kind
 from app.upstream.lazy_caches import LazyCacheRule
 from lab.fakes.permissive import NoPeers
@@ -59,7 +59,7 @@ def test_after_a_refused_layer(scene: Scene) -> None:
     assert not scene.asks_registry_first()
     scene.fail_attempt()
     assert scene.asks_registry_first()
-    scene.clock.now += FAILED_PULL_TTL_S
+    scene.clock.now += PULL_RETRY_TIMEOUT_S
     assert not scene.asks_registry_first()
 
 

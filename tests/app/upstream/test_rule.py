@@ -474,7 +474,7 @@ def test_checks_alone_resolve_nothing(make: Make, entry: Entry, is_only_host: bo
     bench.upstream.is_only_host = is_only_host
     bench.upstream.go_down(TAG)
     bench.upstream.result = CheckResult.FAILS
-    bench.upstream.registries.check_request(TAG, has_failed=True)
+    bench.upstream.registries.check_for_request(TAG, was_at_registry=True)
     assert bench.upstream.registries.is_down(TAG)
     assert bench.arrive(entry=entry) == choice
 
@@ -566,5 +566,5 @@ def test_the_age_of_an_import(
     """An immutable tag counts as imported if containerd marks it so, or if it has no confirmation."""
     bench = make(immutable)
     bench.store.inventory.put_image(Image(NAME, OLD.target, bench.clock.now - 5, is_imported=is_imported))
-    bench.rule.confirmations.add(TAG, OLD.digest, age_s)
+    bench.rule.confirmations.record_confirmation(TAG, OLD.digest, age_s)
     assert (bench.rule.import_age_s(TAG), bench.rule.import_age_s(UNHELD)) == (expected_s, inf)

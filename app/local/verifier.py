@@ -64,8 +64,10 @@ class Verifier:
         self._greenlets = Group()
 
         self._background = BackgroundTask("verifier", self.run_background_round, retry_s=_ROUND_INTERVAL_S)
-        self.progress = RoundProgress(0, 0)
-        self.metrics.unverified_blobs.set_function(lambda: self.progress.total_blobs - self.progress.done_blobs)
+        self.round_progress = RoundProgress(0, 0)
+        self.metrics.unverified_blobs.set_function(
+            lambda: self.round_progress.total_blobs - self.round_progress.done_blobs
+        )
 
     def start(self) -> None:
         """Start the background verification. The other methods work without it."""
@@ -165,10 +167,10 @@ class Verifier:
         contents = self.store.contents
         newest_first = sorted(contents, key=lambda digest: contents[digest].committed_at or 0.0, reverse=True)
 
-        self.progress = RoundProgress(0, len(newest_first))
+        self.round_progress = RoundProgress(0, len(newest_first))
         for done_blobs, digest in enumerate(newest_first, 1):
             self._verify_in_background(digest)
-            self.progress = RoundProgress(done_blobs, len(newest_first))
+            self.round_progress = RoundProgress(done_blobs, len(newest_first))
             gevent.sleep(0)  # let other greenlets run, even if no blob needs hashing
         return _ROUND_INTERVAL_S
 
