@@ -22,8 +22,8 @@ class ReportedDownload:
     parent: str = ""
     #: Whether containerd has gone to the registry, and has not come back to the mirror since.
     is_from_registry: bool = False
-    #: The size of the file when containerd was sent to the registry. None once it has grown; see `is_pending`.
-    pending_offset: int | None = None
+    #: The size of the file when containerd was sent to the registry. None once it has grown.
+    offset_when_sent: int | None = None
 
     # What the coordinator has replied.
     #: Some of the nodes that wait for the download's first byte.
@@ -33,17 +33,17 @@ class ReportedDownload:
     far_behind_replies: int = 0
 
     @property
-    def is_pending(self) -> bool:
+    def awaits_registry(self) -> bool:
         """Whether containerd was sent to the registry, but the file has not grown since. It may still need a slot."""
-        return self.pending_offset is not None
+        return self.offset_when_sent is not None
 
     @property
     def report_interval_s(self) -> float:
         return settings.CHILD_REPORT_INTERVAL_S if self.parent else settings.REGISTRY_REPORT_INTERVAL_S
 
-    def end_pending_if_grown(self, file_size: int) -> None:
-        if self.pending_offset is not None and file_size > self.pending_offset:
-            self.pending_offset = None
+    def record_file_size(self, file_size: int) -> None:
+        if self.offset_when_sent is not None and file_size > self.offset_when_sent:
+            self.offset_when_sent = None
 
     def record_reply(self, reply: ReportReply) -> None:
         self.awaited_by = reply.waiting

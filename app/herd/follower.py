@@ -102,7 +102,7 @@ class DownloadFollower:
         if self._roots.is_handed_over(pull):
             return _FileEnd.GIVEN_UP
 
-        # Keep the file open. When its path is gone, its link count then tells whether it was renamed or deleted.
+        # Keep the file open. When its path is gone, its count of hard links tells whether it was renamed or deleted.
         try:
             open_file = Path(ingest.path).open("rb")  # noqa: SIM115 - closed below
         except OSError:
@@ -112,7 +112,8 @@ class DownloadFollower:
             try:
                 self._report_until_given_up(ingest, download, watch)
             except OSError:
-                # A deleted file is no loss if another download of the same blob was faster.
+                # The path is gone. Usually containerd has renamed the file, because it is complete. Even a deleted file
+                # is no loss if another download of the same blob was faster.
                 is_deleted = os.fstat(open_file.fileno()).st_nlink == 0
                 if not is_deleted or stored_size(self._store, ingest.digest) is not None:
                     return _FileEnd.MAYBE_COMPLETE
@@ -154,7 +155,7 @@ class DownloadFollower:
                 progress.reported_at = self._clock()
 
             # Waking up for each write would cost CPU time, so we do that only while the very next bytes matter.
-            awaits_next_bytes = download.is_pending or (are_new_bytes_urgent and not has_new_bytes)
+            awaits_next_bytes = download.awaits_registry or (are_new_bytes_urgent and not has_new_bytes)
             watch.ignores_growth = not awaits_next_bytes
             watch.wait(settings.FILE_CHECK_INTERVAL_S)
 
@@ -163,7 +164,7 @@ class DownloadFollower:
             progress.seen_offset = offset
             progress.grew_at = now
             self._node_active_at = now
-        download.end_pending_if_grown(offset)
+        download.record_file_size(offset)
 
     def _is_unwanted(self, digest: Digest, pull: Pull | None) -> bool:
         """Return whether the download's pull has ended, and no other pull needs the blob.
@@ -182,7 +183,7 @@ class DownloadFollower:
         if now - silent_since > max_silence_s:
             return True
 
-        return not download.is_pending and now - progress.grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S
+        return not download.awaits_registry and now - progress.grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S
 
 
 def stored_size(store: ContentStore, digest: Digest) -> int | None:

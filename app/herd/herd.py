@@ -85,9 +85,9 @@ class HerdService:
         if store.files_problem or store.problem or store.is_unshared(digest):
             return None
 
-        # A node with a remote snapshotter shares only requests for layers. One for the manifest or config is the usual
-        # way to become the image's root. But the snapshotter may fetch the layers itself, and the other nodes would
-        # then wait for them in vain. Case: `test_nobody_waits_for_a_remote_snapshotter`.
+        # A remote snapshotter may fetch layers itself, not through containerd. If such a node became a root, the others
+        # would wait for its layers in vain. So it shares no request for a manifest or config, which is how a node
+        # usually becomes one. Case: `test_nobody_waits_for_a_remote_snapshotter`.
         pull = self._roots.pull_of(digest, query.key.registry)
         if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
             return None
@@ -95,11 +95,12 @@ class HerdService:
         return HerdLink(self._link_services, query, digest, pull)
 
     def _is_kind_of_request_shared(self, query: Query) -> bool:
-        if query.start is not None:  # it asks for a body
+        asks_for_body = query.start is not None
+        if asks_for_body:
             return True
 
-        # A pull by digest begins with a HEAD request for the manifest, which a cell shares too. Otherwise thousands of
-        # nodes would send it to the first holder, and keep that root from its work. Case: `test_thousands_of_nodes`.
+        # Of the HEAD requests, we share only the one with which a pull by digest begins, and only in cells. Otherwise
+        # thousands of nodes would send it to the root, and keep that from its work. Case: `test_thousands_of_nodes`.
         return query.begins_pull and query.kind is Kind.MANIFEST and bool(self._members.cell)
 
     def can_share(self, name_of_node: str, /) -> bool:

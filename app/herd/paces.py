@@ -1,6 +1,6 @@
 """What the herd knows about the speed of this node's pulls. Pure.
 
-Only `app/deadline` knows how fast each registry should be, so it records two results here whenever it judges a pull.
+Only `app/deadline` knows how fast each registry should be, so it records two results here whenever it checks a pull.
 """
 
 from weakref import WeakKeyDictionary
@@ -26,5 +26,5 @@ class PullPaces:
         return self._is_slow.get(pull, False)
 
     def root_wait_budget_s(self, pull: Pull) -> float:
-        """Return how long this pull can afford to wait for a root whose mirror restarts. 0 until it was judged."""
+        """Return how long this pull can afford to wait for a root whose mirror restarts. 0 until it is recorded."""
         return self._root_wait_budgets_s.get(pull, 0.0)

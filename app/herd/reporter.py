@@ -57,7 +57,6 @@ class Reporter:
         self.downloads: dict[Digest, ReportedDownload] = {}
         #: The child's node name and the digest of each growing file that this node sends. `GrowingSource` updates it.
         self.children: list[tuple[str, Digest]] = []
-        #: The background work, which `stop` ends.
         self.greenlets = Group()
         #: Until this time, a download that began before this process may be running, although it has not grown yet.
         self._resuming_until = 0.0
@@ -97,7 +96,7 @@ class Reporter:
         download.is_from_registry = True
         download.parent_to_leave = ""
         ingest = self._store.ingest(digest)
-        download.pending_offset = 0 if ingest is None else ingest.offset
+        download.offset_when_sent = 0 if ingest is None else ingest.offset
 
     def _get_or_start(self, digest: Digest, registry: str, levels: Level) -> ReportedDownload | None:
         """Return the record with this registry and levels. A new one gets a greenlet. None if there is no room."""
@@ -111,10 +110,10 @@ class Reporter:
         return download
 
     def _has_room_for(self, registry: str) -> bool:
-        """Return whether the registry has fewer records than are still free.
+        """Return whether another download from this registry may be reported.
 
-        Otherwise a registry whose downloads never end could take all records, and no other download would be shared.
-        With a limit of 512, the first such registry gets 256 records, and a second one 128.
+        A registry gets only half of the records that the others leave. Otherwise one whose downloads never end could
+        take them all. With a limit of 512, the first such registry gets 256 records, and a second one 128.
         """
         used_by_registry = sum(download.registry == registry for download in self.downloads.values())
         return used_by_registry < _MAX_REPORTED - len(self.downloads)
@@ -156,7 +155,7 @@ class Reporter:
         """Return whether containerd has this blob or will download it, so that other nodes may wait for this node."""
         digest = query.digest
         download = self.downloads.get(digest)
-        if download is not None and not download.registry:  # it was resumed, and the query names what it lacks
+        if download is not None and not download.registry:  # `resume` could not know the registry
             download.registry = query.registry
 
         if self._store.problem is not None or self._store.is_unshared(digest):
@@ -198,6 +197,7 @@ class Reporter:
     def stay_cell_gate(self, digest: Digest, registry: str, offset: int) -> None:
         """Tell the cell that this node still awaits the blob for it. Otherwise it would choose another gate."""
         if digest not in self.downloads:  # a tracked download is reported anyway
+            # To a cell's coordinator, "the registry" is anywhere outside the cell.
             awaited = ReportedDownload(registry, Level.CELL, is_from_registry=True)
             self._send_report(digest, awaited, offset, total=0)
 
@@ -207,7 +207,7 @@ class Reporter:
         try:
             try:
                 size = self._follower.follow(digest, download)
-                download.pending_offset = None
+                download.offset_when_sent = None
                 self._wait_until_manifest_is_served(digest)
             finally:
                 # Remove the record before the last report, which blocks. If containerd requested the blob again

@@ -9,8 +9,8 @@ pauses, and a new root would cost a second copy. Case: `test_the_mirror_of_the_r
 | The root's mirror | The nodes |
 | --- | --- |
 | says yes | wait |
-| closes the connection, or is silent | wait for `PROGRESS_TTL_S` from the first failure |
-| refuses the connection | wait for that time, and for up to `MAX_RESTART_S` more |
+| first closes the connection, or is silent | wait for `PROGRESS_TTL_S` from that first failure |
+| first refuses the connection | wait for that time, and for up to `MAX_RESTART_S` more |
 | is no live member | wait only for the rest of such a time, if it has begun |
 | says no, or fails in another way | get `RootLost`, and one of them becomes the new root |
 """
@@ -30,7 +30,7 @@ from app.peers.tags import node_name
 from gossip.membership import Member
 
 #: The values of `PeerError.reason` that a mirror causes while it restarts or pauses.
-_PASSING_FAILURES = ("refused", "closed", "timeout")
+_TRANSIENT_FAILURES = ("refused", "closed", "timeout")
 
 
 class RootChecker:
@@ -67,7 +67,7 @@ class RootChecker:
             reply = self._ask_member(member, RootQuery(request.digest, registry=request.registry))
         except PeerError as error:
             grace_ends_at = self._grace_ends_at.setdefault(root, _end_of_grace(self._clock(), request, error))
-            return self._clock() < grace_ends_at and error.reason in _PASSING_FAILURES
+            return self._clock() < grace_ends_at and error.reason in _TRANSIENT_FAILURES
         finally:
             self.herds_in_check.discard(request.herd_key)
         self._grace_ends_at.pop(root, None)

@@ -28,15 +28,14 @@ SETTLE_INTERVAL_S = 0.003
 
 # -- reports --
 
-#: Time between two reports of a download from the registry. The first byte and the end are reported at once. Each
-#: report costs two nodes a millisecond of CPU time.
+#: Time between two reports of a download from the registry. Each costs two nodes a millisecond of CPU time. The end is
+#: reported at once, and so are the first bytes unless the blob is small.
 REGISTRY_REPORT_INTERVAL_S = 0.5
 #: Maximum time between two looks at a growing file, so that a report is sent when it is due. inotify tells of most
 #: changes sooner.
 FILE_CHECK_INTERVAL_S = REGISTRY_REPORT_INTERVAL_S
-#: A coordinator stops counting on a download if no report arrives for this long. It does count on one that is reported,
-#: but does not grow: only its node knows whether it is stuck, or whether other downloads use up the link. This is also
-#: how long we wait for a silent root (`root_check.py`), and for a download's file to appear (`follower.py`).
+#: A coordinator takes a node for dead if no report arrives for this long. Reports without growth are enough, since only
+#: the node knows whether its download is stuck. Other waits for a sign of life, such as for a silent root, are as long.
 PROGRESS_TTL_S = 3.0
 #: Maximum extra time that nodes wait for a root's mirror to restart, before another node downloads a second copy. A
 #: busy kubelet needs 10 s for a restart. A crash loop's back-off takes longer, and is not awaited.
@@ -56,17 +55,16 @@ MAX_CHILDREN = 2
 #: Maximum number of children for content up to `SMALL_BYTES`, which hardly loads a link.
 #: Case: `test_a_small_layer_takes_one_hop`.
 MAX_SMALL_CHILDREN = 64
-#: Maximum number of children if the new one is overdue, or takes the place of a dead or slow one in a chain.
-MAX_OVERDUE_CHILDREN = 4
+#: Maximum number of children if the new one is overdue, and in a chain, where dead or slow ones may still be listed.
+RELAXED_MAX_CHILDREN = 4
 #: Nodes form a chain if the content has this many bytes for each of them. A second child halves the speed of all nodes
 #: behind it, but one more hop costs only about a piece.
 MIN_HOP_BYTES = 4 * PIECE_BYTES
-#: A chain forks if no waiting node has begun to receive bytes for this long. Otherwise a stuck node at its end would
-#: hold up all that wait. The time is enough to notice a dead node, and to receive the report that the chain's end has
-#: overtaken a node that waits for it. Case: `test_a_stuck_chain`.
+#: A chain forks if no waiting node has begun to receive bytes for this long, or a stuck node at its end would hold up
+#: all of them. That is time to notice a dead node, and for one more report of a live one. Case: `test_a_stuck_chain`.
 CHAIN_TIMEOUT_S = PROGRESS_TTL_S + CHILD_REPORT_INTERVAL_S
-#: Up to this many nodes form a chain for smaller layers too. An image has several layers on their way at once, so the
-#: delays of their hops overlap. Case: `test_a_short_chain`.
+#: Up to this many nodes try for `FORK_DELAY_S` to form a chain, even with less than `MIN_HOP_BYTES` for each. An image
+#: has several layers on their way at once, so the delays of their hops overlap. Case: `test_a_short_chain`.
 MAX_SHORT_CHAIN = 8
 #: In a tree, a node waits this long for a childless parent. Then it accepts one that has a child already, and shares
 #: that link. A parent that has refused a child is also left alone for this long.

@@ -35,7 +35,7 @@ class StepDown:
     _greenlets: Group
 
     def hand_over_root_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
-        """Let a child that copies this blob become the image's root, if `Roots.must_hand_over` demands that."""
+        """Stop being the image's root, if `Roots.must_hand_over` demands that and a child copies this blob."""
         child_node_name = next((node_name for node_name, copied in self._children if copied == digest), None)
         if child_node_name is None:
             return
@@ -65,8 +65,8 @@ class StepDown:
         if ingest is None:
             return
 
-        # A file stays private only while somebody watches it. So we watch it for a while ourselves, since children that
-        # the coordinator has already sent here may still arrive.
+        # A *private* file looks abandoned to all who watch it, but the mark goes with the last of them. So we watch it
+        # for a while ourselves, since children that the coordinator has already sent here may still arrive.
         watch = self._growth.watch(ingest.path)
         self._growth.keep_private(ingest.path)
         timer = self._greenlets.spawn(gevent.sleep, settings.PROGRESS_TTL_S)
