@@ -10,15 +10,16 @@ One pull goes like this:
 
 1. containerd downloads and stores the manifest, and then asks the mirror for the config or a layer.
 2. The mirror holds that request back while we make room on the disk and link the layers. A pull can't end while it
-   waits for a response, so the links are there before the collector may take the layers.
-3. From then on, a background task measures the disk, and drops layers if less than the reserve is free.
+   waits for a response, so the links come before the collector may take the layers. If that fails or takes more than
+   a second, the pull goes on without them, and we keep trying in the background.
+3. A background task measures the disk. It drops layers to keep the reserve free, and some room for running downloads.
 
 Read the files in this order:
 
 - `retention.py`: when we act, in a request and in the background. It is all that the node sees of this package.
-- `linker.py`: which layers get links, and all writes to containerd.
-- `room.py`: the rules for how many bytes must go, and which layers go first.
-- `dropper.py`: collects the facts for those rules, and applies them.
+- `linker.py`: which layers get links, and all writes to containerd. It *tracks* the manifests that need our links.
+- `room.py`: the rules for how many bytes must go, and from which tiers of layers.
+- `dropper.py`: collects the facts for those rules, and picks the layers from each tier.
 
 Terms:
 
@@ -28,10 +29,12 @@ Terms:
 - *forget* a layer: remove both kinds of label, because we don't want to keep it at all.
 - *record*: containerd's database entry for a blob in one namespace, which has the labels. All namespaces share the
   blob's *file*, which can therefore exist without a record in ours.
-- *reserve*: the disk space that we leave free. The *shortage* is what it lacks.
+- *lease*: protects a pull's blobs from the collector until the pull ends, even those that we have dropped.
+- *reserve*: the disk space that we leave free. If less is free, the difference is the *shortage*.
 - *latest image*: the one that was pulled last from its repository. The older ones are *replaced*.
 - *part* (from `app/pulls`): a manifest, config or layer of a pull.
-- containerd *names* an image when its pull has succeeded. Only then does the store's *inventory* list the image.
+- *store* (from `app/content`): our view of containerd's blobs (`contents`), and of its images (`inventory`). An image
+  appears there when containerd *names* it, after its pull has succeeded.
 - *holder*: a peer that has a layer, according to the cluster's *directory*.
 
 docs/decisions/0014-keeping-layers.md has the alternatives that we rejected.

@@ -1,6 +1,6 @@
 """Measures the disk, and drops kept layers by the rules of `room.py`."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 from math import inf
 
@@ -14,9 +14,9 @@ from app.pulls.table import Pulls
 from app.retention import room
 from app.retention.linker import Linker
 
-#: A pull's lease protects its layers from the collector. After it has named the image, containerd needs up to this long
-#: to end that lease, and to delete the layers that we have dropped meanwhile.
-_CONTENT_LEASE_TTL_S = 2.0
+#: After it has named an image, containerd needs up to this long to end the pull's lease, and to delete the layers that
+#: we have dropped during the pull.
+_DELETION_DELAY_S = 2.0
 
 
 @dataclass(eq=False)
@@ -46,7 +46,6 @@ class Dropper:
         return interval_s
 
     def _measure_and_drop(self) -> float:
-        """Drop as many layers as the disk needs. Return the seconds until it must be measured again."""
         disk = self.store.disk()
         if disk is None:
             need = room.UNLIMITED_NEED
@@ -67,38 +66,24 @@ class Dropper:
         return interval_s
 
     def _choose_layers(self, need: room.SpaceNeed, kept_sizes: Mapping[Digest, int]) -> frozenset[Digest]:
-        """Return the layers to drop for this need."""
-        in_use = self._parts_in_use()
-        just_released = self._parts_of_just_named_images() - in_use
+        being_pulled = self._parts_of_unfinished_pulls()
+        dropped = self._dropped_bytes_on_disk(kept_sizes.keys(), being_pulled)
+        latest = self.linker.latest_layers()
+        tiers = room.drop_tiers(need, kept=kept_sizes.keys(), latest=latest, being_pulled=being_pulled, dropped=dropped)
 
-        # A layer that we drop during its pull stays on the disk until the pull's lease ends. If we did not count it,
-        # each measurement until then would drop more layers for the same shortage.
-        stored = self.store.contents
-        undeleted = {layer for layer in self.linker.dropped_layers() - kept_sizes.keys() if layer in stored}
-        pending_bytes = sum(stored[layer].size for layer in undeleted & in_use)
-        # Once the image is named, the deletion is so near that the space counts as freed, also for other downloads.
-        freed_bytes = sum(stored[layer].size for layer in undeleted & just_released)
-
-        tiers = room.drop_tiers(
-            need, kept=kept_sizes.keys(), latest=self.linker.latest_layers(), in_use=in_use, pending_bytes=pending_bytes
-        )
-        return self._take_from_tiers(tiers, kept_sizes, freed_bytes)
-
-    def _take_from_tiers(
-        self, tiers: Sequence[room.Tier], sizes: Mapping[Digest, int], freed_bytes: int
-    ) -> frozenset[Digest]:
-        """Return the layers that reach each tier's goal, if `freed_bytes` are freed already."""
         chosen = set[Digest]()
+        chosen_bytes = 0
         for tier in tiers:
-            # The most spare layer goes first, and of equally spare ones the largest. Each costs a search for its
-            # holders, so we let other greenlets run in between (`in_turns`), and rank none if the goal is reached.
-            is_needed = freed_bytes < tier.goal_bytes
-            ranks = {layer: (self._spareness(layer), sizes[layer]) for layer in in_turns(tier.layers) if is_needed}
+            # Ranking a layer costs a search for its holders. So rank none if the goal is reached, and let other
+            # greenlets run in between.
+            is_needed = chosen_bytes < tier.goal_bytes
+            ranks = {layer: (self._spareness(layer), kept_sizes[layer]) for layer in in_turns(tier.layers) if is_needed}
 
+            # The most spare layer goes first, and of equally spare ones the largest.
             for layer in sorted(ranks, key=ranks.__getitem__, reverse=True):
-                if layer not in chosen and tier.should_drop(sizes[layer], freed_bytes):
+                if layer not in chosen and tier.should_drop(kept_sizes[layer], chosen_bytes):
                     chosen.add(layer)
-                    freed_bytes += sizes[layer]
+                    chosen_bytes += kept_sizes[layer]
         return frozenset(chosen)
 
     # -- the facts for the rules --
@@ -117,12 +102,21 @@ class Dropper:
         inventory = self.store.inventory
         return sum(part.missing for digest, part in parts.items() if inventory.media_type(digest) is None)
 
-    def _parts_in_use(self) -> set[Digest]:
-        """Return the parts of the pulls that still download or unpack."""
+    def _dropped_bytes_on_disk(self, kept: Set[Digest], being_pulled: Set[Digest]) -> room.DroppedBytes:
+        just_pulled = self._parts_of_just_finished_pulls() - being_pulled
+        stored = self.store.contents
+        still_on_disk = {layer for layer in self.linker.dropped_layers() - kept if layer in stored}
+        return room.DroppedBytes(
+            in_unfinished_pulls=sum(stored[layer].size for layer in still_on_disk & being_pulled),
+            in_finished_pulls=sum(stored[layer].size for layer in still_on_disk & just_pulled),
+        )
+
+    def _parts_of_unfinished_pulls(self) -> set[Digest]:
+        """Return the parts of the pulls that still download or unpack. `ready_at` is when the image was named."""
         return {digest for pull in self.pulls.running if pull.ready_at is None for digest in pull.parts}
 
-    def _parts_of_just_named_images(self) -> set[Digest]:
+    def _parts_of_just_finished_pulls(self) -> set[Digest]:
         """Return the parts of the pulls that have succeeded, but whose leases may still exist."""
-        since = self.clock() - _CONTENT_LEASE_TTL_S
+        since = self.clock() - _DELETION_DELAY_S
         pulls = (*self.pulls.running, *self.pulls.finished)
         return {digest for pull in pulls if pull.ready_at and pull.ready_at > since for digest in pull.parts}

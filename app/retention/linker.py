@@ -21,7 +21,7 @@ log = structlog.get_logger()
 #: Maximum number of our links on one manifest. Setting 1,000 takes 50 ms, and real images have at most 127 layers.
 MAX_LAYERS = 1_000
 #: Maximum number of layers in all tracked manifests: enough for 2,000 images with 25 each.
-MAX_LINKS = 50_000
+MAX_TRACKED_LAYERS = 50_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +50,10 @@ class Linker:
     on_links_changed: Callable[[], None]  # called when `try_update` has linked or forgotten a manifest's layers
 
     def __post_init__(self) -> None:
-        self.manifests: dict[Digest, TrackedManifest] = {}  # limited by `MAX_LINKS`; only this class changes it
-        self._layers_to_adopt: dict[Digest, int] = {}  # the sizes of the layers that wait for `adopt_layers`
+        self.manifests: dict[
+            Digest, TrackedManifest
+        ] = {}  # limited by `MAX_TRACKED_LAYERS`; only this class changes it
+        self._layers_to_adopt: dict[Digest, int] = {}  # layer -> size; they may need a new record, see `adopt_layers`
         self._needs_collection = False  # whether we have removed links since we last ran the garbage collector
 
     # -- what is kept --
@@ -90,12 +92,15 @@ class Linker:
     # -- adding links --
 
     def try_update(self, digest: Digest) -> bool:
-        """Give a manifest the labels that it should have. Return False if it is too early to tell which those are."""
+        """Give a manifest the labels that it should have, which may be none.
+
+        Returns False if that can't be done yet, or if the manifest is gone. The caller may then try again.
+        """
         try:
             links = self.api.links(digest)
             repositories = links.sources | self.store.inventory.repositories(digest)
 
-            # containerd sets all its links in one call. Before that, every containerd looks like one that discards.
+            # Wait for containerd's own links, which it sets all in one call. They show which layers it would discard.
             if not links.by_containerd:
                 return False
             # If some repositories are excluded, we can't tell yet whether we may serve a manifest of unknown origin.
@@ -105,7 +110,8 @@ class Linker:
             # This comes after the checks above, so that their retries don't read a large manifest again and again. It
             # reads the file, since containerd may request the config before the store lists the manifest.
             manifest = self.store.load_manifest(digest)
-            # An index has no layers, and the store skips an image that would take too much memory (its weight).
+            # Skip an index, which has no layers. Like the store, also skip a manifest that takes too much memory (its
+            # weight, which is not the size of the layers).
             if manifest and manifest.children and not manifest.is_index and manifest.weight <= MAX_IMAGE_WEIGHT:
                 config, *layers = manifest.children
                 may_serve = self.admission.admits_any(repositories)
@@ -113,40 +119,40 @@ class Linker:
         except NotFound:  # the file is there some milliseconds before containerd's record
             return False
 
-        self._enforce_max_links()
+        self._limit_tracked_layers()
         return manifest is not None
 
     def _update_labels(
-        self, manifest: Digest, links: Links, config: Digest, servable_layers: Sequence[Descriptor]
+        self, digest: Digest, links: Links, config: Digest, servable_layers: Sequence[Descriptor]
     ) -> None:
-        """Label the servable layers that containerd would discard, forget all others, and track the result."""
+        """Label a manifest's servable layers that containerd would discard, forget all others, and track the result."""
         discardable = [layer for layer in servable_layers if layer.digest not in links.by_containerd]
-        sizes = {layer.digest: layer.size for layer in discardable[:MAX_LAYERS]}
-        wanted = frozenset(sizes if self.is_on else ())
-        self._link_and_forget(manifest, links, wanted, sizes)
+        tracked_sizes = {layer.digest: layer.size for layer in discardable[:MAX_LAYERS]}
+        wanted = frozenset(tracked_sizes if self.is_on else ())
+        self._link_and_forget(digest, links, wanted, tracked_sizes)
 
+        # If we have dropped a base layer of `app:1`, then `app:2` lacks it too, since containerd does not download it
+        # again. Mark it as dropped here as well, so that we still report the loss after `app:1` is removed.
         dropped = wanted & links.dropped
-        # A new image on a dropped base lacks that base too. It gets labels of its own for that, so that we still report
-        # the loss after the old image is removed.
-        if lost_base := self._dropped_elsewhere(manifest, wanted - dropped):
-            self.api.link(manifest, drop=lost_base)
-            dropped |= lost_base
+        if dropped_elsewhere := self._dropped_elsewhere(digest, wanted - dropped):
+            self.api.link(digest, drop=dropped_elsewhere)
+            dropped |= dropped_elsewhere
 
-        self.manifests.pop(manifest, None)
-        if sizes:
-            self.manifests[manifest] = TrackedManifest(config, tuple(sizes), kept=wanted - dropped, dropped=dropped)
+        self.manifests.pop(digest, None)
+        if tracked_sizes:
+            kept = wanted - dropped
+            self.manifests[digest] = TrackedManifest(config, layers=tuple(tracked_sizes), kept=kept, dropped=dropped)
 
     def _link_and_forget(
-        self, manifest: Digest, links: Links, wanted: frozenset[Digest], sizes: Mapping[Digest, int]
+        self, digest: Digest, links: Links, wanted: frozenset[Digest], sizes: Mapping[Digest, int]
     ) -> None:
-        """Link the wanted layers, and forget all others."""
-        # A dropped layer has a label too, so it is not linked again.
+        # `by_mirror` has only the kept layers. A dropped one has a label too, so it is not linked again.
         labelled = links.by_mirror | links.dropped
         if wanted == labelled:
             return
 
         new_layers = wanted - labelled
-        self.api.link(manifest, keep=new_layers, forget=labelled - wanted)
+        self.api.link(digest, keep=new_layers, forget=labelled - wanted)
         if links.by_mirror - wanted:
             self._needs_collection = True
 
@@ -155,13 +161,13 @@ class Linker:
         self._layers_to_adopt.update({layer: sizes[layer] for layer in new_layers if has_file(layer, sizes[layer])})
 
         self.on_links_changed()
-        log.debug("links to layers changed", manifest=str(manifest), layers=len(wanted))
+        log.debug("links to layers changed", manifest=str(digest), layers=len(wanted))
 
-    def _dropped_elsewhere(self, manifest: Digest, layers: frozenset[Digest]) -> set[Digest]:
+    def _dropped_elsewhere(self, digest: Digest, layers: frozenset[Digest]) -> set[Digest]:
         """Return those of a manifest's layers that are missing because they were dropped for another image."""
         missing = {layer for layer in layers if layer not in self.store.contents}
         # Until containerd has named the image, its pull may still download them.
-        if missing and self.store.inventory.targets(manifest):
+        if missing and self.store.inventory.targets(digest):
             return missing & self.dropped_layers()
         return set()
 
@@ -177,9 +183,9 @@ class Linker:
 
     # -- removing links --
 
-    def _enforce_max_links(self) -> None:
-        """Forget the manifests with the most layers, until the rest is within `MAX_LINKS`."""
-        while sum(len(manifest.layers) for manifest in self.manifests.values()) > MAX_LINKS:
+    def _limit_tracked_layers(self) -> None:
+        """Forget the manifests with the most layers, until the rest is within `MAX_TRACKED_LAYERS`."""
+        while sum(len(manifest.layers) for manifest in self.manifests.values()) > MAX_TRACKED_LAYERS:
             digest = max(self.manifests, key=lambda each: len(self.manifests[each].layers))
             longest = self.manifests[digest]
             with suppress(NotFound):  # the image was removed

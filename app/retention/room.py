@@ -39,7 +39,7 @@ _ENOUGH_COPIES = 8
 
 
 def shortage_bytes(disk: Disk, min_free_percent: int, download_bytes: int = 0) -> int:
-    """Return how many bytes must be freed for the reserve, and in advance for downloads. Negative: bytes to spare."""
+    """Return how many bytes must be freed for the reserve, and in advance for downloads. Negative: a surplus."""
     reserve_bytes = int(disk.size * (min_free_percent + _RESERVE_MARGIN_PERCENT) / 100)
     advance_bytes = min(download_bytes * _DISK_BYTES_PER_DOWNLOADED_BYTE, _MAX_ADVANCE_BYTES)
     return reserve_bytes + advance_bytes - disk.free
@@ -51,9 +51,9 @@ def measurement_interval_s(disk: Disk, min_free_percent: int) -> float:
     With 20 of 100 GB free and `min_free_percent` at 15, that is the time to write 5 GB, or 2.5 s at 2 GB/s.
     """
     # A disk that is short already counts as having just the reserve, since the caller drops layers.
-    spare_bytes = max(0, -shortage_bytes(disk, min_free_percent))
+    surplus_bytes = max(0, -shortage_bytes(disk, min_free_percent))
     margin_bytes = disk.size * _RESERVE_MARGIN_PERCENT / 100
-    return (spare_bytes + margin_bytes) / _MAX_FILL_BYTES_PER_S
+    return (surplus_bytes + margin_bytes) / _MAX_FILL_BYTES_PER_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,12 +62,12 @@ class SpaceNeed:
 
     shortage_now: float  # in bytes
     shortage_after_downloads: float  # the same, plus the room that running pulls get in advance
-    #: If a drop frees this much more than the shortage, the kubelet sees no reason to remove unused images.
-    harmful_excess_bytes: int
+    #: A drop should free less than this beyond the shortage, or the kubelet sees no reason to remove unused images.
+    excess_limit_bytes: int
 
 
 #: On a disk that we can't measure, any kept layer might be the one that fills it. So all of them are dropped.
-UNLIMITED_NEED = SpaceNeed(shortage_now=inf, shortage_after_downloads=inf, harmful_excess_bytes=0)
+UNLIMITED_NEED = SpaceNeed(shortage_now=inf, shortage_after_downloads=inf, excess_limit_bytes=0)
 
 
 def space_need(disk: Disk, min_free_percent: int, download_bytes: int) -> SpaceNeed:
@@ -75,7 +75,7 @@ def space_need(disk: Disk, min_free_percent: int, download_bytes: int) -> SpaceN
     return SpaceNeed(
         shortage_now=shortage_bytes(disk, min_free_percent),
         shortage_after_downloads=shortage_bytes(disk, min_free_percent, download_bytes),
-        harmful_excess_bytes=int(disk.size * (_IMAGE_REMOVAL_MARGIN_PERCENT - _RESERVE_MARGIN_PERCENT) / 100),
+        excess_limit_bytes=int(disk.size * (_IMAGE_REMOVAL_MARGIN_PERCENT - _RESERVE_MARGIN_PERCENT) / 100),
     )
 
 
@@ -84,40 +84,52 @@ def space_need(disk: Disk, min_free_percent: int, download_bytes: int) -> SpaceN
 
 @dataclass(frozen=True, slots=True)
 class Tier:
-    """Layers that may be dropped until `goal_bytes` are freed. What earlier tiers have freed counts too."""
+    """Layers that may be dropped until the chosen ones add up to `goal_bytes`, with those of earlier tiers."""
 
     layers: Set[Digest]
     goal_bytes: float
     excess_limit_bytes: float = inf  # a layer that would overshoot the goal by this much is skipped
 
-    def should_drop(self, layer_bytes: int, freed_bytes: int) -> bool:
-        is_needed = freed_bytes < self.goal_bytes
-        frees_too_much = freed_bytes + layer_bytes >= self.goal_bytes + self.excess_limit_bytes
+    def should_drop(self, layer_bytes: int, chosen_bytes: int) -> bool:
+        is_needed = chosen_bytes < self.goal_bytes
+        frees_too_much = chosen_bytes + layer_bytes >= self.goal_bytes + self.excess_limit_bytes
         return is_needed and not frees_too_much
 
 
-def drop_tiers(
-    need: SpaceNeed, *, kept: Set[Digest], latest: Set[Digest], in_use: Set[Digest], pending_bytes: int
-) -> list[Tier]:
-    """Return the kept layers in tiers, in the order in which they go. Within a tier, `Spareness` decides.
+class DroppedBytes(NamedTuple):
+    """The size of the layers that we have dropped already, but that a pull's lease still keeps on the disk.
 
-    `latest` has the layers of the latest images, and `in_use` the parts of unfinished pulls. `pending_bytes` is the
-    size of the layers in use that are dropped already, and will be deleted when their pulls end.
+    If we did not count them, each measurement until their deletion would drop more layers for the same shortage.
     """
-    idle = kept - in_use
+
+    in_unfinished_pulls: int  # freed when those pulls end, which is too late for the downloads
+    in_finished_pulls: int  # freed so soon that we count them as free
+
+
+def drop_tiers(
+    need: SpaceNeed, *, kept: Set[Digest], latest: Set[Digest], being_pulled: Set[Digest], dropped: DroppedBytes
+) -> list[Tier]:
+    """Return the kept layers in tiers, in the order in which they go.
+
+    `latest` has the layers of the latest images, and `being_pulled` the parts of unfinished pulls.
+    """
+    idle = kept - being_pulled
     replaced = idle - latest
+    goal_bytes = need.shortage_after_downloads - dropped.in_finished_pulls
+    urgent_goal_bytes = need.shortage_now - dropped.in_finished_pulls - dropped.in_unfinished_pulls
+
     return [
         # Replaced images go first, since they probably run no longer. We begin with the layers that leave the disk full
         # enough for the kubelet to remove unused images. If every drop freed more, those images would pile up until
         # only the layers of running images are left to drop. In the module's example, with 15.4 GB free, a layer of
         # 0.3 GB goes in this tier (15.7 GB free), and one of 2 GB does not (17.4 GB).
-        Tier(replaced, need.shortage_after_downloads, excess_limit_bytes=need.harmful_excess_bytes),
+        Tier(replaced, goal_bytes, excess_limit_bytes=need.excess_limit_bytes),
         # If that is not enough, the larger ones follow, and then the layers of the latest images.
-        Tier(replaced, need.shortage_after_downloads),
-        Tier(idle & latest, need.shortage_after_downloads),
-        # containerd deletes a layer in use only when its pull ends, so dropping it makes no room for the downloads.
+        Tier(replaced, goal_bytes),
+        Tier(idle & latest, goal_bytes),
+        # containerd deletes a pull's layer only when the pull ends, so dropping it makes no room for the downloads.
         # It goes only if the disk is too full already, and the earlier drops won't mend that.
-        Tier(kept & in_use, need.shortage_now - pending_bytes),
+        Tier(kept & being_pulled, urgent_goal_bytes),
     ]
 
 
@@ -133,7 +145,7 @@ def spareness(layer: Digest, own_name: str, holders: Collection[str]) -> Sparene
 
     Nodes with the same images fill their disks at the same time. If each only counted the holders, all would drop the
     same layer. So each layer puts its nodes into an order of its own (rendezvous hashing), and a node counts those
-    before it. Of three nodes, one counts 2 and drops the layer early, while one counts 0 and treats it as a last copy.
+    before it. Of three nodes, one counts 2 and drops the layer early, while one counts 0 and drops it late.
     """
 
     def position(name: str) -> bytes:

@@ -15,7 +15,7 @@ from app.content.values import Disk, Image, NotFound, StoreUnavailable
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, parse_image_name
 from app.pulls.table import Pulls
-from app.retention.linker import MAX_LAYERS, MAX_LINKS
+from app.retention.linker import MAX_LAYERS, MAX_TRACKED_LAYERS
 from app.retention.retention import LayerRetention
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
@@ -262,13 +262,17 @@ def test_many_manifests_with_many_layers(scene: Scene) -> None:
     """All manifests together get a limited number of links, and the longest ones give way."""
     scene.store.other_bytes = -10 * DISK  # room for the manifests
     before, layers = scene.pull(b"before"), [b"%d" % number for number in range(MAX_LAYERS - 1)]
-    for number in range(MAX_LINKS // MAX_LAYERS + 1):
+    for number in range(MAX_TRACKED_LAYERS // MAX_LAYERS + 1):
         scene.store_manifest(image := build_image([*layers, b"top %d" % number]))
         scene.record(image.config.digest, image=image)
     scene.retention.catch_up()
     assert scene.kept(before)
     assert scene.kept(scene.pull(b"after"))
-    assert MAX_LINKS - MAX_LAYERS < sum(len(each.by_mirror) for each in scene.api.records.values()) <= MAX_LINKS
+    assert (
+        MAX_TRACKED_LAYERS - MAX_LAYERS
+        < sum(len(each.by_mirror) for each in scene.api.records.values())
+        <= MAX_TRACKED_LAYERS
+    )
 
 
 def test_config_that_is_never_linked(scene: Scene) -> None:
