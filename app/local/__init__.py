@@ -26,8 +26,8 @@ Apart from requests, `rehash.py` has a trusted blob verified again if a peer rep
 | descriptor | A blob's digest, size and media type, as in OCI. A file descriptor is called `fd` |
 | state | `Blob.state`: the device, inode, size and change time of a blob's file. Empty for a blob without a file |
 | verification | One pass that hashes a blob. It ends with a *verdict* |
-| trusted | Known to be right in its present state, so that it is served without a verification |
-| quarantine | The store treats a damaged or unreadable blob as absent, so we neither find nor advertise it |
+| trusted | Known to be right in its present state, so it needs no verification. The store calls it *verified* |
+| quarantine | The store treats a damaged or unreadable blob as absent, so we neither find it nor tell peers of it |
 | body, span | A body is the payload of one response. Its span is the range of the blob that the client wants |
 | slice | The part of a body that is sent at a time. Other requests run between two slices |
 | hub | gevent's event loop. All requests share it, so slow work goes to the native threads of its pool |

@@ -12,7 +12,7 @@ import errno
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 import gevent
@@ -30,9 +30,9 @@ TAIL_BYTES = 128 * 1024
 _DISK_TIMEOUT_S = 30.0
 #: How far ahead of the body the kernel should have read the file, so that few slices have to wait for the disk.
 _READ_AHEAD_BYTES = 8 * 1024 * 1024
-#: Size of the first slice of a body that has several.
+#: Size of the first slice of a body that has several. It is small, so that the client soon gets its first byte.
 _FIRST_SLICE_BYTES = 64 * 1024
-#: Slice size for a cached file while no other body is being sent. With `SLICE_BYTES`, it would take a fifth longer.
+#: Slice size for a cached file while no other body is being sent. Normal slices make such a body take a fifth longer.
 _LARGE_SLICE_BYTES = 4 * SLICE_BYTES
 _SENDFILE_UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.ESPIPE)
 
@@ -59,10 +59,11 @@ class LocalBody:
 
     blob: Blob
     span: Span
-    scheduler: FairScheduler  # lets all bodies from this store take turns
+    scheduler: FairScheduler  # counts the running bodies, and lets those that use sendfile(2) take turns
     verification: Verification | None  # None for a trusted blob
     on_read_error: Callable[[str], None]  # is called with the reason if the blob's file can't be read
     sent: int = 0  # bytes
+    _read_ahead_due_offset: int = field(init=False, default=0)
 
     @property
     def _offset(self) -> int:
@@ -81,7 +82,7 @@ class LocalBody:
             if fd is not None:
                 with suppress(_SendfileUnsupported):
                     self._send_by_sendfile(fd, client)
-            if not self._is_complete:
+            if not self._is_complete:  # the blob has no file, or its file system has no sendfile(2)
                 self._send_by_copying(client)
         except _ReadError as error:
             # A blob without a file is read through containerd. If that fails, the disk is not at fault.
@@ -97,23 +98,17 @@ class LocalBody:
     def _send_by_sendfile(self, fd: int, client: socket) -> None:
         """Send the span inside the kernel. Raises `_SendfileUnsupported` and `_ReadError`."""
         max_slice_bytes = SLICE_BYTES
-        next_read_ahead_offset = self._offset
-
-        # The client should soon get its first byte. So a long body begins with a small slice, which even goes before
-        # the request to read ahead: that takes 60 microseconds for a cached file.
         if self.span.length > SLICE_BYTES:
+            # A long body hurries to its first byte: it begins with a small slice, and reads ahead only after that.
             max_slice_bytes = _FIRST_SLICE_BYTES
-            next_read_ahead_offset += _FIRST_SLICE_BYTES
+            self._read_ahead_due_offset = self._offset + _FIRST_SLICE_BYTES
 
         sent_slices = 0
         while not self._is_complete:
-            # Request twice the distance, so that one half is still ahead of us when we make the next request.
-            if self._offset >= next_read_ahead_offset:
-                os.posix_fadvise(fd, self._offset, 2 * _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
-                next_read_ahead_offset = self._offset + _READ_AHEAD_BYTES
-
+            self._read_ahead_if_due(fd)
             slice_bytes = min(max_slice_bytes, self._wait_for_sendable_bytes())
             self._wait_for_disk(fd, slice_bytes)
+
             try:
                 sent_bytes = _sendfile(client, fd, self._offset, slice_bytes)
             except BlockingIOError:  # the socket's buffer is full
@@ -124,11 +119,18 @@ class LocalBody:
             if self._is_complete:
                 return
 
-            # Wait until the socket has room again if it took only a part of the slice, and then for this body's turn.
-            if sent_bytes < slice_bytes:
+            if sent_bytes < slice_bytes:  # this slice has filled the buffer
                 wait_writable(client)
-            self.scheduler.wait(sent_slices)
+            # A body's turn lasts several slices, so the scheduler needs their count to tell when the others go first.
+            self.scheduler.wait(slices=sent_slices)
             max_slice_bytes = self._next_slice_limit(fd)
+
+    def _read_ahead_if_due(self, fd: int) -> None:
+        """Ask the kernel to load the coming bytes in the background, once per `_READ_AHEAD_BYTES` that we send."""
+        if self._offset >= self._read_ahead_due_offset:
+            # Ask for twice as much, so that `_READ_AHEAD_BYTES` are still in stock when we ask again.
+            os.posix_fadvise(fd, self._offset, 2 * _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+            self._read_ahead_due_offset = self._offset + _READ_AHEAD_BYTES
 
     def _wait_for_disk(self, fd: int, slice_bytes: int) -> None:
         """Let a thread load the next slice if it is not cached. sendfile(2) would block the whole hub to read it."""
@@ -210,7 +212,7 @@ def _sendfile(client: socket, fd: int, offset: int, max_bytes: int) -> int:
             raise _ReadError(str(error)) from error
         raise
 
-    if sent_bytes == 0:
+    if sent_bytes == 0:  # the file ends before the span does
         raise _ReadError("the file is shorter")
     return sent_bytes
 

@@ -40,7 +40,7 @@ class _RunningHash(Protocol):
 class Verdict(Enum):
     RIGHT = "right"  # the bytes match the digest
     WRONG = "wrong"
-    UNREADABLE = "unreadable"  # reading the file failed, or the blob ended too early
+    UNREADABLE = "unreadable"  # reading the file failed, or the blob ended too early, even if containerd sent it
     UNKNOWN = "unknown"  # the mirror is stopping, containerd did not send the bytes, or our own code failed
 
 
@@ -137,13 +137,13 @@ class BlobHasher:
             if step_bytes == 0:
                 return Verdict.UNREADABLE, f"ends at byte {offset} of {blob.size}"
 
-            # A body gets new bytes only after a step, and peers give up after 2 s without any. If many verifications
-            # share a slow disk, short steps let each of them have its turn soon.
+            # A body that waits for us gets new bytes only after a step, and a peer gives it up after 2 s without any.
+            # So on a slow disk, the steps are short, and each verification that shares the threads soon has its turn.
             was_slow = time.monotonic() - step_began_at >= _SLOW_STEP_S
             max_step_bytes = _SHORT_STEP_BYTES if was_slow else STEP_BYTES
             verification.record_step(step_bytes)
 
-            # This pause is what limits the rate. At 25 MB/s, for example, a step of 8 MiB is followed by 0.34 s.
+            # This pause limits the rate. The step's own time comes on top, so the real rate is somewhat lower.
             verification.pause_if_throttled(step_bytes / self._throttled_bytes_per_s)
 
         if running_hash.hexdigest() == digest.hex:

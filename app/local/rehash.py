@@ -40,8 +40,6 @@ class _Rehash(NamedTuple):
 
 @dataclass(eq=False)
 class RehashHandler:
-    """Handles the peers' reports of wrong bytes."""
-
     store: ContentStore
     verifier: Verifier
     clock: Callable[[], float] = time.monotonic
@@ -73,7 +71,7 @@ class RehashHandler:
         log.warning("a peer got wrong bytes for a blob, verifying it again", digest=str(digest), peer=peer_address)
         # If the store fails now, the blob just stays untrusted.
         with suppress(StoreError), closing(self.store.open(digest)) as blob:
-            self.verifier.verify(digest, blob)
+            self.verifier.start_or_hurry(digest, blob)
 
     def _was_rehashed_recently(self, digest: Digest, now: float) -> bool:
         ages_s = (now - rehash.began_at for rehash in self._history if rehash.digest == digest)

@@ -1,18 +1,22 @@
 """Knows which blobs of the store are trusted, verifies the others, and acts on the verdicts.
 
-    untrusted ──┬── verdict RIGHT ──────────────► trusted
-                └── verdict WRONG, UNREADABLE ──► quarantined
+    untrusted    ── verdict RIGHT, or a watched download ─────►  trusted
+    untrusted    ── verdict WRONG, or a read error ───────────►  quarantined
+    trusted      ── the file changes, or a peer reports it ───►  untrusted
+    trusted      ── a read error ─────────────────────────────►  quarantined
+    quarantined  ── the file changes, or its time is up ──────►  untrusted
 
-**Trust.** The store keeps it in memory, in `inventory.verified`, so each start of the mirror begins without any.
-Besides our verdicts, `app/content` adds the manifests and larger blobs whose download it has watched, since containerd
-hashes what it downloads. A file that merely looks newer than this process earns no trust: the clock may have been off.
+The store (`app/content`) holds both trust and quarantine, each with the state of the file that it applies to.
 
-Trust applies to one state of the file, so it ends when the file is written to or replaced. A fault of the disk leaves
-the state as it is, and shows only in a read error or in a peer's report (`rehash.py`).
+**Trust** is only in memory, so each start of the mirror begins without any. containerd hashes what it downloads, so the
+store also trusts a manifest, or another blob above 1 MiB, whose download it has watched. A file that merely looks newer
+than this process earns no trust: the clock may have been off.
 
-**Quarantine** also applies to one state, so a blob is served again once containerd has downloaded it anew. We don't
-cause that download: the store's log line asks the operator for it. A quarantine also expires by itself if it follows
-a read error, which may be temporary, or if the blob has no file that could show a change. The blob is then untrusted.
+A fault of the disk does not change a file's state. It shows only in a read error or in a peer's report (`rehash.py`).
+
+**Quarantine** ends the trust, and lasts until containerd has downloaded the blob anew. We don't cause that download:
+the store's log line asks the operator for it. Two kinds of quarantine also have a time limit: that after a read error,
+which may be temporary, and that of a blob without a file, where we could not see a new download.
 """
 
 import os
@@ -32,8 +36,8 @@ from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
 
-#: The rate at which the background verification hashes. It takes 1 % of a core and a fifth of what a small cloud disk
-#: can read. 50 GB take 33 minutes.
+#: The highest rate at which the background verification hashes. It takes 1 % of a core and a fifth of what a small
+#: cloud disk can read. 50 GB take at least 33 minutes.
 _BACKGROUND_BYTES_PER_S = 25_000_000
 #: Pause between two rounds of the background verification. A round that finds nothing to hash costs an open(2) and an
 #: fstat(2) for each blob.
@@ -65,6 +69,7 @@ class Verifier:
 
         self._background = BackgroundTask("verifier", self.run_background_round, retry_s=_ROUND_INTERVAL_S)
         self.round_progress = RoundProgress(0, 0)
+        # The metric counts all blobs that the round has not reached, even those that it will skip.
         self.metrics.unverified_blobs.set_function(
             lambda: self.round_progress.total_blobs - self.round_progress.done_blobs
         )
@@ -90,25 +95,19 @@ class Verifier:
         return state is not None and self.store.inventory.verified.get(digest) == state
 
     def revoke_trust(self, digest: Digest) -> bool:
-        """Stop trusting the blob. Return False if there was no trust to revoke."""
+        """Stop trusting the blob. Return whether any state of it was trusted, be it the present or an earlier one."""
         trusted_state = self.store.inventory.verified.pop(digest, None)
         return trusted_state is not None
 
     def record_read_error(self, digest: Digest, state: tuple[int, ...], reason: str) -> None:
         """Count the error, and put the blob into a quarantine that expires, since the disk may recover."""
         self.metrics.read_errors.inc()
-        self.store.quarantine(digest, state, reason, passing=True)
+        self.store.quarantine(digest, state, reason, passing=True)  # a passing fault, not a lasting one
 
     # -- one verification --
 
-    def verify(self, digest: Digest, blob: Blob) -> Verification:
-        """Like `verify_throttled`, but the verification runs at full speed from now on, whoever has started it."""
-        verification = self.verify_throttled(digest, blob)
-        verification.unthrottle()
-        return verification
-
-    def verify_throttled(self, digest: Digest, blob: Blob) -> Verification:
-        """Return the blob's running verification, or start one at the background rate.
+    def start_or_join(self, digest: Digest, blob: Blob) -> Verification:
+        """Return the blob's running verification, or start one, which is throttled until someone unthrottles it.
 
         Does not wait for the verdict. Raises `StoreError` if the blob can't be opened again, or has been replaced.
         """
@@ -127,6 +126,12 @@ class Verifier:
         self._greenlets.spawn(self._run_verification, verification)
         return verification
 
+    def start_or_hurry(self, digest: Digest, blob: Blob) -> Verification:
+        """Like `start_or_join`, but the verification runs at full speed from now on, whoever has started it."""
+        verification = self.start_or_join(digest, blob)
+        verification.unthrottle()
+        return verification
+
     def _run_verification(self, verification: Verification) -> None:
         digest = verification.digest
         verdict = Verdict.UNKNOWN
@@ -143,7 +148,6 @@ class Verifier:
             verification.finish(verdict)
 
     def _record_verdict(self, verification: Verification, verdict: Verdict) -> None:
-        """Update the metrics, and trust or quarantine the blob."""
         digest = verification.digest
         state = verification.blob.state
         self.metrics.verified_bytes.labels("local").inc(verification.hashed_bytes)
@@ -182,13 +186,14 @@ class Verifier:
             return  # it was deleted, or the next round will try again
 
         try:
+            # If we can't read the store's files, a round would make containerd send us every blob that it has.
             fd = blob.fileno()
-            if fd is None:  # containerd would have to send us its whole store
+            if fd is None:
                 return
             if self.is_trusted(digest, blob.state):
                 return
 
-            verification = self.verify_throttled(digest, blob)
+            verification = self.start_or_join(digest, blob)
             while verification.verdict is None:
                 verification.wait_for_verdict(timeout_s=60.0)
 

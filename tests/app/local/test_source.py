@@ -304,7 +304,7 @@ class Rest:
 
     def body(self, span: Span) -> LocalBody:
         blob = self.store.open(DIGEST)
-        return LocalBody(blob, span, FairScheduler(), self.verifier.verify(DIGEST, blob), self.failures.append)
+        return LocalBody(blob, span, FairScheduler(), self.verifier.start_or_hurry(DIGEST, blob), self.failures.append)
 
 
 @pytest.fixture(params=[True, False], ids=["file", "daemon"])

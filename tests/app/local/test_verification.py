@@ -44,7 +44,7 @@ class Bench:
 
     def verdict(self, digest: Digest) -> Verdict | None:
         with closing(self.store.open(digest)) as blob:
-            return self.verifier.verify(digest, blob).wait_for_verdict(TIMEOUT_S)
+            return self.verifier.start_or_hurry(digest, blob).wait_for_verdict(TIMEOUT_S)
 
     def count(self, name: str, **labels: str) -> float:
         return self.metrics.registry.get_sample_value(name, labels) or 0.0
@@ -121,8 +121,8 @@ def test_clients_share_a_running_check(bench: Bench) -> None:
     """Several requests for the same content share one hash."""
     digest = bench.store.put_blob(CONTENT)
     with closing(bench.store.open(digest)) as blob:
-        verifications = [bench.verifier.verify(digest, blob) for _ in range(5)]
-        verifications.append(bench.verifier.verify_throttled(digest, blob))
+        verifications = [bench.verifier.start_or_hurry(digest, blob) for _ in range(5)]
+        verifications.append(bench.verifier.start_or_join(digest, blob))
     assert len(set(map(id, verifications))) == 1
     assert {verification.wait_for_verdict(TIMEOUT_S) for verification in verifications} == {Verdict.RIGHT}
     assert bench.count("rykte_verified_bytes_total", source="local") == len(CONTENT)
@@ -132,7 +132,7 @@ def test_a_background_check_needs_no_client(bench: Bench) -> None:
     """A slow verification in the background runs to its end, even if nobody waits for it."""
     digest = bench.store.put_blob(bytes(STEP_BYTES + 1))
     with closing(bench.store.open(digest)) as blob:
-        verification = bench.verifier.verify_throttled(digest, blob)
+        verification = bench.verifier.start_or_join(digest, blob)
     assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.RIGHT
     assert bench.is_trusted(digest)
 
@@ -142,9 +142,9 @@ def test_a_client_speeds_up_a_background_check() -> None:
     bench = Bench(background_bytes_per_s=1)
     digest = bench.store.put_blob(bytes(3 * STEP_BYTES))
     with closing(bench.store.open(digest)) as blob:
-        slow = bench.verifier.verify_throttled(digest, blob)
+        slow = bench.verifier.start_or_join(digest, blob)
         assert slow.wait_for_progress(TIMEOUT_S)
-        verification = bench.verifier.verify(digest, blob)
+        verification = bench.verifier.start_or_hurry(digest, blob)
         assert verification is slow
         assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.RIGHT
     bench.verifier.stop()
@@ -172,7 +172,7 @@ def test_stop_ends_running_checks() -> None:
     bench = Bench(background_bytes_per_s=1)
     digest = bench.store.put_blob(bytes(2 * STEP_BYTES))
     with closing(bench.store.open(digest)) as blob:
-        verification = bench.verifier.verify_throttled(digest, blob)
+        verification = bench.verifier.start_or_join(digest, blob)
     assert verification.wait_for_progress(TIMEOUT_S)
     bench.verifier.stop()
     assert verification.verdict is Verdict.UNKNOWN
@@ -216,7 +216,7 @@ def test_file_becomes_shorter(disk: Bench) -> None:
     path = on_disk(disk).put(CONTENT)
     digest = Digest.of(CONTENT)
     with closing(disk.store.open(digest)) as blob:
-        verification = disk.verifier.verify(digest, blob)
+        verification = disk.verifier.start_or_hurry(digest, blob)
         os.truncate(path, 10)
         assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.UNREADABLE
     assert disk.count("rykte_read_errors_total") == 1
@@ -259,7 +259,7 @@ def test_a_file_that_is_replaced_before_its_check(disk: Bench) -> None:
     with closing(disk.store.open(digest)) as blob:
         replace_file(path, CONTENT)
         with pytest.raises(NotFound, match="replaced"):
-            disk.verifier.verify(digest, blob)
+            disk.verifier.start_or_hurry(digest, blob)
 
 
 @pytest.mark.parametrize(
