@@ -30,6 +30,7 @@ Read the files in this order:
 Terms:
 
 - *part*: the index, the manifest, the config or a layer of a pull.
+- *query* and *request*: as variables, any HTTP request, and a `ResolveRequest`.
 - *name*: an image's name with a tag or a digest, as a `Key` or as text. Its *target* is the digest that it points to,
   which is an index or a manifest.
 - *lease*: containerd's protection of a pull's content from garbage collection. It *holds* the digests that the pull has
@@ -44,5 +45,5 @@ Terms:
 - *tick* and *poll*: the periodic update of the pulls from containerd's files, and that from its leases.
 
 All greenlets that use this package must run in one thread. They interleave only where a call blocks, such as a call of
-containerd. Times are seconds of a monotonic clock.
+containerd. Times are seconds of a monotonic clock. A file that is called *pure* does no I/O.
 """

@@ -98,7 +98,7 @@ class ByteCounter:
         if file_state is None:
             return
 
-        # A tenant's manifest can claim any size. If a huge one counted as received, `received` would exceed what other
+        # A tenant's manifest can claim any size. If a huge one were counted, `progress_bytes` would exceed what other
         # nodes accept, and they would refuse this node's progress reports. So count only the bytes that were seen.
         can_see_file = bool(file_state)  # the state is empty if the blob is read through containerd's API
         has_false_size = can_see_file and not self.store.reader.holds(digest, part.size)

@@ -17,6 +17,13 @@ those of image builds, and those into another namespace. They end when they are 
 
 `Pulls` also ends a pull whose finished manifest is requested again, and one that it must evict. Whatever has ended a
 pull, `has_succeeded` gives the result.
+
+The rules tell three lengths of silence apart:
+
+    a pull is   after                    without                             and then
+    quiet       `LEASE_POLL_INTERVAL_S`  activity (`Pull.active_at`)         the polls search harder for its lease
+    idle        `_IDLE_TIMEOUT_S`        activity, or being found alive      it may end if it has no lease
+    abandoned   `ABANDONED_TIMEOUT_S`    activity                            it may end although it has a lease
 """
 
 from collections.abc import Callable, Collection
@@ -28,16 +35,16 @@ from app.pulls.counter import ByteCounter
 from app.pulls.leases import Leases
 from app.pulls.manifests import Manifests
 from app.pulls.record import Origin, Pull
-from app.pulls.settings import ABANDONED_TIMEOUT_S, RESOLVE_TIMEOUT_S
+from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_POLL_INTERVAL_S, RESOLVE_TIMEOUT_S
 
-#: A pull is idle after this time without a sign of life. Clients pause less between two requests.
+#: Clients pause less than this between two requests.
 _IDLE_TIMEOUT_S = 2.0
+#: An abandoned pull ends only after no pull of the node has received a byte for this long.
+_NODE_SILENCE_TIMEOUT_S = RESOLVE_TIMEOUT_S
 
 
 @dataclass(eq=False)
 class PullEnds:
-    """The rules for the end of a running pull."""
-
     store: ContentStore
     leases: Leases
     manifests: Manifests
@@ -54,18 +61,25 @@ class PullEnds:
         now = self.clock()
         if pull.ready_at is not None:
             return True
-        if not pull.is_tracked_by_lease and _is_idle(pull, now):
+        if not pull.has_own_lease and _is_idle(pull, now):
             return True
 
-        # End a pull after a very long silence, even if its lease is alive: a client that is killed leaves its lease
-        # behind for a day. But keep the pull while other pulls receive bytes, since it may only be waiting for their
-        # download slots.
-        is_pull_silent = now - pull.active_at > ABANDONED_TIMEOUT_S
-        is_node_silent = now - self.counter.received_at > RESOLVE_TIMEOUT_S
-        return is_pull_silent and is_node_silent
+        # Keep an abandoned pull while other pulls receive bytes, since it may only be waiting for their download slots.
+        is_abandoned = now - pull.active_at > ABANDONED_TIMEOUT_S
+        is_node_silent = now - self.counter.received_at > _NODE_SILENCE_TIMEOUT_S
+        return is_abandoned and is_node_silent
+
+    def digests_to_seek(self, quiet_pulls: Collection[Pull]) -> set[Digest]:
+        """Return the digests of the quiet pulls that seem to have no lease. The next poll seeks them in all leases.
+
+        A lease is normally read only until it holds something. So it may have gained a pull's digests unnoticed, and
+        that pull would be ended although it is running.
+        """
+        without_lease = (pull for pull in quiet_pulls if not self.leases.holds_any(pull.identifying_digests))
+        return {digest for pull in without_lease for digest in pull.identifying_digests}
 
     def is_over_at_poll(self, pull: Pull, polled_at: float) -> bool:
-        """Return whether a pull is over for which the poll at this time has found no lease.
+        """Return whether a quiet pull is over, after the poll at this time has found no lease for it.
 
         The pull must be idle too, since its image may be reported a little late, or its lease may be in another
         namespace.
@@ -74,7 +88,7 @@ class PullEnds:
 
     def is_over_at_retry(self, pull: Pull) -> bool:
         """Return whether a pull is over now that a new attempt for its image begins. It need not be idle for that."""
-        had_lease = pull.is_tracked_by_lease and pull.is_in_namespace and pull.found_alive_at is not None
+        had_lease = pull.has_own_lease and pull.is_in_namespace and pull.found_alive_at is not None
         if not had_lease or pull.waiting_requests:
             return False
         return not self.leases.holds_any(pull.identifying_digests)
@@ -114,11 +128,12 @@ class PullEnds:
 
     def _would_see_image(self, pull: Pull) -> bool:
         """Return whether a success of this pull would have left an image in the store's namespace."""
-        if not (pull.is_tracked_by_lease and pull.is_in_namespace):
+        if not (pull.has_own_lease and pull.is_in_namespace):
             return False
 
-        # `is_in_namespace` can mislead if an older image has put the manifest there. Unless the pull was found alive,
-        # it may then have gone into another namespace, and its success would be reported as a failure.
+        # An older image may have put the manifest into the store, while this pull goes into another namespace. Its
+        # success would then be reported as a failure. So either a poll must have found its lease, or no stored image
+        # may have that manifest.
         return pull.found_alive_at is not None or not self.manifests.stored_targets(pull)
 
     def _has_needed_blobs(self, pull: Pull) -> bool:
@@ -141,6 +156,10 @@ class PullEnds:
         if self.manifests.lacks_platform(pull):
             return "resolved to an index, of which containerd took no image: it may lack this platform"
         return None
+
+
+def is_quiet(pull: Pull, now: float) -> bool:
+    return now - pull.active_at >= LEASE_POLL_INTERVAL_S
 
 
 def _is_idle(pull: Pull, now: float) -> bool:

@@ -23,14 +23,16 @@ from app.oci.key import Digest, Key
 from app.pulls.resolve import Lease, ResolveRequest
 from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_LISTING_TIMEOUT_S, RESOLVE_TIMEOUT_S
 
-#: A lease remembers only the first requests. A kubelet begins up to 185 pulls within `RESOLVE_TIMEOUT_S`. A pull's own
-#: request comes milliseconds after its lease, so a later flood can't displace it.
+#: A lease remembers only the first requests. By default, a kubelet begins 10 pulls at once and then 5 a second, which
+#: is 185 in 35 s. A pull's own request comes milliseconds after its lease, so a later flood can't displace it.
 _MAX_REQUESTS_PER_LEASE = 256
 #: Minimum time between two listings for resolve requests, so that a flood can't keep containerd busy. All requests that
 #: arrive meanwhile share the next listing.
 _LISTING_INTERVAL_S = 0.01
 #: When a lease ends, the images of this many of its requests are looked up. The others rely on the store's event.
 _MAX_IMAGE_LOOKUPS = 32
+#: An ended lease is kept for this long, since the store can report its image late.
+_ENDED_LEASE_TTL_S = RESOLVE_TIMEOUT_S
 #: A pull that is quicker than this may end before a poll has read its lease.
 _QUICK_PULL_TIMEOUT_S = 5.0
 #: An image's time may be this far in the future. Beyond it, the clock was set back, and the image is an old one.
@@ -55,7 +57,7 @@ class Leases:
         self._wall_clock = wall_clock
         self._on_image = on_image
         self._alive: dict[str, Lease] = {}  # by ID
-        self._ended: list[Lease] = []  # kept for a while, since the store can report their images late
+        self._ended: list[Lease] = []
         #: The requests that wait for the next listing, each with the event that ends its wait.
         self._awaiting_listing: dict[ResolveRequest, Event] = {}
         self._listing_greenlets = Group()
@@ -80,13 +82,6 @@ class Leases:
         leases = (lease for lease in self._alive.values() if digest in lease.digests)
         return [request for lease in leases for request in lease.requests.values()]
 
-    def unresolved_requests(self, name: Key) -> list[ResolveRequest]:
-        """Return the requests for this name whose pulls may still wait for a digest."""
-        # `awaited_manifests` is no proof of a digest, since the lease of a hanging pull collects them too. If such a
-        # pull were left out here, nobody would note that the cluster has resolved its tag. Its success would count for
-        # the registry, and end the outage. Case: `test_a_pull_that_hangs_on_a_busy_node`.
-        return [lease.requests[name] for lease in self._alive.values() if name in lease.requests and not lease.digests]
-
     # -- images --
 
     def stored_at(self, image: Image) -> float:
@@ -95,7 +90,7 @@ class Leases:
         return stored_at if stored_at <= self._clock() + _MAX_CLOCK_ERROR_S else -inf
 
     def record_image(self, name: Key, image: Image) -> None:
-        """Mark the requests that can have led to this image as resolved."""
+        """Mark the requests that can have led to this image: they have got their digest."""
         stored_at = self.stored_at(image)
         for lease in self._leases_alive_at(stored_at):
             request = lease.requests.get(name)
@@ -104,40 +99,11 @@ class Leases:
                 request.has_image = True
 
         # The kubelet tries a pod's pull secrets in turn, each in a pull of its own. The attempts that the registry has
-        # just refused count as resolved too, since their pod has its image now.
+        # just refused get `has_digest` too, since their pod has its image now.
         for lease in self._ended:
             request = lease.requests.get(name)
             if request and request.at <= stored_at < request.at + _QUICK_PULL_TIMEOUT_S:
                 request.has_digest = True
-
-    def pull_began_at(self, name: Key, image: Image) -> float | None:
-        """Return when the earliest pull began that can have stored this image. None if none has, as for an import.
-
-        This is taken as the time at which the registry confirmed the tag. In an outage, the cluster serves the digest
-        with the latest such time, so the result must rather be too early than too late.
-
-        For example, a tenant begins a pull at 0 s and delays it. The tag moves, and a second pull begins at 100 s. The
-        first one then stores the old image at 101 s. The result is 0 s: with 100 s, the old image would look current.
-        """
-        # By the leases alone, an import could look like the result of a pull that waits for the same name.
-        if image.is_imported:
-            return None
-
-        stored_at = self.stored_at(image)
-        possible_starts = []
-        for lease in self._leases_alive_at(stored_at):
-            has_target = image.target.digest in (lease.digests or lease.awaited_manifests)
-            request = lease.requests.get(name)
-            if request is None:
-                # A flood may have filled the lease before its own request came.
-                if has_target and len(lease.requests) >= _MAX_REQUESTS_PER_LEASE:
-                    possible_starts.append(lease.created_at)
-            elif request.at <= stored_at:
-                # An empty lease fits too, if its pull was so quick that no poll could see the target.
-                may_be_quick_pull = not lease.digests and stored_at - request.at < _QUICK_PULL_TIMEOUT_S
-                if has_target or may_be_quick_pull:
-                    possible_starts.append(request.at)
-        return min(possible_starts, default=None)
 
     def _leases_alive_at(self, at: float) -> list[Lease]:
         known = (*self._alive.values(), *self._ended)
@@ -160,8 +126,9 @@ class Leases:
             self._listing_greenlets.spawn(self._list_for_waiting_requests)
         listed.wait(LEASE_LISTING_TIMEOUT_S)
 
-        # containerd repeats a request after each 401 or 429, and where hosts.toml lists the mirror a second time. A new
-        # pull would have brought a new lease, on which this request would be the first one for its name.
+        # containerd repeats a request after each 401 or 429, and where hosts.toml lists the mirror a second time. A
+        # lease keeps only the first request for each name, and a new pull brings a new lease. So a request that is the
+        # first one on none of its candidates is a repeat.
         first_requests = [lease.requests[request.key] for lease in request.leases]
         is_repeat = bool(first_requests) and request not in first_requests
         if is_repeat:
@@ -173,12 +140,12 @@ class Leases:
         try:
             while batch := list(self._awaiting_listing):
                 # A lease that holds a digest is no candidate: its pull has resolved its name, so it does not begin now.
-                resolved = {lease for lease in self._alive.values() if lease.digests}
+                downloading = {lease for lease in self._alive.values() if lease.digests}
                 with suppress(StoreError):  # the store itself reports that containerd does not respond
                     self._list_leases()
-                    unresolved = [lease for lease in self._alive.values() if lease not in resolved]
+                    empty = [lease for lease in self._alive.values() if lease not in downloading]
                     for request in batch:
-                        _attach_candidates(request, unresolved)
+                        _attach_candidates(request, empty)
 
                 for request in batch:
                     self._awaiting_listing.pop(request).set()
@@ -191,7 +158,7 @@ class Leases:
     @property
     def needs_poll(self) -> bool:
         """Whether a pull may still be running under one of the leases."""
-        # A killed client leaves its lease behind for a day, which must not keep the polls going.
+        # The lease of an abandoned pull must not keep the polls going.
         abandoned_before = self._clock() - ABANDONED_TIMEOUT_S
         if self._awaiting_listing:
             return True
@@ -206,7 +173,7 @@ class Leases:
         for lease in list(self._alive.values()):
             if sought or not lease.digests:
                 self._read_lease(lease, sought)
-        self._record_awaited_manifests()
+        self._record_concurrent_manifests()
 
     def _list_leases(self) -> None:
         # Only leases that were known before the call can count as ended. Another greenlet may add a newer lease during
@@ -219,7 +186,7 @@ class Leases:
         for lease in known_before:
             if lease.id not in listed:
                 self._end_lease(lease)
-        self._ended = [lease for lease in self._ended if self._clock() - lease.ended_at < RESOLVE_TIMEOUT_S]
+        self._ended = [lease for lease in self._ended if self._clock() - lease.ended_at < _ENDED_LEASE_TTL_S]
 
     def _read_lease(self, lease: Lease, sought: Collection[Digest]) -> None:
         try:
@@ -235,7 +202,7 @@ class Leases:
         else:
             lease.digests.update(held)
 
-    def _record_awaited_manifests(self) -> None:
+    def _record_concurrent_manifests(self) -> None:
         """For each empty lease, record the manifests of other pulls that it may be waiting for."""
         locked_manifests = cache(self._store.locked_manifests)  # the leases share one response of containerd
         for lease in list(self._alive.values()):
@@ -245,7 +212,7 @@ class Leases:
             # later pulls. `pull_began_at` would then date a new image by the hanging pull, and make it look old.
             if self._clock() - lease.created_at < RESOLVE_TIMEOUT_S:
                 with suppress(StoreError):
-                    lease.awaited_manifests |= locked_manifests()
+                    lease.concurrent_manifests |= locked_manifests()
 
     def _end_lease(self, lease: Lease) -> None:
         """Record that a lease is gone. Raises `StoreError`, and the lease then still counts as alive."""
@@ -261,6 +228,47 @@ class Leases:
             lease.ended_at = self._clock()
             if lease.requests:
                 self._ended.append(lease)
+
+    # -- for the outage rules of `app/upstream`. The end of a pull does not depend on these --
+
+    def unresolved_requests(self, name: Key) -> list[ResolveRequest]:
+        """Return the requests for this name that have a living, empty lease, and so may still wait for a digest.
+
+        If the cluster resolves the tag in an outage, that is noted on these requests. A pull that lacks the note would
+        count as a success of the registry, and end the outage.
+        """
+        # Unlike `Lease.may_lack_digest`, ignore `concurrent_manifests`: the lease of a hanging pull collects them too.
+        # Case: `test_a_pull_that_hangs_on_a_busy_node`.
+        return [lease.requests[name] for lease in self._alive.values() if name in lease.requests and not lease.digests]
+
+    def pull_began_at(self, name: Key, image: Image) -> float | None:
+        """Return when the earliest pull began that can have stored this image. None if none has, as for an import.
+
+        This is taken as the time at which the registry confirmed the tag. In an outage, the cluster serves the digest
+        with the latest such time, so the result must rather be too early than too late.
+
+        For example, a tenant begins a pull at 0 s and delays it. The tag moves, and a second pull begins at 100 s. The
+        first one then stores the old image at 101 s. The result is 0 s: with 100 s, the old image would look current.
+        """
+        # By the leases alone, an import could look like the result of a pull that waits for the same name.
+        if image.is_imported:
+            return None
+
+        stored_at = self.stored_at(image)
+        possible_starts = []
+        for lease in self._leases_alive_at(stored_at):
+            has_target = image.target.digest in (lease.digests or lease.concurrent_manifests)
+            request = lease.requests.get(name)
+            if request is None:
+                # A flood may have filled the lease before its own request came.
+                if has_target and len(lease.requests) >= _MAX_REQUESTS_PER_LEASE:
+                    possible_starts.append(lease.created_at)
+            elif request.at <= stored_at:
+                # An empty lease fits too, if its pull was so quick that no poll could see the target.
+                may_be_quick_pull = not lease.digests and stored_at - request.at < _QUICK_PULL_TIMEOUT_S
+                if has_target or may_be_quick_pull:
+                    possible_starts.append(request.at)
+        return min(possible_starts, default=None)
 
 
 def _attach_candidates(request: ResolveRequest, leases: list[Lease]) -> None:

@@ -13,8 +13,7 @@ def report_finished_pull(pull: Pull, metrics: Metrics, now: float, *, has_fallen
     metrics.pulls.labels(pull.state, "yes" if has_fallen_back else "no").inc()
     seconds = pull.seconds(now)
 
-    # Record the duration only if the mirror has seen a request of the pull. Otherwise it does not know when the
-    # pull began, and the duration would be wrong.
+    # If the mirror has seen no request of the pull, it does not know when the pull began.
     if pull.state is PullState.DONE and any(part.requested_at for part in pull.parts.values()):
         main_origin = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
         metrics.pull_duration.labels(main_origin).observe(seconds)

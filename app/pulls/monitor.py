@@ -43,7 +43,7 @@ class PullMonitor:
         #: A request is in the record of its pull. The response waits for the listeners.
         self.request_recorded: Signal[[Query]] = Signal()
         self._ticked_at = 0.0
-        self._is_polling = False
+        self._is_poll_scheduled = False  # false while `_poll_task` sleeps until a request wakes it
         self._tick_task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
         # Leases are polled in a separate task. Otherwise a slow call of containerd would delay the ticks.
         self._poll_task = BackgroundTask("watching leases", self._poll_leases, retry_s=LEASE_POLL_INTERVAL_S)
@@ -69,7 +69,7 @@ class PullMonitor:
         if may_be_first_pull and self.pulls.running:
             self._ticked_at = self._clock()
             self._tick_task.wake()
-        if not self._is_polling and self.pulls.needs_poll:
+        if not self._is_poll_scheduled and self.pulls.needs_poll:
             self._poll_task.wake()
         self.request_recorded.send(query)
 
@@ -117,7 +117,8 @@ class PullMonitor:
         # containerd is at fault if it has read nothing since the previous tick, although bytes are ready. Count at most
         # two intervals, or it would be blamed for time in which the mirror itself stood still.
         pull.waits_for_containerd = self.waits_for_containerd(pull)
-        if pull.silent_s and pull.waits_for_containerd:
+        has_read_nothing = pull.silent_s > 0  # the previous tick has raised it below, and any byte since would reset it
+        if has_read_nothing and pull.waits_for_containerd:
             pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)
 
         if pull.waiting_requests:
@@ -134,12 +135,12 @@ class PullMonitor:
     def _poll_leases(self) -> float:
         """Poll once. Return the seconds until the next call."""
         began_at = self._clock()
-        if self._is_polling:  # skip the first round: a pull's first request has only just woken this task
+        if self._is_poll_scheduled:  # otherwise a pull's first request has only just woken this task
             with suppress(StoreError):  # end no pull if containerd does not respond: it may only be busy
                 self.pulls.poll_leases()
 
-        self._is_polling = self.pulls.needs_poll
-        if not self._is_polling:
+        self._is_poll_scheduled = self.pulls.needs_poll
+        if not self._is_poll_scheduled:
             return inf
         poll_s = self._clock() - began_at
         return max(LEASE_POLL_INTERVAL_S, poll_s / _MAX_POLL_TIME_SHARE)

@@ -16,8 +16,7 @@ from app.pulls.resolve import ResolveRequest
 from app.pulls.settings import RESOLVE_TIMEOUT_S
 from app.source import Query
 
-#: Maximum number of names whose latest resolve request is kept.
-_MAX_NAMES = 1024
+_MAX_LATEST_REQUESTS = 1024
 
 
 @dataclass(eq=False)
@@ -29,9 +28,11 @@ class PullNames:
 
     def __post_init__(self) -> None:
         #: The latest request for each name, until its image is stored. Those without a living lease are evicted first.
-        self._latest_requests: LimitedDict[Key, ResolveRequest] = LimitedDict(_MAX_NAMES, _has_living_lease)
+        self._latest_requests: LimitedDict[Key, ResolveRequest] = LimitedDict(
+            _MAX_LATEST_REQUESTS, need=_has_living_lease
+        )
 
-    def record_request(self, query: Query) -> None:
+    def record_if_resolving(self, query: Query) -> None:
         """Record a request for a manifest, if it resolves a name. May block to list the leases."""
         name = query.key
         if query.begins_pull:

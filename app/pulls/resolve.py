@@ -25,11 +25,12 @@ class Lease:
     created_at: float
     #: The requests that have this lease as a candidate. Of several with the same name, only the earliest is here.
     requests: dict[Key, "ResolveRequest"] = field(default_factory=dict)
-    #: The first digests that the lease was found to hold, including the target. Empty until the pull opens a download.
+    #: Some of the digests that it holds: those that a poll found first, including the target, and those that later
+    #: polls have sought. Empty until the pull opens a download.
     digests: set[Digest] = field(default_factory=set)
     #: The manifests that other pulls were downloading while this lease was empty. If this pull needs one of them,
     #: containerd makes it wait for that download, so the lease stays empty although the pull has its digest.
-    awaited_manifests: set[Digest] = field(default_factory=set)
+    concurrent_manifests: set[Digest] = field(default_factory=set)
     #: When the mirror found it gone.
     ended_at: float = inf
 
@@ -39,24 +40,24 @@ class Lease:
 
     @property
     def may_lack_digest(self) -> bool:
-        """Whether nothing suggests that the name of this lease's pull was resolved.
+        """Whether the registry may have failed to resolve the name of this lease's pull.
 
-        `app/upstream/watch.py` then suspects that the registry has failed the pull, and checks the registry.
+        Only `app/upstream/watch.py` asks this, to decide whether it checks the registry for an outage.
         """
-        if self.digests or self.awaited_manifests:
+        if self.digests or self.concurrent_manifests:
             return False
         if self.is_alive:
             return True
 
         # The lease has ended empty. That also happens after a success: if the node has the image already, the pull is
-        # over before a poll reads its lease. Suppose that a request with the candidates A and B has got its image, and
-        # A has ended while B is alive. A pull's lease ends with the pull, so A was the lease of that successful pull.
+        # over before a poll reads its lease. A lease ends with its pull. So if a request has got its image, and this is
+        # the only one of its candidates that has ended, it was the lease of that successful pull.
         # Case: `test_a_healthy_registry_is_never_checked`.
-        successful_requests = (request for request in self.requests.values() if request.has_image)
-        return not any(self._are_other_candidates_alive(request) for request in successful_requests)
-
-    def _are_other_candidates_alive(self, request: "ResolveRequest") -> bool:
-        return all(lease.is_alive for lease in request.leases if lease is not self)
+        for request in self.requests.values():
+            ended_candidates = {lease for lease in request.leases if not lease.is_alive}
+            if request.has_image and ended_candidates <= {self}:
+                return False
+        return True
 
 
 @dataclass(eq=False, slots=True)
@@ -68,7 +69,7 @@ class ResolveRequest:
     resolution: TagResolution = field(default_factory=TagResolution)
     #: The candidates, one of which may be this pull's lease. Empty if the mirror sees none, as for another namespace.
     leases: list[Lease] = field(default_factory=list)
-    #: Whether the name was resolved for certain: a download was matched to it, or containerd has stored its image.
+    #: Whether the pull has its digest for certain: a download was matched to it, or containerd has stored its image.
     has_digest: bool = False
     #: Whether containerd has stored an image of this name while one of the candidates was alive.
     has_image: bool = False
