@@ -22,13 +22,13 @@ Terms:
 - *entry*: one of the mirror's places in a hosts.toml. Bottlerocket can't have a last one, and has only `Entry.SINGLE`.
 - *decline*: to respond with an error, so that containerd asks its next host.
 - *check*: a request that containerd sends to a registry for us, only so that we see the result.
-- *failure*: a check's result that counts towards an outage, such as a 503 or no connection. A 401, 404 or 429 is none.
-- *outage*: failures that have lasted for `MIN_OUTAGE_S`. One *behind the login* is seen only by checks with a pull
-  secret, while the registry still responds 401 to the others.
+- *failure*: a check's result that counts towards an outage, such as a 503 or no connection, but not 401, 404 or 429.
+- *outage*: failures that have lasted for `MIN_OUTAGE_S`, or one check that has hung for so long. In an outage *behind
+  the login*, the registry fails requests that have a pull secret, and still responds 401 to the others.
 - *unresolved pull*: a pull that has got no digest from the registry, or none in time.
 - *attempt*: one of the kubelet's tries to pull an image. It retries after 10 s at first, and after 5 minutes at most.
 - *immutable tag*: one that matches `--immutable-tags`. The cluster resolves it without asking the registry.
-- *stale tag*: one that matches `--stale-tags`. The cluster may also resolve it after errors that are no outage.
+- *stale tag*: one that matches `--stale-tags`, and so may get an old image even after errors that are no outage.
 - *confirmation*: the moment when the registry resolved a tag to a certain digest.
 
 Read in this order:
@@ -39,7 +39,7 @@ Read in this order:
    the unresolved pulls that never come back to the mirror.
 4. `check.py`: how containerd makes a check. `error_texts.py` reads its error.
 
-The other files can be read alone. `stale.py` and `resolutions.py` remember earlier attempts, and `confirmations.py`
-dates each tag's digest. `lazy_caches.py` lets a cache see a manifest's request, and `used.py` lists the registries that
-need a hosts.toml. "Pure" marks a module without I/O, and "Case:" names a test that shows why a rule exists.
+`stale.py` and `resolutions.py` remember earlier attempts, and `confirmations.py` dates each tag's digest. Two files
+decide no tag: `lazy_caches.py` lets a cache see a manifest's request, and `used.py` lists the registries that need a
+hosts.toml. "Pure" marks a module without I/O, and "Case:" names a test that shows why a rule exists.
 """

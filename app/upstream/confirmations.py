@@ -55,15 +55,14 @@ class Confirmations:
         """Record that the registry confirmed the tag `age_s` ago, to this node or a peer. None means never."""
         confirmed_at = _NEVER if age_s is None else self.clock() - age_s
         self._in_memory[tag, digest] = round(confirmed_at, 3)  # as exact as the store
-        self.record_pull_of_manifest(digest)
+        self.settle_guess(digest)
         self.save(tag, digest)
 
-    def record_pull_of_manifest(self, digest: Digest) -> None:
-        """Record that a pull through the mirror names this manifest.
+    def settle_guess(self, digest: Digest) -> None:
+        """Save the guess for this manifest's tag now, and make none later, since a pull through the mirror names it.
 
-        Such a pull would mislead a later guess. For example, an operator imports `app:1`, and a pod then pulls the same
-        image by its digest. The manifest now looks downloaded, although the registry has never confirmed `app:1`. So we
-        settle the tag's confirmation before that happens, and make no guess for this manifest afterwards.
+        That pull would mislead a later guess. For example, an operator imports `app:1`, and a pod then pulls the same
+        image by its digest. The manifest now looks downloaded, although the registry has never confirmed `app:1`.
         """
         # The guess applies only to the image's first tag, so we skip the others, of which there may be thousands.
         inventory = self.store.inventory

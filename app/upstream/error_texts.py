@@ -60,8 +60,8 @@ _BROKEN_CONNECTION = (
 )
 _X509 = r"(tls: failed to verify certificate: )?"
 
-#: Patterns for the start of the cause; the first match counts. Those of failures spell out the whole text, since a new
-#: one may only look alike: containerd's destination policy refuses a connection with "dial tcp" too.
+#: Patterns for the start of the cause; the first match counts. Apart from the 5xx status, those of failures spell out
+#: the whole cause, since a new one may only look alike: containerd's destination policy says "dial tcp" too.
 _RESULT_BY_CAUSE = {
     rf"{_STATUS}429\b": CheckResult.LIMITS,
     rf"{_STATUS}5\d\d\b": CheckResult.FAILS,
@@ -82,7 +82,8 @@ _RESULT_BY_CAUSE = {
     # Go reports a proxy's refusal to connect with only the reason phrase.
     r"(Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
 }
-#: A denial counts anywhere in the text. If it were missed, `--stale-tags` would give an image to a denied secret.
+#: If no cause above matches, a denial counts anywhere in the text. If it were missed, `--stale-tags` would give an
+#: image to a denied secret.
 _DENIAL = re.compile(r" 40[13]\b|pull access denied|no basic auth credentials")
 
 #: The words for `CheckReport.error` if there is no status. The first one that containerd's text contains is taken.

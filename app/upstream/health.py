@@ -2,24 +2,30 @@
 
 A single error, or the restart of a registry, must not give a pod an old image. So failed checks are collected in
 *streaks*, and only a streak that has lasted for `MIN_OUTAGE_S` is an outage. If checks fail at 5, 7, 9, 11, 13 and
-15 s, the outage begins at 15 s. Two failures at 5 and 15 s are none, since the registry may have worked in between.
+15 s, the outage begins at 15 s. Failures at only 5 and 15 s are no outage, since the registry may have worked in
+between. A check that times out has failed from its start, so one that hangs from 5 to 35 s is an outage by itself.
 
 A failure normally extends two streaks: that of its name, and that of the whole registry. Each pull secret has streaks
-of its own, since a registry can fail for one account and deny another. A streak ends in one of three ways:
+of its own, since a registry can fail for one account and deny another. These two streaks end in one of three ways:
 
-- A check with the same secret gets a result that is no failure, even a 401 or a 404 (`record_check`).
-- A pull gets a digest (`record_pull`). That ends the streaks of all secrets, unless a later pull was left unresolved.
+- A check of the name gets a result that is no failure, even a 401 or a 404. That ends them for this check's secret.
+- A pull of the name gets a digest, and no later pull was left unresolved. That ends them for all secrets.
 - No further check fails for a while (`_Streak.ttl_s`).
 
-The first two end the streak of the whole registry and that of their own name, but not those of other names.
+So one name that works ends an outage of the whole registry, but leaves the streaks of other names.
 
-| The registry     | if                                                        | It matters for                       |
-| ---------------- | --------------------------------------------------------- | ------------------------------------ |
-| `is_failing`     | checks without a secret have a streak, however short      | `is_suspect`, and a pull's deadline  |
-| `is_suspect`     | it is failing, and the last pull is recent and unresolved | checking before containerd has asked |
-| `has_outage`     | a streak with the given secret has lasted long enough     | letting the cluster resolve a tag    |
+Of the questions below, only the first and the last count checks with a secret. `Registries.hangs` and `is_down` each
+combine two of them.
 
-`outage_report` is for those who only need to know that a registry is down, such as the status. It resolves no tag.
+| Question                   | Holds if                                           | Consequence                        |
+| -------------------------- | -------------------------------------------------- | ---------------------------------- |
+| `has_outage`               | a streak with this secret has lasted long enough   | the cluster resolves the tag       |
+| `is_failing`               | there is a streak, however short                   | a slow pull may stay with peers    |
+| `is_suspect`               | failing, and the last pull was left unresolved     | required for the next two          |
+| `is_failing_for_real_name` | failing, and not only for random names             | check a request at `Entry.SINGLE`  |
+| `has_slow_outage`          | there is an outage, and its checks take long       | check before containerd asks       |
+| `drops_packets`            | there is a slow outage, without any connection     | make a request's first check short |
+| `outage_report`            | an outage is registry-wide, or behind the login    | the status says "down"             |
 """
 
 from dataclasses import dataclass
@@ -34,7 +40,8 @@ from app.upstream.stale import StaleAttempts
 #: What an unresolved attempt has shown counts for this long. That must last until the kubelet's next attempt, which
 #: comes after five minutes at most.
 ATTEMPT_TTL_S = 360.0
-#: Failures are an outage when they have lasted this long.
+#: Failures are an outage when they have lasted this long. A request waits for that proof, so this must stay well below
+#: `MAX_WAIT_S` of `decision.py`.
 MIN_OUTAGE_S = 10.0
 #: Our own time limit of a check, for containerd before 2.3, which waits for a response for ever. It must be far longer
 #: than a slow pull that works: each dead address of the registry or its token service costs such a pull 15 s.
@@ -50,8 +57,7 @@ _LOGIN_OUTAGE_TTL_S = 10.0
 ANONYMOUS = ""
 #: In place of a name, for what concerns all names of the registry.
 WHOLE_REGISTRY = None
-#: Maximum number of records in each table.
-_MAX_RECORDS = 256
+_MAX_RECORDS_PER_TABLE = 256
 
 
 class _DatedReport(NamedTuple):
@@ -95,15 +101,15 @@ class RegistryHealth:
         self.unresolved_at = -inf
         #: When the registry last gave a digest to a pull, or a response to a check that is no failure (such as a 404).
         self.responded_at = -inf
-        #: Whether the registry has ever delivered an image, to this node or another. A pod can invent any number of
-        #: registries. Without this flag, those would evict real ones from the tables, and be reported as down.
-        self.has_delivered = False
-        self.stale_attempts = StaleAttempts(_MAX_RECORDS, ttl_s=ATTEMPT_TTL_S)
+        #: Whether the registry has given this node a digest, or some node has an image of it. A pod can invent any
+        #: number of registries. Without this flag, those would evict the others, and be reported as down.
+        self.is_known_to_exist = False
+        self.stale_attempts = StaleAttempts(_MAX_RECORDS_PER_TABLE, ttl_s=ATTEMPT_TTL_S)
 
         # By name or `WHOLE_REGISTRY`, and by the secret's id.
-        self._streaks: LimitedDict[tuple[Key | None, str], _Streak] = LimitedDict(_MAX_RECORDS)
+        self._streaks: LimitedDict[tuple[Key | None, str], _Streak] = LimitedDict(_MAX_RECORDS_PER_TABLE)
         # The latest check without a secret of each name, until a pull of the name gets a digest.
-        self._anonymous_checks: LimitedDict[Key, _DatedReport] = LimitedDict(_MAX_RECORDS)
+        self._anonymous_checks: LimitedDict[Key, _DatedReport] = LimitedDict(_MAX_RECORDS_PER_TABLE)
         # The latest sign of an outage behind the login. It outlasts the streak, so that the status keeps showing it.
         self._login_outage: _DatedReport | None = None
 
@@ -116,11 +122,11 @@ class RegistryHealth:
 
     def record_pull(self, name: Key, began_at: float) -> None:
         """Record that the registry has given a digest to a pull that began at this time."""
-        self.has_delivered = True
+        self.is_known_to_exist = True
         self.stale_attempts.forget(name)
 
-        # A large download may end long after an outage began, so it ends none if a later pull was left unresolved.
-        # Equal times mean that this very pull was found without a digest, and was only slow.
+        # We may hear of the digest only when the download ends. If that pull began at 0 s, and one at 60 s was left
+        # unresolved, the later one tells the truth. Equal times mean that this very pull was only slow.
         if began_at < self.unresolved_at:
             return
 
@@ -136,7 +142,7 @@ class RegistryHealth:
         self.unresolved_at = max(self.unresolved_at, began_at)
 
     def record_login_outage(self, report: CheckReport, began_at: float, now: float) -> None:
-        """Record an outage for `outage_report`, unless a pull has worked that began after the one that shows it."""
+        """Record an outage for `outage_report`, seen by a check or pull from `began_at`. A later good pull wins."""
         if began_at >= self.pulled_at:
             self.record_unresolved_pull(began_at)
             self._login_outage = _DatedReport(report, now)

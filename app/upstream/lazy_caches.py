@@ -66,9 +66,10 @@ class LazyCacheRule:
 
 
 def _may_have_met_lazy_cache(attempt: Pull) -> bool:
-    """Return whether the registry was not asked for the manifest, and then sent no byte of a layer or the config."""
+    """Return whether the registry was not asked for the manifest, and some part that was left to it got no byte."""
     assert attempt.manifest is not None  # it was found by its manifest
     if attempt.parts[attempt.manifest].origin is Origin.REGISTRY:
         return False
 
+    # A part is one manifest, config or layer of the image. It is open while containerd still has to complete it.
     return any(part.origin is Origin.REGISTRY and not part.has_grown for _, part in attempt.open_parts())

@@ -11,7 +11,7 @@ NO_TLS_ERRORS = ("server gave HTTP response to HTTPS client", "first record does
 
 
 class CheckResult(Enum):
-    """What the registry has done in a check. The names appear in the debug log."""
+    """What happened in a check; read each as "the registry ...". The names appear in the debug log."""
 
     WORKS = auto()  # it has given a digest
 
@@ -19,7 +19,7 @@ class CheckResult(Enum):
     ERRS = auto()  # an error that we don't understand, or that may only be a way to deny the check's secret
     DENIES = auto()  # 401 or 403
     LACKS = auto()  # 404
-    RESPONDS = auto()  # 404 for a random name, which says nothing about the real one
+    RESPONDS = auto()  # 404 for a random name: the registry is there, but may or may not have the pull's own name
     LIMITS = auto()  # 429
     UNTRUSTED = auto()  # this node does not accept its certificate
 
@@ -43,7 +43,7 @@ class CheckResult(Enum):
 
     @property
     def rules_out_fallback(self) -> bool:
-        """Whether a late pull should expect nothing from this registry, and stay with its peers (`app/deadline`)."""
+        """Whether a pull whose peers are slow would gain nothing by switching to this registry (`app/deadline`)."""
         return self.is_failure or self in (CheckResult.LACKS, CheckResult.LIMITS, CheckResult.UNTRUSTED)
 
 
@@ -57,7 +57,8 @@ class CheckReport:
     error: str = ""
     #: Whether this is the report of a host that `may_serve_others`, while another host's check has failed.
     has_failing_host: bool = False
-    #: Whether the check had to ask for a random name instead of the pull's own; see `check.py`.
+    #: Whether the check had to ask for a random name instead of the pull's own; see `check.py`. It matters only for
+    #: failures, and is not set for `RESPONDS`.
     is_for_random_name: bool = field(default=False, compare=False)
 
     @property
@@ -100,9 +101,10 @@ def combine_hosts(reports: Sequence[CheckReport]) -> CheckReport:
     # The last host that responds decides. So the 404 of a cache does not hide a 503 of the registry behind it, and a
     # registry that a firewall blocks on purpose is no outage while its cache responds.
     usable = [report for report in reports if report.is_host_usable]
-    responding = [report for report in usable if report.result not in (CheckResult.UNREACHABLE, CheckResult.SILENT)]
-    if responding:
-        return responding[-1]
+    no_response = (CheckResult.UNREACHABLE, CheckResult.SILENT)
+    with_response = [report for report in usable if report.result not in no_response]
+    if with_response:
+        return with_response[-1]
 
     # A host that accepts connections and hangs may be a cache that is only busy, so it comes before an unreachable one.
     hanging = [report for report in usable if report.result is CheckResult.SILENT and not report.accepts_no_connection]

@@ -73,7 +73,7 @@ class UsedRegistries:
 
     def _registries_of_oldest_images(self) -> list[str]:
         images = sorted(self.store.inventory.images(), key=lambda image: image.created_at)
-        # `in_turns` lets other greenlets run during a long list, and the dict drops duplicates but keeps the order.
+        # `in_turns` lets other greenlets run during a long list.
         registries = dict.fromkeys(image.name.partition("/")[0] for image in in_turns(images))
         learnable = [registry for registry in registries if is_learnable(registry)]
         return learnable[: MAX_LEARNED - _MAX_RECENT]

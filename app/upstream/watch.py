@@ -104,8 +104,9 @@ class PullWatcher:
                 self._checks.spawn(self._check_pull, request)
             return False
 
-        # If the registry hangs behind its login, checks don't see it, and an older containerd never comes back with the
-        # secret. Without this, the status would say "up" while the pull blocks the node.
+        # If the registry hangs behind its login, only a check with the secret could see that, and an older containerd
+        # never comes back to give us one. So the hanging pull itself counts as the sign of such an outage, though it
+        # resolves no tag. Otherwise the status would say "up" while the pull blocks the node.
         is_hanging = age_s > CHECK_TIMEOUT_S and _still_waits_for_digest(request)
         if is_hanging and self._registries.last_report(request.key) != WORKS:
             self._registries.record_login_outage(request.key, _HANGING_PULL_REPORT, request.at)

@@ -54,7 +54,7 @@ def test_an_import_with_a_source() -> None:
 def test_a_pull_by_digest() -> None:
     """It gives an imported manifest a source, but does not confirm the tag, not even after a restart."""
     store = store_with("")
-    Confirmations(store, lambda: NOW).record_pull_of_manifest(IMAGE.digest)
+    Confirmations(store, lambda: NOW).settle_guess(IMAGE.digest)
     store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], sources=frozenset({("a.test", "app")})))
     assert Confirmations(store, lambda: NOW).age_s(TAG, Image(NAME, IMAGE.target, NOW)) is None
 
@@ -81,7 +81,7 @@ def test_an_image_with_many_tags() -> None:
         store.put_name(f"{NAME}-{number}", IMAGE.target)
     saved = Counted({tag.fingerprint: PULLED_AT for tag in store.inventory.tags(IMAGE.digest)})
     store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], confirmations=saved))
-    Confirmations(store, lambda: NOW).record_pull_of_manifest(IMAGE.digest)
+    Confirmations(store, lambda: NOW).settle_guess(IMAGE.digest)
     assert 0 < len(reads) <= 2 * len(saved)
 
 

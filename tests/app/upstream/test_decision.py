@@ -43,8 +43,8 @@ def checked(result: str, secret: str = "NOT_ASKED", *, has_failing_host: bool = 
         ("PLAIN", HANGS, None, "CHECK"),
         ("PLAIN", {"real_names_are_failing": True}, None, "DECLINE"),
         ("SINGLE", {"real_names_are_failing": True}, None, "DECLINE"),
-        ("SINGLE", {"real_names_are_failing": True, "is_at_lone_single_entry": True}, None, "CHECK"),
-        ("SINGLE", {"is_at_lone_single_entry": True}, None, "DECLINE"),
+        ("SINGLE", {"real_names_are_failing": True, "is_single_entry_with_one_host": True}, None, "CHECK"),
+        ("SINGLE", {"is_single_entry_with_one_host": True}, None, "DECLINE"),
         ("LAST", {}, checked("RESPONDS"), "ASK_FOR_SECRET"),
         ("PLAIN", {}, None, "DECLINE"),
         ("LAST", {"begins_pull": False}, None, "DECLINE"),
@@ -114,8 +114,8 @@ def test_the_cluster_resolves_only_for_a_failed_request() -> None:
     for request, facts in inputs_for(*RESOLVERS):
         was_at_registry = request.entry is Entry.LAST and request.begins_pull
         if not was_at_registry and request.setting is not TagSetting.IMMUTABLE:
-            assert request.registry_hangs or (request.is_at_lone_single_entry and request.real_names_are_failing), (
-                request
-            )
+            assert request.registry_hangs or (
+                request.is_single_entry_with_one_host and request.real_names_are_failing
+            ), request
             assert facts.has_outage
             assert facts.report.result.is_failure
