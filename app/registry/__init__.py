@@ -22,9 +22,9 @@ Begin with content.py, which decides what a request gets. It relies on the other
 
     parsing.py     turns a request into a `Query`, with oci.py (the spec) and containerd.py (containerd's versions)
     tickets.py     keeps containerd waiting, and gets the pod's pull secret from it
-    doctor.py      says which names must not be served, and recognizes the test pull of `rykte doctor`
+    exclusions.py  says which names must not be served, such as the test image of `rykte doctor` (doctor.py)
     hints.py       chooses the error with which we decline
-    record.py      counts and logs the request
+    record.py      counts and logs the request, as a hit, a miss, a bypass or refused
 
 Terms:
 
@@ -32,6 +32,7 @@ Terms:
 - An *entry* is one of our places in hosts.toml. The *plain* entry comes before the registry. The *last* entry comes
   behind it, so a request that arrives there has just failed at the registry.
 - A *source* is a place where content may be: this node's store, a running download, or the peers (app/source.py).
+- A *name* is a registry, a repository, and a tag or a digest (`Key`).
 - To *resolve* a name is to say which digest it has. containerd begins each pull with a HEAD request that asks for this.
 - To *decline* a request is to respond with an error that sends the client to its next host. We decline after a *miss*,
   when no source delivers, and as a *refusal*, when a rule says that we must not serve.

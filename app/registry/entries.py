@@ -18,7 +18,10 @@ class EntryLayer:
     access_layer: AccessLayer
 
     def admits(self, environ: Mapping[str, Any]) -> bool:
-        """Return whether the request has a valid credential. The server asks if a client has too many connections."""
+        """Return whether the request has a valid credential.
+
+        When a client has too many connections, the server keeps a new one only if this is true.
+        """
         return self.access_layer.admits(environ)
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:

@@ -23,7 +23,8 @@ Environ: TypeAlias = Mapping[str, Any]
 
 #: Marks the request of a peer. `AccessLayer` removes this header from requests with a local client's token.
 PEER_NAME_HEADER = wsgi_key(FORWARDED_BY)
-#: The peer has been told to copy from this node, so it may also get a download that is still running (app/herd).
+#: Nodes that want the same layer at once pass it on in a tree (app/herd). This header says that the peer is our child
+#: in that tree, so it may also get a layer that we are still downloading.
 _ASSIGNED_CHILD_HEADER = wsgi_key(PLACED)
 
 _MAX_PEER_NAME_CHARS = 128
@@ -47,15 +48,18 @@ def parse_query(environ: Environ, *, default_registry: str) -> Query:
             is_assigned_child=_ASSIGNED_CHILD_HEADER in environ,
         )
 
-    # The requests of our own commands, such as `rykte measure`, must not count as a pull.
     entry = environ.get(ENTRY, Entry.PLAIN)
     user_agent = environ.get("HTTP_USER_AGENT", "")
+
+    # The requests of our own commands, such as `rykte measure`, must not count as a pull.
     if user_agent.startswith("rykte"):
         return Query(kind, key, client=Client(is_rykte_command=True), entry=entry)
 
-    # `client` and `start` describe a download. A HEAD is none, and a conditional GET may end without a body.
     version = containerd_version(user_agent)
     has_ns = bool(ns_values)
+
+    # `client` and `start` describe a download, and `Query.is_download` follows from `start`. A HEAD is no download, and
+    # a conditional GET may end without a body. So for these, only `containerd_major` shows that containerd asks.
     if environ["REQUEST_METHOD"] == "GET" and "HTTP_IF_NONE_MATCH" not in environ:
         client = _downloading_client(environ, user_agent, version, has_ns=has_ns)
         start = _download_start(environ)

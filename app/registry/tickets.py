@@ -22,15 +22,15 @@ hosts.toml by which we admit containerd.
 2. After `REDIRECT_INTERVAL_S`, we respond 307 with the same path, and with `ticket=<ticket>` in the query.
 3. containerd follows that redirect, and waits again. This repeats until the decision has ended.
 
-That is the only real redirect that we send. The 307 of hints.py leads nowhere.
+**Why a login has a password.** If the ticket's ID were enough, a tenant who can start pods and run a registry could
+steal a login token:
 
-**Why a login has a password.** A tenant, who can start pods and run a registry, could otherwise steal a login token.
-Their pod's events show the URL of a failed request, and with it a ticket's ID. Their registry could then name that
-ticket's login as its own token service. containerd would log in here, and send our token to the tenant's registry.
+1. The tenant reads a ticket's ID in their pod's events, which show the URL of a failed request.
+2. Their registry names that ticket's login as its own token service.
+3. containerd logs in here, and sends our token to the tenant's registry.
 
-So the ID alone opens no login, and the password must stay out of the pod's events. Go hides it if a request fails
-without a status, but containerd prints it after an error status. Therefore a mirror that has too many connections
-closes that of a login, where others get a 503 (app/server/listener.py).
+The password must therefore stay out of the pod's events. containerd would print it there if we answered a login with
+an error status, so even an overloaded mirror sends a login no 503, but closes its connection (app/server/listener.py).
 
 Sources: the token authentication of the distribution project, and containerd's `remotes/docker/authorizer.go`.
 """
@@ -61,7 +61,7 @@ REDIRECT_INTERVAL_S = 20.0
 #: How long a decision goes on after a 401 or 307, unless containerd repeats its request. That normally takes
 #: milliseconds, so after this time the pull is over. Ending the decision also drops the secret.
 RETURN_TIMEOUT_S = 5.0
-#: How long we wait for the body of a login. If it does not arrive, the pod counts as one without a secret.
+#: How long a client can keep a login open by not sending its body. `RETURN_TIMEOUT_S` keeps running meanwhile.
 _LOGIN_BODY_TIMEOUT_S = 5.0
 #: Maximum size of a posted secret. The longest usual ones, of ECR and Google, have about 3,000 bytes. A longer one
 #: counts as none, because a check sends the secret in a header, and a proxy may respond 502 to a header above 8 KB.
@@ -79,7 +79,8 @@ class Ticket:
     #: The IP address and the `Authorization` header of containerd's first request.
     client_address: str
     authorization: str = field(repr=False)
-    #: The `host:port` at which containerd would log in. If it is empty, `TagRule` does not call `ask_for_secret`.
+    #: The `host:port` at which containerd would log in, or "" if we must not ask this client for its secret
+    #: (`_can_log_in`). `TagRule` tests this before it calls `ask_for_secret`.
     mirror_address: str
     #: True from the 401 until the login.
     awaits_login: bool = False
@@ -126,7 +127,7 @@ class _ExpectedReturn:
 
 
 class Tickets:
-    """Runs the decisions. Each has an open request or has just had one, which limits their number."""
+    """Runs the decisions. They can't pile up, since each ends soon after its client has stopped coming back."""
 
     def __init__(
         self, redirect_interval_s: float = REDIRECT_INTERVAL_S, return_timeout_s: float = RETURN_TIMEOUT_S
@@ -159,7 +160,8 @@ class Tickets:
             self._expect_return(decision)
             return _redirect_with_ticket(ticket)
 
-        if ticket.awaits_login:  # the decision needs the secret, so this response is its 401 and not its result
+        # The response is either the decision's result, or the 401 of `ask_for_secret`, after which the decision waits.
+        if ticket.awaits_login:
             self._expect_return(decision)
         return response
 

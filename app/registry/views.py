@@ -110,7 +110,7 @@ class MessageLayer:
 
 
 def create_app(content: ContentHandler, *, metrics: Metrics, node_name: str, diagnose: Callable[[], object]) -> Flask:
-    """Create the Flask app. `diagnose` returns the doctor's report about this node."""
+    """Return the innermost layer. `diagnose` returns the doctor's report about this node."""
     app = Flask("rykte.registry", static_folder=None)
     app.url_map.strict_slashes = False
     app.url_map.merge_slashes = False
