@@ -7,7 +7,7 @@ import pytest
 
 from app.deadline.aggregator import RateAggregator
 from app.deadline.messages import RateReport, RegistryRate
-from app.deadline.peak_rate import PeakRate
+from app.deadline.peak_speed import PeakSpeed
 from app.deadline.samples import SpeedSample
 from app.deadline.settings import MAX_PAUSE_S, RATE_REPORT_PAUSE_S
 from lab.fakes.clock import FakeClock
@@ -131,16 +131,16 @@ def test_canaries_without_a_way_to_the_registry(board: Board) -> None:
     assert board.late(100, lambda _canaries: 0, seconds=6) == 2
 
 
-def test_peak_rate() -> None:
+def test_peak_speed() -> None:
     """A node's best speed limits its expected rate, but only after it has tried the registry, and not for ever."""
-    peak_rate = PeakRate()
+    peak_speed = PeakSpeed()
     for second, received in enumerate((0, 50 * MB, 60 * MB)):
-        peak_rate.record_total(second, received)
-    peak_rate.record_sample("r", SpeedSample(0, 0.0, 3.0, written_bytes=1000))
-    assert peak_rate.max_expected_rate("r", 3) == inf
-    peak_rate.record_sample("r", SpeedSample(1, 0.0, 3.0, written_bytes=30 * MB))
-    assert peak_rate.max_expected_rate("r", 3) == pytest.approx(50 * MB, rel=0.1)
-    assert peak_rate.max_expected_rate("other", 3) == peak_rate.max_expected_rate("r", 7200) == inf
+        peak_speed.record_total(second, received)
+    peak_speed.record_sample("r", SpeedSample(0, 0.0, 3.0, written_bytes=1000))
+    assert peak_speed.max_expected_rate("r", 3) == inf
+    peak_speed.record_sample("r", SpeedSample(1, 0.0, 3.0, written_bytes=30 * MB))
+    assert peak_speed.max_expected_rate("r", 3) == pytest.approx(50 * MB, rel=0.1)
+    assert peak_speed.max_expected_rate("other", 3) == peak_speed.max_expected_rate("r", 7200) == inf
 
 
 def test_a_refused_download_is_no_measurement(board: Board) -> None:

@@ -17,7 +17,7 @@ _MEASUREMENT_INTERVAL_S = 1.0
 _LIMIT_TTL_S = 3600.0
 
 
-class PeakRate:
+class PeakSpeed:
     """The highest speed at which this node has ever received bytes, from peers and registries together."""
 
     def __init__(self) -> None:
