@@ -8,6 +8,7 @@ to the aggregator of its cell, which lets only a few reports through to the clus
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import inf
+from typing import Any
 
 from app.deadline import settings
 from app.deadline.canaries import Canaries
@@ -87,13 +88,15 @@ class RateAggregator:
         return max(settings.RATE_REPORT_PAUSE_S, self._last_turn_at - now)
 
     def _evict_excess_nodes(self) -> None:
-        """Evict nodes until all registries together have at most `MAX_REMEMBERED_NODES`.
+        """Make room for a report: evict the nodes beyond `MAX_REMEMBERED_NODES`, for all registries together.
 
         A registry's nodes expire only when a new report about it arrives. With a limit for each registry alone, a
-        member could leave that many invented nodes in each one, and they would stay for ever.
+        hostile peer could leave that many invented nodes in each one, and they would stay for ever.
         """
-        states = self._registries.values()
-        tables = [table for each in states for table in (each.estimate.pulling_nodes, each.canaries.by_node) if table]
+        tables: list[LimitedDict[str, Any]] = []
+        for state in self._registries.values():
+            tables += state.estimate.pulling_nodes, state.canaries.by_node
+
         excess = sum(map(len, tables)) - settings.MAX_REMEMBERED_NODES
         for table in tables:
             while excess > 0 and table:
@@ -104,7 +107,8 @@ class RateAggregator:
 class CellAggregator:
     """Counts the pulling nodes of one cell, and selects those that the cluster's aggregator must hear from.
 
-    It makes no canaries, and only repeats the cluster's rates.
+    A late node needs two places to become a canary. If it wins one in its cell, the reply only says `must_forward`. The
+    node then sends its report to the cluster's aggregator, which decides. The rates in a reply are the cluster's too.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -124,9 +128,10 @@ class CellAggregator:
             self._next_forward_at = now + _MIN_FORWARD_GAP_S
         must_forward = forwards_sample or cell_reply.is_canary
 
-        # A hash divides a zone into cells, so each other cell of the zone has about as many pulling nodes as this one
-        # has besides the reporting node. Other zones don't count, since a rollout may be limited to one. Too low a
-        # number only makes the deadline earlier.
+        # Estimate the zone's pulling nodes. A hash divides it into cells, so the cells are alike, except that this one
+        # is sure to have the reporting node. With 10 cells, 1 node here means 1 in the zone, and 4 mean 31.
+        # Other zones don't count, since a rollout may be limited to one. Too low a number only makes the deadline
+        # earlier.
         other_nodes_in_cell = max(0, cell_reply.nodes - 1)
         nodes_in_zone = 1 + round(other_nodes_in_cell * cells_in_zone)
 

@@ -23,7 +23,7 @@ class _Canary:
 
 
 class Canaries:
-    """The canaries of one registry."""
+    """A canary loses its place at a `refresh`, once its reports no longer prolong it."""
 
     def __init__(self) -> None:
         self.by_node: LimitedDict[str, _Canary] = LimitedDict(settings.MAX_REMEMBERED_NODES)
@@ -55,8 +55,8 @@ class Canaries:
         self._sorted_speeds = sorted(canary.certain_speed for canary in self.by_node.values())
 
     def _has_free_place(self, wanted_speed: float) -> bool:
-        # The number of places depends on the node that asks. A canary may gain nothing over its own peers, and still be
-        # much faster than a node with worse peers. That node must not be held back.
+        # The number of places depends on the node that asks. A canary at 4 MB/s is too slow for a node that gets 3 MB/s
+        # from its peers. But a node that gets 0.1 MB/s gains much by following it, and must not be held back.
         slow_canaries = bisect_left(self._sorted_speeds, wanted_speed)
         fast_canaries = len(self._sorted_speeds) - slow_canaries
         places = settings.FIRST_CANARIES + settings.FOLLOWERS_PER_CANARY * fast_canaries

@@ -57,18 +57,23 @@ class DeliveryChecks:
         if check.result.rules_out_fallback:  # an outage, a 404 or the like: no pull secret would help
             return False
 
-        # The check is still running, or containerd could not make it. A distant registry takes a second to check, and a
-        # small pull would miss its deadline if it waited for that. So it is enough that the registry has recently
-        # resolved this pull's own tag. Other pulls don't count, since an outage may have begun after them.
+        # A distant registry takes a second to check, and a small pull would miss its deadline if it waited for that. So
+        # it is enough that the registry has just resolved this pull's own tag. Other pulls don't count, since an outage
+        # may have begun after them.
+        digest_age_s = now - resolved_at
+        if check is _RUNNING_CHECK:
+            return digest_age_s < _FRESH_DIGEST_TTL_S and not health.is_failing(key, now)
+
+        # If containerd could not make the check, there is no better evidence to wait for, so the tag counts for longer.
         if check.result is CheckResult.UNKNOWN:
-            digest_ttl_s = _FRESH_DIGEST_TTL_S if check is _RUNNING_CHECK else ATTEMPT_TTL_S
-            return now - resolved_at < digest_ttl_s and not health.is_failing(key, now)
+            return digest_age_s < ATTEMPT_TTL_S and not health.is_failing(key, now)
 
         # What remains is a 401, a 403 or an error that we don't understand. That must count as "can deliver", or a pull
         # could never fall back to a private registry. The exception is that this node's last real pull, which had its
         # secret, received no digest either.
-        last_pull_resolved_at = max(health.pulled_at, resolved_at)
-        return last_pull_resolved_at >= health.unresolved_at
+        last_pull_with_digest_at = max(health.pulled_at, resolved_at)
+        last_pull_without_digest_at = health.unresolved_at
+        return last_pull_with_digest_at >= last_pull_without_digest_at
 
     def _find_or_start_check(self, key: Key, now: float) -> _Check:
         check = self._latest_checks.get(key)

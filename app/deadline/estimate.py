@@ -1,14 +1,15 @@
 """Computes the expected rate of one registry from the nodes' samples. Pure.
 
 The estimate is optimistic on purpose. Too high a rate only costs traffic, since pulls fall back too early, whereas too
-low a rate lets them wait longer than the deadline promises. So one fast sample raises it, but it takes several slow
-ones to outvote that sample (`SAMPLES_TO_LOWER_RATE`, three in the examples). Only the first sample of a registry counts
-at once however slow it is, since it replaces a mere default.
+low a rate lets them wait longer than the deadline promises. So one fast sample raises it, if it is *solid*
+(`MIN_SOLID_BYTES`), but it takes several slow and steady ones to outvote that sample (`SAMPLES_TO_LOWER_RATE`, three in
+the examples). Only the first sample of a registry counts at once however slow it is, since it replaces a mere default.
 
 Nodes that download at the same time may share an uplink, so there are two rates:
 
-- The *alone rate* is what a node gets if it has the registry to itself: the best of the last three samples. After a
-  download at 20 MB/s, it stays at 20 for two downloads at 2 MB/s. The third one evicts the fast sample, and it is 2.
+- The *alone rate* is what a node gets if it has the registry to itself: the best of the last three samples that
+  were kept. After a download at 20 MB/s, it stays at 20 for two steady downloads at 2 MB/s. The third one evicts the
+  fast sample, and it is 2.
 - The *shared rate* is what the fastest node gets now. It exists only while some node has a steady sample running, and
   three nodes have recently had one (the *witnesses*). It is then the expected rate.
 
@@ -87,6 +88,7 @@ class RateEstimate:
 
     def record_report(self, report: RateReport, expires_at: float) -> None:
         """Record a node and its sample. Unless it reports again, the node counts as pulling until `expires_at`."""
+        # `_record_sample` needs the most that all nodes together have got during this node's sample.
         peak_total_speed = self._total_speed
         if report.node in self.pulling_nodes:
             peak_total_speed = max(peak_total_speed, self.pulling_nodes[report.node].peak_total_speed)
@@ -123,7 +125,7 @@ class RateEstimate:
         sample_id = _SampleId(report.node, report.sample)
 
         # A download that has ended with hardly a byte says nothing about the speed: the registry has refused it, or the
-        # layers were tiny.
+        # layers were tiny. A report without a sample ends here too.
         if not report.is_downloading and report.received < PIECE_BYTES:
             self._samples.pop(sample_id, None)
             return
@@ -133,7 +135,8 @@ class RateEstimate:
             return
 
         # A node that shares the uplink is slower than it would be alone, and that must not lower the alone rate. So its
-        # sample counts with the total speed of all nodes. But the total never raises the alone rate.
+        # sample counts with the total speed of all nodes: 20 MB/s for each of four nodes that get 5. But the total
+        # never raises the alone rate.
         credited_speed = min(peak_total_speed, self.alone_rate)
         self._samples[sample_id] = _Sample(report.is_solid, max(report.speed, credited_speed))
 

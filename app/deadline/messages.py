@@ -14,7 +14,7 @@ class RegistryRate(PeerMessage, frozen=True):
     alone: Count = 0
     #: The rate for each node while the registry is in use. 0 unless enough nodes have just measured that.
     shared: Count = 0
-    #: How many nodes are pulling images of this registry now, be it from peers.
+    #: How many nodes are pulling images of this registry now, whether from it or from peers.
     nodes: Count = 0
     #: How long the reporting node must wait before its next report.
     pause_ms: Count = 0
@@ -48,7 +48,7 @@ class RateReport(PeerMessage, frozen=True):
     is_over: bool = False
     #: What an earlier aggregator knew. So the rates survive a change of the aggregator.
     known: RegistryRate | None = None
-    #: How many of the `received` bytes are not in containerd's files yet, and so may not have arrived.
+    #: The sample's `unwritten_bytes`: those of `received` that containerd's files don't show, and may not have arrived.
     unseen: Count = 0
     #: The node is late, and wants to fall back if canaries get this speed. 0 if it does not ask to fall back.
     wanted_speed: Count = 0

@@ -14,8 +14,8 @@ from app.pulls.table import Pulls
 _PEERS_GIVEN_UP = FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY
 
 
-class DeadlineKeeper:
-    """Keeps each pull's `Deadline`, also after the pull has ended, since its retry may inherit a waiver."""
+class RetryWatcher:
+    """Applies retries to each pull's `Deadline`, which it keeps beyond the pull's end: a retry may inherit a waiver."""
 
     def __init__(self, pulls: Pulls) -> None:
         self._deadlines: WeakKeyDictionary[Pull, Deadline] = WeakKeyDictionary()

@@ -1,11 +1,11 @@
-"""The limits of this package's rules. Users choose only `--max-slowdown`."""
+"""The main limits of this package's rules. Users choose only `--max-slowdown`."""
 
 from app.source import PIECE_BYTES
 
 # -- when a pull is late (`lag.py`) --
 
-#: Each pull may lag by this many seconds on top of `--max-slowdown`. The docs promise 10 s, and the rest of those is
-#: needed to check the registry, and to become a canary.
+#: Each pull may lag by this many seconds on top of `--max-slowdown`. Users are promised at most 10 s on top, which
+#: leaves a late pull 4 s to check the registry and to become a canary.
 SLACK_S = 6.0
 #: Even a pull that is late when it gets its first download slot tries its peers for this long, to learn their speed.
 #: Otherwise a small image would come from the registry although a fast peer has it.
@@ -39,7 +39,8 @@ SAMPLES_TO_LOWER_RATE = 3
 
 #: This many late nodes may try the registry before any canary has shown that it is fast.
 FIRST_CANARIES = 1
-#: This many more may follow each canary that is fast enough, and are then canaries too. Each costs up to a copy.
+#: This many more may follow each canary that is fast enough, and are then canaries too. Each may download the whole
+#: image once more.
 FOLLOWERS_PER_CANARY = 3
 #: A late node follows only canaries that get this share of its break-even rate. Slower ones may have filled the uplink.
 MIN_SHARE_TO_FOLLOW = 0.25
@@ -55,7 +56,7 @@ MIN_SHARE_TO_STAY_CANARY = 0.25
 RATE_REPORT_PAUSE_S = 0.4
 #: The longest pause that the aggregator asks for, and that a node accepts.
 MAX_PAUSE_S = 10.0
-#: Maximum number of registries in a table. A pod can invent any number of them.
+#: Maximum number of registries in a table. Any pod can send the mirror requests that name invented ones.
 MAX_RATED_REGISTRIES = 256
 #: Maximum number of pulling nodes and canaries that an aggregator remembers, for all registries together.
 MAX_REMEMBERED_NODES = 16_384

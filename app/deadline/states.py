@@ -6,7 +6,7 @@
     RUNNING, EXPIRED ────── OTHER_CLIENT ────────────────► EXEMPT
     any state ───────────── NOTHING_DELIVERED ───────────► WAIVED
 
-A pull that is `EXEMPT` or `WAIVED` never falls back as a whole again.
+A pull that is `EXEMPT` or `WAIVED` is never cancelled for being late. A part that no peer delivers still falls back.
 """
 
 from dataclasses import dataclass

@@ -2,7 +2,7 @@
 
 import pytest
 
-from app.deadline.retries import DeadlineKeeper
+from app.deadline.retries import RetryWatcher
 from app.deadline.states import DeadlineState
 from app.pulls.record import FallbackReason, PullState
 from lab.images import TestImage, build_index
@@ -17,7 +17,7 @@ FIRST = IMAGE.layers[0]
 def test_another_attempt(end: str, image: TestImage, pause_s: float) -> None:
     """Each attempt has its own record. It has no deadline if the registry has refused what fell back to it."""
     scene = PullScene()
-    keeper = DeadlineKeeper(scene.pulls)
+    watcher = RetryWatcher(scene.pulls)
     first = scene.begin(image)
     scene.request(FIRST)
     first.parts[FIRST.digest].fallback_reason = FallbackReason.DEADLINE if "fell back" in end else None
@@ -26,7 +26,7 @@ def test_another_attempt(end: str, image: TestImage, pause_s: float) -> None:
     scene.cancel()
     scene.wait(pause_s)
     second = scene.begin(image)
-    assert (first.state, scene.pulls.running, keeper.deadline_of(second).state is DeadlineState.WAIVED) == (
+    assert (first.state, scene.pulls.running, watcher.deadline_of(second).state is DeadlineState.WAIVED) == (
         PullState.FAILED,
         [second],
         "refused" in end,
@@ -38,13 +38,13 @@ def test_another_attempt(end: str, image: TestImage, pause_s: float) -> None:
 def test_a_holder_may_have_had_it(why: FallbackReason, pause_s: float) -> None:
     """If the registry refuses a layer for which holders were given up, the next attempt is patient with them."""
     scene = PullScene()
-    keeper = DeadlineKeeper(scene.pulls)
+    watcher = RetryWatcher(scene.pulls)
     first = scene.begin()
     scene.request(FIRST)
     first.parts[FIRST.digest].fallback_reason = why
     scene.cancel()
     scene.wait(pause_s)
-    assert (keeper.deadline_of(scene.begin()).state is DeadlineState.WAIVED) == (
+    assert (watcher.deadline_of(scene.begin()).state is DeadlineState.WAIVED) == (
         why in (FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY)
     )
 
@@ -52,11 +52,11 @@ def test_a_holder_may_have_had_it(why: FallbackReason, pause_s: float) -> None:
 def test_the_waiver_outlasts_a_failed_retry() -> None:
     """If the attempt without a deadline fails too, although nothing fell back, the third one has no deadline either."""
     scene = PullScene()
-    keeper = DeadlineKeeper(scene.pulls)
+    watcher = RetryWatcher(scene.pulls)
     for reason in FallbackReason.DEADLINE, None:
         attempt = scene.begin()
         scene.request(FIRST)
         attempt.parts[FIRST.digest].fallback_reason = reason
         scene.cancel()
         scene.wait(10)
-    assert keeper.deadline_of(scene.begin()).state is DeadlineState.WAIVED
+    assert watcher.deadline_of(scene.begin()).state is DeadlineState.WAIVED
