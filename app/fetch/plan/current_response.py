@@ -33,7 +33,7 @@ class CurrentResponse:
         self._has_only_early_headers = False
 
     def has_spare_empty_response(self) -> bool:
-        """Return whether the limit for freeing a slot allows an empty response beyond those counted so far."""
+        """Like `may_free_slot`, but it needs room for one more empty response even if this one is counted already."""
         return self._context.empty_responses().allows(EmptyReason.SLOT_NEEDED, self._context.offset)
 
     def may_free_slot(self) -> bool:
