@@ -179,7 +179,7 @@ class DownloadFollower:
 
         # The node is silent only if none of its pulls receives bytes, including unreported downloads from peers. Those
         # can occupy all download slots, and this download would be given up although it only waits for its turn.
-        silent_since = max(self._node_active_at, self._pulls.counter.received_at)
+        silent_since = max(self._node_active_at, self._pulls.counter.progressed_at)
         if now - silent_since > max_silence_s:
             return True
 

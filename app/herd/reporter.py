@@ -250,7 +250,7 @@ class Reporter:
             offset=offset,
             total=max(offset, total) if total else 0,
             upstream=download.is_from_registry,
-            received=self._pulls.counter.received,
+            received=self._pulls.counter.progress_bytes,
             complete=is_complete,
             ended=is_given_up,
             parent=download.parent,

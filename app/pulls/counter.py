@@ -35,8 +35,8 @@ class ByteCounter:
     clock: Callable[[], float]
     #: By how many bytes all parts have advanced so far, and when one last did. This measures progress, not traffic: it
     #: includes local bytes, and a shared layer counts for each of its pulls.
-    received: int = field(default=0, init=False)
-    received_at: float = field(default=0.0, init=False)
+    progress_bytes: int = field(default=0, init=False)
+    progressed_at: float = field(default=0.0, init=False)
     #: This many bytes of a part have arrived from the registry.
     registry_sent: Signal[[Pull, Part, int]] = field(default_factory=Signal, init=False)
 
@@ -52,8 +52,8 @@ class ByteCounter:
         part.add_to_segments(new_bytes, now)
         pull.active_at = now
         pull.silent_s = 0.0
-        self.received += new_bytes
-        self.received_at = now
+        self.progress_bytes += new_bytes
+        self.progressed_at = now
 
         # The bytes are no traffic of this pull if they are local, or if it has not requested the part.
         if part.origin is Origin.PEERS:

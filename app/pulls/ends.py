@@ -66,7 +66,7 @@ class PullEnds:
 
         # Keep an abandoned pull while other pulls receive bytes, since it may only be waiting for their download slots.
         is_abandoned = now - pull.active_at > ABANDONED_TIMEOUT_S
-        is_node_silent = now - self.counter.received_at > _NODE_SILENCE_TIMEOUT_S
+        is_node_silent = now - self.counter.progressed_at > _NODE_SILENCE_TIMEOUT_S
         return is_abandoned and is_node_silent
 
     def digests_to_seek(self, quiet_pulls: Collection[Pull]) -> set[Digest]:

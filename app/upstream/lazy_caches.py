@@ -32,7 +32,7 @@ class LazyCacheRule:
     registries: Registries
     peers: Source
 
-    def must_decline(self, query: Query) -> bool:
+    def needs_registry_first(self, query: Query) -> bool:
         """Return whether the registry must get this request before the cluster serves it. May wait for peers."""
         attempt = self._attempt_without_layers(query)
         if attempt is None or query.entry is Entry.LAST:
@@ -48,7 +48,7 @@ class LazyCacheRule:
         missing_blobs = (Query(Kind.BLOB, replace(query.key, reference=digest)) for digest, _ in attempt.open_parts())
         return any(self.peers.find(blob) is None for blob in missing_blobs)
 
-    def must_serve(self, query: Query) -> bool:
+    def needs_search_at_last_entry(self, query: Query) -> bool:
         """Return whether the last entry must search for this manifest, since the plain entry may have declined it."""
         return query.entry is Entry.LAST and self._attempt_without_layers(query) is not None
 

@@ -113,7 +113,7 @@ class Scene:
             metrics=Metrics(),
         )
         for digest in self.store.contents:
-            self.retention.record_blob(digest)
+            self.retention.queue_blob(digest)
         self.retention.catch_up()
 
     def _candidates(self, fingerprint: int) -> list[SimpleNamespace]:
@@ -123,10 +123,10 @@ class Scene:
     def request(self, kind: Kind, digest: Digest) -> None:
         query = Query(kind, Key(*SOURCE, digest), start=0, client=Client(is_containerd=True))
         self.pulls.record_request(query)
-        self.retention.record_request(query)
+        self.retention.hold_until_linked(query)
 
     def store_manifest(self, image: TestImage = IMAGE) -> None:
-        self.retention.record_blob(self.store.put_blob(image.blobs[image.digest].content))
+        self.retention.queue_blob(self.store.put_blob(image.blobs[image.digest].content))
 
     def record(self, *linked: Digest, image: TestImage = IMAGE) -> None:
         self.api.records[image.digest] = Links(frozenset(linked), frozenset(), frozenset({SOURCE}))
@@ -160,7 +160,7 @@ class Scene:
         """Make the steps of an attempt that finds the manifest's file, but no record, up to its first download."""
         resolve = Query(Kind.MANIFEST, Key(*SOURCE, IMAGE.digest))
         self.pulls.record_request(resolve)
-        self.retention.record_request(resolve)
+        self.retention.hold_until_linked(resolve)
         self.record(IMAGE.config.digest)
         self.request(Kind.BLOB, first)
 
@@ -335,7 +335,7 @@ def test_requests_of_peers_never_wait(scene: Scene) -> None:
     """Only downloads of this node's containerd wait, and only for their own image."""
     scene.request(Kind.MANIFEST, IMAGE.digest)
     scene.store_manifest()
-    scene.retention.record_request(Query(Kind.BLOB, Key(*SOURCE, IMAGE.config.digest), forwarded_by="n2"))
+    scene.retention.hold_until_linked(Query(Kind.BLOB, Key(*SOURCE, IMAGE.config.digest), forwarded_by="n2"))
     scene.request(Kind.BLOB, Digest.of(b"of another image"))
     assert not scene.api.calls
 
@@ -514,7 +514,7 @@ def test_image_with_the_same_config(scene: Scene) -> None:
 def test_files_of_another_namespace(scene: Scene) -> None:
     """Layers whose records are gone get new ones, also if the image comes again while the manifest's file stays."""
     scene.store.put_image("registry.test/team/app:1", IMAGE)
-    for tell in (scene.retention.record_blob, scene.retention.record_rename):
+    for tell in (scene.retention.queue_blob, scene.retention.queue_if_tracked):
         scene.store.adopted.clear()
         scene.record(IMAGE.config.digest)
         tell(IMAGE.digest)

@@ -40,10 +40,12 @@ class Scene(PullScene):
         self.wait(10)
 
     def asks_registry_first(self) -> bool:
-        is_declined = self.rule.must_decline(MANIFEST_REQUEST)
+        is_declined = self.rule.needs_registry_first(MANIFEST_REQUEST)
         at_last_entry = replace(MANIFEST_REQUEST, entry=Entry.LAST)
-        assert not self.rule.must_decline(at_last_entry)
-        assert self.rule.must_serve(at_last_entry) or not is_declined, "no entry would serve the manifest"
+        assert not self.rule.needs_registry_first(at_last_entry)
+        assert self.rule.needs_search_at_last_entry(at_last_entry) or not is_declined, (
+            "no entry would serve the manifest"
+        )
         return is_declined
 
 
@@ -96,4 +98,4 @@ def test_other_requests(scene: Scene) -> None:
         query(Kind.MANIFEST, IMAGE.manifest.digest, registry="other.test"),
         query(Kind.BLOB, IMAGE.layers[0].digest),
     ]
-    assert not any(map(scene.rule.must_decline, requests))
+    assert not any(map(scene.rule.needs_registry_first, requests))
