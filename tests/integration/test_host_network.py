@@ -106,7 +106,8 @@ def test_mirror_joins_when_the_network_works(hosts: tuple[Host, Host]) -> None:
         eventually(lambda: f"{OLD}:{GOSSIP_PORT}" in new.readiness(), 60, "the new node names the port")
         old.namespace.forget_rules()
         eventually(lambda: new.readiness() == "ok\n", 60, "the new node is ready")
-        assert "cluster joined" in new.mirror.log.read_text()
+        # The node is ready as soon as it knows a member, but it logs that only at the end of its round.
+        eventually(lambda: "cluster joined" in new.mirror.log.read_text(), 10, "the new node logs that it has joined")
 
 
 def test_mirror_listens_only_on_loopback_and_its_address(hosts: tuple[Host, Host]) -> None:
