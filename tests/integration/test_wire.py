@@ -154,15 +154,18 @@ def record(
     node: Node, registry: ScriptedRegistry, settings: Settings, repository: str, login: str
 ) -> tuple[list[Received], list[Received]]:
     """Let a pull fail once after its login. Return its requests until then, and those of its checks."""
+    # Several cases use a registry in turn. On a busy machine, a mirror may still check an earlier case's name in the
+    # background, which must neither use up the fault nor appear among the requests.
+    repository = f"{repository}-{node.name}"
     name, _ = registry.push(repository)
     name = name.replace(registry.name, settings.name or registry.name)
     assert attempt(node, name, login).ok, name
     eventually(partial(holds, node, name), 20, f"the mirror knows {name}")  # it checks only for a tag that a node has
     registry.received.clear()
-    registry.single_faults["/manifests/main"] = 503
+    registry.single_faults[f"/{repository}/manifests/main"] = 503
     assert attempt(node, name, login).ok, name
     # The first request with the final login has got the 503, and the last one is the pull's repetition.
-    requests = registry.received
+    requests = [each for each in registry.received if f"/{repository}" in each.path]
     final = [each for each in requests if each.method == "HEAD"][-1]
     ends = [number + 1 for number, each in enumerate(requests) if step(each) == step(final)]
     return requests[: ends[0]], requests[ends[0] : ends[-2]]
