@@ -19,6 +19,7 @@ from lab.simulation.pulls.scenario import (
     Mishap,
     Outcome,
     Pull,
+    RegistryFault,
     Scenario,
 )
 
@@ -274,3 +275,16 @@ def test_two_holders(run: Run, first: int, second: int, max_s: float) -> None:
 def test_a_slow_client(run: Run) -> None:
     """If the client's disk is the limit, no stripes are requested."""
     assert requests(run(held([loner()] * 2, [host(disk=10 * MB)], [40 * MB]))) < 30
+
+
+def test_a_rejected_layer_takes_long(simulator: Simulator) -> None:
+    """In an outage, the attempt after wrong bytes works, although the layer's verification takes over 30 s."""
+    wrong_bytes = Fault(Mishap.LIE, at_s=5, for_s=36, host=0)  # the last bytes of the layer, which takes 40 s
+    scenario = held([loner(1 * MB)], [loner()], [40 * MB], wrong_bytes)
+    outage = RegistryFault(503, at_s=4, for_s=900)
+
+    outcome = simulator.run(replace(scenario, registry_faults=[outage], patience_s=300))
+
+    assert not outcome.errors
+    (failure,) = outcome.pulls[-1].failures
+    assert "has wrong bytes" in failure
