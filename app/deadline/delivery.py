@@ -68,9 +68,9 @@ class DeliveryChecks:
         if check.result is CheckResult.UNKNOWN:
             return digest_age_s < ATTEMPT_TTL_S and not health.is_failing(key, now)
 
-        # What remains is a 401, a 403 or an error that we don't understand. That must count as "can deliver", or a pull
-        # could never fall back to a private registry. The exception is that this node's last real pull, which had its
-        # secret, received no digest either.
+        # What remains is a response that says nothing about the content, such as a 401, a 403 or an error that we don't
+        # understand. That must count as "can deliver", or a pull could never fall back to a private registry. The
+        # exception is that this node's last real pull, which had its secret, received no digest either.
         last_pull_with_digest_at = max(health.pulled_at, resolved_at)
         last_pull_without_digest_at = health.unresolved_at
         return last_pull_with_digest_at >= last_pull_without_digest_at

@@ -3,15 +3,15 @@
 The estimate is optimistic on purpose. Too high a rate only costs traffic, since pulls fall back too early, whereas too
 low a rate lets them wait longer than the deadline promises. So one fast sample raises it, if it is *solid*
 (`MIN_SOLID_BYTES`), but it takes several slow and steady ones to outvote that sample (`SAMPLES_TO_LOWER_RATE`, three in
-the examples). Only the first sample of a registry counts at once however slow it is, since it replaces a mere default.
+the examples). Until a registry has a solid sample, there is none to outvote, so even a slow one counts at once.
 
 Nodes that download at the same time may share an uplink, so there are two rates:
 
 - The *alone rate* is what a node gets if it has the registry to itself: the best of the last three samples that
   were kept. After a download at 20 MB/s, it stays at 20 for two steady downloads at 2 MB/s. The third one evicts the
   fast sample, and it is 2.
-- The *shared rate* is what the fastest node gets now. It exists only while some node has a steady sample running, and
-  three nodes have recently had one (the *witnesses*). It is then the expected rate.
+- The *shared rate* is what the fastest node gets now, or has just got. It exists only while some node has a steady
+  sample running, and three nodes have recently had one (the *witnesses*). It is then the expected rate.
 
 For example, one node has got 20 MB/s, and now four nodes get 5 MB/s each. The shared rate is 5. The alone rate remains
 20, because together they still get that much.

@@ -144,7 +144,7 @@ class DownloadFollower:
             if self._is_unwanted(digest, pull) or self._is_stuck(download, progress, max_silence_s):
                 return
 
-            # If this node steps down, `watch.abandoned` ends the loop.
+            # If this node steps down, `watch.abandoned` ends the loop, provided that inotify has accepted the watch.
             self._step_down.hand_over_root_if_slow(digest, download)
             self._step_down.resign_as_cell_gate_if_slow(digest, download)
 

@@ -32,7 +32,7 @@ def coordinator_rank(digest: Digest, member_name: str) -> bytes:
 
 
 class SharingMembers:
-    """Tables of the live members. A look-up first rebuilds them if the gossip's list has changed."""
+    """Tables of the live members. They are rebuilt on demand after the gossip's list has changed, and may lag."""
 
     def __init__(self, membership: Membership, clock: Callable[[], float]) -> None:
         self._membership = membership

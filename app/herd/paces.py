@@ -1,6 +1,6 @@
 """What the herd knows about the speed of this node's pulls. Pure.
 
-Only `app/deadline` knows how fast each registry should be, so it records two results here whenever it checks a pull.
+Only `app/deadline` knows how fast each registry should be, so it records its results here when it checks a pull.
 """
 
 from weakref import WeakKeyDictionary

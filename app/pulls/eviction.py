@@ -1,7 +1,7 @@
 """Chooses which pull to give up when the list of running pulls, or that of finished ones, is full. Pure.
 
 Always evicting the oldest pull would let one tenant's flood of pulls push out those of all others. So the choice falls
-on the pulls that take the most room. Records don't expire: a finished pull stays until it is evicted.
+on the pulls that take the most room. No record expires because of its age.
 """
 
 from collections import Counter

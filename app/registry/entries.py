@@ -18,7 +18,7 @@ class EntryLayer:
     access_layer: AccessLayer
 
     def admits(self, environ: Mapping[str, Any]) -> bool:
-        """Return whether the request has a valid credential.
+        """Return whether the request has a valid credential, or needs none (--open).
 
         When a client has too many connections, the server keeps a new one only if this is true.
         """

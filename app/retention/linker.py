@@ -47,7 +47,7 @@ class Linker:
     store: ContainerdStore
     admission: Admission
     is_on: bool  # if False, all layers are forgotten
-    on_links_changed: Callable[[], None]  # called when `try_update` has linked or forgotten a manifest's layers
+    on_links_changed: Callable[[], None]  # called when `try_update` has changed a manifest's links
 
     def __post_init__(self) -> None:
         self.manifests: dict[

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from app.content.values import Disk
 from app.oci.key import Digest
 
-#: The kubelet begins to remove unused images this far above `min_free_percent`.
+#: With the defaults of both, the kubelet begins to remove unused images this far above `min_free_percent`.
 _IMAGE_REMOVAL_MARGIN_PERCENT = 1
 #: The reserve is this far above `min_free_percent`. It must be less than `_IMAGE_REMOVAL_MARGIN_PERCENT`, or we would
 #: drop all kept layers before the kubelet removes one unused image.

@@ -14,8 +14,8 @@ of its own, since a registry can fail for one account and deny another. These tw
 
 So one name that works ends an outage of the whole registry, but leaves the streaks of other names.
 
-Of the questions below, only the first and the last count checks with a secret. `Registries.hangs` and `is_down` each
-combine two of them.
+Of the questions below, only the first and the last look at the streaks of pull secrets. `Registries.hangs` and
+`is_down` each combine two of them.
 
 | Question                   | Holds if                                           | Consequence                        |
 | -------------------------- | -------------------------------------------------- | ---------------------------------- |
@@ -97,7 +97,7 @@ class RegistryHealth:
     def __init__(self) -> None:
         #: The start of the latest pull that has got a digest.
         self.pulled_at = -inf
-        #: The start of the latest pull that was found without a digest.
+        #: The start of the latest pull that was found without a digest, or of a check that has failed in its place.
         self.unresolved_at = -inf
         #: When the registry last gave a digest to a pull, or a response to a check that is no failure (such as a 404).
         self.responded_at = -inf

@@ -1,4 +1,4 @@
-"""Lets the registry see a manifest's request again, after an attempt in which it has sent no layers.
+"""Lets the registry see a manifest's request again, after an attempt in which some layer got no byte.
 
 A *lazy cache*, such as zot or Quay's proxy, fetches an image only when a client asks for its manifest. Until then, it
 responds 404 for the image's layers. Suppose that a peer has the manifest, but no node has a layer, as is usual where
@@ -34,7 +34,7 @@ class LazyCacheRule:
 
     def needs_registry_first(self, query: Query) -> bool:
         """Return whether the registry must get this request before the cluster serves it. May wait for peers."""
-        attempt = self._attempt_without_layers(query)
+        attempt = self._attempt_with_missing_layer(query)
         if attempt is None or query.entry is Entry.LAST:
             return False
 
@@ -50,9 +50,9 @@ class LazyCacheRule:
 
     def needs_search_at_last_entry(self, query: Query) -> bool:
         """Return whether the last entry must search for this manifest, since the plain entry may have declined it."""
-        return query.entry is Entry.LAST and self._attempt_without_layers(query) is not None
+        return query.entry is Entry.LAST and self._attempt_with_missing_layer(query) is not None
 
-    def _attempt_without_layers(self, query: Query) -> Pull | None:
+    def _attempt_with_missing_layer(self, query: Query) -> Pull | None:
         """Return the last attempt of the manifest that containerd downloads, if it may have failed at a lazy cache."""
         if not (query.kind is Kind.MANIFEST and query.is_download and query.client.is_containerd):
             return None

@@ -53,7 +53,7 @@ class CheckReport:
 
     result: CheckResult
     #: The error in standard words, such as `502 Bad Gateway`, and never in words that the registry has chosen. Empty
-    #: for a 404, and if we have no words for it.
+    #: for the registry's own 404, and if we have no words for it.
     error: str = ""
     #: Whether this is the report of a host that `may_serve_others`, while another host's check has failed.
     has_failing_host: bool = False

@@ -1,4 +1,4 @@
-"""Makes sure that a response counts only once towards the limits in `empty_responses.py`.
+"""Keeps a response that waits for its first source from counting twice towards the limits in `empty_responses.py`.
 
 Early headers count as an empty response as soon as we send them, since their body may never come. If that same
 response later ends to free its download slot, containerd has still seen only one empty response.

@@ -5,8 +5,8 @@ across the border, and the other 99 from that one. The coordinator arranges this
 holders back, and only names one of them to the coordinator, which may then assign it as the parent.
 Case: `test_a_holder_in_another_zone`.
 
-The rule covers only `Searched.holders`. A peer whose probe has failed, or was answered with "busy", joins the queue
-whatever its zone is.
+The rule covers only `Searched.holders`. If a search finds none, a peer whose probe has failed, or was answered with
+"busy", joins the queue whatever its zone is.
 """
 
 from dataclasses import dataclass, field
