@@ -280,7 +280,8 @@ def test_a_slow_client(run: Run) -> None:
 def test_a_rejected_layer_takes_long(simulator: Simulator) -> None:
     """In an outage, the attempt after wrong bytes works, although the layer's verification takes over 30 s."""
     wrong_bytes = Fault(Mishap.LIE, at_s=5, for_s=36, host=0)  # the last bytes of the layer, which takes 40 s
-    scenario = held([loner(1 * MB)], [loner()], [40 * MB], wrong_bytes)
+    client = Host()  # its deadline makes it check the registry, and so find the outage
+    scenario = held([loner(1 * MB)], [client], [40 * MB], wrong_bytes)
     outage = RegistryFault(503, at_s=4, for_s=900)
 
     outcome = simulator.run(replace(scenario, registry_faults=[outage], patience_s=300))
