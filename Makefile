@@ -14,7 +14,8 @@ BIN := $(VENV)/bin
 IMAGE_VENV := $(VENV)/image
 # Only one pip at a time may change the environment.
 PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
-SECTION := @lab/setup/section.sh
+# Runs a command under a name, and prints its result and its duration.
+SECTION := lab/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
 # The lab runs containerd's long-term release, which Go builds, unless RYKTE_TEST_CONTAINERD2 names another binary.
 LTS := containerd-2.3
@@ -23,16 +24,13 @@ VENDOR := $(CURDIR)/app/admin/http/web_ui/vendor
 MARKDOWN := *.md docs helm tests
 PYTEST := $(BIN)/python -m pytest -q
 SUBMAKE := $(MAKE) --no-print-directory
-# How many test files run at once. Tests with real programs wait for about half of their time.
-PROCESSES ?= $(shell echo $$((2 * $$(nproc))))
-# Runs targets at once, the longest first, and prints the output of each when it ends. The second argument replaces PROCESSES.
-# Targets that are test files install nothing, so `setup` must run before them.
-SIDE_BY_SIDE = @$(SUBMAKE) --jobs=$(or $(2),$(PROCESSES)) --output-sync=target --keep-going \
-  $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
-# Runs test paths, or those in FILES, each in its own process. With ARGS, one process runs all, since ARGS may select a single test.
-SUITE = $(if $(ARGS),$(PYTEST) $(or $(FILES),$(1)) $(ARGS),$(call SIDE_BY_SIDE,$(or $(FILES),$(2),$(1)),$(3)))
+# Runs the following targets at once.
+SIDE_BY_SIDE := @lab/setup/side_by_side.sh
+# Gets the programs before `--`, and runs the command behind it with them in its PATH.
+WITH_PROGRAMS := @lab/setup/with_programs.sh
+CORES = $(shell nproc)
 # A cluster's nodes have cgroups of their own, and so take the CPUs from other tests. Each cluster needs about one core.
-CLUSTERS ?= $(shell nproc)
+CLUSTERS ?= $(CORES)
 
 files_in = $(wildcard $(1:%=tests/%/test_*.py))
 integration = $(1:%=tests/integration/test_%.py)
@@ -42,12 +40,19 @@ UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/ch
 # tests/app runs in three processes, divided by the first letters of its folders.
 APP := app-a-d app-e-o app-p-z
 UNIT_PARTS := $(UNIT:tests/app=$(APP))
-# If `make test` has left ipv6 out of its PARTS, the unit tests with that mark don't run.
-UNIT_MARKS := -m "not helm$(if $(PARTS),$(if $(filter ipv6,$(PARTS)),, and not ipv6))"
+# Tests that need Helm belong to `make chart`. On a machine without IPv6, `make test` leaves ipv6 out of its PARTS.
+UNIT_MARKS := -m "not helm"
+ifdef PARTS
+ifeq ($(filter ipv6,$(PARTS)),)
+UNIT_MARKS := -m "not helm and not ipv6"
+endif
+endif
 SIMULATION := $(call files_in,simulation)
 INTEGRATION := $(call files_in,integration)
 # The integration tests that `make test` runs.
 PULLS := tests/integration/test_pull.py tests/integration/test_check.py
+# Those that are left to `make integration`.
+OTHER_INTEGRATION := $(filter-out $(PULLS),$(INTEGRATION))
 # Those that the presubmit repeats with containerd 1.7. The job `versions` repeats all others.
 WITH_OLDEST := $(call integration,pull hosts_shapes)
 # Those that depend most on containerd's undocumented behaviour. They also run with the newest release of each series.
@@ -61,19 +66,12 @@ WITH_ANY_SERF := $(filter tests/serf/test_serf_% %/test_mixed_engines.py,$(SERF)
 REAL := $(INTEGRATION) $(E2E) $(SERF) $(call files_in,versions stress)
 PROFILES := $(patsubst lab/profiles/%.toml,profile-%,$(wildcard lab/profiles/*.toml))
 PERIODIC := versions clusters serf stress release
-# The longest targets start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/e2e/test_day_two.py \
-  tests/versions/test_chunked_rollouts.py tests/fuzz $(APP) chart \
-  $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules cells) \
-  $(foreach name,tags faults image pull,tests/integration/test_$(name).py $(call with,1.7,tests/integration/test_$(name).py))
 # The sizes of the job `stress`. A release needs larger ones: see docs/how-to/release.md.
 SEEDS ?= 200
 SOAK_MINUTES ?= 5
 FUZZ_SECONDS ?= 20
 # The newest Python for which all dependencies have wheels. lab/setup/programs.sh has it too.
 NEWEST_PYTHON := 3.15
-# Gets these programs, and runs the following command with them in its PATH.
-WITH = @lab/setup/programs.sh $(1) && PATH="$(subst : ,:,$(1:%=$(CACHE)/programs/%/bin:))$$PATH"
 REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
@@ -123,104 +121,129 @@ image-venv: $(IMAGE_VENV)/pyvenv.cfg | $(VENV)/.run
 
 cluster-parts: setup
 	@lab/setup/packages.sh catatonit containernetworking-plugins jq
-	$(SECTION) "programs" lab/setup/programs.sh $(LTS) coredns etcd helm kubectl kubernetes-node kubernetes-server
+	@$(SECTION) "programs" lab/setup/programs.sh $(LTS) coredns etcd helm kubectl kubernetes-node kubernetes-server
 
 # --- The presubmit (.ci/run)
 
 test: ## run lint, unit, chart, docs and real pulls, as far as you can on this machine; ALL=1 leaves nothing out
 	@lab/setup/test.sh $(SUBMAKE)
 
-# Installs what the PARTS of `make test` need, and runs them.
+# For each of the PARTS that `make test` can have: the targets that install what it needs, and those that run it.
+SET_UP_pulls := setup-pulls
+SET_UP_chart := $(VENV)/.chart
+SET_UP_docs := $(VENV)/.docs
+RUN_unit := $(UNIT_PARTS)
+RUN_lint := lint
+RUN_docs := docs
+RUN_pulls := $(PULLS)
+RUN_chart := chart
+RUN_workflows := workflows
+
 test-parts:
-	$(SECTION) "set-up" $(SUBMAKE) --silent --jobs=2 \
-	  $(if $(filter pulls,$(PARTS)),setup-pulls) $(addprefix $(VENV)/.,$(filter chart docs,$(PARTS)))
-	$(call SIDE_BY_SIDE,$(patsubst pulls,$(PULLS),$(patsubst unit,$(UNIT_PARTS),$(filter-out ipv6,$(PARTS)))))
+	@$(SECTION) "set-up" $(SUBMAKE) --silent --jobs=2 $(foreach part,$(PARTS),$(SET_UP_$(part)))
+	$(SIDE_BY_SIDE) $(foreach part,$(PARTS),$(RUN_$(part)))
 
 lint: $(VENV)/.test ## check style, types and imports
-	$(SECTION) "lint" lab/setup/lint.sh $(MARKDOWN)
+	@$(SECTION) "lint" lab/setup/lint.sh $(MARKDOWN)
 
+# FILES replaces the files of this suite and of those below. ARGS may select a single test, and then the other processes
+# would fail for finding none. So with ARGS, one process runs the whole suite.
 unit: $(VENV)/.test ## run the tests that only need Python
-	$(call SUITE,$(UNIT) $(UNIT_MARKS),$(UNIT_PARTS))
+ifdef ARGS
+	$(PYTEST) $(or $(FILES),$(UNIT) $(UNIT_MARKS)) $(ARGS)
+else
+	$(SIDE_BY_SIDE) $(or $(FILES),$(UNIT_PARTS))
+endif
 
 unit-image: image-venv
 	@$(SUBMAKE) unit VENV=$(IMAGE_VENV)
 
 chart: $(VENV)/.chart ## test the Helm chart
 	@lab/setup/programs.sh helm promtool
-	$(SECTION) "chart" $(PYTEST) -m helm tests/chart $(ARGS)
+	@$(SECTION) "chart" $(PYTEST) -m helm tests/chart $(ARGS)
 
 docs: $(VENV)/.docs ## build the docs site in build/docs/site, and check all links
-	$(SECTION) "docs" $(BIN)/python -m lab.docs.site
+	@$(SECTION) "docs" $(BIN)/python -m lab.docs.site
 	@$(PYTEST) tests/docs
 
 workflows:
-	$(call WITH,actionlint) $(SECTION:@%=%) "actionlint" actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
-	$(call WITH,zizmor) $(SECTION:@%=%) "zizmor" zizmor --quiet --offline --strict-collection .github
+	$(WITH_PROGRAMS) actionlint -- $(SECTION) "actionlint" actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
+	$(WITH_PROGRAMS) zizmor -- $(SECTION) "zizmor" zizmor --quiet --offline --strict-collection .github
 
 simulation: $(VENV)/.test ## run the tests with simulated clusters
-	$(call SUITE,$(SIMULATION),,$(shell nproc))
+ifdef ARGS
+	$(PYTEST) $(or $(FILES),$(SIMULATION)) $(ARGS)
+else
+	$(SIDE_BY_SIDE) --jobs=$(CORES) $(or $(FILES),$(SIMULATION))
+endif
 
 integration: setup ## run the tests with real containerds, a registry and Chromium
 	@lab/setup/programs.sh axe-core containerd-1.7
-	$(call SUITE,$(INTEGRATION),$(filter-out $(PULLS),$(INTEGRATION)) $(call with,1.7,$(WITH_OLDEST)))
+ifdef ARGS
+	$(PYTEST) $(or $(FILES),$(INTEGRATION)) $(ARGS)
+else
+	$(SIDE_BY_SIDE) $(or $(FILES),$(OTHER_INTEGRATION) $(call with,1.7,$(WITH_OLDEST)))
+endif
 
 # Only test_cluster.py needs the oldest Helm, and the Serf agent that Go builds.
 e2e: cluster-parts ## test the chart on Kubernetes clusters; FILES=tests/e2e/test_install.py is the presubmit's part
 	$(if $(filter %/test_cluster.py,$(or $(FILES),$(E2E))),@lab/setup/programs.sh helm-3.14 serf)
-	$(call SUITE,$(E2E),,$(CLUSTERS))
+ifdef ARGS
+	$(PYTEST) $(or $(FILES),$(E2E)) $(ARGS)
+else
+	$(SIDE_BY_SIDE) --jobs=$(CLUSTERS) $(or $(FILES),$(E2E))
+endif
 
 $(UNIT) $(SIMULATION): $(VENV)/.test
-	$(SECTION) "$@" $(PYTEST) $(UNIT_MARKS) $@
+	@$(SECTION) "$@" $(PYTEST) $(UNIT_MARKS) $@
 
 $(APP): app-%: $(VENV)/.test
-	$(SECTION) "tests/app/[$*]*" $(PYTEST) $(UNIT_MARKS) tests/app/[$*]*
+	@$(SECTION) "tests/app/[$*]*" $(PYTEST) $(UNIT_MARKS) tests/app/[$*]*
 
 $(REAL): root
-	$(SECTION) "$@" $(PYTEST) $@
+	@$(SECTION) "$@" $(PYTEST) $@
 
 # A file with another containerd, such as tests/integration/test_pull.py@containerd-1.7.
 tests/integration/test_%: root FORCE
-	$(SECTION) "$@" $(PYTEST) $(subst @, --per-release --containerd ,$@)
+	@$(SECTION) "$@" $(PYTEST) $(subst @, --per-release --containerd ,$@)
 
 tests/serf/%@current: root FORCE
-	$(SECTION) "$@" env RYKTE_TEST_SERF=$(CACHE)/programs/serf/bin/serf $(PYTEST) tests/serf/$*
+	@$(SECTION) "$@" env RYKTE_TEST_SERF=$(CACHE)/programs/serf/bin/serf $(PYTEST) tests/serf/$*
 
 # --- The periodic jobs. CONTRIBUTING.md says which change needs which job.
 
 periodic: privileged ## run all that is too slow for the presubmit; JOB=versions, clusters, serf, stress or release
 	$(if $(filter-out $(PERIODIC),$(JOB)),$(error there is no job `$(filter-out $(PERIODIC),$(JOB))`; choose from: $(PERIODIC)))
-	@status=0; for job in $(or $(JOB),$(PERIODIC)); do \
-	  lab/setup/part.sh "job $$job" $(SUBMAKE) --keep-going periodic-$$job || status=1; done; exit $$status
+	@lab/setup/periodic.sh $(or $(JOB),$(PERIODIC))
 
 # The presubmit has run the long-term release. Debian's build runs the tests that plain `make test` gives to it.
 periodic-versions: setup
-	$(SECTION) "programs" lab/setup/programs.sh axe-core conformance containerd-1.7 containerd-2-debian containerd-2.4 docker
-	$(call SIDE_BY_SIDE,$(call files_in,versions) $(call with,2.4,$(BY_VERSION)) $(call with,2.4-chunks,$(call integration,pull faults)) \
-	  $(call with,1.7,$(filter-out $(WITH_OLDEST),$(BY_RELEASE))) $(call with,2-debian,$(PULLS)))
+	@$(SECTION) "programs" lab/setup/programs.sh axe-core conformance containerd-1.7 containerd-2-debian containerd-2.4 docker
+	$(SIDE_BY_SIDE) $(call files_in,versions) \
+	  $(call with,2.4,$(BY_VERSION)) \
+	  $(call with,2.4-chunks,$(call integration,pull faults)) \
+	  $(call with,1.7,$(filter-out $(WITH_OLDEST),$(BY_RELEASE))) \
+	  $(call with,2-debian,$(PULLS))
 
 # The files that have a test which `--containerd` changes.
 BY_RELEASE = $(or $(shell $(PYTEST) --collect-only --per-release tests/integration | sed -n 's/::.*//p' | sort -u), \
   $(error pytest can't list the tests of tests/integration))
 
-# Go resolves `@v2.3` to the newest 2.3.x in each run, whereas programs.sh would keep its first build.
 containerd-newest: export RYKTE_TEST_CONTAINERD2 = $(CACHE)/containerd-newest/$(SERIES)/containerd
 containerd-newest: setup ## test pulls, tags and logins with the newest release of a series of containerd; SERIES=2.3
 	$(if $(SERIES),,$(error name a series of containerd 2, such as SERIES=2.3))
-	$(call WITH,go) GOBIN=$(dir $(RYKTE_TEST_CONTAINERD2)) GOCACHE=$(CACHE)/programs/build GOMODCACHE=$(CACHE)/programs/modules \
-	  GOTOOLCHAIN=auto CGO_ENABLED=0 go install -modcacherw -trimpath \
-	  $(patsubst %,github.com/containerd/containerd/v2/cmd/%@v$(SERIES),containerd containerd-shim-runc-v2 ctr)
-	@$(RYKTE_TEST_CONTAINERD2) --version
-	$(call SIDE_BY_SIDE,$(BY_SERIES))
+	@lab/setup/newest_containerd.sh $(SERIES) $(dir $(RYKTE_TEST_CONTAINERD2))
+	$(SIDE_BY_SIDE) $(BY_SERIES)
 
 periodic-clusters: e2e profiles
 
 periodic-serf: setup
-	$(SECTION) "programs" lab/setup/programs.sh memberlist serf
-	$(call SIDE_BY_SIDE,$(SERF) $(WITH_ANY_SERF:%=%@current))
+	@$(SECTION) "programs" lab/setup/programs.sh memberlist serf
+	$(SIDE_BY_SIDE) $(SERF) $(WITH_ANY_SERF:%=%@current)
 
 # The fault matrix judges times, so nothing runs beside it.
 periodic-stress: faults
-	$(call SIDE_BY_SIDE,seeds fuzz soak $(call files_in,stress),$(shell nproc))
+	$(SIDE_BY_SIDE) --jobs=$(CORES) seeds fuzz soak $(call files_in,stress)
 
 periodic-release: release-check unit-newest
 	@$(SUBMAKE) bench NAME=--smallest
@@ -228,35 +251,34 @@ periodic-release: release-check unit-newest
 profiles: setup
 	@lab/setup/packages.sh catatonit
 	@lab/setup/programs.sh containerd-1.7 $(LTS) containerd-2.4 helm
-	$(call SIDE_BY_SIDE,$(PROFILES))
+	$(SIDE_BY_SIDE) $(PROFILES)
 
 $(PROFILES): root
-	$(SECTION) "$@" $(PYTEST) "tests/profiles/test_story.py::test_story[$(@:profile-%=%)]"
+	@$(SECTION) "$@" $(PYTEST) "tests/profiles/test_story.py::test_story[$(@:profile-%=%)]"
 
 faults: setup ## break something during each pull; ARGS selects rows of the matrix, --important the main ones
-	$(SECTION) "fault matrix" $(BIN)/python -m lab.faults $(ARGS)
+	@$(SECTION) "fault matrix" $(BIN)/python -m lab.faults $(ARGS)
 ifndef ARGS
-	$(SECTION) "faults in a herd" $(BIN)/python -m bench herd coordinator-killed root-slow child-slow
-	$(SECTION) "cells" $(BIN)/python -m bench herd cells gate-cut --scale 2 --containerd containerd-2.4
-	$(SECTION) "faults in a herd, with chunks" $(BIN)/python -m bench herd cancelled root-cut --containerd containerd-2.4-chunks
+	@$(SECTION) "faults in a herd" $(BIN)/python -m bench herd coordinator-killed root-slow child-slow
+	@$(SECTION) "cells" $(BIN)/python -m bench herd cells gate-cut --scale 2 --containerd containerd-2.4
+	@$(SECTION) "faults in a herd, with chunks" $(BIN)/python -m bench herd cancelled root-cut --containerd containerd-2.4-chunks
 endif
 
 soak: setup ## pull, kill and restart on five nodes; SOAK_MINUTES=60 ARGS='--seed 7'
-	$(SECTION) "soak" $(BIN)/python -m lab.soak --minutes $(SOAK_MINUTES) $(ARGS)
+	@$(SECTION) "soak" $(BIN)/python -m lab.soak --minutes $(SOAK_MINUTES) $(ARGS)
 
 seeds: $(VENV)/.test ## simulate random pulls and faults, from a random first seed; SEEDS=1000 FIRST_SEED=0
-	$(SECTION) "seeds" $(BIN)/python -m lab.simulation.pulls --count $(SEEDS) $(FIRST_SEED)
+	@$(SECTION) "seeds" $(BIN)/python -m lab.simulation.pulls --count $(SEEDS) $(FIRST_SEED)
 
 fuzz: $(VENV)/.fuzz ## fuzz every decoder; FUZZ_SECONDS=180 for each, TARGETS="stream core" selects some
-	@for target in $(or $(TARGETS),$$($(BIN)/python -m tests.fuzz.guided)); do \
-	  $(SECTION:@%=%) "fuzz $$target" $(BIN)/python -m tests.fuzz.guided $$target $(FUZZ_SECONDS) || exit 1; done
+	@lab/setup/fuzz.sh $(BIN)/python $(FUZZ_SECONDS) $(TARGETS)
 
 unit-newest:
 	@lab/setup/programs.sh python-$(NEWEST_PYTHON)
 	@$(SUBMAKE) unit PYTHON=$(CACHE)/programs/python-$(NEWEST_PYTHON)/bin/python VENV=.cache/venv-$(NEWEST_PYTHON)
 
 release-check: cluster-parts
-	$(call WITH,cosign crane helm syft) $(SECTION:@%=%) "release" $(PYTEST) tests/release $(ARGS)
+	$(WITH_PROGRAMS) cosign crane helm syft -- $(SECTION) "release" $(PYTEST) tests/release $(ARGS)
 
 # --- Benchmarks and releases
 
@@ -269,14 +291,14 @@ image: ## build the container image as dist/rykte-ARCH.tar; ARCH=arm64, IMAGE=na
 release: root $(VENV)/.test ## build all files of a release in dist/release; REGISTRY=host/path, SOURCE_URL=https://…, TAG=vX.Y.Z
 	@lab/setup/packages.sh skopeo umoci
 	@rm -rf dist/release
-	$(call WITH,helm syft) $(BIN)/python -m release.build --output=dist/release \
+	$(WITH_PROGRAMS) helm syft -- $(BIN)/python -m release.build --output=dist/release \
 	  --registry="$(REGISTRY)" --url="$$SOURCE_URL" --tag="$$TAG"
 
 # Pushes and signs the files of `make release`. With TAG, it also creates the release on GitHub.
 publish:
-	$(call WITH,cosign crane helm) release/publish.sh dist/release
+	$(WITH_PROGRAMS) cosign crane helm -- release/publish.sh dist/release
 ifdef TAG
-	$(call WITH,gh) gh release create "$$TAG" --verify-tag --notes-file dist/release/notes.md \
+	$(WITH_PROGRAMS) gh -- gh release create "$$TAG" --verify-tag --notes-file dist/release/notes.md \
 	  $(if $(findstring -,$(VERSION)),--prerelease) dist/release/*
 endif
 

@@ -15,7 +15,7 @@ Long runs on `nodes/`:
 
 What they need:
 
-  setup/        scripts that install packages and programs; `programs.py` returns the programs' paths
+  setup/        the Makefile's scripts, which install programs and run suites; `programs.py` returns the programs' paths
   profiles/     the containerd settings of EKS, AKS, GKE and other distributions
   images.py     builds small images in memory; `built_image.py` builds Rykte's own image
   constants.py  changes a constant of the product, and fails if that was renamed

@@ -80,6 +80,25 @@ def test_in_a_plain_container(tmp_path, command):
     assert "passed" not in done.stdout
 
 
+def test_the_longest_targets_start_first(tmp_path):
+    """Each target runs once, the known long ones before the others, and a failure is the suite's result."""
+    targets = ["lint", "chart", "tests/integration/test_pull.py@containerd-1.7", "docs", "tests/fuzz"]
+    done = run_with(tmp_path, {"make": 'echo "$@"; exit 2'}, "lab/setup/side_by_side.sh", "--jobs=3", *targets)
+    words = done.stdout.split()
+    assert words[-5:] == ["tests/fuzz", "chart", "tests/integration/test_pull.py@containerd-1.7", "lint", "docs"]
+    assert all(word.startswith("--") for word in words[:-5])
+    assert "--jobs=3" in words
+    assert done.returncode == 2
+
+
+def test_a_failed_job_stops_no_other(tmp_path):
+    """`make periodic` runs all its jobs, and fails if any of them has failed."""
+    make = 'case "$*" in *periodic-serf) exit 2;; esac'
+    done = run_with(tmp_path, {"make": make}, "lab/setup/periodic.sh", "serf", "stress")
+    assert re.findall(r"^job (\w+): (\w+)", done.stdout, re.MULTILINE) == [("serf", "FAILED"), ("stress", "passed")]
+    assert done.returncode == 1
+
+
 @pytest.mark.parametrize("workflow", ["nightly", "release"])
 def test_workflows_run_all_periodic_jobs(workflow):
     """The nightly run and a release need each job of the Makefile, and CONTRIBUTING.md explains each."""
