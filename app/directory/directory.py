@@ -11,10 +11,11 @@ from enum import Enum
 from random import Random
 
 from app.directory import bloom
-from app.directory.announcer import REBUILD_DELAY_S, REBUILD_INTERVAL_S
 from app.directory.bloom import Bloom
 from app.directory.index import FilterIndex
-from app.directory.versions import Delta, FilterSnapshot, Origin, Replica, Version, origin_of
+from app.directory.own_filter import REBUILD_DELAY_S, REBUILD_INTERVAL_S
+from app.directory.replica import Replica
+from app.directory.versions import Delta, FilterSnapshot, Origin, Version, origin_of
 from app.peers.tags import zone
 from gossip.membership import Member
 

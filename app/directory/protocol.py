@@ -13,9 +13,12 @@ from itertools import islice
 import structlog
 
 from app.directory import DirectoryError, antientropy
-from app.directory.announcer import Announcer, OwnFilter, tombstone_of
-from app.directory.antientropy import COMPARE, FILTERS, KINDS, SyncReason, SyncSchedule
+from app.directory.announcer import Announcer
+from app.directory.antientropy import COMPARE, FILTERS, KINDS
 from app.directory.directory import Directory
+from app.directory.own_filter import OwnFilter
+from app.directory.sync_schedule import SyncReason, SyncSchedule
+from app.directory.tombstones import tombstone_of
 from app.directory.versions import REFRESH_TOPIC, Delta, FilterSnapshot, Origin, Version, decode_delta, origin_of
 from app.peers.tags import registry_port
 from app.telemetry.metrics import Metrics

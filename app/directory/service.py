@@ -17,10 +17,10 @@ from gevent.pool import Group
 
 from app.background import BackgroundTask, in_turns
 from app.directory import DirectoryError
-from app.directory.announcer import tombstone_of
 from app.directory.antientropy import MAX_ANSWER_BYTES
 from app.directory.directory import Directory, FilterRow
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
+from app.directory.tombstones import tombstone_of
 from app.directory.versions import TOPICS, Delta, encode_delta
 from app.net.address import host_port
 from app.peers.client import Peers

@@ -27,8 +27,9 @@ from gevent.server import StreamServer
 from app.access.access import CONTENT_DIGEST, PROOF, Access, _proof, content_digest
 from app.access.key_file import read_gossip_keys, read_http_keys
 from app.directory import antientropy, bloom
-from app.directory.announcer import REFRESH_INTERVAL_S, OwnFilter
+from app.directory.announcer import REFRESH_INTERVAL_S
 from app.directory.antientropy import COMPARE, FILTERS, MAX_ANSWER_BYTES
+from app.directory.own_filter import OwnFilter
 from app.directory.versions import (
     REFRESH_TOPIC,
     Delta,

@@ -25,8 +25,8 @@ from app.admin.reporting.reports import HeldImage, ImagesReport, StateReport
 from app.config.config import Config
 from app.deadline.messages import RateReport, RegistryRate
 from app.directory import antientropy
-from app.directory.announcer import tombstone_of
 from app.directory.bloom import MAX_LOG2, MIN_LOG2, Bloom, positions
+from app.directory.tombstones import tombstone_of
 from app.directory.versions import Delta, FilterSnapshot, Version, encode_delta, origin_of
 from app.herd.members import coordinator_rank
 from app.herd.messages import ParentRequest, UseParent

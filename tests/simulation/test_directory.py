@@ -5,8 +5,9 @@ from functools import partial
 
 import pytest
 
-from app.directory.announcer import SUPPRESS_HOLDERS, tombstone_of
-from app.directory.antientropy import FIRST_SYNC_DELAY_S
+from app.directory.announcer import SUPPRESS_HOLDERS
+from app.directory.sync_schedule import FIRST_SYNC_DELAY_S
+from app.directory.tombstones import tombstone_of
 from app.telemetry.metrics import total
 from lab.simulation.gossip.directory_cluster import DirectoryCluster
 

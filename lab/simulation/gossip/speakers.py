@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from functools import partial
 
 from app.directory import antientropy
-from app.directory.announcer import Announcer, OwnFilter
+from app.directory.announcer import Announcer
 from app.directory.antientropy import COMPARE
+from app.directory.own_filter import OwnFilter
 from app.directory.versions import decode_delta, encode_delta, origin_of
 from app.node.engines import GOSSIP
 from gossip.membership import Member

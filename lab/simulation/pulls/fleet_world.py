@@ -20,7 +20,7 @@ from inotify_simple import Event
 
 import app.content.growth
 import app.content.watch
-import app.directory.antientropy
+import app.directory.sync_schedule
 from app.config.config import Config
 from app.directory import announcer
 from app.doctor.regular import NodeDoctor
@@ -41,7 +41,7 @@ class FleetWorld(World):
     def __init__(self, scenario: FleetScenario, folder: Path) -> None:
         app.content.watch.open_inotify = app.content.growth.open_inotify = _Inotify
         _Inotify.schedule()
-        set_constant(app.directory.antientropy, "MAX_REQUESTS", 0)
+        set_constant(app.directory.sync_schedule, "MAX_REQUESTS", 0)
         NodeDoctor.start = lambda _self: None
         network.allow_speed(min(scenario.buffered_for, max(host.receives or host.link for host in scenario.hosts)))
         Config.encrypts_gossip = True  # as with the real engine; otherwise each new peer would first get a HEAD request

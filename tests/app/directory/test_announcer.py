@@ -15,15 +15,13 @@ from app.directory.announcer import (
     ENOUGH_HOLDERS,
     MAX_QUEUED_KEYS,
     QUEUED_KEY_TTL_S,
-    REBUILD_DELAY_S,
-    REBUILD_INTERVAL_S,
     REFRESH_INTERVAL_S,
     SUPPRESS_HOLDERS,
     Announcer,
-    OwnFilter,
     batch_s,
 )
 from app.directory.bloom import Bloom
+from app.directory.own_filter import REBUILD_DELAY_S, REBUILD_INTERVAL_S, OwnFilter
 from app.directory.versions import MAX_KEYS, Delta, Version
 
 ORIGIN = b"\0" * 8

@@ -11,6 +11,15 @@ import pytest
 
 from app.directory import DirectoryError, antientropy
 from app.directory.antientropy import (
+    answer_compare,
+    answer_filters,
+    decode_comparison,
+    decode_filters,
+    encode_compare,
+    encode_wanted,
+)
+from app.directory.bloom import Bloom
+from app.directory.sync_schedule import (
     FIRST_SYNC_DELAY_S,
     MAX_REQUESTS,
     SHORT_SYNC_INTERVAL_S,
@@ -18,15 +27,8 @@ from app.directory.antientropy import (
     SYNC_RETRY_DELAYS_S,
     SyncReason,
     SyncSchedule,
-    answer_compare,
-    answer_filters,
-    decode_comparison,
-    decode_filters,
-    encode_compare,
-    encode_wanted,
     jitter_s,
 )
-from app.directory.bloom import Bloom
 from app.directory.versions import FilterSnapshot, Origin, Version
 
 A, B, C = b"a" * 8, b"b" * 8, b"c" * 8

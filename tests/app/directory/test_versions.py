@@ -8,18 +8,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.directory import DirectoryError
-from app.directory.announcer import OwnFilter
 from app.directory.bloom import Bloom
 from app.directory.directory import Directory
+from app.directory.own_filter import OwnFilter
+from app.directory.replica import MAX_PENDING, Replica
 from app.directory.versions import (
     MAX_KEYS,
-    MAX_PENDING,
     REFRESH_TOPIC,
     TOPIC,
     Delta,
     FilterSnapshot,
     Origin,
-    Replica,
     Version,
     decode_delta,
     encode_delta,
