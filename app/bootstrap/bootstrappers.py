@@ -1,4 +1,8 @@
-"""The bootstrappers for the values of `--bootstrap`. `lease.py` has the one for `lease`."""
+"""The bootstrappers, which give a node the addresses of some members of its cluster. `--bootstrap` chooses one.
+
+`none`, `static` and `dns` are all a list of hosts that we look up in DNS: an empty list, the operator's list, or one
+name such as that of a headless Service. `lease` asks Kubernetes instead, and is in `lease.py`.
+"""
 
 import ipaddress
 import socket
@@ -18,52 +22,59 @@ from gossip.membership import Membership
 #: Returns the addresses of a host, each with the port; none if there is no such host. Raises `BootstrapError`.
 Lookup = Callable[[str, int], list[Address]]
 
-# Longer than one timeout of the system's resolver (5 s), so that it can ask a second name server.
+#: This is longer than one timeout of the system's resolver (5 s), so that it can ask a second name server.
 _DNS_TIMEOUT_S = 7.0
-# The resolver waits for seconds if a query is lost, so another look-up starts beside it after this time.
+#: The resolver waits for seconds if a query is lost, so another attempt starts beside it after this time.
 _DNS_REPEAT_INTERVAL_S = 0.5
-# Each look-up blocks one of gevent's ten threads until the resolver gives up. The others stay free to read blobs.
+#: Each attempt blocks one of gevent's ten threads until the resolver gives up. The others stay free to read blobs.
 _MAX_BUSY_THREADS = 5
-# A headless Service without a ready pod has no DNS name. Other errors may be temporary.
-_NO_ADDRESS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
+#: These errors mean that the list of members is empty: a headless Service without a ready pod has no DNS name.
+_NO_SUCH_HOST_ERRORS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 
 
 def lookup(host: str, port: int, *, deadline_s: float = _DNS_TIMEOUT_S) -> list[Address]:
-    """Return the addresses of a host with the port. An IP address is returned as it is.
+    """Return the addresses of a host with the port. An IP address is returned as it is. Raises `BootstrapError`.
 
-    The system's resolver finds all addresses of a headless Service with thousands of pods, since it repeats a request
-    by TCP if the response is too long for UDP. But it has no timeout, so there is a `deadline_s` here.
+    We use the system's resolver, because it repeats a query by TCP if the response is too long for UDP. So it finds all
+    addresses of a headless Service with thousands of pods. But it takes no timeout, so we stop waiting at `deadline_s`.
     """
     with suppress(ValueError):  # a ValueError means that the host is a name
         return [(str(ipaddress.ip_address(host)), port)]
-    answers: Queue[list[Address] | BootstrapError] = Queue()
-    attempts = Group()
-    try:
-        with gevent.Timeout(deadline_s, BootstrapError(f"can't look up {host}: no answer within {deadline_s:g} s")):
-            while True:
-                if not attempts or len(gevent.get_hub().threadpool) < _MAX_BUSY_THREADS:
-                    attempts.spawn(lambda: answers.put(_resolve(host, port)))
-                with suppress(Empty):
-                    answer = answers.get(timeout=_DNS_REPEAT_INTERVAL_S)
-                    break
-    finally:
-        attempts.kill(block=False)
+
+    timeout_error = BootstrapError(f"can't look up {host}: no answer within {deadline_s:g} s")
+    with gevent.Timeout(deadline_s, timeout_error):
+        answer = _resolve_until_answered(host, port)
     if isinstance(answer, BootstrapError):
         raise answer
     return answer
 
 
-def _resolve(host: str, port: int) -> list[Address] | BootstrapError:
-    """Ask the system's resolver once. An error is returned, since gevent would print one that ends a greenlet."""
+def _resolve_until_answered(host: str, port: int) -> list[Address] | BootstrapError:
+    """Start one attempt after another, without ending the earlier ones, and return the first answer of any."""
+    answers: Queue[list[Address] | BootstrapError] = Queue()
+    attempts = Group()
+    try:
+        while True:
+            # We need one attempt even if the threads are busy. Only the repetitions are optional.
+            if not attempts or len(gevent.get_hub().threadpool) < _MAX_BUSY_THREADS:
+                attempts.spawn(lambda: answers.put(_resolve_once(host, port)))
+            with suppress(Empty):
+                return answers.get(timeout=_DNS_REPEAT_INTERVAL_S)
+    finally:
+        attempts.kill(block=False)
+
+
+def _resolve_once(host: str, port: int) -> list[Address] | BootstrapError:
+    """Ask the system's resolver. An error is returned, since gevent would print one that ends a greenlet."""
     try:
         found = gevent_socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
-        if error.errno in _NO_ADDRESS:
+        if error.errno in _NO_SUCH_HOST_ERRORS:
             return []
         return BootstrapError(f"can't look up {host}: {error.strerror}")
     except (OSError, UnicodeError) as error:
         return BootstrapError(f"can't look up {host}: {error}")
-    return [(str(address[0]), port) for *_, address in found]
+    return [(str(socket_address[0]), port) for *_, socket_address in found]
 
 
 class ListBootstrapper(Bootstrapper):
@@ -77,27 +88,44 @@ class ListBootstrapper(Bootstrapper):
     def addresses(self) -> Sequence[Address]:
         """Raises `BootstrapError` if there is no list, or no member is found because look-ups fail."""
         found: list[Address] = []
-        failed: list[str] = []
+        errors: list[str] = []
         for host, port in self._members():
             try:
                 found.extend(self._look_up(host, port))
             except BootstrapError as error:
-                failed.append(str(error))
-        if failed and not found:
-            raise BootstrapError("; ".join(failed[:3]))
+                errors.append(str(error))
+
+        # One address is enough to join, so errors matter only if we have found none.
+        if errors and not found:
+            raise BootstrapError("; ".join(errors[:3]))
         return found
 
 
-def _lease(config: Config, membership: Membership) -> Bootstrapper:
-    from app.bootstrap.lease import lease_bootstrapper  # only now, since it loads lightkube
+def _make_empty_bootstrapper(_config: Config, _membership: Membership) -> Bootstrapper:
+    return ListBootstrapper(lambda: ())
+
+
+def _make_static_bootstrapper(config: Config, _membership: Membership) -> Bootstrapper:
+    return ListBootstrapper(lambda: config.bootstrap_peers or ())
+
+
+def _make_dns_bootstrapper(config: Config, _membership: Membership) -> Bootstrapper:
+    # The name gives only hosts, so all nodes must use the same port as we do.
+    _host, gossip_port = config.gossip_addr
+    return ListBootstrapper(lambda: [(config.bootstrap_dns_name or "", gossip_port)])
+
+
+def _make_lease_bootstrapper(config: Config, membership: Membership) -> Bootstrapper:
+    # This import loads lightkube, which takes memory that the other bootstrappers don't need.
+    from app.bootstrap.lease import lease_bootstrapper
 
     return lease_bootstrapper(config, membership)
 
 
 #: Makes the bootstrapper for each value of `--bootstrap`. Raises `BootstrapError` if it can't work on this machine.
 BOOTSTRAPPERS: Mapping[str, Callable[[Config, Membership], Bootstrapper]] = {
-    "none": lambda _config, _: ListBootstrapper(lambda: ()),
-    "static": lambda config, _: ListBootstrapper(lambda: config.bootstrap_peers or ()),
-    "dns": lambda config, _: ListBootstrapper(lambda: [(config.bootstrap_dns_name or "", config.gossip_addr[1])]),
-    "lease": _lease,
+    "none": _make_empty_bootstrapper,
+    "static": _make_static_bootstrapper,
+    "dns": _make_dns_bootstrapper,
+    "lease": _make_lease_bootstrapper,
 }

@@ -1,4 +1,7 @@
-"""The contract of a bootstrapper. CONTRIBUTING.md describes how to add one."""
+"""The contract of a *bootstrapper*, which tells a node at what addresses it may find the cluster's gossip.
+
+CONTRIBUTING.md describes how to add one.
+"""
 
 from collections.abc import Sequence
 from typing import Protocol

@@ -1,7 +1,11 @@
-"""`--bootstrap lease`: an elected node keeps its address in a Lease of the API server, and new nodes join it.
+"""`--bootstrap lease`: an elected node keeps its address in a Kubernetes Lease, and new nodes join that node.
 
-`election.py` has the rules. Only a few nodes (`CANDIDATES`) watch the Lease, since requests of thousands of nodes every
-two seconds would overload the API server. The other nodes read it when they look for members.
+Some nodes must read the Lease every few seconds, to replace a holder that has crashed. If thousands of nodes did so,
+they would overload the API server. So only a few *candidates* and the holder poll it in the background, and the other
+nodes read it when they search for members. A node that is alone counts itself as a candidate, which is how the first
+node of a cluster gets the Lease.
+
+`election.py` decides who may write the Lease. This file sends the requests.
 """
 
 import os
@@ -28,104 +32,122 @@ from gossip.membership import Member, Membership
 
 log = structlog.get_logger()
 
-#: Number of nodes that stand for election. With five, some remain if several nodes stop at the same time.
-CANDIDATES = 5
-# Maximum time to release the Lease at the end of the process. If that fails, the Lease expires.
+#: There are enough candidates that some remain if several nodes stop at the same time.
+MAX_CANDIDATES = 5
+#: How long a stopping node tries to release the Lease. If that fails, the Lease expires by itself.
 _RELEASE_TIMEOUT_S = 1.0
 
 
 @dataclass
 class LeaseBootstrapper(Bootstrapper):
-    """Takes part in the election from `start` to `stop`. `stands` returns whether this node is a candidate now."""
+    """Returns the address in the Lease, and takes part in the election from `start` to `stop`."""
 
     api: KubernetesApi
-    place: Resource
+    #: The name and namespace of the Lease.
+    resource: Resource
     election: Election
-    stands: Callable[[], bool]
+    #: Returns whether this node may take the Lease now. That changes as members come and go.
+    is_candidate: Callable[[], bool]
     clock: Callable[[], float]
-    retry_s: float = ELECTION_INTERVAL_S
+    poll_interval_s: float = ELECTION_INTERVAL_S
 
     def __post_init__(self) -> None:
-        self._one_turn = BoundedSemaphore()
-        self._task = BackgroundTask("lease", self._stand, retry_s=self.retry_s)
+        self._poll_lock = BoundedSemaphore()  # `addresses` and the background task poll from different greenlets
+        self._task = BackgroundTask("lease", self._poll_in_background, retry_s=self.poll_interval_s)
 
     def start(self) -> None:
-        self._task.start(self.retry_s)
+        self._task.start(self.poll_interval_s)
 
     def stop(self) -> None:
         """Stop, and release the Lease if this node holds it, so that another node can take it at once."""
         self._task.stop()
-        if self.election.holds:
-            self._release()
+        if self.election.is_holder:
+            self._release_lease()
 
     def addresses(self) -> Sequence[Address]:
         try:
-            self.turn()
-            holder = self.election.holder()
+            self.poll_lease()
+            holder_address = self.election.holder_address()
         except (KubernetesError, ForeignLease) as error:
-            raise BootstrapError(f"{self.place}: {error}") from error
-        return [] if holder is None else [holder]
+            raise BootstrapError(f"{self.resource}: {error}") from error
+        return [] if holder_address is None else [holder_address]
 
-    def turn(self) -> None:
-        """Read the Lease, and take or renew it if that is due. Raises `KubernetesError` and `ForeignLease`."""
-        with self._one_turn:
-            held = self.election.holds
+    def poll_lease(self) -> None:
+        """Read the Lease, and take or renew it if this node may. Raises `KubernetesError` and `ForeignLease`."""
+        with self._poll_lock:
+            was_holder = self.election.is_holder
             try:
-                found = self.api.get(self.place)
-                wanted = self.election.read(found, self.clock(), datetime.now(UTC), stands=self.stands())
-                if wanted is not None:
-                    self.election.note(self._write(wanted, is_new=found is None), self.clock())
+                self._read_and_update_lease()
             finally:
-                if held != self.election.holds:
-                    event = "no longer holding the lease" if held else "holding the lease"
-                    log.info(event, lease=str(self.place))
+                # The read may have shown a new holder even if an error followed.
+                if self.election.is_holder != was_holder:
+                    event = "no longer holding the lease" if was_holder else "holding the lease"
+                    log.info(event, lease=str(self.resource))
 
-    def _write(self, wanted: dict[str, Any], *, is_new: bool) -> dict[str, Any]:
-        """Write the Lease, and return the one that the API server has now. Another node may have been faster."""
+    def _poll_in_background(self) -> float:
+        with suppress(KubernetesError, ForeignLease):  # `addresses` will soon report the same error
+            if self.election.is_holder or self.is_candidate():
+                self.poll_lease()
+        return self.poll_interval_s
+
+    def _read_and_update_lease(self) -> None:
+        lease = self.api.get(self.resource)
+        self.election.record_lease(lease, self.clock())
+
+        wanted = self.election.lease_to_write(lease, datetime.now(UTC), is_candidate=self.is_candidate())
+        if wanted is None:
+            return
+
         try:
-            if is_new:
-                metadata = {"name": self.place.name, "namespace": self.place.namespace}
-                return self.api.create(self.place, {**wanted, "metadata": metadata})
-            return self.api.replace(self.place, wanted)
+            stored = self._create_lease(wanted) if lease is None else self.api.replace(self.resource, wanted)
         except Conflict:
-            return self.api.get(self.place) or {}
+            # Another node was faster. Read its Lease now, since its address is the one to join.
+            stored = self.api.get(self.resource) or {}
+        self.election.record_lease(stored, self.clock())
 
-    def _release(self) -> None:
+    def _create_lease(self, lease: dict[str, Any]) -> dict[str, Any]:
+        metadata = {"name": self.resource.name, "namespace": self.resource.namespace}
+        return self.api.create(self.resource, {**lease, "metadata": metadata})
+
+    def _release_lease(self) -> None:
         try:
             with gevent.Timeout(_RELEASE_TIMEOUT_S):
-                freed = self.election.release(self.api.get(self.place))
-                if freed is not None:
-                    self.api.replace(self.place, freed)
+                # Another node may have taken the Lease since our last poll, so read it first.
+                released = self.election.released_lease(self.api.get(self.resource))
+                if released is not None:
+                    self.api.replace(self.resource, released)
         except (KubernetesError, gevent.Timeout) as error:
-            log.info("can't release the lease, it will expire", lease=str(self.place), reason=str(error))
+            log.info("can't release the lease, it will expire", lease=str(self.resource), reason=str(error))
         else:
-            log.info("lease released", lease=str(self.place))
-        self.election.note({}, self.clock())
+            log.info("lease released", lease=str(self.resource))
 
-    def _stand(self) -> float:
-        with suppress(KubernetesError, ForeignLease):  # `addresses` will soon report the same error
-            if self.election.holds or self.stands():
-                self.turn()
-        return self.retry_s
+        # Record a Lease without a holder in either case, so that a second `stop` does not try again.
+        self.election.record_lease({}, self.clock())
 
 
 def lease_bootstrapper(config: Config, membership: Membership, account: Path = ACCOUNT) -> LeaseBootstrapper:
-    """Make the bootstrapper of a pod. Raises `BootstrapError` outside of one."""
+    """Make the bootstrapper from the pod's service account. Raises `BootstrapError` outside of a pod."""
     try:
         api = KubernetesApi(server_of(os.environ), account)
         namespace = account_file("namespace", account)
     except KubernetesError as error:
         raise BootstrapError(f"--bootstrap lease can't be used here: {error}") from error
+
+    def get_own_address() -> Address:
+        local = membership.local()
+        return local.host, local.port
+
     return LeaseBootstrapper(
         api,
         Resource("leases", config.bootstrap_lease_name or "", namespace),
-        Election(config.node_name, lambda: (membership.local().host, membership.local().port)),
-        stands=lambda: is_candidate(membership.local(), membership.members()),
+        Election(config.node_name, get_own_address),
+        is_candidate=lambda: is_among_candidates(membership.local(), membership.members()),
         clock=time.monotonic,
     )
 
 
-def is_candidate(local: Member, members: Sequence[Member]) -> bool:
-    """Return whether this node is among the first `CANDIDATES` mirrors by name. All nodes get the same candidates."""
-    mirrors = [each.name for each in members if each.state.takes_part and registry_port(each) is not None]
-    return sum(name < local.name for name in mirrors) < CANDIDATES
+def is_among_candidates(local: Member, members: Sequence[Member]) -> bool:
+    """Return whether this node is among the first mirrors by name. Nodes that know the same members agree on these."""
+    mirrors = [member for member in members if member.state.takes_part and registry_port(member) is not None]
+    earlier_mirrors = [mirror for mirror in mirrors if mirror.name < local.name]
+    return len(earlier_mirrors) < MAX_CANDIDATES

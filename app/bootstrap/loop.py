@@ -7,7 +7,7 @@ cluster that was split finds together again. `schedule.py` has the pauses betwee
 
 A new node should not count as ready before it has found its cluster, or its first pods would all pull from the
 registry. But some node has to be the first, and a broken DNS must not stop a rollout for ever. So the search stops
-delaying readiness when the node knows another member, when a round shows that there is none, or after `PATIENCE_S`.
+delaying readiness when the node knows another member, when a round shows that there is none, or after a timeout.
 """
 
 import random
@@ -20,16 +20,19 @@ from gevent.event import Event
 
 from app.background import BackgroundTask
 from app.bootstrap.contract import BootstrapError, Bootstrapper
-from app.bootstrap.schedule import MAX_LONE_INTERVAL_S, PATIENCE_S, SearchSchedule
+from app.bootstrap.schedule import MAX_LONE_INTERVAL_S, SearchSchedule
 from app.net.address import Address, host_port
 from gossip.errors import GossipError
 from gossip.membership import Member, Membership
 
 log = structlog.get_logger()
 
+#: A node that finds nobody is ready after this time anyway. It is longer than the timeout of `rykte untaint`, so that
+#: a new node with this problem is reported by a Kubernetes Event.
+READINESS_TIMEOUT_S = 120.0
 #: Seconds after which an unchanged state is logged again.
 STATE_LOG_INTERVAL_S = 60.0
-_JOINED = "cluster joined"
+_JOINED_EVENT = "cluster joined"
 
 
 @dataclass
@@ -73,7 +76,7 @@ class Bootstrap:
     def why_not_ready(self) -> str | None:
         """Return a text for the readiness probe while the search delays readiness, and None afterwards."""
         age_s = self.clock() - self._started_at
-        if self._schedule.settled or age_s >= PATIENCE_S or not self._is_alone():
+        if self._schedule.is_settled or age_s >= READINESS_TIMEOUT_S or not self._is_alone():
             return None
 
         reason = f"looking for members for {age_s:.0f} s"
@@ -82,8 +85,8 @@ class Bootstrap:
         return reason
 
     def problem(self) -> str:
-        """Return the latest error if the node is ready only because `PATIENCE_S` has run out, and otherwise ""."""
-        has_never_succeeded = not self._schedule.settled and self._is_alone()
+        """Return the latest error if the node is ready only because of `READINESS_TIMEOUT_S`, and otherwise ""."""
+        has_never_succeeded = not self._schedule.is_settled and self._is_alone()
         if has_never_succeeded and self.why_not_ready() is None:
             return self._last_error
         return ""
@@ -104,7 +107,7 @@ class Bootstrap:
         except (BootstrapError, GossipError) as error:
             self._last_error = str(error)
             self._log_state("warning", "bootstrap failed", reason=self._last_error)
-            return self._schedule.end_round(self.clock() - self._started_at, alone=self._is_alone())
+            return self._schedule.end_round(self.clock() - self._started_at, is_alone=self._is_alone())
         self._last_error = ""
 
         other_count = len(list(self._other_members()))
@@ -112,12 +115,12 @@ class Bootstrap:
         if is_alone:
             self._log_state("info", "alone in the cluster", addresses_tried=addresses_tried)
         elif was_alone:
-            self._log_state("info", _JOINED, members=other_count + 1)
+            self._log_state("info", _JOINED_EVENT, members=other_count + 1)
         else:
             self._last_logged_state = ""  # all is well, so the next problem is news even if we have logged it before
 
         # A node that is still alone after a round without an error is the first of its cluster.
-        return self._schedule.end_round(self.clock() - self._started_at, alone=is_alone, is_first=is_alone)
+        return self._schedule.end_round(self.clock() - self._started_at, is_alone=is_alone, is_first=is_alone)
 
     def _join_unknown_addresses(self) -> int:
         """Join addresses that belong to no member, and stop when one responds. Returns how many were tried.
@@ -129,12 +132,14 @@ class Bootstrap:
         known = {(member.host, member.port) for member in self._other_members()}
 
         tried: list[Address] = []
-        for group in self._schedule.groups(addresses, known, own=(local.host, local.port)):
+        for group in self._schedule.address_groups(addresses, known, own=(local.host, local.port)):
             tried += group
-            if self.membership.join(group):
+            response_count = self.membership.join(group)
+            if response_count > 0:
                 return len(tried)
 
-        # Such a bootstrapper shows that we are the first only if it names this node, and no other.
+        # A bootstrapper that lists the running members shows that we are the first only if it names this node, and no
+        # other. Otherwise there may be a cluster that we can't reach, and we must not count as ready yet.
         if self.lists_running_members and self._is_alone():
             if tried:
                 shown = ", ".join(host_port(*address) for address in sorted(tried)[:3])
@@ -153,7 +158,7 @@ class Bootstrap:
         """Log a new state at once. Repeat an unchanged one once a minute while the node waits for other members."""
         state = f"{event} {values}"
         now = self.clock()
-        is_waiting = self.expects_other_members and event != _JOINED
+        is_waiting = self.expects_other_members and event != _JOINED_EVENT
         is_reminder_due = is_waiting and now - self._last_logged_at >= STATE_LOG_INTERVAL_S
         if state != self._last_logged_state or is_reminder_due:
             self._last_logged_state = state

@@ -1,11 +1,17 @@
-"""Decides which addresses to join, and when to search again; without a clock, network or greenlets.
+"""Decides which addresses a round of the search for members tries, and how long the pause after the round is.
 
-The search never ends. A lone node searches often at first, and then with back-off. A node that knows other members
-still searches once a minute, and joins each address that belongs to no member. This reunites a cluster that has been
-split for a long time.
+Pods may wait for a new node's mirror, so that node should find its cluster fast. But thousands of nodes that find
+nobody must not flood the name server. And the search can't end, because after a long partition the two parts of a
+cluster have forgotten each other. So the pause depends on the node's situation:
 
-A node is ready ("settled") once it knows another member, or a round has shown that it is the first one. A search that
-merely fails shows nothing. Such a node gets ready only after `PATIENCE_S`. A settled node stays settled.
+| The node | Pause |
+| --- | --- |
+| is alone, has just started, and is not settled | `MIN_LONE_INTERVAL_S` |
+| is alone otherwise | doubles with each round, up to `MAX_LONE_INTERVAL_S` |
+| knows other members | `SEARCH_INTERVAL_S` |
+
+A node is *settled* once it has known another member, or a round has shown that it is the first one. A round that merely
+fails shows nothing. This file does no I/O; `loop.py` runs the rounds.
 """
 
 import random
@@ -13,53 +19,71 @@ from collections.abc import Collection, Iterator
 
 from app.net.address import Address
 
-#: Pauses between the searches of a lone node. Each is twice as long as the one before, up to the longest.
 MIN_LONE_INTERVAL_S = 0.4
 MAX_LONE_INTERVAL_S = 15.0
-#: A node that is not settled does not back off for this long after its start. On a new node, the mirror may start
-#: before the network works, and pods wait for it. The limit protects DNS from thousands of nodes that find nothing.
-YOUTH_S = 60.0
-#: A node that finds nobody is ready after this time anyway. Otherwise a broken DNS would stop a rollout for ever. It is
-#: longer than the timeout of `rykte untaint`, so that a new node with this problem is reported by an Event.
-PATIENCE_S = 120.0
-#: Pause between the searches of a node that knows other members.
 SEARCH_INTERVAL_S = 60.0
-#: Random share of a pause, so that nodes that start together don't stay in step.
-JITTER = 0.25
-#: Number of addresses in a group. All are joined at the same time. One response is enough: that node knows all others.
-JOIN_WIDTH = 3
-#: Maximum number of groups in one round. At least one of these 15 addresses responds, unless most are outdated.
-JOIN_GROUPS = 5
+#: A node that is not settled does not back off for this long after its start. On a new node, the mirror may start
+#: before the network works.
+BACKOFF_DELAY_S = 60.0
+#: Pauses vary by this share at random, so that nodes that start together don't stay in step.
+_JITTER = 0.25
+#: Far more than the longest pause needs. Without a limit, the power of two would overflow a float.
+_MAX_DOUBLINGS = 16
+
+#: This many addresses are joined at the same time. One response is enough, because that node knows all others.
+_GROUP_SIZE = 3
+#: A round gives up after this many groups. Some address in them responds, unless most are outdated.
+_MAX_GROUPS = 5
 
 
 class SearchSchedule:
-    """Plans search rounds. Join the `groups` one after another until an address responds, then call `end_round`."""
+    """Plans the rounds. Join the `address_groups` one after another until one responds, and then call `end_round`."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._lonely_rounds = 0
-        self.settled = False
+        self._doublings = 0  # of the next pause, if the node is still alone then
+        self.is_settled = False
 
-    def groups(self, found: Collection[Address], members: Collection[Address], own: Address) -> Iterator[list[Address]]:
-        """Yield the addresses that belong to no member, a few at a time, in random order.
+    def address_groups(
+        self, found: Collection[Address], members: Collection[Address], own: Address
+    ) -> Iterator[list[Address]]:
+        """Yield the `found` addresses that belong to no known member, a few at a time."""
+        # In a dual-stack cluster, a member's DNS name also has an address of the other IP version, which its gossip
+        # does not use. Each round would join that address again. So we prefer the addresses of our own IP version.
+        usable = {address for address in found if _is_ipv6(address) == _is_ipv6(own)}
+        if not usable:
+            usable = set(found)
 
-        In a dual-stack cluster, a member's DNS name also has an address of the other family, which its gossip does not
-        use. Each round would join that address again. So if there are addresses of this node's family, only they count.
+        # Shuffle, or all nodes would join the same address first. Sort before, so that a seed gives the same order.
+        unknown = sorted(usable - set(members) - {own})
+        self._rng.shuffle(unknown)
+
+        to_try = unknown[: _GROUP_SIZE * _MAX_GROUPS]
+        for start in range(0, len(to_try), _GROUP_SIZE):
+            yield to_try[start : start + _GROUP_SIZE]
+
+    def end_round(self, age_s: float, *, is_alone: bool, is_first: bool = False) -> float:
+        """Record the end of a round, `age_s` after the node's start. Returns the seconds until the next one.
+
+        `is_first` means that the round has shown that no other member runs.
         """
-        alike = {each for each in found if (":" in each[0]) == (":" in own[0])}
-        non_members = sorted((alike or set(found)) - set(members) - {own})
-        self._rng.shuffle(non_members)
-        for start in range(0, min(len(non_members), JOIN_WIDTH * JOIN_GROUPS), JOIN_WIDTH):
-            yield non_members[start : start + JOIN_WIDTH]
+        if is_first or not is_alone:
+            self.is_settled = True
 
-    def end_round(self, age_s: float, *, alone: bool, is_first: bool = False) -> float:
-        """Record the end of a round, `age_s` after the node's start. Return the seconds until the next one.
+        if is_alone:
+            pause_s = min(MIN_LONE_INTERVAL_S * 2.0**self._doublings, MAX_LONE_INTERVAL_S)
+        else:
+            pause_s = SEARCH_INTERVAL_S
 
-        `is_first`: the round has shown that no other member runs.
-        """
-        self.settled = self.settled or is_first or not alone
-        lone_s = min(MIN_LONE_INTERVAL_S * 2.0 ** min(self._lonely_rounds, 16), MAX_LONE_INTERVAL_S)
-        wait_s = lone_s if alone else SEARCH_INTERVAL_S
-        backs_off = alone and (self.settled or age_s >= YOUTH_S)
-        self._lonely_rounds = self._lonely_rounds + 1 if backs_off else 0
-        return wait_s * self._rng.uniform(1.0 - JITTER, 1.0 + JITTER)
+        may_back_off = self.is_settled or age_s >= BACKOFF_DELAY_S
+        if is_alone and may_back_off:
+            self._doublings = min(self._doublings + 1, _MAX_DOUBLINGS)
+        else:
+            self._doublings = 0
+
+        return pause_s * self._rng.uniform(1.0 - _JITTER, 1.0 + _JITTER)
+
+
+def _is_ipv6(address: Address) -> bool:
+    host, _port = address
+    return ":" in host

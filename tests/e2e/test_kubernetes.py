@@ -77,7 +77,7 @@ class _Node:
         self.line = _Line(KubernetesApi(server.url, account))
         self.election = Election(name, lambda: (self.host, PORT))
         rng = random.Random(name)
-        self.lease = LeaseBootstrapper(self.line, place, self.election, stands=lambda: True, clock=time.monotonic)
+        self.lease = LeaseBootstrapper(self.line, place, self.election, is_candidate=lambda: True, clock=time.monotonic)
         self.loop = Bootstrap(self.engine, self.lease, rng=rng, clock=time.monotonic)
 
     def __enter__(self) -> "_Node":
@@ -103,7 +103,7 @@ class _Node:
         return present == {each.name for each in nodes}
 
     def leads(self) -> bool:
-        return self.election.holds
+        return self.election.is_holder
 
 
 def _nodes(stack: ExitStack, server: ApiServer, namespace: str, count: int) -> list[_Node]:

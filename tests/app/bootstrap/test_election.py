@@ -7,13 +7,21 @@ from typing import Any
 
 import pytest
 
-from app.bootstrap.election import ELECTION_INTERVAL_S, LEASE_DURATION_S, Election, ForeignLease, holder_address
+from app.bootstrap.election import ELECTION_INTERVAL_S, LEASE_DURATION_S, Election, ForeignLease, parse_identity
 from app.net.address import Address
 from lab.fakes.kubernetes import FakeKubernetes
 
 _COLLECTION = "/leases"
 _LEASE = f"{_COLLECTION}/rykte"
 _EPOCH = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def _read(
+    election: Election, lease: dict[str, Any] | None, now: float, wall: datetime, *, is_candidate: bool = True
+) -> dict[str, Any] | None:
+    """Give the election a Lease that was read, and return the one that it wants to write."""
+    election.record_lease(lease, now)
+    return election.lease_to_write(lease, wall, is_candidate=is_candidate)
 
 
 class _Contender:
@@ -40,7 +48,7 @@ class _Contender:
             return
         status, lease = self.server.answer("GET", _LEASE)
         wall = _EPOCH + timedelta(seconds=self.clock(now))
-        self._wanted = self.election.read(lease if status == 200 else None, self.clock(now), wall)
+        self._wanted = _read(self.election, lease if status == 200 else None, self.clock(now), wall)
 
     def write(self, now: float = 0.0) -> int:
         """Write the Lease if necessary. Return the status of the response, or 0 if there was nothing to write."""
@@ -52,7 +60,7 @@ class _Contender:
             status, lease = self.server.answer("POST", _COLLECTION, {**self._wanted, "metadata": {"name": "rykte"}})
         assert status in (200, 201, 409), lease
         if status != 409:
-            self.election.note(lease, self.clock(now))
+            self.election.record_lease(lease, self.clock(now))
         return status
 
 
@@ -81,7 +89,7 @@ class _World:
 
     def leaders(self) -> list[_Contender]:
         """Return the running candidates that consider themselves the holder."""
-        return [each for each in self.contenders if each.alive and each.election.holds]
+        return [each for each in self.contenders if each.alive and each.election.is_holder]
 
     def _events(self) -> Iterator[tuple[float, _Contender, bool]]:
         yield from ((due, each, True) for due, each in self._writes if each.alive)
@@ -114,7 +122,7 @@ def test_create_and_renew(server: FakeKubernetes) -> None:
         "leaseTransitions": 0,
     }
     assert server.objects[_LEASE]["spec"] == {**first, "renewTime": "2026-01-01T00:00:02.000000Z"}
-    assert one.election.holder() == ("10.0.0.1", 7946)
+    assert one.election.holder_address() == ("10.0.0.1", 7946)
 
 
 def test_two_writes_at_the_same_time(server: FakeKubernetes) -> None:
@@ -127,8 +135,8 @@ def test_two_writes_at_the_same_time(server: FakeKubernetes) -> None:
         for each in (two, three):
             each.read(float(now))
     assert (three.write(), two.write()) == (200, 409)
-    assert three.election.holds
-    assert not two.election.holds
+    assert three.election.is_holder
+    assert not two.election.is_holder
     assert server.objects[_LEASE]["spec"]["leaseTransitions"] == 1
 
 
@@ -137,8 +145,8 @@ def test_when_a_lease_expires() -> None:
     election = Election("n2", lambda: ("10.0.0.2", 7946))
     ancient = {"renewTime": "1999-01-01T00:00:00.000000Z", "leaseDurationSeconds": 10}
     for version, now in (("1", 100.0), ("1", 104.0), ("1", 109.0), ("2", 110.0), ("2", 115.0), ("2", 119.9)):
-        assert election.read(_lease(version=version, **ancient), now, _EPOCH) is None
-    wanted = election.read(_lease(version="2", leaseTransitions=4, **ancient), 120.0, _EPOCH)
+        assert _read(election, _lease(version=version, **ancient), now, _EPOCH) is None
+    wanted = _read(election, _lease(version="2", leaseTransitions=4, **ancient), 120.0, _EPOCH)
     assert wanted is not None
     assert wanted["metadata"] == {"resourceVersion": "2"}
     assert wanted["spec"]["leaseTransitions"] == 5
@@ -149,14 +157,14 @@ def test_a_node_that_is_no_candidate() -> None:
     election = Election("n2", lambda: ("10.0.0.2", 7946))
     for lease in (None, _lease(""), _lease()):
         for now in (0.0, 5.0, 10.0, 15.0):
-            assert election.read(lease, now, _EPOCH, stands=False) is None
-    assert election.holder() == ("10.0.0.1", 7946)
-    assert election.read(_lease("n2@10.0.0.2:7946", "7"), 60.0, _EPOCH, stands=False) is not None
+            assert _read(election, lease, now, _EPOCH, is_candidate=False) is None
+    assert election.holder_address() == ("10.0.0.1", 7946)
+    assert _read(election, _lease("n2@10.0.0.2:7946", "7"), 60.0, _EPOCH, is_candidate=False) is not None
 
 
 def test_lease_without_a_holder() -> None:
     """A Lease without a holder is taken at once."""
-    assert Election("n2", lambda: ("10.0.0.2", 7946)).read(_lease(""), 0.0, _EPOCH) is not None
+    assert _read(Election("n2", lambda: ("10.0.0.2", 7946)), _lease(""), 0.0, _EPOCH) is not None
 
 
 @pytest.mark.parametrize(
@@ -167,25 +175,25 @@ def test_lease_of_another_program(holder: str) -> None:
     election = Election("n2", lambda: ("10.0.0.2", 7946))
     for now in (0.0, 100.0):
         with pytest.raises(ForeignLease, match="give all nodes another --bootstrap-lease-name"):
-            election.read(_lease(holder), now, _EPOCH)
+            _read(election, _lease(holder), now, _EPOCH)
 
 
 def test_ipv4_and_ipv6_addresses() -> None:
     """IPv4 and IPv6 addresses can be read back from the Lease."""
     for address in (("10.0.0.1", 7946), ("fd00::1", 1)):
-        identity = Election("a_b.c-d", lambda at=address: at).read(None, 0.0, _EPOCH)
+        identity = _read(Election("a_b.c-d", lambda at=address: at), None, 0.0, _EPOCH)
         assert identity is not None
-        assert holder_address(identity["spec"]["holderIdentity"]) == address
+        assert parse_identity(identity["spec"]["holderIdentity"]) == address
 
 
 def test_a_lease_without_fields() -> None:
     """A Lease may lack any field."""
     election = Election("n2", lambda: ("10.0.0.2", 7946))
     for odd in ({}, {"spec": None}, {"spec": {"holderIdentity": None}}):
-        assert election.read(odd, 0.0, _EPOCH) is not None
+        assert _read(election, odd, 0.0, _EPOCH) is not None
     for now in (0.0, 5.0, 9.0):
-        assert election.read(_lease(leaseDurationSeconds="x"), now, _EPOCH) is None
-    assert election.read(_lease(leaseDurationSeconds="x"), 10.0, _EPOCH) is not None
+        assert _read(election, _lease(leaseDurationSeconds="x"), now, _EPOCH) is None
+    assert _read(election, _lease(leaseDurationSeconds="x"), 10.0, _EPOCH) is not None
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -236,4 +244,4 @@ def test_leader_without_connection(server: FakeKubernetes) -> None:
     cut_off.reached = True
     world.run(20.0)
     assert world.leaders() == [follower]
-    assert cut_off.election.holder() == follower.address
+    assert cut_off.election.holder_address() == follower.address

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.bootstrap.election import Election
-from app.bootstrap.lease import CANDIDATES, LeaseBootstrapper, is_candidate, lease_bootstrapper
+from app.bootstrap.lease import MAX_CANDIDATES, LeaseBootstrapper, is_among_candidates, lease_bootstrapper
 from app.config.config import Config
 from app.kubernetes.api import KubernetesApi, Resource
 from app.net.address import Address
@@ -35,15 +35,15 @@ class _World:
         self._made: list[LeaseBootstrapper] = []
         write_account(account)
 
-    def node(self, number: int, *, stands: bool = True, retry_s: float = 2.0) -> LeaseBootstrapper:
+    def node(self, number: int, *, is_candidate: bool = True, poll_interval_s: float = 2.0) -> LeaseBootstrapper:
         """Return a node's bootstrapper without starting it."""
         made = LeaseBootstrapper(
             KubernetesApi(f"http://127.0.0.1:{self.server.server_port}", self._account),
             _PLACE,
             Election(f"n{number}", lambda: (f"10.0.0.{number}", 7946)),
-            stands=lambda: stands,
+            is_candidate=lambda: is_candidate,
             clock=lambda: self.now,
-            retry_s=retry_s,
+            poll_interval_s=poll_interval_s,
         )
         self._made.append(made)
         return made
@@ -71,11 +71,11 @@ class TestLeaseBootstrapper(BootstrapperContract):
         self.world = world
 
     def with_members(self) -> tuple[Bootstrapper, Sequence[Address]]:
-        self.world.node(1).turn()
+        self.world.node(1).poll_lease()
         return self.world.node(2), [("10.0.0.1", 7946)]
 
     def without_members(self) -> Bootstrapper:
-        return self.world.node(1, stands=False)
+        return self.world.node(1, is_candidate=False)
 
     def out_of_order(self) -> Bootstrapper | None:
         self.world.fake.verbs = set()
@@ -99,7 +99,7 @@ def test_a_lost_race(world: _World) -> None:
 
     def overtaken(place: object) -> None:
         loser.api.get = get
-        world.node(1).turn()
+        world.node(1).poll_lease()
 
     loser.api.get = overtaken
     assert loser.addresses() == [("10.0.0.1", 7946)]
@@ -130,7 +130,7 @@ def test_lease_of_another_program(world: _World) -> None:
 def test_lease_is_renewed_until_stop(world: _World) -> None:
     """A candidate takes and renews the Lease in the background. Errors of the API server don't end that."""
     world.fake.verbs = set()
-    node = world.node(1, retry_s=0.001)
+    node = world.node(1, poll_interval_s=0.001)
     with capture_logs() as lines:
         node.start()
         while world.fake.asked.get("GET", 0) < 3:
@@ -155,8 +155,8 @@ def test_holder_stops(world: _World) -> None:
 def test_only_the_holder_releases_the_lease(world: _World) -> None:
     """A node that does not hold the Lease does not release it."""
     one, two = world.node(1), world.node(2)
-    one.turn()
-    two.turn()
+    one.poll_lease()
+    two.poll_lease()
     asked = dict(world.fake.asked)
     two.stop()
     assert world.fake.asked == asked
@@ -170,7 +170,7 @@ def test_only_the_holder_releases_the_lease(world: _World) -> None:
 def test_stop_without_the_api_server(world: _World, verbs: set[str]) -> None:
     """If the API server refuses the requests of a stopping node, the Lease is left to expire."""
     node = world.node(1)
-    node.turn()
+    node.poll_lease()
     world.fake.verbs = verbs
     with capture_logs() as lines:
         node.stop()
@@ -179,7 +179,7 @@ def test_stop_without_the_api_server(world: _World, verbs: set[str]) -> None:
 
 def test_other_nodes_send_no_requests(world: _World) -> None:
     """A node that does not stand for election sends no requests in the background."""
-    node = world.node(1, stands=False, retry_s=0.001)
+    node = world.node(1, is_candidate=False, poll_interval_s=0.001)
     node.start()
     for _ in range(20):
         gevent.sleep(0.002)
@@ -195,9 +195,9 @@ def test_the_first_mirrors_by_name_stand() -> None:
     agents = [member(f"a{number}") for number in range(9)]
     gone = [member(f"b{number}", MemberState.FAILED, http="5000") for number in range(9)]
     mirrors = [member(f"c{number}", http="5000") for number in range(9)]
-    standing = [each for each in mirrors if is_candidate(each, [*agents, *gone, *mirrors])]
-    assert standing == mirrors[:CANDIDATES]
-    assert is_candidate(mirrors[8], [mirrors[8]])
+    standing = [each for each in mirrors if is_among_candidates(each, [*agents, *gone, *mirrors])]
+    assert standing == mirrors[:MAX_CANDIDATES]
+    assert is_among_candidates(mirrors[8], [mirrors[8]])
 
 
 def test_address_of_the_agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -210,7 +210,7 @@ def test_address_of_the_agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -
     options = {"open": "true", "engine": "serf", "bootstrap": "lease", "node_name": "n1", **given}
     made = lease_bootstrapper(Config.from_options(options), membership, tmp_path)
     made.stop()  # also works before the engine starts, while its address is unknown
-    wanted = made.election.read(None, 0.0, datetime.now(UTC))
+    wanted = made.election.lease_to_write(None, datetime.now(UTC), is_candidate=True)
     assert wanted is not None
     assert wanted["spec"]["holderIdentity"] == f"n1@10.0.0.1:{membership.local().port}"
 

@@ -15,7 +15,7 @@ from app import __version__
 from app.access.access import FORWARDED_BY, Access, http_key
 from app.admin.reporting.collector import PREFIX as REPORTS_PREFIX
 from app.admin.reporting.pull_history import PREFIX as HISTORY_PREFIX
-from app.bootstrap.loop import PATIENCE_S
+from app.bootstrap.loop import READINESS_TIMEOUT_S
 from app.deadline.exchange import RATES_PREFIX
 from app.directory.service import DIRECTORY_PREFIX
 from app.fetch.rejections import REJECTIONS_PREFIX
@@ -258,10 +258,12 @@ def test_each_part_is_started_and_stopped(scene: Scene) -> None:
 def test_doctor_says_why_a_node_is_alone(scene: Scene) -> None:
     """If DNS names only a member that does not exist, the doctor names that address."""
     options = {"bootstrap": "dns", "bootstrap_dns_name": "10.9.9.9", "bootstrap_peers": None}
-    outcome = scene.simulate(Scenario([Host(options=options)], _SMALL, [Pull(0, "app")], looks_s=[PATIENCE_S + 5]))
-    findings = outcome.inspected[PATIENCE_S + 5, "n0"]["doctor"]["findings"]
+    outcome = scene.simulate(
+        Scenario([Host(options=options)], _SMALL, [Pull(0, "app")], looks_s=[READINESS_TIMEOUT_S + 5])
+    )
+    findings = outcome.inspected[READINESS_TIMEOUT_S + 5, "n0"]["doctor"]["findings"]
     assert "10.9.9.9" in {each["name"]: each["what"] for each in findings}["cluster-not-found"]
-    assert scraped(outcome.inspected[PATIENCE_S + 5, "n0"], "doctor_findings", name="cluster-not-found") == 1
+    assert scraped(outcome.inspected[READINESS_TIMEOUT_S + 5, "n0"], "doctor_findings", name="cluster-not-found") == 1
 
 
 def test_pull_ends_when_its_image_has_a_name(scene: Scene) -> None:
