@@ -1,18 +1,21 @@
-"""This node's own filter, and the broadcasts that tell the other nodes about its changes.
+"""Decides which of this node's new keys are broadcast by gossip, and when.
 
-New keys go into the filter at once. They are broadcast as deltas: several keys in one message. The number of deltas is
-limited, because gossip sends each message to every node several times. Keys that can't be sent in time are dropped from
-the queue; the other nodes get them by anti-entropy.
+A peer can download a layer from this node only after it has learned the layer's key, so a new key should travel fast.
+But gossip delivers each broadcast to every node 12 to 16 times. When 100 nodes pulled an image of 15 layers within 30 s
+and did not wait with their keys, they sent 480 broadcasts, or 13 kB/s for each node
+(docs/decisions/0010-directory-at-scale.md).
 
-A Bloom filter can't remove a key. After images were deleted the filter is rebuilt and gets a new epoch, and all nodes
-fetch the new filter. Until then requests for a deleted key are answered with 404.
+So one broadcast, a *delta*, carries several keys, and a key's urgency depends on its *holders*, the peers that have it:
 
-The key that shows a tag's digest can't wait for that, and tags move too often to fetch all filters each time. Such a
-key is *revoked* instead: the node adds a second key, its *tombstone*, and the next rebuild leaves both out. If the
-tag moves back before that, the tombstone gets a tombstone too, so a key counts if it has an even number of them.
-Case: `test_a_tag_that_moves_twice_in_a_minute`.
+- With fewer than `ENOUGH_HOLDERS`, the key is sent at once, unless the gossip is busy.
+- With more, it waits for `BATCH_DELAY_S`, so that it can share a delta with other keys.
+- From `SUPPRESS_HOLDERS` on, it is not broadcast at all.
 
-This module does no I/O. Callers pass the time and the random source.
+A token bucket also limits the number of deltas, and keys that wait too long are dropped from the queue. No key is lost
+by that: it is in this node's filter, and the peers get that filter when they compare directories (`antientropy.py`).
+
+Two kinds of deltas have no keys. One announces a new *epoch*: this node has rebuilt its filter, and the peers must
+fetch it. The other is a *refresh*, which shows that a node without changes still runs.
 """
 
 import random
@@ -22,142 +25,207 @@ from math import exp, inf
 from typing import NamedTuple
 
 from app.directory.own_filter import OwnFilter
-from app.directory.versions import MAX_KEYS, Delta, Version
+from app.directory.versions import MAX_DELTA_KEYS, Delta, Version
 
-#: Seconds without a broadcast before a refresh is sent. After 600 s (`FILTER_TTL_S`), others ignore the filter.
-REFRESH_INTERVAL_S = 540.0
-#: A key with this many live holders is not urgent, since a search does not ask more peers than this at once.
+#: A key with this many holders is not urgent, since a search does not ask more peers than this at once.
 ENOUGH_HOLDERS = 3
-#: A key with this many live holders is not broadcast. One more holder helps little, and if all nodes pull an image at
-#: once the broadcasts would fill the gossip. Anti-entropy transfers these keys.
+#: A key with this many holders is not broadcast. One more holder helps little, and if all nodes pull an image at once,
+#: their deltas would fill the gossip.
 SUPPRESS_HOLDERS = 16
-#: A key that is not urgent waits this many seconds for more keys. Without this wait, 100 nodes that pull an image of 15
-#: layers within 30 s send 480 deltas, which is 13 kB/s for each node.
+#: How long a key that is not urgent waits for other keys.
 BATCH_DELAY_S = 2.0
-#: The cluster counts as busy from this many received deltas a second. All keys then wait for `BATCH_DELAY_S`.
+#: The gossip is *busy* while this node receives at least this many deltas a second. No key is urgent then.
 BUSY_DELTAS_PER_S = 20.0
-#: Maximum number of deltas that a node sends at once. Each second allows one more, unless the cluster is busy.
-BURST = 64
-#: Seconds that a key may wait in the queue. After one interval of anti-entropy the other nodes have it anyway.
+#: Size of the token bucket. A delta with keys takes one token. Each second adds one, unless the gossip is busy.
+MAX_BURST_DELTAS = 64
+#: A key is dropped after this time in the queue. That is one interval of anti-entropy, which spreads the key anyway.
 QUEUED_KEY_TTL_S = 10.0
-#: Maximum number of queued keys. Above it a new epoch begins, since one fetch of the filter costs less than deltas.
-MAX_QUEUED_KEYS = 8 * MAX_KEYS
-#: `overtake_epoch` ignores epochs from this one on. After the highest possible one, no later epoch could begin.
+#: Above this number of new keys, it costs the peers less to fetch the whole filter than to receive deltas.
+MAX_QUEUED_KEYS = 8 * MAX_DELTA_KEYS
+#: A node that has broadcast nothing for this long sends a refresh, so that its filter does not expire (`FILTER_TTL_S`).
+REFRESH_INTERVAL_S = 540.0
+
+#: An epoch has 32 bits. If a peer could make us adopt the highest one, we could never begin another.
 _MAX_EPOCH = 0xFFFF0000
 
 
-def batch_s(members: int) -> float:
-    """Return how long keys wait for more keys: 5 ms up to 50 members, rising to 250 ms at 1,000."""
-    return 0.005 + 0.245 * min(max(members - 50, 0) / 950, 1.0)
+def min_batch_interval_s(cluster_size: int) -> float:
+    """Return the least time between two batches of deltas: 5 ms up to 50 nodes, rising to 250 ms at 1,000."""
+    share_of_rise = min(max(cluster_size - 50, 0) / 950, 1.0)
+    return 0.005 + 0.245 * share_of_rise
 
 
 class _QueuedKey(NamedTuple):
-    revision: int
     fingerprint: int
-    since: float
-    counted: int  # the key whose holders decide whether this one is broadcast
+    revision: int  # the filter's revision after this key was added
+    queued_at: float
+    count_holders_of: int  # usually `fingerprint`; see `Announcer.add_key`
 
 
 class Announcer:
-    """Decides which broadcasts to send, and when. An argument `members` is the number of nodes, including this one."""
+    """Adds keys to this node's filter, and queues them. Call `take_due` at `next_deadline`, and broadcast its result.
+
+    `cluster_size` is the number of mirrors, including this one.
+    """
 
     def __init__(self, own: OwnFilter, rng: random.Random, now: float) -> None:
         self._own = own
         self._rng = rng
+
         self._queue: deque[_QueuedKey] = deque()
         self._batch_at = inf  # when to send the queued keys
         self._last_batch_at = -inf
-        self._epoch_at = inf  # when to begin a new epoch, unless removals need one earlier (`OwnFilter.rebuild_at`)
-        self._next_bulk_epoch_at = -inf  # before this time, a full queue does not cause a new epoch
+
+        self._new_epoch_at = inf  # for any reason but removed keys, which `OwnFilter.rebuild_at` covers
+        self._ignores_full_queue_until = -inf
+
         # All nodes of a cluster may start together, so the first refresh is at a random time.
         self._refresh_at = now + REFRESH_INTERVAL_S * rng.uniform(0.5, 1.0)
-        self._tokens = float(BURST)  # deltas that this node may send now
-        self._heard = 0.0  # deltas received per second, averaged over about the last second
-        self._counted_at = now
 
-    def add_key(self, fingerprint: int, holders: int, members: int, now: float, counted: int | None = None) -> None:
-        """Announce a new key of this node. `holders` is the number of other nodes that have the key.
+        self._tokens = float(MAX_BURST_DELTAS)
+        self._received_deltas_per_s = 0.0  # an exponential average over about the last second
+        self._rate_and_tokens_updated_at = now
 
-        If another key is `counted`, its holders decide instead how soon this one is broadcast, and whether at all.
+    def add_key(
+        self, fingerprint: int, holders: int, cluster_size: int, now: float, count_holders_of: int | None = None
+    ) -> None:
+        """Add a key to this node's filter, and plan its broadcast. `holders` is the number of peers that have it.
+
+        With `count_holders_of`, the holders of that other key decide instead, and `holders` is their number. For
+        example, a tag that thousands of nodes have is still news if few of them have our digest for it.
         """
-        if not self._own.add(fingerprint) or self._epoch_at < inf:
+        is_new = self._own.add(fingerprint)
+        if not is_new:
             return
-        if self._own.is_too_small(members):
-            self._epoch_at = now
-        elif members > 1 and len(self._queue) < MAX_QUEUED_KEYS:
-            self._queue.append(_QueuedKey(self._own.revision, fingerprint, now, counted or fingerprint))
-            self._count(now)
-            can_wait = holders >= ENOUGH_HOLDERS or self._heard >= BUSY_DELTAS_PER_S
-            batch_at = max(now + (BATCH_DELAY_S if can_wait else 0.0), self._last_batch_at + batch_s(members))
-            self._batch_at = min(self._batch_at, batch_at)
-        elif members > 1 and self._next_bulk_epoch_at <= now:
-            # The queue is full: begin a new epoch, at most one per `QUEUED_KEY_TTL_S`. Anti-entropy sends later keys.
-            self._epoch_at = now
-            self._next_bulk_epoch_at = now + QUEUED_KEY_TTL_S
 
-    def overtake_epoch(self, version: Version, now: float) -> None:
-        """Begin a new epoch if another node knows a later one of this node. This happens if the clock was set back."""
-        if self._own.epoch < version.epoch < _MAX_EPOCH:
-            self._own.epoch = version.epoch
-            self._epoch_at = now
+        # A new epoch makes the peers fetch the whole filter, so they get this key without a delta.
+        if self._new_epoch_at < inf:
+            return
+        if self._own.is_too_small(cluster_size):
+            self._new_epoch_at = now
+            return
 
-    def count_peer_delta(self, now: float) -> None:
-        """Count a delta that another node sent."""
-        self._count(now)
-        self._heard += 1.0
+        # There is nobody to tell. A node that joins later requests the whole filter.
+        if cluster_size <= 1:
+            return
 
-    def take_due(self, members: int, holders: Callable[[int], int], now: float) -> list[Delta]:
-        """Return the deltas to broadcast now. `holders` returns the number of other nodes that have a key."""
+        if len(self._queue) >= MAX_QUEUED_KEYS:
+            self._handle_full_queue(now)
+            return
+
+        queued = _QueuedKey(fingerprint, self._own.revision, now, count_holders_of or fingerprint)
+        self._queue.append(queued)
+        self._plan_batch(holders, cluster_size, now)
+
+    def overtake_epoch(self, known_by_peer: Version, now: float) -> None:
+        """Begin a later epoch if a peer knows our filter with a higher epoch than we use.
+
+        The first epoch comes from the wall clock, so this happens if the clock was set back before a restart. A
+        peer with that old filter would ignore our deltas as outdated.
+        """
+        if self._own.epoch < known_by_peer.epoch < _MAX_EPOCH:
+            self._own.epoch = known_by_peer.epoch  # the rebuild adds one
+            self._new_epoch_at = now
+
+    def record_received_delta(self, now: float) -> None:
+        """Count a peer's delta, to measure how busy the gossip is."""
+        self._update_rate_and_tokens(now)
+        self._received_deltas_per_s += 1.0
+
+    def next_deadline(self) -> float:
+        """Return when to call `take_due` next."""
+        return min(self._new_epoch_at, self._own.rebuild_at(), self._batch_at, self._refresh_at)
+
+    def take_due(self, cluster_size: int, count_holders: Callable[[int], int], now: float) -> list[Delta]:
+        """Return the deltas to broadcast now. `count_holders` returns the number of peers that have a key."""
         deltas = []
-        if min(self._epoch_at, self._own.rebuild_at()) <= now:
-            deltas.append(self._own.rebuild(members, now))
-            self._epoch_at = self._batch_at = inf
-            self._queue.clear()  # the new filter contains the queued keys
+        if self._new_epoch_at <= now or self._own.rebuild_at() <= now:
+            deltas.append(self._begin_epoch(cluster_size, now))
         if self._batch_at <= now:
-            deltas += self._batches(holders, now)
+            deltas += self._take_batch(count_holders, now)
+
+        # Any delta shows that this node runs, so it replaces a refresh and postpones the next one.
         if self._refresh_at <= now and not deltas:
-            deltas.append(self._own.refresh())
+            deltas.append(self._own.next_refresh())
         if deltas:
             self._refresh_at = now + REFRESH_INTERVAL_S * self._rng.uniform(0.95, 1.0)
         return deltas
 
-    def next_deadline(self) -> float:
-        """Return when to call `take_due` next."""
-        return min(self._epoch_at, self._batch_at, self._own.rebuild_at(), self._refresh_at)
+    def _handle_full_queue(self, now: float) -> None:
+        """Announce a new epoch instead of the queued keys, unless we have done that recently."""
+        # Each epoch makes all peers fetch the filter. If keys keep coming, we leave the excess to anti-entropy.
+        if self._ignores_full_queue_until <= now:
+            self._new_epoch_at = now
+            self._ignores_full_queue_until = now + QUEUED_KEY_TTL_S
 
-    def _count(self, now: float) -> None:
-        """Bring `_heard` and `_tokens` up to date."""
-        elapsed = max(0.0, now - self._counted_at)
-        self._counted_at = now
-        self._heard *= exp(-elapsed)
-        if self._heard < BUSY_DELTAS_PER_S:
-            self._tokens = min(float(BURST), self._tokens + elapsed)
+    def _plan_batch(self, holders: int, cluster_size: int, now: float) -> None:
+        """Decide when to send the queue, to which a key with this many holders was just added."""
+        self._update_rate_and_tokens(now)
+        is_busy = self._received_deltas_per_s >= BUSY_DELTAS_PER_S
+        is_urgent = holders < ENOUGH_HOLDERS and not is_busy
+        wanted_at = now if is_urgent else now + BATCH_DELAY_S
+        allowed_at = self._last_batch_at + min_batch_interval_s(cluster_size)
 
-    def _batches(self, holders: Callable[[int], int], now: float) -> list[Delta]:
-        """Return the queued keys as deltas, as many as this node may send."""
-        self._count(now)
-        while self._queue and self._queue[0].since <= now - QUEUED_KEY_TTL_S:
+        # A new key does not postpone those that wait already. An urgent one takes them along.
+        self._batch_at = min(self._batch_at, max(wanted_at, allowed_at))
+
+    def _begin_epoch(self, cluster_size: int, now: float) -> Delta:
+        announcement = self._own.rebuild(cluster_size, now)
+        self._new_epoch_at = inf
+
+        # The peers get the queued keys with the new filter.
+        self._queue.clear()
+        self._batch_at = inf
+        return announcement
+
+    def _take_batch(self, count_holders: Callable[[int], int], now: float) -> list[Delta]:
+        """Turn the queued keys into as many deltas as the tokens allow."""
+        self._update_rate_and_tokens(now)
+        while self._queue and self._queue[0].queued_at <= now - QUEUED_KEY_TTL_S:
             self._queue.popleft()
+
         deltas = []
         while self._queue and self._tokens >= 1.0:
-            keys: list[_QueuedKey] = []
-            while self._queue and len(keys) < MAX_KEYS:
-                key = self._queue.popleft()
-                if holders(key.counted) < SUPPRESS_HOLDERS:
-                    keys.append(key)
+            keys = self._take_keys_for_delta(count_holders)
             if keys:
                 self._tokens -= 1.0
-                deltas.append(self._delta(keys))
+                deltas.append(self._make_delta(keys))
         if deltas:
             self._last_batch_at = now
+
+        # If keys remain, the tokens have run out. There may be a new one in a second.
         self._batch_at = now + 1.0 if self._queue else inf
         return deltas
 
-    def _delta(self, keys: list[_QueuedKey]) -> Delta:
-        """Return a delta with all `keys`. Of their revisions, it covers only those after the last gap, if any."""
-        since = last = keys[-1].revision
+    def _take_keys_for_delta(self, count_holders: Callable[[int], int]) -> list[_QueuedKey]:
+        """Take keys from the queue until they fill a delta, and drop those that many peers have."""
+        keys: list[_QueuedKey] = []
+        while self._queue and len(keys) < MAX_DELTA_KEYS:
+            key = self._queue.popleft()
+            # The holders are counted again, since other nodes may have announced the key while it waited.
+            if count_holders(key.count_holders_of) < SUPPRESS_HOLDERS:
+                keys.append(key)
+        return keys
+
+    def _make_delta(self, keys: list[_QueuedKey]) -> Delta:
+        """Return a delta with these keys, which also says what range of revisions it *covers* completely."""
+        # The range must not include a key that was left out, or the peers would believe that they have it, and never
+        # repair their copies. So it is the last unbroken run: with revisions 1, 3 and 4, a delta covers 3 and 4.
+        last_revision = keys[-1].revision
+        since = last_revision
         for key in reversed(keys):
             if key.revision != since:
                 break
             since -= 1
-        return self._own.broadcast(tuple(key.fingerprint for key in keys), since, last)
+
+        fingerprints = tuple(key.fingerprint for key in keys)
+        return self._own.next_delta(fingerprints, since=since, revision=last_revision)
+
+    def _update_rate_and_tokens(self, now: float) -> None:
+        """Let the rate of received deltas decay, and add the tokens for the time since the last call."""
+        elapsed_s = max(0.0, now - self._rate_and_tokens_updated_at)
+        self._rate_and_tokens_updated_at = now
+
+        self._received_deltas_per_s *= exp(-elapsed_s)
+        if self._received_deltas_per_s < BUSY_DELTAS_PER_S:
+            self._tokens = min(float(MAX_BURST_DELTAS), self._tokens + elapsed_s)

@@ -1,178 +1,227 @@
-"""Anti-entropy: nodes compare their directories and fetch the filters that they are missing.
+"""The HTTP messages by which a node gets the filters that gossip has not brought it (*anti-entropy*).
 
-There are two HTTP requests, both POST with a binary body:
+With 5,000 members, even the list of all filters' versions, the *vector*, has 80 kB. So a node first finds out cheaply
+whether a peer has anything newer, and then requests only that. Both requests are a POST with a binary body:
 
-- `compare` sends the hash of the version vector. The response says "equal" or contains the other node's vector.
-- `filters` sends a version vector. The response contains all filters that are newer.
+| Request | Its body | The response |
+| --- | --- | --- |
+| `compare` | The hash of the sender's vector, and who it is | A flag for "equal", or else the receiver's vector |
+| `filters` | A vector, and a flag for "also all other filters" | The filters that are newer than in that vector |
 
-Nothing is pushed: the requesting node decides what it takes. Any node may return the filter of any other node.
-`SyncSchedule` decides when to send a request, and to which node:
+Nothing is pushed: the requesting node decides what it takes. A node responds with its copies of other nodes' filters
+too, so one peer can bring a new node up to date. `sync_schedule.py` decides when to send these requests.
 
-- A new node requests all filters from one node. If that fails, it tries all others before it asks the same one again.
-  If the response is full, it requests the remaining filters from the same node at once.
-- After that it compares its directory with a random node every `SYNC_INTERVAL_S`. After a difference the interval is
-  shorter: it starts at `SHORT_SYNC_INTERVAL_S`, and doubles up to `SYNC_INTERVAL_S` while the directories are equal. If
-  they differ, the other node soon sends a comparison too, since it may lack changes of the requesting node.
-- If a broadcast of a node was lost, its filter is fetched from that node after a random delay. Without the delay all
-  nodes would send this request at the same moment.
-
-This module does no I/O. Callers pass the time and the random source. Lists are compressed with zlib, and decompressed
-in small pieces up to a limit, so that a small body can't use much memory.
+Each message begins with a byte for the format's version. Vectors and lists of filters are compressed with zlib. We
+decompress them in small pieces and up to a limit, so that a small body can't use much memory.
 """
 
 import struct
 import zlib
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from app.directory import DirectoryError
 from app.directory.bloom import Bloom
-from app.directory.versions import ENTRY, FilterSnapshot, Origin, Vector, Version, hash_of
+from app.directory.versions import VECTOR_ENTRY, FilterSnapshot, Origin, Vector, Version, hash_vector
 
-#: The kinds of requests. They are the last part of the path.
-KINDS = COMPARE, FILTERS = "compare", "filters"
-#: Maximum bytes of a request and of a response, also after decompression. Filters that don't fit into a response are
-#: sent with the next one. The receiver needs up to four times their size.
+#: The kinds of requests. Each is the last part of its URL's path.
+COMPARE = "compare"
+FILTERS = "filters"
+KINDS = (COMPARE, FILTERS)
+
 MAX_REQUEST_BYTES = 1 << 20
-MAX_ANSWER_BYTES = 8 << 20
+#: The limit also holds after decompression. Filters that don't fit need another request. The receiver of a response
+#: needs up to four times its size in memory.
+MAX_RESPONSE_BYTES = 8 << 20
 
-_VERSION = 1
-_MAX_VECTOR_BYTES = 32_768 * ENTRY.size
-_PIECE = 1 << 16
-_COMPRESSION_LEVEL = 1  # finds what equal nodes have in common. The rest looks random: a higher level saves nothing
+_FORMAT_VERSION = 1
+_MAX_VECTOR_BYTES = 32_768 * VECTOR_ENTRY.size  # after decompression
+_PIECE_BYTES = 1 << 16  # decompressed at a time
+#: This level finds the repetitions if nodes have equal filters. The rest looks random, so a higher one saves nothing.
+_COMPRESSION_LEVEL = 1
 
-_HEAD = struct.Struct(">BB")  # version, flag
-_COMPARE = struct.Struct(">B8s8s")  # version, hash, requesting node
-_FILTER = struct.Struct(">8sIIIH")  # origin, epoch, revision, sequence, length of the filter after it
-
-
-def encode_compare(vector: Vector, asker: Origin) -> bytes:
-    """Return the body of a `compare` request from the node `asker`."""
-    return _COMPARE.pack(_VERSION, hash_of(vector), asker)
+_FLAG_HEADER = struct.Struct(">BB")  # format version, flag
+_COMPARE_REQUEST = struct.Struct(">B8s8s")  # format version, hash of the vector, sender
+_FILTER_HEADER = struct.Struct(">8sIIIH")  # origin, epoch, revision, sequence, length of the filter that follows
 
 
-def answer_compare(body: bytes, vector: Vector) -> tuple[bytes, Origin | None]:
-    """Return the response to `compare`, and the requesting node if its vector differs. Raises `DirectoryError`."""
-    _check_version(body)
-    if len(body) != _COMPARE.size:
-        raise DirectoryError(f"a compare request must have {_COMPARE.size} bytes, not {len(body)}")
-    _, theirs, asker = _COMPARE.unpack(body)
-    if theirs == hash_of(vector):
-        return _HEAD.pack(_VERSION, True), None
-    return _HEAD.pack(_VERSION, False) + _encode_vector(vector), asker
+# -- compare --
 
 
-def decode_comparison(answer: bytes) -> dict[Origin, Version] | None:
-    """Return the other node's vector, or None if it equals ours. Raises `DirectoryError`."""
-    equal, rest = _split_head(answer)
-    if equal and rest:
+class CompareAnswer(NamedTuple):
+    response: bytes
+    differing_peer: Origin | None  # the request's sender, or None if its vector equals ours
+
+
+def encode_compare(vector: Vector, sender: Origin) -> bytes:
+    """Return the body of a `compare` request."""
+    return _COMPARE_REQUEST.pack(_FORMAT_VERSION, hash_vector(vector), sender)
+
+
+def answer_compare(body: bytes, own_vector: Vector) -> CompareAnswer:
+    """Answer a `compare` request. Raises `DirectoryError`."""
+    _check_format_version(body)
+    if len(body) != _COMPARE_REQUEST.size:
+        raise DirectoryError(f"a compare request must have {_COMPARE_REQUEST.size} bytes, not {len(body)}")
+    _, their_hash, sender = _COMPARE_REQUEST.unpack(body)
+
+    is_equal = their_hash == hash_vector(own_vector)
+    header = _FLAG_HEADER.pack(_FORMAT_VERSION, is_equal)
+    if is_equal:
+        return CompareAnswer(header, differing_peer=None)
+    return CompareAnswer(header + _encode_vector(own_vector), differing_peer=sender)
+
+
+def decode_comparison(response: bytes) -> dict[Origin, Version] | None:
+    """Return the peer's vector from its response to `compare`, or None if it equals ours. Raises `DirectoryError`."""
+    is_equal, rest = _split_flag(response)
+    if not is_equal:
+        return _decode_vector(rest)
+    if rest:
         raise DirectoryError(f"the response says that the vectors are equal, but has {len(rest)} more bytes")
-    return None if equal else _decode_vector(rest)
+    return None
+
+
+# -- filters --
 
 
 def encode_wanted(known: Vector, everything: bool) -> bytes:
-    """Return the body that requests filters newer than `known`, and with `everything` also those not in `known`."""
-    return _HEAD.pack(_VERSION, everything) + _encode_vector(known)
+    """Return the body of a `filters` request, which asks for newer versions of the filters in `known`.
+
+    With `everything`, it also asks for all filters that `known` does not list.
+    """
+    return _FLAG_HEADER.pack(_FORMAT_VERSION, everything) + _encode_vector(known)
 
 
-def answer_filters(body: bytes, vector: Vector, snapshot: Callable[[Origin], FilterSnapshot | None]) -> Iterator[bytes]:
-    """Yield the response to `filters` in pieces, so that the caller can do other work in between.
+def answer_filters(
+    body: bytes, own_vector: Vector, get_snapshot: Callable[[Origin], FilterSnapshot | None]
+) -> Iterator[bytes]:
+    """Yield the response to a `filters` request in pieces, so that the caller can do other work in between.
 
     Raises `DirectoryError` for an invalid request, before the first piece.
     """
-    everything, rest = _split_head(body)
-    known = _decode_vector(rest)
-    wanted = [o for o in (vector if everything else known) if vector.get(o, Version()) > known.get(o, Version())]
-    packer = zlib.compressobj(_COMPRESSION_LEVEL)
-    size = 0
-    yield bytes([_VERSION])
-    for found in filter(None, map(snapshot, wanted)):
-        entry = encode_filter(found)
-        size += len(entry)
-        yield packer.compress(entry)
-        if is_full(size):
+    wanted_origins = _find_wanted_origins(body, own_vector)
+    yield bytes([_FORMAT_VERSION])
+
+    compressor = zlib.compressobj(_COMPRESSION_LEVEL)
+    uncompressed_bytes = 0
+    for origin in wanted_origins:
+        snapshot = get_snapshot(origin)
+        if snapshot is None:  # the filter was deleted while the caller did other work
+            continue
+        entry = encode_filter(snapshot)
+        uncompressed_bytes += len(entry)
+        yield compressor.compress(entry)
+        if is_response_full(uncompressed_bytes):
             break
-    yield packer.flush()
+    yield compressor.flush()
 
 
-def encode_filter(snapshot: FilterSnapshot) -> bytes:
-    """Return a filter's entry in a response, before compression."""
-    filter_ = snapshot.filter.encode()
-    return _FILTER.pack(snapshot.origin, *snapshot.version, snapshot.sequence, len(filter_)) + filter_
+def _find_wanted_origins(body: bytes, own_vector: Vector) -> list[Origin]:
+    """Return the filters that a `filters` request asks for, as far as we have a newer version than its sender."""
+    wants_everything, rest = _split_flag(body)
+    their_vector = _decode_vector(rest)
+    requested = own_vector if wants_everything else their_vector
+    absent = Version()
+    return [origin for origin in requested if own_vector.get(origin, absent) > their_vector.get(origin, absent)]
 
 
-def is_full(size: int) -> bool:
-    """Return whether a response takes no further filter if its entries have `size` bytes."""
-    return size >= MAX_ANSWER_BYTES - 4 * _PIECE  # leave room for the last filter, and for what the compressor adds
+def is_response_full(uncompressed_bytes: int) -> bool:
+    """Return whether a response to `filters` takes no further filter after entries of this size."""
+    reserve_bytes = 4 * _PIECE_BYTES  # for the filter that crosses the line, and for what the compressor adds
+    return uncompressed_bytes >= MAX_RESPONSE_BYTES - reserve_bytes
 
 
-def decode_filters(answer: bytes) -> Iterator[FilterSnapshot]:
+def decode_filters(response: bytes) -> Iterator[FilterSnapshot]:
     """Yield the filters of a response. Raises `DirectoryError` at the first invalid one; those before it are valid."""
-    _check_version(answer)
+    _check_format_version(response)
     buffer = bytearray()
-    for piece in _inflate(answer[1:], MAX_ANSWER_BYTES):
+    for piece in _decompress(response[1:], max_bytes=MAX_RESPONSE_BYTES):
         buffer += piece
-        at = 0
-        while len(buffer) - at >= _FILTER.size:
-            end = at + _FILTER.size + _FILTER.unpack_from(buffer, at)[4]
+
+        # A piece may end in the middle of an entry. That part stays in the buffer for the next piece.
+        start = 0
+        while len(buffer) - start >= _FILTER_HEADER.size:
+            *_, filter_length = _FILTER_HEADER.unpack_from(buffer, start)
+            end = start + _FILTER_HEADER.size + filter_length
             if len(buffer) < end:
                 break
-            yield _decode_filter(bytes(buffer[at:end]))
-            at = end
-        del buffer[:at]
+            yield _decode_filter(bytes(buffer[start:end]))
+            start = end
+        del buffer[:start]
+
     if buffer:
         raise DirectoryError(f"the last filter is cut off after {len(buffer)} bytes")
 
 
-def _check_version(data: bytes) -> None:
-    if not data:
+def encode_filter(snapshot: FilterSnapshot) -> bytes:
+    """Return a filter's entry in a response, before compression."""
+    encoded = snapshot.filter.encode()
+    return _FILTER_HEADER.pack(snapshot.origin, *snapshot.version, snapshot.sequence, len(encoded)) + encoded
+
+
+def _decode_filter(entry: bytes) -> FilterSnapshot:
+    origin, epoch, revision, sequence, _ = _FILTER_HEADER.unpack_from(entry)
+    if epoch == 0:
+        raise DirectoryError(f"filter {origin.hex()} has epoch 0, which is not valid")
+    filter_ = Bloom.decode(entry[_FILTER_HEADER.size :])
+    return FilterSnapshot(origin, Version(epoch, revision), sequence, filter_)
+
+
+# -- parts of both kinds --
+
+
+def _check_format_version(message: bytes) -> None:
+    if not message:
         raise DirectoryError("the message is empty")
-    if data[0] != _VERSION:
-        raise DirectoryError(f"message version {data[0]} is not supported; this node uses version {_VERSION}")
+    if message[0] != _FORMAT_VERSION:
+        raise DirectoryError(f"message version {message[0]} is not supported; this node uses version {_FORMAT_VERSION}")
 
 
-def _split_head(data: bytes) -> tuple[bool, bytes]:
-    _check_version(data)
-    if len(data) < _HEAD.size or data[1] > 1:
+def _split_flag(message: bytes) -> tuple[bool, bytes]:
+    """Return the flag of a message that begins with `_FLAG_HEADER`, and the bytes after it."""
+    _check_format_version(message)
+    if len(message) < _FLAG_HEADER.size or message[1] > 1:
         raise DirectoryError("the message has no valid flag after its version")
-    return bool(data[1]), data[_HEAD.size :]
+    return bool(message[1]), message[_FLAG_HEADER.size :]
 
 
 def _encode_vector(vector: Vector) -> bytes:
-    entries = (ENTRY.pack(origin, *version) for origin, version in vector.items())
+    entries = (VECTOR_ENTRY.pack(origin, *version) for origin, version in vector.items())
     return zlib.compress(b"".join(entries), _COMPRESSION_LEVEL)
 
 
-def _decode_vector(data: bytes) -> dict[Origin, Version]:
-    entries = b"".join(_inflate(data, _MAX_VECTOR_BYTES))
-    if rest := len(entries) % ENTRY.size:
-        raise DirectoryError(f"the last entry of the vector has {rest} bytes instead of {ENTRY.size}")
-    return {origin: Version(epoch, revision) for origin, epoch, revision in ENTRY.iter_unpack(entries)}
+def _decode_vector(compressed: bytes) -> dict[Origin, Version]:
+    entries = b"".join(_decompress(compressed, max_bytes=_MAX_VECTOR_BYTES))
+    extra_bytes = len(entries) % VECTOR_ENTRY.size
+    if extra_bytes:
+        raise DirectoryError(f"the last entry of the vector has {extra_bytes} bytes instead of {VECTOR_ENTRY.size}")
+    return {origin: Version(epoch, revision) for origin, epoch, revision in VECTOR_ENTRY.iter_unpack(entries)}
 
 
-def _decode_filter(data: bytes) -> FilterSnapshot:
-    origin, epoch, revision, sequence, _ = _FILTER.unpack_from(data)
-    if not epoch:
-        raise DirectoryError(f"filter {origin.hex()} has epoch 0, which is not valid")
-    return FilterSnapshot(origin, Version(epoch, revision), sequence, Bloom.decode(data[_FILTER.size :]))
+def _decompress(compressed: bytes, max_bytes: int) -> Iterator[bytes]:
+    """Yield a zlib stream's content in small pieces. Raises `DirectoryError` for bad data and above `max_bytes`."""
+    decompressor = zlib.decompressobj()
+    total_bytes = 0
+    for start in range(0, len(compressed), _PIECE_BYTES):
+        end = start + _PIECE_BYTES
 
-
-def _inflate(data: bytes, limit: int) -> Iterator[bytes]:
-    """Decompress into small pieces. Raises `DirectoryError` for bad data and above `limit` bytes."""
-    unpacker = zlib.decompressobj()
-    total = 0
-    for at in range(0, len(data), _PIECE):
-        packed = data[at : at + _PIECE]
-        while packed and not unpacker.eof:
+        # One piece of input can expand to many pieces of output.
+        unconsumed = compressed[start:end]
+        while unconsumed and not decompressor.eof:
             try:
-                piece = unpacker.decompress(packed, _PIECE)
+                piece = decompressor.decompress(unconsumed, _PIECE_BYTES)
             except zlib.error as error:
                 raise DirectoryError(f"the list is not a valid zlib stream: {error}") from None
-            packed = unpacker.unconsumed_tail
-            total += len(piece)
-            if total > limit:
-                raise DirectoryError(f"the decompressed list is longer than {limit} bytes")
+            unconsumed = decompressor.unconsumed_tail
+            total_bytes += len(piece)
+            if total_bytes > max_bytes:
+                raise DirectoryError(f"the decompressed list is longer than {max_bytes} bytes")
             yield piece
-        if unpacker.unused_data or (unpacker.eof and at + _PIECE < len(data)):
+
+        has_more_input = bool(decompressor.unused_data) or end < len(compressed)
+        if decompressor.eof and has_more_input:
             raise DirectoryError("more bytes follow the end of the list")
-    if not unpacker.eof:
+
+    if not decompressor.eof:
         raise DirectoryError("the list is cut off")

@@ -21,7 +21,7 @@ HASHES = 11
 MIN_LOG2 = 14
 MAX_LOG2 = 18
 
-_VERSION = 1
+_FORMAT_VERSION = 1
 _HEADER = struct.Struct(">BBB")  # version, log2 of the bits, positions per key
 _MASK = (1 << MAX_LOG2) - 1
 
@@ -47,19 +47,20 @@ def positions(fingerprint: int) -> list[int]:
     ]
 
 
-def log2_for(keys: int, members: int) -> int:
+def log2_for(key_count: int, cluster_size: int) -> int:
     """Return the filter size for this number of keys and members, as log2 of the bits.
 
     A key gets at least 16 bits, and 20 above 500 members, because more filters cause more false positives for each
     lookup. Above the capacity of the largest size a key gets fewer bits.
     """
-    bits = keys * (16 if members <= 500 else 20)
-    return min(max(MIN_LOG2, math.ceil(math.log2(max(bits, 1)))), MAX_LOG2)
+    bits_per_key = 16 if cluster_size <= 500 else 20
+    needed_log2 = math.ceil(math.log2(max(key_count * bits_per_key, 1)))
+    return min(max(MIN_LOG2, needed_log2), MAX_LOG2)
 
 
-def fill_ratio(keys: int, size: int) -> float:
-    """Return the expected share of bits that are set in a filter of `size` bits. At 0.5 the filter is full."""
-    return -math.expm1(-HASHES * keys / size)
+def fill_ratio(key_count: int, size_bits: int) -> float:
+    """Return the expected share of bits that are set in a filter with this many keys. At 0.5 the filter is full."""
+    return -math.expm1(-HASHES * key_count / size_bits)
 
 
 @dataclass(slots=True)
@@ -100,7 +101,7 @@ class Bloom:
 
     def encode(self) -> bytes:
         """Return one byte each for version, log2 of the bits, and positions per key; then the bits."""
-        return _HEADER.pack(_VERSION, self.log2, HASHES) + self.bits
+        return _HEADER.pack(_FORMAT_VERSION, self.log2, HASHES) + self.bits
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -108,7 +109,7 @@ class Bloom:
         if len(data) < _HEADER.size:
             raise DirectoryError(f"a filter of {len(data)} bytes is shorter than its header")
         version, log2, hashes = _HEADER.unpack_from(data)
-        if version != _VERSION or hashes != HASHES:
+        if version != _FORMAT_VERSION or hashes != HASHES:
             raise DirectoryError(f"filter version {version} with {hashes} positions per key is not supported")
         bloom = cls(log2)
         if len(data) - _HEADER.size != len(bloom.bits):

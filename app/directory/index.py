@@ -1,11 +1,21 @@
-"""A bit-sliced index that searches thousands of Bloom filters at once.
+"""Searches thousands of Bloom filters at once, as a bit-sliced index (Goodwin et al., "BitFunnel", 2017).
 
-The filters are the columns of a bit matrix: row `p` contains bit `p` of every filter. A lookup reads the eleven rows of
-a key and combines them with AND, as big integers. The bits that remain are the filters that may contain the key. This
-takes microseconds for any number of filters (bit-sliced signatures: Goodwin et al., "BitFunnel", 2017).
+A lookup must find all filters that contain a key. To test 5,000 filters one after another would take milliseconds in
+Python. So the filters of one size are stored as the columns of a bit matrix, in which row `p` has bit `p` of every
+filter. A lookup reads the rows of the key's eleven positions as big integers, and combines them with AND. That takes
+microseconds. With four filters, and a key that has only the positions 2 and 5:
 
-With 5,000 filters, it takes 0.8 ms to read or write a column, because each of its bits is in another cache line. So the
-index also keeps the filters themselves, and if a filter has a few more keys than before, it writes only their bits.
+    slot     3 2 1 0
+    row 2    1 0 1 1
+    row 5    1 1 0 1
+    AND      1 0 0 1    the filters in the slots 3 and 0 may contain the key
+
+A filter's column is its *slot*, and a *mask* is a set of slots as an integer, like the last line above.
+
+The price is that a column is slow to read or write, because each of its bits is in another cache line: it takes 0.8 ms
+with 5,000 filters. So the index also keeps each filter as a `Bloom`, and writes only the new bits if there are few.
+
+`SlicedFilters` is the matrix for one size of filter. `FilterIndex` has a matrix for each size, and hides the slots.
 """
 
 import re
@@ -16,254 +26,320 @@ from typing import Generic, TypeVar
 from app.directory import bloom
 from app.directory.bloom import Bloom
 
-_BLOCK_ROWS = 1 << 12
+_ROWS_PER_BLOCK = 1 << 12
 _FIRST_STRIDE = 8  # bytes per row, enough for 64 filters
 #: If a filter has more new bits, it is faster to write the whole column.
-_FEW_BITS = 1000
+_MAX_SINGLY_WRITTEN_BITS = 1000
 
-# Tables for `bytes.translate`, one for each bit number: they clear the bit, and turn the character "1" into it.
-_CLEAR = [bytes(byte & ~(1 << bit) & 0xFF for byte in range(256)) for bit in range(8)]
-_FROM_DIGIT = [bytes(1 << bit if byte == 0x31 else 0 for byte in range(256)) for bit in range(8)]
+# Tables for `bytes.translate`, one for each bit of a byte. They let us change a column without a loop in Python.
+_CLEAR_BIT = [bytes(byte & ~(1 << bit) & 0xFF for byte in range(256)) for bit in range(8)]
+_DIGIT_TO_BIT = [bytes(1 << bit if byte == ord("1") else 0 for byte in range(256)) for bit in range(8)]
 
-K = TypeVar("K")
+OwnerT = TypeVar("OwnerT")
 
 
-class SlicedFilters(Generic[K]):
-    """All filters of one size, as the columns of a bit matrix. Each filter has a numbered slot; free slots are reused.
+class SlicedFilters(Generic[OwnerT]):
+    """All filters of one size, as the columns of a bit matrix.
 
-    The matrix consists of bytearrays. An extended slice reads or writes eight columns at once, so that a whole filter
-    is copied in a fraction of a millisecond. To make room for more filters, the rows are widened, one block
-    after another. To widen all rows at once would block the process for 40 ms with 5,000 filters of 2^15 bits.
+    The matrix is divided into *blocks* of rows. A block is a bytearray that has its rows one after another, each of
+    *stride* bytes. So `block[n::stride]` is byte `n` of every row, which belongs to the slots `8 * n` to `8 * n + 7`.
     """
 
     def __init__(self, log2: int) -> None:
         self.log2 = log2
-        self.owners: dict[int, K] = {}  # by slot
+        self.owners: dict[int, OwnerT] = {}  # by slot
         self.filters: dict[int, Bloom] = {}  # by slot
-        self.live = 0  # mask of the slots that lookups search
-        self.zones: dict[str, int] = {}  # masks of the slots whose owners are in each zone
-        self._rows = 1 << log2
-        self._blocks = [bytearray(_BLOCK_ROWS * _FIRST_STRIDE) for _ in range(self._rows // _BLOCK_ROWS)]
-        self._strides = [_FIRST_STRIDE] * len(self._blocks)  # bytes per row in each block
-        self._used = 0  # number of slots that were ever taken, including those that are free again
-        self._free: list[int] = []
+        self.live_mask = 0  # the slots that lookups search
+        self.zone_masks: dict[str, int] = {}  # the slots whose owners are in each zone
 
-    def take_slot(self, owner: K) -> int:
-        """Return a slot for a filter. Lookups don't search it until `mark`. It may have old bits until `put`."""
-        if self._free:
-            slot = self._free.pop()
+        self._row_count = 1 << log2
+        block_count = self._row_count // _ROWS_PER_BLOCK
+        self._blocks = [bytearray(_ROWS_PER_BLOCK * _FIRST_STRIDE) for _ in range(block_count)]
+        self._strides = [_FIRST_STRIDE] * block_count
+        self._slot_count = 0  # includes the slots that are free again
+        self._free_slots: list[int] = []
+
+    def take_slot(self, owner: OwnerT) -> int:
+        """Return a slot for a filter. It may have old bits until `put`, and lookups ignore it until `set_state`."""
+        if self._free_slots:
+            slot = self._free_slots.pop()
         else:
-            self._grow()
-            slot = self._used
-            self._used += 1
+            self._widen_for_next_slot()
+            slot = self._slot_count
+            self._slot_count += 1
         self.owners[slot] = owner
         return slot
 
     def free_slot(self, slot: int) -> None:
-        self.mark(slot, live=False, zone="")
+        self.set_state(slot, live=False, zone="")
         del self.owners[slot]
         self.filters.pop(slot, None)
-        self._free.append(slot)
+        self._free_slots.append(slot)
 
-    def mark(self, slot: int, *, live: bool, zone: str) -> None:
+    def set_state(self, slot: int, *, live: bool, zone: str) -> None:
         """Set whether lookups search the slot, and the zone of its owner (empty if the owner has none)."""
-        one = 1 << slot
-        self.live = self.live | one if live else self.live & ~one
-        self.zones = {name: others for name, mask in self.zones.items() if (others := mask & ~one)}
+        slot_mask = 1 << slot
+        if live:
+            self.live_mask |= slot_mask
+        else:
+            self.live_mask &= ~slot_mask
+
+        # Take the slot out of its previous zone, and drop a zone that is then empty.
+        zone_masks = {}
+        for name, mask in self.zone_masks.items():
+            other_slots = mask & ~slot_mask
+            if other_slots:
+                zone_masks[name] = other_slots
         if zone:
-            self.zones[zone] = self.zones.get(zone, 0) | one
+            zone_masks[zone] = zone_masks.get(zone, 0) | slot_mask
+        self.zone_masks = zone_masks
 
     def put(self, slot: int, filter_: Bloom, *, merge: bool) -> None:
-        """Set a slot's filter, and keep this object. With `merge`, add the bits of the old filter to it."""
-        known = self.filters.get(slot)
+        """Set a slot's filter. The index keeps this object. With `merge`, it adds the old filter's bits to it."""
+        old_filter = self.filters.get(slot)
+        old_bits = 0 if old_filter is None else int.from_bytes(old_filter.bits, "little")
         bits = int.from_bytes(filter_.bits, "little")
-        before = 0 if known is None else int.from_bytes(known.bits, "little")
         if merge:
-            bits |= before
-            filter_.bits[:] = bits.to_bytes(self._rows // 8, "little")
+            bits |= old_bits
+            filter_.bits[:] = bits.to_bytes(self._row_count // 8, "little")
         self.filters[slot] = filter_
-        new = bits & ~before
-        if known is not None and bits & before == before and new.bit_count() <= _FEW_BITS:
-            self.add(slot, [found.start() for found in re.finditer("1", f"{new:b}"[::-1])])
-            return
-        byte, bit = divmod(slot, 8)
-        column = f"{bits:0{self._rows}b}"[::-1].encode().translate(_FROM_DIGIT[bit])
-        for number, (block, stride) in enumerate(zip(self._blocks, self._strides, strict=True)):
-            mine = int.from_bytes(column[number * _BLOCK_ROWS : (number + 1) * _BLOCK_ROWS], "little")
-            others = int.from_bytes(block[byte::stride].translate(_CLEAR[bit]), "little")
-            block[byte::stride] = (mine | others).to_bytes(_BLOCK_ROWS, "little")
 
-    def add(self, slot: int, positions: list[int]) -> bool:
-        """Add a key to a slot's filter. Returns True if the filter changed."""
-        mask = self._rows - 1
-        byte = slot >> 3
-        one = 1 << (slot & 7)
-        changed = False
+        # Without an old filter, the column may still have the bits of the slot's previous owner.
+        only_adds_bits = old_filter is not None and bits & old_bits == old_bits
+        added_bits = bits & ~old_bits
+        if only_adds_bits and added_bits.bit_count() <= _MAX_SINGLY_WRITTEN_BITS:
+            self.set_bits(slot, _positions_of_ones(added_bits))
+        else:
+            self._write_column(slot, bits)
+
+    def set_bits(self, slot: int, positions: list[int]) -> bool:
+        """Set these bits in a slot's column, but not in its `Bloom`. Returns True if any of them was not set before."""
+        last_row = self._row_count - 1
+        byte_in_row = slot >> 3
+        bit_in_byte = 1 << (slot & 7)
+        has_changed = False
         for position in positions:
-            number = (position & mask) // _BLOCK_ROWS
-            block = self._blocks[number]
-            at = position % _BLOCK_ROWS * self._strides[number] + byte
-            if not (held := block[at]) & one:
-                block[at] = held | one
-                changed = True
-        return changed
+            block_number = (position & last_row) // _ROWS_PER_BLOCK
+            block = self._blocks[block_number]
+            offset = position % _ROWS_PER_BLOCK * self._strides[block_number] + byte_in_row
+            old_byte = block[offset]
+            if not old_byte & bit_in_byte:
+                block[offset] = old_byte | bit_in_byte
+                has_changed = True
+        return has_changed
 
     def match(self, positions: list[int], among: int) -> int:
         """Return the mask of those slots in the mask `among` whose filters have all these bits."""
-        mask = self._rows - 1
+        # Each lookup runs this loop, so it uses only local variables.
         blocks = self._blocks
         strides = self._strides
-        length = (self._used + 7) >> 3
-        found = among
-        number_of = int.from_bytes
+        from_bytes = int.from_bytes
+        last_row = self._row_count - 1  # all ones, so `&` reduces a position to this size of filter
+        used_row_bytes = (self._slot_count + 7) >> 3
+
+        matches = among
         for position in positions:
-            if not found:
+            if not matches:
                 break
-            number = (position & mask) // _BLOCK_ROWS
-            at = position % _BLOCK_ROWS * strides[number]
-            found &= number_of(blocks[number][at : at + length], "little")
-        return found
+            block_number = (position & last_row) // _ROWS_PER_BLOCK
+            row_start = position % _ROWS_PER_BLOCK * strides[block_number]
+            matches &= from_bytes(blocks[block_number][row_start : row_start + used_row_bytes], "little")
+        return matches
 
-    def _grow(self) -> None:
-        """Widen some blocks. This starts when half of the slots are used, and ends when the last one is taken."""
-        stride = self._strides[-1]  # the old width, because the last block is widened last
-        half = 4 * stride
-        due = len(self._blocks) * (self._used + 1 - half) // half
-        for number in range(self._strides.count(2 * stride), due):
-            self._blocks[number] = _widened(self._blocks[number], stride)
-            self._strides[number] = 2 * stride
+    def _write_column(self, slot: int, bits: int) -> None:
+        """Replace a slot's column by these bits, and keep the seven other columns that share its bytes."""
+        byte_in_row, bit_number = divmod(slot, 8)
+
+        # Spread the bits out to one byte for each row. For slot 2, the digits "101" become the bytes 4, 0, 4.
+        digits = f"{bits:0{self._row_count}b}"[::-1]
+        column = digits.encode().translate(_DIGIT_TO_BIT[bit_number])
+
+        # Python has no OR for bytes, so we combine them as big integers.
+        for block_number, (block, stride) in enumerate(zip(self._blocks, self._strides, strict=True)):
+            first_row = block_number * _ROWS_PER_BLOCK
+            this_slot = int.from_bytes(column[first_row : first_row + _ROWS_PER_BLOCK], "little")
+            other_slots = int.from_bytes(block[byte_in_row::stride].translate(_CLEAR_BIT[bit_number]), "little")
+            block[byte_in_row::stride] = (this_slot | other_slots).to_bytes(_ROWS_PER_BLOCK, "little")
+
+    def _widen_for_next_slot(self) -> None:
+        """Double the stride of some blocks, so that all are wide enough before the present slots run out.
+
+        To widen all at once would block the process for 40 ms with 5,000 filters of 2^15 bits. So the work is spread
+        over the second half of the slots: of 64 slots and four blocks, the 40th, 48th, 56th and 64th each widen one.
+        """
+        old_stride = self._strides[-1]  # the last block is widened last
+        half_capacity = 4 * old_stride
+        slots_in_second_half = self._slot_count + 1 - half_capacity
+        due_block_count = len(self._blocks) * slots_in_second_half // half_capacity
+        widened_block_count = self._strides.count(2 * old_stride)
+        for block_number in range(widened_block_count, due_block_count):
+            self._blocks[block_number] = _with_double_stride(self._blocks[block_number], old_stride)
+            self._strides[block_number] = 2 * old_stride
 
 
-def _widened(block: bytearray, stride: int) -> bytearray:
-    """Return the block with twice as many bytes per row."""
-    # Working by row instead of by column makes the cost independent of the number of filters.
-    pad = bytes(stride)
-    return bytearray().join(part for at in range(0, len(block), stride) for part in (block[at : at + stride], pad))
+def _with_double_stride(block: bytearray, stride: int) -> bytearray:
+    # Working by row instead of by column makes the number of steps independent of the number of filters.
+    padding = bytes(stride)
+    widened_rows = (block[start : start + stride] + padding for start in range(0, len(block), stride))
+    return bytearray().join(widened_rows)
 
 
-class FilterIndex(Generic[K]):
-    """Filters of all sizes, by owner. An owner has one filter. Lookups find only live owners.
+def _positions_of_ones(bits: int) -> list[int]:
+    digits_from_lowest = f"{bits:b}"[::-1]
+    return [one.start() for one in re.finditer("1", digits_from_lowest)]
 
-    `get`, `add`, `mark`, `has` and `size` raise `KeyError` if the owner has no filter.
+
+#: A mask of slots, and the matrix that they belong to. It is a plain tuple, because each lookup makes several.
+_Matches = tuple[int, SlicedFilters[OwnerT]]
+
+
+class FilterIndex(Generic[OwnerT]):
+    """Filters of all sizes, one for each owner. Lookups find only the owners that `set_state` has called live.
+
+    `get`, `add`, `set_state`, `has` and `size_bits` raise `KeyError` if the owner has no filter.
     """
 
     def __init__(self) -> None:
-        self._sizes: dict[int, SlicedFilters[K]] = {}  # by log2 of the bits
-        self._slots: dict[K, tuple[SlicedFilters[K], int]] = {}
+        self._matrices: dict[int, SlicedFilters[OwnerT]] = {}  # by log2 of the filters' bits
+        self._matrix_and_slot: dict[OwnerT, tuple[SlicedFilters[OwnerT], int]] = {}
 
-    def __contains__(self, owner: K) -> bool:
-        return owner in self._slots
+    # -- one owner's filter --
 
-    def put(self, owner: K, filter_: Bloom, *, merge: bool = False) -> None:
-        """Set the owner's filter. With `merge`, also keep the old bits if the size is equal. Call `mark` afterwards."""
+    def __contains__(self, owner: OwnerT) -> bool:
+        return owner in self._matrix_and_slot
+
+    def put(self, owner: OwnerT, filter_: Bloom, *, merge: bool = False) -> None:
+        """Set the owner's filter. With `merge`, keep the old bits if the size is equal. Call `set_state` afterwards."""
+        # A filter of another size belongs into another matrix.
         log2 = filter_.log2
-        if owner in self._slots and self.size(owner) != 1 << log2:
+        if owner in self and self.get(owner).log2 != log2:
             self.remove(owner)
-        if owner not in self._slots:
-            if log2 not in self._sizes:
-                self._sizes[log2] = SlicedFilters(log2)
-            self._slots[owner] = self._sizes[log2], self._sizes[log2].take_slot(owner)
-        filters, slot = self._slots[owner]
-        filters.put(slot, filter_, merge=merge)
 
-    def get(self, owner: K) -> Bloom:
-        """Return the owner's filter. It is not copied."""
-        filters, slot = self._slots[owner]
-        return filters.filters[slot]
+        if owner not in self:
+            if log2 not in self._matrices:
+                self._matrices[log2] = SlicedFilters(log2)
+            matrix = self._matrices[log2]
+            self._matrix_and_slot[owner] = matrix, matrix.take_slot(owner)
 
-    def add(self, owner: K, fingerprint: int) -> bool:
+        matrix, slot = self._matrix_and_slot[owner]
+        matrix.put(slot, filter_, merge=merge)
+
+    def add(self, owner: OwnerT, fingerprint: int) -> bool:
         """Add a key to the owner's filter. Returns True if the filter changed."""
-        filters, slot = self._slots[owner]
-        filters.filters[slot].add(fingerprint)
-        return filters.add(slot, bloom.positions(fingerprint))
+        matrix, slot = self._matrix_and_slot[owner]
+        matrix.filters[slot].add(fingerprint)
+        return matrix.set_bits(slot, bloom.positions(fingerprint))
 
-    def mark(self, owner: K, *, live: bool, zone: str) -> None:
+    def set_state(self, owner: OwnerT, *, live: bool, zone: str) -> None:
         """Set whether lookups find the owner, and its zone (empty if it has none)."""
-        filters, slot = self._slots[owner]
-        filters.mark(slot, live=live, zone=zone)
+        matrix, slot = self._matrix_and_slot[owner]
+        matrix.set_state(slot, live=live, zone=zone)
 
-    def remove(self, owner: K) -> None:
-        """Remove the owner. Does nothing if it is not there."""
-        if owner in self._slots:
-            filters, slot = self._slots.pop(owner)
-            filters.free_slot(slot)
-            if not filters.owners:
-                del self._sizes[filters.log2]
+    def remove(self, owner: OwnerT) -> None:
+        """Remove the owner's filter. Does nothing if it has none."""
+        if owner not in self:
+            return
+        matrix, slot = self._matrix_and_slot.pop(owner)
+        matrix.free_slot(slot)
+        if not matrix.owners:
+            del self._matrices[matrix.log2]
 
-    def match(self, fingerprint: int) -> list[K]:
-        """Return the live owners whose filters may contain the key, in no particular order."""
-        return _take(self._found(fingerprint), len(self._slots))
+    def get(self, owner: OwnerT) -> Bloom:
+        """Return the owner's filter. It is not copied."""
+        matrix, slot = self._matrix_and_slot[owner]
+        return matrix.filters[slot]
 
-    def sample(self, fingerprint: int, maximum: int, rng: Random, zone: str = "") -> list[K]:
-        """Return up to `maximum` of the owners that `match` finds, chosen at random. Those in `zone` come first."""
-        near, far = [], []
-        for mask, filters in self._found(fingerprint):
-            if nearby := mask & filters.zones.get(zone, 0):
-                near.append((nearby, filters))
-            far.append((mask ^ nearby, filters))
-        chosen = _draw(near, maximum, rng) if near else []
-        return chosen + _draw(far, maximum - len(chosen), rng)
-
-    def has(self, owner: K, fingerprint: int) -> bool:
+    def has(self, owner: OwnerT, fingerprint: int) -> bool:
         """Return whether the owner's filter may contain the key. The owner need not be live."""
         return fingerprint in self.get(owner)
 
-    def size(self, owner: K) -> int:
-        return 1 << self._slots[owner][0].log2
+    def size_bits(self, owner: OwnerT) -> int:
+        return 1 << self.get(owner).log2
+
+    # -- lookups in all live filters --
+
+    def match(self, fingerprint: int) -> list[OwnerT]:
+        """Return the live owners whose filters may contain the key, in no particular order."""
+        return _first_owners(self._search_matrices(fingerprint), maximum=len(self._matrix_and_slot))
 
     def count(self, fingerprint: int) -> int:
-        """Return the number of live owners whose filters may contain the key."""
-        return sum(mask.bit_count() for mask, _ in self._found(fingerprint))
+        """Return the number of owners that `match` finds."""
+        return sum(mask.bit_count() for mask, _ in self._search_matrices(fingerprint))
 
-    def live(self) -> int:
-        """Return the number of filters that lookups search."""
-        return sum(filters.live.bit_count() for filters in self._sizes.values())
+    def sample(self, fingerprint: int, maximum: int, rng: Random, zone: str = "") -> list[OwnerT]:
+        """Return up to `maximum` of the owners that `match` finds, chosen at random. Those in `zone` come first."""
+        in_zone = []
+        elsewhere = []
+        for mask, matrix in self._search_matrices(fingerprint):
+            mask_in_zone = mask & matrix.zone_masks.get(zone, 0)
+            if mask_in_zone:
+                in_zone.append((mask_in_zone, matrix))
+            elsewhere.append((mask ^ mask_in_zone, matrix))
 
-    def _found(self, fingerprint: int) -> list[tuple[int, SlicedFilters[K]]]:
+        chosen = _draw_owners(in_zone, maximum, rng) if in_zone else []
+        return chosen + _draw_owners(elsewhere, maximum - len(chosen), rng)
+
+    def live_count(self) -> int:
+        return sum(matrix.live_mask.bit_count() for matrix in self._matrices.values())
+
+    def _search_matrices(self, fingerprint: int) -> list[_Matches[OwnerT]]:
         positions = bloom.positions(fingerprint)
-        return [(filters.match(positions, filters.live), filters) for filters in self._sizes.values()]
+        return [(matrix.match(positions, matrix.live_mask), matrix) for matrix in self._matrices.values()]
 
 
-def _draw(parts: Sequence[tuple[int, SlicedFilters[K]]], maximum: int, rng: Random) -> list[K]:
-    """Return up to `maximum` consecutive owners from a random start, so that all are equally likely."""
-    counts = [mask.bit_count() for mask, _ in parts]
-    total = sum(counts)
-    if total > maximum > 0:
-        rank = int(rng.random() * total)
-        at = 0
-        while rank >= counts[at]:
-            rank -= counts[at]
-            at += 1
-        mask, filters = parts[at]
-        from_there = mask & (2 << _select(mask, counts[at], rank)) - 1
-        parts = [(from_there, filters), *parts[at + 1 :], *parts[: at + 1]]
-    return _take(parts, maximum)
-
-
-def _take(parts: Sequence[tuple[int, SlicedFilters[K]]], maximum: int) -> list[K]:
-    """Return the first `maximum` owners from these masks, beginning at the highest bit of each."""
-    chosen: list[K] = []
-    for mask, filters in parts:
-        while mask and len(chosen) < maximum:
+def _first_owners(matches: Sequence[_Matches[OwnerT]], maximum: int) -> list[OwnerT]:
+    """Return the first `maximum` owners of these masks, beginning at the highest slot of each."""
+    owners: list[OwnerT] = []
+    for mask, matrix in matches:
+        while mask and len(owners) < maximum:
             slot = mask.bit_length() - 1
             mask ^= 1 << slot
-            chosen.append(filters.owners[slot])
-    return chosen
+            owners.append(matrix.owners[slot])
+    return owners
 
 
-def _select(mask: int, count: int, rank: int) -> int:
-    """Return the position of the set bit that has `rank` set bits above it ("select" on succinct bit vectors)."""
-    offset = 0
-    while count > 1:
+def _draw_owners(matches: Sequence[_Matches[OwnerT]], maximum: int, rng: Random) -> list[OwnerT]:
+    """Return up to `maximum` owners of these masks, so that each owner is equally likely to be among them.
+
+    Thousands of filters may match, so we don't list them all. We treat the matches as a ring, and take consecutive
+    ones from a random start.
+    """
+    counts = [mask.bit_count() for mask, _ in matches]
+    total = sum(counts)
+    if total <= maximum or maximum <= 0:  # there is nothing to choose
+        return _first_owners(matches, maximum)
+
+    # Find the mask that has the start, and the start's rank within that mask.
+    rank = int(rng.random() * total)
+    start = 0
+    while rank >= counts[start]:
+        rank -= counts[start]
+        start += 1
+    mask, matrix = matches[start]
+    start_slot = _slot_with_rank(mask, counts[start], rank)
+
+    # The ring ends with the first mask again. No owner is taken twice, because we take fewer than `total`.
+    from_start_slot_down = mask & ((2 << start_slot) - 1)
+    ring = [(from_start_slot_down, matrix), *matches[start + 1 :], *matches[: start + 1]]
+    return _first_owners(ring, maximum)
+
+
+def _slot_with_rank(mask: int, slot_count: int, rank: int) -> int:
+    """Return the slot that has `rank` higher ones in a mask of `slot_count` slots: 4 for 0b110010 and rank 1.
+
+    This is "select" on succinct bit vectors. It halves the mask until one slot is left.
+    """
+    dropped_low_bits = 0
+    while slot_count > 1:
         half = mask.bit_length() >> 1
-        high = mask >> half
-        upper = high.bit_count()
-        if rank < upper:
-            mask = high
-            count = upper
-            offset += half
+        upper_mask = mask >> half
+        upper_count = upper_mask.bit_count()
+        if rank < upper_count:
+            mask = upper_mask
+            slot_count = upper_count
+            dropped_low_bits += half
         else:
-            mask ^= high << half
-            count -= upper
-            rank -= upper
-    return offset + mask.bit_length() - 1
+            mask ^= upper_mask << half
+            slot_count -= upper_count
+            rank -= upper_count
+    return dropped_low_bits + mask.bit_length() - 1

@@ -1,4 +1,12 @@
-"""This node's own filter."""
+"""This node's own Bloom filter: its keys, its version, and when it must be rebuilt.
+
+A new key goes into the filter at once. But a Bloom filter can't remove a key, because other keys share its bits. So
+after images were deleted, the node rebuilds the filter from the remaining keys, and gives it a new *epoch*. Every peer
+must then fetch the whole filter, so we collect removals and rebuild rarely. Until then, peers may still ask this node
+for deleted content, and get a 404.
+
+`versions.py` explains the counters `epoch`, `revision` and `sequence`.
+"""
 
 from math import inf
 
@@ -6,17 +14,17 @@ from app.directory import bloom
 from app.directory.bloom import Bloom
 from app.directory.versions import Delta, FilterSnapshot, Origin, Version
 
-#: Seconds without a removal before the filter is rebuilt. Images are usually deleted in groups.
+#: A rebuild waits until no key was removed for this long, because images are usually deleted in groups.
 REBUILD_DELAY_S = 5.0
-#: Minimum seconds between two rebuilds because of removals, and maximum seconds from a removal to the rebuild.
+#: Removals cause at most one rebuild in this time. It is also the longest time that a removal waits for its rebuild.
 REBUILD_INTERVAL_S = 60.0
 
 
 class OwnFilter:
-    """The filter of this node.
+    """The filter of this node. It also numbers the deltas, which tell the peers about its changes.
 
-    `first_epoch` must be greater than every epoch that a node of this name has used. The start time in seconds is a
-    valid value, because epochs increase by less than one a second.
+    Peers ignore an epoch that is older than the one they know, so `first_epoch` must be greater than every epoch that
+    a node of this name has used. The start time in seconds will do, because epochs increase by less than one a second.
     """
 
     def __init__(self, origin: Origin, first_epoch: int) -> None:
@@ -25,77 +33,97 @@ class OwnFilter:
         self.revision = 0
         self.sequence = 0
         self.filter = Bloom(bloom.MIN_LOG2)
-        self._keys: dict[int, None] = {}
-        self._removed: set[int] = set()  # removed keys whose bits are still in the filter
-        self._forgotten: set[int] = set()  # further such keys, which cause no rebuild
-        self._first_removal = self._last_removal = 0.0
-        self._rebuilt_at = -inf
+
+        # `filter` has the bits of all three groups of keys. A rebuild keeps only the first.
+        self._keys: dict[int, None] = {}  # an ordered set
+        self._removed_keys: set[int] = set()  # these make a rebuild due
+        self._temporary_keys: set[int] = set()  # revoked keys and tombstones, which can wait for any rebuild
+
+        self._first_removal_at = 0.0
+        self._last_removal_at = 0.0
+        self._rebuilt_for_removals_at = -inf
 
     @property
     def version(self) -> Version:
         return Version(self.epoch, self.revision)
 
     def snapshot(self) -> FilterSnapshot:
-        """Return the filter for other nodes. It is not copied."""
+        """Return the filter with its version, to be sent to a peer. The bits are not copied."""
         return FilterSnapshot(self.origin, self.version, self.sequence, self.filter)
 
+    # -- keys --
+
     def add(self, fingerprint: int) -> bool:
-        """Add a key. Returns True if this changed the filter. The new `revision` then identifies the change."""
+        """Add a key. Returns True if it is new to the filter. `revision` is then the number of this key."""
         if fingerprint in self._keys:
             return False
         self._keys[fingerprint] = None
-        if fingerprint in self._removed or fingerprint in self._forgotten:  # the filter still has the key's bits
-            self._removed.discard(fingerprint)
-            self._forgotten.discard(fingerprint)
+
+        # A key that returns before the rebuild still has its bits, so the peers need no delta for it.
+        if fingerprint in self._removed_keys or fingerprint in self._temporary_keys:
+            self._removed_keys.discard(fingerprint)
+            self._temporary_keys.discard(fingerprint)
             return False
+
         self.filter.add(fingerprint)
         self.revision += 1
         return True
 
     def remove(self, fingerprint: int, now: float) -> None:
+        """Make a rebuild due that leaves this key out. Does nothing if the key is unknown."""
         if fingerprint not in self._keys:
             return
         del self._keys[fingerprint]
-        if not self._removed:
-            self._first_removal = now
-        self._removed.add(fingerprint)
-        self._last_removal = now
 
-    def forget(self, fingerprint: int) -> None:
-        """Leave a key out at the next rebuild, but don't cause one."""
+        if not self._removed_keys:
+            self._first_removal_at = now
+        self._last_removal_at = now
+        self._removed_keys.add(fingerprint)
+
+    def make_temporary(self, fingerprint: int) -> None:
+        """Leave this key out at the next rebuild, but don't cause one. `tombstones.py` says which keys need this."""
         self._keys.pop(fingerprint, None)
-        self._forgotten.add(fingerprint)
+        self._temporary_keys.add(fingerprint)
 
-    def has_forgotten(self, fingerprint: int) -> bool:
-        return fingerprint in self._forgotten
+    def is_temporary(self, fingerprint: int) -> bool:
+        return fingerprint in self._temporary_keys
+
+    # -- rebuilds --
 
     def rebuild_at(self) -> float:
         """Return when to rebuild the filter because keys were removed. Infinite if none was."""
-        if not self._removed:
+        if not self._removed_keys:
             return inf
-        quiet = min(self._last_removal + REBUILD_DELAY_S, self._first_removal + REBUILD_INTERVAL_S)
-        return max(quiet, self._rebuilt_at + REBUILD_INTERVAL_S)
+        removals_end_at = self._last_removal_at + REBUILD_DELAY_S
+        latest_at = self._first_removal_at + REBUILD_INTERVAL_S  # in case the removals go on and on
+        earliest_at = self._rebuilt_for_removals_at + REBUILD_INTERVAL_S
+        return max(earliest_at, min(removals_end_at, latest_at))
 
-    def is_too_small(self, members: int) -> bool:
-        """Return whether the filter is too small for its keys in a cluster of this size."""
-        return bloom.log2_for(len(self._keys) + len(self._removed) + len(self._forgotten), members) > self.filter.log2
+    def is_too_small(self, cluster_size: int) -> bool:
+        """Return whether the filter has too few bits for its keys, and so gives too many false positives."""
+        keys_in_filter = len(self._keys) + len(self._removed_keys) + len(self._temporary_keys)
+        return bloom.log2_for(keys_in_filter, cluster_size) > self.filter.log2
 
-    def rebuild(self, members: int, now: float) -> Delta:
-        """Rebuild the filter from the present keys, in the right size. Returns the delta that announces this."""
-        if self._removed:
-            self._rebuilt_at = now
-        self._removed.clear()
-        self._forgotten.clear()
-        self.filter = Bloom.of(self._keys, bloom.log2_for(len(self._keys), members))
+    def rebuild(self, cluster_size: int, now: float) -> Delta:
+        """Begin a new epoch with a filter that fits the present keys. Returns the delta that announces the epoch."""
+        if self._removed_keys:
+            self._rebuilt_for_removals_at = now
+        self._removed_keys.clear()
+        self._temporary_keys.clear()
+
+        log2 = bloom.log2_for(len(self._keys), cluster_size)
+        self.filter = Bloom.of(self._keys, log2)
         self.epoch += 1
         self.sequence = 0
-        return self.broadcast((), self.revision, self.revision)
+        return self.next_delta(keys=(), since=self.revision, revision=self.revision)
 
-    def refresh(self) -> Delta:
-        """Return an empty delta that shows that this node is alive. The version of its filter stays the same."""
-        return self.broadcast((), 0, 0)
+    # -- deltas --
 
-    def broadcast(self, keys: tuple[int, ...], since: int, revision: int) -> Delta:
-        """Return the next delta of this epoch."""
+    def next_delta(self, keys: tuple[int, ...], since: int, revision: int) -> Delta:
+        """Take the next sequence number, and return a delta with it. If it is not broadcast, the peers see a gap."""
         self.sequence += 1
         return Delta(self.origin, self.epoch, self.sequence, revision, since, keys)
+
+    def next_refresh(self) -> Delta:
+        """Return an empty `next_delta`, which only shows that this node still runs. The version stays the same."""
+        return self.next_delta(keys=(), since=0, revision=0)

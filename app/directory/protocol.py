@@ -1,12 +1,25 @@
-"""One node's side of the directory protocol, without I/O.
+"""One node's side of the directory protocol, which keeps a copy of every node's Bloom filter on every other node.
 
-Inputs are events: own keys, membership changes, broadcasts, responses and the time. Outputs are effects, which the
-caller carries out in order, and the time of the next `tick`. The running node (`service`) and the simulated clusters of
-the tests use the same code.
+A node broadcasts its new keys by gossip, in *deltas*. That is fast, but gossip loses messages, and a node leaves out
+keys that many others have. So a node also sends HTTP requests for what it lacks, for three reasons (`SyncReason`):
+
+| Reason | When | Requests |
+| --- | --- | --- |
+| join | The node is new | `filters` for everything, to a random peer. Again for the rest, if the response was full |
+| comparison | Every few seconds | `compare`, to a random peer. Then `filters`, if that peer has newer versions |
+| fetch | Our copy of a filter has a *gap*, such as a lost delta, or is expiring | `filters`, to the filter's owner |
+
+`DirectoryProtocol` connects the parts: `OwnFilter` and `Announcer` for this node's keys, `Directory` for the copies of
+the peers' filters, and `SyncSchedule` for the timing of requests. It does no I/O, so that the running node
+(`service.py`) and the simulated clusters of the tests can use the same code. Its caller does three things:
+
+1. It passes each event to a method: a key of this node, a change of the members, a delta, a request or a response.
+2. It calls `tick` when `next_deadline` has come.
+3. After each call, it broadcasts the deltas and sends the requests that `take_effects` returns.
 """
 
 import random
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
@@ -19,32 +32,43 @@ from app.directory.directory import Directory
 from app.directory.own_filter import OwnFilter
 from app.directory.sync_schedule import SyncReason, SyncSchedule
 from app.directory.tombstones import tombstone_of
-from app.directory.versions import REFRESH_TOPIC, Delta, FilterSnapshot, Origin, Version, decode_delta, origin_of
+from app.directory.versions import (
+    REFRESH_TOPIC,
+    Delta,
+    FilterSnapshot,
+    Origin,
+    Vector,
+    Version,
+    decode_delta,
+    origin_of,
+)
 from app.peers.tags import registry_port
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
 
 log = structlog.get_logger()
 
-_EXPIRY_INTERVAL_S = 5.0  # interval for expiring filters, and for finding the causes of 404 responses
-#: A request for a peer's own filter also asks for up to this many other missing filters, since the peer may have them.
-#: The limit does no harm: each filter is also requested from its own node. Without it, thousands of members that don't
-#: respond would keep the process busy for minutes, since each request would list all of them.
-_GAPS_NAMED = 64
-_SLICE = 8  # filters loaded before other work may run; takes about 2 ms
+#: How often we look for expired filters, and for the causes of peers' 404 responses.
+_SWEEP_INTERVAL_S = 5.0
+#: A fetch also asks for up to this many filters with a gap, since the peer may have them. Without the limit, thousands
+#: of members that don't respond would keep the process busy for minutes, since each request would list all of them.
+#: The limit does no harm, because each filter is also fetched from its owner.
+_MAX_GAPS_PER_FETCH = 64
+#: Loading this many filters takes about 2 ms. After that, the caller may let other work run.
+_FILTERS_PER_STEP = 8
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryRequest:
-    """An effect: the caller sends this request to `member` by HTTP, then calls `finish_fetch` or `fail_fetch`."""
+    """The caller sends this request to `member` by HTTP, and then calls `handle_response` or `handle_failure`."""
 
     member: Member
-    what: str
+    kind: str  # `COMPARE` or `FILTERS`
     body: bytes
 
 
 class DirectoryProtocol:
-    """Keeps this node's copies of all filters up to date, and tells other nodes about its own filter.
+    """Keeps this node's copies of all filters up to date, and tells the peers about its own filter.
 
     `local` is this node's member. `first_epoch` is explained in `OwnFilter`.
     """
@@ -52,72 +76,113 @@ class DirectoryProtocol:
     def __init__(self, local: Member, first_epoch: int, rng: random.Random, metrics: Metrics, now: float) -> None:
         self.directory = Directory()
         self.own = OwnFilter(origin_of(local.name), first_epoch)
-        self._protocol_version = local.tags.get("v")
-        self._announcer = Announcer(self.own, rng, now)
         self.schedule = SyncSchedule(rng)
-        self._expire_at = now + _EXPIRY_INTERVAL_S
+        self._announcer = Announcer(self.own, rng, now)
         self._metrics = metrics
+        self._protocol_version = local.tags.get("v")
+
         self._effects: list[Delta | DirectoryRequest] = []
-        self._rest: set[Origin] = set()  # the filters that `_request_rest` has requested last
+        self._next_sweep_at = now + _SWEEP_INTERVAL_S
+        self._last_requested_in_join: set[Origin] = set()  # see `_continue_join`
+
+    # -- effects and time --
 
     def take_effects(self) -> list[Delta | DirectoryRequest]:
         """Return the deltas to broadcast and the requests to send, in order. Each is returned once."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def next_deadline(self) -> float:
-        """Return when to call `tick` next."""
-        return min(self._announcer.next_deadline(), self.schedule.next_deadline(), self._expire_at)
+        """Return when to call `tick` next. Any event may change this time."""
+        return min(self._announcer.next_deadline(), self.schedule.next_deadline(), self._next_sweep_at)
 
-    # -- own keys --
+    def tick(self, now: float) -> None:
+        """Do everything that is due."""
+        directory = self.directory
+        deltas = self._announcer.take_due(directory.cluster_size, count_holders=directory.index.count, now=now)
+        if directory.present:  # otherwise nobody would hear them
+            for delta in deltas:
+                self._effects.append(delta)
+                self._metrics.directory_deltas.labels("sent").inc()
 
-    def add_key(self, fingerprint: int, now: float, counted: int | None = None) -> None:
-        """See `DirectoryService.announce`."""
-        if self.own.has_forgotten(fingerprint):
+        if self._next_sweep_at <= now:
+            self._next_sweep_at = now + _SWEEP_INTERVAL_S
+            self._sweep_directory(now)
+
+        for origin, reason in self.schedule.take_due(directory.present, now).items():
+            self._effects.append(self._make_request(origin, reason))
+
+    def _sweep_directory(self, now: float) -> None:
+        about_to_expire = self.directory.expire_filters(now)
+        for origin in about_to_expire:
+            self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
+
+        for cause in self.directory.take_miss_causes(now):
+            self._metrics.directory_misses.labels(cause.value).inc()
+
+    # -- this node's keys --
+
+    def add_key(self, fingerprint: int, now: float, count_holders_of: int | None = None) -> None:
+        """Add a key to this node's filter, and tell the peers. `Announcer.add_key` explains `count_holders_of`."""
+        # A revoked key is still in the peers' copies, so adding it would tell them nothing. One more tombstone does.
+        was_revoked = self.own.is_temporary(fingerprint)
+        if was_revoked:
             self._add_tombstone(fingerprint, now)
-        holders = self.directory.index.count(counted or fingerprint)
-        self._announcer.add_key(fingerprint, holders, self.directory.members, now, counted)
+        self._announce_key(fingerprint, now, count_holders_of)
 
     def revoke_key(self, fingerprint: int, now: float) -> None:
-        """See `DirectoryService.revoke`."""
+        """Tell the peers at once that a key is no longer valid. The key must be valid when this is called."""
         self._add_tombstone(fingerprint, now)
-        self.own.forget(fingerprint)
+        self.own.make_temporary(fingerprint)
 
     def _add_tombstone(self, fingerprint: int, now: float) -> None:
+        """Extend the key's chain of tombstones, which turns it from valid to revoked or back (`tombstones.py`)."""
         tombstone = tombstone_of(fingerprint)
-        while self.own.has_forgotten(tombstone):
+        while self.own.is_temporary(tombstone):
             tombstone = tombstone_of(tombstone)
-        self.add_key(tombstone, now)
-        self.own.forget(tombstone)
+        self._announce_key(tombstone, now)
+        self.own.make_temporary(tombstone)
 
-    # -- membership --
+    def _announce_key(self, fingerprint: int, now: float, count_holders_of: int | None = None) -> None:
+        holders = self.directory.index.count(count_holders_of or fingerprint)
+        self._announcer.add_key(fingerprint, holders, self.directory.cluster_size, now, count_holders_of)
+
+    # -- members --
 
     def add_member(self, member: Member, now: float) -> None:
-        """A member joined or returned, or its state or tags changed."""
+        """Record that a member has joined or returned, or that its state or its gossip tags have changed."""
+        is_peer = registry_port(member) is not None and member.tags.get("v") == self._protocol_version
+        if not is_peer:
+            self.remove_member(member)  # it may have been a peer until now
+            return
+
+        # After a mirror's restart, its old filter is invalid. The member's name does not always show the restart,
+        # because a Serf agent keeps its name. But the gossip tag `start` has another value after each start.
         origin = origin_of(member.name)
         known = self.directory.peers.get(origin)
-        is_peer = registry_port(member) is not None and member.tags.get("v") == self._protocol_version
-        # After a mirror's restart, its old filter is invalid. The member's name does not always show the restart: a
-        # Serf agent keeps its name. The tag `start` has another value after each start.
-        if not is_peer or (known is not None and known.member.tags.get("start") != member.tags.get("start")):
+        has_restarted = known is not None and known.member.tags.get("start") != member.tags.get("start")
+        if has_restarted:
             self.remove_member(member)
-        if is_peer and self.directory.set_member(member, now):
-            self.schedule.add_peer(origin, self.directory.members, now)
+
+        has_arrived = self.directory.set_member(member, now)
+        if has_arrived:
+            self.schedule.add_peer(origin, self.directory.cluster_size, now)
 
     def remove_member(self, member: Member) -> None:
-        """A member left the cluster. Its filter is removed."""
-        self.directory.drop(member)
+        """Forget a member and its filter."""
+        self.directory.remove_member(member)
         self.schedule.remove_peer(origin_of(member.name))
 
     def mark_failed(self, member: Member) -> None:
-        """A member failed. It may return, so its filter is kept for some time."""
-        self.directory.fail(member)
+        """Record that a member has failed. It may return, so its filter is kept for some time."""
+        self.directory.mark_failed(member)
         self.schedule.remove_peer(origin_of(member.name))
 
-    # -- broadcasts --
+    # -- the peers' deltas and requests --
 
-    def receive(self, payload: bytes, now: float) -> None:
-        """Apply a broadcast on one of the `TOPICS`. Invalid ones are counted and ignored."""
+    def receive_delta(self, payload: bytes, now: float) -> None:
+        """Apply a broadcast on one of the `TOPICS`. An invalid one is counted and ignored."""
         try:
             delta = decode_delta(payload)
         except DirectoryError:
@@ -127,138 +192,179 @@ class DirectoryProtocol:
         if origin == self.own.origin:
             return
         self._metrics.directory_deltas.labels("received").inc()
+
+        # Refreshes only show that their senders still run. They must not make the cluster look busy and delay our keys.
         if delta.topic != REFRESH_TOPIC:
-            self._announcer.count_peer_delta(now)
-        if self.directory.apply(delta, now):
-            if not self.directory.peers[origin].replica.gap:
-                self.schedule.cancel_fetch(origin)
-            # The filter of a failed member is not fetched until the member returns.
-            elif origin in self.directory.present and self.schedule.schedule_fetch(origin, self.directory.members, now):
+            self._announcer.record_received_delta(now)
+
+        is_new = self.directory.apply_delta(delta, now)
+        if not is_new:
+            return
+
+        # A late delta can close a gap, and an early one reveals a gap. A failed member is not asked until it returns.
+        if not self.directory.peers[origin].replica.has_gap:
+            self.schedule.cancel_fetch(origin)
+        elif origin in self.directory.present:
+            is_new_gap = self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
+            if is_new_gap:
                 self._metrics.directory_gaps.inc()
 
-    # -- anti-entropy --
+    def answer(self, kind: str, body: bytes, now: float) -> Iterator[bytes]:
+        """Return the response to a peer's request, in pieces. Raises `DirectoryError` before the first piece."""
+        if kind == FILTERS:
+            return antientropy.answer_filters(body, self._full_vector(), self._get_snapshot)
 
-    def answer(self, what: str, body: bytes, now: float) -> Iterator[bytes]:
-        """Return the response to another node's request, in pieces. Raises `DirectoryError` before the first piece."""
-        if what not in KINDS:
-            raise DirectoryError(f"{what[:40]!r} is not a known request; this version knows {', '.join(KINDS)}")
-        if what == COMPARE:
-            answer, other = antientropy.answer_compare(body, self._vector())
-            if other is not None:
-                self.schedule.record_difference(other, now)
-            return iter([answer])
-        return antientropy.answer_filters(body, self._vector(), self._snapshot)
+        if kind == COMPARE:
+            answer = antientropy.answer_compare(body, self._full_vector())
+            if answer.differing_peer is not None:
+                self.schedule.record_difference(answer.differing_peer, now)
+            return iter([answer.response])
 
-    def finish_fetch(self, member: Member, what: str, answer: bytes, now: float) -> Iterator[None]:
-        """Process a request's response. Exhaust the iterator; other inputs may be processed between its steps."""
-        origin = origin_of(member.name)
-        try:
-            if what == COMPARE:
-                self._finish_comparison(member, origin, antientropy.decode_comparison(answer), now)
-            else:
-                yield from self._load(member, origin, answer, now)
-        except DirectoryError as error:
-            log.info("peer's response about filters can't be used", peer=member.name, what=what, reason=str(error))
-            self.fail_fetch(member, now)
+        raise DirectoryError(f"{kind[:40]!r} is not a known request; this version knows {', '.join(KINDS)}")
 
-    def fail_fetch(self, member: Member, now: float) -> None:
-        self._metrics.directory_syncs.labels("failed").inc()
-        self.schedule.record_failure(origin_of(member.name), now)
-
-    # -- time --
-
-    def tick(self, now: float) -> None:
-        """Do everything that is due."""
-        for delta in self._announcer.take_due(self.directory.members, self.directory.index.count, now):
-            if self.directory.present:
-                self._effects.append(delta)
-                self._metrics.directory_deltas.labels("sent").inc()
-        if self._expire_at <= now:
-            self._expire_at = now + _EXPIRY_INTERVAL_S
-            for silent in self.directory.expire(now):
-                self.schedule.schedule_fetch(silent, self.directory.members, now)
-            for cause in self.directory.take_miss_causes(now):
-                self._metrics.directory_misses.labels(cause.value).inc()
-        for peer, reason in self.schedule.take_due(self.directory.present, now).items():
-            self._ask(peer, reason)
-
-    def _vector(self) -> dict[Origin, Version]:
+    def _full_vector(self) -> dict[Origin, Version]:
         """Return the versions of all filters that this node can give to others, including its own."""
         vector = self.directory.vector()
         vector[self.own.origin] = self.own.version
         return vector
 
-    def _snapshot(self, origin: Origin) -> FilterSnapshot | None:
-        return self.own.snapshot() if origin == self.own.origin else self.directory.snapshot(origin)
+    def _get_snapshot(self, origin: Origin) -> FilterSnapshot | None:
+        if origin == self.own.origin:
+            return self.own.snapshot()
+        return self.directory.snapshot(origin)
 
-    def _ask(self, peer: Origin, reason: SyncReason) -> None:
-        peers = self.directory.peers
-        what = FILTERS
-        if reason is SyncReason.ROUND:
-            what = COMPARE
-            body = antientropy.encode_compare(self._vector(), self.own.origin)
-        elif reason is SyncReason.JOIN:
-            body = antientropy.encode_wanted(self._vector(), everything=True)
-        else:
-            known = {gap: peers[gap].replica.version for gap in islice(self.directory.gaps(), _GAPS_NAMED)}
-            # Our copy can have the same version as the peer's filter although a broadcast is missing. So request the
-            # filter as if there were no copy.
-            known[peer] = Version() if peers[peer].replica.gap else peers[peer].replica.version
-            body = antientropy.encode_wanted(known, everything=False)
-        self._effects.append(DirectoryRequest(peers[peer].member, what, body))
+    # -- this node's requests --
 
-    def _finish_comparison(
-        self, member: Member, origin: Origin, theirs: dict[Origin, Version] | None, now: float
-    ) -> None:
-        wanted = {}
-        for owner, version in (theirs or {}).items():
-            peer = self.directory.peers.get(owner)
-            if owner == self.own.origin:
-                self._announcer.overtake_epoch(version, now)
-            elif peer is not None and version > peer.replica.version:
-                wanted[owner] = peer.replica.version
-            elif peer is not None and peer.expired and owner in self.directory.present:
-                # This node was suspended, or the peer's refresh was lost. Only the peer itself can confirm its filter.
-                self.schedule.schedule_fetch(owner, self.directory.members, now)
-        if wanted:
-            body = antientropy.encode_wanted(wanted, everything=False)
-            self._effects.append(DirectoryRequest(member, FILTERS, body))
-        else:
-            self._metrics.directory_syncs.labels("equal").inc()  # the other node had nothing newer
-            self.schedule.record_success(origin, differs=theirs is not None, now=now)
+    def _make_request(self, origin: Origin, reason: SyncReason) -> DirectoryRequest:
+        peer = self.directory.peers[origin]
+        if reason is SyncReason.COMPARISON:
+            body = antientropy.encode_compare(self._full_vector(), sender=self.own.origin)
+            return DirectoryRequest(peer.member, COMPARE, body)
 
-    def _load(self, member: Member, origin: Origin, answer: bytes, now: float) -> Iterator[None]:
-        size = 0
-        for number, snapshot in enumerate(antientropy.decode_filters(answer), 1):
-            size += len(antientropy.encode_filter(snapshot))
-            if self.directory.load(snapshot, now) and not self.directory.peers[snapshot.origin].replica.gap:
-                self.schedule.cancel_fetch(snapshot.origin)
-            if number % _SLICE == 0:
-                yield
-        reason = self.schedule.asked.get(origin)
-        peer = self.directory.peers.get(origin)
-        if reason is SyncReason.GAP and peer is not None:
-            if peer.replica.gap:
-                raise DirectoryError("the peer did not send what is missing of its own filter")
-            self.directory.confirm_filter(origin, now)
-        self._metrics.directory_syncs.labels("repaired").inc()
-        if reason is SyncReason.JOIN and antientropy.is_full(size) and self._request_rest(member):
-            return
-        self.schedule.record_success(origin, differs=True, now=now)
         if reason is SyncReason.JOIN:
-            for missing in self.directory.gaps():
-                self.schedule.schedule_fetch(missing, self.directory.members, now)
+            body = antientropy.encode_wanted(self._full_vector(), everything=True)
+            return DirectoryRequest(peer.member, FILTERS, body)
 
-    def _request_rest(self, member: Member) -> bool:
-        """Request the filters that a new node still lacks after a full response. Return whether it has done so.
+        # This is a fetch. If the lost delta had no keys, our copy has the same version as the peer's filter, and the
+        # peer would send nothing. So for a gap, we ask as if we had no copy.
+        known = self._versions_with_gaps(max_count=_MAX_GAPS_PER_FETCH)
+        known[origin] = Version() if peer.replica.has_gap else peer.replica.version
+        return _request_newer_filters(peer.member, known)
 
-        Otherwise the node would report ready without them, and then fetch them in thousands of small requests.
+    def _versions_with_gaps(self, max_count: int | None) -> dict[Origin, Version]:
+        origins = islice(self.directory.origins_with_gaps(), max_count)
+        return {origin: self.directory.peers[origin].replica.version for origin in origins}
+
+    def handle_response(self, member: Member, kind: str, response: bytes, now: float) -> Iterator[None]:
+        """Process the response to a `DirectoryRequest`. An invalid one counts as a failure.
+
+        Thousands of filters take long to load, so the work is done in steps, and the caller must exhaust the iterator.
+        It may pass other events to the protocol between two steps.
+        """
+        try:
+            if kind == COMPARE:
+                self._handle_comparison(member, antientropy.decode_comparison(response), now)
+            else:
+                yield from self._handle_filters(member, response, now)
+        except DirectoryError as error:
+            log.info("peer's response about filters can't be used", peer=member.name, what=kind, reason=str(error))
+            self.handle_failure(member, now)
+
+    def handle_failure(self, member: Member, now: float) -> None:
+        """Record that a `DirectoryRequest` got no usable response."""
+        self._metrics.directory_syncs.labels("failed").inc()
+        self.schedule.record_failure(origin_of(member.name), now)
+
+    def _handle_comparison(self, member: Member, their_vector: Vector | None, now: float) -> None:
+        """Request the filters of which the member has newer versions. `their_vector` is None if it equals ours."""
+        outdated: dict[Origin, Version] = {}
+        for origin, their_version in (their_vector or {}).items():
+            if origin == self.own.origin:
+                self._announcer.overtake_epoch(their_version, now)
+                continue
+            peer = self.directory.peers.get(origin)
+            if peer is None:
+                continue
+
+            if their_version > peer.replica.version:
+                outdated[origin] = peer.replica.version
+            elif peer.is_expired and origin in self.directory.present:
+                # The filter has expired here but not there, so this node was suspended or has missed a refresh. The
+                # member has no newer version, and only the owner can confirm an unchanged filter.
+                self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
+
+        # For the schedule, the second request is part of the same comparison. `_handle_filters` reports its end.
+        if outdated:
+            self._effects.append(_request_newer_filters(member, outdated))
+            return
+
+        self._metrics.directory_syncs.labels("equal").inc()  # also if the member has only older versions
+        self.schedule.record_success(origin_of(member.name), differs=their_vector is not None, now=now)
+
+    def _handle_filters(self, member: Member, response: bytes, now: float) -> Iterator[None]:
+        """Store the filters of a response, and end the request according to its reason. Raises `DirectoryError`."""
+        uncompressed_bytes = yield from self._load_filters(response, now)
+
+        origin = origin_of(member.name)
+        reason = self.schedule.running.get(origin)
+        if reason is SyncReason.FETCH:
+            self._confirm_fetched_filter(origin, now)
+        self._metrics.directory_syncs.labels("repaired").inc()
+
+        if reason is not SyncReason.JOIN:
+            self.schedule.record_success(origin, differs=True, now=now)
+        elif antientropy.is_response_full(uncompressed_bytes):
+            self._continue_join(member, now)
+        else:
+            self._finish_join(member, now)
+
+    def _load_filters(self, response: bytes, now: float) -> Generator[None, None, int]:
+        """Store the filters of a response, a few in each step. Returns the response's size before compression."""
+        uncompressed_bytes = 0
+        for count, snapshot in enumerate(antientropy.decode_filters(response), start=1):
+            uncompressed_bytes += len(antientropy.encode_filter(snapshot))
+            is_new = self.directory.load_filter(snapshot, now)
+            if is_new and not self.directory.peers[snapshot.origin].replica.has_gap:
+                self.schedule.cancel_fetch(snapshot.origin)
+            if count % _FILTERS_PER_STEP == 0:
+                yield
+        return uncompressed_bytes
+
+    def _confirm_fetched_filter(self, origin: Origin, now: float) -> None:
+        """Record that a filter's owner has responded to our fetch. Raises `DirectoryError` if a gap remains."""
+        peer = self.directory.peers.get(origin)
+        if peer is None:  # it has left meanwhile
+            return
+        if peer.replica.has_gap:
+            raise DirectoryError("the peer did not send what is missing of its own filter")
+
+        # An unchanged filter is not in the response, but the owner has still shown that our copy is valid.
+        self.directory.confirm_filter(origin, now)
+
+    def _continue_join(self, member: Member, now: float) -> None:
+        """Ask the same member for the filters that did not fit into its response, if that can help.
+
+        Otherwise a new node would report ready without them, and then fetch them in thousands of small requests.
         Case: `test_a_new_node_requests_the_rest_of_a_full_response`.
         """
-        rest = {gap: self.directory.peers[gap].replica.version for gap in self.directory.gaps()}
-        # Never repeat a request, or a peer whose full responses don't help would keep this node from getting ready.
-        if not rest or rest.keys() == self._rest:
-            return False
-        self._rest = set(rest)
-        self._effects.append(DirectoryRequest(member, FILTERS, antientropy.encode_wanted(rest, everything=False)))
-        return True
+        missing = self._versions_with_gaps(max_count=None)
+
+        # If we repeated a request, a peer whose full responses don't help would keep this node from getting ready.
+        is_repetition = missing.keys() == self._last_requested_in_join
+        if not missing or is_repetition:
+            self._finish_join(member, now)
+            return
+
+        self._last_requested_in_join = set(missing)
+        self._effects.append(_request_newer_filters(member, missing))
+
+    def _finish_join(self, member: Member, now: float) -> None:
+        """Count this node as synchronised, and fetch from their owners the filters that the member did not send."""
+        self.schedule.record_success(origin_of(member.name), differs=True, now=now)
+        for origin in self.directory.origins_with_gaps():
+            self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
+
+
+def _request_newer_filters(member: Member, known: Vector) -> DirectoryRequest:
+    """Return a request for those filters in `known` of which the member has a newer version."""
+    return DirectoryRequest(member, FILTERS, antientropy.encode_wanted(known, everything=False))

@@ -1,70 +1,99 @@
-"""The state of our copy of a peer's filter."""
+"""Keeps track of how complete our copy of a peer's filter is.
+
+A peer broadcasts its new keys in numbered *deltas* (`versions.py`), and gossip delivers them late, twice, in any order
+or never. The order does not matter for the filter's bits, so the caller adds a delta's keys at once. But the copy's
+version may advance only as far as nothing is missing, or a comparison with other nodes would not find the missing keys.
+
+A copy that lacks something is in one of two states:
+
+- It has a *gap*: a broadcast is missing, or the peer has rebuilt its filter. We fetch the filter from the peer soon.
+- It is only *behind*: it lacks keys that the peer chose not to broadcast. A later comparison finds them.
+
+For example, a copy has all deltas up to number 3 when number 5 arrives. It now has a gap, and delta 5 is *pending*. If
+delta 4 arrives before the fetch, the version advances over both, and the gap is closed.
+"""
 
 from dataclasses import dataclass, field
 
 from app.directory.versions import Delta, Version
 
-#: Maximum number of deltas to remember while an earlier one is missing. With more, the whole filter is fetched.
-MAX_PENDING = 64
+#: Further pending deltas are not remembered. Their keys are still added, but the version waits for a whole filter.
+MAX_PENDING_DELTAS = 64
 
 
 @dataclass(slots=True)
 class Replica:
-    """The version of our copy of a peer's filter. A new replica has epoch 0, which means that everything is missing."""
+    """The counters of our copy of one filter. The bits are in the `FilterIndex`."""
 
+    #: The copy has all keys up to this version. The epoch is 0 until a whole filter has arrived.
     version: Version = field(default_factory=Version)
-    sequence: int = 0  # all broadcasts up to this one were applied
-    # Deltas after a missing broadcast or missing revisions: sequence -> the revisions that the delta covers.
+    #: The copy has all deltas of its epoch up to this one.
+    sequence: int = 0
+    #: The `since` and `revision` of each delta that follows something missing, by its sequence number.
     _pending: dict[int, tuple[int, int]] = field(default_factory=dict)
-    _newest: tuple[int, int] = 0, 0  # epoch and sequence of the latest broadcast that was received
+    #: The newest delta that has arrived.
+    _newest_epoch_and_sequence: tuple[int, int] = 0, 0
 
     @property
-    def gap(self) -> bool:
-        """Whether something is missing that must be fetched at once."""
-        return self.version.epoch == 0 or (self.version.epoch, self.sequence) < self._newest
+    def has_gap(self) -> bool:
+        """Whether we have never had the whole filter, or know of a delta that the copy has not reached."""
+        return self.version.epoch == 0 or (self.version.epoch, self.sequence) < self._newest_epoch_and_sequence
 
-    def apply(self, delta: Delta) -> bool:
-        """Record a delta. Returns whether it is new: then the caller must add its keys to the copy."""
-        epoch = self.version.epoch
-        if delta.epoch < epoch or epoch < delta.epoch < self._newest[0]:
+    def record_delta(self, delta: Delta) -> bool:
+        """Record a delta. Returns True if it is new: the caller must then add its keys to the copy."""
+        # The delta is outdated if it belongs to an epoch before our copy's, or to one between that and the newest.
+        copy_epoch = self.version.epoch
+        newest_epoch, _ = self._newest_epoch_and_sequence
+        if delta.epoch < copy_epoch or copy_epoch < delta.epoch < newest_epoch:
             return False
-        self._newest = max(self._newest, (delta.epoch, delta.sequence))
-        if delta.epoch > epoch:
+        self._newest_epoch_and_sequence = max(self._newest_epoch_and_sequence, (delta.epoch, delta.sequence))
+
+        # Only a whole filter can take the copy to a new epoch. Until it arrives, the old one gets the new keys.
+        if delta.epoch > copy_epoch:
             return True
-        if delta.sequence <= self.sequence or delta.sequence in self._pending:
+
+        is_duplicate = delta.sequence <= self.sequence or delta.sequence in self._pending
+        if is_duplicate:
             return False
+
         self._pending[delta.sequence] = delta.since, delta.revision
-        self._advance()
-        if len(self._pending) > MAX_PENDING:
+        self._advance_over_pending()
+        if len(self._pending) > MAX_PENDING_DELTAS:
             self._pending.pop(delta.sequence, None)
         return True
 
-    def load(self, version: Version, sequence: int) -> bool:
-        """Record a whole filter. Returns False if it has nothing new.
+    def record_filter(self, version: Version, sequence: int) -> bool:
+        """Record a whole filter. Returns True if it has something new: the caller must then store it.
 
-        If it returns True, the caller must store the filter. Two filters of the same epoch must be merged, because each
-        may have keys that the other lacks.
+        The caller must merge two filters of the same epoch, because each may have keys that the other lacks.
         """
+        if version.epoch < self.version.epoch:
+            return False
+
         if version.epoch > self.version.epoch:
             self._pending.clear()
             self.version = version
             self.sequence = sequence
             return True
-        if version.epoch < self.version.epoch or (version <= self.version and sequence <= self.sequence):
+
+        # A higher sequence alone is news too. It closes the gap of a lost delta that had no keys.
+        if version <= self.version and sequence <= self.sequence:
             return False
         self.version = max(self.version, version)
         self.sequence = max(self.sequence, sequence)
-        self._advance()
+        self._advance_over_pending()
         return True
 
-    def _advance(self) -> None:
-        """Advance the version over the pending deltas that follow it without a gap."""
-        epoch, complete = self.version
+    def _advance_over_pending(self) -> None:
+        """Advance `sequence` and `version`, each as far as the pending deltas continue it without a hole."""
+        epoch, complete_revision = self.version
         for sequence, (since, revision) in sorted(self._pending.items()):
             if sequence == self.sequence + 1:
                 self.sequence = sequence
-            if since <= complete:
-                complete = max(complete, revision)
-            if sequence <= self.sequence and revision <= complete:
+            if since <= complete_revision:
+                complete_revision = max(complete_revision, revision)
+
+            # A delta stays pending until both counters have reached it.
+            if sequence <= self.sequence and revision <= complete_revision:
                 del self._pending[sequence]
-        self.version = Version(epoch, complete)
+        self.version = Version(epoch, complete_revision)

@@ -1,171 +1,267 @@
-"""Decides when to send a request of anti-entropy, and to which node."""
+"""Decides when this node asks a peer for the filters that gossip has not brought, and which peer it asks.
+
+Missing keys should arrive soon. But what one node misses, thousands of others may miss at the same moment, and they
+must not all rush to one peer. So peers are chosen at random, and most delays are random too. There are two kinds of
+work, each with its own timers:
+
+A *round* gets the changes of all filters from one random peer. Only one round runs at a time.
+
+- In its first round, a new node requests all filters (`SyncReason.JOIN`), and is then *synchronised*. If that fails, it
+  tries the other peers before it asks the same one again.
+- Each later round compares the two nodes' directories (`SyncReason.COMPARISON`). After a difference, the next round
+  follows in `SHORT_SYNC_INTERVAL_S`. While there is none, the interval doubles up to `SYNC_INTERVAL_S`.
+
+A *fetch* gets a peer's filter from that peer itself, for example after one of its broadcasts was lost.
+
+`antientropy.py` has the messages, and `protocol.py` sends them.
+"""
 
 import random
 from collections.abc import Collection
-from enum import Enum
+from enum import Enum, auto
 from math import inf
+from typing import NamedTuple
 
 from app.directory.versions import Origin
 
 SYNC_INTERVAL_S = 10.0
 SHORT_SYNC_INTERVAL_S = 2.0
-#: After the first peer joins, wait this many seconds for others that join with it. Then send the first request.
+#: When the first peer appears, the first round waits this long for others that appear with it.
 FIRST_SYNC_DELAY_S = 0.005
-#: Seconds between retries. A member is in the gossip shortly before its HTTP port is open.
+#: Pauses after the first, second, … failure. They begin short, since a member gossips just before its HTTP port opens.
 SYNC_RETRY_DELAYS_S = (0.1, 0.3, 1.0, 2.0, 5.0)
 #: Maximum number of requests at the same time. Each peer gets one at most.
 MAX_REQUESTS = 4
 
-#: Intervals vary by this share at random.
-_SPREAD = 0.1
-#: The pause after a comparison is at least this many times as long as it took, up to `SYNC_INTERVAL_S`. If thousands of
-#: nodes pull an image at the same time, each comparison transfers megabytes.
-_SYNC_PAUSE_FACTOR = 9
+#: The intervals of rounds vary by this share at random.
+_INTERVAL_JITTER = 0.1
+#: After a round, the node rests this many times as long as the round took, up to `SYNC_INTERVAL_S`. If thousands of
+#: nodes pull an image at the same time, each round transfers megabytes.
+_REST_FACTOR = 9
+#: Requests that many nodes send for the same reason are spread over a time between these two.
+_MIN_SPREAD_S = 0.5
+_MAX_SPREAD_S = 15.0
 
 
-def jitter_s(members: int) -> float:
-    """Return the seconds over which nodes spread their requests after they all missed the same change.
+def fetch_spread_s(cluster_size: int) -> float:
+    """Return the time over which the nodes spread their fetches, in case all of them have missed the same broadcast.
 
-    Up to 1,500 members, a node gets at most 100 of these requests a second, and with 5,000 members 333.
+    Up to 1,500 members, the sender then gets at most 100 requests a second, and with 5,000 members 333.
     """
-    return min(max(0.5, members / 100), 15.0)
+    return min(max(_MIN_SPREAD_S, cluster_size / 100), _MAX_SPREAD_S)
 
 
 class SyncReason(Enum):
-    """Why a request is sent. This decides what it asks for."""
+    """Why a request is sent, which decides what it asks for."""
 
-    JOIN = "join"  # this node is new: request all filters
-    ROUND = "round"  # regular comparison
-    GAP = "gap"  # a broadcast was lost: request the peer's own filter
+    JOIN = auto()  # the first round, for all filters
+    COMPARISON = auto()  # a later round
+    FETCH = auto()  # for the peer's own filter
+
+
+class _PlannedFetch(NamedTuple):
+    due_at: float
+    failures: int
 
 
 class SyncSchedule:
-    """Decides which requests are due. The caller reports the end of each with `record_success` or `record_failure`."""
+    """Call `take_due` at `next_deadline`, and report each request's end with `record_success` or `record_failure`.
+
+    The public attributes are read-only for callers.
+    """
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        #: Whether another node has sent all filters that it has.
-        self.synchronised = False
-        self._round_at = inf  # the next comparison; infinite during one, and while there is no peer
+        #: The requests that have not ended yet, by their peer.
+        self.running: dict[Origin, SyncReason] = {}
+        #: Whether a peer has sent us all filters that it has.
+        self.is_synchronised = False
         #: How many requests for all filters have failed in a row.
-        self.failures = 0
-        self._pause_s = SYNC_INTERVAL_S  # until the next comparison
-        self._began_at = self._rests_until = 0.0  # when the last comparison began, and the earliest time for the next
-        self._next: Origin | None = None  # the peer to prefer in the next comparison, if any
-        self._silent: set[Origin] = set()  # peers that did not answer the first request for all filters
-        # Peers whose own filter must be fetched: when to do that, and how often it has failed.
-        self._gaps: dict[Origin, tuple[float, int]] = {}
-        # When to fetch the next of these filters, or None if that must be computed again. This is cached, because after
-        # a partition thousands of peers return, and `next_deadline` is called for each of them.
-        self._gap_at: float | None = inf
-        #: The running requests. Read-only for callers.
-        self.asked: dict[Origin, SyncReason] = {}
+        self.failed_joins = 0
+        self._peers_that_failed_join: set[Origin] = set()
 
-    def add_peer(self, peer: Origin, members: int, now: float) -> None:
+        self._next_round_at = inf  # infinite during a round, and after a round that found no peer
+        self._round_interval_s = SYNC_INTERVAL_S
+        self._round_began_at = 0.0
+        self._rests_until = 0.0  # see `_REST_FACTOR`
+        self._preferred_peer: Origin | None = None  # for the next round
+
+        self._fetches: dict[Origin, _PlannedFetch] = {}  # a fetch stays here while it runs
+        # When the first fetch is due that does not run yet, or None if that must be computed again. It is cached,
+        # because after a partition thousands of peers return, and `next_deadline` is called for each of them.
+        self._next_fetch_at: float | None = inf
+
+    # -- reasons for a request --
+
+    def add_peer(self, peer: Origin, cluster_size: int, now: float) -> None:
         """Record a new or returned peer, whose filter may be unknown or outdated."""
-        is_comparing = any(reason is not SyncReason.GAP for reason in self.asked.values())
-        if self._round_at == inf and not is_comparing:
-            self._round_at = now + FIRST_SYNC_DELAY_S
-        if self.synchronised:
-            self.schedule_fetch(peer, members, now)
+        # The rounds stop while this node is alone, so they may have to be started.
+        is_round_running = any(reason is not SyncReason.FETCH for reason in self.running.values())
+        if self._next_round_at == inf and not is_round_running:
+            self._next_round_at = now + FIRST_SYNC_DELAY_S
+
+        self.schedule_fetch(peer, cluster_size, now)
 
     def remove_peer(self, peer: Origin) -> None:
         self.cancel_fetch(peer)
-        self._silent.discard(peer)
+        self._peers_that_failed_join.discard(peer)
 
-    def schedule_fetch(self, peer: Origin, members: int, now: float) -> bool:
-        """Schedule a fetch of this peer's filter. Returns False if one is pending, or if not `synchronised`.
-
-        If a fetch has failed, this call brings the retry forward, because the peer may be reachable by now.
-        """
-        if not self.synchronised:
+    def schedule_fetch(self, peer: Origin, cluster_size: int, now: float) -> bool:
+        """Plan to fetch this peer's filter after a random delay. Returns True if this adds a fetch to the plan."""
+        # A new node is about to get all filters in its first round.
+        if not self.is_synchronised:
             return False
-        known = self._gaps.get(peer)
-        if known is None or known[1]:
-            at = now + self._rng.random() * jitter_s(members)
-            self._gaps[peer] = (at, 0) if known is None else (min(at, known[0]), known[1])
-            if self._gap_at is not None and peer not in self.asked:
-                self._gap_at = min(self._gap_at, at)
-        return known is None
+
+        planned = self._fetches.get(peer)
+        if planned is not None and planned.failures == 0:
+            return False
+
+        due_at = now + self._rng.random() * fetch_spread_s(cluster_size)
+        if planned is None:
+            self._fetches[peer] = _PlannedFetch(due_at, failures=0)
+        else:
+            # The fetch has failed, but the peer may be reachable by now, so bring the retry forward.
+            self._fetches[peer] = _PlannedFetch(min(due_at, planned.due_at), planned.failures)
+
+        if self._next_fetch_at is not None and peer not in self.running:
+            self._next_fetch_at = min(self._next_fetch_at, due_at)
+        return planned is None
 
     def cancel_fetch(self, peer: Origin) -> None:
-        """Cancel the fetch of this peer's filter; nothing is missing any more."""
-        if self._gaps.pop(peer, None) is not None:
-            self._gap_at = None
+        """Drop the plan to fetch this peer's filter, if there is one."""
+        if peer in self._fetches:
+            del self._fetches[peer]
+            self._next_fetch_at = None
 
     def compare_soon(self, now: float) -> None:
-        """Compare soon, because broadcasts were lost, and it is not known which peers sent them."""
-        if self._round_at < inf:
-            self._round_at = min(self._round_at, now + self._rng.uniform(0.0, jitter_s(0)))
+        """Bring the next round forward. Call this if broadcasts were lost, and it is not known whose."""
+        if self._next_round_at < inf:
+            soon = now + self._rng.uniform(0.0, _MIN_SPREAD_S)
+            self._next_round_at = min(self._next_round_at, soon)
 
     def record_difference(self, peer: Origin, now: float) -> None:
-        """Compare soon with this peer, which found a difference to this node, unless a comparison is due anyway."""
-        if self.synchronised and now + SHORT_SYNC_INTERVAL_S * (1.0 + _SPREAD) < self._round_at < inf:
-            self._next = peer
-            self._round_at = max(self._rests_until, now + self._rng.uniform(0.0, SHORT_SYNC_INTERVAL_S))
+        """Compare with this peer soon, because its request to us has shown that our directories differ.
 
-    def take_due(self, peers: Collection[Origin], now: float) -> dict[Origin, SyncReason]:
-        """Return the requests to send now. `peers` are the present peers."""
-        asks: dict[Origin, SyncReason] = {}
-        if self._round_at <= now and self._room():
-            free = [peer for peer in peers if peer not in self.asked]
-            free = [peer for peer in free if peer not in self._silent] or free
-            self._round_at = inf
-            if free:
-                peer = self._next if self._next in free else self._rng.choice(free)
-                asks[peer] = self.asked[peer] = SyncReason.ROUND if self.synchronised else SyncReason.JOIN
-                self._next = None
-                self._began_at = now
-            elif peers:
-                self._round_at = now + SYNC_RETRY_DELAYS_S[0]
-        for peer, (at, _) in self._gaps.items():
-            if not self._room():
-                break
-            if at <= now and peer not in self.asked:
-                asks[peer] = self.asked[peer] = SyncReason.GAP
-        if asks:
-            self._gap_at = None
-        return asks
+        A comparison updates only the node that sent it, and the peer may have changes that we lack.
+        """
+        if not self.is_synchronised or self._next_round_at == inf:
+            return
+        is_round_due_soon = self._next_round_at <= now + SHORT_SYNC_INTERVAL_S * (1.0 + _INTERVAL_JITTER)
+        if is_round_due_soon:
+            return
+
+        self._preferred_peer = peer
+        soon = now + self._rng.uniform(0.0, SHORT_SYNC_INTERVAL_S)
+        self._next_round_at = max(self._rests_until, soon)
+
+    # -- the start of a request --
 
     def next_deadline(self) -> float:
-        """Return when to call `take_due` next. It is infinite if nothing is scheduled."""
-        if not self._room():
+        """Return when to call `take_due` next. Infinite if nothing is planned, or if a request must end first."""
+        if not self._can_start_request():
             return inf
-        if self._gap_at is None:
-            self._gap_at = min((at for peer, (at, _) in self._gaps.items() if peer not in self.asked), default=inf)
-        return min(self._round_at, self._gap_at)
+        if self._next_fetch_at is None:
+            due_times = (fetch.due_at for peer, fetch in self._fetches.items() if peer not in self.running)
+            self._next_fetch_at = min(due_times, default=inf)
+        return min(self._next_round_at, self._next_fetch_at)
+
+    def take_due(self, present_peers: Collection[Origin], now: float) -> dict[Origin, SyncReason]:
+        """Return the requests to send now, by their peer. They count as `running` from now on."""
+        started: dict[Origin, SyncReason] = {}
+        if self._next_round_at <= now and self._can_start_request():
+            round_peer = self._start_round(present_peers, now)
+            if round_peer is not None:
+                started[round_peer] = self.running[round_peer]
+
+        for peer, fetch in self._fetches.items():
+            if not self._can_start_request():
+                break
+            if fetch.due_at <= now and peer not in self.running:
+                self.running[peer] = SyncReason.FETCH
+                started[peer] = SyncReason.FETCH
+
+        if started:
+            self._next_fetch_at = None
+        return started
+
+    def _start_round(self, present_peers: Collection[Origin], now: float) -> Origin | None:
+        """Start a round, and return its peer. Returns None if there is no peer that we can ask now."""
+        self._next_round_at = inf  # until the end of this round, or until `add_peer` if we are alone
+        if not present_peers:
+            return None
+
+        idle_peers = [peer for peer in present_peers if peer not in self.running]
+        if not idle_peers:
+            self._next_round_at = now + SYNC_RETRY_DELAYS_S[0]
+            return None
+
+        peer = self._choose_round_peer(idle_peers)
+        self.running[peer] = SyncReason.COMPARISON if self.is_synchronised else SyncReason.JOIN
+        self._preferred_peer = None
+        self._round_began_at = now
+        return peer
+
+    def _choose_round_peer(self, idle_peers: list[Origin]) -> Origin:
+        choices = [peer for peer in idle_peers if peer not in self._peers_that_failed_join]
+        if not choices:
+            choices = idle_peers
+        if self._preferred_peer in choices:
+            return self._preferred_peer
+        return self._rng.choice(choices)
+
+    def _can_start_request(self) -> bool:
+        return len(self.running) < MAX_REQUESTS
+
+    # -- the end of a request --
 
     def record_success(self, peer: Origin, differs: bool, now: float) -> None:
-        """Record a successful request. `differs` says whether the two directories were different before it."""
-        self._gap_at = None
-        if self.asked.pop(peer, None) is SyncReason.GAP:
+        """Record a successful request. After a round, `differs` says whether the two directories were different."""
+        reason = self.running.pop(peer, None)
+        self._next_fetch_at = None
+        if reason is SyncReason.FETCH:
             self.cancel_fetch(peer)
             return
-        self.synchronised = True
-        self._silent.clear()
-        self.failures = 0
-        self._pause_s = SHORT_SYNC_INTERVAL_S if differs else min(2 * self._pause_s, SYNC_INTERVAL_S)
-        self._rests_until = now + min(_SYNC_PAUSE_FACTOR * (now - self._began_at), SYNC_INTERVAL_S)
-        self._round_at = max(self._rests_until, now + self._spread(self._pause_s))
+
+        self.is_synchronised = True
+        self.failed_joins = 0
+        self._peers_that_failed_join.clear()
+
+        if differs:
+            self._round_interval_s = SHORT_SYNC_INTERVAL_S
+        else:
+            self._round_interval_s = min(2 * self._round_interval_s, SYNC_INTERVAL_S)
+
+        round_duration_s = now - self._round_began_at
+        self._rests_until = now + min(_REST_FACTOR * round_duration_s, SYNC_INTERVAL_S)
+        self._next_round_at = max(self._rests_until, now + self._with_jitter(self._round_interval_s))
 
     def record_failure(self, peer: Origin, now: float) -> None:
-        """Record a request that failed or did not return what was missing."""
-        self._gap_at = None
-        reason = self.asked.pop(peer, None)
-        if reason is SyncReason.GAP:
-            # A peer that is not in `_gaps` any more needs no retry. After the last retry, a comparison finds the gap.
-            _, failures = self._gaps.pop(peer, (now, len(SYNC_RETRY_DELAYS_S)))
-            if failures < len(SYNC_RETRY_DELAYS_S):
-                self._gaps[peer] = now + SYNC_RETRY_DELAYS_S[failures], failures + 1
+        """Record a request that failed or did not return what was missing, and plan the next attempt."""
+        reason = self.running.pop(peer, None)
+        self._next_fetch_at = None
+        if reason is SyncReason.FETCH:
+            self._retry_fetch(peer, now)
         elif reason is SyncReason.JOIN:
-            self._silent.add(peer)
-            self._round_at = now + SYNC_RETRY_DELAYS_S[min(self.failures, len(SYNC_RETRY_DELAYS_S) - 1)]
-            self.failures += 1
-        elif reason is SyncReason.ROUND:
-            self._round_at = now + self._spread(SHORT_SYNC_INTERVAL_S)
+            self._retry_join(peer, now)
+        elif reason is SyncReason.COMPARISON:
+            self._next_round_at = now + self._with_jitter(SHORT_SYNC_INTERVAL_S)
 
-    def _room(self) -> bool:
-        return len(self.asked) < MAX_REQUESTS
+    def _retry_fetch(self, peer: Origin, now: float) -> None:
+        fetch = self._fetches.pop(peer, None)
+        if fetch is None:  # it was cancelled while it ran
+            return
 
-    def _spread(self, interval_s: float) -> float:
-        return interval_s * self._rng.uniform(1.0 - _SPREAD, 1.0 + _SPREAD)
+        # After the last retry, we leave it to the rounds to bring the filter from some other peer.
+        if fetch.failures < len(SYNC_RETRY_DELAYS_S):
+            delay_s = SYNC_RETRY_DELAYS_S[fetch.failures]
+            self._fetches[peer] = _PlannedFetch(now + delay_s, fetch.failures + 1)
+
+    def _retry_join(self, failed_peer: Origin, now: float) -> None:
+        # A new node does not give up. It goes on with the longest delay.
+        delay_index = min(self.failed_joins, len(SYNC_RETRY_DELAYS_S) - 1)
+        self._next_round_at = now + SYNC_RETRY_DELAYS_S[delay_index]
+        self.failed_joins += 1
+        self._peers_that_failed_join.add(failed_peer)
+
+    def _with_jitter(self, interval_s: float) -> float:
+        return interval_s * self._rng.uniform(1.0 - _INTERVAL_JITTER, 1.0 + _INTERVAL_JITTER)

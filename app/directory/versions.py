@@ -1,19 +1,18 @@
-"""Versions of filters: the deltas that change a filter, the state of our copy, and a hash that compares many versions.
+"""How the changes of a filter are numbered, and the format of the *deltas* that broadcast them.
 
-Each filter has one *origin*, the node that owns it. Three counters describe its state:
+Each node owns one Bloom filter, and is called its *origin*. All other nodes keep a copy. They must be able to tell
+whether a copy is up to date without comparing its bits, so the origin maintains three counters:
 
-- `epoch` increases when the origin rebuilds its filter.
-- `revision` counts all keys that were ever added, including keys that are never broadcast.
-- `sequence` counts the broadcasts of an epoch, so that a lost broadcast is noticed.
+- `epoch` increases when the origin rebuilds the filter, for example to remove keys.
+- `revision` increases with each key that is added, even if that key is never broadcast.
+- `sequence` increases with each broadcast, and starts again in each epoch. It shows that a broadcast was lost.
 
-A delta contains new keys and covers the revisions from `since` (exclusive) to `revision`. If a copy of the filter is
-complete up to `since`, the delta makes it complete up to `revision`. A delta may also contain keys of earlier
-revisions, which it does not cover.
+A delta *covers* the revisions above `since`, up to and including `revision`: it has all of their keys. So a copy that
+was complete up to `since` is afterwards complete up to `revision`.
 
-Deltas arrive late, twice, in any order or never. A copy that misses something is in one of two states:
-
-- It has a *gap*: a broadcast was lost, or the origin has a newer epoch. The filter is fetched at once.
-- It is only *behind*: keys that are never broadcast are missing. The next comparison (`antientropy`) finds them.
+For example, an origin adds four keys, and does not broadcast the second, because many nodes have it. The delta has the
+other three keys, with `since=2` and `revision=4`. A receiver finds these keys at once, but its copy stays at revision 0
+until it gets the whole filter. `replica.py` has the receiver's rules.
 """
 
 import struct
@@ -26,20 +25,10 @@ from app.directory import DirectoryError
 from app.directory.bloom import Bloom
 from gossip.membership import MAX_PAYLOAD_BYTES
 
-#: Name of the broadcast, as Serf agents show it. It is short because each delta contains it.
-TOPIC = "rykte"
-#: Name of a refresh, a broadcast that only shows that the node is alive. Engines may delay refreshes. In a quiet
-#: cluster, most broadcasts are refreshes.
-REFRESH_TOPIC = "rykte-alive"
-TOPICS = frozenset((TOPIC, REFRESH_TOPIC))
+# -- versions --
 
-_VERSION = 1
-_HEADER = struct.Struct(">B8sIIIB")
-#: Maximum number of fingerprints in a delta.
-MAX_KEYS = (MAX_PAYLOAD_BYTES - len(TOPIC) - _HEADER.size) // 8
-
+#: The owner of a filter; see `origin_of`.
 Origin = bytes
-"""The owner of a filter: 8 bytes, computed from the member's name."""
 
 
 def origin_of(member_name: str) -> Origin:
@@ -47,9 +36,58 @@ def origin_of(member_name: str) -> Origin:
     return sha256(member_name.encode(errors="surrogateescape")).digest()[:8]
 
 
+class Version(NamedTuple):
+    """The state of a filter. Newer versions are greater, and `Version()` means that there is no filter.
+
+    It is a tuple for speed, since a `Vector` has thousands of them.
+    """
+
+    epoch: int = 0
+    revision: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FilterSnapshot:
+    """A whole filter that is complete up to `version` and up to broadcast `sequence`. It may contain later keys too."""
+
+    origin: Origin
+    version: Version
+    sequence: int
+    filter: Bloom
+
+
+#: A version vector: the versions of all filters that a node has.
+Vector = Mapping[Origin, Version]
+VECTOR_ENTRY = struct.Struct(">8sII")  # origin, epoch, revision
+
+
+def hash_vector(vector: Vector) -> bytes:
+    """Return 8 bytes that are the same for equal vectors, in any order of the entries."""
+    entries = sorted(VECTOR_ENTRY.pack(origin, *version) for origin, version in vector.items())
+    return sha256(b"".join(entries)).digest()[:8]
+
+
+# -- deltas --
+
+#: Name of the broadcast, as Serf agents show it. It is short because each delta contains it.
+TOPIC = "rykte"
+#: Name of a *refresh*, a delta that only shows that its origin still runs. In a quiet cluster, most broadcasts are
+#: refreshes. Their own name lets the gossip engine delay them.
+REFRESH_TOPIC = "rykte-alive"
+TOPICS = frozenset((TOPIC, REFRESH_TOPIC))
+
+_FORMAT_VERSION = 1
+_HEADER = struct.Struct(">B8sIIIB")  # format version, origin, epoch, sequence, revision, number of covered revisions
+_FINGERPRINT_BYTES = 8
+MAX_DELTA_KEYS = (MAX_PAYLOAD_BYTES - len(TOPIC) - _HEADER.size) // _FINGERPRINT_BYTES
+
+
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """One broadcast, with at most `MAX_KEYS` keys. It covers up to 255 revisions: `since` + 1 to `revision`."""
+    """One broadcast, with at most `MAX_DELTA_KEYS` fingerprints. It can cover up to 255 revisions.
+
+    A delta without keys announces a new epoch, or is a refresh if its revision is 0.
+    """
 
     origin: Origin
     epoch: int
@@ -60,62 +98,33 @@ class Delta:
 
     @property
     def topic(self) -> str:
-        """The broadcast's name. A delta without keys and revision is a refresh."""
-        return TOPIC if self.keys or self.revision else REFRESH_TOPIC
+        if self.keys or self.revision:
+            return TOPIC
+        return REFRESH_TOPIC
 
 
 def encode_delta(delta: Delta) -> bytes:
-    """Return the delta as bytes, in big-endian order.
-
-    The fields are: version (1 byte), origin (8), epoch (4), sequence (4), revision (4), revision - since (1), and then
-    8 bytes for each fingerprint. A delta without keys announces a new epoch, or is a refresh if its revision is 0.
-    """
-    claim = delta.revision - delta.since
-    header = _HEADER.pack(_VERSION, delta.origin, delta.epoch, delta.sequence, delta.revision, claim)
+    """Return the payload of the broadcast: `_HEADER`, and then the fingerprints."""
+    covered_count = delta.revision - delta.since
+    header = _HEADER.pack(_FORMAT_VERSION, delta.origin, delta.epoch, delta.sequence, delta.revision, covered_count)
     return header + struct.pack(f">{len(delta.keys)}Q", *delta.keys)
 
 
 def decode_delta(payload: bytes) -> Delta:
-    """Read a delta. Raises `DirectoryError`."""
-    if payload and payload[0] != _VERSION:
-        raise DirectoryError(f"delta version {payload[0]} is not supported; this node uses version {_VERSION}")
-    count, rest = divmod(len(payload) - _HEADER.size, 8)
-    if rest or not 0 <= count <= MAX_KEYS:
+    """Read the payload of a broadcast. Raises `DirectoryError`."""
+    if payload and payload[0] != _FORMAT_VERSION:
+        raise DirectoryError(f"delta version {payload[0]} is not supported; this node uses version {_FORMAT_VERSION}")
+
+    key_count, extra_bytes = divmod(len(payload) - _HEADER.size, _FINGERPRINT_BYTES)
+    if extra_bytes or not 0 <= key_count <= MAX_DELTA_KEYS:
         raise DirectoryError(f"a delta of {len(payload)} bytes does not consist of a header and whole fingerprints")
-    _, origin, epoch, sequence, revision, claim = _HEADER.unpack_from(payload)
-    if not epoch or not sequence or claim > revision:
+
+    _, origin, epoch, sequence, revision, covered_count = _HEADER.unpack_from(payload)
+    if epoch == 0 or sequence == 0 or covered_count > revision:
         raise DirectoryError(
-            f"a delta of epoch {epoch}, sequence {sequence} can't cover {claim} of {revision} revisions"
+            f"a delta of epoch {epoch}, sequence {sequence} can't cover {covered_count} of {revision} revisions"
         )
-    keys = struct.unpack_from(f">{count}Q", payload, _HEADER.size)
-    return Delta(origin, epoch, sequence, revision, revision - claim, keys)
 
-
-class Version(NamedTuple):
-    """The state of a filter; newer versions are greater. It is a tuple for speed: a `Vector` has thousands of them."""
-
-    epoch: int = 0
-    revision: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class FilterSnapshot:
-    """A copy of a filter that is complete up to `version` and up to broadcast `sequence`. It may contain more keys."""
-
-    origin: Origin
-    version: Version
-    sequence: int
-    filter: Bloom
-
-
-Vector = Mapping[Origin, Version]
-"""The versions of many filters."""
-
-#: One entry of a vector as bytes: origin, epoch, revision.
-ENTRY = struct.Struct(">8sII")
-
-
-def hash_of(vector: Vector) -> bytes:
-    """Return 8 bytes that are the same for equal vectors, in any order of the entries."""
-    entries = sorted(ENTRY.pack(origin, *version) for origin, version in vector.items())
-    return sha256(b"".join(entries)).digest()[:8]
+    since = revision - covered_count
+    keys = struct.unpack_from(f">{key_count}Q", payload, _HEADER.size)
+    return Delta(origin, epoch, sequence, revision, since, keys)

@@ -28,7 +28,7 @@ from app.access.access import CONTENT_DIGEST, PROOF, Access, _proof, content_dig
 from app.access.key_file import read_gossip_keys, read_http_keys
 from app.directory import antientropy, bloom
 from app.directory.announcer import REFRESH_INTERVAL_S
-from app.directory.antientropy import COMPARE, FILTERS, MAX_ANSWER_BYTES
+from app.directory.antientropy import COMPARE, FILTERS, MAX_RESPONSE_BYTES
 from app.directory.own_filter import OwnFilter
 from app.directory.versions import (
     REFRESH_TOPIC,
@@ -210,10 +210,10 @@ class Crowd:
         before, keys = own.revision, tuple(self._rng.getrandbits(64) for _ in range(_IMAGE_KEYS))
         for key in keys:
             own.add(key)
-        self._tell(own.broadcast(keys, before, own.revision))
+        self._tell(own.next_delta(keys, before, own.revision))
 
     def _refresh(self) -> None:
-        self._tell(self._rng.choice(self.puppets).filter.refresh())
+        self._tell(self._rng.choice(self.puppets).filter.next_refresh())
 
     def _tell(self, news: Delta) -> None:
         """Send the node as many copies of a message as a member of a real cluster gets, each from another member."""
@@ -271,7 +271,7 @@ class Crowd:
     def _compare(self) -> None:
         question = antientropy.encode_compare(self._vector(), self.puppets[0].filter.origin)
         with suppress(PeerError):  # the node may be overloaded
-            answer = self.peers.post(self._member, f"/_rykte/v1/directory/{COMPARE}", question, MAX_ANSWER_BYTES)
+            answer = self.peers.post(self._member, f"/_rykte/v1/directory/{COMPARE}", question, MAX_RESPONSE_BYTES)
             theirs = antientropy.decode_comparison(answer) or {}
             self._node_version |= {origin: known for origin, known in theirs.items() if origin not in self._by_origin}
 

@@ -235,10 +235,10 @@ def feed(data: bytes) -> None:
         heard.tick(now)
         match what % 3:
             case 0:
-                heard.receive(piece, now)
+                heard.receive_delta(piece, now)
             case 1:
                 for kind in KINDS:
-                    list(heard.finish_fetch(peer, kind, piece, now))
+                    list(heard.handle_response(peer, kind, piece, now))
             case 2:
                 for kind in KINDS:
                     with suppress(DirectoryError):

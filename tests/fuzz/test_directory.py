@@ -127,14 +127,14 @@ def test_protocol_after_invalid_input(inputs: list[tuple[str, bytes]]) -> None:
         now += 1.0
         protocol.tick(now)
         if kind == "delta":
-            protocol.receive(data, now)
+            protocol.receive_delta(data, now)
         elif kind == "answer":
             for what in KINDS:
-                list(protocol.finish_fetch(PEER, what, data, now))
+                list(protocol.handle_response(PEER, what, data, now))
         else:
             for what in KINDS:
                 returns_or_refuses(partial(answer, protocol, what, data))
         protocol.take_effects()
     protocol.add_key(77, now)
     assert 77 in protocol.own.filter
-    assert protocol.directory.members == 2
+    assert protocol.directory.cluster_size == 2

@@ -63,7 +63,7 @@ def test_new_node_needs_one_request(seed: int) -> None:
     cluster.run(FIRST_SYNC_DELAY_S + 2 * cluster.latency_s)
 
     assert joiner.fetches == 1
-    assert joiner.protocol.schedule.synchronised
+    assert joiner.protocol.schedule.is_synchronised
     assert not [line for line in cluster.differences() if line.startswith("joiner")]
 
 
@@ -151,7 +151,7 @@ def test_idle_traffic() -> None:
 
     assert total(cluster.metrics.directory_deltas, direction="sent") - told <= 15
     assert sum(node.answered_bytes for node in cluster.nodes.values()) - answered < 10 * 600 * 5
-    assert all(node.protocol.directory.index.live() == 9 for node in cluster.nodes.values())
+    assert all(node.protocol.directory.index.live_count() == 9 for node in cluster.nodes.values())
     assert cluster.differences() == []
 
 

@@ -58,7 +58,7 @@ def test_signs_of_life_reach_all_nodes() -> None:
     cluster = SwimDirectories(100, seed=4, acquainted=True)
     cluster.simulation.run(5.0)
     before = total(cluster.metrics.directory_deltas, direction="received")
-    told = cluster.nodes[7].protocol.own.refresh()
+    told = cluster.nodes[7].protocol.own.next_refresh()
 
     cluster.nodes[7].membership.broadcast(told.topic, encode_delta(told))
 

@@ -118,7 +118,7 @@ class DirectoryCluster:
         node.protocol.add_member(joiner, self.now)
 
     def _receive(self, node: Node, payload: bytes) -> None:
-        node.protocol.receive(payload, self.now)
+        node.protocol.receive_delta(payload, self.now)
 
     def _later(self) -> float:
         return self.now + self.rng.uniform(0.001, self.latency_s)
@@ -159,13 +159,13 @@ class DirectoryCluster:
         peer = self.nodes.get(question.member.name)
         lost = peer is None or self._parted(node, peer) or self.rng.random() < self.loss
         if peer is None or lost or peer.listens_at > self.now:
-            self.at(self._later(), self._input(node, lambda: node.protocol.fail_fetch(question.member, self.now)))
+            self.at(self._later(), self._input(node, lambda: node.protocol.handle_failure(question.member, self.now)))
             return
-        answer = b"".join(peer.protocol.answer(question.what, question.body, self.now))
+        answer = b"".join(peer.protocol.answer(question.kind, question.body, self.now))
         peer.answered_bytes += len(answer)
 
         def fetched() -> None:
-            for _ in node.protocol.finish_fetch(question.member, question.what, answer, self.now):
+            for _ in node.protocol.handle_response(question.member, question.kind, answer, self.now):
                 pass
 
         self.at(self._later(), self._input(node, fetched))

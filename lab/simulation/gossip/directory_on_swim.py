@@ -65,14 +65,14 @@ class SwimDirectories:
         """Run until every directory has the filters of all others."""
         others = len(self.nodes) - 1
         return self.run_until(
-            lambda: all(node.protocol.directory.index.live() == others for node in self.nodes), timeout_s
+            lambda: all(node.protocol.directory.index.live_count() == others for node in self.nodes), timeout_s
         )
 
     def _acquaint(self) -> None:
         everybody = Directory()
         for node in self.nodes:
             everybody.set_member(node.membership.local(), self.simulation.now)
-            everybody.load(node.protocol.own.snapshot(), self.simulation.now)
+            everybody.load_filter(node.protocol.own.snapshot(), self.simulation.now)
         copy = pickle.dumps(everybody)
         for node in self.nodes:
             node.know(pickle.loads(copy), self.nodes[0] if node is not self.nodes[0] else self.nodes[1])
@@ -175,7 +175,7 @@ class SwimDirectory:
     def know(self, everybody: Directory, one: "SwimDirectory") -> None:
         """Use `everybody` as the directory. Report the node `one` as new, since that starts the regular comparisons."""
         self.protocol.add_member(one.membership.local(), self._simulation.now)
-        everybody.drop(self.membership.local())
+        everybody.remove_member(self.membership.local())
         self.protocol.directory = everybody
 
     def kill(self) -> None:
@@ -202,7 +202,7 @@ class SwimDirectory:
 
     def received(self, topic: str, payload: bytes) -> None:
         if topic in TOPICS:
-            self.protocol.receive(payload, self._simulation.now)
+            self.protocol.receive_delta(payload, self._simulation.now)
             self._look()
             self._serve()
 
@@ -233,14 +233,14 @@ class SwimDirectory:
         peer = self._cluster.by_name[question.member.name]
         network = self._simulation.network
         if peer._runs and network.connected(self.membership.address, peer.membership.address):
-            answer = b"".join(peer.protocol.answer(question.what, question.body, self._simulation.now))
+            answer = b"".join(peer.protocol.answer(question.kind, question.body, self._simulation.now))
             peer._serve()
             self._cluster.http_bytes += len(question.body) + len(answer)
-            for _ in self.protocol.finish_fetch(question.member, question.what, answer, self._simulation.now):
+            for _ in self.protocol.handle_response(question.member, question.kind, answer, self._simulation.now):
                 pass
             self._look()
         else:
-            self.protocol.fail_fetch(question.member, self._simulation.now)
+            self.protocol.handle_failure(question.member, self._simulation.now)
         self._serve()
 
     def _look(self) -> None:

@@ -57,11 +57,11 @@ class Speaker:
     def answer(self, what: str, body: bytes, _now: float) -> Iterator[bytes]:
         vector = {self.own.origin: self.own.version}
         if what == COMPARE:
-            return iter(antientropy.answer_compare(body, vector)[:1])
+            return iter([antientropy.answer_compare(body, vector).response])
         return antientropy.answer_filters(body, vector, lambda _origin: self.own.snapshot())
 
     def received(self, topic: str, payload: bytes) -> None:
-        self._announcer.count_peer_delta(self._simulation.now)
+        self._announcer.record_received_delta(self._simulation.now)
         self._holders.update(decode_delta(payload).keys)
 
     def failed(self, member: Member) -> None:

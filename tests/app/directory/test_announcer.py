@@ -1,9 +1,8 @@
-"""Tests for this node's own filter, and for how changes are announced: by deltas, or by a new epoch of the filter."""
+"""How changes of this node's filter are announced: by deltas, or by a new epoch."""
 
 import random
 from collections.abc import Callable
 from itertools import pairwise
-from math import inf
 
 import pytest
 from hypothesis import given
@@ -11,153 +10,19 @@ from hypothesis import strategies as st
 
 from app.directory.announcer import (
     BATCH_DELAY_S,
-    BURST,
     ENOUGH_HOLDERS,
+    MAX_BURST_DELTAS,
     MAX_QUEUED_KEYS,
     QUEUED_KEY_TTL_S,
     REFRESH_INTERVAL_S,
     SUPPRESS_HOLDERS,
     Announcer,
-    batch_s,
+    min_batch_interval_s,
 )
-from app.directory.bloom import Bloom
-from app.directory.own_filter import REBUILD_DELAY_S, REBUILD_INTERVAL_S, OwnFilter
-from app.directory.versions import MAX_KEYS, Delta, Version
+from app.directory.own_filter import REBUILD_DELAY_S, OwnFilter
+from app.directory.versions import MAX_DELTA_KEYS, Delta, Version
 
 ORIGIN = b"\0" * 8
-
-
-def own_filter() -> OwnFilter:
-    return OwnFilter(ORIGIN, 100)
-
-
-def test_revision_is_the_number_of_added_keys() -> None:
-    """The revision is the number of added keys. Adding a key twice changes nothing."""
-    own = own_filter()
-    assert [own.add(key) for key in (5, 6, 5)] == [True, True, False]
-    assert own.revision == 2
-    assert own.filter == Bloom.of([5, 6], 14)
-
-
-def test_rebuild_after_a_removed_key() -> None:
-    """A removed key stays in the filter until the filter is rebuilt. The new filter has the next epoch."""
-    own = own_filter()
-    own.add(5)
-    own.add(6)
-    own.remove(5, now=10.0)
-    assert 5 in own.filter
-
-    own.rebuild(members=3, now=15.0)
-
-    assert own.filter == Bloom.of([6], 14)
-    assert (own.epoch, own.revision, own.sequence) == (101, 2, 1)
-    assert own.rebuild_at() == inf
-
-
-def test_a_rebuild_waits_for_the_last_removal() -> None:
-    """The filter is rebuilt five seconds after the last of several removals."""
-    own = own_filter()
-    own.add(5)
-    own.add(6)
-    own.remove(5, now=10.0)
-    assert own.rebuild_at() == 10.0 + REBUILD_DELAY_S
-    own.remove(6, now=12.0)
-    assert own.rebuild_at() == 12.0 + REBUILD_DELAY_S
-
-
-def test_removals_delay_a_rebuild_by_a_minute_at_most() -> None:
-    """If keys are removed continuously, the filter is rebuilt after a minute at the latest."""
-    own = own_filter()
-    for key in range(100):
-        own.add(key)
-    for key in range(100):
-        own.remove(key, now=10.0 + key)
-    assert own.rebuild_at() == 10.0 + REBUILD_INTERVAL_S
-
-
-def test_rebuilds_are_a_minute_apart() -> None:
-    """Two rebuilds because of removals are at least a minute apart."""
-    own = own_filter()
-    own.add(5)
-    own.add(6)
-    own.remove(5, now=10.0)
-    own.rebuild(members=3, now=15.0)
-    own.remove(6, now=16.0)
-    assert own.rebuild_at() == 15.0 + REBUILD_INTERVAL_S
-
-
-def test_a_key_that_returns_before_the_rebuild_changes_nothing() -> None:
-    """If a removed key is added again before the rebuild, no rebuild and no delta is needed."""
-    own = own_filter()
-    own.add(5)
-    own.remove(5, now=10.0)
-    assert own.add(5) is False
-    assert own.revision == 1
-    assert own.rebuild_at() == inf
-
-
-def test_removing_an_unknown_key_does_nothing() -> None:
-    """Removing an unknown key causes neither an error nor a rebuild."""
-    own = own_filter()
-    own.remove(5, now=1.0)
-    assert own.rebuild_at() == inf
-
-
-def test_a_full_filter_is_rebuilt_in_the_next_size() -> None:
-    """If a filter is too small for its keys and the size of the cluster, it is rebuilt with the next larger size."""
-    own = own_filter()
-    for key in range(1024):
-        own.add(key)
-    assert not own.is_too_small(members=500)
-    assert own.is_too_small(members=501)
-    own.add(1024)
-    assert own.is_too_small(members=3)
-
-    own.rebuild(members=3, now=1.0)
-
-    assert own.filter == Bloom.of(range(1025), 15)
-    assert own.epoch == 101
-
-
-def test_removed_keys_count_for_the_size() -> None:
-    """Removed keys count for the size of the filter until the rebuild, because their bits are still set."""
-    own = own_filter()
-    for key in range(1024):
-        own.add(key)
-    own.remove(0, now=1.0)
-    own.add(5000)
-    assert own.is_too_small(members=3)
-
-
-def test_growth_does_not_delay_the_next_rebuild() -> None:
-    """A rebuild because of the size does not delay the next rebuild because of removals."""
-    own = own_filter()
-    own.add(5)
-    own.rebuild(members=3, now=1.0)
-    own.remove(5, now=2.0)
-    assert own.rebuild_at() == 2.0 + REBUILD_DELAY_S
-
-
-def test_broadcasts_are_numbered_within_an_epoch() -> None:
-    """Each epoch numbers its deltas from 1. One that begins a new epoch has no keys, so `since` equals `revision`."""
-    own = own_filter()
-    own.add(5)
-    first = own.broadcast((5,), since=0, revision=1)
-    second = own.broadcast((), since=1, revision=1)
-    third = own.rebuild(members=3, now=1.0)
-    assert [(d.epoch, d.sequence, d.since, d.revision) for d in (first, second, third)] == [
-        (100, 1, 0, 1),
-        (100, 2, 1, 1),
-        (101, 1, 1, 1),
-    ]
-
-
-def test_a_refresh_covers_no_revisions() -> None:
-    """A refresh has no keys, and its revision is 0. The revision of the filter stays the same."""
-    own = own_filter()
-    own.add(5)
-    told = own.refresh()
-    assert (told.keys, told.since, told.revision, own.revision) == ((), 0, 0, 1)
 
 
 def test_every_broadcast_delays_the_refresh() -> None:
@@ -172,7 +37,7 @@ def test_every_broadcast_delays_the_refresh() -> None:
 @pytest.mark.parametrize(("members", "seconds"), [(1, 0.005), (50, 0.005), (525, 0.1275), (1000, 0.25), (5000, 0.25)])
 def test_batch_time_grows_with_the_cluster(members: int, seconds: float) -> None:
     """The time between two deltas grows from 5 ms for 50 members to 250 ms for 1,000."""
-    assert batch_s(members) == pytest.approx(seconds)
+    assert min_batch_interval_s(members) == pytest.approx(seconds)
 
 
 class Bench:
@@ -220,7 +85,7 @@ def test_new_keys_wait_while_the_cluster_is_busy() -> None:
     """While the others send 20 or more deltas per second, even keys without other holders wait for `BATCH_DELAY_S`."""
     bench = Bench(members=100)
     for _ in range(30):
-        bench.announcer.count_peer_delta(5.0)
+        bench.announcer.record_received_delta(5.0)
     bench.add(range(1), now=5.1)
     assert bench.announcer.next_deadline() == 5.1 + BATCH_DELAY_S
     bench.due(5.1 + BATCH_DELAY_S)
@@ -231,10 +96,10 @@ def test_new_keys_wait_while_the_cluster_is_busy() -> None:
 def test_many_keys_fill_several_deltas() -> None:
     """If there are too many keys for one delta, each delta is as full as possible, and no revision is missing."""
     bench = Bench()
-    bench.add(range(2 * MAX_KEYS + 1), now=1.0)
+    bench.add(range(2 * MAX_DELTA_KEYS + 1), now=1.0)
     told = bench.due(1.001)
-    assert [len(delta.keys) for delta in told] == [MAX_KEYS, MAX_KEYS, 1]
-    revisions = [0, MAX_KEYS, 2 * MAX_KEYS, 2 * MAX_KEYS + 1]
+    assert [len(delta.keys) for delta in told] == [MAX_DELTA_KEYS, MAX_DELTA_KEYS, 1]
+    revisions = [0, MAX_DELTA_KEYS, 2 * MAX_DELTA_KEYS, 2 * MAX_DELTA_KEYS + 1]
     assert [(delta.since, delta.revision) for delta in told] == list(pairwise(revisions))
 
 
@@ -256,7 +121,7 @@ def test_there_is_no_delta_for_suppressed_keys_alone() -> None:
 def test_limit_of_own_deltas() -> None:
     """If too many deltas were sent, keys wait in their order, and are sent in one delta a second later."""
     bench = Bench()
-    for key in range(BURST):
+    for key in range(MAX_BURST_DELTAS):
         bench.add(range(key, key + 1), now=1.0 + key / 100)
         assert len(bench.due(1.0 + key / 100)) == 1
     bench.add(range(1000, 1002), now=1.7)
@@ -269,14 +134,14 @@ def test_a_node_sends_only_the_burst_while_the_cluster_is_busy() -> None:
     """While the others send many deltas, this node sends only a few. Anti-entropy spreads the remaining keys."""
     bench, sent, now = Bench(members=1000), 0, 1.0
     for _ in range(40):
-        bench.announcer.count_peer_delta(now)
+        bench.announcer.record_received_delta(now)
     for key in range(1000):
         for _ in range(10):
-            bench.announcer.count_peer_delta(now)
+            bench.announcer.record_received_delta(now)
         bench.add(range(key, key + 1), now)
         sent += sum(bool(told.keys) for told in bench.due(now))
         now += 0.2
-    assert sent == BURST
+    assert sent == MAX_BURST_DELTAS
 
 
 def test_keys_that_waited_too_long_are_dropped() -> None:

@@ -20,13 +20,13 @@ def test_the_matrix_grows_in_steps() -> None:
     widened = strides(filters)
     for slot in range(600):
         assert filters.take_slot(slot) == slot
-        filters.add(slot, [slot * 1000])
-        filters.mark(slot, live=True, zone="")
+        filters.set_bits(slot, [slot * 1000])
+        filters.set_state(slot, live=True, zone="")
         before, widened = widened, strides(filters)
         assert sum(after > stride for stride, after in zip(before, widened, strict=True)) <= 1
         assert min(widened) * 8 > slot
-    assert all(filters.match([slot * 1000], filters.live) >> slot & 1 for slot in range(600))
-    assert filters.match([999], filters.live) == 0
+    assert all(filters.match([slot * 1000], filters.live_mask) >> slot & 1 for slot in range(600))
+    assert filters.match([999], filters.live_mask) == 0
 
 
 def strides(filters: SlicedFilters[int]) -> list[int]:
@@ -35,7 +35,7 @@ def strides(filters: SlicedFilters[int]) -> list[int]:
 
 def put(index: FilterIndex[K], owner: K, filter_: Bloom, *, live: bool = True, zone: str = "") -> None:
     index.put(owner, filter_)
-    index.mark(owner, live=live, zone=zone)
+    index.set_state(owner, live=live, zone=zone)
 
 
 OWNERS = st.integers(0, 20)
@@ -68,7 +68,7 @@ class IndexMachine(RuleBasedStateMachine):
     @rule(owner=OWNERS, live=st.booleans(), zone=st.sampled_from(["", "a", "b"]))
     def mark(self, owner: int, live: bool, zone: str) -> None:
         if owner in self.filters:
-            self.index.mark(owner, live=live, zone=zone)
+            self.index.set_state(owner, live=live, zone=zone)
             self._set(owner, live)
 
     @rule(owner=OWNERS)
@@ -94,7 +94,7 @@ class IndexMachine(RuleBasedStateMachine):
             assert self.index.count(key) == len(expected)
             assert all(self.index.has(owner, key) is (key in own) for owner, own in self.filters.items())
             self._check_sample(key, expected)
-        assert self.index.live() == len(self.live)
+        assert self.index.live_count() == len(self.live)
         assert all(owner in self.index for owner in self.filters)
 
     def teardown(self) -> None:
@@ -124,8 +124,8 @@ def test_slots_are_used_again() -> None:
     for owner in range(1000):
         put(index, owner, Bloom.of([owner], 14))
         index.remove(owner)
-    assert index._sizes[14].owners == {0: -1}
-    assert index._sizes[14].take_slot(7) == 1
+    assert index._matrices[14].owners == {0: -1}
+    assert index._matrices[14].take_slot(7) == 1
 
 
 def test_reused_place_is_empty() -> None:
@@ -144,9 +144,9 @@ def test_the_matrix_of_an_unused_size_is_deleted() -> None:
     index: FilterIndex[str] = FilterIndex()
     put(index, "a", Bloom.of([7], 14))
     put(index, "a", Bloom.of([7], 18))
-    assert list(index._sizes) == [18]
+    assert list(index._matrices) == [18]
     index.remove("a")
-    assert not index._sizes
+    assert not index._matrices
     assert index.match(7) == []
 
 

@@ -30,7 +30,7 @@ class Node:
     @property
     def synchronised(self) -> bool:
         """Return whether another node has sent its whole directory to this one."""
-        return self.service._protocol is not None and self.service._protocol.schedule.synchronised
+        return self.service._protocol is not None and self.service._protocol.schedule.is_synchronised
 
     def start(self) -> None:
         self.membership.start(self.service)

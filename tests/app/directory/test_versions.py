@@ -11,9 +11,9 @@ from app.directory import DirectoryError
 from app.directory.bloom import Bloom
 from app.directory.directory import Directory
 from app.directory.own_filter import OwnFilter
-from app.directory.replica import MAX_PENDING, Replica
+from app.directory.replica import MAX_PENDING_DELTAS, Replica
 from app.directory.versions import (
-    MAX_KEYS,
+    MAX_DELTA_KEYS,
     REFRESH_TOPIC,
     TOPIC,
     Delta,
@@ -22,7 +22,7 @@ from app.directory.versions import (
     Version,
     decode_delta,
     encode_delta,
-    hash_of,
+    hash_vector,
     origin_of,
 )
 from gossip.membership import MAX_PAYLOAD_BYTES
@@ -39,7 +39,7 @@ def deltas() -> st.SearchStrategy[Delta]:
         return Delta(origin, epoch, sequence, since + claim, since, tuple(keys))
 
     word = st.integers(1, 2**32 - 1)
-    fingerprints = st.lists(st.integers(0, 2**64 - 1), max_size=MAX_KEYS)
+    fingerprints = st.lists(st.integers(0, 2**64 - 1), max_size=MAX_DELTA_KEYS)
     return st.builds(
         build,
         st.binary(min_size=8, max_size=8),
@@ -73,10 +73,10 @@ def test_round_trip(sent: Delta) -> None:
 
 def test_the_largest_delta_fits_into_a_broadcast() -> None:
     """The largest delta fits into a broadcast, and uses its space."""
-    full = Delta(ORIGIN, 1, 1, 300, 300 - MAX_KEYS, tuple(range(MAX_KEYS)))
+    full = Delta(ORIGIN, 1, 1, 300, 300 - MAX_DELTA_KEYS, tuple(range(MAX_DELTA_KEYS)))
     free = MAX_PAYLOAD_BYTES - len(TOPIC) - len(encode_delta(full))
     assert 0 <= free < 8
-    assert MAX_KEYS >= 50
+    assert MAX_DELTA_KEYS >= 50
 
 
 def test_a_later_version_is_refused() -> None:
@@ -92,7 +92,7 @@ def test_a_later_version_is_refused() -> None:
         encode_delta(SMALL)[:-1],
         encode_delta(SMALL) + b"\0",
         encode_delta(SMALL)[:21],
-        encode_delta(Delta(ORIGIN, 1, 1, MAX_KEYS, 0, tuple(range(MAX_KEYS)))) + bytes(8),
+        encode_delta(Delta(ORIGIN, 1, 1, MAX_DELTA_KEYS, 0, tuple(range(MAX_DELTA_KEYS)))) + bytes(8),
         encode_delta(Delta(ORIGIN, 0, 1, 1, 0)),
         encode_delta(Delta(ORIGIN, 1, 0, 1, 0)),
         encode_delta(Delta(ORIGIN, 1, 1, 1, 0))[:-1] + b"\x02",
@@ -138,103 +138,103 @@ def delta_of(sequence: int, since: int, revision: int, epoch: int = 5, keys: tup
 
 def replica_at(revision: int, sequence: int, epoch: int = 5) -> Replica:
     replica = Replica()
-    assert replica.load(Version(epoch, revision), sequence)
+    assert replica.record_filter(Version(epoch, revision), sequence)
     return replica
 
 
 def test_a_new_replica_misses_everything() -> None:
     """A new copy of a filter is incomplete until a complete filter arrives."""
     replica = Replica()
-    assert replica.gap
-    assert replica.apply(delta_of(1, 0, 1))
-    assert replica.gap
+    assert replica.has_gap
+    assert replica.record_delta(delta_of(1, 0, 1))
+    assert replica.has_gap
 
 
 def test_next_delta() -> None:
     """The next delta increases the revision and the sequence of the filter's copy."""
     replica = replica_at(revision=10, sequence=3)
-    assert replica.apply(delta_of(4, 10, 12))
-    assert not replica.gap
-    assert (replica.version, replica.sequence, replica.gap) == (Version(5, 12), 4, False)
+    assert replica.record_delta(delta_of(4, 10, 12))
+    assert not replica.has_gap
+    assert (replica.version, replica.sequence, replica.has_gap) == (Version(5, 12), 4, False)
 
 
 @pytest.mark.parametrize("delta", [delta_of(3, 8, 10), delta_of(1, 0, 2), delta_of(9, 0, 50, epoch=4)])
 def test_old_deltas(delta: Delta) -> None:
     """Deltas that were already applied or have an older epoch are ignored."""
     replica = replica_at(revision=10, sequence=3)
-    assert not replica.apply(delta)
+    assert not replica.record_delta(delta)
     assert (replica.version, replica.sequence) == (Version(5, 10), 3)
 
 
 def test_a_missing_delta_is_a_gap_until_it_arrives() -> None:
     """If a delta is missing, the filter's copy is incomplete until the delta arrives."""
     replica = replica_at(revision=10, sequence=3)
-    assert replica.apply(delta_of(5, 12, 13))
-    assert replica.gap
+    assert replica.record_delta(delta_of(5, 12, 13))
+    assert replica.has_gap
     assert replica.version == Version(5, 10)
-    assert not replica.apply(delta_of(5, 12, 13))
-    assert replica.apply(delta_of(4, 10, 12))
-    assert not replica.gap
-    assert (replica.version, replica.sequence, replica.gap) == (Version(5, 13), 5, False)
+    assert not replica.record_delta(delta_of(5, 12, 13))
+    assert replica.record_delta(delta_of(4, 10, 12))
+    assert not replica.has_gap
+    assert (replica.version, replica.sequence, replica.has_gap) == (Version(5, 13), 5, False)
 
 
 def test_keys_that_were_not_sent() -> None:
     """If a sender leaves out keys, no broadcast counts as missing. Anti-entropy completes the filter's copy later."""
     replica = replica_at(revision=10, sequence=3)
-    assert replica.apply(delta_of(4, 15, 16))
-    assert not replica.gap
+    assert replica.record_delta(delta_of(4, 15, 16))
+    assert not replica.has_gap
     assert replica.version == Version(5, 10)
-    assert replica.load(Version(5, 15), 3)
+    assert replica.record_filter(Version(5, 15), 3)
     assert replica.version == Version(5, 16)
 
 
 def test_delta_of_a_newer_epoch() -> None:
     """A delta of a newer epoch makes the filter's copy incomplete until the filter of that epoch arrives."""
     replica = replica_at(revision=10, sequence=3)
-    assert replica.apply(delta_of(2, 20, 21, epoch=6))
-    assert replica.gap
+    assert replica.record_delta(delta_of(2, 20, 21, epoch=6))
+    assert replica.has_gap
     assert replica.version == Version(5, 10)
-    assert replica.load(Version(6, 21), 2)
-    assert (replica.version, replica.sequence, replica.gap) == (Version(6, 21), 2, False)
+    assert replica.record_filter(Version(6, 21), 2)
+    assert (replica.version, replica.sequence, replica.has_gap) == (Version(6, 21), 2, False)
 
 
 def test_the_newest_epoch_counts() -> None:
     """The directory's copy of a filter stays incomplete until the filter of the newest known epoch arrives."""
     replica = replica_at(revision=10, sequence=3)
-    replica.apply(delta_of(1, 20, 20, epoch=7))
-    assert not replica.apply(delta_of(1, 15, 15, epoch=6))
-    assert replica.load(Version(6, 15), 1)
-    assert replica.gap
-    assert replica.load(Version(7, 20), 1)
-    assert not replica.gap
+    replica.record_delta(delta_of(1, 20, 20, epoch=7))
+    assert not replica.record_delta(delta_of(1, 15, 15, epoch=6))
+    assert replica.record_filter(Version(6, 15), 1)
+    assert replica.has_gap
+    assert replica.record_filter(Version(7, 20), 1)
+    assert not replica.has_gap
 
 
 @pytest.mark.parametrize(("version", "sequence"), [(Version(5, 10), 3), (Version(5, 9), 2), (Version(4, 99), 99)])
 def test_older_filters(version: Version, sequence: int) -> None:
     """A received filter that is not newer than the directory's copy is ignored."""
     replica = replica_at(revision=10, sequence=3)
-    assert not replica.load(version, sequence)
+    assert not replica.record_filter(version, sequence)
     assert replica.version == Version(5, 10)
 
 
 def test_filter_with_a_higher_sequence() -> None:
     """A filter with the sequence of a lost broadcast closes the gap, even if its revision is not newer."""
     replica = replica_at(revision=10, sequence=3)
-    replica.apply(delta_of(5, 11, 11))
-    assert replica.load(Version(5, 10), 4)
-    assert not replica.gap
+    replica.record_delta(delta_of(5, 11, 11))
+    assert replica.record_filter(Version(5, 10), 4)
+    assert not replica.has_gap
     assert replica.sequence == 5
 
 
 def test_limited_number_of_later_deltas() -> None:
     """While a delta is missing, only a limited number of later deltas is remembered."""
     replica = replica_at(revision=0, sequence=0)
-    for number in range(10 * MAX_PENDING):
-        replica.apply(delta_of(10 + number, 10 + 2 * number, 11 + 2 * number))
-        replica.apply(delta_of(10 + number, 0, 1, epoch=6))
-    assert len(replica._pending) == MAX_PENDING
-    replica.load(Version(6, 5000), 5000)
-    assert not replica.gap
+    for number in range(10 * MAX_PENDING_DELTAS):
+        replica.record_delta(delta_of(10 + number, 10 + 2 * number, 11 + 2 * number))
+        replica.record_delta(delta_of(10 + number, 0, 1, epoch=6))
+    assert len(replica._pending) == MAX_PENDING_DELTAS
+    replica.record_filter(Version(6, 5000), 5000)
+    assert not replica.has_gap
 
 
 class Broadcaster:
@@ -255,11 +255,11 @@ class Broadcaster:
         own = self.own
         if step == "told":
             own.add(number)
-            self.sent.append(own.broadcast((number,), own.revision - 1, own.revision))
+            self.sent.append(own.next_delta((number,), own.revision - 1, own.revision))
         elif step == "suppressed":
             own.add(number)
         elif step == "refresh":
-            self.sent.append(own.refresh())
+            self.sent.append(own.next_refresh())
         else:
             self.sent.append(own.rebuild(3, 0.0))
 
@@ -279,7 +279,7 @@ def test_any_order_ends_in_the_same_filter(kinds: list[str], shuffle: random.Ran
     deltas = origin.sent * 2
     shuffle.shuffle(deltas)
     for delta in deltas:
-        directory.apply(delta, 0.0)
+        directory.apply_delta(delta, 0.0)
     assert directory.snapshot(origin.own.origin) == origin.snapshot()
 
 
@@ -301,10 +301,10 @@ def test_losses_in_any_order(kinds: list[str], shuffle: random.Random, kept: lis
         if keep:
             give(directory, item)
             check_claim(directory, origin)
-    directory.load(origin.snapshot(), 0.0)
+    directory.load_filter(origin.snapshot(), 0.0)
     copy = directory.snapshot(origin.own.origin)
     assert copy == origin.snapshot()
-    assert not directory.peers[origin.own.origin].replica.gap
+    assert not directory.peers[origin.own.origin].replica.has_gap
 
 
 @given(steps("told", "epoch"), st.integers(0, 24))
@@ -314,8 +314,8 @@ def test_the_next_broadcast_shows_that_one_was_lost(kinds: list[str], lost: int)
     missing = origin.sent[lost % (len(origin.sent) - 1)] if len(origin.sent) > 1 else None
     for delta in origin.sent:
         if delta is not missing:
-            directory.apply(delta, 0.0)
-    assert directory.peers[origin.own.origin].replica.gap == (
+            directory.apply_delta(delta, 0.0)
+    assert directory.peers[origin.own.origin].replica.has_gap == (
         missing is not None or any(kind == "epoch" for kind in kinds)
     )
 
@@ -325,15 +325,15 @@ def setup(kinds: list[str]) -> tuple[Broadcaster, Directory]:
     origin = Broadcaster(kinds)
     directory = Directory()
     directory.set_member(PEER, 0.0)
-    directory.load(FilterSnapshot(origin.own.origin, Version(5, 0), 0, Bloom(14)), 0.0)
+    directory.load_filter(FilterSnapshot(origin.own.origin, Version(5, 0), 0, Bloom(14)), 0.0)
     return origin, directory
 
 
 def give(directory: Directory, item: Delta | FilterSnapshot) -> None:
     if isinstance(item, Delta):
-        directory.apply(item, 0.0)
+        directory.apply_delta(item, 0.0)
     else:
-        directory.load(replace(item, filter=Bloom.decode(item.filter.encode())), 0.0)
+        directory.load_filter(replace(item, filter=Bloom.decode(item.filter.encode())), 0.0)
 
 
 def check_claim(directory: Directory, origin: Broadcaster) -> None:
@@ -353,5 +353,5 @@ VECTOR = {A: Version(1, 5), B: Version(2, 7)}
 @pytest.mark.parametrize("other", [{}, {A: Version(1, 5)}, {**VECTOR, B: Version(2, 8)}, {**VECTOR, C: Version(1, 0)}])
 def test_every_difference_changes_the_hash(other: dict[Origin, Version]) -> None:
     """A missing origin, another revision, or one more origin changes the hash. The order of the origins does not."""
-    assert hash_of(other) != hash_of(VECTOR)
-    assert hash_of(dict(reversed(VECTOR.items()))) == hash_of(VECTOR)
+    assert hash_vector(other) != hash_vector(VECTOR)
+    assert hash_vector(dict(reversed(VECTOR.items()))) == hash_vector(VECTOR)
