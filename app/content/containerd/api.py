@@ -13,13 +13,11 @@ with them an image's config and snapshots. `Images/Update` without a target cras
 
 import errno
 import json
-import re
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property
 from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
@@ -38,11 +36,24 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import BoolValue, StringValue
 
-from app.background import in_turns
 from app.content.containerd import containerd_pb2 as pb
+from app.content.containerd.records import (
+    CONFIRMED_LABEL,
+    DROPPED_LABEL,
+    MIRROR_LINK_LABEL,
+    SNAPSHOTTER,
+    is_image_id,
+    is_workload,
+    seconds,
+    to_content,
+    to_digests,
+    to_image,
+    to_links,
+    to_remote_snapshotter,
+)
+from app.content.containerd.records import Links as Links
 from app.content.values import (
     ContentInfo,
-    Descriptor,
     Image,
     NotFound,
     PullSecret,
@@ -50,7 +61,6 @@ from app.content.values import (
     StoreError,
     StoreUnavailable,
 )
-from app.content.walk import bounded_type
 from app.oci.key import Digest
 
 # While gRPC waits for a stream, it wakes up at this interval, only so that Python can handle signals. By default, that
@@ -60,8 +70,6 @@ _GRPC_TIMEOUT_S = 5.0
 _GRPC_LIST_TIMEOUT_S = 60.0
 # Each waiting call takes one of the ten threads of gevent's pool, which the verifier and DNS look-ups need too.
 _PARALLEL_CALLS = 8
-# containerd sends a few MiB in one message. Larger requests would only use more memory here.
-_MAX_READ_BYTES = 4 << 20
 _OPTIONS = [
     ("grpc.max_receive_message_length", 64 << 20),  # the list of 20,000 images is one message of more than 4 MiB
     ("grpc.initial_reconnect_backoff_ms", 200),
@@ -75,45 +83,18 @@ _SOCKET_PROBLEMS = {
     errno.ECONNREFUSED: "has no listener: is containerd running?",
 }
 _SERVICES = "/containerd.services."
-_SOURCE_LABEL = "containerd.io/distribution.source."
-# An archive names its images by these annotations. An import leaves them on the image's target, and a pull leaves none.
-_NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
-# The garbage collector follows every label that begins with the first text. The mirror's labels end with a layer's
-# hex digits. The last kind is no link: it lets a mirror know after a restart which layers it has dropped.
-_LINK_LABEL = "containerd.io/gc.ref.content."
-_MIRROR_LINK_LABEL = _LINK_LABEL + "rykte."
-_DROPPED_LABEL = "rykte.dropped."
 _COMMIT = 2  # of containerd's WriteAction
-# This label of a manifest ends with the fingerprint of a tag, and its value is a Unix time.
-_CONFIRMED_LABEL = "rykte.confirmed."
-_CONFIRMATION = re.compile(rf"{re.escape(_CONFIRMED_LABEL)}([0-9a-f]{{16}})=([0-9]{{1,12}}\.[0-9]{{3}})")
 _PULL_IMAGE = "/runtime.v1.ImageService/PullImage"
 _LEASE = "rykte-collect-garbage"
 _CHECK_LEASE = "rykte-check-"
 _EXPIRY_LABEL = "containerd.io/gc.expire"
 _CREDENTIALS, _REFRESH = 1, 2  # of containerd's AuthType
-_SNAPSHOTTER = "io.containerd.snapshotter.v1"
-#: The snapshotters that only unpack the layers that containerd has downloaded.
-_UNPACKERS = ("overlayfs", "fuse-overlayfs", "native", "btrfs", "zfs", "aufs", "devmapper", "blockfile", "erofs")
 _Metadata = tuple[tuple[str, str], ...]
 Reply = TypeVar("Reply", bound=Message)
 
 
 class NotServed(StoreUnavailable):
     """This containerd does not have the service, for example because its plugin is not loaded."""
-
-
-@dataclass(frozen=True, slots=True)
-class Links:
-    """The blobs that a manifest's labels keep from the garbage collector. `sources`: see `ContentInfo`.
-
-    `dropped` has the layers whose links the mirror has removed to make room.
-    """
-
-    by_containerd: frozenset[Digest]
-    by_mirror: frozenset[Digest]
-    sources: frozenset[tuple[str, str]]
-    dropped: frozenset[Digest] = frozenset()
 
 
 def prepare_grpc() -> None:
@@ -178,7 +159,7 @@ class ContainerdApi:
         Raises `NotServed` if the plugin is not loaded.
         """
         reply = self._call("/runtime.v1.ImageService/ImageFsInfo", Empty(), pb.CriFilesystemsResponse)
-        return to_remote_snapshotter(reply, self._plugins(_SNAPSHOTTER))
+        return to_remote_snapshotter(reply, self._plugins(SNAPSHOTTER))
 
     def images(self) -> list[Image]:
         """Return all images with a valid target, except for the names that CRI gives to image ids (`sha256:…`)."""
@@ -219,7 +200,7 @@ class ContainerdApi:
         forget: Collection[Digest] = (),
     ) -> None:
         """Link a manifest to layers, mark layers as dropped, or remove both kinds of labels. Raises `NotFound`."""
-        kinds = {_MIRROR_LINK_LABEL: keep, _DROPPED_LABEL: drop}
+        kinds = {MIRROR_LINK_LABEL: keep, DROPPED_LABEL: drop}
         # containerd removes the labels that only the mask names.
         mask = FieldMask(paths=[f"labels.{kind}{layer.hex}" for kind in kinds for layer in (*keep, *drop, *forget)])
         if not mask.paths:
@@ -243,7 +224,7 @@ class ContainerdApi:
 
     def save_confirmation(self, manifest: Digest, fingerprint: int, at: float) -> None:
         """Set an entry of the manifest's `ContentInfo.confirmations`. Raises `NotFound`."""
-        name = f"{_CONFIRMED_LABEL}{fingerprint:016x}"
+        name = f"{CONFIRMED_LABEL}{fingerprint:016x}"
         info = pb.Info(digest=str(manifest), labels=[pb.Label(key=name, value=f"{at:.3f}")])
         request = pb.UpdateContentRequest(info=info, update_mask=FieldMask(paths=[f"labels.{name}"]))
         self._call("content.v1.Content/Update", request, Empty)
@@ -256,18 +237,18 @@ class ContainerdApi:
         if inf > started_at > time.time():  # the clock was set back since, so every new lease would look older
             started_at = -inf
         of_pulls = (each for each in reply.leases if not each.id.startswith(_CHECK_LEASE))
-        return {each.id: at for each in of_pulls if (at := _seconds(each.created_at)) >= started_at}
+        return {each.id: at for each in of_pulls if (at := seconds(each.created_at)) >= started_at}
 
     def leased(self, lease: str) -> set[Digest]:
         """See `ContentStore.leased`."""
         reply = self._call("leases.v1.Leases/ListResources", StringValue(value=lease), pb.ListResourcesResponse)
-        return _to_digests(each.value for each in reply.resources)
+        return to_digests(each.value for each in reply.resources)
 
     def ingests(self, pattern: str) -> set[Digest]:
         """Return the digests of the unfinished downloads whose ref, such as `layer-DIGEST`, has this pattern."""
         request = pb.Filters(filters=[f'ref~="{pattern}"'])
         reply = self._call("content.v1.Content/ListStatuses", request, pb.ListStatusesResponse)
-        return _to_digests(each.ref for each in reply.statuses)
+        return to_digests(each.ref for each in reply.statuses)
 
     def collect_garbage(self) -> None:
         """Run containerd's garbage collector, and wait for it. Only the deletion of something can start it."""
@@ -320,7 +301,7 @@ class ContainerdApi:
         for container in listed.containers:
             images.setdefault(container.pod_sandbox_id, []).append(container.image_ref)
         return [
-            Sandbox(pod.created_at / 1e9, _is_workload(pod), frozenset(_to_digests(images.get(pod.id, ()))))
+            Sandbox(pod.created_at / 1e9, is_workload(pod), frozenset(to_digests(images.get(pod.id, ()))))
             for pod in pods
         ]
 
@@ -485,141 +466,6 @@ class ContainerdApi:
             except OSError as error:
                 problem = _SOCKET_PROBLEMS.get(error.errno or 0, f"can't be reached: {error}")
                 raise StoreUnavailable(f"containerd's socket {self._socket_path} {problem}") from error
-
-
-@dataclass(frozen=True, slots=True)
-class RemoteBlob:
-    """A blob that is read through containerd. It can't be read after its deletion, because there is no open file."""
-
-    api: ContainerdApi
-    digest: Digest
-    size: int
-    state: tuple[int, ...] = ()
-
-    def fileno(self) -> None:
-        return None
-
-    def pread(self, count: int, offset: int) -> bytes:
-        count = min(count, self.size - offset, _MAX_READ_BYTES)
-        if count <= 0:
-            return b""
-        try:
-            return self.api.read(self.digest, count, offset)
-        except NotFound as error:
-            raise StoreUnavailable(f"{self.digest} was deleted while it was read") from error
-
-    def close(self) -> None:
-        pass
-
-
-@dataclass(frozen=True, slots=True)
-class RemoteContents:
-    """A `ContentReader` that uses containerd's API if the files can't be read. Slower, since it can't use sendfile."""
-
-    api: ContainerdApi
-
-    def holds(self, digest: Digest, size: int) -> bool:
-        """Return whether containerd can read the last byte. Its listing also has blobs whose files are missing."""
-        try:
-            return size == 0 or len(self.api.read(digest, 1, size - 1)) == 1
-        except StoreError:
-            return False
-
-    def state(self, digest: Digest) -> tuple[int, ...]:  # noqa: ARG002 - there is no file that could change
-        return ()
-
-    def place(self, digest: Digest) -> str:
-        return f"{digest} in containerd"
-
-    def open(self, digest: Digest, size: int) -> RemoteBlob:
-        """Open a blob. Asks containerd, because there is no file to check."""
-        known = self.api.content(digest).size
-        if known != size:
-            raise NotFound(f"{digest} has {known} bytes in containerd, not the {size} it had")
-        return RemoteBlob(self.api, digest, size)
-
-    def read(self, digest: Digest, limit: int) -> bytes | None:
-        try:
-            size = self.api.content(digest).size
-            return self.api.read(digest, min(size, limit), 0) if size else b""
-        except NotFound:
-            return None
-
-
-def is_image_id(name: str) -> bool:
-    """Return whether this is a bare digest, which CRI stores as an additional name for each image."""
-    return Digest.parse_or_none(name) is not None
-
-
-def to_image(image: pb.Image) -> Image | None:
-    """Convert an image's record. Returns None if the target's digest is invalid."""
-    if (digest := Digest.parse_or_none(image.target.digest)) is None:
-        return None
-    target = Descriptor(digest, image.target.size, bounded_type(image.target.media_type))
-    is_imported = any(each.key in _NAME_ANNOTATIONS for each in image.target.annotations)
-    return Image(image.name, target, _seconds(image.updated_at), _seconds(image.created_at), is_imported)
-
-
-def _to_digests(refs: Iterable[str]) -> set[Digest]:
-    """Return the digests with which these refs end."""
-    texts = (each.rpartition("-")[2].rpartition("@")[2] for each in in_turns(refs))
-    return set(filter(None, map(Digest.parse_or_none, texts)))
-
-
-def _seconds(at: Timestamp) -> float:
-    return at.seconds + at.nanos / 1e9
-
-
-def to_content(info: pb.Info) -> ContentInfo:
-    """Convert a blob's record. Its labels contain the repositories it was pulled from, without the registry's port."""
-    sources = _to_sources(frozenset((it.key, it.value) for it in info.labels if it.key.startswith(_SOURCE_LABEL)))
-    labels = (_CONFIRMATION.fullmatch(f"{label.key}={label.value}") for label in info.labels)
-    confirmations = {int(each[1], 16): float(each[2]) for each in labels if each}
-    return ContentInfo(info.size, sources, _seconds(info.created_at) or None, confirmations)
-
-
-@lru_cache(maxsize=256)
-def _to_sources(labels: frozenset[tuple[str, str]]) -> frozenset[tuple[str, str]]:
-    """Convert the source labels. The blobs of an image share the result, since it may have many repositories."""
-    sources = set()
-    for name, repositories in labels:
-        host = name.removeprefix(_SOURCE_LABEL)
-        host = f"[{host}]" if ":" in host else host  # image names write IPv6 addresses in brackets, labels don't
-        sources |= {(host, repository) for repository in repositories.split(",") if repository}
-    return frozenset(sources)
-
-
-def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequence[pb.Plugin]) -> str | None:
-    """Return the first remote snapshotter whose directory CRI uses. containerd 2 does not report its name."""
-    directories = [Path(each.fs_id.value) for each in used.image_filesystems]
-    for plugin in snapshotters:
-        name = f"{_SNAPSHOTTER}.{plugin.id}"
-        root = Path(plugin.exports.get("root", "/"))
-        if plugin.id not in _UNPACKERS and any(each.name == name or each == root for each in directories):
-            return plugin.id
-    return None
-
-
-def to_links(info: pb.Info) -> Links:
-    """Convert a manifest's record. Links of other clients count as those of containerd."""
-    by_containerd = set[Digest]()
-    by_mirror = set[Digest]()
-    dropped = set[Digest]()
-    for label in info.labels:
-        name = label.key
-        if (digest := Digest.parse_or_none(label.value)) is None:
-            continue
-        if name.startswith(_LINK_LABEL):
-            (by_mirror if name.startswith(_MIRROR_LINK_LABEL) else by_containerd).add(digest)
-        elif name.startswith(_DROPPED_LABEL):
-            dropped.add(digest)
-    return Links(frozenset(by_containerd), frozenset(by_mirror), to_content(info).sources, frozenset(dropped))
-
-
-def _is_workload(pod: pb.CriSandbox) -> bool:
-    """The DaemonSet controller sets this label. The kubelet names another source than `api` for a static pod."""
-    is_static = pod.annotations.get("kubernetes.io/config.source", b"api") != b"api"
-    return not is_static and "pod-template-generation" not in pod.labels
 
 
 def _to_auth(secret: PullSecret | None) -> pb.CriAuth | None:

@@ -27,8 +27,9 @@ from gevent.pool import Group
 
 from app.background import in_turns
 from app.content.blob import BlobFiles, is_hollow
-from app.content.containerd.api import ContainerdApi, NotServed, RemoteContents, prepare_grpc
+from app.content.containerd.api import ContainerdApi, NotServed, prepare_grpc
 from app.content.containerd.downloads import Downloads
+from app.content.containerd.remote import RemoteContents
 from app.content.store import ContentStore
 from app.content.values import (
     ContentInfo,

@@ -15,16 +15,9 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.wrappers_pb2 import StringValue
 
 from app.content.containerd import containerd_pb2 as pb
-from app.content.containerd.api import (
-    ContainerdApi,
-    RemoteContents,
-    is_image_id,
-    prepare_grpc,
-    to_content,
-    to_image,
-    to_links,
-    to_remote_snapshotter,
-)
+from app.content.containerd.api import ContainerdApi, prepare_grpc
+from app.content.containerd.records import is_image_id, to_content, to_image, to_links, to_remote_snapshotter
+from app.content.containerd.remote import RemoteContents
 from app.content.values import ContentInfo, Descriptor, NotFound, PullSecret, StoreUnavailable
 from app.oci.key import Digest
 
