@@ -1,4 +1,15 @@
-"""Waits for the growth of files that another process writes. One inotify(7) descriptor watches all of them."""
+"""Lets greenlets wait for the next bytes of a file that containerd is writing.
+
+Other nodes copy a layer while this node still downloads it. When we have sent all that the file has, we must wait for
+more, and polling would add a delay at each node on the way. So inotify(7) wakes the waiting greenlets.
+
+They must also learn when no more bytes will come. containerd closes the file in any case. If the download is complete,
+it renames the file right away, and the caller stops waiting because it has all bytes. So if a caller still waits some
+time after the close, the download is *abandoned*. containerd may open the file again for a retry, and the first new
+write then makes it a running download again.
+
+Each caller gets a `GrowingFile` of its own. The kernel has one *watch* for each file, which those callers share.
+"""
 
 import time
 from contextlib import closing, suppress
@@ -12,117 +23,141 @@ from gevent.socket import wait_read
 from app.content.watch import open_inotify
 
 _FLAGS = inotify_simple.flags
-# ATTRIB: the last name of an open file was removed
-_MASK = _FLAGS.MODIFY | _FLAGS.CLOSE_WRITE | _FLAGS.ATTRIB | _FLAGS.MOVE_SELF | _FLAGS.DELETE_SELF
-#: Seconds between two polls of a file that the kernel refuses to watch.
+#: If a file is deleted while somebody has it open, the kernel reports ATTRIB, and DELETE_SELF only after the close.
+_WATCHED_EVENTS = _FLAGS.MODIFY | _FLAGS.CLOSE_WRITE | _FLAGS.ATTRIB | _FLAGS.MOVE_SELF | _FLAGS.DELETE_SELF
+#: We poll a file that the kernel refuses to watch.
 _FILE_POLL_INTERVAL_S = 0.02
-_RENAME_TIMEOUT_S = 0.5  # containerd renames a complete file much sooner after closing it
+#: After it has closed a complete file, containerd renames it much sooner than this.
+_RENAME_TIMEOUT_S = 0.5
 
 
 class GrowthWatcher:
-    """Wakes greenlets that wait until a file changes. Use it from one hub only."""
+    """Watches all growing files with one inotify instance and one greenlet. Use it from one thread only."""
 
     def __init__(self) -> None:
+        # Both are created for the first file.
         self._inotify: inotify_simple.INotify | None = None
-        self._reader: gevent.Greenlet[[inotify_simple.INotify], None] | None = None
-        self._watches: dict[int, list[GrowingFile]] = {}  # lists, so that a simulation can be repeated
-        #: The numbers of the watches for the files that were passed to `keep_private`.
-        self.private: set[int] = set()
-        #: The number of bodies that have sent all bytes of their file, and wait for more.
+        self._dispatcher: gevent.Greenlet[[inotify_simple.INotify], None] | None = None
+        # These are lists and not sets, so that callers wake in a fixed order, and a simulation can be repeated.
+        self._files_by_watch: dict[int, list[GrowingFile]] = {}
+        #: The ids of the watches whose files were passed to `keep_private`.
+        self.private_watches: set[int] = set()
+        #: How many responses have sent all bytes of their file, and wait for more. `app/herd` keeps this count.
         self.waiting = 0
 
     def watch(self, path: str) -> "GrowingFile":
-        """Start to watch a file. The caller must close the result."""
+        """Start to watch a file. The caller must close the result. If the kernel refuses, the result polls instead."""
         try:
-            if self._inotify is None:
-                self._inotify = open_inotify()
-                self._reader = gevent.spawn(self._read, self._inotify)
-            number = self._inotify.add_watch(path, _MASK)
+            watch_id = self._ensure_inotify().add_watch(path, _WATCHED_EVENTS)
         except OSError:
-            return GrowingFile(self, None)
-        file = GrowingFile(self, number)
-        files = self._watches.setdefault(number, [])
-        file.closed_at = min((other.closed_at for other in files), default=inf)
-        files.append(file)
+            return GrowingFile(self, watch_id=None)
+
+        # If containerd has already closed the file, only those who were watching it then can know that.
+        file = GrowingFile(self, watch_id)
+        watchers = self._files_by_watch.setdefault(watch_id, [])
+        file.writer_closed_at = min((other.writer_closed_at for other in watchers), default=inf)
+        watchers.append(file)
         return file
 
     def keep_private(self, path: str) -> None:
-        """Let all who watch this file treat its download as abandoned, although it continues."""
-        with closing(self.watch(path)) as file:
-            if file.number is not None:
-                self.private.add(file.number)
-                for other in self._watches[file.number]:
-                    other.changed.set()
+        """Make a download look abandoned to all who watch its file, although containerd continues it.
+
+        A node does this if it is so slow that others should stop copying from it. The mark lasts only as long as
+        somebody watches the file.
+        """
+        with closing(self.watch(path)) as own_file:  # this is how we learn the id of the file's watch
+            if own_file.watch_id is None:
+                return
+            self.private_watches.add(own_file.watch_id)
+            for file in self._files_by_watch[own_file.watch_id]:
+                file.wake()
+
+    def release(self, file: "GrowingFile", watch_id: int) -> None:
+        """Remove a caller's file from its watch, and end the watch with the last. `GrowingFile.close` calls this."""
+        watchers = self._files_by_watch[watch_id]
+        watchers.remove(file)
+        if watchers or self._inotify is None:
+            return
+
+        del self._files_by_watch[watch_id]
+        self.private_watches.discard(watch_id)
+        with suppress(OSError):  # the kernel has removed the watch together with the file
+            self._inotify.rm_watch(watch_id)
 
     def stop(self) -> None:
         """Stop watching all files. May be called twice."""
-        if self._reader is not None:
-            self._reader.kill()
-            self._reader = None
+        if self._dispatcher is not None:
+            self._dispatcher.kill()
+            self._dispatcher = None
         if self._inotify is not None:
             self._inotify.close()
             self._inotify = None
 
-    def _read(self, inotify: inotify_simple.INotify) -> None:
+    def _ensure_inotify(self) -> inotify_simple.INotify:
+        if self._inotify is None:
+            self._inotify = open_inotify()
+            self._dispatcher = gevent.spawn(self._dispatch_events, self._inotify)
+        return self._inotify
+
+    def _dispatch_events(self, inotify: inotify_simple.INotify) -> None:
         while True:
             wait_read(inotify.fileno())
             for event in inotify.read(timeout=0):
-                for file in self._watches.get(event.wd, ()):
-                    if event.mask & _FLAGS.CLOSE_WRITE:
-                        file.closed_at = time.monotonic()
-                    elif event.mask & _FLAGS.MODIFY:
-                        file.closed_at = inf
-                        if file.ignores_growth:
-                            continue
-                    file.changed.set()
-
-    def release(self, file: "GrowingFile", number: int) -> None:
-        """Remove a file from its watch, and end the watch if it has no other file. `GrowingFile.close` calls this."""
-        files = self._watches[number]
-        files.remove(file)
-        if not files and self._inotify is not None:
-            self._watches.pop(number, None)
-            self.private.discard(number)
-            with suppress(OSError):  # the kernel removed it together with the file
-                self._inotify.rm_watch(number)
+                for file in self._files_by_watch.get(event.wd, ()):
+                    file.handle_event(event.mask)
 
 
 class GrowingFile:
-    """A file that is being written."""
+    """One caller's view of a file that containerd is writing. `GrowthWatcher.watch` creates it."""
 
-    def __init__(self, growth: GrowthWatcher, number: int | None) -> None:
-        self.changed = Event()
-        #: Whether `wait` returns only when the writer is done with the file. That costs less than to wake for each MiB.
+    def __init__(self, watcher: GrowthWatcher, watch_id: int | None) -> None:
+        self._watcher = watcher
+        self._changed = Event()
+        #: inotify's watch descriptor. None if the kernel has refused the watch, and after `close`.
+        self.watch_id = watch_id
+        #: When containerd closed the file, by the monotonic clock. Infinite while it is writing, as far as we know.
+        self.writer_closed_at = inf
+        #: A caller that does not need each new byte sets this, and saves CPU time: mere writes then don't end `wait`.
         self.ignores_growth = False
-        #: When the writer closed the file, by the monotonic clock. Infinite while it is being written.
-        self.closed_at = inf
-        self._growth = growth
-        #: The number of the watch. None if the kernel refused it.
-        self.number = number
-
-    def wait(self, timeout_s: float) -> None:
-        """Wait until the file has changed since the last call."""
-        if self.number is None:
-            gevent.sleep(min(_FILE_POLL_INTERVAL_S, timeout_s))
-            return
-        self.changed.wait(timeout_s)
-        self.changed.clear()
 
     @property
     def abandoned(self) -> bool:
-        """Whether the download was cancelled, has failed, or is private.
-
-        Callers stop waiting when the file is complete. So a file that was closed `_RENAME_TIMEOUT_S` ago is abandoned.
-        """
-        return self.is_private or time.monotonic() - self.closed_at > _RENAME_TIMEOUT_S
+        """Whether a caller that still lacks bytes should give up: the download was cancelled, failed or is private."""
+        closed_for_s = time.monotonic() - self.writer_closed_at
+        return self.is_private or closed_for_s > _RENAME_TIMEOUT_S
 
     @property
     def is_private(self) -> bool:
         """Whether other nodes must not wait for this download; see `GrowthWatcher.keep_private`."""
-        return self.number in self._growth.private
+        return self.watch_id in self._watcher.private_watches
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait until the file may have changed since the last call, but no longer than `timeout_s`."""
+        if self.watch_id is None:
+            gevent.sleep(min(_FILE_POLL_INTERVAL_S, timeout_s))
+            return
+        self._changed.wait(timeout_s)
+        self._changed.clear()
 
     def close(self) -> None:
         """Stop watching this file. May be called twice."""
-        if self.number is not None:
-            self._growth.release(self, self.number)
-            self.number = None
+        if self.watch_id is not None:
+            self._watcher.release(self, self.watch_id)
+            self.watch_id = None
+
+    # -- for `GrowthWatcher` --------------------------------------------------
+
+    def handle_event(self, mask: int) -> None:
+        if mask & _FLAGS.CLOSE_WRITE:
+            self.writer_closed_at = time.monotonic()
+            self.wake()
+        elif mask & _FLAGS.MODIFY:
+            self.writer_closed_at = inf
+            if not self.ignores_growth:
+                self.wake()
+        else:  # for example, the file was renamed or deleted
+            self.wake()
+
+    def wake(self) -> None:
+        """End the running `wait`, or else the next one."""
+        self._changed.set()

@@ -1,6 +1,10 @@
 """Watches directories with inotify(7), and reports new and deleted files within a millisecond.
 
-Events can be lost: network file systems send none, and queues overflow. So stores also list their content regularly.
+inotify watches only directories that exist, and not their subdirectories. But a store's directories may be created,
+moved or deleted while we run. So after each batch of events we add the watches that are missing. Files may have arrived
+in a directory before its watch began, so we then tell the caller to list its content again.
+
+Events can also be lost: network file systems send none, and queues overflow. So stores list their content regularly.
 """
 
 import ctypes
@@ -16,16 +20,23 @@ from app.content.values import StoreUnavailable
 
 
 class FileEvent(NamedTuple):
-    """A file or directory is complete or gone. If `path` is None, events may have been lost: list the content again."""
+    """A file or directory was created, written or removed."""
 
+    #: None means that events may have been lost, so the caller must list its content again.
     path: Path | None
     is_gone: bool = False
 
 
+_EVENTS_LOST = FileEvent(path=None)
+
 _FLAGS = inotify_simple.flags
-_NEW = _FLAGS.MOVED_TO | _FLAGS.CLOSE_WRITE | _FLAGS.CREATE
-_GONE = _FLAGS.DELETE | _FLAGS.MOVED_FROM
-_SELF = _FLAGS.DELETE_SELF | _FLAGS.MOVE_SELF
+_FILE_NEW = _FLAGS.MOVED_TO | _FLAGS.CLOSE_WRITE | _FLAGS.CREATE
+_FILE_GONE = _FLAGS.DELETE | _FLAGS.MOVED_FROM
+_DIRECTORY_GONE = _FLAGS.DELETE_SELF | _FLAGS.MOVE_SELF
+#: All watches use one mask, because a second watch on a directory replaces the mask of the first.
+_WATCH_MASK = _FILE_NEW | _FILE_GONE | _DIRECTORY_GONE | _FLAGS.ONLYDIR
+#: After these events, a watch no longer shows its path. The kernel sends the last two without being asked.
+_WATCH_BROKEN = _DIRECTORY_GONE | _FLAGS.IGNORED | _FLAGS.UNMOUNT
 
 
 class NoInotify(StoreUnavailable):
@@ -41,13 +52,14 @@ class DirectoryWatch:
     def __init__(self, directories: Sequence[Path]) -> None:
         """Start to watch. Raises `StoreUnavailable`, with the fix, if the kernel refuses."""
         self._directories = directories
-        self._watched: dict[int, Path] = {}  # by watch descriptor
+        self._watched: dict[int, Path] = {}  # by the id that inotify gives each watch
         try:
             self._inotify = open_inotify()
         except OSError as error:
             raise NoInotify(f"can't watch files: {error.strerror} (raise fs.inotify.max_user_instances)") from error
+
         try:
-            self._arm()
+            self._add_missing_watches()
         except StoreUnavailable:
             self.close()
             raise
@@ -61,40 +73,47 @@ class DirectoryWatch:
             wait_read(self._inotify.fileno(), timeout=timeout_s)
         except TimeoutError:
             return []
-        return list(self._translate(self._inotify.read(timeout=0)))
+        events = list(self._translate_events(self._inotify.read(timeout=0)))
+
+        watch_count = len(self._watched)
+        self._add_missing_watches()
+        if len(self._watched) > watch_count:
+            events.append(_EVENTS_LOST)
+        return events
 
     def close(self) -> None:
         """Close the descriptor. May be called twice, but not during `read`."""
         self._inotify.close()
 
-    def _translate(self, events: Sequence[inotify_simple.Event]) -> Iterator[FileEvent]:
+    def _translate_events(self, events: Sequence[inotify_simple.Event]) -> Iterator[FileEvent]:
         for event in events:
             directory = self._watched.get(event.wd)
             if event.mask & _FLAGS.Q_OVERFLOW:
-                yield FileEvent(None)
+                yield _EVENTS_LOST
             elif directory is None:
-                continue  # from a watch that was removed
-            elif event.mask & (_SELF | _FLAGS.IGNORED | _FLAGS.UNMOUNT):
-                # If a directory was moved, those below it have new paths but get no event. So set up all watches again.
-                for descriptor in self._watched:
-                    with suppress(OSError):  # the kernel removes the watch of a deleted directory
-                        self._inotify.rm_watch(descriptor)
-                self._watched.clear()
+                continue  # the event is from a watch that we have removed
+            elif event.mask & _WATCH_BROKEN:
+                # If a directory was moved, those below it have new paths but get no event. So we renew all watches.
+                self._remove_all_watches()
             else:
-                yield FileEvent(directory / event.name, is_gone=bool(event.mask & _GONE))
-        if self._arm():
-            yield FileEvent(None)
+                yield FileEvent(directory / event.name, is_gone=bool(event.mask & _FILE_GONE))
 
-    def _arm(self) -> bool:
-        """Watch the directories that exist now. Returns True if one of them was not watched before."""
-        before = len(self._watched)
+    def _remove_all_watches(self) -> None:
+        for watch_id in self._watched:
+            with suppress(OSError):  # the kernel has already removed the watch of a deleted directory
+                self._inotify.rm_watch(watch_id)
+        self._watched.clear()
+
+    def _add_missing_watches(self) -> None:
+        """Watch the directories that exist now. Raises `StoreUnavailable`."""
         for directory in self._directories:
             if directory in self._watched.values():
                 continue
             try:
-                # All watches use one mask, because a second watch on a directory replaces the mask of the first.
-                self._watched[self._inotify.add_watch(directory, _NEW | _GONE | _SELF | _FLAGS.ONLYDIR)] = directory
+                watch_id = self._inotify.add_watch(directory, _WATCH_MASK)
+                self._watched[watch_id] = directory
             except (FileNotFoundError, NotADirectoryError) as error:
+                # We will see the other directories appear in their parents, but nothing shows the return of the first.
                 if directory == self._directories[0]:
                     raise StoreUnavailable(f"can't watch {directory}: there is no such directory") from error
             except OSError as error:
@@ -102,7 +121,6 @@ class DirectoryWatch:
                     f"can't watch {directory}: {error.strerror} (may this user list it? is fs.inotify.max_user_watches"
                     " used up?)"
                 ) from error
-        return len(self._watched) > before
 
 
 def open_inotify() -> inotify_simple.INotify:
