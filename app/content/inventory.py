@@ -1,495 +1,418 @@
-"""The content and images of a store, in memory.
+"""The blobs and image names of a store, in memory. This module does no I/O.
 
-The store records changes here, and `settle` reports them to the watcher. This module does no I/O. It guarantees that:
+A store learns of changes in two ways. Events arrive at once, but can be lost. A *listing* of all blobs and names is
+complete, but takes time, so it may already be out of date when it ends. If a blob is deleted just after containerd has
+listed it, the listing would bring it back. So the inventory notes what changes during a listing, and the listing leaves
+these blobs and names alone.
 
-- an image name is visible only while its manifest is present and could be parsed;
-- changes that arrive during a full listing are neither lost nor undone by it;
-- an invalid image affects no other image;
-- the manifests in memory stay within the budgets of each image and of the node (see `walk`). If the node's budget is
-  full, the largest images give way;
-- the number of names is limited. Those that came before a flood of names stay, and so do the latest ones;
-- a manifest in memory is not parsed again, however many names and images have it.
+A name and its blobs can arrive in any order. The name is *served* only while its *target*, the manifest or index that
+it points to, is present and usable. Otherwise it is hidden, and `skipped` may have a reason for the operator. A broken
+image hides no other image.
+
+The store first records a change (`put_blob`, `drop_image` and so on), which never switches greenlets. It then calls
+`report_changes`, which does the slow work: it reads the new manifests to learn which blobs belong to which image
+(trees.py), and tells the watcher.
 """
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from enum import Enum, auto
-from weakref import WeakValueDictionary
+from dataclasses import dataclass, replace
 
 import structlog
 
-from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreError, StoreWatcher
-from app.content.walk import MAX_IMAGE_WEIGHT, Manifest, to_manifest, walk
+from app.content.manifest_cache import ManifestCache, ReadBytes
+from app.content.name_limit import MAX_IMAGE_NAMES, limit_names
+from app.content.trees import MAX_NODE_WEIGHT, ImageTree, ImageTrees, TreeState
+from app.content.values import (
+    BlobState,
+    ContentInfo,
+    Descriptor,
+    Image,
+    NotFound,
+    Repository,
+    StoreError,
+    StoreWatcher,
+)
+from app.content.walk import MAX_IMAGE_WEIGHT
 from app.oci.key import Digest, InvalidName, Key, Tag, host_of, parse_image_name
 
 log = structlog.get_logger()
 
-_SHOWN_NAME = 300  # maximum characters of a name in the log
-#: The budget of a node: the weight of all images. 2,000 images, each with 20 layers and an index of 60 entries, fit.
-MAX_NODE_WEIGHT = 192 << 20
-#: Maximum number of names that a listing keeps; an image usually has two, and each takes up to 5 kB. Until the next
-#: listing, there may be twice as many.
-MAX_NAMES = 10_000
-#: After work of this weight, which takes about 2 ms, requests get their turn.
-MAX_TURN_WEIGHT = 128 << 10
-# The weight of the work to tell the watcher about one blob, for each of its repositories.
-_CHANGE_WEIGHT = 128
-
-#: Returns the bytes of a blob, or enough of them to exceed `MAX_MANIFEST_BYTES`. None if it is missing.
-ReadBytes = Callable[[Digest], bytes | None]
-
-
-class _TreeState(Enum):
-    UNREAD = auto()
-    VALID = auto()
-    INVALID = auto()  # each listing tries it again, since a damaged file may have been replaced
-    TOO_LARGE = auto()  # over the budget of an image
-    EVICTED = auto()  # has given way to smaller images, until a listing finds room for it
+#: Work is measured like manifests, by *weight* (walk.py). After this much, which takes about 2 ms, we let requests run.
+MAX_WEIGHT_WITHOUT_PAUSE = 128 << 10
+#: The weight of one call of the watcher. `on_renamed` costs as much again for each repository of the blob.
+_NOTIFICATION_WEIGHT = 128
+_MAX_LOGGED_NAME_LENGTH = 300
 
 
 @dataclass(slots=True)
-class _Entry:
-    """One image name."""
+class _NameEntry:
+    """One image name that is a valid reference."""
 
     image: Image
-    key: Key
-    told: Image | None = None  # the image that the watcher was last told about
+    key: Key  # the parsed name
+    reported: Image | None = None  # what the last notification about this name says
 
 
-@dataclass(slots=True, eq=False)
-class _Tree:
-    """What all names with the same target have in common. Unless it is valid, the target is its only part."""
+class _WorkMeter:
+    """Adds up the weight of work, and pauses whenever there has been enough of it."""
 
-    target: Descriptor
-    entries: dict[str, _Entry] = field(default_factory=dict)
-    repositories: Counter[tuple[str, str]] = field(default_factory=Counter)  # with the number of their names
-    state: _TreeState = _TreeState.UNREAD
-    problem: str = ""
-    parts: Mapping[Digest, Descriptor] = field(default_factory=dict)
-    manifests: tuple[Manifest, ...] = ()  # they count for the node's budget
-    awaits: frozenset[Digest] = frozenset()  # missing manifests, which may add more parts
-    weight: int = 0  # of the last walk
-    walked: int = 0  # the weight of all walks since the last listing
+    def __init__(self, pause: Callable[[int], None]) -> None:
+        self._pause = pause
+        self._weight = 0
+
+    def add_work(self, weight: int) -> None:
+        self._weight += weight
+        if self._weight >= MAX_WEIGHT_WITHOUT_PAUSE:
+            self._pause(self._weight)
+            self._weight = 0
 
 
 class Inventory:
-    """See the module's description. Switches greenlets only if the functions passed to it do."""
+    """What one store has. `max_weight` is the node's budget for manifests."""
 
     def __init__(self, max_weight: int = MAX_NODE_WEIGHT) -> None:
-        self._max_weight = max_weight
-        #: The weight of the manifests in memory. One that several images have counts for each. Read-only for callers.
-        self.weight = 0
         #: All blobs that can be served. Read-only for callers.
         self.contents: dict[Digest, ContentInfo] = {}
-        #: The names of images that are not served by name, with the reasons. Read-only for callers.
+        #: The state that a blob's file had when it was verified. An entry is removed with its blob.
+        self.verified: dict[Digest, BlobState] = {}
+        #: The image names that are not served, with the reasons. Read-only for callers.
         self.skipped: dict[str, str] = {}
-        #: Media types read from the content, "" if it is not a manifest. An entry is removed with its blob.
-        self.read_types: dict[Digest, str] = {}
-        #: The `Blob.state` at which a blob was verified. An entry is removed with its blob.
-        self.verified: dict[Digest, tuple[int, ...]] = {}
-        self._entries: dict[str, _Entry] = {}
-        self._surplus: list[Key] = []  # the latest of the names that the last listing has left out
+        self.manifests = ManifestCache(self.contents)
+        self.trees = ImageTrees(self.contents, self.manifests, max_weight)
+
+        self._entries: dict[str, _NameEntry] = {}
         # Several names can mean the same key, such as `reg.test/x:1@DIGEST` and `reg.test/x@DIGEST`.
-        self._by_key: dict[Key, dict[str, _Entry]] = {}
-        self._trees: dict[Digest, _Tree] = {}  # by their targets
-        self._naming: dict[Digest, list[_Tree]] = {}  # by their parts
-        self._unread: dict[_Tree, None] = {}  # those whose manifests must be read; the last comes first
-        self._parsed: WeakValueDictionary[Digest, Manifest] = WeakValueDictionary()  # the trees keep them alive
-        self._weights: dict[Digest, int] = {}  # of the blobs that were parsed. An entry is removed with its blob
-        # Digests and names that changed since the last listing began. For these the changes are newer than the listing.
-        self._touched: set[Digest | str] = set()
-        #: The object that is told about all changes, also about those before it was set.
+        self._entries_by_key: dict[Key, dict[str, _NameEntry]] = {}
+        self._left_out_names: list[Key] = []  # see `NameSelection.left_out`
+
+        # What has changed since the last listing began.
+        self._changed_blobs: set[Digest] = set()
+        self._changed_names: set[str] = set()
+
+        #: Gets all notifications. While it is None, they wait in the queue.
         self.watcher: StoreWatcher | None = None
-        self._changes: deque[Callable[[StoreWatcher], None]] = deque()
-        self._renamed: set[Digest] = set()  # blobs whose repositories may have changed
+        self._notifications: deque[Callable[[StoreWatcher], None]] = deque()
 
-    # -- queries --------------------------------------------------------------
-
-    def images(self) -> list[Image]:
-        """Return all images that can be resolved by name."""
-        return [entry.image for entry in self._entries.values() if self._is_shown(entry)]
+    # -- questions about blobs ------------------------------------------------
 
     def size(self, digest: Digest) -> int:
         """Return the blob's size. Raises `NotFound`."""
-        if (content := self.contents.get(digest)) is None:
+        if digest not in self.contents:
             raise NotFound(f"{digest} is not in this store")
-        return content.size
+        return self.contents[digest].size
 
     def media_type(self, digest: Digest) -> str | None:
-        """Return a manifest's own type, or else that from the first image, a valid one if any.
+        """Return the media type of a blob that is part of an image, or None if no image has it.
 
-        Returns None if no image lists the blob, and "" if one does, but its claim about the type is unchecked.
+        Returns "" if the type is unknown, for example because an index lists a manifest that we have not read.
         """
-        if not (trees := self._naming.get(digest)):
+        trees = self.trees.containing(digest)
+        if not trees:
             return None
-        tree = next((each for each in trees if each.state is _TreeState.VALID), trees[0])
-        return self.read_types.get(digest) or tree.parts[digest].media_type
+
+        # An image can claim any type for the blobs of another image, so a manifest's own type comes first.
+        own_type = self.manifests.own_types.get(digest)
+        if own_type:
+            return own_type
+
+        # An invalid image may have named another image's layer as its manifest, so we prefer a valid one.
+        for tree in trees:
+            if tree.state is TreeState.VALID:
+                return tree.parts[digest].media_type
+        return trees[0].parts[digest].media_type
+
+    def targets(self, digest: Digest) -> set[Digest]:
+        """Return the target of each image that has this part, even if the part is missing."""
+        return {tree.target.digest for tree in self.trees.containing(digest)}
+
+    def repositories(self, digest: Digest) -> frozenset[Repository]:
+        """Return the repositories that are known to have the blob, from image names and from containerd's labels."""
+        from_names = frozenset(repository for tree in self.trees.containing(digest) for repository in tree.repositories)
+        if digest not in self.contents:
+            return from_names
+
+        # A label lacks the registry's port, so `reg.test:5000/app` is labelled as `reg.test/app`. A filter that
+        # excludes the former would still admit the latter. So a label counts only if no image name covers it.
+        covered = {_without_port(repository) for repository in from_names}
+        from_labels = self.contents[digest].sources
+        return from_names.union(repository for repository in from_labels if _without_port(repository) not in covered)
+
+    # -- questions about names ------------------------------------------------
+
+    def images(self) -> list[Image]:
+        """Return all images whose names are served."""
+        return [entry.image for entry in self._entries.values() if self._is_served(entry)]
 
     def resolve(self, key: Key) -> Image:
-        """Return the image of a tag. Raises `NotFound`."""
-        for entry in reversed(self._by_key.get(key, {}).values()):  # several names can mean one key: the newest counts
-            if self._is_shown(entry):
+        """Return the image of a name. If several served names mean this key, the newest counts. Raises `NotFound`."""
+        entries = self._entries_by_key.get(key, {})
+        for entry in reversed(entries.values()):
+            if self._is_served(entry):
                 return entry.image
         raise NotFound(f"{key} is not in this store")
 
     def named(self, digest: Digest) -> list[Image]:
-        """Return the images whose target is this digest."""
-        return [entry.image for entry in self._entries_of(digest)]
+        """Return the images whose target is this digest, even if their names are not served."""
+        return [entry.image for entry in self._entries_with_target(digest)]
 
     def tags(self, digest: Digest) -> list[Key]:
-        """Return the tags that point to the digest and can be resolved."""
-        pointing = filter(self._is_shown, self._entries_of(digest))
-        return [entry.key for entry in pointing if isinstance(entry.key.reference, Tag)]
+        """Return the served tags that point to this digest."""
+        served = filter(self._is_served, self._entries_with_target(digest))
+        return [entry.key for entry in served if isinstance(entry.key.reference, Tag)]
 
-    def targets(self, digest: Digest) -> set[Digest]:
-        """Return the top manifest of each image that has this part, even if the part is missing."""
-        return {tree.target.digest for tree in self._naming.get(digest, ())}
-
-    def repositories(self, digest: Digest) -> frozenset[tuple[str, str]]:
-        """Return the `(registry, repository)` pairs that are known to have the blob, from image names and labels.
-
-        The label `containerd.io/distribution.source.<host>` lacks the registry's port. So it counts only if there is no
-        image name with the same host and repository.
-        """
-        content = self.contents.get(digest)
-        named = frozenset(each for tree in self._naming.get(digest, ()) for each in tree.repositories)
-        hosts = {(host_of(registry), repository) for registry, repository in named}
-        labelled = () if content is None else content.sources
-        return named.union(each for each in labelled if (host_of(each[0]), each[1]) not in hosts)
-
-    def missing(self, name: str) -> list[Descriptor]:
-        """Return the known parts of this image that are missing."""
-        entry = self._entries.get(name)
-        parts = () if entry is None else self._trees[entry.image.target.digest].parts.values()
-        return [each for each in parts if each.digest not in self.contents]
+    def missing_parts(self, name: str) -> list[Descriptor]:
+        """Return the known parts of this image that the inventory lacks."""
+        if name not in self._entries:
+            return []
+        tree = self._tree_of(self._entries[name])
+        return [part for part in tree.parts.values() if part.digest not in self.contents]
 
     def over_budget(self) -> dict[Key, str]:
-        """Return the names of the images that are skipped because of a budget, with the reasons."""
-        trees = (each for each in self._trees.values() if each.state in (_TreeState.TOO_LARGE, _TreeState.EVICTED))
-        surplus = dict.fromkeys(self._surplus, f"the node has more than {MAX_NAMES} image names")
-        return {entry.key: tree.problem for tree in trees for entry in tree.entries.values()} | surplus
+        """Return the names that are not served because of a limit of memory, with the reasons."""
+        reasons: dict[Key, str] = {}
+        for tree in self.trees.by_target.values():
+            if tree.state in (TreeState.TOO_LARGE, TreeState.EVICTED):
+                reasons |= dict.fromkeys(tree.names.values(), tree.problem)
+        return reasons | dict.fromkeys(self._left_out_names, f"the node has more than {MAX_IMAGE_NAMES} image names")
 
-    def manifest(self, digest: Digest, read: ReadBytes, room: int = MAX_IMAGE_WEIGHT) -> Manifest | None:
-        """Return a manifest from memory, or else read it, unless it is known to weigh more than `room`."""
-        if (manifest := self._parsed.get(digest)) is not None:
-            return manifest
-        if digest in self.contents and (weight := self._weights.get(digest, self.size(digest))) > room:
-            return Manifest.unusable(weight, f"{digest} is too large")
-        if (content := read(digest)) is None:
-            return None
-        manifest = to_manifest(content, str(digest))
-        if Digest.of(content, digest.algorithm) == digest:  # a damaged file may be replaced
-            self._parsed[digest] = manifest
-            if digest in self.contents:
-                self._weights[digest] = manifest.weight
-                self.read_types[digest] = manifest.media_type
-        return manifest
+    def _is_served(self, entry: _NameEntry) -> bool:
+        tree = self._tree_of(entry)
+        return tree.state is TreeState.VALID and tree.target.digest in self.contents
 
-    # -- single changes -------------------------------------------------------
+    def _tree_of(self, entry: _NameEntry) -> ImageTree:
+        return self.trees.by_target[entry.image.target.digest]
 
-    def put(self, digest: Digest, content: ContentInfo) -> None:
-        """Add or update a blob. Known labels are kept, and so is a known `committed_at` if `content` has none."""
-        self._touched.add(digest)
+    def _entries_with_target(self, digest: Digest) -> list[_NameEntry]:
+        tree = self.trees.by_target.get(digest)
+        if tree is None:
+            return []
+        return [self._entries[name] for name in tree.names]
+
+    # -- changes of blobs -----------------------------------------------------
+
+    def put_blob(self, digest: Digest, content: ContentInfo) -> None:
+        """Add or update a blob. Unlike a listing, this never removes its `sources` or its `committed_at`."""
+        self._changed_blobs.add(digest)
         known = self.contents.get(digest)
-        if known is not None:  # content from an event has no labels yet
-            content = replace(
-                content,
-                sources=content.sources if content.sources >= known.sources else content.sources | known.sources,
-                committed_at=content.committed_at or known.committed_at,
-            )
-        self._store(digest, content)
+        if known is not None:
+            content = _keep_known_facts(content, known)
+        self._set_content(digest, content)
 
-    def drop(self, digest: Digest) -> None:
-        """Remove a blob. Images that point to it are hidden until it returns."""
-        self._touched.add(digest)
-        if self.contents.pop(digest, None) is None:
+    def drop_blob(self, digest: Digest) -> None:
+        """Remove a blob. The names that point to it are hidden until it returns."""
+        self._changed_blobs.add(digest)
+        if digest not in self.contents:
             return
-        self.read_types.pop(digest, None)
+        del self.contents[digest]
         self.verified.pop(digest, None)
-        self._weights.pop(digest, None)
-        for entry in self._entries_of(digest):
-            self._tell(entry)
-        self._changes.append(lambda watcher: watcher.on_removed(digest))
+        self.manifests.forget_blob(digest)
+
+        for entry in self._entries_with_target(digest):
+            self._notify_if_name_changed(entry)
+        self._notifications.append(lambda watcher: watcher.on_removed(digest))
+
+    def _set_content(self, digest: Digest, content: ContentInfo) -> None:
+        known = self.contents.get(digest)
+        self.contents[digest] = content
+        if known is None:
+            self._notifications.append(lambda watcher: watcher.on_added(digest))
+            self.trees.queue_walks_for_new_blob(digest)
+        elif known.sources != content.sources:
+            self.trees.renamed_blobs.add(digest)
+
+    # -- changes of names -----------------------------------------------------
 
     def put_image(self, image: Image) -> None:
-        """Set the target of an image name. A name that is not a valid reference is skipped."""
-        name = image.name
+        """Add an image name, or update it. A name that is not a valid reference is skipped."""
         entry = self._entries.get(image.name)
-        if entry is None and max(len(self._entries), len(self.skipped)) >= 2 * MAX_NAMES:
-            return
-        self._touched.add(name)
-        if entry is not None and entry.image.target.digest == image.target.digest:
-            entry.image = image
-            self._tell(entry)  # the image may have been pulled again, which confirms the tag
-            return
         if entry is None:
-            try:
-                key = parse_image_name(name)
-            except InvalidName as error:
-                self._skip(name, str(error))
-                return
-            entry = self._entries[name] = self._by_key.setdefault(key, {})[name] = _Entry(image, key)
-        else:
-            self._detach(entry)
+            self._add_name(image)
+            return
+
+        self._changed_names.add(image.name)
+        old_target = entry.image.target.digest
         entry.image = image
-        self._attach(entry)
+        if image.target.digest == old_target:
+            self._notify_if_name_changed(entry)  # the image may have been pulled again, which confirms the tag
+        else:
+            self.trees.remove_name(image.name, old_target)
+            self._join_tree(entry)
 
     def drop_image(self, name: str) -> None:
         """Remove an image name. Its blobs stay until they are removed themselves."""
-        self._touched.add(name)
+        self._changed_names.add(name)
         self.skipped.pop(name, None)
-        self._remove(name)
+        self._remove_name(name)
 
-    # -- full listings --------------------------------------------------------
+    def _add_name(self, image: Image) -> None:
+        # Only a listing can choose which names stay (name_limit.py). Until then, a flood must not fill the memory.
+        if max(len(self._entries), len(self.skipped)) >= 2 * MAX_IMAGE_NAMES:
+            return
+
+        self._changed_names.add(image.name)
+        try:
+            key = parse_image_name(image.name)
+        except InvalidName as error:
+            self._skip_name(image.name, str(error))
+            return
+
+        entry = _NameEntry(image, key)
+        self._entries[image.name] = entry
+        self._entries_by_key.setdefault(key, {})[image.name] = entry
+        self._join_tree(entry)
+
+    def _remove_name(self, name: str) -> None:
+        entry = self._entries.pop(name, None)
+        if entry is None:
+            return
+        del self._entries_by_key[entry.key][name]
+        if not self._entries_by_key[entry.key]:
+            del self._entries_by_key[entry.key]
+        self.trees.remove_name(name, entry.image.target.digest)
+
+        if entry.reported is not None:
+            self._notifications.append(lambda watcher: watcher.on_tagged(name, None))
+
+    def _join_tree(self, entry: _NameEntry) -> None:
+        tree = self.trees.add_name(entry.image.name, entry.key, entry.image.target)
+        # If a walk is due, its result decides. Otherwise a tag that moves would vanish for a moment.
+        if not self.trees.is_queued(tree):
+            self._serve_or_skip(entry)
+
+    def _serve_or_skip(self, entry: _NameEntry) -> None:
+        """Update `skipped` and notify the watcher, so that both agree with the state of the name's tree."""
+        problem = self._tree_of(entry).problem
+        if problem:
+            self._skip_name(entry.image.name, problem)
+        else:
+            self.skipped.pop(entry.image.name, None)
+        self._notify_if_name_changed(entry)
+
+    def _skip_name(self, name: str, reason: str) -> None:
+        if self.skipped.get(name) != reason:  # each listing finds the same problem again
+            self.skipped[name] = reason
+            log.warning("image skipped", image=name[:_MAX_LOGGED_NAME_LENGTH], reason=reason)
+
+    def _notify_if_name_changed(self, entry: _NameEntry) -> None:
+        name = entry.image.name
+        served_image = entry.image if self._is_served(entry) else None
+        if served_image != entry.reported:
+            entry.reported = served_image
+            self._notifications.append(lambda watcher: watcher.on_tagged(name, served_image))
+
+    # -- listings -------------------------------------------------------------
 
     def begin_listing(self) -> None:
-        """Start a listing. If it fails, call this again instead of `end_listing`."""
-        self._touched = set()
+        """Call this before the store starts to list. If the listing fails, just begin the next one."""
+        self._changed_blobs = set()
+        self._changed_names = set()
 
     def end_listing(
         self, contents: Mapping[Digest, ContentInfo], images: Iterable[Image], refused: Mapping[str, str] = {}
     ) -> None:
-        """Apply a full listing, made at some time since `begin_listing`: add what is new and remove what is missing.
+        """Make the inventory match a listing, except for what has changed since `begin_listing`.
 
-        `refused` has names with invalid records, and the reasons.
+        `refused` has the names whose records are invalid, with the reasons.
         """
-        touched, self._touched = self._touched, set()  # the calls below add to the new set, not to `touched`
-        listed = {image.name: image for image in self._limit(list(images))}
-        for digest in self.contents.keys() - contents.keys() - touched:
-            self.drop(digest)
+        changed_blobs = self._changed_blobs
+        changed_names = self._changed_names
+        self.begin_listing()  # so that our own changes below don't end up in those two sets
+
+        selection = limit_names(images)
+        self._left_out_names = selection.left_out
+        self._apply_listed_blobs(contents, ignored=changed_blobs)
+        self._apply_listed_names(selection.kept, refused, ignored=changed_names)
+        self.trees.queue_walks_after_listing()
+
+    def _apply_listed_blobs(self, contents: Mapping[Digest, ContentInfo], ignored: set[Digest]) -> None:
+        for digest in self.contents.keys() - contents.keys() - ignored:
+            self.drop_blob(digest)
         for digest, content in contents.items():
-            if digest not in touched:
-                self._store(digest, content)
-        for name in (self._entries.keys() | self.skipped.keys()) - listed.keys() - refused.keys() - touched:
+            if digest not in ignored:
+                self._set_content(digest, content)
+
+    def _apply_listed_names(self, images: list[Image], refused: Mapping[str, str], ignored: set[str]) -> None:
+        listed = {image.name: image for image in images}
+        known_names = self._entries.keys() | self.skipped.keys()
+        for name in known_names - listed.keys() - refused.keys() - ignored:
             self.drop_image(name)
+
         for name, reason in refused.items():
-            if name not in touched:
-                self._remove(name)
-                self._skip(name, reason)
+            if name not in ignored:
+                self._remove_name(name)
+                self._skip_name(name, reason)
+
         for name, image in listed.items():
-            if name not in touched:
-                self._put_listed(image)
-        self._retry()
+            if name in ignored:
+                continue
+            self.put_image(image)
+            # After an event, the target may still be on its way. After a listing, its absence is worth a warning.
+            if image.target.digest not in self.contents:
+                self._skip_name(name, f"its target {image.target.digest} is not in the store")
 
-    def _limit(self, images: list[Image]) -> list[Image]:
-        """Return `MAX_NAMES` images at most. Only their age counts, since a pod can invent any registry and digest."""
-        self._surplus = []
-        if len(images) <= MAX_NAMES:
-            return images
-        log.warning("too many image names: remove unused images", names=len(images), shared=MAX_NAMES)
-        images.sort(key=lambda each: each.created_at)
-        half = MAX_NAMES // 2
-        later = sorted(images[half:], key=lambda each: each.updated_at, reverse=True)
-        for image in later[half:MAX_NAMES]:
-            with suppress(InvalidName):
-                self._surplus.append(parse_image_name(image.name))
-        return images[:half] + later[:half]
+    # -- reporting ------------------------------------------------------------
 
-    def _put_listed(self, image: Image) -> None:
-        self.put_image(image)
-        if image.target.digest not in self.contents:
-            self._skip(image.name, f"its target {image.target.digest} is not in the store")
+    def report_changes(self, read: ReadBytes, pause: Callable[[int], None] = lambda _weight: None) -> None:
+        """Read the manifests that have arrived, and tell the watcher all changes. Call this after every change.
 
-    def _retry(self) -> None:
-        """Queue the images for which another walk may have another result."""
-        room = self._max_weight - self.weight
-        for tree in sorted(self._trees.values(), key=lambda each: each.weight):
-            tree.walked = 0
-            if tree.state is _TreeState.EVICTED and tree.weight <= room:
-                room -= tree.weight
-                self._queue(tree)
-            elif tree.state is _TreeState.INVALID or not self.contents.keys().isdisjoint(tree.awaits):
-                self._queue(tree)
-
-    # -- manifests and changes ------------------------------------------------
-
-    def settle(self, read: ReadBytes, pause: Callable[[int], None] = lambda _weight: None) -> None:
-        """Read the manifests that arrived since the last call, and tell the watcher. Call this after every change.
-
-        If a manifest can't be read now (`StoreError`), the next call tries it again. Long work is interrupted by calls
-        of `pause`, which gets the weight of the work since its last call.
+        During long work, it calls `pause` with the weight of the work since the last pause. Other greenlets may change
+        the inventory during `read`, `pause` and the watcher's methods, and may call this method too.
         """
-        work = 0
+        meter = _WorkMeter(pause)
 
-        def count_work(weight: int) -> None:
-            nonlocal work
-            if (work := work + weight) >= MAX_TURN_WEIGHT:
-                pause(work)
-                work = 0
-
-        unfinished: list[_Tree] = []
+        # If a manifest can't be read now, or this greenlet is killed, the next call must repeat the walk. We queue such
+        # trees only at the end, because this loop would otherwise take them again at once.
+        unfinished: list[ImageTree] = []
         try:
-            while self._unread:
-                unfinished.append(tree := self._unread.popitem()[0])
+            while tree := self.trees.pop_queued():
+                unfinished.append(tree)
                 with suppress(StoreError):
-                    self._read(tree, read)
+                    self._walk_and_update_names(tree, read)
                     unfinished.pop()
-                self._notify(count_work)
-                count_work(min(tree.weight, MAX_IMAGE_WEIGHT))
+                self._send_notifications(meter)
+                meter.add_work(min(tree.weight, MAX_IMAGE_WEIGHT))
         finally:
-            self._unread.update((tree, None) for tree in unfinished if tree.entries)
-        self._notify(count_work)
+            self.trees.requeue(unfinished)
 
-    def _notify(self, count_work: Callable[[int], None]) -> None:
-        while self.watcher is not None and (self._changes or self._renamed):
-            if self._changes:
-                self._changes.popleft()(self.watcher)
-                count_work(_CHANGE_WEIGHT)
-            elif (digest := self._renamed.pop()) in self.contents:
-                self.watcher.on_renamed(digest)
-                count_work(_CHANGE_WEIGHT * (1 + sum(len(tree.repositories) for tree in self._naming.get(digest, ()))))
+        self._send_notifications(meter)
 
-    def _entries_of(self, target: Digest) -> Iterable[_Entry]:
-        return self._trees[target].entries.values() if target in self._trees else ()
+    def _walk_and_update_names(self, tree: ImageTree, read: ReadBytes) -> None:
+        self.trees.walk(tree, read)
+        self._update_names(tree)
+        for evicted in self.trees.evict_largest():
+            self._update_names(evicted)
 
-    def _is_shown(self, entry: _Entry) -> bool:
-        target = entry.image.target.digest
-        return self._trees[target].state is _TreeState.VALID and target in self.contents
+    def _update_names(self, tree: ImageTree) -> None:
+        for name in tree.names:
+            self._serve_or_skip(self._entries[name])
 
-    def _store(self, digest: Digest, content: ContentInfo) -> None:
-        known = self.contents.get(digest)
-        self.contents[digest] = content
-        if known is None:
-            self._changes.append(lambda watcher: watcher.on_added(digest))
-            for tree in self._naming.get(digest, ()):
-                # The manifests of a large index can arrive one by one. Then the next listing reads the rest at once.
-                if digest == tree.target.digest or (digest in tree.awaits and tree.walked < MAX_IMAGE_WEIGHT):
-                    self._queue(tree)
-        elif known.sources != content.sources:
-            self._renamed.add(digest)
+    def _send_notifications(self, meter: _WorkMeter) -> None:
+        """Send the queued notifications in order, and then one `on_renamed` for each renamed blob that is present."""
+        renamed_blobs = self.trees.renamed_blobs
+        while self.watcher is not None and (self._notifications or renamed_blobs):
+            if self._notifications:
+                notify = self._notifications.popleft()
+                notify(self.watcher)
+                meter.add_work(_NOTIFICATION_WEIGHT)
+                continue
 
-    def _queue(self, tree: _Tree) -> None:
-        if tree.target.digest in self.contents:
-            self._unread[tree] = None
-
-    def _remove(self, name: str) -> None:
-        if (entry := self._entries.get(name)) is None:
-            return
-        if entry.told is not None:
-            self._changes.append(lambda watcher: watcher.on_tagged(name, None))
-        self._detach(entry)
-        del self._entries[name], self._by_key[entry.key][name]
-        if not self._by_key[entry.key]:
-            del self._by_key[entry.key]
-
-    def _attach(self, entry: _Entry) -> None:
-        """Add a name to the tree of its target."""
-        target = entry.image.target
-        repository = (entry.key.registry, entry.key.repository)
-        if (tree := self._trees.get(target.digest)) is None:
-            tree = self._trees[target.digest] = _Tree(target)
-            self._set_parts(tree, {target.digest: target})
-            self._queue(tree)
-        self._renamed.update((target.digest,) if repository in tree.repositories else tree.parts)
-        tree.entries[entry.image.name] = entry
-        tree.repositories[repository] += 1
-        if tree not in self._unread:
-            self._publish(tree, entry)
-
-    def _detach(self, entry: _Entry) -> None:
-        """Remove a name from its tree, and the tree with its last name."""
-        tree = self._trees[entry.image.target.digest]
-        repository = (entry.key.registry, entry.key.repository)
-        del tree.entries[entry.image.name]
-        tree.repositories[repository] -= 1
-        self._renamed.add(tree.target.digest)
-        if not tree.repositories[repository]:
-            del tree.repositories[repository]
-            self._renamed.update(tree.parts)
-        if not tree.entries:
-            self._set_parts(tree, {})
-            self._hold(tree, ())
-            self._unread.pop(tree, None)
-            del self._trees[tree.target.digest]
-
-    def _read(self, tree: _Tree, read: ReadBytes) -> None:
-        """Read the manifests of an image, to find out what the image consists of."""
-        room = MAX_IMAGE_WEIGHT
-        unreadable = set[Digest]()
-
-        def read_within_budget(digest: Digest) -> Manifest | None:
-            nonlocal room
-            if (manifest := self.manifest(digest, read, room)) is not None:
-                room -= manifest.weight
-            elif digest in self.contents:
-                unreadable.add(digest)
-            return manifest
-
-        found = walk(tree.target, read_within_budget)
-        if not tree.entries:
-            return  # the image was removed while its manifests were read
-        tree.weight = found.weight
-        tree.walked += found.weight
-        # A skipped image holds its manifests too. Otherwise each further image that lists them would parse them again.
-        self._hold(tree, tuple(found.manifests.values()))
-        if found.weight > MAX_IMAGE_WEIGHT:
-            problem = f"its manifests are over the budget of an image ({MAX_IMAGE_WEIGHT >> 20} MiB of memory)"
-            self._set_state(tree, _TreeState.TOO_LARGE, problem)
-        elif (top := found.manifests.get(tree.target.digest)) is not None and top.problem:
-            self._set_state(tree, _TreeState.INVALID, top.problem)
-        else:
-            self._set_parts(tree, found.parts)
-            self._set_state(tree, _TreeState.VALID)
-            tree.awaits = frozenset(found.missing - unreadable)
-            if not self.contents.keys().isdisjoint(tree.awaits):  # missing content has arrived in the meantime
-                self._queue(tree)
-        self._evict()
-
-    def _evict(self) -> None:
-        """Give up the largest images until the rest fit the node's budget. Among equals, the newest goes first."""
-        while self.weight > self._max_weight:
-            holding = (each for each in reversed(self._trees.values()) if each.manifests)
-            tree = max(holding, key=lambda each: each.weight)
-            self._hold(tree, ())
-            if tree.state is not _TreeState.TOO_LARGE:
-                budget = f"the node's budget for manifests ({self._max_weight >> 20} MiB of memory)"
-                self._set_state(tree, _TreeState.EVICTED, f"{budget} is full, and this image is among the largest")
-
-    def _hold(self, tree: _Tree, manifests: tuple[Manifest, ...]) -> None:
-        self.weight += sum(each.weight for each in manifests) - sum(each.weight for each in tree.manifests)
-        tree.manifests = manifests
-
-    def _set_state(self, tree: _Tree, state: _TreeState, problem: str = "") -> None:
-        tree.state = state
-        tree.problem = problem
-        tree.awaits = frozenset()
-        if problem:  # the image is not served by its name, but its blobs are served by digest
-            self._set_parts(tree, {tree.target.digest: tree.target})
-        self._renamed.add(tree.target.digest)
-        for entry in tree.entries.values():
-            self._publish(tree, entry)
-
-    def _set_parts(self, tree: _Tree, parts: Mapping[Digest, Descriptor]) -> None:
-        for digest in tree.parts.keys() ^ parts.keys():
+            digest = renamed_blobs.pop()
             if digest in self.contents:
-                self._renamed.add(digest)
-            if digest in parts:
-                self._naming.setdefault(digest, []).append(tree)
-            elif self._naming[digest] == [tree]:
-                del self._naming[digest]
-            else:
-                self._naming[digest].remove(tree)
-        tree.parts = parts
+                self.watcher.on_renamed(digest)
+                repository_count = sum(len(tree.repositories) for tree in self.trees.containing(digest))
+                meter.add_work(_NOTIFICATION_WEIGHT * (1 + repository_count))
 
-    def _publish(self, tree: _Tree, entry: _Entry) -> None:
-        """Show or skip a name, as the state of its tree demands."""
-        if tree.problem:
-            self._skip(entry.image.name, tree.problem)
-        else:
-            self.skipped.pop(entry.image.name, None)
-        self._tell(entry)
 
-    def _skip(self, name: str, reason: str) -> None:
-        if self.skipped.get(name) != reason:
-            self.skipped[name] = reason
-            log.warning("image skipped", image=name[:_SHOWN_NAME], reason=reason)
+def _keep_known_facts(new: ContentInfo, known: ContentInfo) -> ContentInfo:
+    """Add the known sources and time to `new`. A file event, for example, tells nothing but the size."""
+    sources = new.sources  # if possible we keep this object, since the blobs of an image share it to save memory
+    if not sources >= known.sources:
+        sources |= known.sources
+    return replace(new, sources=sources, committed_at=new.committed_at or known.committed_at)
 
-    def _tell(self, entry: _Entry) -> None:
-        """Tell the watcher about an image name if it has changed since the watcher was last told."""
-        name = entry.image.name
-        image = entry.image if self._is_shown(entry) else None
-        if image != entry.told:
-            entry.told = image
-            self._changes.append(lambda watcher: watcher.on_tagged(name, image))
+
+def _without_port(repository: Repository) -> Repository:
+    registry, path = repository
+    return host_of(registry), path

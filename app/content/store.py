@@ -1,4 +1,11 @@
-"""Content stores: the images and blobs of this node, and notifications about changes.
+"""The interface of all content stores, and the rules that they share.
+
+A store has two halves. Its `Inventory` says which blobs and image names exist, and its `ContentReader` gets their
+bytes. A subclass keeps the inventory up to date: `ContainerdStore` follows containerd, and `LayoutStore` a directory.
+
+Peers rely on what we advertise, but the inventory can be wrong: a file may vanish without an event, or be damaged. So
+`stat` and `open` check the file each time, and drop a blob that is lost. Dropping a damaged blob is not enough, because
+the next listing would add it again. It goes into *quarantine*, which makes it look absent until its file changes.
 
 Every store, real or fake, must pass the tests in `tests/contracts/content_store.py`.
 """
@@ -6,16 +13,18 @@ Every store, real or fake, must pass the tests in `tests/contracts/content_store
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import gevent
 import structlog
 from gevent.event import Event
 
-from app.content.blob import is_hollow
-from app.content.inventory import MAX_TURN_WEIGHT, Inventory
+from app.content.blob import is_wrongly_empty
+from app.content.inventory import MAX_WEIGHT_WITHOUT_PAUSE, Inventory
 from app.content.values import (
     Blob,
+    BlobState,
     ContentInfo,
     Descriptor,
     Image,
@@ -33,10 +42,12 @@ from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
 
-#: Duration of a quarantine if the store can't notice the end of the fault. Others last until the file changes.
+#: A quarantine ends after this time if the file's state would not show that the fault is over.
 _QUARANTINE_TTL_S = 600.0
-#: Long work on manifests pauses for a second for each such weight, so that requests get a part of the time.
-_MAX_WEIGHT_PER_S = 64 << 20
+#: Work on manifests of this weight (walk.py) earns requests a pause of one second, and less work a shorter one.
+_WEIGHT_PER_SECOND_OF_PAUSE = 64 << 20
+#: This many bytes from the start of a blob tell us whether it may be JSON.
+_PEEK_BYTES = 64
 
 
 class ContentReader(Protocol):
@@ -48,8 +59,8 @@ class ContentReader(Protocol):
     def open(self, digest: Digest, size: int) -> Blob:
         """Open a blob. Raises `StoreUnavailable`, and `NotFound` if it is missing or has another size."""
 
-    def state(self, digest: Digest) -> tuple[int, ...] | None:
-        """Return the present `Blob.state`, or None if the blob is missing. Costs one `stat(2)` at most."""
+    def state(self, digest: Digest) -> BlobState | None:
+        """Return the present state of the blob's file, or None if it is missing. Costs one `stat(2)` at most."""
 
     def place(self, digest: Digest) -> str:
         """Return where an operator finds the blob."""
@@ -58,20 +69,29 @@ class ContentReader(Protocol):
         """Return up to `limit` bytes, or None if the blob is missing. Raises `StoreUnavailable`."""
 
 
+@dataclass(frozen=True, slots=True)
+class _QuarantineEntry:
+    faulty_state: BlobState  # a file with another state is not in quarantine
+    ends_at: float
+
+
 class ContentStore:
     """The images and blobs of this node.
 
-    A digest is in `contents` only if the blob is present with the expected size, so that it can be served. Unless their
-    descriptions say otherwise, the methods use only memory, the file system and `reader`, which may call containerd.
-
-    Subclasses keep `inventory` up to date, and callers may query it. Subclasses may replace `reader` at any time.
+    Unless its description says otherwise, a method uses only memory, the file system and `reader`. But `reader` may
+    call containerd, and so switch greenlets.
     """
 
     def __init__(self, reader: ContentReader, metrics: Metrics, clock: Callable[[], float] = time.monotonic) -> None:
+        #: Subclasses change it, and callers may query it.
         self.inventory = Inventory()
+        #: The blobs that can be served: they were present with the expected size. Read-only for callers.
+        self.contents: Mapping[Digest, ContentInfo] = self.inventory.contents
+        #: Subclasses may replace it at any time.
         self.reader = reader
         #: Set after the first full listing.
         self.listed = Event()
+
         #: Why the inventory may be out of date, for the operator.
         self.problem: str | None = "the store is not started"
         #: Why blobs are read through containerd, which is slow. None if their files are read.
@@ -80,10 +100,8 @@ class ContentStore:
         self.watch_problem: str | None = None
         #: The name of a snapshotter that may get layers from the registry itself, without containerd's requests.
         self.remote_snapshotter: str | None = None
-        #: All blobs that can be served. Read-only for callers.
-        self.contents: Mapping[Digest, ContentInfo] = self.inventory.contents
-        # The blobs in quarantine -> their `Blob.state` when the fault was found, and the end of the quarantine.
-        self._quarantine: dict[Digest, tuple[tuple[int, ...], float]] = {}
+
+        self._quarantine: dict[Digest, _QuarantineEntry] = {}
         self._clock = clock
         self._metrics = metrics
 
@@ -95,205 +113,231 @@ class ContentStore:
         is started again reports only what has changed since `stop`.
         """
         self.inventory.watcher = watcher
-        self.announce()
+        self.report_changes()
 
     def stop(self) -> None:
         """Stop watching and free all resources. May be called twice."""
         self.inventory.watcher = None
 
-    def stat(self, digest: Digest) -> Descriptor:
-        """Return size and media type. Raises `NotFound`. Calls `stat(2)`, and reads each manifest at most once."""
-        size = self.inventory.size(digest)
-        if not self.holds(digest, size):
-            self.lose(digest, f"its file is missing or does not have {size} bytes")
-            raise NotFound(f"{digest} is not in this store any more")
-        return Descriptor(digest, size, self._media_type(digest, size))
-
-    def has_manifest(self, digest: Digest) -> bool:
-        """Return whether the store has a manifest or index with this digest."""
-        try:
-            return self.stat(digest).media_type in MANIFEST_TYPES
-        except StoreError:
-            return False
-
-    def open(self, digest: Digest) -> Blob:
-        """Open a blob. Raises `NotFound` if its file is missing or has the wrong size, and logs that."""
-        try:
-            return self.reader.open(digest, self.inventory.size(digest))
-        except NotFound as error:
-            self.lose(digest, str(error))
-            raise
+    # -- reading --------------------------------------------------------------
 
     def resolve(self, key: Key) -> Image:
         """Return the image of a tag. Raises `NotFound`, also if its target is missing. Other parts may be missing."""
         return self.inventory.resolve(key)
 
-    def read_manifest(self, digest: Digest) -> Manifest | None:
-        """Return a manifest or index, or None if it is missing. Raises `StoreUnavailable`. May switch greenlets."""
-        return self.load_manifest(digest) if self._has(digest) else None
+    def stat(self, digest: Digest) -> Descriptor:
+        """Return a blob's size and media type. Raises `NotFound`, and drops the blob if its file is lost."""
+        size = self.inventory.size(digest)
+        if not self.can_serve(digest, size):
+            self.drop_lost_blob(digest, f"its file is missing or does not have {size} bytes")
+            raise NotFound(f"{digest} is not in this store any more")
+        return Descriptor(digest, size, self._find_media_type(digest, size))
 
-    def load_manifest(self, digest: Digest, room: int = MAX_IMAGE_WEIGHT) -> Manifest | None:
-        """Like `read_manifest`, but also for a file that is not listed yet. `room`: see `Inventory.manifest`."""
-        manifest = self.inventory.manifest(digest, self._read_bytes, room)
-        if manifest is not None and manifest.weight >= MAX_TURN_WEIGHT:
-            _pause(min(manifest.weight, MAX_IMAGE_WEIGHT))
+    def open(self, digest: Digest) -> Blob:
+        """Open a blob. Raises `StoreUnavailable` or `NotFound`, and drops the blob if its file is lost."""
+        try:
+            return self.reader.open(digest, self.inventory.size(digest))
+        except NotFound as error:
+            self.drop_lost_blob(digest, str(error))
+            raise
+
+    def has_manifest(self, digest: Digest) -> bool:
+        """Return whether `stat` finds a manifest or index with this digest."""
+        try:
+            return self.stat(digest).media_type in MANIFEST_TYPES
+        except StoreError:
+            return False
+
+    def read_manifest(self, digest: Digest) -> Manifest | None:
+        """Return a manifest or index, or None if we can't serve it. Raises `StoreUnavailable`. May switch greenlets."""
+        if digest not in self.contents or not self.can_serve(digest, self.inventory.size(digest)):
+            return None
+        return self.load_manifest(digest)
+
+    def load_manifest(self, digest: Digest, max_weight: int = MAX_IMAGE_WEIGHT) -> Manifest | None:
+        """Like `read_manifest`, but also for a file that is not in the inventory yet. See `ManifestCache.load`."""
+        manifest = self.inventory.manifests.load(digest, self._read_manifest_bytes, max_weight=max_weight)
+
+        # A caller may go through many large manifests, and requests must not wait for all of them.
+        if manifest is not None and manifest.weight >= MAX_WEIGHT_WITHOUT_PAUSE:
+            _pause_after_work(min(manifest.weight, MAX_IMAGE_WEIGHT))
         return manifest
 
-    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
-        """Add an entry to the manifest's `ContentInfo.confirmations`, in the background. Most stores can't."""
+    def _read_manifest_bytes(self, digest: Digest) -> bytes | None:
+        return self.reader.read(digest, MAX_MANIFEST_BYTES + 1)  # one more byte shows that it is too large
 
-    def mark_verified(self, digest: Digest, state: tuple[int, ...]) -> None:
-        """Record that the bytes of a blob are right. `state` is the `Blob.state` of the verified file."""
+    def _find_media_type(self, digest: Digest, size: int) -> str:
+        """Return the blob's media type, or "" if it is unknown."""
+        listed_type = self.inventory.media_type(digest)
+        if listed_type in MANIFEST_TYPES:
+            return listed_type
+
+        # An image could list the manifest of another image as a layer, and clients would then get it without the checks
+        # for manifests. So we believe any other type only if the blob's bytes are no manifest.
+        own_type = self.inventory.manifests.own_types.get(digest)
+        if own_type is None:
+            own_type = self._detect_own_type(digest, size)
+        return own_type or listed_type or ""
+
+    def _detect_own_type(self, digest: Digest, size: int) -> str:
+        """Return the type in a manifest's JSON, and remember it. Returns "" for other blobs, and if reading fails."""
+        try:
+            own_type = self._read_own_type(digest, size)
+        except StoreError:
+            return ""  # we don't remember this, so the next call tries again
+
+        if digest not in self.contents:  # it was removed while we were reading
+            return own_type
+        return self.inventory.manifests.own_types.setdefault(digest, own_type)
+
+    def _read_own_type(self, digest: Digest, size: int) -> str:
+        if size > MAX_MANIFEST_BYTES:
+            return ""
+
+        # Most blobs are layers, which we don't want to read completely.
+        first_bytes = self.reader.read(digest, _PEEK_BYTES) or b""
+        if not first_bytes.lstrip().startswith(b"{"):
+            return ""
+
+        manifest = self.load_manifest(digest, max_weight=MAX_MANIFEST_BYTES)
+        return "" if manifest is None else manifest.media_type
+
+    # -- results of verifications ---------------------------------------------
+
+    def mark_verified(self, digest: Digest, state: BlobState) -> None:
+        """Record that the bytes of a blob are right. `state` is that of the verified file."""
         if digest in self.contents:
             self.inventory.verified[digest] = state
 
-    def quarantine(self, digest: Digest, state: tuple[int, ...], reason: str, *, passing: bool = False) -> None:
-        """Stop serving a damaged blob until its file changes, and log the fix. `state` is its `Blob.state`.
+    def quarantine(self, digest: Digest, state: BlobState, reason: str, *, passing: bool = False) -> None:
+        """Stop serving a faulty blob until its file changes, and log the fix. `state` is that of the faulty file.
 
-        With `passing`, the fault may be temporary: after ten minutes, the next listing adds the blob again.
+        `passing` says that the blob is not damaged but unreadable, which may be temporary.
         """
-        # A blob that is read through containerd has no state that shows a replacement, so its quarantine expires.
-        self._quarantine[digest] = state, math.inf if state and not passing else self._clock() + _QUARANTINE_TTL_S
+        # A read error can end while the file stays the same, and a blob that is read through containerd has no state
+        # that would show its replacement. So these quarantines expire, and a later listing adds the blob again.
+        if passing or not state:
+            ends_at = self._clock() + _QUARANTINE_TTL_S
+        else:
+            ends_at = math.inf
+        self._quarantine[digest] = _QuarantineEntry(state, ends_at)
+
         if not self._is_quarantined(digest) or digest not in self.contents:
             return  # the file was replaced or deleted in the meantime
-        log.error(
-            "content can't be read and is not served for at least 10 minutes: check the disk"
-            if passing
-            else "content is damaged and no longer served: delete it from the store and pull its image again",
-            digest=str(digest),
-            place=self.reader.place(digest),
-            size=self.inventory.size(digest),
-            reason=reason,
-        )
-        self.inventory.drop(digest)
-        self.announce()
+
+        if passing:
+            message = "content can't be read and is not served for at least 10 minutes: check the disk"
+        else:
+            message = "content is damaged and no longer served: delete it from the store and pull its image again"
+        size = self.inventory.size(digest)
+        log.error(message, digest=str(digest), place=self.reader.place(digest), size=size, reason=reason)
+        self.inventory.drop_blob(digest)
+        self.report_changes()
 
     def quarantined(self) -> int:
-        return sum(map(self._is_quarantined, self._quarantine))
+        """Return the number of blobs in quarantine."""
+        return sum(1 for digest in self._quarantine if self._is_quarantined(digest))
+
+    def _is_quarantined(self, digest: Digest) -> bool:
+        entry = self._quarantine.get(digest)
+        if entry is None:
+            return False
+        return self._clock() < entry.ends_at and self.reader.state(digest) == entry.faulty_state
+
+    # -- for subclasses -------------------------------------------------------
+
+    def can_serve(self, digest: Digest, size: int) -> bool:
+        """Return whether the blob is readable with this size, and not in quarantine. Ask before you add a blob."""
+        if is_wrongly_empty(digest, size):
+            return False
+        return self.reader.holds(digest, size) and not self._is_quarantined(digest)
+
+    def end_listing(
+        self, contents: Mapping[Digest, ContentInfo], images: Iterable[Image], refused: Mapping[str, str] = {}
+    ) -> None:
+        """Apply a full listing, except for quarantined blobs, and report the changes. See `Inventory.end_listing`."""
+        # A quarantine ends when its blob has been deleted.
+        self._quarantine = {digest: entry for digest, entry in self._quarantine.items() if digest in contents}
+
+        servable = {digest: content for digest, content in contents.items() if not self._is_quarantined(digest)}
+        self.inventory.end_listing(servable, images, refused)
+        self.report_changes()
+
+    def report_changes(self) -> None:
+        """Read new manifests and tell the watcher. Call this after every change of the inventory.
+
+        May switch greenlets if `reader.read` does, or if there is much to do.
+        """
+        self.inventory.report_changes(self._read_manifest_bytes, _pause_after_work)
+        self._metrics.store_skipped_images.set(len(self.inventory.skipped))
+
+    def drop_lost_blob(self, digest: Digest, reason: str) -> None:
+        """Remove a blob that is missing or has changed, although no deletion was reported."""
+        if digest in self.contents:
+            log.warning("content lost", digest=str(digest), place=self.reader.place(digest), reason=reason)
+            self.inventory.drop_blob(digest)
+            self.report_changes()
+
+    # -- running downloads ----------------------------------------------------
+    # Only containerd downloads. These defaults are for the other stores.
 
     def ingests(self) -> Iterable[Digest]:
         """Return the digests of the running downloads."""
         return ()
 
-    def ingest(self, digest: Digest) -> Ingest | None:  # noqa: ARG002 - most stores show no downloads
+    def ingest(self, digest: Digest) -> Ingest | None:  # noqa: ARG002
         """Return the running download of this digest, or None. `ContainerdStore` reads it from the file system."""
         return None
 
-    def is_pulled(self, digest: Digest) -> bool:  # noqa: ARG002 - most stores show no downloads
+    def is_pulled(self, digest: Digest) -> bool:  # noqa: ARG002
         """Return whether a running download of this digest belongs to a pull, and not to an import."""
         return False
 
-    def is_unshared(self, digest: Digest) -> bool:  # noqa: ARG002 - most stores show no downloads
+    def is_unshared(self, digest: Digest) -> bool:  # noqa: ARG002
         """Return whether containerd downloads this digest, but `ingest` does not show that.
 
         The download is for another namespace, or its first bytes may be from before the machine's start.
         """
         return False
 
-    def look_up(self, key: Key) -> Image:
-        """Return the record of this name now, even if its event is still on the way. Raises `StoreError`.
+    # -- calls of containerd --------------------------------------------------
+    # In `ContainerdStore`, these switch greenlets and raise `StoreError`. The defaults are for the other stores.
 
-        `ContainerdStore` calls containerd.
-        """
+    def look_up(self, key: Key) -> Image:
+        """Like `resolve`, but return containerd's present record, even if its event is still on the way."""
         return self.inventory.resolve(key)
 
     def leases(self) -> Mapping[str, float]:
-        """Return the id of each temporary lease, and its Unix time of creation. Calls containerd; raises `StoreError`.
+        """Return the id of each temporary lease, and its Unix time of creation.
 
-        Each pull has one, from before its first request until it has failed or stored its image.
+        A lease keeps content from containerd's garbage collector. Each pull has one, from before its first request
+        until it has failed or stored its image.
         """
         return {}
 
     def leased(self, lease: str) -> set[Digest]:
-        """Return what the pull with this lease has or is downloading. Calls containerd; raises `StoreError`."""
+        """Return what the pull with this lease has or is downloading."""
         raise NotFound(f"there is no lease {lease}")
 
-    def sandboxes(self) -> Sequence[Sandbox]:
-        """Return the pods of the node. Calls containerd; raises `StoreError`."""
-        return ()
-
-    def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:  # noqa: ARG002 - only containerd can pull
-        """Let containerd pull an image, and return its error; see `ContainerdApi.try_pull`."""
-        return ""
-
-    def try_resolve(self, _name: str, _timeout_s: float, _secret: PullSecret | None, _host_dir: str, /) -> str:
-        """Let containerd resolve a name, and return its error; see `ContainerdApi.try_resolve`."""
-        return ""
-
     def locked_manifests(self) -> set[Digest]:
-        """Return the manifests in download, for which other pulls must wait. Calls containerd; raises `StoreError`."""
+        """Return the manifests that containerd is downloading. Other pulls that need them must wait."""
         return set()
 
-    # -- for subclasses -------------------------------------------------------
+    def sandboxes(self) -> Sequence[Sandbox]:
+        """Return the pods of the node."""
+        return ()
 
-    def holds(self, digest: Digest, size: int) -> bool:
-        """Return whether the blob has this size and is not quarantined. Call this before you add a blob."""
-        return not is_hollow(digest, size) and self.reader.holds(digest, size) and not self._is_quarantined(digest)
+    def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:  # noqa: ARG002
+        """Let containerd pull an image, and return its error, or "". See `ContainerdApi.try_pull`."""
+        return ""
 
-    def end_listing(
-        self, contents: Mapping[Digest, ContentInfo], images: Iterable[Image], refused: Mapping[str, str] = {}
-    ) -> None:
-        """Apply a full listing, without quarantined blobs (see `Inventory.end_listing`)."""
-        self._quarantine = {digest: entry for digest, entry in self._quarantine.items() if digest in contents}
-        sound = {digest: content for digest, content in contents.items() if not self._is_quarantined(digest)}
-        self.inventory.end_listing(sound, images, refused)
-        self.announce()
+    def try_resolve(self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:  # noqa: ARG002
+        """Let containerd resolve a name, and return its error, or "". See `ContainerdApi.try_resolve`."""
+        return ""
 
-    def announce(self) -> None:
-        """Read new manifests and report all changes. Call this after every change of the inventory.
-
-        May switch greenlets if `reader.read` does, or if there is much to do.
-        """
-        self.inventory.settle(self._read_bytes, _pause)
-        self._metrics.store_skipped_images.set(len(self.inventory.skipped))
-
-    def lose(self, digest: Digest, reason: str) -> None:
-        """Remove a blob that is missing or has changed, although no deletion was reported."""
-        if digest in self.contents:
-            log.warning("content lost", digest=str(digest), place=self.reader.place(digest), reason=reason)
-            self.inventory.drop(digest)
-            self.announce()
-
-    def _is_quarantined(self, digest: Digest) -> bool:
-        """Return whether the present file is quarantined. A changed file is not."""
-        if digest not in self._quarantine:
-            return False
-        state, until = self._quarantine[digest]
-        return self._clock() < until and self.reader.state(digest) == state
-
-    def _read_bytes(self, digest: Digest) -> bytes | None:
-        return self.reader.read(digest, MAX_MANIFEST_BYTES + 1)
-
-    def _has(self, digest: Digest) -> bool:
-        return digest in self.contents and self.holds(digest, self.inventory.size(digest))
-
-    def _media_type(self, digest: Digest, size: int) -> str:
-        """Return the media type that an image gives for the blob. A manifest always gets a manifest's type.
-
-        Otherwise, an image could list the manifest of another image as a layer, and clients would get it without the
-        checks for manifests.
-        """
-        named = self.inventory.media_type(digest)
-        if named in MANIFEST_TYPES:
-            return named
-        read = self.inventory.read_types.get(digest)
-        return (self._read_type(digest, size) if read is None else read) or named or ""
-
-    def _read_type(self, digest: Digest, size: int) -> str:
-        """Return the type in a manifest's JSON, or "" for other blobs. Used if no image gives the manifest's type."""
-        media_type = ""
-        if size <= MAX_MANIFEST_BYTES:
-            try:
-                # The first bytes show whether it can be JSON, so layers are not read.
-                if (self.reader.read(digest, 64) or b"").lstrip().startswith(b"{"):
-                    manifest = self.load_manifest(digest, MAX_MANIFEST_BYTES)
-                    media_type = "" if manifest is None else manifest.media_type
-            except StoreError:
-                return ""
-        if digest in self.contents:
-            return self.inventory.read_types.setdefault(digest, media_type)
-        return media_type
+    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
+        """Add an entry to the manifest's `ContentInfo.confirmations`. This call neither waits nor raises."""
 
 
-def _pause(weight: int) -> None:
-    gevent.sleep(weight / _MAX_WEIGHT_PER_S)
+def _pause_after_work(weight: int) -> None:
+    gevent.sleep(weight / _WEIGHT_PER_SECOND_OF_PAUSE)

@@ -1,10 +1,16 @@
-"""The values, errors and interfaces of the content stores. See `store.ContentStore`."""
+"""The values, errors and interfaces that the content stores (store.py) share with their users."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from app.oci.key import Digest
+
+#: A registry and a repository in it, such as `("docker.io", "library/nginx")`.
+Repository: TypeAlias = tuple[str, str]
+#: A value that changes whenever a blob's file changes, so it tells whether an earlier verification still applies. It is
+#: empty for a blob that we read through containerd, since we see no file.
+BlobState: TypeAlias = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,25 +32,26 @@ class Disk:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """An image name and its target. The times are in seconds since the epoch, or 0.0 if unknown.
-
-    containerd sets `updated_at` at the end of every pull, even if nothing has changed.
-    """
+    """An image name, as containerd records it. The times are in seconds since the epoch, or 0.0 if unknown."""
 
     name: str
+    #: The manifest or index that the name points to.
     target: Descriptor
+    #: containerd sets this at the end of every pull, even if nothing has changed.
     updated_at: float
     created_at: float = 0.0
-    is_imported: bool = False  # containerd has the target from an archive, and has not pulled this name since
+    #: Whether containerd has the target from an archive, and has not pulled this name since.
+    is_imported: bool = False
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class PullSecret:
-    """The credential of a pod's pull: a user and a password, or an identity token. It has no `repr`, which could leak.
+    """The credential of a pod's pull: a user and a password, or an identity token.
 
-    `id` is a keyed hash of the other fields. Only that may be kept after the pod's request has ended.
+    Its `repr` shows no fields, so that the secret can't leak into a log.
     """
 
+    #: A keyed hash of the other fields. Only this may be kept after the pod's request has ended.
     id: str
     username: str = ""
     password: str = ""
@@ -58,13 +65,13 @@ class PullSecret:
 
 @dataclass(frozen=True, slots=True)
 class Sandbox:
-    """A pod as containerd knows it. `images` has a digest of each container's image: its config, manifest or index.
+    """A pod as containerd knows it."""
 
-    `is_workload` is false for static pods and those of DaemonSets, which start beside the mirror on every node.
-    """
-
+    #: In seconds since the epoch.
     created_at: float
+    #: False for static pods and those of DaemonSets, which start beside the mirror on every node.
     is_workload: bool
+    #: A digest of each container's image. It may be that of the config, the manifest or the index.
     images: frozenset[Digest]
 
 
@@ -73,9 +80,11 @@ class ContentInfo:
     """What the store knows about one blob."""
 
     size: int
-    sources: frozenset[tuple[str, str]] = frozenset()  # the `(registry, repository)` pairs in containerd's labels
-    committed_at: float | None = None  # when containerd stored it, by the wall clock: use it for sorting only
-    #: For a manifest: `Key.fingerprint` of a tag, and when the registry last said that the tag means this manifest.
+    #: The repositories that the blob was pulled from, according to containerd's labels. These lack the registry's port.
+    sources: frozenset[Repository] = frozenset()
+    #: When containerd stored the blob, by the wall clock, which can jump.
+    committed_at: float | None = None
+    #: For a manifest: when the registry last said that a tag points to it, by the tag's `Key.fingerprint`.
     confirmations: Mapping[int, float] = field(default_factory=dict)
 
 
@@ -99,8 +108,8 @@ class Blob(Protocol):
         """The size in bytes."""
 
     @property
-    def state(self) -> tuple[int, ...]:
-        """A value that changes whenever the file changes. Empty if there is no file."""
+    def state(self) -> BlobState:
+        """The state of the file when it was opened."""
 
     def fileno(self) -> int | None:
         """Return a file descriptor with the content from offset 0 on, or None if there is no file."""
@@ -114,11 +123,14 @@ class Blob(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Ingest:
-    """A running download. `path` is the growing file, `offset` its size now, and `total` its final size, if known."""
+    """A snapshot of a running download, which containerd calls an *ingest*."""
 
     digest: Digest
+    #: The file that containerd is writing.
     path: str
+    #: The bytes that the file has so far.
     offset: int
+    #: The final size, if containerd knows it.
     total: int | None
 
 
@@ -135,4 +147,4 @@ class StoreWatcher(Protocol):
         """The repositories or tags of this blob may have changed."""
 
     def on_tagged(self, name: str, image: Image | None) -> None:
-        """The image name is new or points to another digest, or its `updated_at` has changed. None: it was removed."""
+        """The image name is new, or its target or `updated_at` has changed. With None, it is no longer served."""

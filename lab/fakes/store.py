@@ -106,8 +106,8 @@ class FakeStore(ContentStore):
         """Add a blob. `sources` are the registries and repositories that it was pulled from."""
         digest = Digest.of(content, algorithm)
         self._memory.contents[digest] = content
-        self.inventory.put(digest, ContentInfo(len(content), frozenset(sources), committed_at))
-        self.announce()
+        self.inventory.put_blob(digest, ContentInfo(len(content), frozenset(sources), committed_at))
+        self.report_changes()
         return digest
 
     @contextmanager
@@ -131,7 +131,7 @@ class FakeStore(ContentStore):
     def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
         if (content := self.contents.get(manifest)) is not None:
             confirmations = dict(content.confirmations) | {tag.fingerprint: at}
-            self.inventory.put(manifest, replace(content, confirmations=confirmations))
+            self.inventory.put_blob(manifest, replace(content, confirmations=confirmations))
 
     def is_unshared(self, digest: Digest) -> bool:
         return digest in self.unshared
@@ -150,18 +150,18 @@ class FakeStore(ContentStore):
     def put_name(self, name: str, target: Descriptor, updated_at: float = 0.0) -> None:
         """Add only a name. Its content may be missing."""
         self.inventory.put_image(Image(name, target, updated_at))
-        self.announce()
+        self.report_changes()
 
     def drop_blob(self, digest: Digest) -> None:
         del self._memory.contents[digest]
         self._quarantine.pop(digest, None)  # a new file with this digest is not quarantined
-        self.inventory.drop(digest)
-        self.announce()
+        self.inventory.drop_blob(digest)
+        self.report_changes()
 
     def drop_image(self, name: str) -> None:
         """Delete only the name, like containerd does. The content is deleted later, if nothing else uses it."""
         self.inventory.drop_image(name)
-        self.announce()
+        self.report_changes()
 
     # -- ContentStore ---------------------------------------------------------
 

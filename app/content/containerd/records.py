@@ -15,7 +15,7 @@ from app.content.values import (
     Descriptor,
     Image,
 )
-from app.content.walk import bounded_type
+from app.content.walk import bounded_text
 from app.oci.key import Digest
 
 _SOURCE_LABEL = "containerd.io/distribution.source."
@@ -56,7 +56,7 @@ def to_image(image: pb.Image) -> Image | None:
     """Convert an image's record. Returns None if the target's digest is invalid."""
     if (digest := Digest.parse_or_none(image.target.digest)) is None:
         return None
-    target = Descriptor(digest, image.target.size, bounded_type(image.target.media_type))
+    target = Descriptor(digest, image.target.size, bounded_text(image.target.media_type))
     is_imported = any(each.key in _NAME_ANNOTATIONS for each in image.target.annotations)
     return Image(image.name, target, seconds(image.updated_at), seconds(image.created_at), is_imported)
 

@@ -26,7 +26,7 @@ from gevent.lock import BoundedSemaphore
 from gevent.pool import Group
 
 from app.background import in_turns
-from app.content.blob import BlobFiles, is_hollow
+from app.content.blob import BlobFiles, is_wrongly_empty
 from app.content.containerd.api import ContainerdApi, NotServed, prepare_grpc
 from app.content.containerd.downloads import Downloads
 from app.content.containerd.remote import RemoteContents
@@ -230,10 +230,10 @@ class ContainerdStore(ContentStore):
             image = self._api.image(name)
         except NotFound:
             self.inventory.drop_image(name)
-            self.announce()
+            self.report_changes()
             return
         self.inventory.put_image(image)
-        self.announce()
+        self.report_changes()
         self._look_up_parts(image)
 
     def _look_up_parts(self, image: Image) -> None:
@@ -242,8 +242,8 @@ class ContainerdStore(ContentStore):
         No file event announces content that another namespace already had, or that came before the watch began. Without
         these lookups, such content would wait for the next listing.
         """
-        for missing in in_turns(self.inventory.missing(image.name)):
-            if self.holds(missing.digest, missing.size):
+        for missing in in_turns(self.inventory.missing_parts(image.name)):
+            if self.can_serve(missing.digest, missing.size):
                 self._look_up(missing.digest)
             elif missing.digest == image.target.digest:  # containerd has this manifest, but its file is not here
                 self._list_by(_LISTING_DELAY_S)  # the listing notices if the content root has moved
@@ -369,7 +369,7 @@ class ContainerdStore(ContentStore):
         for digest, content in in_turns(contents.items()):
             # Without access to the files, each check is a request to containerd. So don't check known blobs again.
             if (files is None and digest in self.contents) or (
-                not is_hollow(digest, content.size) and self.reader.holds(digest, content.size)
+                not is_wrongly_empty(digest, content.size) and self.reader.holds(digest, content.size)
             ):
                 present[digest] = content
             elif files is not None and (file_size := files.size(digest)) is not None:
@@ -442,19 +442,19 @@ class ContainerdStore(ContentStore):
     def _on_deleted(self, digest: Digest) -> None:
         self._landed.discard(digest)
         self._lookups.pop(digest, None)
-        self.inventory.drop(digest)
-        self.announce()
+        self.inventory.drop_blob(digest)
+        self.report_changes()
 
     def _on_completed(self, digest: Digest) -> None:
         """Add a new blob at once if our namespace was downloading it, without waiting for containerd's record."""
         size = None if self._files is None else self._files.size(digest)
         self._landed.discard(digest)
-        if size is None or digest not in self._downloads or is_hollow(digest, size):
+        if size is None or digest not in self._downloads or is_wrongly_empty(digest, size):
             self._look_up(digest)
             return
-        self.inventory.put(digest, ContentInfo(size))  # if containerd refuses it, a later listing removes it
+        self.inventory.put_blob(digest, ContentInfo(size))  # if containerd refuses it, a later listing removes it
         self._unlisted[digest] = time.monotonic()
-        self.announce()
+        self.report_changes()
         if (is_manifest := self.has_manifest(digest)) or size > _LISTED_LATER_BYTES:
             self._landed.add(digest)
             self._look_up(digest, _MANIFEST_PAUSES_S if is_manifest else _LABEL_PAUSES_S)
@@ -498,13 +498,13 @@ class ContainerdStore(ContentStore):
                 del self._lookups[digest]
 
     def _add_found(self, digest: Digest, content: ContentInfo) -> None:
-        if not self.holds(digest, content.size):
-            self.lose(digest, f"its file is damaged or does not have {content.size} bytes")
+        if not self.can_serve(digest, content.size):
+            self.drop_lost_blob(digest, f"its file is damaged or does not have {content.size} bytes")
             return
         is_new = digest not in self.contents
-        self.inventory.put(digest, content)
+        self.inventory.put_blob(digest, content)
         self._confirm(self._landed & {digest})
-        self.announce()
+        self.report_changes()
         if is_new and (images := self.inventory.named(digest)):
             self._look_up_parts(images[0])  # all images with this target have the same parts
 

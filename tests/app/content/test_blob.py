@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from app.content.blob import BlobFiles, is_hollow
+from app.content.blob import BlobFiles, is_wrongly_empty
 from app.content.values import NotFound, StoreUnavailable
 from app.oci.key import Digest
 from lab.images import write_blob
@@ -125,6 +125,6 @@ def test_scan_of_missing_directories(tmp_path: Path) -> None:
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
 def test_hollow(algorithm: str) -> None:
     """An empty file is only valid for the digest of empty content."""
-    assert not is_hollow(Digest.of(b"", algorithm), 0)
-    assert is_hollow(Digest.of(b"x", algorithm), 0)
-    assert not is_hollow(Digest.of(b"x", algorithm), 1)
+    assert not is_wrongly_empty(Digest.of(b"", algorithm), 0)
+    assert is_wrongly_empty(Digest.of(b"x", algorithm), 0)
+    assert not is_wrongly_empty(Digest.of(b"x", algorithm), 1)

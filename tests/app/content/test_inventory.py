@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from structlog.testing import capture_logs
 
-from app.content.inventory import Inventory, ReadBytes
+from app.content.inventory import Inventory
+from app.content.manifest_cache import ReadBytes
 from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreUnavailable
 from app.content.walk import media_type_of, walk
 from app.oci.key import Digest, InvalidName, Key, parse_image_name
@@ -31,12 +32,12 @@ class Owner:
     def put(self, *blobs: TestBlob) -> list[Change]:
         for blob in blobs:
             self.contents[blob.digest] = blob.content
-            self.inventory.put(blob.digest, ContentInfo(len(blob.content)))
+            self.inventory.put_blob(blob.digest, ContentInfo(len(blob.content)))
         return self.settled()
 
     def drop(self, digest: Digest) -> list[Change]:
         self.contents.pop(digest, None)
-        self.inventory.drop(digest)
+        self.inventory.drop_blob(digest)
         return self.settled()
 
     def name(self, name: str, target: Descriptor, at: float = 0.0) -> list[Change]:
@@ -49,7 +50,7 @@ class Owner:
     def settled(self, read: ReadBytes | None = None) -> list[Change]:
         """Return the calls to the watcher."""
         self.inventory.watcher = watcher = RecordingWatcher()
-        self.inventory.settle(read or self.contents.get)
+        self.inventory.report_changes(read or self.contents.get)
         return watcher.told
 
 
@@ -101,10 +102,10 @@ def test_media_types(owner: Owner, image: TestImage) -> None:
 def test_nothing_is_remembered_of_a_removed_blob(owner: Owner, image: TestImage) -> None:
     """If a blob is deleted, what the store knew about its bytes is forgotten, since a new file may differ."""
     owner.put(image.manifest)
-    owner.inventory.read_types[image.digest] = "read"
+    owner.inventory.manifests.own_types[image.digest] = "read"
     owner.inventory.verified[image.digest] = (1,)
     owner.drop(image.digest)
-    assert (owner.inventory.read_types, owner.inventory.verified) == ({}, {})
+    assert (owner.inventory.manifests.own_types, owner.inventory.verified) == ({}, {})
 
 
 def test_repositories(owner: Owner, image: TestImage) -> None:
@@ -112,7 +113,7 @@ def test_repositories(owner: Owner, image: TestImage) -> None:
     owner.put(*image.blobs.values())
     owner.name(NAME, image.target)
     owner.name("other.test:5000/x/y@" + str(image.digest), image.target)
-    owner.inventory.put(image.config.digest, ContentInfo(1, frozenset({("labelled.test", "z")})))
+    owner.inventory.put_blob(image.config.digest, ContentInfo(1, frozenset({("labelled.test", "z")})))
     assert owner.inventory.repositories(image.layers[0].digest) == {
         ("registry.test", "team/app"),
         ("other.test:5000", "x/y"),
@@ -125,8 +126,8 @@ def test_repositories(owner: Owner, image: TestImage) -> None:
 def test_labels_stay(owner: Owner) -> None:
     """If content is reported without labels, the known ones are kept. A complete listing replaces them."""
     digest = TestBlob(b"x", "").digest
-    owner.inventory.put(digest, ContentInfo(1, frozenset({("a", "b")})))
-    owner.inventory.put(digest, ContentInfo(1))
+    owner.inventory.put_blob(digest, ContentInfo(1, frozenset({("a", "b")})))
+    owner.inventory.put_blob(digest, ContentInfo(1))
     assert owner.inventory.repositories(digest) == {("a", "b")}
     owner.inventory.begin_listing()
     owner.inventory.end_listing({digest: ContentInfo(1)}, [])
@@ -172,7 +173,9 @@ def test_index_without_platforms(owner: Owner) -> None:
     owner.put(index.top)
     assert owner.name(NAME, index.target) == [Tagged(Image(NAME, index.target, 0.0))]
     assert owner.inventory.resolve(KEY).target == index.target
-    assert {each.digest for each in owner.inventory.missing(NAME)} == {manifest.digest for manifest in index.manifests}
+    assert {each.digest for each in owner.inventory.missing_parts(NAME)} == {
+        manifest.digest for manifest in index.manifests
+    }
     assert owner.drop(index.digest) == [Untagged(NAME), BlobRemoved(index.digest)]
     with pytest.raises(NotFound):
         owner.inventory.resolve(KEY)
@@ -184,7 +187,7 @@ def test_missing_manifest_arrives(owner: Owner) -> None:
     index = build_index({"linux/amd64": here, "linux/arm64": later})
     owner.put(index.top, *here.blobs.values())
     owner.name(NAME, index.target)
-    assert later.digest in {each.digest for each in owner.inventory.missing(NAME)}
+    assert later.digest in {each.digest for each in owner.inventory.missing_parts(NAME)}
     assert not owner.inventory.repositories(later.layers[0].digest)
     assert owner.put(later.manifest) == [BlobAdded(later.digest)]
     assert owner.inventory.repositories(later.layers[0].digest)
@@ -244,7 +247,7 @@ def test_invalid_child(owner: Owner, image: TestImage) -> None:
 def test_replaced_manifest(owner: Owner, image: TestImage) -> None:
     """If a damaged manifest was replaced, the image's name is available again after the next listing."""
     owner.contents[image.digest] = b"damaged"
-    owner.inventory.put(image.digest, ContentInfo(7))
+    owner.inventory.put_blob(image.digest, ContentInfo(7))
     owner.inventory.put_image(Image(NAME, image.target, 0.0))
     owner.settled()
     assert owner.inventory.skipped.keys() == {NAME}
@@ -305,13 +308,13 @@ def test_same_reference_twice(owner: Owner, image: TestImage) -> None:
 
 
 def test_unreadable_manifest_is_read_again(owner: Owner, image: TestImage) -> None:
-    """If a manifest can't be read at the moment, the next call of `settle` reads it again."""
+    """If a manifest can't be read at the moment, the next call of `report_changes` reads it again."""
 
     def unreadable(digest: Digest) -> bytes | None:
         raise StoreUnavailable("the daemon is away")
 
     owner.contents = {digest: blob.content for digest, blob in image.blobs.items()}
-    owner.inventory.put(image.digest, ContentInfo(1))
+    owner.inventory.put_blob(image.digest, ContentInfo(1))
     owner.inventory.put_image(Image(NAME, image.target, 0.0))
     assert owner.settled(unreadable) == [BlobAdded(image.digest)]
     assert owner.inventory.images() == []
@@ -326,10 +329,10 @@ def test_killed_while_reading(owner: Owner, image: TestImage) -> None:
         raise GreenletExit
 
     owner.contents = {digest: blob.content for digest, blob in image.blobs.items()}
-    owner.inventory.put(image.digest, ContentInfo(1))
+    owner.inventory.put_blob(image.digest, ContentInfo(1))
     owner.inventory.put_image(Image(NAME, image.target, 0.0))
     with pytest.raises(GreenletExit):
-        owner.inventory.settle(killed)
+        owner.inventory.report_changes(killed)
     assert owner.settled() == [BlobAdded(image.digest), Tagged(Image(NAME, image.target, 0.0))]
 
 
@@ -341,7 +344,7 @@ def test_removed_while_reading(owner: Owner, image: TestImage) -> None:
         return owner.contents.get(digest)
 
     owner.contents = {digest: blob.content for digest, blob in image.blobs.items()}
-    owner.inventory.put(image.digest, ContentInfo(1))
+    owner.inventory.put_blob(image.digest, ContentInfo(1))
     owner.inventory.put_image(Image(NAME, image.target, 0.0))
     assert owner.settled(meanwhile) == [BlobAdded(image.digest)]
     assert owner.inventory.repositories(image.digest) == frozenset()
@@ -361,11 +364,11 @@ def test_manifest_arrives_while_reading(owner: Owner) -> None:
             owner.contents[digest] = child.manifest.content
             just_missed.append(digest)
         elif just_missed:
-            owner.inventory.put(just_missed.pop(), ContentInfo(1))
+            owner.inventory.put_blob(just_missed.pop(), ContentInfo(1))
         return content
 
     owner.inventory.put_image(Image(NAME, index.target, 0.0))
-    owner.inventory.settle(landing)
+    owner.inventory.report_changes(landing)
     assert owner.inventory.repositories(child.layers[0].digest)
 
 

@@ -51,15 +51,15 @@ def store(reader: CountingContents) -> ContentStore:
 def _put(store: ContentStore, reader: CountingContents, *blobs: TestBlob) -> None:
     for blob in blobs:
         reader.contents[blob.digest] = blob.content
-        store.inventory.put(blob.digest, ContentInfo(len(blob.content)))
-    store.announce()
+        store.inventory.put_blob(blob.digest, ContentInfo(len(blob.content)))
+    store.report_changes()
 
 
 def _image(store: ContentStore, reader: CountingContents, name: str = "reg.test/app:1") -> TestImage:
     image = build_image([b"layer"])
     _put(store, reader, *image.blobs.values())
     store.inventory.put_image(Image(name, image.target, 0.0))
-    store.announce()
+    store.report_changes()
     return image
 
 
@@ -69,8 +69,8 @@ def test_watcher(store: ContentStore, reader: CountingContents) -> None:
     watcher = RecordingWatcher()
     store.start(watcher)
     assert watcher.told == [*map(BlobAdded, image.blobs), Tagged(Image("reg.test/app:1", image.target, 0.0))]
-    store.inventory.drop(image.digest)
-    store.announce()
+    store.inventory.drop_blob(image.digest)
+    store.report_changes()
     assert watcher.told[-2:] == [Untagged("reg.test/app:1"), BlobRemoved(image.digest)]
     store.stop()
     _put(store, reader, image.manifest)
@@ -142,7 +142,7 @@ def test_skipped_image(reader: CountingContents) -> None:
     with structlog.testing.capture_logs() as logs:
         for _ in range(2):
             store.inventory.put_image(Image("no-registry", build_image().target, 0.0))
-            store.announce()
+            store.report_changes()
     (entry,) = logs
     assert (entry["event"], entry["image"]) == ("image skipped", "no-registry")
     assert "no-registry" in entry["reason"]
@@ -202,7 +202,7 @@ def test_no_image_changes_the_types_of_another(
     document = {"manifests": listed} if is_index else {"config": listed[0], "layers": listed}
     _put(store, reader, hostile := TestBlob(json.dumps(document).encode(), ""))
     store.inventory.put_image(Image("tenant.test/app:1", hostile.descriptor, 0.0))
-    store.announce()
+    store.report_changes()
     image = _image(store, reader)
     assert store.inventory.media_type(image.digest) == store.stat(image.digest).media_type == OCI_MANIFEST
     assert MANIFEST_TYPES.isdisjoint(store.stat(blob.digest).media_type for blob in (image.config, *image.layers))

@@ -188,7 +188,7 @@ class OnDisk(FakeStore):
 
     def put(self, content: bytes, committed_at: float | None = None) -> Path:
         digest = write_blob(self.root, content)
-        self.inventory.put(digest, ContentInfo(len(content), committed_at=committed_at))
+        self.inventory.put_blob(digest, ContentInfo(len(content), committed_at=committed_at))
         return self.root / "blobs" / digest.algorithm / digest.hex
 
     def see_commit(self, digest: Digest) -> None:

@@ -20,7 +20,9 @@ def store_with(source: str) -> FakeStore:
     store = FakeStore()
     store.put_image(NAME, IMAGE)
     sources = frozenset({("a.test", source)} if source else ())
-    store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], sources=sources, committed_at=PULLED_AT))
+    store.inventory.put_blob(
+        IMAGE.digest, replace(store.contents[IMAGE.digest], sources=sources, committed_at=PULLED_AT)
+    )
     return store
 
 
@@ -55,7 +57,9 @@ def test_a_pull_by_digest() -> None:
     """It gives an imported manifest a source, but does not confirm the tag, not even after a restart."""
     store = store_with("")
     Confirmations(store, lambda: NOW).settle_guess(IMAGE.digest)
-    store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], sources=frozenset({("a.test", "app")})))
+    store.inventory.put_blob(
+        IMAGE.digest, replace(store.contents[IMAGE.digest], sources=frozenset({("a.test", "app")}))
+    )
     assert Confirmations(store, lambda: NOW).age_s(TAG, Image(NAME, IMAGE.target, NOW)) is None
 
 
@@ -80,7 +84,7 @@ def test_an_image_with_many_tags() -> None:
     for number in range(50):
         store.put_name(f"{NAME}-{number}", IMAGE.target)
     saved = Counted({tag.fingerprint: PULLED_AT for tag in store.inventory.tags(IMAGE.digest)})
-    store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], confirmations=saved))
+    store.inventory.put_blob(IMAGE.digest, replace(store.contents[IMAGE.digest], confirmations=saved))
     Confirmations(store, lambda: NOW).settle_guess(IMAGE.digest)
     assert 0 < len(reads) <= 2 * len(saved)
 

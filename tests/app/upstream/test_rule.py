@@ -47,7 +47,9 @@ class Bench:
         self.upstream, self.store = FakeUpstream(), FakeStore()
         self.clock = self.upstream.clock
         self.store.put_image(NAME, OLD)
-        self.store.inventory.put(OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99))
+        self.store.inventory.put_blob(
+            OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99)
+        )
         self.rule = make_tag_rule(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **more)
         self.pulls = self.rule.pulls
         self._numbers = count()
