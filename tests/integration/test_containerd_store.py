@@ -203,7 +203,7 @@ def test_other_namespace(
     harness: ContainerdHarness, watcher: RecordingWatcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Content of another namespace is served only if our namespace has it too. That needs no listing."""
-    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 1_000)
+    monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 1_000)
     foreign, shared = build_image([b"foreign"]), build_image([b"shared"])
     harness.containerd.put_image("other", f"{NAME}:shared", shared)
     _start(harness, watcher)

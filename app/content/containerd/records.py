@@ -1,4 +1,14 @@
-"""Converts containerd's records into our values."""
+"""Converts the messages of containerd's API into our values, and defines the labels that we read and write.
+
+containerd stores *labels*, pairs of texts, with each blob. We use them for three things:
+
+- containerd's own labels say which repositories a blob was pulled from.
+- A *link* is a label of a manifest that keeps another blob from the garbage collector. `app/retention` adds links of
+  its own, so that containerd keeps layers which it would discard after unpacking them.
+- A *confirmation* is our label on a manifest. It says when the registry last said that a tag points to this manifest.
+
+Any client of containerd can set names, media types and labels. So an invalid value must affect only its image or blob.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -10,40 +20,40 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from app.background import in_turns
 from app.content.containerd import containerd_pb2 as pb
-from app.content.values import (
-    ContentInfo,
-    Descriptor,
-    Image,
-)
+from app.content.values import ContentInfo, Descriptor, Image, Repository, Sandbox
 from app.content.walk import bounded_text
 from app.oci.key import Digest
 
+#: The registry's host follows, without its port. The value lists repositories, separated by commas.
 _SOURCE_LABEL = "containerd.io/distribution.source."
-# An archive names its images by these annotations. An import leaves them on the image's target, and a pull leaves none.
-_NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
-# The garbage collector follows every label that begins with the first text. The mirror's labels end with a layer's
-# hex digits. The last kind is no link: it lets a mirror know after a restart which layers it has dropped.
+#: The garbage collector follows every label that begins with this text. The value is the linked digest.
 _LINK_LABEL = "containerd.io/gc.ref.content."
+#: The mirror's own links. The hex digits of the layer follow.
 MIRROR_LINK_LABEL = _LINK_LABEL + "rykte."
+#: Like `MIRROR_LINK_LABEL`, but not a link. It lets a mirror know after a restart which layers it has dropped.
 DROPPED_LABEL = "rykte.dropped."
-# This label of a manifest ends with the fingerprint of a tag, and its value is a Unix time.
+#: The fingerprint of a tag follows, in hex. The value is a Unix time.
 CONFIRMED_LABEL = "rykte.confirmed."
 _CONFIRMATION = re.compile(rf"{re.escape(CONFIRMED_LABEL)}([0-9a-f]{{16}})=([0-9]{{1,12}}\.[0-9]{{3}})")
-SNAPSHOTTER = "io.containerd.snapshotter.v1"
-#: The snapshotters that only unpack the layers that containerd has downloaded.
+
+#: An archive names its images by these annotations. An import leaves them on the target, and a pull leaves none.
+_NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
+
+SNAPSHOTTER_PLUGIN = "io.containerd.snapshotter.v1"
+#: The snapshotters that only unpack the layers that containerd has downloaded. We call any other one *remote*.
 _UNPACKERS = ("overlayfs", "fuse-overlayfs", "native", "btrfs", "zfs", "aufs", "devmapper", "blockfile", "erofs")
 
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """The blobs that a manifest's labels keep from the garbage collector. `sources`: see `ContentInfo`.
+    """What the labels of a manifest say."""
 
-    `dropped` has the layers whose links the mirror has removed to make room.
-    """
-
+    #: The blobs that containerd has linked, or any client other than the mirror.
     by_containerd: frozenset[Digest]
     by_mirror: frozenset[Digest]
-    sources: frozenset[tuple[str, str]]
+    #: The repositories that the manifest was pulled from.
+    sources: frozenset[Repository]
+    #: The layers whose links the mirror has removed to make room.
     dropped: frozenset[Digest] = frozenset()
 
 
@@ -54,70 +64,105 @@ def is_image_id(name: str) -> bool:
 
 def to_image(image: pb.Image) -> Image | None:
     """Convert an image's record. Returns None if the target's digest is invalid."""
-    if (digest := Digest.parse_or_none(image.target.digest)) is None:
+    digest = Digest.parse_or_none(image.target.digest)
+    if digest is None:
         return None
-    target = Descriptor(digest, image.target.size, bounded_text(image.target.media_type))
-    is_imported = any(each.key in _NAME_ANNOTATIONS for each in image.target.annotations)
-    return Image(image.name, target, seconds(image.updated_at), seconds(image.created_at), is_imported)
-
-
-def to_digests(refs: Iterable[str]) -> set[Digest]:
-    """Return the digests with which these refs end."""
-    texts = (each.rpartition("-")[2].rpartition("@")[2] for each in in_turns(refs))
-    return set(filter(None, map(Digest.parse_or_none, texts)))
-
-
-def seconds(at: Timestamp) -> float:
-    return at.seconds + at.nanos / 1e9
+    return Image(
+        name=image.name,
+        target=Descriptor(digest, image.target.size, bounded_text(image.target.media_type)),
+        updated_at=to_seconds(image.updated_at),
+        created_at=to_seconds(image.created_at),
+        is_imported=any(annotation.key in _NAME_ANNOTATIONS for annotation in image.target.annotations),
+    )
 
 
 def to_content(info: pb.Info) -> ContentInfo:
-    """Convert a blob's record. Its labels contain the repositories it was pulled from, without the registry's port."""
-    sources = _to_sources(frozenset((it.key, it.value) for it in info.labels if it.key.startswith(_SOURCE_LABEL)))
-    labels = (_CONFIRMATION.fullmatch(f"{label.key}={label.value}") for label in info.labels)
-    confirmations = {int(each[1], 16): float(each[2]) for each in labels if each}
-    return ContentInfo(info.size, sources, seconds(info.created_at) or None, confirmations)
+    """Convert a blob's record."""
+    source_labels = frozenset((label.key, label.value) for label in info.labels if label.key.startswith(_SOURCE_LABEL))
+    return ContentInfo(
+        size=info.size,
+        sources=_to_sources(source_labels),
+        committed_at=to_seconds(info.created_at) or None,  # protobuf gives 0 for a missing time
+        confirmations=_to_confirmations(info.labels),
+    )
 
 
 @lru_cache(maxsize=256)
-def _to_sources(labels: frozenset[tuple[str, str]]) -> frozenset[tuple[str, str]]:
-    """Convert the source labels. The blobs of an image share the result, since it may have many repositories."""
+def _to_sources(source_labels: frozenset[tuple[str, str]]) -> frozenset[Repository]:
+    """Convert the source labels. There may be many repositories, so the cache lets an image's blobs share one set."""
     sources = set()
-    for name, repositories in labels:
-        host = name.removeprefix(_SOURCE_LABEL)
-        host = f"[{host}]" if ":" in host else host  # image names write IPv6 addresses in brackets, labels don't
+    for label_name, repositories in source_labels:
+        host = label_name.removeprefix(_SOURCE_LABEL)
+        if ":" in host:  # image names write IPv6 addresses in brackets, but labels don't
+            host = f"[{host}]"
         sources |= {(host, repository) for repository in repositories.split(",") if repository}
     return frozenset(sources)
 
 
-def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequence[pb.Plugin]) -> str | None:
-    """Return the first remote snapshotter whose directory CRI uses. containerd 2 does not report its name."""
-    directories = [Path(each.fs_id.value) for each in used.image_filesystems]
-    for plugin in snapshotters:
-        name = f"{SNAPSHOTTER}.{plugin.id}"
-        root = Path(plugin.exports.get("root", "/"))
-        if plugin.id not in _UNPACKERS and any(each.name == name or each == root for each in directories):
-            return plugin.id
-    return None
+def _to_confirmations(labels: Iterable[pb.Label]) -> dict[int, float]:
+    confirmations = {}
+    for label in labels:
+        match = _CONFIRMATION.fullmatch(f"{label.key}={label.value}")
+        if match is not None:
+            fingerprint, confirmed_at = match.groups()
+            confirmations[int(fingerprint, 16)] = float(confirmed_at)
+    return confirmations
 
 
 def to_links(info: pb.Info) -> Links:
-    """Convert a manifest's record. Links of other clients count as those of containerd."""
+    """Convert a manifest's record."""
     by_containerd = set[Digest]()
     by_mirror = set[Digest]()
     dropped = set[Digest]()
     for label in info.labels:
-        name = label.key
-        if (digest := Digest.parse_or_none(label.value)) is None:
+        digest = Digest.parse_or_none(label.value)
+        if digest is None:
             continue
-        if name.startswith(_LINK_LABEL):
-            (by_mirror if name.startswith(MIRROR_LINK_LABEL) else by_containerd).add(digest)
-        elif name.startswith(DROPPED_LABEL):
+        if label.key.startswith(MIRROR_LINK_LABEL):
+            by_mirror.add(digest)
+        elif label.key.startswith(_LINK_LABEL):
+            by_containerd.add(digest)
+        elif label.key.startswith(DROPPED_LABEL):
             dropped.add(digest)
     return Links(frozenset(by_containerd), frozenset(by_mirror), to_content(info).sources, frozenset(dropped))
 
 
-def is_workload(pod: pb.CriSandbox) -> bool:
-    """The DaemonSet controller sets this label. The kubelet names another source than `api` for a static pod."""
-    is_static = pod.annotations.get("kubernetes.io/config.source", b"api") != b"api"
-    return not is_static and "pod-template-generation" not in pod.labels
+def to_sandbox(pod: pb.CriSandbox, image_refs: Iterable[str]) -> Sandbox:
+    """Convert a pod. `image_refs` names the images of its containers."""
+    is_static = pod.annotations.get("kubernetes.io/config.source", b"api") != b"api"  # the kubelet sets this
+    is_of_daemon_set = "pod-template-generation" in pod.labels  # the DaemonSet controller sets this
+    return Sandbox(
+        created_at=pod.created_at / 1e9,
+        is_workload=not is_static and not is_of_daemon_set,
+        images=frozenset(to_digests(image_refs)),
+    )
+
+
+def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequence[pb.Plugin]) -> str | None:
+    """Return the first remote snapshotter that CRI uses, or None."""
+    # containerd 2 does not report the name of CRI's snapshotter, but only its directory. That is either named after the
+    # plugin, or it is the root that the plugin reports.
+    used_directories = [Path(filesystem.fs_id.value) for filesystem in used.image_filesystems]
+    for plugin in snapshotters:
+        if plugin.id in _UNPACKERS:
+            continue
+        default_name = f"{SNAPSHOTTER_PLUGIN}.{plugin.id}"
+        reported_root = Path(plugin.exports.get("root", "/"))
+        if any(directory.name == default_name or directory == reported_root for directory in used_directories):
+            return plugin.id
+    return None
+
+
+def to_digests(refs: Iterable[str]) -> set[Digest]:
+    """Return the digests in texts like `DIGEST`, `layer-DIGEST` and `NAME@DIGEST`. May switch greenlets."""
+    digests = set()
+    for ref in in_turns(refs):
+        last_word = ref.rpartition("-")[2].rpartition("@")[2]
+        digest = Digest.parse_or_none(last_word)
+        if digest is not None:
+            digests.add(digest)
+    return digests
+
+
+def to_seconds(timestamp: Timestamp) -> float:
+    return timestamp.seconds + timestamp.nanos / 1e9

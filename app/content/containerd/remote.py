@@ -1,34 +1,33 @@
-"""Reads blobs through containerd's API."""
+"""Reads blobs through containerd's API, for nodes on which we can't read containerd's files (root.py).
+
+This is slower than a file, since each check is a request, and the bytes pass through our memory instead of sendfile(2).
+"""
 
 from dataclasses import dataclass
 
 from app.content.containerd.api import ContainerdApi
-from app.content.values import (
-    NotFound,
-    StoreError,
-    StoreUnavailable,
-)
+from app.content.values import BlobState, NotFound, StoreError, StoreUnavailable
 from app.oci.key import Digest
 
-# containerd sends a few MiB in one message. Larger requests would only use more memory here.
+#: containerd sends a few MiB in one message. Larger requests would only use more memory here.
 _MAX_READ_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class RemoteBlob:
-    """A blob that is read through containerd. It can't be read after its deletion, because there is no open file."""
+    """A `Blob` that is read through containerd. It can't be read after its deletion, because there is no open file."""
 
     api: ContainerdApi
     digest: Digest
     size: int
-    state: tuple[int, ...] = ()
+    state: BlobState = ()
 
     def fileno(self) -> None:
         return None
 
     def pread(self, count: int, offset: int) -> bytes:
         count = min(count, self.size - offset, _MAX_READ_BYTES)
-        if count <= 0:
+        if count <= 0:  # containerd would take a count of 0 to mean all bytes
             return b""
         try:
             return self.api.read(self.digest, count, offset)
@@ -41,18 +40,21 @@ class RemoteBlob:
 
 @dataclass(frozen=True, slots=True)
 class RemoteContents:
-    """A `ContentReader` that uses containerd's API if the files can't be read. Slower, since it can't use sendfile."""
+    """The `ContentReader` (see ../store.py) that asks containerd."""
 
     api: ContainerdApi
 
     def holds(self, digest: Digest, size: int) -> bool:
-        """Return whether containerd can read the last byte. Its listing also has blobs whose files are missing."""
+        """Return whether containerd can read the last byte. A record is no proof, since its file may be missing."""
+        if size == 0:
+            return True
         try:
-            return size == 0 or len(self.api.read(digest, 1, size - 1)) == 1
+            last_byte = self.api.read(digest, count=1, offset=size - 1)
         except StoreError:
             return False
+        return len(last_byte) == 1
 
-    def state(self, digest: Digest) -> tuple[int, ...]:  # noqa: ARG002 - there is no file that could change
+    def state(self, digest: Digest) -> BlobState:  # noqa: ARG002 - there is no file that could change
         return ()
 
     def place(self, digest: Digest) -> str:
@@ -60,14 +62,16 @@ class RemoteContents:
 
     def open(self, digest: Digest, size: int) -> RemoteBlob:
         """Open a blob. Asks containerd, because there is no file to check."""
-        known = self.api.content(digest).size
-        if known != size:
-            raise NotFound(f"{digest} has {known} bytes in containerd, not the {size} it had")
+        recorded_size = self.api.content(digest).size
+        if recorded_size != size:
+            raise NotFound(f"{digest} has {recorded_size} bytes in containerd, not the {size} it had")
         return RemoteBlob(self.api, digest, size)
 
     def read(self, digest: Digest, limit: int) -> bytes | None:
         try:
             size = self.api.content(digest).size
-            return self.api.read(digest, min(size, limit), 0) if size else b""
+            if size == 0:
+                return b""
+            return self.api.read(digest, count=min(size, limit), offset=0)
         except NotFound:
             return None

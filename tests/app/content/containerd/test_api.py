@@ -36,7 +36,7 @@ def test_changed_images(api: ContainerdApi) -> None:
     names = ["r.test/x:1", str(DIGEST), "r.test/y:1"]
     events = [Any(type_url="whatever", value=StringValue(value=name).SerializeToString()) for name in names]
     envelopes = [pb.Envelope(namespace=api.namespace, event=event) for event in events]
-    changed = api._names(iter([pb.Envelope(namespace="other", event=events[2]), *envelopes]))
+    changed = api._image_names(iter([pb.Envelope(namespace="other", event=events[2]), *envelopes]))
     assert [next(changed), next(changed)] == ["r.test/x:1", "r.test/y:1"]
     with pytest.raises(StoreUnavailable, match="ended"):
         next(changed)

@@ -31,7 +31,7 @@ def test_from_begin_to_end(tmp_path: Path, ref: str) -> None:
     downloads = Downloads("k8s.io")
     directory = _begin(downloads, tmp_path / "a", f"k8s.io/1/{ref}")
     assert DIGEST not in downloads
-    assert not downloads.read()
+    assert not downloads.identify_new()
     assert DIGEST in downloads
     assert downloads.is_pulled(DIGEST) is ref.startswith("layer-")
     downloads.remove(directory)
@@ -42,15 +42,15 @@ def test_ref_file_is_written_later(tmp_path: Path) -> None:
     """If the `ref` file is still empty, it is read again a few times."""
     downloads = Downloads("k8s.io")
     directory = _begin(downloads, tmp_path / "a", None)
-    assert downloads.read()
+    assert downloads.identify_new()
     (directory / "ref").touch()  # containerd makes the file before it writes into it
-    assert downloads.read()
+    assert downloads.identify_new()
     (directory / "ref").write_text(f"k8s.io/1/layer-{DIGEST}")
-    assert not downloads.read()
+    assert not downloads.identify_new()
     assert DIGEST in downloads
     _begin(downloads, tmp_path / "b", None)
     looks = 1
-    while downloads.read():
+    while downloads.identify_new():
         looks += 1
     assert 2 <= looks <= 50
 
@@ -59,7 +59,7 @@ def test_ref_file_is_written_much_later(tmp_path: Path) -> None:
     """If containerd stands still before it writes the `ref` file, a search still finds the download."""
     downloads = Downloads("k8s.io")
     directory = _begin(downloads, tmp_path / "a", None)
-    while downloads.read():
+    while downloads.identify_new():
         pass
     (directory / "ref").write_text(f"k8s.io/1/layer-{DIGEST}")
     (directory / "data").touch()
@@ -74,7 +74,7 @@ def test_other_downloads_are_ignored(tmp_path: Path) -> None:
     _begin(downloads, tmp_path / "b", "k8s.io/1/tar-import")
     _begin(downloads, tmp_path / "c", f"k8s.io/1/layer-{DIGEST}0")
     downloads.remove(_begin(downloads, tmp_path / "d", f"k8s.io/1/layer-{DIGEST}"))
-    assert not downloads.read()
+    assert not downloads.identify_new()
     assert DIGEST not in downloads
 
 
@@ -83,7 +83,7 @@ def test_other_namespace(tmp_path: Path) -> None:
     downloads = Downloads("k8s.io")
     other = _begin(downloads, tmp_path / "a", f"default/1/layer-{DIGEST}")
     own = _begin(downloads, tmp_path / "b", f"k8s.io/2/layer-{DIGEST}")
-    downloads.read()
+    downloads.identify_new()
     assert not downloads.is_unshared(DIGEST)
     downloads.remove(own)
     assert downloads.is_unshared(DIGEST)
@@ -95,10 +95,10 @@ def test_forget(tmp_path: Path) -> None:
     """If some notifications may be lost, all known downloads are forgotten."""
     downloads = Downloads("k8s.io")
     _begin(downloads, tmp_path / "a", f"k8s.io/1/layer-{DIGEST}")
-    downloads.read()
+    downloads.identify_new()
     _begin(downloads, tmp_path / "b", None)
-    downloads.forget()
-    assert not downloads.read()
+    downloads.forget_all()
+    assert not downloads.identify_new()
     assert DIGEST not in downloads
 
 
@@ -108,7 +108,7 @@ def test_idle_downloads_make_way(tmp_path: Path) -> None:
     downloads.add(_write(tmp_path, "a", f"k8s.io/1/layer-{DIGEST}", bytes(2 << 20)))
     for digest in digests:
         _begin(downloads, tmp_path / digest.hex, f"k8s.io/2/layer-{digest}")
-        downloads.read()
+        downloads.identify_new()
     assert downloads.digests() == [DIGEST, *digests[11:]]
 
 
@@ -126,7 +126,7 @@ def _write(parent: Path, name: str, ref: str | bytes, data: bytes | None, total:
 def _found(ingests: Path) -> Ingest | None:
     downloads = Downloads("k8s.io")
     downloads.scan(ingests, 0.0)
-    downloads.read()
+    downloads.identify_new()
     return downloads.find(DIGEST)
 
 
@@ -145,11 +145,11 @@ def test_download_of_an_earlier_containerd(tmp_path: Path, age_s: float, is_shar
     path = _write(tmp_path, "a", ref, b"abc")
     os.utime(path / "ref", (now - age_s, now - age_s))
     downloads.scan(tmp_path, now - 100)
-    downloads.read()
+    downloads.identify_new()
     assert (downloads.find(DIGEST) is not None, downloads.is_unshared(DIGEST)) == (is_shared, not is_shared)
     downloads.remove(path)
     downloads.add(path)
-    downloads.read()
+    downloads.identify_new()
     assert downloads.find(DIGEST) is not None
 
 
@@ -177,4 +177,4 @@ def test_a_ref_with_an_annotation(tmp_path: Path, name: str) -> None:
     """It is read once. Otherwise each search would read thousands of them again."""
     downloads = Downloads("k8s.io")
     _begin(downloads, tmp_path / "a", f"k8s.io/1/layer-{name}@{DIGEST}")
-    assert (downloads.read(), downloads.digests()) == (None, [])
+    assert (downloads.identify_new(), downloads.digests()) == (None, [])

@@ -17,7 +17,8 @@ import structlog
 from gevent.queue import Queue
 
 from app.content.containerd.api import ContainerdApi
-from app.content.containerd.store import MAX_LOOSE_BLOBS, ContainerdStore
+from app.content.containerd.listing import MAX_LOOSE_BLOBS
+from app.content.containerd.store import ContainerdStore
 from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
@@ -151,7 +152,7 @@ class Following:
 
     def until_lookups_end(self) -> None:
         """Wait until the store has looked up all new files."""
-        self.until(lambda: not self.store._lookups)
+        self.until(lambda: not self.store._new_blobs._lookups)
 
     def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition that the watcher does not report."""
@@ -233,7 +234,7 @@ def test_problem_is_logged_once(following: Following) -> None:
 
 def test_unexpected_errors(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
     """After an unexpected error, the next attempt follows only after a longer pause."""
-    monkeypatch.setattr("app.content.containerd.store._RECONNECT_INTERVAL_S", 0.0)
+    monkeypatch.setattr("app.content.containerd.store._LOOP_DELAY_S", 0.0)
     monkeypatch.setattr(following.api, "version", lambda _timeout_s: {}["a fault"])
     with structlog.testing.capture_logs() as logs:
         following.store.start(following.watcher)
@@ -262,7 +263,7 @@ def test_listing_fails(following: Following) -> None:
 def test_empty_file(following: Following) -> None:
     """Content with an empty file is ignored, unless its digest is that of empty content."""
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     hollow = Digest.of(b"hollow")
     following.api.known[hollow] = ContentInfo(0)
     (following.api.root / "blobs/sha256" / hollow.hex).touch()
@@ -275,7 +276,7 @@ def test_empty_file(following: Following) -> None:
 def test_finished_download(following: Following) -> None:
     """A blob is added as soon as its download ends. Other new files are added when containerd knows them."""
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     ingest = following.api.root / "ingest/1"
     ingest.mkdir()
     (ingest / "ref").write_text(f"k8s.io/1/layer-{Digest.of(b'ours')}")
@@ -297,11 +298,11 @@ def test_first_blob_of_a_fresh_node(
 
     The store looks this blob up by its digest. The next listing would be too late for other nodes that need the blob.
     """
-    monkeypatch.setattr("app.content.containerd.store._SECOND_LISTING_DELAY_S", 1_000)
+    monkeypatch.setattr("app.content.containerd.schedule._SECOND_LISTING_DELAY_S", 1_000)
     root = following.api.root
     shutil.rmtree(root / missing.format(algorithm), ignore_errors=True)
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     digest = write_blob(root, b"first", algorithm)
     following.api.late[digest] = ContentInfo(5)
     following.watcher.wait(lambda: digest in following.watcher.digests())
@@ -311,7 +312,7 @@ def test_first_blob_of_a_fresh_node(
 def test_import(following: Following, count: int) -> None:
     """For each imported blob without labels, the store asks containerd four times."""
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     digests = {following.api.put_unlabelled(b"layer %d" % number) for number in range(count)}
     following.watcher.wait(lambda: digests <= following.watcher.digests())
     following.until_lookups_end()
@@ -321,7 +322,7 @@ def test_import(following: Following, count: int) -> None:
 def test_labels_are_written_after_the_blob(following: Following) -> None:
     """containerd writes labels after the blob. The store asks until it gets them: `--registry-filter` needs them."""
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     digest = following.api.put_unlabelled(b"layer")
     following.watcher.wait(lambda: digest in following.watcher.digests())
     assert not following.store.inventory.repositories(digest)
@@ -341,7 +342,7 @@ def test_verified_by_containerd(following: Following, seen: str) -> None:
     if seen == "before the start":
         api.put(content)
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     if seen in ("download", "replaced afterwards", "small download"):
         (api.root / "ingest/1").mkdir()
         (api.root / "ingest/1/ref").write_text(f"k8s.io/1/layer-{digest}")
@@ -361,7 +362,7 @@ def _download(following: Following, content: bytes) -> Digest:
     """Finish a download that containerd has not recorded yet, and wait until the store has it."""
     api = following.api
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     (api.root / "ingest/1").mkdir()
     (api.root / "ingest/1/ref").write_text(f"k8s.io/1/layer-{Digest.of(content)}")
     sign = api.put(b"a sign that this was heard")
@@ -375,27 +376,29 @@ def _download(following: Following, content: bytes) -> Digest:
 def test_listing_before_the_record(following: Following, size: int) -> None:
     """A download stays if containerd records it just after a listing. It counts as verified only with the record."""
     store, digest = following.store, _download(following, bytes(size))
-    store._list()
+    store._lister.list_all()
     assert digest in following.watcher.digests()
     assert digest not in store.inventory.verified
     following.api.known[digest] = ContentInfo(size)
-    store._list()
+    store._lister.list_all()
     assert (store.inventory.verified.get(digest) == store.reader.state(digest)) == (size > 5)
 
 
 def test_download_that_is_never_recorded(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
     """A later listing removes a download that containerd has refused."""
     digest = _download(following, b"refused")
-    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 0)
-    following.store._list()
+    monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 0)
+    following.store._lister.list_all()
     assert digest not in following.watcher.digests()
 
 
 def test_record_after_the_last_lookup(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
     """If containerd records a blob only after all lookups have failed, an early listing finds it."""
-    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 0)
+    monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 0)
     following.start()
-    following.until(lambda: following.store._is_watched and following.store._listing_at > time.monotonic() + 60)
+    following.until(
+        lambda: following.store._schedule.is_root_watched and following.store._schedule._due_at > time.monotonic() + 60
+    )
     content = b"recorded late"
     following.api.while_listing = lambda: following.api.known.update({Digest.of(content): ContentInfo(len(content))})
     digest = write_blob(following.api.root, content)
@@ -406,20 +409,20 @@ def test_configured_root(following: Following, tmp_path: Path) -> None:
     """Blobs are read from the configured path, or else from the one that containerd reports."""
     configured = ContainerdStore(following.api, tmp_path, metrics=Metrics())
     for store, root in ((configured, tmp_path), (following.store, following.api.root)):
-        store._find_root()
-        assert store._files is not None
-        assert store._files.root == root
+        store._root.discover()
+        assert store._root.files is not None
+        assert store._root.files.root == root
     configured.stop()
 
 
 def test_root_that_is_created_later(following: Following, tmp_path: Path) -> None:
     """If containerd creates its content root later, the files are read from then on."""
     following.api.root = tmp_path / "comes/later"
-    following.store._find_root()
-    assert following.store._files is None
+    following.store._root.discover()
+    assert following.store._root.files is None
     (tmp_path / "comes").mkdir()
-    following.store._find_root()
-    assert following.store._files is not None
+    following.store._root.discover()
+    assert following.store._root.files is not None
 
 
 def test_files_become_readable(following: Following) -> None:
@@ -430,7 +433,7 @@ def test_files_become_readable(following: Following) -> None:
     following.start()
     following.until(lambda: following.store.files_problem is not None and digest in following.store.contents)
     write_blob(api.root, b"content")
-    following.store._list_by(0.0)
+    following.store._schedule.request_listing(0.0)
     following.until(lambda: following.store.files_problem is None)
     assert following.store.contents.keys() == {digest}
     assert api.subscriptions == 1
@@ -448,9 +451,9 @@ def test_unusable_root(following: Following, tmp_path: Path, kind: str) -> None:
         path.write_bytes(b"x")
     store = ContainerdStore(following.api, path, metrics=Metrics())
     with structlog.testing.capture_logs() as logs:
-        store._find_root()
-        store._find_root()
-    assert store._files is None
+        store._root.discover()
+        store._root.discover()
+    assert store._root.files is None
     (entry,) = logs
     assert "--containerd-content-path" in entry["event"]
     assert str(path) in entry["reason"]
@@ -470,7 +473,7 @@ def test_old_content_root(following: Following, left_behind: list[bytes], late: 
         write_blob(api.root, b"old")
     if late:
         following.start()
-        assert following.store._files is not None
+        assert following.store._root.files is not None
     api.put_image(f"{NAME}:new", image)
     with structlog.testing.capture_logs() as logs:
         if late:
@@ -484,7 +487,7 @@ def test_old_content_root(following: Following, left_behind: list[bytes], late: 
     assert following.store.files_problem == entry["reason"]
     following.api.break_stream()
     following.until(lambda: following.api.subscriptions == 2)
-    assert following.store._files is None, "it is not taken for the right one after a reconnect"
+    assert following.store._root.files is None, "it is not taken for the right one after a reconnect"
 
 
 def test_new_image_without_files(following: Following) -> None:
@@ -492,7 +495,7 @@ def test_new_image_without_files(following: Following) -> None:
     following.api.moved_to = following.api.root.parent / "new"
     following.api.put(b"old")
     following.start()
-    following.store._listing_at += 1000  # no regular listing finds them
+    following.store._schedule._due_at += 1000  # no regular listing finds them
     image = build_image([b"layer"])
     following.api.put_image(f"{NAME}:new", image)
     following.api.tell(f"{NAME}:new")
@@ -509,11 +512,11 @@ def test_new_content_root(following: Following) -> None:
     api.break_stream()
     following.watcher.wait(lambda: following.watcher.digests() == new)
     assert old in new
-    assert following.store._files is not None
-    assert following.store._files.root == api.root
+    assert following.store._root.files is not None
+    assert following.store._root.files.root == api.root
     assert following.store.files_problem is None
     shutil.rmtree(api.root.parent / "content")
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     assert following.watcher.digests() == new, "the old directory is nobody's news"
 
 
@@ -525,7 +528,7 @@ def test_missing_files(following: Following, lost: int) -> None:
         (following.api.root / "blobs/sha256" / digest.hex).unlink()
     following.start()
     assert following.watcher.digests() == set(digests[lost:])
-    assert following.store._files is not None
+    assert following.store._root.files is not None
 
 
 @pytest.mark.parametrize("has_index", [False, True])
@@ -534,15 +537,17 @@ def test_image_without_file_events(
     following: Following, has_index: bool, is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The event of an image is enough to find all its parts, for example if another namespace had their files."""
-    monkeypatch.setattr("app.content.containerd.store._SECOND_LISTING_DELAY_S", 1_000)
-    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 1_000)
+    monkeypatch.setattr("app.content.containerd.schedule._SECOND_LISTING_DELAY_S", 1_000)
+    monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 1_000)
     image = build_image([b"shared"])
     if has_index:
         image = build_index({"linux/amd64": image})
     for blob in image.blobs.values():
         write_blob(following.api.root, blob.content)
     following.start()
-    following.until(lambda: following.store._is_watched and following.store._listing_at > time.monotonic() + 60)
+    following.until(
+        lambda: following.store._schedule.is_root_watched and following.store._schedule._due_at > time.monotonic() + 60
+    )
     following.until_lookups_end()
     following.api.known = {digest: ContentInfo(len(blob.content)) for digest, blob in image.blobs.items()}
     if is_late:
@@ -597,7 +602,7 @@ def test_damaged_content(following: Following) -> None:
     following.store.quarantine(digest, blob.state, "a trial")
     assert following.watcher.digests() == set()
     other = following.api.put(b"other")
-    following.store._list_by(0.0)
+    following.store._schedule.request_listing(0.0)
     following.watcher.wait(lambda: other in following.watcher.digests())
     assert following.watcher.digests() == {other}
     following.api.put(b"right")
@@ -636,11 +641,11 @@ def test_stop_without_containerd(tmp_path: Path) -> None:
 def test_restart(following: Following) -> None:
     """A store that was stopped can be started again."""
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     following.store.stop()
-    assert not following.store._is_watched
+    assert not following.store._schedule.is_root_watched
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     digest = following.api.put(b"landed later")
     following.watcher.wait(lambda: digest in following.watcher.digests())
 
@@ -648,7 +653,7 @@ def test_restart(following: Following) -> None:
 def test_new_and_deleted_file(following: Following) -> None:
     """A new file is reported when containerd knows it, and again when it is deleted."""
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     digest = following.api.put(b"short-lived")
     following.watcher.wait(lambda: digest in following.watcher.digests())
     (following.api.root / "blobs/sha256" / digest.hex).unlink()
@@ -658,9 +663,9 @@ def test_new_and_deleted_file(following: Following) -> None:
 def test_deleted_during_a_lookup(following: Following) -> None:
     """If a file is deleted while the store looks it up, the result is ignored."""
     following.start()
-    following.until(lambda: following.store._is_watched)
+    following.until(lambda: following.store._schedule.is_root_watched)
     digest = write_blob(following.api.root, b"another namespace's")
-    following.until(lambda: digest in following.store._lookups)
+    following.until(lambda: digest in following.store._new_blobs._lookups)
     (following.api.root / "blobs/sha256" / digest.hex).unlink()
     following.until_lookups_end()
     assert following.watcher.digests() == set()
