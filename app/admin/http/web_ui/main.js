@@ -5,10 +5,13 @@
 
 import { Api } from "./api.js";
 import { clock, count } from "./format.js";
-import { explanation, images } from "./images.js";
+import { explanation } from "./explanation.js";
+import { images } from "./images.js";
 import { nodes } from "./nodes.js";
 import { overview } from "./overview.js";
-import { pull, pulls, rollout } from "./pulls.js";
+import { pull } from "./pull_details.js";
+import { pulls } from "./pulls.js";
+import { rollout } from "./rollout.js";
 import { html, nothing, render } from "./vendor/lit-html/lit-html.js";
 import { empty, icon } from "./widgets.js";
 

@@ -1,7 +1,7 @@
 // Draws the steps of a pull, or the pulls of a rollout, on a time axis.
 
 import { bytes, count, duration, shortNode } from "./format.js";
-import { endOf, startOf } from "./rollouts.js";
+import { endOf, startOf } from "./pull_model.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { key } from "./widgets.js";
 
