@@ -213,3 +213,14 @@ def account_file(name: str, account: Path = ACCOUNT) -> str:
             f"{error.filename} can't be read ({error.strerror}): the pod needs its ServiceAccount's token, see"
             " automountServiceAccountToken"
         ) from error
+
+
+ASYNC_CLIENT_ERRORS = (httpx2.HTTPError, OSError, KubernetesError)
+
+
+def http_status_of(error: Exception) -> int | None:
+    return error.status.code if isinstance(error, ApiError) else None
+
+
+def summary_of(error: Exception) -> str:
+    return str(error).partition("\n")[0] or type(error).__name__
