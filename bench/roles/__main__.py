@@ -55,7 +55,7 @@ _ARRIVAL_S = 1.0
 #: The cost of a message is the median of this many rounds, each with the clients of a full cell.
 _COST_ROUNDS = 3
 _COST_CLIENTS = 256
-#: The web UI's requests for the cluster, and the seconds between two of them; see `needOfCluster` in its `api.js`.
+#: The web UI's requests for the cluster, and the seconds between two of them; see `clusterResource` in its `api.js`.
 _FEEDS = {"nodes": 2, "pulls": 1, "images": 5}
 
 #: Signs the requests of a client, and returns the function that sends them.

@@ -1,113 +1,172 @@
-// Polls the JSON API. Each request costs the mirrors CPU time, so it asks only for what the visible view shows.
+// Polls the JSON API of the mirror that has served this page.
+//
+// To respond for the whole cluster, that mirror asks its peers, so an open browser tab costs CPU time on many nodes.
+// We therefore request only what the current view shows, send nothing while the tab is hidden, and give a slow mirror
+// longer pauses. The `Poller` has one `Feed` for each resource of the view.
 
 /** A response that takes longer counts as a lost connection. `explain` asks peers, which takes some seconds. */
-const TIMEOUT_MS = 20_000;
-const RETRY_MS = 2_000;
+const REQUEST_TIMEOUT_MS = 20_000;
+/** The pause after a request that got no response. */
+const RETRY_DELAY_MS = 2_000;
+/** How long the mirror waits for its peers before it responds with what it has. */
+export const PEER_WAIT_S = 1;
 
 /**
- * Describes a response that a view needs. It is requested every `everyS` seconds, or only once.
- * While the parameters change, the old response stays visible, unless `subject` has changed too.
+ * @typedef {object} ApiResource A response that a view shows.
+ * @property {string} url
+ * @property {number} intervalS The time between two requests. `Infinity` means that one response is enough.
+ * @property {string} subject What the response is about. If the URL changes but the subject stays, as while the
+ *   operator types a search, the old response stays visible until the new one arrives.
  */
-export function need(path, parameters, { everyS = Infinity, subject = path } = {}) {
-  const given = Object.entries(parameters).filter(([, value]) => value);
-  return { url: `api/v1/${path}?${new URLSearchParams(given)}`, everyS, subject };
+
+/**
+ * @typedef {{ body: object, leftOutEntries: number } | { error: string }} ApiResult The mirror's response or refusal.
+ *   `leftOutEntries` counts the entries that it has dropped from lists, because the body would be too large.
+ */
+
+/** @returns {ApiResource} The resource at `api/v1/PATH`. Parameters that are empty or false are not sent. */
+export function apiResource(path, params, { intervalS = Infinity, subject = path } = {}) {
+  const givenParams = Object.entries(params).filter(([, value]) => value);
+  return { url: `api/v1/${path}?${new URLSearchParams(givenParams)}`, intervalS, subject };
 }
 
-/** The same for the whole cluster. The mirror waits one second for its peers. */
-export function needOfCluster(path, everyS, parameters = {}) {
-  return need(path, { scope: "cluster", wait: 1, ...parameters }, { everyS });
+/** @returns {ApiResource} A resource with the data of all nodes, and not only of the mirror's own. */
+export function clusterResource(path, params, options) {
+  return apiResource(path, { scope: "cluster", wait: PEER_WAIT_S, ...params }, options);
 }
 
-/** The requests of one kind. At most one of them runs at a time. */
-class Feed {
-  need = null;
-  result = null; // { data, leftOut } or { error }
-  isLost = false;
-  #isRunning = false;
-  #timer;
-
-  constructor(changed) {
-    this.changed = changed;
-  }
-
-  watch(need) {
-    if (need?.url === this.need?.url) return;
-    if (need?.subject !== this.need?.subject) this.result = null;
-    this.need = need;
-    this.poll();
-  }
-
-  async poll() {
-    clearTimeout(this.#timer);
-    if (this.#isRunning || !this.need || document.hidden) return;
-    const [need, began] = [this.need, performance.now()];
-    this.#isRunning = true;
-    const result = await request(need.url);
-    this.#isRunning = false;
-    this.isLost = !result;
-    if (need.subject === this.need?.subject) this.result = result ?? this.result;
-    // A slow mirror gets a pause that is as long as its response took.
-    const tookMs = performance.now() - began;
-    const pauseMs = need !== this.need ? 0 : result ? Math.max(need.everyS * 1000 - tookMs, tookMs) : RETRY_MS;
-    if (pauseMs < Infinity) this.#timer = setTimeout(() => this.poll(), pauseMs);
-    this.changed(result);
-  }
-}
-
-/** Returns `{ data, leftOut }`, `{ error }` if the mirror refuses, or null if no mirror responds. */
-async function request(url) {
-  try {
-    const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
-    const body = await response.json();
-    const leftOut = Number(response.headers.get("Rykte-Left-Out")); // the entries that made the response too large
-    return response.ok ? { data: body, leftOut } : { error: body.error ?? `The status is ${response.status}.` };
-  } catch {
-    return null;
-  }
-}
-
-export class Api {
-  /** The node whose mirror responds, and the Unix time of its last response. */
-  node = null;
-  heardAt = null;
+/** Keeps the responses for the current view up to date. */
+export class Poller {
+  /** The node of the mirror that we poll, once a response has named it. */
+  mirrorNode = null;
+  /** The Unix time of the last response. */
+  respondedAt = null;
+  /** @type {Map<string, Feed>} By the names that views give their resources. Those of earlier views are idle. */
   #feeds = new Map();
+  #onChange;
 
-  /** Calls `changed` after each request. */
-  constructor(changed) {
-    this.changed = changed;
+  /** Calls `onChange` after each request, also after one that has failed. */
+  constructor(onChange) {
+    this.#onChange = onChange;
     document.addEventListener("visibilitychange", () => {
-      for (const feed of this.#feeds.values()) if (feed.isLost || !feed.result || feed.need?.everyS < Infinity) feed.poll();
+      for (const feed of this.#feeds.values()) feed.resume();
     });
   }
 
-  get isLost() {
-    return this.#watched().some(([, feed]) => feed.isLost);
+  get isOffline() {
+    return [...this.#feeds.values()].some((feed) => feed.resource && feed.isOffline);
   }
 
-  /** Polls these needs from now on, and no others. The keys are the kinds. */
-  watch(needs) {
-    for (const kind of Object.keys(needs)) {
-      if (!this.#feeds.has(kind)) this.#feeds.set(kind, new Feed((result) => this.#heard(result)));
+  /** @param {Object<string, ApiResource>} resources What to poll from now on, instead of the earlier resources. */
+  watch(resources) {
+    for (const name of Object.keys(resources)) {
+      if (!this.#feeds.has(name)) this.#feeds.set(name, new Feed((result) => this.#recordResult(result)));
     }
-    for (const [kind, feed] of this.#feeds) feed.watch(needs[kind] ?? null);
+    for (const [name, feed] of this.#feeds) feed.watch(resources[name] ?? null);
   }
 
-  /** Returns `{ data, leftOut }` with the responses by kind, `{ error }`, or `{}` while a response is missing. */
-  read() {
-    const results = this.#watched().map(([kind, feed]) => [kind, feed.result]);
-    if (results.some(([, result]) => !result)) return {};
-    const [, failed] = results.find(([, result]) => result.error) ?? [];
-    const leftOut = results.reduce((total, [, result]) => total + result.leftOut, 0);
-    return failed ?? { data: Object.fromEntries(results.map(([kind, result]) => [kind, result.data])), leftOut };
+  /**
+   * Returns `{ responses, leftOutEntries }`, with the latest body of each resource under its name.
+   * Returns `{}` while a resource has no result yet, and otherwise `{ error }` if the mirror has refused one.
+   */
+  latest() {
+    const responses = {};
+    let leftOutEntries = 0;
+    let error;
+    for (const [name, { resource, result }] of this.#feeds) {
+      if (!resource) continue;
+      if (!result) return {};
+      if (result.error) {
+        error ??= result.error;
+      } else {
+        responses[name] = result.body;
+        leftOutEntries += result.leftOutEntries;
+      }
+    }
+    return error ? { error } : { responses, leftOutEntries };
   }
 
-  #watched() {
-    return [...this.#feeds].filter(([, feed]) => feed.need);
+  #recordResult(result) {
+    if (result) this.respondedAt = Date.now() / 1000;
+
+    // Most responses name the mirror's node in `node`. But a pull, which has an `id`, names the node that pulls.
+    const body = result?.body;
+    if (body?.node && !body.id) this.mirrorNode = body.node;
+
+    this.#onChange();
+  }
+}
+
+/** Polls one resource, with at most one request at a time. */
+class Feed {
+  /** @type {?ApiResource} Null while the feed is idle. */
+  resource = null;
+  /** @type {?ApiResult} The latest one. It stays while we are offline, so that the view can go on showing it. */
+  result = null;
+  /** Whether the last request got no response. */
+  isOffline = false;
+  #isRequesting = false;
+  #timer;
+  #onResult;
+
+  /** Calls `onResult` after each request, with null if there was no response. */
+  constructor(onResult) {
+    this.#onResult = onResult;
   }
 
-  #heard(result) {
-    if (result) this.heardAt = Date.now() / 1000;
-    if (result?.data?.node && !result.data.id) this.node = result.data.node; // a pull names the node that pulls
-    this.changed();
+  /** Polls this resource from now on, or none if it is null. */
+  watch(resource) {
+    if (resource?.url === this.resource?.url) return;
+    if (resource?.subject !== this.resource?.subject) this.result = null;
+    this.resource = resource;
+    this.#poll();
+  }
+
+  /** Goes on after the browser's tab was hidden. A response that is needed only once is not requested again. */
+  resume() {
+    const isPeriodic = this.resource?.intervalS < Infinity;
+    if (isPeriodic || this.isOffline || !this.result) this.#poll();
+  }
+
+  async #poll() {
+    clearTimeout(this.#timer);
+    if (this.#isRequesting || !this.resource || document.hidden) return;
+
+    const requested = this.resource;
+    const beganMs = performance.now();
+    this.#isRequesting = true;
+    const result = await fetchResult(requested.url);
+    this.#isRequesting = false;
+
+    // `watch` may have changed the resource meanwhile. A response about another subject must not be shown.
+    this.isOffline = !result;
+    if (result && requested.subject === this.resource?.subject) this.result = result;
+
+    const pauseMs = this.#pauseMs(requested, performance.now() - beganMs);
+    if (pauseMs < Infinity) this.#timer = setTimeout(() => this.#poll(), pauseMs);
+    this.#onResult(result);
+  }
+
+  /** Returns the time from the end of a request to the start of the next. */
+  #pauseMs(requested, tookMs) {
+    if (requested !== this.resource) return 0; // the new resource has been waiting for this request to end
+    if (this.isOffline) return RETRY_DELAY_MS;
+
+    // A slow mirror gets a pause as long as its response took. With an interval of 1 s, we pause for 0.8 s after a
+    // response in 0.2 s, but for 3 s after one in 3 s.
+    const restOfIntervalMs = requested.intervalS * 1000 - tookMs;
+    return Math.max(restOfIntervalMs, tookMs);
+  }
+}
+
+/** @returns {Promise<?ApiResult>} Null if no mirror responds. That includes a proxy's error page, which is no JSON. */
+async function fetchResult(url) {
+  try {
+    const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    const body = await response.json();
+    if (!response.ok) return { error: body.error ?? `The status is ${response.status}.` };
+    return { body, leftOutEntries: Number(response.headers.get("Rykte-Left-Out")) };
+  } catch {
+    return null;
   }
 }

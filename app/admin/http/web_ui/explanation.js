@@ -1,69 +1,130 @@
-// The view of one image: where a pull would get it from.
+// The view `#/images/NAME`: where a new node would get this image from, if it pulled it now.
+//
+// It shows the API's `Explanation` (app/admin/documents.py). Its `parts`, the image's config and layers, are null if no
+// node delivers the manifest. The mirror asks peers for each explanation, so we request it only once.
 
-import { need } from "./api.js";
-import { bytes, count, sentence, shortDigest, some } from "./format.js";
+import { clusterResource } from "./api.js";
+import { capitalize, formatBytes, formatCount, formatNames, shortenDigest } from "./format.js";
 import { partName } from "./pull_widgets.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { back, dash, fact, finding, icon, imageName, key, nodeLink, prose, segments } from "./widgets.js";
+import {
+  backLink, checkMark, colourKey, dash, findingItem, imageName, nodeLink, partsBar, sourceFacts, withInlineCode,
+} from "./widgets.js";
 
-export const explanation = {
+const MAX_SHOWN_HOLDERS = 100;
+const SOURCE_NAMES = { peers: "Peers", registry: "Registry" };
+
+export const explanationView = {
   title: "Image",
-  needs: ({ id }) => ({ explanation: need("explain", { image: id, scope: "cluster", wait: 1 }, { subject: id }) }),
-  render: ({ explanation }) => explained(explanation),
+  resources: (route) => ({ explanation: clusterResource("explain", { image: route.id }, { subject: route.id }) }),
+  render: ({ explanation }) => html`
+    <div class="heading">${backLink("images", "Images")}</div>
+    ${summaryCard(explanation)}
+    ${obstaclesSection(explanation)}
+    ${partsSection(explanation)}
+    ${holdersSection(explanation)}
+  `,
 };
 
-function explained({ node, image, digest, summary, resolver, resolver_text, holders, hidden, parts, from_peers, from_registry, obstacles }) {
-  const asPulled = ({ size, source }) => ({ size, received: size, from_peers: source === "peers" ? size : 0, from_registry: source === "registry" ? size : 0 });
-  const sums = html`
-    <dl class="facts">
-      ${fact(key("peers", "Peers"), bytes(from_peers ?? 0))} ${fact(key("registry", "Registry"), bytes(from_registry ?? 0))}
-    </dl>
-  `;
-  const holder = (each) => html`<li>${nodeLink(each.node)}${each.confirmed ? html`<span class="good">${icon("check")}<span class="hidden">confirmed</span></span>` : nothing}</li>`;
+function summaryCard(explanation) {
+  const { image, digest, parts, from_peers, from_registry } = explanation;
+  const digestSuffix = digest ? html` · <code>${shortenDigest(digest)}</code>` : nothing;
+  const sentences = describeExplanation(explanation);
   return html`
-    <div class="heading">${back("images", "Images")}</div>
     <article class="card story">
       <header>
         <div>
           <h1>${imageName(image)}</h1>
-          <p class="muted">If a new node pulled it now${digest ? html` · <code>${shortDigest(digest)}</code>` : nothing}</p>
+          <p class="muted">If a new node pulled it now${digestSuffix}</p>
         </div>
-        ${parts ? sums : nothing}
+        ${parts ? html`<dl class="facts">${sourceFacts(from_peers ?? 0, from_registry ?? 0)}</dl>` : nothing}
       </header>
       <div class="body">
-        ${parts ? segments(parts.filter((part) => part.kind === "layer").map(asPulled), "The layers by source") : nothing}
-        <ul>${[summary, resolver && `The ${resolver} resolves the tag: ${resolver_text}.`, hidden].filter(Boolean).map((text) => html`<li>${prose(sentence(text))}</li>`)}</ul>
+        ${parts ? layerSourcesBar(parts) : nothing}
+        <ul>${sentences.map((sentence) => html`<li>${withInlineCode(capitalize(sentence))}</li>`)}</ul>
       </div>
     </article>
-    ${section(`What keeps containerd from the mirror on ${node}`, obstacles.length, () => html`
-      <ul class="card">${obstacles.map((each) => finding(each, html`<ul class="places"><li>${prose(each.what)}</li></ul>`))}</ul>
-    `)}
-    ${section("Parts", parts?.length, () => partsTable(parts))}
-    ${section("Nodes that have it", holders.length, () => html`
-      <ul class="holders">${holders.slice(0, 100).map(holder)}</ul>
-      <p class="note">${count(holders.length, "node")}. Those with a tick were asked, and deliver it now.</p>
-    `)}
   `;
 }
 
-const section = (title, isShown, content) => (isShown ? html`<section><div class="heading"><h2>${title}</h2></div>${content()}</section>` : nothing);
+function describeExplanation({ summary, resolver, resolver_text, hidden: whyHoldersAreHidden }) {
+  const sentences = [];
+  if (summary) sentences.push(summary);
+  if (resolver) sentences.push(`The ${resolver} resolves the tag: ${resolver_text}.`);
+  if (whyHoldersAreHidden) sentences.push(whyHoldersAreHidden);
+  return sentences;
+}
 
-function partsTable(parts) {
-  const names = { peers: "Peers", registry: "Registry" };
-  const row = (part) => html`
+/** The progress bar as it would look at the end of the pull. */
+function layerSourcesBar(parts) {
+  const layers = parts.filter((part) => part.kind === "layer");
+  const pulledLayers = layers.map(({ size, source }) => ({
+    size,
+    received: size,
+    from_peers: source === "peers" ? size : 0,
+    from_registry: source === "registry" ? size : 0,
+  }));
+  return partsBar(pulledLayers, "The layers by source");
+}
+
+/** The faults that keep containerd from using its mirror. They are those of the node that we ask, not of a new one. */
+function obstaclesSection({ node, obstacles }) {
+  if (!obstacles.length) return nothing;
+  const items = obstacles.map((finding) => {
+    const details = html`<ul class="places"><li>${withInlineCode(finding.what)}</li></ul>`;
+    return findingItem(finding, details);
+  });
+  return html`
+    <section>
+      <div class="heading"><h2>What keeps containerd from the mirror on ${node}</h2></div>
+      <ul class="card">${items}</ul>
+    </section>
+  `;
+}
+
+function partsSection({ parts }) {
+  if (!parts?.length) return nothing;
+  return html`
+    <section>
+      <div class="heading"><h2>Parts</h2></div>
+      <div class="card">
+        <table>
+          <thead><tr>
+            <th class="w-l">Part</th>
+            <th class="w-l">Source</th>
+            <th class="from-medium">Peers that have it</th>
+            <th class="figure w-s">Size</th>
+          </tr></thead>
+          <tbody>${parts.map(partRow)}</tbody>
+        </table>
+      </div>
+    </section>
+  `;
+}
+
+function partRow(part) {
+  return html`
     <tr>
       <td>${partName(part)}</td>
-      <td>${key(part.source, names[part.source])}</td>
-      <td class="from-medium cut">${some(part.holders, part.copies) || dash}</td>
-      <td class="figure">${bytes(part.size)}</td>
+      <td>${colourKey(part.source, SOURCE_NAMES[part.source])}</td>
+      <td class="from-medium cut">${formatNames(part.holders, { total: part.copies }) || dash}</td>
+      <td class="figure">${formatBytes(part.size)}</td>
     </tr>
   `;
+}
+
+/** A *holder* is a node that says that it has the image. */
+function holdersSection({ holders }) {
+  if (!holders.length) return nothing;
   return html`
-    <div class="card">
-      <table>
-        <thead><tr><th class="w-l">Part</th><th class="w-l">Source</th><th class="from-medium">Peers that have it</th><th class="figure w-s">Size</th></tr></thead>
-        <tbody>${parts.map(row)}</tbody>
-      </table>
-    </div>
+    <section>
+      <div class="heading"><h2>Nodes that have it</h2></div>
+      <ul class="holders">${holders.slice(0, MAX_SHOWN_HOLDERS).map(holderItem)}</ul>
+      <p class="note">${formatCount(holders.length, "node")}. Those with a tick were asked, and deliver it now.</p>
+    </section>
   `;
+}
+
+function holderItem({ node, confirmed }) {
+  return html`<li>${nodeLink(node)}${confirmed ? checkMark("confirmed") : nothing}</li>`;
 }

@@ -1,70 +1,162 @@
-// Draws who copies from whom.
+// Draws who copies from whom in a rollout. The bytes flow from left to right.
+//
+// graph_layout.js gives each point a column and a row, and defines `Point` and `Edge`. Here, these become percent of
+// the graph's box, so that it fits any width. The lines are paths in an SVG that is stretched over the box. The points
+// are HTML elements on top of it, which keep their shape.
 
-import { count, shortNode } from "./format.js";
-import { layOut } from "./graph_layout.js";
-import { REGISTRY, progress } from "./pull_model.js";
-import { savedShare } from "./pull_widgets.js";
+import { formatCount, shortenNodeName } from "./format.js";
+import { layOutGraph } from "./graph_layout.js";
+import { sorted } from "./lists.js";
+import { REGISTRY, progressOf, shareFromPeers } from "./pull_model.js";
+import { SHORT_NAME_LENGTH } from "./pull_widgets.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing, svg } from "./vendor/lit-html/lit-html.js";
-import { icon, rows } from "./widgets.js";
+import { icon } from "./widgets.js";
 
-/** With more nodes than this, the rows have no details. */
-export const FEW = 8;
-/** Names in the graph and in columns have at most this many letters. */
-export const TINY = 13;
+/** The graph's height: up to `MAX_ROOMY_POINTS` get `ROOMY_POINT_PX` each, and many points get `DENSE_POINT_PX`. */
+const MAX_ROOMY_POINTS = 8;
+const ROOMY_POINT_PX = 32;
+const DENSE_POINT_PX = 19;
+const MAX_HEIGHT_PX = 444;
+/** The height that a name needs, by its side of the point. A name that has less room is not shown. */
+const LABEL_HEIGHT_PX = { left: 13, right: 13, above: 24, below: 24 };
+/** In a deeper tree, the columns are narrow. So the names are above and below the lines in turn. */
+const MAX_SHALLOW_DEPTH = 6;
+
 /**
- * Sizes in the graph, in pixels. A name beside its node needs a row of `label`, and one above or below it needs `between`.
- * In a tree with more than `depth` levels, the names are above and below the lines in turn.
+ * @param {PullInfo[]} pulls One for each node.
+ * @param {Set<string>} deadNodes The names of the nodes that don't respond.
  */
-const GRAPH = { row: 32, label: 13, between: 24, perNode: 19, height: 444, depth: 6 };
+export function supplyGraph(pulls, deadNodes) {
+  const layout = layOutGraph(pulls);
+  const heightPx = graphHeightPx(layout.points.size);
+  const graph = { ...layout, rowHeightPx: heightPx / layout.rowCount, isDeep: layout.lastColumn > MAX_SHALLOW_DEPTH };
 
-/** Marks the way of the bytes to the node under the pointer or the focus. */
-export function trace({ type, currentTarget }) {
-  const body = currentTarget.closest(".body");
-  const way = new Set(["pointerenter", "focus"].includes(type) ? [currentTarget.dataset.node] : []);
-  const parents = new Map([...body.querySelectorAll("path.tree")].map(({ dataset }) => [dataset.node, dataset.from]));
-  for (const node of way) if (parents.has(node)) way.add(parents.get(node));
-  body.toggleAttribute("data-tracing", way.size > 0);
-  for (const each of body.querySelectorAll("[data-node]")) each.toggleAttribute("data-traced", way.has(each.dataset.node));
-}
+  // The tree changes during a rollout. With a stable order and key, each line and point keeps its element, and the
+  // style sheet's transitions move it to its new place.
+  const edges = sorted(graph.edges, (a, b) => a.to.localeCompare(b.to));
+  const points = sorted(graph.points.values(), (a, b) => a.name.localeCompare(b.name));
+  const edgePaths = repeat(edges, edgeKey, (edge) => edgePath(edge, graph));
+  const pointMarkers = repeat(points, (point) => point.name, (point) => pointMarker(point, graph, deadNodes));
 
-/** Shows who copies from whom. The bytes flow from left to right. */
-export function graph(pulls, dead) {
-  const { points, edges, rows, depth } = layOut(pulls);
-  // The shape of the tree changes during a rollout. The height does not depend on it, so that the page stands still.
-  const height = Math.min(GRAPH.height, Math.max(points.size * GRAPH.perNode, Math.min(points.size, FEW) * GRAPH.row));
-  const isCrowded = height / rows < GRAPH.label;
-  const isDeep = depth > GRAPH.depth;
-  const at = (name) => [(100 * points.get(name).depth) / depth, (100 * (points.get(name).row + 0.5)) / rows];
-  const line = ({ from, to, isLive, isInTree }) => {
-    const [[x1, y1], [x2, y2]] = [at(from), at(to)];
-    const bend = 50 / depth;
-    const kind = `${from === REGISTRY ? "to-registry" : ""} ${isLive ? "live" : ""} ${isInTree ? "tree" : ""}`;
-    return svg`<path class=${kind} data-from=${from} data-node=${to} d="M${x1} ${y1}C${x1 + bend} ${y1} ${x2 - bend} ${y2} ${x2} ${y2}"/>`;
-  };
-  const point = ({ name, pull, children, depth: own, rows: span }) => {
-    const [x, y] = at(name);
-    const kind = name === REGISTRY ? "origin" : pull ? `${pull.state} ${savedShare(pull) < 0.5 && pull.received ? "downloads" : ""}` : "holder";
-    const side = own === 0 ? "left" : !children.length ? "right" : isDeep && own % 2 === 0 ? "below" : "above";
-    const hasName = name === REGISTRY || (height / rows) * span >= (side === "above" || side === "below" ? GRAPH.between : GRAPH.label);
-    return html`
-      <span class="point ${kind} ${dead.has(name) ? "dead" : ""}" .style="left:${x}%;top:${y}%;--done:${pull ? progress(pull) : 1}" data-node=${name} title=${name || "Registry"}
-        @pointerenter=${trace} @pointerleave=${trace}>
-        ${name === REGISTRY ? icon("registry") : dead.has(name) ? icon("error") : nothing}
-        ${hasName ? html`<span class="node ${side}"><bdi>${name === REGISTRY ? "Registry" : shortNode(name, TINY)}</bdi></span>` : nothing}
-      </span>
-    `;
-  };
-  const direct = edges.filter((edge) => edge.from === REGISTRY).length;
+  const fromRegistryCount = edges.filter((edge) => edge.from === REGISTRY).length;
+  const label = `Who copies from whom: ${fromRegistryCount} of ${formatCount(pulls.length, "node")} from the registry`;
+  const isCrowded = graph.rowHeightPx < LABEL_HEIGHT_PX.right;
+  const labelsAcross = graph.isDeep ? graph.lastColumn / 2 : graph.lastColumn; // limits the width of each
   return html`
-    <div class="graph ${isCrowded ? "crowded" : ""}" role="img" aria-label="Who copies from whom: ${direct} of ${count(pulls.length, "node")} from the registry">
+    <div class="graph ${isCrowded ? "crowded" : ""}" role="img" aria-label=${label}>
       ${pulls.length > 1 ? html`<small>Who copies from whom, by each node's main source</small>` : nothing}
-      <div .style="height:${height}px;--steps:${isDeep ? depth / 2 : depth}">
-        <svg viewBox="0 0 100 100" preserveAspectRatio="none">
-          ${repeat(edges.sort((a, b) => a.to.localeCompare(b.to)), (edge) => `${edge.to} ${edge.isInTree ? "" : `<${edge.from}`}`, line)}
-        </svg>
-        ${repeat([...points.values()].sort((a, b) => a.name.localeCompare(b.name)), (each) => each.name, point)}
+      <div .style="height:${heightPx}px;--steps:${labelsAcross}">
+        <svg viewBox="0 0 100 100" preserveAspectRatio="none">${edgePaths}</svg>
+        ${pointMarkers}
       </div>
     </div>
   `;
+}
+
+/** The height does not depend on the tree's shape, or the page would jump whenever a node changes its parent. */
+function graphHeightPx(pointCount) {
+  const roomyPx = Math.min(pointCount, MAX_ROOMY_POINTS) * ROOMY_POINT_PX;
+  const densePx = pointCount * DENSE_POINT_PX;
+  return Math.min(MAX_HEIGHT_PX, Math.max(roomyPx, densePx));
+}
+
+/** Returns the centre of a point, in percent of the graph's width and height. */
+function positionOf(point, graph) {
+  return { x: (100 * point.column) / graph.lastColumn, y: (100 * (point.row + 0.5)) / graph.rowCount };
+}
+
+// -- lines --
+
+/** The line from a node's parent keeps its key when the parent changes. */
+const edgeKey = (edge) => (edge.isInTree ? edge.to : `${edge.to} <${edge.from}`);
+
+/** An S-shaped curve, which is horizontal at both ends. */
+function edgePath(edge, graph) {
+  const start = positionOf(graph.points.get(edge.from), graph);
+  const end = positionOf(graph.points.get(edge.to), graph);
+  const halfColumn = 50 / graph.lastColumn;
+  const controlPoints = `${start.x + halfColumn} ${start.y} ${end.x - halfColumn} ${end.y}`;
+  const curve = `M${start.x} ${start.y}C${controlPoints} ${end.x} ${end.y}`;
+
+  const classes = [];
+  if (edge.from === REGISTRY) classes.push("to-registry");
+  if (edge.isActive) classes.push("live");
+  if (edge.isInTree) classes.push("tree");
+  return svg`<path class=${classes.join(" ")} data-from=${edge.from} data-node=${edge.to} d=${curve}/>`;
+}
+
+// -- points --
+
+/** The marker of a pulling node is a pie chart of its progress, which the style sheet draws from `--done`. */
+function pointMarker(point, graph, deadNodes) {
+  const { x, y } = positionOf(point, graph);
+  const progress = point.pull ? progressOf(point.pull) : 1;
+  const isRegistry = point.name === REGISTRY;
+  const isDead = deadNodes.has(point.name);
+
+  let symbol = nothing;
+  if (isRegistry) symbol = icon("registry");
+  else if (isDead) symbol = icon("error");
+
+  return html`
+    <span class="point ${pointClasses(point)} ${isDead ? "dead" : ""}" .style="left:${x}%;top:${y}%;--done:${progress}"
+      data-node=${point.name} title=${isRegistry ? "Registry" : point.name}
+      @pointerenter=${highlightSupplyPath} @pointerleave=${clearHighlight}>
+      ${symbol}
+      ${pointLabel(point, graph)}
+    </span>
+  `;
+}
+
+function pointClasses({ name, pull }) {
+  if (name === REGISTRY) return "origin";
+  if (!pull) return "holder";
+  const isMostlyFromRegistry = pull.received > 0 && shareFromPeers(pull) < 0.5;
+  return isMostlyFromRegistry ? `${pull.state} downloads` : pull.state;
+}
+
+function pointLabel(point, graph) {
+  const side = labelSide(point, graph);
+  const isRegistry = point.name === REGISTRY;
+  const hasRoom = graph.rowHeightPx * point.rowSpan >= LABEL_HEIGHT_PX[side];
+  if (!hasRoom && !isRegistry) return nothing;
+
+  const text = isRegistry ? "Registry" : shortenNodeName(point.name, SHORT_NAME_LENGTH);
+  return html`<span class="node ${side}"><bdi>${text}</bdi></span>`;
+}
+
+/** Returns the side of a point on which its name is clear of its lines in the tree. */
+function labelSide(point, graph) {
+  if (point.column === 0) return "left";
+  if (!point.children.length) return "right";
+  if (graph.isDeep && point.column % 2 === 0) return "below";
+  return "above";
+}
+
+// -- highlighting --
+//
+// These handle the events of a point, and of a node's row beside the graph (rollout.js). Both lie in the card's
+// `.body`, and name their node in `data-node`. The style sheet dims the rest of the graph.
+
+/** Highlights the node under the pointer or the focus, and its ancestors up to the root. */
+export function highlightSupplyPath({ currentTarget }) {
+  const cardBody = currentTarget.closest(".body");
+  const treePaths = [...cardBody.querySelectorAll("path.tree")];
+  const parents = new Map(treePaths.map(({ dataset }) => [dataset.node, dataset.from]));
+
+  const names = new Set();
+  for (let name = currentTarget.dataset.node; name !== undefined; name = parents.get(name)) names.add(name);
+  setHighlight(cardBody, names);
+}
+
+export function clearHighlight({ currentTarget }) {
+  setHighlight(currentTarget.closest(".body"), new Set());
+}
+
+function setHighlight(cardBody, names) {
+  cardBody.toggleAttribute("data-tracing", names.size > 0);
+  for (const element of cardBody.querySelectorAll("[data-node]")) {
+    element.toggleAttribute("data-traced", names.has(element.dataset.node));
+  }
 }

@@ -1,48 +1,122 @@
-// Lays out who copies from whom. Pure.
+// Lays out the graph of who copies from whom in a rollout. It does not touch the DOM; graph.js draws the result.
+//
+// A node may get each layer from another supplier, and two nodes may even copy different layers from each other. A line
+// for each supplier would hide how the image spreads. So each node gets one parent, usually its largest supplier, and
+// we draw the resulting trees from left to right. If a gets the image from the registry, and b and c get it from a:
+//
+//     column   0           1       2
+//     row 0                   ┌─── b
+//     row 0.5  registry ── a ─┤
+//     row 1                   └─── c
 
-import { byName } from "./format.js";
-import { REGISTRY, suppliers } from "./pull_model.js";
+import { compareNames, maxOf, sorted } from "./lists.js";
+import { REGISTRY, suppliesOf } from "./pull_model.js";
 
-/** The graph leaves out further suppliers of a node that send less than this share of its bytes. */
-const MIN_SHARE = 0.05;
+/** A supplier that is not the node's parent needs more than this share of the pull's size to get a line. */
+const MIN_EXTRA_EDGE_SHARE = 0.05;
+
 /**
- * Lays out the nodes as trees. The roots are the registry, and the suppliers that don't pull themselves.
- *
- * Two nodes can copy different layers from each other. So each node's parent is its largest supplier that is in a tree
- * already (Prim's algorithm). The other edges would hide the tree, so only those from the registry stay, and those of a
- * single pull.
- * Returns the `points` by name with their `depth` and `row`, the `edges`, and the numbers of rows and levels.
+ * @typedef {object} Point A node of the cluster, or the registry.
+ * @property {string} name
+ * @property {PullInfo} [pull] Missing for the registry, and for a node that only supplies.
+ * @property {Point[]} children
+ * @property {number} column 0 for a root.
+ * @property {number} row
+ * @property {number} rowSpan How many rows the point and its descendants take.
  */
-export function layOut(pulls) {
-  const byNode = new Map(pulls.map((pull) => [pull.node, pull]));
-  const all = pulls.flatMap(suppliers).sort((a, b) => b.bytes - a.bytes || byName(a.from, b.from));
-  const points = new Map();
-  const plant = (name, depth) => points.set(name, { name, depth, pull: byNode.get(name), children: [] }).get(name);
-  for (const { from } of all) if (!byNode.has(from)) plant(from, 0);
-  for (;;) {
-    const edge = all.find(({ from, to }) => points.has(from) && !points.has(to));
-    const orphan = edge ? undefined : all.find(({ from }) => !points.has(from)); // its own supplier is unknown
-    if (orphan) plant(orphan.from, 0);
-    else if (!edge) break;
-    else {
-      points.get(edge.from).children.push(plant(edge.to, points.get(edge.from).depth + 1));
-      edge.isInTree = true;
-    }
-  }
-  const matters = ({ from, to, bytes }) => (from === REGISTRY || pulls.length === 1) && bytes > byNode.get(to).size * MIN_SHARE;
-  const edges = all.filter((edge) => edge.isInTree || matters(edge));
-  const linked = new Set(edges.flatMap(({ from, to }) => [from, to]));
-  for (const name of points.keys()) if (!linked.has(name)) points.delete(name);
 
-  let rows = 0;
-  const inOrder = (some) => some.sort((a, b) => byName(a.name, b.name));
-  const place = (point) => {
-    const first = rows;
-    const children = inOrder(point.children).map(place);
-    point.row = children.length ? (children[0] + children.at(-1)) / 2 : rows++;
-    point.rows = rows - first;
-    return point.row;
+/** @typedef {Supply & { isInTree: boolean }} Edge `isInTree` is true if the supplier is the node's parent. */
+
+/**
+ * @param {PullInfo[]} pulls One for each node.
+ * @returns {{ points: Map<string, Point>, edges: Edge[], rowCount: number, lastColumn: number }} Points are by name.
+ */
+export function layOutGraph(pulls) {
+  const pullsByNode = new Map(pulls.map((pull) => [pull.node, pull]));
+  const supplies = sorted(pulls.flatMap(suppliesOf), (a, b) => b.bytes - a.bytes || compareNames(a.from, b.from));
+  const { points, treeSupplies } = growTrees(supplies, pullsByNode);
+
+  const edges = [];
+  for (const supply of supplies) {
+    const isInTree = treeSupplies.has(supply);
+    if (isInTree || deservesExtraEdge(supply, pullsByNode)) edges.push({ ...supply, isInTree });
+  }
+
+  // A supplier that is nobody's parent may be left without any line.
+  const connectedNames = new Set(edges.flatMap((edge) => [edge.from, edge.to]));
+  for (const name of points.keys()) {
+    if (!connectedNames.has(name)) points.delete(name);
+  }
+
+  const allPoints = [...points.values()];
+  const roots = allPoints.filter((point) => point.column === 0);
+  const rowCount = assignRows(roots, 0);
+  const lastColumn = Math.max(1, maxOf(allPoints, (point) => point.column));
+  return { points, edges, rowCount, lastColumn };
+}
+
+/**
+ * Gives the nodes their parents and columns, with Prim's algorithm: the largest supply from a node in a tree to a node
+ * outside adds that node, again and again. So no cycle can arise.
+ *
+ * @param {Supply[]} supplies The largest first.
+ * @returns {{ points: Map<string, Point>, treeSupplies: Set<Supply> }} The latter lead from a parent to its child.
+ */
+function growTrees(supplies, pullsByNode) {
+  const points = new Map();
+  const treeSupplies = new Set();
+  const addPoint = (name, column) => {
+    const point = { name, pull: pullsByNode.get(name), children: [], column };
+    points.set(name, point);
+    return point;
   };
-  inOrder([...points.values()].filter((point) => point.depth === 0)).forEach(place);
-  return { points, edges, rows, depth: Math.max(1, ...[...points.values()].map((point) => point.depth)) };
+
+  // The roots are the suppliers that don't pull themselves: the registry, and nodes that had the layers before.
+  for (const { from } of supplies) {
+    if (!pullsByNode.has(from)) addPoint(from, 0);
+  }
+
+  while (true) {
+    const toNewChild = supplies.find(({ from, to }) => points.has(from) && !points.has(to));
+    if (toNewChild) {
+      const parent = points.get(toNewChild.from);
+      parent.children.push(addPoint(toNewChild.to, parent.column + 1));
+      treeSupplies.add(toNewChild);
+      continue;
+    }
+
+    // No tree can grow. But a node may supply others although we know no way from a root to it, so it becomes a root.
+    const fromNewRoot = supplies.find(({ from }) => !points.has(from));
+    if (!fromNewRoot) return { points, treeSupplies };
+    addPoint(fromNewRoot.from, 0);
+  }
+}
+
+/** Returns whether to draw a supply outside the trees: a large one from the registry, or to the only pulling node. */
+function deservesExtraEdge(supply, pullsByNode) {
+  const isLarge = supply.bytes > pullsByNode.get(supply.to).size * MIN_EXTRA_EDGE_SHARE;
+  const isOnlyPull = pullsByNode.size === 1;
+  return isLarge && (supply.from === REGISTRY || isOnlyPull);
+}
+
+/**
+ * Sets `row` and `rowSpan` of these points and their descendants, and returns the next free row.
+ * Each leaf gets a row of its own, and a parent stands halfway between its first and its last child.
+ */
+function assignRows(siblings, firstRow) {
+  siblings.sort((a, b) => compareNames(a.name, b.name));
+
+  let nextRow = firstRow;
+  for (const point of siblings) {
+    const { children } = point;
+    if (children.length) {
+      point.rowSpan = assignRows(children, nextRow) - nextRow;
+      point.row = (children[0].row + children.at(-1).row) / 2;
+    } else {
+      point.rowSpan = 1;
+      point.row = nextRow;
+    }
+    nextRow += point.rowSpan;
+  }
+  return nextRow;
 }

@@ -1,73 +1,132 @@
-// The views of images: which nodes have them, and where a pull would get one from.
+// The view `#/images`: the cluster's images, and how many nodes have each.
+//
+// A *copy* is a node that has all parts of an image. If only one node has, that is the *last copy*. The mirror does the
+// searching and limits the rows, so the URL's parameters go into the request. An `image` is an `ImageInfo` of the API
+// (app/admin/documents.py).
 
-import { needOfCluster } from "./api.js";
-import { bytes, count, number, shortDigest, shortNode, some } from "./format.js";
+import { clusterResource } from "./api.js";
+import { formatBytes, formatCount, formatNames, formatNumber, shortenDigest, shortenNodeName } from "./format.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { dash, empty, imageName, imageUrl, more, rows, search, toggle, unknownNodes } from "./widgets.js";
+import {
+  dash, filterButton, imageName, imageUrl, messageCard, missingReportsNote, rowLimit, searchField, searchText,
+  showMoreFooter,
+} from "./widgets.js";
 
-const typed = (route) => (route.query.get("q") ?? "").trim();
-
-export const images = {
+export const imagesView = {
   title: "Images",
-  needs: (route) => ({
-    images: needOfCluster("images", 5, { q: typed(route), last_copies: route.query.has("last_copies"), limit: rows(route) }),
-  }),
-  render({ images }, route) {
-    const explain = () => typed(route) && location.assign(imageUrl(typed(route)));
+  resources(route) {
+    const params = { q: searchText(route), last_copies: route.params.has("last_copies"), limit: rowLimit(route) };
+    return { imageList: clusterResource("images", params, { intervalS: 5 }) };
+  },
+  render({ imageList }, route) {
+    const countText = formatNumber(imageList.total) + (searchText(route) ? " found" : "");
     return html`
       <div class="heading">
-        <h1>Images</h1><span class="muted" role="status">${number(images.total)}${typed(route) ? " found" : ""}</span>
+        <h1>Images</h1><span class="muted" role="status">${countText}</span>
         <div class="tools">
-          ${search(route, "Search, or press Enter to explain", explain)}
-          ${toggle(route, "last_copies", html`Last copies <b>${number(images.last_copies)}</b>`)}
+          ${searchField(route, "Search, or press Enter to explain", () => openExplanation(searchText(route)))}
+          ${filterButton(route, "last_copies", html`Last copies <b>${formatNumber(imageList.last_copies)}</b>`)}
         </div>
       </div>
-      ${unknownNodes(images, "images and copies")}
-      ${images.total ? table(images, route) : noImages(route)}
+      ${missingReportsNote(imageList, "images and copies")}
+      ${imageList.total ? imageTable(imageList, route) : noImagesMessage(route)}
     `;
   },
 };
 
-function noImages(route) {
-  if (route.query.has("last_copies")) return empty("No last copies", "The loss of one node would lose none of these images.");
-  if (!typed(route)) return empty("No images yet", "An image appears here when a node has pulled it. Start a pod, or run `crictl pull redis:7` on a node.");
-  return empty("No node has such an image", html`<a href=${imageUrl(typed(route))}>Explain what a pull of ${typed(route)} would do</a>`);
+/** Goes to the view of explanation.js, which also works for an image that no node has. */
+function openExplanation(name) {
+  if (name) location.assign(imageUrl(name));
 }
 
-function table({ images, total }, route) {
-  const row = (image) => {
-    const [name = image.digest, ...others] = image.names;
-    const pip = (index) => html`<i class=${index < image.copies ? "on" : ""}></i>`;
-    return html`
-      <tr>
-        <td class="main">
-          <a href=${imageUrl(name)}>${imageName(name)}</a>
-          ${others.length ? html`<small>also ${some(others.map(shortDigest), others.length, 2)}</small>` : nothing}
-        </td>
-        <td>
-          <span class="copies ${image.copies < 2 ? "warning" : ""}">
-            <span class="pips" aria-hidden="true">${[0, 1, 2].map(pip)}</span>${["None", "Last copy"][image.copies] ?? number(image.copies)}
-          </span>
-          ${image.incomplete ? html`<small>${number(image.incomplete)} incomplete</small>` : nothing}
-        </td>
-        <td class="from-medium cut" title=${some(image.nodes, image.copies, 8)}>${some(image.nodes.map((node) => shortNode(node)), image.copies, image.copies > 2 ? 1 : 2) || dash}</td>
-        <td class="from-wide cut" title=${image.zones.join(", ")}>${image.zones.length > 1 ? count(image.zones.length, "zone") : image.zones[0] || dash}</td>
-        <td class="from-wide cut muted">${image.platforms.join(", ")}</td>
-        <td class="figure from-medium">${bytes(image.size)}</td>
-      </tr>
-    `;
-  };
+function noImagesMessage(route) {
+  if (route.params.has("last_copies")) {
+    return messageCard("No last copies", "The loss of one node would lose none of these images.");
+  }
+
+  const name = searchText(route);
+  if (name) {
+    const link = html`<a href=${imageUrl(name)}>Explain what a pull of ${name} would do</a>`;
+    return messageCard("No node has such an image", link);
+  }
+
+  return messageCard(
+    "No images yet",
+    "An image appears here when a node has pulled it. Start a pod, or run `crictl pull redis:7` on a node.",
+  );
+}
+
+function imageTable({ images, total }, route) {
+  const imageKey = (image) => `${image.digest} ${image.platforms}`; // the platforms of one index share its digest
   return html`
     <div class="card">
       <table>
         <thead><tr>
-          <th>Image</th><th class="w-m">Copies</th><th class="from-medium w-l">Nodes</th><th class="from-wide w-m">Zones</th>
-          <th class="from-wide w-m">Platform</th><th class="figure from-medium w-s">Size</th>
+          <th>Image</th>
+          <th class="w-m">Copies</th>
+          <th class="from-medium w-l">Nodes</th>
+          <th class="from-wide w-m">Zones</th>
+          <th class="from-wide w-m">Platform</th>
+          <th class="figure from-medium w-s">Size</th>
         </tr></thead>
-        <tbody>${repeat(images, (image) => `${image.digest} ${image.platforms}`, row)}</tbody>
+        <tbody>${repeat(images, imageKey, imageRow)}</tbody>
       </table>
-      ${more(route, total)}
+      ${showMoreFooter(route, total)}
     </div>
   `;
+}
+
+function imageRow(image) {
+  return html`
+    <tr>
+      ${namesCell(image)}
+      ${copiesCell(image)}
+      ${nodesCell(image)}
+      ${zonesCell(image)}
+      <td class="from-wide cut muted">${image.platforms.join(", ")}</td>
+      <td class="figure from-medium">${formatBytes(image.size)}</td>
+    </tr>
+  `;
+}
+
+function namesCell({ names, digest }) {
+  const mainName = names[0] ?? digest;
+  const otherNames = names.slice(1).map(shortenDigest);
+  return html`
+    <td class="main">
+      <a href=${imageUrl(mainName)}>${imageName(mainName)}</a>
+      ${otherNames.length ? html`<small>also ${formatNames(otherNames, { maxShown: 2 })}</small>` : nothing}
+    </td>
+  `;
+}
+
+function copiesCell({ copies, incomplete }) {
+  let text = formatNumber(copies);
+  if (copies === 0) text = "None";
+  if (copies === 1) text = "Last copy";
+
+  // Three small bars light up for the first three copies, like the bars of a signal's strength.
+  const bars = [1, 2, 3].map((level) => html`<i class=${copies >= level ? "on" : ""}></i>`);
+  return html`
+    <td>
+      <span class="copies ${copies < 2 ? "warning" : ""}">
+        <span class="pips" aria-hidden="true">${bars}</span>${text}
+      </span>
+      ${incomplete ? html`<small>${formatNumber(incomplete)} incomplete</small>` : nothing}
+    </td>
+  `;
+}
+
+/** The API names only the first few `nodes`. The cell shows "a, b" or "a and 2 more", and its tooltip has the rest. */
+function nodesCell({ nodes, copies }) {
+  const shortNames = nodes.map((node) => shortenNodeName(node));
+  const text = formatNames(shortNames, { total: copies, maxShown: copies > 2 ? 1 : 2 });
+  const tooltip = formatNames(nodes, { total: copies, maxShown: 8 });
+  return html`<td class="from-medium cut" title=${tooltip}>${text || dash}</td>`;
+}
+
+function zonesCell({ zones }) {
+  const text = zones.length > 1 ? formatCount(zones.length, "zone") : zones[0];
+  return html`<td class="from-wide cut" title=${zones.join(", ")}>${text || dash}</td>`;
 }

@@ -1,110 +1,192 @@
-// The frame of the web UI: it chooses the view from the URL, gets the view's data, and renders it again after each change.
+// The web UI shows an operator what the mirrors of a cluster are doing: which images are being pulled, where their
+// bytes come from, and which nodes are unhealthy. Any mirror serves these files, and collects the data from its peers.
+// There is no build step, so the browser loads the modules as they are.
 //
-// A view has a `title`, says in `needs(route)` which responses of the API it shows, and returns a template from
-// `render(data, route)`. Templates escape all values, so no name from another machine can become markup.
+// From a URL to the screen. The operator opens `#/pulls/abc`:
+//
+// 1. `showCurrentUrl` parses the URL into a route, and finds its view, here `pullView`.
+// 2. The view names the API resources that it shows. The `Poller` requests them again and again.
+// 3. After each response, `renderPage` calls the view, which returns a lit-html template for all of its content.
+//    lit-html changes only the DOM nodes that differ. It inserts values as text, so a name from another machine can't
+//    become markup.
+//
+// Views keep no state. What the operator chooses, such as a search text, is a parameter of the URL.
+//
+// Read the files in this order:
+//
+// - api.js polls the mirror.
+// - nodes.js, images.js, explanation.js and overview.js (with traffic_chart.js) are simple views.
+// - pull_model.js computes what the views of pulls show: pulls.js (all), rollout.js (one image) and pull_details.js
+//   (one node). Their diagrams are in waterfall.js, and in graph.js with graph_layout.js.
+// - format.js, lists.js, widgets.js and pull_widgets.js have shared helpers.
+//
+// Terms:
+//
+//   mirror    Rykte's process on a node. The other mirrors are its peers
+//   pull      One download of an image by one node
+//   part      A manifest, config or layer of an image
+//   rollout   The pulls of one image at about the same time, usually on many nodes
+//   supplier  A node, or the registry, from which a pull gets layers
+//   failover  A node gives up the peer from which it was getting a part
+//   finding   A fault that the doctor, a mirror's self-test, has found
+//
+// Types such as `PullInfo` are the API's responses, with fields in snake_case. app/admin/documents.py describes them.
+// Sizes are in bytes, durations in seconds, and points in time are Unix times.
 
-import { Api } from "./api.js";
-import { clock, count } from "./format.js";
-import { explanation } from "./explanation.js";
-import { images } from "./images.js";
-import { nodes } from "./nodes.js";
-import { overview } from "./overview.js";
-import { pull } from "./pull_details.js";
-import { pulls } from "./pulls.js";
-import { rollout } from "./rollout.js";
+import { Poller } from "./api.js";
+import { explanationView } from "./explanation.js";
+import { formatCount, formatTimeOfDay } from "./format.js";
+import { imagesView } from "./images.js";
+import { nodesView } from "./nodes.js";
+import { overviewView } from "./overview.js";
+import { pullView } from "./pull_details.js";
+import { pullsView } from "./pulls.js";
+import { rolloutView } from "./rollout.js";
 import { html, nothing, render } from "./vendor/lit-html/lit-html.js";
-import { empty, icon } from "./widgets.js";
+import { icon, messageCard } from "./widgets.js";
 
-const TABS = { "": overview, pulls, nodes, images };
-/** The views of one item, at `#/KIND/ID`, and the tab that each belongs to. */
-const DETAILS = { pulls: [pull, "pulls"], rollouts: [rollout, "pulls"], images: [explanation, "images"] };
-const unknown = {
+/**
+ * @typedef {object} View
+ * @property {string} title
+ * @property {string} [tab] The tab to mark, if that is not the route's `section`.
+ * @property {(route: Route) => Object<string, ApiResource>} resources What to poll, under names of the view's choice.
+ * @property {(responses: object, route: Route) => TemplateResult} render Gets the responses under the same names.
+ */
+
+/**
+ * @typedef {object} Route A URL of the form `#/SECTION/ID?PARAMS`, and its view.
+ * @property {View} view
+ * @property {string} path All between `#/` and `?`.
+ * @property {string} section
+ * @property {string} id Names one pull, rollout or image. It is empty for a tab.
+ * @property {URLSearchParams} params
+ * @property {(values: object) => void} setParams Changes parameters of the URL, and renders the view again.
+ */
+
+/** The views at `#/SECTION`, in the order of the navigation bar. */
+const TAB_VIEWS = new Map([
+  ["", overviewView],
+  ["pulls", pullsView],
+  ["nodes", nodesView],
+  ["images", imagesView],
+]);
+/** The views at `#/SECTION/ID`. */
+const DETAIL_VIEWS = new Map([
+  ["pulls", pullView],
+  ["rollouts", rolloutView],
+  ["images", explanationView],
+]);
+const notFoundView = {
   title: "Not found",
-  needs: () => ({}),
-  render: () => empty("There is no such view", html`Go to the <a href="#/">overview</a>.`),
+  resources: () => ({}),
+  render: () => messageCard("There is no such view", html`Go to the <a href="#/">overview</a>.`),
 };
 
-const api = new Api(draw);
+const poller = new Poller(renderPage);
+/** @type {Route} */
 let route;
 
-function readRoute() {
-  const [, path, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)/s);
-  const [, kind, id] = path.match(/^([^/]*)\/?(.*)/s);
-  const table = id ? DETAILS : TABS;
-  const [view, tab = kind] = Object.hasOwn(table, kind) ? [table[kind]].flat() : [unknown];
-  return { view, tab, path, id: decoded(id), query: new URLSearchParams(query), change };
-}
+// -- from the URL to a view --
 
-function decoded(text) {
-  try {
-    return decodeURIComponent(text);
-  } catch {
-    return text;
-  }
-}
-
-/** Sets parameters of the URL, without a new entry in the history. Empty ones are removed. */
-function change(values) {
-  for (const [name, value] of Object.entries(values)) {
-    if (value) route.query.set(name, value);
-    else route.query.delete(name);
-  }
-  history.replaceState(null, "", `#/${route.path}?${route.query}`.replace(/\?$/, ""));
-  follow();
-}
-
-function follow() {
-  const before = route;
-  route = readRoute();
+function showCurrentUrl() {
+  const previousRoute = route;
+  route = parseRoute(location.hash);
   document.title = `${route.view.title} · Rykte`;
-  api.watch(route.view.needs(route));
-  draw();
-  if (before && before.path !== route.path) {
+  poller.watch(route.view.resources(route));
+  renderPage();
+
+  // Another path is like a new page. If only the parameters differ, the operator may still be typing a search.
+  if (previousRoute && previousRoute.path !== route.path) {
     scrollTo(0, 0);
     document.querySelector("main").focus({ preventScroll: true });
   }
 }
 
-function draw() {
-  const tab = ([path, view]) =>
-    html`<a href="#/${path}" aria-current=${path === route.tab ? "page" : nothing}>${view.title}</a>`;
+/** @returns {Route} */
+function parseRoute(hash) {
+  const { path, query } = hash.match(/^#?\/?(?<path>[^?]*)\??(?<query>.*)/s).groups;
+  const { section, id } = path.match(/^(?<section>[^/]*)\/?(?<id>.*)/s).groups;
+  const views = id ? DETAIL_VIEWS : TAB_VIEWS;
+  const view = views.get(section) ?? notFoundView;
+  return { view, path, section, id: decodeId(id), params: new URLSearchParams(query), setParams };
+}
+
+function decodeId(id) {
+  try {
+    return decodeURIComponent(id);
+  } catch {
+    return id; // a URL that was typed by hand may have a stray `%`
+  }
+}
+
+/** Sets parameters of the URL, without a new entry in the browser's history. An empty value removes its parameter. */
+function setParams(values) {
+  for (const [name, value] of Object.entries(values)) {
+    if (value) route.params.set(name, value);
+    else route.params.delete(name);
+  }
+
+  const query = route.params.toString();
+  history.replaceState(null, "", query ? `#/${route.path}?${query}` : `#/${route.path}`);
+  showCurrentUrl(); // `replaceState` fires no `hashchange`
+}
+
+// -- the frame around the view --
+
+function renderPage() {
+  const isOffline = poller.isOffline;
   const page = html`
     <header class="top">
       <div>
         <a class="brand" href="#/"><img src="static/icon.svg" alt="" width="24" height="24">Rykte</a>
-        <nav aria-label="Views">${Object.entries(TABS).map(tab)}</nav>
-        <p class="connection ${api.isLost ? "bad" : "good"}">
-          <i class="dot"></i>${api.isLost ? "Offline" : "Live"}
-          ${api.node ? html`<span class="muted">via ${api.node}</span>` : nothing}
+        <nav aria-label="Views">${tabLinks()}</nav>
+        <p class="connection ${isOffline ? "bad" : "good"}">
+          <i class="dot"></i>${isOffline ? "Offline" : "Live"}
+          ${poller.mirrorNode ? html`<span class="muted">via ${poller.mirrorNode}</span>` : nothing}
         </p>
       </div>
-      <div role="alert">${api.isLost ? lost() : nothing}</div>
+      <div role="alert">${isOffline ? offlineAlert() : nothing}</div>
     </header>
-    <main tabindex="-1" class=${api.isLost ? "stale" : ""}>${content()}</main>
+    <main tabindex="-1" class=${isOffline ? "stale" : ""}>${viewContent()}</main>
   `;
   render(page, document.body);
 }
 
-function content() {
-  const { data, leftOut, error } = api.read();
-  if (error) return empty("The mirror can't show this", error);
-  if (!data) return html`<h1 class="loading">Loading…</h1>`;
-  const gap = html`<p class="note gap">${icon("notice")}<strong>This leaves out ${count(leftOut, "entry", "entries")}, because the response would be too large.</strong></p>`;
-  return html`${leftOut ? gap : nothing}${route.view.render(data, route)}`;
+function tabLinks() {
+  const currentTab = route.view.tab ?? route.section;
+  return [...TAB_VIEWS].map(([tab, view]) => {
+    const ariaCurrent = tab === currentTab ? "page" : nothing;
+    return html`<a href="#/${tab}" aria-current=${ariaCurrent}>${view.title}</a>`;
+  });
 }
 
-function lost() {
+function viewContent() {
+  const { responses, leftOutEntries, error } = poller.latest();
+  if (error) return messageCard("The mirror can't show this", error);
+  if (!responses) return html`<h1 class="loading">Loading…</h1>`;
+  return html`${truncationNote(leftOutEntries)}${route.view.render(responses, route)}`;
+}
+
+function truncationNote(leftOutEntries) {
+  if (!leftOutEntries) return nothing;
+  const entries = formatCount(leftOutEntries, "entry", "entries");
+  const text = `This leaves out ${entries}, because the response would be too large.`;
+  return html`<p class="note gap">${icon("notice")}<strong>${text}</strong></p>`;
+}
+
+function offlineAlert() {
   return html`
     <p class="lost">
       ${icon("error")}
       <span>
         <strong>The mirror does not respond.</strong>
-        ${api.heardAt ? `This is the state of ${clock(api.heardAt)}.` : nothing}
-        It may be busy, so the web UI keeps trying. If this lasts, check that <code>rykte ui</code> or your port forwarding still runs.
+        ${poller.respondedAt ? `This is the state of ${formatTimeOfDay(poller.respondedAt)}.` : nothing}
+        It may be busy, so the web UI keeps trying. If this lasts, check that <code>rykte ui</code> or your port
+        forwarding still runs.
       </span>
     </p>
   `;
 }
 
-addEventListener("hashchange", follow);
-follow();
+addEventListener("hashchange", showCurrentUrl);
+showCurrentUrl();

@@ -1,110 +1,173 @@
-// The view of the nodes, with the doctor's findings.
+// The view `#/nodes`: the faults that the mirrors' self-test, the doctor, has found, and a table of the nodes.
+//
+// The API's `NodeList` has all nodes, so the browser does the searching. A `node` is one of its `NodeInfo`s
+// (app/admin/documents.py), whose name is `node.node`.
 
-import { needOfCluster } from "./api.js";
-import { bytes, count, number, roughly, sentence, some } from "./format.js";
+import { clusterResource } from "./api.js";
+import { capitalize, formatBytes, formatCount, formatNames, formatNumber, formatRoughDuration } from "./format.js";
+import { groupBy, sorted, unique } from "./lists.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { dash, empty, finding, icon, key, more, nodeLink, prose, rows, search, toggle } from "./widgets.js";
+import {
+  colourKey, dash, filterButton, findingItem, icon, messageCard, nodeLink, rowLimit, searchField, searchText,
+  showMoreFooter, withInlineCode,
+} from "./widgets.js";
 
-/** The values of `NodeState`, the worst first. `kind` chooses colour and icon. */
-export const STATES = {
-  failed: { text: "Failed", kind: "error" },
-  unreachable: { text: "Unreachable", kind: "error" },
-  unhealthy: { text: "Unhealthy", kind: "error" },
-  warning: { text: "Warning", kind: "warning" },
-  other_version: { text: "Other version", kind: "notice" },
-  left_out: { text: "Left out", kind: "notice" },
-  pending: { text: "Pending", kind: "waiting" },
-  healthy: { text: "Healthy", kind: "good" },
+/** The values of `NodeState` that a mirror reports, the worst first. `tone` names both a CSS class and an icon. */
+export const NODE_STATES = {
+  failed: { label: "Failed", tone: "error" },
+  unreachable: { label: "Unreachable", tone: "error" },
+  unhealthy: { label: "Unhealthy", tone: "error" },
+  warning: { label: "Warning", tone: "warning" },
+  other_version: { label: "Other version", tone: "notice" },
+  left_out: { label: "Left out", tone: "notice" },
+  pending: { label: "Pending", tone: "waiting" },
+  healthy: { label: "Healthy", tone: "good" },
 };
-const SEVERITIES = ["error", "warning", "notice"];
-/** A finding names at most this many nodes. */
-const MAX_PLACES = 3;
+const SEVERITY_ORDER = ["error", "warning", "notice"];
+/** A fault lists at most this many of its occurrences, unless the view shows a single node. */
+const MAX_OCCURRENCES = 3;
 
-export const needNodes = () => needOfCluster("nodes", 2);
-export const isUnhealthy = (node) => !["healthy", "pending", "left_out"].includes(node.state);
+export const nodeListResource = clusterResource("nodes", {}, { intervalS: 2 });
 
-export const nodes = {
+export const nodesView = {
   title: "Nodes",
-  needs: () => ({ nodes: needNodes() }),
-  render({ nodes: all }, route) {
-    const text = (route.query.get("q") ?? "").trim().toLowerCase();
-    const words = (node) => [node.node, node.host, node.zone, ...node.findings.map((each) => each.name)];
-    const found = all.nodes.filter((node) => words(node).some((word) => word.toLowerCase().includes(text)));
-    const unhealthy = found.filter((node) => node.state !== "healthy");
-    const shown = route.query.has("unhealthy") ? unhealthy : found;
+  resources: () => ({ nodeList: nodeListResource }),
+  render({ nodeList }, route) {
+    const matching = nodeList.nodes.filter((node) => matchesSearch(node, searchText(route)));
+    const notHealthy = matching.filter((node) => node.state !== "healthy");
+    const shown = route.params.has("unhealthy") ? notHealthy : matching;
+
+    let countText = formatNumber(shown.length);
+    if (shown.length < nodeList.nodes.length) countText += ` of ${formatNumber(nodeList.nodes.length)}`;
+
+    const search = searchField(route, "Search by name, zone or finding");
+    const filter = filterButton(route, "unhealthy", html`Not healthy <b>${formatNumber(notHealthy.length)}</b>`);
     return html`
       <div class="heading">
-        <h1>Nodes</h1><span class="muted">${number(shown.length)}${shown.length < all.nodes.length ? ` of ${number(all.nodes.length)}` : ""}</span>
-        <div class="tools">${search(route, "Search by name, zone or finding")}${toggle(route, "unhealthy", html`Not healthy <b>${number(unhealthy.length)}</b>`)}</div>
+        <h1>Nodes</h1><span class="muted">${countText}</span>
+        <div class="tools">${search}${filter}</div>
       </div>
-      ${findings(shown)}
-      ${shown.length ? table(shown, all, route) : empty(found.length ? "All these nodes are healthy" : "No node matches", "Change the search or the filter to see more.")}
+      ${faultList(shown)}
+      ${shown.length ? nodeTable(shown, nodeList, route) : noNodesMessage(matching)}
     `;
   },
 };
 
-function table(shown, { node: asked, now_at, since_at }, route) {
-  const row = (node) => {
-    const { text, kind } = STATES[node.state];
-    const traffic = (name) => (node.traffic ? bytes(node.traffic[name]) : dash);
-    const own = node.findings.filter((each) => !each.about.length);
-    const problem = [node.problem && sentence(node.problem), ...new Set(own.map((each) => each.name))].filter(Boolean).join(" · ");
-    return html`
-      <tr>
-        <td class="main">
-          <strong>${node.node}</strong>
-          ${node.node === asked ? html`<span class="tag">this node</span>` : nothing}
-          ${node.pulling ? html`<span class="tag active">${count(node.pulling, "pull")}</span>` : nothing}
-          ${node.traffic ? html`<small class="narrow sources">${key("peers", traffic("from_peers"))}${key("registry", traffic("from_registries"))}</small>` : nothing}
-          ${problem ? html`<small>${prose(problem)}</small>` : nothing}
-        </td>
-        <td><span class="status ${kind}">${icon(kind)}${text}</span></td>
-        <td class="from-wide cut">${node.host}${node.zone ? html` <span class="muted">${node.zone}</span>` : nothing}</td>
-        <td class="from-wide version">${node.version ?? dash} ${node.started_at ? html`<span class="muted uptime">up ${roughly(now_at - node.started_at)}</span>` : nothing}</td>
-        <td class="figure from-medium">${traffic("from_peers")}</td>
-        <td class="figure from-medium">${traffic("from_registries")}</td>
-        <td class="figure from-medium">${traffic("to_peers")}</td>
-      </tr>
-    `;
-  };
+function matchesSearch(node, text) {
+  const findingNames = node.findings.map((finding) => finding.name);
+  const fields = [node.node, node.host, node.zone, ...findingNames];
+  return fields.some((field) => field.toLowerCase().includes(text.toLowerCase()));
+}
+
+function noNodesMessage(matchingNodes) {
+  const title = matchingNodes.length ? "All these nodes are healthy" : "No node matches";
+  return messageCard(title, "Change the search or the filter to see more.");
+}
+
+// -- the findings --
+
+/** Many nodes may find the same fault. Each fault is shown once, with its *occurrences*: `{ nodeName, finding }`. */
+function faultList(nodes) {
+  const occurrences = nodes.flatMap((node) => node.findings.map((finding) => ({ nodeName: node.node, finding })));
+  if (!occurrences.length) return nothing;
+
+  const occurrencesByName = groupBy(occurrences, ({ finding }) => finding.name);
+  const faults = [...occurrencesByName.values()].map((group) => group[0].finding);
+  const worstFirst = sorted(faults, (a, b) => SEVERITY_ORDER.indexOf(a.severity) - SEVERITY_ORDER.indexOf(b.severity));
+
+  const maxShown = nodes.length > 1 ? MAX_OCCURRENCES : Infinity;
+  const faultItem = (fault) => findingItem(fault, occurrenceList(occurrencesByName.get(fault.name), maxShown));
+  return html`
+    <h2 class="hidden">What the doctor has found</h2>
+    <ul class="card findings">${repeat(worstFirst, (fault) => fault.name, faultItem)}</ul>
+  `;
+}
+
+function occurrenceList(occurrences, maxShown) {
+  const items = occurrences.slice(0, maxShown).map(occurrenceItem);
+
+  const hiddenCount = occurrences.length - items.length;
+  if (hiddenCount) {
+    const searchUrl = `#/nodes?q=${encodeURIComponent(occurrences[0].finding.name)}`;
+    items.push(html`<li><a href=${searchUrl}>and ${formatNumber(hiddenCount)} more</a></li>`);
+  }
+  return html`<ul class="places">${items}</ul>`;
+}
+
+/** A node may find a fault of other nodes, which `about` then names. */
+function occurrenceItem({ nodeName, finding }) {
+  const text = finding.about.length ? `about ${formatNames(finding.about)}: ${finding.what}` : finding.what;
+  return html`<li>${nodeLink(nodeName)}: ${withInlineCode(text)}</li>`;
+}
+
+// -- the table --
+
+function nodeTable(nodes, nodeList, route) {
+  const shownNodes = nodes.slice(0, rowLimit(route));
+  const rows = repeat(shownNodes, (node) => `${node.node} ${node.host}`, (node) => nodeRow(node, nodeList));
   return html`
     <div class="card">
       <table>
         <thead><tr>
-          <th>Node</th><th class="w-m">State</th><th class="from-wide w-l">Address and zone</th><th class="from-wide w-version">Version</th>
-          <th class="figure from-medium w-m">${key("peers", "From peers")}</th><th class="figure from-medium w-m">${key("registry", "From registries")}</th>
+          <th>Node</th>
+          <th class="w-m">State</th>
+          <th class="from-wide w-l">Address and zone</th>
+          <th class="from-wide w-version">Version</th>
+          <th class="figure from-medium w-m">${colourKey("peers", "From peers")}</th>
+          <th class="figure from-medium w-m">${colourKey("registry", "From registries")}</th>
           <th class="figure from-medium w-s">To peers</th>
         </tr></thead>
-        <tbody>${repeat(shown.slice(0, rows(route)), (node) => `${node.node} ${node.host}`, row)}</tbody>
+        <tbody>${rows}</tbody>
       </table>
-      ${more(route, shown.length)}
+      ${showMoreFooter(route, nodes.length)}
     </div>
-    <p class="note">The bytes are those of the last ${roughly(now_at - since_at)}.</p>
+    <p class="note">The bytes are those of the last ${formatRoughDuration(nodeList.now_at - nodeList.since_at)}.</p>
   `;
 }
 
-/** Shows each kind of finding once, with the nodes that have it. */
-function findings(shown) {
-  const byName = new Map();
-  for (const node of shown) {
-    for (const each of node.findings) {
-      if (!byName.has(each.name)) byName.set(each.name, { ...each, places: [] });
-      byName.get(each.name).places.push([node.node, each.about.length ? `about ${some(each.about)}: ${each.what}` : each.what]);
-    }
-  }
-  if (!byName.size) return nothing;
-  const places = ({ name, places }) => html`
-    <ul class="places">
-      ${places.slice(0, shown.length > 1 ? MAX_PLACES : Infinity).map(([node, what]) => html`<li>${nodeLink(node)}: ${prose(what)}</li>`)}
-      ${shown.length > 1 && places.length > MAX_PLACES
-        ? html`<li><a href="#/nodes?q=${encodeURIComponent(name)}">and ${number(places.length - MAX_PLACES)} more</a></li>`
-        : nothing}
-    </ul>
-  `;
-  const sorted = [...byName.values()].sort((a, b) => SEVERITIES.indexOf(a.severity) - SEVERITIES.indexOf(b.severity));
+/** A node that has sent no report has no traffic, version or start time. */
+function nodeRow(node, nodeList) {
+  const { label, tone } = NODE_STATES[node.state];
+  const { traffic } = node;
+  const zone = node.zone ? html` <span class="muted">${node.zone}</span>` : nothing;
   return html`
-    <h2 class="hidden">What the doctor has found</h2>
-    <ul class="card findings">${repeat(sorted, (each) => each.name, (each) => finding(each, places(each)))}</ul>
+    <tr>
+      <td class="main">
+        <strong>${node.node}</strong>
+        ${node.node === nodeList.node ? html`<span class="tag">this node</span>` : nothing}
+        ${node.pulling ? html`<span class="tag active">${formatCount(node.pulling, "pull")}</span>` : nothing}
+        ${traffic ? narrowScreenTraffic(traffic) : nothing}
+        ${problemLine(node)}
+      </td>
+      <td><span class="status ${tone}">${icon(tone)}${label}</span></td>
+      <td class="from-wide cut">${node.host}${zone}</td>
+      <td class="from-wide version">${node.version ?? dash} ${uptime(node, nodeList.now_at)}</td>
+      <td class="figure from-medium">${traffic ? formatBytes(traffic.from_peers) : dash}</td>
+      <td class="figure from-medium">${traffic ? formatBytes(traffic.from_registries) : dash}</td>
+      <td class="figure from-medium">${traffic ? formatBytes(traffic.to_peers) : dash}</td>
+    </tr>
   `;
+}
+
+/** A narrow screen hides the columns of the traffic, and shows this instead. */
+function narrowScreenTraffic(traffic) {
+  const fromPeers = colourKey("peers", formatBytes(traffic.from_peers));
+  const fromRegistries = colourKey("registry", formatBytes(traffic.from_registries));
+  return html`<small class="narrow sources">${fromPeers}${fromRegistries}</small>`;
+}
+
+/** Says what is wrong with the node itself. Its findings about other nodes don't count. */
+function problemLine(node) {
+  const ownFindings = node.findings.filter((finding) => !finding.about.length);
+  const problems = unique(ownFindings.map((finding) => finding.name));
+  if (node.problem) problems.unshift(capitalize(node.problem));
+
+  const text = problems.filter(Boolean).join(" · ");
+  return text ? html`<small>${withInlineCode(text)}</small>` : nothing;
+}
+
+function uptime(node, nowAt) {
+  if (!node.started_at) return nothing;
+  return html`<span class="muted uptime">up ${formatRoughDuration(nowAt - node.started_at)}</span>`;
 }

@@ -1,94 +1,162 @@
-// The view of one pull.
+// The view `#/pulls/ID`: one node's pull of an image. It has a summary, a timeline, and a table of the image's parts,
+// which are its manifest, config and layers.
+//
+// A `pull` is a `PullInfo` of the API, and a `part` one of its `PartInfo`s (app/admin/documents.py).
 
-import { need } from "./api.js";
-import { bytes, clock, count, duration, percent, rate, roughly, sentence, some, sum } from "./format.js";
-import { bar, cause, layersOf, legend, otherHosts, savedShare, withoutManifest } from "./pull_widgets.js";
-import { partName } from "./pull_widgets.js";
+import { PEER_WAIT_S, apiResource } from "./api.js";
+import {
+  capitalize, formatBytes, formatCount, formatDuration, formatNames, formatPercent, formatRate, formatRoughDuration,
+  formatTimeOfDay,
+} from "./format.js";
+import { groupBy, unique } from "./lists.js";
+import { countFailovers, layersOf, shareFromPeers } from "./pull_model.js";
+import {
+  causeBox, failoverBadge, formatProgress, noManifestCard, otherHostsNote, partName, pullProgressBar, sourceLegend,
+} from "./pull_widgets.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { pullWaterfall } from "./waterfall.js";
-import { back, dash, fact, icon, imageName, imageUrl, key, nodeLink, prose, segments } from "./widgets.js";
+import {
+  backLink, colourKey, dash, fact, imageName, imageUrl, nodeLink, partsBar, sourceFacts, withInlineCode,
+} from "./widgets.js";
 
-export const pull = {
-  title: "Pull",
-  needs: (route) => ({ pull: need(`pulls/${encodeURIComponent(route.id)}`, { wait: 1 }, { everyS: 1 }) }),
-  render: ({ pull }) => story(pull),
+const STATE_TAGS = {
+  running: html`<span class="tag active">Running</span>`,
+  unpacking: html`<span class="tag active">Unpacking</span>`,
+  done: html`<span class="tag good">Done</span>`,
+  failed: html`<span class="tag error">Failed or cancelled</span>`,
 };
 
-const STATES = { running: ["Running", "active"], unpacking: ["Unpacking", "active"], done: ["Done", "good"], failed: ["Failed or cancelled", "error"] };
+export const pullView = {
+  title: "Pull",
+  resources: (route) => ({
+    pull: apiResource(`pulls/${encodeURIComponent(route.id)}`, { wait: PEER_WAIT_S }, { intervalS: 1 }),
+  }),
+  render({ pull }) {
+    const heading = html`<h1><a href=${imageUrl(pull.image)}>${imageName(pull.image)}</a></h1>`;
 
-function story(pull) {
-  const title = html`<h1><a href=${imageUrl(pull.image)}>${imageName(pull.image)}</a></h1>`;
-  if (pull.problem) return html`<div class="heading">${back("pulls", "Pulls")}</div>${withoutManifest([pull], title)}`;
-  const [state, kind] = STATES[pull.state];
-  const left = pull.remaining_s === null ? nothing : fact("Time left", roughly(pull.remaining_s));
+    // A pull with a `problem` got no manifest, so it has no layers to show.
+    if (pull.problem) {
+      return html`<div class="heading">${backLink("pulls", "Pulls")}</div>${noManifestCard([pull], heading)}`;
+    }
+
+    return html`
+      <div class="heading">${backLink("pulls", "Pulls")}${sourceLegend}</div>
+      ${summaryCard(pull, heading)}
+      ${pullWaterfall(pull)}
+      ${partsSection(pull.parts)}
+    `;
+  },
+};
+
+// -- the summary --
+
+function summaryCard(pull, heading) {
   return html`
-    <div class="heading">${back("pulls", "Pulls")}${legend}</div>
     <article class="card story">
       <header>
         <div>
-          ${title}
-          <p class="muted"><span class="tag ${kind}">${state}</span> on ${nodeLink(pull.node)} · began at ${clock(pull.began_at)} · <code>${pull.id}</code></p>
-          ${otherHosts([pull])}
+          ${heading}
+          <p class="muted">
+            ${STATE_TAGS[pull.state]} on ${nodeLink(pull.node)}
+            · began at ${formatTimeOfDay(pull.began_at)}
+            · <code>${pull.id}</code>
+          </p>
+          ${otherHostsNote([pull])}
         </div>
         <dl class="facts">
-          ${fact(key("peers", "Peers"), bytes(pull.from_peers))} ${fact(key("registry", "Registry"), bytes(pull.from_registry))}
-          ${fact("Speed", rate(pull.bytes_per_s))} ${fact("Time", pull.took_s === null ? dash : duration(pull.took_s))} ${left}
+          ${sourceFacts(pull.from_peers, pull.from_registry)}
+          ${fact("Speed", formatRate(pull.bytes_per_s))}
+          ${fact("Time", pull.took_s === null ? dash : formatDuration(pull.took_s))}
+          ${pull.remaining_s === null ? nothing : fact("Time left", formatRoughDuration(pull.remaining_s))}
         </dl>
       </header>
       <div class="body">
-        ${cause(pull.cause)}
-        ${bar(pull)}<ul>${events(pull).map((text) => html`<li>${prose(text)}</li>`)}</ul>
+        ${causeBox(pull.cause)}
+        ${pullProgressBar(pull)}
+        <ul>${describePull(pull).map((sentence) => html`<li>${withInlineCode(sentence)}</li>`)}</ul>
       </div>
     </article>
-    ${pullWaterfall(pull, partName)}
+  `;
+}
+
+/** Returns sentences about what has happened in a pull. */
+function describePull(pull) {
+  const sentences = [];
+  if (pull.state !== "done") sentences.push(`${formatProgress(pull)} have arrived.`);
+  if (pull.from_peers) sentences.push(describePeers(pull));
+  if (!pull.parts.length) sentences.push("The node's report had no room for the parts of this pull.");
+
+  const presentLayers = layersOf(pull).filter((layer) => layer.state === "present");
+  if (presentLayers.length) sentences.push(`${formatCount(presentLayers.length, "layer")} on the node already.`);
+
+  const fallbackLayers = layersOf(pull).filter((layer) => layer.fallback_text);
+  for (const [reason, layers] of groupBy(fallbackLayers, (layer) => layer.fallback_text)) {
+    sentences.push(`${formatCount(layers.length, "layer")} fell back to the registry: ${reason}.`);
+  }
+
+  const failovers = countFailovers(pull);
+  if (failovers) sentences.push(`There ${failovers === 1 ? "was" : "were"} ${formatCount(failovers, "failover")}.`);
+  return sentences;
+}
+
+function describePeers(pull) {
+  const share = `${formatPercent(shareFromPeers(pull))} of the bytes came from peers`;
+  const peers = unique(pull.parts.flatMap((part) => part.peers));
+  if (!peers.length) return `${share}.`;
+  return `${share}: ${formatNames(peers, { maxShown: 5 })}.`;
+}
+
+// -- the parts --
+
+function partsSection(parts) {
+  return html`
     <section aria-labelledby="parts">
       <div class="heading"><h2 id="parts">Parts</h2><span class="muted">in the order of the image</span></div>
       <div class="card">
         <table>
           <thead><tr>
-            <th class="w-l">Part</th><th class="from-medium w-l">Progress</th><th>Source</th><th class="figure w-s">Size</th>
-            <th class="figure from-wide w-s">Wait</th><th class="figure from-medium w-m">Speed</th>
+            <th class="w-l">Part</th>
+            <th class="from-medium w-l">Progress</th>
+            <th>Source</th>
+            <th class="figure w-s">Size</th>
+            <th class="figure from-wide w-s">Wait</th>
+            <th class="figure from-medium w-m">Speed</th>
           </tr></thead>
-          <tbody>${pull.parts.map(partRow)}</tbody>
+          <tbody>${parts.map(partRow)}</tbody>
         </table>
       </div>
     </section>
   `;
 }
 
-/** Returns what has happened in a pull, as sentences. */
-function events(pull) {
-  const peers = [...new Set(pull.parts.flatMap((part) => part.peers))];
-  const present = layersOf(pull).filter((part) => part.state === "present").length;
-  const failovers = sum(pull.parts, (part) => part.failovers);
-  const reasons = layersOf(pull).map((part) => part.fallback_text).filter(Boolean);
-  return [
-    pull.state !== "done" && `${bytes(pull.received)} of ${bytes(pull.size)} have arrived.`,
-    pull.from_peers && `${percent(savedShare(pull))} of the bytes came from peers${peers.length ? `: ${some(peers, peers.length, 5)}` : ""}.`,
-    !pull.parts.length && "The node's report had no room for the parts of this pull.",
-    present && `${count(present, "layer", "layers")} on the node already.`,
-    ...[...new Set(reasons)].map((why) => `${count(reasons.filter((each) => each === why).length, "layer", "layers")} fell back to the registry: ${why}.`),
-    failovers && `There ${failovers === 1 ? "was" : "were"} ${count(failovers, "failover")}.`,
-  ].filter(Boolean);
-}
-
 function partRow(part) {
-  const sources = [
-    part.from_peers ? key("peers", part.peers.join(", ") || "Peers") : nothing,
-    part.from_registry || part.source === "registry" ? key("registry", "Registry") : nothing,
-    part.state === "present" ? key("local", "Already there") : nothing,
-    part.state === "waiting" ? html`<span class="muted">Waiting</span>` : nothing,
-    part.state === "failed" ? html`<span class="tag error">incomplete</span>` : nothing,
-    part.failovers ? html`<span class="failover">${icon("failover")}${count(part.failovers, "failover")}</span>` : nothing,
-  ];
+  const showsSpeed = part.kind === "layer" && part.bytes_per_s > 0;
   return html`
     <tr>
       <td>${partName(part)}</td>
-      <td class="from-medium">${segments([part], `${bytes(part.received)} of ${bytes(part.size)}`)}</td>
-      <td><span class="sources">${sources}</span>${part.fallback_text ? html`<small>${prose(sentence(part.fallback_text))}</small>` : nothing}</td>
-      <td class="figure">${part.size ? bytes(part.size) : dash}</td>
-      <td class="figure from-wide">${part.wait_s === null ? dash : duration(part.wait_s)}</td>
-      <td class="figure from-medium">${part.bytes_per_s && part.kind === "layer" ? rate(part.bytes_per_s) : dash}</td>
+      <td class="from-medium">${partsBar([part], formatProgress(part))}</td>
+      <td><span class="sources">${sourceLabels(part)}</span>${fallbackReason(part)}</td>
+      <td class="figure">${part.size ? formatBytes(part.size) : dash}</td>
+      <td class="figure from-wide">${part.wait_s === null ? dash : formatDuration(part.wait_s)}</td>
+      <td class="figure from-medium">${showsSpeed ? formatRate(part.bytes_per_s) : dash}</td>
     </tr>
   `;
+}
+
+/** A part can have several labels, for example if a peer began to send it, and the registry sent the rest. */
+function sourceLabels(part) {
+  const labels = [];
+  if (part.from_peers) labels.push(colourKey("peers", part.peers.join(", ") || "Peers"));
+  if (part.from_registry || part.source === "registry") labels.push(colourKey("registry", "Registry"));
+  if (part.state === "present") labels.push(colourKey("local", "Already there"));
+  if (part.state === "waiting") labels.push(html`<span class="muted">Waiting</span>`);
+  if (part.state === "failed") labels.push(html`<span class="tag error">incomplete</span>`);
+  if (part.failovers) labels.push(failoverBadge(part.failovers));
+  return labels;
+}
+
+/** Says why a part came from the registry, and not from peers. */
+function fallbackReason(part) {
+  if (!part.fallback_text) return nothing;
+  return html`<small>${withInlineCode(capitalize(part.fallback_text))}</small>`;
 }

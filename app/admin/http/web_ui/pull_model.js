@@ -1,63 +1,133 @@
-// Sums up the pulls of a rollout, and finds out who copies from whom. Pure.
+// Computes what the views show of pulls: their times, their rollouts, and who supplies them. It does not touch the DOM.
+//
+// A `pull` is a `PullInfo` of the API (app/admin/documents.py): one download of an image by one node. It has three
+// phases, of which `began_at` marks the second:
+//
+//     startOf(pull)       began_at                                 endOf(pull)
+//          |-- resolving_s --|------ seconds ------|-- unpacking_s --|
+//                the tag          the download
 
-import { byName, sum } from "./format.js";
+import { compareNames, groupBy, maxOf, sorted, sumOf } from "./lists.js";
 
 /** Stands for the registry among the names of nodes, which are never empty. */
 export const REGISTRY = "";
 
+/**
+ * @typedef {object} Rollout The pulls of one image at about the same time. A node that tries again after a failure has
+ *   several *attempts* in it. The lists have only each node's latest one, but times and bytes cover all.
+ * @property {string} id That of the first attempt.
+ * @property {string} image
+ * @property {number} attemptCount
+ * @property {number} beganAt
+ * @property {number} endedAt While pulls are running, this is how far they have come.
+ * @property {PullInfo[]} pulls Sorted by node. `running`, `done` and `failed` divide them by their state.
+ * @property {PullInfo[]} running Includes those that containerd is unpacking.
+ * @property {PullInfo[]} done
+ * @property {PullInfo[]} failed
+ * @property {number} from_peers Bytes, named as in a pull.
+ * @property {number} from_registry
+ */
+
+/**
+ * @typedef {object} Supply The layers that one node gets from one supplier.
+ * @property {string} from The supplier: a node's name, or `REGISTRY`.
+ * @property {string} to The node that pulls.
+ * @property {number} bytes Those that have arrived, and those that this supplier has yet to send of running layers.
+ * @property {boolean} isActive Whether the supplier is sending a layer now.
+ */
+
+// -- one pull --
+
 export const startOf = (pull) => pull.began_at - pull.resolving_s;
 export const endOf = (pull) => pull.began_at + pull.seconds + (pull.unpacking_s ?? 0);
-export const progress = (pull) => (pull.state === "done" ? 1 : Math.min(1, pull.received / pull.size || 0));
+export const layersOf = (pull) => pull.parts.filter((part) => part.kind === "layer");
+export const countFailovers = (pull) => sumOf(pull.parts, (part) => part.failovers);
 
-/** Returns the rollouts of a list of pulls, the oldest first. The API says which rollout each pull belongs to. */
-export function rolloutsOf({ running, finished }) {
-  const attempts = new Map();
-  for (const pull of [...finished, ...running]) {
-    if (!attempts.has(pull.rollout)) attempts.set(pull.rollout, []);
-    attempts.get(pull.rollout).push(pull);
-  }
-  return [...attempts.values()].map(summarize).sort((a, b) => a.began_at - b.began_at);
+/** Returns how much of a pull has arrived, from 0 to 1. */
+export function progressOf(pull) {
+  if (pull.state === "done") return 1;
+  return Math.min(1, pull.received / pull.size || 0); // both are 0 at first
 }
 
-/** Returns the rollout of these attempts. It shows the latest one of each node, and counts the bytes of all. */
-export function summarize(attempts) {
-  const inOrder = [...attempts].sort((a, b) => startOf(a) - startOf(b));
-  const pulls = [...new Map(inOrder.map((pull) => [pull.node, pull])).values()].sort((a, b) => byName(a.node, b.node));
-  const inState = (...states) => pulls.filter((pull) => states.includes(pull.state));
-  return {
-    id: inOrder[0].id,
-    ids: inOrder.map((pull) => pull.id),
-    // A mirror that has missed the tag names only the repository, so the longest name is the complete one.
-    image: attempts.map((pull) => pull.image).sort((a, b) => b.length - a.length)[0],
-    began_at: startOf(inOrder[0]),
-    ended_at: Math.max(...attempts.map(endOf)),
-    pulls,
-    running: inState("running", "unpacking"),
-    done: inState("done"),
-    failed: inState("failed"),
-    from_peers: sum(attempts, (pull) => pull.from_peers),
-    from_registry: sum(attempts, (pull) => pull.from_registry),
-  };
+/** Returns how much of a pull's or a rollout's download came from peers, from 0 to 1. */
+export function shareFromPeers({ from_peers, from_registry }) {
+  const downloaded = from_peers + from_registry;
+  return downloaded ? from_peers / downloaded : 0;
+}
+
+/** @returns {Supply[]} One for each supplier of the pull, the largest first. */
+export function suppliesOf(pull) {
+  const bySupplier = new Map();
+  for (const layer of layersOf(pull)) {
+    for (const { from, bytes, isActive } of suppliesOfLayer(layer, pull)) {
+      if (bytes <= 0) continue;
+      if (!bySupplier.has(from)) bySupplier.set(from, { from, to: pull.node, bytes: 0, isActive: false });
+      const supply = bySupplier.get(from);
+      supply.bytes += bytes;
+      supply.isActive ||= isActive;
+    }
+  }
+  return sorted(bySupplier.values(), (a, b) => b.bytes - a.bytes);
+}
+
+/** Returns `{ from, bytes, isActive }` for each contribution to a layer. A peer may have two, and `bytes` may be 0. */
+function suppliesOfLayer(layer, pull) {
+  // The API does not say how much each peer has sent, so all count for the same share.
+  const bytesPerPeer = layer.from_peers / layer.peers.length;
+  const supplies = layer.peers.map((peer) => ({ from: peer, bytes: bytesPerPeer, isActive: false }));
+
+  // The missing bytes of a running layer count for its present supplier, so that the suppliers' order rarely changes
+  // while the bytes arrive. Of the peers, the present one is the last in the list.
+  const isRunning = layer.state === "running" && pull.state === "running";
+  const missingBytes = Math.max(0, layer.size - layer.received);
+  if (isRunning && layer.source === "peers" && layer.peers.length) {
+    supplies.push({ from: layer.peers.at(-1), bytes: missingBytes, isActive: true });
+  }
+  if (isRunning && layer.source === "registry") {
+    supplies.push({ from: REGISTRY, bytes: layer.from_registry + missingBytes, isActive: true });
+  } else {
+    supplies.push({ from: REGISTRY, bytes: layer.from_registry, isActive: false });
+  }
+  return supplies;
+}
+
+// -- rollouts --
+
+/**
+ * @param {PullList} pullList Each of its pulls names its rollout.
+ * @returns {Rollout[]} The oldest first.
+ */
+export function rolloutsOf(pullList) {
+  const attemptsByRollout = groupBy([...pullList.finished, ...pullList.running], (pull) => pull.rollout);
+  const rollouts = [...attemptsByRollout.values()].map(summarizeRollout);
+  return sorted(rollouts, (a, b) => a.beganAt - b.beganAt);
 }
 
 /**
- * Returns the suppliers of a pull, the largest first: `{ from, to, bytes, isLive }`.
- * The missing bytes of a running layer count for its present supplier, so that the order rarely changes.
- * If several peers have sent a layer, each counts for the same share.
+ * @param {PullInfo[]} attempts All pulls of one rollout, in any order.
+ * @returns {Rollout}
  */
-export function suppliers(pull) {
-  const found = new Map();
-  const add = (from, bytes, isLive) => {
-    if (from === undefined || bytes <= 0) return;
-    const before = found.get(from);
-    found.set(from, { from, to: pull.node, bytes: bytes + (before?.bytes ?? 0), isLive: isLive || before?.isLive });
+export function summarizeRollout(attempts) {
+  const oldestFirst = sorted(attempts, (a, b) => startOf(a) - startOf(b));
+  const latestByNode = new Map();
+  for (const attempt of oldestFirst) latestByNode.set(attempt.node, attempt);
+  const pulls = sorted(latestByNode.values(), (a, b) => compareNames(a.node, b.node));
+
+  // A mirror that has missed the tag names only the repository, so the longest name is the complete one.
+  const imageNames = attempts.map((attempt) => attempt.image);
+  const [longestName] = sorted(imageNames, (a, b) => b.length - a.length);
+
+  return {
+    id: oldestFirst[0].id,
+    image: longestName,
+    attemptCount: attempts.length,
+    beganAt: startOf(oldestFirst[0]),
+    endedAt: maxOf(attempts, endOf),
+    pulls,
+    running: pulls.filter((pull) => pull.state === "running" || pull.state === "unpacking"),
+    done: pulls.filter((pull) => pull.state === "done"),
+    failed: pulls.filter((pull) => pull.state === "failed"),
+    from_peers: sumOf(attempts, (attempt) => attempt.from_peers),
+    from_registry: sumOf(attempts, (attempt) => attempt.from_registry),
   };
-  for (const part of pull.parts.filter((part) => part.kind === "layer")) {
-    const source = part.state === "running" && pull.state === "running" ? part.source : null;
-    const missing = (from) => (source === from ? Math.max(0, part.size - part.received) : 0);
-    for (const peer of part.peers) add(peer, part.from_peers / part.peers.length, false);
-    add(part.peers.at(-1), missing("peers"), true);
-    add(REGISTRY, part.from_registry + missing("registry"), source === "registry");
-  }
-  return [...found.values()].sort((a, b) => b.bytes - a.bytes);
 }

@@ -1,57 +1,98 @@
-// The parts that several views of pulls use.
+// The templates that several views of pulls use. A `pull` is a `PullInfo` of the API, and a `part` one of its
+// `PartInfo`s (app/admin/documents.py). A `rollout` is a `Rollout` of pull_model.js.
 
-import { bytes, clock, duration, sentence, shortNode, some } from "./format.js";
+import {
+  capitalize, formatBytes, formatCount, formatDuration, formatNames, formatTimeOfDay, shortenNodeName,
+} from "./format.js";
+import { unique } from "./lists.js";
+import { layersOf } from "./pull_model.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { dash, key, nodeLink, segments } from "./widgets.js";
+import { colourKey, dash, icon, nodeLink, partsBar } from "./widgets.js";
 
+/** The length of a node's name where room is scarce, as in the graph. */
+export const SHORT_NAME_LENGTH = 13;
 /** At most this many hosts of hosts.toml are named beside the registry, as in the API's sentences. */
 const MAX_OTHER_HOSTS = 4;
-export const legend = html`<p class="legend">${key("peers", "From peers")}${key("registry", "From the registry")}${key("local", "Already there")}</p>`;
-export const layersOf = (pull) => pull.parts.filter((part) => part.kind === "layer");
+
 export const pullUrl = (pull) => `#/pulls/${encodeURIComponent(pull.id)}`;
-export const urlOf = (rollout) => (rollout.ids.length > 1 ? `#/rollouts/${encodeURIComponent(rollout.id)}` : pullUrl(rollout));
-export const took = (rollout) => (rollout.pulls.some((pull) => pull.took_s !== null) ? duration(rollout.ended_at - rollout.began_at) : dash);
-export const savedShare = ({ from_peers, from_registry }) => from_peers / (from_peers + from_registry) || 0;
-export const bar = (pull) => segments(layersOf(pull), `${bytes(pull.received)} of ${bytes(pull.size)}`);
 
-
-/** Names the further hosts of hosts.toml, since the mirror can't see which host has sent the registry's bytes. */
-export function otherHosts(pulls) {
-  const hosts = [...new Set(pulls.flatMap((pull) => pull.other_hosts))].slice(0, MAX_OTHER_HOSTS);
-  if (!hosts.length) return nothing;
-  return html`<p class="muted">The registry's bytes may have come from ${hosts.join(" or ")}, which hosts.toml also names.</p>`;
+/** A rollout with a single attempt has that pull's `id`, and leads straight to the pull. */
+export function rolloutUrl(rollout) {
+  const section = rollout.attemptCount > 1 ? "rollouts" : "pulls";
+  return `#/${section}/${encodeURIComponent(rollout.id)}`;
 }
 
-/** Shows the cause of a slow or failed pull: the headline, the evidence and the hint. */
-export function cause(found) {
-  if (!found) return nothing;
+/** The time that a finished rollout took. It is unknown if the mirrors have seen none of its pulls completely. */
+export function rolloutDuration(rollout) {
+  const isKnown = rollout.pulls.some((pull) => pull.took_s !== null);
+  return isKnown ? formatDuration(rollout.endedAt - rollout.beganAt) : dash;
+}
+
+export const sourceLegend = html`
+  <p class="legend">${[
+    colourKey("peers", "From peers"),
+    colourKey("registry", "From the registry"),
+    colourKey("local", "Already there"),
+  ]}</p>
+`;
+
+/** Returns a text such as "12.0 MB of 300 MB", for a pull or a part. */
+export const formatProgress = ({ received, size }) => `${formatBytes(received)} of ${formatBytes(size)}`;
+
+export const pullProgressBar = (pull) => partsBar(layersOf(pull), formatProgress(pull));
+
+/** Names a part by its kind and the start of its digest, such as "Layer 4f4fb700ef54". */
+export function partName(part) {
+  const hexDigits = part.digest.replace(/^\w+:/, "");
+  return html`<span class="kind">${capitalize(part.kind)}</span> <code class="digest">${hexDigits.slice(0, 12)}</code>`;
+}
+
+/** Says how often a node has given up a peer, if it has. */
+export function failoverBadge(count) {
+  if (!count) return nothing;
+  return html`<span class="failover">${icon("failover")}${formatCount(count, "failover")}</span>`;
+}
+
+/**
+ * containerd's hosts.toml may name further hosts for a registry, such as a cache. The mirror can't see which of them
+ * has sent the bytes that it counts for the registry, so this note names them.
+ */
+export function otherHostsNote(pulls) {
+  const hosts = unique(pulls.flatMap((pull) => pull.other_hosts)).slice(0, MAX_OTHER_HOSTS);
+  if (!hosts.length) return nothing;
+  return html`
+    <p class="muted">The registry's bytes may have come from ${hosts.join(" or ")}, which hosts.toml also names.</p>
+  `;
+}
+
+/** @param {?Cause} cause The mirror's explanation of why a pull failed, or where most of its time went. */
+export function causeBox(cause) {
+  if (!cause) return nothing;
   return html`
     <div class="cause">
-      <p class="headline">${found.headline}</p>
-      <ul>${found.evidence.map((line) => html`<li>${line}</li>`)}</ul>
-      ${found.hint ? html`<p class="muted">Hint: ${found.hint}</p>` : nothing}
+      <p class="headline">${cause.headline}</p>
+      <ul>${cause.evidence.map((sentence) => html`<li>${sentence}</li>`)}</ul>
+      ${cause.hint ? html`<p class="muted">Hint: ${cause.hint}</p>` : nothing}
     </div>
   `;
 }
 
-/** Shows attempts that received no manifest. They have no layers, only a reason. */
-export function withoutManifest(pulls, title) {
-  const nodes = pulls.map((pull) => shortNode(pull.node));
-  const reasons = [...new Set(pulls.map((pull) => pull.problem))];
+/** The card for pulls that failed before they got a manifest. They have no layers to show, only a `problem`. */
+export function noManifestCard(pulls, heading) {
+  const nodeNames = pulls.map((pull) => shortenNodeName(pull.node));
+  const nodes = pulls.length > 1 ? formatNames(nodeNames, { maxShown: 5 }) : nodeLink(pulls[0].node);
+  const problems = unique(pulls.map((pull) => pull.problem));
   return html`
     <article class="card story">
       <header>
         <div>
-          ${title}
+          ${heading}
           <p class="muted">
-            <span class="tag error">Failed</span> on ${pulls.length > 1 ? some(nodes, nodes.length, 5) : nodeLink(pulls[0].node)}
-            · began at ${clock(pulls[0].began_at)}
+            <span class="tag error">Failed</span> on ${nodes} · began at ${formatTimeOfDay(pulls[0].began_at)}
           </p>
         </div>
       </header>
-      <div class="body"><ul>${reasons.map((reason) => html`<li>The pull ${reason}.</li>`)}</ul></div>
+      <div class="body"><ul>${problems.map((problem) => html`<li>The pull ${problem}.</li>`)}</ul></div>
     </article>
   `;
 }
-
-export const partName = (part) => html`<span class="kind">${sentence(part.kind)}</span> <code class="digest">${part.digest.replace(/^\w+:/, "").slice(0, 12)}</code>`;

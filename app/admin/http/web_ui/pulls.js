@@ -1,84 +1,155 @@
-// The views of pulls: all rollouts, one rollout, and the story of one pull.
+// The view `#/pulls`: a card for each running rollout, and a table of the finished ones. The overview shows them too.
+//
+// The API lists single pulls, one for each node and attempt. pull_model.js groups those of one image into a `Rollout`.
 
-import { needOfCluster } from "./api.js";
-import { bytes, count, number, percent, roughly, sentence, shortNode, sum } from "./format.js";
-import { rolloutsOf } from "./pull_model.js";
-import { legend, savedShare, took, urlOf } from "./pull_widgets.js";
-import { MAX_ROWS, card } from "./rollout.js";
+import { clusterResource } from "./api.js";
+import {
+  capitalize, formatBytes, formatCount, formatNumber, formatPercent, formatRoughDuration, shortenNodeName,
+} from "./format.js";
+import { sorted, sumOf } from "./lists.js";
+import { rolloutsOf, shareFromPeers } from "./pull_model.js";
+import { rolloutDuration, rolloutUrl, sourceLegend } from "./pull_widgets.js";
+import { rolloutCard } from "./rollout.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { empty, icon, imageName, more, rows, split, unknownNodes } from "./widgets.js";
+import { icon, imageName, messageCard, missingReportsNote, rowLimit, showMoreFooter, sourceBar } from "./widgets.js";
 
-/** A finished rollout keeps its place for this many seconds. */
-const LINGER_S = 8;
-/** The lists ask for this many running pulls, and as many finished ones. */
+/** A rollout keeps its card for this long after its end. */
+const CARD_TTL_S = 8;
+/** We ask for this many running pulls, and as many finished ones. */
 const MAX_PULLS = 200;
-export const needPulls = () => needOfCluster("pulls", 1, { limit: MAX_PULLS });
 
-export const pulls = {
+export const pullListResource = clusterResource("pulls", { limit: MAX_PULLS }, { intervalS: 1 });
+
+export const pullsView = {
   title: "Pulls",
-  needs: () => ({ pulls: needPulls() }),
-  render: ({ pulls }, route) => html`<h1 class="hidden">Pulls</h1>${pullSections(pulls, rows(route), (total) => more(route, total))}`,
+  resources: () => ({ pullList: pullListResource }),
+  render({ pullList }, route) {
+    const tableFooter = (totalRows) => showMoreFooter(route, totalRows);
+    return html`
+      <h1 class="hidden">Pulls</h1>
+      ${rolloutSections(pullList, { maxRollouts: rowLimit(route), tableFooter })}
+    `;
+  },
 };
 
 /**
- * Shows the running rollouts, or else the latest one, and below them the finished ones.
- * `rest(total)` ends a list that has more than `most`. `dead` has the names of the nodes that don't respond.
+ * The cards, and below them the table.
+ *
+ * @param {PullList} pullList
+ * @param {object} options
+ * @param {number} options.maxRollouts Limits the cards, and also the table's rows.
+ * @param {(totalRows: number) => TemplateResult} options.tableFooter Offers the rows beyond that limit, if any.
+ * @param {Set<string>} [options.deadNodes] The names of the nodes that don't respond.
  */
-export function pullSections(pulls, most, rest, dead) {
-  const all = rolloutsOf(pulls);
-  const live = all.filter((each) => each.running.length || each.ended_at > pulls.now_at - LINGER_S);
-  const finished = all.filter((each) => !each.running.length).sort((a, b) => b.ended_at - a.ended_at);
-  const shown = live.length ? live.slice(0, most) : finished.slice(0, 1);
-  const beyond = pulls.running_total - sum(shown, (each) => each.running.length);
+export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes }) {
+  const rollouts = rolloutsOf(pullList);
+  const finished = rollouts.filter((rollout) => !rollout.running.length);
+  const latestFinished = sorted(finished, (a, b) => b.endedAt - a.endedAt);
+
+  // The cards show what is running or has just ended. In a quiet cluster, the latest rollout keeps its card.
+  const current = rollouts.filter((rollout) => isCurrent(rollout, pullList.now_at));
+  const cardRollouts = current.length ? current.slice(0, maxRollouts) : latestFinished.slice(0, 1);
+
+  const tableRollouts = latestFinished.slice(0, maxRollouts);
+  const isTruncated = pullList.finished.length >= MAX_PULLS;
   return html`
-    <section aria-labelledby="running">
-      <div class="heading">
-        <h2 id="running">${pulls.running_total ? "Pulling now" : all.length ? "Latest pull" : "Pulls"}</h2>
-        <span class="muted">${pulls.running_total ? count(pulls.running_total, "pull") : "No pull is running"}</span>
-        ${all.length ? legend : nothing}
-      </div>
-      ${unknownNodes(pulls, "pulls")}
-      ${all.length ? repeat(shown, (each) => each.id, (each) => card(each, MAX_ROWS, dead)) : noPulls}
-      ${beyond > 0 ? html`<p class="note">${icon("notice")}${count(beyond, "more pull is", "more pulls are")} running.</p>` : nothing}
-    </section>
-    ${finished.length ? finishedTable(finished.slice(0, most), pulls.now_at, rest(finished.length)) : nothing}
-    ${pulls.finished.length >= MAX_PULLS ? html`<p class="note">Only the latest ${MAX_PULLS} finished pulls are counted.</p>` : nothing}
+    ${cardSection(cardRollouts, pullList, deadNodes)}
+    ${finishedSection(tableRollouts, pullList.now_at, tableFooter(finished.length))}
+    ${isTruncated ? html`<p class="note">Only the latest ${MAX_PULLS} finished pulls are counted.</p>` : nothing}
   `;
 }
 
-const noPulls = empty(
-  "No pulls yet",
-  html`Start a pod with an image that its node lacks, or run <code>crictl pull redis:7</code> on a node. The pull appears here within a
-    second. If it doesn't, <code>rykte doctor</code> tells you why containerd does not use the mirror.`,
-);
+function isCurrent(rollout, nowAt) {
+  return rollout.running.length > 0 || rollout.endedAt > nowAt - CARD_TTL_S;
+}
 
-function finishedTable(rollouts, now, end) {
-  const row = (each) => html`
-    <tr>
-      <td class="main"><a href=${urlOf(each)}>${imageName(each.image)}</a>
-        ${each.failed.length ? html`<span class="tag error">${each.pulls.length > 1 ? number(each.failed.length) : ""} failed</span>` : nothing}
-        ${each.failed[0]?.problem ? html`<small>${sentence(each.failed[0].problem)}</small>` : nothing}</td>
-      <td class="from-medium cut">${each.pulls.length > 1 ? count(each.pulls.length, "node") : shortNode(each.pulls[0].node)}</td>
-      <td><span class="share">${split(each.from_peers, each.from_registry)}${percent(savedShare(each))}</span></td>
-      <td class="figure from-medium">${bytes(each.from_peers + each.from_registry)}</td>
-      <td class="figure from-medium">${took(each)}</td>
-      <td class="figure muted from-wide">${roughly(now - each.ended_at)} ago</td>
-    </tr>
+// -- the cards --
+
+function cardSection(rollouts, pullList, deadNodes) {
+  const runningCount = pullList.running_total;
+  const hasCards = rollouts.length > 0;
+
+  let heading = "Pulls";
+  if (runningCount) heading = "Pulling now";
+  else if (hasCards) heading = "Latest pull";
+
+  const cards = repeat(rollouts, (rollout) => rollout.id, (rollout) => rolloutCard(rollout, { deadNodes }));
+  const shownRunningCount = sumOf(rollouts, (rollout) => rollout.running.length);
+  return html`
+    <section aria-labelledby="running">
+      <div class="heading">
+        <h2 id="running">${heading}</h2>
+        <span class="muted">${runningCount ? formatCount(runningCount, "pull") : "No pull is running"}</span>
+        ${hasCards ? sourceLegend : nothing}
+      </div>
+      ${missingReportsNote(pullList, "pulls")}
+      ${hasCards ? cards : noPullsMessage()}
+      ${morePullsNote(runningCount - shownRunningCount)}
+    </section>
   `;
+}
+
+function noPullsMessage() {
+  const advice = html`Start a pod with an image that its node lacks, or run <code>crictl pull redis:7</code> on a node.
+    The pull appears here within a second. If it doesn't, <code>rykte doctor</code> tells you why containerd does not
+    use the mirror.`;
+  return messageCard("No pulls yet", advice);
+}
+
+function morePullsNote(count) {
+  if (count <= 0) return nothing;
+  return html`<p class="note">${icon("notice")}${formatCount(count, "more pull is", "more pulls are")} running.</p>`;
+}
+
+// -- the table --
+
+function finishedSection(rollouts, nowAt, footer) {
+  if (!rollouts.length) return nothing;
   return html`
     <section aria-labelledby="finished">
       <div class="heading"><h2 id="finished">Finished</h2></div>
       <div class="card">
         <table>
           <thead><tr>
-            <th>Image</th><th class="from-medium w-l">Pulled by</th><th class="w-l">From peers</th><th class="figure from-medium w-m">Downloaded</th>
-            <th class="figure from-medium w-m">Time</th><th class="figure from-wide w-m">Ended</th>
+            <th>Image</th>
+            <th class="from-medium w-l">Pulled by</th>
+            <th class="w-l">From peers</th>
+            <th class="figure from-medium w-m">Downloaded</th>
+            <th class="figure from-medium w-m">Time</th>
+            <th class="figure from-wide w-m">Ended</th>
           </tr></thead>
-          <tbody>${repeat(rollouts, (each) => each.id, row)}</tbody>
+          <tbody>${repeat(rollouts, (rollout) => rollout.id, (rollout) => finishedRow(rollout, nowAt))}</tbody>
         </table>
-        ${end}
+        ${footer}
       </div>
     </section>
+  `;
+}
+
+function finishedRow(rollout, nowAt) {
+  const { pulls, from_peers, from_registry } = rollout;
+  const pulledBy = pulls.length > 1 ? formatCount(pulls.length, "node") : shortenNodeName(pulls[0].node);
+  const percentFromPeers = formatPercent(shareFromPeers(rollout));
+  return html`
+    <tr>
+      <td class="main"><a href=${rolloutUrl(rollout)}>${imageName(rollout.image)}</a> ${failureSummary(rollout)}</td>
+      <td class="from-medium cut">${pulledBy}</td>
+      <td><span class="share">${sourceBar(from_peers, from_registry)}${percentFromPeers}</span></td>
+      <td class="figure from-medium">${formatBytes(from_peers + from_registry)}</td>
+      <td class="figure from-medium">${rolloutDuration(rollout)}</td>
+      <td class="figure muted from-wide">${formatRoughDuration(nowAt - rollout.endedAt)} ago</td>
+    </tr>
+  `;
+}
+
+/** Says how many nodes have failed, and why the first of them got no manifest, if that was its problem. */
+function failureSummary({ pulls, failed }) {
+  if (!failed.length) return nothing;
+  const failedCount = pulls.length > 1 ? formatNumber(failed.length) : "";
+  const { problem } = failed[0];
+  return html`
+    <span class="tag error">${failedCount} failed</span>
+    ${problem ? html`<small>${capitalize(problem)}</small>` : nothing}
   `;
 }

@@ -1,97 +1,190 @@
-// The card and the view of one rollout.
+// The card of a rollout, which is the pulls of one image on several nodes, and the view `#/rollouts/ID` around it.
+//
+// The card has a header with the totals. Below it are the graph of who copies from whom, and a row with a progress bar
+// for each node. The more nodes there are, the less each row shows. pull_model.js defines `Rollout`.
 
-import { need } from "./api.js";
-import { bytes, clock, count, duration, number, percent, rate, roughly, shortNode, some, sum } from "./format.js";
-import { FEW, TINY, graph, trace } from "./graph.js";
-import { REGISTRY, progress, summarize, suppliers } from "./pull_model.js";
-import { bar, cause, layersOf, legend, otherHosts, pullUrl, took, urlOf, withoutManifest } from "./pull_widgets.js";
+import { PEER_WAIT_S, apiResource } from "./api.js";
+import {
+  formatBytes, formatCount, formatDuration, formatNames, formatNumber, formatPercent, formatRate, formatRoughDuration,
+  formatTimeOfDay, shortenNodeName,
+} from "./format.js";
+import { clearHighlight, highlightSupplyPath, supplyGraph } from "./graph.js";
+import { maxOf } from "./lists.js";
+import { REGISTRY, countFailovers, layersOf, progressOf, summarizeRollout, suppliesOf } from "./pull_model.js";
+import {
+  SHORT_NAME_LENGTH, causeBox, failoverBadge, noManifestCard, otherHostsNote, pullProgressBar, pullUrl, rolloutDuration,
+  rolloutUrl, sourceLegend,
+} from "./pull_widgets.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { rolloutWaterfall } from "./waterfall.js";
-import { back, dash, fact, icon, imageName, key } from "./widgets.js";
+import { backLink, checkMark, dash, fact, icon, imageName, sourceFacts } from "./widgets.js";
 
-/** In a list, a rollout shows at most this many nodes. Its own view shows all. */
-export const MAX_ROWS = 60;
-/** With more nodes than this, the rows are in several columns. */
-const COLUMN = 24;
-export const rollout = {
+/** With more nodes, the rows lose their second line, which has the suppliers and the speed. */
+const MAX_DETAILED_ROWS = 8;
+/** With more nodes, the rows stand in several columns, and have shorter names. */
+const MAX_SINGLE_COLUMN_ROWS = 24;
+/** A card in a list of rollouts shows at most this many nodes. The rollout's own view shows all. */
+const MAX_ROWS_IN_LIST = 60;
+
+export const rolloutView = {
   title: "Rollout",
-  needs: (route) => ({ rollout: need(`rollouts/${encodeURIComponent(route.id)}`, { wait: 1 }, { everyS: 1 }) }),
-  render({ rollout }) {
-    const found = { ...summarize(rollout.pulls), summary: rollout.summary, cause: rollout.cause };
+  tab: "pulls",
+  resources: (route) => ({
+    rolloutInfo: apiResource(`rollouts/${encodeURIComponent(route.id)}`, { wait: PEER_WAIT_S }, { intervalS: 1 }),
+  }),
+  render({ rolloutInfo }) {
+    const rollout = summarizeRollout(rolloutInfo.pulls);
     return html`
-      <div class="heading">${back("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${legend}</div>
-      ${card(found, Infinity)}${rolloutWaterfall(found, pullUrl, MAX_ROWS)}
+      <div class="heading">${backLink("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${sourceLegend}</div>
+      ${rolloutCard(rollout, { maxRows: Infinity, outcome: outcomeBox(rolloutInfo) })}
+      ${rolloutWaterfall(rollout)}
     `;
   },
 };
 
-export function card(rollout, most, dead = new Set()) {
-  const { pulls, running, done, failed } = rollout;
-  if (pulls.every((pull) => pull.problem)) return withoutManifest(pulls, html`<h3><a href=${urlOf(rollout)}>${imageName(rollout.image)}</a></h3>`);
-  const left = running.map((pull) => pull.remaining_s).filter((seconds) => seconds !== null);
-  const isMany = pulls.length > FEW;
-  const nameOf = (pull) => shortNode(pull.node, pulls.length > COLUMN ? TINY : undefined);
-  const time = running.length
-    ? fact("Time left", left.length ? roughly(Math.max(...left)) : dash)
-    : fact("Took", took(rollout));
+/** The mirror's own words on how the rollout went. The list of pulls does not have them. */
+function outcomeBox({ summary, cause }) {
+  if (!summary && !cause) return nothing;
+  return html`<div class="outcome"><p>${summary}</p>${causeBox(cause)}</div>`;
+}
+
+/**
+ * @param {Rollout} rollout
+ * @param {object} options
+ * @param {number} [options.maxRows] How many nodes get a row.
+ * @param {Set<string>} [options.deadNodes] The names of the nodes that don't respond, for the graph.
+ * @param {TemplateResult} [options.outcome] Goes below the header.
+ */
+export function rolloutCard(rollout, { maxRows = MAX_ROWS_IN_LIST, deadNodes = new Set(), outcome = nothing }) {
+  const { pulls } = rollout;
+  const heading = html`<h3><a href=${rolloutUrl(rollout)}>${imageName(rollout.image)}</a></h3>`;
+  const noneHasManifest = pulls.every((pull) => pull.problem);
+  if (noneHasManifest) return noManifestCard(pulls, heading);
+
   return html`
     <article class="card rollout">
       <header>
-        <div>
-          <h3><a href=${urlOf(rollout)}>${imageName(rollout.image)}</a></h3>
-          <p class="muted">
-            ${bytes(Math.max(...pulls.map((pull) => pull.size)))} in ${count(Math.max(...pulls.map((pull) => layersOf(pull).length)), "layer")}
-            · began at ${clock(rollout.began_at)}
-            ${failed.length ? html`<span class="tag error">${number(failed.length)} failed</span>` : nothing}
-          </p>
-          ${otherHosts(pulls)}
-        </div>
+        <div>${heading}${subheading(rollout)}${otherHostsNote(pulls)}</div>
         <dl class="facts">
-          ${pulls.length > 1 ? fact("Nodes done", html`${number(done.length)} <span class="muted">of ${number(pulls.length)}</span>`) : nothing}
-          ${fact(key("peers", "Peers"), bytes(rollout.from_peers))}
-          ${fact(key("registry", "Registry"), bytes(rollout.from_registry))}
-          ${time}
+          ${nodesDoneFact(rollout)}
+          ${sourceFacts(rollout.from_peers, rollout.from_registry)}
+          ${timeFact(rollout)}
         </dl>
       </header>
-      ${rollout.summary || rollout.cause ? html`<div class="outcome"><p>${rollout.summary}</p>${cause(rollout.cause)}</div>` : nothing}
-      <div class="body ${isMany ? "many" : ""}">
-        ${graph(pulls, dead)}
-        <div class="rows ${pulls.length > COLUMN ? "columns" : ""}" .style="--name:${Math.max(...pulls.map((pull) => nameOf(pull).length))}ch">
-          <ul>${repeat(pulls.slice(0, most), (pull) => pull.node, (pull) => row(pull, nameOf(pull), isMany))}</ul>
-          ${pulls.length > most ? html`<p class="more"><a href=${urlOf(rollout)}>Show all ${number(pulls.length)} nodes</a></p>` : nothing}
-        </div>
+      ${outcome}
+      <div class="body ${pulls.length > MAX_DETAILED_ROWS ? "many" : ""}">
+        ${supplyGraph(pulls, deadNodes)}
+        ${nodeRows(rollout, maxRows)}
       </div>
     </article>
   `;
 }
 
-function row(pull, name, isShort) {
-  const all = suppliers(pull);
-  const live = all.filter((edge) => edge.isLive);
-  const names = (live.length ? live : all).map(({ from }) => (from === REGISTRY ? "the registry" : shortNode(from, TINY)));
-  const from = names.length ? `from ${some(names, names.length, 2)}` : (pull.problem ?? "waiting");
-  const failovers = sum(pull.parts, (part) => part.failovers);
-  const state = {
-    running: percent(progress(pull)),
-    unpacking: percent(1),
-    done: html`<span class="good">${icon("check")}<span class="hidden">done</span></span>`,
-    failed: html`<span class="error">${icon("error")}<span class="hidden">failed</span></span>`,
-  };
-  const time = pull.state !== "running" ? (pull.took_s === null ? "" : duration(pull.took_s)) : pull.remaining_s === null ? "" : `${roughly(pull.remaining_s)} left`;
+// -- the header --
+
+function subheading({ pulls, failed, beganAt }) {
+  // A node may have some layers already, or not know all of them yet, so the largest figures count.
+  const size = maxOf(pulls, (pull) => pull.size);
+  const layerCount = maxOf(pulls, (pull) => layersOf(pull).length);
+  return html`
+    <p class="muted">
+      ${formatBytes(size)} in ${formatCount(layerCount, "layer")} · began at ${formatTimeOfDay(beganAt)}
+      ${failed.length ? html`<span class="tag error">${formatNumber(failed.length)} failed</span>` : nothing}
+    </p>
+  `;
+}
+
+function nodesDoneFact({ pulls, done }) {
+  if (pulls.length === 1) return nothing;
+  const ofAll = html`<span class="muted">of ${formatNumber(pulls.length)}</span>`;
+  return fact("Nodes done", html`${formatNumber(done.length)} ${ofAll}`);
+}
+
+function timeFact(rollout) {
+  if (!rollout.running.length) return fact("Took", rolloutDuration(rollout));
+
+  const estimatedPulls = rollout.running.filter((pull) => pull.remaining_s !== null);
+  if (!estimatedPulls.length) return fact("Time left", dash);
+
+  const longestRemainingS = maxOf(estimatedPulls, (pull) => pull.remaining_s);
+  return fact("Time left", formatRoughDuration(longestRemainingS));
+}
+
+// -- a row for each node --
+
+function nodeRows(rollout, maxRows) {
+  const { pulls } = rollout;
+  const hasDetails = pulls.length <= MAX_DETAILED_ROWS;
+  const hasColumns = pulls.length > MAX_SINGLE_COLUMN_ROWS;
+  const nameOf = (pull) => (hasColumns ? shortenNodeName(pull.node, SHORT_NAME_LENGTH) : shortenNodeName(pull.node));
+  const nameWidth = maxOf(pulls, (pull) => nameOf(pull).length); // the same in all rows, so that the bars line up
+
+  const shownPulls = pulls.slice(0, maxRows);
+  const rows = repeat(shownPulls, (pull) => pull.node, (pull) => nodeRow(pull, { name: nameOf(pull), hasDetails }));
+  const showAllLink = html`<a href=${rolloutUrl(rollout)}>Show all ${formatNumber(pulls.length)} nodes</a>`;
+  return html`
+    <div class="rows ${hasColumns ? "columns" : ""}" .style="--name:${nameWidth}ch">
+      <ul>${rows}</ul>
+      ${pulls.length > maxRows ? html`<p class="more">${showAllLink}</p>` : nothing}
+    </div>
+  `;
+}
+
+function nodeRow(pull, { name, hasDetails }) {
+  const suppliersText = describeSuppliers(pull);
+  const tooltip = `${pull.node}: ${suppliersText}, ${formatRate(pull.bytes_per_s)}`;
+  const nodeName = html`<span class="node"><bdi>${name}</bdi></span>`;
   const details = html`
     <span class="details muted">
-      <span>${from}${failovers ? html`<span class="failover">${icon("failover")}${count(failovers, "failover")}</span>` : nothing}</span>
-      <span>${pull.state === "unpacking" ? "unpacking" : rate(pull.bytes_per_s)}${time && ` · ${time}`}</span>
+      <span>${suppliersText}${failoverBadge(countFailovers(pull))}</span>
+      <span>${describeSpeedAndTime(pull)}</span>
     </span>
   `;
   return html`
     <li>
-      <a class="row" href=${pullUrl(pull)} title="${pull.node}: ${from}, ${rate(pull.bytes_per_s)}" data-node=${pull.node}
-        @pointerenter=${trace} @pointerleave=${trace} @focus=${trace} @blur=${trace}>
-        <span class="node"><bdi>${name}</bdi></span>${bar(pull)}<span class="state">${state[pull.state]}</span>
-        ${isShort ? nothing : details}
+      <a class="row" href=${pullUrl(pull)} title=${tooltip} data-node=${pull.node}
+        @pointerenter=${highlightSupplyPath} @pointerleave=${clearHighlight}
+        @focus=${highlightSupplyPath} @blur=${clearHighlight}>
+        ${nodeName}${pullProgressBar(pull)}<span class="state">${stateMark(pull)}</span>
+        ${hasDetails ? details : nothing}
       </a>
     </li>
   `;
+}
+
+function stateMark(pull) {
+  switch (pull.state) {
+    case "running":
+      return formatPercent(progressOf(pull));
+    case "unpacking":
+      return formatPercent(1);
+    case "done":
+      return checkMark("done");
+    case "failed":
+      return html`<span class="error">${icon("error")}<span class="hidden">failed</span></span>`;
+  }
+}
+
+/** Returns a text such as "from node-1, the registry". It names those that are sending now, or else all suppliers. */
+function describeSuppliers(pull) {
+  const supplies = suppliesOf(pull);
+  if (!supplies.length) return pull.problem ?? "waiting";
+
+  const activeSupplies = supplies.filter((supply) => supply.isActive);
+  const shownSupplies = activeSupplies.length ? activeSupplies : supplies;
+  return `from ${formatNames(shownSupplies.map(supplierName), { maxShown: 2 })}`;
+}
+
+function supplierName({ from }) {
+  return from === REGISTRY ? "the registry" : shortenNodeName(from, SHORT_NAME_LENGTH);
+}
+
+/** Returns a text such as "25.0 MB/s · 8 s left". */
+function describeSpeedAndTime(pull) {
+  const speed = pull.state === "unpacking" ? "unpacking" : formatRate(pull.bytes_per_s);
+  const isRunning = pull.state === "running";
+  if (isRunning && pull.remaining_s !== null) return `${speed} · ${formatRoughDuration(pull.remaining_s)} left`;
+  if (!isRunning && pull.took_s !== null) return `${speed} · ${formatDuration(pull.took_s)}`;
+  return speed;
 }

@@ -1,135 +1,224 @@
-// The parts that several views use.
+// The templates that several views use.
 //
-// The Content-Security-Policy forbids the attribute `style`. So sizes are set by the property, with `.style`.
+// Bytes have the same colour everywhere. It comes from a CSS class for their source: "peers", "registry", or "local"
+// for what a node had already. The Content-Security-Policy forbids the attribute `style`, so templates set sizes
+// through the element's property, which lit-html writes as `.style=`.
 
-import { bytes, count, number, shortDigest, sum } from "./format.js";
+import { formatBytes, formatCount, formatNumber, shortenDigest } from "./format.js";
+import { sumOf } from "./lists.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
-/** Long lists grow in steps of this many rows, so that the web UI stays fast in large clusters. */
-const ROWS = 100;
+/** A long list begins with this many rows, so that the web UI stays fast in large clusters. */
+const INITIAL_ROWS = 100;
+const MAX_ROWS = 10_000;
+/** A bar with more segments draws them closer together. */
+const MAX_SPACED_SEGMENTS = 16;
 
-const RING = "M14.25 8a6.25 6.25 0 1 1-12.5 0 6.25 6.25 0 0 1 12.5 0";
-const ICONS = {
+const CIRCLE_PATH = "M14.25 8a6.25 6.25 0 1 1-12.5 0 6.25 6.25 0 0 1 12.5 0";
+const ICON_PATHS = {
   check: "M3.5 8.5l3 3 6-7",
-  good: `${RING}M5.5 8.25l1.75 1.75 3.25-3.75`,
-  error: `${RING}M5.9 5.9l4.2 4.2M10.1 5.9l-4.2 4.2`,
+  good: `${CIRCLE_PATH}M5.5 8.25l1.75 1.75 3.25-3.75`,
+  error: `${CIRCLE_PATH}M5.9 5.9l4.2 4.2M10.1 5.9l-4.2 4.2`,
   warning: "M8 2l6.5 11.5h-13zM8 6.5v3M8 11.5v.01",
-  notice: `${RING}M8 7.5V11M8 5.1v.01`,
-  waiting: `${RING}M8 4.75V8l2 1.5`,
+  notice: `${CIRCLE_PATH}M8 7.5V11M8 5.1v.01`,
+  waiting: `${CIRCLE_PATH}M8 4.75V8l2 1.5`,
   failover: "M2 5h11l-2.5-2.5M14 11H3l2.5 2.5",
   search: "M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0M10.3 10.3L14 14",
   registry: "M4.5 12.5a3 3 0 0 1-.4-5.97 4 4 0 0 1 7.8 0 3 3 0 0 1-.4 5.97z",
   back: "M10 3L5 8l5 5",
 };
 
-export const icon = (name) => html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]}/></svg>`;
-export const width = (share) => `width:${(100 * Math.min(1, share || 0)).toFixed(2)}%`;
-export const key = (source, text) => html`<span class="key"><i class=${source}></i>${text}</span>`;
-export const back = (path, text) => html`<a class="back" href="#/${path}">${icon("back")}${text}</a>`;
-export const nodeLink = (name) => html`<a href="#/nodes?q=${encodeURIComponent(name)}">${name}</a>`;
-export const imageUrl = (name) => `#/images/${encodeURIComponent(name)}`;
-export const fact = (name, value) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`;
+// -- icons, texts and links --
+
+export function icon(name) {
+  return html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICON_PATHS[name]}/></svg>`;
+}
+
+/** A green tick. Screen readers say `meaning` instead. */
+export function checkMark(meaning) {
+  return html`<span class="good">${icon("check")}<span class="hidden">${meaning}</span></span>`;
+}
+
+/** Stands for a value that is missing. */
 export const dash = html`<span class="muted">–</span>`;
 
-/** Shows a text of the mirror, which has commands in backticks. */
-export const prose = (text) => text.split("`").map((piece, index) => (index % 2 ? html`<code>${piece}</code>` : piece));
+/** A text behind a small square in the colour of this CSS class. */
+export const colourKey = (cssClass, text) => html`<span class="key"><i class=${cssClass}></i>${text}</span>`;
 
-export function empty(title, text) {
-  return html`<div class="card empty"><h2>${title}</h2><p>${typeof text === "string" ? prose(text) : text}</p></div>`;
-}
+/** A value with its label, for a `<dl>`. */
+export const fact = (label, value) => html`<div><dt>${label}</dt><dd>${value}</dd></div>`;
 
-/** Shows the name of an image, with less weight on its registry and path. */
-export function imageName(name) {
-  const cut = name.lastIndexOf("/") + 1;
-  return html`<span class="image-name"><span>${name.slice(0, cut)}</span>${shortDigest(name.slice(cut))}</span>`;
-}
-
-/** A bar that shows the shares of peers and registry. */
-export function split(fromPeers, fromRegistry) {
-  const total = fromPeers + fromRegistry;
+/** The two facts that say how many bytes come from peers, and how many from the registry. */
+export function sourceFacts(bytesFromPeers, bytesFromRegistry) {
   return html`
-    <span class="split" role="img" aria-label="${bytes(fromPeers)} from peers, ${bytes(fromRegistry)} from registries">
-      <i class="peers" .style=${width(fromPeers / total)}></i><i class="registry" .style=${width(fromRegistry / total)}></i>
+    ${fact(colourKey("peers", "Peers"), formatBytes(bytesFromPeers))}
+    ${fact(colourKey("registry", "Registry"), formatBytes(bytesFromRegistry))}
+  `;
+}
+
+export const backLink = (tab, text) => html`<a class="back" href="#/${tab}">${icon("back")}${text}</a>`;
+export const nodeLink = (name) => html`<a href="#/nodes?q=${encodeURIComponent(name)}">${name}</a>`;
+export const imageUrl = (name) => `#/images/${encodeURIComponent(name)}`;
+
+/** The name of an image, with less weight on its registry and path. */
+export function imageName(name) {
+  const pathLength = name.lastIndexOf("/") + 1;
+  const path = name.slice(0, pathLength);
+  const rest = name.slice(pathLength);
+  return html`<span class="image-name"><span>${path}</span>${shortenDigest(rest)}</span>`;
+}
+
+/** Shows what a text has between backticks as code. The mirror's messages mark commands in this way. */
+export function withInlineCode(text) {
+  return text.split("`").map((piece, index) => {
+    const isBetweenBackticks = index % 2 === 1;
+    return isBetweenBackticks ? html`<code>${piece}</code>` : piece;
+  });
+}
+
+/** A card that takes the place of missing content. `message` is a template, or a text that may have backticks. */
+export function messageCard(title, message) {
+  const content = typeof message === "string" ? withInlineCode(message) : message;
+  return html`<div class="card empty"><h2>${title}</h2><p>${content}</p></div>`;
+}
+
+// -- bars --
+
+/** A bar that is divided between peers and registries, by their bytes. */
+export function sourceBar(bytesFromPeers, bytesFromRegistry) {
+  const total = bytesFromPeers + bytesFromRegistry;
+  const label = `${formatBytes(bytesFromPeers)} from peers, ${formatBytes(bytesFromRegistry)} from registries`;
+  return html`
+    <span class="split" role="img" aria-label=${label}>
+      ${barFill("peers", bytesFromPeers / total)}${barFill("registry", bytesFromRegistry / total)}
     </span>
   `;
 }
 
-/** A bar with one segment for each part. Each fills in the colour of its source. */
-export function segments(parts, label) {
-  const total = sum(parts, (part) => part.size) || 1;
-  const segment = (part) => {
-    const size = Math.max(part.size, part.received, 1);
-    const had = part.state === "present" ? size : Math.max(0, part.received - part.from_peers - part.from_registry);
-    return html`<span class=${part.state} .style="flex-grow:${(1000 * size) / total}"
-      ><i class="local" .style=${width(had / size)}></i
-      ><i class="peers" .style=${width(part.from_peers / size)}></i
-      ><i class="registry" .style=${width(part.from_registry / size)}></i
-    ></span>`;
-  };
-  return html`<span class="segments ${parts.length > 16 ? "many" : ""}" role="img" aria-label=${label}>${parts.map(segment)}</span>`;
+/**
+ * A progress bar with one segment for each part of an image. A segment is as wide as its part is large, and fills in
+ * the colours of its sources.
+ *
+ * @param {{ size: number, received: number, from_peers: number, from_registry: number, state?: string }[]} parts
+ * @param {string} label For screen readers.
+ */
+export function partsBar(parts, label) {
+  const totalSize = sumOf(parts, (part) => part.size) || 1;
+  const segments = parts.map((part) => barSegment(part, totalSize));
+  const isDense = parts.length > MAX_SPACED_SEGMENTS;
+  return html`<span class="segments ${isDense ? "many" : ""}" role="img" aria-label=${label}>${segments}</span>`;
 }
 
-/** A field that keeps its text in the URL, as `q`. */
-export function search(route, label, submit = () => {}) {
-  const submitted = (event) => {
+function barSegment(part, totalSize) {
+  const size = Math.max(part.size, part.received, 1); // `part.size` is 0 while it is unknown
+
+  // `received` includes the bytes that containerd had before the pull. Of a part that is "present", it had all.
+  const bytesWithoutSource = Math.max(0, part.received - part.from_peers - part.from_registry);
+  const localBytes = part.state === "present" ? size : bytesWithoutSource;
+
+  const fills = [
+    barFill("local", localBytes / size),
+    barFill("peers", part.from_peers / size),
+    barFill("registry", part.from_registry / size),
+  ];
+  return html`<span class=${part.state} .style="flex-grow:${(1000 * size) / totalSize}">${fills}</span>`;
+}
+
+/** Fills a share of a bar, from 0 to 1, in the colour of this source. */
+function barFill(source, share) {
+  const percent = 100 * Math.min(1, share || 0); // a bar without any bytes has the share NaN
+  return html`<i class=${source} .style="width:${percent.toFixed(2)}%"></i>`;
+}
+
+// -- controls for long lists. They keep their state in the URL, and a new filter resets the parameter `rows` --
+
+/** Returns what the operator has typed into the `searchField`. */
+export const searchText = (route) => (route.params.get("q") ?? "").trim();
+
+/** A field for the URL's parameter `q`, which it changes at each keystroke. */
+export function searchField(route, label, onEnter = () => {}) {
+  const onInput = (event) => route.setParams({ q: event.target.value, rows: "" });
+  const onSubmit = (event) => {
     event.preventDefault();
-    submit();
+    onEnter();
   };
   return html`
-    <form class="search" role="search" @submit=${submitted}>
+    <form class="search" role="search" @submit=${onSubmit}>
       ${icon("search")}
       <input type="search" aria-label=${label} placeholder=${label} spellcheck="false" autocomplete="off"
-        autocapitalize="off" maxlength="255" .value=${route.query.get("q") ?? ""}
-        @input=${(event) => route.change({ q: event.target.value, rows: "" })}>
+        autocapitalize="off" maxlength="255" .value=${route.params.get("q") ?? ""} @input=${onInput}>
     </form>
   `;
 }
 
 /** A button that turns a parameter of the URL on and off. */
-export function toggle(route, name, text) {
-  const isOn = route.query.has(name);
-  const click = () => route.change({ [name]: isOn ? "" : "true", rows: "" });
-  return html`<button aria-pressed=${isOn} @click=${click}>${text}</button>`;
+export function filterButton(route, paramName, label) {
+  const isOn = route.params.has(paramName);
+  const onClick = () => route.setParams({ [paramName]: isOn ? "" : "true", rows: "" });
+  return html`<button aria-pressed=${isOn} @click=${onClick}>${label}</button>`;
 }
 
-/** Returns how many rows of a long list the URL asks for. */
-export const rows = (route) => Math.min(10_000, Math.max(ROWS, parseInt(route.query.get("rows")) || 0));
+/** Returns how many rows a long list may show. */
+export function rowLimit(route) {
+  const requestedRows = parseInt(route.params.get("rows")) || 0;
+  return Math.min(MAX_ROWS, Math.max(INITIAL_ROWS, requestedRows));
+}
 
-/** The end of a long list. */
-export function more(route, total) {
-  const shown = rows(route);
-  if (total <= shown) return nothing;
+/** The footer of a list that is longer than the `rowLimit`. Its button doubles the limit. */
+export function showMoreFooter(route, totalRows) {
+  const limit = rowLimit(route);
+  if (totalRows <= limit) return nothing;
   return html`
     <p class="more">
-      <span class="muted">${number(shown)} of ${number(total)}</span>
-      <button @click=${() => route.change({ rows: 2 * shown })}>Show more</button>
+      <span class="muted">${formatNumber(limit)} of ${formatNumber(totalRows)}</span>
+      <button @click=${() => route.setParams({ rows: 2 * limit })}>Show more</button>
     </p>
   `;
 }
 
-/** Says that a view lacks the data of some nodes, and why. */
-export function unknownNodes({ unknown_nodes, unknown_states: { pending = 0, left_out = 0 } }, missing) {
-  if (!unknown_nodes) return nothing;
-  const silent = unknown_nodes - pending - left_out;
+// -- problems --
+
+/**
+ * Says that a list lacks the reports of some nodes, and why.
+ *
+ * @param {PullList | ImageList} list
+ * @param {string} whatMayBeMissing For example "pulls".
+ */
+export function missingReportsNote(list, whatMayBeMissing) {
+  if (!list.unknown_nodes) return nothing;
+
+  const { pending = 0, left_out: leftOut = 0 } = list.unknown_states;
+  const silent = list.unknown_nodes - pending - leftOut;
+  const silentLink = html`<a href="#/nodes?unhealthy=true">${formatCount(silent, "node has", "nodes have")}</a>`;
   return html`
     <p class="note gap">${icon("notice")}<span>
-      <strong>This leaves out ${count(unknown_nodes, "node")}, so ${missing} may be missing.</strong>
-      ${pending ? `${count(pending, "report has", "reports have")} not arrived yet.` : nothing}
-      ${left_out ? `The mirror has no room for ${count(left_out, "report")}.` : nothing}
-      ${silent ? html`<a href="#/nodes?unhealthy=true">${count(silent, "node has", "nodes have")}</a> sent no report.` : nothing}
+      <strong>This leaves out ${formatCount(list.unknown_nodes, "node")}, so ${whatMayBeMissing} may be
+        missing.</strong>
+      ${pending ? `${formatCount(pending, "report has", "reports have")} not arrived yet.` : nothing}
+      ${leftOut ? `The mirror has no room for ${formatCount(leftOut, "report")}.` : nothing}
+      ${silent ? html`${silentLink} sent no report.` : nothing}
     </span></p>
   `;
 }
 
-/** A fault that the doctor has found. `places` says where. */
-export function finding({ name, severity, meaning, fix }, places) {
-  const kind = ["warning", "notice"].includes(severity) ? severity : "error";
+/**
+ * A list item with a fault that the doctor has found, and its fix.
+ *
+ * @param {FindingInfo} finding
+ * @param {TemplateResult} details Says where it was found, and what exactly.
+ */
+export function findingItem({ name, severity, meaning, fix }, details) {
+  const tone = ["warning", "notice"].includes(severity) ? severity : "error"; // names both a CSS class and an icon
   return html`
     <li class="finding">
-      <span class=${kind}>${icon(kind)}</span>
+      <span class=${tone}>${icon(tone)}</span>
       <div>
-        <div><h3>${name} <span class="tag ${kind}">${severity}</span></h3><p>${prose(meaning)}</p>${places}</div>
-        <div><h4>Fix</h4><p>${prose(fix)}</p></div>
+        <div>
+          <h3>${name} <span class="tag ${tone}">${severity}</span></h3>
+          <p>${withInlineCode(meaning)}</p>
+          ${details}
+        </div>
+        <div><h4>Fix</h4><p>${withInlineCode(fix)}</p></div>
       </div>
     </li>
   `;
