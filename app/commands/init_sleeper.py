@@ -1,21 +1,28 @@
-"""`rykte init-sleeper`: the init container of the pods that keep images on a node (decision 15).
+"""`rykte init-sleeper`: the init container of the pods that keep images on a node.
 
-The pod has one more container for each image. The kubelet pulls these images when this command has ended.
+The kubelet does not remove an image that a container uses. So to pull some images and keep them, the chart runs a pod
+with one idle container for each (decision 15 in docs/decisions). This command prepares two things for those containers:
+
+- An image may have no shell and no `sleep`. So we copy a program that sleeps into a volume which they all mount.
+- The kubelet pulls their images when this command has ended. So we wait for the node's mirror, or the images would come
+  from their registries instead of from other nodes.
 """
 
 import shutil
 import socket
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import click
 
 #: A static program that can sleep. It loads no file of the image that it runs in, not even a library.
-_SLEEPER = "catatonit"
+_SLEEP_PROGRAM = "catatonit"
 #: After this many seconds, the images are pulled without the mirror. A working mirror starts much faster.
-_WAIT_TIMEOUT_S = 120.0
+_MIRROR_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 1.0
+_CONNECT_TIMEOUT_S = 1.0
 
 
 @click.command()
@@ -24,12 +31,20 @@ _POLL_INTERVAL_S = 1.0
 @click.option("--port", default=7951, type=click.IntRange(1, 65535), metavar="PORT", help="The port of this Service.")
 def init_sleeper(program: Path, host: str | None, port: int) -> None:
     """Copy a program that sleeps for the pod's other containers. With --host, wait until the mirror is ready."""
+    source_path = shutil.which(_SLEEP_PROGRAM) or _SLEEP_PROGRAM  # if it is missing, the copy reports that
     try:
-        shutil.copy(shutil.which(_SLEEPER) or _SLEEPER, program)
+        shutil.copy(source_path, program)
     except OSError as error:
-        raise click.ClickException(f"{_SLEEPER} can't be copied to {program}: {error}") from error
+        raise click.ClickException(f"{_SLEEP_PROGRAM} can't be copied to {program}: {error}") from error
+
+    # The Service leads to the mirror only while that is ready, so a connection is all the proof that we need.
     if host:
-        click.echo(wait_for_mirror(lambda: socket.create_connection((host, port), _POLL_INTERVAL_S).close()))
+        outcome = wait_for_mirror(partial(_connect_and_close, host, port))
+        click.echo(outcome)
+
+
+def _connect_and_close(host: str, port: int) -> None:
+    socket.create_connection((host, port), timeout=_CONNECT_TIMEOUT_S).close()
 
 
 def wait_for_mirror(
@@ -39,16 +54,15 @@ def wait_for_mirror(
     sleep: Callable[[float], None] = time.sleep,
 ) -> str:
     """Call `connect` until it raises no `OSError`, or give up. Return the outcome as a line for the log."""
-    deadline = clock() + _WAIT_TIMEOUT_S
+    deadline = clock() + _MIRROR_TIMEOUT_S
     while True:
         try:
             connect()
+            return "this node's mirror is ready"
         except OSError as error:
             if clock() >= deadline:
                 return (
-                    f"this node's mirror can't be reached after {_WAIT_TIMEOUT_S:g} s ({error}), so the images may come"
-                    " from their registries: check the mirror's pod, and network policies"
+                    f"this node's mirror can't be reached after {_MIRROR_TIMEOUT_S:g} s ({error}), so the images may"
+                    " come from their registries: check the mirror's pod, and network policies"
                 )
-            sleep(_POLL_INTERVAL_S)
-        else:
-            return "this node's mirror is ready"
+        sleep(_POLL_INTERVAL_S)

@@ -1,14 +1,16 @@
-"""`rykte keygen`."""
+"""`rykte keygen`: makes the secret key that all mirrors of a cluster share."""
 
 import base64
 import secrets
 
 import click
 
+_KEY_BYTES = 32
+
 
 def new_key() -> str:
-    """Return a random key for AES-256, in the format of the key file."""
-    return base64.b64encode(secrets.token_bytes(32)).decode()
+    """Return a random key for AES-256, in base64 as the key file has it."""
+    return base64.b64encode(secrets.token_bytes(_KEY_BYTES)).decode()
 
 
 @click.command()

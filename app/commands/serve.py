@@ -1,7 +1,11 @@
-"""`rykte serve`.
+"""`rykte serve`: reads the options, and runs the mirror under gunicorn.
 
-This runs in gunicorn's master. To save memory, the master imports nothing that only the node needs, such as Flask, grpc
-and structlog. `_load` runs in the worker.
+This process becomes gunicorn's *master*, which starts a second process, the *worker*, and replaces it if it dies. The
+worker builds the `Node`, which is the mirror itself. To save memory, the master must not import what only the node
+needs, such as Flask, grpc and structlog. That is why some imports are inside the functions.
+
+The options are declared in `app/config`, and this file makes click's options from them. click only collects their
+texts, since it would stop at the first mistake. `Config` then parses them together, and reports all mistakes at once.
 """
 
 import logging
@@ -22,80 +26,129 @@ if TYPE_CHECKING:
 log = logging.getLogger("rykte")
 
 #: The options that most users set. `--help` shows them first.
-_USUAL = ("--key-file", "--bootstrap", "--bootstrap-peers", "--strict-registry", "--mirrored-registry", "--zone")
+_COMMON_FLAGS = ("--key-file", "--bootstrap", "--bootstrap-peers", "--strict-registry", "--mirrored-registry", "--zone")
+
+#: The function of a command, before `click.command` wraps it.
+_CommandFunction = Callable[..., None]
 
 
-def serve_option(flag: str, **more: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return an option of `rykte serve` for another command.
+# -- from the options of `Config` to those of click --
+
+
+def serve_option(flag: str, **click_settings: Any) -> Callable[[_CommandFunction], _CommandFunction]:
+    """Return a decorator that gives another command an option of `rykte serve`, with a shorter help.
 
     The command also reads the option's environment variable, which may be set in the mirror's pod.
     """
     option = OPTIONS[flag]
-    first_sentence = option.description.replace("`", "").partition(". ")[0].removesuffix(".") + "."
-    return click.option(flag, envvar=option.variable, metavar=option.metavar, help=first_sentence, **more)
+    description = option.description.replace("`", "")
+    first_sentence = description.partition(". ")[0].removesuffix(".") + "."
+    return click.option(flag, envvar=option.variable, metavar=option.metavar, help=first_sentence, **click_settings)
 
 
-def _with_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add all options to a command. The command gets texts, which `Config` parses together to report all mistakes."""
-    for each in reversed(OPTIONS.values()):
-        command = _click_option(each)(command)
-    return command
+def _with_all_options(function: _CommandFunction) -> _CommandFunction:
+    for option in reversed(OPTIONS.values()):  # as with stacked decorators, the last one applied comes first
+        function = _add_option(function, option)
+    return function
 
 
-def _click_option(each: Option) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    shown = f"{each.description}  [default: {each.shown_default}]".replace("`", "")
-    if each.is_switch:
-        positive = click.option(each.flag, is_flag=False, flag_value="true", metavar="[BOOL]", help=shown)
-        negative = click.option(f"--no-{each.flag[2:]}", is_flag=True, hidden=True)
-        return lambda command: positive(negative(command))
-    if each.repeatable:
-        return click.option(each.flag, multiple=True, metavar=each.metavar, help=f"{shown} May be given repeatedly.")
-    return click.option(each.flag, metavar=each.metavar, help=shown)
+def _add_option(function: _CommandFunction, option: Option) -> _CommandFunction:
+    help_text = f"{option.description}  [default: {option.shown_default}]".replace("`", "")
+
+    # A switch has three forms: `--herd`, `--herd=false` and `--no-herd`. The last is a separate option for click, and
+    # `_merge_negated_switches` joins the two again.
+    if option.is_switch:
+        add_positive = click.option(option.flag, is_flag=False, flag_value="true", metavar="[BOOL]", help=help_text)
+        add_negative = click.option(_negated_flag(option), is_flag=True, hidden=True)
+        return add_positive(add_negative(function))
+
+    if option.repeatable:
+        help_text += " May be given repeatedly."
+    add_option = click.option(option.flag, multiple=option.repeatable, metavar=option.metavar, help=help_text)
+    return add_option(function)
 
 
-class _Serve(click.Command):
+def _negated_flag(switch: Option) -> str:
+    return f"--no-{switch.flag.removeprefix('--')}"
+
+
+class _CommandWithHelpSections(click.Command):
     def format_options(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the usual options, and then the others by topic. A switch is listed once, without its `--no-` form."""
-        records = {each.opts[0]: each.get_help_record(context) for each in self.params}
-        sections = {"Options that most users set": list(_USUAL)}
-        for flag, each in OPTIONS.items():
-            if flag not in _USUAL:
-                sections.setdefault(f"More options ({each.section.lower()})", []).append(flag)
-        for title, flags in sections.items():
+        """Write the common options, and then the others by topic. A switch is listed once, without its `--no-` form."""
+        flags_by_title = {"Options that most users set": list(_COMMON_FLAGS)}
+        for flag, option in OPTIONS.items():
+            if flag not in _COMMON_FLAGS:
+                title = f"More options ({option.section.lower()})"
+                flags_by_title.setdefault(title, []).append(flag)
+
+        help_rows_by_flag = {parameter.opts[0]: parameter.get_help_record(context) for parameter in self.params}
+        for title, flags in flags_by_title.items():
+            help_rows = [help_rows_by_flag[flag] for flag in flags]
             with formatter.section(title):
-                formatter.write_dl([record for flag in flags if (record := records[flag])])
+                formatter.write_dl([row for row in help_rows if row is not None])
 
 
-@click.command(cls=_Serve)
-@_with_options
+# -- in the master --
+
+
+@click.command(cls=_CommandWithHelpSections)
+@_with_all_options
 @click.pass_context
-def serve(context: click.Context, /, **given: Any) -> None:
+def serve(context: click.Context, /, **arguments: Any) -> None:
     """Run the mirror of this node.
 
     Each option may also be given by an environment variable: RYKTE_ and the option's name in capitals, such as
     RYKTE_REGISTRY_ADDR. An option on the command line takes precedence. A switch such as --herd is turned off by
     --no-herd.
     """
-    for each in OPTIONS.values():
-        if each.is_switch and given.pop(f"no_{each.name}"):
-            if given[each.name] is not None:
-                raise click.UsageError(f"{each.flag} and --no-{each.flag[2:]} contradict each other: give one of them")
-            given[each.name] = "false"
+    option_texts = _merge_negated_switches(arguments)
     try:
-        config = Config.from_options(given, os.environ)
+        config = Config.from_options(option_texts, os.environ)
     except ConfigError as error:
-        count = len(error.mistakes)
-        head = "this setting can't be used:" if count == 1 else f"these {count} settings can't be used:"
-        click.echo("\n  ".join((f"Error: {head}", *error.mistakes)), err=True)
+        _print_mistakes(error)
         context.exit(2)
-    # Imported only now, because `--help` and errors in the settings should not wait for gunicorn and gevent.
-    from app.server.master import serve as run
+
+    # We import these only now, because `--help` and errors in the settings should not wait for gunicorn and gevent.
+    from app.server.master import serve as run_master
     from app.server.worker import DRAIN_TIMEOUT_S
     from app.telemetry.log import adopt_logging
 
     adopt_logging(config.log_level)
-    _report_unknown_variables()
-    run(DRAIN_TIMEOUT_S, partial(_load, given, had_address=is_own_address(config.advertise_addr)))
+    _warn_of_unknown_variables()
+
+    # If the machine has the advertised address now, a later worker must not go on advertising it after it is lost.
+    build_node = partial(_build_node, option_texts, must_own_address=is_own_address(config.advertise_addr))
+    run_master(DRAIN_TIMEOUT_S, build_node)
+
+
+def _merge_negated_switches(arguments: dict[str, Any]) -> Given:
+    """Return click's arguments with each `--no-NAME` turned into `--NAME=false`. Raises `click.UsageError`."""
+    option_texts = dict(arguments)
+    for option in OPTIONS.values():
+        if not option.is_switch:
+            continue
+
+        is_negated = option_texts.pop(f"no_{option.name}")
+        if not is_negated:
+            continue
+        if option_texts[option.name] is not None:
+            raise click.UsageError(f"{option.flag} and {_negated_flag(option)} contradict each other: give one of them")
+        option_texts[option.name] = "false"
+    return option_texts
+
+
+def _print_mistakes(error: ConfigError) -> None:
+    count = len(error.mistakes)
+    heading = "this setting can't be used:" if count == 1 else f"these {count} settings can't be used:"
+    click.echo("\n  ".join([f"Error: {heading}", *error.mistakes]), err=True)
+
+
+def _warn_of_unknown_variables() -> None:
+    for name in unknown_variables(OPTIONS, os.environ):
+        log.warning("the variable %s is not an option of this version and has no effect: see rykte serve --help", name)
+
+
+# -- in the worker --
 
 
 def load_from_environment() -> "Node":
@@ -103,32 +156,27 @@ def load_from_environment() -> "Node":
     from app.server.worker import StartError
 
     try:
-        return _load({}, had_address=False)
+        return _build_node({}, must_own_address=False)
     except StartError as error:
         raise StartError(f"{error} (give options as variables here, such as RYKTE_KEY_FILE for --key-file)") from error
     finally:
-        _report_unknown_variables()
+        _warn_of_unknown_variables()
 
 
-def _report_unknown_variables() -> None:
-    for name in unknown_variables(OPTIONS, os.environ):
-        log.warning("the variable %s is not an option of this version and has no effect: see rykte serve --help", name)
+def _build_node(option_texts: Given, *, must_own_address: bool) -> "Node":
+    """Import and build the node. Raises `StartError`.
 
-
-def _load(given: Given, *, had_address: bool) -> "Node":
-    """Build the node, in the worker: everything is imported here, after gevent's patch and before any thread starts.
-
-    The settings are read again, since this machine's address may have changed since the last worker started.
-    `had_address` tells whether the machine had the advertised address when `rykte serve` started.
+    The worker calls this after gevent has patched the standard library, and before any thread starts.
     """
     from app.server.worker import StartError
     from app.telemetry.log import configure
 
+    # Each worker parses the settings again, since this machine's address may have changed since the last one started.
     try:
-        config = Config.from_options(given, os.environ)
-    except ConfigError as refused:
-        raise StartError(" | ".join(refused.mistakes)) from refused
-    if had_address and not is_own_address(config.advertise_addr):
+        config = Config.from_options(option_texts, os.environ)
+    except ConfigError as error:
+        raise StartError(" | ".join(error.mistakes)) from error
+    if must_own_address and not is_own_address(config.advertise_addr):
         raise StartError(f"--advertise-addr {config.advertise_addr} is not an address of this machine now: change it")
 
     configure(config.log_level)

@@ -1,4 +1,8 @@
-"""`rykte token`."""
+"""`rykte token`: prints the password that a mirror demands from its clients.
+
+The password is derived from the cluster's key file. containerd finds it in its hosts.toml, but a person who uses
+another client needs this command.
+"""
 
 from pathlib import Path
 
@@ -17,6 +21,9 @@ def token(key_file: Path) -> None:
     It is containerd's token. With it, a client can read the cluster's images on all nodes, until the key is replaced.
     """
     try:
-        click.echo(password(read_http_keys(key_file)[0]))
+        http_keys = read_http_keys(key_file)
     except KeyFileError as error:
         raise click.ClickException(str(error)) from error
+
+    current_key = http_keys[0]  # the file has further keys while the cluster changes its key
+    click.echo(password(current_key))

@@ -1,14 +1,20 @@
 """`rykte uninstall`: the chart's hooks use this to restore the hosts.toml files of all nodes.
 
-A DaemonSet runs a pod on each node, whose init container runs `restore`. `wait` waits until these pods are ready on all
-nodes. Both do nothing while the mirrors are installed, because some tools apply hooks together with all other objects.
+Deleting the mirrors leaves them in each node's hosts.toml files, so containerd would go on asking them. Helm can't run
+a command on every node, and so the chart has two hooks that run after the deletion:
+
+1. The *cleaner* is a DaemonSet whose init container runs `restore`. So its pod is ready only once its node is cleaned.
+2. A Job runs `wait`, which ends when all these pods are ready. Helm then deletes the cleaner.
+
+Some tools apply hooks together with all other objects, as `helm template | kubectl apply` does. That would undo the
+installation, so `restore` and `wait` do nothing while the mirrors' own DaemonSet exists.
 """
 
 import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -17,7 +23,7 @@ from app.config.values import seconds
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 
 _POLL_INTERVAL_S = 1.0
-_FIX = (
+_TIMEOUT_ADVICE = (
     "containerd on the other nodes still asks the mirror first, gets no connection, and then asks the registry."
     " To clean such a node, run `rykte mirror remove` in a pod on it: see docs/how-to/upgrade.md#restore-one-node"
 )
@@ -40,7 +46,10 @@ _mirrors_option = click.option(
 def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
     """Run `rykte mirror remove` on this node."""
     try:
-        if not is_installed(KubernetesApi(server_of(os.environ)), account_file("namespace"), mirrors):
+        api = KubernetesApi(server_of(os.environ))
+        if is_installed(api, account_file("namespace"), mirrors):
+            _print_still_installed(mirrors)
+        else:
             context.invoke(remove, certs_dir=certs_dir)
     except KubernetesError as error:
         raise click.ClickException(str(error)) from error
@@ -54,89 +63,119 @@ def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
 def wait(mirrors: str, daemonset: str, timeout: str, test_pod: str | None) -> None:
     """Wait until the pods of a DaemonSet are ready on all nodes; fail and name the nodes that are not."""
     try:
-        cluster, namespace = KubernetesApi(server_of(os.environ)), account_file("namespace")
+        api = KubernetesApi(server_of(os.environ))
+        namespace = account_file("namespace")
         if test_pod:
-            delete_test_pod(cluster, namespace, test_pod)
-        wait_cleaned(cluster, namespace, mirrors, daemonset, seconds(timeout))
-    except ValueError as wrong:
-        raise click.UsageError(f"--timeout {timeout!r} {wrong}") from wrong
+            delete_test_pod(api, namespace, test_pod)
+        wait_until_cleaned(api, namespace, mirrors_name=mirrors, cleaner_name=daemonset, timeout_s=seconds(timeout))
+    except ValueError as error:  # from `seconds`
+        raise click.UsageError(f"--timeout {timeout!r} {error}") from error
     except KubernetesError as error:
         raise click.ClickException(str(error)) from error
 
 
-def delete_test_pod(cluster: KubernetesApi, namespace: str, name: str) -> None:
+def delete_test_pod(api: KubernetesApi, namespace: str, name: str) -> None:
     """Delete the pod of `helm test`, which Helm leaves. An error is only printed, since the nodes matter more."""
     try:
-        cluster.delete(Resource("pods", name, namespace))
+        api.delete(Resource("pods", name, namespace))
     except KubernetesError as error:
         click.echo(f"the pod {name} stays: {error}")
 
 
-def is_installed(cluster: KubernetesApi, namespace: str, mirrors: str) -> bool:
-    """Return whether the DaemonSet `mirrors` exists and is not being deleted, and say so. Raises `KubernetesError`."""
-    found = cluster.get(Resource("daemonsets", mirrors, namespace))
-    if found is None or "deletionTimestamp" in found["metadata"]:
-        return False
-    click.echo(f"nothing to clean: the DaemonSet {mirrors} is installed")
-    return True
+def is_installed(api: KubernetesApi, namespace: str, mirrors_name: str) -> bool:
+    """Return whether the mirrors' DaemonSet exists and is not being deleted. Raises `KubernetesError`."""
+    daemonset = api.get(Resource("daemonsets", mirrors_name, namespace))
+    return daemonset is not None and "deletionTimestamp" not in daemonset["metadata"]
 
 
-def wait_cleaned(
-    cluster: KubernetesApi,
+def _print_still_installed(mirrors_name: str) -> None:
+    click.echo(f"nothing to clean: the DaemonSet {mirrors_name} is installed")
+
+
+def wait_until_cleaned(
+    api: KubernetesApi,
     namespace: str,
-    mirrors: str,
-    name: str,
+    mirrors_name: str,
+    cleaner_name: str,
     timeout_s: float,
     *,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Wait until the DaemonSet has cleaned all nodes. After `timeout_s`, the error names those that are not clean."""
-    deadline, shown = clock() + timeout_s, ""
+    """Wait until the cleaner's pods are ready on all nodes, and print each change on the way.
+
+    Raises `click.ClickException` after `timeout_s`, with the nodes whose pods are still pending.
+    """
+    deadline = clock() + timeout_s
+    printed_text = ""
     while True:
         try:
-            if is_installed(cluster, namespace, mirrors):
+            if is_installed(api, namespace, mirrors_name):
+                _print_still_installed(mirrors_name)
                 return
-            progress = _progress(cluster.get(Resource("daemonsets", name, namespace)) or {})
-            ready, wanted = progress or (0, 0)
-            state = f"{ready} of {wanted} nodes cleaned"
-        except KubernetesError as error:
-            progress, state = None, str(error)
-        if state != shown:
-            click.echo(state)
-            shown = state
-        if progress is not None and ready >= wanted:  # also 0 of 0, if no node matches the nodeSelector
+            progress = _read_progress(api, namespace, cleaner_name)
+        except KubernetesError as error:  # the API server may recover before the deadline
+            progress = _CleanerProgress(str(error), is_complete=False)
+
+        if progress.text != printed_text:
+            click.echo(progress.text)
+            printed_text = progress.text
+
+        if progress.is_complete:
             return
         if clock() >= deadline:
-            remaining = _not_cleaned(cluster, namespace, name)
-            raise click.ClickException(f"{state} after {timeout_s:g} s; {remaining}. {_FIX}")
+            pending_nodes = _describe_pending_nodes(api, namespace, cleaner_name)
+            raise click.ClickException(f"{progress.text} after {timeout_s:g} s; {pending_nodes}. {_TIMEOUT_ADVICE}")
         sleep(_POLL_INTERVAL_S)
 
 
-def _progress(daemonset: Mapping[str, Any]) -> tuple[int, int] | None:
-    """Return how many pods are ready and how many are needed, or None until the controller has seen the DaemonSet."""
+class _CleanerProgress(NamedTuple):
+    text: str  # for the Job's log
+    is_complete: bool
+
+
+def _read_progress(api: KubernetesApi, namespace: str, cleaner_name: str) -> _CleanerProgress:
+    """Return how far the cleaner has come. Raises `KubernetesError`."""
+    daemonset = api.get(Resource("daemonsets", cleaner_name, namespace)) or {}
     status = daemonset.get("status", {})
-    if status.get("observedGeneration", 0) < daemonset.get("metadata", {}).get("generation", 1):
-        return None
-    return status.get("numberReady", 0), status.get("desiredNumberScheduled", 0)
+
+    # Until Kubernetes' controller has seen a new DaemonSet, its counts are all 0, which would look like success.
+    generation = daemonset.get("metadata", {}).get("generation", 1)
+    if status.get("observedGeneration", 0) < generation:
+        return _CleanerProgress("0 of 0 nodes cleaned", is_complete=False)
+
+    # From then on, 0 of 0 is a success: no node matches the nodeSelector.
+    ready_pods = status.get("numberReady", 0)
+    desired_pods = status.get("desiredNumberScheduled", 0)
+    return _CleanerProgress(f"{ready_pods} of {desired_pods} nodes cleaned", is_complete=ready_pods >= desired_pods)
 
 
-def _not_cleaned(cluster: KubernetesApi, namespace: str, daemonset: str) -> str:
-    """Return a text with the nodes whose pods never ran. A pod that ran has cleaned its node, even if it ended."""
+def _describe_pending_nodes(api: KubernetesApi, namespace: str, cleaner_name: str) -> str:
+    """Return a text with the nodes on which the cleaner's pod is Pending.
+
+    A pod leaves that phase only after its init container has run. So it has cleaned its node even if it is not ready.
+    """
     try:
-        pending = cluster.select(Resource("pods", "", namespace), {"status.phase": "Pending"})
+        pending_pods = api.select(Resource("pods", name="", namespace=namespace), {"status.phase": "Pending"})
     except KubernetesError as error:
         return f"the nodes that are left are unknown: {error}"
-    nodes = {
-        _node(each)
-        for each in pending
-        for owner in each["metadata"].get("ownerReferences", ())
-        if (owner["kind"], owner["name"]) == ("DaemonSet", daemonset)
-    }
-    return f"not cleaned: {', '.join(sorted(nodes))}" if nodes else "every pod has run"
+
+    node_names = {_target_node(pod) for pod in pending_pods if _belongs_to_daemonset(pod, cleaner_name)}
+    if not node_names:
+        return "every pod has run"
+    return f"not cleaned: {', '.join(sorted(node_names))}"
 
 
-def _node(pod: Mapping[str, Any]) -> str:
-    """Return the node that the DaemonSet made this pod for. The pod need not be bound yet."""
+def _belongs_to_daemonset(pod: Mapping[str, Any], daemonset_name: str) -> bool:
+    owners = pod["metadata"].get("ownerReferences", ())
+    return any(owner["kind"] == "DaemonSet" and owner["name"] == daemonset_name for owner in owners)
+
+
+def _target_node(pod: Mapping[str, Any]) -> str:
+    """Return the name of the node that a DaemonSet has made this pod for.
+
+    `spec.nodeName` is empty until the pod is scheduled. But a DaemonSet pins each pod to its node by an affinity.
+    """
     affinity = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-    return str(affinity["nodeSelectorTerms"][0]["matchFields"][0]["values"][0])
+    name_requirement = affinity["nodeSelectorTerms"][0]["matchFields"][0]
+    return str(name_requirement["values"][0])

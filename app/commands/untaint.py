@@ -1,6 +1,15 @@
-"""`rykte untaint`: removes the start-up taint of nodes (the chart's value `startupTaint`).
+"""`rykte untaint`: removes the start-up taint of new nodes (the chart's value `startupTaint`).
 
-Several replicas run at once, and each does all the work. `app/kubernetes/taints.py` decides.
+The taint keeps workloads off a new node until its mirror is ready, so that they get their images from other nodes. The
+mirror does not remove the taint itself: one that can't start would block its node, and each node would need the right
+to change all others. So this command runs in a Deployment.
+
+It watches the Nodes, the mirrors' Pods, and the Events about failures in their namespace. From these, `StartupTaints`
+decides which taints are due, and we send a patch for each. If a node loses its taint without a ready mirror, we tell
+the operator by an Event.
+
+Several replicas run at once, without a leader, and each tries to do all the work. That is safe because the API server
+refuses a patch that another replica has already applied.
 """
 
 import asyncio
@@ -9,8 +18,9 @@ import random
 import signal
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from http import HTTPStatus
 
 import click
 import structlog
@@ -41,18 +51,19 @@ from app.telemetry.log import configure
 
 log = structlog.get_logger()
 
-#: A watch is renewed after this time, since a dead connection looks like a quiet cluster. For pods it is longer: a late
-#: report blocks no node, and a renewal often needs a new list, because the mirrors' pods seldom change.
-_NODE_WATCH_S = 60.0
-_POD_WATCH_S = 300.0
+#: How often the watch of the Nodes is renewed. On a dead connection, we would miss a new node for this long.
+_NODE_RENEW_INTERVAL_S = 60.0
+#: The same for the Pods and their Events. It is longer because a late report blocks no node beyond its deadline. Also,
+#: these objects seldom change, so a renewal often finds its resource version expired, and needs a new list.
+_POD_RENEW_INTERVAL_S = 300.0
 #: Without a watch for this long, the command ends. It would otherwise look healthy while new nodes keep their taint.
 #: The restart of an API server takes less.
 _WATCH_TIMEOUT_S = 180.0
-#: How often the deadlines are checked. A change in the cluster is acted on at once.
-_TICK_S = 0.5
+#: How often we look for deadlines that have passed. An update of an object wakes us at once.
+_DEADLINE_POLL_INTERVAL_S = 0.5
 _MAX_PARALLEL_PATCHES = 16
 #: The responses to a patch if another replica was faster, or the node is gone.
-_OUTDATED = (404, 409, 422)
+_OUTDATED_PATCH_STATUSES = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY)
 
 
 @click.command()
@@ -75,11 +86,17 @@ _OUTDATED = (404, 409, 422)
 def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int, ready_port: int | None) -> None:
     """Remove a taint from each node when its mirror is ready, or after a timeout. Runs until it is terminated."""
     configure("info")
-    selector = {name: value for name, _, value in (each.partition("=") for each in labels)}
+
+    pod_labels = {}
+    for label in labels:
+        name, _, value = label.partition("=")
+        pod_labels[name] = value
+
     try:
-        remover = TaintRemover(KubernetesApi(server_of(os.environ)), StartupTaints(key, timeout))
-        with suppress(asyncio.CancelledError):
-            asyncio.run(remover.run(namespace, selector, ready_port))
+        api = KubernetesApi(server_of(os.environ))
+        remover = TaintRemover(api, StartupTaints(key, ready_timeout_s=timeout))
+        with suppress(asyncio.CancelledError):  # SIGTERM
+            asyncio.run(remover.run(namespace, pod_labels, ready_port))
     except* KubernetesError as errors:
         raise click.ClickException(str(errors.exceptions[0])) from errors
 
@@ -91,71 +108,126 @@ class TaintRemover:
     api: KubernetesApi
     taints: StartupTaints
     watch_timeout_s: float = _WATCH_TIMEOUT_S
+    #: The watches set this whenever they have updated `taints`.
+    _cluster_changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
-    async def run(self, namespace: str, labels: dict[str, str], ready_port: int | None) -> None:
+    async def run(self, namespace: str, pod_labels: dict[str, str], ready_port: int | None) -> None:
         """Run until SIGTERM. An unexpected error ends the process, so that Kubernetes starts it again."""
-        task = asyncio.current_task()
-        assert task is not None
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-        taints, wake = self.taints, asyncio.Event()
-        scope = {"namespace": namespace, "labels": labels}
-        pods = ObjectWatch(self.api, Pod, scope, _POD_WATCH_S, taints.update_pod, taints.forget_pod, wake)
-        nodes = ObjectWatch(self.api, Node, {}, _NODE_WATCH_S, taints.update_node, taints.forget_node, wake)
-        failures = {"namespace": namespace, "fields": {"reason": "Failed"}}
-        events = ObjectWatch(self.api, Event, failures, _POD_WATCH_S, taints.update_event, taints.forget_event, wake)
-        async with asyncio.TaskGroup() as tasks:
-            for watch in (pods, nodes, events):
-                tasks.create_task(watch.run(self.watch_timeout_s))
-            if ready_port is not None:
-                tasks.create_task(_report_ready(ready_port, nodes, pods))
-            await pods.tried.wait()  # otherwise a node with a ready mirror could get an Event
-            while True:
-                wake.clear()
-                if due := list(taints.due(time.time())):
-                    # In random order, the replicas share the work when a whole pool is tainted at once.
-                    chosen = random.SystemRandom().sample(due, min(len(due), _MAX_PARALLEL_PATCHES))
-                    await asyncio.gather(*(self._remove(node, reason) for node, reason in chosen))
-                    continue
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_TICK_S):
-                        await wake.wait()
+        this_task = asyncio.current_task()
+        assert this_task is not None
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, this_task.cancel)
 
-    async def _remove(self, node: TaintedNode, reason: RemovalReason) -> None:
-        patch = self.taints.attempt(node, time.time())
+        pod_watch = self._pod_watch(namespace, pod_labels)
+        node_watch = self._node_watch()
+        event_watch = self._event_watch(namespace)
+        async with asyncio.TaskGroup() as tasks:
+            for watch in (pod_watch, node_watch, event_watch):
+                tasks.create_task(watch.run(give_up_after_s=self.watch_timeout_s))
+            if ready_port is not None:
+                tasks.create_task(_serve_readiness_probe(ready_port, node_watch, pod_watch))
+
+            # Before we know the pods, a node past its deadline could get a warning Event although its mirror is ready.
+            # But if their list fails, we go on, so that the nodes still lose their taints at their deadlines.
+            await pod_watch.first_list_ended.wait()
+            await self._keep_removing_taints()
+
+    # -- watching --
+
+    def _pod_watch(self, namespace: str, pod_labels: dict[str, str]) -> ObjectWatch:
+        return ObjectWatch(
+            self.api,
+            Pod,
+            filters={"namespace": namespace, "labels": pod_labels},
+            renew_interval_s=_POD_RENEW_INTERVAL_S,
+            on_update=self.taints.update_pod,
+            on_delete=self.taints.forget_pod,
+            updated=self._cluster_changed,
+        )
+
+    def _node_watch(self) -> ObjectWatch:
+        return ObjectWatch(
+            self.api,
+            Node,
+            filters={},
+            renew_interval_s=_NODE_RENEW_INTERVAL_S,
+            on_update=lambda node: self.taints.update_node(node, now=time.time()),
+            on_delete=self.taints.forget_node,
+            updated=self._cluster_changed,
+        )
+
+    def _event_watch(self, namespace: str) -> ObjectWatch:
+        """Return the watch of the Events among which the kubelet reports failed pulls."""
+        return ObjectWatch(
+            self.api,
+            Event,
+            filters={"namespace": namespace, "fields": {"reason": "Failed"}},
+            renew_interval_s=_POD_RENEW_INTERVAL_S,
+            on_update=self.taints.update_event,
+            on_delete=self.taints.forget_event,
+            updated=self._cluster_changed,
+        )
+
+    # -- removing --
+
+    async def _keep_removing_taints(self) -> None:
+        while True:
+            self._cluster_changed.clear()
+            removals = self.taints.due_removals(time.time())
+            if removals:
+                # Each replica chooses at random, so they share the work when a whole pool is tainted at once.
+                batch_size = min(len(removals), _MAX_PARALLEL_PATCHES)
+                batch = random.SystemRandom().sample(removals, batch_size)
+                await asyncio.gather(*(self._remove_taint(node, reason) for node, reason in batch))
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_DEADLINE_POLL_INTERVAL_S):
+                        await self._cluster_changed.wait()
+
+    async def _remove_taint(self, node: TaintedNode, reason: RemovalReason) -> None:
+        """Make one attempt. If it fails, the node is due again after a pause."""
+        self.taints.record_attempt(node, time.time())
         try:
             async with self.api.async_client() as client:
-                await client.patch(Node, node.name, patch, patch_type=PatchType.JSON)
+                await client.patch(Node, node.name, self.taints.removal_patch(node), patch_type=PatchType.JSON)
         except ASYNC_CLIENT_ERRORS as error:
-            # An admission policy also responds with 422, but it does so again.
-            if http_status_of(error) not in _OUTDATED or node.attempts > 1:
+            # Losing the race against another replica is normal. But an admission policy also refuses with 422. We can
+            # tell the two apart because only the policy does so again: after a lost race, the node's taint is gone.
+            may_have_lost_race = http_status_of(error) in _OUTDATED_PATCH_STATUSES and node.attempts == 1
+            if not may_have_lost_race:
                 log.warning("can't remove the start-up taint", node=node.name, reason=summary_of(error))
             return
+
         if reason is RemovalReason.MIRROR_READY:
             log.info("start-up taint removed", node=node.name)
-            return
-        log.warning("start-up taint removed without a ready mirror", node=node.name)
+        else:
+            log.warning("start-up taint removed without a ready mirror", node=node.name)
+            await self._send_warning_event(node, reason)
+
+    async def _send_warning_event(self, node: TaintedNode, reason: RemovalReason) -> None:
         try:
             async with self.api.async_client() as client:
-                await client.create(self._event(node, reason))
+                await client.create(self._warning_event(node, reason))
         except ASYNC_CLIENT_ERRORS as error:
             log.warning("can't write the Event", node=node.name, reason=summary_of(error))
 
-    def _event(self, node: TaintedNode, reason: RemovalReason) -> Event:
+    def _warning_event(self, node: TaintedNode, reason: RemovalReason) -> Event:
+        """Return the Event for a node that has lost its taint without a ready mirror."""
         if reason is RemovalReason.PULL_FAILED:
-            why = f"{MAX_FAILED_PULLS} pulls of the mirror's image have failed"
+            cause = f"{MAX_FAILED_PULLS} pulls of the mirror's image have failed"
         elif node.is_ready:
-            why = f"the node has been Ready for at least {self.taints.timeout_s:g} s"
+            cause = f"the node has been Ready for at least {self.taints.ready_timeout_s:g} s"
         else:
-            why = f"the node did not get Ready within {NOT_READY_TIMEOUT_S:g} s"
+            cause = f"the node did not get Ready within {NOT_READY_TIMEOUT_S:g} s"
+
         now = datetime.now(UTC).replace(microsecond=0)
         return Event(
-            # Kubernetes keeps the Events of Nodes in this namespace.
+            # Kubernetes keeps the Events of Nodes in the namespace `default`.
             metadata=ObjectMeta(generateName="rykte-untaint-", namespace="default"),
             involvedObject=ObjectReference(apiVersion="v1", kind="Node", name=node.name, uid=node.uid),
             type="Warning",
             reason="MirrorNotReady",
             message=(
-                f"Removed the taint {self.taints.key} without a ready mirror, because {why}. Pods may pull their"
+                f"Removed the taint {self.taints.key} without a ready mirror, because {cause}. Pods may pull their"
                 " images from the registry. Check Rykte's pod on this node."
             ),
             source=EventSource(component="rykte-untaint"),
@@ -165,9 +237,14 @@ class TaintRemover:
         )
 
 
-async def _report_ready(port: int, *watches: ObjectWatch) -> None:
-    """Accept connections once all objects are listed. Otherwise a blind replica would replace one that works."""
+async def _serve_readiness_probe(port: int, *watches: ObjectWatch) -> None:
+    """Accept connections once these watches have listed their objects.
+
+    If we were ready earlier, an upgrade could replace a working replica with one that can't see the cluster.
+    """
     for watch in watches:
         await watch.listed.wait()
-    async with await asyncio.start_server(lambda _reader, writer: writer.close(), port=port) as server:
+
+    server = await asyncio.start_server(lambda _reader, writer: writer.close(), port=port)
+    async with server:
         await server.serve_forever()

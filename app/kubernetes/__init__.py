@@ -1,1 +1,25 @@
-"""Requests to the Kubernetes API server. Only some options need them."""
+"""Talks to the Kubernetes API server from inside a pod.
+
+A mirror shares images without the API server, and also runs outside of Kubernetes. So this package serves only a few
+features: the Lease through which new mirrors find the cluster (`app/bootstrap`), the node's zone, the doctor, and the
+helper commands of the Helm chart (`app/commands`). Its client library takes several MB, so a mirror imports the modules
+that use it only if an option needs them.
+
+Read the files in this order:
+
+1. `api.py` makes all connections, and turns a failure into an error that tells the operator what to do.
+2. `node.py` is a small user of it. It polls the Node for its zone, and announces that to the other mirrors.
+3. `watch.py` follows all objects of one kind, for `rykte untaint`.
+4. `taints.py` decides from these objects when a new node loses its start-up taint. It does no I/O.
+
+**Terms.**
+
+| Term | Meaning |
+| --- | --- |
+| mirror | Rykte's process on a node. It runs in a DaemonSet's pod |
+| Node, Pod, Event | With a capital letter, the objects of Kubernetes |
+| document | Such an object as a dict, in the JSON of the API server |
+| account | The pod's ServiceAccount, whose token and CA certificate the kubelet puts into a directory |
+| start-up taint | A taint that keeps workloads off a new node until its mirror is ready |
+| gossip tag | A name and a value that a mirror announces to all others. It has nothing to do with an image's tag |
+"""

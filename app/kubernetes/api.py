@@ -1,12 +1,17 @@
-"""Makes all connections from a pod to the Kubernetes API server, with lightkube, and translates the errors.
+"""Makes all connections from a pod to the Kubernetes API server, with the library lightkube.
 
-Import this module only where it is needed, since lightkube takes several MB (decision 1).
+`KubernetesApi` has two kinds of clients. Its plain methods, such as `get`, block the calling greenlet for one request.
+They raise a `KubernetesError` whose text tells the operator what to do, such as the RBAC rule that is missing. For
+`rykte untaint`, which runs on asyncio and needs watches, `async_client` returns lightkube's own client.
+
+Import this module only where it is needed, since lightkube takes several MB (docs/decisions/0001-dependencies.md).
 """
 
 import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from http import HTTPStatus
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -28,10 +33,13 @@ ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _REQUEST_TIMEOUT_S = 5.0
 #: Time limit for each step of an `async_client`, such as connecting. Watches may be silent for longer.
 _STEP_TIMEOUT_S = 10.0
+#: `select` returns no more objects than this.
 _MAX_LISTED = 200
+#: An error quotes this much of the API server's message.
 _MAX_REASON_CHARACTERS = 500
-#: These classes keep an object as a dict. lightkube's typed ones would drop the fields that they don't know from an
-#: object that is written back, and would write a Lease's time without the microseconds if they are 0, which is refused.
+#: lightkube's generic classes, which keep an object as a dict. Its typed classes would damage an object that we write
+#: back: they drop the fields that they don't know, and they omit the microseconds of a Lease's time if those are 0,
+#: which the API server refuses.
 _KINDS: Mapping[str, Any] = {
     "daemonsets": create_namespaced_resource("apps", "v1", "DaemonSet", "daemonsets"),
     "leases": create_namespaced_resource("coordination.k8s.io", "v1", "Lease", "leases"),
@@ -55,10 +63,12 @@ class _NotFound(KubernetesError):
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A Kubernetes object. `namespace` is None for cluster-wide objects."""
+    """Names a Kubernetes object, such as `Resource("secrets", "rykte", "default")`."""
 
+    #: The kind of object, as in URLs and RBAC rules. It must be in `_KINDS`.
     plural: str
     name: str
+    #: None for an object that belongs to the whole cluster, such as a Node.
     namespace: str | None = None
 
     @property
@@ -66,136 +76,173 @@ class Resource:
         """Lightkube's class for this object."""
         return _KINDS[self.plural]
 
-    def rule(self, verb: str) -> str:
-        """The RBAC rule that allows this verb, with the kind of role that it belongs in."""
+    def describe_rbac_rule(self, verb: str) -> str:
+        """Return the RBAC rule that allows this verb, with the kind of role that it belongs in."""
         role = "ClusterRole" if self.namespace is None else f"Role in the namespace {self.namespace}"
+        group = api_info(self.kind).resource.group
+
         # `create` and `list` requests have no name in their path, so a rule with `resourceNames` would refuse them.
         names = "" if verb in ("create", "list") else f"resourceNames: [{self.name}], "
-        group = api_info(self.kind).resource.group
         return f'a {role} with {{apiGroups: ["{group}"], resources: [{self.plural}], {names}verbs: [{verb}]}}'
 
     def __str__(self) -> str:
-        inside = "" if self.namespace is None else f"{self.namespace}/"
-        return f"{self.plural} {inside}{self.name}"
+        if self.namespace is None:
+            return f"{self.plural} {self.name}"
+        return f"{self.plural} {self.namespace}/{self.name}"
 
 
 @dataclass
 class KubernetesApi:
-    """Sends requests to the API server. Methods raise `KubernetesError`, and block for up to `timeout_s`.
+    """Sends requests to the API server. The plain methods raise `KubernetesError`, and block for up to `timeout_s`.
 
-    `account` is the directory with the files `token` and `ca.crt`.
+    Each request gets a new client, because the kubelet replaces the token and the CA certificate. A client that we kept
+    would never read a new certificate, and would send an outdated token for as long as the API server tolerates it.
     """
 
+    #: The API server's URL.
     server: str
+    #: The directory with the files `token` and `ca.crt`.
     account: Path = ACCOUNT
     timeout_s: float = _REQUEST_TIMEOUT_S
 
     def get(self, resource: Resource) -> dict[str, Any] | None:
         """Return the object, or None if there is none."""
-        with suppress(_NotFound), self._client("get", resource) as client:
+        with suppress(_NotFound), self._client_for("get", resource) as client:
             return dict(client.get(resource.kind, resource.name))
         return None
 
     def select(self, resource: Resource, fields: dict[str, Any]) -> list[dict[str, Any]]:
-        """Return up to 200 objects of this kind whose fields have these values."""
-        with self._client("list", resource) as client:
-            return list(islice(client.list(resource.kind, fields=fields, chunk_size=_MAX_LISTED), _MAX_LISTED))
+        """Return the first objects of this kind and namespace whose fields have these values. The name is ignored."""
+        with self._client_for("list", resource) as client:
+            matches = client.list(resource.kind, fields=fields, chunk_size=_MAX_LISTED)
+            return list(islice(matches, _MAX_LISTED))
 
     def create(self, resource: Resource, document: Mapping[str, Any]) -> dict[str, Any]:
         """Create the object, and return it as it was stored. Raises `Conflict` if it exists."""
-        with self._client("create", resource) as client:
+        with self._client_for("create", resource) as client:
             return dict(client.create(resource.kind(document)))
 
     def replace(self, resource: Resource, document: Mapping[str, Any]) -> dict[str, Any]:
         """Write an object that was read and changed, and return it as it was stored. Raises `Conflict`."""
-        with self._client("update", resource) as client:
+        with self._client_for("update", resource) as client:
             return dict(client.replace(resource.kind(document), resource.name))
 
     def delete(self, resource: Resource) -> None:
         """Delete the object if it exists, without waiting until it is gone."""
-        with suppress(_NotFound), self._client("delete", resource) as client:
+        with suppress(_NotFound), self._client_for("delete", resource) as client:
             client.delete(resource.kind, resource.name)
 
-    def async_client(self, accepted: Callable[[], None] = lambda: None) -> AsyncClient:
-        """Return a client for one list, watch or change, which raises lightkube's own errors. The caller closes it.
+    def async_client(self, on_success: Callable[[], None] = lambda: None) -> AsyncClient:
+        """Return a client for one list, watch or change. It raises `ASYNC_CLIENT_ERRORS`. The caller closes it.
 
-        `accepted` is called for each response with a status of success. lightkube does not show that of a watch.
+        `on_success` is called for each response with a status of success. Without it, the caller could not tell a watch
+        that has no changes to report from one that the API server has never accepted.
         """
-        config, context = self._read_account(None)
-        transport = _ReportingTransport(context, accepted)
+        config = self._read_config(namespace=None)
+        transport = _SuccessReportingTransport(self._read_tls_context(), on_success)
         return AsyncClient(config, timeout=httpx2.Timeout(_STEP_TIMEOUT_S), trust_env=False, transport=transport)
 
-    def _read_account(self, namespace: str | None) -> tuple[KubeConfig, ssl.SSLContext]:
-        """Return the configuration and the TLS settings for a new client.
-
-        No client is kept, because the kubelet replaces both files. It would never read a new CA certificate, and would
-        send an outdated token for as long as the API server tolerates it.
-        """
-        token = account_file("token", self.account)
-        authority = self.account.absolute() / "ca.crt"
-        try:
-            context = ssl.create_default_context(cafile=authority)
-        except OSError as error:
-            raise KubernetesError(f"{authority} can't be used ({reason_of(error)})") from error
-        # Accept the CAs that kubectl accepts. Before 3.13, Python refuses an intermediate one, as below a company's own
-        # CA. From 3.13 on, it refuses one without key identifiers, as in older EKS clusters.
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        cluster = Cluster(server=self.server, certificate_auth=str(authority))
-        return KubeConfig.from_one(cluster=cluster, user=User(token=token), namespace=namespace), context
-
     @contextmanager
-    def _client(self, verb: str, resource: Resource) -> Iterator[Client]:
+    def _client_for(self, verb: str, resource: Resource) -> Iterator[Client]:
         """Yield a client for one request, and translate its errors. `verb` is the RBAC verb that the request needs."""
-        config, context = self._read_account(resource.namespace)
-        transport = httpx2.HTTPTransport(verify=context)
+        config = self._read_config(resource.namespace)
+        transport = httpx2.HTTPTransport(verify=self._read_tls_context())
         server = f"the API server at {self.server}"
-        # The client's own limit applies to each piece of a response, so alone it would not end a slow one.
+
+        # The client's own timeout applies to each piece of a response, so alone it would not end a slow one.
+        step_timeout = httpx2.Timeout(self.timeout_s)
         deadline = gevent.Timeout(self.timeout_s, KubernetesError(f"{server} did not respond in {self.timeout_s:g} s"))
         try:
-            # A proxy from the pod's environment is meant for other servers.
-            with (
-                deadline,
-                Client(config, timeout=httpx2.Timeout(self.timeout_s), trust_env=False, transport=transport) as client,
-            ):
+            # We don't trust the pod's environment, since a proxy that it names is meant for other servers.
+            with deadline, Client(config, timeout=step_timeout, trust_env=False, transport=transport) as client:
                 yield client
         except ApiError as error:
-            raise _refusal(error, verb, resource) from error
+            raise _translate_refusal(error, verb, resource) from error
         except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
             raise KubernetesError(f"{server} can't be reached ({reason_of(error)})") from error
         except msgspec.DecodeError as error:
             raise KubernetesError(f"{server} sends no usable JSON ({error}): is it another program?") from error
 
+    @property
+    def _ca_file(self) -> Path:
+        return self.account.absolute() / "ca.crt"
 
-class _ReportingTransport(httpx2.AsyncHTTPTransport):
-    def __init__(self, context: ssl.SSLContext, accepted: Callable[[], None]) -> None:
-        super().__init__(verify=context)
-        self._accepted = accepted
+    def _read_config(self, namespace: str | None) -> KubeConfig:
+        """Return lightkube's configuration, with the current token."""
+        user = User(token=account_file("token", self.account))
+        cluster = Cluster(server=self.server, certificate_auth=str(self._ca_file))
+        return KubeConfig.from_one(cluster=cluster, user=user, namespace=namespace)
+
+    def _read_tls_context(self) -> ssl.SSLContext:
+        """Return TLS settings that trust the current CA certificate."""
+        try:
+            context = ssl.create_default_context(cafile=self._ca_file)
+        except OSError as error:
+            raise KubernetesError(f"{self._ca_file} can't be used ({reason_of(error)})") from error
+
+        # We must accept the CAs that kubectl accepts. Before 3.13, Python refuses an intermediate CA, such as one below
+        # a company's own. From 3.13 on, it refuses a CA without key identifiers, which older EKS clusters have.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
+
+
+class _SuccessReportingTransport(httpx2.AsyncHTTPTransport):
+    """Calls `on_success` as soon as the headers of a successful response arrive, which lightkube does not show."""
+
+    def __init__(self, tls_context: ssl.SSLContext, on_success: Callable[[], None]) -> None:
+        super().__init__(verify=tls_context)
+        self._on_success = on_success
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         response = await super().handle_async_request(request)
         if response.is_success:
-            self._accepted()
+            self._on_success()
         return response
 
 
-def _refusal(error: ApiError, verb: str, resource: Resource) -> KubernetesError:
-    """Return the error for a response whose status is not a success."""
+def _translate_refusal(error: ApiError, verb: str, resource: Resource) -> KubernetesError:
+    """Return our error for a response whose status is not a success."""
     status = error.response.status_code
     reason = (error.status.message or "")[:_MAX_REASON_CHARACTERS]
-    fixes = {
-        401: ": does the pod's ServiceAccount still exist?",
-        403: f": bind the ServiceAccount to {resource.rule(verb)}",
-    }
-    return {404: _NotFound, 409: Conflict}.get(status, KubernetesError)(
-        f"the API server responds to {error.request.method} of {resource} with HTTP {status} ({reason})"
-        f"{fixes.get(status, '')}"
-    )
+    problem = f"the API server responds to {error.request.method} of {resource} with HTTP {status} ({reason})"
+    match status:
+        case HTTPStatus.UNAUTHORIZED:
+            return KubernetesError(f"{problem}: does the pod's ServiceAccount still exist?")
+        case HTTPStatus.FORBIDDEN:
+            return KubernetesError(f"{problem}: bind the ServiceAccount to {resource.describe_rbac_rule(verb)}")
+        case HTTPStatus.NOT_FOUND:
+            return _NotFound(problem)
+        case HTTPStatus.CONFLICT:
+            return Conflict(problem)
+        case _:
+            return KubernetesError(problem)
+
+
+# -- the errors of an `async_client` --
+
+#: What a request with such a client may raise. Only the creation of the client raises our own `KubernetesError`.
+ASYNC_CLIENT_ERRORS = (httpx2.HTTPError, OSError, KubernetesError)
+
+
+def http_status_of(error: Exception) -> int | None:
+    """Return the status with which the API server has refused a request, or None for any other error."""
+    return error.status.code if isinstance(error, ApiError) else None
+
+
+def summary_of(error: Exception) -> str:
+    """Return one line for the log: the first of the error's text, or its class if it has no text."""
+    first_line = str(error).partition("\n")[0]
+    return first_line or type(error).__name__
+
+
+# -- what Kubernetes gives each pod --
 
 
 def server_of(environ: Mapping[str, str]) -> str:
     """Return the API server's URL from the variables that every pod has. Raises `KubernetesError` outside of a pod."""
-    host, port = environ.get("KUBERNETES_SERVICE_HOST", ""), environ.get("KUBERNETES_SERVICE_PORT", "")
+    host = environ.get("KUBERNETES_SERVICE_HOST", "")
+    port = environ.get("KUBERNETES_SERVICE_PORT", "")
     if not host or not port.isdecimal():
         raise KubernetesError(
             f"KUBERNETES_SERVICE_HOST is {host!r} and KUBERNETES_SERVICE_PORT is {port!r}, so the API server is"
@@ -213,14 +260,3 @@ def account_file(name: str, account: Path = ACCOUNT) -> str:
             f"{error.filename} can't be read ({error.strerror}): the pod needs its ServiceAccount's token, see"
             " automountServiceAccountToken"
         ) from error
-
-
-ASYNC_CLIENT_ERRORS = (httpx2.HTTPError, OSError, KubernetesError)
-
-
-def http_status_of(error: Exception) -> int | None:
-    return error.status.code if isinstance(error, ApiError) else None
-
-
-def summary_of(error: Exception) -> str:
-    return str(error).partition("\n")[0] or type(error).__name__

@@ -1,11 +1,12 @@
-"""Watches the zone in the labels of the mirror's Node in Kubernetes.
+"""Follows the zone in the labels of the mirror's Node in Kubernetes, and announces it to the other mirrors.
 
-A cloud may set the zone's label after the mirror has started. Meanwhile, the node already serves content.
+Mirrors prefer peers in their own zone, which they learn from each peer's gossip tag `zone`. Reading the label once at
+the start is not enough, because a cloud may set it after the mirror has started. So we poll the Node, often at first
+and then seldom. Meanwhile, the mirror already serves content.
 """
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -20,26 +21,24 @@ from gossip.membership import Membership
 
 log = structlog.get_logger()
 
-#: Seconds between two requests of `ZoneWatcher`. The wait doubles each time.
-_MIN_ZONE_INTERVAL_S = 1.0
-_MAX_ZONE_INTERVAL_S = 60.0
+#: The time between two polls. It doubles with each poll, whatever the result.
+_MIN_POLL_INTERVAL_S = 1.0
+_MAX_POLL_INTERVAL_S = 60.0
 #: Source: Kubernetes, "Well-Known Labels, Annotations and Taints".
 _ZONE_LABEL = "topology.kubernetes.io/zone"
 
 
-@dataclass
 class ZoneWatcher:
-    """Passes each new zone of the node to `use_tags`."""
+    """Polls a Node in the background, and passes each new zone to `announce_tags`, as `{"zone": …}`."""
 
-    api: KubernetesApi
-    resource: Resource
-    use_tags: Callable[[Mapping[str, str]], None]
-
-    def __post_init__(self) -> None:
-        self._wait_s = _MIN_ZONE_INTERVAL_S
-        self._tags: Mapping[str, str] = {}
-        self._problem = ""  # the last one that was logged
-        self._task = BackgroundTask("zone", self.run, retry_s=_MAX_ZONE_INTERVAL_S)
+    def __init__(self, api: KubernetesApi, node: Resource, announce_tags: Callable[[Mapping[str, str]], None]) -> None:
+        self._api = api
+        self._node = node
+        self._announce_tags = announce_tags
+        self._announced_tags: Mapping[str, str] = {}
+        self._logged_problem = ""
+        self._interval_s = _MIN_POLL_INTERVAL_S
+        self._task = BackgroundTask("zone", self.poll, retry_s=_MAX_POLL_INTERVAL_S)
 
     def start(self) -> None:
         self._task.start()
@@ -47,43 +46,51 @@ class ZoneWatcher:
     def stop(self) -> None:
         self._task.stop()
 
-    def step(self) -> None:
-        """Read the zone once. Blocks. Raises `KubernetesError`."""
-        found = self.api.get(self.resource)
-        if found is None:
-            raise KubernetesError(f"{self.resource} does not exist: is --node-name the node's name in Kubernetes?")
-        if (tags := zone_tag(found)) and tags != self._tags:
-            self.use_tags(tags)
-            self._tags = tags
-
-    def run(self) -> float:
-        """Make one attempt. Returns the seconds until the next one."""
+    def poll(self) -> float:
+        """Update the zone, and return the seconds until the next poll. A problem that repeats is logged only once."""
         try:
-            self.step()
+            self.update_zone()
         except KubernetesError as error:
-            if str(error) != self._problem:
-                self._problem = str(error)
-                log.warning("can't use the node's object in Kubernetes", reason=self._problem)
-        self._wait_s = min(2.0 * self._wait_s, _MAX_ZONE_INTERVAL_S)
-        return self._wait_s
+            problem = str(error)
+            if problem != self._logged_problem:
+                self._logged_problem = problem
+                log.warning("can't use the node's object in Kubernetes", reason=problem)
+
+        self._interval_s = min(2.0 * self._interval_s, _MAX_POLL_INTERVAL_S)
+        return self._interval_s
+
+    def update_zone(self) -> None:
+        """Read the Node's zone, and announce it if it is new. Blocks. Raises `KubernetesError`."""
+        document = self._api.get(self._node)
+        if document is None:
+            raise KubernetesError(f"{self._node} does not exist: is --node-name the node's name in Kubernetes?")
+
+        # Without the label, the mirror keeps the zone that it has, which may come from an option.
+        tags = zone_tag(document)
+        if tags and tags != self._announced_tags:
+            self._announce_tags(tags)
+            self._announced_tags = tags
 
 
 def zone_watcher(config: Config, membership: Membership) -> ZoneWatcher:
     """Return the watcher for this mirror's node. Raises `KubernetesError` outside of a pod."""
     api = KubernetesApi(server_of(os.environ))
-    return ZoneWatcher(api, Resource("nodes", config.node_name), partial(add_tags, membership))
+    return ZoneWatcher(api, Resource("nodes", config.node_name), partial(add_gossip_tags, membership))
 
 
-def add_tags(membership: Membership, found: Mapping[str, str]) -> None:
-    """Add or replace the gossip tags `found`. A Serf agent's other tags don't change."""
-    given = {tag: value for tag, value in membership.local().tags.items() if tag in TAG_NAMES}
+def add_gossip_tags(membership: Membership, new_tags: Mapping[str, str]) -> None:
+    """Add or replace some of this mirror's gossip tags."""
+    # `set_tags` replaces all of Rykte's tags, so we repeat the present ones. If the gossip runs in a separate Serf
+    # agent, the operator may have given it further tags, which it keeps by itself.
+    own_tags = {name: value for name, value in membership.local().tags.items() if name in TAG_NAMES}
     try:
-        membership.set_tags({**given, **found})
-    except UsageError as error:  # a Serf agent may have large tags of its own
+        membership.set_tags({**own_tags, **new_tags})
+    except UsageError as error:  # the size of all tags is limited, and the agent's own may leave no room
         log.warning("the node's zone can't be announced", reason=str(error))
 
 
-def zone_tag(document: Mapping[str, Any]) -> dict[str, str]:
-    """Return the gossip tag `zone` that a node's label stands for; empty if there is none."""
-    zone = (document["metadata"].get("labels") or {}).get(_ZONE_LABEL)
+def zone_tag(node: Mapping[str, Any]) -> dict[str, str]:
+    """Return the gossip tag `zone` for a Node's label, or no tag if the label is missing or empty."""
+    labels = node["metadata"].get("labels") or {}
+    zone = labels.get(_ZONE_LABEL)
     return {"zone": zone} if zone else {}

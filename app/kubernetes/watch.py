@@ -1,9 +1,17 @@
-"""Lists and watches the objects of one kind."""
+"""Follows all Kubernetes objects of one kind, by the API server's usual pattern of *list and watch*.
+
+A list returns the present objects and a *resource version*. A watch is a long request that reports each change after
+such a version. When a watch fails, changes may be lost, so we list again, and find the deleted objects by comparison.
+
+Two faults would go unnoticed without more care. A dead connection looks like a quiet cluster, so we renew each watch
+regularly. And a process that retries for ever looks healthy, so we give up if no watch has worked for too long.
+"""
 
 import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from typing import Any
 
 import structlog
@@ -15,86 +23,105 @@ log = structlog.get_logger()
 
 #: Objects in one page of a list. A Node takes up to 50 kB, and only one page is in memory at a time.
 _PAGE_SIZE = 100
-_MIN_RELIST_S = 1.0
-_MAX_RELIST_S = 15.0
+#: The pause between a failure and the next list. It doubles with each failure, until a watch runs to its end.
+_MIN_RELIST_DELAY_S = 1.0
+_MAX_RELIST_DELAY_S = 15.0
 
 
 @dataclass
 class ObjectWatch:
-    """Reports all objects of one kind, and then each change. `scope` has the namespace and the selectors, if any."""
+    """Reports all objects of one kind, and then each change."""
 
     api: KubernetesApi
+    #: lightkube's class for the objects, such as `Node`.
     kind: Any
-    scope: dict[str, Any]
-    renew_s: float
-    changed: Callable[[Document, float], None]
-    deleted: Callable[[str], None]
-    wake: asyncio.Event
-    #: Set when the first list has ended, or failed.
-    tried: asyncio.Event = field(default_factory=asyncio.Event)
-    #: Set when the first list has succeeded.
-    listed: asyncio.Event = field(default_factory=asyncio.Event)
-    _names: set[str] = field(default_factory=set)
-    _watched_at: float = field(default_factory=time.monotonic)
+    #: lightkube's arguments that select the objects: `namespace`, `labels` and `fields`. Empty for all objects.
+    filters: dict[str, Any]
+    #: How long one watch runs before we replace it.
+    renew_interval_s: float
+    #: Gets each new or changed object. After each list, it also gets the unchanged ones again.
+    on_update: Callable[[Document], None]
+    #: Gets the name of each object that is gone.
+    on_delete: Callable[[str], None]
+    #: We set this after each call of `on_update`. The owner clears it.
+    updated: asyncio.Event
 
-    async def run(self, timeout_s: float) -> None:
-        """Raises `KubernetesError` with the latest reason if there has been no watch for `timeout_s`."""
-        pause_s = _MIN_RELIST_S
+    #: Set when the first list has ended, even if it has failed.
+    first_list_ended: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    #: Set once a list has succeeded.
+    listed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    _known_names: set[str] = field(default_factory=set, init=False)
+    #: When the last watch ended that the API server had accepted. Before the first, when we were created.
+    _last_watched_at: float = field(default_factory=time.monotonic, init=False)
+
+    async def run(self, *, give_up_after_s: float) -> None:
+        """Run until cancelled. Raises `KubernetesError` if a request fails after `give_up_after_s` without a watch."""
+        delay_s = _MIN_RELIST_DELAY_S
         while True:
             try:
-                version = await self._list()
+                version = await self._list_objects()
                 while True:
-                    version = await self._watch(version)
-                    pause_s = _MIN_RELIST_S
+                    version = await self._watch_changes(version)
+                    delay_s = _MIN_RELIST_DELAY_S
             except ASYNC_CLIENT_ERRORS as error:
-                if (blind_s := time.monotonic() - self._watched_at) >= timeout_s:
-                    problem = f"no watch of {self.kind.__name__}s at {self.api.server} for {blind_s:.0f} s"
-                    raise KubernetesError(f"{problem}: {summary_of(error)}") from error
-                if http_status_of(error) != 410:  # the version is too old, which is normal
-                    log.warning("can't watch the cluster", kind=self.kind.__name__, reason=summary_of(error))
-            self.tried.set()
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _MAX_RELIST_S)
+                self._log_or_give_up(error, give_up_after_s)
 
-    async def _list(self) -> str:
+            self.first_list_ended.set()
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, _MAX_RELIST_DELAY_S)
+
+    def _log_or_give_up(self, error: Exception, give_up_after_s: float) -> None:
+        # Only a watch counts as success here. A Role may allow lists and forbid watches.
+        unwatched_s = time.monotonic() - self._last_watched_at
+        if unwatched_s >= give_up_after_s:
+            problem = f"no watch of {self.kind.__name__}s at {self.api.server} for {unwatched_s:.0f} s"
+            raise KubernetesError(f"{problem}: {summary_of(error)}") from error
+
+        # The API server forgets old resource versions, and then responds with "Gone". That is normal.
+        if http_status_of(error) != HTTPStatus.GONE:
+            log.warning("can't watch the cluster", kind=self.kind.__name__, reason=summary_of(error))
+
+    async def _list_objects(self) -> str:
         """Report all objects, and those that have vanished. Return the list's resource version."""
-        missing = set(self._names)
+        vanished_names = set(self._known_names)
         async with self.api.async_client() as client:
-            listing = client.list(self.kind, chunk_size=_PAGE_SIZE, **self.scope)
-            async for each in listing:
-                missing.discard(each.metadata.name)
-                self._report(each)
-        for name in missing:
-            self._forget(name)
-        self.tried.set()
+            listing = client.list(self.kind, chunk_size=_PAGE_SIZE, **self.filters)
+            async for listed_object in listing:
+                vanished_names.discard(listed_object.metadata.name)
+                self._report_update(listed_object)
+        for name in vanished_names:
+            self._report_deletion(name)
+
+        self.first_list_ended.set()
         self.listed.set()
-        log.info("watching the cluster", kind=self.kind.__name__, objects=len(self._names))
+        log.info("watching the cluster", kind=self.kind.__name__, objects=len(self._known_names))
         return listing.resourceVersion
 
-    async def _watch(self, version: str) -> str:
-        """Report the changes after this resource version for `renew_s`. Return the last version."""
+    async def _watch_changes(self, version: str) -> str:
+        """Report the changes after this resource version for `renew_interval_s`. Return the last version."""
         accepted = asyncio.Event()
         try:
-            async with self.api.async_client(accepted.set) as client, asyncio.timeout(self.renew_s):
-                async for change, each in client.watch(self.kind, resource_version=version, **self.scope):
-                    version = each.metadata.resourceVersion
+            async with self.api.async_client(on_success=accepted.set) as client, asyncio.timeout(self.renew_interval_s):
+                async for change, changed_object in client.watch(self.kind, resource_version=version, **self.filters):
+                    version = changed_object.metadata.resourceVersion
                     if change == "DELETED":
-                        self._forget(each.metadata.name)
+                        self._report_deletion(changed_object.metadata.name)
                     else:
-                        self._report(each)
+                        self._report_update(changed_object)
         except TimeoutError as error:
+            # Our own timeout is the normal end of a watch, unless the API server has not even sent its headers.
             if not accepted.is_set():
-                raise KubernetesError(f"the API server did not respond in {self.renew_s:g} s") from error
+                raise KubernetesError(f"the API server did not respond in {self.renew_interval_s:g} s") from error
         finally:
             if accepted.is_set():
-                self._watched_at = time.monotonic()
+                self._last_watched_at = time.monotonic()
         return version
 
-    def _report(self, found: Any) -> None:
-        self._names.add(found.metadata.name)
-        self.changed(found.to_dict(), time.time())
-        self.wake.set()
+    def _report_update(self, kubernetes_object: Any) -> None:
+        self._known_names.add(kubernetes_object.metadata.name)
+        self.on_update(kubernetes_object.to_dict())
+        self.updated.set()
 
-    def _forget(self, name: str) -> None:
-        self._names.discard(name)
-        self.deleted(name)
+    def _report_deletion(self, name: str) -> None:
+        self._known_names.discard(name)
+        self.on_delete(name)

@@ -242,7 +242,7 @@ def test_node_labels(server: ApiServer) -> None:
     server.admin("POST", "/api/v1/nodes", {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}})
     found = dict[str, str]()
     follower = ZoneWatcher(KubernetesApi(server.url, account), Resource("nodes", "n1"), found.update)
-    wait(lambda: follower.run() > 0 and found == {"zone": "a"})
+    wait(lambda: follower.poll() > 0 and found == {"zone": "a"})
     follower.stop()
 
 

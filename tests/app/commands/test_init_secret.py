@@ -8,7 +8,7 @@ import pytest
 from gevent.pywsgi import WSGIServer
 
 from app.access.key_file import parse_keys
-from app.commands.init_secret import add_key
+from app.commands.init_secret import add_key_if_missing
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
 from lab.fakes.kubernetes import FakeKubernetes, write_account
 
@@ -30,14 +30,14 @@ def api(tmp_path: Path) -> Iterator[KubernetesApi]:
 def test_the_key_is_written_once(api, fields):
     """An empty Secret gets a valid key, and keeps it from then on."""
     api.create(SECRET, {"metadata": {"name": "keys"}, **fields})
-    assert add_key(api, SECRET)
+    assert add_key_if_missing(api, SECRET)
     written = api.get(SECRET)
     assert len(parse_keys(base64.b64decode(written["data"]["keys"]).decode())) == 1
-    assert not add_key(api, SECRET)
+    assert not add_key_if_missing(api, SECRET)
     assert api.get(SECRET) == written
 
 
 def test_missing_secret(api):
     """Without the Secret, the command fails, so that Kubernetes runs it again."""
     with pytest.raises(KubernetesError, match="the Secret keys does not exist"):
-        add_key(api, SECRET)
+        add_key_if_missing(api, SECRET)

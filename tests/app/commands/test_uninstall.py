@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from gevent.pywsgi import WSGIServer
 
 from app.cli import cli
-from app.commands.uninstall import delete_test_pod, is_installed, wait_cleaned
+from app.commands.uninstall import delete_test_pod, is_installed, wait_until_cleaned
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
 from lab.fakes.kubernetes import FakeKubernetes, write_account
 
@@ -60,7 +60,7 @@ class Api:
         self.now += seconds
 
     def run(self) -> None:
-        wait_cleaned(self, "mirrors", "rykte", "clean", 30, clock=lambda: self.now, sleep=self.sleep)
+        wait_until_cleaned(self, "mirrors", "rykte", "clean", 30, clock=lambda: self.now, sleep=self.sleep)
 
 
 def test_all_nodes_clean(capsys):
@@ -137,10 +137,10 @@ def test_with_the_real_client(fake, client):
     fake.objects["/apis/apps/v1/namespaces/mirrors/daemonsets/clean"] = dict(daemonset(1, 2))
     fake.objects["/api/v1/namespaces/mirrors/pods/clean-x"] = dict(pod("n2"))
     with pytest.raises(click.ClickException, match="1 of 2 nodes cleaned after 0 s; not cleaned: n2"):
-        wait_cleaned(client, "mirrors", "rykte", "clean", 0)
+        wait_until_cleaned(client, "mirrors", "rykte", "clean", 0)
     fake.verbs = set()
     with pytest.raises(click.ClickException, match=r"are unknown: .*pods\], verbs: \[list\]"):
-        wait_cleaned(client, "mirrors", "rykte", "clean", 0)
+        wait_until_cleaned(client, "mirrors", "rykte", "clean", 0)
 
 
 def test_the_test_pod_is_deleted(fake, client, capsys):

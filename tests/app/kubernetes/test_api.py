@@ -212,7 +212,7 @@ def test_missing_right_to_read_nodes() -> None:
     """The rule for an object without a namespace belongs in a ClusterRole."""
     one = Resource("nodes", "n1")
     assert str(one) == "nodes n1"
-    assert one.rule("get") == (
+    assert one.describe_rbac_rule("get") == (
         'a ClusterRole with {apiGroups: [""], resources: [nodes], resourceNames: [n1], verbs: [get]}'
     )
 

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from app.config.config import Config
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from app.kubernetes.node import ZoneWatcher, add_tags, zone_tag, zone_watcher
+from app.kubernetes.node import ZoneWatcher, add_gossip_tags, zone_tag, zone_watcher
 from lab.fakes.kubernetes import FakeKubernetes, write_account
 from lab.fakes.membership import FakeCluster
 from tests.contracts.membership import Recorder
@@ -47,7 +47,7 @@ def world(tmp_path: Path) -> Iterator[_World]:
 def test_unknown_node(world: _World) -> None:
     """If Kubernetes has no node with this name, the error names `--node-name`."""
     with pytest.raises(KubernetesError, match="nodes n2 does not exist: is --node-name the node's name in Kubernetes"):
-        world.follower("n2").step()
+        world.follower("n2").update_zone()
 
 
 def test_missing_rights(world: _World) -> None:
@@ -55,11 +55,11 @@ def test_missing_rights(world: _World) -> None:
     world.fake.verbs = set()
     follower = world.follower()
     with capture_logs() as lines:
-        assert [follower.run(), follower.run(), follower.run()] == [2, 4, 8]
+        assert [follower.poll(), follower.poll(), follower.poll()] == [2, 4, 8]
     (warning,) = lines
     assert warning["reason"].endswith('apiGroups: [""], resources: [nodes], resourceNames: [n1], verbs: [get]}')
     world.fake.verbs = {"get"}
-    follower.run()
+    follower.poll()
     assert world.labels == [{"zone": "a"}]
 
 
@@ -69,7 +69,7 @@ def test_zone_that_comes_late_or_changes(world: _World) -> None:
     waits = []
     for zone in ("", "", "b", "b", "", *"c" * 15):
         world.fake.objects["/api/v1/nodes/n1"]["metadata"] = {"labels": {"topology.kubernetes.io/zone": zone}}
-        waits.append(follower.run())
+        waits.append(follower.poll())
     assert (world.labels, waits[0], waits[-1]) == ([{"zone": "b"}, {"zone": "c"}], 2, 60)
 
 
@@ -80,7 +80,7 @@ def test_labels_take_precedence_over_options() -> None:
     """
     membership = FakeCluster().node("n1", {"zone": "given", "http": "5000", "theirs": "x"})
     membership.start(Recorder())
-    add_tags(membership, {"zone": "a"})
+    add_gossip_tags(membership, {"zone": "a"})
     assert membership.local().tags == {"zone": "a", "http": "5000"}
     membership.stop()
 
@@ -90,7 +90,7 @@ def test_labels_beside_large_tags(world: _World) -> None:
     membership = FakeCluster().node("n1", {"node": "x" * 600})
     membership.start(Recorder())
     with capture_logs() as logs:
-        ZoneWatcher(world.api, Resource("nodes", "n1"), partial(add_tags, membership)).step()
+        ZoneWatcher(world.api, Resource("nodes", "n1"), partial(add_gossip_tags, membership)).update_zone()
     assert [each["event"] for each in logs] == ["the node's zone can't be announced"]
     membership.stop()
 

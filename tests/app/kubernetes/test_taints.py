@@ -30,7 +30,7 @@ def _pod(node: str = "n1", ready: str = "True", **metadata: str) -> dict[str, An
 
 def _due(taints: StartupTaints, seconds: float) -> list[bool]:
     """Return for each node that is due whether its mirror is ready."""
-    return [reason is RemovalReason.MIRROR_READY for _, reason in taints.due(_CREATED + seconds)]
+    return [reason is RemovalReason.MIRROR_READY for _, reason in taints.due_removals(_CREATED + seconds)]
 
 
 @pytest.fixture
@@ -45,8 +45,8 @@ def taints() -> StartupTaints:
 def test_only_a_ready_mirror_counts(taints: StartupTaints, pod: dict[str, Any], due: list[bool]) -> None:
     """Before the timeout, the node's own mirror has to be ready, and must not be stopping."""
     taints.update_node(_node("ours"), _CREATED)
-    taints.update_pod(_pod(), _CREATED)
-    taints.update_pod(pod, _CREATED)
+    taints.update_pod(_pod())
+    taints.update_pod(pod)
     assert _due(taints, 1) == due
 
 
@@ -75,11 +75,13 @@ def test_timeout(taints: StartupTaints, ready_at: float | None, seen_at: float, 
 def test_failed_pulls(taints: StartupTaints, counts: list[int], uid: str, message: str, is_due: bool) -> None:
     """The second failed pull of the mirror's own pod ends the wait, also if its error differs from the first."""
     taints.update_node(_node("ours"), _CREATED)
-    taints.update_pod(_pod(ready="False"), _CREATED)
+    taints.update_pod(_pod(ready="False"))
     for name, count in [*enumerate(counts)] * 2:  # a new list reports each Event again
         event = {"metadata": {"name": name}, "involvedObject": {"uid": uid}, "message": message, "count": count}
-        taints.update_event(event, _CREATED)
-    assert [reason for _, reason in taints.due(_CREATED + 1)] == ([RemovalReason.PULL_FAILED] if is_due else [])
+        taints.update_event(event)
+    assert [reason for _, reason in taints.due_removals(_CREATED + 1)] == (
+        [RemovalReason.PULL_FAILED] if is_due else []
+    )
 
 
 def test_new_node_with_an_old_name(taints: StartupTaints) -> None:
@@ -92,14 +94,15 @@ def test_new_node_with_an_old_name(taints: StartupTaints) -> None:
 def test_attempts_go_on_until_the_taint_is_gone(taints: StartupTaints) -> None:
     """The patch checks each taint that it removes. Attempts are repeated with back-off, until the node changes."""
     taints.update_node(_node("other", "ours"), _CREATED)
-    ((node, _),) = taints.due(_CREATED + 60)
-    assert taints.attempt(node, _CREATED + 60) == [
+    ((node, _),) = taints.due_removals(_CREATED + 60)
+    taints.record_attempt(node, _CREATED + 60)
+    assert taints.removal_patch(node) == [
         {"op": "test", "path": "/metadata/uid", "value": "1"},
         {"op": "test", "path": "/spec/taints/1/key", "value": "ours"},
         {"op": "remove", "path": "/spec/taints/1"},
     ]
     assert (_due(taints, 60), _due(taints, 61)) == ([], [False])
-    taints.attempt(node, _CREATED + 61)
+    taints.record_attempt(node, _CREATED + 61)
     assert (_due(taints, 62), _due(taints, 63)) == ([], [False])
     taints.update_node(_node("other"), _CREATED + 63)
     assert _due(taints, 1000) == []
