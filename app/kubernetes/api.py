@@ -226,7 +226,7 @@ ASYNC_CLIENT_ERRORS = (httpx2.HTTPError, OSError, KubernetesError)
 
 
 def http_status_of(error: Exception) -> int | None:
-    """Return the status with which the API server has refused a request, or None for any other error."""
+    """Return the HTTP status in an `ApiError`, or None for any other error."""
     return error.status.code if isinstance(error, ApiError) else None
 
 
