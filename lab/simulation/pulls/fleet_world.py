@@ -23,7 +23,7 @@ import app.content.watch
 import app.directory.sync_schedule
 from app.config.config import Config
 from app.directory import announcer
-from app.doctor.regular import NodeDoctor
+from app.doctor.node_doctor import NodeDoctor
 from gossip.membership import Member, MembershipListener
 from lab.constants import set_constant
 from lab.simulation.pulls import network

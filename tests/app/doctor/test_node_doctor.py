@@ -12,7 +12,8 @@ from structlog.testing import capture_logs
 from app.access.access import Access
 from app.config.config import Config
 from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Skipped, Topic
-from app.doctor.regular import NodeDoctor, PullObstacles
+from app.doctor.node_doctor import NodeDoctor
+from app.doctor.obstacles import PullObstacles
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
 
