@@ -1,255 +1,338 @@
-"""Reads what the doctor needs to know about containerd: its images, and its configuration."""
+"""Reads containerd's version and settings, for the doctor and for the code that needs the hosts.toml files.
+
+No single source has the settings that a running containerd uses:
+
+- containerd 1.x reports them in the status of its CRI plugin.
+- containerd 2 leaves the registry settings out of that status. From 2.4 on, its plugins *export* two of them.
+- All else must come from the configuration file and the files that it imports. A pod may not see these, and containerd
+  may not have been restarted since they were changed.
+
+`ContainerdSettings` has a constructor for each source. Their rules are in docs/cri/config.md of containerd 1.x and 2.x.
+"""
 
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, Self
 
 from app.config.config import DEFAULT_CERTS_DIR, Config
 from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
 from app.hosts.files import read_routes
-from app.hosts.plan import DEFAULT_CONFIG_PATH
 from app.hosts.routes import RegistryHeaders, Routes
 from app.oci.key import InvalidName, parse_registry
 
-#: The plugin that has the settings: its names since version 3 of the configuration format, in version 2, and in
-#: version 1. containerd 2 reads all three formats.
-_PLUGINS = ("io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri", "cri")
-_REPORTED = "containerd's running configuration"
-_DEFAULT_LIST_SINCE = (2, 2)
-#: From this version on, the CRI plugin leaves pulls to the transfer service, which does not split a list.
-_TRANSFER_SINCE = (2, 1)
+#: What a finding calls the origin of the settings that containerd has reported itself.
+RUNNING_CONFIGURATION = "containerd's running configuration"
+#: We don't validate a configuration before we use it. These errors arise if a value is wrong, as in `imports = 5`.
+INVALID_VALUE_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
+
+#: The name of the CRI plugin's table since version 3 of the file format, in version 2, and in version 1. containerd 2
+#: reads all three formats.
+_CRI_PLUGIN_NAMES = ("io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri", "cri")
+#: containerd's default for `max_concurrent_downloads`.
+_DEFAULT_CONCURRENT_DOWNLOADS = 3
 #: A node that shares a download may get no byte for a little more than three minutes; see `app.herd.settings`.
 _MIN_PROGRESS_TIMEOUT_S = 240.0
+
+
+class Unreadable(Exception):
+    """A configuration file of containerd can't be read or parsed. The text names the file."""
+
+
+class ContainerdVersion(NamedTuple):
+    major: int
+    minor: int
+
+    @property
+    def is_known(self) -> bool:
+        return self != UNKNOWN_VERSION
+
+
+#: Stands for a containerd that does not respond, or whose version can't be parsed. It compares as older than any other.
+UNKNOWN_VERSION = ContainerdVersion(0, 0)
+
+
+def parse_version(text: str) -> ContainerdVersion:
+    """Parse a version such as `v1.7.34`, `1.7.24~ds1` or `2.2.1+unknown`."""
+    match = re.search(r"(\d+)\.(\d+)", text)
+    if match is None:
+        return UNKNOWN_VERSION
+    return ContainerdVersion(major=int(match[1]), minor=int(match[2]))
 
 
 class Containerd(ContainerdApi):
     """A connection to containerd that can also report the registries of its images."""
 
     def registries(self) -> set[str]:
-        """Return the registries of all images, spelled as in the image names."""
-        hosts = set()
+        """Return the registries of all images, spelled as in the images' names."""
+        registries = set()
         for image in self.images():
-            host, slash, _ = image.name.partition("/")
-            with suppress(InvalidName):  # containerd accepts any name for an image
-                parse_registry(host if slash else "")
-                hosts.add(host)
-        return hosts
-
-
-class Unreadable(Exception):
-    """A file can't be read or parsed; the text names it."""
+            # containerd accepts any name for an image, so a name need not begin with a registry.
+            registry, slash, _ = image.name.partition("/")
+            if not slash:
+                continue
+            with suppress(InvalidName):
+                parse_registry(registry)
+                registries.add(registry)
+        return registries
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerdSettings:
-    """The settings that decide whether containerd asks a mirror, and whether it keeps layers.
+    """The settings that decide whether containerd asks a mirror, how long it waits, and whether it keeps layers."""
 
-    `origin` names the source of the settings. `config_path` is None if it has its default, and empty if containerd has
-    none. `discards_layers` is None unless containerd has reported it, since it ignores this setting in some files.
-    `pulls_locally`: the CRI plugin pulls images itself, and not through containerd's transfer service (only in
-    containerd 2). `progress_timeout`: the text of `image_pull_progress_timeout`.
-    Source: docs/cri/config.md of containerd 1.x and 2.x.
-    """
-
+    #: Where the settings come from, for the text of a finding.
     origin: str
+    #: The directories with hosts.toml files, separated by colons. Empty if there are none, and None if the default of
+    #: containerd's version applies.
     config_path: str | None = None
+    #: Whether containerd itself has reported `config_path`, even if `origin` names a file.
+    is_config_path_reported: bool = False
+    #: `discard_unpacked_layers`. None unless containerd has reported it, since it ignores this setting in some files.
     discards_layers: bool | None = None
+    #: Whether the file makes the CRI plugin pull images with its own code, instead of containerd's transfer service.
     pulls_locally: bool = False
+    #: `image_pull_progress_timeout` as it is written, such as `5m0s`. Empty if it is not set.
     progress_timeout: str = ""
 
     @classmethod
-    def from_status(cls, config: Mapping[str, Any]) -> "ContainerdSettings | None":
-        """Read the active settings from CRI's status. None for containerd 2, whose status has no registry settings."""
-        registry, containerd = config.get("registry"), config.get("containerd")
-        if not registry or not containerd:
+    def from_status(cls, status: Mapping[str, Any]) -> Self | None:
+        """Return the settings in the CRI plugin's status, or None if it lacks them, as in containerd 2."""
+        registry_section = status.get("registry")
+        containerd_section = status.get("containerd")
+        if not registry_section or not containerd_section:
             return None
-        discards = bool(containerd.get("discardUnpackedLayers"))
-        path, timeout = registry.get("configPath") or "", str(config.get("imagePullProgressTimeout", ""))
-        return cls(_REPORTED, path, discards, progress_timeout=timeout)
+
+        return cls(
+            origin=RUNNING_CONFIGURATION,
+            config_path=registry_section.get("configPath") or "",
+            is_config_path_reported=True,
+            discards_layers=bool(containerd_section.get("discardUnpackedLayers")),
+            progress_timeout=str(status.get("imagePullProgressTimeout", "")),
+        )
 
     @classmethod
-    def from_exports(cls, exports: Mapping[str, str], file: Path) -> "ContainerdSettings":
-        """Read the settings that containerd 2.4 and later export, and all others from the file.
+    def from_exports(cls, exports: Mapping[str, str], main_file: Path) -> Self:
+        """Return the settings that containerd's plugins export, and those of the file for the rest.
 
         Raises `Unreadable` if neither has settings.
         """
         if "RegistryConfigPath" not in exports:
-            return cls.from_file(file)
+            return cls.from_file(main_file)
+
         try:
-            settings = cls.from_file(file)
+            settings = cls.from_file(main_file)
         except Unreadable:
-            settings = cls(_REPORTED)
-        discards = exports.get("DiscardUnpackedLayers") == "true"
-        return replace(settings, config_path=exports["RegistryConfigPath"], discards_layers=discards)
+            settings = cls(origin=RUNNING_CONFIGURATION)
+        return replace(
+            settings,
+            config_path=exports["RegistryConfigPath"],
+            is_config_path_reported=True,
+            discards_layers=exports.get("DiscardUnpackedLayers") == "true",
+        )
 
     @classmethod
-    def from_file(cls, path: Path) -> "ContainerdSettings":
-        """Read the settings from containerd's configuration file. Raises `Unreadable`."""
+    def from_file(cls, main_file: Path) -> Self:
+        """Return the settings in a configuration file and its imports. Raises `Unreadable`."""
         try:
-            plugins = read_configuration(path).get("plugins", {})
-            tables = [plugins.get(name, {}) for name in _PLUGINS]
-            # The last file wins, even if it has an older name for the plugin.
-            paths = [_config_path(document) for _, document in _read_files(path)]
-            config_path = next((each for each in reversed(paths) if each is not None), "")
-            timeouts = [str(table.get("image_pull_progress_timeout", "")) for table in tables]
-            has_mirrors = any(table.get("registry", {}).get("mirrors") for table in tables)
-            pulls_locally = any(map(_pulls_locally, tables))
-        except (AttributeError, LookupError, TypeError, ValueError) as error:  # `imports` or another value is invalid
-            raise Unreadable(f"{path} is not a valid configuration of containerd: {error}") from error
-        return cls(
-            str(path),
-            config_path or ("" if has_mirrors else None),
-            pulls_locally=pulls_locally,
-            progress_timeout=next(filter(None, timeouts), ""),
-        )
+            files = read_with_imports(main_file)
+            tables = _cri_tables(_merge_files(files))
+            return cls(
+                origin=str(main_file),
+                config_path=_effective_config_path(files, tables),
+                progress_timeout=_progress_timeout(tables),
+                pulls_locally=any(_selects_local_pulls(table) for table in tables),
+            )
+        except INVALID_VALUE_ERRORS as error:
+            raise Unreadable(f"{main_file} is not a valid configuration of containerd: {error}") from error
 
     @property
     def certs_dir(self) -> Path | None:
-        """The first directory in which containerd looks for hosts.toml files."""
-        return next((Path(each) for each in (self.config_path or "").split(":") if each), None)
+        """The first directory of `config_path`, if that is set."""
+        for directory in (self.config_path or "").split(":"):
+            if directory:
+                return Path(directory)
+        return None
 
-    def judge(
-        self, version: tuple[int, int], certs_dir: Path, *, was_asked: bool | None, drop_in: Path | None = None
-    ) -> Iterator[Finding]:
-        """Yield the faults in these settings for a containerd of this version. `rykte mirror add` wrote to `certs_dir`.
+    def judge_progress_timeout(self) -> Iterator[Finding]:
+        """Yield a finding if containerd would cancel a pull that waits for the download of another node."""
+        try:
+            timeout_s = seconds(self.progress_timeout)
+        except ValueError:
+            return
 
-        `was_asked`: containerd asked the mirror for the test image, so `config_path` is right, whatever the file says.
-        `drop_in`: the imported file that decides `config_path`.
-        """
-        with suppress(ValueError):  # the setting is missing, or is 0, which means no limit
-            if 0 < seconds(self.progress_timeout) < _MIN_PROGRESS_TIMEOUT_S:
-                what = f"image_pull_progress_timeout is {self.progress_timeout} in {self.origin}"
-                yield Finding("progress-timeout-short", what)
-        if not was_asked:
-            yield from self._judge_path(version, certs_dir, drop_in)
+        # 0 means that there is no limit.
+        if 0 < timeout_s < _MIN_PROGRESS_TIMEOUT_S:
+            what = f"image_pull_progress_timeout is {self.progress_timeout} in {self.origin}"
+            yield Finding("progress-timeout-short", what)
 
-    def _judge_path(self, version: tuple[int, int], certs_dir: Path, drop_in: Path | None) -> Iterator[Finding]:
-        """Yield the reason why `config_path` does not lead containerd to `certs_dir`, if there is one."""
-        origin = self.origin if self.discards_layers is None else _REPORTED
-        default = DEFAULT_CONFIG_PATH if version >= _DEFAULT_LIST_SINCE else ""
-        path = default if self.config_path is None else self.config_path
-        splits_lists = version < _TRANSFER_SINCE or self.pulls_locally or self.discards_layers
-        is_ignored_list = ":" in path and not splits_lists
-        if drop_in is not None and (not path or is_ignored_list):
-            yield Finding("config-path-overridden", f"{drop_in} resets config_path to {path!r}")
-        elif not path:
-            yield Finding("config-path-unset", f"{origin} has no config_path")
-        elif is_ignored_list:
-            unset = ", the default," if self.config_path is None else ""
-            yield Finding("config-path-list", f"config_path is {path!r}{unset} in {origin}")
-        elif certs_dir not in map(Path, path.split(":")):
-            origin = str(drop_in or origin)
-            yield Finding("config-path-elsewhere", f"config_path is {path!r} in {origin}, the mirror's {certs_dir}")
+
+@dataclass(frozen=True, slots=True)
+class ContainerdConfigFile:
+    """One file of containerd's configuration, without the files that it imports."""
+
+    path: Path
+    document: dict[str, Any]
+
+    @property
+    def mentions_cri_plugin(self) -> bool:
+        plugins = self.document.get("plugins", {})
+        return any(name in plugins for name in _CRI_PLUGIN_NAMES)
+
+    @property
+    def config_path(self) -> str | None:
+        """The file's `config_path`, or None if it has none. If it has several, the first that is not empty counts."""
+        config_path = None
+        for table in _cri_tables(self.document):
+            registry_table = table.get("registry", {})
+            if "config_path" in registry_table and not config_path:
+                config_path = str(registry_table["config_path"])
+        return config_path
 
 
 def find_certs_dir(config: Config) -> Path:
-    """Return the directory of containerd's hosts.toml files, as it is now; see `--certs-dir`."""
-    found = config.certs_dir
-    with suppress(Unreadable):
-        found = found or ContainerdSettings.from_file(config.containerd_config).certs_dir
-    return found or DEFAULT_CERTS_DIR
+    """Return the directory of the hosts.toml files: `--certs-dir`, or else what containerd's file says now."""
+    if config.certs_dir is not None:
+        return config.certs_dir
+
+    try:
+        settings = ContainerdSettings.from_file(config.containerd_config)
+    except Unreadable:
+        return DEFAULT_CERTS_DIR
+    return settings.certs_dir or DEFAULT_CERTS_DIR
 
 
 def find_routes(certs_dir: Path, config_file: Path) -> Routes:
-    """Return the routes as this process can read them."""
+    """Return the hosts that containerd asks after the mirror, as far as this process can read the files."""
     headers = read_registry_headers(config_file)
-    return Routes(str(certs_dir.absolute()), read_routes(certs_dir, headers or {}), knows_headers=headers is not None)
+    by_directory = read_routes(certs_dir, headers or {})
+    return Routes(str(certs_dir.absolute()), by_directory, knows_headers=headers is not None)
 
 
 def read_registry_headers(config_file: Path) -> RegistryHeaders | None:
-    """Return the `registry.headers` of containerd's configuration, or None if that can't be read."""
+    """Return `registry.headers`, which containerd sends to all hosts, or None if the configuration can't be read."""
+    headers = {}
     try:
-        plugins = read_configuration(config_file).get("plugins", {})
-        tables = [plugins.get(name, {}).get("registry", {}).get("headers", {}) for name in reversed(_PLUGINS)]
-        return {name: list(map(str, values)) for each in tables for name, values in each.items()}
+        # If several of the plugin's tables have a header, that of the newest format wins.
+        for table in reversed(_cri_tables(read_configuration(config_file))):
+            for name, values in table.get("registry", {}).get("headers", {}).items():
+                headers[name] = [str(value) for value in values]
     except (Unreadable, AttributeError, TypeError, ValueError) as error:
-        is_missing = isinstance(error.__cause__, FileNotFoundError)  # containerd needs no file
-        return {} if is_missing else None
+        # containerd also runs without a file, and then has no such headers.
+        if isinstance(error.__cause__, FileNotFoundError):
+            return {}
+        return None
+    return headers
 
 
-def overriding_drop_in(path: Path, version: tuple[int, int], certs_dir: Path) -> Path | None:
-    """Return the imported file that decides `config_path`, unless it names `certs_dir`. None if files can't be read.
-
-    containerd 2 merges the files key by key. In 1.x, a file replaces the whole table of each plugin that it mentions.
-    Source: their `mergeConfig`.
-    """
-    with suppress(Unreadable, AttributeError, LookupError, TypeError, ValueError):
-        for file, document in reversed(_read_files(path)[1:]):
-            value = _config_path(document)
-            replaces_plugin = version[0] == 1 and any(name in document.get("plugins", {}) for name in _PLUGINS)
-            if value is not None or replaces_plugin:
-                return None if Path(value or "") == certs_dir else file
-    return None
+def read_configuration(main_file: Path) -> dict[str, Any]:
+    """Return a configuration file, merged with its imports. Raises `Unreadable`."""
+    return _merge_files(read_with_imports(main_file))
 
 
-def _config_path(document: Mapping[str, Any]) -> str | None:
-    """Return the `config_path` of one file, or None if the file does not mention it."""
-    tables = [document.get("plugins", {}).get(name, {}).get("registry", {}) for name in _PLUGINS]
-    values = [str(table["config_path"]) for table in tables if "config_path" in table]
-    return next(filter(None, values), "") if values else None
+def read_with_imports(main_file: Path) -> list[ContainerdConfigFile]:
+    """Return this file and all that it imports, in containerd's order. Raises `Unreadable`."""
+    files = []
+    seen_paths = set()
+    pending_paths = deque([main_file])
+    while pending_paths:
+        path = pending_paths.popleft()
+
+        # Imports can form a circle.
+        if path.resolve() in seen_paths:
+            continue
+        seen_paths.add(path.resolve())
+
+        document = _read_toml(path)
+        files.append(ContainerdConfigFile(path, document))
+
+        # An import is a glob pattern, either absolute or relative to its file. `Path.glob` takes only relative ones.
+        for pattern in document.get("imports", ()):
+            absolute_pattern = str(path.absolute().parent / pattern)
+            pending_paths.extend(sorted(Path("/").glob(absolute_pattern.lstrip("/"))))
+    return files
 
 
-def _pulls_locally(table: Mapping[str, Any]) -> bool:
-    """Return whether a plugin's table has a setting that the transfer service lacks.
-
-    containerd 2.1 and later then use the CRI plugin's own code. Source: their `CheckLocalImagePullConfigs`.
-    They ignore the older format's table `containerd` if it has no runtimes (`migrateConfig`).
-    """
-    older = table.get("containerd", {})
-    settings = {**(older if "runtimes" in older else {}), **table}
-    return (
-        any(map(settings.get, ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")))
-        or any(map(settings.get("registry", {}).get, ("mirrors", "configs", "auths")))
-        or settings.get("disable_snapshot_annotations") is False
-        or settings.get("max_concurrent_downloads", 3) != 3
-    )
+def _read_toml(path: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(path.read_text())
+    except OSError as error:
+        raise Unreadable(f"{path} can't be read: {error.strerror}") from error
+    except (ValueError, RecursionError) as error:
+        raise Unreadable(f"{path} is not TOML: {error}") from error
 
 
-def parse_version(text: str) -> tuple[int, int]:
-    """Return major and minor of containerd's version (`v1.7.34`, `1.7.24~ds1`, `2.2.1+unknown`), or (0, 0)."""
-    match = re.search(r"(\d+)\.(\d+)", text)
-    return (int(match[1]), int(match[2])) if match else (0, 0)
-
-
-def read_configuration(path: Path) -> dict[str, Any]:
-    """Return a configuration file of containerd, merged with its imports in containerd's order. Raises `Unreadable`."""
+def _merge_files(files: Sequence[ContainerdConfigFile]) -> dict[str, Any]:
     merged: dict[str, Any] = {}
-    for _, document in _read_files(path):
-        _merge(merged, document)
+    for file in files:
+        merged = _merge_tables(merged, file.document)
     return merged
 
 
-def _read_files(path: Path) -> list[tuple[Path, dict[str, Any]]]:
-    """Return this file and all that it imports, each with its content, in containerd's order. Raises `Unreadable`."""
-    documents = []
-    seen = set()
-    files = [path]
-    for file in files:  # the loop appends the imported files to `files`
-        if file.resolve() in seen:
-            continue
-        seen.add(file.resolve())
-        try:
-            document = tomllib.loads(file.read_text())
-        except OSError as error:
-            raise Unreadable(f"{file} can't be read: {error.strerror}") from error
-        except (ValueError, RecursionError) as error:
-            raise Unreadable(f"{file} is not TOML: {error}") from error
-        documents.append((file, document))
-        for pattern in document.get("imports", ()):
-            whole = file.absolute().parent / pattern  # an absolute pattern stays as it is
-            files += sorted(Path("/").glob(str(whole).lstrip("/")))
-    return documents
-
-
-def _merge(into: dict[str, Any], later: dict[str, Any]) -> None:
+def _merge_tables(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
+    """Return both tables in one, merged key by key at each level. If both have a value, that of `later` wins."""
+    merged = dict(earlier)
     for key, value in later.items():
-        if isinstance(value, dict) and isinstance(into.get(key), dict):
-            _merge(into[key], value)
+        if isinstance(value, dict) and isinstance(merged.get(key), dict):
+            merged[key] = _merge_tables(merged[key], value)
         else:
-            into[key] = value
+            merged[key] = value
+    return merged
+
+
+def _cri_tables(document: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the CRI plugin's table under each of its names, the newest first. A missing table is empty."""
+    plugins = document.get("plugins", {})
+    return [plugins.get(name, {}) for name in _CRI_PLUGIN_NAMES]
+
+
+def _effective_config_path(
+    files: Sequence[ContainerdConfigFile], merged_tables: Sequence[Mapping[str, Any]]
+) -> str | None:
+    """Return the value for `ContainerdSettings.config_path`."""
+    # The last file wins, even if it has an older name for the plugin. The merged tables don't show which that was.
+    config_paths = [file.config_path for file in files if file.config_path is not None]
+    has_inline_mirrors = any(table.get("registry", {}).get("mirrors") for table in merged_tables)
+    if config_paths and config_paths[-1]:
+        return config_paths[-1]
+
+    # With `registry.mirrors`, the older way to name mirrors, containerd does not use its default directories.
+    if has_inline_mirrors:
+        return ""
+    return None
+
+
+def _progress_timeout(tables: Sequence[Mapping[str, Any]]) -> str:
+    for table in tables:
+        timeout = str(table.get("image_pull_progress_timeout", ""))
+        if timeout:
+            return timeout
+    return ""
+
+
+def _selects_local_pulls(table: Mapping[str, Any]) -> bool:
+    """Return whether the CRI plugin's table has a setting that the transfer service lacks.
+
+    containerd 2.1 and later then pull with the CRI plugin's own code. Source: their `CheckLocalImagePullConfigs`.
+    """
+    # The older format has some of these settings in a table `containerd`. That is ignored if it has no runtimes.
+    # Source: `migrateConfig`.
+    settings = table
+    older_table = table.get("containerd", {})
+    if "runtimes" in older_table:
+        settings = {**older_table, **table}
+
+    flags = ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")
+    registry_tables = ("mirrors", "configs", "auths")
+    return (
+        any(settings.get(name) for name in flags)
+        or any(settings.get("registry", {}).get(name) for name in registry_tables)
+        or settings.get("disable_snapshot_annotations") is False
+        or settings.get("max_concurrent_downloads", _DEFAULT_CONCURRENT_DOWNLOADS) != _DEFAULT_CONCURRENT_DOWNLOADS
+    )

@@ -1,7 +1,4 @@
-"""The faults that the doctor knows, whose texts are in faults.toml, and what it has found.
-
-The API of the node and `rykte doctor --json` give a diagnosis as JSON.
-"""
+"""The faults that the doctor knows, whose texts are in faults.toml, and the results of an inspection."""
 
 import tomllib
 from collections.abc import Iterable, Sequence
@@ -10,25 +7,24 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Self
 
+#: A finding blames this many peers at most, so that reports stay small.
+_MAX_BLAMED_PEERS = 16
+#: Limits of `join_names`, which keep a finding's text short however many names there are, and however long.
 _MAX_LISTED_NAMES = 5
-#: A finding is about this many nodes at most, so that reports stay small.
-_MAX_BLAMED = 16
 _MAX_NAME_CHARACTERS = 200
 
 
 class Severity(StrEnum):
-    """ERROR: the mirror, or a part of it, does not work. WARNING: it works, but worse than it could.
-
-    NOTICE: it works as configured, and the operator should know what that means. It is not a fault.
-    """
-
+    #: The mirror, or a part of it, does not work.
     ERROR = "error"
+    #: The mirror works, but worse than it could.
     WARNING = "warning"
+    #: The operator should know this, but it does not make `rykte doctor` fail.
     NOTICE = "notice"
 
 
 class Topic(StrEnum):
-    """What the doctor inspects. Users see the values in the report."""
+    """What the doctor inspects. The values name the tables of faults.toml, and users see them in the report."""
 
     NODE = "node"
     CONTAINERD = "containerd"
@@ -42,38 +38,52 @@ class Topic(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
+    """A kind of problem, as faults.toml describes it to the operator."""
+
     topic: Topic
     severity: Severity
     meaning: str
     fix: str
 
 
+def _load_faults() -> dict[str, Fault]:
+    document = tomllib.loads(Path(__file__).with_name("faults.toml").read_text())
+    faults = {}
+    for topic, tables in document.items():
+        for name, table in tables.items():
+            severity = Severity(table.get("severity", "error"))
+            faults[name] = Fault(Topic(topic), severity, meaning=table["meaning"], fix=table["fix"])
+    return faults
+
+
 #: The faults by name, in the order of the file.
-FAULTS = {
-    name: Fault(Topic(topic), Severity(each.get("severity", "error")), each["meaning"], each["fix"])
-    for topic, faults in tomllib.loads(Path(__file__).with_name("faults.toml").read_text()).items()
-    for name, each in faults.items()
-}
+FAULTS = _load_faults()
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A fault that was found. `name` is its key in `FAULTS`, and `what` says what exactly was found.
+    """A fault that an inspection has found."""
 
-    `about` names the other nodes that have the fault. It is empty if the inspected node has it.
-    """
-
+    #: The fault's key in `FAULTS`.
     name: str
+    #: What exactly was found, such as the file and its wrong value.
     what: str
+    #: The other nodes that have the fault. Empty if the inspected node has it.
     about: tuple[str, ...] = ()
 
     @property
     def fault(self) -> Fault:
         return FAULTS[self.name]
 
+    @property
+    def is_error(self) -> bool:
+        return self.fault.severity is Severity.ERROR
+
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
+    """A topic that could not be inspected, and so may have faults that the diagnosis lacks."""
+
     topic: Topic
     reason: str
 
@@ -83,36 +93,46 @@ Result = Finding | Skipped
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """All results of one inspection, errors first."""
+    """All results of one inspection."""
 
     findings: tuple[Finding, ...] = ()
     skipped: tuple[Skipped, ...] = ()
 
     @classmethod
     def of(cls, results: Iterable[Result]) -> Self:
-        """Sort the results, without duplicates."""
-        unique = dict.fromkeys(results)
-        findings = [each for each in unique if isinstance(each, Finding)]
-        findings.sort(key=lambda finding: finding.fault.severity is not Severity.ERROR)
-        return cls(tuple(findings), tuple(each for each in unique if isinstance(each, Skipped)))
+        """Return a diagnosis without duplicates. Errors come first, and otherwise the results keep their order."""
+        unique_results = dict.fromkeys(results)
+        findings = [result for result in unique_results if isinstance(result, Finding)]
+        skipped = [result for result in unique_results if isinstance(result, Skipped)]
+
+        errors = [finding for finding in findings if finding.is_error]
+        other_findings = [finding for finding in findings if not finding.is_error]
+        return cls((*errors, *other_findings), tuple(skipped))
 
 
-def blamed(names: Sequence[str], peers: int) -> tuple[str, ...]:
-    """Return `Finding.about` for a problem that this node has with some peers. `peers` counts all that it inspected.
+def blamed_peers(affected: Sequence[str], *, out_of: int) -> tuple[str, ...]:
+    """Return `Finding.about` for a problem between this node and the `affected` peers, `out_of` all that were examined.
 
-    If it has the problem with several peers, and they are the majority, the cause is most likely this node.
+    A failed connection does not show which end is at fault. If 3 of 16 peers can't be reached, we blame these three. If
+    9 of 16 can't, the cause is most likely on this node, so we blame no peer.
     """
-    return () if len(names) > max(1, peers / 2) else tuple(sorted(names)[:_MAX_BLAMED])
+    is_majority = len(affected) > out_of / 2
+    if is_majority and len(affected) > 1:
+        return ()
+    return tuple(sorted(affected)[:_MAX_BLAMED_PEERS])
 
 
 def join_names(names: Sequence[str]) -> str:
-    """Return a text with the first five names in alphabetical order, and the number of further names.
+    """Return the names as a short, sorted list for a message, such as `n1, n2, n3, n4, n5 and 2 more`."""
+    listed = [_printable_name(name) for name in sorted(names)[:_MAX_LISTED_NAMES]]
+    text = ", ".join(listed)
 
-    Control characters are replaced.
-    """
-    shown = [
-        "".join(each if each.isprintable() else "?" for each in name[:_MAX_NAME_CHARACTERS])
-        for name in sorted(names)[:_MAX_LISTED_NAMES]
-    ]
-    more = len(names) - len(shown)
-    return ", ".join(shown) + (f" and {more} more" if more else "")
+    unlisted_count = len(names) - len(listed)
+    if unlisted_count:
+        text += f" and {unlisted_count} more"
+    return text
+
+
+def _printable_name(name: str) -> str:
+    """Shorten a name and replace its control characters. It may come from a peer, and end up in a terminal."""
+    return "".join(character if character.isprintable() else "?" for character in name[:_MAX_NAME_CHARACTERS])

@@ -1,4 +1,8 @@
-"""Docker Engine with the containerd image store. It pulls images itself, and only stores them in containerd.
+"""Inspects the settings of Docker Engine, on a host whose images Docker pulls.
+
+Docker can use a mirror only if it keeps its images in containerd (the *containerd image store*). Even then it pulls
+them itself, so containerd's configuration does not apply. We ask the Docker daemon for its settings instead, and also
+for the test pull.
 
 Source: the Docker Engine API (`/info`, `/images/create`), and `daemon/hosts.go` of Moby 28.
 """
@@ -22,22 +26,31 @@ from app.hosts.files import hosts_file
 from app.hosts.layouts import MARK
 from app.hosts.plan import Registry
 
-DOCKER_NAMESPACE = "moby"  # the containerd namespace of Docker's images
-DOCKER_CERTS_DIR = Path("/etc/docker/certs.d")  # the only directory in which Docker looks for hosts.toml files
+#: The namespace of containerd in which Docker keeps its images.
+DOCKER_NAMESPACE = "moby"
+#: The only directory in which Docker looks for hosts.toml files.
+DOCKER_CERTS_DIR = Path("/etc/docker/certs.d")
 _INFO_TIMEOUT_S = 3.0
-_MAX_INFO_BYTES = 1 << 20
+_MAX_BODY_BYTES = 1 << 20
+#: An error message quotes this much of the daemon's response.
+_MAX_QUOTED_BYTES = 500
 
 
-class _Index(msgspec.Struct, rename="pascal"):
+class _IndexInfo(msgspec.Struct, rename="pascal"):
+    """Docker's settings for one registry, which it calls an index."""
+
+    #: False for a registry that daemon.json lists in `insecure-registries`.
     secure: bool = True
 
 
-class _Registries(msgspec.Struct, rename="pascal"):
-    index_configs: Mapping[str, _Index] | None = None
+class _RegistryConfig(msgspec.Struct, rename="pascal"):
+    index_configs: Mapping[str, _IndexInfo] | None = None
+    #: The URLs that daemon.json lists in `registry-mirrors`. They apply to Docker Hub.
     mirrors: Sequence[str] | None = None
 
 
-class _Runtime(msgspec.Struct, rename="pascal"):
+class _ContainerdInfo(msgspec.Struct, rename="pascal"):
+    #: The path of the socket.
     address: str = ""
 
 
@@ -45,39 +58,61 @@ class DockerSettings(msgspec.Struct, rename="pascal"):
     """The part of `docker info` that the doctor reads."""
 
     driver: str = ""
+    #: Details of the storage driver, as pairs of a name and a value.
     driver_status: Sequence[Sequence[str]] | None = None
-    containerd: _Runtime | None = None
-    registry_config: _Registries | None = None
+    containerd: _ContainerdInfo | None = None
+    registry_config: _RegistryConfig | None = None
 
     def judge(self, containerd_socket: Path, certs_dir: Path) -> Iterator[Finding]:
-        """Yield the faults in these settings. The mirror reads the containerd at `containerd_socket`."""
-        if not any("io.containerd.snapshotter.v1" in row for row in self.driver_status or ()):
+        """Yield the faults in these settings, for a mirror that reads the containerd at `containerd_socket`."""
+        # With its classic store, Docker never asks the mirror, so its other settings don't matter.
+        uses_containerd_store = any("io.containerd.snapshotter.v1" in pair for pair in self.driver_status or ())
+        if not uses_containerd_store:
             yield Finding("docker-store-classic", f"Docker uses the storage driver {self.driver}")
             return
-        address = self.containerd.address if self.containerd else ""
-        if address and Path(address).resolve() != containerd_socket.resolve():
-            yield Finding("docker-containerd-differs", f"Docker uses {address}, the mirror {containerd_socket}")
-        if ignored := list(_ignored(self.registry_config or _Registries(), certs_dir)):
-            yield Finding("docker-settings-ignored", join_names(ignored))
+
+        dockers_socket = self.containerd.address if self.containerd else ""
+        if dockers_socket and Path(dockers_socket).resolve() != containerd_socket.resolve():
+            yield Finding("docker-containerd-differs", f"Docker uses {dockers_socket}, the mirror {containerd_socket}")
+
+        ignored_settings = _find_ignored_settings(self.registry_config or _RegistryConfig(), certs_dir)
+        if ignored_settings:
+            yield Finding("docker-settings-ignored", join_names(ignored_settings))
 
 
-def _ignored(settings: _Registries, certs_dir: Path) -> Iterator[str]:
-    """Yield the entries of daemon.json that a hosts.toml with the mirror turns off, and does not repeat."""
+def _find_ignored_settings(config: _RegistryConfig, certs_dir: Path) -> list[str]:
+    """Return the settings of daemon.json that have lost their effect by `rykte mirror add`.
 
-    def lacks(registry: str, *replacements: str) -> bool:
-        try:
-            document = tomllib.loads(hosts_file(certs_dir, Registry(registry, None)).read_text())
-        except (OSError, ValueError, RecursionError):
-            return False
-        text = "\n" + tomli_w.dumps(document)  # without the operator's comments and indents
-        return MARK in text and not any(each in text for each in replacements)
+    Docker ignores `insecure-registries` and `registry-mirrors` for a registry whose hosts.toml names a mirror. That
+    does no harm if the hosts.toml has a setting with the same effect.
+    """
+    ignored_settings = []
 
-    for name, index in (settings.index_configs or {}).items():
-        if not index.secure and lacks(name, f"http://{name}", "skip_verify", "\nca = "):
-            yield f"{name} in insecure-registries"
-    for url in settings.mirrors or ():
-        if lacks("docker.io", url.rstrip("/")):
-            yield f"{url} in registry-mirrors"
+    indexes = config.index_configs or {}
+    for registry, index in indexes.items():
+        # An insecure registry has no TLS, or a certificate that the host does not trust.
+        replacements = [f"http://{registry}", "skip_verify", "\nca = "]
+        if not index.secure and _is_overridden(certs_dir, registry, replacements):
+            ignored_settings.append(f"{registry} in insecure-registries")
+
+    for url in config.mirrors or ():
+        if _is_overridden(certs_dir, "docker.io", replacements=[url.rstrip("/")]):
+            ignored_settings.append(f"{url} in registry-mirrors")
+
+    return ignored_settings
+
+
+def _is_overridden(certs_dir: Path, registry: str, replacements: Sequence[str]) -> bool:
+    """Return whether the registry's hosts.toml names our mirror, and contains none of the texts in `replacements`."""
+    try:
+        document = tomllib.loads(hosts_file(certs_dir, Registry(registry, None)).read_text())
+    except (OSError, ValueError, RecursionError):
+        return False
+
+    # We search a normalized text, without the operator's comments and indents, in which each line follows a newline.
+    text = "\n" + tomli_w.dumps(document)
+    names_our_mirror = MARK in text
+    return names_our_mirror and not any(replacement in text for replacement in replacements)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,26 +122,31 @@ class DockerApi:
     socket_path: Path
 
     def settings(self) -> DockerSettings:
+        body = self._send_request("GET", "/info", _INFO_TIMEOUT_S)
         try:
-            return msgspec.json.decode(self._request("GET", "/info", _INFO_TIMEOUT_S), type=DockerSettings)
+            return msgspec.json.decode(body, type=DockerSettings)
         except msgspec.MsgspecError as error:
             raise StoreUnavailable(f"{self.socket_path} does not respond like Docker: {error}") from error
 
     def pull(self, name: str, timeout_s: float) -> None:
         """Pull an image as `docker pull` does."""
-        self._request("POST", f"/images/create?{urlencode({'fromImage': name})}", timeout_s)
+        self._send_request("POST", f"/images/create?{urlencode({'fromImage': name})}", timeout_s)
 
-    def _request(self, method: str, target: str, timeout_s: float) -> bytes:
-        late = TimeoutError("the response did not arrive in time")
+    def _send_request(self, method: str, target: str, timeout_s: float) -> bytes:
+        """Return the body of a successful response."""
+        timeout = gevent.Timeout(timeout_s, TimeoutError("the response did not arrive in time"))
         try:
-            with gevent.Timeout(timeout_s, late), closing(HTTPConnection("docker")) as http:
-                http.sock = socket.socket(socket.AF_UNIX)
-                http.sock.connect(str(self.socket_path))
-                http.request(method, target)
-                with http.getresponse() as response:
-                    body = response.read(_MAX_INFO_BYTES)
+            with timeout, closing(HTTPConnection("docker")) as connection:
+                # `HTTPConnection` can't open a Unix socket, but it uses one that is already connected.
+                connection.sock = socket.socket(socket.AF_UNIX)
+                connection.sock.connect(str(self.socket_path))
+                connection.request(method, target)
+                with connection.getresponse() as response:
+                    body = response.read(_MAX_BODY_BYTES)
         except (OSError, HTTPException) as error:
             raise StoreUnavailable(f"Docker at {self.socket_path} (--docker-socket): {error}") from error
+
         if response.status != 200:
-            raise StoreUnavailable(f"Docker responds {response.status}: {body[:500].decode(errors='replace').strip()}")
+            message = body[:_MAX_QUOTED_BYTES].decode(errors="replace").strip()
+            raise StoreUnavailable(f"Docker responds {response.status}: {message}")
         return body

@@ -1,4 +1,14 @@
-"""Reads a hosts.toml for the doctor."""
+"""Reads hosts.toml files into the facts that the doctor needs. A file that is missing or invalid is such a fact too.
+
+containerd asks the hosts of a file in order, and `server` or else the registry itself last. After `rykte mirror add`,
+the file `docker.io/hosts.toml` typically has these hosts:
+
+    [host."http://127.0.0.1:7950"]            the mirror's *plain entry*, which serves content
+    [host."https://registry-1.docker.io"]     the registry
+    [host."http://127.0.0.1:7950/last/v2"]    the mirror's *last entry*, which is asked only if the registry has failed
+
+Here, all entries of a mirror count as one host. So this file has two: `http://127.0.0.1:7950` and the registry.
+"""
 
 import tomllib
 from collections.abc import Collection, Mapping
@@ -7,78 +17,127 @@ from pathlib import Path
 from typing import Any
 
 from app.hosts.blocks import BEGIN
+from app.hosts.files import HOSTS_FILE
 from app.hosts.layouts import MARK, resolves
-from app.hosts.plan import BRACKETS, mistakes
+from app.hosts.plan import BRACKETS, DEFAULT, mistakes
 from app.hosts.routes import Route, parse_route
 from app.oci.entry import Entry
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
-    """A hosts.toml, which may not exist.
-
-    - `hosts`: the hosts in order, each with the `Authorization` header that containerd sends to it, or an empty text.
-      All entries of a mirror count as one host with the mirror's address.
-    - `resolving`: those of them that containerd asks for tags.
-    - `entries`: the kinds of the mirror's entries, apart from the plain one.
-    - `server`: the host that is asked last, instead of the registry itself.
-    - `problem`: the mistake that makes containerd ignore the file.
-    - `unreadable`: why this process can't read the file.
-    - `brackets`: the first host with an IPv6 address in a table's name, as in `[host."http://[::1]"]`. containerd 1.x
-      ignores such a file (containerd issue 10055), but accepts the address in a dotted key.
-    - `written`: `rykte mirror add` has inserted its blocks. `includes`: there was a hosts.toml before.
-    - `document`: all its settings. `route`: where they lead after the mirror.
-    """
+class InspectedFile:
+    """What one hosts.toml says. If it is missing, unreadable or invalid, it has no hosts and no settings."""
 
     path: Path
-    hosts: Mapping[str, str] = field(default_factory=dict)
-    resolving: Collection[str] = ()
-    entries: Collection[Entry] = ()
-    server: str | None = None
-    problem: str | None = None
-    unreadable: str | None = None
-    brackets: str | None = None
-    written: bool = False
-    includes: bool = False
+    #: Why this process can't read the file. containerd may still be able to.
+    read_error: str | None = None
+    #: The mistake that makes containerd ignore the file.
+    mistake: str | None = None
+
+    #: The parsed TOML.
     document: Mapping[str, Any] = field(default_factory=dict)
+    #: The URLs of the hosts in order, each with the `Authorization` header that containerd sends to it, or "".
+    credentials: Mapping[str, str] = field(default_factory=dict)
+    #: The hosts that containerd asks for tags, and not only for digests.
+    resolving_hosts: Collection[str] = ()
+    #: The kinds of entries that the file has. Any host that is no mirror counts as `Entry.PLAIN`.
+    entries: Collection[Entry] = ()
+    #: The host that containerd asks last, in place of the registry.
+    server: str | None = None
+    #: Where containerd goes after the mirror.
     route: Route = field(default_factory=Route)
+    #: The first host with an IPv6 address in the name of its table, as in `[host."http://[::1]"]`.
+    ipv6_table_host: str | None = None
+
+    #: Whether `mirror add` has inserted its blocks into the file.
+    has_our_blocks: bool = False
+    #: Whether the top of the file has our mark, as it does if the operator had no hosts.toml in this directory.
+    is_created_by_us: bool = False
+
+    @property
+    def hosts(self) -> list[str]:
+        """The URLs of the hosts, in the order in which containerd asks them."""
+        return list(self.credentials)
+
+    @property
+    def directory_name(self) -> str:
+        """The name of the registry as its directory spells it, or `_default`."""
+        return self.path.parent.name
+
+    @property
+    def is_default(self) -> bool:
+        """Whether this is the file for all registries that have no directory of their own."""
+        return self.directory_name == DEFAULT
 
     @property
     def is_air_gap(self) -> bool:
-        """Whether `mirror add --no-upstream` wrote it, which repeats the last mirror and its options as the server."""
-        options = {name: value for name, value in self.document.items() if name not in ("server", "host")}
-        is_repeated = self.document.get("host", {}).get(self.document.get("server")) == options
-        return self.written and is_repeated and Entry.LAST not in self.entries
+        """Whether `mirror add --no-upstream` has written the file, so that containerd asks only mirrors."""
+        if not self.has_our_blocks or Entry.LAST in self.entries:
+            return False
+
+        # To keep containerd from the registry, that command repeats the last mirror and its options as the server.
+        server_options = {name: value for name, value in self.document.items() if name not in ("server", "host")}
+        host_options = self.document.get("host", {}).get(self.server)
+        return bool(host_options == server_options)
 
 
-def _read(path: Path) -> _File:
+def read_hosts_files(certs_dir: Path) -> list[InspectedFile]:
+    """Read the hosts.toml of each directory in `certs_dir`. Raises `OSError` if we can't list that."""
+    # If only `certs_dir` is missing, the node has no files. If its parent is missing too, we are probably in a pod that
+    # does not mount it, and must not report that there are none. `iterdir` then raises the error.
+    if not certs_dir.exists() and certs_dir.parent.exists():
+        return []
+
+    # A hidden directory, such as `.rykte-checks`, belongs to no registry.
+    directories = [path for path in sorted(certs_dir.iterdir()) if not path.name.startswith(".")]
+    return [read_hosts_file(directory / HOSTS_FILE) for directory in directories]
+
+
+def read_hosts_file(path: Path) -> InspectedFile:
     try:
         text = path.read_text()
         document = tomllib.loads(text)
     except (FileNotFoundError, NotADirectoryError):
-        return _File(path)
+        return InspectedFile(path)
     except OSError as error:
-        return _File(path, unreadable=error.strerror)
+        return InspectedFile(path, read_error=error.strerror)
     except (ValueError, RecursionError) as error:
-        return _File(path, problem=f"no TOML: {error}")
-    if (problem := next(mistakes(document), None)) is not None:
-        return _File(path, problem=problem)
-    hosts: dict[str, str] = {}
-    tables = [(*Entry.of_url(url), table) for url, table in document.get("host", {}).items()]
-    for _, host, table in tables:
-        headers = {name.lower(): value for name, value in table.get("header", {}).items()}
-        credential = headers.get("authorization")
-        hosts[host] = hosts.get(host) or (credential if isinstance(credential, str) else "")
-    brackets = BRACKETS.search(text)
-    return _File(
+        return InspectedFile(path, mistake=f"no TOML: {error}")
+
+    mistake = next(mistakes(document), None)
+    if mistake is not None:
+        return InspectedFile(path, mistake=mistake)
+
+    credentials: dict[str, str] = {}
+    resolving_hosts = set()
+    entries = set()
+    for url, table in document.get("host", {}).items():
+        entry, host = Entry.of_url(url)
+        entries.add(entry)
+        if resolves(table):
+            resolving_hosts.add(host)
+        # Of a mirror's entries, the first one with a credential counts.
+        if not credentials.get(host):
+            credentials[host] = _authorization_header(table)
+
+    route, _ = parse_route(path.parent.name, text.encode())
+    ipv6_match = BRACKETS.search(text)
+    return InspectedFile(
         path,
-        hosts,
-        {host for _, host, table in tables if resolves(table)},
-        {entry for entry, _, _ in tables} - {Entry.PLAIN},
-        document.get("server"),
-        brackets=brackets and brackets[1],
-        written=BEGIN in text,
-        includes=MARK not in document,
         document=document,
-        route=parse_route(path.parent.name, text.encode())[0],
+        credentials=credentials,
+        resolving_hosts=resolving_hosts,
+        entries=entries,
+        server=document.get("server"),
+        route=route,
+        ipv6_table_host=ipv6_match[1] if ipv6_match else None,
+        has_our_blocks=BEGIN in text,
+        is_created_by_us=MARK in document,
     )
+
+
+def _authorization_header(host_table: Mapping[str, Any]) -> str:
+    """Return the value of that header in any spelling, or "" if it is missing or a list."""
+    headers = {name.lower(): value for name, value in host_table.get("header", {}).items()}
+    value = headers.get("authorization")
+    return value if isinstance(value, str) else ""

@@ -1,258 +1,329 @@
-"""Inspects a node, topic by topic, and returns the diagnosis. A topic may depend on earlier ones."""
+"""Inspects a node once, topic by topic, and returns the diagnosis.
+
+The topics follow the way of a pull: the node's mirror, containerd, containerd's configuration, the hosts.toml files,
+and the peers. Two early results decide much of what follows:
+
+- containerd's version, because the same files mean different things to different versions. If containerd does not
+  respond, we ask it nothing more, but still read its files.
+- Whether the test pull has reached the mirror (testpull.py). The doctor often runs in a pod that sees only some of the
+  node's files, and these may have changed since containerd read them. So a test pull that works outweighs files that
+  seem to say that it can't. If it fails, the files tell us why.
+
+An inspection also works while the mirror does not run. It then covers only containerd and its files.
+"""
 
 import os
 import random
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from app.access.access import Access
+from app.config import values
 from app.config.config import DEFAULT_CERTS_DIR
-from app.config.values import peer, registry
 from app.content.containerd.api import NotServed
-from app.content.values import NotFound, StoreError
-from app.doctor import peers
-from app.doctor.containerd import Containerd, ContainerdSettings, Unreadable, overriding_drop_in, parse_version
+from app.content.values import StoreError
+from app.doctor.config_path import judge_config_path, overriding_drop_in
+from app.doctor.containerd import (
+    UNKNOWN_VERSION,
+    Containerd,
+    ContainerdSettings,
+    ContainerdVersion,
+    Unreadable,
+    parse_version,
+)
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic, join_names
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsInspection
-from app.doctor.network import Network, attempt
+from app.doctor.hosts_file import read_hosts_files
+from app.doctor.hosts_upkeep import judge_upkeep
+from app.doctor.network import FailedRequest, Network, attempt
 from app.doctor.node import InspectedNode
+from app.doctor.peers import inspect_peers, judge_peers
+from app.doctor.testpull import MirrorAsked, pull_test_image
 from app.hosts.plan import later_directories
-from app.oci.key import DOCTOR_REGISTRY
-from app.registry.doctor import DOCTOR_REPOSITORY
 
-#: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
-#: `NodeDoctor` confirms only new faults, so it would report this one at once if it had seen it before readiness.
-_PULLS_AFTER_START = 2
+#: The fault of a node whose containerd can't check for the mirror whether a registry is down.
+OUTAGES_UNNOTICED = "outages-unnoticed"
 _VERSION_TIMEOUT_S = 3.0
-#: Time limit for the test pull. containerd asks the mirror within some ms, and what it does after that does not matter.
-_TEST_PULL_TIMEOUT_S = 3.0
-CANNOT_CHECK = "outages-unnoticed"
 
 
 @dataclass(frozen=True, slots=True)
 class NodePaths:
-    """The paths of containerd and its files. If `certs_dir` is None, it is read from containerd's configuration."""
+    """Where containerd, Docker and their files are on this machine."""
 
     containerd_socket: Path
     containerd_namespace: str
     containerd_config: Path
+    #: The directory of the hosts.toml files. None if the operator has not named it.
     certs_dir: Path | None
     docker_socket: Path
 
 
-@dataclass(slots=True)
+def diagnose(
+    paths: NodePaths,
+    access: Access,
+    rng: random.Random,
+    *,
+    node: InspectedNode | None = None,
+    requested_digests: Collection[str] = (),
+    try_registry_check: Callable[[int], str | None] | None = None,
+) -> Diagnosis:
+    """Run a `NodeInspection` with this machine's containerd and network. `access` signs the requests to peers."""
+    with closing(Containerd(paths.containerd_socket, paths.containerd_namespace)) as containerd:
+        inspection = NodeInspection(
+            paths=paths,
+            containerd=containerd,
+            docker=DockerApi(paths.docker_socket),
+            network=Network(access),
+            rng=rng,
+            in_pod="KUBERNETES_SERVICE_HOST" in os.environ,
+            node=node,
+            requested_digests=requested_digests,
+            try_registry_check=try_registry_check,
+        )
+        return inspection.run()
+
+
+@dataclass(frozen=True, slots=True)
 class NodeInspection:
-    """One inspection of this machine.
-
-    `node` is the node's description of itself. Without it, only containerd and its files are inspected.
-
-    `noted` returns the digests of the test images that containerd has requested from this node's mirror. `in_pod`: this
-    process runs in a pod, whose loopback addresses are not those of the node. `try_check` is
-    `RegistryChecker.find_problem`, or None to leave that out.
-    """
-
-    places: NodePaths
+    paths: NodePaths
     containerd: Containerd
     docker: DockerApi
     network: Network
+    #: Chooses the sample of peers, and the digest of the test image.
     rng: random.Random
-    node: InspectedNode | None
-    noted: Callable[[], Collection[str]]
+    #: Whether this process runs in a pod, whose files and loopback addresses may not be those of the node.
     in_pod: bool
-    try_check: Callable[[int], str | None] | None = None
-    #: Whether containerd asked the mirror for the test image; None as long as that is not known.
-    _was_asked: bool | None = field(default=None, init=False)
-    #: containerd's version; (0, 0) as long as it does not respond.
-    _version: tuple[int, int] = field(default=(0, 0), init=False)
+
+    #: What the node says about itself, or None if its mirror does not run.
+    node: InspectedNode | None
+    #: The mirror's record of the requests for test images. It changes during the inspection.
+    requested_digests: Collection[str]
+    #: Takes containerd's major version, and returns why registry checks don't work, if they don't. If this field is
+    #: None, the inspection does not try one.
+    try_registry_check: Callable[[int], str | None] | None
 
     def run(self) -> Diagnosis:
-        """Inspect all topics. This takes some hundred ms, or seconds if nothing responds."""
-        return Diagnosis.of(self._inspect_node())
-
-    def _inspect_node(self) -> Iterator[Result]:
+        """Inspect all topics. This takes a fraction of a second, or several seconds if requests time out."""
         if self.node is None:
-            yield from self._inspect_containerd()
-            return
-        yield from self.node.judge()
-        agent = self.node.status["addresses"].get("agent")  # only with `--engine serf`
-        if agent and (problem := attempt(self.network.connect, peer(agent))):
-            yield Finding("agent-silent", f"{agent}: {problem}")
-        if self.node.status["store"]["kind"] == "containerd":
+            return Diagnosis.of(self._inspect_containerd())
+        return Diagnosis.of(self._inspect_running_node(self.node))
+
+    def _inspect_running_node(self, node: InspectedNode) -> Iterator[Result]:
+        yield from node.judge()
+
+        # With `--engine serf`, the gossip runs in another process.
+        serf_agent = node.status["addresses"].get("agent")
+        if serf_agent:
+            connection = attempt(self.network.connect, values.peer(serf_agent))
+            if isinstance(connection, FailedRequest):
+                yield Finding("agent-silent", f"{serf_agent}: {connection.reason}")
+
+        if node.status["store"]["kind"] == "containerd":
             yield from self._inspect_containerd()
         else:
-            yield from self.node.judge_store()
-        yield from peers.judge(peers.inspect(self.node, self.network, self.rng), self.node)
+            yield from node.judge_store()
+
+        yield from judge_peers(inspect_peers(node, self.network, self.rng), node)
 
     def _inspect_containerd(self) -> Iterator[Result]:
         try:
-            self._version = parse_version(self.containerd.version(_VERSION_TIMEOUT_S))
+            version = parse_version(self.containerd.version(_VERSION_TIMEOUT_S))
         except StoreError as error:
-            yield self._silence(error)
+            # The node's store fails too without containerd, but we report only the cause.
+            version = UNKNOWN_VERSION
+            yield _judge_connection_error(error, self.paths.containerd_socket)
         else:
-            yield from self._inspect_runtime()
+            yield from self._inspect_kubelet_runtime()
             yield from self._inspect_snapshotter()
             if self.node is not None:
                 yield from self.node.judge_store()
-        is_docker = self.places.containerd_namespace == DOCKER_NAMESPACE
-        yield from self._inspect_docker() if is_docker else self._inspect_cri()
-        if self.node is not None and self._version > (0, 0):
-            yield from self._inspect_namespace()  # after the test pull, which creates the namespace on a new node
 
-    def _inspect_docker(self) -> Iterator[Result]:
-        """Inspect Docker's way to the mirror. containerd's own settings for pulls don't apply to it."""
-        certs_dir = self.places.certs_dir or DOCKER_CERTS_DIR
-        try:
-            settings = self.docker.settings()
-        except StoreError as error:
-            yield Skipped(Topic.DOCKER, str(error))
+        if self.paths.containerd_namespace == DOCKER_NAMESPACE:
+            yield from self._inspect_docker_pulls(version)
         else:
-            yield from settings.judge(self.places.containerd_socket, certs_dir)
-            if self.node is not None:
-                yield from self._pull_test_image(self.node, self.docker.pull)
-        if self.node is not None and self.node.needs_check:
-            yield Finding("docker-outages-unnoticed", "--stale-tags is not set")
-        yield from self._inspect_hosts(certs_dir, ())
+            yield from self._inspect_cri_pulls(version)
 
-    def _inspect_cri(self) -> Iterator[Result]:
-        if self.node is not None and self._version > (0, 0):
-            yield from self._pull_test_image(self.node, self.containerd.pull)
-        certs_dir, config_path, discards_layers = self.places.certs_dir or DEFAULT_CERTS_DIR, None, None
-        try:
-            settings = self._settings()
-        except Unreadable as error:
-            if not self._was_asked:
-                yield Skipped(Topic.SETTINGS, str(error))
-        else:
-            certs_dir = self.places.certs_dir or settings.certs_dir or DEFAULT_CERTS_DIR
-            config_path, discards_layers = settings.config_path, settings.discards_layers
-            drop_in = overriding_drop_in(self.places.containerd_config, self._version, certs_dir)
-            yield from settings.judge(self._version, certs_dir, was_asked=self._was_asked, drop_in=drop_in)
-        if self.node is not None:
-            yield from self.node.judge_layers(discards_layers)
-        yield from self._inspect_hosts(certs_dir, later_directories(config_path, certs_dir))
-        needs_check = self.node is not None and self.node.needs_check and self._was_asked
-        problem = self.try_check(self._version[0]) if needs_check and self.try_check else None
-        if problem and not any(self._inspect_namespace()):  # a wrong namespace has its own finding
-            yield Finding(CANNOT_CHECK, problem)
+        # This must follow the test pull, which creates the namespace on a new node.
+        if self.node is not None and version.is_known:
+            yield from self._inspect_namespace()
 
-    def _inspect_namespace(self) -> Iterator[Finding]:
-        wanted = self.places.containerd_namespace
-        with suppress(StoreError):
-            if (found := self.containerd.namespaces()) and wanted not in found:
-                yield Finding("namespace-missing", f"containerd has no namespace {wanted}, only {join_names(found)}")
+    def _inspect_kubelet_runtime(self) -> Iterator[Finding]:
+        """Yield a finding if the kubelet does not use this containerd.
 
-    def _inspect_runtime(self) -> Iterator[Finding]:
-        """In a pod, check that the kubelet uses this containerd, which must then list at least this pod."""
+        The test pull can't show that, since it also works in an idle containerd beside the real runtime. But if we run
+        in a pod, the kubelet's containerd must list at least that pod.
+        """
         if not self.in_pod:
             return
-        socket = self.places.containerd_socket
+
+        socket = self.paths.containerd_socket
         try:
             if not self.containerd.sandboxes():
                 yield Finding("runtime-differs", f"the containerd at {socket} runs no pod")
         except NotServed:
             yield Finding("runtime-differs", f"the containerd at {socket} has not loaded its CRI plugin")
         except StoreError:
-            return  # a containerd that is busy or starting may still be the right one
+            pass  # a containerd that is busy or starting may still be the right one
 
     def _inspect_snapshotter(self) -> Iterator[Finding]:
         with suppress(StoreError):
-            if name := self.containerd.remote_snapshotter():
-                yield Finding("snapshotter-remote", f"containerd uses the snapshotter {name}")
+            snapshotter = self.containerd.remote_snapshotter()
+            if snapshotter:
+                yield Finding("snapshotter-remote", f"containerd uses the snapshotter {snapshotter}")
 
-    def _silence(self, error: StoreError) -> Finding:
-        if isinstance(error.__cause__, FileNotFoundError):
-            return Finding("socket-missing", str(error))
-        if isinstance(error.__cause__, PermissionError):
-            return Finding("socket-refused", f"{error} ({_owner(self.places.containerd_socket)})")
-        return Finding("containerd-silent", str(error))
+    def _inspect_namespace(self) -> Iterator[Finding]:
+        try:
+            namespaces = self.containerd.namespaces()
+        except StoreError:
+            return
 
-    def _pull_test_image(self, node: InspectedNode, pull: Callable[[str, float], None]) -> Iterator[Result]:
-        """Let containerd pull an image that does not exist, and check whether it asked this node's mirror.
+        # A containerd that has never been used has no namespace at all, which is no sign that ours is wrong.
+        ours = self.paths.containerd_namespace
+        if namespaces and ours not in namespaces:
+            yield Finding("namespace-missing", f"containerd has no namespace {ours}, only {join_names(namespaces)}")
 
-        No other test works with every version and configuration of containerd. The pull is by digest, so that a mirror
-        which resolves no tags is asked too. It can't succeed, so it leaves nothing behind.
-        """
-        reason = "it succeeded"
-        for remaining in reversed(range(_PULLS_AFTER_START if node.is_new else 1)):
-            digest = f"sha256:{self.rng.getrandbits(256):064x}"
-            try:
-                pull(f"{DOCTOR_REGISTRY}/{DOCTOR_REPOSITORY}@{digest}", _TEST_PULL_TIMEOUT_S)
-            except NotServed as error:
-                hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
-                yield Skipped(Topic.TEST_PULL, f"{error}: its CRI plugin is not loaded. {hint}")
-                if node.needs_check and self._version < (2, 0):
-                    yield Finding(CANNOT_CHECK, "containerd's CRI plugin is not loaded")
-                return
-            except NotFound:
-                # The test registry has no address, so the 404 came from a host that containerd took for a mirror.
-                reason = 'something else has responded "not found"'
-            except StoreError as error:
-                reason = _cause(error, digest)
-            self._was_asked = digest in self.noted()
-            if self._was_asked:
-                return
-            if remaining:
-                self.network.pause()
-        yield Finding("mirror-not-asked", f"the test pull ended without the mirror: {reason}")
+    def _inspect_docker_pulls(self, version: ContainerdVersion) -> Iterator[Result]:
+        """Inspect the way from Docker to the mirror. containerd's own settings for pulls don't apply to it."""
+        node = self.node
+        certs_dir = self.paths.certs_dir or DOCKER_CERTS_DIR
 
-    def _settings(self) -> ContainerdSettings:
-        """Return containerd's settings. Raises `Unreadable`."""
+        mirror_asked = MirrorAsked.UNKNOWN
+        try:
+            settings = self.docker.settings()
+        except StoreError as error:
+            yield Skipped(Topic.DOCKER, str(error))
+        else:
+            yield from settings.judge(self.paths.containerd_socket, certs_dir)
+            if node is not None:
+                test_pull = pull_test_image(
+                    self.docker.pull, self.requested_digests, self.network, self.rng, is_new_node=node.is_new
+                )
+                mirror_asked = test_pull.mirror_asked
+                yield from test_pull.results
+
+        # A Docker host can't make registry checks.
+        if node is not None and node.needs_registry_check:
+            yield Finding("docker-outages-unnoticed", "--stale-tags is not set")
+
+        yield from self._inspect_hosts_files(certs_dir, version, mirror_asked, later_dirs=())
+
+    def _inspect_cri_pulls(self, version: ContainerdVersion) -> Iterator[Result]:
+        """Inspect the way from containerd's CRI plugin, which pulls for the kubelet, to the mirror."""
+        node = self.node
+        needs_registry_check = node is not None and node.needs_registry_check
+
+        mirror_asked = MirrorAsked.UNKNOWN
+        if node is not None and version.is_known:
+            test_pull = pull_test_image(
+                self.containerd.pull, self.requested_digests, self.network, self.rng, is_new_node=node.is_new
+            )
+            mirror_asked = test_pull.mirror_asked
+            yield from test_pull.results
+
+            # containerd 1.x needs its CRI plugin for registry checks too.
+            if test_pull.lacks_cri_plugin and version.major < 2 and needs_registry_check:
+                yield Finding(OUTAGES_UNNOTICED, "containerd's CRI plugin is not loaded")
+
+        yield from self._inspect_cri_settings(version, mirror_asked)
+
+        if needs_registry_check and mirror_asked is MirrorAsked.YES:
+            yield from self._inspect_registry_check(version)
+
+    def _inspect_cri_settings(self, version: ContainerdVersion, mirror_asked: MirrorAsked) -> Iterator[Result]:
+        """Inspect containerd's configuration, and the hosts.toml files to which it leads."""
+        try:
+            settings = self._read_settings(version)
+        except Unreadable as error:
+            # We go on with the defaults. If the test pull has worked, the configuration is good enough.
+            settings = ContainerdSettings(origin=str(self.paths.containerd_config))
+            if mirror_asked is not MirrorAsked.YES:
+                yield Skipped(Topic.SETTINGS, str(error))
+            certs_dir = self.paths.certs_dir or DEFAULT_CERTS_DIR
+        else:
+            yield from settings.judge_progress_timeout()
+            certs_dir = self.paths.certs_dir or settings.certs_dir or DEFAULT_CERTS_DIR
+            if mirror_asked is not MirrorAsked.YES:
+                drop_in = overriding_drop_in(self.paths.containerd_config, version, certs_dir)
+                yield from judge_config_path(settings, version, certs_dir, drop_in)
+
+        if self.node is not None:
+            yield from self.node.judge_layers(settings.discards_layers)
+
+        later_dirs = later_directories(settings.config_path, certs_dir)
+        yield from self._inspect_hosts_files(certs_dir, version, mirror_asked, later_dirs)
+
+    def _read_settings(self, version: ContainerdVersion) -> ContainerdSettings:
+        """Return what containerd reports, or else what its file says. Raises `Unreadable`."""
         exports: Mapping[str, str] = {}
-        if self._version > (0, 0):
+        if version.is_known:
             with suppress(StoreError):
                 exports = self.containerd.exports("io.containerd.cri.v1")
-                if (settings := ContainerdSettings.from_status(self.containerd.configuration())) is not None:
+                settings = ContainerdSettings.from_status(self.containerd.configuration())
+                if settings is not None:
                     return settings
-        return ContainerdSettings.from_exports(exports, self.places.containerd_config)
+        return ContainerdSettings.from_exports(exports, self.paths.containerd_config)
 
-    def _inspect_hosts(self, certs_dir: Path, later: Sequence[Path]) -> Iterator[Result]:
+    def _inspect_hosts_files(
+        self, certs_dir: Path, version: ContainerdVersion, mirror_asked: MirrorAsked, later_dirs: Sequence[Path]
+    ) -> Iterator[Result]:
+        """Inspect the files in `certs_dir`. `later_dirs` are the directories in which containerd looks after it."""
         try:
-            files = HostsInspection(certs_dir, self.node, self.network, in_pod=self.in_pod)
+            files = read_hosts_files(certs_dir)
         except OSError as error:
-            if not self._was_asked:
+            if mirror_asked is not MirrorAsked.YES:
                 yield Skipped(Topic.HOSTS, f"{certs_dir}: {error.strerror}")
             return
+
+        hosts = HostsInspection(certs_dir, files, self.node, self.network, in_pod=self.in_pod)
+        yield from hosts.judge(version, self._registries_needing_a_mirror(version), mirror_asked)
+        yield from judge_upkeep(certs_dir, files, later_dirs, self.node, in_pod=self.in_pod)
+
+    def _registries_needing_a_mirror(self, version: ContainerdVersion) -> Collection[str]:
+        """Return the registries of containerd's images, without those that `--mirrored-registry` leaves out."""
+        if not version.is_known:
+            return ()
         try:
-            registries = self.containerd.registries() if self._version > (0, 0) else set()
+            registries = self.containerd.registries()
         except StoreError:
-            registries = set()
-        if self.node is not None and self.node.mirrored:
-            registries = {name for name in registries if registry(name) in self.node.mirrored}
-        yield from files.judge(self._version, registries, was_asked=self._was_asked)
-        yield from files.judge_layout(later)
+            return ()
+
+        if self.node is None or not self.node.mirrored_registries:
+            return registries
+        return {name for name in registries if values.registry(name) in self.node.mirrored_registries}
+
+    def _inspect_registry_check(self, version: ContainerdVersion) -> Iterator[Finding]:
+        if self.try_registry_check is None:
+            return
+
+        # A wrong namespace can make the check fail too, but it has a finding of its own.
+        problem = self.try_registry_check(version.major)
+        if problem and not any(self._inspect_namespace()):
+            yield Finding(OUTAGES_UNNOTICED, problem)
 
 
-def diagnose(
-    places: NodePaths,
-    access: Access,
-    rng: random.Random,
-    node: InspectedNode | None = None,
-    noted: Callable[[], Collection[str]] = tuple,
-    try_check: Callable[[int], str | None] | None = None,
-) -> Diagnosis:
-    """Run a `NodeInspection` of this machine. `access` signs the requests to other mirrors."""
-    in_pod, docker = "KUBERNETES_SERVICE_HOST" in os.environ, DockerApi(places.docker_socket)
-    with closing(Containerd(places.containerd_socket, places.containerd_namespace)) as containerd:
-        return NodeInspection(places, containerd, docker, Network(access), rng, node, noted, in_pod, try_check).run()
+def _judge_connection_error(error: StoreError, socket: Path) -> Finding:
+    """Return the fault that keeps us from containerd's socket."""
+    if isinstance(error.__cause__, FileNotFoundError):
+        return Finding("socket-missing", str(error))
+    if isinstance(error.__cause__, PermissionError):
+        return Finding("socket-refused", f"{error} ({_describe_permissions(socket)})")
+    return Finding("containerd-silent", str(error))
 
 
-def _cause(error: StoreError, digest: str) -> str:
-    """Return the end of a failed pull's error. Before the cause, containerd repeats the image's name for each step."""
-    return str(error).rpartition(f'@{digest}": ')[2].replace(digest, "sha256:...")
-
-
-def _owner(socket: Path) -> str:
-    """Return the owner of the socket, and the user of this process."""
+def _describe_permissions(socket: Path) -> str:
+    """Return a text with the owner and mode of the socket, and the user and groups of this process."""
     try:
-        about = socket.stat()
+        status = socket.stat()
     except OSError as error:
         return str(error)
-    groups = ",".join(map(str, sorted({os.getegid(), *os.getgroups()})))
+
+    group_ids = sorted({os.getegid(), *os.getgroups()})
+    groups = ",".join(map(str, group_ids))
     return (
-        f"{socket} belongs to {about.st_uid}:{about.st_gid} with mode {stat.S_IMODE(about.st_mode):04o},"
+        f"{socket} belongs to {status.st_uid}:{status.st_gid} with mode {stat.S_IMODE(status.st_mode):04o},"
         f" this process is user {os.geteuid()} of groups {groups}"
     )

@@ -1,4 +1,8 @@
-"""Requests to other mirrors and to the hosts of hosts.toml files. One timeout covers a request and its response."""
+"""Sends the doctor's requests to other mirrors, and to the hosts in hosts.toml files.
+
+We don't know what listens at such an address: a mirror, another registry, or a program that speaks no HTTP. So each
+request has its own connection, and one timeout covers both the request and its response.
+"""
 
 import time
 from collections.abc import Callable, Iterator
@@ -18,86 +22,119 @@ from app.registry.doctor import LARGE_RESPONSE_PARAMETER
 
 _RETRY_DELAY_S = 3.0
 _CHUNK_BYTES = 8192
-_MAX_CHARACTERS = 128  # of the node name and of the version in a response
+#: The node name and the version in a response are cut to this length, since any program may have sent them.
+_MAX_HEADER_CHARACTERS = 128
+
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who responds at a registry port.
+    """What a response says about the program that has sent it."""
 
-    `node` is the mirror's node name. It is None for another program, and for a mirror that `refused` the credential.
-    `ahead_s`: how many seconds this node's clock is ahead of the other one. None if the response has no date.
-    """
-
+    #: The mirror's node name. None for another program, and for a mirror that has refused the credential.
     node: str | None = None
+    #: The mirror's version of Rykte.
     version: str | None = None
-    ahead_s: float | None = None
-    refused: bool = False
+    #: How far this node's clock is ahead of the sender's. None if the response has no valid date.
+    our_clock_ahead_s: float | None = None
+    #: Whether the sender is a mirror that does not accept the request's credential.
+    has_refused: bool = False
+
+    @property
+    def is_mirror(self) -> bool:
+        return self.node is not None or self.has_refused
+
+
+@dataclass(frozen=True, slots=True)
+class FailedRequest:
+    """A request that got no complete response, with the reason as a text for a finding."""
+
+    reason: str
 
 
 class Network:
-    """Sends the doctor's requests. All methods but `pause` raise an error if there is no response in time.
-
-    `access` signs the requests.
-    """
+    """Sends the doctor's requests. They raise an error if they fail, which `attempt` turns into a `FailedRequest`."""
 
     def __init__(self, access: Access, timeout_s: float = 1.0) -> None:
         self._access = access
         self._timeout_s = timeout_s
 
-    def identity(self, address: Address, authorization: str | None = None) -> Identity:
-        """Request `/v2/`, and return who responds. `authorization` replaces this node's signature; "" sends none."""
+    def identify(self, address: Address, authorization: str | None = None) -> Identity:
+        """Request `/v2/`, and return who responds.
+
+        The request has this node's signature, unless `authorization` gives another value for that header. With an empty
+        value, it has no credential at all.
+        """
         try:
-            with self._response(address, "/v2/", authorization) as response:
-                return read_identity(response.status, response.headers, time.time())
+            with self._get_response(address, "/v2/", authorization) as response:
+                return read_identity(response.status, response.headers, now=time.time())
         except HTTPException as error:
-            if isinstance(error, OSError):  # the connection was closed without a response
+            # If the connection was closed without a response, the error is an `OSError` too, and we have learned
+            # nothing. Otherwise, something has responded with invalid HTTP, so it is no mirror.
+            if isinstance(error, OSError):
                 raise
-            return Identity()  # this is another program
+            return Identity()
 
     def download(self, address: Address) -> None:
-        """Return when a response of many packets has arrived."""
-        with self._response(address, f"/v2/?{LARGE_RESPONSE_PARAMETER}") as response:
+        """Download a response that fills many packets. With a wrong MTU, this fails although `identify` works."""
+        with self._get_response(address, f"/v2/?{LARGE_RESPONSE_PARAMETER}") as response:
             while response.read(_CHUNK_BYTES):
                 pass
 
     def connect(self, address: Address) -> None:
-        """Return when a program accepts a TCP connection at this address."""
+        """Open a TCP connection, and close it without sending anything."""
         socket.create_connection(address, self._timeout_s).close()
 
-    def pause(self) -> None:
-        """Wait for some seconds, in which a mirror that has just started opens its ports."""
+    def wait_before_retry(self) -> None:
+        """Give a mirror that has just started some time to become reachable."""
         time.sleep(_RETRY_DELAY_S)
 
     @contextmanager
-    def _response(self, address: Address, target: str, authorization: str | None = None) -> Iterator[HTTPResponse]:
+    def _get_response(self, address: Address, target: str, authorization: str | None = None) -> Iterator[HTTPResponse]:
+        """Send a GET and yield its response. The timeout keeps running while the caller reads the body."""
         host = host_port(*address)
+        headers = {"Host": host, "Connection": "close"}
         if authorization is None:
             authorization = self._access.sign("GET", host, target, {})
-        headers = {"Host": host, "Connection": "close", **({"Authorization": authorization} if authorization else {})}
-        late = TimeoutError("the response did not arrive in time")
-        with gevent.Timeout(self._timeout_s, late), closing(HTTPConnection(*address, self._timeout_s)) as http:
-            http.sock = socket.create_connection(address, self._timeout_s)
-            http.request("GET", target, headers=headers)
-            yield http.getresponse()
+        if authorization:
+            headers["Authorization"] = authorization
+
+        # A socket's timeout applies to each read, so it would not end a response that arrives byte by byte.
+        timeout = gevent.Timeout(self._timeout_s, TimeoutError("the response did not arrive in time"))
+        with timeout, closing(HTTPConnection(*address, self._timeout_s)) as connection:
+            connection.sock = socket.create_connection(address, self._timeout_s)
+            connection.request("GET", target, headers=headers)
+            yield connection.getresponse()
+
+
+def attempt(request: Callable[..., T], *args: object) -> T | FailedRequest:
+    """Call a method of `Network`, and return its result or why it has failed."""
+    try:
+        return request(*args)
+    except OSError as error:
+        return FailedRequest(error.strerror or str(error))
+    except (HTTPException, ValueError) as error:  # ValueError: a credential in hosts.toml is not valid in a header
+        return FailedRequest(str(error))
 
 
 def read_identity(status: int, headers: Message, now: float) -> Identity:
     """Return what a response says about its sender. `now` is in seconds since the epoch."""
-    node, version = (str(headers[name] or "")[:_MAX_CHARACTERS] or None for name in ("Rykte-Node", "Rykte-Version"))
     try:
-        ahead_s = now - parsedate_to_datetime(headers["Date"]).timestamp()
-    except (ValueError, OverflowError):  # there is no valid date
-        ahead_s = None
-    return Identity(node, version, ahead_s, refused=status == 401 and headers["Server"] == "rykte")
+        our_clock_ahead_s = now - parsedate_to_datetime(headers["Date"]).timestamp()
+    except (ValueError, OverflowError):  # the date is missing or invalid
+        our_clock_ahead_s = None
+
+    return Identity(
+        node=_shortened_header(headers, "Rykte-Node"),
+        version=_shortened_header(headers, "Rykte-Version"),
+        our_clock_ahead_s=our_clock_ahead_s,
+        # Other registries respond with 401 too, to ask for a login.
+        has_refused=status == 401 and headers["Server"] == "rykte",
+    )
 
 
-def attempt(request: Callable[..., T], *args: object) -> T | str:
-    """Call a method of `Network`. Return its result, or the text of the error."""
-    try:
-        return request(*args)
-    except OSError as error:
-        return error.strerror or str(error)
-    except (HTTPException, ValueError) as error:  # ValueError: a credential in hosts.toml is not valid in a header
-        return str(error)
+def _shortened_header(headers: Message, name: str) -> str | None:
+    """Return the start of a header's value, or None if the header is missing or empty."""
+    value = str(headers.get(name, ""))
+    return value[:_MAX_HEADER_CHARACTERS] or None

@@ -1,128 +1,219 @@
-"""Inspects the other mirrors: whether their ports can be reached, their clocks and their versions."""
+"""Inspects the other mirrors: whether their ports can be reached, and their keys, versions, names and clocks.
+
+The gossip can list a peer as alive although we can get no content from it, for example because a firewall blocks its
+registry port. So `inspect_peers` sends requests of its own to a sample of the peers, and `judge_peers` turns the
+results into findings.
+
+A problem between two nodes does not show which of them is at fault, so the majority decides. If most peers can't be
+reached from here, the finding is about this node. If only a few can't, it is about them (`blamed_peers`).
+"""
 
 import random
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from gevent.pool import Pool
 
 from app.access.access import CLOCK_TOLERANCE_S
-from app.doctor.diagnosis import Finding, blamed, join_names
-from app.doctor.network import Identity, Network, attempt
+from app.doctor.diagnosis import Finding, blamed_peers, join_names
+from app.doctor.network import FailedRequest, Identity, Network, attempt
 from app.doctor.node import InspectedNode, PeerMirror
 from app.net.address import host_port
 
-#: Maximum number of peers to inspect. They are asked in parallel, which takes three seconds at most.
-MAX_INSPECTED_PEERS = 16
-#: Larger differences between clocks are a fault. A Date header has whole seconds only. Clocks set by NTP differ less.
+#: The size of the sample. These peers are asked in parallel, with up to three requests each.
+_MAX_INSPECTED_PEERS = 16
+#: Larger differences between clocks are a fault. Clocks that NTP sets differ far less, but we read a peer's clock from
+#: a `Date` header, which has only whole seconds.
 _MAX_CLOCK_SKEW_S = 10.0
-_PORT_FAULTS = "peer-registry-unreachable", "peer-gossip-unreachable"
+
+# The faults that a failed request to a peer shows.
+_REGISTRY_UNREACHABLE = "peer-registry-unreachable"
+_DOWNLOADS_LOST = "peer-downloads-lost"
+_GOSSIP_UNREACHABLE = "peer-gossip-unreachable"
 
 
 @dataclass(frozen=True, slots=True)
-class PeerInspection:
-    """The result for one peer. `mirror` is what responds at its registry port, `problems` the reason for each fault."""
+class InspectedPeer:
+    """The results of the requests to one peer."""
 
     peer: PeerMirror
-    mirror: Identity | None
-    problems: Mapping[str, str]
+    #: The mirror that has responded at the peer's registry port, or None if no mirror has.
+    identity: Identity | None
+    #: Why each failed request has failed, by the name of the fault.
+    failures: Mapping[str, str]
 
     @property
-    def is_down(self) -> bool:
-        """Whether none of its ports can be reached. The gossip needs some seconds more to notice that."""
-        return all(fault in self.problems for fault in _PORT_FAULTS)
+    def name(self) -> str:
+        return self.peer.node
+
+    @property
+    def seems_down(self) -> bool:
+        return _REGISTRY_UNREACHABLE in self.failures and _GOSSIP_UNREACHABLE in self.failures
+
+    @property
+    def has_other_keys(self) -> bool:
+        if self.identity is None or not self.identity.has_refused:
+            return False
+
+        # A mirror also refuses a request with the right key if the two clocks are too far apart. That has a finding of
+        # its own. We leave one second of margin, since we know the peer's clock no better.
+        clock_skew_s = abs(self.identity.our_clock_ahead_s or 0.0)
+        return clock_skew_s < CLOCK_TOLERANCE_S - 1
 
 
-def inspect(node: InspectedNode, network: Network, rng: random.Random) -> list[PeerInspection]:
-    """Inspect some peers, chosen at random. Those that share their name with another member come first."""
-    names = Counter([node.name, *(each.node for each in node.peers)])
-    order = rng.sample(node.peers, len(node.peers))
-    order.sort(key=lambda peer: names[peer.node] == 1)
-    return list(Pool(MAX_INSPECTED_PEERS).map(lambda peer: _inspect(peer, network), order[:MAX_INSPECTED_PEERS]))
+def inspect_peers(node: InspectedNode, network: Network, rng: random.Random) -> list[InspectedPeer]:
+    """Send requests to a random sample of the node's peers."""
+    shuffled = rng.sample(node.peers, len(node.peers))
+
+    # Two members with the same name are a fault only if both respond, so the sample begins with such peers.
+    name_counts = Counter([node.name, *(peer.node for peer in node.peers)])
+    with_shared_name = [peer for peer in shuffled if name_counts[peer.node] > 1]
+    with_unique_name = [peer for peer in shuffled if name_counts[peer.node] == 1]
+    sample = (with_shared_name + with_unique_name)[:_MAX_INSPECTED_PEERS]
+
+    return list(Pool(_MAX_INSPECTED_PEERS).map(partial(_inspect_peer, network), sample))
 
 
-def _inspect(peer: PeerMirror, network: Network) -> PeerInspection:
-    problems = {}
-    found = attempt(network.identity, peer.registry)
-    if isinstance(found, Identity) and found.node is None and not found.refused:
-        found = "another program responds"
-    if isinstance(found, str):
-        problems["peer-registry-unreachable"] = f"port {peer.registry[1]}: {found}"
-    elif not found.refused and (reason := attempt(network.download, peer.registry)):
-        problems["peer-downloads-lost"] = reason
-    if reason := attempt(network.connect, peer.gossip):
-        problems["peer-gossip-unreachable"] = f"port {peer.gossip[1]}: {reason}"
-    return PeerInspection(peer, None if isinstance(found, str) else found, problems)
+def _inspect_peer(network: Network, peer: PeerMirror) -> InspectedPeer:
+    _, registry_port = peer.registry_address
+    _, gossip_port = peer.gossip_address
+    failures = {}
+
+    identity = None
+    response = attempt(network.identify, peer.registry_address)
+    if isinstance(response, FailedRequest):
+        failures[_REGISTRY_UNREACHABLE] = f"port {registry_port}: {response.reason}"
+    elif not response.is_mirror:
+        failures[_REGISTRY_UNREACHABLE] = f"port {registry_port}: another program responds"
+    else:
+        identity = response
+
+    # That response was small. If the MTU is wrong, only large ones get lost.
+    if identity is not None and not identity.has_refused:
+        download = attempt(network.download, peer.registry_address)
+        if isinstance(download, FailedRequest):
+            failures[_DOWNLOADS_LOST] = download.reason
+
+    connection = attempt(network.connect, peer.gossip_address)
+    if isinstance(connection, FailedRequest):
+        failures[_GOSSIP_UNREACHABLE] = f"port {gossip_port}: {connection.reason}"
+
+    return InspectedPeer(peer, identity, failures)
 
 
-def judge(results: Sequence[PeerInspection], node: InspectedNode) -> Iterator[Finding]:
-    """Yield the faults. A peer that is down is no fault of this node, unless all of several peers seem to be down."""
-    down = [each.peer.node for each in results if each.is_down]
-    if len(down) == len(results) > 1:
-        down = []
-    if failed := sorted({*down, *node.failed}):
-        about = tuple(failed[:MAX_INSPECTED_PEERS])
-        yield Finding("peer-failed", f"the mirror of {join_names(failed)} has failed", about)
-    results = [each for each in results if each.peer.node not in down]
-    yield from _connections(results)
-    if deaf := [each.node for each in node.peers if not each.answers_datagrams]:
-        what = f"{join_names(deaf)}, of {len(node.peers)}, by the gossip's own probes"
-        yield Finding("peer-datagrams-lost", what, blamed(deaf, len(node.peers)))
-    seen, own = {each.peer.node: each.mirror for each in results if each.mirror}, node.status["version"]
-    if others := {name: each.version for name, each in seen.items() if each.version != own and not each.refused}:
-        what = join_names([f"{name} ({version or 'without a version'})" for name, version in others.items()])
-        yield Finding("versions-differ", f"{node.name} is {own}; {what}", blamed(list(others), len(seen)))
-    if not node.is_new:  # in a surge upgrade, the node's old mirror runs until the new one is ready
-        yield from _shared_names(results, node)
-    yield from _clocks(node.name, {name: -each.ahead_s for name, each in seen.items() if each.ahead_s is not None})
+def judge_peers(sample: Sequence[InspectedPeer], node: InspectedNode) -> Iterator[Finding]:
+    """Yield the faults between the node and its peers. `sample` is the result of `inspect_peers`."""
+    # If both ports of a peer fail, it is probably down, which the gossip notices only some seconds later. But if all of
+    # several peers seem to be down, it is more likely that this node is cut off.
+    down_names = [peer.name for peer in sample if peer.seems_down]
+    if len(sample) > 1 and len(down_names) == len(sample):
+        down_names = []
+
+    # A peer that is down gets one notice, instead of a finding for each request that has failed.
+    failed_names = sorted({*down_names, *node.failed_nodes})
+    if failed_names:
+        about = tuple(failed_names[:_MAX_INSPECTED_PEERS])
+        yield Finding("peer-failed", f"the mirror of {join_names(failed_names)} has failed", about)
+    running_peers = [peer for peer in sample if peer.name not in down_names]
+
+    yield from _judge_connections(running_peers)
+    yield from _judge_keys(running_peers)
+    yield from _judge_datagrams(node.peers)
+
+    identities = {peer.name: peer.identity for peer in running_peers if peer.identity is not None}
+    yield from _judge_versions(identities, node)
+    yield from _judge_names(running_peers, node)
+    yield from _judge_clocks(identities, node.name)
 
 
-def _connections(results: Sequence[PeerInspection]) -> Iterator[Finding]:
-    """Yield the faults that keep this node from its peers."""
-    for fault in ("peer-registry-unreachable", "peer-downloads-lost", "peer-gossip-unreachable"):
-        if reasons := {each.peer.node: each.problems[fault] for each in results if fault in each.problems}:
-            what = join_names([f"{name} ({reason})" for name, reason in reasons.items()])
-            yield Finding(fault, f"{what}, of {len(results)} inspected", blamed(list(reasons), len(results)))
-    refusing = [
-        each.peer.node
-        for each in results
-        # If the clocks differ by more than the tolerance, a mirror refuses requests even if its keys are right.
-        if each.mirror and each.mirror.refused and abs(each.mirror.ahead_s or 0.0) < CLOCK_TOLERANCE_S - 1
-    ]
-    if refusing:
-        what = f"{join_names(refusing)}, of {len(results)} inspected"
-        yield Finding("peer-keys-differ", what, blamed(refusing, len(results)))
+def _judge_connections(peers: Sequence[InspectedPeer]) -> Iterator[Finding]:
+    for fault_name in (_REGISTRY_UNREACHABLE, _DOWNLOADS_LOST, _GOSSIP_UNREACHABLE):
+        reasons = {peer.name: peer.failures[fault_name] for peer in peers if fault_name in peer.failures}
+        if reasons:
+            listed = join_names([f"{name} ({reason})" for name, reason in reasons.items()])
+            about = blamed_peers(list(reasons), out_of=len(peers))
+            yield Finding(fault_name, f"{listed}, of {len(peers)} inspected", about)
 
 
-def _shared_names(results: Sequence[PeerInspection], node: InspectedNode) -> Iterator[Finding]:
-    """Yield names that several responding mirrors have. A failed member with the same name does not count."""
-    places = {node.name: {node.address}}
-    for each in results:
-        if each.mirror and each.mirror.node is not None:
-            places.setdefault(each.mirror.node, set()).add(each.peer.registry)
-    for name, addresses in places.items():
+def _judge_keys(peers: Sequence[InspectedPeer]) -> Iterator[Finding]:
+    names = [peer.name for peer in peers if peer.has_other_keys]
+    if names:
+        about = blamed_peers(names, out_of=len(peers))
+        yield Finding("peer-keys-differ", f"{join_names(names)}, of {len(peers)} inspected", about)
+
+
+def _judge_datagrams(all_peers: Sequence[PeerMirror]) -> Iterator[Finding]:
+    """Yield the peers that can't be reached by UDP. The gossip has tested that, so it is not limited to the sample."""
+    names = [peer.node for peer in all_peers if peer.loses_datagrams]
+    if names:
+        what = f"{join_names(names)}, of {len(all_peers)}, by the gossip's own probes"
+        yield Finding("peer-datagrams-lost", what, blamed_peers(names, out_of=len(all_peers)))
+
+
+def _judge_versions(identities: Mapping[str, Identity], node: InspectedNode) -> Iterator[Finding]:
+    own_version = node.status["version"]
+    other_versions = {}
+    for name, identity in identities.items():
+        # A mirror that refuses our credential does not tell us its version.
+        if not identity.has_refused and identity.version != own_version:
+            other_versions[name] = identity.version or "without a version"
+
+    if other_versions:
+        listed = join_names([f"{name} ({version})" for name, version in other_versions.items()])
+        about = blamed_peers(list(other_versions), out_of=len(identities))
+        yield Finding("versions-differ", f"{node.name} is {own_version}; {listed}", about)
+
+
+def _judge_names(peers: Sequence[InspectedPeer], node: InspectedNode) -> Iterator[Finding]:
+    """Yield the names under which mirrors respond at more than one address."""
+    # In an upgrade with `maxSurge`, a node's old mirror runs until the new one is ready, and both have the node's name.
+    if node.is_new:
+        return
+
+    addresses_by_name = {node.name: {node.registry_address}}
+    for inspected in peers:
+        if inspected.identity is not None and inspected.identity.node is not None:
+            addresses_by_name.setdefault(inspected.identity.node, set()).add(inspected.peer.registry_address)
+
+    for name, addresses in addresses_by_name.items():
         if len(addresses) > 1:
-            shown = join_names([host_port(*address) for address in addresses])
+            printable_name = join_names([name])
+            listed = join_names([host_port(*address) for address in addresses])
             about = () if name == node.name else (name,)
-            yield Finding("name-shared", f"{join_names([name])} is the name of the nodes at {shown}", about)
+            yield Finding("name-shared", f"{printable_name} is the name of the nodes at {listed}", about)
 
 
-def _clocks(own: str, peers: Mapping[str, float]) -> Iterator[Finding]:
-    """Yield the nodes whose clock differs from most others. `peers`: how many seconds each is ahead of this node's."""
-    clocks = {own: 0.0, **peers}
+def _judge_clocks(identities: Mapping[str, Identity], own_name: str) -> Iterator[Finding]:
+    """Yield the nodes whose clock differs from the one with which most others agree.
 
-    def agreeing(at: float) -> list[str]:
-        return [name for name, clock in clocks.items() if abs(clock - at) <= _MAX_CLOCK_SKEW_S]
+    Our own clock may be the wrong one, so it is only one vote. If both peers of n1 are 61 s behind it, the finding says
+    that n1 is 61 s ahead.
+    """
+    # A node's offset is how far its clock is ahead of ours.
+    offsets_s = {own_name: 0.0}
+    for name, identity in identities.items():
+        if identity.our_clock_ahead_s is not None:
+            offsets_s[name] = -identity.our_clock_ahead_s
 
-    most = max(clocks.values(), key=lambda clock: len(agreeing(clock)))
-    right = agreeing(most)
-    wrong = [
-        f"{name} is {abs(clock - most):.0f} s {'ahead' if clock > most else 'behind'}"
-        for name, clock in clocks.items()
-        if name not in right
-    ]
-    if wrong:
-        doubt = "" if 2 * len(right) > len(clocks) else ", which may be the wrong ones, as they are not the majority"
-        about = tuple(name for name in clocks if name not in right) if own in right else ()
-        yield Finding("clock-differs", f"{join_names(wrong)}, by the clocks of {join_names(right)}{doubt}", about)
+    def agreeing_nodes(reference_s: float) -> list[str]:
+        return [name for name, offset_s in offsets_s.items() if abs(offset_s - reference_s) <= _MAX_CLOCK_SKEW_S]
+
+    reference_s = max(offsets_s.values(), key=lambda offset_s: len(agreeing_nodes(offset_s)))
+    right_nodes = agreeing_nodes(reference_s)
+    wrong_nodes = [name for name in offsets_s if name not in right_nodes]
+    if not wrong_nodes:
+        return
+
+    skews = [_describe_skew(name, ahead_s=offsets_s[name] - reference_s) for name in wrong_nodes]
+    what = f"{join_names(skews)}, by the clocks of {join_names(right_nodes)}"
+    if len(right_nodes) <= len(wrong_nodes):
+        what += ", which may be the wrong ones, as they are not the majority"
+    about = () if own_name in wrong_nodes else tuple(wrong_nodes)
+    yield Finding("clock-differs", what, about)
+
+
+def _describe_skew(name: str, ahead_s: float) -> str:
+    direction = "ahead" if ahead_s > 0 else "behind"
+    return f"{name} is {abs(ahead_s):.0f} s {direction}"

@@ -1,48 +1,88 @@
-"""Finds out how long a CPU limit has stopped this process, from the counters of its cgroup (version 1 or 2)."""
+"""Measures for how long a CPU limit has stopped this process.
+
+When a cgroup has used up its CPU quota, the kernel stops its processes until the next period. That is called
+throttling, and containerd's requests to the mirror have to wait meanwhile. The kernel only reports the total of these
+times, in the cgroup's file `cpu.stat`. So we keep earlier readings to tell how much of it is recent.
+"""
 
 from collections import deque
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 #: Throttling is reported for this long. It happens only during pulls, which can be rare.
 _READING_TTL_S = 3600.0
 #: Minimum time between two readings that are kept. This limits their number.
-_READING_INTERVAL_S = 60.0
-#: The counter in `cpu.stat` of version 1 and 2 -> its unit in seconds.
-_COUNTERS = {"throttled_time": 1e-9, "throttled_usec": 1e-6}
+_MIN_READING_INTERVAL_S = 60.0
+#: The unit of the counter in `cpu.stat`, by the counter's name.
+_COUNTER_UNITS_S = {
+    "throttled_time": 1e-9,  # cgroups version 1
+    "throttled_usec": 1e-6,  # cgroups version 2
+}
 
 
 def read_throttled_s(root: Path = Path("/")) -> float:
-    """Return the seconds for which this process's cgroup has been throttled, or 0 if that is unknown.
+    """Return the largest total of throttled seconds among this process's cgroups and their parents; 0 if unknown."""
+    try:
+        memberships = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
+    except OSError:
+        return 0.0
 
-    The groups above it count too, since a pod or a slice of systemd can have the limit. That also finds the group in
-    a container that sees the whole path of its group, but has the group itself mounted at the top.
+    totals_s = []
+    for membership in memberships:
+        for directory in _cpu_cgroup_directories(root, membership):
+            with suppress(OSError):
+                totals_s.append(_parse_throttled_s((directory / "cpu.stat").read_text()))
+    return max(totals_s, default=0.0)
+
+
+def _cpu_cgroup_directories(root: Path, membership: str) -> list[Path]:
+    """Return the directories that may have the counter, for one line of `/proc/self/cgroup`."""
+    # Version 2 has a single hierarchy, and a line such as `0::/pods/a`. Version 1 has several, each with its own
+    # controllers, as in `3:cpu,cpuacct:/pods/a`.
+    _, controllers, path = membership.split(":", 2)
+    if not controllers:
+        mount = root / "sys/fs/cgroup"
+    elif "cpu" in controllers.split(","):
+        mount = root / "sys/fs/cgroup/cpu"
+    else:
+        return []
+
+    # The parents count too, since a pod or a slice of systemd can have the limit. That also finds the cgroup of a
+    # container that sees its whole path, but has the cgroup itself mounted at the top.
+    own_cgroup = PurePosixPath(path.lstrip("/"))
+    return [mount / cgroup for cgroup in (own_cgroup, *own_cgroup.parents)]
+
+
+def _parse_throttled_s(cpu_stat: str) -> float:
+    for line in cpu_stat.splitlines():
+        name, _, value = line.partition(" ")
+        if name in _COUNTER_UNITS_S:
+            return int(value) * _COUNTER_UNITS_S[name]
+    return 0.0
+
+
+class _Reading(NamedTuple):
+    taken_at: float
+    total_s: float
+
+
+class ThrottlingHistory:
+    """The recent results of `read_throttled_s`.
+
+    Throttling before the first reading does not count, because a mirror with a limit is throttled at each start.
     """
-    seconds = [0.0]
-    with suppress(OSError):
-        for line in (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controllers and "cpu" not in controllers.split(","):
-                continue
-            mount, group = root / "sys/fs/cgroup" / ("cpu" if controllers else ""), PurePosixPath(path.lstrip("/"))
-            for each in (group, *group.parents):
-                with suppress(OSError):
-                    rows = map(str.split, (mount / each / "cpu.stat").read_text().splitlines())
-                    seconds += [int(row[1]) * _COUNTERS[row[0]] for row in rows if row[0] in _COUNTERS]
-    return max(seconds)
-
-
-class Throttling:
-    """The readings of the last hour. The time before the first one does not count, since each start is throttled."""
 
     def __init__(self) -> None:
-        self._readings: deque[tuple[float, float]] = deque()
+        self._readings: deque[_Reading] = deque()
 
     def record_reading(self, now: float, total_s: float) -> float:
-        """Note a result of `read_throttled_s`, and return its growth in the last hour."""
+        """Record a result of `read_throttled_s`, and return its growth since the oldest reading that is still kept."""
         readings = self._readings
-        if not readings or now - readings[-1][0] >= _READING_INTERVAL_S:
-            readings.append((now, total_s))
-        while now - readings[0][0] > _READING_TTL_S:
+        if not readings or now - readings[-1].taken_at >= _MIN_READING_INTERVAL_S:
+            readings.append(_Reading(now, total_s))
+
+        while now - readings[0].taken_at > _READING_TTL_S:
             readings.popleft()
-        return total_s - readings[0][1]
+
+        return total_s - readings[0].total_s

@@ -1,7 +1,8 @@
-"""Connects the doctor with a running node."""
+"""Builds the doctor of a running node, and collects the facts for each inspection from the node's other parts."""
 
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
 
@@ -15,9 +16,9 @@ from app.config.values import NO_PATTERN
 from app.content.containerd.api import prepare_grpc
 from app.doctor.diagnosis import Diagnosis
 from app.doctor.inspection import NodePaths, diagnose
-from app.doctor.node import InspectedNode, failed_nodes, peer_mirrors
-from app.doctor.node_doctor import NodeDoctor
-from app.doctor.throttling import Throttling, read_throttled_s
+from app.doctor.node import InspectedNode, find_failed_nodes, peer_mirrors
+from app.doctor.node_doctor import InspectionParameters, NodeDoctor
+from app.doctor.throttling import ThrottlingHistory, read_throttled_s
 from app.peers.tags import zone
 from app.registry.exclusions import Exclusions
 from app.telemetry.metrics import Metrics
@@ -26,7 +27,7 @@ from gossip.membership import Engine
 
 
 class NodeApi(Protocol):
-    """The documents of the node's JSON API that the doctor reads."""
+    """The documents of the node's JSON API that the doctor reads. This package may not import their classes."""
 
     def status(self) -> msgspec.Struct: ...
 
@@ -38,10 +39,10 @@ class ProblemSource(Protocol):
 
     @property
     def problem(self) -> str:
-        """What is wrong now, or "". Peers see this text."""
+        """What is wrong now, or "". Peers can see this text, so it must hold no secret."""
 
 
-def node_doctor(
+def build_node_doctor(
     config: Config,
     api: NodeApi,
     exclusions: Exclusions,
@@ -53,32 +54,95 @@ def node_doctor(
     bootstrap: Bootstrap,
     parts: Mapping[str, ProblemSource | None],
 ) -> NodeDoctor:
-    """Return the doctor of a node. `parts` has, by the name of a fault, the part that reports it, if there is one."""
-    containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
-    places = NodePaths(*containerd, config.certs_dir, config.docker_socket)
-    throttling = Throttling()
-    needs_outage = config.stale_tags.pattern == NO_PATTERN and config.immutable_tags.pattern != "."
+    """Return the doctor of a node, not yet started.
 
-    def diagnose_this_node(foreign: int, may_try: bool, seed: int) -> Diagnosis:
+    `parts` maps the name of a fault to the part of the node that notices it, or to None if that part is turned off.
+    """
+    inspector = _NodeInspector(
+        config=config,
+        api=api,
+        exclusions=exclusions,
+        access=access,
+        membership=membership,
+        registry_checker=check,
+        bootstrap=bootstrap,
+        problem_sources={fault_name: part for fault_name, part in parts.items() if part is not None},
+    )
+    return NodeDoctor(
+        inspect_node=inspector.inspect_node,
+        count_refused_gossip=lambda: membership.refused,
+        metrics=metrics,
+        clock=time.monotonic,
+        sleep=time.sleep,
+        rng=rng,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _NodeInspector:
+    config: Config
+    api: NodeApi
+    #: Declines the requests for test images, and records them.
+    exclusions: Exclusions
+    access: Access
+    membership: Engine
+    registry_checker: RegistryChecker
+    bootstrap: Bootstrap
+    problem_sources: Mapping[str, ProblemSource]
+    throttling: ThrottlingHistory = field(default_factory=ThrottlingHistory)
+
+    def inspect_node(self, parameters: InspectionParameters) -> Diagnosis:
+        # The inspection opens its own connection to containerd, whose calls must not block the other greenlets.
         prepare_grpc()
-        members = msgspec.to_builtins(api.members())
-        node = InspectedNode(
-            msgspec.to_builtins(api.status()),
-            (config.advertise_addr, config.registry_addr[1]),
-            list(in_turns(peer_mirrors(members, membership.local().name, membership.by_stream_only))),
-            foreign,
-            config.mirrored_registries,
-            config.strict_registries,
-            throttling.record_reading(time.monotonic(), read_throttled_s()),
-            failed_nodes(membership.members(), membership.local()),
-            needs_check=config.resolve_tags and needs_outage,
-            zone=zone(membership.local()),
-            search_problem=bootstrap.problem(),
-            problems={name: part.problem for name, part in parts.items() if part is not None},
+
+        paths = NodePaths(
+            containerd_socket=self.config.containerd_socket,
+            containerd_namespace=self.config.containerd_namespace,
+            containerd_config=self.config.containerd_config,
+            certs_dir=self.config.certs_dir,
+            docker_socket=self.config.docker_socket,
         )
-        choices = Random(seed)  # noqa: S311 - peers and names of test images, no secrets
         return diagnose(
-            places, access, choices, node, lambda: exclusions.test_requests, check.find_problem if may_try else None
+            paths,
+            self.access,
+            Random(parameters.seed),  # noqa: S311 - it chooses peers and test images, which are no secrets
+            node=self._collect_facts(parameters.foreign_gossip_count),
+            requested_digests=self.exclusions.test_requests,
+            try_registry_check=self.registry_checker.find_problem if parameters.may_try_registry_check else None,
         )
 
-    return NodeDoctor(diagnose_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep, rng)
+    def _collect_facts(self, foreign_gossip_count: int) -> InspectedNode:
+        config = self.config
+        membership = self.membership
+        members = msgspec.to_builtins(self.api.members())
+        status = msgspec.to_builtins(self.api.status())
+
+        # A large cluster has thousands of members, so we let other greenlets run in between.
+        peers = list(in_turns(peer_mirrors(members, membership.local().name, membership.by_stream_only)))
+
+        _, registry_port = config.registry_addr
+        return InspectedNode(
+            status=status,
+            registry_address=(config.advertise_addr, registry_port),
+            zone=zone(membership.local()),
+            peers=peers,
+            failed_nodes=find_failed_nodes(membership.members(), membership.local()),
+            foreign_gossip_count=foreign_gossip_count,
+            bootstrap_problem=self.bootstrap.problem(),
+            mirrored_registries=config.mirrored_registries,
+            strict_prefixes=config.strict_registries,
+            needs_registry_check=_needs_registry_check(config),
+            throttled_s=self.throttling.record_reading(time.monotonic(), read_throttled_s()),
+            problems={fault_name: source.problem for fault_name, source in self.problem_sources.items()},
+        )
+
+
+def _needs_registry_check(config: Config) -> bool:
+    """Return whether the node resolves tags in an outage only after a check has shown that the registry is down."""
+    if not config.resolve_tags:
+        return False
+
+    # The cluster resolves stale tags after a failure without such proof, and immutable tags at any time.
+    has_stale_tags = config.stale_tags.pattern != NO_PATTERN
+    are_all_tags_immutable = config.immutable_tags.pattern == "."
+    return not has_stale_tags and not are_all_tags_immutable

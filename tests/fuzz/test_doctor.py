@@ -24,4 +24,4 @@ def test_any_headers(headers: dict[str, str]) -> None:
     found = read_identity(200, message, 1e9)
     assert len(found.node or "") <= 128
     assert len(found.version or "") <= 128
-    assert found.ahead_s is None or isinstance(found.ahead_s, float)
+    assert found.our_clock_ahead_s is None or isinstance(found.our_clock_ahead_s, float)

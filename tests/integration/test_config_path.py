@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from app.doctor.containerd import overriding_drop_in, parse_version
+from app.doctor.config_path import overriding_drop_in
+from app.doctor.containerd import parse_version
 from lab.docs.blocks import shell_blocks
 from lab.nodes.command import run
 from lab.nodes.containerd import Release

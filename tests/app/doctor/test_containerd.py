@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from app.doctor.containerd import ContainerdSettings, Unreadable, overriding_drop_in, read_configuration
+from app.doctor.config_path import judge_config_path, overriding_drop_in
+from app.doctor.containerd import ContainerdSettings, ContainerdVersion, Unreadable, read_configuration
 
 
 def test_imported_files(tmp_path: Path) -> None:
@@ -44,7 +45,9 @@ def test_config_path_of_another_type(tmp_path: Path) -> None:
     """A `config_path` that is no text is a finding like other wrong paths."""
     main = tmp_path / "config.toml"
     main.write_text("[plugins.cri.registry]\nconfig_path = 5")
-    found = ContainerdSettings.from_file(main).judge((2, 0), Path("/etc/containerd/certs.d"), was_asked=None)
+    found = judge_config_path(
+        ContainerdSettings.from_file(main), ContainerdVersion(2, 0), Path("/etc/containerd/certs.d"), drop_in=None
+    )
     assert [each.name for each in found] == ["config-path-elsewhere"]
 
 
@@ -69,7 +72,7 @@ def test_config_path_that_is_a_list(tmp_path: Path, setting: str, version: tuple
     """A list is a fault only if containerd pulls through its transfer service, which it does not on EKS and kind."""
     main = tmp_path / "config.toml"
     main.write_text(f'[plugins."io.containerd.cri.v1.images"]\nregistry.config_path = "/a:/b"\n{setting}')
-    found = ContainerdSettings.from_file(main).judge(version, Path("/a"), was_asked=None)
+    found = judge_config_path(ContainerdSettings.from_file(main), ContainerdVersion(*version), Path("/a"), drop_in=None)
     assert [each.name for each in found] == ([] if works else ["config-path-list"])
 
 
@@ -88,7 +91,7 @@ def test_a_drop_in_that_is_not_to_blame(tmp_path: Path, text: str, version: tupl
     main = tmp_path / "config.toml"
     main.write_text('imports = ["gpu.toml"]\n[plugins.cri.registry]\nconfig_path = ""')
     (tmp_path / "gpu.toml").write_text(text)
-    assert overriding_drop_in(main, version, Path("/a")) is None
+    assert overriding_drop_in(main, ContainerdVersion(*version), Path("/a")) is None
 
 
 def test_missing_configuration(tmp_path: Path) -> None:

@@ -41,23 +41,23 @@ def test_response_headers_of_a_mirror() -> None:
     """Name, version and clock of a mirror come from the response's headers."""
     date = b"Date: Thu, 01 Jan 1970 00:00:00 GMT\r\n"
     with answering(b"HTTP/1.1 200 OK\r\nRykte-Node: n2\r\nRykte-Version: 0.1.0\r\n" + date + b"\r\n{}") as address:
-        found = Network(_UNSIGNED).identity(address)
+        found = Network(_UNSIGNED).identify(address)
     assert (found.node, found.version) == ("n2", "0.1.0")
-    assert found.ahead_s is not None
-    assert found.ahead_s > 1e9
+    assert found.our_clock_ahead_s is not None
+    assert found.our_clock_ahead_s > 1e9
 
 
 @pytest.mark.parametrize("date", [b"", b"Date: yesterday\r\n"])
 def test_another_registry(date: bytes) -> None:
     """The response of another program names no node, and may have no valid date."""
     with answering(b"HTTP/1.1 401 Unauthorized\r\n" + date + b"\r\n") as address:
-        assert Network(_UNSIGNED).identity(address) == Identity()
+        assert Network(_UNSIGNED).identify(address) == Identity()
 
 
 def test_mirror_refuses_the_credential() -> None:
     """A mirror that refuses the credential is recognized as a mirror."""
     with answering(b"HTTP/1.1 401 Unauthorized\r\nServer: rykte\r\n\r\n") as address:
-        assert Network(_UNSIGNED).identity(address) == Identity(refused=True)
+        assert Network(_UNSIGNED).identify(address) == Identity(has_refused=True)
 
 
 def test_requests_are_signed_unless_a_header_is_given() -> None:
@@ -66,11 +66,11 @@ def test_requests_are_signed_unless_a_header_is_given() -> None:
     asked: list[bytes] = []
     with answering(b"HTTP/1.1 200 OK\r\n\r\n", asked=asked) as address:
         network = Network(access)
-        network.identity(address)
+        network.identify(address)
         network.download(address)
-        network.identity(address, "Bearer b")
-        network.identity(address, "")
-        assert attempt(network.identity, address, "a\r\nHost: b").startswith("Invalid header value")
+        network.identify(address, "Bearer b")
+        network.identify(address, "")
+        assert attempt(network.identify, address, "a\r\nHost: b").reason.startswith("Invalid header value")
     signed = [access.sign("GET", host_port(*address), path, {}).encode() for path in ("/v2/", "/v2/?large")]
     sent = [[line[15:] for line in each.split(b"\r\n") if line.startswith(b"Authorization: ")] for each in asked]
     assert sent == [[signed[0]], [signed[1]], [b"Bearer b"], []]
@@ -82,20 +82,20 @@ def test_requests_are_signed_unless_a_header_is_given() -> None:
 def test_other_servers(answer: bytes) -> None:
     """A server that sends an invalid response counts as another program, not as a mirror."""
     with answering(answer) as address:
-        assert Network(_UNSIGNED).identity(address) == Identity()
+        assert Network(_UNSIGNED).identify(address) == Identity()
 
 
 def test_no_response() -> None:
     """A connection that is closed without a response is an error."""
     with answering(b"") as address, pytest.raises(OSError, match="without response"):
-        Network(_UNSIGNED).identity(address)
+        Network(_UNSIGNED).identify(address)
 
 
 def test_endless_head() -> None:
     """An incomplete head is an error after the timeout."""
     network = Network(_UNSIGNED, timeout_s=0.02)
     with answering(b"HTTP/1.1 200 OK\r\n", then_close=False) as address, pytest.raises(TimeoutError):
-        network.identity(address)
+        network.identify(address)
 
 
 def test_slow_head_without_patches() -> None:
@@ -110,8 +110,8 @@ def test_slow_head_without_patches() -> None:
 
     server = StreamServer(("127.0.0.1", 0), trickle)
     server.start()
-    ask = "network.attempt(network.Network(Access((), float), 0.2).identity, ('127.0.0.1', int(sys.argv[1])))"
-    program = f"import sys; from app.access.access import Access; from app.doctor import network; print({ask})"
+    ask = "network.attempt(network.Network(Access((), float), 0.2).identify, ('127.0.0.1', int(sys.argv[1])))"
+    program = f"import sys; from app.access.access import Access; from app.doctor import network; print({ask}.reason)"
     try:
         done = subprocess.run(
             [sys.executable, "-c", program, str(server.server_port)], capture_output=True, text=True, timeout=30

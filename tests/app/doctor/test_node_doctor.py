@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from app.access.access import Access
 from app.config.config import Config
 from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Skipped, Topic
-from app.doctor.node_doctor import NodeDoctor
+from app.doctor.node_doctor import InspectionParameters, NodeDoctor
 from app.doctor.obstacles import PullObstacles
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
@@ -40,10 +40,10 @@ class Bench:
         self.pauses.append(seconds)
         self.clock.now += seconds if self.glitches else 0
 
-    def _diagnose(self, foreign: int, may_try: bool, seed: int) -> Diagnosis:
-        self.seeds.append(seed)
+    def _diagnose(self, parameters: InspectionParameters) -> Diagnosis:
+        self.seeds.append(parameters.seed)
         self.clock.now += self.takes_s
-        self.foreign, self.may_try = foreign, may_try
+        self.foreign, self.may_try = parameters.foreign_gossip_count, parameters.may_try_registry_check
         return Diagnosis((self.glitches.pop(0),)) if self.glitches else self.found
 
     def run(self, *found: Finding | Skipped) -> float:
@@ -185,7 +185,7 @@ def test_few_requests_wait_for_a_check(requests: int, fails: bool) -> None:
     """At most four requests wait for a check. The others get the last diagnosis at once."""
     begun, end = [], Event()
 
-    def diagnose(_foreign: int, _may_try: bool, _seed: int) -> Diagnosis:
+    def diagnose(_parameters: InspectionParameters) -> Diagnosis:
         begun.append(True)
         end.wait()
         if fails:

@@ -84,7 +84,7 @@ def _alias_without_mirror(scene: Scene) -> None:
     """Use another name of a registry that `--mirrored-registry` names."""
     _own_directory("registry-1.docker.io", None)(scene)
     scene.containerd.images_of = ("registry-1.docker.io",)
-    scene.more["mirrored"] = ["docker.io"]
+    scene.more["mirrored_registries"] = ["docker.io"]
 
 
 def _past_the_default(scene: Scene) -> None:
@@ -98,7 +98,7 @@ def _closed(images_of: str, *strict: str) -> Plant:
     def plant(scene: Scene) -> None:
         scene.write_hosts("_default", f'server = "{MIRROR}"\n[host."{MIRROR}"]\n')
         scene.containerd.images_of = (images_of,)
-        scene.more["strict"] = strict
+        scene.more["strict_prefixes"] = strict
 
     return plant
 
@@ -106,7 +106,7 @@ def _closed(images_of: str, *strict: str) -> Plant:
 def _closed_at_a_port(scene: Scene) -> None:
     """Make containerd ask only the mirror, for one strict registry. `--strict-registry` ignores the port."""
     scene.write_hosts("reg.test:5000", f'server = "{MIRROR}"\n[host."{MIRROR}"]\n')
-    scene.more["strict"] = ("reg.test/",)
+    scene.more["strict_prefixes"] = ("reg.test/",)
 
 
 def _closed_with_own_registry(scene: Scene) -> None:
@@ -161,7 +161,7 @@ _BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
 
 
 def _all_strict_behind_harbor(scene: Scene) -> None:
-    _behind_harbor(_AS_SERVER + _NO_TAGS, strict=("",))(scene)
+    _behind_harbor(_AS_SERVER + _NO_TAGS, strict_prefixes=("",))(scene)
     scene.write_hosts("_default", f'[host."{MIRROR}"]\n{_NO_TAGS}')
 
 
@@ -179,7 +179,7 @@ def _no_certs_directory(scene: Scene) -> None:
 def _ipv6_on_1x(scene: Scene) -> None:
     _status_of_1x(configPath=str(scene.certs))(scene)
     scene.write_hosts("_default", '[host."http://[fd00::1]:5000"]\n')
-    scene.more["address"] = ("fd00::1", 5000)
+    scene.more["registry_address"] = ("fd00::1", 5000)
     scene.network.identities["fd00::1", 5000] = Identity("n1", "0.1.0", 0.0)
 
 
@@ -240,7 +240,7 @@ def _throttled(scene: Scene) -> None:
 
 
 def _foreign(scene: Scene) -> None:
-    scene.more["foreign"] = 12
+    scene.more["foreign_gossip_count"] = 12
 
 
 def _datagrams_lost(scene: Scene) -> None:
@@ -284,7 +284,7 @@ def _refused(ahead_s: float) -> Plant:
     """Make n2 refuse the requests of n1, whose clock is `ahead_s` ahead of n2's."""
 
     def plant(scene: Scene) -> None:
-        scene.network.identities["10.0.0.2", 5000] = Identity(ahead_s=ahead_s, refused=True)
+        scene.network.identities["10.0.0.2", 5000] = Identity(our_clock_ahead_s=ahead_s, has_refused=True)
 
     return plant
 
@@ -328,7 +328,7 @@ def _without_file(scene: Scene) -> None:
 
 
 def _strict(prefix: str) -> Plant:
-    return lambda scene: scene.more.update(strict=(prefix,))
+    return lambda scene: scene.more.update(strict_prefixes=(prefix,))
 
 
 def _link(name: str) -> Plant:
@@ -366,14 +366,14 @@ def _docker(**info: object) -> Plant:
         scene.config.write_text('disabled_plugins = ["cri"]\n')
         scene.write_hosts("_default", f'{HEAD}[host."{MIRROR}"]\n')
         scene.docker.info.update(info)
-        scene.more["needs_check"] = False
+        scene.more["needs_registry_check"] = False
 
     return plant
 
 
 def _docker_without_fallback(scene: Scene) -> None:
     _docker()(scene)
-    scene.more["needs_check"] = True
+    scene.more["needs_registry_check"] = True
 
 
 def _docker_does_not_ask(scene: Scene) -> None:
@@ -411,14 +411,14 @@ def _check_fails(scene: Scene) -> None:
 
 def _needs_no_check(scene: Scene) -> None:
     _check_fails(scene)
-    scene.more["needs_check"] = False
+    scene.more["needs_registry_check"] = False
 
 
 _UNNOTICED = "outages-unnoticed"
 #: For each case: how to plant the fault, its name, a part of the finding's text, and the other faults that follow.
 PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "alone": (_status(ready=False, reason="looking for members"), "not-ready", "looking for members", ()),
-    "lost": (lambda scene: scene.more.update(search_problem="no DNS"), "cluster-not-found", "no DNS", ()),
+    "lost": (lambda scene: scene.more.update(bootstrap_problem="no DNS"), "cluster-not-found", "no DNS", ()),
     "bad key file": _reported("key-file-unusable"),
     "no links": _reported("layers-not-kept"),
     "chunks": _reported("chunks-unsafe"),
@@ -494,12 +494,12 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "strict at a port": (_closed_at_a_port, "registry-cut-off", "reg.test:5000 (", (_EXPOSED,)),
     "all strict": (_closed("docker.io", ""), "registry-cut-off", "all (", (_EXPOSED,)),
     "strict tags": (_strict("reg.test/"), _EXPOSED, "reg.test:5000 (", ()),
-    "strict registry as the server": (_behind_harbor(_AS_SERVER, strict=("harbor.test/",)), *_BEHIND),
+    "strict registry as the server": (_behind_harbor(_AS_SERVER, strict_prefixes=("harbor.test/",)), *_BEHIND),
     "strict registry behind a name that is not listed": (
-        _behind_harbor(_AS_HOST, strict=("harbor.test/hub/", "ghcr.io/team/")),
+        _behind_harbor(_AS_HOST, strict_prefixes=("harbor.test/hub/", "ghcr.io/team/")),
         *_BEHIND,
     ),
-    "strict registry as a host": (_behind_harbor(_AS_HOST, strict=("harbor.test/hub/",)), *_BEHIND),
+    "strict registry as a host": (_behind_harbor(_AS_HOST, strict_prefixes=("harbor.test/hub/",)), *_BEHIND),
     "last entry before the registry": (_default_as_it_is(_SORTED), "hosts-wrong-order", "_default/hosts.toml", ()),
     "only _default": (_default_as_it_is(f'[host."{MIRROR}"]'), "hosts-single-entry", "reg.test:5000 (", ()),
     "the server is a host too": (_default_as_it_is(_SERVER_AS_HOST), "hosts-single-entry", "docker.io (", ()),
@@ -683,7 +683,7 @@ def _own_with_mirror(scene: Scene) -> None:
 
 def _not_to_be_mirrored(scene: Scene) -> None:
     _own_directory("docker.io", None)(scene)
-    scene.more["mirrored"] = ["reg.test:5000"]
+    scene.more["mirrored_registries"] = ["reg.test:5000"]
 
 
 @pytest.mark.parametrize(
@@ -692,7 +692,7 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _own_directory("unused.test", None),
         _own_with_mirror,
         _learned,
-        _behind_harbor(_AS_SERVER + _NO_TAGS, strict=("harbor.test/", "docker.io/")),
+        _behind_harbor(_AS_SERVER + _NO_TAGS, strict_prefixes=("harbor.test/", "docker.io/")),
         _all_strict_behind_harbor,
         _needs_no_check,
         _strict("reg.test/team/"),
@@ -852,7 +852,7 @@ def test_containerd_without_cri(scene: Scene) -> None:
     _healthy_1x(scene)
     _not_asked(scene)
     assert scene.found() == [_UNNOTICED]
-    scene.more["needs_check"] = False
+    scene.more["needs_registry_check"] = False
     diagnosis = scene.diagnose()
     assert diagnosis.findings == ()
     assert isinstance(diagnosis.skipped[0], Skipped)

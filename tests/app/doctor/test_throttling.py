@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from app.doctor.throttling import Throttling, read_throttled_s
+from app.doctor.throttling import ThrottlingHistory, read_throttled_s
 
 _V1 = "nr_periods 90\nnr_throttled 40\nthrottled_time 3000000000\n"
 _V2 = "usage_usec 9000000\nnr_throttled 40\nthrottled_usec 3000000\n"
@@ -35,7 +35,7 @@ def test_counters(tmp_path: Path, groups: str | None, files: dict[str, str], sec
 
 def test_only_the_last_hour_counts() -> None:
     """The start is ignored. Later throttling is reported for an hour, however often the node is checked."""
-    throttling = Throttling()
+    throttling = ThrottlingHistory()
     assert throttling.record_reading(0, 20) == 0
     assert {throttling.record_reading(now, 25) for now in range(1, 3600)} == {5}
     assert throttling.record_reading(3700, 25) == 0

@@ -1,0 +1,107 @@
+"""Finds out which hosts of a hosts.toml are Rykte's mirrors.
+
+A URL does not show that. `http://127.0.0.1:5000` may be the mirror or a registry of the operator, and the operator may
+have written the file by hand. So we send each host a request with the credential that containerd would send. A mirror
+responds with its node's name, or refuses the credential in a way that we recognize.
+
+The doctor often runs in a pod, where 127.0.0.1 is not the node's loopback address. containerd reaches the mirror there
+through a hostPort, which forwards to the pod. So in the mirror's pod, we ask that mirror for each loopback host.
+"""
+
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from app.doctor.hosts_file import InspectedFile
+from app.doctor.network import FailedRequest, Identity, Network, attempt
+from app.net.address import Address
+
+#: A `MirrorFinder` sends no more requests once it has this many results, since each may have to wait for its timeout.
+#: The result for a host that was not asked counts too.
+_MAX_RESULTS = 8
+_NOT_ASKED = FailedRequest("not asked")
+
+
+class MirrorFinder:
+    """Asks the hosts of hosts.toml files who they are. It remembers the results, so use one for each inspection."""
+
+    def __init__(self, network: Network, own_address: Address | None, *, in_pod: bool) -> None:
+        """`own_address` is where peers reach this node's mirror, or None if that is not known."""
+        self._network = network
+        self._own_address = own_address
+        self._in_pod = in_pod
+        #: The results by host and credential. Most files name the same mirror with the same credential.
+        self._results: dict[tuple[str, str], Identity | FailedRequest] = {}
+
+    def find_mirrors(self, file: InspectedFile) -> list[str]:
+        """Return the file's hosts that are mirrors, in the file's order."""
+        confirmed_mirrors = []
+        presumed_mirrors = []
+        for host in file.hosts:
+            result = self.identify_host(file, host)
+            if isinstance(result, FailedRequest):
+                if self._is_on_this_node(host):
+                    presumed_mirrors.append(host)
+            elif result.is_mirror:
+                confirmed_mirrors.append(host)
+
+        # If no mirror responds, ours may be stopped. We then take the silent hosts on this node for it, or we would
+        # report that the file lacks a mirror.
+        return confirmed_mirrors or presumed_mirrors
+
+    def identify_host(self, file: InspectedFile, host: str) -> Identity | FailedRequest:
+        """Return who responds at one of the file's hosts, if it gets the credential that the file has for it."""
+        credential = file.credentials[host]
+        if (host, credential) not in self._results:
+            self._results[host, credential] = self._send_request(host, credential)
+        return self._results[host, credential]
+
+    def is_out_of_reach(self, host: str) -> bool:
+        """Return whether this is a loopback address of the node while we run in a pod, which has its own."""
+        return self._in_pod and _is_loopback(host)
+
+    def _send_request(self, host: str, credential: str) -> Identity | FailedRequest:
+        if self.is_out_of_reach(host) and self._own_address is not None:
+            address: Address | None = self._own_address
+        else:
+            address = _literal_http_address(host)
+
+        if address is None or len(self._results) >= _MAX_RESULTS:
+            return _NOT_ASKED
+        return attempt(self._network.identify, address, credential)
+
+    def _is_on_this_node(self, host: str) -> bool:
+        if _is_loopback(host):
+            return True
+
+        address = _literal_http_address(host)
+        if address is None or self._own_address is None:
+            return False
+        ip, _ = address
+        own_ip, _ = self._own_address
+        return ip == own_ip
+
+
+def _is_loopback(host: str) -> bool:
+    address = _literal_http_address(host)
+    if address is None:
+        return False
+    ip, _ = address
+    return ip_address(ip).is_loopback
+
+
+def _literal_http_address(host: str) -> Address | None:
+    """Return the address in an http URL with an IP address or `localhost`, and None for any other host.
+
+    We don't ask hosts with other names, because these can take too long to look up.
+    """
+    try:
+        # containerd uses https for a host without a scheme.
+        url = urlsplit(host if "://" in host else f"https://{host}")
+        if url.scheme != "http" or url.hostname is None:
+            return None
+
+        ip = "127.0.0.1" if url.hostname == "localhost" else url.hostname
+        ip_address(ip)  # raises `ValueError` for a name
+        return ip, url.port or 80
+    except ValueError:
+        return None

@@ -1,0 +1,142 @@
+"""Finds the hosts.toml files that `rykte mirror add` has had to leave alone, or should write again.
+
+That command must not change how containerd reaches a registry. But a new file or directory hides other settings:
+
+- containerd uses the certificate files in a registry's directory only if there is no hosts.toml. So the command names
+  these certificates in the file that it creates.
+- containerd's `config_path` can list several directories, and containerd uses the first that has the registry or
+  `_default`. So the command copies the settings from the *later* directories that its own would hide.
+
+If the operator adds a certificate or a directory afterwards, containerd does not see it, and our file is *outdated*. If
+the command can't tell what a registry's settings are, it changes nothing, and that registry is *left* without a mirror.
+"""
+
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from app.doctor.diagnosis import Finding
+from app.doctor.hosts_file import InspectedFile, read_hosts_file
+from app.doctor.node import InspectedNode
+from app.hosts.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
+from app.hosts.plan import DEFAULT, Registry, ambiguity, certificates
+from app.oci.key import canonical
+
+
+def judge_upkeep(
+    certs_dir: Path,
+    files: Sequence[InspectedFile],
+    later_dirs: Sequence[Path],
+    node: InspectedNode | None,
+    *,
+    in_pod: bool,
+) -> Iterator[Finding]:
+    """Yield what is left or outdated among the `files` of `certs_dir`, and what is left in the `later_dirs`."""
+    mirrored_registries = node.mirrored_registries if node else ()
+
+    # Only a file that we have created can be outdated: one of the operator would hide the same settings without us. In
+    # an air gap (`--no-upstream`) containerd asks no registry, so the registry's settings don't matter.
+    for file in files:
+        if not file.has_our_blocks:
+            yield from _judge_file_without_blocks(file, mirrored_registries)
+        elif file.is_created_by_us and not file.is_air_gap:
+            yield from _judge_created_file(file, later_dirs)
+
+    # With a `_default` in `certs_dir`, containerd never gets to the later directories.
+    if (certs_dir / DEFAULT).exists():
+        return
+
+    for later_dir in later_dirs:
+        if in_pod and not later_dir.exists():
+            yield Finding("hosts-left", f"{later_dir} is in containerd's config_path, and is not mounted")
+        for directory in sorted(later_dir.glob("*")):
+            yield from _judge_file_without_blocks(read_hosts_file(directory / HOSTS_FILE), mirrored_registries)
+
+
+def _judge_file_without_blocks(file: InspectedFile, mirrored_registries: Collection[str]) -> Iterator[Finding]:
+    """Yield the reason why `mirror add` can't insert the mirror into this file, if there is one."""
+    registry = _registry_needing_a_mirror(file, mirrored_registries)
+    if registry is None:
+        return
+
+    # A link may lead to a place that the node has, but that is not mounted in our pod.
+    link = hidden_link(file.path.parent)
+    if link is not None:
+        yield Finding("hosts-left", f"{link} is a link to {link.readlink()}, which can't be seen here")
+        return
+
+    # Some files mean different things to different versions of containerd.
+    reason = ambiguity(file.document, registry)
+    if reason is not None:
+        yield Finding("hosts-left", f"{file.path}: {reason}")
+
+
+def _registry_needing_a_mirror(file: InspectedFile, mirrored_registries: Collection[str]) -> Registry | None:
+    """Return the file's registry, or None if it has none, or if `--mirrored-registry` leaves that out."""
+    if file.is_default:
+        return Registry(DEFAULT, None)
+
+    registry = Registry.of_directory(file.directory_name)
+    if registry is None:
+        return None
+    if mirrored_registries and canonical(registry.host) not in mirrored_registries:
+        return None
+    return registry
+
+
+def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iterator[Finding]:
+    """Yield what has changed around a file since `mirror add` has created it."""
+    directory = file.path.parent
+    with suppress(OSError):  # a directory can't be listed
+        certificate_options = certificates(certificate_files(directory))
+        yield from _judge_certificates(file, present_names=_certificate_names(certificate_options))
+
+        # A `_default` with certificates is the operator's own, and would hide the later directories without us too.
+        if file.is_default and not certificate_options:
+            for hidden in _find_hidden_directories(file, later_dirs):
+                yield Finding("hosts-outdated", f"{directory} hides {hidden}")
+
+
+def _judge_certificates(file: InspectedFile, present_names: set[str]) -> Iterator[Finding]:
+    """Compare the certificates and keys that the file names with those that are present in its directory."""
+    listed_names = _certificate_names(file.document)
+
+    for name in sorted(present_names - listed_names):
+        yield Finding("hosts-outdated", f"{file.path} does not name {name}")
+
+    # An absolute path may be outside of what our pod mounts, so we look only for the relative ones.
+    for name in sorted(listed_names):
+        path = os.path.normpath(file.path.parent / name)
+        if not Path(name).is_absolute() and not os.path.lexists(path):
+            yield Finding("hosts-outdated", f"{file.path} names {name}, which is missing")
+
+
+def _find_hidden_directories(default_file: InspectedFile, later_dirs: Sequence[Path]) -> Iterator[Path]:
+    """Yield the registries' directories in `later_dirs` that containerd would use if our `_default` did not exist."""
+    certs_dir = default_file.path.parent.parent
+    for later_dir in later_dirs:
+        if not later_dir.is_dir():
+            continue
+
+        for directory in sorted(later_dir.iterdir()):
+            registry = Registry.of_directory(directory.name)
+            if registry is not None and directory.is_dir() and hosts_file(certs_dir, registry) == default_file.path:
+                yield directory
+
+        # This `_default` would hide the remaining directories even without ours.
+        if (later_dir / DEFAULT).exists():
+            return
+
+
+def _certificate_names(options: Mapping[str, Any]) -> set[str]:
+    """Return the paths of all certificates and keys in the options `ca` and `client` of a hosts.toml."""
+    return _flatten_paths(options.get("ca", [])) | _flatten_paths(options.get("client", []))
+
+
+def _flatten_paths(value: str | Sequence[Any]) -> set[str]:
+    """Return the paths in a value such as `"ca.crt"`, `["a.crt", "b.crt"]` or `[["client.cert", "client.key"]]`."""
+    if isinstance(value, str):
+        return {value}
+    return {path for item in value for path in _flatten_paths(item)}
