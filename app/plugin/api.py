@@ -1,28 +1,26 @@
 """Options, requests, errors and exit codes of the commands that send requests to a running node."""
 
-import json
-import signal
 import socket
-import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from enum import IntEnum
-from functools import cached_property, wraps
-from typing import Any, NoReturn, TypeVar
+from functools import cached_property
+from typing import TypeVar
 
 import click
 import msgspec
 import requests
-from click.core import ParameterSource
 
 from app.admin.documents import LEFT_OUT, Document, Failure, NodeList
 from app.config.config import OPTIONS
 from app.net.address import host_port
 from app.net.http_client import NoResponse, body_of, reason_of
-from app.plugin.kubectl import KubectlError, Tunnel
-from app.plugin.pods import KubernetesNode, with_kubernetes
-from app.plugin.terminal import Block, Terminal, printable
+from app.plugin.kubectl import KubectlError
+from app.plugin.kubernetes_objects import KubernetesNode
+from app.plugin.node_states import with_kubernetes
+from app.plugin.outcome import Exit
+from app.plugin.terminal import printable
+from app.plugin.tunnel import Tunnel
 
 # A cluster of 5,000 members fills about 1 MB.
 _MAX_DOCUMENT_BYTES = 32 * 1024 * 1024
@@ -36,23 +34,6 @@ _TAINT_CONFIRMATION_DELAY_S = 3.0
 _HERE = "127.0.0.1", OPTIONS["--metrics-addr"].default_value[1]
 
 _D = TypeVar("_D", bound=Document)
-
-
-class Exit(IntEnum):
-    """The exit codes of all commands that ask a node."""
-
-    OK = 0
-    FAULT = 1
-    USAGE = 2
-    NO_ANSWER = 3
-
-    @classmethod
-    def of(cls, *, has_fault: object = False, is_incomplete: object = False) -> "Exit":
-        return cls.FAULT if has_fault else cls.NO_ANSWER if is_incomplete else cls.OK
-
-
-#: The end of the help text of these commands.
-EXIT_CODES = "Exit codes: 0 all is well, 1 something is wrong, 2 invalid arguments, 3 no answer, or only a part of it."
 
 
 class ApiError(click.ClickException):
@@ -172,71 +153,6 @@ class ApiClient:
             f"{self.base} gives no status of Rykte (HTTP {status}): is --api the metrics address of a node, by"
             f" default port {OPTIONS['--metrics-addr'].default_value[1]}?"
         )
-
-
-def finish(document: object, text: Iterable[Block], code: Exit, *, as_json: bool) -> NoReturn:
-    """Print the document as JSON, or the text, and end the command."""
-    if as_json:
-        click.echo(json_text(document, indent=2))
-    else:
-        Terminal().show(text)
-    sys.exit(code.value)
-
-
-def json_text(document: object, indent: int | None = None) -> str:
-    """Return JSON in ASCII, so that it has no control characters."""
-    return json.dumps(msgspec.to_builtins(document), indent=indent)
-
-
-cluster_option = click.option(
-    "--cluster", is_flag=True, help="Show all nodes. That is the default with a kubeconfig, unless --node is given."
-)
-
-
-def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:
-    """Add the options that choose a node, and `--timeout`, to a command. It gets the argument `api`."""
-
-    @click.option("--kubeconfig", metavar="FILE", help="The kubeconfig, if it is not the one that kubectl uses.")
-    @click.option("--context", metavar="NAME", help="The kubeconfig's context, if it is not the current one.")
-    @click.option("--namespace", "-n", metavar="NAME", help="The mirrors' namespace. Without it, all are searched.")
-    @click.option("--node", metavar="NAME", help="Ask the mirror on this node of the Kubernetes cluster.")
-    @click.option(
-        "--api",
-        "address",
-        envvar="RYKTE_API",
-        metavar="URL",
-        help=f"Ask the mirror at this metrics address. Without it, the command tries http://{host_port(*_HERE)}, and"
-        " then the cluster of the kubeconfig.",
-    )
-    @click.option("--timeout", type=click.FloatRange(0.1, 600), default=timeout_s, help="Seconds to wait.")
-    @wraps(command)
-    def run_with_api(address: str | None, timeout: float, **more: Any) -> None:
-        running = click.get_current_context()
-        given = {name: more.pop(name) for name in ("kubeconfig", "context", "namespace", "node")}
-        if any(given.values()) and running.get_parameter_source("address") is ParameterSource.COMMANDLINE:
-            raise click.UsageError("--api needs no kubectl: leave out --kubeconfig, --context, -n and --node")
-        tunnel, is_wanted = Tunnel(timeout_s=timeout, **given), running.obj or any(given.values())
-
-        def find_tunnel() -> Tunnel | None:
-            if not is_wanted and (is_listening(_HERE) or not tunnel.has_context()):
-                return None
-            running.call_on_close(tunnel.close)
-            # Without this, SIGTERM would leave kubectl running.
-            before = signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
-            running.call_on_close(lambda: signal.signal(signal.SIGTERM, before))
-            return tunnel
-
-        # Options and the plugin take precedence over the variable.
-        is_overruled = is_wanted and running.get_parameter_source("address") is ParameterSource.ENVIRONMENT
-        command(api=ApiClient(None if is_overruled else address, timeout, find_tunnel), **more)
-
-    return run_with_api
-
-
-def asks_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:
-    """Like `finds_node`, with the option `--json`. The command also gets the argument `as_json`."""
-    as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
-    return as_json(finds_node(command, timeout_s))
 
 
 def is_listening(address: tuple[str, int]) -> bool:

@@ -16,9 +16,12 @@ from app.commands.serve import serve_option
 from app.doctor.diagnosis import join_names
 from app.net.address import host_port
 from app.oci.key import ALGORITHMS, Digest, InvalidName, Key, parse_typed_name
-from app.plugin.api import EXIT_CODES, ApiClient, Exit, InvalidQuestion, asks_node, cluster_option, finish
+from app.plugin.api import ApiClient, InvalidQuestion
+from app.plugin.findings import with_advice
+from app.plugin.options import asks_node, cluster_option
+from app.plugin.outcome import EXIT_CODES, Exit, finish
 from app.plugin.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table, Terminal
-from app.plugin.wording import PEERS, REGISTRY, counted, short_digest, some, with_advice
+from app.plugin.wording import PEERS, REGISTRY, counted, short_digest, some
 
 if TYPE_CHECKING:
     from app.plugin.measure import Download

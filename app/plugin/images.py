@@ -6,7 +6,9 @@ import click
 
 from app.admin.documents import ImageInfo, ImageList
 from app.admin.units import size
-from app.plugin.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
+from app.plugin.api import ApiClient
+from app.plugin.options import asks_node, cluster_option
+from app.plugin.outcome import EXIT_CODES, Exit, finish
 from app.plugin.terminal import BLANK, Block, Cell, Column, Paragraph, Styled, Table
 from app.plugin.wording import counted, missing_reports, short_digest, short_name, some
 

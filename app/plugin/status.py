@@ -8,18 +8,12 @@ import click
 from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, Store
 from app.admin.units import size, span
 from app.doctor.diagnosis import join_names
-from app.plugin.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
+from app.plugin.api import ApiClient
+from app.plugin.findings import at_fault, by_name, early_pull_lines, headline, outage_lines
+from app.plugin.options import asks_node, cluster_option
+from app.plugin.outcome import EXIT_CODES, Exit, finish
 from app.plugin.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.plugin.wording import (
-    at_fault,
-    by_name,
-    counted,
-    early_pull_lines,
-    headline,
-    missing_because,
-    outage_lines,
-    percent,
-)
+from app.plugin.wording import counted, missing_because, percent
 
 #: The style of each state, and the exit code that it leads to.
 _STATES = {

@@ -7,7 +7,8 @@ from contextlib import suppress
 import click
 
 from app.admin.documents import Status
-from app.plugin.api import ApiClient, ApiError, finds_node
+from app.plugin.api import ApiClient, ApiError
+from app.plugin.options import finds_node
 
 #: How often to look whether the port still leads to a pod.
 _TUNNEL_CHECK_INTERVAL_S = 1.0

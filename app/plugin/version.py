@@ -6,7 +6,9 @@ import click
 
 from app import __version__
 from app.admin.documents import NodeList
-from app.plugin.api import ApiClient, ApiError, Exit, asks_node, finish
+from app.plugin.api import ApiClient, ApiError
+from app.plugin.options import asks_node
+from app.plugin.outcome import Exit, finish
 from app.plugin.terminal import Fields
 from app.plugin.wording import counted
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from app import __version__
-from app.plugin.sleepers import daemon_set
+from app.plugin.pre_pull.daemon_set import daemon_set
 from lab.kubernetes.helm import refusal
 from tests.chart.conftest import Render, only
 from tests.chart.matrix import NO_INJECTION, PRE_PULL, REQUIRED, SUPPORTED_NODES

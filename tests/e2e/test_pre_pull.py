@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from app.plugin.sleepers import LABEL
+from app.plugin.pre_pull.daemon_set import LABEL
 from lab.built_image import build_image
 from lab.kubernetes.api import APPS, CORE
 from lab.kubernetes.cluster import Cluster

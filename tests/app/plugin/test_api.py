@@ -8,7 +8,8 @@ from gevent import socket
 from msgspec.structs import replace
 
 from app.admin.documents import FindingInfo, Outage
-from app.plugin.api import EXIT_CODES, ApiClient, ApiError
+from app.plugin.api import ApiClient, ApiError
+from app.plugin.outcome import EXIT_CODES
 from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull, held_image
 from tests.app.plugin.node_api import NodeApi, run, serving, without_colours
 

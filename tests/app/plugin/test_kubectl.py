@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from app import __version__
 from app.admin.reporting.new_nodes import Arrival
 from app.cli import PLUGIN, cli
-from app.plugin.kubectl import Tunnel
-from app.plugin.pods import KubernetesNode, Pod
+from app.plugin.kubernetes_objects import KubernetesNode, Pod
+from app.plugin.tunnel import Tunnel
 from lab.fakes.admin import FakeFleet, held_image
 from tests.app.plugin.node_api import run, words
 from tests.project.test_requirements import metadata, names

@@ -10,8 +10,11 @@ from click.testing import CliRunner
 
 from app.cli import cli
 from app.plugin.kubectl import KubectlError
-from app.plugin.pre_pull import wait_for_images
-from app.plugin.sleepers import Lack, PrePullState, Sleepers, Spec, Stage, daemon_set, spec_for_selector
+from app.plugin.pre_pull.daemon_set import Spec, daemon_set
+from app.plugin.pre_pull.label_selectors import spec_for_selector
+from app.plugin.pre_pull.pod_status import Lack, Stage
+from app.plugin.pre_pull.progress import PrePullState, Sleepers
+from app.plugin.pre_pull.run import wait_for_images
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from app.plugin.sleepers import LABEL, Spec, daemon_set, parse_overrides, selector_text, spec_for_selector
+from app.plugin.pre_pull.daemon_set import LABEL, Spec, daemon_set, parse_overrides
+from app.plugin.pre_pull.label_selectors import selector_text, spec_for_selector
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
