@@ -1,9 +1,13 @@
-"""Options, requests, errors and exit codes of the commands that send requests to a running node."""
+"""Sends requests to the JSON API of a mirror, and turns each failure into a message that says what to do.
+
+Many things can be at the address that the user gave: a mirror of another version, its registry port in place of its
+metrics port, some other program, or nothing. Each needs different advice, and none may end in a traceback.
+"""
 
 import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cached_property
 from typing import TypeVar
 
@@ -17,145 +21,207 @@ from app.net.address import host_port
 from app.net.http_client import NoResponse, body_of, reason_of
 from app.plugin.kubectl import KubectlError
 from app.plugin.kubernetes_objects import KubernetesNode
-from app.plugin.node_states import with_kubernetes
-from app.plugin.outcome import Exit
+from app.plugin.node_states import correct_node_list
+from app.plugin.outcome import ExitCode
 from app.plugin.terminal import printable
 from app.plugin.tunnel import Tunnel
 
-# A cluster of 5,000 members fills about 1 MB.
+_DEFAULT_METRICS_PORT = OPTIONS["--metrics-addr"].default_value[1]
+#: Where a mirror on this machine has its API, unless that was changed.
+LOCAL_API_ADDRESS = "127.0.0.1", _DEFAULT_METRICS_PORT
+
+#: A larger response is refused. A cluster of 5,000 members fills about 1 MB.
 _MAX_DOCUMENT_BYTES = 32 * 1024 * 1024
-_WAIT_SHARE = 0.4  # the node waits for its peers for this part of `--timeout`
-_MAX_PEER_WAIT_S = 30  # the API allows no longer wait
-_CONNECT_TIMEOUT_S = 1.0  # to find out whether a program listens at an address
-#: Time for the remover of the start-up taint, before a node counts as blocked.
+#: The mirror waits for its peers for this share of `--timeout`, so that one silent peer does not make us time out.
+_PEER_WAIT_SHARE = 0.4
+#: The API allows no longer wait.
+_MAX_PEER_WAIT_S = 30
+#: How long `is_listening` waits for a connection.
+_CONNECT_TIMEOUT_S = 1.0
+#: `rykte untaint` gets this long to remove a start-up taint that we have seen, before the node counts as blocked.
 _TAINT_CONFIRMATION_DELAY_S = 3.0
 
-#: The metrics address of a mirror on this machine, unless it was changed.
-_HERE = "127.0.0.1", OPTIONS["--metrics-addr"].default_value[1]
-
-_D = TypeVar("_D", bound=Document)
+_DocumentT = TypeVar("_DocumentT", bound=Document)
 
 
 class ApiError(click.ClickException):
-    """A node did not respond, or its response is useless. The message says what to do."""
+    """A mirror did not respond, or its response is useless. The message says what to do."""
 
-    exit_code = Exit.NO_ANSWER.value
+    exit_code = ExitCode.NO_ANSWER.value
 
 
 class InvalidQuestion(ApiError):
-    """The node has refused an argument of the command."""
+    """An argument of the command was refused."""
 
-    exit_code = Exit.USAGE.value
+    exit_code = ExitCode.USAGE.value
+
+
+class ApiClient:
+    """Sends requests to one mirror. The methods raise `ApiError`.
+
+    `address` is a URL or `host:port`. Without it, `find_tunnel` may return a way into a Kubernetes cluster. If it
+    returns None, we ask the mirror of this machine.
+    """
+
+    def __init__(
+        self, address: str | None, timeout_s: float, find_tunnel: Callable[[], Tunnel | None] = lambda: None
+    ) -> None:
+        self.address = address
+        self.timeout_s = timeout_s
+        self._find_tunnel = find_tunnel
+
+    @cached_property
+    def tunnel(self) -> Tunnel | None:
+        """The way into the cluster, if we use kubectl. It is chosen late, since `version --client` needs no mirror."""
+        if self.address:
+            return None
+        return self._find_tunnel()
+
+    @property
+    def targets_whole_cluster(self) -> bool:
+        """Whether the user has chosen a cluster, but none of its nodes. The commands then show all nodes."""
+        return self.tunnel is not None and self.tunnel.node is None
+
+    @property
+    def has_chosen_node(self) -> bool:
+        """Whether the user has chosen a node of a Kubernetes cluster, by `--node` or by naming a pod."""
+        return self.tunnel is not None and self.tunnel.node is not None
+
+    def base_url(self) -> str:
+        """Return the URL of the mirror's metrics port, without a slash at its end. This opens the tunnel if needed."""
+        if self.tunnel is None:
+            return as_base_url(self.address or host_port(*LOCAL_API_ADDRESS))
+        try:
+            return self.tunnel.open()
+        except KubectlError as error:
+            raise ApiError(str(error)) from error
+
+    def get(
+        self, path: str, document_type: type[_DocumentT], headers: Mapping[str, str] | None = None, **query: str | None
+    ) -> _DocumentT:
+        """Return the document at this path. Parameters that are None are not sent."""
+        base_url = self.base_url()
+        with translate_request_errors(base_url, flag="--api", fix=self._fix_for_silence()), direct_session() as session:
+            url = f"{base_url}{path}"
+            with session.get(url, params=query, headers=headers, timeout=self.timeout_s, stream=True) as response:
+                left_out = response.headers.get(LEFT_OUT)
+                if left_out:
+                    click.echo(f"Warning: the response is too large. Entries left out: {printable(left_out)}", err=True)
+
+                body = b"".join(body_of(response, _MAX_DOCUMENT_BYTES))
+                return self._decode_response(response.status_code, body, document_type)
+
+    def collect(self, path: str, document_type: type[_DocumentT], *, cluster: bool, **query: str | None) -> _DocumentT:
+        """Like `get`, for a document that the mirror makes from reports: its own, or with `cluster` those of all."""
+        peer_wait_s = min(self.timeout_s * _PEER_WAIT_SHARE, _MAX_PEER_WAIT_S)
+        scope = "cluster" if cluster else None
+        return self.get(path, document_type, headers=None, scope=scope, wait=f"{peer_wait_s:g}", **query)
+
+    def list_all_nodes(self) -> NodeList:
+        """Return the nodes of the cluster. With kubectl, that includes those whose mirror does not run."""
+        node_list = self.collect("/api/v1/nodes", NodeList, cluster=True)
+        if self.tunnel is None:
+            return node_list
+
+        kubernetes_nodes = self._list_kubernetes_nodes(self.tunnel, node_list.now_at)
+        return correct_node_list(node_list, self.tunnel.mirror_pods, kubernetes_nodes)
+
+    def list_own_node(self) -> NodeList:
+        """Return a list with only the node that we ask. With kubectl, it also shows whether a taint blocks the node."""
+        node_list = self.collect("/api/v1/nodes", NodeList, cluster=False)
+
+        kubernetes_nodes = []
+        if self.tunnel is not None:
+            all_nodes = self._list_kubernetes_nodes(self.tunnel, node_list.now_at)
+            kubernetes_nodes = [node for node in all_nodes if node.name == node_list.node]
+        return correct_node_list(node_list, pods=(), kubernetes_nodes=kubernetes_nodes)
+
+    def _list_kubernetes_nodes(self, tunnel: Tunnel, now_at: float) -> list[KubernetesNode]:
+        nodes = tunnel.kubectl.list_nodes()
+
+        # Kubernetes does not say when a taint was set, so we go by the node's age. But the update of a pool may have
+        # just put the taint on an old node, so one that seems overdue gets a second look.
+        if any(node.overdue_taint(now_at) for node in nodes):
+            time.sleep(min(_TAINT_CONFIRMATION_DELAY_S, self.timeout_s))
+            nodes = tunnel.kubectl.list_nodes()
+        return nodes
+
+    def _fix_for_silence(self) -> str:
+        """Return the advice for a mirror that does not respond, or "" if the usual one for an address fits."""
+        if self.tunnel:
+            return "try again, or ask another mirror by --node"
+        if self.address:
+            return ""
+        return "is `rykte serve` running here? Else give a mirror's address by --api, or a cluster by --context"
+
+    def _decode_response(self, status: int, body: bytes, document_type: type[_DocumentT]) -> _DocumentT:
+        # The metrics port needs no credential, so this is probably a mirror's registry port.
+        if status == 401:
+            raise ApiError(
+                f"{self.base_url()} requires a credential. For --nodes, give the mirrors' key file by --key-file, and"
+                " compare the clocks. For --api, give the metrics port"
+            )
+
+        # A mirror sends a JSON object, also for an error. Anything else comes from another program.
+        try:
+            if status != 200:
+                raise _error_from_failure(status, msgspec.json.decode(body, type=Failure))
+            return _convert_document(msgspec.json.decode(body, type=dict), document_type)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
+            raise ApiError(
+                f"{self.base_url()} gives no status of Rykte (HTTP {status}): is --api the metrics address of a node,"
+                f" by default port {_DEFAULT_METRICS_PORT}?"
+            ) from None
+
+
+def _error_from_failure(status: int, failure: Failure) -> ApiError:
+    message = printable(failure.error)
+    if status == 400:
+        return InvalidQuestion(message)
+    return ApiError(message)
+
+
+def _convert_document(fields: dict[str, object], document_type: type[_DocumentT]) -> _DocumentT:
+    try:
+        return msgspec.convert(fields, document_type)
+    except msgspec.ValidationError as error:
+        raise ApiError(
+            f"the node's response can't be read ({printable(error)}): is it of another version than this"
+            " command (rykte --version)?"
+        ) from error
 
 
 @contextmanager
-def explained_errors(address: str, flag: str, fix: str = "") -> Iterator[None]:
-    """Turn the errors of a request into an `ApiError`. `flag` is the option that gives the address."""
+def translate_request_errors(url: str, *, flag: str, fix: str = "") -> Iterator[None]:
+    """Turn the errors of a request into an `ApiError`. Without `fix`, it advises to check the option `flag`."""
     try:
         yield
     except (OSError, NoResponse, ValueError) as error:  # the library `requests` raises OSErrors
         reason = reason_of(error)
         if reason.endswith("timed out"):  # a mirror that does not run would have refused the connection
             fix = "the mirror may be busy, or out of reach. Try again, or give a longer --timeout"
-        fix = fix or f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
-        raise ApiError(f"no usable response from {address} ({reason}): {fix}") from error
+        elif not fix:
+            fix = f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
+        raise ApiError(f"no usable response from {url} ({reason}): {fix}") from error
 
 
-class ApiClient:
-    """Sends requests to a node. Methods raise `ApiError`.
+def direct_session() -> requests.Session:
+    """Return a session that ignores the environment's proxy, which may not reach a mirror."""
+    session = requests.Session()
+    session.trust_env = False
+    return session
 
-    `address` is a URL or `host:port`. Without it, `find_tunnel` may return a way to a Kubernetes cluster. It is called
-    once, when a node is needed. If it returns None, the node is this machine.
-    """
 
-    def __init__(
-        self, address: str | None, timeout_s: float, find_tunnel: Callable[[], Tunnel | None] = lambda: None
-    ) -> None:
-        self.address, self.timeout_s, self._find_tunnel = address, timeout_s, find_tunnel
-
-    @cached_property
-    def tunnel(self) -> Tunnel | None:
-        return None if self.address else self._find_tunnel()
-
-    @property
-    def is_any_node(self) -> bool:
-        """Whether the user has chosen a cluster, but none of its nodes. The commands then show all nodes."""
-        return self.tunnel is not None and self.tunnel.node is None
-
-    @property
-    def base(self) -> str:
-        """The URL of the node's metrics port, without a slash at its end."""
-        try:
-            address = self.tunnel.url() if self.tunnel else self.address or host_port(*_HERE)
-        except KubectlError as error:
-            raise ApiError(str(error)) from error
-        return (address if "://" in address else f"http://{address}").rstrip("/")
-
-    def get(self, path: str, kind: type[_D], headers: Mapping[str, str] | None = None, **query: str | None) -> _D:
-        """Return the response, which must be of this kind. Parameters that are None are not sent."""
-        base, fix = self.base, "try again, or ask another mirror by --node" if self.tunnel else ""
-        if not (self.tunnel or self.address):
-            fix = "is `rykte serve` running here? Else give a mirror's address by --api, or a cluster by --context"
-        with explained_errors(base, "--api", fix), requests.Session() as session:
-            session.trust_env = False  # the environment's proxy may not reach this node
-            with session.get(
-                f"{base}{path}", params=query, headers=headers, timeout=self.timeout_s, stream=True
-            ) as response:
-                if left_out := response.headers.get(LEFT_OUT):
-                    click.echo(f"Warning: the response is too large. Entries left out: {printable(left_out)}", err=True)
-                return self._decode(response.status_code, b"".join(body_of(response, _MAX_DOCUMENT_BYTES)), kind)
-
-    def collect(self, path: str, kind: type[_D], *, cluster: bool, **query: str | None) -> _D:
-        """Return the response about this node, or about the cluster. The node waits for its peers less long than we."""
-        wait = f"{min(self.timeout_s * _WAIT_SHARE, _MAX_PEER_WAIT_S):g}"
-        return self.get(path, kind, None, scope="cluster" if cluster else None, wait=wait, **query)
-
-    def all_nodes(self) -> NodeList:
-        """Return the nodes of the cluster. With a kubeconfig, that includes those whose mirror does not run."""
-        nodes = self.collect("/api/v1/nodes", NodeList, cluster=True)
-        if self.tunnel is None:
-            return nodes
-        return with_kubernetes(nodes, self.tunnel.pods, self._machines(self.tunnel, nodes.now_at))
-
-    def own_node(self) -> NodeList:
-        """Return a list with only the node that is asked. With a kubeconfig, it also shows whether that is blocked."""
-        nodes = self.collect("/api/v1/nodes", NodeList, cluster=False)
-        machines = self._machines(self.tunnel, nodes.now_at) if self.tunnel else []
-        return with_kubernetes(nodes, (), [each for each in machines if each.name == nodes.node])
-
-    def _machines(self, tunnel: Tunnel, now_at: float) -> list[KubernetesNode]:
-        machines = tunnel.nodes()
-        # Kubernetes does not say when a taint was set. The update of a pool may have just put it on an old node.
-        if any(each.overdue_taint(now_at) for each in machines):
-            time.sleep(min(_TAINT_CONFIRMATION_DELAY_S, self.timeout_s))
-            machines = tunnel.nodes()
-        return machines
-
-    def _decode(self, status: int, body: bytes, kind: type[_D]) -> _D:
-        if status == 401:
-            raise ApiError(
-                f"{self.base} requires a credential. For --nodes, give the mirrors' key file by --key-file, and"
-                " compare the clocks. For --api, give the metrics port"
-            )
-        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-            if status != 200:
-                text = printable(msgspec.json.decode(body, type=Failure).error)
-                raise InvalidQuestion(text) if status == 400 else ApiError(text)
-            document = msgspec.json.decode(body, type=dict)
-            try:
-                return msgspec.convert(document, kind)
-            except msgspec.ValidationError as error:
-                raise ApiError(
-                    f"the node's response can't be read ({printable(error)}): is it of another version than this"
-                    " command (rykte --version)?"
-                ) from error
-        raise ApiError(
-            f"{self.base} gives no status of Rykte (HTTP {status}): is --api the metrics address of a node, by"
-            f" default port {OPTIONS['--metrics-addr'].default_value[1]}?"
-        )
+def as_base_url(address: str) -> str:
+    """Return a URL or `host:port` as a URL without a slash at its end."""
+    if "://" not in address:
+        address = f"http://{address}"
+    return address.rstrip("/")
 
 
 def is_listening(address: tuple[str, int]) -> bool:
-    with suppress(OSError), socket.create_connection(address, _CONNECT_TIMEOUT_S):
-        return True
-    return False
+    try:
+        with socket.create_connection(address, _CONNECT_TIMEOUT_S):
+            return True
+    except OSError:
+        return False

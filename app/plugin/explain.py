@@ -1,8 +1,11 @@
-"""`rykte explain`: would this image come from peers, and if not, why?"""
+"""`rykte explain`: would this image come from peers, and if not, why?
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from functools import partial
+The mirror works out the answer, by asking the peers that claim to have the image. With `--measure`, we also put the
+answer to the test: `measure.py` downloads the image through the mirror's registry port, as containerd would.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 from urllib.parse import urlsplit
@@ -17,16 +20,17 @@ from app.doctor.diagnosis import join_names
 from app.net.address import host_port
 from app.oci.key import ALGORITHMS, Digest, InvalidName, Key, parse_typed_name
 from app.plugin.api import ApiClient, InvalidQuestion
-from app.plugin.findings import with_advice
-from app.plugin.options import asks_node, cluster_option
-from app.plugin.outcome import EXIT_CODES, Exit, finish
-from app.plugin.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table, Terminal
-from app.plugin.wording import PEERS, REGISTRY, counted, short_digest, some
+from app.plugin.findings import finding_blocks
+from app.plugin.options import api_options, cluster_option, json_option
+from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
+from app.plugin.terminal import BLANK, Block, Cell, Column, Field, Fields, Paragraph, Styled, Table, Terminal
+from app.plugin.wording import PEERS_STYLE, REGISTRY_STYLE, counted, first_names, short_digest
 
+# `measure.py` loads parts of the server, so it is imported only for `--measure`.
 if TYPE_CHECKING:
     from app.plugin.measure import Download
 
-_PARTS = (
+_PART_COLUMNS = (
     Column("PART"),
     Column("DIGEST"),
     Column("SIZE", "number"),
@@ -34,11 +38,18 @@ _PARTS = (
     Column("COPIES", "number"),
     Column("HOLDERS", "name"),
 )
-_DOWNLOADS = (Column("MEASURED"), *(Column(title, "number") for title in ("SIZE", "WAIT", "TOOK", "RATE")))
-_SOURCE_STYLES = {"peers": PEERS, "registry": REGISTRY}
+_DOWNLOAD_COLUMNS = (
+    Column("MEASURED"),
+    Column("SIZE", "number"),
+    Column("WAIT", "number"),
+    Column("TOOK", "number"),
+    Column("RATE", "number"),
+)
+_SOURCE_STYLES = {"peers": PEERS_STYLE, "registry": REGISTRY_STYLE}
+_MAX_HOLDERS_SHOWN = 3
 
 
-@click.command(epilog=EXIT_CODES)
+@click.command(epilog=EXIT_CODES_HELP)
 @click.argument("image")
 @click.option("--measure", is_flag=True, help="Also download what the mirror can deliver, verify it, and keep nothing.")
 @click.option(
@@ -50,7 +61,8 @@ _SOURCE_STYLES = {"peers": PEERS, "registry": REGISTRY}
 @click.option("--layers/--no-layers", default=True, help="Whether to measure the layers, or only the config.")
 @serve_option("--key-file", type=click.Path(path_type=Path))
 @cluster_option
-@partial(asks_node, timeout_s=30.0)
+@json_option
+@api_options(default_timeout_s=30.0)
 def explain(
     api: ApiClient,
     as_json: bool,
@@ -66,106 +78,173 @@ def explain(
     IMAGE may be short: `redis:7` means docker.io/library/redis:7. It may also be a digest.
     With --cluster, the answer is for a node that has nothing of the image.
     """
-    key = _parse(image, measure=measure)
-    if not measure:
-        if mirror or not layers:
-            raise click.UsageError("--mirror and --no-layers have an effect only with --measure: add it")
-        cluster = cluster or api.is_any_node
-        told = api.collect("/api/v1/explain", Explanation, cluster=cluster, image=image)
-        finish(told, _text(told, cluster=cluster), _exit_code(told), as_json=as_json)
-    if not mirror and api.tunnel:
-        command = f"{api.tunnel.exec_command()} explain {image} --measure{'' if layers else ' --no-layers'}"
-        raise InvalidQuestion(f"--measure needs the mirror's key, so it runs only in its pod: {command}")
-    _measure(api, key, image, mirror, key_file, layers=layers, as_json=as_json)
-
-
-def _measure(
-    api: ApiClient, key: Key, image: str, mirror: str | None, key_file: Path | None, *, layers: bool, as_json: bool
-) -> NoReturn:
-    """Explain the image, and download what the mirror can deliver. With only a `mirror`, download all of it."""
-    from app.plugin.measure import DownloadFailed, download  # only now, since it loads parts of the server
-
-    run = partial(download, timeout_s=api.timeout_s, key_file=key_file, layers=layers)
-    if mirror and api.address is None:
-        downloads = run(key, mirror)
-        finish({"image": str(key), "measured": downloads}, _measured(downloads), Exit.OK, as_json=as_json)
-    told = api.get("/api/v1/explain", Explanation, image=image)
-    if not as_json:
-        Terminal().show([*_text(told), BLANK])  # now, since the download may take minutes, or fail
-    digest = Digest.parse_or_none(told.digest or "")
-    if told.parts is None or digest is None:
-        raise DownloadFailed(f"there is nothing to measure, since no node gives the manifest of {key}")
-    # By its digest, because the mirror leaves most tags to the registry.
-    lacking = [each.digest for each in told.parts if each.source == "registry"]
-    downloads = run(replace(key, reference=digest), mirror or _registry_address(api), left_out=lacking)
-    report = {**msgspec.to_builtins(told), "measured": downloads}
-    finish(report, _measured(downloads), _exit_code(told), as_json=as_json)
-
-
-def _parse(image: str, *, measure: bool) -> Key:
-    if measure and image.partition(":")[0] in ALGORITHMS:
+    is_bare_digest = image.partition(":")[0] in ALGORITHMS
+    if measure and is_bare_digest:
         raise click.UsageError("--measure needs the name of the image too: give NAME@DIGEST")
     try:
-        return parse_typed_name(image)
+        key = parse_typed_name(image)
     except InvalidName as error:
         raise click.UsageError(str(error)) from error
+    if not measure and (mirror or not layers):
+        raise click.UsageError("--mirror and --no-layers have an effect only with --measure: add it")
+
+    measurement = _Measurement(key, mirror, key_file, api.timeout_s, with_layers=layers)
+    if not measure:
+        _explain_only(api, image, cluster=cluster or api.targets_whole_cluster, as_json=as_json)
+    elif mirror and api.address is None:
+        _measure_only(measurement, mirror, as_json=as_json)
+    else:
+        _explain_and_measure(api, image, measurement, as_json=as_json)
 
 
-def _exit_code(told: Explanation) -> Exit:
-    """An image that has to come from its registry is not a fault. A containerd that can't use its mirror is one."""
-    return Exit.of(has_fault=told.obstacles)
+@dataclass(frozen=True, slots=True)
+class _Measurement:
+    """What the user has asked `--measure` to do."""
+
+    image: Key
+    #: The registry address to download from, or None for that of the mirror that explains.
+    mirror: str | None
+    key_file: Path | None
+    timeout_s: float
+    with_layers: bool
+
+    def download_from(self, mirror: str, skipped_digests: Collection[str] = ()) -> list["Download"]:
+        from app.plugin.measure import download_image
+
+        return download_image(
+            self.image, mirror, self.timeout_s, self.key_file, layers=self.with_layers, skipped_digests=skipped_digests
+        )
 
 
-def _registry_address(api: ApiClient) -> str:
-    """Return the address of the node's registry port. If it listens at all addresses, that of `--api` is used."""
-    host, _, port = api.get("/api/v1/status", Status).addresses.get("registry", "").rpartition(":")
+def _explain_only(api: ApiClient, image: str, *, cluster: bool, as_json: bool) -> NoReturn:
+    explanation = api.collect("/api/v1/explain", Explanation, cluster=cluster, image=image)
+    blocks = _explanation_blocks(explanation, cluster=cluster)
+    print_and_exit(explanation, blocks, _exit_code(explanation), as_json=as_json)
+
+
+def _measure_only(measurement: _Measurement, mirror: str, *, as_json: bool) -> NoReturn:
+    downloads = measurement.download_from(mirror)
+    document = {"image": str(measurement.image), "measured": downloads}
+    print_and_exit(document, _download_blocks(downloads), ExitCode.OK, as_json=as_json)
+
+
+def _explain_and_measure(api: ApiClient, image: str, measurement: _Measurement, *, as_json: bool) -> NoReturn:
+    from app.plugin.measure import DownloadFailed
+
+    if api.tunnel:
+        command = f"{api.tunnel.exec_command()} explain {image} --measure"
+        if not measurement.with_layers:
+            command += " --no-layers"
+        raise InvalidQuestion(f"--measure needs the mirror's key, so it runs only in its pod: {command}")
+
+    # We show the explanation at once, since the download may take minutes, or fail.
+    explanation = api.get("/api/v1/explain", Explanation, image=image)
+    if not as_json:
+        Terminal().show([*_explanation_blocks(explanation, cluster=False), BLANK])
+
+    digest = Digest.parse_or_none(explanation.digest or "")
+    if explanation.parts is None or digest is None:
+        raise DownloadFailed(f"there is nothing to measure, since no node gives the manifest of {measurement.image}")
+
+    # We ask by digest, because the mirror leaves most tags to the registry. And we skip the parts that no node has.
+    by_digest = replace(measurement, image=replace(measurement.image, reference=digest))
+    unavailable = [part.digest for part in explanation.parts if part.source == "registry"]
+    downloads = by_digest.download_from(measurement.mirror or _ask_registry_address(api), skipped_digests=unavailable)
+
+    document = {**msgspec.to_builtins(explanation), "measured": downloads}
+    print_and_exit(document, _download_blocks(downloads), _exit_code(explanation), as_json=as_json)
+
+
+def _exit_code(explanation: Explanation) -> ExitCode:
+    # An image that has to come from its registry is no fault. A containerd that can't use its mirror is one.
+    return ExitCode.of(has_fault=bool(explanation.obstacles))
+
+
+def _ask_registry_address(api: ApiClient) -> str:
+    """Return `host:port` of the mirror's registry port."""
+    listen_address = api.get("/api/v1/status", Status).addresses.get("registry", "")
+    host, _, port = listen_address.rpartition(":")
+
+    # If the mirror listens at all its addresses, we use the one at which we have reached its API.
     if host in ("", "0.0.0.0", "[::]") and port.isdecimal():  # noqa: S104 - compared, not bound
-        return host_port(urlsplit(api.base).hostname or "", int(port))
+        return host_port(urlsplit(api.base_url()).hostname or "", int(port))
     return f"{host}:{port}"
 
 
-def _text(told: Explanation, *, cluster: bool = False) -> Iterator[Block]:
-    confirmed = [each.node for each in told.holders if each.confirmed]
-    others = [f"{each.node} ({each.state})" for each in told.holders if not each.confirmed]
-    yield Fields(
-        [
-            ("image", told.image),
-            ("digest", told.digest),
-            ("node", "any that lacks the image" if cluster else told.node),
-            ("tag", told.resolver and f"the {told.resolver} resolves it: {told.resolver_text}"),
-            ("holders", join_names(confirmed) or "none"),
-            ("unconfirmed", join_names(others)),
-            ("hidden", told.hidden),
-        ]
-    )
-    if told.parts:
-        yield from (BLANK, Table(_PARTS, [_part(each) for each in told.parts]), BLANK)
-        sums = (("on this node", told.local), ("from peers", told.from_peers), ("from registry", told.from_registry))
-        yield Fields([(label, size(count or 0)) for label, count in (sums[1:] if cluster else sums)])
-    is_good = told.parts is not None and not told.from_registry and not told.obstacles
-    yield from (BLANK, Paragraph(told.summary, f"bold {PEERS if is_good else REGISTRY}"))
-    if told.obstacles:
-        yield from (BLANK, *with_advice(told.obstacles))
+def _explanation_blocks(explanation: Explanation, *, cluster: bool) -> Iterator[Block]:
+    yield Fields(list(_image_fields(explanation, cluster=cluster)))
+
+    if explanation.parts:
+        yield BLANK
+        yield Table(_PART_COLUMNS, [_part_row(part) for part in explanation.parts])
+        yield BLANK
+        yield Fields(
+            [
+                ("on this node", None if cluster else size(explanation.local or 0)),
+                ("from peers", size(explanation.from_peers or 0)),
+                ("from registry", size(explanation.from_registry or 0)),
+            ]
+        )
+
+    needs_registry = explanation.parts is None or explanation.from_registry or explanation.obstacles
+    colour = REGISTRY_STYLE if needs_registry else PEERS_STYLE
+    yield BLANK
+    yield Paragraph(explanation.summary, f"bold {colour}")
+
+    if explanation.obstacles:
+        yield BLANK
+        yield from finding_blocks(explanation.obstacles)
 
 
-def _part(part: ExplainedPart) -> list[Cell]:
-    source, holders = Styled(part.source, _SOURCE_STYLES.get(part.source, "")), some(part.holders, 3, part.copies)
-    return [part.kind, short_digest(part.digest), size(part.size), source, f"{part.copies:,}", holders]
+def _image_fields(explanation: Explanation, *, cluster: bool) -> Iterator[Field]:
+    yield "image", explanation.image
+    yield "digest", explanation.digest
+    yield "node", "any that lacks the image" if cluster else explanation.node
+    if explanation.resolver:
+        yield "tag", f"the {explanation.resolver} resolves it: {explanation.resolver_text}"
+
+    confirmed = [holder.node for holder in explanation.holders if holder.confirmed]
+    unconfirmed = [f"{holder.node} ({holder.state})" for holder in explanation.holders if not holder.confirmed]
+    yield "holders", join_names(confirmed) or "none"
+    yield "unconfirmed", join_names(unconfirmed)
+    yield "hidden", explanation.hidden
 
 
-def _measured(downloads: Sequence["Download"]) -> Iterator[Block]:
+def _part_row(part: ExplainedPart) -> list[Cell]:
+    return [
+        part.kind,
+        short_digest(part.digest),
+        size(part.size),
+        Styled(part.source, _SOURCE_STYLES.get(part.source, "")),
+        f"{part.copies:,}",
+        first_names(part.holders, limit=_MAX_HOLDERS_SHOWN, total=part.copies),
+    ]
+
+
+def _download_blocks(downloads: Sequence["Download"]) -> Iterator[Block]:
     if not downloads:
         yield Paragraph("Nothing was measured, since no node has a part of the image.")
         return
-    rows = [
-        [short_digest(each.digest), size(each.size), *map(duration, (each.wait_s, each.seconds)), _rate([each])]
-        for each in downloads
+
+    yield Table(_DOWNLOAD_COLUMNS, [_download_row(download) for download in downloads])
+    yield BLANK
+
+    total_bytes = sum(download.size for download in downloads)
+    total_s = sum(download.seconds for download in downloads)
+    mean_rate = _mean_rate(total_bytes, total_s) or "0 B/s"
+    delivered = f"{counted(len(downloads), 'blob')}, {size(total_bytes)} in {duration(total_s)} at {mean_rate}"
+    yield Paragraph(f"The mirror delivered {delivered}. Every digest is right.", "bold")
+
+
+def _download_row(download: "Download") -> list[Cell]:
+    return [
+        short_digest(download.digest),
+        size(download.size),
+        duration(download.wait_s),
+        duration(download.seconds),
+        _mean_rate(download.size, download.seconds),
     ]
-    yield from (Table(_DOWNLOADS, rows), BLANK)
-    total, seconds = sum(each.size for each in downloads), sum(each.seconds for each in downloads)
-    text = f"{counted(len(downloads), 'blob')}, {size(total)} in {duration(seconds)} at {_rate(downloads) or '0 B/s'}"
-    yield Paragraph(f"The mirror delivered {text}. Every digest is right.", "bold")
 
 
-def _rate(downloads: Sequence["Download"]) -> str | None:
-    return rate(sum(each.size for each in downloads) / max(1e-6, sum(each.seconds for each in downloads)))
+def _mean_rate(byte_count: int, seconds: float) -> str | None:
+    return rate(byte_count / max(1e-6, seconds))

@@ -1,6 +1,12 @@
-"""How the commands write findings."""
+"""How `status`, `doctor` and `explain` write the doctor's findings, and the outages of registries.
+
+A *fault* is a kind of problem, such as `mirror-not-asked`, with a fixed meaning and fix. A *finding* is one occurrence
+of it. One mistake in a cluster's set-up gives the same finding on thousands of nodes, so we group findings by fault.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from app.admin.documents import FindingInfo, NodeList, Outage
 from app.doctor.diagnosis import FAULTS, Finding, join_names
@@ -8,51 +14,81 @@ from app.plugin.terminal import Block, Paragraph
 from app.plugin.wording import counted
 
 _SEVERITY_STYLES = {"error": "bold red", "warning": "bold yellow"}
-_ORDER = {name: number for number, name in enumerate(FAULTS)}
+_SEVERITY_RANKS = {"error": 0, "warning": 1}
+_FAULT_RANKS = {name: rank for rank, name in enumerate(FAULTS)}
 
 
-def by_name(findings: Iterable[tuple[str, FindingInfo]]) -> list[list[tuple[str, FindingInfo]]]:
-    """Group pairs of a node and its finding by the fault, the most serious first, then in the doctor's order."""
-    groups: dict[str, list[tuple[str, FindingInfo]]] = {}
-    for node, each in sorted(findings, key=lambda pair: _rank(pair[1])):
-        groups.setdefault(each.name, []).append((node, each))
-    return list(groups.values())
+class NodeFinding(NamedTuple):
+    """A finding, and the node whose doctor has made it."""
+
+    node: str
+    finding: FindingInfo
 
 
-def at_fault(found: Iterable[tuple[str, FindingInfo]]) -> str:
-    """Return the nodes that have a fault, from pairs of a node and its finding."""
-    return join_names(list({name for node, each in found for name in each.about or [node]}))
+@dataclass(frozen=True, slots=True)
+class FaultGroup:
+    """All findings of one fault. There is at least one."""
+
+    occurrences: list[NodeFinding]
+
+    @property
+    def example(self) -> FindingInfo:
+        """One of the findings, for what they have in common: the fault's name, severity, meaning and fix."""
+        return self.occurrences[0].finding
+
+    def headline(self) -> Paragraph:
+        """Return the line that names the fault, and the nodes that have it."""
+        # A doctor can also find a fault of other nodes. The finding's `about` then names those.
+        faulty_nodes: set[str] = set()
+        for node, finding in self.occurrences:
+            faulty_nodes.update(finding.about or [node])
+        return _finding_headline(self.example, join_names(list(faulty_nodes)))
 
 
-def _rank(finding: FindingInfo) -> tuple[bool, bool, int]:
-    return finding.severity != "error", finding.severity != "warning", _ORDER.get(finding.name, len(_ORDER))
+def group_by_fault(occurrences: Iterable[NodeFinding]) -> list[FaultGroup]:
+    """Return the groups with the most serious first, and otherwise in the order of the doctor's list of faults."""
+    by_fault: dict[str, list[NodeFinding]] = {}
+    for occurrence in sorted(occurrences, key=_display_order):
+        by_fault.setdefault(occurrence.finding.name, []).append(occurrence)
+    return [FaultGroup(group) for group in by_fault.values()]
 
 
-def headline(finding: FindingInfo, text: str) -> Paragraph:
-    return Paragraph(f"{finding.severity}: {finding.name}: {text}", _SEVERITY_STYLES.get(finding.severity, "bold"))
+def _display_order(occurrence: NodeFinding) -> tuple[int, int]:
+    # Notices come last. So does a fault that we don't know, which a mirror of another version may report.
+    severity_rank = _SEVERITY_RANKS.get(occurrence.finding.severity, len(_SEVERITY_RANKS))
+    fault_rank = _FAULT_RANKS.get(occurrence.finding.name, len(_FAULT_RANKS))
+    return severity_rank, fault_rank
 
 
-def advice(finding: FindingInfo) -> Iterator[Block]:
+def finding_blocks(findings: Sequence[FindingInfo]) -> Iterator[Block]:
+    """Yield each finding on its own, with its advice."""
+    for finding in findings:
+        yield _finding_headline(finding, finding.what)
+        yield from advice_blocks(finding)
+
+
+def _finding_headline(finding: FindingInfo, detail: str) -> Paragraph:
+    return Paragraph(f"{finding.severity}: {finding.name}: {detail}", _SEVERITY_STYLES.get(finding.severity, "bold"))
+
+
+def advice_blocks(finding: FindingInfo) -> Iterator[Block]:
     yield Paragraph(finding.meaning, indent=2)
     yield Paragraph(f"Fix: {finding.fix}", indent=2)
 
 
-def with_advice(findings: Sequence[FindingInfo]) -> Iterator[Block]:
-    for each in findings:
-        yield headline(each, each.what)
-        yield from advice(each)
+def outage_blocks(outages: Sequence[Outage]) -> Iterator[Block]:
+    for outage in outages:
+        if outage.has_worked:
+            yield Paragraph(f"outage: {outage.registry} is down for {counted(outage.nodes, 'node')}", "bold yellow")
+
+    # A registry that has never worked may be a typing error. Such names share a line, or they could bury a real outage.
+    unproven = [outage.registry for outage in outages if not outage.has_worked]
+    if unproven:
+        yield Paragraph(f"unreachable: {join_names(unproven)} (down, or a wrong name in a pod's image)", "bold")
 
 
-def outage_lines(outages: Sequence[Outage]) -> Iterator[Block]:
-    """Yield a line for each registry that is down, and one for all that may not exist."""
-    for each in outages:
-        if each.has_worked:
-            yield Paragraph(f"outage: {each.registry} is down for {counted(each.nodes, 'node')}", "bold yellow")
-    if names := [each.registry for each in outages if not each.has_worked]:
-        yield Paragraph(f"unreachable: {join_names(names)} (down, or a wrong name in a pod's image)", "bold")
-
-
-def early_pull_lines(nodes: NodeList) -> Iterator[Block]:
+def early_pull_blocks(node_list: NodeList) -> Iterator[Block]:
     """Yield a notice if new nodes keep pulling before their mirror runs."""
-    if nodes.early_nodes:
-        yield from with_advice([FindingInfo.of(Finding("pulls-before-mirror", join_names(nodes.early_nodes)))])
+    if node_list.early_nodes:
+        finding = Finding("pulls-before-mirror", join_names(node_list.early_nodes))
+        yield from finding_blocks([FindingInfo.of(finding)])

@@ -1,88 +1,123 @@
 """`rykte images`: which images are where, and which would be lost with one node?"""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import click
 
 from app.admin.documents import ImageInfo, ImageList
 from app.admin.units import size
 from app.plugin.api import ApiClient
-from app.plugin.options import asks_node, cluster_option
-from app.plugin.outcome import EXIT_CODES, Exit, finish
+from app.plugin.options import api_options, cluster_option, json_option
+from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
 from app.plugin.terminal import BLANK, Block, Cell, Column, Paragraph, Styled, Table
-from app.plugin.wording import counted, missing_reports, short_digest, short_name, some
+from app.plugin.wording import counted, first_names, missing_reports_warning, short_digest, short_name
 
-_COLUMNS = (
+_IMAGE_COLUMNS = (
     Column("IMAGE", "name"),
-    Column("DIGEST", optional=4),
-    Column("PLATFORM", optional=5),
+    Column("DIGEST", drop_rank=4),
+    Column("PLATFORM", drop_rank=5),
     Column("SIZE", "number"),
-    Column("COPIES", "number"),
-    Column("INCOMPLETE", "number", optional=3),
-    Column("ZONES", "name", optional=1),
-    Column("NODES", "name", optional=2),
 )
-_COPIES_STYLES = {0: "bold red", 1: "bold yellow"}
-#: Number of nodes and of zones that a line names.
-_NAMED = 3
+_NODE_COLUMNS = (*_IMAGE_COLUMNS, Column("LAYERS"))
+_CLUSTER_COLUMNS = (
+    *_IMAGE_COLUMNS,
+    Column("COPIES", "number"),
+    Column("INCOMPLETE", "number", drop_rank=3),
+    Column("ZONES", "name", drop_rank=1),
+    Column("NODES", "name", drop_rank=2),
+)
+#: An image stands out if no node has all its layers, or only one.
+_STYLES_BY_COPIES = {0: "bold red", 1: "bold yellow"}
+_MAX_NAMES_IN_CELL = 3
 
 
-@click.command(epilog=EXIT_CODES)
+@click.command(epilog=EXIT_CODES_HELP)
 @click.argument("name", required=False)
 @cluster_option
 @click.option("--last-copies", is_flag=True, help="Show only images that one node alone has. Implies --cluster.")
-@asks_node
+@json_option
+@api_options()
 def images(api: ApiClient, as_json: bool, cluster: bool, last_copies: bool, name: str | None) -> None:
     """List the images of the node. With --cluster, list those of all nodes, and count the complete copies.
 
     NAME selects images: by a name such as `redis:7`, or by a part of a name or digest.
     """
-    cluster = cluster or last_copies or api.is_any_node
-    found = api.collect(
+    cluster = cluster or last_copies or api.targets_whole_cluster
+    image_list = api.collect(
         "/api/v1/images", ImageList, cluster=cluster, q=name, last_copies="true" if last_copies else None
     )
-    text = _text(found, name, cluster=cluster, last_copies=last_copies)
-    finish(found, text, Exit.of(is_incomplete=found.unknown_nodes), as_json=as_json)
+
+    blocks = _image_list_blocks(image_list, name, cluster=cluster, last_copies=last_copies)
+    code = ExitCode.of(is_incomplete=bool(image_list.unknown_nodes))
+    print_and_exit(image_list, blocks, code, as_json=as_json)
 
 
-def _text(found: ImageList, name: str | None, *, cluster: bool, last_copies: bool) -> Iterator[Block]:
-    if found.images:
-        rows = [row for each in found.images for row in _rows(each)]
-        yield Table(_COLUMNS, rows) if cluster else _of_one_node(rows)
+def _image_list_blocks(image_list: ImageList, name: str | None, *, cluster: bool, last_copies: bool) -> Iterator[Block]:
+    if image_list.images:
+        yield _cluster_table(image_list.images) if cluster else _node_table(image_list.images)
         yield BLANK
-    summary = counted(found.total, "image") + (f" with {name!r}" if name else "")
-    # The nodes whose reports are missing may have further images, and further copies of these.
-    fate = "may be lost with one node" if found.unknown_nodes else "would be lost with one node"
-    where = "on the nodes that are included" if found.unknown_nodes else "in the cluster"
-    if last_copies:
-        yield Paragraph(f"{summary} {fate}.")
-    elif cluster:
-        lost = f" {found.last_copies:,} {fate}: see --last-copies." if found.last_copies else ""
-        yield Paragraph(f"{summary} {where}.{lost}")
+
+    yield Paragraph(_summary_sentence(image_list, name, cluster=cluster, last_copies=last_copies))
+    if image_list.total > len(image_list.images):
+        yield Paragraph(f"Only the first {len(image_list.images):,} are shown: give a part of a name.", "yellow")
+    yield from missing_reports_warning(image_list)
+
+
+def _summary_sentence(image_list: ImageList, name: str | None, *, cluster: bool, last_copies: bool) -> str:
+    matches = counted(image_list.total, "image")
+    if name:
+        matches += f" with {name!r}"
+    if not cluster:
+        return f"{matches} on {image_list.node}. --cluster shows those of all nodes."
+
+    # The nodes whose reports are missing may have further images, and further copies of these. So we claim less.
+    if image_list.unknown_nodes:
+        where = "on the nodes that are included"
+        at_risk = "may be lost with one node"
     else:
-        yield Paragraph(f"{summary} on {found.node}. --cluster shows those of all nodes.")
-    if found.total > len(found.images):
-        yield Paragraph(f"Only the first {len(found.images):,} are shown: give a part of a name.", "yellow")
-    yield from missing_reports(found)
+        where = "in the cluster"
+        at_risk = "would be lost with one node"
+
+    if last_copies:
+        return f"{matches} {at_risk}."
+    if image_list.last_copies:
+        return f"{matches} {where}. {image_list.last_copies:,} {at_risk}: see --last-copies."
+    return f"{matches} {where}."
 
 
-def _rows(image: ImageInfo) -> Iterator[list[Cell]]:
-    """Yield a row for each tag, so that `grep` finds them all. A name with a digest counts only if there is no tag."""
-    tags = [each for each in image.names if "@" not in each]
-    for name in tags or image.names or [""]:
-        yield [
-            short_name(name),
-            short_digest(image.digest),
-            ",".join(image.platforms),
-            size(image.size),
-            Styled(f"{image.copies:,}", _COPIES_STYLES.get(image.copies, "")),
-            f"{image.incomplete:,}" if image.incomplete else None,
-            some(image.zones, _NAMED),
-            some(image.nodes, _NAMED, image.copies),
-        ]
+def _node_table(listed_images: Sequence[ImageInfo]) -> Table:
+    rows = []
+    for image in listed_images:
+        layers = Styled("incomplete", "bold yellow") if image.incomplete else "complete"
+        rows += [[*_image_cells(image, name), layers] for name in _row_names(image)]
+    return Table(_NODE_COLUMNS, rows)
 
 
-def _of_one_node(rows: list[list[Cell]]) -> Table:
-    """Return the table without the columns that count nodes."""
-    incomplete = Styled("incomplete", "bold yellow")
-    return Table((*_COLUMNS[:4], Column("LAYERS")), [[*row[:4], incomplete if row[5] else "complete"] for row in rows])
+def _cluster_table(listed_images: Sequence[ImageInfo]) -> Table:
+    rows = []
+    for image in listed_images:
+        rows += [[*_image_cells(image, name), *_copies_cells(image)] for name in _row_names(image)]
+    return Table(_CLUSTER_COLUMNS, rows)
+
+
+def _row_names(image: ImageInfo) -> list[str]:
+    """Return a name for each row of the image. Each tag gets a row, so that `grep` finds them all."""
+    tagged_names = [name for name in image.names if "@" not in name]
+    if tagged_names:
+        return tagged_names
+
+    # An image without a tag is listed by its names with a digest. One without any name still needs a row.
+    return image.names or [""]
+
+
+def _image_cells(image: ImageInfo, name: str) -> list[Cell]:
+    return [short_name(name), short_digest(image.digest), ",".join(image.platforms), size(image.size)]
+
+
+def _copies_cells(image: ImageInfo) -> list[Cell]:
+    return [
+        Styled(f"{image.copies:,}", _STYLES_BY_COPIES.get(image.copies, "")),
+        f"{image.incomplete:,}" if image.incomplete else None,
+        first_names(image.zones, limit=_MAX_NAMES_IN_CELL),
+        first_names(image.nodes, limit=_MAX_NAMES_IN_CELL, total=image.copies),
+    ]

@@ -1,4 +1,8 @@
-"""`rykte explain --measure`: downloads an image through a mirror as containerd does, and stores nothing."""
+"""`rykte explain --measure`: downloads an image through a mirror as containerd does, and stores nothing.
+
+We request the manifest, and then the config and each layer, from the mirror's registry port. Each is verified against
+its digest, and the blobs are timed. That port needs a credential, which we derive from the mirrors' key file.
+"""
 
 import hashlib
 import json
@@ -8,6 +12,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal, TypeAlias
 from urllib.parse import urlencode, urlsplit
 
 import click
@@ -23,16 +28,18 @@ from app.net.http_client import body_of
 from app.oci.key import Digest, InvalidName, Key
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import own_platform
-from app.plugin.api import explained_errors
+from app.plugin.api import as_base_url, direct_session, translate_request_errors
 from app.plugin.terminal import printable
 from app.plugin.wording import short_digest
 
 _CHUNK_BYTES = 1024 * 1024
-_NOT_FOUND = (
+_NOT_FOUND_ADVICE = (
     "it has found no node with this content, or --mirror does not name the registry port. `rykte explain` on that node"
     " shows who has the image. Most tags come only from their registry (`--immutable-tags`): give the image's digest."
     " containerd may have discarded layers (`rykte status`)"
 )
+
+_Endpoint: TypeAlias = Literal["manifests", "blobs"]
 
 
 class DownloadFailed(click.ClickException):
@@ -41,134 +48,164 @@ class DownloadFailed(click.ClickException):
 
 @dataclass(frozen=True, slots=True)
 class Download:
-    """A config or layer that has arrived with the right bytes. `wait_s` is the time until the response began."""
+    """A config or layer that has arrived with the right bytes. `--json` prints these fields."""
 
     digest: str
     size: int
+    #: The time until the response began.
     wait_s: float
+    #: The whole time, including `wait_s`.
     seconds: float
 
 
-def download(
-    key: Key,
+def download_image(
+    image: Key,
     mirror: str,
     timeout_s: float,
     key_file: Path | None = None,
     *,
     layers: bool = True,
-    left_out: Collection[str] = (),
+    skipped_digests: Collection[str] = (),
 ) -> list[Download]:
-    """Download the config and the layers, one after another, except for the digests in `left_out`.
+    """Download the config and, with `layers`, the layers, one after another.
 
     Raises `DownloadFailed`, and `ApiError` if the mirror does not respond.
     """
     try:
-        keys = () if key_file is None else read_http_keys(key_file)
+        access_keys = () if key_file is None else read_http_keys(key_file)
     except KeyFileError as error:
         raise click.UsageError(str(error)) from error
-    with requests.Session() as session, explained_errors(mirror, "--mirror"):
-        session.trust_env = False  # the environment's proxy may not reach this mirror
+
+    # The mirror's API gives only the beginning of a layer's digest, so we compare the beginnings.
+    skipped = {short_digest(digest) for digest in skipped_digests}
+
+    with direct_session() as session, translate_request_errors(mirror, flag="--mirror"):
         session.headers["User-Agent"] = f"rykte/{__version__}"  # the mirror does not count this as a pull
         try:
-            source = _Mirror(session, _at_address(mirror, timeout_s), key, timeout_s, keys)
-            manifest = source.manifest(str(key.reference))
-            if manifest.is_index:
-                children = zip(manifest.children, manifest.platforms, strict=True)
-                own = next((child for child, platform in children if platform in ("", own_platform())), None)
-                if own is None:
-                    raise MalformedManifest(f"the index has no {own_platform()}")
-                manifest = source.manifest(str(own.digest))
+            client = _ImageClient(session, _pin_to_one_address(mirror, timeout_s), image, timeout_s, access_keys)
+            manifest = client.fetch_platform_manifest()
             parts = manifest.children if layers else manifest.children[:1]  # the config comes first
-            skipped = set(map(short_digest, left_out))
-            return [source.blob(part) for part in parts if short_digest(str(part.digest)) not in skipped]
+            return [client.measure_blob(part) for part in parts if short_digest(str(part.digest)) not in skipped]
         except (InvalidName, MalformedManifest) as error:
-            raise DownloadFailed(f"{key} can't be read: {printable(error)}") from error
+            raise DownloadFailed(f"{image} can't be read: {printable(error)}") from error
 
 
-def _at_address(url: str, timeout_s: float) -> str:
-    """Replace the host's name in an http URL by one of its addresses that accepts a connection.
+def _pin_to_one_address(mirror: str, timeout_s: float) -> str:
+    """Return the mirror's URL. In an http URL with a port, the host is replaced by an address that we can connect to.
 
     The name of a Service leads to many mirrors, and each accepts only signatures for its own address.
     """
-    url = (url if "://" in url else f"http://{url}").rstrip("/")
+    url = as_base_url(mirror)
     parts = urlsplit(url)
     if parts.scheme != "http" or parts.port is None:
         return url
+
     with socket.create_connection((parts.hostname, parts.port), timeout_s) as connection:
-        return parts._replace(netloc=host_port(connection.getpeername()[0], parts.port)).geturl()
+        ip_address = connection.getpeername()[0]
+    return parts._replace(netloc=host_port(ip_address, parts.port)).geturl()
 
 
 @dataclass(frozen=True, slots=True)
-class _Mirror:
-    """Sends requests for one image to a mirror. `keys` are derived from its key file. An open mirror needs none."""
+class _ImageClient:
+    """Requests the parts of one image from a mirror's registry port. A `reference` is a tag or a digest."""
 
     session: requests.Session
     url: str
-    key: Key
+    image: Key
     timeout_s: float
-    keys: Sequence[bytes]
+    #: Derived from the key file. A mirror that is open to every client needs none.
+    access_keys: Sequence[bytes]
 
-    def manifest(self, reference: str) -> Manifest:
-        """Return a manifest or index."""
-        with self._get("manifests", reference) as response:
+    def fetch_platform_manifest(self) -> Manifest:
+        """Return the image's manifest. If the image has several platforms, return the one for this machine."""
+        manifest = self._fetch_manifest(str(self.image.reference))
+        if not manifest.is_index:
+            return manifest
+
+        for child, platform in zip(manifest.children, manifest.platforms, strict=True):
+            if platform in ("", own_platform()):
+                return self._fetch_manifest(str(child.digest))
+        raise MalformedManifest(f"the index has no {own_platform()}")
+
+    def measure_blob(self, blob: Descriptor) -> Download:
+        """Read a blob to its end, and verify it."""
+        hasher = hashlib.new(blob.digest.algorithm)
+        received_bytes = 0
+        began_at = time.monotonic()
+
+        # The mirror closes the connection if it can't send the right bytes. The check below reports that case too.
+        response = self._open_response("blobs", str(blob.digest))
+        with response, suppress(requests.exceptions.ChunkedEncodingError):
+            for chunk in response.iter_content(_CHUNK_BYTES):
+                hasher.update(chunk)
+                received_bytes += len(chunk)
+                if received_bytes > blob.size:  # the body might never end
+                    break
+
+        if received_bytes != blob.size or hasher.hexdigest() != blob.digest.hex:
+            raise DownloadFailed(f"the blob {blob.digest} arrived incomplete or with wrong bytes: see the mirror's log")
+        wait_s = response.elapsed.total_seconds()
+        return Download(str(blob.digest), received_bytes, wait_s, seconds=time.monotonic() - began_at)
+
+    def _fetch_manifest(self, reference: str) -> Manifest:
+        """Return a verified manifest or index."""
+        with self._open_response("manifests", reference) as response:
             body = b"".join(body_of(response, MAX_MANIFEST_BYTES))
-        digest = Digest.parse(reference if ":" in reference else response.headers.get("Docker-Content-Digest", ""))
+
+        if _is_tag(reference):
+            digest = Digest.parse(response.headers.get("Docker-Content-Digest", ""))
+        else:
+            digest = Digest.parse(reference)
         if Digest.of(body, digest.algorithm) != digest:
             raise DownloadFailed(f"the manifest {reference} has other bytes than {digest}: see the log of the mirror")
         return parse_manifest(body, f"the manifest {digest}")
 
-    def blob(self, wanted: Descriptor) -> Download:
-        """Read a blob to its end."""
-        digest, seen, begun = hashlib.new(wanted.digest.algorithm), 0, time.monotonic()
-        cut_off = requests.exceptions.ChunkedEncodingError  # the mirror breaks off if it can't send the right bytes
-        with self._get("blobs", str(wanted.digest)) as response, suppress(cut_off):
-            for chunk in response.iter_content(_CHUNK_BYTES):
-                digest.update(chunk)
-                seen += len(chunk)
-                if seen > wanted.size:
-                    break
-        if seen != wanted.size or digest.hexdigest() != wanted.digest.hex:
-            raise DownloadFailed(
-                f"the blob {wanted.digest} arrived incomplete or with wrong bytes: see the mirror's log"
-            )
-        return Download(str(wanted.digest), seen, response.elapsed.total_seconds(), time.monotonic() - begun)
+    def _open_response(self, endpoint: _Endpoint, reference: str) -> requests.Response:
+        """Return a successful response whose body is still unread. The caller closes it."""
+        path = f"/v2/{self.image.repository}/{endpoint}/{reference}?{urlencode({'ns': self.image.registry})}"
+        response = self._send_request(path, self._containerd_credential())
 
-    def _get(self, kind: str, reference: str) -> requests.Response:
-        response = self._request(kind, reference)
-        if response.status_code == 404 and ":" not in reference:
+        # A mirror sends containerd to the registry for a tag, but tells a peer which digest the tag has on its node.
+        if response.status_code == 404 and _is_tag(reference):
             response.close()
-            # the mirror leaves tags to the registry, but tells other mirrors which digest this tag has on its own node
-            response = self._request(kind, reference, as_mirror=True)
+            response = self._send_request(path, self._peer_credential(path))
         if response.status_code == 200:
             return response
-        reason = _refusal(response)
+
+        reason = _read_exclusion_reason(response) or _NOT_FOUND_ADVICE
         response.close()
         if response.status_code == 401:
             raise DownloadFailed(
                 f"{self.url} is closed and refuses this request (401): give the key file of its cluster by --key-file,"
                 " and the address that other nodes know by --mirror"
             )
-        raise DownloadFailed(
-            f"{self.url} responds with {response.status_code} for {kind} {reference} of {self.key.image_name}: "
-            + (reason or _NOT_FOUND)
-        )
+        requested = f"{endpoint} {reference} of {self.image.image_name}"
+        raise DownloadFailed(f"{self.url} responds with {response.status_code} for {requested}: {reason}")
 
-    def _request(self, kind: str, reference: str, *, as_mirror: bool = False) -> requests.Response:
-        """Send a request with the credential of containerd, or with that of a mirror."""
-        path = f"/v2/{self.key.repository}/{kind}/{reference}?{urlencode({'ns': self.key.registry})}"
-        headers = {"Accept": ", ".join(sorted(MANIFEST_TYPES)), "Accept-Encoding": "identity"}
-        if as_mirror:
-            signature = Access(self.keys, time.time).sign("GET", urlsplit(self.url).netloc, path, {})
-            headers |= {FORWARDED_BY: "rykte-explain", "Authorization": signature}
-        elif self.keys:
-            headers["Authorization"] = containerd_token(self.keys[0])
+    def _send_request(self, path: str, credential: dict[str, str]) -> requests.Response:
+        headers = {"Accept": ", ".join(sorted(MANIFEST_TYPES)), "Accept-Encoding": "identity", **credential}
         return self.session.get(self.url + path, headers=headers, timeout=self.timeout_s, stream=True)
 
+    def _containerd_credential(self) -> dict[str, str]:
+        if not self.access_keys:
+            return {}
+        return {"Authorization": containerd_token(self.access_keys[0])}
 
-def _refusal(response: requests.Response) -> str:
-    """Return which option of the mirror excludes the content. Empty if the mirror just does not have it."""
+    def _peer_credential(self, path: str) -> dict[str, str]:
+        signature = Access(self.access_keys, time.time).sign("GET", urlsplit(self.url).netloc, path, {})
+        return {FORWARDED_BY: "rykte-explain", "Authorization": signature}
+
+
+def _is_tag(reference: str) -> bool:
+    return ":" not in reference
+
+
+def _read_exclusion_reason(response: requests.Response) -> str:
+    """Return which option of the mirror excludes the content, or "" if the mirror's error names none."""
     try:
-        (error,) = json.loads(b"".join(body_of(response, MAX_MANIFEST_BYTES)))["errors"]
-        return printable(error["detail"].partition(": ")[2])
-    except (LookupError, TypeError, ValueError, AttributeError):
+        body = b"".join(body_of(response, MAX_MANIFEST_BYTES))
+        (error,) = json.loads(body)["errors"]
+        _, _, reason = error["detail"].partition(": ")
+    except (LookupError, TypeError, ValueError, AttributeError):  # the body has another form than a mirror's error
         return ""
+    return printable(reason)

@@ -1,10 +1,14 @@
-"""Compares the mirrors with the pods of their DaemonSet, and with the cluster's Nodes. Pure.
+"""Corrects the mirrors' list of nodes by what Kubernetes knows. Pure.
 
-The mirrors know only each other. Only Kubernetes knows a node whose mirror has never started, a node's taints, and
-whether a silent node was deleted.
+The mirrors know only each other, so their list can mislead in four ways:
+
+- A node whose mirror has never started is not listed, and the cluster looks healthy. We add the node as `missing`.
+- A mirror that is being updated is silent for a moment, and looks broken. We call it `starting` or `stopping`.
+- A node that was deleted looks like one that has failed. We leave it out.
+- The start-up taint may keep all new pods off a node, however healthy its mirror is. We call the node `blocked`.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 
 from msgspec.structs import replace
@@ -13,70 +17,103 @@ from app.admin.documents import NodeInfo, NodeList, NodeState
 from app.plugin.kubernetes_objects import KubernetesNode, Pod
 
 #: A pod may take this long to start, or be this late to end. On a new node it waits for the network plugin, and its
-#: image may wait for other images. An error that Kubernetes reports counts at once.
+#: image may wait for other images.
 _TRANSITION_TIMEOUT_S = 180
 _SILENT_STATES = (NodeState.FAILED, NodeState.UNREACHABLE)
+#: `NodeState` lists the worst state first.
+_STATE_RANKS = {state: rank for rank, state in enumerate(NodeState)}
 
 
-def with_kubernetes(nodes: NodeList, pods: Sequence[Pod], machines: Sequence[KubernetesNode]) -> NodeList:
-    """Return the list as Kubernetes corrects it. `machines` is empty if the Nodes are unknown.
+def correct_node_list(node_list: NodeList, pods: Sequence[Pod], kubernetes_nodes: Sequence[KubernetesNode]) -> NodeList:
+    """Return the corrected list, with the worst nodes first. `pods` are those of the mirrors.
 
-    It gains all nodes that have a pod or are blocked. Where the mirrors' own report is not enough, the pod decides.
+    `kubernetes_nodes` is empty if the user may not list them. The pods then tell which nodes exist.
     """
+    if kubernetes_nodes:
+        existing_names = {node.name for node in kubernetes_nodes}
+    else:
+        existing_names = {pod.node for pod in pods}
+
     # A drain does not stop the pod of a DaemonSet. So after each scale-down, the gossip lists a failed member for ten
-    # minutes, and Kubernetes keeps its pod for one.
-    existing = {each.name for each in machines} or {each.node for each in pods}
-    members = [each for each in nodes.nodes if each.node in existing or each.state not in _SILENT_STATES]
-    listed = {each.node: each for each in members}
-    by_pod = _judge(_latest(each for each in pods if each.node in existing), listed, nodes)
-    changed = {each.node: each for each in (*by_pod, *_blocked(machines, listed, nodes.now_at))}
-    merged = [*(each for each in members if each.node not in changed), *changed.values()]
-    ranks = {state: rank for rank, state in enumerate(NodeState)}
-    return replace(nodes, nodes=sorted(merged, key=lambda each: (ranks[each.state], each.node)))
+    # minutes, and Kubernetes keeps its pod for one. Neither is a fault.
+    reported_nodes = [
+        node for node in node_list.nodes if node.node in existing_names or node.state not in _SILENT_STATES
+    ]
+    current_pods = _latest_pod_of_each_node([pod for pod in pods if pod.node in existing_names])
+    reports = {node.node: node for node in reported_nodes}
+
+    corrections: dict[str, NodeInfo] = {}
+    for pod in current_pods:
+        pod_state = _state_from_pod(pod, node_list.now_at)
+        report = reports.get(pod.node)
+        if report is None or _pod_overrules_report(pod, pod_state, report):
+            problem = _describe_pod_problem(pod, pod_state, asked_node=node_list.node)
+            corrections[pod.node] = _corrected_node(pod.node, report, pod_state, problem)
+
+    # `blocked` is the worst state, so it replaces a correction by the pod.
+    for node in kubernetes_nodes:
+        taint = node.overdue_taint(node_list.now_at)
+        if taint:
+            problem = f"The taint {taint} keeps new pods off the node. See docs/how-to/runbooks.md#ryktenodeblocked."
+            corrections[node.name] = _corrected_node(node.name, reports.get(node.name), NodeState.BLOCKED, problem)
+
+    nodes = [node for node in reported_nodes if node.node not in corrections]
+    nodes += corrections.values()
+    nodes.sort(key=lambda node: (_STATE_RANKS[node.state], node.node))
+    return replace(node_list, nodes=nodes)
 
 
-def _blocked(machines: Iterable[KubernetesNode], listed: dict[str, NodeInfo], now_at: float) -> Iterator[NodeInfo]:
-    """Yield the nodes that keep the start-up taint, for whatever reason."""
-    for machine in machines:
-        if key := machine.overdue_taint(now_at):
-            known = listed.get(machine.name) or NodeInfo(machine.name, "", "", NodeState.BLOCKED)
-            problem = f"The taint {key} keeps new pods off the node. See docs/how-to/runbooks.md#ryktenodeblocked."
-            yield replace(known, state=NodeState.BLOCKED, problem=problem)
+def _latest_pod_of_each_node(pods: Sequence[Pod]) -> list[Pod]:
+    """Return one pod for each node: the newest of those that are not being deleted, or else the newest.
+
+    A surge update runs two pods on a node. If the new one does not start, the update is stuck although the old mirror
+    still responds.
+    """
+    latest = {}
+    for pod in sorted(pods, key=lambda pod: (not pod.deleted_at, pod.created_at)):
+        latest[pod.node] = pod
+    return list(latest.values())
 
 
-def _latest(pods: Iterable[Pod]) -> Iterable[Pod]:
-    """Return the latest pod of each node. A surge update runs two, and it is stuck if the new one does not start."""
-    return {each.node: each for each in sorted(pods, key=lambda each: (not each.deleted_at, each.created_at))}.values()
-
-
-def _judge(pods: Iterable[Pod], listed: dict[str, NodeInfo], nodes: NodeList) -> Iterator[NodeInfo]:
-    """Yield the nodes whose state follows from their pod."""
-    for pod in pods:
-        known = listed.get(pod.node)
-        state = _state(pod, nodes.now_at)
-        problem = f"The status of the mirror's pod is {pod.status}."
-        if known is not None and _is_report_enough(known, pod, state):
-            continue
-        if state is NodeState.MISSING and pod.running_since and not pod.error:
-            problem += f" But the mirror on {nodes.node} does not see it in the cluster."
-        if state is NodeState.MISSING:
-            problem += f" See `kubectl -n {pod.namespace} get pods -o wide`."
-        yield replace(known or NodeInfo(pod.node, "", "", state), state=state, problem=problem)
-
-
-def _state(pod: Pod, now_at: float) -> NodeState:
-    """Return the state of a node that has this pod, and no working mirror."""
-    age_s = now_at - datetime.fromisoformat(pod.deleted_at or pod.created_at).timestamp()
-    if age_s > _TRANSITION_TIMEOUT_S:
+def _state_from_pod(pod: Pod, now_at: float) -> NodeState:
+    """Return the state that the pod's node has if no mirror works there."""
+    transition_began_at = datetime.fromisoformat(pod.deleted_at or pod.created_at).timestamp()
+    if now_at - transition_began_at > _TRANSITION_TIMEOUT_S:
         return NodeState.MISSING
     if pod.deleted_at:
         return NodeState.STOPPING
-    return NodeState.MISSING if pod.error else NodeState.STARTING
+
+    # If Kubernetes reports an error, such as CrashLoopBackOff, we need not wait for the timeout.
+    if pod.error:
+        return NodeState.MISSING
+    return NodeState.STARTING
 
 
-def _is_report_enough(known: NodeInfo, pod: Pod, state: NodeState) -> bool:
-    """Return whether the mirrors know more about a node than its pod's `state` says."""
-    if state is NodeState.MISSING:
-        return bool(pod.running_since) and not pod.error
-    # A mirror that starts or stops may be silent or not ready. That must not hide what a doctor has found.
-    return pod.is_ready or known.state is NodeState.HEALTHY or any(it.severity != "notice" for it in known.findings)
+def _pod_overrules_report(pod: Pod, pod_state: NodeState, report: NodeInfo) -> bool:
+    """Return whether `pod_state` describes the node better than the mirrors' report does."""
+    # `_state_from_pod` calls each old pod missing. If it runs well, the mirrors know more about the node.
+    if pod_state is NodeState.MISSING:
+        return not pod.runs_without_error
+
+    # The pod starts or stops. That excuses a mirror that is silent or not ready, but a working one needs no excuse.
+    if pod.is_ready or report.state is NodeState.HEALTHY:
+        return False
+
+    # Nor may the excuse hide what a doctor has found.
+    return all(finding.severity == "notice" for finding in report.findings)
+
+
+def _describe_pod_problem(pod: Pod, pod_state: NodeState, *, asked_node: str) -> str:
+    problem = f"The status of the mirror's pod is {pod.status}."
+    if pod_state is NodeState.MISSING:
+        if pod.runs_without_error:
+            problem += f" But the mirror on {asked_node} does not see it in the cluster."
+        problem += f" See `kubectl -n {pod.namespace} get pods -o wide`."
+    return problem
+
+
+def _corrected_node(name: str, report: NodeInfo | None, state: NodeState, problem: str) -> NodeInfo:
+    """Return the node with this state and problem. It keeps the other fields of its report, if it has one."""
+    if report is None:
+        return NodeInfo(name, host="", zone="", state=state, problem=problem)
+    return replace(report, state=state, problem=problem)

@@ -1,30 +1,43 @@
-"""The options that choose a mirror."""
+"""The options that choose which mirror a command asks.
+
+The same commands run on a node, in a mirror's pod, and on an operator's laptop. The first rule that applies decides:
+
+1. `--api` gives the mirror's address.
+2. A command that runs as `kubectl rykte`, or has one of kubectl's options or `--node`, uses kubectl.
+3. The variable `RYKTE_API` gives the address.
+4. If a program listens on this machine's default metrics port, we take it for the mirror.
+5. If kubectl has a current context, we use that cluster.
+6. We try this machine anyway, so that the user gets an error which names the choices.
+"""
 
 import signal
 import sys
 from collections.abc import Callable
-from functools import wraps
-from typing import Any
+from functools import partial, wraps
+from typing import Any, TypeAlias
 
 import click
 from click.core import ParameterSource
 
 from app.net.address import host_port
-from app.plugin.api import (
-    _HERE,
-    ApiClient,
-    is_listening,
-)
+from app.plugin.api import LOCAL_API_ADDRESS, ApiClient, is_listening
+from app.plugin.kubectl import Kubectl
 from app.plugin.tunnel import Tunnel
+
+CommandFunction: TypeAlias = Callable[..., None]
 
 cluster_option = click.option(
     "--cluster", is_flag=True, help="Show all nodes. That is the default with a kubeconfig, unless --node is given."
 )
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 
 
-def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:
-    """Add the options that choose a node, and `--timeout`, to a command. It gets the argument `api`."""
+def api_options(default_timeout_s: float = 10.0) -> Callable[[CommandFunction], CommandFunction]:
+    """Return a decorator that adds the options below to a command. In their place, the command gets `api`."""
+    return partial(_add_api_options, default_timeout_s=default_timeout_s)
 
+
+def _add_api_options(command: CommandFunction, default_timeout_s: float) -> CommandFunction:
     @click.option("--kubeconfig", metavar="FILE", help="The kubeconfig, if it is not the one that kubectl uses.")
     @click.option("--context", metavar="NAME", help="The kubeconfig's context, if it is not the current one.")
     @click.option("--namespace", "-n", metavar="NAME", help="The mirrors' namespace. Without it, all are searched.")
@@ -34,35 +47,53 @@ def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callabl
         "address",
         envvar="RYKTE_API",
         metavar="URL",
-        help=f"Ask the mirror at this metrics address. Without it, the command tries http://{host_port(*_HERE)}, and"
-        " then the cluster of the kubeconfig.",
+        help=f"Ask the mirror at this metrics address. Without it, the command tries"
+        f" http://{host_port(*LOCAL_API_ADDRESS)}, and then the cluster of the kubeconfig.",
     )
-    @click.option("--timeout", type=click.FloatRange(0.1, 600), default=timeout_s, help="Seconds to wait.")
+    @click.option("--timeout", type=click.FloatRange(0.1, 600), default=default_timeout_s, help="Seconds to wait.")
     @wraps(command)
-    def run_with_api(address: str | None, timeout: float, **more: Any) -> None:
-        running = click.get_current_context()
-        given = {name: more.pop(name) for name in ("kubeconfig", "context", "namespace", "node")}
-        if any(given.values()) and running.get_parameter_source("address") is ParameterSource.COMMANDLINE:
+    def run_with_api(
+        kubeconfig: str | None,
+        context: str | None,
+        namespace: str | None,
+        node: str | None,
+        address: str | None,
+        timeout: float,
+        **own_arguments: Any,
+    ) -> None:
+        invocation = click.get_current_context()
+        has_kubectl_option = any((kubeconfig, context, namespace, node))
+        address_source = invocation.get_parameter_source("address")
+        if has_kubectl_option and address_source is ParameterSource.COMMANDLINE:
             raise click.UsageError("--api needs no kubectl: leave out --kubeconfig, --context, -n and --node")
-        tunnel, is_wanted = Tunnel(timeout_s=timeout, **given), running.obj or any(given.values())
 
-        def find_tunnel() -> Tunnel | None:
-            if not is_wanted and (is_listening(_HERE) or not tunnel.has_context()):
-                return None
-            running.call_on_close(tunnel.close)
-            # Without this, SIGTERM would leave kubectl running.
-            before = signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
-            running.call_on_close(lambda: signal.signal(signal.SIGTERM, before))
-            return tunnel
+        runs_as_plugin = bool(invocation.obj)  # `app/cli.py` sets it
+        wants_kubectl = runs_as_plugin or has_kubectl_option
+        if wants_kubectl and address_source is ParameterSource.ENVIRONMENT:
+            address = None
 
-        # Options and the plugin take precedence over the variable.
-        is_overruled = is_wanted and running.get_parameter_source("address") is ParameterSource.ENVIRONMENT
-        command(api=ApiClient(None if is_overruled else address, timeout, find_tunnel), **more)
+        tunnel = Tunnel(kubectl=Kubectl(kubeconfig, context), namespace=namespace, node=node, timeout_s=timeout)
+        find_tunnel = partial(_use_tunnel_if_needed, tunnel, invocation, wants_kubectl=wants_kubectl)
+        command(api=ApiClient(address, timeout, find_tunnel), **own_arguments)
 
     return run_with_api
 
 
-def asks_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:
-    """Like `finds_node`, with the option `--json`. The command also gets the argument `as_json`."""
-    as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
-    return as_json(finds_node(command, timeout_s))
+def _use_tunnel_if_needed(tunnel: Tunnel, invocation: click.Context, *, wants_kubectl: bool) -> Tunnel | None:
+    """Return the tunnel, and have it closed when the command ends. Return None if this machine is to be asked."""
+    if not wants_kubectl:
+        if is_listening(LOCAL_API_ADDRESS):
+            return None
+        if not tunnel.kubectl.has_context():
+            return None
+
+    invocation.call_on_close(tunnel.close)
+
+    # By default, SIGTERM ends Python without any clean-up, which would leave `kubectl port-forward` running.
+    previous_handler = signal.signal(signal.SIGTERM, _exit_on_signal)
+    invocation.call_on_close(partial(signal.signal, signal.SIGTERM, previous_handler))
+    return tunnel
+
+
+def _exit_on_signal(number: int, _frame: object) -> None:
+    sys.exit(128 + number)  # the code that a shell reports for this signal

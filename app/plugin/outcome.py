@@ -1,4 +1,4 @@
-"""How a command ends."""
+"""How a command that has asked a mirror ends: with text or JSON, and with an exit code that scripts can rely on."""
 
 import json
 import sys
@@ -11,30 +11,33 @@ import msgspec
 
 from app.plugin.terminal import Block, Terminal
 
+EXIT_CODES_HELP = (
+    "Exit codes: 0 all is well, 1 something is wrong, 2 invalid arguments, 3 no answer, or only a part of it."
+)
 
-class Exit(IntEnum):
-    """The exit codes of all commands that ask a node."""
 
+class ExitCode(IntEnum):
     OK = 0
     FAULT = 1
     USAGE = 2
     NO_ANSWER = 3
 
     @classmethod
-    def of(cls, *, has_fault: object = False, is_incomplete: object = False) -> "Exit":
-        return cls.FAULT if has_fault else cls.NO_ANSWER if is_incomplete else cls.OK
+    def of(cls, *, has_fault: bool = False, is_incomplete: bool = False) -> "ExitCode":
+        """Return the code for a result. A fault counts even if some nodes have not responded."""
+        if has_fault:
+            return cls.FAULT
+        if is_incomplete:
+            return cls.NO_ANSWER
+        return cls.OK
 
 
-#: The end of the help text of these commands.
-EXIT_CODES = "Exit codes: 0 all is well, 1 something is wrong, 2 invalid arguments, 3 no answer, or only a part of it."
-
-
-def finish(document: object, text: Iterable[Block], code: Exit, *, as_json: bool) -> NoReturn:
-    """Print the document as JSON, or the text, and end the command."""
+def print_and_exit(document: object, blocks: Iterable[Block], code: ExitCode, *, as_json: bool) -> NoReturn:
+    """Print a result, which is given in both forms: `document` for `--json`, and `blocks` for people."""
     if as_json:
         click.echo(json_text(document, indent=2))
     else:
-        Terminal().show(text)
+        Terminal().show(blocks)
     sys.exit(code.value)
 
 

@@ -1,7 +1,11 @@
-"""`rykte status`: are the nodes healthy, and how much traffic do they save?"""
+"""`rykte status`: are the nodes healthy, and how much traffic do they save?
+
+It has two views: a table of all nodes, and the details of one. Both have the traffic, and end with the problems.
+"""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import click
 
@@ -9,45 +13,59 @@ from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, S
 from app.admin.units import size, span
 from app.doctor.diagnosis import join_names
 from app.plugin.api import ApiClient
-from app.plugin.findings import at_fault, by_name, early_pull_lines, headline, outage_lines
-from app.plugin.options import asks_node, cluster_option
-from app.plugin.outcome import EXIT_CODES, Exit, finish
-from app.plugin.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.plugin.wording import counted, missing_because, percent
+from app.plugin.findings import NodeFinding, early_pull_blocks, group_by_fault, outage_blocks
+from app.plugin.options import api_options, cluster_option, json_option
+from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
+from app.plugin.terminal import BLANK, Block, Cell, Column, Field, Fields, Paragraph, Styled, Table
+from app.plugin.wording import counted, explain_missing_reports, percent
 
-#: The style of each state, and the exit code that it leads to.
-_STATES = {
-    NodeState.BLOCKED: ("bold red", Exit.FAULT),
-    NodeState.MISSING: ("bold red", Exit.FAULT),
-    NodeState.FAILED: ("bold red", Exit.FAULT),
-    NodeState.UNREACHABLE: ("bold red", Exit.FAULT),
-    NodeState.UNHEALTHY: ("bold red", Exit.FAULT),
-    NodeState.WARNING: ("bold yellow", Exit.FAULT),
-    NodeState.OTHER_VERSION: ("cyan", Exit.NO_ANSWER),
-    NodeState.LEFT_OUT: ("cyan", Exit.NO_ANSWER),
-    NodeState.PENDING: ("cyan", Exit.NO_ANSWER),
-    NodeState.STARTING: ("cyan", Exit.OK),
-    NodeState.STOPPING: ("cyan", Exit.OK),
-    NodeState.HEALTHY: ("green", Exit.OK),
+
+class _StateRating(NamedTuple):
+    style: str
+    exit_code: ExitCode
+
+
+_STATE_RATINGS = {
+    NodeState.BLOCKED: _StateRating("bold red", ExitCode.FAULT),
+    NodeState.MISSING: _StateRating("bold red", ExitCode.FAULT),
+    NodeState.FAILED: _StateRating("bold red", ExitCode.FAULT),
+    NodeState.UNREACHABLE: _StateRating("bold red", ExitCode.FAULT),
+    NodeState.UNHEALTHY: _StateRating("bold red", ExitCode.FAULT),
+    NodeState.WARNING: _StateRating("bold yellow", ExitCode.FAULT),
+    # These nodes may be healthy, but we have no report that says so.
+    NodeState.OTHER_VERSION: _StateRating("cyan", ExitCode.NO_ANSWER),
+    NodeState.LEFT_OUT: _StateRating("cyan", ExitCode.NO_ANSWER),
+    NodeState.PENDING: _StateRating("cyan", ExitCode.NO_ANSWER),
+    # A mirror's pod that comes or goes is no fault.
+    NodeState.STARTING: _StateRating("cyan", ExitCode.OK),
+    NodeState.STOPPING: _StateRating("cyan", ExitCode.OK),
+    NodeState.HEALTHY: _StateRating("green", ExitCode.OK),
 }
-_SHARING = {"parents": "copies from", "children": "copied by", "waits_for": "waits for", "awaited_by": "awaited by"}
-_COLUMNS = (
+#: The label for each key of `Status.sharing`, which names the nodes that share a running download with this one.
+_SHARING_LABELS = {
+    "parents": "copies from",
+    "children": "copied by",
+    "waits_for": "waits for",
+    "awaited_by": "awaited by",
+}
+_NODE_COLUMNS = (
     Column("NODE", "name"),
     Column("STATE"),
-    Column("ADDRESS", optional=2),
-    Column("ZONE", optional=4),
-    Column("VERSION", optional=1),
-    Column("UPTIME", "number", optional=5),
+    Column("ADDRESS", drop_rank=2),
+    Column("ZONE", drop_rank=4),
+    Column("VERSION", drop_rank=1),
+    Column("UPTIME", "number", drop_rank=5),
     Column("FROM PEERS", "number"),
     Column("FROM REGISTRY", "number"),
     Column("TO PEERS", "number"),
-    Column("FINDINGS", "name", optional=3),
+    Column("FINDINGS", "name", drop_rank=3),
 )
 
 
-@click.command(epilog=EXIT_CODES)
+@click.command(epilog=EXIT_CODES_HELP)
 @cluster_option
-@asks_node
+@json_option
+@api_options()
 def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
     """Show whether the node is healthy, and how many of containerd's bytes came from peers instead of a registry.
 
@@ -55,133 +73,193 @@ def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
     before a restart of the mirrors. With a kubeconfig, a node whose mirror does not run is listed too, and so is one
     that the start-up taint blocks.
     """
-    cluster = cluster or api.is_any_node
-    nodes = api.all_nodes() if cluster else api.own_node()
-    codes = {_STATES[each.state][1] for each in nodes.nodes}
-    code = Exit.of(has_fault=Exit.FAULT in codes, is_incomplete=Exit.NO_ANSWER in codes)
-    if cluster:
-        finish(nodes, _cluster(nodes), code, as_json=as_json)
-    own = api.get("/api/v1/status", Status)
-    finish(own, _node(own, nodes), code if own.ready else Exit.FAULT, as_json=as_json)
+    if cluster or api.targets_whole_cluster:
+        node_list = api.list_all_nodes()
+        print_and_exit(node_list, _cluster_blocks(node_list), _exit_code(node_list), as_json=as_json)
+    else:
+        node_list = api.list_own_node()
+        details = api.get("/api/v1/status", Status)
+        code = _exit_code(node_list) if details.ready else ExitCode.FAULT
+        print_and_exit(details, _node_blocks(details, node_list), code, as_json=as_json)
 
 
-def _cluster(nodes: NodeList) -> Iterator[Block]:
-    yield Table(_COLUMNS, [_row(each, nodes.now_at) for each in nodes.nodes])
+def _exit_code(node_list: NodeList) -> ExitCode:
+    codes = {_STATE_RATINGS[node.state].exit_code for node in node_list.nodes}
+    return ExitCode.of(has_fault=ExitCode.FAULT in codes, is_incomplete=ExitCode.NO_ANSWER in codes)
+
+
+# -- All nodes --
+
+
+def _cluster_blocks(node_list: NodeList) -> Iterator[Block]:
+    yield Table(_NODE_COLUMNS, [_node_row(node, node_list.now_at) for node in node_list.nodes])
     yield BLANK
-    counts = Counter(each.state for each in nodes.nodes)
-    states = ", ".join(f"{counts[state]:,} {state}" for state in reversed(NodeState) if counts[state])
-    running = sum(each.pulling for each in nodes.nodes)
+
+    node_counts = Counter(node.state for node in node_list.nodes)
+    states_best_first = [state for state in reversed(NodeState) if node_counts[state]]
+    running_pulls = sum(node.pulling for node in node_list.nodes)
     yield Fields(
         [
-            ("nodes", states),
-            ("pulls", f"{running:,} running: see `rykte pulls --cluster`" if running else None),
-            *_traffic(nodes),
+            ("nodes", ", ".join(f"{node_counts[state]:,} {state}" for state in states_best_first)),
+            ("pulls", f"{running_pulls:,} running: see `rykte pulls --cluster`" if running_pulls else None),
+            *_traffic_fields(node_list),
         ]
     )
-    if counts[NodeState.PENDING]:
-        yield from (BLANK, Paragraph(missing_because(NodeState.PENDING, counts[NodeState.PENDING]), "yellow"))
-    yield from _problems(nodes, "`rykte doctor --cluster` names the fixes.")
-    if nodes.early_nodes:
-        yield from (BLANK, *early_pull_lines(nodes))
 
-
-def _row(node: NodeInfo, now_at: float) -> list[Cell]:
-    traffic = node.traffic
-    sizes = [*map(size, (traffic.from_peers, traffic.from_registries, traffic.to_peers))] if traffic else [None] * 3
-    uptime = None if node.started_at is None else span(now_at - node.started_at)
-    findings = ",".join(dict.fromkeys(each.name for each in node.findings if not each.about))
-    return [node.node, _state(node), node.host, node.zone, node.version, uptime, *sizes, findings]
-
-
-def _state(node: NodeInfo) -> Styled:
-    return Styled(node.state.value, _STATES[node.state][0])
-
-
-def _traffic(nodes: NodeList) -> list[tuple[str, str | Styled]]:
-    traffic, period = nodes.traffic, f"in the last {span(nodes.now_at - nodes.since_at)}"
-    across = f", {size(traffic.across_zones)} of it from other zones" if traffic.across_zones else ""
-    if traffic.zone_unknown and (across or any(node.zone for node in nodes.nodes)):
-        across += f", {size(traffic.zone_unknown)} with an unknown zone"
-    saved: str | Styled = f"nothing yet: containerd has pulled nothing {period}"
-    if traffic.saved_share is not None:
-        saved = Styled(f"{percent(traffic.saved_share)} of the bytes that were pulled {period}", "bold")
-    missing = f"incomplete: {counted(nodes.incomplete_nodes, 'node')} may have pulled bytes that were not counted"
-    return [
-        ("from peers", size(traffic.from_peers) + across),
-        ("from registry", size(traffic.from_registries)),
-        ("to peers", size(traffic.to_peers)),
-        ("saved", saved),
-        ("", Styled(missing, "yellow") if nodes.incomplete_nodes else ""),
-    ]
-
-
-def _problems(nodes: NodeList, fix: str) -> Iterator[Block]:
-    """Yield each problem once, with the nodes that have it. Yields nothing if there is none."""
-    problems: dict[tuple[NodeState, str], list[str]] = {}
-    for node in nodes.nodes:
-        if node.problem:
-            problems.setdefault((node.state, node.problem), []).append(node.node)
-    findings = by_name((node.node, each) for node in nodes.nodes for each in node.findings)
-    if problems or findings or nodes.outages:
+    if node_counts[NodeState.PENDING]:
         yield BLANK
-    yield from outage_lines(nodes.outages)
-    for (state, problem), names in problems.items():
-        yield Paragraph(f"{state}: {join_names(names)}", _STATES[state][0])
-        yield Paragraph(problem, indent=2)
-    for found in findings:
-        first = found[0][1]
-        yield headline(first, at_fault(found))
-        yield Paragraph(first.what if len(found) == 1 else first.meaning, indent=2)
-    if findings:
-        yield Paragraph(fix)
+        yield Paragraph(explain_missing_reports(NodeState.PENDING, node_counts[NodeState.PENDING]), "yellow")
+
+    yield from _problem_blocks(node_list, doctor_hint="`rykte doctor --cluster` names the fixes.")
+    if node_list.early_nodes:
+        yield BLANK
+        yield from early_pull_blocks(node_list)
 
 
-def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
-    members = ", ".join(f"{number:,} {state}" for state, number in status.members.items())
+def _node_row(node: NodeInfo, now_at: float) -> list[Cell]:
+    uptime = None if node.started_at is None else span(now_at - node.started_at)
+
+    traffic_cells: list[Cell] = [None, None, None]
+    if node.traffic:
+        traffic_cells = [size(node.traffic.from_peers), size(node.traffic.from_registries), size(node.traffic.to_peers)]
+
+    # A finding with `about` is a fault of other nodes, so it does not belong in this node's row.
+    own_faults = dict.fromkeys(finding.name for finding in node.findings if not finding.about)
+    state = _styled_state(node.state)
+    return [node.node, state, node.host, node.zone, node.version, uptime, *traffic_cells, ",".join(own_faults)]
+
+
+# -- One node --
+
+
+def _node_blocks(details: Status, node_list: NodeList) -> Iterator[Block]:
+    """Yield the view of one node. `node_list` has only that node."""
     yield Fields(
         [
-            ("node", status.node),
-            *(("state", _state(each)) for each in nodes.nodes),
-            ("ready", None if status.ready else Styled(f"no: {status.reason or 'no reason given'}", "bold red")),
-            ("doctor", "has not inspected the node yet" if status.findings is None else None),
-            ("version", status.version),
-            ("uptime", span(status.uptime_s)),
-            *_traffic(nodes),
-            ("last from peer", f"{span(nodes.now_at - status.from_peers_at)} ago" if status.from_peers_at else None),
-            ("members", f"{members or 'none'}: see `rykte status --cluster`"),
-            *((label, ", ".join(status.sharing.get(key, ()))) for key, label in _SHARING.items()),
-            ("requests", f"{status.requests_running} running"),
-            *_registries(status),
-            *_store(status.store),
-            ("access", "open to every client, see --open" if status.open else "by credential"),
-            ("engine", status.engine),
-            ("encryption", _encryption(status.gossip)),
-            *((f"{name} at", address) for name, address in status.addresses.items()),
+            *_health_fields(details, node_list),
+            *_traffic_fields(node_list),
+            *_activity_fields(details, node_list.now_at),
+            *_store_fields(details.store),
+            *_setting_fields(details),
         ]
     )
-    yield from _problems(nodes, "`rykte doctor` names the fixes.")
+    yield from _problem_blocks(node_list, doctor_hint="`rykte doctor` names the fixes.")
 
 
-def _registries(status: Status) -> Iterator[tuple[str, str]]:
-    for name, state in status.registries.items():
-        error = status.registry_errors.get(name)
-        yield "upstream", f"{name} is {state} ({error})" if error else f"{name} is {state}"
+def _health_fields(details: Status, node_list: NodeList) -> Iterator[Field]:
+    yield "node", details.node
+    for node in node_list.nodes:
+        yield "state", _styled_state(node.state)
+    if not details.ready:
+        yield "ready", Styled(f"no: {details.reason or 'no reason given'}", "bold red")
+    if details.findings is None:
+        yield "doctor", "has not inspected the node yet"
+    yield "version", details.version
+    yield "uptime", span(details.uptime_s)
 
 
-def _store(store: Store) -> Sequence[tuple[str, str | Styled | None]]:
-    kept, incomplete, dropped = store.kept_bytes, store.incomplete_images, counted(store.dropped_layers, "layer")
-    return [
-        ("store", f"{store.kind}, {counted(store.images, 'image')}, {counted(store.keys, 'blob')}"),
-        *(("problem", Styled(each, "bold red")) for each in (store.problem, store.files_problem) if each),
-        ("damaged", f"{store.damaged}, not served: see the log of the node" if store.damaged else None),
-        ("kept", f"{size(kept)} of layers that containerd would discard" if kept else None),
-        ("dropped", f"{dropped}, to leave room on the disk: see `rykte doctor`" if store.dropped_layers else None),
-        ("incomplete", f"{incomplete} of the images, since containerd has discarded layers" if incomplete else ""),
-        ("verified", f"{store.verified.done} of {store.verified.total} blobs"),
-    ]
+def _activity_fields(details: Status, now_at: float) -> Iterator[Field]:
+    if details.from_peers_at:
+        yield "last from peer", f"{span(now_at - details.from_peers_at)} ago"
+
+    members = ", ".join(f"{count:,} {state}" for state, count in details.members.items())
+    yield "members", f"{members or 'none'}: see `rykte status --cluster`"
+    for relation, label in _SHARING_LABELS.items():
+        yield label, ", ".join(details.sharing.get(relation, ()))
+    yield "requests", f"{details.requests_running} running"
+
+    for registry, state in details.registries.items():
+        error = details.registry_errors.get(registry)
+        because = f" ({error})" if error else ""
+        yield "upstream", f"{registry} is {state}{because}"
 
 
-def _encryption(gossip: Gossip | None) -> str:
-    if gossip is None:
+def _store_fields(store: Store) -> Iterator[Field]:
+    yield "store", f"{store.kind}, {counted(store.images, 'image')}, {counted(store.keys, 'blob')}"
+    for problem in (store.problem, store.files_problem):
+        if problem:
+            yield "problem", Styled(problem, "bold red")
+    if store.damaged:
+        yield "damaged", f"{store.damaged}, not served: see the log of the node"
+    if store.kept_bytes:
+        yield "kept", f"{size(store.kept_bytes)} of layers that containerd would discard"
+    if store.dropped_layers:
+        yield "dropped", f"{counted(store.dropped_layers, 'layer')}, to leave room on the disk: see `rykte doctor`"
+    if store.incomplete_images:
+        yield "incomplete", f"{store.incomplete_images} of the images, since containerd has discarded layers"
+    yield "verified", f"{store.verified.done} of {store.verified.total} blobs"
+
+
+def _setting_fields(details: Status) -> Iterator[Field]:
+    yield "access", "open to every client, see --open" if details.open else "by credential"
+    yield "engine", details.engine
+    yield "encryption", _describe_encryption(details.gossip)
+    for listener, address in details.addresses.items():
+        yield f"{listener} at", address
+
+
+def _describe_encryption(gossip: Gossip | None) -> str:
+    if gossip is None:  # a separate Serf agent does the gossip, and we don't know its settings
         return "the agent's"
-    return f"on, {counted(gossip.keys, 'key')}" if gossip.encrypted else "off"
+    if gossip.encrypted:
+        return f"on, {counted(gossip.keys, 'key')}"
+    return "off"
+
+
+# -- Both views --
+
+
+def _styled_state(state: NodeState) -> Styled:
+    return Styled(state.value, _STATE_RATINGS[state].style)
+
+
+def _traffic_fields(node_list: NodeList) -> Iterator[Field]:
+    traffic = node_list.traffic
+    from_peers = size(traffic.from_peers)
+    if traffic.across_zones:
+        from_peers += f", {size(traffic.across_zones)} of it from other zones"
+
+    # In a cluster without zones, no byte has a known zone, which is not worth a remark.
+    has_zones = traffic.across_zones or any(node.zone for node in node_list.nodes)
+    if traffic.zone_unknown and has_zones:
+        from_peers += f", {size(traffic.zone_unknown)} with an unknown zone"
+
+    yield "from peers", from_peers
+    yield "from registry", size(traffic.from_registries)
+    yield "to peers", size(traffic.to_peers)
+
+    period = f"in the last {span(node_list.now_at - node_list.since_at)}"
+    if traffic.saved_share is None:
+        yield "saved", f"nothing yet: containerd has pulled nothing {period}"
+    else:
+        yield "saved", Styled(f"{percent(traffic.saved_share)} of the bytes that were pulled {period}", "bold")
+
+    if node_list.incomplete_nodes:
+        nodes = counted(node_list.incomplete_nodes, "node")
+        yield "", Styled(f"incomplete: {nodes} may have pulled bytes that were not counted", "yellow")
+
+
+def _problem_blocks(node_list: NodeList, *, doctor_hint: str) -> Iterator[Block]:
+    """Yield each outage, problem and fault once, with the nodes that have it. Yields nothing if all is well."""
+    nodes_by_problem: dict[tuple[NodeState, str], list[str]] = {}
+    findings = []
+    for node in node_list.nodes:
+        if node.problem:
+            nodes_by_problem.setdefault((node.state, node.problem), []).append(node.node)
+        findings += [NodeFinding(node.node, finding) for finding in node.findings]
+
+    if nodes_by_problem or findings or node_list.outages:
+        yield BLANK
+    yield from outage_blocks(node_list.outages)
+
+    for (state, problem), names in nodes_by_problem.items():
+        yield Paragraph(f"{state}: {join_names(names)}", _STATE_RATINGS[state].style)
+        yield Paragraph(problem, indent=2)
+
+    # The details of several findings may differ, so for those we show what the fault means in general.
+    for fault in group_by_fault(findings):
+        yield fault.headline()
+        is_single = len(fault.occurrences) == 1
+        yield Paragraph(fault.example.what if is_single else fault.example.meaning, indent=2)
+    if findings:
+        yield Paragraph(doctor_hint)

@@ -1,4 +1,4 @@
-"""`rykte version`."""
+"""`rykte version`: which versions do this command and the mirrors have?"""
 
 from collections import Counter
 
@@ -7,24 +7,33 @@ import click
 from app import __version__
 from app.admin.documents import NodeList
 from app.plugin.api import ApiClient, ApiError
-from app.plugin.options import asks_node
-from app.plugin.outcome import Exit, finish
+from app.plugin.options import api_options, json_option
+from app.plugin.outcome import ExitCode, print_and_exit
 from app.plugin.terminal import Fields
 from app.plugin.wording import counted
 
 
 @click.command()
 @click.option("--client", is_flag=True, help="Show only the version of this command, and ask no mirror.")
-@asks_node
+@json_option
+@api_options()
 def version(api: ApiClient, as_json: bool, client: bool) -> None:
     """Show the version of this command, and those of the mirrors if one responds."""
-    mirrors: Counter[str] = Counter()
+    node_counts: Counter[str] = Counter()
     if not client:
-        try:
-            nodes = api.collect("/api/v1/nodes", NodeList, cluster=True).nodes
-            mirrors.update(each.version or "unknown" for each in nodes)
-        except ApiError as error:
-            click.echo(f"warning: the versions of the mirrors are unknown: {error.message}", err=True)
-    shown = ", ".join(f"{name} on {counted(count, 'node')}" for name, count in mirrors.most_common())
-    text = Fields([("client", __version__), ("mirrors", shown)])
-    finish({"client": __version__, "mirrors": dict(mirrors)}, [text], Exit.OK, as_json=as_json)
+        node_counts = _count_nodes_by_version(api)
+
+    mirror_versions = [f"{name} on {counted(count, 'node')}" for name, count in node_counts.most_common()]
+    fields = Fields([("client", __version__), ("mirrors", ", ".join(mirror_versions))])
+    document = {"client": __version__, "mirrors": dict(node_counts)}
+    print_and_exit(document, [fields], ExitCode.OK, as_json=as_json)
+
+
+def _count_nodes_by_version(api: ApiClient) -> Counter[str]:
+    try:
+        node_list = api.collect("/api/v1/nodes", NodeList, cluster=True)
+    except ApiError as error:
+        # This is only a warning, because the user should see the command's own version in any case.
+        click.echo(f"warning: the versions of the mirrors are unknown: {error.message}", err=True)
+        return Counter()
+    return Counter(node.version or "unknown" for node in node_list.nodes)

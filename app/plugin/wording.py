@@ -1,4 +1,4 @@
-"""How the commands write shares, names and findings, and in which colours."""
+"""Phrases and colours that several commands share: for counts, shares, names, and reports that are missing."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -6,13 +6,16 @@ from collections.abc import Iterator, Sequence
 from app.admin.documents import ImageList, NodeState, PullList
 from app.plugin.terminal import Block, Bullet, Paragraph
 
-PEERS = "bright_blue"  # the style of bytes from peers
-REGISTRY = "yellow"  # the style of bytes from a registry
-#: What `parse_typed_name` adds to a name. A first folder with a dot stays, since it would look like a registry.
-_DOCKER_HUB = re.compile(r"^docker\.io/(library/(?=[^/]+$)|(?=[^/.]+/))")
-_LONG_DIGEST = re.compile(r"(sha\d+:[0-9a-f]{12})[0-9a-f]+")
+#: All commands colour bytes by where they came from.
+PEERS_STYLE = "bright_blue"
+REGISTRY_STYLE = "yellow"
+
+#: What `parse_typed_name` adds to a name on Docker Hub: `docker.io/library/` before `redis`, and `docker.io/` before
+#: `bitnami/redis`. In `docker.io/a.b/c` the prefix has to stay, since `a.b` would look like a registry.
+_DOCKER_HUB_PREFIX = re.compile(r"^docker\.io/(library/(?=[^/]+$)|(?=[^/.]+/))")
+_LONG_DIGEST = re.compile(r"(?P<beginning>sha\d+:[0-9a-f]{12})[0-9a-f]+")
 #: Why the report of a node is missing although it may be healthy, and what to do.
-_MISSING_REASONS = {
+_MISSING_REPORT_REASONS = {
     NodeState.PENDING: "no report has arrived yet. Try again, or give a longer --timeout.",
     NodeState.LEFT_OUT: "the mirror has no room for more reports. You can still ask each node by --node or --api.",
 }
@@ -20,36 +23,47 @@ _MISSING_REASONS = {
 
 def percent(share: float) -> str:
     """Return a share from 0 to 1, rounded down, so that `100%` means all."""
+    # Without the tiny addend, 0.29 would give 28%, since 0.29 * 100 is 28.999… in floating point.
     return f"{int(min(share, 1) * 100 + 1e-9)}%"
 
 
 def counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+    """Return `1 node` or `5,000 nodes`."""
+    plural_ending = "" if number == 1 else "s"
+    return f"{number:,} {noun}{plural_ending}"
 
 
-def some(names: Sequence[str], shown: int, total: int = 0) -> str:
-    """Return the first names, and the number of the others: `n1,n2,+5`. `total` counts if the list is incomplete."""
-    more = max(total, len(names)) - len(names[:shown])
-    return ",".join([*names[:shown], *([f"+{more}"] if more else [])])
+def first_names(names: Sequence[str], *, limit: int, total: int = 0) -> str:
+    """Return the first names, and the number of the others: `n1,n2,+5`. Give `total` if `names` is incomplete."""
+    shown = list(names[:limit])
+    others = max(total, len(names)) - len(shown)
+    if others:
+        shown.append(f"+{others}")
+    return ",".join(shown)
 
 
 def short_name(image: str) -> str:
     """Return the name of an image as people type it, with 12 digits of its digest."""
-    return _LONG_DIGEST.sub(r"\1", _DOCKER_HUB.sub("", image))
+    typed_name = _DOCKER_HUB_PREFIX.sub("", image)
+    return _LONG_DIGEST.sub(r"\g<beginning>", typed_name)
 
 
 def short_digest(digest: str) -> str:
+    """Return the first 12 digits, without the algorithm."""
     return digest.rpartition(":")[2][:12]
 
 
-def missing_reports(answer: ImageList | PullList) -> Iterator[Block]:
-    """Yield a warning if the answer lacks the reports of some nodes, with the reasons."""
-    if answer.unknown_nodes:
-        yield Paragraph(f"This leaves out {counted(answer.unknown_nodes, 'node')}.", "yellow")
-        yield from (Bullet(missing_because(state, count)) for state, count in sorted(answer.unknown_states.items()))
+def missing_reports_warning(document: ImageList | PullList) -> Iterator[Block]:
+    """Yield a warning with the reasons, if the document lacks the reports of some nodes."""
+    if not document.unknown_nodes:
+        return
+    yield Paragraph(f"This leaves out {counted(document.unknown_nodes, 'node')}.", "yellow")
+    for state, node_count in sorted(document.unknown_states.items()):
+        yield Bullet(explain_missing_reports(state, node_count))
 
 
-def missing_because(state: NodeState, count: int) -> str:
-    """Return why the reports of this many nodes are missing, and what to do."""
-    reason = _MISSING_REASONS.get(state, "see `rykte status --cluster`.")
-    return f"{counted(count, 'node')} {'is' if count == 1 else 'are'} {state}: {reason}"
+def explain_missing_reports(state: NodeState, node_count: int) -> str:
+    """Return why the nodes in this state have sent no report, and what to do."""
+    verb = "is" if node_count == 1 else "are"
+    reason = _MISSING_REPORT_REASONS.get(state, "see `rykte status --cluster`.")
+    return f"{counted(node_count, 'node')} {verb} {state}: {reason}"

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from app import __version__
-from app.plugin.pre_pull.daemon_set import daemon_set
+from app.plugin.pre_pull.daemon_set import build_daemon_set
 from lab.kubernetes.helm import refusal
 from tests.chart.conftest import Render, only
 from tests.chart.matrix import NO_INJECTION, PRE_PULL, REQUIRED, SUPPORTED_NODES
@@ -81,7 +81,7 @@ def test_the_command_has_the_same_safety_settings(render):
         return [template["metadata"]["annotations"], *shared, command, init["securityContext"], init["volumeMounts"]]
 
     (chart,) = entries(render, {"prePull": [GOOD]}).values()
-    assert settings(daemon_set("a", {}, GOOD["images"], (), "rykte", {})["spec"]["template"]) == settings(
+    assert settings(build_daemon_set("a", {}, GOOD["images"], (), "rykte", {})["spec"]["template"]) == settings(
         chart["template"]
     )
 

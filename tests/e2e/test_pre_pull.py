@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from app.plugin.pre_pull.daemon_set import LABEL
+from app.plugin.pre_pull.daemon_set import NAME_LABEL
 from lab.built_image import build_image
 from lab.kubernetes.api import APPS, CORE
 from lab.kubernetes.cluster import Cluster
@@ -60,11 +60,11 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture(autouse=True)
 def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
     yield
-    assert cluster.api.items(f"{APPS}/namespaces/default/daemonsets?labelSelector={LABEL}") == []
+    assert cluster.api.items(f"{APPS}/namespaces/default/daemonsets?labelSelector={NAME_LABEL}") == []
     eventually(lambda: not pods(cluster), 60, "the command's pods are gone")
 
 
-def pods(cluster: Cluster, selector: str = LABEL) -> list[Any]:
+def pods(cluster: Cluster, selector: str = NAME_LABEL) -> list[Any]:
     return cluster.api.items(f"{CORE}/namespaces/default/pods?labelSelector={selector}")
 
 

@@ -1,12 +1,22 @@
-"""`rykte doctor --nodes`."""
+"""`rykte doctor --nodes`: finds all mirrors by a DNS name, and asks each one for its diagnosis.
+
+`helm test` runs this in a pod, with the name of the mirrors' headless Service. Unlike `--cluster`, it does not depend
+on the gossip, so it also reaches a mirror that has failed to join the others. It uses the registry port, on which each
+request must be signed with the mirrors' key.
+
+Right after an install, DNS may name only some of the mirrors, because DNS servers cache the addresses. The test would
+then pass without having seen the others. So with `--daemonset`, we ask Kubernetes how many nodes there should be, and
+repeat the lookup until that many have responded.
+"""
 
 import os
 import socket
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -21,137 +31,177 @@ from app.config.values import peer
 from app.doctor.diagnosis import Diagnosis, Finding, Topic
 from app.net.address import Address, host_port
 from app.plugin.api import ApiClient, ApiError, is_listening
-from app.plugin.doctor.report import (
-    _exit_code,
-    _text_of_all,
-    _unreachable,
-)
-from app.plugin.outcome import Exit, finish
+from app.plugin.doctor.report import cluster_findings, cluster_report, exit_code, unreachable_diagnosis
+from app.plugin.outcome import ExitCode, print_and_exit
 from app.plugin.terminal import Paragraph
 from app.plugin.wording import counted
 from app.registry.doctor import DOCTOR_PATH
 
-#: Number of nodes to ask at the same time. If each takes half a second, 5,000 nodes take less than a minute.
+#: If each diagnosis takes half a second, 5,000 nodes take less than a minute.
 _MAX_PARALLEL_DIAGNOSES = 64
-#: A DNS response has up to 64 KiB. With this many bytes of addresses, it probably has no room for further ones.
-_FULL_BYTES = 65_000
 #: How often `--daemonset` looks for the nodes that are still missing.
 _RETRY_INTERVAL_S = 2.0
+#: A DNS response has up to 64 KiB. With more than this many bytes of records, it probably had no room for further ones.
+_FULL_DNS_RESPONSE_BYTES = 65_000
+_IPV4_RECORD_BYTES = 16
+_IPV6_RECORD_BYTES = 28
 
 
-def diagnose_by_name(
-    name: str,
-    count_nodes: Callable[[], int] | None,
-    timeout_s: float,
-    key_file: Path | None,
-    *,
-    as_json: bool,
-    gossip_port: int | None = None,
-) -> NoReturn:
-    """Let the nodes behind HOST:PORT inspect themselves, and end the command.
+@dataclass
+class MirrorsByDns:
+    """The mirrors behind one DNS name. It remembers their diagnoses, so that a retry asks only those that need it."""
 
-    DNS servers cache the addresses, so after an install they may name only some of the nodes. If `count_nodes` says
-    how many there are, the command waits for the others.
-    """
-    deadline = time.monotonic() + timeout_s
-    responses: dict[Address, DiagnosisInfo] = {}
-    while True:
-        is_last = count_nodes is None or time.monotonic() > deadline
+    #: `HOST:PORT` as the user gave it.
+    name: str
+    timeout_s: float
+    key_file: Path | None = None
+    gossip_port: int | None = None
+    _diagnoses: dict[Address, DiagnosisInfo] = field(default_factory=dict, init=False)
+
+    def diagnose(self) -> list[DiagnosisInfo]:
+        """Look up the name, and return a diagnosis for each mirror. Raises `ApiError` if the lookup fails."""
+        access = self._read_access_keys()
+        addresses = self._resolve_name()
+        _warn_if_dns_response_is_full(addresses)
+
+        with ThreadPoolExecutor(_MAX_PARALLEL_DIAGNOSES) as pool:
+            diagnoses = pool.map(partial(self._diagnose_address, access), addresses)
+            self._diagnoses = dict(zip(addresses, diagnoses, strict=True))
+        return _one_for_each_mirror(self._diagnoses)
+
+    def _read_access_keys(self) -> Access:
         try:
-            responses = _diagnose_all(name, timeout_s, key_file, responses, gossip_port)
-            wanted = count_nodes() if count_nodes else 0
+            keys = () if self.key_file is None else read_http_keys(self.key_file)
+        except KeyFileError as error:
+            raise click.UsageError(str(error)) from error
+        return Access(keys, time.time)
+
+    def _resolve_name(self) -> list[Address]:
+        _, default_port = OPTIONS["--registry-addr"].default_value
+        try:
+            host, port = peer(self.name)
+            records = socket.getaddrinfo(host, port or default_port, type=socket.SOCK_STREAM)
+        except OSError as error:
+            raise ApiError(f"--nodes {self.name!r} leads to no node: {error}") from error
+        except ValueError as error:  # the name is malformed, so a retry would not help
+            raise click.UsageError(f"--nodes {self.name!r} leads to no node: {error}") from error
+
+        addresses = {(str(socket_address[0]), int(socket_address[1])) for *_, socket_address in records}
+        return sorted(addresses)
+
+    def _diagnose_address(self, access: Access, address: Address) -> DiagnosisInfo:
+        earlier = self._diagnoses.get(address)
+        if earlier is not None and _has_started(earlier):
+            return earlier
+
+        ip_address, port = address
+        mirror = host_port(ip_address, port)
+        headers = {"Authorization": access.sign("GET", mirror, DOCTOR_PATH, {}), FORWARDED_BY: "rykte-doctor"}
+        try:
+            return ApiClient(mirror, self.timeout_s).get(DOCTOR_PATH, DiagnosisInfo, headers)
+        except ApiError as error:
+            # We don't learn the name of a silent node, so its address stands in.
+            diagnosis = unreachable_diagnosis(error, self._inspect_gossip_port(ip_address))
+            return replace(diagnosis, node=ip_address)
+
+    def _inspect_gossip_port(self, ip_address: str) -> Diagnosis:
+        """Look for one reason why a mirror may be silent: another program has taken its gossip port."""
+        if self.gossip_port is None or not is_listening((ip_address, self.gossip_port)):
+            return Diagnosis()
+        finding = Finding("port-taken", f"a program listens on {host_port(ip_address, self.gossip_port)}")
+        return Diagnosis((finding,))
+
+
+def diagnose_once(mirrors: MirrorsByDns, *, as_json: bool) -> NoReturn:
+    """Report on the mirrors that DNS names now, and end the command."""
+    _report_and_exit(mirrors.diagnose(), expected_count=0, as_json=as_json)
+
+
+def diagnose_daemon_set(mirrors: MirrorsByDns, count_nodes: Callable[[], int], *, as_json: bool) -> NoReturn:
+    """Wait until all nodes have a mirror that has started, or until the timeout. Then report, and end the command."""
+    deadline = time.monotonic() + mirrors.timeout_s
+    while True:
+        is_last_attempt = time.monotonic() > deadline
+        try:
+            diagnoses = mirrors.diagnose()
+            expected_count = count_nodes()
         except ApiError:
-            if is_last:
+            if is_last_attempt:
                 raise
         else:
-            all_seen = _each_node_once(list(responses.items()))
-            responding = {each.node for each in all_seen if each.member}
-            if is_last or (len(responding) >= wanted and all(map(_has_started, all_seen))):
-                break
-        time.sleep(min(_RETRY_INTERVAL_S, timeout_s))
-    code = _exit_code(all_seen)
-    text = list(_text_of_all(all_seen))
-    if len(responding) < wanted:
-        code = Exit.FAULT
-        counts = f"the DaemonSet has {counted(wanted, 'node')}, but only {len(responding):,} responded"
-        text[-1] = Paragraph(f"error: {counts}: `kubectl rykte status` names those without a mirror", "bold red")
-    finish({"healthy": code is Exit.OK, "nodes": all_seen}, text, code, as_json=as_json)
+            have_all_responded = _count_responding_nodes(diagnoses) >= expected_count
+            have_all_started = all(_has_started(diagnosis) for diagnosis in diagnoses)
+            if is_last_attempt or (have_all_responded and have_all_started):
+                _report_and_exit(diagnoses, expected_count=expected_count, as_json=as_json)
+        time.sleep(min(_RETRY_INTERVAL_S, mirrors.timeout_s))
 
 
-def _has_started(seen: DiagnosisInfo) -> bool:
-    return seen.member is not None and all(each.topic != Topic.NODE for each in seen.skipped)
-
-
-def _node_count(daemonset: str) -> int:
-    """Return the number of nodes that should have a mirror. Raises `ApiError`."""
+def count_daemon_set_nodes(name: str) -> int:
+    """Return the number of nodes that should have a mirror. This works only in a pod. Raises `ApiError`."""
     if sys.platform != "linux":
         raise click.UsageError("--daemonset works only in a pod: leave it out")
-    # only now, since lightkube is installed only on Linux
+    # We import this only now, since it needs lightkube, which is installed only on Linux.
     from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 
     try:
-        found = KubernetesApi(server_of(os.environ)).get(Resource("daemonsets", daemonset, account_file("namespace")))
+        kubernetes = KubernetesApi(server_of(os.environ))
+        daemon_set = kubernetes.get(Resource("daemonsets", name, account_file("namespace")))
     except KubernetesError as error:
         raise ApiError(f"the number of nodes is unknown: {error}") from error
-    if found is None:
-        raise ApiError(f"this pod's namespace has no DaemonSet {daemonset!r}: is the chart installed?")
-    return int(found.get("status", {}).get("desiredNumberScheduled", 0))
+
+    if daemon_set is None:
+        raise ApiError(f"this pod's namespace has no DaemonSet {name!r}: is the chart installed?")
+    return int(daemon_set.get("status", {}).get("desiredNumberScheduled", 0))
 
 
-def _diagnose_all(
-    name: str,
-    timeout_s: float,
-    key_file: Path | None,
-    earlier: Mapping[Address, DiagnosisInfo],
-    gossip_port: int | None,
-) -> dict[Address, DiagnosisInfo]:
-    """Ask the nodes behind HOST:PORT, unless `earlier` has their result. A silent node is named by its address."""
-    try:
-        access = Access(() if key_file is None else read_http_keys(key_file), time.time)
-        host, port = peer(name)
-        port = port or OPTIONS["--registry-addr"].default_value[1]
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except KeyFileError as error:
-        raise click.UsageError(str(error)) from error
-    except (OSError, ValueError) as error:
-        kind = ApiError if isinstance(error, OSError) else click.UsageError
-        raise kind(f"--nodes {name!r} leads to no node: {error}") from error
-    addresses = sorted({(str(each[4][0]), int(each[4][1])) for each in found})
-    record_bytes = Counter(28 if ":" in host else 16 for host, _ in addresses)
-    if any(size * number > _FULL_BYTES for size, number in record_bytes.items()):
-        missing = f"nodes may be missing: a DNS response has no room for more than {len(addresses)} addresses"
-        click.echo(f"warning: {missing}. The metric rykte_doctor_findings has the faults of all nodes", err=True)
-
-    def ask(address: Address) -> DiagnosisInfo:
-        if address in earlier and _has_started(earlier[address]):
-            return earlier[address]
-        host = host_port(*address)
-        signed = {"Authorization": access.sign("GET", host, DOCTOR_PATH, {}), FORWARDED_BY: "rykte-doctor"}
-        try:
-            return ApiClient(host, timeout_s).get(DOCTOR_PATH, DiagnosisInfo, signed)
-        except ApiError as error:
-            return replace(_unreachable(error, _taken_port(address[0], gossip_port)), node=address[0])
-
-    with ThreadPoolExecutor(_MAX_PARALLEL_DIAGNOSES) as pool:
-        return dict(zip(addresses, pool.map(ask, addresses), strict=True))
+def _report_and_exit(diagnoses: Sequence[DiagnosisInfo], *, expected_count: int, as_json: bool) -> NoReturn:
+    """Print the report. It is a fault if fewer than `expected_count` nodes have responded."""
+    responding_count = _count_responding_nodes(diagnoses)
+    if responding_count >= expected_count:
+        code = exit_code(diagnoses)
+        blocks = list(cluster_report(diagnoses))
+    else:
+        # The error takes the place of the report's last line, which might call the mirrors healthy.
+        code = ExitCode.FAULT
+        counts = f"the DaemonSet has {counted(expected_count, 'node')}, but only {responding_count:,} responded"
+        error = Paragraph(f"error: {counts}: `kubectl rykte status` names those without a mirror", "bold red")
+        blocks = [*cluster_findings(diagnoses), error]
+    print_and_exit({"healthy": code is ExitCode.OK, "nodes": diagnoses}, blocks, code, as_json=as_json)
 
 
-def _taken_port(host: str, port: int | None) -> Diagnosis:
-    """Return a finding if a program listens on the gossip port of a node whose mirror does not respond."""
-    if port is None or not is_listening((host, port)):
-        return Diagnosis()
-    return Diagnosis((Finding("port-taken", f"a program listens on {host_port(host, port)}"),))
+def _count_responding_nodes(diagnoses: Sequence[DiagnosisInfo]) -> int:
+    """Count the nodes whose mirror has named itself as a member of the gossip. Two mirrors on one node count once."""
+    return len({diagnosis.node for diagnosis in diagnoses if diagnosis.member})
 
 
-def _each_node_once(responses: list[tuple[Address, DiagnosisInfo]]) -> list[DiagnosisInfo]:
-    """Return one result for each mirror, although a pod can have an IPv4 and an IPv6 address.
+def _has_started(diagnosis: DiagnosisInfo) -> bool:
+    # A new mirror that is not ready yet reports no fault for that, but skips the topic.
+    is_starting = any(skipped.topic == Topic.NODE for skipped in diagnosis.skipped)
+    return diagnosis.member is not None and not is_starting
 
-    If mirrors respond only at addresses of one family, unreachable addresses of the other family are ignored.
-    """
-    responding = {":" in host for (host, _), seen in responses if seen.member}
-    nodes = {
-        seen.member or host: replace(seen, node=seen.node or host)
-        for (host, _), seen in responses
-        if seen.member or not responding or (":" in host) in responding
-    }
-    return list(nodes.values())
+
+def _one_for_each_mirror(diagnoses: Mapping[Address, DiagnosisInfo]) -> list[DiagnosisInfo]:
+    """Return one diagnosis for each mirror, although its pod can have an IPv4 and an IPv6 address."""
+    working_families = {_address_family(ip) for (ip, _port), diagnosis in diagnoses.items() if diagnosis.member}
+
+    by_mirror = {}
+    for (ip, _port), diagnosis in diagnoses.items():
+        # If mirrors respond at the addresses of only one family, silence at those of the other is no fault.
+        if working_families and _address_family(ip) not in working_families:
+            continue
+        by_mirror[diagnosis.member or ip] = replace(diagnosis, node=diagnosis.node or ip)
+    return list(by_mirror.values())
+
+
+def _warn_if_dns_response_is_full(addresses: Sequence[Address]) -> None:
+    # Each family has its own response.
+    families = [_address_family(ip) for ip, _port in addresses]
+    ipv4_bytes = families.count(socket.AF_INET) * _IPV4_RECORD_BYTES
+    ipv6_bytes = families.count(socket.AF_INET6) * _IPV6_RECORD_BYTES
+    if max(ipv4_bytes, ipv6_bytes) > _FULL_DNS_RESPONSE_BYTES:
+        problem = f"nodes may be missing: a DNS response has no room for more than {len(addresses)} addresses"
+        click.echo(f"warning: {problem}. The metric rykte_doctor_findings has the faults of all nodes", err=True)
+
+
+def _address_family(ip_address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in ip_address else socket.AF_INET

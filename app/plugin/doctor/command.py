@@ -1,4 +1,10 @@
-"""`rykte doctor`: lets mirrors inspect themselves, and shows what they find."""
+"""The options of `rykte doctor`, and its three ways to get diagnoses.
+
+- For one node, we ask its mirror. A broken containerd can keep that mirror from starting, which is when the doctor is
+  needed most. So if the mirror does not respond and we may be on its node, we inspect containerd ourselves.
+- For the cluster, one mirror collects the diagnoses of all that it knows.
+- With `--nodes`, we ask each mirror ourselves (`by_dns.py`).
+"""
 
 import random
 import sys
@@ -6,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 import msgspec
@@ -15,32 +21,31 @@ from app.access.access import Access
 from app.admin.documents import DiagnosisInfo, DiagnosisList, FindingInfo, NodeList
 from app.commands.serve import serve_option
 from app.config.config import OPTIONS
-from app.doctor.diagnosis import Finding
+from app.doctor.diagnosis import Diagnosis, Finding
 from app.plugin.api import ApiClient, ApiError
-from app.plugin.doctor.by_dns import (
-    _node_count,
-    diagnose_by_name,
-)
+from app.plugin.doctor.by_dns import MirrorsByDns, count_daemon_set_nodes, diagnose_daemon_set, diagnose_once
 from app.plugin.doctor.report import (
-    _POD_FAULTS,
-    _exit_code,
-    _text,
-    _text_of_all,
-    _unreachable,
+    FAULTS_BY_KUBERNETES_STATE,
+    cluster_report,
+    exit_code,
+    node_report,
+    unreachable_diagnosis,
 )
-from app.plugin.findings import early_pull_lines
-from app.plugin.options import asks_node, cluster_option
-from app.plugin.outcome import EXIT_CODES, Exit, finish
+from app.plugin.findings import early_pull_blocks
+from app.plugin.options import CommandFunction, api_options, cluster_option, json_option
+from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
 
 
-def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    # click must not refuse an unreadable file: the diagnosis reports it
+def _path_option(flag: str) -> Callable[[CommandFunction], CommandFunction]:
+    """Return an option of `rykte serve` that names a file or directory."""
+    # click must not refuse an unreadable file, because the diagnosis should report it.
     return serve_option(flag, type=click.Path(path_type=Path, readable=False), default=OPTIONS[flag].default)
 
 
-@click.command(epilog=EXIT_CODES)
+@click.command(epilog=EXIT_CODES_HELP)
 @cluster_option
-@partial(asks_node, timeout_s=60.0)
+@json_option
+@api_options(default_timeout_s=60.0)
 @click.option(
     "--nodes",
     metavar="HOST:PORT",
@@ -58,12 +63,12 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     metavar="PORT",
     help="With --nodes: if a mirror does not respond, check whether another program has this port.",
 )
-@_place("--key-file")
+@_path_option("--key-file")
 @serve_option("--containerd-namespace", default=OPTIONS["--containerd-namespace"].default)
-@_place("--containerd-socket")
-@_place("--containerd-config")
-@_place("--certs-dir")
-@_place("--docker-socket")
+@_path_option("--containerd-socket")
+@_path_option("--containerd-config")
+@_path_option("--certs-dir")
+@_path_option("--docker-socket")
 def doctor(
     api: ApiClient,
     as_json: bool,
@@ -72,7 +77,7 @@ def doctor(
     daemonset: str | None,
     gossip_port: int | None,
     key_file: Path | None,
-    **places: Any,
+    **containerd_options: Any,
 ) -> None:
     """Look for known faults around the mirror of this node, or of all nodes, and name the fixes.
 
@@ -81,41 +86,69 @@ def doctor(
     """
     if daemonset and nodes is None:
         raise click.UsageError("--daemonset has an effect only with --nodes: add it")
-    if nodes is None and not (cluster or api.is_any_node):
-        seen, responds = _diagnose(api, places)
-        if api.tunnel:
-            (seen,) = _with_pods([seen], api.own_node())
-        code = _exit_code([seen]) if responds else Exit.NO_ANSWER
-        finish({"healthy": code is Exit.OK, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
+
     if nodes is not None:
-        count_nodes = partial(_node_count, daemonset) if daemonset else None
-        diagnose_by_name(nodes, count_nodes, api.timeout_s, key_file, as_json=as_json, gossip_port=gossip_port)
-    listed = api.all_nodes()
-    all_seen = _with_pods(api.collect("/api/v1/doctors", DiagnosisList, cluster=True).nodes, listed)
-    code = _exit_code(all_seen)
-    document = {"healthy": code is Exit.OK, "nodes": all_seen, "early_nodes": listed.early_nodes}
-    finish(document, [*early_pull_lines(listed), *_text_of_all(all_seen)], code, as_json=as_json)
+        mirrors = MirrorsByDns(nodes, api.timeout_s, key_file, gossip_port)
+        if daemonset:
+            diagnose_daemon_set(mirrors, partial(count_daemon_set_nodes, daemonset), as_json=as_json)
+        else:
+            diagnose_once(mirrors, as_json=as_json)
+    elif cluster or api.targets_whole_cluster:
+        _diagnose_cluster(api, as_json=as_json)
+    else:
+        _diagnose_node(api, containerd_options, as_json=as_json)
 
 
-def _with_pods(all_seen: Sequence[DiagnosisInfo], listed: NodeList) -> list[DiagnosisInfo]:
-    """Return the results of the listed nodes. Where Kubernetes has decided a node's state, that takes their place."""
-    by_pod = {
-        each.node: DiagnosisInfo([FindingInfo.of(Finding(_POD_FAULTS[each.state], each.problem or ""))], [], each.node)
-        for each in listed.nodes
-        if each.state in _POD_FAULTS
-    }
-    others = {each.node for each in listed.nodes} - by_pod.keys()
-    return [*(each for each in all_seen if each.node in others), *by_pod.values()]
+def _diagnose_cluster(api: ApiClient, *, as_json: bool) -> NoReturn:
+    node_list = api.list_all_nodes()
+    diagnoses = api.collect("/api/v1/doctors", DiagnosisList, cluster=True).nodes
+    diagnoses = _apply_kubernetes_states(diagnoses, node_list)
+
+    code = exit_code(diagnoses)
+    document = {"healthy": code is ExitCode.OK, "nodes": diagnoses, "early_nodes": node_list.early_nodes}
+    print_and_exit(document, [*early_pull_blocks(node_list), *cluster_report(diagnoses)], code, as_json=as_json)
 
 
-def _diagnose(api: ApiClient, places: dict[str, Any]) -> tuple[DiagnosisInfo, bool]:
-    """Let the node inspect itself, and return whether it has. If it does not respond, inspect containerd from here."""
+def _diagnose_node(api: ApiClient, containerd_options: dict[str, Any], *, as_json: bool) -> NoReturn:
     try:
-        return api.get("/api/v1/doctor", DiagnosisInfo), True
+        diagnosis = api.get("/api/v1/doctor", DiagnosisInfo)
     except ApiError as error:
-        if api.tunnel or sys.platform != "linux":
+        may_be_on_node = api.tunnel is None and sys.platform == "linux"
+        if not may_be_on_node:
             raise
-        from app.doctor.inspection import NodePaths, diagnose  # only now, since it loads gRPC
+        diagnosis = unreachable_diagnosis(error, _inspect_containerd(containerd_options))
+        code = ExitCode.NO_ANSWER
+    else:
+        if api.tunnel:
+            (diagnosis,) = _apply_kubernetes_states([diagnosis], api.list_own_node())
+        code = exit_code([diagnosis])
 
-        found = diagnose(NodePaths(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets
-        return _unreachable(error, found), False
+    document = {"healthy": code is ExitCode.OK, **msgspec.to_builtins(diagnosis)}
+    print_and_exit(document, node_report(diagnosis), code, as_json=as_json)
+
+
+def _inspect_containerd(containerd_options: dict[str, Any]) -> Diagnosis:
+    """Inspect this machine without its mirror."""
+    from app.doctor.inspection import NodePaths, diagnose  # only now, since it loads gRPC
+
+    access_without_keys = Access((), time.time)
+    rng = random.Random()  # noqa: S311 - for test pulls, no secrets
+    return diagnose(NodePaths(**containerd_options), access_without_keys, rng)
+
+
+def _apply_kubernetes_states(diagnoses: Sequence[DiagnosisInfo], node_list: NodeList) -> list[DiagnosisInfo]:
+    """Return the diagnoses, corrected in the same way as `node_list` was (see `node_states.py`).
+
+    A node that is blocked, or whose mirror is missing, starts or stops, gets a diagnosis that says only that. A node
+    that is not listed has been deleted, so its diagnosis is dropped.
+    """
+    replacements = {}
+    for node in node_list.nodes:
+        fault_name = FAULTS_BY_KUBERNETES_STATE.get(node.state)
+        if fault_name:
+            finding = FindingInfo.of(Finding(fault_name, node.problem or ""))
+            replacements[node.node] = DiagnosisInfo(findings=[finding], skipped=[], node=node.node)
+
+    unchanged_nodes = {node.node for node in node_list.nodes} - replacements.keys()
+    unchanged = [diagnosis for diagnosis in diagnoses if diagnosis.node in unchanged_nodes]
+    return [*unchanged, *replacements.values()]

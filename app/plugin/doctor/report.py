@@ -1,73 +1,106 @@
-"""The doctor's report."""
+"""Turns diagnoses into the text and the exit code of `rykte doctor`.
+
+Both reports have the same order: registries that are down, the faults with their fixes, the topics that could not be
+inspected, and a conclusion. They say "healthy" only if nothing was found and nothing was skipped.
+"""
 
 from collections.abc import Iterator, Sequence
 
 from app.admin.documents import DiagnosisInfo, NodeState, Outage
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, join_names
 from app.plugin.api import ApiError
-from app.plugin.findings import advice, at_fault, by_name, headline, outage_lines, with_advice
-from app.plugin.outcome import Exit
+from app.plugin.findings import NodeFinding, advice_blocks, finding_blocks, group_by_fault, outage_blocks
+from app.plugin.outcome import ExitCode
 from app.plugin.terminal import Block, Paragraph
 from app.plugin.wording import counted
 
-#: Maximum number of nodes whose details are shown for one fault.
-_SHOWN = 5
-#: The finding for each state that follows from a Node or its pod.
-_POD_FAULTS = {
+#: No mirror can find these faults. We derive them from the states that a Node or its pod has given a node.
+FAULTS_BY_KUBERNETES_STATE = {
     NodeState.BLOCKED: "node-blocked",
     NodeState.MISSING: "mirror-missing",
     NodeState.STARTING: "mirror-in-transition",
     NodeState.STOPPING: "mirror-in-transition",
 }
+_MAX_DETAILS_PER_FAULT = 5
 #: Pulls can fail for reasons that the doctor does not inspect, such as a wrong tag or a full disk. Only the
 #: pod's events show them all, since `rykte pulls` lists a pull only from its first download on.
 _SEE_EVENTS = "; if a pull fails, see the pod's events"
 
 
-def _exit_code(all_seen: Sequence[DiagnosisInfo]) -> Exit:
-    return Exit.of(
-        has_fault=any(each.severity != Severity.NOTICE for seen in all_seen for each in seen.findings),
-        is_incomplete=any(seen.skipped for seen in all_seen),
+def unreachable_diagnosis(error: ApiError, found_without_mirror: Diagnosis) -> DiagnosisInfo:
+    """Return the diagnosis of a node whose mirror does not respond."""
+    findings = (Finding("node-unreachable", error.message), *found_without_mirror.findings)
+    return DiagnosisInfo.of(Diagnosis(findings, found_without_mirror.skipped))
+
+
+def exit_code(diagnoses: Sequence[DiagnosisInfo]) -> ExitCode:
+    severities = {finding.severity for diagnosis in diagnoses for finding in diagnosis.findings}
+    return ExitCode.of(
+        has_fault=any(severity != Severity.NOTICE for severity in severities),
+        is_incomplete=any(diagnosis.skipped for diagnosis in diagnoses),
     )
 
 
-def _unreachable(error: ApiError, found: Diagnosis) -> DiagnosisInfo:
-    """Return the result for a node that does not respond, with what was found without it."""
-    diagnosis = Diagnosis((Finding("node-unreachable", error.message), *found.findings), found.skipped)
-    return DiagnosisInfo.of(diagnosis)
+def node_report(diagnosis: DiagnosisInfo) -> Iterator[Block]:
+    outages = _merge_outages([diagnosis])
+    yield from outage_blocks(outages)
+    yield from finding_blocks(diagnosis.findings)
+    for skipped in diagnosis.skipped:
+        yield Paragraph(f"not inspected: {skipped.topic}: {skipped.reason}")
+
+    if diagnosis.findings:
+        return
+    if not diagnosis.skipped:
+        yield Paragraph(f"the mirror is healthy{_SEE_EVENTS}", "green")
+    elif outages:
+        yield Paragraph("nothing else was found")
+    else:
+        yield Paragraph("nothing wrong was found")
 
 
-def _outages(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
-    return outage_lines(Outage.merge((each.outages, each.unreachable) for each in nodes))
+def cluster_report(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
+    yield from cluster_findings(diagnoses)
+
+    inspected = [diagnosis for diagnosis in diagnoses if not _is_from_kubernetes(diagnosis)]
+    conclusion = f"{counted(len(inspected), 'node')} inspected"
+    if not any(diagnosis.findings or diagnosis.skipped for diagnosis in diagnoses):
+        conclusion += f", the mirrors are healthy{_SEE_EVENTS}"
+    yield Paragraph(conclusion)
 
 
-def _text(seen: DiagnosisInfo) -> Iterator[Block]:
-    yield from (outages := list(_outages([seen])))
-    yield from with_advice(seen.findings)
-    yield from (Paragraph(f"not inspected: {each.topic}: {each.reason}") for each in seen.skipped)
-    if not seen.findings:
-        healthy = Paragraph(f"the mirror is healthy{_SEE_EVENTS}", "green")
-        yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.skipped else healthy
+def cluster_findings(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
+    """Yield the report without its conclusion. It shows each fault once, with the nodes that have it."""
+    yield from outage_blocks(_merge_outages(diagnoses))
+
+    findings = []
+    for diagnosis in diagnoses:
+        findings += [NodeFinding(str(diagnosis.node), finding) for finding in diagnosis.findings]
+
+    for fault in group_by_fault(findings):
+        yield fault.headline()
+        for node, finding in fault.occurrences[:_MAX_DETAILS_PER_FAULT]:
+            yield Paragraph(f"{node}: {finding.what}", indent=2)
+        yield from advice_blocks(fault.example)
+
+    yield from _skipped_topic_blocks(diagnoses)
 
 
-def _text_of_all(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
-    """Yield the report. It shows each fault once, with the nodes that have it."""
-    yield from _outages(nodes)
-    for found in by_name((str(seen.node), each) for seen in nodes for each in seen.findings):
-        first = found[0][1]
-        yield headline(first, at_fault(found))
-        yield from (Paragraph(f"{node}: {each.what}", indent=2) for node, each in found[:_SHOWN])
-        yield from advice(first)
-    yield from _skipped_topics(nodes)
-    is_healthy = not any(seen.findings or seen.skipped for seen in nodes)
-    healthy = f", the mirrors are healthy{_SEE_EVENTS}"
-    inspected = sum(all(each.name not in _POD_FAULTS.values() for each in seen.findings) for seen in nodes)
-    yield Paragraph(f"{counted(inspected, 'node')} inspected{healthy if is_healthy else ''}")
-
-
-def _skipped_topics(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
+def _skipped_topic_blocks(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
     """Yield each skipped topic once, with its nodes and the first node's reason."""
-    skipped = [(str(seen.node), each) for seen in nodes for each in seen.skipped]
-    for topic in dict.fromkeys(each.topic for _, each in skipped):
-        blind = [(node, each.reason) for node, each in skipped if each.topic == topic]
-        yield Paragraph(f"not inspected: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
+    nodes_by_topic: dict[str, list[str]] = {}
+    first_reasons: dict[str, str] = {}
+    for diagnosis in diagnoses:
+        for skipped in diagnosis.skipped:
+            nodes_by_topic.setdefault(skipped.topic, []).append(str(diagnosis.node))
+            first_reasons.setdefault(skipped.topic, skipped.reason)
+
+    for topic, nodes in nodes_by_topic.items():
+        yield Paragraph(f"not inspected: {topic}: {join_names(nodes)}: {first_reasons[topic]}")
+
+
+def _merge_outages(diagnoses: Sequence[DiagnosisInfo]) -> list[Outage]:
+    return Outage.merge((diagnosis.outages, diagnosis.unreachable) for diagnosis in diagnoses)
+
+
+def _is_from_kubernetes(diagnosis: DiagnosisInfo) -> bool:
+    return any(finding.name in FAULTS_BY_KUBERNETES_STATE.values() for finding in diagnosis.findings)

@@ -1,23 +1,36 @@
-"""`kubectl rykte pre-pull`. It asks no mirror: the kubelets pull, for the pods of `daemon_set.py` (decision 15)."""
+"""The arguments of `kubectl rykte pre-pull`, the nodes that they choose, and the command's exit code."""
 
 import re
 from collections.abc import Sequence
 from math import inf
+from typing import NamedTuple
 
 import click
 
 from app.config.values import seconds
-from app.plugin.pre_pull.daemon_set import Spec, daemon_set, parse_overrides
+from app.plugin.pre_pull.daemon_set import Spec, build_daemon_set, parse_overrides
 from app.plugin.pre_pull.label_selectors import selector_text, spec_for_selector
-from app.plugin.pre_pull.namespace import _Namespace
+from app.plugin.pre_pull.namespace import NamespaceClient
 from app.plugin.pre_pull.progress import PrePullState
-from app.plugin.pre_pull.run import _pull
+from app.plugin.pre_pull.run import PrePullRun
 
+#: A workload as kubectl takes it, such as `deploy/web` or `daemonset.apps/agent`.
 _WORKLOAD = re.compile(r"(deploy(ments?)?|daemonsets?|ds|statefulsets?|sts)(\.apps)?/[a-z0-9.-]+", re.IGNORECASE)
 
 
 class _NoNodes(Exception):
     """The workload is missing or has no pods, as before its first deployment."""
+
+
+class _PrePullTarget(NamedTuple):
+    """Where the images should go."""
+
+    #: The workload's full name, or the label selector.
+    subject: str
+    #: The spec of the pods that will use the images.
+    pod_spec: Spec
+    #: Empty for all nodes that `pod_spec` allows.
+    nodes: set[str]
 
 
 @click.command(
@@ -68,7 +81,7 @@ def pre_pull(
     sleeper_image: str | None,
     dry_run: str | None,
     output: str,
-    **flags: str | None,
+    **kubectl_flags: str | None,
 ) -> None:
     """Pull images to the nodes of a Deployment, DaemonSet or StatefulSet, so that its update need not wait for them.
 
@@ -78,59 +91,95 @@ def pre_pull(
     A pre-pull only saves time, so it fails only if a kubelet can't pull an image. A full or lost node, a quota, a
     policy or the timeout gives a warning.
     """
-    namespace = _Namespace(flags)
-    workload = names[0] if _WORKLOAD.fullmatch(names[0]) else ""
-    images = list(dict.fromkeys(names[1:] if workload else names))
-    if bool(workload) == bool(selector) or not (images and all(images)):
+    workload, images = _split_names(names)
+    has_one_target = bool(workload) != bool(selector)
+    if not has_one_target or not images or "" in images:
         raise click.UsageError("give either a workload, such as daemonset/agent, or --selector, and then the images")
-    if (keep or dry_run) and not sleeper_image:
+
+    pods_will_stay = keep or dry_run  # the output of a dry run is meant for GitOps
+    if pods_will_stay and not sleeper_image:
         click.echo("warning: without --sleeper-image, the pods stay in CrashLoopBackOff after their pull", err=True)
+
+    namespace = NamespaceClient(kubectl_flags)
     try:
-        subject, source, nodes = _choose_by_labels(selector) if selector else _choose(namespace, workload, all_nodes)
+        if selector:
+            target = _target_from_selector(selector)
+        else:
+            target = _target_from_workload(namespace, workload, all_nodes=all_nodes)
     except _NoNodes as error:
-        _conclude(PrePullState(ending=str(error)), is_strict=require_all or bool(dry_run))
+        # A dry run fails here, because it has no DaemonSet to print.
+        _fail_or_warn(PrePullState(end_reason=str(error)), require_all=require_all or bool(dry_run))
         return
-    manifest = daemon_set(subject, source, images, nodes, sleeper_image, overrides)
+
+    manifest = build_daemon_set(target.subject, target.pod_spec, images, target.nodes, sleeper_image, overrides)
     if dry_run:
-        words = "create", "--filename=-", f"--dry-run={dry_run}", f"--output={output}"
-        click.echo(namespace.run(*words, manifest=manifest), nl=False)
-    else:
-        _conclude(_pull(namespace, manifest, nodes, timeout or inf, keep=keep), is_strict=require_all)
-
-
-def _conclude(state: PrePullState, *, is_strict: bool) -> None:
-    """Fail only for a reason that would break the update too."""
-    if state.has_pull_error:
-        raise click.ClickException("a kubelet can't pull an image: see its error above")
-    if state.is_complete:
+        arguments = "create", "--filename=-", f"--dry-run={dry_run}", f"--output={output}"
+        click.echo(namespace.run(*arguments, manifest=manifest), nl=False)
         return
-    unchecked = "" if state.done else ". No node has got the images, so a wrong name would not have been noticed"
-    if is_strict:
-        raise click.ClickException(state.ending + unchecked)
-    click.echo(f"warning: {state.ending}{unchecked}", err=True)
+
+    run = PrePullRun(namespace, manifest, target.nodes, timeout_s=timeout or inf, keep=keep)
+    _fail_or_warn(run.execute(), require_all=require_all)
 
 
-def _choose_by_labels(selector: str) -> tuple[str, Spec, set[str]]:
+def _split_names(names: Sequence[str]) -> tuple[str, list[str]]:
+    """Return the workload, or "" if the first name is none, and the images without duplicates."""
+    if _WORKLOAD.fullmatch(names[0]):
+        workload, *images = names
+    else:
+        workload = ""
+        images = list(names)
+    return workload, list(dict.fromkeys(images))
+
+
+def _target_from_selector(selector: str) -> _PrePullTarget:
     try:
-        return selector, spec_for_selector(selector), set()
+        return _PrePullTarget(selector, spec_for_selector(selector), nodes=set())
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
 
-def _choose(namespace: _Namespace, name: str, all_nodes: bool) -> tuple[str, Spec, set[str]]:
-    """Return a workload's full name, the spec of its pods, and their nodes unless `all_nodes`. Raises `_NoNodes`."""
+def _target_from_workload(namespace: NamespaceClient, name: str, *, all_nodes: bool) -> _PrePullTarget:
+    """Return the nodes that run the workload, or with `all_nodes` those that could. Raises `_NoNodes`."""
     workload = namespace.get(name, "--ignore-not-found")
     if not workload:
         raise _NoNodes(f"{name} does not exist in this namespace")
-    nodes = set()
-    if not all_nodes:
-        selector = f"--selector={selector_text(workload['spec']['selector'])}"
-        running = "--field-selector=status.phase!=Failed,status.phase!=Succeeded"
-        nodes = set(
-            namespace.run("get", "pods", selector, running, "--output=jsonpath={.items[*].spec.nodeName}").split()
-        )
-        if not nodes:
-            raise _NoNodes(f"no node runs {name}: give --all-nodes for all that could")
-        if workload["kind"] == "Deployment":
-            click.echo("note: a Deployment's new pods may land on other nodes; --all-nodes covers these too", err=True)
-    return f"{workload['kind']}/{workload['metadata']['name']}", workload["spec"]["template"]["spec"], nodes
+
+    full_name = f"{workload['kind']}/{workload['metadata']['name']}"
+    pod_spec = workload["spec"]["template"]["spec"]
+    if all_nodes:
+        return _PrePullTarget(full_name, pod_spec, nodes=set())
+
+    nodes = _list_nodes_running(workload, namespace)
+    if not nodes:
+        raise _NoNodes(f"no node runs {name}: give --all-nodes for all that could")
+    if workload["kind"] == "Deployment":
+        click.echo("note: a Deployment's new pods may land on other nodes; --all-nodes covers these too", err=True)
+    return _PrePullTarget(full_name, pod_spec, nodes)
+
+
+def _list_nodes_running(workload: Spec, namespace: NamespaceClient) -> set[str]:
+    node_names = namespace.run(
+        "get",
+        "pods",
+        f"--selector={selector_text(workload['spec']['selector'])}",
+        "--field-selector=status.phase!=Failed,status.phase!=Succeeded",
+        "--output=jsonpath={.items[*].spec.nodeName}",
+    )
+    return set(node_names.split())
+
+
+def _fail_or_warn(state: PrePullState, *, require_all: bool) -> None:
+    """Report the last state of a run, unless all nodes have the images."""
+    # The update's own pods would fail in the same way, so the pipeline should stop.
+    if state.has_pull_error:
+        raise click.ClickException("a kubelet can't pull an image: see its error above")
+    if state.is_complete:
+        return
+
+    # Anything else only makes the update slower, so by default it must not stop the pipeline.
+    problem = state.end_reason
+    if not state.done_count:
+        problem += ". No node has got the images, so a wrong name would not have been noticed"
+    if require_all:
+        raise click.ClickException(problem)
+    click.echo(f"warning: {problem}", err=True)

@@ -1,4 +1,17 @@
-"""The DaemonSet of a pre-pull. Pure."""
+"""Builds the DaemonSet that makes kubelets pull images, and the patches for it. Pure.
+
+A kubelet pulls an image only for a container that it is going to start. But the images are a real application, which
+must not run. So each container gets a command that is not in its image: a program that only sleeps, the *sleeper*.
+
+With `--sleeper-image`, an init container copies the sleeper from Rykte's image into a shared volume, and the pods get
+ready. Without it, the program does not exist, so each container fails to start after its pull. That is good enough for
+pods that we delete at once.
+
+While the command runs, it *releases* each node that it is finished with: a patch takes the node out of the DaemonSet,
+so that its pod no longer counts against the namespace's quota.
+
+The pods have the same safety settings as those of the chart's `prePull` (helm/templates/prepull.yaml).
+"""
 
 import hashlib
 import json
@@ -9,126 +22,134 @@ from typing import Any, TypeAlias
 #: An object of Kubernetes, or a part of one.
 Spec: TypeAlias = dict[str, Any]
 
-LABEL = "rykte/pre-pull"
+NAME_PREFIX = "rykte-pull-"
+#: Has the DaemonSet's name, which is the same in each run for a workload.
+NAME_LABEL = "rykte/pre-pull"
 #: Tells the objects of one run from those of another run for the same workload.
 RUN_LABEL = "rykte/pre-pull-run"
-_NAME_PREFIX = "rykte-pull-"
-_PROGRAM = "/dev/rykte/sleep-$(POD_UID)"
-_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
-_ANNOTATIONS = {
+#: The names that we give to containers. A webhook may add others to our pods.
+OWN_CONTAINER_NAME = re.compile(r"image-[0-9]+|init-sleeper")
+
+#: With the prefix and the hash, the DaemonSet's name must fit into the 63 characters of a label.
+_MAX_SUBJECT_CHARACTERS = 38
+#: An image can mount its own files over any directory that it can name, and so replace the sleeper. But its author does
+#: not know the pod's random UID.
+_SLEEPER_DIRECTORY = "/dev/rykte"
+_SLEEPER_PROGRAM = f"{_SLEEPER_DIRECTORY}/sleep-$(POD_UID)"
+#: Our pods copy these fields from the workload, so that the kubelet pulls as it will for the workload's own pods.
+_INHERITED_FIELDS = ("imagePullSecrets", "serviceAccountName", "runtimeClassName")
+#: The pods must not keep an autoscaler from removing a node, and need no sidecars.
+_POD_ANNOTATIONS = {
     "cluster-autoscaler.kubernetes.io/safe-to-evict": "true",
     "sidecar.istio.io/inject": "false",
     "linkerd.io/inject": "disabled",
-    **{f"instrumentation.opentelemetry.io/inject-{each}": "false" for each in ("dotnet", "java", "nodejs", "python")},
+    "instrumentation.opentelemetry.io/inject-dotnet": "false",
+    "instrumentation.opentelemetry.io/inject-java": "false",
+    "instrumentation.opentelemetry.io/inject-nodejs": "false",
+    "instrumentation.opentelemetry.io/inject-python": "false",
 }
-#: Without these, a node that is not ready would get no pod, and nobody would learn that it lacks the images.
-_TOLERATIONS = [{"key": f"node.kubernetes.io/{each}", "operator": "Exists"} for each in ("not-ready", "unreachable")]
-#: A pod that pulls is not ready anyway, so only its eviction tells a tenant that its node is lost. The first toleration
-#: that matches counts, and the controller would overwrite one with `Exists`.
-_EVICT_IF_LOST = [each | {"operator": "Equal", "effect": "NoExecute", "tolerationSeconds": 0} for each in _TOLERATIONS]
-#: The DaemonSet's annotation with the number of nodes that have left it, and that its status no longer counts.
-_RELEASED = "rykte/released-nodes"
-#: What `--overrides` may change in a container. A command, a probe, a hook or a mount could run the image's code.
-_CONTAINER_OVERRIDES = {"resources", "securityContext", "imagePullPolicy"}
+_LOST_NODE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+_REQUIRED_AFFINITY = "requiredDuringSchedulingIgnoredDuringExecution"
+#: The DaemonSet's annotation with the number of nodes that `release_patch` has taken out of it.
+_RELEASED_ANNOTATION = "rykte/released-nodes"
+
+#: `--overrides` may change neither what runs in the pods, nor where they run.
+_RESERVED_POD_FIELDS = {"initContainers", "ephemeralContainers", "volumes", "affinity", "nodeName"}
+#: It may change only these in a container. A command, a probe, a hook or a mount could run the image's code.
+_OVERRIDABLE_CONTAINER_FIELDS = {"resources", "securityContext", "imagePullPolicy"}
 
 
-def daemon_set(
-    subject: str, source: Spec, images: Sequence[str], nodes: Collection[str], sleeper: str | None, overrides: Spec
+def build_daemon_set(
+    subject: str,
+    workload_spec: Spec,
+    images: Sequence[str],
+    nodes: Collection[str],
+    sleeper_image: str | None,
+    overrides: Spec,
 ) -> Spec:
-    """Return the DaemonSet that pulls the images as a pod with the spec `source` would.
+    """Return the DaemonSet that pulls the images as a pod with `workload_spec` would.
 
-    `subject` gives it its name. With `nodes`, it runs only on those. `sleeper` is Rykte's image, which has the program
-    that sleeps. Without it, each container fails to start after its pull.
+    Its name is made from `subject`. It runs on `nodes`, or if these are empty, wherever such a pod could run.
     """
-    words = "-".join(re.findall("[a-z0-9]+", subject.lower()))[:38].rstrip("-")
-    name = f"{_NAME_PREFIX}{words}-{hashlib.sha256(subject.encode()).hexdigest()[:6]}"
-    inherited = "imagePullSecrets", "serviceAccountName", "runtimeClassName"
-    pod: Spec = {key: source[key] for key in inherited if key in source}
-    pod |= {
-        "nodeSelector": {"kubernetes.io/os": "linux", **source.get("nodeSelector", {})},
-        "tolerations": [*source.get("tolerations", ()), *_TOLERATIONS],
+    pod_spec = _pod_spec(workload_spec, images)
+
+    # `overrides` has one object for all containers, but the merge below applies it only to the list `containers`.
+    if sleeper_image:
+        container_overrides = overrides.get("spec", {}).get("containers", {})
+        pod_spec["initContainers"] = [_merge_patch(_init_container(sleeper_image), container_overrides)]
+
+    # Named nodes need no further terms, since the workload's own terms have put its pods there.
+    terms = _terms_for_nodes(nodes) if nodes else _affinity_terms(workload_spec)
+    if terms:
+        pod_spec["affinity"] = node_affinity(terms)
+
+    # Our label is applied after the overrides, so that they can't take it away.
+    name = _daemon_set_name(subject)
+    labels = {NAME_LABEL: name}
+    template = {"metadata": {"annotations": _POD_ANNOTATIONS}, "spec": pod_spec}
+    template = _merge_patch(template, overrides)
+    template = _merge_patch(template, {"metadata": {"labels": labels}})
+
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "DaemonSet",
+        "metadata": {"name": name, "labels": labels},
+        "spec": {
+            "selector": {"matchLabels": labels},
+            # A pod with one missing image is never ready, and would stop a slower update.
+            "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "100%"}},
+            "template": template,
+        },
+    }
+
+
+def _daemon_set_name(subject: str) -> str:
+    """Return a name such as `rykte-pull-daemonset-agent-…`. A hash keeps long and similar subjects apart."""
+    words = re.findall("[a-z0-9]+", subject.lower())
+    readable_part = "-".join(words)[:_MAX_SUBJECT_CHARACTERS].rstrip("-")
+    subject_hash = hashlib.sha256(subject.encode()).hexdigest()[:6]
+    return f"{NAME_PREFIX}{readable_part}-{subject_hash}"
+
+
+def _pod_spec(workload_spec: Spec, images: Sequence[str]) -> Spec:
+    containers = [_sleeping_container(f"image-{number}", image) for number, image in enumerate(images, start=1)]
+
+    # If the workload follows a tag that moves, an older image under that tag must not count as pulled.
+    if any(container.get("imagePullPolicy") == "Always" for container in workload_spec.get("containers", ())):
+        for container in containers:
+            container["imagePullPolicy"] = "Always"
+
+    # Without these, a node that is not ready would get no pod, and nobody would learn that it lacks the images.
+    lost_node_tolerations = [{"key": taint, "operator": "Exists"} for taint in _LOST_NODE_TAINTS]
+
+    inherited = {name: workload_spec[name] for name in _INHERITED_FIELDS if name in workload_spec}
+    return {
+        **inherited,
+        "nodeSelector": {"kubernetes.io/os": "linux", **workload_spec.get("nodeSelector", {})},
+        "tolerations": [*workload_spec.get("tolerations", ()), *lost_node_tolerations],
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
+        # An image can name a stop signal that the sleeper ignores.
         "terminationGracePeriodSeconds": 1,
         "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
-        "containers": [_container(f"image-{number}", image) for number, image in enumerate(images, 1)],
+        "containers": containers,
+        # The volume is in memory, because some nodes forbid programs on the kubelet's disk.
         "volumes": [{"name": "sleeper", "emptyDir": {"medium": "Memory", "sizeLimit": "4Mi"}}],
     }
-    # If the workload follows a tag that moves, an older image under that tag must not count as pulled.
-    if any(each.get("imagePullPolicy") == "Always" for each in source.get("containers", ())):
-        pod["containers"] = [each | {"imagePullPolicy": "Always"} for each in pod["containers"]]
-    if sleeper:
-        init = _container("init-sleeper", sleeper)
-        init["command"] = ["rykte", "init-sleeper", f"--program={_PROGRAM}"]
-        init["resources"]["limits"]["cpu"] = "100m"  # for the start of Python
-        del init["volumeMounts"][0]["readOnly"]
-        pod["initContainers"] = [_merged(init, overrides.get("spec", {}).get("containers", {}))]
-    terms = source.get("affinity", {}).get("nodeAffinity", {}).get(_REQUIRED, {}).get("nodeSelectorTerms")
-    if nodes:  # the workload's own terms have chosen these nodes
-        terms = _terms_for(nodes)
-    if terms:
-        pod["affinity"] = {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": terms}}}
-    labels = {LABEL: name}
-    template = _merged({"metadata": {"annotations": _ANNOTATIONS}, "spec": pod}, overrides)
-    spec = {
-        "selector": {"matchLabels": labels},
-        "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "100%"}},
-        "template": _merged(template, {"metadata": {"labels": labels}}),
-    }
-    return {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": name, "labels": labels}, "spec": spec}
 
 
-def _terms_for(nodes: Collection[str]) -> list[Spec]:
-    """Return the terms of an affinity for these nodes. Kubernetes allows only one name in a term."""
-    return [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [each]}]} for each in sorted(nodes)]
-
-
-def parse_overrides(text: str) -> Spec:
-    """Parse a change of the pods' template. Raises `ValueError`, also if it could make them run the image's code."""
-    template = json.loads(text)
-    is_known = isinstance(template, dict) and template.keys() <= {"metadata", "spec"}
-    if not is_known or not all(isinstance(each, dict) for each in template.values()):
-        raise ValueError('give the parts of a pod\'s template, such as {"metadata": {"labels": {"team": "shop"}}}')
-    pod = template.get("spec", {})
-    for name in pod.keys() & {"initContainers", "ephemeralContainers", "volumes", "affinity", "nodeName"}:
-        raise ValueError(f"the command must choose `{name}` itself: leave it out")
-    container = pod.get("containers", {})
-    if not isinstance(container, dict) or not container.keys() <= _CONTAINER_OVERRIDES:
-        raise ValueError(f"`containers` must be one object, with only {', '.join(sorted(_CONTAINER_OVERRIDES))}")
-    return dict(template)
-
-
-def for_run(manifest: Spec, run: str) -> Spec:
-    """Return the DaemonSet as the command itself creates it. A change of its nodes must restart no pod."""
-    metadata = {"labels": {RUN_LABEL: run}}
-    tolerations = [*_EVICT_IF_LOST, *manifest["spec"]["template"]["spec"].get("tolerations", ())]
-    spec = {"updateStrategy": {"type": "OnDelete", "rollingUpdate": None}, "revisionHistoryLimit": 0}
-    spec["template"] = {"metadata": metadata, "spec": {"tolerations": tolerations}}
-    return dict(_merged(manifest, {"metadata": metadata, "spec": spec}))
-
-
-def _merged(value: Any, change: Any) -> Any:
-    """Apply a JSON merge patch (RFC 7396). Unlike there, an object in place of a list applies to each item."""
-    if not isinstance(change, dict):
-        return change
-    if isinstance(value, list):
-        return [_merged(each, change) for each in value]
-    old = value if isinstance(value, dict) else {}
-    new = old | {key: _merged(old.get(key), each) for key, each in change.items()}
-    return {key: each for key, each in new.items() if each is not None}
-
-
-def _container(name: str, image: str) -> Spec:
+def _sleeping_container(name: str, image: str) -> Spec:
     return {
         "name": name,
         "image": image,
-        "command": [_PROGRAM, "-P"],
+        "command": [_SLEEPER_PROGRAM, "-P"],  # the program is catatonit, and -P makes it pause
         "workingDir": "/",
         "env": [
             {"name": "POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}},
+            # CUDA images would ask NVIDIA's runtime for all GPUs of the node.
             {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"},
         ],
-        # A tenant's quota may demand all four.
+        # A tenant's quota may demand all four values.
         "resources": {"requests": {"cpu": "1m", "memory": "4Mi"}, "limits": {"cpu": "20m", "memory": "64Mi"}},
         "securityContext": {
             "runAsNonRoot": True,
@@ -138,15 +159,147 @@ def _container(name: str, image: str) -> Spec:
             "allowPrivilegeEscalation": False,
             "capabilities": {"drop": ["ALL"]},
         },
-        "volumeMounts": [{"name": "sleeper", "mountPath": _PROGRAM.rpartition("/")[0], "readOnly": True}],
+        "volumeMounts": [{"name": "sleeper", "mountPath": _SLEEPER_DIRECTORY, "readOnly": True}],
     }
 
 
-def _released(own: Spec) -> int:
-    return int(own["metadata"].get("annotations", {}).get(_RELEASED, 0))
+def _init_container(sleeper_image: str) -> Spec:
+    """Return the container that copies the sleeper into the volume."""
+    container = _sleeping_container("init-sleeper", sleeper_image)
+    container["command"] = ["rykte", "init-sleeper", f"--program={_SLEEPER_PROGRAM}"]
+    container["resources"]["limits"]["cpu"] = "100m"  # for the start of Python
+    container["volumeMounts"] = [{"name": "sleeper", "mountPath": _SLEEPER_DIRECTORY}]
+    return container
 
 
-def _node_of(spec: Spec) -> str:
-    """Return the node of a DaemonSet's pod, which the controller names in the affinity."""
-    term = spec["affinity"]["nodeAffinity"][_REQUIRED]["nodeSelectorTerms"][0]
+def parse_overrides(text: str) -> Spec:
+    """Parse `--overrides`, a patch for the pod template. Raises `ValueError`, also if it could run an image's code."""
+    overrides = json.loads(text)
+    is_template = isinstance(overrides, dict) and overrides.keys() <= {"metadata", "spec"}
+    if not is_template or not all(isinstance(part, dict) for part in overrides.values()):
+        raise ValueError('give the parts of a pod\'s template, such as {"metadata": {"labels": {"team": "shop"}}}')
+
+    pod_overrides = overrides.get("spec", {})
+    for name in pod_overrides:
+        if name in _RESERVED_POD_FIELDS:
+            raise ValueError(f"the command must choose `{name}` itself: leave it out")
+
+    container_overrides = pod_overrides.get("containers", {})
+    if not isinstance(container_overrides, dict) or container_overrides.keys() - _OVERRIDABLE_CONTAINER_FIELDS:
+        allowed = ", ".join(sorted(_OVERRIDABLE_CONTAINER_FIELDS))
+        raise ValueError(f"`containers` must be one object, with only {allowed}")
+    return dict(overrides)
+
+
+def _merge_patch(original: Any, patch: Any) -> Any:
+    """Return the result of a JSON merge patch (RFC 7396): objects are merged, and null removes a key."""
+    if not isinstance(patch, dict):
+        return patch
+
+    # Here we depart from the RFC, in which the object would replace the list. So one override reaches all containers.
+    if isinstance(original, list):
+        return [_merge_patch(item, patch) for item in original]
+
+    merged = dict(original) if isinstance(original, dict) else {}
+    for key, change in patch.items():
+        merged[key] = _merge_patch(merged.get(key), change)
+    return {key: value for key, value in merged.items() if value is not None}
+
+
+# -- Changes while the command runs --
+
+
+def adapt_for_run(manifest: Spec, run_id: str) -> Spec:
+    """Return the DaemonSet with the settings that it needs only while the command follows it."""
+    # A tenant can't list Nodes, and a pod that pulls is not ready anyway. So only a pod's eviction tells us that its
+    # node is lost. These tolerations must come first, because the first one that matches counts. They use `Equal`,
+    # because the DaemonSet's controller would overwrite them if they used `Exists`.
+    evict_if_lost = [
+        {"key": taint, "operator": "Equal", "effect": "NoExecute", "tolerationSeconds": 0}
+        for taint in _LOST_NODE_TAINTS
+    ]
+    tolerations = [*evict_if_lost, *manifest["spec"]["template"]["spec"].get("tolerations", ())]
+
+    run_metadata = {"labels": {RUN_LABEL: run_id}}
+    patch = {
+        "metadata": run_metadata,
+        "spec": {
+            # Each `release_patch` changes the template. That must not restart the pods that are still pulling.
+            "updateStrategy": {"type": "OnDelete", "rollingUpdate": None},
+            "revisionHistoryLimit": 0,
+            "template": {"metadata": run_metadata, "spec": {"tolerations": tolerations}},
+        },
+    }
+    return dict(_merge_patch(manifest, patch))
+
+
+def release_patch(daemon_set: Spec, *, named_nodes: Collection[str], released_nodes: Collection[str]) -> Spec:
+    """Return the patch that takes `released_nodes` out of a running DaemonSet, so that their pods are deleted.
+
+    `named_nodes` are the `nodes` that the DaemonSet was built with.
+    """
+    if named_nodes:
+        terms = _terms_for_nodes(set(named_nodes) - set(released_nodes))
+        if not terms:  # an affinity without terms is invalid, whereas an empty term matches no node
+            terms = [{}]
+    else:
+        # A node needs to match only one term, so each term must exclude all released nodes.
+        current_terms = _affinity_terms(daemon_set["spec"]["template"]["spec"]) or [{}]
+        terms = [_term_without_nodes(term, released_nodes) for term in current_terms]
+
+    metadata = daemon_set["metadata"]
+    annotations = {
+        _RELEASED_ANNOTATION: str(len(released_nodes)),
+        # This makes the patch a change even if it releases no further node.
+        "rykte/patched-from": metadata["resourceVersion"],
+    }
+    return {
+        # With the UID, the patch fails if another run has replaced our DaemonSet by one of the same name.
+        "metadata": {"uid": metadata["uid"], "annotations": annotations},
+        "spec": {"template": {"spec": {"affinity": node_affinity(terms)}}},
+    }
+
+
+def count_released_nodes(daemon_set: Spec) -> int:
+    annotations = daemon_set["metadata"].get("annotations", {})
+    return int(annotations.get(_RELEASED_ANNOTATION, 0))
+
+
+# -- Node affinity --
+
+
+def node_affinity(terms: list[Spec]) -> Spec:
+    """Return a pod's `affinity` for the nodes that match any of these terms."""
+    return {"nodeAffinity": {_REQUIRED_AFFINITY: {"nodeSelectorTerms": terms}}}
+
+
+def node_of_pod(pod: Spec) -> str:
+    """Return the node of a DaemonSet's pod. The controller names it in the affinity, before the pod is scheduled."""
+    term = _affinity_terms(pod["spec"])[0]
     return str(term["matchFields"][0]["values"][0])
+
+
+def _affinity_terms(pod_spec: Spec) -> list[Spec]:
+    required = pod_spec.get("affinity", {}).get("nodeAffinity", {}).get(_REQUIRED_AFFINITY, {})
+    return list(required.get("nodeSelectorTerms") or ())
+
+
+def _terms_for_nodes(nodes: Collection[str]) -> list[Spec]:
+    # Kubernetes allows only one name in a requirement, so each node needs its own term.
+    return [{"matchFields": [_name_requirement("In", node)]} for node in sorted(nodes)]
+
+
+def _term_without_nodes(term: Spec, nodes: Collection[str]) -> Spec:
+    exclusions = {node: _name_requirement("NotIn", node) for node in nodes}
+
+    # An earlier patch has excluded some of these nodes already, and each should be named only once.
+    other_requirements = []
+    for requirement in term.get("matchFields", ()):
+        node = requirement["values"][0]
+        if requirement != exclusions.get(node):
+            other_requirements.append(requirement)
+    return {**term, "matchFields": [*other_requirements, *exclusions.values()]}
+
+
+def _name_requirement(operator: str, node: str) -> Spec:
+    return {"key": "metadata.name", "operator": operator, "values": [node]}

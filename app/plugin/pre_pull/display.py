@@ -1,10 +1,11 @@
-"""Shows the progress of a pre-pull."""
+"""Shows the progress of a pre-pull: as a bar on a terminal, and as lines in a pipeline's log."""
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from app.doctor.diagnosis import join_names
 from app.plugin.pre_pull.progress import PrePullState
-from app.plugin.terminal import Block, Bullet, Paragraph
+from app.plugin.terminal import Block, Bullet, Paragraph, Redraw, Terminal
 from app.plugin.wording import counted
 
 _BAR_WIDTH = 30
@@ -12,17 +13,45 @@ _BAR_WIDTH = 30
 _MAX_REASONS_SHOWN = 5
 
 
-def _blocks(state: PrePullState, elapsed_s: float | None) -> Iterator[Block]:
-    """With `elapsed_s`, begin with a bar for a terminal."""
-    line = f"the images are on {state.done:,} of {counted(state.total or 0, 'node')}"
-    if elapsed_s is not None:
-        filled = _BAR_WIDTH * state.done // (state.total or 1)
-        line = f"{'█' * filled}{'░' * (_BAR_WIDTH - filled)} {elapsed_s // 60:.0f}:{int(elapsed_s % 60):02} {line}"
-    yield Paragraph(line)
-    nodes: dict[str, list[str]] = {}
-    for node, (stage, reason) in state.lacks.items():
-        nodes.setdefault(f"{stage} ({reason})" if reason else stage, []).append(node)
-    for reason in list(nodes)[:_MAX_REASONS_SHOWN]:
-        yield Bullet(f"{join_names(nodes[reason])}: {reason}")
-    if state.refusal:
-        yield Bullet(state.refusal)
+@dataclass(frozen=True)
+class ProgressBar:
+    """Shows each state in the place of the one before, with a bar and the time since the start."""
+
+    redraw: Redraw
+
+    def show(self, state: PrePullState, elapsed_s: float) -> None:
+        filled_width = _BAR_WIDTH * state.done_count // (state.node_count or 1)
+        bar = ("█" * filled_width).ljust(_BAR_WIDTH, "░")
+        minutes, seconds = divmod(int(elapsed_s), 60)
+        self.redraw([Paragraph(f"{bar} {minutes}:{seconds:02} {_count_sentence(state)}"), *_reason_bullets(state)])
+
+
+class ProgressLog:
+    """Prints a state only if it reads differently from the one before, since a log needs no line for each poll."""
+
+    def __init__(self, terminal: Terminal) -> None:
+        self._terminal = terminal
+        self._printed_blocks: list[Block] = []
+
+    def show(self, state: PrePullState, _elapsed_s: float) -> None:
+        blocks: list[Block] = [Paragraph(_count_sentence(state)), *_reason_bullets(state)]
+        if blocks != self._printed_blocks:
+            self._terminal.show(blocks)
+            self._printed_blocks = blocks
+
+
+def _count_sentence(state: PrePullState) -> str:
+    return f"the images are on {state.done_count:,} of {counted(state.node_count or 0, 'node')}"
+
+
+def _reason_bullets(state: PrePullState) -> Iterator[Bullet]:
+    """Yield why nodes lack the images. Nodes with the same stage and reason share a line."""
+    nodes_by_reason: dict[str, list[str]] = {}
+    for node, status in state.lacking_nodes.items():
+        reason = f"{status.stage} ({status.reason})" if status.reason else status.stage
+        nodes_by_reason.setdefault(reason, []).append(node)
+
+    for reason, nodes in list(nodes_by_reason.items())[:_MAX_REASONS_SHOWN]:
+        yield Bullet(f"{join_names(nodes)}: {reason}")
+    if state.pod_refusal:
+        yield Bullet(state.pod_refusal)

@@ -1,32 +1,60 @@
-"""Converts label selectors. Pure."""
+"""Converts label selectors between kubectl's text, such as `pool=gpu,zone in (a,b)`, and Kubernetes' objects. Pure."""
 
 import re
 
-from app.plugin.pre_pull.daemon_set import _REQUIRED, Spec
+from app.plugin.pre_pull.daemon_set import Spec, node_affinity
 
-_REQUIREMENT = re.compile(r"(!?)([\w./-]+)(?:\s*(==?|!=)\s*([\w.-]*)|\s+(in|notin)\s*\(([\w.,\s-]*)\))?")
+#: A comma separates two requirements, unless it is inside parentheses.
+_REQUIREMENT_SEPARATOR = re.compile(r",(?![^(]*\))")
+_KEY = r"[\w./-]+"
+#: `gpu` or `!gpu`
+_EXISTENCE = re.compile(rf"(?P<negation>!?)(?P<key>{_KEY})")
+#: `pool=gpu`, `pool==gpu` or `pool!=gpu`
+_EQUALITY = re.compile(rf"(?P<key>{_KEY})\s*(?P<operator>==?|!=)\s*(?P<values>[\w.-]*)")
+#: `zone in (a,b)` or `zone notin (a,b)`
+_MEMBERSHIP = re.compile(rf"(?P<key>{_KEY})\s+(?P<operator>in|notin)\s*\((?P<values>[\w.,\s-]*)\)")
+
+_TEXT_BY_OPERATOR = {
+    "In": "{key} in ({values})",
+    "NotIn": "{key} notin ({values})",
+    "Exists": "{key}",
+    "DoesNotExist": "!{key}",
+}
 
 
 def spec_for_selector(selector: str) -> Spec:
     """Return the spec of a pod that runs on the nodes with these labels, also on tainted ones. Raises `ValueError`."""
-    expressions = []
-    for text in re.split(r",(?![^(]*\))", selector):
-        found = _REQUIREMENT.fullmatch(text.strip())
-        if found is None or (found[1] and (found[3] or found[5])):
-            raise ValueError(f"{text!r} is no label selector: write one such as pool=gpu, or 'zone in (a,b)'")
-        expression: Spec = {"key": found[2], "operator": "DoesNotExist" if found[1] else "Exists"}
-        if operator := found[3] or found[5]:
-            expression["operator"] = "NotIn" if operator in ("!=", "notin") else "In"
-            expression["values"] = [each.strip() for each in (found[4] or found[6] or "").split(",")]
-        expressions.append(expression)
-    affinity = {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": expressions}]}}}
-    return {"affinity": affinity, "tolerations": [{"operator": "Exists", "effect": "NoSchedule"}]}
+    expressions = [_parse_requirement(text) for text in _REQUIREMENT_SEPARATOR.split(selector)]
+    return {
+        "affinity": node_affinity([{"matchExpressions": expressions}]),
+        "tolerations": [{"operator": "Exists", "effect": "NoSchedule"}],
+    }
+
+
+def _parse_requirement(text: str) -> Spec:
+    """Return one requirement as an item of `matchExpressions`."""
+    requirement = text.strip()
+
+    existence = _EXISTENCE.fullmatch(requirement)
+    if existence:
+        operator = "DoesNotExist" if existence["negation"] else "Exists"
+        return {"key": existence["key"], "operator": operator}
+
+    # A node affinity has no operator for equality, so `pool=gpu` becomes `pool in (gpu)`.
+    comparison = _EQUALITY.fullmatch(requirement) or _MEMBERSHIP.fullmatch(requirement)
+    if comparison:
+        operator = "NotIn" if comparison["operator"] in ("!=", "notin") else "In"
+        values = [value.strip() for value in comparison["values"].split(",")]
+        return {"key": comparison["key"], "operator": operator, "values": values}
+
+    raise ValueError(f"{text!r} is no label selector: write one such as pool=gpu, or 'zone in (a,b)'")
 
 
 def selector_text(selector: Spec) -> str:
     """Return a workload's `spec.selector` as kubectl takes it."""
-    forms = {"In": "{} in ({})", "NotIn": "{} notin ({})", "Exists": "{}", "DoesNotExist": "!{}"}
-    texts = [f"{key}={value}" for key, value in selector.get("matchLabels", {}).items()]
-    for each in selector.get("matchExpressions", ()):
-        texts.append(forms[each["operator"]].format(each["key"], ",".join(each.get("values", ()))))
-    return ",".join(texts)
+    requirements = [f"{key}={value}" for key, value in selector.get("matchLabels", {}).items()]
+    for expression in selector.get("matchExpressions", ()):
+        template = _TEXT_BY_OPERATOR[expression["operator"]]
+        values = ",".join(expression.get("values", ()))
+        requirements.append(template.format(key=expression["key"], values=values))
+    return ",".join(requirements)

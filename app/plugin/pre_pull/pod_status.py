@@ -1,52 +1,185 @@
-"""What a pod says about its images. Pure."""
+"""Reads from a pre-pull's pod how far its node has got with the images. Pure.
+
+Kubernetes has no field for that, and the pod's readiness does not help, since our containers usually can't start. So we
+infer it from several signs:
+
+- A container has its image when the kubelet has created it, or has tried to.
+- A container's status is the same before and during a pull. Only the event `Pulling` shows that the pull has begun.
+- The status does not count failed pulls, so we count how often it changes to an error. For example, `ErrImagePull`,
+  `ImagePullBackOff`, `ErrImagePull` are two failures, however many polls have seen each of them.
+"""
 
 import re
+from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
-from app.plugin.pre_pull.daemon_set import Spec
+from app.plugin.pre_pull.daemon_set import OWN_CONTAINER_NAME, Spec
 
 #: A node has failed after this many failed pulls of an image. In an outage, it can take the third attempt to get one.
-MAX_FAILED_PULLS = 3
-_OWN_CONTAINER = re.compile(r"image-[0-9]+|init-sleeper")
-_PULL_ERRORS = ("ErrImagePull", "ImageInspectError", "RegistryUnavailable", "SignatureValidationFailed")
+_MAX_FAILED_PULLS = 3
+#: The kubelet's reasons for a failed pull that another attempt may overcome, and for one that it can't.
+_RETRIED_PULL_ERRORS = ("ErrImagePull", "ImageInspectError", "RegistryUnavailable", "SignatureValidationFailed")
+_PERMANENT_PULL_ERRORS = ("InvalidImageName", "ErrImageNeverPull")
 
 
 class Stage(StrEnum):
-    """Where a node stands that lacks an image. The last two are final."""
+    """How far a node has got. The user sees these values."""
 
-    WAITING = "waiting"  # nothing is known to be wrong, so it may only be late
+    #: Nothing is known to be wrong, so the node may only be late.
+    WAITING = "waiting"
     PULLING = "pulling"
+    #: Something keeps the pod from its pull, such as a full node. That may pass.
     BLOCKED = "blocked"
+
+    # The following stages are final.
+    #: We have given up on the node, for a reason other than the images.
     SKIPPED = "skipped"
-    FAILED = "failed"  # its kubelet can't pull an image
+    #: The kubelet can't pull an image.
+    FAILED = "failed"
+    DONE = "done"
 
 
-class Lack(NamedTuple):
-    """Why a node lacks an image. While it is pulling, `reason` is the error of its previous attempt."""
+class PullStatus(NamedTuple):
+    """The stage of a node, or of one of its containers. In `PULLING`, `reason` is the error of the previous attempt."""
 
     stage: Stage
     reason: str = ""
 
 
-def _obstacle(pod: Spec, events: Sequence[Spec]) -> str:
-    """Return what Kubernetes says to keep this pod from its pull, or ""."""
-    status = pod["status"]
-    conditions = {(each["type"], each["status"]): each for each in status.get("conditions", ())}
-    if conditions.get(("DisruptionTarget", "True"), {}).get("reason") == "DeletionByTaintManager":
+@dataclass(slots=True)
+class _PullAttempts:
+    """What the polls so far have shown about one container."""
+
+    failures: int = 0
+    latest_waiting_reason: str = ""
+    #: We keep the kubelet's error, because before Kubernetes 1.32 the message of a back-off does not repeat it.
+    latest_error: str = ""
+
+
+class PodObserver:
+    """Must see each pod at each poll, so that it can count the failed pulls."""
+
+    def __init__(self) -> None:
+        #: By the names of the pod and the container.
+        self._attempts: defaultdict[tuple[str, str], _PullAttempts] = defaultdict(_PullAttempts)
+
+    def observe_pod(self, pod: Spec, pod_events: Sequence[Spec]) -> PullStatus:
+        """Record one poll of a pod, and return the status of its node."""
+        statuses = [self._observe_container(pod["metadata"]["name"], container) for container in _own_containers(pod)]
+        unfinished = [status for status in statuses if status.stage is not Stage.DONE]
+        if statuses and not unfinished:
+            return PullStatus(Stage.DONE)
+
+        failed = [status for status in unfinished if status.stage is Stage.FAILED]
+        if failed:
+            return _most_detailed(failed)
+
+        # The event of a failed sandbox stays after a later attempt has worked. Any pull shows that one has.
+        pull_events = [event for event in pod_events if event["reason"] == "Pulling"]
+        obstacle = _find_obstacle(pod)
+        if not obstacle and not pull_events:
+            obstacle = _find_sandbox_error(pod, pod_events)
+        if obstacle:
+            return PullStatus(Stage.BLOCKED, obstacle)
+
+        has_pull_error = any(status.reason for status in unfinished)
+        has_pull_event = any(_is_about_own_container(event) for event in pull_events)
+        if unfinished and (has_pull_error or has_pull_event):
+            return _most_detailed(unfinished)
+        return PullStatus(Stage.WAITING, "its pod has not come to the pull yet")
+
+    def _observe_container(self, pod_name: str, container: Spec) -> PullStatus:
+        """Return `DONE`, `FAILED`, or else `PULLING`, even if the pull has not begun."""
+        waiting = container["state"].get("waiting", {})
+        reason = waiting.get("reason", "")
+        message = waiting.get("message", reason)
+
+        # The kubelet creates a container after the pull. So `CreateContainerError` and its like prove the image too.
+        if container.get("imageID") or reason.startswith("CreateContainer"):
+            return PullStatus(Stage.DONE)
+        if reason in _PERMANENT_PULL_ERRORS:
+            return PullStatus(Stage.FAILED, message)
+
+        # We count the attempts, and not the time, because the status keeps an old error while the next one downloads.
+        attempts = self._attempts[pod_name, container["name"]]
+        if reason in _RETRIED_PULL_ERRORS and reason != attempts.latest_waiting_reason:
+            attempts.failures += 1
+            attempts.latest_error = message
+        attempts.latest_waiting_reason = reason
+
+        if attempts.failures >= _MAX_FAILED_PULLS:
+            return PullStatus(Stage.FAILED, attempts.latest_error)
+        return PullStatus(Stage.PULLING, attempts.latest_error)
+
+
+def _own_containers(pod: Spec) -> list[Spec]:
+    """Return the statuses of the pod's containers, without those that a webhook has added."""
+    containers = [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
+    return [container for container in containers if OWN_CONTAINER_NAME.fullmatch(container["name"])]
+
+
+def _is_about_own_container(event: Spec) -> bool:
+    field_path = event["involvedObject"].get("fieldPath", "")  # such as `spec.containers{image-1}`
+    return OWN_CONTAINER_NAME.search(field_path) is not None
+
+
+def _most_detailed(statuses: Sequence[PullStatus]) -> PullStatus:
+    return max(statuses, key=lambda status: len(status.reason))
+
+
+def _find_obstacle(pod: Spec) -> str:
+    """Return what keeps the pod from its pull according to its status, or ""."""
+    # `adapt_for_run` has made sure that the pod of a lost node is evicted.
+    disruption = _find_condition(pod, "DisruptionTarget", status="True")
+    if disruption and disruption.get("reason") == "DeletionByTaintManager":
         return "the node is not ready, or has a new taint"
-    if unscheduled := conditions.get(("PodScheduled", "False")):
-        return f"the pod is not scheduled: {unscheduled.get('message', '').partition('. ')[0]}".strip(": ")
-    if status.get("phase") == "Failed":
-        return str(status.get("message", "the pod has failed"))
-    for each in () if ("Initialized", "True") in conditions else status.get("initContainerStatuses", ()):
-        is_own = _OWN_CONTAINER.fullmatch(each["name"])
-        is_stuck = not is_own and each["state"].get("waiting", {}).get("reason", "PodInitializing") != "PodInitializing"
-        if is_stuck or (each.get("restartCount") and not each.get("ready")):
-            origin = "from --sleeper-image" if is_own else "which a webhook has added"
-            return f"the init container {each['name']}, {origin}, fails"
-    failures = [each["message"] for each in events if each["reason"] == "FailedCreatePodSandBox"]
-    if failures and not status.get("podIP"):
-        return f"the pod can't start: {re.split(': (?=failed )', failures[-1])[-1]}"  # the innermost error
+
+    not_scheduled = _find_condition(pod, "PodScheduled", status="False")
+    if not_scheduled:
+        first_sentence = not_scheduled.get("message", "").partition(". ")[0]
+        return f"the pod is not scheduled: {first_sentence}".strip(": ")
+
+    if pod["status"].get("phase") == "Failed":
+        return str(pod["status"].get("message", "the pod has failed"))
+
+    # The kubelet pulls the images only after all init containers have succeeded.
+    if not _find_condition(pod, "Initialized", status="True"):
+        return _find_failing_init_container(pod)
     return ""
+
+
+def _find_condition(pod: Spec, condition_type: str, *, status: str) -> Spec | None:
+    conditions: Sequence[Spec] = pod["status"].get("conditions", ())
+    for condition in conditions:
+        if condition["type"] == condition_type and condition["status"] == status:
+            return condition
+    return None
+
+
+def _find_failing_init_container(pod: Spec) -> str:
+    for container in pod["status"].get("initContainerStatuses", ()):
+        name = container["name"]
+        keeps_crashing = container.get("restartCount") and not container.get("ready")
+        waiting_reason = container["state"].get("waiting", {}).get("reason", "PodInitializing")
+
+        # If our own init container waits for its image, `_observe_container` counts that like any other pull.
+        if OWN_CONTAINER_NAME.fullmatch(name):
+            if keeps_crashing:
+                return f"the init container {name}, from --sleeper-image, fails"
+        elif keeps_crashing or waiting_reason != "PodInitializing":
+            return f"the init container {name}, which a webhook has added, fails"
+    return ""
+
+
+def _find_sandbox_error(pod: Spec, pod_events: Sequence[Spec]) -> str:
+    """Return why the pod has no sandbox, for example because its node has no free address, or "" if we don't know."""
+    errors = [event["message"] for event in pod_events if event["reason"] == "FailedCreatePodSandBox"]
+    if not errors or pod["status"].get("podIP"):
+        return ""
+
+    # The message is a chain such as "failed to set up …: failed to allocate: no IP addresses". Its end has the cause.
+    innermost_error = re.split(": (?=failed )", errors[-1])[-1]
+    return f"the pod can't start: {innermost_error}"

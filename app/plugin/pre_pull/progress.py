@@ -1,175 +1,215 @@
-"""Follows a pre-pull from poll to poll. Pure."""
+"""Follows all nodes of a pre-pull from poll to poll, and decides when the run ends. Pure.
 
-from collections import Counter
+Waiting until each pod has its images is not enough, for two reasons.
+
+Some nodes never get there, because they are full or lost, and a pipeline should not wait half an hour for them. So we
+skip a node that stays blocked. A node that is only late gets until the timeout.
+
+And our pods count against the namespace's quota. If that has room for two more pods and the workload has ten nodes, the
+API server refuses the other eight. So when a node has its *result* (done, failed or skipped), we *release* it: we take
+it out of the DaemonSet, its pod is deleted, and the next node gets the place. Kubernetes then no longer tells us about
+that node, so we remember its result here.
+"""
+
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from math import inf
 
-from app.plugin.pre_pull.daemon_set import (
-    _NAME_PREFIX,
-    _RELEASED,
-    _REQUIRED,
-    Spec,
-    _node_of,
-    _released,
-    _terms_for,
-)
-from app.plugin.pre_pull.pod_status import _OWN_CONTAINER, _PULL_ERRORS, MAX_FAILED_PULLS, Lack, Stage, _obstacle
+from app.plugin.pre_pull.daemon_set import NAME_PREFIX, Spec, count_released_nodes, node_of_pod, release_patch
+from app.plugin.pre_pull.pod_status import PodObserver, PullStatus, Stage
 
-#: A node is skipped if something has blocked its pod for this long. It may be full only for a moment.
-BLOCKED_TIMEOUT_S = 30.0
-#: The events that tell what the objects' status does not.
+#: The events that tell what the objects' status does not: that a pod was refused, has no sandbox, or has begun to pull.
 EVENT_REASONS = ("FailedCreate", "FailedCreatePodSandBox", "Pulling")
+#: We give up on a blocked node, or on refused pods, only after this time. A node or a quota may be full for a moment.
+_BLOCKED_TIMEOUT_S = 30.0
+
+_NO_POD_YET = PullStatus(Stage.WAITING, "it has no pod yet")
+_GETS_NO_POD = PullStatus(
+    Stage.SKIPPED, "it gets no pod: it is gone, or its labels or taints no longer suit the workload"
+)
 
 
 @dataclass(frozen=True)
 class PrePullState:
-    """What one poll has shown. `lacks` has the nodes that lack an image, as far as their names are known."""
+    """What we know about a run after a poll."""
 
-    total: int | None = None  # None until the DaemonSet's controller has counted its nodes
-    done: int = 0
-    lacks: dict[str, Lack] = field(default_factory=dict)
-    refusal: str = ""  # why the API server refuses further pods
-    ending: str = ""  # why the run ends before all nodes have the images
-    must_go: bool = False  # the DaemonSet must not be kept
+    #: How many nodes should get the images. None until the DaemonSet's controller has counted them.
+    node_count: int | None = None
+    done_count: int = 0
+    #: The nodes that lack an image. If labels choose the nodes, we know only the names of those that have had a pod.
+    lacking_nodes: dict[str, PullStatus] = field(default_factory=dict)
+    #: Why the API server refuses further pods.
+    pod_refusal: str = ""
+    #: Why the run ends before all nodes have the images.
+    end_reason: str = ""
+    #: Whether the DaemonSet must be deleted in spite of `--keep`.
+    must_delete: bool = False
 
     @property
     def is_complete(self) -> bool:
-        return bool(self.total) and self.done == self.total
+        return bool(self.node_count) and self.done_count == self.node_count
+
+    @property
+    def is_over(self) -> bool:
+        return self.is_complete or bool(self.end_reason)
+
+    @property
+    def has_failed_node(self) -> bool:
+        return any(status.stage is Stage.FAILED for status in self.lacking_nodes.values())
 
     @property
     def has_pull_error(self) -> bool:
-        """Whether a kubelet can't pull an image. An error that it may still overcome counts until a node succeeds."""
-        has_error = any(each.stage is Stage.PULLING and each.reason for each in self.lacks.values())
-        return (has_error and not self.done) or any(each.stage is Stage.FAILED for each in self.lacks.values())
+        """Whether we must assume that a kubelet can't pull an image."""
+        if self.has_failed_node:
+            return True
+
+        # A kubelet that is still trying may overcome its error. We trust in that if another node has got the images.
+        is_retrying = any(status.stage is Stage.PULLING and status.reason for status in self.lacking_nodes.values())
+        return is_retrying and not self.done_count
 
 
-@dataclass
-class Sleepers:
-    """Follows one run from poll to poll. `nodes` are empty if the DaemonSet chooses them by labels."""
+class PrePullProgress:
+    """The memory of one run.
 
-    nodes: Collection[str]
-    #: The versions of the events that have existed before the run.
-    old_events: Collection[str]
-    _state: PrePullState = field(default_factory=PrePullState)
-    _total: int | None = None
-    #: The last word on each node, since its pod goes. None means that it has all images.
-    _results: dict[str, Lack | None] = field(default_factory=dict)
-    _blocked_since: dict[str, float] = field(default_factory=dict)
-    #: Since when further pods have been refused, although none of ours had work to do.
-    _refused_since: float = inf
-    #: By pod and container: how often a pull has failed, and the latest reason for which the container has waited.
-    _failures: Counter[tuple[str, str]] = field(default_factory=Counter)
-    _reasons: dict[tuple[str, str], str] = field(default_factory=dict)
-    #: The kubelet's latest error. Before Kubernetes 1.32, the message of a back-off does not repeat it.
-    _errors: dict[tuple[str, str], str] = field(default_factory=dict)
+    `named_nodes` are the nodes that the DaemonSet was built for, and empty if it chooses them by labels.
+    `old_event_versions` has the `resourceVersion` of each `FailedCreate` event from before the run.
+    """
 
-    def record(self, own: Spec | None, pods: Sequence[Spec], events: Sequence[Spec], now: float) -> PrePullState:
-        """Return the state, given the run's DaemonSet and pods, and the namespace's events with `EVENT_REASONS`."""
-        if own is None:
-            return replace(self._state, ending="the DaemonSet was deleted, or another run replaced it", must_go=True)
-        status = own["status"]
-        is_current = status.get("observedGeneration") == own["metadata"]["generation"]
-        if is_current or (self._total is None and status.get("desiredNumberScheduled")):
-            self._total = status["desiredNumberScheduled"] + _released(own)
-        by_object: dict[str, list[Spec]] = {}
-        for event in events:
-            by_object.setdefault(event["involvedObject"].get("uid", ""), []).append(event)
-        found = {_node_of(pod["spec"]): self._judge(pod, by_object.get(pod["metadata"]["uid"], [])) for pod in pods}
-        for node in found.keys() - self._results.keys():
-            self._settle(node, found[node], now)
-        if self._total is not None:
-            refusals = [each["message"] for each in by_object.get(own["metadata"]["uid"], ())]
-            self._state = self._sum_up(self._total, found | self._results, refusals[0] if refusals else "", now)
-        if (starved := self._starved(events)) and not self._state.is_complete:
-            return replace(self._state, ending=f"stopped, because a quota has refused a pod of {starved}", must_go=True)
+    def __init__(self, named_nodes: Collection[str], old_event_versions: Collection[str]) -> None:
+        self._named_nodes = named_nodes
+        self._old_event_versions = old_event_versions
+        self._pod_observer = PodObserver()
+        self._state = PrePullState()
+        #: The nodes that the DaemonSet wants a pod on, plus the released ones.
+        self._expected_count: int | None = None
+        #: The final status of each node that has one.
+        self._results: dict[str, PullStatus] = {}
+        self._blocked_since: dict[str, float] = {}
+        #: Since when further pods have been refused although all our pods had a result.
+        self._stalled_since: float | None = None
+
+    def record_poll(
+        self, daemon_set: Spec | None, pods: Sequence[Spec], events: Sequence[Spec], now: float
+    ) -> PrePullState:
+        """Return the new state, given the run's DaemonSet and pods, and the namespace's events with `EVENT_REASONS`."""
+        if daemon_set is None:
+            return self._aborted_state("the DaemonSet was deleted, or another run replaced it")
+
+        self._update_expected_count(daemon_set)
+
+        events_by_uid = _group_by_object(events)
+        observed = {}
+        for pod in pods:
+            pod_events = events_by_uid.get(pod["metadata"]["uid"], [])
+            observed[node_of_pod(pod)] = self._pod_observer.observe_pod(pod, pod_events)
+        for node, status in observed.items():
+            if node not in self._results:
+                self._record_node_status(node, status, now)
+
+        if self._expected_count is not None:
+            # Of `EVENT_REASONS`, a DaemonSet has only `FailedCreate`.
+            refusals = events_by_uid.get(daemon_set["metadata"]["uid"], [])
+            pod_refusal = refusals[0]["message"] if refusals else ""
+            self._update_state(observed | self._results, self._expected_count, pod_refusal, now)
+
+        # Our DaemonSet takes each free place of a quota within a second, while another workload's controller backs off.
+        # So real pods would wait for ours.
+        starved_workload = self._find_starved_workload(events)
+        if starved_workload and not self._state.is_complete:
+            return self._aborted_state(f"stopped, because a quota has refused a pod of {starved_workload}")
         return self._state
 
-    def release(self, own: Spec) -> Spec | None:
-        """Return the patch that takes all nodes with a result out of the DaemonSet, which frees their quota.
+    def next_patch(self, daemon_set: Spec) -> Spec | None:
+        """Return the patch that releases all nodes with a result, or None if the DaemonSet needs none."""
+        has_new_results = count_released_nodes(daemon_set) != len(self._results)
 
-        While pods are refused, there is always one. Any change makes the controller try again at once, whereas its own
-        back-off soon reaches minutes, and the next node would not get the free place.
-        """
-        if _released(own) == len(self._results) and not self._state.refusal:
-            return None
-        affinity = own["spec"]["template"]["spec"].get("affinity", {})
-        terms = affinity.get("nodeAffinity", {}).get(_REQUIRED, {}).get("nodeSelectorTerms", [{}])
-        if self.nodes:  # an empty term matches no node, and no term at all is invalid
-            terms = _terms_for(set(self.nodes) - self._results.keys()) or [{}]
-        else:  # any one term lets a node in, so each needs all names
-            names = {name: {"key": "metadata.name", "operator": "NotIn", "values": [name]} for name in self._results}
-            for each in terms:
-                kept = [it for it in each.get("matchFields", ()) if it != names.get(it["values"][0])]
-                each["matchFields"] = [*kept, *names.values()]
-        pod = {"affinity": {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": terms}}}}
-        annotations = {_RELEASED: str(len(self._results)), "rykte/patched-from": own["metadata"]["resourceVersion"]}
-        metadata = {"uid": own["metadata"]["uid"], "annotations": annotations}
-        return {"metadata": metadata, "spec": {"template": {"spec": pod}}}
+        # While pods are refused, we patch at each poll, because any change makes the controller try again at once. Its
+        # own back-off soon reaches minutes, and the next node would not get a place that has become free.
+        if has_new_results or self._state.pod_refusal:
+            return release_patch(daemon_set, named_nodes=self._named_nodes, released_nodes=self._results.keys())
+        return None
 
-    def _settle(self, node: str, lack: Lack | None, now: float) -> None:
-        if lack is None or lack.stage is Stage.FAILED:
-            self._results[node] = lack
-        elif lack.stage is Stage.PULLING:
+    def _update_expected_count(self, daemon_set: Spec) -> None:
+        status = daemon_set["status"]
+
+        # Until the controller has seen our latest patch, its status still includes the nodes that we have just
+        # released, and we would count them twice. But without any count we can show nothing, so we take the first one.
+        is_status_current = status.get("observedGeneration") == daemon_set["metadata"]["generation"]
+        is_first_count = self._expected_count is None and status.get("desiredNumberScheduled")
+        if is_status_current or is_first_count:
+            self._expected_count = status["desiredNumberScheduled"] + count_released_nodes(daemon_set)
+
+    def _record_node_status(self, node: str, status: PullStatus, now: float) -> None:
+        if status.stage in (Stage.DONE, Stage.FAILED):
+            self._results[node] = status
+        elif status.stage is Stage.PULLING:
+            # Only a pull resets the time. `WAITING` does not show that the obstacle is gone.
             self._blocked_since.pop(node, None)
-        elif lack.stage is Stage.BLOCKED and now - self._blocked_since.setdefault(node, now) > BLOCKED_TIMEOUT_S:
-            self._results[node] = Lack(Stage.SKIPPED, lack.reason)
+        elif status.stage is Stage.BLOCKED:
+            blocked_since = self._blocked_since.setdefault(node, now)
+            if now - blocked_since > _BLOCKED_TIMEOUT_S:
+                self._results[node] = PullStatus(Stage.SKIPPED, status.reason)
 
-    def _sum_up(self, total: int, found: dict[str, Lack | None], refusal: str, now: float) -> PrePullState:
-        lacks_pods = len(found) < total
-        is_at_work = len(found) > len(self._results)
-        self._refused_since = min(self._refused_since, now) if refusal and not is_at_work else inf
-        no_pod = Lack(Stage.SKIPPED, "it gets no pod: it is gone, or its labels or taints no longer suit the workload")
-        found = dict.fromkeys(self.nodes, Lack(Stage.WAITING, "it has no pod yet") if lacks_pods else no_pod) | found
-        lacks = {node: lack for node, lack in sorted(found.items()) if lack}
-        state = PrePullState(max(total, len(found)), len(found) - len(lacks), lacks, refusal if lacks_pods else "")
-        is_over = now - self._refused_since > BLOCKED_TIMEOUT_S if lacks_pods else not is_at_work
-        # Under a quota, the nodes take turns. A wrong name must not go through all of them.
-        is_hopeless = not state.done and any(each.stage is Stage.FAILED for each in lacks.values())
-        if not state.total:
-            return replace(state, ending="no node matches the labels, the affinity and the tolerations")
-        if (is_over or is_hopeless) and not state.is_complete:
-            return replace(state, ending="some nodes did not get the images, for the reasons above")
-        return state
+    def _update_state(self, statuses: dict[str, PullStatus], expected_count: int, pod_refusal: str, now: float) -> None:
+        """Sum up a poll. `statuses` has each node that has a pod or a result."""
+        are_pods_missing = len(statuses) < expected_count
+        has_unfinished_pod = len(statuses) > len(self._results)
 
-    def _starved(self, events: Sequence[Spec]) -> str:
-        """Return a workload whose pod a quota has refused during this run, or ""."""
+        # A refusal does no harm while one of our pods is at work, since that pod will free its place.
+        if has_unfinished_pod or not pod_refusal:
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = now
+
+        # Missing pods may still come, unless they have been refused for too long. If all have come, we wait for these.
+        if are_pods_missing:
+            is_worth_waiting = self._stalled_since is None or now - self._stalled_since <= _BLOCKED_TIMEOUT_S
+        else:
+            is_worth_waiting = has_unfinished_pod
+
+        # If the controller has made all the pods that it wants, a named node without one will not get any.
+        without_pod = _NO_POD_YET if are_pods_missing else _GETS_NO_POD
+        all_statuses = dict.fromkeys(self._named_nodes, without_pod) | statuses
+        lacking = {node: status for node, status in sorted(all_statuses.items()) if status.stage is not Stage.DONE}
+
+        state = PrePullState(
+            node_count=max(expected_count, len(all_statuses)),
+            done_count=len(all_statuses) - len(lacking),
+            lacking_nodes=lacking,
+            pod_refusal=pod_refusal if are_pods_missing else "",
+        )
+        self._state = replace(state, end_reason=_end_reason(state, is_worth_waiting=is_worth_waiting))
+
+    def _find_starved_workload(self, events: Sequence[Spec]) -> str:
+        """Return a workload whose pod a quota has refused during this run, or "". Other pre-pulls don't count."""
         for event in events:
-            about = event["involvedObject"]
-            is_new = event["metadata"]["resourceVersion"] not in self.old_events
-            if is_new and "exceeded quota" in event["message"] and not about["name"].startswith(_NAME_PREFIX):
-                return f"{about['kind'].lower()}/{about['name']}"
+            workload = event["involvedObject"]
+            is_new = event["metadata"]["resourceVersion"] not in self._old_event_versions
+            if is_new and "exceeded quota" in event["message"] and not workload["name"].startswith(NAME_PREFIX):
+                return f"{workload['kind'].lower()}/{workload['name']}"
         return ""
 
-    def _judge(self, pod: Spec, events: Sequence[Spec]) -> Lack | None:
-        """Return what a pod's node lacks. Containers that a webhook has added don't count."""
-        status = pod["status"]
-        containers = *status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())
-        own = [each for each in containers if _OWN_CONTAINER.fullmatch(each["name"])]
-        lacks = [lack for each in own if (lack := self._judge_container(pod["metadata"]["name"], each))]
-        worst = max(lacks, key=lambda each: (each.stage is Stage.FAILED, len(each.reason)), default=None)
-        if own and (worst is None or worst.stage is Stage.FAILED):
-            return worst
-        # The status is the same before and during a pull. A pull also shows that a later sandbox has worked.
-        paths = [each["involvedObject"].get("fieldPath", "") for each in events if each["reason"] == "Pulling"]
-        if obstacle := _obstacle(pod, () if paths else events):
-            return Lack(Stage.BLOCKED, obstacle)
-        if worst and (worst.reason or any(map(_OWN_CONTAINER.search, paths))):
-            return worst
-        return Lack(Stage.WAITING, "its pod has not come to the pull yet")
+    def _aborted_state(self, reason: str) -> PrePullState:
+        return replace(self._state, end_reason=reason, must_delete=True)
 
-    def _judge_container(self, pod: str, status: Spec) -> Lack | None:
-        key = pod, status["name"]
-        waiting = status["state"].get("waiting", {})
-        reason = waiting.get("reason", "")
-        if status.get("imageID") or reason.startswith("CreateContainer"):  # the kubelet does that after the pull
-            return None
-        if reason in ("InvalidImageName", "ErrImageNeverPull"):
-            return Lack(Stage.FAILED, waiting.get("message", reason))
-        # Count the attempts, and not the time: the status keeps an old error while the next attempt downloads.
-        if reason in _PULL_ERRORS and self._reasons.get(key) != reason:
-            self._failures[key] += 1
-            self._errors[key] = waiting.get("message", reason)
-        self._reasons[key] = reason
-        stage = Stage.FAILED if self._failures[key] >= MAX_FAILED_PULLS else Stage.PULLING
-        return Lack(stage, self._errors.get(key, ""))
+
+def _end_reason(state: PrePullState, *, is_worth_waiting: bool) -> str:
+    """Return why the run must end although nodes lack the images, or "" if it goes on or is complete."""
+    if not state.node_count:
+        return "no node matches the labels, the affinity and the tolerations"
+    if state.is_complete:
+        return ""
+
+    # Under a quota, the nodes take turns, and a wrong name must not go through all of them. So one failed node ends the
+    # run, unless another node has shown that the names are right.
+    may_have_wrong_name = state.has_failed_node and not state.done_count
+    if may_have_wrong_name or not is_worth_waiting:
+        return "some nodes did not get the images, for the reasons above"
+    return ""
+
+
+def _group_by_object(events: Sequence[Spec]) -> dict[str, list[Spec]]:
+    """Return the events by the UID of the object that they are about."""
+    events_by_uid: dict[str, list[Spec]] = {}
+    for event in events:
+        events_by_uid.setdefault(event["involvedObject"].get("uid", ""), []).append(event)
+    return events_by_uid

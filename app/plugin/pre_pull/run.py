@@ -1,75 +1,117 @@
-"""One run of a pre-pull."""
+"""One run of a pre-pull: creates the DaemonSet, polls it until the run is over, and deletes it.
+
+A forgotten DaemonSet would keep a pod on each node, and use up the tenant's quota. So we delete it however the run
+ends, also after Ctrl-C or when a pipeline is cancelled. If the command is killed, the next run for the same workload
+deletes what is left. That run may also begin while ours is still going, and its DaemonSet has the same name. So we find
+our own objects by a label with a random ID.
+"""
 
 import secrets
 import signal
 import time
 from collections.abc import Callable, Collection
-from contextlib import nullcontext, suppress
-from dataclasses import replace
-from functools import lru_cache
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import NoReturn
 
 import click
 
 from app.plugin.kubectl import KubectlError
-from app.plugin.pre_pull.daemon_set import LABEL, RUN_LABEL, Spec, for_run
-from app.plugin.pre_pull.display import _blocks
-from app.plugin.pre_pull.namespace import _Namespace, _Refused
-from app.plugin.pre_pull.progress import EVENT_REASONS, PrePullState, Sleepers
+from app.plugin.pre_pull.daemon_set import NAME_LABEL, RUN_LABEL, Spec, adapt_for_run
+from app.plugin.pre_pull.display import ProgressBar, ProgressLog
+from app.plugin.pre_pull.namespace import ApiServerRefusal, NamespaceClient
+from app.plugin.pre_pull.progress import EVENT_REASONS, PrePullProgress, PrePullState
 from app.plugin.terminal import Terminal
 
-_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]  # Windows lacks the last
-#: The pulls go on without the API server, so failed polls end the run only after this time. A token may have expired.
+#: We look the signals up by name, because Windows has no SIGHUP.
+_STOP_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
+#: The pulls go on without the API server, so we put up with failed polls for a while. But if kubectl's token has
+#: expired, no poll will work again, and `--timeout` may be endless.
 _POLL_FAILURE_TIMEOUT_S = 300.0
 _MIN_POLL_INTERVAL_S = 1.0
 
 
-def _pull(
-    namespace: _Namespace, manifest: Spec, nodes: Collection[str], timeout_s: float, *, keep: bool
-) -> PrePullState:
-    """Create the DaemonSet in place of an earlier one, follow it, and delete it."""
-    name = manifest["metadata"]["name"]
-    run = secrets.token_hex(8)
-    for number in _SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, _interrupt)
-    needs_cleanup = True
-    try:
+@dataclass(frozen=True)
+class PrePullRun:
+    """The settings of one run. Call `execute` once."""
+
+    namespace: NamespaceClient
+    #: The result of `build_daemon_set`.
+    manifest: Spec
+    #: The nodes that the manifest names. Empty if it chooses them by labels.
+    named_nodes: Collection[str]
+    timeout_s: float
+    #: Whether the DaemonSet should stay after the run.
+    keep: bool
+    _run_id: str = field(default_factory=partial(secrets.token_hex, 8), init=False)
+
+    def execute(self) -> PrePullState:
+        """Carry out the run, and return its last state. Raises `KubectlError`."""
+        _interrupt_on_stop_signals()
+        needs_cleanup = True
         try:
-            old_events = {each["metadata"]["resourceVersion"] for each in namespace.events("FailedCreate")}
-            namespace.delete(f"{LABEL}={name}")
-            namespace.run("create", "--filename=-", manifest=for_run(manifest, run))
-        except _Refused:
-            needs_cleanup = False
-            return PrePullState(ending="the API server has refused the pre-pull, for the reason above")
-        progress = Sleepers(nodes, old_events)
-        state = _follow(lambda: _poll(namespace, run, progress, keep=keep), timeout_s)
-        if keep and not (state.must_go or state.has_pull_error):
-            # Undo `for_run`, or pods on a node that is not ready would be evicted and created again without end.
-            namespace.patch(name, {"spec": manifest["spec"]})
-            needs_cleanup = False
-            click.echo(f"daemonset/{name} keeps the images until you delete it")
+            try:
+                progress = self._create_daemon_set()
+            except ApiServerRefusal:
+                # We have created nothing. After any other error we can't be sure of that.
+                needs_cleanup = False
+                return PrePullState(end_reason="the API server has refused the pre-pull, for the reason above")
+
+            state = self._wait_and_show(progress)
+
+            if self.keep and not state.must_delete and not state.has_pull_error:
+                # Undo `adapt_for_run`, or the pod of a node that is not ready would be evicted and created without end.
+                self.namespace.patch_daemon_set(self._name, {"spec": self.manifest["spec"]})
+                needs_cleanup = False
+                click.echo(f"daemonset/{self._name} keeps the images until you delete it")
+            return state
+        finally:
+            if needs_cleanup:
+                self.namespace.delete_daemon_set_and_pods(f"{RUN_LABEL}={self._run_id}")
+
+    @property
+    def _name(self) -> str:
+        return str(self.manifest["metadata"]["name"])
+
+    def _create_daemon_set(self) -> PrePullProgress:
+        """Create the DaemonSet in place of that of an earlier run."""
+        # If the quota has refused a pod before our run, that is not our doing, and must not stop the run.
+        old_events = self.namespace.list_events("FailedCreate")
+        old_event_versions = {event["metadata"]["resourceVersion"] for event in old_events}
+
+        self.namespace.delete_daemon_set_and_pods(f"{NAME_LABEL}={self._name}")
+        self.namespace.run("create", "--filename=-", manifest=adapt_for_run(self.manifest, self._run_id))
+        return PrePullProgress(self.named_nodes, old_event_versions)
+
+    def _wait_and_show(self, progress: PrePullProgress) -> PrePullState:
+        poll = partial(self._poll_and_release, progress)
+        terminal = Terminal()
+        if not terminal.is_interactive:
+            return wait_for_images(poll, ProgressLog(terminal).show, self.timeout_s)
+        with terminal.live() as redraw:
+            return wait_for_images(poll, ProgressBar(redraw).show, self.timeout_s)
+
+    def _poll_and_release(self, progress: PrePullProgress) -> PrePullState:
+        objects = self.namespace.get("daemonsets,pods", f"--selector={RUN_LABEL}={self._run_id}")["items"]
+        daemon_set = next((item for item in objects if item["kind"] == "DaemonSet"), None)
+        pods = [item for item in objects if item is not daemon_set]
+        events = self.namespace.list_events(*EVENT_REASONS)
+        state = progress.record_poll(daemon_set, pods, events, time.monotonic())
+
+        # With `--keep`, a node that is done must keep its pod.
+        if daemon_set and not self.keep and not state.is_over:
+            self._release_finished_nodes(progress, daemon_set)
         return state
-    finally:
-        if needs_cleanup:
-            namespace.delete(f"{RUN_LABEL}={run}")
 
-
-def _interrupt(*_: object) -> None:
-    """End the run. A closed terminal sends its signal twice, and the second one must not stop the clean-up."""
-    for number in _SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
-    raise KeyboardInterrupt
-
-
-def _follow(poll: Callable[[], PrePullState], timeout_s: float) -> PrePullState:
-    terminal = Terminal()
-    show_changes = lru_cache(maxsize=1)(terminal.show)  # a log needs no line for each poll
-    with terminal.live() if terminal.is_interactive else nullcontext(show_changes) as show:
-        return wait_for_images(
-            poll,
-            lambda state, elapsed_s: show(tuple(_blocks(state, elapsed_s if terminal.is_interactive else None))),
-            timeout_s,
-        )
+    def _release_finished_nodes(self, progress: PrePullProgress, daemon_set: Spec) -> None:
+        """Take the nodes that have their result out of the DaemonSet, so that their pods free the quota."""
+        patch = progress.next_patch(daemon_set)
+        if patch is None:
+            return
+        try:
+            self.namespace.patch_daemon_set(self._name, patch)
+        except KubectlError:
+            pass  # the next poll tries again
 
 
 def wait_for_images(
@@ -79,33 +121,42 @@ def wait_for_images(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> PrePullState:
-    """Show each state with the seconds since the start, and return the last one: it is complete, or has an `ending`."""
+    """Poll until the run is over, and return its last state. `show` gets each state and the seconds since the start."""
     state = PrePullState()
-    began_at = heard_at = clock()
+    began_at = clock()
+    last_success_at = began_at
     pause_s = _MIN_POLL_INTERVAL_S
-    while not (state.is_complete or state.ending):
+    while not state.is_over:
         if clock() - began_at >= timeout_s:
-            return replace(state, ending=f"some nodes still lack the images after {timeout_s:g} s (--timeout)")
+            return replace(state, end_reason=f"some nodes still lack the images after {timeout_s:g} s (--timeout)")
         sleep(pause_s)
-        polled_at = clock()
+
+        poll_began_at = clock()
         try:
             state = poll()
-            heard_at = clock()
-        except KubectlError:  # kubectl has printed its error
-            if clock() - heard_at > _POLL_FAILURE_TIMEOUT_S:
+            last_success_at = clock()
+        except KubectlError:  # the user has seen what kubectl printed
+            if clock() - last_success_at > _POLL_FAILURE_TIMEOUT_S:
                 raise
-        if state.total is not None:
+
+        if state.node_count is not None:
             show(state, clock() - began_at)
-        pause_s = max(_MIN_POLL_INTERVAL_S, clock() - polled_at)  # a list of thousands of pods is expensive
+
+        # A list of thousands of pods is expensive, so the API server gets as long to rest as the poll has taken.
+        pause_s = max(_MIN_POLL_INTERVAL_S, clock() - poll_began_at)
     return state
 
 
-def _poll(namespace: _Namespace, run: str, progress: Sleepers, *, keep: bool) -> PrePullState:
-    items = namespace.get("daemonsets,pods", f"--selector={RUN_LABEL}={run}")["items"]
-    own = next((each for each in items if each["kind"] == "DaemonSet"), None)
-    pods = [each for each in items if each is not own]
-    state = progress.record(own, pods, namespace.events(*EVENT_REASONS), time.monotonic())
-    if own and not (keep or state.ending or state.is_complete) and (change := progress.release(own)):
-        with suppress(KubectlError):  # the next poll tries again
-            namespace.patch(own["metadata"]["name"], change)
-    return state
+def _interrupt_on_stop_signals() -> None:
+    """Make each stop signal raise `KeyboardInterrupt`, so that the clean-up runs."""
+    for number in _STOP_SIGNALS:
+        # A signal that our parent has told us to ignore, as `nohup` does, stays ignored.
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, _interrupt_once)
+
+
+def _interrupt_once(_number: int, _frame: object) -> NoReturn:
+    # A closed terminal sends its signal twice, and the second one must not stop the clean-up.
+    for number in _STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt

@@ -1,31 +1,43 @@
-"""Cells of several tables."""
+"""Columns and cells that several views of `rykte pulls` have."""
 
 from collections.abc import Sequence
 
-from app.admin.documents import PullInfo
-from app.admin.units import duration
-from app.plugin.terminal import (
-    Line,
-    Styled,
-)
-from app.plugin.wording import PEERS, REGISTRY, some
+from app.admin.units import duration, span
+from app.plugin.terminal import Column, Line, Styled
+from app.plugin.wording import PEERS_STYLE, REGISTRY_STYLE, first_names
 
+ID_COLUMN = Column("ID")
+NODE_COLUMN = Column("NODE", "name")
+
+#: For the states of pulls and of their parts. The other states have no colour.
 _STATE_STYLES = {"failed": "bold red", "running": "cyan", "unpacking": "cyan", "waiting": "dim", "present": "dim"}
 
 
-def _result(pull: PullInfo) -> Styled:
-    return Styled(pull.state, _STATE_STYLES.get(pull.state, ""))
+def state_style(state: str) -> str:
+    return _STATE_STYLES.get(state, "")
 
 
-def _sources(peers: Sequence[str], *, registry: bool, shown: int) -> Line:
-    names = some(list(dict.fromkeys(peers)), shown)
-    line = [Styled(names, PEERS)]
-    if names and registry:
+def state_cell(state: str) -> Styled:
+    return Styled(state, state_style(state))
+
+
+def sources_cell(peers: Sequence[str], *, max_peers: int, with_registry: bool) -> Line:
+    """Return who sends the bytes, such as `n2,n3,+4,registry`, with peers and registry in their colours."""
+    unique_peers = list(dict.fromkeys(peers))
+    peer_names = first_names(unique_peers, limit=max_peers)
+
+    line = [Styled(peer_names, PEERS_STYLE)]
+    if peer_names and with_registry:
         line.append(Styled(","))
-    if registry:
-        line.append(Styled("registry", REGISTRY))
+    if with_registry:
+        line.append(Styled("registry", REGISTRY_STYLE))
     return line
 
 
-def _optional(seconds: float | None) -> str | None:
+def duration_cell(seconds: float | None) -> str | None:
     return None if seconds is None else duration(seconds)
+
+
+def time_left(remaining_s: float) -> str:
+    """Return the time in whole seconds. It is rounded up, so that half a second does not show as `0s`."""
+    return span(remaining_s + 0.999)

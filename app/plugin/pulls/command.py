@@ -1,53 +1,44 @@
-"""`rykte pulls`: what is being pulled now, and why was a pull slow?"""
+"""The arguments of `rykte pulls`: they choose a request to the mirror, and whether it is sent once or repeated."""
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import click
 
-from app.admin.analysis.rollouts import end_of, start_of
 from app.admin.documents import PullInfo, PullList, RolloutInfo
-from app.admin.units import size
 from app.plugin.api import ApiClient
-from app.plugin.options import asks_node, cluster_option
-from app.plugin.outcome import EXIT_CODES, Exit, finish, json_text
-from app.plugin.pulls.cells import _optional, _result
-from app.plugin.pulls.detail_view import _cause
-from app.plugin.pulls.list_view import _WHICH, _text
-from app.plugin.pulls.search import (
-    _images_of,
-    _latest_pull_id,
-    _search,
-)
-from app.plugin.pulls.watch import _append, _poll, _printer, _redraw
-from app.plugin.pulls.waterfall import Axis, legend, pull_steps
-from app.plugin.terminal import (
-    BLANK,
-    Block,
-    Cell,
-    Column,
-    Paragraph,
-    Table,
-    Terminal,
-)
-from app.plugin.wording import counted, short_name
+from app.plugin.options import api_options, cluster_option, json_option
+from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
+from app.plugin.pulls.detail_view import rollout_blocks
+from app.plugin.pulls.list_view import PullsDocument, PullsView
+from app.plugin.pulls.search import find_latest_pull_id, resolve_images, search_pulls, search_pulls_or_fail
+from app.plugin.pulls.watch import watch_as_json, watch_in_pipe, watch_on_terminal
+from app.plugin.terminal import Terminal
 
-#: Number of finished pulls on a terminal. A pipe gets all that the node sends.
-_LATEST = 10
-_ID = re.compile("[0-9a-f]{8}")
+_PULL_ID = re.compile("[0-9a-f]{8}")
+#: A terminal shows only the latest finished pulls. A pipe gets all that the mirror sends.
+_MAX_FINISHED_ON_TERMINAL = 10
 
 
-@click.command(epilog=EXIT_CODES)
-@click.argument("what", metavar="[ID|IMAGE|pod/NAME]", required=False)
+class _PullsRequest(NamedTuple):
+    send: Callable[[], PullsDocument]
+    #: Whether it lists the pulls of all nodes.
+    cluster: bool
+
+
+@click.command(epilog=EXIT_CODES_HELP)
+@click.argument("subject", metavar="[ID|IMAGE|pod/NAME]", required=False)
 @click.option("--watch", "-w", is_flag=True, help="Keep the view up to date, until Ctrl-C or the end of the pull ID.")
 @click.option(
     "--rollout", is_flag=True, help="Show the rollout that the pull ID belongs to, or the latest one of IMAGE."
 )
 @cluster_option
-@asks_node
-def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bool, what: str | None) -> None:
+@json_option
+@api_options()
+def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bool, subject: str | None) -> None:
     """Show the running pulls of the node, and below them the latest finished ones.
 
     With ID, show why that pull was slow or failed, and each layer on a time axis. The pull may be of any node.
@@ -58,58 +49,63 @@ def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bo
     namespace. If you need -n for the mirrors, write pod/NAMESPACE/NAME.
     """
     if rollout:
-        _show_rollout(api, what, watch=watch, as_json=as_json)
-    images = _images_of(what, api) if what and not _ID.fullmatch(what) else []
-    cluster = cluster or api.is_any_node or bool(images and not api.tunnel)
-
-    def ask() -> PullInfo | PullList:
-        if images:
-            return _search(api, images, cluster=cluster, may_be_empty=watch)
-        if what:
-            return api.collect(f"/api/v1/pulls/{what}", PullInfo, cluster=False)
-        return api.collect("/api/v1/pulls", PullList, cluster=cluster)
-
-    terminal = Terminal()
-    text = partial(_text, cluster=cluster, latest=_LATEST if terminal.is_interactive else None)
-    if not watch:
-        answer = ask()
-        finish(answer, text(answer), _exit_code(answer), as_json=as_json)
-    with suppress(KeyboardInterrupt):
-        if terminal.is_interactive and not as_json:
-            last = _redraw(_poll(ask), text, terminal)
+        if watch or not subject:
+            raise click.UsageError("--rollout needs an image or the ID of a pull, and can't be used with --watch")
+        _show_rollout(api, subject, as_json=as_json)
+    else:
+        request = _choose_request(api, subject, cluster=cluster, watch=watch)
+        terminal = Terminal()
+        view = PullsView(request.cluster, max_finished=_MAX_FINISHED_ON_TERMINAL if terminal.is_interactive else None)
+        if watch:
+            _watch_pulls(request, view, terminal, as_json=as_json)
         else:
-            last = _append(_poll(ask), (lambda each: click.echo(json_text(each))) if as_json else _printer(cluster))
-        raise click.exceptions.Exit(_exit_code(last).value)
+            document = request.send()
+            print_and_exit(document, view.blocks(document), _exit_code(document), as_json=as_json)
 
 
-def _exit_code(answer: PullInfo | PullList) -> Exit:
-    if isinstance(answer, PullInfo):
-        return Exit.of(has_fault=answer.state == "failed")
-    return Exit.of(is_incomplete=answer.unknown_nodes)
+def _choose_request(api: ApiClient, subject: str | None, *, cluster: bool, watch: bool) -> _PullsRequest:
+    if not subject:
+        cluster = cluster or api.targets_whole_cluster
+        return _PullsRequest(partial(api.collect, "/api/v1/pulls", PullList, cluster=cluster), cluster)
+
+    # The mirror finds a pull by its ID on any node, without being told to ask the cluster.
+    if _PULL_ID.fullmatch(subject):
+        return _PullsRequest(partial(api.collect, f"/api/v1/pulls/{subject}", PullInfo, cluster=False), cluster=False)
+
+    images = resolve_images(api, subject)
+    cluster = cluster or not api.has_chosen_node
+
+    # A user may begin to watch before the first pull, so an empty result is no error then.
+    search = search_pulls if watch else search_pulls_or_fail
+    return _PullsRequest(partial(search, api, images, cluster=cluster), cluster)
 
 
-def _show_rollout(api: ApiClient, what: str | None, *, watch: bool, as_json: bool) -> NoReturn:
-    if watch or not what:
-        raise click.UsageError("--rollout needs an image or the ID of a pull, and can't be used with --watch")
+def _watch_pulls(request: _PullsRequest, view: PullsView, terminal: Terminal, *, as_json: bool) -> None:
+    # Ctrl-C is the usual end of a watch, so it gives the exit code 0.
+    with suppress(KeyboardInterrupt):
+        if as_json:
+            last_document = watch_as_json(request.send)
+        elif terminal.is_interactive:
+            last_document = watch_on_terminal(request.send, view, terminal)
+        else:
+            last_document = watch_in_pipe(request.send, view, terminal)
+        raise click.exceptions.Exit(_exit_code(last_document).value)
 
-    pull_id = what if _ID.fullmatch(what) else _latest_pull_id(api, _images_of(what, api))
+
+def _show_rollout(api: ApiClient, subject: str, *, as_json: bool) -> NoReturn:
+    # The API finds a rollout by any of its pulls.
+    if _PULL_ID.fullmatch(subject):
+        pull_id = subject
+    else:
+        images = resolve_images(api, subject)
+        pull_id = find_latest_pull_id(api, images, cluster=not api.has_chosen_node)
+
     rollout = api.collect(f"/api/v1/rollouts/{pull_id}", RolloutInfo, cluster=False)
-    found = rollout.pulls
-    axis = Axis(min(map(start_of, found)), max(map(end_of, found)))
-    columns = (
-        *_WHICH[:2],
-        axis.column,
-        Column("TOOK", "number"),
-        Column("REGISTRY", "number"),
-        Column("STATE", optional=1),
-    )
-    rows: list[list[Cell]] = [
-        [it.id, it.node, axis.draw(pull_steps(it)), _optional(it.took_s), size(it.from_registry), _result(it)]
-        for it in found
-    ]
-    title = Paragraph(f"{counted(len(found), 'pull')} of {short_name(max(each.image for each in found))}.")
-    text: list[Block] = [title, Paragraph(rollout.summary)]
-    if rollout.cause:
-        text += _cause(rollout.cause)
-    text += [BLANK, Table(columns, rows), legend(found)]
-    finish(rollout, text, Exit.of(is_incomplete=len(rollout.incomplete)), as_json=as_json)
+    code = ExitCode.of(is_incomplete=bool(rollout.incomplete))
+    print_and_exit(rollout, rollout_blocks(rollout), code, as_json=as_json)
+
+
+def _exit_code(document: PullsDocument) -> ExitCode:
+    if isinstance(document, PullInfo):
+        return ExitCode.of(has_fault=document.state == "failed")
+    return ExitCode.of(is_incomplete=bool(document.unknown_nodes))

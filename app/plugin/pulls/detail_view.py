@@ -1,108 +1,184 @@
-"""Shows one pull."""
+"""Shows where the time went, for one pull or for a rollout: the pulls of one image on several nodes.
+
+Both views have the same order: the figures, the cause that the mirror has found, and a table with a time axis. For a
+pull, each row is a part of the image. For a rollout, each row is a pull.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
 
 from app.admin.analysis.causes import registry_or_other_hosts
 from app.admin.analysis.rollouts import end_of, start_of
-from app.admin.documents import Cause, PartInfo, PullInfo
-from app.admin.units import duration, rate, size, span
-from app.plugin.pulls.cells import _STATE_STYLES, _optional, _result, _sources
-from app.plugin.pulls.waterfall import Axis, Step, legend, part_steps, tag_step, unpacking_step
-from app.plugin.terminal import (
-    BLANK,
-    Block,
-    Bullet,
-    Cell,
-    Column,
-    Fields,
-    Line,
-    Paragraph,
-    Styled,
-    Table,
+from app.admin.documents import Cause, PartInfo, PullInfo, RolloutInfo
+from app.admin.units import duration, rate, size
+from app.plugin.pulls.cells import (
+    ID_COLUMN,
+    NODE_COLUMN,
+    duration_cell,
+    sources_cell,
+    state_cell,
+    state_style,
+    time_left,
 )
-from app.plugin.wording import REGISTRY, counted, percent, short_digest
+from app.plugin.pulls.waterfall import Phase, TimeAxis, legend, part_phases, pull_phases, tag_phase, unpacking_phase
+from app.plugin.terminal import BLANK, Block, Bullet, Cell, Column, Fields, Line, Paragraph, Styled, Table
+from app.plugin.wording import REGISTRY_STYLE, counted, percent, short_digest, short_name
+
+_MAX_PEERS_PER_PART = 3
 
 
-def _story(pull: PullInfo) -> Iterator[Block]:
+def pull_blocks(pull: PullInfo) -> Iterator[Block]:
+    # A pull with a `problem` got no manifest for its platform, so it has no layers to show.
     if pull.problem:
-        failed = Styled(f"failed: {pull.problem}", _STATE_STYLES["failed"])
-        yield Fields([("image", pull.image), ("node", pull.node), ("state", failed)])
+        state = Styled(f"failed: {pull.problem}", state_style("failed"))
+        yield Fields([("image", pull.image), ("node", pull.node), ("state", state)])
         return
-    state = f"{pull.state}, but the mirror has seen only a part of it"
-    if pull.took_s is not None:
-        steps = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
-        shares = ", ".join(f"{name} {duration(seconds)}" for name, seconds in steps.items() if seconds)
-        state = f"{pull.state} after {duration(pull.took_s)} ({shares})"
-    if pull.state == "running":
-        remaining = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
-        state = f"running for {duration(pull.seconds)}{remaining}"
-    speed = f", at {rate(pull.bytes_per_s)}" if pull.bytes_per_s else ""
+
+    yield _pull_fields(pull)
+    if pull.cause:
+        yield from _cause_blocks(pull.cause)
+
+    yield BLANK
+    if pull.parts:
+        yield _parts_table(pull)
+        yield legend([pull])
+    else:
+        yield Paragraph("The node's report had no room for the parts of this pull.")
+    yield from _fallback_blocks(pull)
+
+
+def rollout_blocks(rollout: RolloutInfo) -> Iterator[Block]:
+    # If the pulls name the image differently, `max` chooses one name, whatever their order is.
+    image = max(pull.image for pull in rollout.pulls)
+    yield Paragraph(f"{counted(len(rollout.pulls), 'pull')} of {short_name(image)}.")
+    yield Paragraph(rollout.summary)
+    if rollout.cause:
+        yield from _cause_blocks(rollout.cause)
+
+    yield BLANK
+    yield _rollout_table(rollout)
+    yield legend(rollout.pulls)
+
+
+def _pull_fields(pull: PullInfo) -> Fields:
+    received = f"{size(pull.received)} of {size(pull.size)}"
+    if pull.bytes_per_s:
+        received += f", at {rate(pull.bytes_per_s)}"
+
+    # If hosts.toml has further hosts, such as a cache, the mirror can't see which of them has sent these bytes.
     from_registry = size(pull.from_registry)
     if pull.other_hosts:
         from_registry += f", from the {registry_or_other_hosts([pull])}"
-    yield Fields(
+
+    return Fields(
         [
             ("image", pull.image),
             ("digest", pull.digest),
             ("node", pull.node),
-            ("state", Styled(state, _result(pull).style)),
-            ("received", f"{size(pull.received)} of {size(pull.size)}{speed}"),
+            ("state", Styled(_describe_state(pull), state_style(pull.state))),
+            ("received", received),
             ("peers", size(pull.from_peers)),
             ("registry", from_registry),
         ]
     )
-    if pull.cause:
-        yield from _cause(pull.cause)
-    if pull.parts:
-        yield from (BLANK, _waterfall(pull), legend([pull]))
-    else:
-        yield from (BLANK, Paragraph("The node's report had no room for the parts of this pull."))
-    yield from _reasons(pull)
 
 
-def _cause(cause: Cause) -> Iterator[Block]:
-    yield from (BLANK, Paragraph(cause.headline, "bold"))
-    yield from map(Bullet, cause.evidence)
+def _describe_state(pull: PullInfo) -> str:
+    """Return the state with its times, such as `done after 30.0s (tag 2.0s, download 18.0s, unpacking 10.0s)`."""
+    if pull.state == "running":
+        text = f"running for {duration(pull.seconds)}"
+        if pull.remaining_s is not None:
+            text += f", {time_left(pull.remaining_s)} left"
+        return text
+
+    if pull.took_s is None:
+        return f"{pull.state}, but the mirror has seen only a part of it"
+
+    seconds_by_step = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
+    breakdown = ", ".join(f"{step} {duration(seconds)}" for step, seconds in seconds_by_step.items() if seconds)
+    return f"{pull.state} after {duration(pull.took_s)} ({breakdown})"
+
+
+def _cause_blocks(cause: Cause) -> Iterator[Block]:
+    yield BLANK
+    yield Paragraph(cause.headline, "bold")
+    for sentence in cause.evidence:
+        yield Bullet(sentence)
     if cause.hint:
         yield Paragraph(f"Hint: {cause.hint}", indent=2)
 
 
-def _reasons(pull: PullInfo) -> Iterator[Block]:
-    reasons = Counter(each.fallback_text for each in pull.parts if each.kind == "layer" and each.fallback_text)
-    for why, layers in reasons.items():
-        yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} fell back to the registry: {why}.", REGISTRY))
+def _fallback_blocks(pull: PullInfo) -> Iterator[Block]:
+    """Yield each reason for which layers came from the registry, with their number."""
+    layer_counts = Counter(part.fallback_text for part in pull.parts if part.kind == "layer" and part.fallback_text)
+    for reason, count in layer_counts.items():
+        yield BLANK
+        yield Paragraph(f"{counted(count, 'layer')} fell back to the registry: {reason}.", REGISTRY_STYLE)
 
 
-def _waterfall(pull: PullInfo) -> Table:
-    axis = Axis(start_of(pull), end_of(pull))
+def _parts_table(pull: PullInfo) -> Table:
+    axis = TimeAxis(start_of(pull), end_of(pull))
     columns = (
         Column("PART"),
-        Column("DIGEST", optional=4),
+        Column("DIGEST", drop_rank=4),
         Column("SIZE", "number"),
-        Column("STATE", optional=3),
+        Column("STATE", drop_rank=3),
         Column("FROM", "name"),
         axis.column,
-        Column("WAIT", "number", optional=2),
-        Column("RATE", "number", optional=1),
+        Column("WAIT", "number", drop_rank=2),
+        Column("RATE", "number", drop_rank=1),
     )
 
-    def row(name: str, step: Step) -> list[list[Cell]]:
-        return [[name, *[None] * 4, axis.draw([step]), None, None]] if step[2] > step[1] else []
+    rows = []
+    tag = tag_phase(pull)
+    if tag.has_duration:
+        rows.append(_phase_row("tag", tag, axis))
+    for part in pull.parts:
+        rows.append(_part_row(part, timeline=axis.draw(part_phases(pull, part))))
+    unpacking = unpacking_phase(pull)
+    if unpacking.has_duration:
+        rows.append(_phase_row("unpacking", unpacking, axis))
+    return Table(columns, rows)
 
-    parts = [_part(each, axis.draw(part_steps(pull, each))) for each in pull.parts]
-    return Table(columns, [*row("tag", tag_step(pull)), *parts, *row("unpacking", unpacking_step(pull))])
+
+def _phase_row(name: str, phase: Phase, axis: TimeAxis) -> list[Cell]:
+    """Return a row that has only a name and a timeline."""
+    return [name, None, None, None, None, axis.draw([phase]), None, None]
 
 
-def _part(part: PartInfo, timeline: Line) -> list[Cell]:
-    state = percent(part.received / part.size) if part.state == "running" and part.size else part.state
+def _part_row(part: PartInfo, timeline: Line) -> list[Cell]:
+    state = state_cell(part.state)
+    if part.state == "running" and part.size:
+        state = Styled(percent(part.received / part.size), state.style)
+
+    uses_registry = bool(part.from_registry) or part.source == "registry"
     return [
         part.kind,
         short_digest(part.digest),
         size(part.size) if part.size else None,
-        Styled(state, _STATE_STYLES.get(part.state, "")),
-        _sources(part.peers, registry=bool(part.from_registry) or part.source == "registry", shown=3),
+        state,
+        sources_cell(part.peers, max_peers=_MAX_PEERS_PER_PART, with_registry=uses_registry),
         timeline,
-        _optional(part.wait_s),
+        duration_cell(part.wait_s),
         rate(part.bytes_per_s) if part.kind == "layer" else None,
     ]
+
+
+def _rollout_table(rollout: RolloutInfo) -> Table:
+    first_start = min(start_of(pull) for pull in rollout.pulls)
+    last_end = max(end_of(pull) for pull in rollout.pulls)
+    axis = TimeAxis(first_start, last_end)
+    columns = (
+        ID_COLUMN,
+        NODE_COLUMN,
+        axis.column,
+        Column("TOOK", "number"),
+        Column("REGISTRY", "number"),
+        Column("STATE", drop_rank=1),
+    )
+    return Table(columns, [_rollout_row(pull, axis) for pull in rollout.pulls])
+
+
+def _rollout_row(pull: PullInfo, axis: TimeAxis) -> list[Cell]:
+    timeline = axis.draw(pull_phases(pull))
+    return [pull.id, pull.node, timeline, duration_cell(pull.took_s), size(pull.from_registry), state_cell(pull.state)]

@@ -1,108 +1,171 @@
-"""Shows a list of pulls."""
+"""Shows a list of pulls: a table of the running ones with their progress, and below it one of the finished ones."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
 
 from app.admin.documents import PullInfo, PullList
 from app.admin.units import rate, size, span
-from app.plugin.pulls.cells import _optional, _result, _sources
-from app.plugin.pulls.detail_view import _story
-from app.plugin.terminal import (
-    BLANK,
-    Block,
-    Cell,
-    Column,
-    Line,
-    Paragraph,
-    Styled,
-    Table,
-)
-from app.plugin.wording import PEERS, REGISTRY, counted, missing_reports, percent, short_name
+from app.plugin.pulls.cells import ID_COLUMN, NODE_COLUMN, duration_cell, sources_cell, state_cell, time_left
+from app.plugin.pulls.detail_view import pull_blocks
+from app.plugin.terminal import BLANK, Block, Cell, Column, Line, Paragraph, Styled, Table
+from app.plugin.wording import PEERS_STYLE, REGISTRY_STYLE, counted, missing_reports_warning, percent, short_name
+
+#: The mirror's response to `rykte pulls`: one pull if the user gave an ID, and otherwise a list.
+PullsDocument: TypeAlias = PullInfo | PullList
 
 _BAR_WIDTH = 12
-
-_WHICH = (Column("ID"), Column("NODE", "name"), Column("IMAGE", "name"))
-_RUNNING = (
-    *_WHICH,
+_RUNNING_COLUMNS = (
+    ID_COLUMN,
+    NODE_COLUMN,
+    Column("IMAGE", "name"),
     Column("", "bar"),
     Column("DONE", "number"),
-    Column("SIZE", "number", optional=1),
+    Column("SIZE", "number", drop_rank=1),
     Column("RATE", "number"),
     Column("FROM", "name"),
     Column("LEFT", "number"),
 )
-_FINISHED = (
-    *_WHICH,
+_FINISHED_COLUMNS = (
+    ID_COLUMN,
+    NODE_COLUMN,
+    Column("IMAGE", "name"),
     Column("RESULT"),
     Column("SIZE", "number"),
     Column("TOOK", "number"),
-    Column("UNPACKING", "number", optional=3),
-    Column("SAVED", "number", optional=1),
-    Column("AGO", "number", optional=2),
+    Column("UNPACKING", "number", drop_rank=3),
+    Column("SAVED", "number", drop_rank=1),
+    Column("AGO", "number", drop_rank=2),
 )
 
 
-def _text(answer: PullInfo | PullList, *, cluster: bool, latest: int | None) -> Iterator[Block]:
-    if isinstance(answer, PullInfo):
-        yield from _story(answer)
-        return
-    where = "in the cluster" if cluster else f"on {answer.node}"
-    running = counted(answer.running_total, "pull") if answer.running_total else "No pull"
-    shown = ""
-    if answer.running_total > len(answer.running):
-        shown = f", of which the oldest {len(answer.running)} are shown"
-    yield Paragraph(f"{running} running {where}{shown}.{'' if cluster else ' --cluster shows all nodes.'}")
-    yield from missing_reports(answer)
-    if answer.running:
-        yield from (BLANK, _table(_RUNNING, [_running(each) for each in answer.running], cluster))
-    if answer.finished:
-        yield from (
-            BLANK,
-            Paragraph("Finished, the latest first. `rykte pulls ID` shows where the time went."),
-            BLANK,
-        )
-        yield _table(_FINISHED, [_finished(each, answer.now_at) for each in answer.finished[:latest]], cluster)
-    if problems := dict.fromkeys((each.image, each.problem) for each in answer.finished[:latest] if each.problem):
-        yield from (BLANK, *(Paragraph(f"{short_name(image)}: {problem}", REGISTRY) for image, problem in problems))
+@dataclass(frozen=True, slots=True)
+class PullsView:
+    """Turns the mirror's response into blocks. It passes a single pull on to `detail_view.py`."""
+
+    #: Whether a list has the pulls of all nodes.
+    cluster: bool
+    #: How many finished pulls to show, or None for all.
+    max_finished: int | None
+
+    def blocks(self, document: PullsDocument) -> Iterator[Block]:
+        if isinstance(document, PullInfo):
+            return pull_blocks(document)
+        return self._list_blocks(document)
+
+    def _list_blocks(self, pull_list: PullList) -> Iterator[Block]:
+        yield Paragraph(self._list_headline(pull_list))
+        yield from missing_reports_warning(pull_list)
+
+        if pull_list.running:
+            yield BLANK
+            yield self._pull_table(_RUNNING_COLUMNS, [_running_row(pull) for pull in pull_list.running])
+
+        finished = pull_list.finished[: self.max_finished]
+        if finished:
+            yield BLANK
+            yield Paragraph("Finished, the latest first. `rykte pulls ID` shows where the time went.")
+            yield BLANK
+            yield self._pull_table(_FINISHED_COLUMNS, [_finished_row(pull, pull_list.now_at) for pull in finished])
+            yield from _problem_blocks(finished)
+
+    def _list_headline(self, pull_list: PullList) -> str:
+        count = counted(pull_list.running_total, "pull") if pull_list.running_total else "No pull"
+        where = "in the cluster" if self.cluster else f"on {pull_list.node}"
+
+        headline = f"{count} running {where}"
+        if pull_list.running_total > len(pull_list.running):
+            headline += f", of which the oldest {len(pull_list.running)} are shown"
+        if self.cluster:
+            return f"{headline}."
+        return f"{headline}. --cluster shows all nodes."
+
+    def _pull_table(self, columns: Sequence[Column], rows: list[list[Cell]]) -> Table:
+        table = Table(columns, rows)
+        if self.cluster:
+            return table
+        return table.without_column(NODE_COLUMN)
 
 
-def _table(columns: Sequence[Column], rows: list[list[Cell]], cluster: bool) -> Table:
-    """Return a table of pulls. That of one node has no column for the node."""
-    return Table(columns, rows) if cluster else Table([columns[0], *columns[2:]], [[row[0], *row[2:]] for row in rows])
-
-
-def _running(pull: PullInfo) -> list[Cell]:
-    done = percent(pull.received / pull.size) if pull.size else None
-    total = size(pull.size) if pull.size else None
-    moving = [each for each in pull.parts if each.state == "running"]
-    peers = [name for each in moving if each.source == "peers" for name in each.peers[-1:] or ["peers"]]
-    source = _sources(peers, registry=any(each.source == "registry" for each in moving), shown=1)
-    remaining = None if pull.remaining_s is None else span(pull.remaining_s + 0.999)
-    remaining = pull.state if pull.state == "unpacking" else remaining
+def _running_row(pull: PullInfo) -> list[Cell]:
+    # The size is 0 while the mirror does not know it.
     return [
         pull.id,
         pull.node,
         short_name(pull.image),
-        _bar(pull),
-        done,
-        total,
+        _progress_bar(pull),
+        percent(pull.received / pull.size) if pull.size else None,
+        size(pull.size) if pull.size else None,
         rate(pull.bytes_per_s),
-        source,
-        remaining,
+        _current_sources_cell(pull),
+        _time_left_cell(pull),
     ]
 
 
-def _finished(pull: PullInfo, now_at: float) -> list[Cell]:
-    moved = pull.from_peers + pull.from_registry
-    style = REGISTRY if pull.from_registry else PEERS
-    saved = Styled(percent(pull.from_peers / moved), style) if moved else None
-    ago = span(now_at - pull.began_at - pull.seconds)
-    times = _optional(pull.took_s), _optional(pull.unpacking_s)
-    return [pull.id, pull.node, short_name(pull.image), _result(pull), size(pull.size), *times, saved, ago]
+def _progress_bar(pull: PullInfo) -> Line:
+    """Return a bar whose filled part is divided between the colours of peers and registry, by their bytes."""
+    filled_width = 0
+    if pull.size:
+        filled_width = min(_BAR_WIDTH, _BAR_WIDTH * pull.received // pull.size)
+
+    downloaded_bytes = pull.from_peers + pull.from_registry
+    registry_width = round(filled_width * pull.from_registry / max(1, downloaded_bytes))
+    return [
+        Styled("━" * (filled_width - registry_width), PEERS_STYLE),
+        Styled("━" * registry_width, REGISTRY_STYLE),
+        Styled("─" * (_BAR_WIDTH - filled_width), "dim"),
+    ]
 
 
-def _bar(pull: PullInfo) -> Line:
-    """Return a bar that has the bytes from peers and from the registry in their colours."""
-    filled = min(_BAR_WIDTH, _BAR_WIDTH * pull.received // pull.size) if pull.size else 0
-    registry = round(filled * pull.from_registry / max(1, pull.from_peers + pull.from_registry))
-    rest = Styled("─" * (_BAR_WIDTH - filled), "dim")
-    return [Styled("━" * (filled - registry), PEERS), Styled("━" * registry, REGISTRY), rest]
+def _current_sources_cell(pull: PullInfo) -> Line:
+    """Return who is sending the parts that are downloading now."""
+    running_parts = [part for part in pull.parts if part.state == "running"]
+
+    peers = []
+    for part in running_parts:
+        if part.source == "peers":
+            latest_sender = part.peers[-1] if part.peers else "peers"
+            peers.append(latest_sender)
+
+    uses_registry = any(part.source == "registry" for part in running_parts)
+    return sources_cell(peers, max_peers=1, with_registry=uses_registry)
+
+
+def _time_left_cell(pull: PullInfo) -> Cell:
+    if pull.state == "unpacking":
+        return "unpacking"
+    if pull.remaining_s is None:
+        return None
+    return time_left(pull.remaining_s)
+
+
+def _finished_row(pull: PullInfo, now_at: float) -> list[Cell]:
+    return [
+        pull.id,
+        pull.node,
+        short_name(pull.image),
+        state_cell(pull.state),
+        size(pull.size),
+        duration_cell(pull.took_s),
+        duration_cell(pull.unpacking_s),
+        _saved_share_cell(pull),
+        span(now_at - pull.began_at - pull.seconds),
+    ]
+
+
+def _saved_share_cell(pull: PullInfo) -> Cell:
+    """Return the share of the bytes that came from peers. It has the registry's colour if that has sent any."""
+    downloaded_bytes = pull.from_peers + pull.from_registry
+    if not downloaded_bytes:
+        return None
+    style = REGISTRY_STYLE if pull.from_registry else PEERS_STYLE
+    return Styled(percent(pull.from_peers / downloaded_bytes), style)
+
+
+def _problem_blocks(finished: Sequence[PullInfo]) -> Iterator[Block]:
+    """Yield why pulls got no manifest. Many pulls may fail in the same way, so an image has each problem once."""
+    problems = dict.fromkeys((pull.image, pull.problem) for pull in finished if pull.problem)
+    if problems:
+        yield BLANK
+    for image, problem in problems:
+        yield Paragraph(f"{short_name(image)}: {problem}", REGISTRY_STYLE)

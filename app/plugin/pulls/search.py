@@ -1,95 +1,140 @@
-"""Finds the pulls of an image."""
+"""Finds the pulls of an image, for `rykte pulls IMAGE` and `rykte pulls pod/NAME`.
+
+People type `web` or `shop/web:1.9`, while a pull has the full name `registry.example/shop/web:1.9`. We fetch all pulls
+that the mirrors remember, and match the names here.
+
+A user who finds no pull wants to know why. Perhaps the node had the image already, or pulled it before its mirror had
+started. So for one node, the error also says what containerd knows about the image.
+"""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import click
 from msgspec.structs import replace
 
 from app.admin.analysis.rollouts import start_of
-from app.admin.documents import ImageList, NodeList, PullList
+from app.admin.documents import ImageInfo, ImageList, NodeList, PullInfo, PullList
 from app.admin.units import span
 from app.oci.key import Digest, InvalidName, parse_typed_name
 from app.plugin.api import ApiClient, ApiError
-from app.plugin.terminal import (
-    printable,
-)
+from app.plugin.pulls.workload_pod import point_tunnel_at_pod
+from app.plugin.terminal import printable
 from app.plugin.wording import counted, short_name
 
-#: A search looks at this many pulls: all that the API gives.
-_MAX_SEARCHED = 100_000
-_UNLISTED = "A pull is listed only once its mirror sees a download. `kubectl describe pod` shows earlier errors."
+#: The highest limit that the API allows.
+_MAX_PULLS_SEARCHED = 100_000
+_TAG_OR_DIGEST_SUFFIX = re.compile("[:@][^/]*$")
+_UNLISTED_PULLS_HINT = (
+    "A pull is listed only once its mirror sees a download. `kubectl describe pod` shows earlier errors."
+)
 
 
-def _images_of(what: str, api: ApiClient) -> list[str]:
-    """Return the names to search for. For a pod, `api` then leads to its node."""
-    kind, _, pod = what.partition("/")
+def resolve_images(api: ApiClient, subject: str) -> list[str]:
+    """Return the names to search for, given an image or `pod/NAME`. For a pod, `api` then leads to its node."""
+    kind, _, pod = subject.partition("/")
+    is_pod = kind in ("pod", "pods", "po") and pod != ""
     try:
-        if kind not in ("pod", "pods", "po") or not pod:
-            parse_typed_name(what)
-            return [what]
+        if not is_pod:
+            parse_typed_name(subject)  # only to validate it: the full name would no longer match other registries
+            return [subject]
+
         if api.tunnel is None:
-            raise click.UsageError(f"{what} needs a kubeconfig: use `kubectl rykte` without --api, or give the image")
-        return [parse_typed_name(each).image_name for each in api.tunnel.select_pod(pod)]
+            raise click.UsageError(
+                f"{subject} needs a kubeconfig: use `kubectl rykte` without --api, or give the image"
+            )
+        return [parse_typed_name(image).image_name for image in point_tunnel_at_pod(api.tunnel, pod)]
     except InvalidName as error:
         raise click.UsageError(str(error)) from error
 
 
-def _search(api: ApiClient, images: list[str], *, cluster: bool, may_be_empty: bool) -> PullList:
-    known = api.collect("/api/v1/pulls", PullList, cluster=cluster, limit=str(_MAX_SEARCHED))
-    running, finished = (
-        [pull for pull in listed if any(_is_of(pull.image, pull.digest, each) for each in images)]
-        for listed in (known.running, known.finished)
-    )
-    if not (running or finished or may_be_empty or known.unknown_nodes):
-        where = "in the cluster" if cluster else f"on {printable(known.node)}"
+def search_pulls(api: ApiClient, images: Sequence[str], *, cluster: bool) -> PullList:
+    """Return the pulls of any of these images."""
+    all_pulls = api.collect("/api/v1/pulls", PullList, cluster=cluster, limit=str(_MAX_PULLS_SEARCHED))
+    running = [pull for pull in all_pulls.running if _is_pull_of_any(pull, images)]
+    finished = [pull for pull in all_pulls.finished if _is_pull_of_any(pull, images)]
+    return replace(all_pulls, running=running, running_total=len(running), finished=finished)
+
+
+def search_pulls_or_fail(api: ApiClient, images: Sequence[str], *, cluster: bool) -> PullList:
+    """Like `search_pulls`, but raise an `ApiError` with possible reasons if there is no such pull."""
+    found = search_pulls(api, images, cluster=cluster)
+
+    # A node whose report is missing may have a pull, so we can't claim that there is none.
+    if found.running or found.finished or found.unknown_nodes:
+        return found
+
+    if cluster:
+        where = "in the cluster"
         why = "The mirrors keep only their latest pulls: `rykte images` shows which nodes have an image."
-        if not cluster:
-            why = printable(" ".join(_unseen_pulls(api, images)))
-        raise ApiError(f"no recent pull of {', '.join(images)} is known {where}. {why} {_UNLISTED}")
-    return replace(known, running=running, running_total=len(running), finished=finished)
+    else:
+        where = f"on {printable(found.node)}"
+        why = printable(" ".join(_describe_stored_images(api, images)))
+    raise ApiError(f"no recent pull of {', '.join(images)} is known {where}. {why} {_UNLISTED_PULLS_HINT}")
 
 
-def _unseen_pulls(api: ApiClient, images: list[str]) -> Iterator[str]:
-    """Yield what containerd knows about images of which the node's mirror has no pull."""
-    held = api.collect("/api/v1/images", ImageList, cluster=False).images
-    own = api.collect("/api/v1/nodes", NodeList, cluster=False)
-    started_at = own.nodes[0].started_at or 0
-    has_early_pull = False
+def find_latest_pull_id(api: ApiClient, images: Sequence[str], *, cluster: bool) -> str:
+    """Return the ID of the pull of these images that began last. Raises `ApiError`."""
+    found = search_pulls_or_fail(api, images, cluster=cluster)
+    candidates = [*found.running, *found.finished]
+    if not candidates:
+        unknown_nodes = counted(found.unknown_nodes, "node")
+        raise ApiError(f"no recent pull of {', '.join(images)} is known, but this leaves out {unknown_nodes}.")
+    return max(candidates, key=start_of).id
+
+
+def _describe_stored_images(api: ApiClient, images: Sequence[str]) -> Iterator[str]:
+    """Yield a sentence for each image: whether the node has it, and since when."""
+    stored_images = api.collect("/api/v1/images", ImageList, cluster=False).images
+    node_list = api.collect("/api/v1/nodes", NodeList, cluster=False)
+    mirror_started_at = node_list.nodes[0].started_at or 0
+
+    has_pulled_before_mirror = False
     for image in dict.fromkeys(images):
-        found = [each for each in held if any(_is_of(name, each.digest, image) for name in each.names)]
-        stored_at = max((each.stored_at or 0 for each in found), default=0)
         name = short_name(image)
-        if not found:
+        matches = [stored for stored in stored_images if _is_stored_image(stored, image)]
+        if not matches:
             yield f"The node does not have {name}."
-        elif not stored_at:
+            continue
+
+        stored_at = max(stored.stored_at or 0 for stored in matches)
+        if not stored_at:
             yield f"The node has {name}."
-        elif stored_at < started_at:
-            has_early_pull = True
-            yield f"The node began to download {name} {span(started_at - stored_at)} before its mirror started."
+        elif stored_at < mirror_started_at:
+            has_pulled_before_mirror = True
+            yield f"The node began to download {name} {span(mirror_started_at - stored_at)} before its mirror started."
         else:
-            yield f"The node began to download {name} {span(own.now_at - stored_at)} ago."
-    if has_early_pull:
+            yield f"The node began to download {name} {span(node_list.now_at - stored_at)} ago."
+
+    if has_pulled_before_mirror:
         yield "To let the pods of a new node wait for its mirror, see docs/how-to/autoscaled-clusters.md"
 
 
-def _is_of(name: str, digest: str | None, image: str) -> bool:
-    """Return whether a full name and its digest mean `image`, which may lack its tag, registry and first folders."""
-    key = parse_typed_name(image)
-    if isinstance(key.reference, Digest):
-        return str(key.reference) in (digest, name.partition("@")[2])
-    if ":" in image.rpartition("/")[2]:
-        return name == key.image_name or name.endswith(f"/{image}")
-    repository = re.sub("[:@][^/]*$", "", name)
-    return repository == f"{key.registry}/{key.repository}" or repository.endswith(f"/{image}")
+def _is_pull_of_any(pull: PullInfo, typed_names: Sequence[str]) -> bool:
+    return any(_matches_typed_name(typed_name, pull.image, pull.digest) for typed_name in typed_names)
 
 
-def _latest_pull_id(api: ApiClient, images: list[str]) -> str:
-    """Return the ID of the pull of these images that began last. After `--node` or a pod, only that node counts."""
-    cluster = api.is_any_node or not api.tunnel
-    known = _search(api, images, cluster=cluster, may_be_empty=False)
-    latest = max([*known.running, *known.finished], key=start_of, default=None)
-    if latest is None:
-        missing = counted(known.unknown_nodes, "node")
-        raise ApiError(f"no recent pull of {', '.join(images)} is known, but this leaves out {missing}.")
-    return latest.id
+def _is_stored_image(stored: ImageInfo, typed_name: str) -> bool:
+    return any(_matches_typed_name(typed_name, full_name, stored.digest) for full_name in stored.names)
+
+
+def _matches_typed_name(typed_name: str, full_name: str, digest: str | None) -> bool:
+    """Return whether what the user has typed means the image with this full name and digest.
+
+    The user may leave out the tag, the registry and the first folders. So `web`, `shop/web` and `web:1.9` all match
+    `registry.example/shop/web:1.9`, but `eb` and `shop/web:1` don't.
+    """
+    typed = parse_typed_name(typed_name)
+
+    # A digest identifies the image under any name.
+    if isinstance(typed.reference, Digest):
+        _, _, digest_in_name = full_name.partition("@")
+        return str(typed.reference) in (digest, digest_in_name)
+
+    # The parser fills in `latest`, so we look at the text for a tag. A colon before a slash belongs to a port.
+    has_tag = ":" in typed_name.rpartition("/")[2]
+    if has_tag:
+        return full_name == typed.image_name or full_name.endswith(f"/{typed_name}")
+
+    repository = _TAG_OR_DIGEST_SUFFIX.sub("", full_name)
+    return repository == f"{typed.registry}/{typed.repository}" or repository.endswith(f"/{typed_name}")

@@ -1,80 +1,136 @@
-"""Draws the steps of a pull, or the pulls of a rollout, on a time axis."""
+"""Draws the phases of a pull on a time axis, as a browser's developer tools do for the requests of a page.
+
+In this example, the registry resolves the tag in 2 s. The only layer waits for 3 s, and then comes from peers, one of
+which is given up on the way. At the end, containerd unpacks it for 10 s.
+
+    PART       0s                       30.0s
+    tag        ▒▒
+    layer        ···████x██████████
+    unpacking                      ░░░░░░░░░░
+
+Phases may overlap, and a later one in a list covers those before it. So a part simply waits from its request to its
+end, and its downloads are drawn on top of that.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import groupby
 from math import ceil
+from typing import Literal, NamedTuple, TypeAlias
 
 from app.admin.analysis.rollouts import end_of, start_of
 from app.admin.documents import PartInfo, PullInfo
 from app.admin.units import duration
 from app.plugin.terminal import Column, Line, Paragraph, Styled
-from app.plugin.wording import PEERS, REGISTRY
+from app.plugin.wording import PEERS_STYLE, REGISTRY_STYLE
 
-#: Width of the axis. With the other columns, it fits into 80 characters.
-_WIDTH = 30
-#: Each kind of step has its own character, so that it needs no colour.
-_MARKS = {
+#: With the other columns, the axis fits into 80 characters.
+_AXIS_WIDTH = 30
+
+_PhaseKind: TypeAlias = Literal["waiting", "peers", "registry", "unpacking", "failover"]
+#: Each kind has its own character, so that the picture also works without colours.
+_SYMBOLS: dict[_PhaseKind, Styled] = {
     "waiting": Styled("·", "dim"),
-    "peers": Styled("█", PEERS),
-    "registry": Styled("▒", REGISTRY),
+    "peers": Styled("█", PEERS_STYLE),
+    "registry": Styled("▒", REGISTRY_STYLE),
     "unpacking": Styled("░"),
     "failover": Styled("x", "bold red"),
 }
+#: If all layers of a pull share one line, a later kind covers an earlier one.
+_DRAWING_ORDER = list(_SYMBOLS)
 
-#: A key of `_MARKS`, and the Unix times of a beginning and an end.
-Step = tuple[str, float, float]
+
+class Phase(NamedTuple):
+    """What happened between two Unix times."""
+
+    kind: _PhaseKind
+    began_at: float
+    ended_at: float
+
+    @property
+    def has_duration(self) -> bool:
+        return self.ended_at > self.began_at
+
+
+def tag_phase(pull: PullInfo) -> Phase:
+    """Return the time in which the registry or the peers have resolved the tag. `began_at` is the download's start."""
+    kind: _PhaseKind = "registry" if pull.resolver == "registry" else "peers"
+    return Phase(kind, start_of(pull), pull.began_at)
+
+
+def unpacking_phase(pull: PullInfo) -> Phase:
+    return Phase("unpacking", pull.began_at + pull.seconds, end_of(pull))
+
+
+def part_phases(pull: PullInfo, part: PartInfo) -> list[Phase]:
+    """Return the phases of one part, or none if containerd has not requested it or had it already."""
+    if part.requested_s is None or part.state == "present":
+        return []
+
+    # A part that is not complete waits until the end of the pull's download.
+    ended_s = pull.seconds
+    if part.state == "complete" and part.segments:
+        ended_s = part.segments[-1].ended_s
+
+    # The times of a part count from the start of the download.
+    origin = pull.began_at
+    phases = [Phase("waiting", origin + part.requested_s, origin + ended_s)]
+    for segment in part.segments:
+        phases.append(Phase(segment.source, origin + segment.began_s, origin + segment.ended_s))
+    for failover in part.latest_failovers:
+        phases.append(Phase("failover", origin + failover.at_s, origin + failover.at_s))
+    return phases
+
+
+def pull_phases(pull: PullInfo) -> list[Phase]:
+    """Return the phases of a whole pull, to be drawn on one line."""
+    phases = [Phase("waiting", start_of(pull), pull.began_at + pull.seconds)]
+    for part in pull.parts:
+        if part.kind == "layer":
+            phases += part_phases(pull, part)
+    if pull.unpacking_s:
+        phases.append(unpacking_phase(pull))
+    return sorted(phases, key=lambda phase: _DRAWING_ORDER.index(phase.kind))
 
 
 def legend(pulls: Iterable[PullInfo]) -> Paragraph:
-    """Return what the characters mean. The failover is left out if there is none, since it would look like a result."""
-    has_failover = any(part.latest_failovers for pull in pulls for part in pull.parts)
-    kinds = (kind for kind in _MARKS if has_failover or kind != "failover")
-    return Paragraph("   ".join(f"{_MARKS[kind].text} {kind}" for kind in kinds), "dim")
+    kinds = list(_SYMBOLS)
 
-
-def tag_step(pull: PullInfo) -> Step:
-    return "registry" if pull.resolver == "registry" else "peers", start_of(pull), pull.began_at
-
-
-def unpacking_step(pull: PullInfo) -> Step:
-    return "unpacking", pull.began_at + pull.seconds, end_of(pull)
-
-
-def part_steps(pull: PullInfo, part: PartInfo) -> list[Step]:
-    if part.requested_s is None:
-        return []
-    end_s = part.segments[-1].ended_s if part.segments and part.state == "complete" else pull.seconds
-    steps = [("waiting", part.requested_s, end_s), *((it.source, it.began_s, it.ended_s) for it in part.segments)]
-    steps += [("failover", each.at_s, each.at_s) for each in part.latest_failovers]
-    return [] if part.state == "present" else [(kind, pull.began_at + a, pull.began_at + b) for kind, a, b in steps]
-
-
-def pull_steps(pull: PullInfo) -> list[Step]:
-    """Return the steps of a whole pull, in the order in which they cover each other."""
-    layers = [step for part in pull.parts if part.kind == "layer" for step in part_steps(pull, part)]
-    steps = [("waiting", start_of(pull), pull.began_at + pull.seconds), *layers]
-    if pull.unpacking_s:
-        steps.append(unpacking_step(pull))
-    return sorted(steps, key=lambda it: list(_MARKS).index(it[0]))
+    # "x failover" below the picture would look like a result, so we leave it out if there was none.
+    if not any(part.latest_failovers for pull in pulls for part in pull.parts):
+        kinds.remove("failover")
+    return Paragraph("   ".join(f"{_SYMBOLS[kind].text} {kind}" for kind in kinds), "dim")
 
 
 @dataclass(frozen=True, slots=True)
-class Axis:
-    """The time between two Unix times."""
+class TimeAxis:
+    """A table's column that stands for the time between two Unix times."""
 
-    start: float
-    end: float
+    start_at: float
+    end_at: float
 
     @property
     def column(self) -> Column:
-        return Column("0s" + duration(self.end - self.start).rjust(_WIDTH - 2))
+        """The column, whose title has the times of both ends."""
+        left_label = "0s"
+        right_label = duration(self.end_at - self.start_at)
+        return Column(left_label + right_label.rjust(_AXIS_WIDTH - len(left_label)))
 
-    def draw(self, steps: Iterable[Step]) -> Line:
-        """Return the steps as a line. Each takes at least one character, and covers those before it."""
-        cells, scale = [Styled(" ")] * _WIDTH, _WIDTH / max(self.end - self.start, 1e-3)
-        for kind, begin, end in steps:
-            first = min(max(0, round((begin - self.start) * scale)), _WIDTH - 1)
-            last = min(max(first + 1, ceil((end - self.start) * scale - 0.5)), _WIDTH)
-            cells[first:last] = [_MARKS[kind]] * (last - first)
-        return [Styled(mark.text * len(list(same)), mark.style) for mark, same in groupby(cells)]
+    def draw(self, phases: Iterable[Phase]) -> Line:
+        symbols = [Styled(" ")] * _AXIS_WIDTH
+        for phase in phases:
+            for position in self._positions_of(phase):
+                symbols[position] = _SYMBOLS[phase.kind]
+
+        # Equal neighbours become one piece of the line.
+        return [Styled(symbol.text * len(list(run)), symbol.style) for symbol, run in groupby(symbols)]
+
+    def _positions_of(self, phase: Phase) -> range:
+        characters_per_s = _AXIS_WIDTH / max(self.end_at - self.start_at, 1e-3)
+        first = round((phase.began_at - self.start_at) * characters_per_s)
+        end = ceil((phase.ended_at - self.start_at) * characters_per_s - 0.5)  # rounds a half down
+
+        # Each phase gets at least one character on the axis, or a failover and a small layer would be invisible.
+        first = min(max(0, first), _AXIS_WIDTH - 1)
+        end = min(max(first + 1, end), _AXIS_WIDTH)
+        return range(first, end)

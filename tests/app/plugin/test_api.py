@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from app.admin.documents import FindingInfo, Outage
 from app.plugin.api import ApiClient, ApiError
-from app.plugin.outcome import EXIT_CODES
+from app.plugin.outcome import EXIT_CODES_HELP
 from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull, held_image
 from tests.app.plugin.node_api import NodeApi, run, serving, without_colours
 
@@ -119,7 +119,7 @@ def test_no_answer(node: NodeApi, command: list[str]) -> None:
 @pytest.mark.parametrize("command", ["status", "pulls", "images", "explain", "doctor"])
 def test_the_same_conventions(api: str, command: str) -> None:
     """All commands that ask a node have `--json` and the same exit codes."""
-    assert EXIT_CODES in " ".join(run(api, command, "--help").stdout.split())
+    assert EXIT_CODES_HELP in " ".join(run(api, command, "--help").stdout.split())
     result = run(api, command, "--json", *["redis:7"] * (command == "explain"))
     assert (result.exit_code, "node" in json.loads(result.stdout)) == (0, True)
 

@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from app.plugin.pre_pull.daemon_set import LABEL, Spec, daemon_set, parse_overrides
+from app.plugin.pre_pull.daemon_set import NAME_LABEL, Spec, build_daemon_set, parse_overrides
 from app.plugin.pre_pull.label_selectors import selector_text, spec_for_selector
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def pod_spec(source: Spec, *nodes: str) -> Spec:
-    return daemon_set("DaemonSet/agent", source, ["a:1"], nodes, None, {})["spec"]["template"]["spec"]
+    return build_daemon_set("DaemonSet/agent", source, ["a:1"], nodes, None, {})["spec"]["template"]["spec"]
 
 
 def test_what_comes_from_the_workload() -> None:
@@ -30,7 +30,7 @@ def test_what_comes_from_the_workload() -> None:
 def test_names() -> None:
     """Workloads with long and similar names get different DaemonSets, whose names fit into a label."""
     names = {
-        daemon_set(f"Deployment/{'a.' * 100}{end}", {}, ["a"], (), None, {})["metadata"]["labels"][LABEL]
+        build_daemon_set(f"Deployment/{'a.' * 100}{end}", {}, ["a"], (), None, {})["metadata"]["labels"][NAME_LABEL]
         for end in "12"
     }
     assert [len(each) <= 63 for each in names] == [True, True]
@@ -53,8 +53,11 @@ def test_wrong_selectors(text: str) -> None:
 def test_overrides() -> None:
     """They reach each container, keep the other settings, and can't take the pods' own label away."""
     resources = {"requests": {"cpu": "10m"}, "limits": {"cpu": None}}
-    change = {"metadata": {"labels": {"team": "shop", LABEL: None}}, "spec": {"containers": {"resources": resources}}}
-    manifest = daemon_set("a", {}, ["a:1", "b:1"], (), "rykte", parse_overrides(json.dumps(change)))
+    change = {
+        "metadata": {"labels": {"team": "shop", NAME_LABEL: None}},
+        "spec": {"containers": {"resources": resources}},
+    }
+    manifest = build_daemon_set("a", {}, ["a:1", "b:1"], (), "rykte", parse_overrides(json.dumps(change)))
     template = manifest["spec"]["template"]
     assert template["metadata"]["labels"] == {"team": "shop", **manifest["spec"]["selector"]["matchLabels"]}
     wanted = {"requests": {"cpu": "10m", "memory": "4Mi"}, "limits": {"memory": "64Mi"}}

@@ -136,7 +136,9 @@ def test_all_nodes_of_the_daemonset(
 
     monkeypatch.setattr(socket, "getaddrinfo", cached)
     with pytest.raises(SystemExit) as ended:
-        by_dns.diagnose_by_name(f"mirrors.test:{cluster[0].port}", lambda: wanted, 2, None, as_json=False)
+        by_dns.diagnose_daemon_set(
+            by_dns.MirrorsByDns(f"mirrors.test:{cluster[0].port}", 2), lambda: wanted, as_json=False
+        )
     said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes inspected"
     assert (ended.value.code, said in capsys.readouterr().out) == (code, True)
     assert [len(node.asked) for node in cluster] == [1] * 3
@@ -162,7 +164,7 @@ def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPat
         node.answers(_seen(f"n{number}"))
     arguments = "--nodes", f"mirrors.test:{cluster[0].port}"
     assert not _run(*arguments).stderr
-    monkeypatch.setattr(by_dns, "_FULL_BYTES", 47)
+    monkeypatch.setattr(by_dns, "_FULL_DNS_RESPONSE_BYTES", 47)
     result = _run(*arguments)
     assert (result.exit_code, result.stdout) == (
         0,

@@ -217,12 +217,12 @@ def test_the_port_outlives_its_pod(kubectl: FakeKubectl, api: str) -> None:
     """When kubectl has ended, the same local port is forwarded to another pod."""
     tunnel = Tunnel(timeout_s=60)
     try:
-        assert tunnel.url() == tunnel.url() == f"http://{api}"
+        assert tunnel.open() == tunnel.open() == f"http://{api}"
         kubectl.write("pods", _pod(1))
         os.kill(kubectl.pid, 9)
         while len(kubectl.calls("port-forward")) == 1:
             assert run(api, "version").exit_code == 0  # lets the process notice the end of its child
-            assert tunnel.url() == f"http://{api}"
+            assert tunnel.open() == f"http://{api}"
     finally:
         tunnel.close()
     assert kubectl.calls("port-forward")[1].endswith(f"pod-1 {api.partition(':')[2]}:7951")

@@ -10,17 +10,17 @@ from click.testing import CliRunner
 
 from app.cli import cli
 from app.plugin.kubectl import KubectlError
-from app.plugin.pre_pull.daemon_set import Spec, daemon_set
+from app.plugin.pre_pull.daemon_set import Spec, build_daemon_set
 from app.plugin.pre_pull.label_selectors import spec_for_selector
-from app.plugin.pre_pull.pod_status import Lack, Stage
-from app.plugin.pre_pull.progress import PrePullState, Sleepers
+from app.plugin.pre_pull.pod_status import PullStatus, Stage
+from app.plugin.pre_pull.progress import PrePullProgress, PrePullState
 from app.plugin.pre_pull.run import wait_for_images
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def own(desired: int, nodes: Sequence[str] = (), source: Spec | None = None) -> Spec:
-    manifest = daemon_set("a", source or {}, ["a:1"], nodes, None, {})
+    manifest = build_daemon_set("a", source or {}, ["a:1"], nodes, None, {})
     manifest["metadata"] |= {"uid": "own", "generation": 1, "resourceVersion": "7"}
     return manifest | {"status": {"observedGeneration": 1, "desiredNumberScheduled": desired}}
 
@@ -88,13 +88,13 @@ STORIES: dict[str, tuple[dict[int, list[Spec] | None], int, str]] = {
 
 def play(story: dict[int, list[Spec] | None], desired: int = 2) -> tuple[PrePullState, float]:
     pauses: list[float] = []
-    sleepers = Sleepers(["n1", "n2"], {"old"})
+    progress = PrePullProgress(["n1", "n2"], {"old"})
 
     def poll() -> PrePullState:
         if (items := story[max(at for at in story if at <= sum(pauses))]) is None:
             raise KubectlError("no response")
         pods = [each for each in items if "spec" in each]
-        return sleepers.record(own(desired), pods, [each for each in items if "reason" in each], sum(pauses))
+        return progress.record_poll(own(desired), pods, [each for each in items if "reason" in each], sum(pauses))
 
     return wait_for_images(poll, lambda *_: None, 600, lambda: sum(pauses), pauses.append), sum(pauses)
 
@@ -104,20 +104,20 @@ def test_no_reason_to_fail(name: str) -> None:
     """A node is given up only for a lasting cause, never because it is late, and only its event means a pull."""
     story, ends_at, lack = STORIES[name]
     state, took_s = play(story)
-    assert (took_s, state.has_pull_error, state.is_complete, bool(state.ending)) == (
+    assert (took_s, state.has_pull_error, state.is_complete, bool(state.end_reason)) == (
         ends_at,
         False,
         not lack,
         bool(lack),
     )
-    assert " ".join(state.lacks.get("n2", ())).startswith(lack)
+    assert " ".join(state.lacking_nodes.get("n2", ())).startswith(lack)
 
 
 def test_one_kubelet_that_can_not_pull() -> None:
     """Its third attempt is a failure. That ends the run at once, unless some node has shown that the name is right."""
     for others in [], [DONE], [pod("n1", "ContainerCreating")]:
         state, took_s = play({at: pods + others for at, pods in failing("n2").items()})
-        assert (state.has_pull_error, state.lacks["n2"], took_s) == (True, Lack(Stage.FAILED, "why"), 45)
+        assert (state.has_pull_error, state.lacking_nodes["n2"], took_s) == (True, PullStatus(Stage.FAILED, "why"), 45)
     _, took_s = play({at: [*pods, DONE, pod("n3", "ContainerCreating")] for at, pods in failing("n2").items()}, 3)
     assert took_s == 600
 
@@ -139,25 +139,25 @@ def test_the_quota_refuses_another_pod() -> None:
     """The run stops at once, but not for a refusal from before it, or for one of its own pods."""
     old, new = (event("web", "FailedCreate", "exceeded quota: few", version) for version in ("old", "new"))
     state, took_s = play({0: [CREATING, QUOTA, old], 50: [CREATING, QUOTA, new]})
-    assert (took_s, state.must_go, state.has_pull_error) == (50, True, False)
-    assert "replicaset/web" in state.ending
+    assert (took_s, state.must_delete, state.has_pull_error) == (50, True, False)
+    assert "replicaset/web" in state.end_reason
 
 
 @pytest.mark.parametrize(("nodes", "source"), [(["n1", "n2"], {}), ([], {}), ([], spec_for_selector("pool=gpu"))])
 def test_a_node_that_is_done_leaves(nodes: list[str], source: Spec) -> None:
     """The patch names it once, and it still counts when its pod has gone."""
-    sleepers, current = Sleepers(nodes, ()), own(2, nodes, source)
-    sleepers.record(current, [pod("n1", "ContainerCreating"), CREATING], [], 0)
-    assert sleepers.release(current) is None
+    progress, current = PrePullProgress(nodes, ()), own(2, nodes, source)
+    progress.record_poll(current, [pod("n1", "ContainerCreating"), CREATING], [], 0)
+    assert progress.next_patch(current) is None
     for desired, done in (1, DONE), (0, pod("n2", "")):
-        sleepers.record(current, [done], [], 0)
-        patch = sleepers.release(current)
+        progress.record_poll(current, [done], [], 0)
+        patch = progress.next_patch(current)
         assert patch is not None
         current["metadata"] |= patch["metadata"]
         current["spec"]["template"]["spec"] |= patch["spec"]["template"]["spec"]
         current["status"]["desiredNumberScheduled"] = desired
-        state = sleepers.record(current, [], [], 0)
-        assert (state.done, state.total, sleepers.release(current)) == (2 - desired, 2, None)
+        state = progress.record_poll(current, [], [], 0)
+        assert (state.done_count, state.node_count, progress.next_patch(current)) == (2 - desired, 2, None)
     (term,) = current["spec"]["template"]["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
     assert [each["values"] for each in term.get("matchFields", ())] == ([] if nodes else [["n1"], ["n2"]])
     assert ("matchExpressions" in term) == bool(source)

@@ -1,0 +1,132 @@
+"""Finds the pods of the mirrors in a Kubernetes cluster.
+
+The user need not know where Rykte is installed, so we search for the chart's labels. That has three difficulties:
+
+- The user may not be allowed to search all namespaces, so we try several scopes.
+- A tenant can give any pod these labels, and could then feed the operator false answers. So a pod counts only if it
+  also mounts containerd's directory from its node, which a cluster should forbid to tenants (SECURITY.md).
+- Rykte may be installed more than once, or be turned off. The error should then say so.
+"""
+
+from collections.abc import Sequence
+from random import SystemRandom
+from typing import NamedTuple
+
+import click
+
+from app.doctor.diagnosis import join_names
+from app.plugin.kubectl import Kubectl, KubectlError
+from app.plugin.kubernetes_objects import DAEMON_SET_PATHS, POD_PATHS, DaemonSet, Pod
+
+#: The chart's value `nameOverride` changes the label with the name, but not these two.
+_MIRROR_SELECTOR = "app.kubernetes.io/component=mirror,helm.sh/chart"
+_CHART_PREFIX = "rykte-"
+#: The namespace of the installation guide.
+_USUAL_NAMESPACE = "rykte"
+#: Undoes the patch of docs/how-to/turn-it-off.md.
+_TURN_ON_PATCH = '{"spec": {"template": {"spec": {"nodeName": null}}}}'
+
+
+class FoundMirrors(NamedTuple):
+    #: The running pods that we may ask, in the order in which to try them. There is at least one.
+    candidates: list[Pod]
+    #: All pods of their installation: on all nodes, and in any state.
+    installation_pods: list[Pod]
+
+
+class _SearchScope(NamedTuple):
+    #: How an error names it.
+    description: str
+    kubectl_flags: Sequence[str]
+
+
+_WHOLE_CLUSTER = _SearchScope("the cluster", ["--all-namespaces"])
+_CONTEXT_NAMESPACE = _SearchScope("the context's namespace", [])
+
+
+def find_mirrors(kubectl: Kubectl, *, namespace: str | None, node: str | None) -> FoundMirrors:
+    """Return the mirrors of the first scope that has any. `namespace` and `node` narrow the search.
+
+    Raises `KubectlError` if there is no running mirror to ask.
+    """
+    problem = "you may not look for the mirrors: you need `list` on `pods` in their namespace (-n)"
+    for scope in _scopes_to_search(namespace):
+        if not kubectl.may_list("pods", scope.kubectl_flags):
+            continue
+
+        labelled_pods = _list_labelled_pods(kubectl, scope)
+        mirror_pods = [pod for pod in labelled_pods if pod.host_mount]
+        matching_pods = [pod for pod in mirror_pods if not node or pod.node == node]
+        if matching_pods:
+            installation = _choose_installation(matching_pods, labelled_pods)
+            installation_pods = [pod for pod in mirror_pods if pod.installation == installation]
+            return FoundMirrors(_choose_candidates(matching_pods), installation_pods)
+
+        _raise_if_turned_off(kubectl, scope)
+        on_node = f" on the node {node!r}" if node else ""
+        problem = f"{scope.description} has no mirror{on_node}: check --context and -n, or give an address by --api"
+        if scope is _WHOLE_CLUSTER:  # it includes the other scopes
+            break
+    raise KubectlError(problem)
+
+
+def _scopes_to_search(namespace: str | None) -> list[_SearchScope]:
+    if namespace:
+        return [_namespace_scope(namespace)]
+    return [_WHOLE_CLUSTER, _CONTEXT_NAMESPACE, _namespace_scope(_USUAL_NAMESPACE)]
+
+
+def _namespace_scope(namespace: str) -> _SearchScope:
+    return _SearchScope(f"the namespace {namespace}", [f"--namespace={namespace}"])
+
+
+def _list_labelled_pods(kubectl: Kubectl, scope: _SearchScope) -> list[Pod]:
+    """Return the pods that have the labels of a mirror, including any that only pose as one."""
+    flags = [*scope.kubectl_flags, f"--selector={_MIRROR_SELECTOR}"]
+    pods = [Pod(**fields) for fields in kubectl.list_objects("pods", POD_PATHS, flags)]
+    return [pod for pod in pods if pod.chart.startswith(_CHART_PREFIX)]
+
+
+def _choose_installation(matching_pods: Sequence[Pod], labelled_pods: Sequence[Pod]) -> str:
+    """Return the one installation of `matching_pods`, and name it in a warning if other pods look like mirrors too."""
+    installations = {pod.installation for pod in matching_pods}
+    if len(installations) > 1:
+        raise KubectlError(f"Rykte is installed more than once ({join_names(list(installations))}): give -n or --node")
+    (installation,) = installations
+
+    others = {pod.installation for pod in labelled_pods} - installations
+    if others:
+        click.echo(f"warning: using the installation {installation}, not {join_names(list(others))}", err=True)
+    return installation
+
+
+def _choose_candidates(pods: Sequence[Pod]) -> list[Pod]:
+    """Return the running pods in random order, but the ready ones first. Warns of nodes without a ready pod."""
+    running_pods = [pod for pod in pods if pod.running_since]
+    if not running_pods:
+        example = pods[0]
+        describe = f"kubectl -n {example.namespace} describe pod {example.name}"
+        raise KubectlError(f"no mirror is running on {example.node} ({example.status}): `{describe}` shows why")
+
+    unready_nodes = {pod.node for pod in pods} - {pod.node for pod in pods if pod.is_ready}
+    if unready_nodes:
+        click.echo(f"warning: the mirror's pod is not ready on {join_names(list(unready_nodes))}", err=True)
+
+    # A mirror that is not ready stays a candidate, because it can still tell us why.
+    SystemRandom().shuffle(running_pods)
+    return sorted(running_pods, key=lambda pod: not pod.is_ready)
+
+
+def _raise_if_turned_off(kubectl: Kubectl, scope: _SearchScope) -> None:
+    if not kubectl.may_list("daemonsets", scope.kubectl_flags):
+        return
+
+    flags = [*scope.kubectl_flags, f"--selector={_MIRROR_SELECTOR}"]
+    for fields in kubectl.list_objects("daemonsets", DAEMON_SET_PATHS, flags):
+        daemon_set = DaemonSet(**fields)
+        runs_mirrors = daemon_set.chart.startswith(_CHART_PREFIX) and daemon_set.host_mount
+        if runs_mirrors and daemon_set.pinned_node:
+            turn_on = kubectl.command_to_copy(
+                "patch", f"daemonset/{daemon_set.name}", "-n", daemon_set.namespace, "--patch", _TURN_ON_PATCH
+            )
+            raise KubectlError(f"Rykte is turned off (docs/how-to/turn-it-off.md). To turn it on, run: {turn_on}")
