@@ -26,8 +26,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from app.hosts.files import HOSTS_FILE
-from app.hosts.plan import DEFAULT
+from app.hosts.lookup import HOSTS_FILE
+from app.hosts.registries import DEFAULT
 from lab.browser import Browser
 from lab.nodes import command
 from lab.nodes.containerd import RELEASES, Release

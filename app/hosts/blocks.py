@@ -24,8 +24,9 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 import tomli_w
 
 from app.hosts.atomic import FileSnapshot
-from app.hosts.layouts import MARK
-from app.hosts.plan import TABLE_HEADER, MirrorError, has_token, hosts_with_tables, mistakes
+from app.hosts.mirrors import has_token
+from app.hosts.plan import MirrorError
+from app.hosts.schema import MARK, TABLE_HEADER, hosts_with_tables, mistakes
 
 BEGIN = "# BEGIN rykte: changes in this block are undone. Write yours outside of it.\n"
 _END = b"# END rykte\n"

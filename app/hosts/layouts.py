@@ -6,23 +6,18 @@ first of these entries, and its pulls by tag fail in an outage. Decision 11 expl
 """
 
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
+from app.hosts.schema import _RESOLVES, Hosts, options_of, server_options
+from app.hosts.schema import MARK as MARK
+from app.hosts.schema import resolves as resolves
 from app.oci.entry import Entry
 from app.oci.key import api_host
-
-#: The options of each host by its URL, in containerd's order.
-Hosts: TypeAlias = Mapping[str, Mapping[str, Any]]
 
 #: The `dial_timeout` of the server's copy. Without it, a registry that drops packets would cost each pull 30 s more. It
 #: includes the look-up, which takes 5 s if the first name server is dead. With a shorter limit, each request to a
 #: healthy registry would then fail at first, and cause a check. A still slower connection works by `server`.
 _COPY_DIAL_TIMEOUT = "7s"
-#: An option that containerd ignores. Each table of ours has it, and so has the top of a file in which all is ours.
-MARK = "written_by_rykte"
-_RESOLVES = ("pull", "resolve")
-#: The options that don't change how containerd talks to a host.
-_NEUTRAL = {"server", "host", "capabilities", "dial_timeout", MARK}
 
 
 def with_entries(hosts: Hosts, server: Mapping[str, Any], registry: str | None) -> Hosts:
@@ -52,20 +47,3 @@ def _stands_in(host: Mapping[str, Any], server: Mapping[str, Any], url: str) -> 
     options = options_of(host)
     has_other_path = "override_path" in options.keys() - options_of(server) and not url.rstrip("/").endswith("/v2")
     return resolves(host) and options_of(server).items() <= options.items() and not has_other_path
-
-
-def server_options(document: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options at the top of a file that apply. Without a `server`, containerd ignores two of them."""
-    ignored = ("server", "host") if document.get("server") else ("server", "host", "capabilities", "override_path")
-    return {name: value for name, value in document.items() if name.lower() not in ignored}
-
-
-def resolves(table: Mapping[str, Any]) -> bool:
-    """Return whether containerd asks a host with these options for tags. That takes both capabilities."""
-    capabilities = next((value for name, value in table.items() if name.lower() == "capabilities"), None)
-    return set(_RESOLVES) <= set(map(str.lower, capabilities or _RESOLVES))
-
-
-def options_of(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that change how containerd talks to a host."""
-    return {name.lower(): value for name, value in table.items() if value and name.lower() not in _NEUTRAL}

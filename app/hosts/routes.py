@@ -20,8 +20,9 @@ from urllib.parse import urlsplit
 
 import tomli_w
 
-from app.hosts.layouts import MARK, options_of, resolves, server_options
-from app.hosts.plan import DEFAULT, Registry, has_token, mistakes, moved
+from app.hosts.mirrors import has_token
+from app.hosts.registries import DEFAULT, Registry
+from app.hosts.schema import MARK, mistakes, moved, options_of, resolves, server_options
 from app.oci.entry import Entry
 from app.oci.key import api_host, is_local
 

@@ -11,7 +11,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from app import __version__
-from app.hosts.layouts import MARK
+from app.hosts.schema import MARK
 from app.oci.key import Digest
 from lab.built_image import BuiltImage
 from lab.docs.blocks import shell_blocks

@@ -20,7 +20,7 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
-from app.hosts.files import MADE_MARK
+from app.hosts.registry_directory import MADE_MARK
 from app.hosts.routes import CHECKS_DIRECTORY
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from lab.built_image import build_image

@@ -19,8 +19,9 @@ from typing import Any
 from gevent.server import StreamServer
 
 from app.hosts.files import HostsFiles
-from app.hosts.layouts import MARK
-from app.hosts.plan import Mirrors, Registry
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
+from app.hosts.schema import MARK
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 

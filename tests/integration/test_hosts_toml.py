@@ -9,7 +9,8 @@ import pytest
 from gevent.pywsgi import WSGIServer
 
 from app.hosts.files import HostsFiles
-from app.hosts.plan import Mirrors, Registry, parse_mirror
+from app.hosts.mirrors import Mirrors, parse_mirror
+from app.hosts.registries import Registry
 from lab.nodes.containerd import Release
 from lab.nodes.rykte import COMMAND
 from lab.nodes.waiting import eventually

@@ -9,7 +9,8 @@ from typing import Any
 
 from app.config.values import seconds
 from app.hosts.files import HostsFiles
-from app.hosts.plan import Mirrors, Registry
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.scenario import Host, Layout
 

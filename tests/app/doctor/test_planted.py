@@ -12,8 +12,9 @@ from app.doctor.diagnosis import FAULTS, Diagnosis, Skipped, Topic
 from app.doctor.network import Identity
 from app.hosts.blocks import BEGIN
 from app.hosts.files import HostsFiles
-from app.hosts.layouts import MARK
-from app.hosts.plan import Mirrors, Registry
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
+from app.hosts.schema import MARK
 from tests.app.doctor.scene import MIRROR, Scene
 
 #: The start of a file that `mirror add` has created.

@@ -19,7 +19,9 @@ from app.access.access import containerd_token
 from app.hosts.atomic import Files, FileSnapshot
 from app.hosts.blocks import BEGIN, guarded, insert, strip
 from app.hosts.files import HostsFiles
-from app.hosts.plan import Mirrors, OriginalSettings, Registry, hosts_toml
+from app.hosts.mirrors import Mirrors
+from app.hosts.plan import OriginalSettings, hosts_toml
+from app.hosts.registries import Registry
 
 TOKEN = containerd_token(b"key")
 MIRRORS = Mirrors(("http://127.0.0.1:7950",), token=TOKEN, is_surely_2=True)

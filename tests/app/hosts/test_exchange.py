@@ -21,7 +21,8 @@ from app.hosts.exchange import (
     save_routes,
 )
 from app.hosts.files import LOCK_FILE, HostsFiles
-from app.hosts.plan import Mirrors, Registry
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
 from app.hosts.routes import Routes
 from tests.app.hosts.test_routes import CACHE, OURS, write_hosts
 

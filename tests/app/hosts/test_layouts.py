@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.hosts.layouts import MARK, resolves, with_entries
+from app.hosts.layouts import with_entries
+from app.hosts.schema import MARK, resolves
 from app.oci.entry import Entry
 
 MIRROR, REGISTRY, CACHE = "http://127.0.0.1:5000", "https://a.test", "https://cache.test"

@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from app.hosts.files import HostsFiles, read_routes
-from app.hosts.plan import Mirrors, Registry
+from app.hosts.files import HostsFiles
+from app.hosts.lookup import read_routes
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
 from app.hosts.routes import Routes
 
 

@@ -10,19 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.access.access import containerd_token
-from app.hosts.layouts import MARK
-from app.hosts.plan import (
-    DEFAULT,
-    OPTIONS,
-    MirrorError,
-    Mirrors,
-    OriginalSettings,
-    Registry,
-    hosts_toml,
-    hosts_with_tables,
-    later_directories,
-    parse_mirror,
-)
+from app.hosts.mirrors import Mirrors, parse_mirror
+from app.hosts.plan import MirrorError, OriginalSettings, hosts_toml
+from app.hosts.registries import DEFAULT, Registry, later_directories
+from app.hosts.schema import MARK, OPTIONS, hosts_with_tables
 
 _URL = "http://127.0.0.1:5000"
 _LAST = f"{_URL}/last/v2"

@@ -7,8 +7,10 @@ import pytest
 
 from app.access.access import containerd_token
 from app.doctor.containerd import find_routes, read_registry_headers
-from app.hosts.files import HostsFiles, read_routes
-from app.hosts.plan import Mirrors, Registry
+from app.hosts.files import HostsFiles
+from app.hosts.lookup import read_routes
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
 from app.hosts.routes import CHECKS_DIRECTORY, DEAD_END, RegistryHeaders, Route, Routes, parse_route
 
 OURS = "http://127.0.0.1:7950"

@@ -14,8 +14,10 @@ from click.testing import CliRunner
 
 from app.cli import cli
 from app.hosts.exchange import ROUTES_FILE, save_registries
-from app.hosts.files import HOSTS_FILE, HostsFiles, WatchRun
-from app.hosts.plan import Mirrors, Registry
+from app.hosts.files import HostsFiles, WatchRun
+from app.hosts.lookup import HOSTS_FILE
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
 from app.hosts.watch import (
     HOSTS_POLL_INTERVAL_S,
     MARK_FILE,
