@@ -1,215 +1,281 @@
-"""Inserts Rykte's tables into a hosts.toml, and strips them again. Pure.
+"""Inserts Rykte's settings into the operator's hosts.toml as marked blocks, and strips them again. Pure.
 
-**The file without our blocks is what would be there without Rykte.** So there is no backup, and whatever the operator
-or a program does outside of the blocks counts as done to the original. A file has one of two forms:
+Scripts go on editing a hosts.toml after we have written it, so a backup would soon be outdated. Instead, **the file
+without our blocks is what would be there without Rykte**, and each edit outside of the blocks counts as an edit of the
+original (docs/decisions/0021-blocks.md). A file has one of two forms, shown here without the tables' options:
 
-- Usually, one block with the mirrors precedes the operator's first table, and one with the last entry ends the file.
-- If some of the operator's text must not apply, as in an air gap, each line gets a prefix, and one block has all
-  settings. A file that has no text of its own is one block too.
+    The usual form                              The commented form
 
-The *note* in the first block has what the text can't show, such as the original's mode, or the link that was there.
+    server = "https://a.test"                   #rykte# server = "https://a.test"
+    # BEGIN rykte: …                            #rykte# [host."https://cache.test"]
+    [host."http://127.0.0.1:7950"]              # BEGIN rykte: …
+    # END rykte                                 server = "http://127.0.0.1:7950"
+    [host."https://cache.test"]                 [host."http://127.0.0.1:7950"]
+    # BEGIN rykte: …                            # END rykte
+    [host."https://a.test"]
+    [host."http://127.0.0.1:7950/last/v2"]
+    # END rykte
+
+The usual form can only add settings. If some of the operator's must not apply, as in the air gap on the right, we
+comment out all their lines, and one block has the complete settings. A file without text of the operator is one block
+too. The first block may also have a *note* about the original, such as its mode (`note.py`).
+
+Stripping must cope with edits that have damaged the blocks, since the mirror's token must not stay in the file.
 """
 
-import os
 import re
-import stat
 import tomllib
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
 from itertools import takewhile
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 import tomli_w
 
 from app.hosts.atomic import FileSnapshot
 from app.hosts.mirrors import has_token
+from app.hosts.note import BlockNote, restrict_access
 from app.hosts.plan import MirrorError
-from app.hosts.schema import MARK, TABLE_HEADER, hosts_with_tables, mistakes
+from app.hosts.schema import TABLE_HEADER, WRITTEN_BY_RYKTE, find_mistakes, hosts_with_tables
 
-BEGIN = "# BEGIN rykte: changes in this block are undone. Write yours outside of it.\n"
-_END = b"# END rykte\n"
-_ADVICE = b"# rykte: for settings of your own, replace this file, or append to it.\n"
-_MARKER = rb"^[ \t]*# (?:BEGIN|END) rykte\b"
-#: A block has no other marker inside. Otherwise one lost END would make the operator's text a part of it.
-_BLOCK = re.compile(rb"(?m)^[ \t]*# BEGIN rykte\b.*\n(?:(?!%b).*\n)*[ \t]*# END rykte\b.*\n?" % _MARKER)
-_COMMENT = re.compile(rb"(?m)^[ \t]*#.*\n?")
-_OUR_COMMENT = re.compile(rb"(?m)(?:%b|^[ \t]*# rykte:).*\n?" % _MARKER)
-_NOTE = re.compile(rb"(?m)^[ \t]*# rykte: note:(.*)")
-_ATTRIBUTES = re.compile(r"([0-7]{4}):([0-9]{1,10}):([0-9]{1,10})")
-_MAX_ID = 2**32 - 2  # of a user or group
-#: A line that must not apply. After `%`, it is percent-encoded, because TOML does not allow all bytes in a comment.
-_PREFIXED = re.compile(rb"(?m)^#rykte([#%]) ?(.*)")
+# The lines that we write.
+BEGIN_MARKER = "# BEGIN rykte: changes in this block are undone. Write yours outside of it.\n"
+_END_MARKER = b"# END rykte\n"
+_ADVICE_IN_NEW_FILE = b"# rykte: for settings of your own, replace this file, or append to it.\n"
+_EMPTY_COMMENT = b"# rykte:\n"
+
+# The patterns by which we find them again. They allow for an editor that has indented the lines.
+_ANY_MARKER = rb"^[ \t]*# (?:BEGIN|END) rykte\b"
+_BLOCK = re.compile(
+    rb"(?m)^[ \t]*# BEGIN rykte\b.*\n"
+    rb"(?:(?!%b).*\n)*"  # No marker may come between. Otherwise a lost END would make the operator's text ours.
+    rb"[ \t]*# END rykte\b.*\n?" % _ANY_MARKER
+)
+_OUR_COMMENT = re.compile(rb"(?m)(?:%b|^[ \t]*# rykte:).*\n?" % _ANY_MARKER)
+_COMMENTED_OUT_LINE = re.compile(rb"(?m)^#rykte(?P<sign>[#%]) ?(?P<line>.*)")
+
+_ANY_COMMENT = re.compile(rb"(?m)^[ \t]*#.*\n?")
+_TRAILING_COMMENTS_AND_BLANK_LINES = re.compile(rb"(?m)(^[ \t]*(#.*|\r)?\n)*\Z")
 #: When their agent starts, k3s and RKE2 remove the directories whose hosts.toml begins with this line, and write those
 #: that are still configured. If it were not the first line, the settings of removed registries would stay for ever.
-_GENERATED = re.compile(rb"\A# File generated by [ -~]+\n")
+_GENERATED_BY_LINE = re.compile(rb"\A# File generated by [ -~]+\n")
 
 
-def insert(settings: bytes, original: FileSnapshot | None, *, is_guarded: bool, named: str) -> bytes:
-    """Return the original with our blocks, so that it means the same as `settings`. Raises `MirrorError`.
+# -- Inserting -------------------------------------------------------------------
 
-    `is_guarded`: the file will have the mode and owner of `guarded`, as it must if it replaces a link.
-    For `named`, see `named_as`.
+
+def insert_blocks(settings: bytes, original: FileSnapshot | None, *, is_restricted: bool, named: str) -> bytes:
+    """Return the original's text with our blocks, so that it means the same as the hosts.toml `settings`.
+
+    `is_restricted` says that the caller will apply `restrict_access` to the new file, as it must if that replaces a
+    link. `named` goes into the `BlockNote`. Raises `MirrorError` if neither form works.
     """
     text = original.content if original else b""
-    is_unended = bool(text) and not text.endswith(b"\n")
-    for content in _forms(text + b"\n" if is_unended else text, settings, _write_note(original, is_guarded, named)):
-        new = content.removesuffix(b"\n") if is_unended and not content.endswith(_END) else content
-        # containerd ignores an invalid file, which would bypass the operator's cache, or open an air gap.
-        if _meaning(new) == _meaning(settings) and _outside(new) == text:
-            return new
+    note = BlockNote.describe(original, is_restricted=is_restricted, named=named)
+    comments = note.to_comment() if original else _ADVICE_IN_NEW_FILE + note.to_comment()
+    whole_lines = text + b"\n" if note.lacked_newline else text
+
+    for content in _possible_forms(whole_lines, settings, comments):
+        # The newline that we have added is needed only before a block.
+        if note.lacked_newline and not content.endswith(_END_MARKER):
+            content = content.removesuffix(b"\n")
+
+        # We edit TOML with regular expressions, so we verify the result. containerd would ignore an invalid file,
+        # which would bypass the operator's cache, or open an air gap.
+        is_reversible = _operators_text(content) == text
+        if is_reversible and _meaning_of(content) == _meaning_of(settings):
+            return content
     raise MirrorError("a hosts.toml is left as it is, because its settings can't be repeated: simplify them")
 
 
-def strip(current: FileSnapshot) -> FileSnapshot | None:
-    """Return the file or link that would be in place of this file without Rykte, if there would be one."""
-    text = _outside(current.content)
+def _possible_forms(text: bytes, settings: bytes, comments: bytes) -> Iterator[bytes]:
+    """Yield the contents to try, the best one first. `text` is empty or ends with a newline."""
+    if text:
+        # The usual form leaves each host as it was written. But containerd 1.x would ask one in an inline table before
+        # the mirror, wherever it stands. `settings` has such a host in a safer form, which is no table either.
+        wanted = _settings_of(settings)
+        if hosts_with_tables(settings) == wanted["host"].keys():
+            yield _usual_form(text, wanted, comments)
+    yield _commented_form(text, settings, comments)
+
+
+def _usual_form(text: bytes, wanted: dict[str, Any], comments: bytes) -> bytes:
+    """Return the text with the wanted settings that it lacks: in a block before its tables, and in one after them."""
+    theirs = _settings_of(text)
+    new_top_level = {name: value for name, value in wanted.items() if name not in theirs}
+    new_hosts = {url: options for url, options in wanted["host"].items() if url not in theirs.get("host", {})}
+
+    # The first block takes the wanted hosts up to the operator's first one, and the second block all other new ones.
+    leading_urls = list(takewhile(lambda url: url in new_hosts, wanted["host"]))
+    leading_hosts = {url: new_hosts[url] for url in leading_urls}
+    trailing_hosts = {url: options for url, options in new_hosts.items() if url not in leading_hosts}
+    first_block = _make_block(tomli_w.dumps(new_top_level | {"host": leading_hosts}).encode(), comments)
+    second_block = b""
+    if trailing_hosts:
+        second_block = _make_block(tomli_w.dumps({"host": trailing_hosts}).encode(), comments=b"")
+
+    # The operator's top-level keys must stay above our block, or they would belong to its last table. The comments
+    # after these keys stay with the table that they precede.
+    top_level_text, *_ = _split_sections(text)
+    head = _TRAILING_COMMENTS_AND_BLANK_LINES.sub(b"", top_level_text) or _generated_by_line(text)
+    return head + first_block + text.removeprefix(head) + second_block
+
+
+def _commented_form(text: bytes, settings: bytes, comments: bytes) -> bytes:
+    head = _generated_by_line(text)
+    lines = text.removeprefix(head).split(b"\n")[:-1]
+    return head + b"".join(map(_comment_out, lines)) + _make_block(settings, comments)
+
+
+def _comment_out(line: bytes) -> bytes:
+    # TOML does not allow all bytes in a comment. A line with others is percent-encoded, which its prefix shows.
+    is_valid_comment = _meaning_of(b"#%b\n" % line) is not None
+    if is_valid_comment:
+        return b"#rykte# %b\n" % line
+    return b"#rykte%% %b\n" % quote_from_bytes(line).encode()
+
+
+def _make_block(settings: bytes, comments: bytes) -> bytes:
+    top_level_keys, *tables = _split_sections(settings)
+    # A comment must follow our top-level keys, or `_foreign_keys_in` would take them for the operator's.
+    if top_level_keys and not comments:
+        comments = _EMPTY_COMMENT
+    return b"".join([BEGIN_MARKER.encode(), top_level_keys, comments, *tables, _END_MARKER])
+
+
+def _generated_by_line(text: bytes) -> bytes:
+    match = _GENERATED_BY_LINE.match(text)
+    return match[0] if match else b""
+
+
+# -- Stripping -------------------------------------------------------------------
+
+
+def strip_blocks(current: FileSnapshot) -> FileSnapshot | None:
+    """Return the file or link that would be in place of this file without Rykte, or None if there would be none."""
+    text = _operators_text(current.content)
     if text == current.content:
         return current
-    note = _note(current.content)
-    noted = _noted(current, note)
-    if "link" in note:
-        if noted and not text:
-            return noted
-        text = _without_our_tables(current.content)  # the link is lost, but the settings of its target are not
-    if not text and "empty" not in note:
+
+    note = read_note(current.content)
+    noted_file = note.apply_to(current)
+
+    # A link can't come back if somebody has added text to our file, or if we don't trust the note. Our block has a copy
+    # of the settings of the link's target, and these stay instead.
+    if note.link is not None:
+        if noted_file and not text:
+            return noted_file
+        text = _without_our_tables(current.content)
+
+    if not text and not note.was_empty:
         return None
-    # Another mode than ours is the operator's choice.
-    is_as_written = noted and not noted.link and guarded(noted) == current
-    return replace(noted if noted and is_as_written else current, content=text)
+
+    # The old mode and owner come back only if the file still has ours. Any others are the operator's choice.
+    if noted_file and not noted_file.link and restrict_access(noted_file) == current:
+        return replace(noted_file, content=text)
+    return replace(current, content=text)
 
 
-def guarded(file: FileSnapshot) -> FileSnapshot:
-    """Return the file with the mode and owner that our token needs, and readable by no user who could not read it.
-
-    Root's group includes the doctor's pod, and can use containerd's socket anyway.
-    """
-    may_group_read = file.gid == os.getegid() or file.mode & stat.S_IROTH
-    return replace(file, mode=file.mode & (0o640 if may_group_read else 0o600), uid=os.geteuid(), gid=os.getegid())
+def read_note(content: bytes) -> BlockNote:
+    """Return a file's note. A line outside of our blocks does not count as one."""
+    return BlockNote.parse(b"".join(_BLOCK.findall(content)))
 
 
-def named_as(content: bytes) -> str:
-    """Return the file's directory if `mirror add` has named its registry, or "" if `_default` has covered it."""
-    return _note(content).get("named", "")
+def _operators_text(content: bytes) -> bytes:
+    """Return the content without anything that we have added, and with the commented-out lines in force again."""
+    text, block_count = _BLOCK.subn(lambda block: _foreign_keys_in(block[0]), content)
 
-
-def _forms(text: bytes, settings: bytes, note: bytes) -> Iterator[bytes]:
-    """Yield the forms that the file may have, the usual one first. `text` is empty or ends with a newline."""
-    # containerd 1.x asks a host in an inline table first, wherever it stands. `plan.py` writes it in a safer way.
-    if text and hosts_with_tables(settings) == _parse(settings)["host"].keys():
-        yield _around(text, _parse(settings), note)
-    first_line = _first_line(text)
-    lines = text.removeprefix(first_line).split(b"\n")[:-1]
-    yield first_line + b"".join(map(_prefixed, lines)) + _block(settings, note)
-
-
-def _around(text: bytes, wanted: dict[str, Any], note: bytes) -> bytes:
-    """Return the text between the wanted hosts that precede its own, and those that follow them."""
-    own = _parse(text)
-    missing = {url: table for url, table in wanted["host"].items() if url not in own.get("host", {})}
-    before = {url: missing.pop(url) for url in list(takewhile(missing.__contains__, wanted["host"]))}
-    options = {name: value for name, value in wanted.items() if name not in own}
-    # Comments stay with the table that they precede.
-    top = re.sub(rb"(?m)(^[ \t]*(#.*|\r)?\n)*\Z", b"", _sections(text)[0]) or _first_line(text)
-    first = _block(tomli_w.dumps(options | {"host": before}).encode(), note)
-    last = _block(tomli_w.dumps({"host": missing}).encode(), b"") if missing else b""
-    return top + first + text.removeprefix(top) + last
-
-
-def _block(settings: bytes, note: bytes) -> bytes:
-    top, *tables = _sections(settings)
-    # A comment must follow our own keys, or they would look like stray ones.
-    return b"".join([BEGIN.encode(), top, note or (b"# rykte:\n" if top else b""), *tables, _END])
-
-
-def _prefixed(line: bytes) -> bytes:
-    is_valid_comment = _meaning(b"#%b\n" % line) is not None
-    return b"#rykte# %b\n" % line if is_valid_comment else b"#rykte%% %b\n" % quote_from_bytes(line).encode()
-
-
-def _outside(content: bytes) -> bytes:
-    """Return the operator's text."""
-    text, count = _BLOCK.subn(lambda block: _stray_keys(block[0]), content)
-    if re.search(_MARKER, text, re.MULTILINE) or (not count and MARK.encode() in text):
+    # Somebody may have deleted a marker, and some editors drop all comments. Our tables are then still in the text.
+    has_unpaired_marker = re.search(_ANY_MARKER, text, re.MULTILINE)
+    has_lost_all_markers = block_count == 0 and WRITTEN_BY_RYKTE.encode() in text
+    if has_unpaired_marker or has_lost_all_markers:
         text = _without_our_tables(text)
-    text = _PREFIXED.sub(lambda line: line[2] if line[1] == b"#" else unquote_to_bytes(line[2]), text)
-    return text.removesuffix(b"\n") if "no-newline" in _note(content) and content.endswith(_END) else text
+
+    text = _COMMENTED_OUT_LINE.sub(_uncomment, text)
+
+    # The newline that we have added must stay if the operator has appended lines after our block.
+    if read_note(content).lacked_newline and content.endswith(_END_MARKER):
+        text = text.removesuffix(b"\n")
+    return text
 
 
-def _stray_keys(block: bytes) -> bytes:
-    """Return what stands between a block's first comments and its first table.
+def _uncomment(match: re.Match[bytes]) -> bytes:
+    is_percent_encoded = match["sign"] == b"%"
+    return unquote_to_bytes(match["line"]) if is_percent_encoded else match["line"]
 
-    For TOML, that is still the operator's table before the block, so editors such as tomlkit add its keys there.
+
+def _foreign_keys_in(block: bytes) -> bytes:
+    """Return the operator's keys that an editor has put into our block.
+
+    For TOML, the operator's table goes on past our BEGIN marker, up to our first table. So editors such as tomlkit add
+    a new key of that table there, after the comments.
     """
-    keys = _COMMENT.split(_sections(block)[0])[-1]
-    return b"" if re.search(b"%b|Bearer rykte_" % MARK.encode(), keys) else keys  # ours, if a table's name was deleted
+    before_first_table, *_ = _split_sections(block)
+    keys = _ANY_COMMENT.split(before_first_table)[-1]
+
+    # Our own keys stand there too if the header of our first table was deleted.
+    if WRITTEN_BY_RYKTE.encode() in keys or b"Bearer rykte_" in keys:
+        return b""
+    return keys
 
 
 def _without_our_tables(text: bytes) -> bytes:
-    """Return a file whose markers can't be relied on without our part. Some editors drop all comments."""
-    sections = [(section, _parse(section)) for section in _sections(text)]
-    hosts = [host for _, settings in sections for host in settings.get("host", {}).items()]
-    ours = {url for url, table in hosts if MARK in table or has_token(table)}
-    is_all_ours = MARK in sections[0][1] or _PREFIXED.search(text)
+    """Return the text without our part, which is recognized by its options instead of the markers."""
+    sections = _split_sections(text)
+
+    # One host can have several sections, such as `[host."URL"]` and `[host."URL".header]`.
+    our_urls = set()
+    for section in sections:
+        for url, options in _settings_of(section).get("host", {}).items():
+            if WRITTEN_BY_RYKTE in options or has_token(options):
+                our_urls.add(url)
+
+    # In a file that we have created, and in the commented form, we have written all settings.
+    is_all_ours = WRITTEN_BY_RYKTE in _settings_of(sections[0]) or _COMMENTED_OUT_LINE.search(text)
+
+    # The comments in our sections stay, because they may be the operator's, or lines that we have commented out.
     kept = b""
-    for section, settings in sections:
-        is_ours = is_all_ours or not ours.isdisjoint(settings.get("host", ()))
-        kept += b"".join(_COMMENT.findall(section)) if is_ours else section
+    for section in sections:
+        urls = _settings_of(section).get("host", ())
+        if is_all_ours or our_urls.intersection(urls):
+            kept += b"".join(_ANY_COMMENT.findall(section))
+        else:
+            kept += section
     return _OUR_COMMENT.sub(b"", kept)
 
 
-def _sections(text: bytes) -> list[bytes]:
-    """Split the text before each table, and after each block. The first part may be empty."""
-    return re.split(rb"(?m)(?=%b)|(?<=%b)" % (TABLE_HEADER, _END), text)
+# -- Reading TOML ----------------------------------------------------------------
 
 
-def _first_line(text: bytes) -> bytes:
-    return b"".join(_GENERATED.findall(text))
+class _Meaning(NamedTuple):
+    """What containerd reads in a file. Two dicts are equal in any order, so the order of the hosts is listed too."""
+
+    settings: dict[str, Any]
+    host_order: list[str]
 
 
-def _write_note(original: FileSnapshot | None, is_guarded: bool, named: str) -> bytes:
-    words = [f"named={named}"] if named else []
-    if original and is_guarded:
-        words.append(f"was={original.mode:04o}:{original.uid}:{original.gid}")
-    if original and original.link:
-        words.append(f"link={quote_from_bytes(os.fsencode(original.link))}")
-    elif original and not original.content.endswith(b"\n"):
-        words.append("no-newline" if original.content else "empty")
-    line = b"# rykte: note: %b\n" % " ".join(words).encode(errors="replace") if words else b""
-    return line if original else _ADVICE + line
-
-
-def _noted(current: FileSnapshot, note: dict[str, str]) -> FileSnapshot | None:
-    """Return the file with the mode, owner and link of its note, or None if the note does not count.
-
-    Whoever may write the file could forge the note, and make root copy any other file to them.
-    """
-    was = _ATTRIBUTES.fullmatch(note.get("was", ""))
-    link = os.fsdecode(unquote_to_bytes(note.get("link", "")))
-    is_trusted = current.uid == os.geteuid() and not current.mode & (stat.S_IWGRP | stat.S_IWOTH)
-    if not (was and is_trusted) or max(int(was[2]), int(was[3])) > _MAX_ID or "\0" in link:
-        return None
-    noted = replace(current, mode=int(was[1], 8), uid=int(was[2]), gid=int(was[3]))
-    return replace(noted, content=b"", mtime_ns=None, link=link) if link else noted
-
-
-def _note(content: bytes) -> dict[str, str]:
-    found = _NOTE.search(b"".join(_BLOCK.findall(content)))
-    words = found[1].decode(errors="replace").split() if found else ()
-    return {name: value for name, _, value in (word.partition("=") for word in words)}
-
-
-def _parse(content: bytes) -> dict[str, Any]:
-    """Return the settings, or none if containerd would ignore them."""
-    meaning = _meaning(content)
-    return meaning[0] if meaning else {}
-
-
-def _meaning(content: bytes) -> tuple[dict[str, Any], list[str]] | None:
-    """Return the settings and the order of the hosts, or None if containerd would ignore them."""
-    with suppress(ValueError, RecursionError):
+def _meaning_of(content: bytes) -> _Meaning | None:
+    """Return None for a file that containerd would ignore."""
+    try:
         document = tomllib.loads(content.decode())
-        if not any(mistakes(document)):
-            return document, list(document.get("host", ()))
-    return None
+    except (ValueError, RecursionError):
+        return None
+    if any(find_mistakes(document)):
+        return None
+    return _Meaning(document, host_order=list(document.get("host", ())))
+
+
+def _settings_of(content: bytes) -> dict[str, Any]:
+    """Return the settings in a file or section. There are none if containerd would ignore it."""
+    meaning = _meaning_of(content)
+    return meaning.settings if meaning else {}
+
+
+def _split_sections(text: bytes) -> list[bytes]:
+    """Split the text before each table's header, and after each block. The first section may be empty."""
+    return re.split(rb"(?m)(?=%b)|(?<=%b)" % (TABLE_HEADER, _END_MARKER), text)
+
+
+# The names under which `app/doctor` still imports these.
+BEGIN = BEGIN_MARKER

@@ -1,17 +1,21 @@
 """The two files by which the mirror and `rykte mirror add` inform each other (`--exchange-dir`).
 
-The mirror lists the registries that its node uses, because each needs a hosts.toml of its own. The command writes the
-`Routes`, because on k3s, RKE2 and Talos only root may read the hosts.toml files.
+- The mirror lists the registries that its node uses. The command gives each of these *learned* registries a hosts.toml
+  of its own, without which its pulls by tag would fail in an outage (`layouts.py`).
+- The command writes the `Routes`, which say where containerd goes after the mirror. The mirror can't always find that
+  out itself, because on k3s, RKE2 and Talos only root may read the hosts.toml files.
+
+The command runs as root, while the mirror does not, and any tenant can add to the list by pulling an image. So the
+command trusts neither the list's file nor the names in it.
 """
 
 import os
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from app.hosts.atomic import Files, FileSnapshot
+from app.hosts.atomic import FileSnapshot, FileSystem
 from app.hosts.routes import Routes
 from app.oci.key import DOCTOR_REGISTRY, InvalidName, is_local, parse_registry
 
@@ -19,33 +23,43 @@ REGISTRIES_FILE = "registries"
 ROUTES_FILE = "routes.json"
 #: Maximum number of registries that get a hosts.toml because the node uses them.
 MAX_LEARNED = 128
+#: A directory's name has up to 255 bytes, and each line ends with a newline.
+_MAX_LIST_BYTES = MAX_LEARNED * 256
 
 
 def is_learnable(name: str) -> bool:
     """Return whether this is a registry whose tags the cluster can resolve. Such a name is safe for a directory."""
-    with suppress(InvalidName):
+    try:
         return parse_registry(name) != DOCTOR_REGISTRY and not is_local(name)
-    return False
+    except InvalidName:
+        return False
 
 
 def save_registries(directory: Path, names: Iterable[str]) -> None:
-    """Raises `OSError`."""
-    _save(directory / REGISTRIES_FILE, "\n".join(names).encode(), 0o644)
+    """Replace the list of learned registries. Raises `OSError`."""
+    file = FileSnapshot.owned_by_us("\n".join(names).encode(), 0o644)
+    FileSystem().replace(directory / REGISTRIES_FILE, file)
 
 
 def load_registries(directory: Path) -> list[str] | None:
-    """Return the valid names, or None if the mirror has not listed any yet. Tenants choose them, and we are root."""
+    """Return the valid names in the list, or None if it is missing or unreadable."""
+    # A link must not make root read another file, and a pipe must not make it wait.
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     try:
-        with os.fdopen(os.open(directory / REGISTRIES_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-            text = (file.read(MAX_LEARNED * 256) or b"").decode(errors="replace")
+        with os.fdopen(os.open(directory / REGISTRIES_FILE, flags), "rb") as file:
+            content = file.read(_MAX_LIST_BYTES) or b""  # a pipe without data gives None
     except OSError:
         return None
-    return list(filter(is_learnable, text.split("\n")))[:MAX_LEARNED]
+
+    lines = content.decode(errors="replace").split("\n")
+    return [name for name in lines if is_learnable(name)][:MAX_LEARNED]
 
 
 def save_routes(directory: Path, routes: Routes) -> None:
-    """Only our group may read the file, since its labels are hashes of files with secrets. Raises `OSError`."""
-    _save(directory / ROUTES_FILE, msgspec.json.encode(routes), 0o640)
+    """Replace the routes. Raises `OSError`."""
+    # Only our group may read the file, since the hosts' labels in it are hashes of files with secrets.
+    file = FileSnapshot.owned_by_us(msgspec.json.encode(routes), 0o640)
+    FileSystem().replace(directory / ROUTES_FILE, file)
 
 
 def load_routes(directory: Path) -> Routes:
@@ -54,7 +68,3 @@ def load_routes(directory: Path) -> Routes:
         return msgspec.json.decode((directory / ROUTES_FILE).read_bytes(), type=Routes)
     except (OSError, msgspec.DecodeError):
         return Routes()
-
-
-def _save(path: Path, content: bytes, mode: int) -> None:
-    Files().place(path, FileSnapshot(content, mode, os.geteuid(), os.getegid()))

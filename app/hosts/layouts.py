@@ -1,49 +1,102 @@
-"""The order of the hosts in a hosts.toml, so that the mirror learns when the registry has failed. Pure.
+"""Orders the hosts of a hosts.toml so that the mirror learns when the registry has failed. Pure.
 
-The mirror *wraps* all other hosts: `PLAIN`, other hosts, a copy of the server, `LAST`, the server. The copy is needed
-because containerd always asks `server` last. A file that can't name its registry, such as `_default`, has only the
-first of these entries, and its pulls by tag fail in an outage. Decision 11 explains the design.
+The mirror normally leaves tags to the registry, and resolves them itself only in an outage. But containerd does not
+tell a mirror that the registry has failed: it only goes on to the next host. So we name the mirror a second time, after
+all other hosts. A request at this *last entry* shows that they have all failed (docs/decisions/0011-tags.md).
+
+The obstacle is the file's *server*, which is usually the registry itself. containerd asks it after all hosts, so no
+entry can follow it. We therefore repeat the server as an ordinary host. For `a.test`, containerd then asks:
+
+    http://127.0.0.1:7950            the mirror's plain entry
+    https://cache.test               the operator's hosts, if there are any
+    https://a.test                   our copy of the server
+    http://127.0.0.1:7950/last/v2    the mirror's last entry
+    https://a.test                   the server
+
+Some files can't have a last entry, such as a `_default` without `server`. Pulls by tag then fail in an outage.
 """
 
 from collections.abc import Mapping
 from typing import Any
 
-from app.hosts.schema import _RESOLVES, Hosts, options_of, server_options
-from app.hosts.schema import MARK as MARK
-from app.hosts.schema import resolves as resolves
+from app.hosts.schema import (
+    CAPABILITIES_FOR_TAGS,
+    WRITTEN_BY_RYKTE,
+    HostOptions,
+    Hosts,
+    connection_options,
+    resolves_tags,
+    server_options,
+)
 from app.oci.entry import Entry
 from app.oci.key import api_host
 
-#: The `dial_timeout` of the server's copy. Without it, a registry that drops packets would cost each pull 30 s more. It
-#: includes the look-up, which takes 5 s if the first name server is dead. With a shorter limit, each request to a
-#: healthy registry would then fail at first, and cause a check. A still slower connection works by `server`.
+#: The `dial_timeout` of the server's copy. Without one, a registry that drops packets would cost each pull 30 s more.
+#: The time includes the DNS lookup, which takes 5 s if the first name server is dead. With a limit below that, each
+#: request to a healthy registry would then fail at first, and make the mirror check for an outage. A connection that
+#: takes even longer still works, because containerd asks the server itself in the end.
 _COPY_DIAL_TIMEOUT = "7s"
 
 
-def with_entries(hosts: Hosts, server: Mapping[str, Any], registry: str | None) -> Hosts:
-    """Return the hosts, wrapped by the mirror if that is possible. The first of `hosts` is the mirror.
+def with_last_entry(hosts: Hosts, top_level: Mapping[str, Any], only_registry: str | None) -> Hosts:
+    """Return the hosts followed by the mirror's last entry, or unchanged if this file can't have one.
 
-    `server` has the settings at the top of the file. `registry` is the only registry that uses the file; None for
-    `_default`, and for a directory that several registries share by links.
+    The first of `hosts` is the mirror. `top_level` has the settings at the top of the file. `only_registry` is the
+    registry that uses the file, or None if several do, as with `_default`.
     """
-    mirror, own = next(iter(hosts.items()))
-    last = Entry.LAST.url(mirror)
-    if Entry.of_url(last)[0] is not Entry.LAST or not resolves(own):
+    mirror_url, mirror_options = next(iter(hosts.items()))
+    if not _can_have_last_entry(mirror_url) or not resolves_tags(mirror_options):
         return hosts
-    url = server.get("server") or (f"https://{api_host(registry)}" if registry else "")
-    options = server_options(server)
-    if not resolves(options) or (url in hosts and _stands_in(hosts[url], options, url)):
-        return {**hosts, last: own}
-    copy = {"capabilities": list(_RESOLVES), "dial_timeout": _COPY_DIAL_TIMEOUT, **options, MARK: True}
-    # Never name one registry in a file that others use too. They would get that registry's image of the same name.
-    return {**hosts, url: copy, last: own} if url and url not in hosts else hosts
+    last_entry = {Entry.LAST.url(mirror_url): mirror_options}
+
+    # A server that is not asked for tags needs no copy.
+    options = server_options(top_level)
+    if not resolves_tags(options):
+        return {**hosts, **last_entry}
+
+    # Without `server`, each registry that uses the file is its own server. If a shared file named one of them, the
+    # others would get that registry's image of the same name.
+    if top_level.get("server"):
+        server_url = top_level["server"]
+    elif only_registry:
+        server_url = f"https://{api_host(only_registry)}"
+    else:
+        return hosts
+
+    if server_url not in hosts:
+        return {**hosts, server_url: _copy_of_server(options), **last_entry}
+
+    # The operator has a host with the server's URL, and TOML allows no second one. Their host must do as the copy.
+    # If it could fail while the server works, containerd would reach the last entry without an outage.
+    if _can_replace_server(server_url, host=hosts[server_url], server=options):
+        return {**hosts, **last_entry}
+    return hosts
 
 
-def _stands_in(host: Mapping[str, Any], server: Mapping[str, Any], url: str) -> bool:
-    """Return whether a host with the server's URL does what the server does.
+def _can_have_last_entry(mirror_url: str) -> bool:
+    """Return whether we would recognize this mirror's last entry. We don't if the mirror has TLS or a path."""
+    entry, _ = Entry.of_url(Entry.LAST.url(mirror_url))
+    return entry is Entry.LAST
 
-    If it did not, containerd would reach the last entry although the server works.
-    """
-    options = options_of(host)
-    has_other_path = "override_path" in options.keys() - options_of(server) and not url.rstrip("/").endswith("/v2")
-    return resolves(host) and options_of(server).items() <= options.items() and not has_other_path
+
+def _copy_of_server(options: HostOptions) -> HostOptions:
+    defaults = {"capabilities": list(CAPABILITIES_FOR_TAGS), "dial_timeout": _COPY_DIAL_TIMEOUT}
+    return {**defaults, **options, WRITTEN_BY_RYKTE: True}
+
+
+def _can_replace_server(url: str, *, host: HostOptions, server: HostOptions) -> bool:
+    """Return whether a host resolves tags at least as well as a server with the same URL."""
+    of_host = connection_options(host)
+    of_server = connection_options(server)
+    has_all_server_options = of_server.items() <= of_host.items()
+
+    # containerd appends /v2 to a URL that lacks it, unless `override_path` is set.
+    only_host_overrides_path = "override_path" in of_host and "override_path" not in of_server
+    has_other_path = only_host_overrides_path and not url.rstrip("/").endswith("/v2")
+
+    return resolves_tags(host) and has_all_server_options and not has_other_path
+
+
+# The names under which `app/doctor` still imports these.
+MARK = WRITTEN_BY_RYKTE
+resolves = resolves_tags

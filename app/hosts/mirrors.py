@@ -1,4 +1,9 @@
-"""The mirrors that `rykte mirror add` was given. Pure."""
+"""The mirrors that `rykte mirror add` was given, and the options that each gets in a hosts.toml. Pure.
+
+The first mirror is normally Rykte on this node. Any others are caches of the operator's choice. They don't get the
+token, and by default resolve no tags: a proxy of Docker Hub would resolve `private.test/team/app:1.0` to Docker Hub's
+`team/app:1.0`, which may be somebody else's image.
+"""
 
 import re
 import tomllib
@@ -7,11 +12,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from app.hosts.registries import Registry, split_url
-from app.hosts.schema import MARK, OPTIONS, mistakes
+from app.hosts.schema import CAPABILITIES_FOR_TAGS, OPTIONS, WRITTEN_BY_RYKTE, HostOptions, find_mistakes
 from app.oci.key import host_of, is_local
 
 DEFAULT_DIAL_TIMEOUT = "200ms"
-
 _BRACKETED_IPV4 = re.compile(r"(?<=://)\[([0-9.]+)\]", re.ASCII)
 #: Matches containerd's token of any key, since the cluster's key may have changed after the node has booted.
 _TOKEN = re.compile(r"Bearer rykte_[0-9a-f]{64}")
@@ -19,50 +23,56 @@ _TOKEN = re.compile(r"Bearer rykte_[0-9a-f]{64}")
 
 @dataclass(frozen=True, slots=True)
 class Mirrors:
-    """The mirrors that containerd asks, in this order.
+    """The mirrors, and everything else that we were told about the files to write."""
 
-    `token` is the `Authorization` header for the first mirror, and for no other host; empty for none. `header` goes to
-    all mirrors. Both are secrets: only root and its group may read a file with them.
-
-    With `resolve_tags`, the first mirror resolves tags. The others serve digests only: a proxy of Docker Hub would
-    resolve `private.test/team/app:1.0` to Docker Hub's `team/app:1.0`, which may be somebody else's image. Without
-    `upstream`, only the mirrors are asked. `containerd` is the major version of the node's containerd. `options` are
-    for single mirrors, by URL. `is_surely_2`: the node's configuration proves that its containerd is 2.x.
-
-    `strict`: see `Admission`. The first mirror is not asked for the tags of a registry that is strict as a whole,
-    because any process may take its port while it is stopped.
-    """
-
+    #: containerd asks the mirrors in this order.
     urls: tuple[str, ...]
+    #: Whether the first mirror is asked for tags.
     resolve_tags: bool = True
     dial_timeout: str = DEFAULT_DIAL_TIMEOUT
+    #: Whether containerd may ask the operator's hosts and the registry after the mirrors. False makes an *air gap*.
     upstream: bool = True
+    #: The major version of the node's containerd, as the operator has given it. It may be only the option's default.
     containerd: int = 2
+    #: The `Authorization` header for the first mirror, or "" for none.
     token: str = ""
+    #: Header fields for all mirrors.
     header: Mapping[str, str] = field(default_factory=dict)
-    options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    #: Options of hosts.toml for single mirrors, by URL. Each replaces our option of the same name.
+    options: Mapping[str, HostOptions] = field(default_factory=dict)
+    #: Whether containerd's own configuration file proves that its version is 2.x.
     is_surely_2: bool = False
-    strict: tuple[str, ...] = ()
+    #: The beginnings of the image names that are strict (see `Admission`), such as `a.test/` or `a.test/team/`.
+    strict_prefixes: tuple[str, ...] = ()
 
-    def table(self, url: str) -> dict[str, Any]:
+    def host_options(self, url: str) -> dict[str, Any]:
+        """Return the table of this mirror in a hosts.toml."""
         is_first = url == self.urls[0]
-        capabilities = ["pull", "resolve"] if is_first else ["pull"]
-        entry: dict[str, Any] = {"capabilities": capabilities, "dial_timeout": self.dial_timeout}
+        capabilities = list(CAPABILITIES_FOR_TAGS) if is_first else ["pull"]
+        options: dict[str, Any] = {"capabilities": capabilities, "dial_timeout": self.dial_timeout}
         if self.header:
-            entry["header"] = dict(self.header)
-        entry |= {**self.options.get(url, {}), MARK: True}
+            options["header"] = dict(self.header)
+        options |= self.options.get(url, {})
+        options[WRITTEN_BY_RYKTE] = True
+
+        # This comes after the mirror's own options, so that they can't overrule a strict registry.
         if is_first and not self.resolve_tags:
-            entry["capabilities"] = ["pull"]
-        if self.token and is_first:
-            # drop an existing `authorization`: if it is written in lower case, containerd would send both headers
-            others = {name: value for name, value in entry.get("header", {}).items() if name.lower() != "authorization"}
-            entry["header"] = {**others, "Authorization": self.token}
-        return entry
+            options["capabilities"] = ["pull"]
+
+        # The token replaces an `Authorization` in any spelling. Otherwise containerd would send both.
+        if is_first and self.token:
+            fields = options.get("header", {})
+            other_fields = {name: value for name, value in fields.items() if name.lower() != "authorization"}
+            options["header"] = {**other_fields, "Authorization": self.token}
+        return options
 
     def for_registries(self, registries: Iterable[Registry]) -> "Mirrors":
-        """Return the mirrors for a directory that these registries use."""
-        is_strict = any(f"{host_of(each.host)}/".startswith(self.strict) for each in registries)
-        return replace(self, resolve_tags=False) if is_strict else self
+        """Return the mirrors for a directory that these registries share."""
+        # Any process may take the first mirror's port while it is stopped, and could then say what a tag means. We can
+        # prevent that only for a registry that is strict as a whole, since a hosts.toml is for all its repositories.
+        if any(f"{host_of(registry.host)}/".startswith(self.strict_prefixes) for registry in registries):
+            return replace(self, resolve_tags=False)
+        return self
 
     def is_air_gap(self, registry: Registry) -> bool:
         """Return whether only the mirrors are asked. localhost is exempt, since they don't resolve its tags."""
@@ -70,38 +80,52 @@ class Mirrors:
 
     @property
     def has_secrets(self) -> bool:
-        """Whether a header is written, which may hold credentials."""
-        return any("header" in self.table(url) for url in self.urls)
+        """Whether a mirror gets the token or other header fields, which may be credentials too."""
+        return any("header" in self.host_options(url) for url in self.urls)
 
 
 def parse_mirror(text: str) -> tuple[str, dict[str, Any]]:
-    """Parse a mirror's address with options, such as `https://a.test/v2/hub {skip_verify = true}`.
+    """Return the URL and the options of a mirror such as `https://a.test/v2/hub {skip_verify = true}`.
 
-    `text` and the message of a `ValueError` together form a sentence. An IPv4 address may have brackets, since
-    templates add them for IPv6.
+    `text` and the message of a `ValueError` together form a sentence.
     """
-    address, _, table = text.strip().partition(" ")
+    address, _, inline_table = text.strip().partition(" ")
     if "://" not in address:
         raise ValueError("has no scheme: write http://HOST:PORT, such as http://127.0.0.1:7950")
+
+    # A template may put brackets around any IP address, since IPv6 needs them.
     scheme, host, path = split_url(_BRACKETED_IPV4.sub(r"\1", address))
+    options = _parse_options(inline_table or "{}")
+
+    # By default, containerd appends /v2 to the path. That is wrong if the path contains /v2/ already, as in Harbor.
+    if "/v2/" in path:
+        options = {"override_path": True, **options}
+    return f"{scheme}://{host}{path}", options
+
+
+def _parse_options(inline_table: str) -> dict[str, Any]:
     try:
-        options = tomllib.loads(f"options = {table or '{}'}")["options"]
+        options = tomllib.loads(f"options = {inline_table}")["options"]
     except (ValueError, RecursionError) as error:
         raise ValueError(f"has options that are not valid TOML ({error}): write URL {{skip_verify = true}}") from None
     if not isinstance(options, dict):
         raise ValueError("has something after the address: write its options as in URL {skip_verify = true}")
-    for name in options.keys() - OPTIONS.keys():
-        raise ValueError(f"has the option {name}, which containerd does not know: write one of {', '.join(OPTIONS)}")
-    for mistake in mistakes(options):
+
+    for name in options:
+        if name not in OPTIONS:
+            raise ValueError(
+                f"has the option {name}, which containerd does not know: write one of {', '.join(OPTIONS)}"
+            )
+
+    mistake = next(find_mistakes(options), None)
+    if mistake:
         raise ValueError(f"has options that containerd does not accept: {mistake}")
-    # By default, containerd appends /v2 to the path. Prevent this if the path contains /v2/ already, as in Harbor.
-    below_api = {"override_path": True} if "/v2/" in path else {}
-    return f"{scheme}://{host}{path}", {**below_api, **options}
+    return options
 
 
-def has_token(table: Mapping[str, Any]) -> bool:
-    """Return whether the host with these options gets a token of Rykte, and so is a mirror."""
-    return _TOKEN.search(str(table.get("header"))) is not None
+def has_token(options: HostOptions) -> bool:
+    """Return whether the host with these options gets a token of Rykte, and so is the mirror of some node."""
+    return _TOKEN.search(str(options.get("header"))) is not None
 
 
 def text_has_token(content: bytes) -> bool:

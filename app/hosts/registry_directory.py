@@ -1,131 +1,176 @@
-"""Writes and restores the directory of one registry."""
+"""Puts our hosts.toml into the directory of one registry, and restores what was there before.
+
+The directory itself needs as much care as the file. containerd reads `_default` only for a registry that has no
+directory, so even an empty one *hides* `_default`, and pulls then bypass the operator's cache or CA. A directory that
+we create must therefore have its file from its first moment, and go away as a whole when we leave. It stays only if the
+operator has put a file of their own there, for which they would have created the directory themselves.
+"""
 
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import count
+from enum import StrEnum
 from pathlib import Path
 
-from app.hosts.atomic import Files, FileSnapshot
-from app.hosts.blocks import named_as, strip
+from app.hosts.atomic import FileSnapshot, FileSystem
+from app.hosts.blocks import read_note, strip_blocks
 from app.hosts.lookup import HOSTS_FILE, certificate_files
 from app.hosts.registries import DEFAULT
-from app.hosts.schema import MARK, certificates
+from app.hosts.schema import WRITTEN_BY_RYKTE, certificate_options
 
-#: In each directory that we have created. It is an empty directory itself, because programs such as Puppet purge only
-#: files. If nothing then showed that the directory is ours, it would hide `_default` for ever.
-MADE_MARK = ".rykte-made"
+#: Each directory that we have created has this entry. It is an empty directory itself, because programs such as Puppet
+#: purge only files. If nothing then showed that the directory is ours, it would hide `_default` for ever.
+MADE_BY_RYKTE = ".rykte-made"
 DIRECTORY_MODE = 0o755
 #: How much of a directory's name is kept when it is moved aside. The new name is longer, and may have only 255 bytes.
 _MAX_MOVED_NAME_LENGTH = 200
 
 
+class HostsOutcome(StrEnum):
+    """What has happened to a directory. The commands print the value."""
+
+    WRITTEN = "written"  # it has got our blocks, or newer ones
+    UNCHANGED = "unchanged"  # it had the right blocks already
+    RESTORED = "restored"  # the operator's file is back
+    REMOVED = "removed"  # our file is gone, and the operator had none
+    KEPT = "kept"  # we could not safely do what was asked, and the operator should have a look
+    FAILED = "failed"  # the file system has reported an error
+
+
 @dataclass(frozen=True, slots=True)
 class HostsChange:
-    """What was done to one directory. `kept` tells the operator what was left behind, and why."""
+    """What a command has done to one directory."""
 
     directory: str
-    done: str
-    kept: str | None = None
+    outcome: HostsOutcome
+    #: Tells the operator what has failed or was left behind, and why.
+    message: str | None = None
 
 
 class RegistryDirectory:
-    """A registry's directory. `original` is the hosts.toml that it would have without Rykte."""
+    """A registry's directory, which may not exist yet. It is read once, for one change. Methods raise `OSError`."""
 
-    def __init__(self, place: Path, files: Files) -> None:
-        """Raises OSError if a file can't be read."""
-        self.place = place
-        self.path = place / HOSTS_FILE
-        self._files = files
-        self.current = files.snapshot(self.path)
-        self.original = self.current and strip(self.current)
-        self._is_made = not os.path.lexists(place) or ((place / MADE_MARK).is_dir() and not place.is_symlink())
-        if self._is_made and self._has_text_for_all():
+    def __init__(self, path: Path, file_system: FileSystem) -> None:
+        self.path = path
+        self.hosts_file = path / HOSTS_FILE
+        self._file_system = file_system
+        #: The hosts.toml as it is now, or None if there is none.
+        self.current = file_system.snapshot(self.hosts_file)
+        #: The hosts.toml as it would be without Rykte, or None if there would be none.
+        self.original = strip_blocks(self.current) if self.current else None
+
+        # A missing directory counts as made by us, since we would be the ones to create it.
+        is_missing = not os.path.lexists(path)
+        self._is_made_by_us = is_missing or (self._has_ownership_entry() and not path.is_symlink())
+
+        # A script that appends to all hosts.toml files also hits those that exist only because of us. If that text made
+        # such a file the operator's, the registry would lose the other settings of `_default`.
+        if self._is_made_by_us and self._has_same_addition_as_default():
             self.original = None
 
     @property
     def is_only_ours(self) -> bool:
         """Whether the directory would not exist without us."""
-        return self._is_made and self.original is None and not certificates(certificate_files(self.place))
+        if not self._is_made_by_us or self.original is not None:
+            return False
+        return not certificate_options(certificate_files(self.path))
 
     @property
     def is_named(self) -> bool:
-        """Whether `add` has named this registry, and not only `_default`."""
-        return self.current is not None and named_as(self.current.content) == self.place.name
+        """Whether `--registry` has named this directory, as opposed to covering it by `_default`."""
+        # The note has the name instead of a flag, so that a copy of the directory does not count as named.
+        return self.current is not None and read_note(self.current.content).named == self.path.name
 
     def write(self, wanted: FileSnapshot) -> HostsChange:
-        """Put our file in place, unless it is there already."""
+        """Put our hosts.toml in place, unless it is there already."""
+        # A directory in which the operator has put settings is theirs from now on.
         if not self.is_only_ours:
-            self._files.discard_directory(self.place / MADE_MARK)
-        if self.current == replace(wanted, mtime_ns=self.current.mtime_ns if self.current else None):
-            return HostsChange(self.place.name, "unchanged")
-        if not os.path.lexists(self.place):
-            # An empty directory would hide `_default`, and running pulls would bypass the operator's cache or CA.
-            self._files.place_with_directory(self.path, wanted, DIRECTORY_MODE, MADE_MARK)
-            return HostsChange(self.place.name, "written")
-        if self.original:  # without the right to change owners, we could take a file but never give it back
-            self._files.write_temporary(self.path, self.original)
-        self._files.swap(self.path, self.current, wanted)
-        return HostsChange(self.place.name, "written")
+            self._file_system.discard_directory(self.path / MADE_BY_RYKTE)
+
+        if self.current and self.current == replace(wanted, mtime_ns=self.current.mtime_ns):
+            return self._report(HostsOutcome.UNCHANGED)
+
+        if not os.path.lexists(self.path):
+            self._file_system.create_with_directory(self.hosts_file, wanted, DIRECTORY_MODE, subdirectory=MADE_BY_RYKTE)
+            return self._report(HostsOutcome.WRITTEN)
+
+        # Without the right to change owners, we could take over a file but never give it back. So we first try to write
+        # the original. The next step overwrites that temporary file.
+        if self.original:
+            self._file_system.write_temporary(self.hosts_file, self.original)
+        self._file_system.replace_if_unchanged(self.hosts_file, old=self.current, new=wanted)
+        return self._report(HostsOutcome.WRITTEN)
 
     def restore(self) -> HostsChange | None:
-        """Put the original in place. Returns None if there was nothing to restore."""
-        self._files.discard(self._files.temporary(self.path))
+        """Leave the directory as it would be without Rykte. Returns None if there was nothing to restore."""
+        # A crash may have left a temporary file with the token.
+        self._file_system.discard(self._file_system.temporary_path(self.hosts_file))
 
-        # A directory of ours must go as a whole, because even an empty one hides `_default`. It stays only if the
-        # operator has put a file there, for which they would have created the directory themselves.
-        others = [name for name in self._files.names(self.place) if not _is_our_entry(name)]
-        if self.is_only_ours and (self.place / MADE_MARK).is_dir() and all(map(self._is_stray, others)):
-            self._files.require_unchanged(self.path, self.current)
-            return self._move_aside(others) if others else self._delete()
+        foreign_names = [name for name in self._file_system.list_names(self.path) if not _is_our_entry(name)]
+        is_our_directory = self.is_only_ours and self._has_ownership_entry()
+        if is_our_directory and all(map(self._is_stray, foreign_names)):
+            return self._remove_directory(strays=foreign_names)
+        return self._restore_file()
 
+    def _restore_file(self) -> HostsChange | None:
         if self.original is None:
-            self._files.require_unchanged(self.path, self.current)
-            self._files.discard(self.path)
+            self._file_system.require_unchanged(self.hosts_file, self.current)
+            self._file_system.discard(self.hosts_file)
         elif self.original != self.current:
-            self._files.swap(self.path, self.current, self.original)
-        self._files.discard_directory(self.place / MADE_MARK)
+            self._file_system.replace_if_unchanged(self.hosts_file, old=self.current, new=self.original)
+        self._file_system.discard_directory(self.path / MADE_BY_RYKTE)
 
-        if self.original and MARK.encode() in self.original.content:
-            return HostsChange(self.place.name, "kept", f"{self.path} still has an edited table of Rykte: delete that")
+        if self.original and WRITTEN_BY_RYKTE.encode() in self.original.content:
+            return self._report(HostsOutcome.KEPT, f"{self.hosts_file} still has an edited table of Rykte: delete that")
         if self.original == self.current:
             return None
-        return HostsChange(self.place.name, "restored" if self.original else "removed")
+        return self._report(HostsOutcome.RESTORED if self.original else HostsOutcome.REMOVED)
+
+    def _remove_directory(self, strays: Sequence[str]) -> HostsChange:
+        self._file_system.require_unchanged(self.hosts_file, self.current)
+        if not strays:
+            self._file_system.discard_with_directory(self.hosts_file)
+            return self._report(HostsOutcome.REMOVED)
+
+        # The strays are not ours to delete. They stay in a directory with a hidden name, where containerd never looks.
+        aside = self._free_hidden_path()
+        self._file_system.rename(self.path, aside)
+        for name in self._file_system.list_names(aside):
+            if _is_our_entry(name):
+                self._file_system.discard_tree(aside / name)
+        message = f"Rykte's directory {self.path} also had {', '.join(strays)}, which containerd ignored: see {aside}"
+        return self._report(HostsOutcome.REMOVED, message)
+
+    def _free_hidden_path(self) -> Path:
+        # The operator may well repeat a copy that had no effect, and the earlier one must not be overwritten.
+        short_name = self.path.name[:_MAX_MOVED_NAME_LENGTH]
+        number = 1
+        while True:
+            candidate = self.path.with_name(f".{short_name}.moved-{number}")
+            if not os.path.lexists(candidate):
+                return candidate
+            number += 1
 
     def _is_stray(self, name: str) -> bool:
-        """Return whether this entry is here only because our directory exists.
+        """Return whether somebody's entry has landed here only because our directory exists.
 
         `cp -a ghcr.io quay.io` is meant to create quay.io, but puts the copy into our directory of that name, and so do
         `mv` and `ln -s`. An editor leaves a hidden swap file.
         """
-        return name.startswith(".") or not (self.place / name).is_file()
+        return name.startswith(".") or not (self.path / name).is_file()
 
-    def _delete(self) -> HostsChange:
-        self._files.discard_with_directory(self.path)
-        return HostsChange(self.place.name, "removed")
+    def _has_ownership_entry(self) -> bool:
+        return (self.path / MADE_BY_RYKTE).is_dir()
 
-    def _move_aside(self, strays: Sequence[str]) -> HostsChange:
-        """Give the directory a hidden name, under which containerd never looks, and leave only the strays in it."""
-        # The operator may well repeat a copy that had no effect, and the earlier one must not be overwritten.
-        short_name = self.place.name[:_MAX_MOVED_NAME_LENGTH]
-        candidates = (self.place.with_name(f".{short_name}.moved-{number}") for number in count(1))
-        aside = next(path for path in candidates if not os.path.lexists(path))
-        self._files.rename(self.place, aside)
-
-        for name in filter(_is_our_entry, self._files.names(aside)):
-            self._files.discard_tree(aside / name)
-        note = f"Rykte's directory {self.place} also had {', '.join(strays)}, which containerd ignored: see {aside}"
-        return HostsChange(self.place.name, "removed", note)
-
-    def _has_text_for_all(self) -> bool:
-        """Return whether somebody has appended the same to our file and to `_default`, as a loop over all files does.
-
-        If that text made the file the operator's, the registry would lose the other settings of `_default`.
-        """
-        if self.place.name == DEFAULT or self.original is None or self.original == self.current:
+    def _has_same_addition_as_default(self) -> bool:
+        """Return whether the text outside of our blocks is also the end of the operator's `_default`."""
+        if self.path.name == DEFAULT or self.original is None or self.original == self.current:
             return False
-        default = RegistryDirectory(self.place.with_name(DEFAULT), self._files).original
+        default = RegistryDirectory(self.path.with_name(DEFAULT), self._file_system).original
         return default is not None and default.content.endswith(self.original.content)
+
+    def _report(self, outcome: HostsOutcome, message: str | None = None) -> HostsChange:
+        return HostsChange(self.path.name, outcome, message)
 
 
 def _is_our_entry(name: str) -> bool:
@@ -133,4 +178,4 @@ def _is_our_entry(name: str) -> bool:
 
     That includes an editor's backup of our file, such as hosts.toml.bak, because it has the token.
     """
-    return name == MADE_MARK or name.startswith(HOSTS_FILE)
+    return name == MADE_BY_RYKTE or name.startswith(HOSTS_FILE)

@@ -1,12 +1,15 @@
-"""Where containerd goes after the mirror, and the files that let a check (`app/upstream/check.py`) go there too. Pure.
+"""Says where containerd goes after the mirror, and lets a check of the registry go there too. Pure.
 
-containerd reports only one error for all hosts of a file, so a check asks each host separately. For that, each host has
-a directory of its own, which containerd reads in place of its `config_path`:
+Before the mirror resolves a tag in the registry's place, it has containerd *check* whether the registry is really down
+(`app/upstream/check.py`). But containerd reports only one error for all hosts of a hosts.toml, and one of them is the
+mirror itself. So a check asks each host separately. For that, each host gets a directory of its own, which containerd
+reads in place of its `config_path`:
 
     .rykte-checks/LABEL/_default/hosts.toml       the host with all its options and headers, and no mirror
     .rykte-checks/LABEL/127.0.0.1:0/hosts.toml    shows that containerd reads this directory; see `CONTROL_REGISTRY`
 
-The label is a hash of the first file, so a directory never has outdated settings. Source: containerd's docs/hosts.md.
+The label is a hash of the first file, so a directory never has outdated settings. `checks.py` writes the directories,
+and the `Route` of a hosts.toml tells the mirror which of them to use. Source: containerd's docs/hosts.md.
 """
 
 import hashlib
@@ -15,14 +18,23 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import urlsplit
 
 import tomli_w
 
 from app.hosts.mirrors import has_token
 from app.hosts.registries import DEFAULT, Registry
-from app.hosts.schema import MARK, mistakes, moved, options_of, resolves, server_options
+from app.hosts.schema import (
+    PATH_OPTIONS,
+    WRITTEN_BY_RYKTE,
+    HostOptions,
+    connection_options,
+    find_mistakes,
+    rebase_paths,
+    resolves_tags,
+    server_options,
+)
 from app.oci.entry import Entry
 from app.oci.key import api_host, is_local
 
@@ -42,20 +54,25 @@ NO_HEADERS: RegistryHeaders = {}
 class UpstreamHost:
     """A host of a hosts.toml, without its secrets."""
 
-    label: str  # the name of its directory for checks
-    is_plain: bool  # it is the registry itself, with TLS and without options or headers, so a check needs no directory
+    #: The name of its directory for checks.
+    label: str
+    #: Whether it is the registry itself, with TLS and without options or headers. A check then needs no directory.
+    is_plain: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """What one hosts.toml says. The default is for a file that is missing, invalid or unreadable.
+    """Where one hosts.toml sends containerd, apart from the mirror. The server counts as a host here.
 
-    That has no host, since the registry's own address may be one that containerd never uses.
+    The defaults stand for a file that is missing, invalid or unreadable. Such a route has no host, since the registry's
+    own address may be one that containerd never uses.
     """
 
-    hosts: tuple[UpstreamHost, ...] = ()  # those that resolve tags, in containerd's order
-    has_one_host: bool = False  # apart from the mirror, also counting those that serve only digests
-    #: The `host:port` of the last entry, if containerd gets there only after all `hosts` have failed.
+    #: The hosts that resolve tags, in containerd's order.
+    hosts: tuple[UpstreamHost, ...] = ()
+    #: Whether there is one such host, and no further host that serves only digests.
+    has_one_host: bool = False
+    #: The `host:port` of the mirror's last entry, if containerd gets there only after all `hosts` have failed.
     last_address: str | None = None
     #: The `host:port` of each host but the mirror, in containerd's order, and without a URL's password or path.
     host_names: tuple[str, ...] = ()
@@ -63,7 +80,9 @@ class Route:
     @property
     def secret_address(self) -> str | None:
         """Where the mirror may ask for a pull secret: only on loopback, since containerd sends it without TLS."""
-        return self.last_address if self.last_address and is_local(self.last_address) else None
+        if self.last_address and is_local(self.last_address):
+            return self.last_address
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +96,10 @@ class Routes:
 
     def of(self, registry: str) -> Route:
         """Return the route of the hosts.toml that containerd uses for this registry: the first one that exists."""
-        names = (*Registry(registry, None).directories, DEFAULT)
-        return next((self.by_directory[name] for name in names if name in self.by_directory), Route())
+        for name in (*Registry(registry, server=None).directories, DEFAULT):
+            if name in self.by_directory:
+                return self.by_directory[name]
+        return Route()
 
     def other_hosts(self, registry: str) -> list[str]:
         """Return the hosts that containerd may ask apart from the mirror and the registry itself, such as a cache."""
@@ -86,88 +107,162 @@ class Routes:
         return [name for name in self.of(registry).host_names if name not in own_names]
 
 
-def parse_route(directory: str, content: bytes, headers: RegistryHeaders = NO_HEADERS) -> tuple[Route, dict[str, str]]:
-    """Return the route of the hosts.toml in this directory, and the text of each host's file for checks, by label."""
+class ParsedRoute(NamedTuple):
+    route: Route
+    #: The text of the hosts.toml for checks of each of the route's hosts, by its label.
+    check_files: dict[str, str]
+
+
+class _HostTable(NamedTuple):
+    """A host or the server, as the file has it. The URL is "" for a server that the file does not name."""
+
+    url: str
+    options: HostOptions
+
+
+class _Upstream(NamedTuple):
+    """A host or server that is not a mirror."""
+
+    #: Its URL up to `/v2`, or "" if it is the registry itself, and the directory does not tell us that URL.
+    api_url: str
+    options: HostOptions
+    follows_last_entry: bool
+
+
+def parse_route(directory: str, content: bytes, headers: RegistryHeaders = NO_HEADERS) -> ParsedRoute:
+    """Return the route of a hosts.toml, and the files for its checks. `directory` is the name of its directory."""
+    # Invalid TOML or an invalid URL in one registry's file must not stop `mirror add` for all others.
     with suppress(ValueError, RecursionError):
-        document = _lower(tomllib.loads(content.decode()))
-        if document.get("host") and not any(mistakes(document)):
-            tables = [(url, _lower(table)) for url, table in document["host"].items()]
-            return _route(directory, [*tables, (document.get("server", ""), server_options(document))], headers)
-    return Route(), {}
+        document = _with_lower_case_names(tomllib.loads(content.decode()))
+        if document.get("host") and not any(find_mistakes(document)):
+            tables = [_HostTable(url, _with_lower_case_names(options)) for url, options in document["host"].items()]
+            tables.append(_HostTable(document.get("server", ""), server_options(document)))
+            return _build_route(directory, tables, headers)
+    return ParsedRoute(Route(), check_files={})
 
 
-def _route(
-    directory: str, tables: list[tuple[str, dict[str, Any]]], headers: RegistryHeaders
-) -> tuple[Route, dict[str, str]]:
-    registry = Registry.of_directory(directory)
-    itself = f"https://{api_host(registry.host)}/v2" if registry and not is_local(registry.host) else ""
-    mirrors = {Entry.of_url(url)[1] for url, it in tables if has_token(it) or Entry.of_url(url)[0] is not Entry.PLAIN}
-    if MARK in tables[0][1]:  # with `--open`, only its place shows the mirror
-        mirrors.add(tables[0][0])
-    apis: dict[str, None] = {}  # a set that keeps containerd's order
+def _build_route(directory: str, tables: Sequence[_HostTable], headers: RegistryHeaders) -> ParsedRoute:
+    registry_api_url = _registry_api_url(directory)
+    upstreams = _find_upstreams(tables, registry_api_url)
+    resolvers = [upstream for upstream in upstreams if resolves_tags(upstream.options)]
+
+    # The server and our copy of it give the same file. A host that is named twice counts at its last place.
+    check_files: dict[str, str] = {}
     hosts: dict[str, UpstreamHost] = {}
-    files: dict[str, str] = {}
-    last_address = None
-    apis_before_last: set[str] = set()
-    resolving: set[str] = set()
-    for url, table in tables:
+    for resolver in resolvers:
+        text = _check_file(resolver.api_url, _with_headers(resolver.options, headers), directory)
+        label = hashlib.sha256(text.encode()).hexdigest()[:32]
+        check_files[label] = text
+        hosts.pop(label, None)
+        hosts[label] = UpstreamHost(label, is_plain=text == _check_file(registry_api_url, {}, directory))
+
+    # A request at the last entry says nothing of an outage if containerd has a host left that it has not tried yet.
+    last_address = _find_last_address(tables)
+    tried_before = {resolver.api_url for resolver in resolvers if not resolver.follows_last_entry}
+    if any(resolver.api_url not in tried_before for resolver in resolvers):
+        last_address = None
+
+    api_urls = [upstream.api_url for upstream in upstreams]
+    host_names = [_host_and_port(url) for url in api_urls if url]
+    route = Route(
+        hosts=tuple(hosts.values()),
+        has_one_host=len(hosts) == 1 and len(set(api_urls)) == 1,
+        last_address=last_address,
+        host_names=tuple(dict.fromkeys(host_names)),
+    )
+    return ParsedRoute(route, check_files)
+
+
+def _find_upstreams(tables: Sequence[_HostTable], registry_api_url: str) -> list[_Upstream]:
+    mirror_addresses = _find_mirror_addresses(tables)
+    upstreams = []
+    follows_last_entry = False
+    for url, options in tables:
         entry, address = Entry.of_url(url)
-        if entry is Entry.LAST and last_address is None:
-            last_address = urlsplit(address).netloc
-            apis_before_last = set(resolving)
-        if address in mirrors:
-            continue
-        api = _api(url, table) if url else itself
-        apis[api] = None
-        if resolves(table):
-            resolving.add(api)
-            text = _check_file(api, _with_headers(table, headers), directory)
-            label = hashlib.sha256(text.encode()).hexdigest()[:32]
-            files[label] = text
-            hosts.pop(label, None)  # a host that is named twice counts at its last place
-            hosts[label] = UpstreamHost(label, is_plain=text == _check_file(itself, {}, directory))
-    is_wrapped = apis_before_last == resolving
-    has_one_host = len(apis) == len(hosts) == 1
-    host_names = tuple(dict.fromkeys(_host_name(api) for api in apis if api))
-    return Route(tuple(hosts.values()), has_one_host, last_address if is_wrapped else None, host_names), files
+        if entry is Entry.LAST:
+            follows_last_entry = True
+        if address not in mirror_addresses:
+            api_url = _api_url(url, options) if url else registry_api_url
+            upstreams.append(_Upstream(api_url, options, follows_last_entry))
+    return upstreams
 
 
-def _host_name(api: str) -> str:
-    """Return only the host and port. The rest of a URL may have a password, and reports go to anybody who asks."""
-    return urlsplit(api).netloc.rpartition("@")[2].removesuffix(":443")
+def _find_mirror_addresses(tables: Sequence[_HostTable]) -> set[str]:
+    """Return the addresses of the hosts that are Rykte, on this node or on another."""
+    addresses = set()
+    for url, options in tables:
+        entry, address = Entry.of_url(url)
+        if has_token(options) or entry is not Entry.PLAIN:
+            addresses.add(address)
+
+    # A mirror with `--open` gets no token, and may have no last entry. Then only its place in the file shows it.
+    first = tables[0]
+    if WRITTEN_BY_RYKTE in first.options:
+        addresses.add(first.url)
+    return addresses
 
 
-def _with_headers(table: Mapping[str, Any], headers: RegistryHeaders) -> dict[str, Any]:
+def _find_last_address(tables: Sequence[_HostTable]) -> str | None:
+    """Return the `host:port` of the mirror's last entry, if the file has one."""
+    for table in tables:
+        entry, address = Entry.of_url(table.url)
+        if entry is Entry.LAST:
+            return urlsplit(address).netloc
+    return None
+
+
+def _check_file(api_url: str, options: HostOptions, directory: str) -> str:
+    """Return a hosts.toml with only this host."""
+    # It gets no `dial_timeout`, or a slow connection would count as an outage. `api_url` is complete already.
+    kept = connection_options(options) | {"override_path": True}
+    for name in kept.keys() & PATH_OPTIONS:
+        kept[name] = rebase_paths(kept[name], f"../../{directory}")
+    kept = dict(sorted(kept.items()))  # so that the same options give the same label
+
+    # If we don't know the registry's URL, containerd has to find it, as it does for a file without `server`.
+    if not api_url:
+        return tomli_w.dumps({**kept, "host": {}})
+    return tomli_w.dumps({"server": DEAD_END, "host": {api_url: kept}})
+
+
+def _with_headers(options: HostOptions, headers: RegistryHeaders) -> HostOptions:
     """Return a host's options with these header fields too. Their values come before the host's own, as in a pull.
 
-    A transfer can have headers of its own, but containerd does not send these to the token service, as it does in a
-    local pull. If a gateway there demanded them, all checks would fail, and a pod without a secret would get a private
-    image.
+    A check could pass them to containerd with its request instead. But containerd would not send those to the
+    registry's token service, as it does in a pull. If a gateway there demanded them, all checks would fail, and a pod
+    without a secret would get a private image.
     """
-    merged = dict(table.get("header", {}))
+    merged = dict(options.get("header", {}))
     for name, values in headers.items():
-        own = merged.get(name, [])
-        merged[name] = [*values, own] if isinstance(own, str) else [*values, *own]
-    return {**table, "header": merged}
+        own_values = merged.get(name, [])
+        if isinstance(own_values, str):
+            own_values = [own_values]
+        merged[name] = [*values, *own_values]
+    return {**options, "header": merged}
 
 
-def _check_file(api: str, table: Mapping[str, Any], directory: str) -> str:
-    """Return a hosts.toml with only this host. It has no `dial_timeout`, or a slow connection would be an outage."""
-    options = options_of(table) | {"override_path": True}
-    for name in options.keys() & {"ca", "client"}:
-        options[name] = moved(options[name], f"../../{directory}")
-    options = dict(sorted(options.items()))
-    return tomli_w.dumps({"server": DEAD_END, "host": {api: options}} if api else {**options, "host": {}})
+def _registry_api_url(directory: str) -> str:
+    """Return the URL that containerd asks by default, or "" for `_default` and for a registry on localhost."""
+    registry = Registry.of_directory(directory)
+    if registry is None or is_local(registry.host):
+        return ""
+    return f"https://{api_host(registry.host)}/v2"
 
 
-def _api(url: str, table: Mapping[str, Any]) -> str:
-    """Return a host's URL up to `/v2`."""
+def _api_url(url: str, options: HostOptions) -> str:
+    """Return a host's URL as containerd completes it: `a.test` becomes `https://a.test/v2`."""
     parts = urlsplit(url if "://" in url else f"https://{url}")
     path = posixpath.normpath(f"/{parts.path.lstrip('/')}").rstrip("/")
-    suffix = "" if path.endswith("/v2") or table.get("override_path") else "/v2"
-    return f"{parts.scheme}://{parts.netloc}{path}{suffix}"
+    if not path.endswith("/v2") and not options.get("override_path"):
+        path += "/v2"
+    return f"{parts.scheme}://{parts.netloc}{path}"
 
 
-def _lower(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Containerd ignores the case of an option's name."""
+def _host_and_port(url: str) -> str:
+    """Leave out the rest of a URL. It may have a password, and the mirror's reports go to anybody who asks."""
+    return urlsplit(url).netloc.rpartition("@")[2].removesuffix(":443")
+
+
+def _with_lower_case_names(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options under one spelling, since containerd ignores the case of their names."""
     return {name.lower(): value for name, value in table.items()}

@@ -1,135 +1,203 @@
-"""What a hosts.toml means to containerd. Pure."""
+"""What a hosts.toml means to containerd, and which files it ignores. Pure.
+
+    server = "https://reg.test"      # the *server*, which containerd asks last; by default the registry itself
+    ca = "ca.crt"                    # the options at the top are the server's
+
+    [host."https://cache.test"]      # a *host*; containerd asks the hosts in the order of the file
+    capabilities = ["pull"]          # without "resolve", this one is asked for digests, but not for tags
+
+containerd ignores a whole file that has one mistake, and only logs that. Pulls then bypass the mirror and the
+operator's cache. So we have to judge a file as containerd does, which includes that the names of options may have any
+case. A *document* is a parsed file. Source: containerd's docs/hosts.md and its package `remotes/docker/config`.
+"""
 
 import re
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import PurePosixPath
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from app.hosts.registries import Registry
 from app.oci.key import canonical
 
+HostOptions: TypeAlias = Mapping[str, Any]
 #: The options of each host by its URL, in containerd's order.
-Hosts: TypeAlias = Mapping[str, Mapping[str, Any]]
+Hosts: TypeAlias = Mapping[str, HostOptions]
+
 #: An option that containerd ignores. Each table of ours has it, and so has the top of a file in which all is ours.
-MARK = "written_by_rykte"
-_RESOLVES = ("pull", "resolve")
-#: The options that don't change how containerd talks to a host.
-_NEUTRAL = {"server", "host", "capabilities", "dial_timeout", MARK}
-
-
-def server_options(document: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options at the top of a file that apply. Without a `server`, containerd ignores two of them."""
-    ignored = ("server", "host") if document.get("server") else ("server", "host", "capabilities", "override_path")
-    return {name: value for name, value in document.items() if name.lower() not in ignored}
-
-
-def resolves(table: Mapping[str, Any]) -> bool:
-    """Return whether containerd asks a host with these options for tags. That takes both capabilities."""
-    capabilities = next((value for name, value in table.items() if name.lower() == "capabilities"), None)
-    return set(_RESOLVES) <= set(map(str.lower, capabilities or _RESOLVES))
-
-
-def options_of(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that change how containerd talks to a host."""
-    return {name.lower(): value for name, value in table.items() if value and name.lower() not in _NEUTRAL}
-
-
-#: Finds an IPv6 address in the name of a host's table.
-BRACKETS = re.compile(r"""^\s*\[\s*host\s*\.\s*["']([^"'\n]*\[[^"'\n]*)""", re.MULTILINE)
-#: Matches the line that begins a table.
+#: By it we still recognize our part after an editor has dropped the comments around it.
+WRITTEN_BY_RYKTE = "written_by_rykte"
+#: containerd asks a host for tags only if it has both of these capabilities.
+CAPABILITIES_FOR_TAGS = ("pull", "resolve")
+#: The options whose values are paths. A relative path begins at the directory of the hosts.toml.
+PATH_OPTIONS = ("ca", "client")
+#: Matches the line that begins a table, such as `[host."https://a.test"]`.
 TABLE_HEADER = rb"""^[ \t]*\[\[?[ \t]*["']?[\w-]+["']?[ \t]*[.\]].*"""
+#: Finds a URL with an IPv6 address in the header of a host's table. containerd 1.x ignores such a file.
+IPV6_TABLE_HEADER = re.compile(r"""^\s*\[\s*host\s*\.\s*["']([^"'\n]*\[[^"'\n]*)""", re.MULTILINE)
+
 _DURATION = re.compile(r"([0-9]+(\.[0-9]*)?(ns|us|µs|ms|s|m|h))+", re.ASCII)
-_CAPABILITIES = {"pull", "resolve", "push", "referrers"}
+_KNOWN_CAPABILITIES = {"pull", "resolve", "push", "referrers"}
+#: The keys that don't change how containerd talks to a host.
+_NEUTRAL_KEYS = {"server", "host", "capabilities", "dial_timeout", WRITTEN_BY_RYKTE}
 
 
-def _is_texts(value: Any) -> bool:
+# -- Which files containerd accepts ----------------------------------------------
+
+
+def _is_bool(value: Any) -> bool:
+    return isinstance(value, bool)
+
+
+def _is_string_list(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(each, str) for each in value)
 
 
-def _is_text_or_texts(value: Any) -> bool:
-    return isinstance(value, str) or _is_texts(value)
+def _is_string_or_list(value: Any) -> bool:
+    return isinstance(value, str) or _is_string_list(value)
 
 
-def _is_client(value: Any) -> bool:
-    pairs = value if isinstance(value, list) else [value]
-    return all(isinstance(each, str) or (_is_texts(each) and len(each) == 2) for each in pairs)
+def _is_capability_list(value: Any) -> bool:
+    return _is_string_list(value) and all(each.lower() in _KNOWN_CAPABILITIES for each in value)
 
 
-#: Every option of a host, a test for its value, and a description of valid values (see containerd's `hostFileConfig`).
-OPTIONS: dict[str, tuple[Callable[[Any], bool], str]] = {
-    "capabilities": (
-        lambda value: _is_texts(value) and {each.lower() for each in value} <= _CAPABILITIES,
-        'a list of "pull", "resolve" and "push"',
-    ),
-    "ca": (_is_text_or_texts, "a path or a list of paths"),
-    "client": (_is_client, "a path, or a list of paths or of pairs of them"),
-    "skip_verify": (lambda value: isinstance(value, bool), "true or false"),
-    "header": (
-        lambda value: isinstance(value, dict) and all(map(_is_text_or_texts, value.values())),
-        'a table such as {Authorization = "Basic …"}',
-    ),
-    "override_path": (lambda value: isinstance(value, bool), "true or false"),
-    "dial_timeout": (
-        lambda value: isinstance(value, str) and _DURATION.fullmatch(value) is not None,
-        'a duration such as "200ms"',
-    ),
+def _is_path_or_pair(value: Any) -> bool:
+    return isinstance(value, str) or (_is_string_list(value) and len(value) == 2)
+
+
+def _is_client_option(value: Any) -> bool:
+    if isinstance(value, list):
+        return all(map(_is_path_or_pair, value))
+    return isinstance(value, str)
+
+
+def _is_header_table(value: Any) -> bool:
+    return isinstance(value, dict) and all(map(_is_string_or_list, value.values()))
+
+
+def _is_duration(value: Any) -> bool:
+    return isinstance(value, str) and _DURATION.fullmatch(value) is not None
+
+
+class _ValueRule(NamedTuple):
+    accepts: Callable[[Any], bool]
+    description: str
+
+
+#: Every option of a host, with the values that it may have. Source: containerd's `hostFileConfig`.
+OPTIONS = {
+    "capabilities": _ValueRule(_is_capability_list, 'a list of "pull", "resolve" and "push"'),
+    "ca": _ValueRule(_is_string_or_list, "a path or a list of paths"),
+    "client": _ValueRule(_is_client_option, "a path, or a list of paths or of pairs of them"),
+    "skip_verify": _ValueRule(_is_bool, "true or false"),
+    "header": _ValueRule(_is_header_table, 'a table such as {Authorization = "Basic …"}'),
+    "override_path": _ValueRule(_is_bool, "true or false"),
+    "dial_timeout": _ValueRule(_is_duration, 'a duration such as "200ms"'),
 }
 
 
-def mistakes(document: Mapping[str, Any]) -> Iterator[str]:
+def find_mistakes(document: Mapping[str, Any]) -> Iterator[str]:
     """Yield what makes containerd ignore a hosts.toml that is valid TOML. Unknown options are no mistakes."""
-    hosts = document.get("host", {})
     if not isinstance(document.get("server", ""), str):
         yield "`server` has to be a URL"
-    if not isinstance(hosts, dict) or not all(isinstance(table, dict) for table in hosts.values()):
+
+    hosts = document.get("host", {})
+    if not isinstance(hosts, dict) or not all(isinstance(options, dict) for options in hosts.values()):
         yield "`host` has to be a table of tables"
         return
-    for table in (document, *hosts.values()):
-        for name in (name for name in table if name.lower() in OPTIONS):  # containerd ignores the case
-            is_right, words = OPTIONS[name.lower()]
-            if not is_right(table[name]):
-                yield f"`{name}` has to be {words}"
+
+    for options in (document, *hosts.values()):
+        for name, value in options.items():
+            rule = OPTIONS.get(name.lower())
+            if rule and not rule.accepts(value):
+                yield f"`{name}` has to be {rule.description}"
+
+
+def find_ambiguity(document: Mapping[str, Any], registry: Registry, *, is_surely_2: bool = False) -> str | None:
+    """Return why the versions of containerd would ask different hosts with this valid document, or None.
+
+    `is_surely_2` says that the node is known to have containerd 2.x.
+    """
+    for name in document.keys() - {"server", "host"}:
+        if name.lower() in ("server", "host"):
+            return f"only some versions of containerd read `{name}`: write it in lower case"
+
+    # containerd 1.x ignores a file without a `host` table, and asks the registry. 2.x asks the file's server.
+    if is_surely_2 or "host" in document:
+        return None
+    server = document.get("server", "")
+    server_host = server.rpartition("://")[2].partition("/")[0]
+    if server and canonical(server_host) != canonical(registry.host):
+        return f"containerd 2 asks {server}, and containerd 1.x ignores the file: add the line [host] at its end"
+    return None
+
+
+# -- What a file means -----------------------------------------------------------
 
 
 def hosts_with_tables(content: bytes) -> set[str]:
-    """Return the hosts that have a table of their own, as opposed to dotted keys or an inline table."""
-    found: set[str] = set()
-    for line in re.findall(TABLE_HEADER, content, re.MULTILINE):
-        with suppress(ValueError, RecursionError, TypeError):  # the line is a part of an array or a string
-            found.update(tomllib.loads(f"{line.decode()}\n").get("host", ()))
-    return found
+    """Return the hosts that have a line `[host."URL"]`, as opposed to only dotted keys or an inline table.
+
+    TOML makes no difference between these forms, but containerd does.
+    """
+    urls: set[str] = set()
+    for header in re.findall(TABLE_HEADER, content, re.MULTILINE):
+        # A line in an array or a string may only look like a header.
+        with suppress(ValueError, RecursionError, TypeError):
+            urls.update(tomllib.loads(f"{header.decode()}\n").get("host", ()))
+    return urls
 
 
-def certificates(names: Collection[str]) -> dict[str, Any]:
-    """Return the options `ca` and `client` for the files of a directory, as containerd uses them without a hosts.toml.
+def server_options(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options at the top of a file that containerd applies to the server."""
+    left_out = ["server", "host"]
+    # containerd heeds these two only if the file names its server.
+    if not document.get("server"):
+        left_out += ["capabilities", "override_path"]
+    return {name: value for name, value in document.items() if name.lower() not in left_out}
+
+
+def resolves_tags(options: HostOptions) -> bool:
+    """Return whether containerd asks a host with these options for tags. By default, it does."""
+    capabilities = next((value for name, value in options.items() if name.lower() == "capabilities"), None)
+    if not capabilities:
+        return True
+    return {each.lower() for each in capabilities}.issuperset(CAPABILITIES_FOR_TAGS)
+
+
+def connection_options(options: HostOptions) -> dict[str, Any]:
+    """Return the options that change how containerd talks to a host, such as `ca`, with their names in lower case."""
+    return {name.lower(): value for name, value in options.items() if value and name.lower() not in _NEUTRAL_KEYS}
+
+
+def certificate_options(file_names: Collection[str]) -> dict[str, Any]:
+    """Return the options that stand for a directory's files. containerd uses these files if there is no hosts.toml.
 
     `.crt` files verify the registry. `.cert` files are client certificates. The key of each is in the `.key` file of
     the same name, or else in the `.cert` file itself.
     """
-    keys = {name: f"{name.removesuffix('.cert')}.key" for name in sorted(names) if name.endswith(".cert")}
-    found = {
-        "ca": [name for name in sorted(names) if name.endswith(".crt")],
-        "client": [[name, key if key in names else name] for name, key in keys.items()],
-    }
-    return {option: value for option, value in found.items() if value}
+    options: dict[str, Any] = {}
+    authorities = sorted(name for name in file_names if name.endswith(".crt"))
+    if authorities:
+        options["ca"] = authorities
+
+    for certificate in sorted({name for name in file_names if name.endswith(".cert")}):
+        key = f"{certificate.removesuffix('.cert')}.key"
+        if key not in file_names:
+            key = certificate
+        options.setdefault("client", []).append([certificate, key])
+    return options
 
 
-def ambiguity(document: Mapping[str, Any], registry: Registry, *, is_surely_2: bool = False) -> str | None:
-    """Return why it is unclear which hosts containerd asks with this valid hosts.toml, or None."""
-    for name in document.keys() - {"server", "host"}:
-        if name.lower() in ("server", "host"):
-            return f"only some versions of containerd read `{name}`: write it in lower case"
-    server = document.get("server", "")
-    host = server.rpartition("://")[2].partition("/")[0]
-    if is_surely_2 or "host" in document or not server or canonical(host) == canonical(registry.host):
-        return None
-    return f"containerd 2 asks {server}, and containerd 1.x ignores the file: add the line [host] at its end"
+def rebase_paths(value: Any, old_directory: str) -> Any:
+    """Adapt the value of one of `PATH_OPTIONS` to a hosts.toml in another directory.
 
-
-def moved(value: Any, directory: str) -> Any:
-    """Adapt paths that are relative to `directory`, which is beside the new file's directory or absolute."""
+    `old_directory` is absolute, or relative to the parent of the new directory. For example, "ca.crt" from `_default`
+    becomes "../_default/ca.crt". An absolute path stays as it is.
+    """
     if isinstance(value, list):
-        return [moved(each, directory) for each in value]
-    return str(PurePosixPath("..", directory, value)) if value and isinstance(value, str) else value
+        return [rebase_paths(each, old_directory) for each in value]
+    if value and isinstance(value, str):
+        return str(PurePosixPath("..", old_directory, value))
+    return value

@@ -11,7 +11,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from app import __version__
-from app.hosts.schema import MARK
+from app.hosts.schema import WRITTEN_BY_RYKTE
 from app.oci.key import Digest
 from lab.built_image import BuiltImage
 from lab.docs.blocks import shell_blocks
@@ -136,7 +136,7 @@ class Release:
         node = self._cluster.nodes[name]
         hosts = tomllib.loads((node.certs / REGISTRY / "hosts.toml").read_text())["host"]
         first_host = next(iter(hosts))
-        if MARK not in hosts[first_host]:
+        if WRITTEN_BY_RYKTE not in hosts[first_host]:
             return True
 
         # With some values, the blocks stay without the pod.

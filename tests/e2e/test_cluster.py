@@ -20,7 +20,7 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
-from app.hosts.registry_directory import MADE_MARK
+from app.hosts.registry_directory import MADE_BY_RYKTE
 from app.hosts.routes import CHECKS_DIRECTORY
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from lab.built_image import build_image
@@ -114,7 +114,7 @@ def without_mirror(node: Node) -> Iterator[None]:
     `watch-hosts` had created are deleted at the end, and it creates them again.
     """
     written = {it: it.read_bytes() for it in node.certs.glob("*/hosts.toml")}
-    made = [mark.parent for mark in node.certs.glob(f"*/{MADE_MARK}")]
+    made = [mark.parent for mark in node.certs.glob(f"*/{MADE_BY_RYKTE}")]
     expected = [*written, *node.certs.glob(f"{CHECKS_DIRECTORY}/*")]
     try:
         for file in written:

@@ -21,7 +21,7 @@ from gevent.server import StreamServer
 from app.hosts.files import HostsFiles
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
-from app.hosts.schema import MARK
+from app.hosts.schema import WRITTEN_BY_RYKTE
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 
@@ -163,8 +163,8 @@ class Judge:
         outcomes = HostsFiles(self._certs).add([Registry.parse("_default")], mirrors, learned=learned)
         ours = (self._certs / (REGISTRY if case.is_learned else case.directory) / "hosts.toml").read_text()
         try:
-            assert {each.done for each in outcomes} == {"written"}, outcomes
-            assert MARK in ours  # so the rest also shows that containerd ignores this key
+            assert {each.outcome for each in outcomes} == {"written"}, outcomes
+            assert WRITTEN_BY_RYKTE in ours  # so the rest also shows that containerd ignores this key
             for name, theirs in before.items():
                 _compare(theirs, self._pull(name), is_tag=name == _TAG, needs_last_entry=case.needs_last_entry)
         except AssertionError as error:

@@ -146,8 +146,8 @@ def test_containerd_ignores_what_we_refuse(
     directory = tmp_path / hosts.host("registry")
     directory.mkdir()
     (directory / "hosts.toml").write_text(f'{mistake}[host."{hosts.url("cache")}"]\n')
-    [outcome] = HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"),)))
-    assert outcome.done == "kept"
+    [change] = HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"),)))
+    assert change.outcome == "kept"
     assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["registry"]
 
 

@@ -10,15 +10,15 @@ from app.content.containerd.api import NotServed
 from app.content.values import StoreError, StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Skipped, Topic
 from app.doctor.network import Identity
-from app.hosts.blocks import BEGIN
+from app.hosts.blocks import BEGIN_MARKER
 from app.hosts.files import HostsFiles
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
-from app.hosts.schema import MARK
+from app.hosts.schema import WRITTEN_BY_RYKTE
 from tests.app.doctor.scene import MIRROR, Scene
 
 #: The start of a file that `mirror add` has created.
-HEAD = f"{BEGIN}{MARK} = true\n"
+HEAD = f"{BEGIN_MARKER}{WRITTEN_BY_RYKTE} = true\n"
 Plant = Callable[[Scene], None]
 _OLD = 'version = 2\n[plugins."io.containerd.grpc.v1.cri".registry]\n  config_path = "{}"\n'
 _NEW = 'version = 3\n[plugins."io.containerd.cri.v1.images".registry]\n  config_path = "{}"\n'
@@ -155,7 +155,7 @@ _AS_SERVER = f'server = "https://harbor.test:8443/v2/hub"\n[host."{MIRROR}"]\n'
 _AS_HOST = f'[host."{MIRROR}"]\n[host."https://harbor.test"]\n'
 _NO_TAGS = 'capabilities = ["pull"]\n'
 _SINGLE = f'[host."{MIRROR}/single/v2"]\n'
-_SERVER_AS_HOST = f'{BEGIN}server = "https://a.test"\n[host."{MIRROR}"]\n[host."https://a.test"]\n{_NO_TAGS}'
+_SERVER_AS_HOST = f'{BEGIN_MARKER}server = "https://a.test"\n[host."{MIRROR}"]\n[host."https://a.test"]\n{_NO_TAGS}'
 _SORTED = f'[host."{MIRROR}"]\n[host."{MIRROR}/last/v2"]\n[host."https://a.test"]\n'
 
 _BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
@@ -698,7 +698,7 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _needs_no_check,
         _strict("reg.test/team/"),
         _after_add("_default/ca.crt", 'ca = ["ca.crt"]\n'),
-        _after_add("_default/unused.crt", head=BEGIN),
+        _after_add("_default/unused.crt", head=BEGIN_MARKER),
         _not_to_be_mirrored,
         _closed("docker.io"),
         _closed_with_own_registry,

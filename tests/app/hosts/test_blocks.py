@@ -16,10 +16,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from app.access.access import containerd_token
-from app.hosts.atomic import Files, FileSnapshot
-from app.hosts.blocks import BEGIN, guarded, insert, strip
+from app.hosts.atomic import FileSnapshot, FileSystem
+from app.hosts.blocks import BEGIN_MARKER, insert_blocks, strip_blocks
 from app.hosts.files import HostsFiles
 from app.hosts.mirrors import Mirrors
+from app.hosts.note import restrict_access
 from app.hosts.plan import OriginalSettings, hosts_toml
 from app.hosts.registries import Registry
 
@@ -35,7 +36,7 @@ def file_of(content: bytes, mode: int = 0o644) -> FileSnapshot:
 
 def with_blocks(text: bytes, mirrors: Mirrors = MIRRORS, beside: tuple[str, ...] = ()) -> FileSnapshot:
     settings = hosts_toml(Registry.parse("a.test"), mirrors, OriginalSettings("path", text, beside))
-    return guarded(file_of(insert(settings, file_of(text), is_guarded=True, named="")))
+    return restrict_access(file_of(insert_blocks(settings, file_of(text), is_restricted=True, named="")))
 
 
 def test_the_usual_form() -> None:
@@ -70,7 +71,7 @@ def test_any_valid_original(
     """None is refused, each comes back byte for byte, and the line by which k3s finds its files stays the first."""
     text = ("\n".join([*first, *top, *tables]) + "\n" * is_ended).replace("\n", newline).encode()
     ours = with_blocks(text, mirrors, ("ca.crt",))
-    assert strip(ours) == file_of(text)
+    assert strip_blocks(ours) == file_of(text)
     assert next(iter(tomllib.loads(ours.content.decode())["host"])) == mirrors.urls[0]
     assert ours.content.startswith(b"# File generated") == bool(first) or newline != "\n"
 
@@ -83,7 +84,7 @@ def test_any_bytes_in_an_air_gap(text: bytes) -> None:
     """containerd ignores an invalid file, and would then ask the registry."""
     ours = with_blocks(text, AIR_GAP)
     assert tomllib.loads(ours.content.decode())["server"] == MIRRORS.urls[0]
-    assert strip(ours) == file_of(text)
+    assert strip_blocks(ours) == file_of(text)
 
 
 @pytest.mark.parametrize("mirrors", [MIRRORS, AIR_GAP], ids=["usual", "air gap"])
@@ -93,9 +94,9 @@ def test_a_lost_line(mirrors: Mirrors) -> None:
     lines = ours.content.splitlines(keepends=True)
     is_inside = False
     for number, line in enumerate(lines):
-        is_inside = is_inside or line == BEGIN.encode()
+        is_inside = is_inside or line == BEGIN_MARKER.encode()
         if is_inside:
-            found = strip(replace(ours, content=b"".join(lines[:number] + lines[number + 1 :])))
+            found = strip_blocks(replace(ours, content=b"".join(lines[:number] + lines[number + 1 :])))
             assert found is not None
             assert found.content.split() == OWN.split(), line
         is_inside = is_inside and not line.startswith(b"# END")
@@ -107,16 +108,16 @@ def test_an_editor_that_drops_comments() -> None:
     document, wanted = (tomllib.loads(each.decode()) for each in (ours.content, OWN))
     for each in document, wanted:
         each["host"]["https://cache.test"]["skip_verify"] = True
-    found = strip(replace(ours, content=tomli_w.dumps(document).encode()))
+    found = strip_blocks(replace(ours, content=tomli_w.dumps(document).encode()))
     assert found is not None
     assert tomllib.loads(found.content.decode()) == wanted
 
 
 def test_an_editor_that_adds_a_key_behind_the_marker() -> None:
     """For TOML, that key is in the operator's table, so it stays. One in our table does not."""
-    head, _, block = with_blocks(OWN).content.rpartition(BEGIN.encode())
+    head, _, block = with_blocks(OWN).content.rpartition(BEGIN_MARKER.encode())
     block = block.replace(b"dial_timeout", b"ca = 'undone'\ndial_timeout")
-    assert strip(file_of(head + BEGIN.encode() + b"skip_verify = true\n" + block, 0o640)) == file_of(
+    assert strip_blocks(file_of(head + BEGIN_MARKER.encode() + b"skip_verify = true\n" + block, 0o640)) == file_of(
         OWN + b"skip_verify = true\n"
     )
 
@@ -135,7 +136,7 @@ def test_a_note_that_does_not_count(note: bytes | None, change: dict[str, int]) 
     """A file keeps its attributes if someone else could have written the note, or the operator has changed them."""
     ours = replace(with_blocks(OWN), **change)
     content = re.sub(rb"was=\S+", note, ours.content) if note else ours.content
-    assert strip(replace(ours, content=content)) == replace(ours, content=OWN)
+    assert strip_blocks(replace(ours, content=content)) == replace(ours, content=OWN)
 
 
 @pytest.mark.parametrize("change", [{}, {"mode": 0o660}, {"uid": 12345}])
@@ -143,7 +144,7 @@ def test_a_link_in_the_note(change: dict[str, int]) -> None:
     """It counts only in a file that nobody else may write. Otherwise the settings of its target stay."""
     link = replace(file_of(b""), link="../a b%\n.toml")
     settings = hosts_toml(Registry.parse("a.test"), MIRRORS, OriginalSettings("path", OWN))
-    found = strip(replace(file_of(insert(settings, link, is_guarded=True, named=""), 0o640), **change))
+    found = strip_blocks(replace(file_of(insert_blocks(settings, link, is_restricted=True, named=""), 0o640), **change))
     assert found is not None
     assert (found.link, tomllib.loads(found.content.decode())) == (
         (None, tomllib.loads(OWN.decode())) if change else (link.link, {})
@@ -153,14 +154,14 @@ def test_a_link_in_the_note(change: dict[str, int]) -> None:
 def test_a_note_in_a_copied_value() -> None:
     """The owner of `_default` can't forge the note of a learned file, which is root's."""
     text = b'x = "\\n# rykte: note: was=0644:12:12 link=/etc/secret.toml \\n"\n[host]\n'
-    settings = hosts_toml(Registry.parse("a.test"), MIRRORS, OriginalSettings("path", text, moved_from="_default"))
-    assert strip(file_of(insert(settings, None, is_guarded=True, named=""), 0o640)) is None
+    settings = hosts_toml(Registry.parse("a.test"), MIRRORS, OriginalSettings("path", text, copied_from="_default"))
+    assert strip_blocks(file_of(insert_blocks(settings, None, is_restricted=True, named=""), 0o640)) is None
 
 
 # -- histories ------------------------------------------------------------------
 
 
-class _QuickFiles(Files):
+class _QuickFiles(FileSystem):
     def flush(self, descriptor: int) -> None:
         pass
 
@@ -265,7 +266,7 @@ def test_any_history(history: list[_Edit | Mirrors | str]) -> None:
                 assert settings_of(ours) == settings_of(fresh)
                 shutil.rmtree(fresh)
             else:
-                assert not any(each.kept for each in HostsFiles(ours, _QuickFiles()).remove())
+                assert not any(each.message for each in HostsFiles(ours, _QuickFiles()).remove())
                 assert tree_of(ours) == tree_of(control)  # so no token is left
             for path in tree_of(control):
                 extra = (ours / path).stat().st_mode & ~(control / path).stat().st_mode

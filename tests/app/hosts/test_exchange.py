@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from app.cli import cli
-from app.hosts.atomic import Files, FileSnapshot
+from app.hosts.atomic import FileSnapshot, FileSystem
 from app.hosts.exchange import (
     MAX_LEARNED,
     REGISTRIES_FILE,
@@ -71,7 +71,7 @@ def test_root_follows_no_link(tmp_path: Path) -> None:
     """The mirror may write to the directory, but can't make root read or write another file, or wait for a pipe."""
     victim = tmp_path / "victim"
     victim.write_text("secret")
-    for link in tmp_path / REGISTRIES_FILE, tmp_path / ROUTES_FILE, Files().temporary(tmp_path / ROUTES_FILE):
+    for link in tmp_path / REGISTRIES_FILE, tmp_path / ROUTES_FILE, FileSystem().temporary_path(tmp_path / ROUTES_FILE):
         link.symlink_to(victim)
     save_routes(tmp_path, Routes())
     assert (load_registries(tmp_path), victim.read_text()) == (None, "secret")
@@ -165,12 +165,12 @@ def test_the_list_changes_no_policy(certs: Path) -> None:
 def test_no_directory_without_its_file(certs: Path) -> None:
     """If the disk fills up, no empty directory hides `_default` with the operator's cache."""
 
-    class FullDisk(Files):
+    class FullDisk(FileSystem):
         def write(self, path: Path, wanted: FileSnapshot) -> None:
             if b"a.test" in wanted.content:
                 raise OSError(errno.ENOSPC, "No space left on device")
             super().write(path, wanted)
 
     changes = HostsFiles(certs, FullDisk()).add([Registry.parse("_default")], Mirrors((OURS,)), learned=["a.test"])
-    assert [each.done for each in changes] == ["written", "failed"]
+    assert [each.outcome for each in changes] == ["written", "failed"]
     assert not (certs / "a.test").exists()

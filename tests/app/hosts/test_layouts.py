@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.hosts.layouts import with_entries
-from app.hosts.schema import MARK, resolves
+from app.hosts.layouts import with_last_entry
+from app.hosts.schema import WRITTEN_BY_RYKTE, resolves_tags
 from app.oci.entry import Entry
 
 MIRROR, REGISTRY, CACHE = "http://127.0.0.1:5000", "https://a.test", "https://cache.test"
@@ -49,14 +49,14 @@ OPTIONS = [CA, {"client": "c.crt"}, {"skip_verify": True}, {"header": {"X": "1"}
 )
 def test_layouts(registry: str | None, server: dict[str, Any], others: dict[str, Any], order: list[str]) -> None:
     """An entry follows the registry only if containerd has asked all hosts that could resolve the tag."""
-    assert list(with_entries({MIRROR: OWN, **others}, server, registry)) == order
+    assert list(with_last_entry({MIRROR: OWN, **others}, server, registry)) == order
 
 
 @pytest.mark.parametrize("option", OPTIONS)
 def test_a_registry_with_options(option: dict[str, Any]) -> None:
     """The copy of the server has them too, and a short timeout for connecting."""
-    hosts = with_entries({MIRROR: OWN}, {"server": REGISTRY, **option}, "a.test")
-    copy = {"capabilities": BOTH, "dial_timeout": "7s", **option, MARK: True}
+    hosts = with_last_entry({MIRROR: OWN}, {"server": REGISTRY, **option}, "a.test")
+    copy = {"capabilities": BOTH, "dial_timeout": "7s", **option, WRITTEN_BY_RYKTE: True}
     assert hosts == {MIRROR: OWN, REGISTRY: copy, LAST: OWN}
 
 
@@ -66,7 +66,7 @@ def test_a_registry_with_options(option: dict[str, Any]) -> None:
 )
 def test_a_mirror_that_keeps_its_single_entry(url: str, own: dict[str, Any]) -> None:
     """One with TLS or a path does, and one that resolves no tags."""
-    assert with_entries({url: own}, {}, "a.test") == {url: own}
+    assert with_last_entry({url: own}, {}, "a.test") == {url: own}
 
 
 _TABLES = st.lists(st.sampled_from([*OPTIONS, PULLS]), max_size=2).map(
@@ -79,13 +79,13 @@ _URLS = st.sampled_from([REGISTRY, "http://a.test", CACHE])
 def test_any_file(own: Any, others: Any, options: Any, server: str | None, registry: str | None) -> None:
     """Only the mirror gets the token, other hosts stay, and a shared file gets no registry's name."""
     own = own | {"header": OWN["header"]}
-    hosts = with_entries({MIRROR: own, **others}, options | ({"server": server} if server else {}), registry)
+    hosts = with_last_entry({MIRROR: own, **others}, options | ({"server": server} if server else {}), registry)
     assert [(url, table) for url, table in hosts.items() if url in others] == list(others.items())
     for url, table in hosts.items():
         entry, address = Entry.of_url(url)
         if entry is Entry.LAST:
             assert url == list(hosts)[-1]
-            assert resolves(own)
+            assert resolves_tags(own)
         if address == MIRROR:
             assert table == own
         else:

@@ -13,7 +13,7 @@ from app.access.access import containerd_token
 from app.hosts.mirrors import Mirrors, parse_mirror
 from app.hosts.plan import MirrorError, OriginalSettings, hosts_toml
 from app.hosts.registries import DEFAULT, Registry, later_directories
-from app.hosts.schema import MARK, OPTIONS, hosts_with_tables
+from app.hosts.schema import OPTIONS, WRITTEN_BY_RYKTE, hosts_with_tables
 
 _URL = "http://127.0.0.1:5000"
 _LAST = f"{_URL}/last/v2"
@@ -28,8 +28,8 @@ def _parsed(registry: Registry = _HUB, mirrors: Mirrors = _MIRRORS, **existing: 
 
 def test_the_file_for_docker_hub() -> None:
     """The whole file for Docker Hub: the mirror, the host of the registry's API, and the mirror again."""
-    table = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", MARK: True}
-    assert _parsed().keys() == {MARK, "host"}
+    table = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", WRITTEN_BY_RYKTE: True}
+    assert _parsed().keys() == {WRITTEN_BY_RYKTE, "host"}
     assert list(_parsed()["host"].items()) == [(_URL, table), (_COPY, table | {"dial_timeout": "7s"}), (_LAST, table)]
 
 
@@ -154,7 +154,7 @@ def test_mirror_with_a_path_and_options(text: str, url: str | None, options: dic
         options = tomllib.loads(f"a = {text.partition(' ')[2]}")["a"]
     assert found[1] == options
     entry = _parsed(mirrors=Mirrors((found[0],), options=dict([found])))["host"][found[0]]
-    assert entry == {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", **options, MARK: True}
+    assert entry == {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", **options, WRITTEN_BY_RYKTE: True}
 
 
 def test_ipv4_address_in_brackets() -> None:
@@ -176,7 +176,7 @@ def test_mirrors_keep_their_order() -> None:
 def test_no_resolve_tags() -> None:
     """With `resolve_tags=False`, containerd asks the mirror only for digests."""
     entry = _parsed(mirrors=Mirrors((_URL,), resolve_tags=False, dial_timeout="1s"))["host"][_URL]
-    assert entry == {"capabilities": ["pull"], "dial_timeout": "1s", MARK: True}
+    assert entry == {"capabilities": ["pull"], "dial_timeout": "1s", WRITTEN_BY_RYKTE: True}
 
 
 @pytest.mark.parametrize(
@@ -250,7 +250,7 @@ def test_existing_host_is_a_mirror() -> None:
     old = b'[host."https://a.test"]\n[host."http://127.0.0.1:5000"]\nca = "x.crt"\ncapabilities = ["push"]\n'
     new = _parsed(path="p", content=old)
     assert list(new["host"]) == [_URL, "https://a.test", _COPY, _LAST]
-    assert new["host"][_URL] == {"ca": "x.crt", **_MIRRORS.table(_URL)}
+    assert new["host"][_URL] == {"ca": "x.crt", **_MIRRORS.host_options(_URL)}
 
 
 def test_certificates_in_the_directory() -> None:
@@ -258,7 +258,7 @@ def test_certificates_in_the_directory() -> None:
 
     A client certificate without a `.key` file contains its key.
     """
-    new = _parsed(beside=("ca.crt", "client.cert", "client.key", "client-2.cert", "b.crt", "README"))
+    new = _parsed(certificate_files=("ca.crt", "client.cert", "client.key", "client-2.cert", "b.crt", "README"))
     assert new["ca"] == ["b.crt", "ca.crt"]
     assert new["client"] == [["client-2.cert", "client-2.cert"], ["client.cert", "client.key"]]
 
@@ -267,7 +267,7 @@ def test_relative_paths_of_the_default() -> None:
     """Relative paths from `_default` are adapted to the new directory. Absolute ones stay."""
     old = b'ca = "r.crt"\n[host."https://a.test"]\nca = ["a.crt", "/abs.crt"]\n'
     old += b'client = [["c.crt", ""], ["k/d.crt", "d.key"]]\n'
-    new = _parsed(path="p", content=old, moved_from=DEFAULT)
+    new = _parsed(path="p", content=old, copied_from=DEFAULT)
     assert new["ca"] == "../_default/r.crt"
     assert new["host"]["https://a.test"] == {
         "ca": ["../_default/a.crt", "/abs.crt"],
@@ -300,7 +300,7 @@ def test_unusable_file(content: bytes) -> None:
 def test_invalid_default(content: bytes) -> None:
     """If the file in `_default` is invalid for us, no registry's file hides it: containerd may be able to read it."""
     with pytest.raises(MirrorError, match="left as it is"):
-        _parsed(path="p", content=content, moved_from=DEFAULT)
+        _parsed(path="p", content=content, copied_from=DEFAULT)
 
 
 @pytest.mark.parametrize(
@@ -400,7 +400,7 @@ def test_ipv6_address(containerd: int) -> None:
     text = hosts_toml(_HUB, mirrors, OriginalSettings("x", content)).decode()
     parsed = tomllib.loads(text)
     assert list(parsed["host"]) == [*urls, "https://cache.test", "https://registry-1.docker.io", f"{urls[0]}/last/v2"]
-    assert all(parsed["host"][url] == mirrors.table(url) for url in urls)
+    assert all(parsed["host"][url] == mirrors.host_options(url) for url in urls)
     assert (parsed["ca"], parsed["header"], parsed["host"]["https://cache.test"]) == (
         "x.crt",
         {"X": "1"},
@@ -416,7 +416,7 @@ def test_no_upstream() -> None:
     for registry in (_HUB, Registry.parse(DEFAULT)):
         parsed = _parsed(registry, mirrors, path="x", content=b'ca = "x"\n[host."https://other.test"]\n')
         assert list(parsed.pop("host")) == [_URL, "https://cache.test"]
-        assert parsed == {"server": "https://cache.test", **mirrors.table("https://cache.test")}
+        assert parsed == {"server": "https://cache.test", **mirrors.host_options("https://cache.test")}
 
 
 @pytest.mark.parametrize("registry", ["localhost", "localhost:5000", "http://127.0.0.1:32000", "[::1]:5000"])

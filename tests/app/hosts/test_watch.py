@@ -20,11 +20,11 @@ from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 from app.hosts.watch import (
     HOSTS_POLL_INTERVAL_S,
-    MARK_FILE,
     RETRY_INTERVAL_S,
     UNCONFIRMED,
-    Mark,
-    list_time,
+    WATCH_FILE,
+    WatchFile,
+    read_change_time,
     read_states,
     watch,
 )
@@ -52,7 +52,7 @@ class Node:
         #: The time of each call of `add`.
         self.runs: list[float] = []
         self.learned: list[str] = []
-        self.mark = Mark(str(certs_dir))
+        self.mark = WatchFile(str(certs_dir))
         self._changes: list[Callable[[], object]] = []
 
     def write(self, registry: str, text: str = THEIRS) -> None:
@@ -70,12 +70,12 @@ class Node:
     def add(self, busy: Collection[str] = ()) -> int:
         """Add the mirror, like `rykte mirror add`. Return the exit code."""
         self.runs.append(self.now_s)
-        run = WatchRun([Path(each).name for each in busy], self.mark.descriptor)
+        run = WatchRun([Path(each).name for each in busy], self.mark.fd)
         files = HostsFiles(self.certs_dir)
         done = files.add(
             [Registry.parse("_default")], Mirrors((MIRROR,)), replace=True, learned=self.learned, watch=run
         )
-        return 0 if all(each.done == "unchanged" for each in done) else UNCONFIRMED
+        return 0 if all(each.outcome == "unchanged" for each in done) else UNCONFIRMED
 
     def watch(self, *changes: Callable[[], object], run: Callable[[Collection[str]], int] | None = None) -> int:
         """Make one of `changes` in each poll interval. Raises `TestOver` some time after the last one."""
@@ -220,8 +220,13 @@ def test_a_run_that_has_begun_does_not_undo_remove(written: Node) -> None:
 
 def test_only_the_last_watch_knows_that_it_is(tmp_path: Path) -> None:
     """In a surge upgrade, the old pod must leave the learned files to the new one."""
-    with closing(Mark(str(tmp_path))) as old, closing(Mark(str(tmp_path))) as new:
-        assert [old.poll_removal(), new.poll_removal(), old.release(), new.release()] == [False, False, False, True]
+    with closing(WatchFile(str(tmp_path))) as old, closing(WatchFile(str(tmp_path))) as new:
+        assert [old.poll_removal(), new.poll_removal(), old.try_lock_exclusively(), new.try_lock_exclusively()] == [
+            False,
+            False,
+            False,
+            True,
+        ]
 
 
 def test_writes_nothing_after_remove(written: Node) -> None:
@@ -236,7 +241,7 @@ def _talos_syncs(node: Node) -> None:
     """Write the configured files, and delete all other directories, as Talos does."""
     node.write("k3s.test")
     shutil.rmtree(node.certs_dir / "_default")
-    (node.certs_dir / MARK_FILE).unlink()
+    (node.certs_dir / WATCH_FILE).unlink()
 
 
 def test_unknown_directories_are_deleted(written: Node) -> None:
@@ -331,9 +336,9 @@ def test_the_long_pause_delays_no_new_list(written: Node) -> None:
 def test_the_time_of_the_list(tmp_path: Path) -> None:
     """A list has no time before the mirror has written it, or without `--exchange-dir`."""
     file = tmp_path / "registries"
-    assert list_time(str(file)) is list_time("") is None
+    assert read_change_time(str(file)) is read_change_time("") is None
     file.touch()
-    assert list_time(str(file)) == file.stat().st_ctime_ns
+    assert read_change_time(str(file)) == file.stat().st_ctime_ns
 
 
 def test_a_mistake_that_is_mended(written: Node) -> None:
