@@ -38,7 +38,7 @@ class Mirrors:
     token: str = ""
     #: Header fields for all mirrors.
     header: Mapping[str, str] = field(default_factory=dict)
-    #: Options of hosts.toml for single mirrors, by URL. Each replaces our option of the same name.
+    #: Options of hosts.toml for single mirrors, by URL. Each replaces our default of the same name.
     options: Mapping[str, HostOptions] = field(default_factory=dict)
     #: Whether containerd's own configuration file proves that its version is 2.x.
     is_surely_2: bool = False

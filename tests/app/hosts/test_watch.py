@@ -221,12 +221,8 @@ def test_a_run_that_has_begun_does_not_undo_remove(written: Node) -> None:
 def test_only_the_last_watch_knows_that_it_is(tmp_path: Path) -> None:
     """In a surge upgrade, the old pod must leave the learned files to the new one."""
     with closing(WatchFile(str(tmp_path))) as old, closing(WatchFile(str(tmp_path))) as new:
-        assert [old.poll_removal(), new.poll_removal(), old.try_lock_exclusively(), new.try_lock_exclusively()] == [
-            False,
-            False,
-            False,
-            True,
-        ]
+        assert [old.poll_removal(), new.poll_removal()] == [False, False]
+        assert [old.try_lock_exclusively(), new.try_lock_exclusively()] == [False, True]
 
 
 def test_writes_nothing_after_remove(written: Node) -> None:
