@@ -90,11 +90,11 @@ def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iter
     """Yield what has changed around a file since `mirror add` has created it."""
     directory = file.path.parent
     with suppress(OSError):  # a directory can't be listed
-        certificate_options = certificates(certificate_files(directory))
-        yield from _judge_certificates(file, present_names=_certificate_names(certificate_options))
+        present_options = certificates(certificate_files(directory))
+        yield from _judge_certificates(file, present_names=_certificate_names(present_options))
 
         # A `_default` with certificates is the operator's own, and would hide the later directories without us too.
-        if file.is_default and not certificate_options:
+        if file.is_default and not present_options:
             for hidden in _find_hidden_directories(file, later_dirs):
                 yield Finding("hosts-outdated", f"{directory} hides {hidden}")
 
