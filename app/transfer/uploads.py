@@ -1,150 +1,148 @@
-"""Limits what this node sends to its peers: the rate of all large bodies together, and so their number.
+"""Decides whether this node sends some content to a peer now, or refuses the peer for the moment.
 
-Clients on this node are never limited. Small content is not even counted: sending it costs less than refusing it.
+When many nodes pull a new image, they all ask the first few nodes that have it. If those served everybody at once, each
+download would crawl. A peer that we refuse looks for another source, and asks us again if it finds none. We refuse for
+two reasons:
+
+- **The node is busy:** it is sending several bodies, so its link is probably full. This applies only to peers that can
+  ask a *coordinator*, the node that knows who else has the content or is just downloading it (`app/herd`).
+- **No slot is free.** With `--upload-rate`, the uploads share that rate (`pacing.py`), and too many would each be so
+  slow that the peers give up on them. So there is a fixed number of *slots*, for example five at 5 MB/s.
+
+Which rules apply depends on the size of the content. Clients on this node are never refused or slowed down.
+
+| Size | Counts as running | Refused if the node is busy | Needs a slot, and is paced |
+| --- | --- | --- | --- |
+| up to `SMALL_BYTES` | no | no | no |
+| up to `MAX_BYTES_WITHOUT_SLOT` | yes | yes | no |
+| larger | yes | yes | yes |
 """
 
-import socket as native
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-import structlog
 from gevent.lock import DummySemaphore, Semaphore
 from gevent.socket import socket
 
 from app.source import DOWNLOAD_SLOTS, SMALL_BYTES, Body
 from app.telemetry.metrics import Metrics
+from app.transfer.pacing import UploadPacer
 
-log = structlog.get_logger()
-
-#: Limits the rate of a TCP socket, since Linux 4.13 with any queueing discipline. Python has no name for this option.
-_SO_MAX_PACING_RATE = 47
-#: From linux/tcp.h. Not every build of Python has this name.
-_TCP_NOTSENT_LOWAT = 25
-_UNPACED = 2**64 - 1
-#: The rate limit ends when a body's last byte is in the socket's buffer, which may hold 4 MiB. So while a socket is
-#: limited, only about this many unsent bytes may wait there.
-_UNSENT_BYTES = 256 * 1024
 #: Content up to this size needs no slot. A peer would soon stop waiting for one, since the registry sends it quickly.
-WITHOUT_SLOT_BYTES = 4 * 1024 * 1024
-#: Minimum rate for each body. Other mirrors see less than 128 kB per second as a stall.
-MIN_SHARE_BYTES_PER_S = 1_000_000
-#: A node's link is probably full if it sends at least this many bodies, and not all of them wait for their file to
-#: grow. The node is then *busy*. containerd downloads three layers at once, so this is the load of one child.
-BUSY_BODIES = DOWNLOAD_SLOTS
+MAX_BYTES_WITHOUT_SLOT = 4 * 1024 * 1024
+#: There is one slot for each such part of the upload rate. That keeps each upload well above the 128 KiB per second
+#: below which the peer regards it as too slow.
+SLOT_BYTES_PER_S = 1_000_000
+#: A node can be busy from this many uploads on. It is the number of layers that one peer's containerd pulls at once.
+MIN_UPLOADS_WHEN_BUSY = DOWNLOAD_SLOTS
 
 
 class SharedDownloads(Protocol):
-    """What the uploads ask `HerdService` in `app/herd/herd.py`."""
+    """What we need to know about downloads that nodes share while they run. `app/herd/herd.py` implements it."""
 
-    def can_share(self, node: str, /) -> bool:
-        """Return whether this peer asks coordinators. A busy node refuses such peers, unless they force it.
-
-        The coordinator may know another node that has the content, or that is just downloading it.
-        """
+    def can_share(self, node_name: str, /) -> bool:
+        """Return whether this peer takes part, and so can ask a coordinator for another source."""
 
     def count_caught_up_children(self) -> int:
-        """Return how many running bodies wait for their file to grow."""
+        """Return how many peers copy a layer that we are still downloading, and have all that we have of it so far."""
 
 
 class NoSlot(Exception):
-    """The peer gets no upload slot now."""
+    """The peer is refused for now, because the node is busy or no slot is free."""
 
 
 @dataclass(eq=False)
 class Uploads:
-    """The large bodies that are being sent to peers, and their limit."""
+    """Counts and limits the bodies that this node is sending to its peers."""
 
     metrics: Metrics
-    bytes_per_s: int  # 0: no limit. Otherwise there is a *slot* for each `MIN_SHARE_BYTES_PER_S`
-    herd: SharedDownloads
-    #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
-    #: counts this node as slow; one that is refused looks for other holders and asks again.
-    wait_s: float = 0.25
+    #: The rate of all paced uploads together. With 0, there is no limit on the rate, nor on the number of slots.
+    bytes_per_s: int
+    shared_downloads: SharedDownloads
+    #: How long a request waits for a free slot before it is refused. This must be well below the second after which
+    #: the peer would regard this node as slow.
+    slot_timeout_s: float = 0.25
+    #: The number of uploads that are open, with or without a slot.
     running: int = 0
 
     def __post_init__(self) -> None:
-        slots = max(1, self.bytes_per_s // MIN_SHARE_BYTES_PER_S)
-        self._free: Semaphore | DummySemaphore = Semaphore(slots) if self.bytes_per_s else DummySemaphore()
-        self._paced: set[socket] = set()
+        self._free_slots: Semaphore | DummySemaphore
+        if self.bytes_per_s:
+            self._free_slots = Semaphore(max(1, self.bytes_per_s // SLOT_BYTES_PER_S))
+        else:
+            self._free_slots = DummySemaphore()  # never blocks
+
+        self.pacer = UploadPacer(self.bytes_per_s)
         self.metrics.uploads_running.set_function(lambda: self.running)
 
     def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, is_forced: bool = False) -> Body:
-        """Return a body for content of `size` bytes. The body counts as running until it is closed.
+        """Open a body for content of `size` bytes, unless we refuse the peer. Raises `NoSlot`. May wait briefly.
 
-        Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `is_forced`: the
-        peer has no better source.
+        `peer` is the name of the asking node, or None for a client on this node. A request `is_forced` if the peer has
+        no better source. It is then accepted by a busy node, but may still need a slot.
         """
+        # Sending small content costs less than refusing it.
         if peer is None or size <= SMALL_BYTES:
             return open_body()
-        is_busy = self.running >= BUSY_BODIES and self.running > self.herd.count_caught_up_children()
-        if is_busy and not is_forced and self.herd.can_share(peer):
+
+        if self._is_busy() and not is_forced and self.shared_downloads.can_share(peer):
             raise NoSlot
-        has_slot = size > WITHOUT_SLOT_BYTES
-        if has_slot and not self._free.acquire(timeout=self.wait_s):
-            self.metrics.uploads_refused.inc()
-            raise NoSlot
+
+        needs_slot = size > MAX_BYTES_WITHOUT_SLOT
+        if needs_slot:
+            self._acquire_slot()
+
+        # We count the upload before we open its body. Other requests may run meanwhile, and they must see it.
         self.running += 1
         try:
-            return _Upload(open_body(), self, has_slot)
+            return _Upload(open_body(), uploads=self, has_slot=needs_slot)
         except BaseException:
-            self.give_back(has_slot=has_slot)
+            self.end_upload(has_slot=needs_slot)
             raise
 
-    def give_back(self, *, has_slot: bool) -> None:
+    def end_upload(self, *, has_slot: bool) -> None:
+        """Undo what `open` has counted and acquired. Closing the body does this."""
         self.running -= 1
         if has_slot:
-            self._free.release()
+            self._free_slots.release()
 
-    @contextmanager
-    def paced(self, client: socket) -> Iterator[None]:
-        """Limit this socket to its share of the rate. What the connection carries afterwards is not limited."""
-        if not self.bytes_per_s:
-            yield
-            return
-        self._paced.add(client)
-        self._share()
-        try:
-            yield
-        finally:
-            self._paced.discard(client)
-            _set_rate(client, _UNPACED)
-            self._share()
+    def _is_busy(self) -> bool:
+        if self.running < MIN_UPLOADS_WHEN_BUSY:
+            return False
 
-    def _share(self) -> None:
-        for client in self._paced:
-            _set_rate(client, self.bytes_per_s // len(self._paced))
+        # If all uploads are only waiting for our own download, then that is the bottleneck, and our link has room.
+        return self.running > self.shared_downloads.count_caught_up_children()
+
+    def _acquire_slot(self) -> None:
+        """Wait for a free slot and take it, or raise `NoSlot`. Requests get their slots in the order of arrival."""
+        if not self._free_slots.acquire(timeout=self.slot_timeout_s):
+            self.metrics.uploads_refused.inc()
+            raise NoSlot
 
 
 @dataclass(eq=False, slots=True)
 class _Upload:
-    """A `Body` that counts as running."""
+    """Wraps a `Body`, so that it is paced while it is sent, and stops counting when it is closed."""
 
     body: Body
     uploads: Uploads
     has_slot: bool
-    closed: bool = False
+    is_closed: bool = False
 
     @property
     def sent(self) -> int:
         return self.body.sent
 
     def send_to(self, client: socket) -> None:
-        with self.uploads.paced(client) if self.has_slot else nullcontext():
+        if self.has_slot:
+            with self.uploads.pacer.pacing(client):
+                self.body.send_to(client)
+        else:
             self.body.send_to(client)
 
     def close(self) -> None:
-        if not self.closed:
-            self.closed = True
-            self.uploads.give_back(has_slot=self.has_slot)
+        if not self.is_closed:  # a body may be closed twice, but must free its slot only once
+            self.is_closed = True
+            self.uploads.end_upload(has_slot=self.has_slot)
         self.body.close()
-
-
-def _set_rate(client: socket, bytes_per_s: int) -> None:
-    try:
-        unsent_bytes = 0 if bytes_per_s == _UNPACED else _UNSENT_BYTES  # 0 is the system's default
-        client.setsockopt(native.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, unsent_bytes)
-        client.setsockopt(native.SOL_SOCKET, _SO_MAX_PACING_RATE, bytes_per_s.to_bytes(8, "little"))
-    except OSError as error:  # the client has gone, or the kernel can't do it
-        log.debug("upload is not paced", reason=str(error))

@@ -25,7 +25,7 @@ from app.oci.platform import own_platform
 from app.peers.errors import PeerError
 from app.registry.views import DOCTOR_PATH
 from app.telemetry.metrics import total
-from app.transfer.uploads import BUSY_BODIES
+from app.transfer.uploads import MIN_UPLOADS_WHEN_BUSY
 from lab.fakes.agent import RPC_PORT
 from lab.images import build_index, write_layout
 from lab.loopback.engines import TIMEOUT_S, fresh_host, wait
@@ -437,13 +437,13 @@ def test_busy_holder_refuses(scene: Scene) -> None:
     """A busy node refuses a peer that can ask a coordinator for another source."""
     hosts = [Host(link=5 * MB, options=NO_DEADLINE)] * 3
     pulls = [Pull(0, "app"), Pull(1, "app", 5), Pull(2, "app", 5.2)]
-    outcome = scene.simulate(Scenario(hosts, [Image("app", [5 * MB] * BUSY_BODIES)], pulls))
+    outcome = scene.simulate(Scenario(hosts, [Image("app", [5 * MB] * MIN_UPLOADS_WHEN_BUSY)], pulls))
     assert logged(outcome, "n0", "sending too much")
 
 
 def test_root_is_not_busy_with_bodies_that_wait(scene: Scene) -> None:
     """A root whose bodies all wait for a slow registry does not refuse a request for another image."""
-    images = [Image("old", [2 * MB]), Image("new", [4 * MB] * BUSY_BODIES)]
+    images = [Image("old", [2 * MB]), Image("new", [4 * MB] * MIN_UPLOADS_WHEN_BUSY)]
     pulls = [Pull(0, "old"), Pull(0, "new", 5), Pull(1, "new", 5.1), Pull(1, "old", 7)]
     outcome = scene.simulate(Scenario([Host()] * 2, images, pulls, uplink=4 * MB))
     assert round(outcome.copies) == 1

@@ -5,7 +5,7 @@ import gevent.socket
 import pytest
 from gevent.event import Event
 
-from app.transfer.scheduler import SLICES_A_TURN, FairScheduler
+from app.transfer.scheduler import SLICES_PER_TURN, FairScheduler
 
 
 def test_single_body_does_not_wait() -> None:
@@ -41,12 +41,12 @@ def test_a_turn_may_be_several_slices() -> None:
     loop = gevent.get_hub().loop
 
     def stream(name: str) -> None:
-        for moved in range(2 * SLICES_A_TURN):
+        for moved in range(2 * SLICES_PER_TURN):
             scheduler.wait(moved)
             order.append((name, loop.iteration))
 
     gevent.joinall([gevent.spawn(stream, name) for name in "ab"], raise_error=True, timeout=5)
-    turn_of_a, turn_of_b = "a" * SLICES_A_TURN, "b" * SLICES_A_TURN
+    turn_of_a, turn_of_b = "a" * SLICES_PER_TURN, "b" * SLICES_PER_TURN
     assert "".join(name for name, _ in order) == (turn_of_a + turn_of_b) * 2
     assert len({iteration for _, iteration in order}) == len(order)
 

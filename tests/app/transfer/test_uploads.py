@@ -14,12 +14,12 @@ from app.oci.key import Digest
 from app.source import SMALL_BYTES, Body, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
-from app.transfer.uploads import BUSY_BODIES, MIN_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
+from app.transfer.uploads import MAX_BYTES_WITHOUT_SLOT, MIN_UPLOADS_WHEN_BUSY, SLOT_BYTES_PER_S, NoSlot, Uploads
 from lab.fakes.permissive import make_uploads
 from lab.fakes.store import MemoryBlob
 from tests.app.registry.test_views import Registry
 
-LARGE = bytes(WITHOUT_SLOT_BYTES + 1)
+LARGE = bytes(MAX_BYTES_WITHOUT_SLOT + 1)
 LONG = 20.0
 _SO_MAX_PACING_RATE, _TCP_NOTSENT_LOWAT = 47, 25
 PEER = "node-2"
@@ -36,7 +36,7 @@ def body(content: bytes) -> Body:
 
 def uploads(slots: float = 0, **more: Any) -> Uploads:
     """Return an `Uploads` with metrics of its own, and the rate that gives this number of slots."""
-    return make_uploads(Metrics(), int(slots * MIN_SHARE_BYTES_PER_S), **more)
+    return make_uploads(Metrics(), int(slots * SLOT_BYTES_PER_S), **more)
 
 
 def start(given: Uploads, content: bytes, times: int = 1) -> list[Body]:
@@ -57,7 +57,7 @@ def test_without_limits() -> None:
 
 def test_slots() -> None:
     """Only as many bodies run as there are slots. A slot can be used again when its body is closed."""
-    given = uploads(slots=2, wait_s=0.0)
+    given = uploads(slots=2, slot_timeout_s=0.0)
     first, _ = start(given, LARGE, 2)
     with pytest.raises(NoSlot):
         start(given, LARGE)
@@ -67,7 +67,7 @@ def test_slots() -> None:
 
 def test_slot_is_taken_before_opening() -> None:
     """Requests that arrive while a body is being opened can't take its slot."""
-    given = uploads(slots=2, wait_s=0.0)
+    given = uploads(slots=2, slot_timeout_s=0.0)
 
     def open_slowly() -> Body:
         gevent.sleep(0)
@@ -87,7 +87,7 @@ def test_slot_is_taken_before_opening() -> None:
 @pytest.mark.parametrize("error", [SourceGone("deleted"), gevent.GreenletExit()])
 def test_slot_is_free_after_an_error(error: BaseException) -> None:
     """If the content can't be opened, the slot is released."""
-    given = uploads(slots=1, wait_s=0.0)
+    given = uploads(slots=1, slot_timeout_s=0.0)
 
     def fail() -> Body:
         raise error
@@ -100,7 +100,7 @@ def test_slot_is_free_after_an_error(error: BaseException) -> None:
 
 def test_waiting_requests_get_slots_in_order() -> None:
     """Free slots go to the waiting requests in the order of their arrival. Requests that have ended are skipped."""
-    given = uploads(slots=1, wait_s=LONG)
+    given = uploads(slots=1, slot_timeout_s=LONG)
     (held,) = start(given, LARGE)
     waiting = [gevent.spawn(start, given, LARGE) for _ in range(4)]
     gevent.idle()
@@ -116,7 +116,7 @@ def test_waiting_requests_get_slots_in_order() -> None:
 
 def test_killed_request_passes_its_slot_on() -> None:
     """If a waiting request is killed, the next one gets the slot."""
-    given = uploads(slots=1, wait_s=LONG)
+    given = uploads(slots=1, slot_timeout_s=LONG)
     (held,) = start(given, LARGE)
     first, second = (gevent.spawn(start, given, LARGE) for _ in range(2))
     gevent.idle()
@@ -128,11 +128,11 @@ def test_killed_request_passes_its_slot_on() -> None:
 
 def test_small_content_needs_no_slot() -> None:
     """Small content is sent without a slot. Above `SMALL_BYTES` it counts as running, and peers must share it."""
-    given = uploads(slots=1, can_share=lambda _peer: True, wait_s=0.0)
+    given = uploads(slots=1, can_share=lambda _peer: True, slot_timeout_s=0.0)
     start(given, LARGE)
     start(given, bytes(SMALL_BYTES), 5)
     assert given.running == 1
-    first, _ = start(given, bytes(WITHOUT_SLOT_BYTES), 2)
+    first, _ = start(given, bytes(MAX_BYTES_WITHOUT_SLOT), 2)
     with pytest.raises(NoSlot):
         start(given, bytes(SMALL_BYTES + 1))
     first.close()
@@ -144,7 +144,7 @@ def test_small_content_needs_no_slot() -> None:
 @pytest.mark.parametrize(("rate", "most"), [(5, 5), (5.9, 5), (0.5, 1)])
 def test_a_rate_limits_the_slots(rate: float, most: int) -> None:
     """If the upload rate is limited, there are fewer slots, so that each body is fast enough for other mirrors."""
-    given = uploads(rate, wait_s=0.0)
+    given = uploads(rate, slot_timeout_s=0.0)
     start(given, LARGE, most)
     with pytest.raises(NoSlot):
         start(given, LARGE)
@@ -175,7 +175,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
     sending = gevent.spawn(first.send_to, ours)
     received = len(theirs.recv(1))
     assert limits(ours) == (10_000_000, 256 * 1024)
-    with given.paced(theirs):
+    with given.pacer.pacing(theirs):
         assert limits(ours)[0] == limits(theirs)[0] == 5_000_000
     while received < len(LARGE):
         received += len(theirs.recv(1 << 20))
@@ -186,7 +186,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
 def test_no_free_slot() -> None:
     """If no slot is free, other mirrors get a 503 for a large body, but not for HEAD. Local clients are served."""
     registry = Registry()
-    registry.uploads = given = make_uploads(registry.metrics, MIN_SHARE_BYTES_PER_S, wait_s=0.0)
+    registry.uploads = given = make_uploads(registry.metrics, SLOT_BYTES_PER_S, slot_timeout_s=0.0)
     registry.store.put_blob(LARGE)
     client = registry.client()
     held = client.get(PATH, headers=MIRROR, buffered=False)
@@ -219,7 +219,7 @@ def test_coordinator_decides_if_many_bodies_run() -> None:
 
     Parts of content are never refused, and neither are nodes that ask no coordinators.
     """
-    registry, caught_up = Registry(), BUSY_BODIES - 1
+    registry, caught_up = Registry(), MIN_UPLOADS_WHEN_BUSY - 1
     registry.uploads = uploads(can_share=lambda peer: peer != "old", caught_up=lambda: caught_up)
     registry.store.put_blob(LARGE)
     client = registry.client()
@@ -228,11 +228,11 @@ def test_coordinator_decides_if_many_bodies_run() -> None:
         with client.get(PATH, headers=MIRROR | headers) as response:
             return response.status_code
 
-    running = start(registry.uploads, LARGE, BUSY_BODIES)
+    running = start(registry.uploads, LARGE, MIN_UPLOADS_WHEN_BUSY)
     assert status() == status(**{"Rykte-Placed": "1"}) == 503
     assert status(**{"Rykte-Force": "1"}) == status(**{"Rykte-Forwarded-By": "old"}) == 200
     assert status(Range="bytes=5-9") == 206
-    caught_up = BUSY_BODIES
+    caught_up = MIN_UPLOADS_WHEN_BUSY
     assert status() == 200
     caught_up = 0
     running[0].close()
