@@ -1,11 +1,13 @@
-"""Divides a large cluster into *cells*, so that no mirror has to hear from all nodes. Pure.
+"""Divides a large cluster into groups of nodes, called *cells*, so that no mirror has to hear from all nodes. Pure.
 
-A mirror is one thread, and needs about a millisecond for a message. If thousands of nodes asked one coordinator or
-aggregator, they would take its full queue for death, and all move on to the same next one. So in a large cluster, a
-node asks within its cell, and only a few nodes of each cell ask beyond it. Case: `test_thousands_of_nodes`.
+Some jobs fall to a single mirror, such as coordinating the download of a new layer. A mirror has one thread, and needs
+about a millisecond for a message. If thousands of nodes asked it at once, they would wait so long that they take it for
+dead, and would all move on to the same next mirror. So in a large cluster, a node asks within its cell, and only a few
+nodes of each cell ask beyond it. Case: `test_thousands_of_nodes`.
 
-A cell is within one zone, and a hash of the node's name chooses it. Nodes need not agree about the cells: one that
-counts other members only asks another mirror, which then lets a few more nodes ask beyond their cell.
+A cell lies within one zone, and a hash of the node's name chooses it. For example, a zone of 1,000 nodes has four cells
+of about 250. Nodes need not agree about the cells. One that knows other members may just ask another mirror, which then
+lets a few more nodes ask beyond their cell.
 """
 
 from collections.abc import Sequence
@@ -15,23 +17,27 @@ from zlib import crc32
 from app.peers.tags import node_name, zone
 from gossip.membership import Member
 
-#: The cells of a zone have at most this many nodes on average. A cluster with up to twice as many is not divided: one
-#: mirror can serve that many, and the way through a cell adds some hops.
+#: The cells of a zone have at most this many nodes on average.
 MAX_CELL_NODES = 256
 
 
 def cell_of(own: Member, members: Sequence[Member]) -> list[Member]:
-    """Return the members that are in the cell of `own`, in their order. Empty if the cluster is not divided."""
+    """Return the members that are in the same cell as `own`, in their order. Empty if the cluster is not divided."""
+    # One mirror can still serve twice the size of a cell, and the way through a cell would add some hops.
     if len(members) <= 2 * MAX_CELL_NODES:
         return []
-    near = [each for each in members if zone(each) == zone(own)]
-    # The number of cells is a power of two. So a growing zone splits each cell in halves, and does that only when its
-    # size has doubled. Otherwise nearly all nodes would change their coordinators whenever a cell is added.
-    count = 2 ** (ceil(len(near) / MAX_CELL_NODES) - 1).bit_length()
-    number = _hash(own) % count
-    return [each for each in near if _hash(each) % count == number]
+
+    zone_members = [member for member in members if zone(member) == zone(own)]
+
+    # We round the number of cells up to a power of two. So it changes only when the zone has doubled, and each cell is
+    # then split in halves. Otherwise, nearly all nodes would move to another cell whenever one is added.
+    needed_cells = ceil(len(zone_members) / MAX_CELL_NODES)
+    cell_count = 2 ** (needed_cells - 1).bit_length()
+
+    own_cell = _cell_number(own, cell_count)
+    return [member for member in zone_members if _cell_number(member, cell_count) == own_cell]
 
 
-def _hash(member: Member) -> int:
-    """Hash the node's name, so that a mirror returns to its cell after a restart."""
-    return crc32(node_name(member).encode())
+def _cell_number(member: Member, cell_count: int) -> int:
+    # We hash the node's name, not the member's, so that a mirror returns to its cell after a restart.
+    return crc32(node_name(member).encode()) % cell_count

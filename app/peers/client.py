@@ -1,15 +1,23 @@
-"""Sends HEAD, GET and POST requests to other mirrors, on kept-alive connections.
+"""Sends HEAD, GET and POST requests to other mirrors, and decides whether their responses can be trusted.
 
-The host is always the member's gossip address, and the port comes from its tag `http`. So no peer can direct this node
-to a third machine. Each request names this node (`access.FORWARDED_BY`), so that it is never forwarded again, and is
-signed with the cluster's key. Responses that could mislead this node are accepted only with a proof.
+The gossip tells us where a peer is, but not who really listens there: another program may have taken over the address,
+and if the gossip is not encrypted, anybody can join it. So we take these precautions:
+
+- We connect only to the address from which the member gossips. It chooses just the port, and so can't direct our
+  requests to a third machine.
+- We sign each request with the cluster's key, and accept a successful response only with a *proof*, a field that the
+  peer can't compute without that key (`app/access`).
+- A request reveals which images this node pulls. So if anybody can join, a member must give us a proof beforehand.
+
+Each request also names this node. The peer then does not forward it, so that requests can't run in a loop.
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
 from app.access.access import CONTENT_DIGEST, FORWARDED_BY, Access, content_digest
 from app.limited_dict import LimitedDict
@@ -19,13 +27,43 @@ from app.peers.errors import Declined, NoConnection, PeerError
 from app.peers.health import PeerHealth
 from app.peers.http_message import MessageError, ResponseHead, write_request
 from app.peers.liveness import LivenessChecker
+from app.peers.pool import ConnectionPool
 from app.peers.tags import registry_port
 from gossip.membership import Member
 
-#: A healthy peer misses shorter time limits on a busy machine.
+#: We don't blame a peer for missing a shorter time limit than this. On a busy machine, a healthy one does that too.
 _MIN_FAIR_TIMEOUT_S = 1.0
-_PROOF_TTL_S = 60.0  # how long a member's proof of the key counts, since keys and the owners of addresses change
-_MAX_TRUSTED = 4096  # members whose proof is remembered
+#: If we notice a timeout this much too late, this process itself must have been paused.
+_MIN_OWN_PAUSE_S = 0.2
+#: A connection gets at least this long. With a timeout of 0, the socket would not wait at all.
+_MIN_CONNECT_TIMEOUT_S = 0.001
+
+#: A proof that we have demanded counts for this long, since keys and the owners of addresses change.
+_PROOF_TTL_S = 60.0
+_MAX_REMEMBERED_PROOFS = 4096
+
+
+class _TimeLimits(NamedTuple):
+    #: For the whole way to the response's head, including a new connection.
+    head_s: float
+    connect_s: float
+
+
+class _SignedRequest(NamedTuple):
+    peer: str
+    address: Address
+    #: The request as it goes on the wire.
+    message: bytes
+    #: The value of its field `Authorization`, which the response's proof must cover. Empty if the cluster has no key.
+    signature: str
+
+
+class _RawResponse(NamedTuple):
+    """A response that has not been checked yet. The rest of its body is still to be read from the connection."""
+
+    connection: PeerConnection
+    head: ResponseHead
+    body_start: bytes
 
 
 def address_of(member: Member) -> Address:
@@ -36,47 +74,36 @@ def address_of(member: Member) -> Address:
     return member.host, port
 
 
-def _is_telling(error: PeerError, method: str, timeout_s: float) -> bool:
-    """Return whether a request without a response says something about the peer's health.
-
-    A refused message does not: a mirror joins the gossip, and so gets messages, before it opens its port.
-    """
-    if error.reason != "timeout":
-        return method != "POST"
-    return isinstance(error, NoConnection) or timeout_s >= _MIN_FAIR_TIMEOUT_S
-
-
 @dataclass(eq=False)
 class Peers:
-    """The client side of HTTP between mirrors. Used from one hub; methods switch greenlets and raise `PeerError`."""
+    """The HTTP client for all peers. Use it from one hub only. A request blocks, and may raise `PeerError`."""
 
     node_name: str
     access: Access
-    #: Whether members may lack the key, because this node does not encrypt the gossip. Requests name images and
-    #: digests, so each member must then prove the key before it gets one.
+    #: Whether members may lack the key, because the gossip is not encrypted. Each must then give a proof beforehand.
     doubts_members: bool
-    #: Gets the outcome of each request.
+    #: We record the outcome of requests here.
     health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
-    #: Maximum time to open a connection. A dead node delays a request by this time. A longer timeout would not help,
-    #: since the kernel repeats a lost packet only after 1 s. A shorter one would exclude nodes on other continents.
+    #: A dead node delays a request by this time. A somewhat longer timeout would not help, since the kernel repeats a
+    #: lost packet only after 1 s. A shorter one would exclude nodes on other continents.
     connect_timeout_s: float = 0.3
-    #: How long to keep an idle connection. It must be shorter than `Connection.idle_s`, so that a request seldom meets
-    #: a closed connection. Each request to any peer closes those that were idle for longer.
-    idle_s: float = 4.0
-    max_idle: int = 256  # maximum number of idle connections to all peers together
-    #: Idle connections. Those that have been idle the longest come first.
-    idle: list[PeerConnection] = field(default_factory=list, init=False)
-    _trusted_until: LimitedDict[Address, float] = field(default_factory=lambda: LimitedDict(_MAX_TRUSTED), init=False)
-    _closed: bool = field(default=False, init=False)
+    #: How long an idle connection may be used again. This is short, because on an old connection, a request to a
+    #: crashed machine waits longer than `connect_timeout_s`. It must also be below the peer's own
+    #: `Connection.idle_timeout_s`, so that a request seldom meets a closed connection.
+    max_idle_s: float = 4.0
+    max_idle_connections: int = 256
 
     def __post_init__(self) -> None:
-        self.liveness = LivenessChecker(self._connect_only, time.monotonic)
+        self.pool = ConnectionPool(self.max_idle_s, self.max_idle_connections)
+        self.liveness = LivenessChecker(_connect_and_close, time.monotonic)
+        self._proof_valid_until: LimitedDict[Address, float] = LimitedDict(_MAX_REMEMBERED_PROOFS)
 
     def head(
         self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, connect_s: float | None = None
     ) -> ResponseHead:
-        """Send a HEAD request. This takes at most `timeout_s`. `connect_s` replaces `connect_timeout_s`."""
-        stream = self._request("HEAD", member, path, headers, b"", timeout_s, connect_s or self.connect_timeout_s)
+        """Send a HEAD request, and wait `timeout_s` for the response. `connect_s` replaces `connect_timeout_s`."""
+        limits = _TimeLimits(timeout_s, connect_s or self.connect_timeout_s)
+        stream = self._request("HEAD", member, path, headers, limits)
         stream.close()
         return stream.head
 
@@ -84,29 +111,34 @@ class Peers:
         self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, connect_s: float | None = None
     ) -> PeerStream:
         """Like `head`, but with GET. Return when the head has arrived. The caller must close the stream."""
-        return self._request("GET", member, path, headers, b"", timeout_s, connect_s or self.connect_timeout_s)
+        limits = _TimeLimits(timeout_s, connect_s or self.connect_timeout_s)
+        return self._request("GET", member, path, headers, limits)
 
     def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float = 5.0) -> bytes:
-        """Send `body`, maybe twice. Return the response's body, of at most `limit` bytes. Raises `PeerError`."""
+        """Send a message, and return the response's body, which may have up to `limit` bytes.
+
+        The peer may get the message twice, because we repeat it after some failures.
+        """
         deadline = time.monotonic() + timeout_s
-        connect_s = self.connect_timeout_s
+        limits = _TimeLimits(timeout_s, self.connect_timeout_s)
         headers = {"Content-Type": "application/octet-stream", CONTENT_DIGEST: content_digest(body)}
-        with closing(self._request("POST", member, path, headers, body, timeout_s, connect_s)) as stream:
-            head = stream.head
-            if head.status != 200:
-                raise Declined(member.name, head.status, f"does not answer {path}")
+
+        with closing(self._request("POST", member, path, headers, limits, body)) as stream:
+            if stream.head.status != 200:
+                raise Declined(member.name, stream.head.status, f"does not answer {path}")
             if stream.length > limit:
                 problem = f"answered {path} with {stream.length} bytes, the limit is {limit}"
                 raise PeerError("protocol", member.name, problem)
-            received = stream.read(limit, deadline)
-        if head.headers.get(CONTENT_DIGEST.lower()) != content_digest(received):
+            response_body = stream.read(limit, deadline)
+
+        # The proof covers this field, and only through it the body.
+        if stream.head.headers.get(CONTENT_DIGEST.lower()) != content_digest(response_body):
             raise PeerError("corrupt", member.name, f"sent a body for {path} that does not match its Content-Digest")
-        return received
+        return response_body
 
     def forget(self, member: Member, idle_s: float = 0.0) -> None:
-        """Close the connections to the member that have been idle for `idle_s`. Running requests end by themselves."""
-        before = time.monotonic() - idle_s
-        self._drop([each for each in self.idle if each.peer == member.name and each.idle_since <= before])
+        """Close the connections to the member that have been idle for `idle_s`. Running requests are not affected."""
+        self.pool.close_connections_to(member.name, min_idle_s=idle_s)
 
     def forget_member(self, member: Member) -> None:
         """Forget a member that has left or failed: its connections, and how it has behaved."""
@@ -115,142 +147,132 @@ class Peers:
 
     def close(self) -> None:
         """Close all idle connections, and keep none from now on. Idempotent."""
-        self._closed = True
         self.liveness.stop()
-        self._drop(self.idle[:])
+        self.pool.close()
 
-    def _connect_only(self, member: Member, timeout_s: float) -> None:
-        PeerConnection(member.name, *address_of(member), timeout_s).close()
+    # -- one request --
 
     def _request(
-        self,
-        method: str,
-        member: Member,
-        path: str,
-        headers: Mapping[str, str],
-        body: bytes,
-        timeout_s: float,
-        connect_s: float,
+        self, method: str, member: Member, path: str, headers: Mapping[str, str], limits: _TimeLimits, body: bytes = b""
     ) -> PeerStream:
-        """Sign and send a request. Return when the head of a response that can be trusted has arrived."""
-        address = address_of(member)
-        authorization, message = self._signed(method, member, path, headers, body)
+        """Send a request, and record its outcome. Return when the head of a response that we can trust has arrived."""
+        request = self._sign_request(method, member, path, headers, body)
+
         asked_at = time.monotonic()
         try:
-            if self.doubts_members and asked_at >= self._trusted_until.get(address, -inf):
-                self._demand_proof(member, timeout_s, connect_s)
-            connection, head, early = self._send_with_retry(member.name, address, message, timeout_s, connect_s)
+            if self.doubts_members and asked_at >= self._proof_valid_until.get(request.address, -inf):
+                self._demand_proof(member, limits)
+            response = self._send_despite_own_pause(request, limits)
         except PeerError as error:
-            if _is_telling(error, method, timeout_s):
+            if _counts_against_peer(error, method, limits):
                 is_connected = not isinstance(error, NoConnection)
                 is_refused = error.reason == "refused"
                 self.health.record_no_response(member.name, asked_at, is_connected=is_connected, is_refused=is_refused)
             raise
-        self.health.record_response(member.name, None if method == "POST" else time.monotonic() - asked_at)
-        length = 0 if method == "HEAD" else head.content_length
+
+        # A POST may be a long poll, which the peer delays on purpose, so its duration says nothing about the peer.
+        latency_s = None if method == "POST" else time.monotonic() - asked_at
+        self.health.record_response(member.name, latency_s)
+
+        body_length = 0 if method == "HEAD" else response.head.content_length
         try:
-            self._check(member.name, authorization, head)
-            if length is None or len(early) > length:
+            self._raise_unless_trusted(request, response.head)
+            if body_length is None or len(response.body_start) > body_length:
                 raise PeerError("protocol", member.name, "sent a body without a length, or a longer one than it said")
         except PeerError:
-            connection.close()
+            response.connection.close()
             self.health.record_failure(member.name)
             raise
-        return PeerStream(member, head, connection, early, length, self._settle)
 
-    def _signed(
+        return PeerStream(
+            member, response.head, response.connection, response.body_start, body_length, self.pool.release
+        )
+
+    # -- signatures and proofs --
+
+    def _sign_request(
         self, method: str, member: Member, path: str, headers: Mapping[str, str], body: bytes = b""
-    ) -> tuple[str, bytes]:
-        """Return the signature of a request, and the whole request."""
-        host = host_port(*address_of(member))
-        authorization = self.access.sign(method, host, path, headers)
-        signed = {**headers, FORWARDED_BY: self.node_name}
-        if authorization:
-            signed["Authorization"] = authorization
+    ) -> _SignedRequest:
+        address = address_of(member)
+        host = host_port(*address)
+        signature = self.access.sign(method, host, path, headers)
+
+        all_headers = {**headers, FORWARDED_BY: self.node_name}
+        if signature:
+            all_headers["Authorization"] = signature
         try:
-            return authorization, write_request(method, host, path, signed, body)
+            message = write_request(method, host, path, all_headers, body)
         except MessageError as error:
             raise PeerError("protocol", member.name, f"the request is not valid: {error}") from error
+        return _SignedRequest(member.name, address, message, signature)
 
-    def _demand_proof(self, member: Member, timeout_s: float, connect_s: float) -> None:
-        """Send a request that reveals nothing. Raises `PeerError` unless the response has a proof."""
-        address = address_of(member)
-        authorization, message = self._signed("HEAD", member, "/v2/", {})
-        connection, head, early = self._send_with_retry(member.name, address, message, timeout_s, connect_s)
-        self._settle(connection, head.status == 200 and head.keeps_alive and not early)
-        self._check(member.name, authorization, head)
-        if head.status != 200:
+    def _demand_proof(self, member: Member, limits: _TimeLimits) -> None:
+        """Send a request that reveals nothing, and raise `PeerError` unless the response has a proof."""
+        request = self._sign_request("HEAD", member, "/v2/", headers={})
+        connection, head, body_start = self._send_despite_own_pause(request, limits)
+        self.pool.release(connection, is_reusable=head.status == 200 and head.keeps_alive and not body_start)
+
+        self._raise_unless_trusted(request, head)
+        if head.status != 200:  # an error is trusted without a proof, so it shows nothing
             raise Declined(member.name, head.status, "did not prove that it has a key of this cluster")
-        self._trusted_until[address] = time.monotonic() + _PROOF_TTL_S
+        self._proof_valid_until[request.address] = time.monotonic() + _PROOF_TTL_S
 
-    def _check(self, peer: str, authorization: str, head: ResponseHead) -> None:
-        """Raise `PeerError` if this response must not be used. `authorization` is the signature of the request."""
+    def _raise_unless_trusted(self, request: _SignedRequest, head: ResponseHead) -> None:
+        """Raise `PeerError` if the peer has rejected our signature, or its response lacks the proof that it needs."""
         if head.status == 401:
             problem = (
                 "does not accept this node's credential (HTTP 401): compare the key files (--key-file) and the clocks"
                 " of both nodes"
             )
-            raise PeerError("denied", peer, problem)
-        # errors need no proof, since some are sent before the access check
-        if head.status < 400 and not self.access.is_genuine(authorization, head.status, head.headers):
+            raise PeerError("denied", request.peer, problem)
+
+        # We accept an error without a proof, because a mirror sends some errors before it has checked the signature.
+        if head.status < 400 and not self.access.is_genuine(request.signature, head.status, head.headers):
             problem = "can't prove that it has a key of this cluster: is another program at its address?"
-            raise PeerError("denied", peer, problem)
+            raise PeerError("denied", request.peer, problem)
 
-    def _send_with_retry(
-        self, peer: str, address: Address, message: bytes, timeout_s: float, connect_s: float
-    ) -> tuple[PeerConnection, ResponseHead, bytes]:
-        """Like `_send`, but sends the request again if this process has stood still during a timeout."""
-        asked_at = time.monotonic()
+    # -- sending --
+
+    def _send_despite_own_pause(self, request: _SignedRequest, limits: _TimeLimits) -> _RawResponse:
+        """Send a request, and send it once more if it has timed out while this process was paused."""
+        deadline = time.monotonic() + limits.head_s
         try:
-            return self._send(peer, address, message, timeout_s, connect_s)
+            return self._send_on_any_connection(request, limits)
         except PeerError as error:
-            # If this took 0.2 s longer than the limit, this process stood still, and the peer had no time to respond.
-            if error.reason != "timeout" or time.monotonic() < asked_at + timeout_s + 0.2:
+            # If a limit of 1 s has fired only after 3 s, we were not running, and the peer may have had no chance.
+            was_paused = error.reason == "timeout" and time.monotonic() >= deadline + _MIN_OWN_PAUSE_S
+            if not was_paused:
                 raise
-        return self._send(peer, address, message, timeout_s, connect_s)
+        return self._send_on_any_connection(request, limits)
 
-    def _send(
-        self, peer: str, address: Address, message: bytes, timeout_s: float, connect_s: float
-    ) -> tuple[PeerConnection, ResponseHead, bytes]:
-        """Send one request and read the head of its response. Replaces a pooled connection that is dead."""
-        deadline = time.monotonic() + timeout_s
-        pooled = self._pooled(peer)
+    def _send_on_any_connection(self, request: _SignedRequest, limits: _TimeLimits) -> _RawResponse:
+        """Send a request on a pooled connection if there is one, or else on a new one."""
+        deadline = time.monotonic() + limits.head_s
+
+        pooled = self.pool.take(request.peer)
         if pooled is not None:
             try:
-                return pooled, *pooled.request(message, deadline)
+                head, body_start = pooled.request(request.message, deadline)
+                return _RawResponse(pooled, head, body_start)
             except PeerError as error:
-                # The peer may have closed the pooled connection while it was idle. Then open a new one.
+                # The peer may have closed the idle connection just as we used it. That is no failure, so we go on.
                 if error.reason != "closed":
                     raise
-        connect_s = min(connect_s, max(0.001, deadline - time.monotonic()))
-        connection = PeerConnection(peer, *address, connect_s)
-        return connection, *connection.request(message, deadline)
 
-    def _pooled(self, peer: str) -> PeerConnection | None:
-        """Return the idle connection of this peer that was used last, or None. Closes all that were idle for too long.
+        time_left_s = max(_MIN_CONNECT_TIMEOUT_S, deadline - time.monotonic())
+        connection = PeerConnection(request.peer, request.address, timeout_s=min(limits.connect_s, time_left_s))
+        head, body_start = connection.request(request.message, deadline)
+        return _RawResponse(connection, head, body_start)
 
-        On such a connection, a request to a crashed machine would wait longer than `connect_timeout_s`.
-        """
-        while self.idle and time.monotonic() - self.idle[0].idle_since > self.idle_s:
-            self.idle.pop(0).close()
-        for connection in self.idle[::-1]:
-            if connection.peer == peer:
-                self.idle.remove(connection)
-                if connection.usable:
-                    return connection
-                connection.close()
-        return None
 
-    def _settle(self, connection: PeerConnection, reusable: bool) -> None:
-        """Keep the connection after a request, or close it."""
-        if not reusable or self._closed:
-            connection.close()
-            return
-        connection.idle_since = time.monotonic()
-        self.idle.append(connection)
-        self._drop(self.idle[: -self.max_idle])
+def _counts_against_peer(error: PeerError, method: str, limits: _TimeLimits) -> bool:
+    """Return whether a request that has failed with this error says something about the peer's health."""
+    if error.reason == "timeout":
+        return isinstance(error, NoConnection) or limits.head_s >= _MIN_FAIR_TIMEOUT_S
 
-    def _drop(self, connections: Sequence[PeerConnection]) -> None:
-        for each in connections:
-            self.idle.remove(each)
-            each.close()
+    # A starting mirror joins the gossip before it opens its port. So we send it messages that it can't accept yet.
+    return method != "POST"
+
+
+def _connect_and_close(member: Member, timeout_s: float) -> None:
+    PeerConnection(member.name, address_of(member), timeout_s).close()

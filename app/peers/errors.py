@@ -1,16 +1,22 @@
-"""The errors of requests to peers. Each has a `Reason`, which the log and the metrics show."""
+"""The ways in which a request to a peer can fail."""
 
 from typing import Literal
 
-#: Also the values of the label `reason`. `refused`: the peer's port can't be reached, or the peer refuses the request;
-#: `denied`: the peer does not accept this node's key, or can't prove that it has a key of the cluster; `closed`: the
-#: connection ended too early; `stalled`: bytes came too slowly; `timeout`: no response in time; `protocol`: an invalid
-#: response; `changed`: another response than the peer announced; `corrupt`: the bytes don't match the digest.
-Reason = Literal["refused", "denied", "closed", "stalled", "timeout", "protocol", "changed", "corrupt"]
+#: Callers decide by the reason what to do next. It also appears in the log, and as the label `reason` of metrics.
+Reason = Literal[
+    "refused",  # The peer's port can't be reached, or the peer has responded with an error status.
+    "denied",  # The peer does not accept this node's key, or can't prove that it has a key of the cluster.
+    "closed",  # The connection has ended too early.
+    "stalled",  # The body arrives too slowly.
+    "timeout",  # The peer has not accepted the connection, or not responded, within the time limit.
+    "protocol",  # The response is invalid, or no valid request can be made.
+    "changed",  # The response is for other content, or another range, than we expected.
+    "corrupt",  # The bytes don't match their digest.
+]
 
 
 class PeerError(Exception):
-    """A peer could not be reached, refused the request, or sent an invalid response. Its connection is closed."""
+    """A request to a peer has failed. `peer` is the member's name, and `detail` continues a sentence about it."""
 
     def __init__(self, reason: Reason, peer: str, detail: str) -> None:
         super().__init__(f"peer {peer}: {detail}")
@@ -26,4 +32,4 @@ class Declined(PeerError):
 
 
 class NoConnection(PeerError):
-    """The peer can't be connected to."""
+    """We can't connect to the peer."""

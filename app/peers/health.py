@@ -1,20 +1,27 @@
-"""The table of how other nodes behave, by which requests choose their peers. `Peers` records how each request ends, and
-`app/fetch` each body.
+"""Remembers how each peer has behaved, so that a request asks the best one first. No I/O.
 
-| `PeerState` | The peer | It is asked |
+A pull needs many layers. If each of them had to find out anew that a peer is frozen, each would lose seconds. But we
+can't simply ban a peer that has failed, because it may be the only one that has the image. So a failure starts a
+*back-off*, during which the peer is in one of two bad states:
+
+| `PeerState` | The peer | Callers ask it |
 | --- | --- | --- |
-| `HEALTHY` | has no recent failure | first |
-| `FAILING` | has missed a time limit, broken off or sent an invalid response | last |
-| `UNRESPONSIVE` | can't be connected to, or has reached `UNRESPONSIVE_TIMEOUT_S` | only if the registry can't deliver |
+| `HEALTHY` | is in no back-off | first |
+| `FAILING` | has missed a time limit, broken off, or sent an invalid response | last |
+| `UNRESPONSIVE` | accepts no connections, or has kept us waiting for too long | only if the registry can't deliver |
 
-One back-off ends both bad states. It doubles with each failure, and a body or a long time without failures resets it. A
-response head does not, because it fits into one packet, and bodies may still not arrive. Failures of one peer never
-count against another.
+A peer that keeps failing gets back-offs of 2, 4, 8, 16, 32 and then 60 s. It gets a fresh start when it sends a part of
+a body, or has not failed for a long time. A response head is not enough for that: it fits into one packet, and so may
+arrive over a link that loses all large packets.
 
-A peer *is delivering* while bytes of its bodies keep arriving. Timeouts do not make it unresponsive meanwhile: on a
-full link, TCP pauses some connections for seconds. Wrong bytes are a separate record, by digest.
+Three further things are recorded for each peer, apart from its state:
 
-This module does no I/O, and its memory is bounded. Callers pass a monotonic clock.
+- It is *delivering* while any of its bodies keeps growing. It is then at worst `FAILING`, because on a full link, TCP
+  pauses some connections for seconds while others run.
+- It is *on probation* if it may have sent wrong bytes. `app/fetch` then verifies even its large bodies.
+- It is *excluded* for a digest if it has certainly sent wrong bytes of that content. Asking again would not help.
+
+`Peers` records here how each request ends, and `app/fetch` how each body goes.
 """
 
 from collections import Counter
@@ -23,38 +30,47 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
 from random import Random
+from typing import NamedTuple
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.peers.tags import zone
 from gossip.membership import Member, MemberState
 
-#: The weight of the newest latency. The mean follows a change within about five responses.
-_WEIGHT = 0.3
-#: Assumed latency of peers that have not responded yet. It is that of a near peer, so that new members are asked too.
-_UNKNOWN_LATENCY_S = 0.001
-#: Smaller differences in latency are ignored. Repeated requests to one peer differ by as much.
-_LATENCY_STEP_S = 0.001
-_MIN_BACK_OFF_S = 2.0  # a peer that restarts is back within seconds
-#: The gossip soon removes a dead peer. Failures are forgotten if it has had none for this long after its back-off.
+#: The first back-off is short, because a peer that restarts is back within seconds.
+_MIN_BACK_OFF_S = 2.0
+#: A longer back-off is not needed, because the gossip soon removes a dead peer.
 _MAX_BACK_OFF_S = 60.0
-#: A peer is unresponsive after it was awaited for this long without a body. It gets the longest back-off at once, so
-#: that it does not delay each layer anew. A request drops even its last holder after this time, although the pull's
-#: deadline usually ends the request much earlier. Case: `test_the_only_holder_stays_silent`.
+#: If a peer has not failed for this long after its back-off, its next failure counts as the first.
+_FAILURES_TTL_S = _MAX_BACK_OFF_S
+
+#: A peer is unresponsive once we have waited for it this long in all, without getting a body. A request also drops its
+#: last holder after this time, although the pull's deadline usually ends the request much earlier.
+#: Case: `test_the_only_holder_stays_silent`.
 UNRESPONSIVE_TIMEOUT_S = 20.0
-#: A body counts when this much of it has arrived: more than one packet.
+
+#: This much of a body shows that the peer can deliver, since it takes more than one packet.
 PROOF_BYTES = 16 * 1024
-#: A peer is delivering for this long after each `PROOF_BYTES`. So 66 kbit/s are enough.
+#: A peer counts as delivering for this long after each `PROOF_BYTES`, so 66 kbit/s keep it from becoming unresponsive.
+#: A request asks for twice that rate: `app/fetch` drops even an only holder after `UNRESPONSIVE_TIMEOUT_S` if it sends
+#: less than `PROOF_BYTES` in each second, for example 10 kB.
 _DELIVERING_TTL_S = 2.0
-#: How long a peer's reported load is used.
-_LOAD_TTL_S = 5.0
-#: How long a peer is excluded for a digest after it sent wrong bytes, because a retry would not help. During this time,
-#: its other large bodies are verified too. So are those of a peer that ended a body early, because a peer does that
-#: when it finds wrong bytes.
+
+#: How long a probation or an exclusion lasts.
 _WRONG_BYTES_TTL_S = 600.0
-#: Maximum sizes of `_records` and `_excluded`. An attacker could announce any number of members to fill the memory.
+#: How long we use the load that a peer has reported.
+_LOAD_TTL_S = 5.0
+
+#: The weight of the newest latency in the moving mean, which then follows a change within about five responses.
+_NEWEST_LATENCY_WEIGHT = 0.3
+#: A peer that has never responded is ranked like a near one, so that new members are asked too.
+_UNKNOWN_LATENCY_S = 0.001
+#: Latencies are compared in steps of this size, because repeated requests to one peer differ by as much.
+_LATENCY_STEP_S = 0.001
+
+#: An attacker could announce any number of members, so both tables are limited. A full one drops its oldest entry.
 _MAX_PEERS = 16_384
-_MAX_EXCLUDED = 4_096
+_MAX_EXCLUSIONS = 4_096
 
 
 class PeerState(Enum):
@@ -65,202 +81,268 @@ class PeerState(Enum):
 
 @dataclass(slots=True)
 class _Failures:
-    """The failures of a peer since its last body."""
+    """What has gone wrong with a peer since its last fresh start."""
 
     back_off_s: float = 0.0
-    until: float = -inf  # the end of the back-off
-    #: For how long the peer was awaited in vain, up to `counted_at`. Requests that wait at the same time count once.
+    back_off_until: float = -inf
+
+    #: How long we have waited for the peer in vain, in all.
     awaited_s: float = 0.0
-    counted_at: float = -inf
-    #: Since its last response: whether a request got none, when the first connection failed, and whether a later
-    #: one failed too. A single one may have lost a packet.
-    is_unanswered: bool = False
-    refused_at: float = inf
+    #: When the latest of those waits ended.
+    last_wait_ended_at: float = -inf
+
+    # Any response of the peer resets the remaining three fields.
+    has_unanswered_request: bool = False
+    #: When a connection to the peer first failed. Infinite if none has.
+    first_connect_failed_at: float = inf
+    #: Whether we are sure that the peer can't be connected to.
     is_unreachable: bool = False
+
+    @property
+    def has_waited_too_long(self) -> bool:
+        return self.awaited_s >= UNRESPONSIVE_TIMEOUT_S
+
+    def add_wait(self, awaited_s: float, now: float) -> None:
+        """Count a wait that has just ended in vain."""
+        # We count no moment twice. If three layers have waited during the same second, that is one second, not three.
+        not_yet_counted_s = now - self.last_wait_ended_at
+        self.awaited_s += min(awaited_s, not_yet_counted_s)
+        if awaited_s:
+            self.last_wait_ended_at = now
+
+    def restart_back_off(self, now: float) -> None:
+        if self.has_waited_too_long:
+            # With a short back-off, the peer would soon delay the next layer just as long.
+            self.back_off_s = _MAX_BACK_OFF_S
+        elif now >= self.back_off_until:
+            # Only a failure after the back-off doubles it. Several requests that fail together thus count as one.
+            doubled_s = max(2 * self.back_off_s, _MIN_BACK_OFF_S)
+            self.back_off_s = min(doubled_s, _MAX_BACK_OFF_S)
+        self.back_off_until = now + self.back_off_s
 
 
 @dataclass(slots=True)
-class _Record:
+class _PeerRecord:
+    #: The moving mean of the time to a response head. None until one has been measured.
     latency_s: float | None = None
     load: int = 0
-    load_until: float = 0.0
-    suspect_until: float = 0.0
+    load_valid_until: float = 0.0
+    probation_until: float = 0.0
     delivering_until: float = 0.0
     failures: _Failures = field(default_factory=_Failures)
 
 
-#: Stands for members without a record. They are healthy.
-_UNKNOWN = _Record()
+#: Stands in for the record of a peer of which we know nothing. It is never changed.
+_BLANK_RECORD = _PeerRecord()
+
+
+class _PeerRank(NamedTuple):
+    """The key by which peers are sorted. An earlier field counts more, and a lower value is better."""
+
+    is_in_trouble: bool
+    is_in_other_zone: bool
+    bodies_to_this_node: int
+    load_magnitude: int
+    latency_steps: int
+    #: A random number. Without it, all nodes with the same knowledge would ask the same peer.
+    tie_breaker: float
 
 
 class PeerHealth:
-    """What this node has seen of its peers, by member name."""
+    """What this node has seen of its peers. `name` is always a member's name, and `clock` must be monotonic."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._records: LimitedDict[str, _Record] = LimitedDict(_MAX_PEERS)
-        self._in_flight: Counter[str] = Counter()
-        self._excluded: LimitedDict[tuple[str, Digest], float] = LimitedDict(_MAX_EXCLUDED)  # until when
+        self._records: LimitedDict[str, _PeerRecord] = LimitedDict(_MAX_PEERS)
+        self._bodies_in_flight: Counter[str] = Counter()
+        self._excluded_until: LimitedDict[tuple[str, Digest], float] = LimitedDict(_MAX_EXCLUSIONS)
 
-    def state(self, name: str) -> PeerState:
-        failures = self._records.get(name, _UNKNOWN).failures
-        if self._clock() >= failures.until:
-            return PeerState.HEALTHY
-        is_lost = failures.is_unreachable or failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S
-        return PeerState.UNRESPONSIVE if is_lost and not self.is_delivering(name) else PeerState.FAILING
-
-    def unresponsive_s(self, name: str) -> float:
-        """Return for how long the peer was awaited in vain since its last body, or could not be connected to."""
-        failures = self._records.get(name, _UNKNOWN).failures
-        return max(failures.awaited_s, self._clock() - failures.refused_at)
-
-    def responds(self, member: Member) -> bool:
-        """Return False if the latest request got no response, for the back-off or while the gossip suspects it."""
-        failures = self._records.get(member.name, _UNKNOWN).failures
-        return not (failures.is_unanswered and (self._clock() < failures.until or member.state is MemberState.SUSPECT))
+    # -- choosing a peer --
 
     def rank(self, candidates: Iterable[Member], own_zone: str, rng: Random) -> list[Member]:
-        """Return the candidates in the order in which to ask them.
+        """Return the candidates in the order in which to ask them; see `_PeerRank`."""
+        return sorted(candidates, key=lambda member: self._rank_of(member, own_zone, rng))
 
-        Suspect and recently failed peers come last. Then the order is by zone, transfers to this node, load,
-        and latency. Equal candidates are shuffled, so that nodes with the same view don't all ask the same peers.
-        """
+    def _rank_of(self, member: Member, own_zone: str, rng: Random) -> _PeerRank:
+        name = member.name
+        latency_s = self.latency_s(name)
+        if latency_s is None:
+            latency_s = _UNKNOWN_LATENCY_S
 
-        def order(member: Member) -> tuple[bool, bool, int, int, int, float]:
-            latency_s = self.latency_s(member.name)
-            return (
-                member.state is not MemberState.ALIVE or self.state(member.name) is not PeerState.HEALTHY,
-                zone(member) != own_zone,
-                self.in_flight(member.name),
-                self.load(member.name).bit_length(),  # only the power of two, because the value is some seconds old
-                int((_UNKNOWN_LATENCY_S if latency_s is None else latency_s) / _LATENCY_STEP_S),
-                rng.random(),
-            )
+        return _PeerRank(
+            is_in_trouble=member.state is not MemberState.ALIVE or self.state(name) is not PeerState.HEALTHY,
+            is_in_other_zone=zone(member) != own_zone,
+            bodies_to_this_node=self.in_flight(name),
+            # The load is some seconds old, so we compare only its power of two: 4 to 7 are all equal.
+            load_magnitude=self.load(name).bit_length(),
+            latency_steps=int(latency_s / _LATENCY_STEP_S),
+            tie_breaker=rng.random(),
+        )
 
-        return sorted(candidates, key=order)
+    def state(self, name: str) -> PeerState:
+        failures = self._record_of(name).failures
+        if self._clock() >= failures.back_off_until:
+            return PeerState.HEALTHY
 
-    def in_flight(self, name: str) -> int:
-        """Return the number of bodies that this node is downloading from the peer."""
-        return self._in_flight[name]
+        seems_gone = failures.is_unreachable or failures.has_waited_too_long
+        if seems_gone and not self.is_delivering(name):
+            return PeerState.UNRESPONSIVE
+        return PeerState.FAILING
 
-    def latency_s(self, name: str) -> float | None:
-        """Return the moving mean of the time to a response head, or None if the peer has not responded yet."""
-        return self._records.get(name, _UNKNOWN).latency_s
+    def responds(self, member: Member) -> bool:
+        """Return whether the member can be expected to respond at all, even if its bodies may be slow."""
+        failures = self._record_of(member.name).failures
+        if not failures.has_unanswered_request:
+            return True
 
-    def load(self, name: str) -> int:
-        """Return how many large bodies the peer is sending to mirrors, or 0 if it has sent no recent report."""
-        record = self._records.get(name, _UNKNOWN)
-        return record.load if self._clock() < record.load_until else 0
+        # After its back-off, the member gets another chance, unless the gossip misses it too.
+        return self._clock() >= failures.back_off_until and member.state is not MemberState.SUSPECT
 
-    def excluded(self, digest: Digest) -> tuple[str, ...]:
-        """Return the peers that must not be asked for this digest, since they recently sent wrong bytes of it."""
-        now = self._clock()
-        return tuple(name for (name, each), until in self._excluded.items() if each == digest and now < until)
+    def unresponsive_s(self, name: str) -> float:
+        """Return how long we have waited for the peer in vain, or have been unable to connect, whichever is longer."""
+        failures = self._record_of(name).failures
+        unconnected_s = self._clock() - failures.first_connect_failed_at
+        return max(failures.awaited_s, unconnected_s)
 
     def is_delivering(self, name: str) -> bool:
-        """Return whether any body of the peer has just grown by `PROOF_BYTES`."""
-        return self._clock() < self._records.get(name, _UNKNOWN).delivering_until
+        return self._clock() < self._record_of(name).delivering_until
 
     def on_probation(self, name: str) -> bool:
-        """Return whether the peer recently sent wrong bytes for any digest, or ended a body early."""
-        return self._clock() < self._records.get(name, _UNKNOWN).suspect_until
+        return self._clock() < self._record_of(name).probation_until
 
-    # -- requests --
+    def excluded(self, digest: Digest) -> tuple[str, ...]:
+        """Return the names of the peers that must not be asked for this digest."""
+        now = self._clock()
+        return tuple(
+            name
+            for (name, wrong_digest), until in self._excluded_until.items()
+            if wrong_digest == digest and now < until
+        )
+
+    def in_flight(self, name: str) -> int:
+        """Return how many bodies this node is downloading from the peer."""
+        return self._bodies_in_flight[name]
+
+    def load(self, name: str) -> int:
+        """Return how many large bodies the peer is sending to all mirrors, or 0 if it has not told us recently."""
+        record = self._record_of(name)
+        return record.load if self._clock() < record.load_valid_until else 0
+
+    def latency_s(self, name: str) -> float | None:
+        """Return the moving mean of the time to a response head, or None if none has been measured."""
+        return self._record_of(name).latency_s
+
+    # -- recording how a request has ended --
 
     def record_response(self, name: str, latency_s: float | None) -> None:
-        """Record a response head with any status. `latency_s` is None if the request was a long poll."""
-        record = self._record(name)
-        if latency_s is not None:
-            before = record.latency_s
-            record.latency_s = latency_s if before is None else before + _WEIGHT * (latency_s - before)
+        """Record a response head with any status. `latency_s` is None if the peer may have delayed it on purpose."""
+        record = self._ensure_record(name)
+        if record.latency_s is None:
+            record.latency_s = latency_s
+        elif latency_s is not None:
+            record.latency_s += _NEWEST_LATENCY_WEIGHT * (latency_s - record.latency_s)
+
+        # The peer is reachable. Its back-off goes on, since a head does not show that bodies get through.
         failures = record.failures
-        failures.is_unanswered = False
-        failures.refused_at = inf
+        failures.has_unanswered_request = False
+        failures.first_connect_failed_at = inf
         failures.is_unreachable = False
 
     def record_no_response(
         self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False
     ) -> None:
-        """Record a request that got no response. `is_refused`: its port is closed, so the link is not just full."""
-        self.record_failure(name, self._clock() - asked_at)
-        record = self._record(name)
+        """Record a request that got no response. `is_refused` means that the peer's port is closed or unreachable."""
+        self.record_failure(name, awaited_s=self._clock() - asked_at)
+        record = self._ensure_record(name)
         failures = record.failures
+        failures.has_unanswered_request = True
+
+        # A full link can explain a timeout, but not a refusal. So the peer's running bodies no longer excuse it.
         if is_refused:
             record.delivering_until = 0.0
-        failures.is_unanswered = True
+
+        # One lost packet can make a connection fail. So the peer is unreachable only if a second request fails to
+        # connect, and has begun after the first one had failed.
         if not is_connected:
-            failures.is_unreachable |= asked_at >= failures.refused_at
-            failures.refused_at = min(failures.refused_at, self._clock())
-
-    def record_death(self, name: str) -> None:
-        """Record that the peer's machine accepts no connection; see `liveness.py`. That makes it unresponsive."""
-        self.record_no_response(name, self._clock(), is_connected=False)
-        self._record(name).failures.is_unreachable = True
-
-    def record_load(self, name: str, load: int) -> None:
-        """Record how many bodies the peer is sending, according to itself."""
-        record = self._record(name)
-        record.load = load
-        record.load_until = self._clock() + _LOAD_TTL_S
+            if asked_at >= failures.first_connect_failed_at:
+                failures.is_unreachable = True
+            failures.first_connect_failed_at = min(failures.first_connect_failed_at, self._clock())
 
     def record_failure(self, name: str, awaited_s: float = 0.0) -> None:
-        """Record any failure, and for how long the peer was awaited in vain before it."""
-        record = self._record(name)
+        """Record a failure of any kind, before which we have waited `awaited_s` in vain. It starts a back-off."""
+        record = self._ensure_record(name)
         now = self._clock()
-        if now > record.failures.until + _MAX_BACK_OFF_S:
+        if now > record.failures.back_off_until + _FAILURES_TTL_S:
             record.failures = _Failures()
-        failures = record.failures
-        failures.awaited_s += min(awaited_s, now - failures.counted_at)
-        failures.counted_at = now if awaited_s else failures.counted_at
-        if failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S:
-            failures.back_off_s = _MAX_BACK_OFF_S
-        elif now >= failures.until:  # failures within a back-off count as one
-            failures.back_off_s = min(max(2 * failures.back_off_s, _MIN_BACK_OFF_S), _MAX_BACK_OFF_S)
-        failures.until = now + failures.back_off_s
+
+        record.failures.add_wait(awaited_s, now)
+        record.failures.restart_back_off(now)
 
     def record_timeout(self, name: str) -> None:
-        """Record that a request has given the peer up after `UNRESPONSIVE_TIMEOUT_S`, partly spent on other peers."""
-        self.record_failure(name)
-        failures = self._record(name).failures
-        failures.awaited_s = max(failures.awaited_s, UNRESPONSIVE_TIMEOUT_S)
+        """Record that a request has dropped the peer after `UNRESPONSIVE_TIMEOUT_S`."""
         self.record_failure(name)
 
-    # -- bodies --
+        # The request may have spent a part of that time on other peers, but this one is charged with all of it.
+        failures = self._ensure_record(name).failures
+        failures.awaited_s = max(failures.awaited_s, UNRESPONSIVE_TIMEOUT_S)
+        failures.restart_back_off(self._clock())
+
+    def record_death(self, name: str) -> None:
+        """Record that the peer's machine has accepted none of several connections in a row; see `liveness.py`."""
+        self.record_no_response(name, asked_at=self._clock(), is_connected=False)
+        self._ensure_record(name).failures.is_unreachable = True
+
+    def record_load(self, name: str, load: int) -> None:
+        """Record how many large bodies the peer is sending, according to itself."""
+        record = self._ensure_record(name)
+        record.load = load
+        record.load_valid_until = self._clock() + _LOAD_TTL_S
+
+    # -- recording how a body goes --
 
     def begin_transfer(self, name: str) -> None:
-        """Record the start of a transfer. Call `end_transfer` at its end."""
-        self._in_flight[name] += 1
+        """Count a body as in flight, until `end_transfer` is called."""
+        self._bodies_in_flight[name] += 1
 
     def end_transfer(self, name: str) -> None:
-        """Record the end of a transfer, successful or not."""
-        self._in_flight[name] -= 1
-        if self._in_flight[name] <= 0:
-            del self._in_flight[name]
+        self._bodies_in_flight[name] -= 1
+        if self._bodies_in_flight[name] <= 0:
+            del self._bodies_in_flight[name]
 
     def record_delivery(self, name: str) -> None:
-        """Record that the peer sent `PROOF_BYTES` of a body, or as many again."""
-        record = self._record(name)
+        """Record that a body of the peer has grown by another `PROOF_BYTES`. That gives the peer a fresh start."""
+        record = self._ensure_record(name)
         record.delivering_until = self._clock() + _DELIVERING_TTL_S
-        if record.failures.back_off_s:
+        if record.failures.back_off_s:  # this runs for nearly every read, and mostly there is nothing to reset
             record.failures = _Failures()
 
     def record_truncation(self, name: str) -> None:
-        """Record that a body of the peer ended early."""
+        """Record that a body has ended early. A peer does that, among other reasons, if it finds its file damaged."""
         self.record_failure(name)
         self.put_on_probation(name)
 
-    def put_on_probation(self, name: str) -> None:
-        """Put the peer on probation. It is not excluded, since another sender or this node's disk may be the cause."""
-        self._record(name).suspect_until = self._clock() + _WRONG_BYTES_TTL_S
-
     def record_wrong_bytes(self, name: str, digest: Digest) -> None:
-        self._record(name).suspect_until = self._excluded[name, digest] = self._clock() + _WRONG_BYTES_TTL_S
+        """Record that the peer's bytes did not match this digest."""
+        self.put_on_probation(name)
+        self._excluded_until[name, digest] = self._clock() + _WRONG_BYTES_TTL_S
+
+    def put_on_probation(self, name: str) -> None:
+        """Have the peer's bodies verified, but don't exclude it: another sender or our own disk may be at fault."""
+        self._ensure_record(name).probation_until = self._clock() + _WRONG_BYTES_TTL_S
+
+    # -- the table --
 
     def forget(self, name: str) -> None:
-        """Delete the record of a member that left or failed. `in_flight` still counts its transfers until they end."""
+        """Delete the record of a member that has left or failed. Its exclusions and its bodies in flight remain."""
         self._records.pop(name, None)
 
-    def _record(self, name: str) -> _Record:
-        if (record := self._records.get(name)) is None:
-            record = self._records[name] = _Record()
+    def _record_of(self, name: str) -> _PeerRecord:
+        """Return the peer's record for reading only."""
+        return self._records.get(name, _BLANK_RECORD)
+
+    def _ensure_record(self, name: str) -> _PeerRecord:
+        """Return the peer's record for writing, and create it if there is none."""
+        record = self._records.get(name)
+        if record is None:
+            record = self._records[name] = _PeerRecord()
         return record

@@ -1,32 +1,37 @@
-"""Writes requests to other mirrors, and reads the heads of their responses, in HTTP/1.1. Pure.
+"""Writes requests to other mirrors, and parses the heads of their responses, in HTTP/1.1. Pure.
 
-This supports much less than RFC 9112 on purpose. A body must have a `Content-Length`, and a head may have at most
-`MAX_HEAD_BYTES`. Everything ambiguous is refused: folded lines, repeated fields, chunks, and a space before a colon.
-Peers run the same program, so such a response means that a peer is broken or hostile.
+We support much less than RFC 9112 on purpose, and refuse all that could be read in two ways: folded lines, repeated
+fields, chunked bodies, and a space before a colon. Peers run the same program as we do, so a response with any of these
+comes from a peer that is broken or hostile.
 """
 
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
-#: Status line and fields together. Ours are some 400 bytes; 16 KiB is what common servers accept as a whole head.
+#: The limit for the status line and all fields together. Ours have some 400 bytes, and common servers accept this much.
 MAX_HEAD_BYTES = 16 * 1024
+_END_OF_HEAD = b"\r\n\r\n"
 
-_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_VALUE = re.compile(r"[\t\x20-\x7e]*")
-_TARGET = re.compile(r"/[\x21-\x7e]*")
+# What we may send.
+_REQUEST_TARGET = re.compile(r"/[\x21-\x7e]*")
+_FIELD_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_FIELD_VALUE = re.compile(r"[\t\x20-\x7e]*")
+
+# What we accept.
 _STATUS_LINE = re.compile(r"HTTP/1\.1 ([2-5][0-9]{2})(?: [\t\x20-\x7e\x80-\xff]*)?")
-_RESPONSE_FIELD = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t\x20-\x7e\x80-\xff]*")
-_LENGTH = re.compile(r"[0-9]{1,18}")
+_FIELD_LINE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t\x20-\x7e\x80-\xff]*")
+_CONTENT_LENGTH = re.compile(r"[0-9]{1,18}")
 
 
 class MessageError(ValueError):
-    """The text is not a valid message. The error says why, and shows only a part of the text."""
+    """A request or response is not valid. The error quotes only a short part of it, since it may be hostile."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResponseHead:
-    """A response without its body. Field names are in lower case, values are trimmed."""
+    """A response without its body. Field names are in lower case, and values are trimmed."""
 
     status: int
     headers: Mapping[str, str]
@@ -40,48 +45,72 @@ class ResponseHead:
     @property
     def keeps_alive(self) -> bool:
         """Whether the peer accepts another request on this connection (RFC 9112 §9.3)."""
-        return "close" not in {option.strip().lower() for option in self.headers.get("connection", "").split(",")}
+        options = self.headers.get("connection", "").split(",")
+        return all(option.strip().lower() != "close" for option in options)
 
 
-def read_head(received: bytes) -> tuple[ResponseHead, bytes] | None:
-    """Return a response's head and the bytes after it, or None if the head is not complete. Raises `MessageError`."""
-    end = received.find(b"\r\n\r\n")
-    if end > MAX_HEAD_BYTES or (end < 0 and len(received) > MAX_HEAD_BYTES):
-        raise MessageError(f"a response head of more than {MAX_HEAD_BYTES} bytes")
-    if end < 0:
-        return None
-    status_line, *lines = received[:end].decode("latin-1").split("\r\n")
-    match = _STATUS_LINE.fullmatch(status_line)
-    if match is None:
-        raise MessageError(f"{status_line[:60]!r} is not an HTTP/1.1 status line of a final response")
-    headers: dict[str, str] = {}
-    for line in lines:
-        if not _RESPONSE_FIELD.fullmatch(line):
-            raise MessageError(f"{line[:60]!r} is not a header field")
-        name, _, value = line.partition(":")
-        if name.lower() in headers:
-            raise MessageError(f"the field {name[:40]} came twice")
-        headers[name.lower()] = value.strip(" \t")
-    if "transfer-encoding" in headers:
-        raise MessageError("Transfer-Encoding is not allowed between mirrors")
-    length = headers.get("content-length")
-    if length is not None and not _LENGTH.fullmatch(length):
-        raise MessageError(f"Content-Length: {length[:40]!r} is not a number of bytes")
-    return ResponseHead(int(match[1]), headers), received[end + 4 :]
+class ParsedHead(NamedTuple):
+    head: ResponseHead
+    #: The bytes that have arrived behind the head.
+    body_start: bytes
 
 
 def write_request(method: str, host: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> bytes:
-    """Return a complete request. `host` is the value of the Host field, `target` the path with the query.
+    """Return a complete request. `host` is the value of the field `Host`, and `target` the path with the query.
 
-    Raises `MessageError` for anything that could end a line or be read as another request (RFC 9112 §11.1).
+    Raises `MessageError` if the target or a header could end its line, and so smuggle in a request (RFC 9112 §11.1).
     """
-    if not _TARGET.fullmatch(target):
+    if not _REQUEST_TARGET.fullmatch(target):
         raise MessageError(f"{target[:60]!r} is not valid in a request line")
     lines = [f"{method} {target} HTTP/1.1", f"Host: {host}"]
+
     for name, value in headers.items():
-        if not _TOKEN.fullmatch(name) or not _VALUE.fullmatch(value):
+        if not _FIELD_NAME.fullmatch(name) or not _FIELD_VALUE.fullmatch(value):
             raise MessageError(f"{name[:40]!r}: {value[:60]!r} is not a header field")
         lines.append(f"{name}: {value}")
     if body or method == "POST":
         lines.append(f"Content-Length: {len(body)}")
-    return "\r\n".join([*lines, "", ""]).encode("ascii") + body
+
+    return "\r\n".join(lines).encode("ascii") + _END_OF_HEAD + body
+
+
+def read_head(received: bytes) -> ParsedHead | None:
+    """Parse the head at the start of `received`, or return None if more bytes are needed. Raises `MessageError`."""
+    head, end_of_head, body_start = received.partition(_END_OF_HEAD)
+    if len(head) > MAX_HEAD_BYTES:
+        raise MessageError(f"a response head of more than {MAX_HEAD_BYTES} bytes")
+    if not end_of_head:
+        return None
+
+    status_line, *field_lines = head.decode("latin-1").split("\r\n")
+    status = _parse_status(status_line)
+    headers = _parse_fields(field_lines)
+
+    # Only `Content-Length` may say where the body ends.
+    if "transfer-encoding" in headers:
+        raise MessageError("Transfer-Encoding is not allowed between mirrors")
+    length = headers.get("content-length")
+    if length is not None and not _CONTENT_LENGTH.fullmatch(length):
+        raise MessageError(f"Content-Length: {length[:40]!r} is not a number of bytes")
+
+    return ParsedHead(ResponseHead(status, headers), body_start)
+
+
+def _parse_status(status_line: str) -> int:
+    match = _STATUS_LINE.fullmatch(status_line)
+    if match is None:
+        raise MessageError(f"{status_line[:60]!r} is not an HTTP/1.1 status line of a final response")
+    return int(match[1])
+
+
+def _parse_fields(lines: list[str]) -> dict[str, str]:
+    headers: dict[str, str] = {}
+    for line in lines:
+        if not _FIELD_LINE.fullmatch(line):
+            raise MessageError(f"{line[:60]!r} is not a header field")
+
+        name, _, value = line.partition(":")
+        if name.lower() in headers:
+            raise MessageError(f"the field {name[:40]} came twice")
+        headers[name.lower()] = value.strip(" \t")
+    return headers

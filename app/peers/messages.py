@@ -1,7 +1,10 @@
-"""The form of the small messages that mirrors send each other by POST: JSON, whose field `type` names the class. Pure.
+"""The common form of the small messages that mirrors send each other by POST. Pure.
 
-A client can send anything, so messages that no mirror would send are refused. Unknown fields are ignored, because later
-versions may add some. A new field needs a default value, since earlier versions don't send it.
+A message is a JSON object whose field `type` names its class. The packages that use messages define those classes.
+
+A sender may be hostile, so a message's size is limited, and its fields should use bounded types such as `Name`. During
+an upgrade, the sender may also run another version. Unknown fields are therefore ignored, and a new field needs a
+default value.
 """
 
 from collections.abc import Callable
@@ -9,17 +12,19 @@ from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
+#: The size limit of one encoded message.
 MAX_BYTES = 4096
 
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-#: Returns the response to a message. Gets the message's name, its body and the sender's address.
-#: That address is only for limits and the log. It does not identify a member, since some networks masquerade it.
+
+#: Gets a message's name, its body and the sender's address, and returns the body of the response. The address is only
+#: good for limits and for the log. It does not identify a member, since some networks masquerade it.
 MessageHandler: TypeAlias = Callable[[str, bytes, str], bytes]
 
 
 class BadMessage(ValueError):
-    """An invalid message. The text names the field."""
+    """A message is invalid. The text says what is wrong with it."""
 
 
 class PeerMessage(msgspec.Struct, frozen=True, tag=True):
@@ -33,7 +38,8 @@ def parse_message(body: bytes, expected: Any) -> Any:
     """Decode a message. `expected` is its class, or a union of classes. Raises `BadMessage`."""
     if len(body) > MAX_BYTES:
         raise BadMessage(f"a message has at most {MAX_BYTES} bytes")
+
     try:
         return msgspec.json.decode(body, type=expected)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise BadMessage(f"{error!s:.200}") from error
+        raise BadMessage(f"{error!s:.200}") from error  # shortened, since the error may quote the sender's text

@@ -1,6 +1,13 @@
-"""Creates the requests that ask a peer for some content, and evaluates the heads of the peer's responses.
+"""Builds the requests that ask a peer for a blob or manifest, and interprets the heads of its responses. No I/O.
 
-This module does no I/O. Paths and headers contain only parsed values, so no unchecked text of a client reaches a peer.
+Mirrors ask each other with the same requests that containerd sends to a registry. There are two situations:
+
+- We don't know yet whether the peer has the content, so the request is a *probe*. `read_answer` turns the response into
+  an `Answer`, which for a hit includes the content's digest and size.
+- We know the content, and download a range of it. `check_announced` makes sure that the peer is about to send exactly
+  that range, before we pass any of it on to our client.
+
+Paths and headers are built from parsed values, so no unchecked text of a client reaches a peer.
 """
 
 import re
@@ -14,9 +21,9 @@ from app.peers.errors import Declined, PeerError
 from app.peers.http_message import ResponseHead
 from app.source import Kind
 
-_MEDIA_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}/[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}")
-_SECONDS = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
-_COUNT = re.compile(r"[0-9]{1,6}")
+_VALID_MEDIA_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}/[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}")
+_VALID_TAG_AGE = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
+_VALID_LOAD = re.compile(r"[0-9]{1,6}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,8 +31,10 @@ class Hit:
     """The peer has the content."""
 
     descriptor: Descriptor
-    age_s: float | None  # how long ago the registry confirmed the tag; None if unknown
-    load: int = 0  # how many large bodies the peer is sending to mirrors
+    #: For a tag, how long ago the registry confirmed that it points to this content. None if that is unknown.
+    age_s: float | None
+    #: How many large bodies the peer is sending to mirrors.
+    load: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,86 +49,124 @@ class Full:
 
 @dataclass(frozen=True, slots=True)
 class ProbeFailure:
-    """There was no response, or an invalid one. `detail` is for the log."""
+    """There was no response, or an invalid one."""
 
+    #: What has happened, for the log.
     detail: str
-    error: PeerError | None = field(default=None, compare=False)  # why there was no response
+    #: Why there was no response. None if there was one.
+    error: PeerError | None = field(default=None, compare=False)
 
 
 Answer = Hit | Miss | Full | ProbeFailure
 
 
+# -- requests --
+
+
 def path_of(kind: Kind, key: Key) -> str:
-    """Return the path and query of a request, as containerd sends them: the parameter `ns` names the registry."""
+    """Return the path and query that ask for this content, such as `/v2/shop/web/manifests/2.0?ns=registry.example`."""
     return f"/v2/{key.repository}/{kind.value}/{key.reference}?ns={quote(key.registry, safe='')}"
 
 
+def range_header(start: int, stop: int, size: int) -> dict[str, str]:
+    """Return the header that asks for the bytes from `start` up to `stop` (exclusive). Empty for the whole content."""
+    if start == 0 and stop == size:
+        return {}
+    return {"Range": f"bytes={start}-{stop - 1}"}
+
+
+# -- the response to a probe --
+
+
 def read_answer(key: Key, head: ResponseHead, offset: int = 0) -> Answer:
-    """Evaluate the response to a HEAD, or to a GET of all bytes from `offset` on. A contradiction is a failure."""
+    """Interpret the response to a HEAD for `key`, or to a GET of all its bytes from `offset` on."""
     if head.status == 503:
         return Full()
     if 400 <= head.status < 500:
         return Miss()
-    if head.status != (206 if offset else 200):
+
+    expected_status = 206 if offset else 200
+    if head.status != expected_status:
         return ProbeFailure(f"answered with {head.status}")
-    digest = _digest(key, head)
+
+    digest = _digest_in(head, key)
     if isinstance(digest, ProbeFailure):
         return digest
-    size = head.content_length
-    if size is None:
+
+    length = head.content_length
+    if length is None:
         return ProbeFailure("answered with 200, but without Content-Length")
-    age_s = head.headers.get(TAG_AGE.lower(), "")
-    load = head.headers.get(LOAD.lower(), "")
-    return Hit(
-        Descriptor(digest, offset + size, media_type_in(head)),
-        float(age_s) if _SECONDS.fullmatch(age_s) else None,
-        int(load) if _COUNT.fullmatch(load) else 0,
-    )
+
+    descriptor = Descriptor(digest, offset + length, _media_type_in(head))
+    return Hit(descriptor, _tag_age_in(head), _load_in(head))
 
 
-def _digest(key: Key, head: ResponseHead) -> Digest | ProbeFailure:
-    text = head.headers.get("docker-content-digest")
-    wanted = key.reference
-    if text is None:
-        if isinstance(wanted, Digest):
-            return wanted
+def _digest_in(head: ResponseHead, key: Key) -> Digest | ProbeFailure:
+    """Return the digest of the content that the peer offers for `key`."""
+    requested = key.reference  # a digest or a tag
+
+    field_value = head.headers.get("docker-content-digest")
+    if field_value is None:
+        if isinstance(requested, Digest):
+            return requested
         return ProbeFailure("answered with 200 for a tag, but without Docker-Content-Digest")
+
     try:
-        said = Digest.parse(text)
+        offered = Digest.parse(field_value)
     except InvalidName as error:
         return ProbeFailure(f"sent Docker-Content-Digest: {error}")
-    if isinstance(wanted, Digest) and said != wanted:
-        return ProbeFailure(f"answered for {said} when asked for {wanted}")
-    return said
+
+    if isinstance(requested, Digest) and offered != requested:
+        return ProbeFailure(f"answered for {offered} when asked for {requested}")
+    return offered
 
 
-def media_type_in(head: ResponseHead) -> str:
-    """Return the media type that a peer claims, without parameters. Empty if it is invalid."""
-    text = head.headers.get("content-type", "").partition(";")[0].strip()
-    return text if _MEDIA_TYPE.fullmatch(text) else ""
+def _media_type_in(head: ResponseHead) -> str:
+    """Return the media type that the peer claims, without parameters. Empty if it is missing or invalid."""
+    with_parameters = head.headers.get("content-type", "")
+    media_type = with_parameters.partition(";")[0].strip()
+    return media_type if _VALID_MEDIA_TYPE.fullmatch(media_type) else ""
 
 
-def range_header(start: int, stop: int, size: int) -> dict[str, str]:
-    """Return the Range header for the bytes `start` to `stop` (exclusive) of `size`, or no header for all bytes."""
-    return {} if (start, stop) == (0, size) else {"Range": f"bytes={start}-{stop - 1}"}
+def _tag_age_in(head: ResponseHead) -> float | None:
+    text = head.headers.get(TAG_AGE.lower(), "")
+    return float(text) if _VALID_TAG_AGE.fullmatch(text) else None
+
+
+def _load_in(head: ResponseHead) -> int:
+    text = head.headers.get(LOAD.lower(), "")
+    return int(text) if _VALID_LOAD.fullmatch(text) else 0
+
+
+# -- the response to a download --
 
 
 def check_announced(peer: str, descriptor: Descriptor, start: int, stop: int, head: ResponseHead) -> None:
-    """Raise `PeerError` unless this response to a GET announces exactly these bytes of the content.
-
-    If a range was requested, a 200 is wrong too, because it would repeat bytes that the client already has.
-    """
+    """Raise `PeerError` unless this response to a GET announces exactly the content's bytes from `start` to `stop`."""
     if head.status >= 400:
         raise Declined(peer, head.status, "refused the request")
-    whole = (start, stop) == (0, descriptor.size)
-    wrong = None
-    if head.status != (200 if whole else 206):
-        wrong = f"{head.status} to a GET of bytes {start}-{stop - 1}"
-    elif head.headers.get("docker-content-digest", str(descriptor.digest)) != str(descriptor.digest):
-        wrong = f"with content {head.headers['docker-content-digest'][:80]}"
-    elif head.content_length != stop - start:
-        wrong = f"with {head.content_length} bytes instead of {stop - start}"
-    elif not whole and head.headers.get("content-range") != f"bytes {start}-{stop - 1}/{descriptor.size}":
-        wrong = f"with Content-Range {head.headers.get('content-range', '')[:60]!r}"
-    if wrong is not None:
-        raise PeerError("changed", peer, f"answered {wrong}")
+
+    mismatch = _describe_mismatch(descriptor, start, stop, head)
+    if mismatch is not None:
+        raise PeerError("changed", peer, f"answered {mismatch}")
+
+
+def _describe_mismatch(descriptor: Descriptor, start: int, stop: int, head: ResponseHead) -> str | None:
+    # A server may ignore a range and respond with 200. We can't accept that, since it would repeat bytes that our
+    # client already has.
+    is_range = start != 0 or stop != descriptor.size
+    expected_status = 206 if is_range else 200
+    if head.status != expected_status:
+        return f"{head.status} to a GET of bytes {start}-{stop - 1}"
+
+    offered_digest = head.headers.get("docker-content-digest")
+    if offered_digest is not None and offered_digest != str(descriptor.digest):
+        return f"with content {offered_digest[:80]}"
+
+    if head.content_length != stop - start:
+        return f"with {head.content_length} bytes instead of {stop - start}"
+
+    content_range = head.headers.get("content-range", "")
+    if is_range and content_range != f"bytes {start}-{stop - 1}/{descriptor.size}":
+        return f"with Content-Range {content_range[:60]!r}"
+    return None

@@ -1,14 +1,32 @@
-"""Reads the gossip tags of a member. Pure. `app/node/engines.py` writes them."""
+"""Reads the gossip tags, the few values that each member publishes about itself. Pure.
+
+`app/node/engines.py` writes them. Another member may be hostile, or no mirror at all, so any tag may be missing or
+invalid.
+"""
 
 from collections.abc import Iterable
 
 from gossip.membership import Member
 
-#: Version of the protocol between mirrors: signatures, keys and messages. Members with a different version are not
+#: The version of the protocol between mirrors: signatures, keys and messages. Members with a different version are not
 #: used as peers. tests/golden/README.md says which changes need a new version.
 PROTOCOL_VERSION = "2"
+
 #: All gossip tags that this program can set.
-TAG_NAMES = frozenset({"node", "v", "http", "start", "since", "herd", "zone"})
+TAG_NAMES = frozenset(
+    {
+        "node",  # see `node_name`
+        "v",  # the `PROTOCOL_VERSION`
+        "http",  # see `registry_port`
+        "start",  # a random text that is new at each start of the mirror
+        "since",  # see `started_at_ms`
+        "herd",  # see `sharing_since`
+        "zone",  # see `zone`
+    }
+)
+
+_MAX_PORT_DIGITS = 5
+_MAX_TIMESTAMP_DIGITS = 15
 
 
 def node_name(member: Member) -> str:
@@ -16,41 +34,59 @@ def node_name(member: Member) -> str:
     return member.tags.get("node", member.name)
 
 
-def registry_port(member: Member) -> int | None:
-    """Return the member's registry port, or None if its tag `http` is missing or invalid."""
-    text = member.tags.get("http", "")
-    port = int(text) if text.isascii() and text.isdigit() and len(text) <= 5 else 0
-    return port if 0 < port < 65536 else None
-
-
-def sharing_since(member: Member) -> int | None:
-    """Return the Unix time at which the node began to share downloads in progress. None if it does not share them."""
-    return _number(member.tags.get("herd", ""))
-
-
-def started_at_ms(member: Member) -> int | None:
-    """Return the Unix time in milliseconds at which the mirror has started. None if the member is no mirror."""
-    return _number(member.tags.get("since", ""))
-
-
-def _number(text: str) -> int | None:
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= 15 else None
-
-
 def zone(member: Member) -> str:
     """Return the node's zone. Empty if the tag is missing."""
     return member.tags.get("zone", "")
 
 
-def latest_starts(members: Iterable[Member], own: Member) -> list[Member]:
-    """Return the members without the earlier starts of each node, which the gossip remembers for some time.
+def registry_port(member: Member) -> int | None:
+    """Return the port on which the member serves images, or None if it names no valid one."""
+    port = _parse_number(member.tags.get("http", ""), _MAX_PORT_DIGITS)
+    if port is not None and 0 < port < 65536:
+        return port
+    return None
 
-    Only one mirror can have an address. A node that is not running is returned once, in the state of its last start.
+
+def sharing_since(member: Member) -> int | None:
+    """Return the Unix time at which the node began to share downloads in progress. None if it does not share them."""
+    return _parse_number(member.tags.get("herd", ""), _MAX_TIMESTAMP_DIGITS)
+
+
+def started_at_ms(member: Member) -> int | None:
+    """Return the Unix time in milliseconds at which the mirror has started. None if the member is no mirror."""
+    return _parse_number(member.tags.get("since", ""), _MAX_TIMESTAMP_DIGITS)
+
+
+def _parse_number(text: str, max_digits: int) -> int | None:
+    # `isdigit` alone would also accept the digits of other scripts.
+    if text.isascii() and text.isdigit() and len(text) <= max_digits:
+        return int(text)
+    return None
+
+
+def latest_starts(members: Iterable[Member], own: Member) -> list[Member]:
+    """Return the members without those that a later start has replaced. `own` is this node's member.
+
+    Each start of a mirror is a new member, and the gossip remembers the old ones for some time. So a node that has
+    restarted twice would be listed three times, twice as gone. A node that is down now is listed by its last start.
     """
-    # If a node's clock was set back, its running mirror seems to be older than the one before.
-    ordered = sorted(members, key=lambda each: (each.name == own.name, each.state.takes_part, started_at_ms(each) or 0))
-    latest = {(each.host, registry_port(each) or each.name): each for each in ordered}
-    kept = {each.name for each in latest.values()}
-    # a pod comes back with another address
-    last_of_node = {node_name(each): each for each in ordered if each.name in kept}
-    return [each for each in latest.values() if each.state.takes_part or last_of_node[node_name(each)] is each]
+
+    # A running member counts as later than one that has ended, whatever their times say. If the node's clock was set
+    # back, it would otherwise seem older than its predecessor.
+    def recency(member: Member) -> tuple[bool, bool, int]:
+        return member.name == own.name, member.state.takes_part, started_at_ms(member) or 0
+
+    oldest_first = sorted(members, key=recency)
+
+    # Only one mirror can have an address, so a later member replaces an earlier one there. Members without a port are
+    # no mirrors, and don't replace each other.
+    latest_by_address = {}
+    for member in oldest_first:
+        address = (member.host, registry_port(member) or member.name)
+        latest_by_address[address] = member
+    remaining = list(latest_by_address.values())
+
+    # A pod may come back with another address. So a member that has ended stays only if it is its node's latest.
+    remaining_names = {member.name for member in remaining}
+    latest_by_node = {node_name(member): member for member in oldest_first if member.name in remaining_names}
+    return [member for member in remaining if member.state.takes_part or latest_by_node[node_name(member)] is member]

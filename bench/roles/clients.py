@@ -75,7 +75,7 @@ class Client:
     def send(self, request: bytes, timeout_s: float, long_poll_s: float = 0.0, connect_s: float | None = None) -> bytes:
         """Return the body of the response. `connect_s` replaces that of `Peers`. Raises `ClientLost`."""
         began_at = time.monotonic()
-        if began_at - self._idle_since > (MAX_IDLE_BEFORE_LONG_POLL_S if long_poll_s else self._peers.idle_s):
+        if began_at - self._idle_since > (MAX_IDLE_BEFORE_LONG_POLL_S if long_poll_s else self._peers.max_idle_s):
             self.close()
         body = None
         deadline = began_at + long_poll_s + timeout_s

@@ -64,7 +64,7 @@ def lie(lab: Lab, responses: dict[str, tuple[str, bytes]]) -> None:
     namespace = lab.nodes["n1"].namespace
     eventually(lambda: namespace.connect(_PORT).close() is None, 60, "the hostile program listens")
     namespace.redirect(REGISTRY_PORT, _PORT)
-    time.sleep(Peers.idle_s + 0.5)  # until n2 no longer uses its connections to the real mirror
+    time.sleep(Peers.max_idle_s + 0.5)  # until n2 no longer uses its connections to the real mirror
 
 
 def test_a_member_cannot_change_an_image_that_is_pulled_by_digest(shared_lab: Lab, liar: Process) -> None:

@@ -26,7 +26,7 @@ SHORT = 0.05
 @pytest.fixture
 def peers() -> Iterator[Peers]:
     """A client that keeps connections for as long as a test runs."""
-    client = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG, doubts_members=False)
+    client = Peers("node-x", Access((), float), connect_timeout_s=LONG, max_idle_s=LONG, doubts_members=False)
     yield client
     client.close()
 
@@ -35,7 +35,7 @@ def reason_of_head(peers: Peers, behave: Behaviour, timeout_s: float = LONG) -> 
     """Send a HEAD request to a peer with this behaviour, and return the reason of the error."""
     with FakePeer(behave) as peer, pytest.raises(PeerError) as caught:
         peers.head(peer.member, "/v2/", {}, timeout_s)
-    assert len(peers.idle) == 0
+    assert len(peers.pool.idle) == 0
     return caught.value.reason
 
 
@@ -68,7 +68,7 @@ def test_body_is_read_in_batches(peers: Peers) -> None:
         assert stream.read(len(CONTENT), time.monotonic() + LONG) == CONTENT[10:]
         stream.close()
         assert peers.head(peer.member, "/v2/", {}, LONG).status == 200
-        assert peers.idle == [stream.connection]
+        assert peers.pool.idle == [stream.connection]
 
 
 def test_old_connections_are_forgotten(peers: Peers) -> None:
@@ -76,9 +76,9 @@ def test_old_connections_are_forgotten(peers: Peers) -> None:
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         read_body(peers, peer.member)
         peers.forget(peer.member, LONG)
-        peers.idle[0].idle_since -= LONG
+        peers.pool.idle[0].idle_since -= LONG
         peers.forget(peer.member, LONG)
-        assert not peers.idle
+        assert not peers.pool.idle
 
 
 def test_head_request(peers: Peers) -> None:
@@ -100,7 +100,7 @@ def test_response_without_a_proof() -> None:
     with FakePeer(fake_peers.raw(response)) as peer, pytest.raises(PeerError, match="can't prove") as caught:
         client.head(peer.member, "/", {}, LONG)
     assert caught.value.reason == "denied"
-    assert len(client.idle) == 0
+    assert len(client.pool.idle) == 0
     client.close()
 
 
@@ -275,7 +275,7 @@ def test_a_body_half_read_closes_the_connection(peers: Peers) -> None:
         stream = peers.get(peer.member, "/", {}, LONG)
         stream.close()
         stream.close()
-        assert len(peers.idle) == 0
+        assert len(peers.pool.idle) == 0
 
 
 def test_refusal_with_a_small_body(peers: Peers) -> None:
@@ -285,7 +285,7 @@ def test_refusal_with_a_small_body(peers: Peers) -> None:
         stream.read(len(CONTENT), time.monotonic() + LONG)
         stream.close()
         assert stream.head.status == 404
-        assert len(peers.idle) == 1
+        assert len(peers.pool.idle) == 1
 
 
 @pytest.mark.parametrize(
@@ -296,7 +296,7 @@ def test_a_body_without_a_right_length(peers: Peers, answer: bytes) -> None:
     """A response to GET is refused if its length is missing or wrong."""
     with FakePeer(fake_peers.raw(answer, stays=False)) as peer, pytest.raises(PeerError):
         peers.get(peer.member, "/", {}, LONG)
-    assert len(peers.idle) == 0
+    assert len(peers.pool.idle) == 0
 
 
 def test_body_ends_early(peers: Peers) -> None:
@@ -330,7 +330,7 @@ def test_peer_announces_to_close(peers: Peers) -> None:
     """A connection is not kept if the response has `Connection: close`."""
     with FakePeer(fake_peers.good(CONTENT, extra={"Connection": "close"})) as peer:
         peers.head(peer.member, "/", {}, LONG)
-        assert len(peers.idle) == 0
+        assert len(peers.pool.idle) == 0
 
 
 def test_member_leaves(peers: Peers) -> None:
@@ -339,25 +339,25 @@ def test_member_leaves(peers: Peers) -> None:
         peers.head(gone.member, "/", {}, LONG)
         peers.head(stays.member, "/", {}, LONG)
         peers.forget(gone.member)
-        assert len(peers.idle) == 1
+        assert len(peers.pool.idle) == 1
         peers.head(stays.member, "/", {}, LONG)
         assert stays.connections == 1
 
 
 def test_idle_connections_are_closed() -> None:
     """After the idle time, the next request closes a connection, also if it goes to another peer."""
-    client = Peers("node-x", Access((), float), idle_s=0.02, doubts_members=False)
+    client = Peers("node-x", Access((), float), max_idle_s=0.02, doubts_members=False)
     with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (first, second):
         client.head(first.member, "/", {}, LONG)
         gevent.sleep(0.03)
         client.head(second.member, "/", {}, LONG)
-        assert [connection.peer for connection in client.idle] == [second.member.name]
+        assert [connection.peer for connection in client.pool.idle] == [second.member.name]
     client.close()
 
 
 def test_old_connection_is_not_used() -> None:
     """After the idle time, a request gets a new connection, although the peer has kept the old one open."""
-    client = Peers("node-x", Access((), float), idle_s=0.02, doubts_members=False)
+    client = Peers("node-x", Access((), float), max_idle_s=0.02, doubts_members=False)
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         client.head(peer.member, "/", {}, LONG)
         gevent.sleep(0.03)
@@ -366,15 +366,15 @@ def test_old_connection_is_not_used() -> None:
     client.close()
 
 
-@pytest.mark.parametrize(("limits", "kept"), [({"max_idle": 2}, 2), ({}, 3)])
+@pytest.mark.parametrize(("limits", "kept"), [({"max_idle_connections": 2}, 2), ({}, 3)])
 def test_idle_connections_are_limited(limits: dict[str, int], kept: int) -> None:
     """Above the limit, the connection that has been idle for the longest time is closed."""
-    client = Peers("node-x", Access((), float), idle_s=LONG, **limits, doubts_members=False)
+    client = Peers("node-x", Access((), float), max_idle_s=LONG, **limits, doubts_members=False)
     with fake_peers.fake_peers(fake_peers.good(b""), fake_peers.good(b"")) as (first, second):
         streams = [client.get(each.member, "/", {}, LONG) for each in (first, first, second)]
         for stream in streams:
             stream.close()
-        assert len(client.idle) == kept
+        assert len(client.pool.idle) == kept
         client.head(second.member, "/", {}, LONG)
         client.head(first.member, "/", {}, LONG)
         assert (first.connections, second.connections) == (2, 1)
@@ -387,9 +387,9 @@ def test_latest_connection_is_used_first(peers: Peers) -> None:
         streams = [peers.get(peer.member, "/", {}, LONG) for _ in range(2)]
         for stream in streams:
             stream.close()
-        last = peers.idle[-1]
+        last = peers.pool.idle[-1]
         peers.head(peer.member, "/", {}, LONG)
-        assert peers.idle[-1] is last
+        assert peers.pool.idle[-1] is last
 
 
 def test_no_connections_after_close() -> None:
@@ -398,7 +398,7 @@ def test_no_connections_after_close() -> None:
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         client.close()
         client.head(peer.member, "/", {}, LONG)
-        assert len(client.idle) == 0
+        assert len(client.pool.idle) == 0
 
 
 def test_killed_request(peers: Peers) -> None:
@@ -407,7 +407,7 @@ def test_killed_request(peers: Peers) -> None:
         asking = gevent.spawn(peers.head, peer.member, "/", {}, LONG)
         peer.asked.wait()
         asking.kill()
-        assert len(peers.idle) == 0
+        assert len(peers.pool.idle) == 0
 
 
 @pytest.mark.ipv6
