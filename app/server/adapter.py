@@ -1,23 +1,27 @@
-"""Runs a node in gunicorn's own gevent worker, as a WSGI application.
+"""Lets gunicorn's own command run a node: `gunicorn -k gevent wsgi:app`. `rykte serve` does not use this file.
 
-WSGI has no events for start and stop, but a node has to join the cluster before the first request, and leave it after
-the last. So the adapter finds the worker that imports it, and runs the node around the worker's main loop.
+gunicorn expects a WSGI application, which is a function that it calls for each request. A node needs more than that: it
+must join the cluster before the first request, and leave it when the worker stops. WSGI has no events for either. So
+`Adapter` hooks into the worker that imports it:
 
-The node opens its ports as under `rykte serve`, except for the registry port if gunicorn listens there. So the port
-that the node advertises is always served, whatever `--bind` says.
+1. gunicorn's worker imports `wsgi.py`, which creates the `Adapter`. The adapter finds that worker on the call stack,
+   and wraps its method `run`, the loop that serves requests.
+2. The worker calls `run`. Our wrapper starts the node, and then calls the original loop.
+3. For each request on a `--bind` address, gunicorn calls the adapter, which passes the request on to the node.
+4. When the worker is told to stop, the node leaves the cluster. When the loop has ended, the node stops.
+
+Other nodes connect to the address in `RYKTE_REGISTRY_ADDR`, whatever `--bind` says. If gunicorn does not listen there,
+we open that port ourselves, as we always do with the metrics port.
 """
 
 import errno
 import inspect
 import logging
-import os
-import signal
 import socket
 import sys
-import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
@@ -25,183 +29,216 @@ from typing import Any, NoReturn
 import gevent
 from gunicorn.arbiter import Arbiter
 from gunicorn.config import Config as GunicornConfig
-from gunicorn.workers.base import Worker as AnyWorker
+from gunicorn.workers.base import Worker as BaseWorker
 from gunicorn.workers.ggevent import GeventWorker
 
 from app.net.address import Address, host_port
-from app.server.connection import PARSING, Connection
+from app.server.connection import PARSER_SETTINGS, STALL_TIMEOUT_S
+from app.server.handover import wait_for_old_workers
 from app.server.listener import Listener
 from app.server.master import raise_file_limit
 from app.server.watchdog import Watchdog
-from app.server.worker import STOP_RESERVE_S, Service, StartError, bind_admin, bind_registry
+from app.server.worker import STOP_RESERVE_S, Service, StartError, bind_metrics_port, bind_registry_port
 from app.source import CLIENT_LEFT, Body, Interrupted, WsgiApp
 from app.transfer.sockets import has_left
 
-#: gunicorn's worker notices a signal within a second, and so does the adapter.
+#: How often we look whether the worker has been told to stop. gunicorn's own loop looks just as often.
 _POLL_INTERVAL_S = 1.0
-#: An old worker is killed this long after `--graceful-timeout`, and has as long again to end.
-_KILL_DELAY_S = 10.0
 
-log = logging.getLogger(__name__)  # not structlog, see `master.py`
+log = logging.getLogger(__name__)
 
 
 class Adapter:
-    """The registry port of a node as a WSGI application. `load` builds the node, and raises `StartError`.
+    """The WSGI application that serves a node's registry port. `load` builds the node, or raises `StartError`.
 
-    Create it while gunicorn imports the application. Anywhere else it starts nothing.
+    Create it while gunicorn imports the application. In any other process, it starts nothing.
     """
 
     def __init__(self, load: Callable[[], Service]) -> None:
         self._load = load
-        self._app: WsgiApp | None = None
-        callers = [frame.f_locals.get("self") for frame, _ in traceback.walk_stack(inspect.currentframe())]
-        # A worker's stack also has the master's frames from before the fork, so the innermost one counts.
-        process = next((each for each in callers if isinstance(each, (AnyWorker, Arbiter))), None)
-        if process is not None:
-            if (problem := _unsuitable(process)) is not None:
-                _refuse(problem)
-            master = next(each for each in callers if isinstance(each, Arbiter))
-            process.run = partial(self._run, process, master, process.run)
+        #: None until the node has started.
+        self._registry_app: WsgiApp | None = None
+
+        callers = _gunicorn_callers()
+        if not callers:
+            return
+
+        # The innermost caller is importing us. That is the worker, or with `--preload` the master, which we refuse.
+        importer = callers[0]
+        problem = _find_unsupported_option(importer)
+        if problem is not None:
+            _abort_start(problem)
+
+        # The worker was forked from the master, so the master's frames are still on its stack.
+        master = next(caller for caller in callers if isinstance(caller, Arbiter))
+        importer.run = partial(self._run_with_node, worker=importer, master=master, original_run=importer.run)
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> Any:
-        if self._app is None:
+        """Pass a request on to the node, with the same additions that `Connection` makes under `rykte serve`."""
+        if self._registry_app is None:
             raise RuntimeError("no node runs in this process: start it by `gunicorn -k gevent wsgi:app`")
-        client = environ["gunicorn.socket"]
-        client.settimeout(Connection.stall_s)
-        environ[CLIENT_LEFT] = partial(has_left, client)
-        body: Any = self._app(environ, start_response)
-        return _SentBody(body, client) if hasattr(body, "send_to") else body
 
-    def _run(self, worker: GeventWorker, master: Arbiter, serve: Callable[[], None]) -> None:
-        """Start the node, let the worker `serve` until it is told to stop, and stop the node."""
+        client_socket = environ["gunicorn.socket"]
+        client_socket.settimeout(STALL_TIMEOUT_S)
+        environ[CLIENT_LEFT] = partial(has_left, client_socket)
+
+        body: Any = self._registry_app(environ, start_response)
+        if hasattr(body, "send_to"):
+            return _IterableBody(body, client_socket)
+        return body
+
+    def _run_with_node(self, worker: GeventWorker, master: Arbiter, original_run: Callable[[], None]) -> None:
+        """Start the node, serve requests until the worker is told to stop, and stop the node."""
         raise_file_limit()
-        _wait_for_older(worker, master)
         with ExitStack() as cleanup:
             try:
+                wait_for_old_workers(worker, master)
                 service = self._load()
                 cleanup.callback(service.stop)
-                registry = _start(service, worker, cleanup)
+                own_registry_port = _start_node(service, worker, cleanup)
             except StartError as error:
-                _refuse(str(error))
-            self._app = service.registry_app
-            cleanup.callback(gevent.spawn(_leave_at_end, service, worker, registry).join)
-            cleanup.callback(setattr, worker, "alive", False)  # also if `serve` fails
-            with Watchdog().watching():
-                serve()
+                _abort_start(str(error))
+            self._registry_app = service.registry_app
+
+            # `original_run` returns only after gunicorn has finished its running requests. The node must leave the
+            # cluster before that, so another greenlet waits for the stop to begin.
+            supervisor = gevent.spawn(_supervise_node, service, worker, own_registry_port)
+            try:
+                with Watchdog().watching():
+                    original_run()
+            finally:
+                worker.alive = False  # if `original_run` has failed, nothing else tells the supervisor to end
+                supervisor.join()
 
 
 @dataclass(frozen=True, slots=True)
-class _SentBody:
-    """A `Body` as an iterable. It sends itself to the client's socket, as it does under `rykte serve`."""
+class _IterableBody:
+    """Makes a `Body` look like the iterable of bytes that gunicorn expects.
+
+    The bytes never pass through gunicorn. The body writes them to the socket itself, so that sendfile, splice and the
+    limit on the upload rate work as they do under `rykte serve`.
+    """
 
     body: Body
-    client: Any
+    client_socket: Any
 
     def __iter__(self) -> Iterator[bytes]:
-        yield b""  # makes gunicorn send the head
+        # gunicorn sends the response's head with the first chunk, even if that is empty.
+        yield b""
+
         try:
-            self.body.send_to(self.client)
+            self.body.send_to(self.client_socket)
         except (Interrupted, OSError) as error:
-            # The body logs the reason. After this error, gunicorn closes the connection without a traceback.
+            # The body logs the reason itself. After EPIPE, gunicorn closes the connection without a traceback.
             raise BrokenPipeError(errno.EPIPE, str(error)) from error
 
     def close(self) -> None:
         self.body.close()
 
 
-def _unsuitable(process: AnyWorker | Arbiter) -> str | None:
-    """Return why a node can't run in this process of gunicorn, or None."""
-    settings = process.cfg
-    if isinstance(process, Arbiter):
+# -- finding and checking gunicorn --
+
+
+def _gunicorn_callers() -> list[BaseWorker | Arbiter]:
+    """Return gunicorn's worker and master, once for each of their methods on the call stack, the innermost first."""
+    callers = []
+    for frame, _line_number in traceback.walk_stack(inspect.currentframe()):
+        caller = frame.f_locals.get("self")
+        if isinstance(caller, (BaseWorker, Arbiter)):
+            callers.append(caller)
+    return callers
+
+
+def _find_unsupported_option(importer: BaseWorker | Arbiter) -> str | None:
+    """Return what the operator must change on gunicorn's command line, or None if a node can run here."""
+    if isinstance(importer, Arbiter):
         return "--preload would import the node before gevent has patched the process: leave it out"
-    if not isinstance(process, GeventWorker) or process.server_class is not None:
-        return f"the worker class is {settings.worker_class_str}, but the node needs gevent: give `-k gevent`"
-    if settings.workers > 1:
+
+    # A worker with a `server_class` (`-k gevent_pywsgi`) leaves HTTP to gevent's server instead of gunicorn's.
+    options = importer.cfg
+    if not isinstance(importer, GeventWorker) or importer.server_class is not None:
+        return f"the worker class is {options.worker_class_str}, but the node needs gevent: give `-k gevent`"
+
+    if options.workers > 1:
         return (
-            f"gunicorn has {settings.workers} workers, but a node is one member of the cluster, with one gossip port"
+            f"gunicorn has {options.workers} workers, but a node is one member of the cluster, with one gossip port"
             " and one directory: give `--workers 1`, which serves many clients at once"
         )
-    if settings.is_ssl or "h2" in settings.http_protocols:
+
+    if options.is_ssl or "h2" in options.http_protocols:
         return "the node writes layers directly to the socket, so it can't use TLS or HTTP/2: leave these options out"
     return None
 
 
-def _refuse(problem: str) -> NoReturn:
-    """End this process with the exit code after which gunicorn starts no other worker."""
+def _abort_start(problem: str) -> NoReturn:
+    """Log the problem, and exit with the code that makes gunicorn give up instead of starting another worker."""
     log.error("can't start: %s", problem)
     sys.exit(Arbiter.WORKER_BOOT_ERROR)
 
 
-def _wait_for_older(worker: GeventWorker, master: Arbiter) -> None:
-    """Wait until the master's older workers have ended. After SIGHUP, the old one still has the ports.
+# -- starting and stopping the node --
 
-    `master` is this process's copy from the time of the fork. There is no lock, so no other user can take one.
+
+def _start_node(service: Service, worker: GeventWorker, cleanup: ExitStack) -> Listener | None:
+    """Start the node, and open the ports on which gunicorn does not listen. `cleanup` closes them again.
+
+    Return the registry port if we have opened it. Raises `StartError`.
     """
-    deadline = time.monotonic() + worker.cfg.graceful_timeout + _KILL_DELAY_S
-    if older := [pid for pid in master.WORKERS if _is_sibling(pid)]:
-        worker.log.info("Waiting until the other worker has ended: only one can run the node")
-    while older := [pid for pid in older if _is_sibling(pid)]:
-        late_s = time.monotonic() - deadline
-        # After SIGTTIN the other worker is meant to stay. The master replaces this spare one, which then waits again.
-        if not worker.alive or (late_s > 0 and master.num_workers > 1):
-            sys.exit(0)
-        if late_s > _KILL_DELAY_S:
-            _refuse(f"the old worker (pid {older[0]}) does not end, even when it is killed: check the disk")
-        if late_s > 0:
-            log.warning("killing the old worker (pid %d), since it has outlived --graceful-timeout", older[0])
-            with suppress(ProcessLookupError):
-                os.kill(older[0], signal.SIGKILL)
-        worker.notify()
-        gevent.sleep(_POLL_INTERVAL_S if late_s > 0 else _POLL_INTERVAL_S / 10)
+    # The flags on gunicorn's command line apply only to its own ports, so ours get a fresh configuration.
+    settings = GunicornConfig()
+    for name, value in PARSER_SETTINGS.items():
+        settings.set(name, value)
 
+    metrics_port = bind_metrics_port(service, settings)
+    cleanup.callback(metrics_port.close)
 
-def _is_sibling(pid: int) -> bool:
-    """Return whether this worker still exists. Another process may get its pid later, but not its process group."""
-    try:
-        return os.getpgid(pid) == os.getpgrp()
-    except ProcessLookupError:
-        return False
+    own_registry_port = None
+    gunicorn_addresses = _tcp_addresses_of(worker)
+    if service.registry_addr not in gunicorn_addresses:
+        _raise_if_port_is_taken(service.registry_addr, gunicorn_addresses)
+        own_registry_port = bind_registry_port(service, settings)
+        cleanup.callback(own_registry_port.close)
 
-
-def _start(service: Service, worker: GeventWorker, cleanup: ExitStack) -> Listener | None:
-    """Start the node and open its ports. Return the registry port, unless gunicorn has it. Raises `StartError`."""
-    parsing = GunicornConfig()  # gunicorn's flags apply only to its own ports
-    for name, value in PARSING.items():
-        parsing.set(name, value)
-    bound = [each.getsockname()[:2] for each in worker.sockets if each.family != socket.AF_UNIX]
-    admin, registry = bind_admin(service, parsing), None
-    cleanup.callback(admin.cut)
-    if not _is_among(service.registry_addr, bound):
-        registry = bind_registry(service, parsing)
-        cleanup.callback(registry.cut)
-    admin.open()
+    # The metrics port answers the kubelet's probes during the start. The registry port waits until the node can serve.
+    metrics_port.open()
     service.start()
-    if registry is not None:
-        registry.open()
+    if own_registry_port is not None:
+        own_registry_port.open()
     log.info("serving on %s, metrics on %s", host_port(*service.registry_addr), host_port(*service.metrics_addr))
-    return registry
+    return own_registry_port
 
 
-def _is_among(registry_addr: Address, bound: list[Address]) -> bool:
-    """Return whether gunicorn listens on the registry's address. Raises `StartError` if only the port is the same."""
-    same_port = [each for each in bound if each[1] == registry_addr[1]]
-    if same_port and registry_addr not in same_port:
-        raise StartError(
-            f"gunicorn listens on {host_port(*same_port[0])}, but other nodes are told to use"
-            f" {host_port(*registry_addr)} (RYKTE_REGISTRY_ADDR): give `--bind` this address, or another port"
-        )
-    return bool(same_port)
+def _tcp_addresses_of(worker: GeventWorker) -> list[Address]:
+    return [listening.getsockname()[:2] for listening in worker.sockets if listening.family != socket.AF_UNIX]
 
 
-def _leave_at_end(service: Service, worker: GeventWorker, registry: Listener | None) -> None:
-    """Leave the cluster when the worker begins to stop, and finish the requests on the node's own registry port."""
+def _raise_if_port_is_taken(registry_addr: Address, gunicorn_addresses: list[Address]) -> None:
+    """Raise `StartError` if gunicorn has the registry's port number on another host, such as 127.0.0.1 for 0.0.0.0."""
+    _registry_host, registry_port = registry_addr
+    for host, port in gunicorn_addresses:
+        if port == registry_port:
+            raise StartError(
+                f"gunicorn listens on {host_port(host, port)}, but other nodes are told to use"
+                f" {host_port(*registry_addr)} (RYKTE_REGISTRY_ADDR): give `--bind` this address, or another port"
+            )
+
+
+def _supervise_node(service: Service, worker: GeventWorker, own_registry_port: Listener | None) -> None:
+    """Stop the worker if the node needs a restart. Once the worker stops for any reason, leave the cluster."""
+    # gunicorn clears `alive` on a signal, and its loop then ends. If we clear it, the master starts a new worker.
     while worker.alive:
-        if (reason := service.not_alive()) is not None:
-            log.error("starting the node again: %s", reason)
-            worker.alive = False
-        else:
+        restart_reason = service.not_alive()
+        if restart_reason is None:
             gevent.sleep(_POLL_INTERVAL_S)
+        else:
+            log.error("starting the node again: %s", restart_reason)
+            worker.alive = False
+
     service.leave()
-    if registry is not None:
-        left_s = worker.cfg.graceful_timeout - _POLL_INTERVAL_S - 2 * STOP_RESERVE_S
-        registry.drain(max(0.0, min(service.drain_s, left_s)))
+
+    # gunicorn finishes the requests on its own ports, and we those on ours. The master kills the worker after
+    # `graceful_timeout`. Of that time, we may have missed one poll, and we allow one reserve each for leaving and
+    # stopping. With gunicorn's default of 30 s, that leaves 26 s.
+    if own_registry_port is not None:
+        available_s = worker.cfg.graceful_timeout - _POLL_INTERVAL_S - 2 * STOP_RESERVE_S
+        own_registry_port.drain(timeout_s=max(0.0, min(service.drain_s, available_s)))

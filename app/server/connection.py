@@ -1,7 +1,14 @@
-"""Serves the requests of one client's connection, one after another, and writes the heads of the responses.
+"""Serves the HTTP/1.1 requests of one connection, one after another.
 
-`plain_head` parses simple request heads, and gunicorn's parser all others. gunicorn's own loop is not used: it has no
-deadline for a slow head, can't use `Body.send_to`, may end a connection by RST, and lets a busy client block others.
+gunicorn has such a loop too, but it does not fit a mirror:
+
+- It sends a body chunk by chunk through Python. Our layers are `Body` objects, which write to the socket themselves.
+- It has no deadline for a head, so a client could hold a connection by sending one byte now and then.
+- It may end a connection by RST. containerd's pull then fails, whereas after a FIN it resumes the download.
+- It lets a client that always has its next request ready block all other clients.
+
+So `Connection` has its own loop. It parses a request's head, calls the WSGI app, and passes the app's result to a
+`ResponseWriter`. `plain_head.py` parses the usual heads of containerd and of peers, and gunicorn's parser all others.
 """
 
 import logging
@@ -13,7 +20,7 @@ from dataclasses import dataclass, field
 from email.utils import formatdate
 from functools import lru_cache, partial
 from socket import MSG_MORE
-from typing import Any
+from typing import Any, NamedTuple
 
 import gevent
 from gevent.socket import socket, wait
@@ -21,249 +28,328 @@ from gunicorn.config import Config as GunicornConfig
 from gunicorn.http import errors, wsgi
 from gunicorn.http.parser import RequestParser
 
-from app.server.plain_head import environ_of, read_plain
+from app.server.plain_head import SocketAddress, base_environ, parse_plain_head
 from app.source import ADMITTED, CLIENT_LEFT, Interrupted, WsgiApp
-from app.transfer.sockets import end, has_left, send_all
+from app.transfer.sockets import close_gracefully, has_left, send_all
 
-#: The responses to heads that can't be parsed. The first row that matches the error applies.
-_REFUSALS: tuple[tuple[type[Exception], str], ...] = (
+#: The settings that gunicorn's parser needs in its `Config`.
+PARSER_SETTINGS: dict[str, Any] = {
+    "http_parser": "python",
+    # containerd sends about ten header fields. Each has at most 8 KiB, so this limits the memory for each connection.
+    "limit_request_fields": 32,
+    # We trust every client as a proxy, but use none of a proxy's headers, so that trust has no effect. It only saves
+    # gunicorn from comparing each client with a list of proxies, which would take a third of the time for parsing.
+    "forwarded_allow_ips": "*",
+    "forwarder_headers": "",
+    "secure_scheme_headers": {},
+}
+
+#: We give up on a client that accepts no byte for this long. It equals containerd's `image_pull_progress_timeout`.
+STALL_TIMEOUT_S = 300.0
+#: If the app has not read a request's body, we wait this long for the rest of it, and then close the connection.
+_UNREAD_BODY_TIMEOUT_S = 0.1
+
+#: The first bytes of a TLS handshake (RFC 8446 §5.1).
+TLS_HANDSHAKE = b"\x16\x03"
+_RECEIVE_BYTES = 8192
+_EV_READ = 1  # from libev
+
+#: The status for a head that can't be parsed. The first row that matches the error applies.
+_STATUS_FOR_PARSE_ERROR: tuple[tuple[type[Exception], str], ...] = (
     (errors.LimitRequestLine, "414 URI Too Long"),
     (errors.LimitRequestHeaders, "431 Request Header Fields Too Large"),
     (errors.UnsupportedTransferCoding, "501 Not Implemented"),
     (errors.ExpectationFailed, "417 Expectation Failed"),
     (errors.ParseException, "400 Bad Request"),
 )
-#: gunicorn's settings for its parser.
-PARSING: dict[str, Any] = {
-    "http_parser": "python",
-    # containerd sends about ten header fields. Each has at most 8 KiB, so this limits the memory for each connection.
-    "limit_request_fields": 32,
-    # No client is a proxy in front of us, and no header of a proxy is used. If gunicorn compared each client with a
-    # list of proxies, that would take a third of the time for parsing.
-    "forwarded_allow_ips": "*",
-    "forwarder_headers": "",
-    "secure_scheme_headers": {},
-}
-_RECEIVE_BYTES = 8192
-_READABLE = 1  # libev's EV_READ
-#: Wait this long for the rest of a request body that the app did not read. Then close the connection.
-_UNREAD_BODY_TIMEOUT_S = 0.1
-_STATUS = re.compile(r"[0-9]{3} [\t\x20-\x7e]*", re.ASCII)
-#: RFC 9112 §5: nothing in a field can end its line or begin another.
-_FIELDS = re.compile(r"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t\x20-\x7e\x80-\xff]*\r\n)*")
-#: Responses without a body (RFC 9112 §6.3).
-_BODILESS = ("1", "204", "304")
-#: With this header, the app ends the connection after its response.
-_CLOSE = ("Connection", "close")
-#: The first bytes of a TLS handshake (RFC 8446 §5.1).
-TLS_HANDSHAKE = b"\x16\x03"
 
-log = logging.getLogger(__name__)  # not structlog, see `master.py`
+_VALID_STATUS = re.compile(r"[0-9]{3} [\t\x20-\x7e]*", re.ASCII)
+#: Any number of lines of the form `Name: value` (RFC 9112 §5).
+_VALID_FIELDS = re.compile(r"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t\x20-\x7e\x80-\xff]*\r\n)*")
+#: A response has no body if its status begins with one of these (RFC 9112 §6.3).
+_BODILESS_STATUSES = ("1", "204", "304")
+_CLOSE_HEADER = ("Connection", "close")
+
+log = logging.getLogger(__name__)
 
 
-def decline_tls(client: socket) -> None:
-    """Respond to a TLS handshake in plain HTTP. Raises no errors that a client causes.
-
-    If hosts.toml has a TLS option for a mirror, as it may for checks, containerd tries TLS first. So this is no invalid
-    request. containerd continues in plain HTTP if the response begins with `HTTP/`, but not after a reset or a close
-    (its `httpFallback`).
-    """
-    with suppress(OSError):
-        client.sendall(_refusal("400 Bad Request"))
-
-
-def _refusal(status: str) -> bytes:
-    text = f"{status[4:]}\n"
-    fields = f"Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {len(text)}"
-    return f"HTTP/1.1 {status}\r\n{fields}\r\n\r\n{text}".encode()
-
-
-@dataclass(eq=False)
-class Reply:
-    """One response: call `start_response`, then `send_head` or `write`. A body without length ends the connection."""
-
-    client: socket
-    method: str  # that of the request
-    closes: bool = False  # whether the connection ends after this response; the head tells the client so
-    head_sent: bool = field(default=False, init=False)
-    _head: str = field(default="", init=False)
-    #: Bytes of the body that are announced and not written; None if none were announced.
-    _left: int | None = field(default=None, init=False)
-
-    def start_response(self, status: str, headers: list[tuple[str, str]]) -> None:
-        """Raises `ValueError` if the status or a header is not valid HTTP."""
-        if _CLOSE in headers:
-            self.closes, headers = True, [each for each in headers if each != _CLOSE]
-        fields = "".join(f"{name}: {value}\r\n" for name, value in headers)
-        one_line_each = fields.count("\r\n") == len(headers)
-        if not (one_line_each and _FIELDS.fullmatch(fields) and _STATUS.fullmatch(status)):
-            raise ValueError(f"{status!r} {fields[:300]!r} is not the head of a response")
-        self._left = next((int(value) for name, value in headers if name.lower() == "content-length"), None)
-        if self._left is None and not (self.method == "HEAD" or status.startswith(_BODILESS)):
-            self.closes = True
-        self._head = f"HTTP/1.1 {status}\r\n{fields}"
-
-    def send_head(self) -> None:
-        """Send the head, unless it was sent. The kernel sends it together with the first bytes of the body, so that the
-        client wakes up only once. If there are none within 0.2 s, it sends the head alone (MSG_MORE, send(2)).
-        """
-        if not self.head_sent:
-            send_all(self.client, self._take_head(), MSG_MORE if self._left and self.method != "HEAD" else 0)
-
-    def write(self, chunk: bytes) -> None:
-        """Send a piece of the body, and the head before the first."""
-        head = b"" if self.head_sent else self._take_head()
-        send_all(self.client, head if self.method == "HEAD" else head + chunk)
-        if self._left is not None:
-            self._left -= len(chunk)
-
-    def finish(self) -> None:
-        """End the response. Closes the connection afterwards if the body did not have the announced length."""
-        self.send_head()
-        if self._left and self.method != "HEAD":
-            self.closes = True
-
-    def _take_head(self) -> bytes:
-        self.head_sent = True
-        connection = "close" if self.closes else "keep-alive"
-        ours = f"Server: rykte\r\nDate: {_date(int(time.time()))}\r\nConnection: {connection}\r\n\r\n"
-        return (self._head + ours).encode("latin-1")
-
-
-@lru_cache(maxsize=1)
-def _date(second: int) -> str:
-    return formatdate(second, usegmt=True)
+class _ParsedRequest(NamedTuple):
+    environ: dict[str, Any]
+    #: Whether the client wants no further request on this connection, as with HTTP/1.0 or `Connection: close`.
+    wants_close: bool
 
 
 @dataclass(eq=False)
 class Connection:
-    """Serves one client, and owns its socket from `serve` on."""
+    """One accepted connection. `serve` owns its socket, and `Listener` reads its state to decide whom to evict."""
 
-    client: socket
-    address: tuple[Any, ...]
+    client_socket: socket
+    client_address: SocketAddress
     app: WsgiApp
+    #: Contains the `PARSER_SETTINGS`.
     settings: GunicornConfig
-    last: Callable[[], bool]  # returns whether the connection has to end after this request
-    record_refusal: Callable[[str, str], None]  # gets the reason and the client's address of each invalid request
-    idle_s: float = 60.0  # wait this long for the next request; other mirrors close their idle connections earlier
-    head_s: float = 10.0  # time limit for a request's head, from its first byte to its last
-    stall_s: float = 300.0  # limit while the client accepts no byte, like containerd's `image_pull_progress_timeout`
-    busy: bool = field(default=False, init=False)  # whether a request is being answered
+    #: Returns whether the server wants the connection to end after the current response.
+    must_end: Callable[[], bool]
+    #: Gets a reason and the client's address for each invalid request.
+    record_refusal: Callable[[str, str], None]
+
+    #: How long we wait for the next request. Other mirrors stop using an idle connection much earlier.
+    idle_timeout_s: float = 60.0
+    #: How long a request's head may take, from its first byte to its last.
+    head_timeout_s: float = 10.0
+    stall_timeout_s: float = STALL_TIMEOUT_S
+
+    #: Whether we are responding to a request.
+    is_busy: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
-        #: When the last response ended, or the connection was accepted (monotonic).
+        #: When the last response ended, or else when the connection was accepted (monotonic).
         self.idle_since = time.monotonic()
-        self._own_address = self.client.getsockname()
-        self._environ = environ_of(self.address, self._own_address)
-        self._request: Mapping[str, Any] = {}  # the environment of the latest request
-
-    @property
-    def is_admitted(self) -> bool:
-        """Whether the app has admitted the latest request."""
-        return ADMITTED in self._request
+        self._server_address = self.client_socket.getsockname()
+        self._base_environ = base_environ(self.client_address, self._server_address)
+        self._latest_environ: Mapping[str, Any] = {}
 
     @property
     def is_new(self) -> bool:
         """Whether no request has arrived yet."""
-        return not self._request
+        return not self._latest_environ
+
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether the connection is new, or the app has not admitted its latest request."""
+        return ADMITTED not in self._latest_environ
 
     def serve(self) -> None:
         """Serve requests until the connection ends, then close the socket. Raises no errors that a client causes."""
-        self.client.settimeout(self.stall_s)
-        parser = RequestParser(self.settings, self.client, self.address)
-        # All requests share this watcher, because each new one costs a system call.
-        readable = gevent.get_hub().loop.io(self.client.fileno(), _READABLE)
+        self.client_socket.settimeout(self.stall_timeout_s)
+        parser = RequestParser(self.settings, self.client_socket, self.client_address)
+        # All requests share one watcher for the socket, because each new watcher costs a system call.
+        read_watcher = gevent.get_hub().loop.io(self.client_socket.fileno(), _EV_READ)
         try:
-            while self._serve_one(parser, readable):
-                pass
+            keeps_alive = True
+            while keeps_alive:
+                keeps_alive = self._serve_next_request(parser, read_watcher)
         except OSError as error:
-            log.debug("client %s went away: %s", self.address[0], error)
+            log.debug("client %s went away: %s", self.client_address[0], error)
         finally:
-            readable.close()
-            end(self.client)
+            read_watcher.close()
+            close_gracefully(self.client_socket)
 
-    def _serve_one(self, parser: RequestParser, readable: Any) -> bool:
-        """Read one request and respond to it. Return whether another one may follow."""
-        if received := parser.unreader.take_buffered():
-            gevent.sleep(0)  # let others run: this client has sent several requests at once
-        else:
-            wait(readable, timeout=self.idle_s)
-            received = self.client.recv(_RECEIVE_BYTES)
-        if received.startswith(TLS_HANDSHAKE):
-            decline_tls(self.client)
+    def _serve_next_request(self, parser: RequestParser, read_watcher: Any) -> bool:
+        """Wait for a request, and respond to it. Return whether another one may follow."""
+        first_bytes = self._receive_first_bytes(parser, read_watcher)
+        if not first_bytes:  # the client has closed the connection
             return False
-        request = self._read_head(parser, received) if received else None
+        if first_bytes.startswith(TLS_HANDSHAKE):
+            decline_tls(self.client_socket)
+            return False
+
+        request = self._parse_or_refuse(parser, first_bytes)
         if request is None:
             return False
-        self.busy = True
+
+        self.is_busy = True
         try:
-            if not self._answer(*request):
-                return False
+            keeps_alive = self._respond(request)
         finally:
-            self.busy = False
+            self.is_busy = False
             self.idle_since = time.monotonic()
+
+        # The server may have begun to drain during the response, so we ask `must_end` again.
+        if not keeps_alive or self.must_end():
+            return False
+
+        # The next request begins behind this one's body, so we skip whatever the app has not read of that.
         try:
-            # read the rest of this request's body, because the next request begins after it
-            return not self.last() and bool(parser.finish_body(deadline=self.idle_since + _UNREAD_BODY_TIMEOUT_S))
+            return bool(parser.finish_body(deadline=self.idle_since + _UNREAD_BODY_TIMEOUT_S))
         except errors.ParseException:
             return False
 
-    def _read_head(self, parser: RequestParser, received: bytes) -> tuple[dict[str, Any], Reply] | None:
-        """Return the environment of the request that begins with these bytes, and the response to it.
+    def _receive_first_bytes(self, parser: RequestParser, read_watcher: Any) -> bytes:
+        """Return the beginning of the next request. Raises `TimeoutError` if the connection stays idle."""
+        # If the client has sent several requests at once, the parser has the next one already. We need not wait for it,
+        # but must let other greenlets run, or this client could block all others.
+        buffered: bytes = parser.unreader.take_buffered()
+        if buffered:
+            gevent.sleep(0)
+            return buffered
 
-        Return None if the request does not arrive, or if it was refused because it can't be parsed.
-        """
+        wait(read_watcher, timeout=self.idle_timeout_s)
+        return self.client_socket.recv(_RECEIVE_BYTES)
+
+    def _parse_or_refuse(self, parser: RequestParser, first_bytes: bytes) -> _ParsedRequest | None:
+        """Return the request that begins with these bytes, or None if the client has left or has got an error."""
         try:
-            environ = read_plain(received, self._environ)
-            if environ is not None:
-                return environ, Reply(self.client, environ["REQUEST_METHOD"])
-            parser.unreader.unread(received)
-            with gevent.Timeout(self.head_s):
-                request = next(parser)
-            _, environ = wsgi.create(request, self.client, self.address, self._own_address, self.settings)
-            return environ, Reply(self.client, request.method, closes=request.should_close())
-        except (StopIteration, errors.NoMoreData):
+            return self._parse_request(parser, first_bytes)
+        except (StopIteration, errors.NoMoreData):  # the connection has ended in the middle of the head
             return None
         except gevent.Timeout:
-            self._refuse("408 Request Timeout")
+            self._send_error("408 Request Timeout")
+            return None
         except errors.ParseException as error:
-            log.debug("client %s sent an invalid request: %s", self.address[0], error)
-            self.record_refusal("malformed", self.address[0])
-            self._refuse(next(status for kind, status in _REFUSALS if isinstance(error, kind)))
-        return None
+            log.debug("client %s sent an invalid request: %s", self.client_address[0], error)
+            self.record_refusal("malformed", self.client_address[0])
+            status = next(status for error_class, status in _STATUS_FOR_PARSE_ERROR if isinstance(error, error_class))
+            self._send_error(status)
+            return None
 
-    def _answer(self, environ: dict[str, Any], reply: Reply) -> bool:
-        """Send the response. Return whether another request may follow."""
-        if self.last():
-            reply.closes = True
+    def _parse_request(self, parser: RequestParser, first_bytes: bytes) -> _ParsedRequest:
+        environ = parse_plain_head(first_bytes, self._base_environ)
+        if environ is not None:
+            return _ParsedRequest(environ, wants_close=False)
+
+        # gunicorn's parser starts again with the same bytes, and reads the rest of the head from the socket.
+        parser.unreader.unread(first_bytes)
+        with gevent.Timeout(self.head_timeout_s):
+            request = next(parser)
+        _, environ = wsgi.create(request, self.client_socket, self.client_address, self._server_address, self.settings)
+        return _ParsedRequest(environ, wants_close=request.should_close())
+
+    def _respond(self, request: _ParsedRequest) -> bool:
+        """Send the app's response, or a 500 if the app fails. Return whether another request may follow."""
+        environ = request.environ
+        ends_connection = self.must_end() or request.wants_close
+        writer = ResponseWriter(self.client_socket, environ["REQUEST_METHOD"], ends_connection=ends_connection)
         try:
-            self._run(environ, reply)
+            self._run_app(environ, writer)
         except Interrupted:
-            return False  # the body has logged the reason; since it is incomplete, the connection must end
-        except OSError:
-            raise
-        except Exception:  # nothing may escape from the app
-            log.exception("%s %.300s failed", environ["REQUEST_METHOD"], environ["PATH_INFO"])
-            if not reply.head_sent:
-                self._refuse("500 Internal Server Error")
+            # The body has lost its source, and has logged why. Only the connection's end can tell the client that.
             return False
-        return not reply.closes
+        except OSError:  # normally the client has left, which is no failure of the app
+            raise
+        except Exception:
+            log.exception("%s %.300s failed", environ["REQUEST_METHOD"], environ["PATH_INFO"])
+            if not writer.is_head_sent:
+                self._send_error("500 Internal Server Error")
+            return False
+        return not writer.ends_connection
 
-    def _run(self, environ: dict[str, Any], reply: Reply) -> None:
-        self._request = environ
-        environ[CLIENT_LEFT] = partial(has_left, self.client)
-        body: Any = self.app(environ, reply.start_response)
+    def _run_app(self, environ: dict[str, Any], writer: "ResponseWriter") -> None:
+        self._latest_environ = environ
+        environ[CLIENT_LEFT] = partial(has_left, self.client_socket)
+
+        # The app returns either a `Body`, which sends itself, or WSGI's usual iterable of chunks.
+        body: Any = self.app(environ, writer.start_response)
         try:
             if hasattr(body, "send_to"):
-                reply.send_head()
-                body.send_to(self.client)
+                writer.send_head()
+                body.send_to(self.client_socket)
             else:
                 for chunk in body:
-                    reply.write(chunk)
-                reply.finish()
+                    writer.write(chunk)
+                writer.finish()
         finally:
             if hasattr(body, "close"):
                 body.close()
 
-    def _refuse(self, status: str) -> None:
-        self.client.sendall(_refusal(status))
+    def _send_error(self, status: str) -> None:
+        self.client_socket.sendall(_error_response(status))
+
+
+@dataclass(eq=False)
+class ResponseWriter:
+    """Writes one response. After `start_response`, call either `write` and `finish`, or only `send_head`."""
+
+    client_socket: socket
+    request_method: str
+    #: Whether the connection must end after this response. If we know that in time, the head tells the client.
+    ends_connection: bool = False
+    is_head_sent: bool = field(default=False, init=False)
+    #: The status line and the app's header fields.
+    _app_head: str = field(default="", init=False)
+    #: How much of the `Content-Length` has not been written yet. None if the response has no such field.
+    _unwritten_bytes: int | None = field(default=None, init=False)
+
+    def start_response(self, status: str, headers: list[tuple[str, str]]) -> None:
+        """Take the status and the headers from the app (PEP 3333). Raises `ValueError` if they are not valid HTTP."""
+        # We write the field `Connection` ourselves, so the app's would appear twice.
+        if _CLOSE_HEADER in headers:
+            self.ends_connection = True
+            headers = [header for header in headers if header != _CLOSE_HEADER]
+
+        # A value may come from an attacker, such as the media type in a manifest. With a line break, it could add
+        # fields of its own.
+        fields = "".join(f"{name}: {value}\r\n" for name, value in headers)
+        has_one_line_per_header = fields.count("\r\n") == len(headers)
+        if not (has_one_line_per_header and _VALID_FIELDS.fullmatch(fields) and _VALID_STATUS.fullmatch(status)):
+            raise ValueError(f"{status!r} {fields[:300]!r} is not the head of a response")
+
+        # We don't use chunked encoding. So without a length, only the connection's end can mark the body's end.
+        self._unwritten_bytes = _content_length_in(headers)
+        has_body = self.request_method != "HEAD" and not status.startswith(_BODILESS_STATUSES)
+        if has_body and self._unwritten_bytes is None:
+            self.ends_connection = True
+
+        self._app_head = f"HTTP/1.1 {status}\r\n{fields}"
+
+    def send_head(self) -> None:
+        """Send the head, unless it has been sent."""
+        if self.is_head_sent:
+            return
+
+        # With MSG_MORE, the kernel holds the head back for up to 0.2 s, and sends it together with the body's first
+        # bytes (send(2)). The client then wakes up once instead of twice.
+        flags = MSG_MORE if self._owes_body_bytes else 0
+        send_all(self.client_socket, self._take_head(), flags)
+
+    def write(self, chunk: bytes) -> None:
+        """Send a chunk of the body. The first chunk shares its system call with the head."""
+        head = b"" if self.is_head_sent else self._take_head()
+        if self.request_method == "HEAD":
+            send_all(self.client_socket, head)
+        else:
+            send_all(self.client_socket, head + chunk)
+
+        if self._unwritten_bytes is not None:
+            self._unwritten_bytes -= len(chunk)
+
+    def finish(self) -> None:
+        """End the response after the last `write`."""
+        self.send_head()
+
+        # If the body had another length than announced, the client can't tell where the next response begins.
+        if self._owes_body_bytes:
+            self.ends_connection = True
+
+    @property
+    def _owes_body_bytes(self) -> bool:
+        """Whether the bytes written so far differ from the number that the client expects."""
+        return self.request_method != "HEAD" and bool(self._unwritten_bytes)
+
+    def _take_head(self) -> bytes:
+        """Return the complete head, which counts as sent from now on."""
+        self.is_head_sent = True
+        connection = "close" if self.ends_connection else "keep-alive"
+        server_fields = f"Server: rykte\r\nDate: {_http_date(int(time.time()))}\r\nConnection: {connection}\r\n\r\n"
+        return (self._app_head + server_fields).encode("latin-1")
+
+
+def decline_tls(client_socket: socket) -> None:
+    """Respond to a TLS handshake in plain HTTP. Raises no errors that a client causes.
+
+    If hosts.toml has a TLS option for a mirror, containerd tries TLS first, so the handshake is no invalid request.
+    containerd goes on in plain HTTP if our response begins with `HTTP/`, but not if we just close the connection (see
+    its `httpFallback`).
+    """
+    with suppress(OSError):
+        client_socket.sendall(_error_response("400 Bad Request"))
+
+
+def _error_response(status: str) -> bytes:
+    """Return a complete response that ends the connection. For `400 Bad Request`, its body is `Bad Request`."""
+    _code, _, reason_phrase = status.partition(" ")
+    body = f"{reason_phrase}\n"
+    fields = f"Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}"
+    return f"HTTP/1.1 {status}\r\n{fields}\r\n\r\n{body}".encode()
+
+
+def _content_length_in(headers: list[tuple[str, str]]) -> int | None:
+    for name, value in headers:
+        if name.lower() == "content-length":
+            return int(value)
+    return None
+
+
+@lru_cache(maxsize=1)
+def _http_date(unix_second: int) -> str:
+    return formatdate(unix_second, usegmt=True)

@@ -1,11 +1,21 @@
-"""One listening port: accepts connections, limits their number, and closes them at the end.
+"""Accepts the connections of one port, and decides which of them may stay.
 
-No client has to wait for a free connection: containerd has no timeout for the head of a response, so a connection that
-nobody accepts could delay a pull for minutes. If the port has its maximum of connections, a new connection replaces
-one that is serving no admitted request. If there is none, the client gets a 503.
+An ordinary server stops accepting when it is full, and new clients then wait in the kernel's backlog. We can't do that:
+containerd may wait for a response for minutes, so anybody who fills the port could stall the node's pulls. We therefore
+accept every connection at once, and then serve it or refuse it. To make room, we *evict* (close) an older connection.
 
-No client can keep the others out by many connections. Without a credential it gets only a few. At the maximum, a client
-with very many busy connections loses some of them to others.
+A connection is *anonymous* unless the app has admitted its latest request, which normally takes a credential. A new
+connection has to pass two limits:
+
+1. **Anonymous connections of one client.** A client that has reached this limit must show a request that the app would
+   admit, or its new connection is closed. We can't simply refuse the client's address, because an attacker may share it
+   with containerd: on a hostPort, the portmap plugin gives containerd and all pods of the node the same address.
+2. **All connections of the port.** If the port is full, we evict a connection that is idle or anonymous. If there is
+   none, the client with the most connections may have to give one up. Otherwise the new connection is *turned away*:
+   its request gets a 503, so containerd goes on to its next host.
+
+For example, a port has room for 1,000 connections, and client A keeps them all busy with admitted requests. A's next
+connection is turned away. Each new connection of client B evicts one of A's, until both have 500.
 """
 
 import json
@@ -15,7 +25,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from ipaddress import IPv6Address, ip_address
 from socket import MSG_PEEK
-from typing import Any
+from typing import Any, TypeAlias
 
 import gevent
 from gevent.pool import Group
@@ -24,233 +34,286 @@ from gunicorn.config import Config as GunicornConfig
 
 from app.net.address import client_address
 from app.server.connection import TLS_HANDSHAKE, Connection, decline_tls
-from app.server.plain_head import environ_of
+from app.server.plain_head import SocketAddress, base_environ
 from app.source import LOGIN_PATH, ResponseBody, WsgiApp
-from app.transfer.sockets import bind, end, shut_down
+from app.transfer.sockets import bind, close_gracefully, shut_down
 
-#: If a client has too many connections, each new one has to send a request that is admitted within this time. So an
-#: attacker can't keep containerd out, even if both have the same address. That happens if they use the
-#: mirror's hostPort: the portmap plugin gives one address to containerd and to all pods of the node.
+#: What the limits count as one client: an IPv4 address, or an IPv6 network. See `_client_id_of`.
+_ClientId: TypeAlias = str
+
+#: A client at its limit of anonymous connections has this long to send the request that lets a further one stay.
 _ADMISSION_TIMEOUT_S = 0.5
-_ADMISSION_BYTES = 8192
-#: At most this many connections beyond the limit get a 503 at the same time. Further ones are closed at once.
-_TURNED_AWAY_AT_ONCE = 64
-_TURNED_AWAY_TIMEOUTS = {"idle_s": 1.0, "head_s": 1.0, "stall_s": 1.0}
-_BACKLOG = 1024
-#: Pause after a connection could not be accepted. If no descriptor is free, an immediate retry only wastes CPU time.
-_ACCEPT_RETRY_INTERVAL_S = 0.1
+#: We look at this much of that request.
+_MAX_PEEKED_BYTES = 8192
+
+#: Sending a 503 takes a connection too, so only this many may wait for theirs. Further ones are closed without it.
+_MAX_TURNED_AWAY = 64
+#: Replaces each timeout of a connection that is turned away, so that a slow client soon frees its place.
+_TURNED_AWAY_TIMEOUT_S = 1.0
 _TURNED_AWAY_BODY = json.dumps(
     {"errors": [{"code": "TOOMANYREQUESTS", "message": "too many connections", "detail": "ask the next host"}]}
 ).encode()
 
-log = logging.getLogger(__name__)  # not structlog, see `master.py`
+#: The kernel keeps this many connections until we accept them.
+_BACKLOG = 1024
+#: The pause after `accept` has failed. If no file descriptor is free, an immediate retry would only waste CPU time.
+_ACCEPT_RETRY_INTERVAL_S = 0.1
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
 class Listener:
-    """Binds a port, accepts connections, and owns these connections and their greenlets.
+    """One port, with its connections and their greenlets.
 
-    Clients are refused until `open` is called. Raises `OSError` if the port can't be used.
-
-    A port at one address of the machine is also bound at 127.0.0.1, where containerd, the commands and
-    `kubectl port-forward` connect. Both addresses share the limits.
+    The constructor binds the port, or raises `OSError`. The kernel refuses clients until `open` is called.
     """
 
-    address: tuple[Any, ...]
+    address: SocketAddress
     app: WsgiApp
+    #: The settings for gunicorn's parser.
     settings: GunicornConfig
     _: KW_ONLY
     max_connections: int
-    #: Maximum number of connections of one client on which the app has admitted no request.
-    max_anonymous: int = 64
-    #: Returns whether a connection above `max_anonymous` may stay. Gets its first bytes and the result of `environ_of`.
-    admits: Callable[[bytes, Mapping[str, Any]], bool]
-    #: Called with the reason and the client for each invalid request, and for each connection beyond the limits.
+    max_anonymous_per_client: int = 64
+    #: Returns whether `app` would admit a request. It gets the request's first bytes, and the `base_environ`.
+    would_admit: Callable[[bytes, Mapping[str, Any]], bool]
+    #: Gets a reason and the client's address for each invalid request, and for each connection that a limit refuses.
     record_refusal: Callable[[str, str], None]
-    #: Whether to close each connection after the first response.
-    one_request: bool = False
+    #: Whether each connection ends after its first response.
+    serves_one_request: bool = False
 
     def __post_init__(self) -> None:
-        self._connections: dict[Connection, str] = {}  # each with its client, see `_client_of`
-        self._turned_away: dict[Connection, str] = {}
-        self._draining = False
-        self._greenlets = Group()
-        self._sockets = _bind_with_loopback(self.address)
-        self.address = self._sockets[0].getsockname()
-        self._acceptors = Group()
+        self._listening_sockets = _bind_with_loopback(self.address)
+        self.address = self._listening_sockets[0].getsockname()
 
-    def open(self) -> None:
-        """Accept connections. Raises `OSError`."""
-        for each in self._sockets:
-            each.listen(_BACKLOG)
-            self._acceptors.spawn(self._accept, each)
+        #: The connections that `app` serves. Only these count towards the two limits.
+        self._served: dict[Connection, _ClientId] = {}
+        self._turned_away: dict[Connection, _ClientId] = {}
+        self._is_closing = False
+
+        self._accept_loops = Group()
+        self._connection_greenlets = Group()
 
     @property
-    def busy(self) -> int:
-        """The number of connections with a running request."""
-        return sum(connection.busy for connection in self._connections)
+    def running_requests(self) -> int:
+        return sum(connection.is_busy for connection in self._served)
+
+    # -- opening and closing the port --
+
+    def open(self) -> None:
+        """Begin to accept connections. Raises `OSError`."""
+        for listening_socket in self._listening_sockets:
+            listening_socket.listen(_BACKLOG)
+            self._accept_loops.spawn(self._accept_forever, listening_socket)
 
     def drain(self, timeout_s: float) -> None:
-        """Refuse new connections, close idle ones, and wait for the busy ones, up to this time."""
-        self._close(busy_too=False)
-        self._greenlets.join(timeout=timeout_s)
+        """Refuse new connections, close the idle ones, and wait up to `timeout_s` for the running responses."""
+        self._stop_accepting()
+        for connection in [*self._served, *self._turned_away]:
+            if not connection.is_busy:
+                shut_down(connection.client_socket)
+        self._connection_greenlets.join(timeout=timeout_s)
 
-    def cut(self, timeout_s: float = 0.5) -> None:
-        """Close all connections now, including those with a running response. Idempotent."""
-        if self._connections:
-            log.info("closing %d connections, %d of them busy", len(self._connections), self.busy)
-        self._close(busy_too=True)
-        self._greenlets.join(timeout=timeout_s)
-        self._greenlets.kill(block=False)
+    def close(self, timeout_s: float = 0.5) -> None:
+        """Close all connections, even during a response. Their greenlets get `timeout_s` to clean up. Idempotent."""
+        if self._served:
+            log.info("closing %d connections, %d of them busy", len(self._served), self.running_requests)
 
-    def _close(self, *, busy_too: bool) -> None:
-        self._draining = True
-        self._acceptors.kill()
-        for each in self._sockets:
-            each.close()
-        for connection in [*self._connections, *self._turned_away]:
-            if busy_too or not connection.busy:
-                shut_down(connection.client)
+        self._stop_accepting()
+        for connection in [*self._served, *self._turned_away]:
+            shut_down(connection.client_socket)
+        self._connection_greenlets.join(timeout=timeout_s)
+        self._connection_greenlets.kill(block=False)
 
-    def _accept(self, listening: socket) -> None:
-        """Accept connections. gevent's own server would log a traceback for each failed attempt."""
-        failing = False
+    def _stop_accepting(self) -> None:
+        self._is_closing = True
+        self._accept_loops.kill()
+        for listening_socket in self._listening_sockets:
+            listening_socket.close()
+
+    # -- new connections --
+
+    def _accept_forever(self, listening_socket: socket) -> None:
+        """Give each new connection a greenlet. gevent's own server would log a traceback for each failed `accept`."""
+        has_warned = False
         while True:
-            # wait first: if no descriptor is free, `accept` fails even if no client is waiting
-            wait_read(listening.fileno())
+            # We wait for a client first. Without a free file descriptor, `accept` fails even if nobody is waiting, and
+            # we would evict connections for nothing.
+            wait_read(listening_socket.fileno())
             try:
-                client, address = listening.accept()
+                client_socket, address = listening_socket.accept()
             except OSError as error:
-                if not failing:
+                if not has_warned:
                     log.warning("connections not accepted: %s; ending idle ones", error)
-                failing = True
-                self._close_one(self._replaceable())
+                has_warned = True
+                self._evict_oldest(self._idle_or_anonymous_connections())  # that frees a file descriptor
                 gevent.sleep(_ACCEPT_RETRY_INTERVAL_S)
                 continue
-            failing = False
-            self._greenlets.spawn(self._handle, client, address)
-            gevent.sleep(0)  # let other greenlets run
 
-    def _replace_anonymous(self, head: bytes, client: socket, address: tuple[Any, ...]) -> bool:
-        """Close an anonymous connection of the client if the app admits its new request. Return whether it does."""
-        if not head or not self.admits(head, environ_of(address, client.getsockname())):
-            return False
-        # The request may need no credential, so it takes the place of another such connection of its client.
-        # Otherwise the client could open any number of them.
-        self._close_one([each for each in self._anonymous(_client_of(address[0])) if not each.is_new])
-        return True
+            has_warned = False
+            self._connection_greenlets.spawn(self._handle_connection, client_socket, address)
+            gevent.sleep(0)  # lets other greenlets run, even during a flood of connections
 
-    def _has_many_anonymous(self, origin: str) -> bool:
-        """Return whether this client has as many connections without a credential as it may have."""
-        if len(self._connections) < self.max_anonymous:  # count only if necessary: 1,000 connections take 70 us
-            return False
-        return len(self._anonymous(origin)) >= self.max_anonymous
+    def _handle_connection(self, client_socket: socket, address: SocketAddress) -> None:
+        """Apply the two limits to a new connection, and then serve it, turn it away or close it."""
+        host = address[0]
+        client_id = _client_id_of(host)
 
-    def _anonymous(self, origin: str) -> list[Connection]:
-        return [each for each, of in self._connections.items() if of == origin and not each.is_admitted]
+        if self._is_at_anonymous_limit(client_id):
+            first_bytes = _peek_first_bytes(client_socket)
 
-    def _handle(self, client: socket, address: tuple[Any, ...]) -> None:
-        origin = _client_of(address[0])
-        may_stay = not self._has_many_anonymous(origin)
-        if not may_stay:
-            head = _first_bytes(client)
-            if head.startswith(TLS_HANDSHAKE):  # a check begins like this, and can't prove anything yet
-                decline_tls(client)
-                end(client)
+            # containerd may try TLS first, and can't show a credential in that attempt. It needs our response to go on.
+            if first_bytes.startswith(TLS_HANDSHAKE):
+                decline_tls(client_socket)
+                close_gracefully(client_socket)
                 return
-            may_stay = self._replace_anonymous(head, client, address)
-        has_room = may_stay and (len(self._connections) < self.max_connections or self._make_room(origin))
-        if not has_room:
-            self.record_refusal("connections", address[0])
-            if not may_stay or len(self._turned_away) >= _TURNED_AWAY_AT_ONCE:
-                client.close()
+
+            if not first_bytes or not self.would_admit(first_bytes, base_environ(address, client_socket.getsockname())):
+                self.record_refusal("connections", host)
+                client_socket.close()
                 return
+
+            # Some requests are let in without a credential, such as the kubelet's probes. So this connection replaces
+            # an anonymous one of the same client, or the client could open any number of them. We spare those whose
+            # first request is still on its way.
+            anonymous = self._anonymous_connections_of(client_id)
+            self._evict_oldest([connection for connection in anonymous if not connection.is_new])
+
+        if len(self._served) >= self.max_connections:
+            evictable = self._connections_evictable_for(client_id)
+            if not evictable:
+                self.record_refusal("connections", host)
+                self._turn_away(client_socket, address, client_id)
+                return
+            self._evict_oldest(evictable)
+
         connection = Connection(
-            client,
-            address,
-            self.app if has_room else _turn_away,
-            settings=self.settings,
-            last=lambda: not has_room or self._draining or self.one_request,
-            record_refusal=self.record_refusal,
-            **({} if has_room else _TURNED_AWAY_TIMEOUTS),
+            client_socket, address, self.app, self.settings, self._must_end_connections, self.record_refusal
         )
-        connections = self._connections if has_room else self._turned_away
-        connections[connection] = origin
+        self._serve_connection(connection, client_id, listed_in=self._served)
+
+    def _turn_away(self, client_socket: socket, address: SocketAddress, client_id: _ClientId) -> None:
+        """Respond to the connection's first request with a 503, unless too many others are waiting for theirs."""
+        if len(self._turned_away) >= _MAX_TURNED_AWAY:
+            client_socket.close()
+            return
+
+        connection = Connection(
+            client_socket,
+            address,
+            _respond_with_503,
+            self.settings,
+            must_end=lambda: True,
+            record_refusal=self.record_refusal,
+            idle_timeout_s=_TURNED_AWAY_TIMEOUT_S,
+            head_timeout_s=_TURNED_AWAY_TIMEOUT_S,
+            stall_timeout_s=_TURNED_AWAY_TIMEOUT_S,
+        )
+        self._serve_connection(connection, client_id, listed_in=self._turned_away)
+
+    def _serve_connection(
+        self, connection: Connection, client_id: _ClientId, listed_in: dict[Connection, _ClientId]
+    ) -> None:
+        listed_in[connection] = client_id
         try:
-            if self._draining:
-                shut_down(client)
+            # If `drain` or `close` has run since we accepted this connection, it has not found it in the tables.
+            if self._is_closing:
+                shut_down(connection.client_socket)
             connection.serve()
         finally:
-            connections.pop(connection, None)
+            listed_in.pop(connection, None)  # an evicted connection is gone already
 
-    def _make_room(self, origin: str) -> bool:
-        """Close a connection of any client, to make room for one of `origin`. Return False if none may be closed.
+    def _must_end_connections(self) -> bool:
+        """Return whether a connection has to end after its current response."""
+        return self._is_closing or self.serves_one_request
 
-        A client with very many connections replaces no new one of others, or a flood could close each before its
-        request has arrived.
-        """
-        numbers, replaceable = Counter(self._connections.values()), self._replaceable()
-        if numbers[origin] > self.max_anonymous:
-            replaceable = [each for each in replaceable if not each.is_new or self._connections[each] == origin]
-        if self._close_one(replaceable):
-            return True
-        largest = max(numbers, key=numbers.__getitem__)
-        if numbers[largest] <= max(self.max_anonymous, numbers[origin] + 1):
+    # -- limits and eviction --
+
+    def _is_at_anonymous_limit(self, client_id: _ClientId) -> bool:
+        # Counting takes 70 us with 1,000 connections, so we skip it if no client can have reached the limit.
+        if len(self._served) < self.max_anonymous_per_client:
             return False
-        return self._close_one([each for each, client in self._connections.items() if client == largest])
+        return len(self._anonymous_connections_of(client_id)) >= self.max_anonymous_per_client
 
-    def _replaceable(self) -> list[Connection]:
-        """Return the connections that may be closed for a new one: all except those with a running, admitted request.
+    def _connections_evictable_for(self, client_id: _ClientId) -> list[Connection]:
+        """Return the connections of the full port of which one may make room for a new connection of this client."""
+        connection_counts = Counter(self._served.values())
+        own_count = connection_counts[client_id]
 
-        A client whose request was not admitted could keep its connection busy for minutes by not reading the response.
-        """
-        return [each for each in self._connections if not (each.busy and each.is_admitted)]
+        # A connection looks idle until its first request has arrived. A client with very many connections must not
+        # evict such a connection of another client, or its flood could close each one before it is served.
+        evictable = self._idle_or_anonymous_connections()
+        if own_count > self.max_anonymous_per_client:
+            evictable = [each for each in evictable if not each.is_new or self._served[each] == client_id]
+        if evictable:
+            return evictable
 
-    def _close_one(self, connections: Sequence[Connection]) -> bool:
-        """Close the connection with the earliest `idle_since`. Return False if there is none."""
+        # We would have to break off a running response. We do that only to a client that has very many connections,
+        # and more than the newcomer will have. If A has 500 and B has 499, an eviction would only swap their places.
+        [(largest_client, largest_count)] = connection_counts.most_common(1)
+        if largest_count > self.max_anonymous_per_client and largest_count > own_count + 1:
+            return [connection for connection, owner in self._served.items() if owner == largest_client]
+        return []
+
+    def _anonymous_connections_of(self, client_id: _ClientId) -> list[Connection]:
+        return [each for each, owner in self._served.items() if owner == client_id and each.is_anonymous]
+
+    def _idle_or_anonymous_connections(self) -> list[Connection]:
+        # Being busy does not protect an anonymous connection, since its client could keep it busy for minutes by not
+        # reading the response.
+        return [connection for connection in self._served if not connection.is_busy or connection.is_anonymous]
+
+    def _evict_oldest(self, connections: Sequence[Connection]) -> None:
+        """Close the one of these connections that has gone longest without finishing a response, if there is any."""
         if not connections:
-            return False
-        closed = min(connections, key=lambda each: each.idle_since)
-        del self._connections[closed]
-        shut_down(closed.client)
-        return True
+            return
+        oldest = min(connections, key=lambda connection: connection.idle_since)
+        del self._served[oldest]
+        shut_down(oldest.client_socket)  # its own greenlet notices that, and closes the socket
 
 
-def _bind_with_loopback(address: tuple[Any, ...]) -> list[socket]:
-    """Bind the address, and the same port at 127.0.0.1 unless the address is local or means all interfaces."""
-    first = bind(address)
-    host, port = first.getsockname()[:2]
-    if ip_address(host).is_loopback or ip_address(host).is_unspecified:
-        return [first]
+def _bind_with_loopback(address: SocketAddress) -> list[socket]:
+    """Bind the address. If it names one interface of the machine, also bind the same port at 127.0.0.1.
+
+    That is where containerd, our commands and `kubectl port-forward` connect.
+    """
+    main_socket = bind(address)
+    host, port = main_socket.getsockname()[:2]
+    bound_ip = ip_address(host)
+    if bound_ip.is_loopback or bound_ip.is_unspecified:
+        return [main_socket]
+
     try:
-        return [first, bind(("127.0.0.1", port))]
+        return [main_socket, bind(("127.0.0.1", port))]
     except OSError:
-        first.close()
+        main_socket.close()
         raise
 
 
-def _first_bytes(client: socket) -> bytes:
-    """Wait for the first bytes of a connection, and return them; none if they come too late. Leaves them unread."""
+def _peek_first_bytes(client_socket: socket) -> bytes:
+    """Return the first bytes of a connection, and leave them in the socket. Empty if none arrive in time."""
     try:
-        wait_read(client.fileno(), timeout=_ADMISSION_TIMEOUT_S)
-        return bytes(client.recv(_ADMISSION_BYTES, MSG_PEEK))
+        wait_read(client_socket.fileno(), timeout=_ADMISSION_TIMEOUT_S)
+        return bytes(client_socket.recv(_MAX_PEEKED_BYTES, MSG_PEEK))
     except OSError:
         return b""
 
 
-def _client_of(host: str) -> str:
-    """Return the key that identifies a client: its IPv4 address, or the /64 network of its IPv6 address.
-
-    An IPv6 client can usually choose any address of its network.
-    """
+def _client_id_of(host: str) -> _ClientId:
     address = client_address(host)
-    return str(address) if address.version == 4 else f"{IPv6Address(int(address) >> 64 << 64)}/64"
+    if address.version == 4:
+        return str(address)
+
+    # An IPv6 client can usually choose any address of its /64 network, so we count the whole network as one client.
+    network = IPv6Address(int(address) >> 64 << 64)
+    return f"{network}/64"
 
 
-def _turn_away(environ: dict[str, Any], start_response: Any) -> ResponseBody:
-    """Respond with 503, which sends containerd to the next host at once, and tells a mirror to try again later."""
-    # A login gets no status at all. After one, containerd would put the login's URL into the pod's error, with a
-    # password that is still valid.
+def _respond_with_503(environ: dict[str, Any], start_response: Any) -> ResponseBody:
+    """The WSGI app for connections that are turned away. containerd goes to its next host, and a peer retries later."""
+    # A login gets no status at all. After an error status, containerd would put the login's URL into the pod's error,
+    # with a password that is still valid.
     if environ["PATH_INFO"].startswith(LOGIN_PATH):
         raise ConnectionAbortedError("no room for a login")
 

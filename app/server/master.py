@@ -1,7 +1,8 @@
-"""The master process, and gunicorn's settings.
+"""Configures gunicorn's master for `rykte serve`.
 
-There is one worker; docs/decisions/0003-one-worker.md says why. The master starts no thread and binds no port. The node
-is imported and started after the fork.
+The master forks one worker, and replaces it if it ends or hangs (docs/decisions/0003-one-worker.md). It does nothing
+else: it binds no port, starts no thread, and does not import the node, whose modules would then be in memory twice.
+The worker does all of that after the fork.
 """
 
 import gc
@@ -18,16 +19,15 @@ from gunicorn.app.base import BaseApplication
 from gunicorn.arbiter import Arbiter
 from gunicorn.glogging import Logger
 
-from app.server.connection import PARSING
+from app.server.connection import PARSER_SETTINGS
 from app.server.watchdog import WATCHDOG_TIMEOUT_S, Watchdog
 from app.server.worker import Service, Worker
 
-#: Added to the drain timeout, for the rest of the shutdown.
+#: Besides the drain, a stopping worker gets this long to leave the cluster and stop the node. Then it is killed.
 _SHUTDOWN_TIMEOUT_S = 4
-#: Maximum number of open files. Relaying a layer takes four: two sockets and both ends of a pipe.
-_DESCRIPTORS = 16384
+#: The limit for open files that we ask for. Relaying one layer takes four: two sockets and both ends of a pipe.
+_MAX_OPEN_FILES = 16384
 
-# The master and the modules that it imports use `logging`, since structlog would cost this process 7 MB.
 log = logging.getLogger(__name__)
 
 
@@ -42,37 +42,43 @@ def serve(drain_timeout_s: float, load: Callable[[], Service]) -> NoReturn:
 
 
 def raise_file_limit() -> None:
-    """Raise this process's limit for open files, which is usually 1024."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(_DESCRIPTORS, hard)
-    if soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    """Raise this process's limit for open files, which is usually only 1024, as far as the hard limit allows."""
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted_limit = _MAX_OPEN_FILES
+    if hard_limit != resource.RLIM_INFINITY:
+        wanted_limit = min(wanted_limit, hard_limit)
+
+    if soft_limit < wanted_limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted_limit, hard_limit))
 
 
 class Master(Arbiter):  # type: ignore[misc]  # gunicorn is untyped
-    """gunicorn's master, without the signals that would start another worker."""
+    """gunicorn's master, limited to one worker. All methods override gunicorn's."""
 
     def handle_hup(self) -> None:
-        """Refuse to reload, since flags and environment do not change."""
+        """Refuse to reload. A new worker would get the same flags and environment as the running one."""
         log.warning("signal refused: restart the process to change its configuration")
 
+    # These signals would start a second master, or change the number of workers.
     handle_usr2 = handle_ttin = handle_ttou = handle_hup
 
     def reap_workers(self) -> None:
-        self.log.stood_still = [pid for pid, worker in self.WORKERS.items() if worker.watchdog.has_expired]
+        """Collect the workers that have ended. gunicorn logs each, so the logger must know which of them had frozen."""
+        self.log.frozen_pids = [pid for pid, worker in self.WORKERS.items() if worker.watchdog.has_expired]
         super().reap_workers()
 
     def halt(self, reason: str | None = None, exit_status: int = 0) -> None:
+        """Stop the worker and exit. Any failure gives the exit code 1, instead of gunicorn's own codes."""
         log.debug("stopping: %s", reason or "by request")
         self.stop()
         sys.exit(1 if exit_status else 0)
 
 
 class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn is untyped
-    """Writes gunicorn's messages to our log (see `app/telemetry/log.py`), most of them at level debug."""
+    """Passes gunicorn's messages on to our log (`app/telemetry/log.py`), and corrects those that would mislead."""
 
-    #: The workers whose watchdog has expired. gunicorn would blame the memory for their end.
-    stood_still: Collection[int] = ()
+    #: The workers whose watchdog has expired.
+    frozen_pids: Collection[int] = ()
 
     def setup(self, cfg: Any) -> None:
         """Add none of gunicorn's own handlers. So there is no access log: `app/registry/record.py` logs requests."""
@@ -86,9 +92,15 @@ class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn is untyped
         """Ignore the message: gunicorn logs all its settings at each start, and every invalid request."""
 
     def error(self, msg: str, *args: Any, **kwargs: Any) -> None:
-        if args and args[-1] == Arbiter.WORKER_BOOT_ERROR:
-            super().debug(msg, *args, **kwargs)  # the worker has logged the reason
-        elif args[1:] == ("SIGKILL",) and args[0] in self.stood_still:
+        # When a worker ends, gunicorn's arguments are its pid, and its exit code or the name of the signal.
+        has_failed_to_start = bool(args) and args[-1] == Arbiter.WORKER_BOOT_ERROR
+        was_killed_by_watchdog = args[1:] == ("SIGKILL",) and args[0] in self.frozen_pids
+
+        if has_failed_to_start:
+            # The worker has logged the reason, and a second error would add nothing.
+            super().debug(msg, *args, **kwargs)
+        elif was_killed_by_watchdog:
+            # gunicorn's own message would suggest that the machine is out of memory.
             super().error(
                 "the worker (pid %s) was killed because it stood still for %d s, so that pulls don't wait for it;"
                 " check whether the process or the machine was paused, or the log's reader was blocked",
@@ -100,23 +112,26 @@ class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn is untyped
 
 
 class _GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn is untyped
+    """Gives gunicorn its settings from code. Its own files, flags and environment are not read."""
+
     def __init__(self, drain_timeout_s: float, load: Callable[[], Service]) -> None:
         self._drain_timeout_s = drain_timeout_s
-        self.load = load  # called in the worker
+        self.load = load  # gunicorn calls this when the worker asks for its application
         super().__init__()
 
     def load_config(self) -> None:
-        """Replace some of gunicorn's defaults. Its own files, flags and environment are not read.
+        # The worker writes its heartbeat to a file, which should be in memory if possible.
+        heartbeat_dir = "/dev/shm" if Path("/dev/shm").is_dir() else None  # noqa: S108
 
-        Other defaults are right: up to 1,000 connections, and a worker without a heartbeat for 30 s is replaced.
-        """
+        # We rely on two of gunicorn's defaults: `worker_connections` allows 1,000 connections, and `timeout` has a
+        # worker replaced after 30 s without a heartbeat.
         settings: dict[str, Any] = {
             "workers": 1,
             "worker_class": Worker,
-            "bind": [],
+            "bind": [],  # the worker binds the ports itself
             "graceful_timeout": math.ceil(self._drain_timeout_s) + _SHUTDOWN_TIMEOUT_S,
-            "worker_tmp_dir": "/dev/shm" if Path("/dev/shm").is_dir() else None,  # noqa: S108  - the heartbeat file
-            **PARSING,
+            "worker_tmp_dir": heartbeat_dir,
+            **PARSER_SETTINGS,
             "control_socket_disable": True,
             "logger_class": GunicornLogger,
             "proc_name": "rykte",
@@ -127,12 +142,16 @@ class _GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn i
             self.cfg.set(name, value)
 
 
-def _before_fork(_arbiter: Arbiter, worker: Worker) -> None:
+def _before_fork(_master: Arbiter, worker: Worker) -> None:
     worker.watchdog = Watchdog()
-    gc.freeze()  # or the worker's first garbage collection would copy all pages with objects
+
+    # The worker shares our memory until it writes to it. Its first garbage collection would write to every page with
+    # objects, and so copy them all. Frozen objects are not collected.
+    gc.freeze()
 
 
-def _after_fork(_arbiter: Arbiter, _worker: Worker) -> None:
-    """Let signals end the child until the worker has set its own handlers. The inherited ones would ignore them."""
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
-        signal.signal(number, signal.SIG_DFL)
+def _after_fork(_master: Arbiter, _worker: Worker) -> None:
+    # The worker has inherited the master's signal handlers, which would have no effect here. Until it has set its own,
+    # these signals should simply end it.
+    for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+        signal.signal(signal_number, signal.SIG_DFL)

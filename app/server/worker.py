@@ -1,10 +1,15 @@
-"""The worker process: starts and stops a node, in `Worker._live`.
+"""The worker process of `rykte serve`, which starts a node, opens its ports, and stops both again.
 
-gunicorn's master restarts the worker if it ends or hangs. The worker binds both ports first, so that a node without
-its ports never joins a cluster. It opens the registry port only when the node can serve. Until then clients are refused
-at once, and containerd goes to the next host. If gunicorn listened in the master, clients would have to wait.
+gunicorn normally listens in the master, so clients that connect during a start have to wait. containerd would then
+delay a pull that it could have taken to the registry. So this worker owns the ports, and goes through these steps:
 
-SIGTERM, SIGINT, SIGQUIT and the end of the master all lead to the same orderly stop.
+1. It binds both ports. A node that can't have its ports thus never joins the cluster.
+2. It opens the metrics port, which answers the kubelet's probes, and starts the node.
+3. It opens the registry port once the node can serve. Until then, the kernel refuses clients at once.
+4. It serves until it gets SIGTERM, SIGINT or SIGQUIT, its master is gone, or the node needs a restart.
+5. It leaves the cluster, lets the running responses finish, closes the ports, and stops the node.
+
+Unless the master is stopping too, it then starts a new worker.
 """
 
 import errno
@@ -13,8 +18,8 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol
 
 import gevent
@@ -26,26 +31,23 @@ from gunicorn.workers.ggevent import GeventWorker
 from app.net.address import Address, host_port
 from app.server import memory
 from app.server.listener import Listener
-from app.server.plain_head import peek_known
+from app.server.plain_head import parse_known_fields
 from app.server.watchdog import Watchdog
 from app.source import WsgiApp
 
 #: How long running requests may continue after SIGTERM. Those that take longer are cut off, and their clients continue
 #: elsewhere. A pod's grace period and systemd's timeout must be 5 s longer.
 DRAIN_TIMEOUT_S = 30.0
-#: This part of the graceful timeout is reserved for stopping the node. After the timeout, the master kills the worker.
+#: The master kills a stopping worker after gunicorn's `graceful_timeout`. The drain ends this much earlier, so that
+#: there is time left to stop the node.
 STOP_RESERVE_S = 1.5
 _HEARTBEAT_INTERVAL_S = 1.0
-#: The metrics port has no access control, and its requests cost more than others. So each connection serves only one
-#: request, and a client can have only 16 connections at a time. The kubelet's probes are served beyond this limit too.
-_ADMIN_LIMITS = {
-    "max_connections": 256,
-    "max_anonymous": 16,
-    "admits": lambda head, _environ: head.startswith((b"GET /livez ", b"GET /readyz ")),
-    "one_request": True,
-}
 
-log = logging.getLogger(__name__)  # not structlog, see `master.py`
+#: The metrics port asks for no credential, and its requests cost more than others, so its limits are low.
+_MAX_METRICS_CONNECTIONS = 256
+_MAX_METRICS_CONNECTIONS_PER_CLIENT = 16
+
+log = logging.getLogger(__name__)
 
 
 class StartError(Exception):
@@ -53,147 +55,195 @@ class StartError(Exception):
 
 
 class Service(Protocol):
-    """The node, as the worker sees it. One greenlet calls `start`, `leave` and `stop` once, in this order."""
+    """The node, as the server sees it. `start`, `leave` and `stop` are called at most once each, in this order."""
 
     registry_addr: Address
     metrics_addr: Address
-    drain_s: float  # seconds that running requests get to finish after `leave`
+    #: How long running requests may continue after `leave`.
+    drain_s: float
 
     @property
-    def registry_app(self) -> WsgiApp: ...
+    def registry_app(self) -> WsgiApp:
+        """Serves the registry port."""
+
     @property
-    def admin_app(self) -> WsgiApp: ...
+    def admin_app(self) -> WsgiApp:
+        """Serves the metrics port."""
 
     def admits(self, environ: Mapping[str, Any], /) -> bool:
-        """Return whether `registry_app` would serve a request with this WSGI environment."""
+        """Return whether `registry_app` would let this request through its access check."""
 
-    def record_refusal(self, reason: str, client: str, /) -> None:
-        """Called for each request that is refused before it reaches an app. `client` is an address."""
+    def record_refusal(self, reason: str, client_host: str, /) -> None:
+        """Record a request or connection that the server has refused before it reached an app."""
 
     def start(self) -> None:
-        """Called when the metrics port is open. Returns when the node can serve. Raises `StartError`."""
+        """Join the cluster, and return when the node can serve. The metrics port is open. Raises `StartError`."""
 
     def not_alive(self) -> str | None:
         """Return why the worker has to be restarted, or None. Called every few seconds after `start`."""
 
     def leave(self) -> None:
-        """Leave the gossip, and continue to serve."""
+        """Tell the other nodes that this one is leaving, but continue to serve."""
 
     def stop(self) -> None:
-        """Free everything. Also called if `start` failed or was not called."""
-
-
-def bind_admin(service: Service, settings: GunicornConfig) -> Listener:
-    """Bind the metrics port. Raises `StartError`."""
-    limits = {**_ADMIN_LIMITS, "record_refusal": service.record_refusal}
-    return _bind("--metrics-addr", service.metrics_addr, service.admin_app, settings, **limits)
-
-
-def bind_registry(service: Service, settings: GunicornConfig) -> Listener:
-    """Bind the registry port. Raises `StartError`."""
-
-    def admits(head: bytes, environ: Mapping[str, Any]) -> bool:
-        request = peek_known(head, environ)
-        return request is not None and service.admits(request)
-
-    limits = {
-        "max_connections": settings.worker_connections,
-        "admits": admits,
-        "record_refusal": service.record_refusal,
-    }
-    return _bind("--registry-addr", service.registry_addr, service.registry_app, settings, **limits)
-
-
-def _bind(flag: str, address: Address, app: WsgiApp, settings: GunicornConfig, **limits: Any) -> Listener:
-    """Raises `StartError` if the port of this option can't be used."""
-    try:
-        return Listener(address, app, settings, **limits)
-    except OSError as error:
-        if isinstance(error, PermissionError):
-            fix = "choose a port from 1024 up, or give the process CAP_NET_BIND_SERVICE"
-        elif error.errno == errno.EADDRNOTAVAIL:
-            fix = "choose an address that this machine has, see `ip address`"
-        else:
-            fix = f"end what uses it (`ss -ltnp 'sport = :{address[1]}'` shows it) or choose another"
-            fix += f" (chart: ports.{flag.removeprefix('--').removesuffix('-addr')})"
-        reason = f"can't listen on TCP port {address[1]}: {error.strerror or error}"
-        raise StartError(f"{flag} {host_port(*address)}: {reason}; {fix}") from error
+        """Free everything. Also called if `start` has failed or was not called."""
 
 
 class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
-    """Runs the `Service` that gunicorn's application loads."""
+    """Runs the `Service` that gunicorn's application loads. All public methods override gunicorn's."""
 
-    #: Seconds between two calls of `not_alive`.
-    look_s = 5.0
-    #: Set by the master. A worker that has no process of its own must not be killed.
+    #: How often we ask whether the node needs a restart, and return free memory to the kernel.
+    check_interval_s = 5.0
+    #: The master sets this. Tests run a worker inside their own process, which must not be killed, and leave it None.
     watchdog: Watchdog | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._stopping = Event()
+        self._stop_requested = Event()
 
     def handle_exit(self, _sig: int, _frame: object) -> None:
-        """Stop in an orderly way."""
-        self._stopping.set()
+        """Begin an orderly stop, on SIGTERM."""
+        self._stop_requested.set()
 
-    handle_quit = handle_exit  # gunicorn's own would exit in the handler, and cut all running responses
+    # On SIGINT and SIGQUIT, gunicorn would exit right in the handler, and so cut off all running responses.
+    handle_quit = handle_exit
 
     def load_wsgi(self) -> None:
         """Do nothing, since `run` builds the node."""
 
     def run(self) -> None:
-        """Build the node, and run it until its end. See `gunicorn.workers.base.Worker`."""
-        # If the worker fails before the registry port opens, the master gives up instead of restarting it forever.
+        """Build the node, and run it until its end."""
+        # gunicorn regards a worker as booted by now. If a worker fails before that, the master gives up instead of
+        # restarting it for ever, and we want that until the registry port is open.
         self.booted = False
         memory.share_one_arena()
         try:
             # Imports create many objects and hardly any garbage. Garbage collection took a tenth of the start.
             gc.disable()
-            service = self.app.wsgi()
+            service = self.app.wsgi()  # imports and builds the node
             gc.enable()
-            self._live(service)
+
+            self._run_service(service)
         except StartError as error:
             log.error("can't start: %s", error)
             sys.exit(Arbiter.WORKER_BOOT_ERROR)
         finally:
             gc.unfreeze()  # otherwise the frozen objects outlive the modules that their destructors need
 
-    def _live(self, service: Service) -> None:
+    def _run_service(self, service: Service) -> None:
         with ExitStack() as cleanup:
-            cleanup.callback(gevent.spawn(self._beat).kill)
+            heartbeats = gevent.spawn(self._send_heartbeats)
+            cleanup.callback(heartbeats.kill)
             cleanup.callback(service.stop)
-            admin = bind_admin(service, self.cfg)
-            cleanup.callback(admin.cut)
-            registry = bind_registry(service, self.cfg)
-            cleanup.callback(registry.cut)
-            admin.open()
-            if self._stopping.is_set():
+
+            metrics_port = bind_metrics_port(service, self.cfg)
+            cleanup.callback(metrics_port.close)
+            registry_port = bind_registry_port(service, self.cfg)
+            cleanup.callback(registry_port.close)
+
+            metrics_port.open()
+            if self._stop_requested.is_set():
                 return
             service.start()
-            # Objects from the start are never garbage. With 5,000 nodes, a full collection blocked both hubs for 25 ms.
+
+            # The objects that exist now live as long as the node, so the garbage collector can skip them. With 5,000
+            # nodes, a full collection blocked HTTP and the gossip for 25 ms.
             gc.freeze()
-            if self.watchdog is not None:  # only while clients can wait for this worker: start and stop may be slow
+
+            # Starting and stopping the node may be slow, so the watchdog runs only while clients can wait for us.
+            if self.watchdog is not None:
                 cleanup.enter_context(self.watchdog.watching())
-            registry.open()
+            registry_port.open()
             self.booted = True
             addresses = host_port(*service.registry_addr), host_port(*service.metrics_addr)
             log.info("serving on %s, metrics on %s", *addresses)
-            while not self._stopping.wait(self.look_s):
-                memory.trim()
-                if (reason := service.not_alive()) is not None:
-                    log.error("starting the node again: %s", reason)
-                    break
-            # leave the cluster, then finish running requests, within gunicorn's graceful timeout
-            deadline = time.monotonic() + self.cfg.graceful_timeout - STOP_RESERVE_S
-            service.leave()
-            log.info("draining: %d requests are still running", registry.busy)
-            registry.drain(max(0.0, min(service.drain_s, deadline - time.monotonic())))
 
-    def _beat(self) -> None:
-        """Send heartbeats to the master. It kills a worker that has sent none for `timeout` seconds."""
+            self._wait_for_stop_or_restart(service)
+            self._leave_and_drain(service, registry_port)
+
+    def _wait_for_stop_or_restart(self, service: Service) -> None:
+        while not self._stop_requested.wait(self.check_interval_s):
+            memory.trim()
+
+            restart_reason = service.not_alive()
+            if restart_reason is not None:
+                log.error("starting the node again: %s", restart_reason)
+                return
+
+    def _leave_and_drain(self, service: Service, registry_port: Listener) -> None:
+        deadline = time.monotonic() + self.cfg.graceful_timeout - STOP_RESERVE_S
+
+        # We leave first, so that peers stop choosing this node before its port refuses them.
+        service.leave()
+
+        log.info("draining: %d requests are still running", registry_port.running_requests)
+        available_s = deadline - time.monotonic()
+        registry_port.drain(timeout_s=max(0.0, min(service.drain_s, available_s)))
+
+    def _send_heartbeats(self) -> None:
+        """Keep telling the master that this worker runs, and stop the worker if the master is gone."""
         while True:
-            self.tmp.notify()
-            if os.getppid() != self.ppid and not self._stopping.is_set():
+            self.tmp.notify()  # touches the file that the master watches
+
+            is_orphan = os.getppid() != self.ppid
+            if is_orphan and not self._stop_requested.is_set():
                 log.warning("the master process is gone: stopping")
-                self.handle_exit(0, None)
+                self._stop_requested.set()
             gevent.sleep(_HEARTBEAT_INTERVAL_S)
+
+
+def bind_metrics_port(service: Service, settings: GunicornConfig) -> Listener:
+    """Return the metrics port, bound but not yet open. Raises `StartError`."""
+
+    # The kubelet's probes are served even if their address has used up its connections.
+    def is_kubelet_probe(first_bytes: bytes, _base_environ: Mapping[str, Any]) -> bool:
+        return first_bytes.startswith((b"GET /livez ", b"GET /readyz "))
+
+    with _explaining_bind_errors("--metrics-addr", service.metrics_addr):
+        return Listener(
+            service.metrics_addr,
+            service.admin_app,
+            settings,
+            max_connections=_MAX_METRICS_CONNECTIONS,
+            max_anonymous_per_client=_MAX_METRICS_CONNECTIONS_PER_CLIENT,  # here, all connections are anonymous
+            would_admit=is_kubelet_probe,
+            record_refusal=service.record_refusal,
+            serves_one_request=True,
+        )
+
+
+def bind_registry_port(service: Service, settings: GunicornConfig) -> Listener:
+    """Return the registry port, bound but not yet open. Raises `StartError`."""
+
+    def would_admit(first_bytes: bytes, base_environ: Mapping[str, Any]) -> bool:
+        environ = parse_known_fields(first_bytes, base_environ)
+        return environ is not None and service.admits(environ)
+
+    with _explaining_bind_errors("--registry-addr", service.registry_addr):
+        return Listener(
+            service.registry_addr,
+            service.registry_app,
+            settings,
+            max_connections=settings.worker_connections,
+            would_admit=would_admit,
+            record_refusal=service.record_refusal,
+        )
+
+
+@contextmanager
+def _explaining_bind_errors(flag: str, address: Address) -> Iterator[None]:
+    """Turn an `OSError` into a `StartError` that tells the operator what to do about the address of this flag."""
+    _host, port = address
+    try:
+        yield
+    except OSError as error:
+        if isinstance(error, PermissionError):
+            fix = "choose a port from 1024 up, or give the process CAP_NET_BIND_SERVICE"
+        elif error.errno == errno.EADDRNOTAVAIL:
+            fix = "choose an address that this machine has, see `ip address`"
+        else:
+            name_in_chart = flag.removeprefix("--").removesuffix("-addr")
+            fix = f"end what uses it (`ss -ltnp 'sport = :{port}'` shows it) or choose another"
+            fix += f" (chart: ports.{name_in_chart})"
+        reason = f"can't listen on TCP port {port}: {error.strerror or error}"
+        raise StartError(f"{flag} {host_port(*address)}: {reason}; {fix}") from error

@@ -1,17 +1,16 @@
-"""Functions for sockets that all senders need, and splice(2), which moves bytes between sockets inside the kernel.
+"""Socket operations for which the plain calls of Python or gevent are too slow, or do the wrong thing.
 
-Two rules hold everywhere. The hub polls its sockets between two slices of a body; `FairScheduler` and `wait_writable`
-ensure that. And a connection that carried a body is closed by `end`, which avoids an RST unless the client keeps
-sending.
+The file has three parts: opening and closing connections, sending, and splice(2), which relays a body from one socket
+to another without copying it into this process. `client` is always the socket of a connection.
 """
 
-import _socket  # the interpreter's own module: `socket` is gevent's in this process
+import _socket  # the interpreter's own module, since `socket` is gevent's in this process
 import errno
 import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from posix import close  # closes at once, while gevent's own waits for the hub
+from posix import close as native_close  # closes at once, whereas gevent's `os.close` waits for its event loop
 
 import gevent
 from gevent import socket
@@ -19,13 +18,20 @@ from gevent.socket import wait_write
 
 from app.net.address import Address
 
-#: Size of a slice, the part of a body that is sent between two polls. Measured with eight streams: 512 KiB cost two
-#: thirds more CPU. With 1 MiB, small requests wait 4 ms at p99.
+#: A body is sent in slices of this size, and other requests run between two of them. Measured with eight streams:
+#: slices of 512 KiB cost two thirds more CPU time, and with 1 MiB, small requests wait 4 ms at p99.
 SLICE_BYTES = 1024 * 1024
+
+#: Before we close a connection, we discard what the client still sends, but only within these limits.
 _LINGER_TIMEOUT_S = 1.0
-_LINGER_BYTES = 256 * 1024
-#: Errors that mean that splice is missing or does not work with this kind of socket, or that the pipe gets no memory.
-_NO_SPLICE = frozenset({errno.EINVAL, errno.EPERM, errno.ENOSYS})
+_MAX_LINGER_BYTES = 256 * 1024
+_RECEIVE_BYTES = 16384
+
+#: These errors mean that splice is missing or forbidden, or does not work with this kind of socket.
+_SPLICE_REFUSED_ERRNOS = frozenset({errno.EINVAL, errno.EPERM, errno.ENOSYS})
+
+
+# -- opening and closing --
 
 
 def bind(address: Address) -> socket.socket:
@@ -35,7 +41,7 @@ def bind(address: Address) -> socket.socket:
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        # Accepted connections inherit these: heads are sent at once, and the loss of a client's machine is noticed.
+        # Accepted connections inherit these two: small writes leave at once, and we notice if a client's machine dies.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         listener.bind((host or "0.0.0.0", port))  # noqa: S104 - `:7950` means all interfaces
@@ -43,6 +49,60 @@ def bind(address: Address) -> socket.socket:
         listener.close()
         raise
     return listener
+
+
+def close_gracefully(client: socket.socket) -> None:
+    """Close a connection so that the client sees a FIN, and not an RST, unless it keeps sending.
+
+    If we closed a socket with unread input, the kernel would send an RST. The client then loses what it has not read
+    yet, and containerd's pull fails. After a FIN, containerd resumes the download.
+    """
+    shut_down(client, socket.SHUT_WR)
+
+    # Read until the client has closed its side too.
+    bytes_left = _MAX_LINGER_BYTES
+    with closing(client), suppress(OSError), gevent.Timeout(_LINGER_TIMEOUT_S, TimeoutError):
+        while bytes_left > 0:
+            discarded = client.recv(min(bytes_left, _RECEIVE_BYTES))
+            if not discarded:
+                break
+            bytes_left -= len(discarded)
+
+
+def shut_down(client: socket.socket, how: int = socket.SHUT_RDWR) -> None:
+    """End a connection that another greenlet may be using, but leave it to that greenlet to close the socket.
+
+    The greenlet then reads the end of the stream, or gets EPIPE. After gevent's own `shutdown`, it would get EBADF.
+    """
+    is_closed = client.fileno() < 0
+    if not is_closed:
+        with suppress(OSError), _without_gevent(client) as native_socket:
+            native_socket.shutdown(how)
+
+
+def has_left(client: socket.socket) -> bool:
+    """Return whether the client has closed the connection, or its side of it. Does not block."""
+    try:
+        with _without_gevent(client) as native_socket:
+            next_byte = native_socket.recv(1, _socket.MSG_PEEK | _socket.MSG_DONTWAIT)
+    except BlockingIOError:  # the connection is open, and the client is silent
+        return False
+    except OSError:
+        return True
+    return next_byte == b""
+
+
+@contextmanager
+def _without_gevent(client: socket.socket) -> Iterator[_socket.socket]:
+    """Lend the client's file descriptor to a socket of the interpreter's own class."""
+    native_socket = _socket.socket(fileno=client.fileno())
+    try:
+        yield native_socket
+    finally:
+        native_socket.detach()  # or its destructor would close the descriptor
+
+
+# -- sending --
 
 
 def send_all(client: socket.socket, data: bytes | memoryview, flags: int = 0) -> None:
@@ -55,86 +115,51 @@ def send_all(client: socket.socket, data: bytes | memoryview, flags: int = 0) ->
 def wait_writable(client: socket.socket) -> None:
     """Let other greenlets run until `client` takes bytes. Raises `TimeoutError` after the socket's timeout.
 
-    `gevent.sleep(0)` is not enough: the hub runs callbacks for up to 5 ms before it polls its sockets. In this time,
-    several streams would take turns, and small requests would wait. Their latency triples at p99 (measured).
+    This makes gevent poll all its sockets, even if `client` is writable already. `gevent.sleep(0)` would not: gevent
+    runs such callbacks for up to 5 ms before it polls, which triples the latency of small requests at p99 (measured).
     """
     wait_write(client.fileno(), timeout=client.gettimeout())
 
 
-@contextmanager
-def _twin(client: socket.socket) -> Iterator[_socket.socket]:
-    """Yield a socket of the interpreter's own class with the client's descriptor, which is not duplicated."""
-    twin = _socket.socket(fileno=client.fileno())
-    try:
-        yield twin
-    finally:
-        twin.detach()
-
-
-def shut_down(client: socket.socket, how: int = socket.SHUT_RDWR) -> None:
-    """End a connection that another greenlet may be using. That greenlet then reads the end of the stream, or gets
-    EPIPE. gevent's own `shutdown` would raise EBADF there.
-    """
-    if client.fileno() >= 0:  # a closed socket has the descriptor -1
-        with suppress(OSError), _twin(client) as twin:
-            twin.shutdown(how)
-
-
-def has_left(client: socket.socket) -> bool:
-    """Return whether the client has closed the connection, or its side of it. Does not block."""
-    try:
-        with _twin(client) as twin:
-            return not twin.recv(1, _socket.MSG_PEEK | _socket.MSG_DONTWAIT)
-    except BlockingIOError:
-        return False
-    except OSError:
-        return True
-
-
-def end(client: socket.socket) -> None:
-    """Close a connection by FIN, then read what the client still sends, for a second at most.
-
-    If input is unread, the kernel sends RST instead. Then the client loses what it has not read yet, and containerd's
-    pull fails. After a FIN, containerd resumes the download.
-    """
-    shut_down(client, socket.SHUT_WR)
-    remaining = _LINGER_BYTES
-    with closing(client), suppress(OSError), gevent.Timeout(_LINGER_TIMEOUT_S, TimeoutError):
-        while remaining > 0 and (received := client.recv(min(remaining, 16384))):
-            remaining -= len(received)
+# -- splice --
 
 
 class SpliceRefused(Exception):
-    """Splice does not work here. Nothing was moved: copy instead."""
+    """Splice does not work here. No byte was moved, so the caller can copy the bytes instead."""
 
 
-def splice(source: int, target: int, limit: int) -> int:
-    """Move up to `limit` bytes between two descriptors, one of them a pipe. Return the number; 0 at the source's end.
+def splice(source_fd: int, target_fd: int, limit: int) -> int:
+    """Move up to `limit` bytes between two descriptors, one of them a pipe. Return how many, or 0 at the source's end.
 
     Raises `BlockingIOError` if nothing can be moved now, `SpliceRefused`, and `OSError` for network errors.
     """
     try:
-        return os.splice(source, target, limit, flags=os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK)
+        return os.splice(source_fd, target_fd, limit, flags=os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK)
     except OSError as error:
-        if error.errno in _NO_SPLICE:
+        if error.errno in _SPLICE_REFUSED_ERRNOS:
             raise SpliceRefused(f"splice: {error.strerror}") from error
         raise
 
 
 class Pipe:
-    """A pipe between two sockets. Splice into `entrance`. The pipe must be empty before the source changes."""
+    """The pipe that splice needs between two sockets.
+
+    For each slice, splice from the source's socket into `entrance`, and then `drain` those bytes to the client. The
+    pipe must be empty before the source changes.
+    """
 
     def __init__(self, size: int) -> None:
-        """`size` is in bytes, a power of two. Raises `SpliceRefused`."""
+        """`size` is in bytes, and a power of two. Raises `SpliceRefused` if the kernel gives us no such pipe."""
+        self.size = size
         try:
             self._exit, self.entrance = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         except OSError as error:
             raise SpliceRefused(f"pipe: {error.strerror}") from error
-        self.size = size
+
+        # This can fail, because all pipes of an unprivileged user may have only 64 MiB together (pipe(7)).
         try:
             fcntl.fcntl(self.entrance, fcntl.F_SETPIPE_SZ, size)
         except OSError as error:
-            # All pipes of one unprivileged user may have 64 MiB together (pipe(7), pipe-user-pages-soft).
             self.close()
             raise SpliceRefused(f"a pipe of {size} bytes: {error.strerror}") from error
 
@@ -146,11 +171,12 @@ class Pipe:
             except BlockingIOError:
                 wait_writable(client)
             except SpliceRefused:
-                piece = os.read(self._exit, count)
-                client.sendall(piece)
-                count -= len(piece)
+                # The bytes have left their source already, so the caller could not copy them any more. We do it here.
+                copied = os.read(self._exit, count)
+                client.sendall(copied)
+                count -= len(copied)
 
     def close(self) -> None:
         """Close both ends. Call this only once."""
-        close(self._exit)
-        close(self.entrance)
+        native_close(self._exit)
+        native_close(self.entrance)

@@ -53,7 +53,7 @@ from app.oci.key import Digest
 from app.peers.http_message import MessageError, read_head
 from app.peers.messages import BadMessage, parse_message
 from app.registry.oci import OciError, parse_path, requested_span
-from app.server.plain_head import environ_of, read_plain
+from app.server.plain_head import base_environ, parse_plain_head
 from app.telemetry.metrics import Metrics
 from gossip.errors import WireError
 from gossip.serf_agent import rpc
@@ -252,7 +252,7 @@ def http(data: bytes) -> None:
     """Decode HTTP from peers and clients: heads, paths and ranges."""
     with suppress(MessageError):
         read_head(data)
-    read_plain(data, environ_of(("127.0.0.2", 40000), ("127.0.0.1", 5000)))
+    parse_plain_head(data, base_environ(("127.0.0.2", 40000), ("127.0.0.1", 5000)))
     text = data.decode("latin-1")
     with suppress(OciError):
         parse_path(text, [], default_registry="docker.io")

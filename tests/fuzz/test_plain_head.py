@@ -8,13 +8,13 @@ from gunicorn.http.parser import RequestParser
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from app.server.connection import PARSING
-from app.server.plain_head import environ_of, read_plain
+from app.server.connection import PARSER_SETTINGS
+from app.server.plain_head import base_environ, parse_plain_head
 
 CLIENT, SERVER = ("127.0.0.2", 40000), ("127.0.0.1", 5000)
-BASE = environ_of(CLIENT, SERVER)
+BASE = base_environ(CLIENT, SERVER)
 SETTINGS = GunicornConfig()
-for name, value in PARSING.items():
+for name, value in PARSER_SETTINGS.items():
     SETTINGS.set(name, value)
 METHODS = ["GET", "HEAD", "POST", "get", "GET ", ""]
 TARGETS = [
@@ -112,7 +112,7 @@ def test_gunicorn_reads_the_same_request(received: bytes) -> None:
     """gunicorn's parser finds the same request as ours: without a body, on a connection that stays open, with the same
     environment.
     """
-    plain = read_plain(received, BASE)
+    plain = parse_plain_head(received, BASE)
     if plain is None:
         return
     theirs = by_gunicorn(received)

@@ -14,7 +14,7 @@ from app.access.access import containerd_token, http_key
 from app.config.config import Config
 from app.kubernetes.api import ACCOUNT
 from app.node.node import Node
-from app.server.worker import bind_admin, bind_registry
+from app.server.worker import bind_metrics_port, bind_registry_port
 from lab.fakes.agent import FakeAgents
 from lab.fakes.kubernetes import FakeKubernetes
 from lab.images import build_image, write_layout
@@ -82,9 +82,9 @@ class Scene:
 
     def start(self, options: Options, host: str = "") -> Node:
         node = self.build(options, host)
-        ports = bind_admin(node, settings()), bind_registry(node, settings())
+        ports = bind_metrics_port(node, settings()), bind_registry_port(node, settings())
         for port in ports:
-            self.cleanup.callback(port.cut)
+            self.cleanup.callback(port.close)
         node.start()
         for port in ports:
             port.open()

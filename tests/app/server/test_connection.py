@@ -9,7 +9,7 @@ import pytest
 from gevent import socket
 from gunicorn.config import Config as GunicornConfig
 
-from app.server.connection import PARSING, Connection
+from app.server.connection import PARSER_SETTINGS, Connection
 from app.source import CLIENT_LEFT, Interrupted, WsgiApp
 from tests.http_client import Client
 
@@ -56,7 +56,7 @@ def path_only(environ: Environ, start_response: StartResponse) -> Iterable[bytes
 
 def settings() -> GunicornConfig:
     config = GunicornConfig()
-    for name, value in PARSING.items():
+    for name, value in PARSER_SETTINGS.items():
         config.set(name, value)
     return config
 
@@ -72,7 +72,7 @@ def serving(app: WsgiApp, *, last: bool = False, **timeouts: float) -> Iterator[
         address,
         app,
         settings=settings(),
-        last=lambda: last,
+        must_end=lambda: last,
         record_refusal=lambda _reason, _client: None,
         **timeouts,
     )
@@ -82,7 +82,7 @@ def serving(app: WsgiApp, *, last: bool = False, **timeouts: float) -> Iterator[
             yield client
     finally:
         greenlet.get(timeout=10)
-    assert not connection.busy
+    assert not connection.is_busy
 
 
 def test_a_connection_is_kept_for_the_next_request() -> None:
@@ -142,8 +142,8 @@ def test_request_arrives_byte_by_byte() -> None:
 
 
 def test_incomplete_head() -> None:
-    """An incomplete head gets a 408 response after `head_s`."""
-    with serving(echo, head_s=0.02) as client:
+    """An incomplete head gets a 408 response after `head_timeout_s`."""
+    with serving(echo, head_timeout_s=0.02) as client:
         client.socket.sendall(b"GET / HTTP/1.1\r\nHost: t\r\n")
         assert client.answer().status == 408
         assert client.ended()
@@ -151,7 +151,7 @@ def test_incomplete_head() -> None:
 
 def test_idle_connection() -> None:
     """An idle connection is closed without a response."""
-    with serving(echo, idle_s=0.02) as client:
+    with serving(echo, idle_timeout_s=0.02) as client:
         assert client.ended()
 
 

@@ -10,7 +10,7 @@ import pytest
 from gevent import socket
 from gevent.event import Event
 
-from app.server.listener import Listener, _client_of
+from app.server.listener import Listener, _client_id_of
 from app.source import ADMITTED, LOGIN_PATH, WsgiApp
 from tests.app.server.test_connection import settings
 from tests.http_client import Client
@@ -22,22 +22,22 @@ def listening(
     max_connections: int = 10,
     record_refusal: Callable[[str, str], None] = lambda _reason, _client: None,
     *,
-    one_request: bool = False,
+    serves_one_request: bool = False,
 ) -> Iterator[Listener]:
     listener = Listener(
         ("127.0.0.1", 0),
         app,
         settings(),
         max_connections=max_connections,
-        admits=lambda head, _environ: b"Authorization: valid" in head,
+        would_admit=lambda head, _environ: b"Authorization: valid" in head,
         record_refusal=record_refusal,
-        one_request=one_request,
+        serves_one_request=serves_one_request,
     )
     listener.open()
     try:
         yield listener
     finally:
-        listener.cut()
+        listener.close()
 
 
 class Gate:
@@ -78,7 +78,7 @@ def test_clients_are_served_side_by_side() -> None:
         waiting.send("GET /wait HTTP/1.1", "Host: t")
         gate.entered.wait()
         assert other.get("/").body == b"hello"
-        assert listener.busy == 1
+        assert listener.running_requests == 1
         gate.open.set()
         assert waiting.answer().body == b"halfhalf"
 
@@ -250,12 +250,12 @@ def test_connection_without_a_credential() -> None:
 )
 def test_limits_for_ipv4_and_ipv6_clients(host: str, client: str) -> None:
     """An IPv6 client is identified by its /64 network."""
-    assert _client_of(host) == client
+    assert _client_id_of(host) == client
 
 
 def test_one_request_per_connection() -> None:
-    """With `one_request`, the connection ends after the first response."""
-    with listening(hello, one_request=True) as listener, Client(listener.address) as client:
+    """With `serves_one_request`, the connection ends after the first response."""
+    with listening(hello, serves_one_request=True) as listener, Client(listener.address) as client:
         assert client.get("/").headers["connection"] == "close"
         assert client.ended()
 
@@ -296,38 +296,41 @@ def test_drain() -> None:
 
 
 def test_requests_after_the_drain_end_early() -> None:
-    """`drain` returns after its timeout. `cut` then closes the remaining connections by FIN."""
+    """`drain` returns after its timeout. `close` then closes the remaining connections by FIN."""
     gate = Gate()
     with listening(gate) as listener, Client(listener.address) as client:
         client.send("GET / HTTP/1.1", "Host: t")
         gate.entered.wait()
         listener.drain(0.01)
-        assert listener.busy == 1
-        cutting = gevent.spawn(listener.cut)
+        assert listener.running_requests == 1
+        cutting = gevent.spawn(listener.close)
         got = client.answer()
         assert (got.body, got.whole) == (b"half", False)
         gate.open.set()
         cutting.get()
 
 
-def test_cut_can_be_called_twice() -> None:
-    """After `cut`, clients are refused. A second call, here at the end of `listening`, does nothing."""
+def test_close_can_be_called_twice() -> None:
+    """After `close`, clients are refused. A second call, here at the end of `listening`, does nothing."""
     with listening(hello) as listener:
-        listener.cut()
+        listener.close()
         with pytest.raises(ConnectionRefusedError):
             Client(listener.address)
 
 
 def test_clients_are_refused_until_the_port_is_open() -> None:
     """Clients are refused until `open` is called, although the port is already reserved."""
-    limits: dict[str, Any] = {"admits": lambda _head, _environ: True, "record_refusal": lambda _reason, _client: None}
+    limits: dict[str, Any] = {
+        "would_admit": lambda _head, _environ: True,
+        "record_refusal": lambda _reason, _client: None,
+    }
     listener = Listener(("127.0.0.1", 0), hello, settings(), max_connections=1, **limits)
     with pytest.raises(ConnectionRefusedError):
         Client(listener.address)
     listener.open()
     with Client(listener.address) as client:
         assert client.get("/").body == b"hello"
-    listener.cut()
+    listener.close()
 
 
 def test_port_is_in_use() -> None:
@@ -338,6 +341,6 @@ def test_port_is_in_use() -> None:
             hello,
             settings(),
             max_connections=1,
-            admits=lambda _head, _environ: True,
+            would_admit=lambda _head, _environ: True,
             record_refusal=lambda _reason, _client: None,
         )

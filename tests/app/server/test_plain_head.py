@@ -2,9 +2,9 @@
 
 import pytest
 
-from app.server.plain_head import environ_of, peek_known, read_plain
+from app.server.plain_head import base_environ, parse_known_fields, parse_plain_head
 
-BASE = environ_of(("10.0.0.2", 40000), ("10.0.0.1", 5000))
+BASE = base_environ(("10.0.0.2", 40000), ("10.0.0.1", 5000))
 DIGEST = f"sha256:{'0' * 64}"
 CONTAINERD = (
     f"GET /v2/library/nginx/blobs/{DIGEST}?ns=docker.io HTTP/1.1\r\nHost: 127.0.0.1:5000\r\n"
@@ -20,12 +20,12 @@ MIRROR = (
 @pytest.mark.parametrize("head", [CONTAINERD, MIRROR, "GET /v2/ HTTP/1.1\r\nHost: t\r\n\r\n"])
 def test_requests_of_a_pull(head: str) -> None:
     """The requests of containerd and of mirrors take the fast path."""
-    assert read_plain(head.encode(), BASE) is not None
+    assert parse_plain_head(head.encode(), BASE) is not None
 
 
 def test_wsgi_environment() -> None:
     """The environment has the names of PEP 3333."""
-    environ = read_plain(CONTAINERD.encode(), BASE)
+    environ = parse_plain_head(CONTAINERD.encode(), BASE)
     assert environ is not None
     assert (environ["REQUEST_METHOD"], environ["QUERY_STRING"]) == ("GET", "ns=docker.io")
     assert environ["PATH_INFO"] == f"/v2/library/nginx/blobs/{DIGEST}"
@@ -56,12 +56,12 @@ def test_wsgi_environment() -> None:
 )
 def test_other_requests(old: str, new: str) -> None:
     """Heads that are not simple are left to gunicorn's parser."""
-    assert read_plain(CONTAINERD.replace(old, new, 1).encode(), BASE) is None
+    assert parse_plain_head(CONTAINERD.replace(old, new, 1).encode(), BASE) is None
 
 
 def test_peek_with_an_unknown_field() -> None:
     """The header that containerd sends on AKS does not hide who connects."""
     head = CONTAINERD.replace("Range:", "X-Meta-Source-Client: azure/aks\r\nAuthorization: Bearer x\r\nRange:")
-    environ = peek_known(head.encode(), BASE)
+    environ = parse_known_fields(head.encode(), BASE)
     assert environ is not None
     assert environ["HTTP_AUTHORIZATION"] == "Bearer x"

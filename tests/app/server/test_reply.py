@@ -5,7 +5,7 @@ from socket import MSG_MORE
 
 import pytest
 
-from app.server.connection import Reply
+from app.server.connection import ResponseWriter
 
 
 @dataclass
@@ -27,9 +27,9 @@ class Client:
 
 def start(
     headers: list[tuple[str, str]], method: str = "GET", status: str = "200 OK", *, closes: bool = False
-) -> tuple[Reply, Client]:
+) -> tuple[ResponseWriter, Client]:
     client = Client()
-    reply = Reply(client, method, closes=closes)  # type: ignore[arg-type]  # all that it needs of a socket
+    reply = ResponseWriter(client, method, ends_connection=closes)  # type: ignore[arg-type]  # all that it needs of a socket
     reply.start_response(status, headers)
     return reply, client
 
@@ -44,14 +44,14 @@ def test_small_body_is_in_the_same_packet() -> None:
     assert body == b"ok"
     assert head.split(b"\r\n")[:3] == [b"HTTP/1.1 200 OK", b"Content-Length: 2", b"X: y"]
     assert b"Connection: keep-alive" in head
-    assert not reply.closes
+    assert not reply.ends_connection
 
 
 def test_the_app_ends_the_connection() -> None:
     """An app can end the connection by a header. The head says so only once."""
     reply, client = start([("Content-Length", "0"), ("Connection", "close")])
     reply.finish()
-    assert reply.closes
+    assert reply.ends_connection
     assert [line for line in client.sent[0].splitlines() if b"Connection" in line] == [b"Connection: close"]
 
 
@@ -88,7 +88,7 @@ def test_head_request() -> None:
     reply.write(b"ok")
     reply.finish()
     assert client.sent[0].endswith(b"\r\n\r\n")
-    assert not reply.closes
+    assert not reply.ends_connection
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_missing_or_wrong_length(status: str, headers: list[tuple[str, str]], me
     """The connection ends after a body of unknown or wrong length (RFC 9112 §6.3)."""
     reply, _ = start(headers, method, status)
     reply.finish()
-    assert reply.closes == closes
+    assert reply.ends_connection == closes
 
 
 def test_connection_close() -> None:
@@ -115,10 +115,10 @@ def test_connection_close() -> None:
     reply.finish()
     assert b"Connection: close\r\n" in client.sent[0]
     reply, client = start([("Content-Length", "0")])
-    reply.closes = True
+    reply.ends_connection = True
     reply.finish()
     assert b"Connection: close\r\n" in client.sent[0]
-    assert reply.closes
+    assert reply.ends_connection
 
 
 @pytest.mark.parametrize(

@@ -262,7 +262,7 @@ def test_stop_during_the_start() -> None:
 def test_node_needs_a_restart() -> None:
     """If the mirror needs a restart, the worker stops without an error, and the master process starts another."""
     with running(make_service()) as node:
-        node.worker.look_s = 0.001
+        node.worker.check_interval_s = 0.001
         answering(node.client).socket.close()
         node.service.sick = "the address has changed"
         node.greenlet.get(timeout=10)

@@ -7,7 +7,7 @@ import gevent
 import pytest
 from gevent import socket
 
-from app.transfer.sockets import bind, end, send_all, shut_down, wait_writable
+from app.transfer.sockets import bind, close_gracefully, send_all, shut_down, wait_writable
 
 Pair = tuple[socket.socket, socket.socket]
 
@@ -90,7 +90,7 @@ def test_data_arrives_before_the_end(pair: Pair) -> None:
     server, client = pair
     client.sendall(b"a request that nobody reads" * 100)
     server.sendall(b"the answer")
-    ending = gevent.spawn(end, server)
+    ending = gevent.spawn(close_gracefully, server)
     got = b""
     while chunk := client.recv(100):
         got += chunk
@@ -100,7 +100,7 @@ def test_data_arrives_before_the_end(pair: Pair) -> None:
 
 
 def test_client_keeps_sending(pair: Pair) -> None:
-    """`end` closes the connection soon, even if the client keeps sending."""
+    """`close_gracefully` closes the connection soon, even if the client keeps sending."""
     server, client = pair
 
     def flood() -> None:
@@ -108,6 +108,6 @@ def test_client_keeps_sending(pair: Pair) -> None:
             client.sendall(bytes(65536))
 
     flooding = gevent.spawn(flood)
-    end(server)
+    close_gracefully(server)
     with pytest.raises(OSError, match=r"reset|pipe"):
         flooding.get()
