@@ -4,8 +4,8 @@ Mirrors ask each other with the same requests that containerd sends to a registr
 
 - We don't know yet whether the peer has the content, so the request is a *probe*. `read_answer` turns the response into
   an `Answer`, which for a hit includes the content's digest and size.
-- We know the content, and download a range of it. `check_announced` makes sure that the peer is about to send exactly
-  that range, before we pass any of it on to our client.
+- We know the content, and download a range of it. `check_announced` makes sure that the peer is about to send
+  exactly that range, before we pass any of it on to our client.
 
 Paths and headers are built from parsed values, so no unchecked text of a client reaches a peer.
 """
