@@ -1,4 +1,4 @@
-"""The command `rykte`. Exit codes: 0 for success, 1 for a failure, 2 for invalid arguments; see also `plugin.api.Exit`.
+"""The command `rykte`. Exit codes: 0 for success, 1 for a failure, 2 for invalid arguments; see `plugin/outcome.py`.
 
 A command's module is imported when the command is used. So gunicorn's master, which is made by `rykte serve`, needs
 little memory, and `rykte mirror add` does not wait for Flask.

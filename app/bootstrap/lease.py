@@ -25,7 +25,15 @@ from app.background import BackgroundTask
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.bootstrap.election import ELECTION_INTERVAL_S, Election, ForeignLease
 from app.config.config import Config
-from app.kubernetes.api import ACCOUNT, Conflict, KubernetesApi, KubernetesError, Resource, account_file, server_of
+from app.kubernetes.api import (
+    ACCOUNT,
+    Conflict,
+    KubernetesApi,
+    KubernetesError,
+    Resource,
+    api_server_url,
+    read_account_file,
+)
 from app.net.address import Address
 from app.peers.tags import registry_port
 from gossip.membership import Member, Membership
@@ -128,8 +136,8 @@ class LeaseBootstrapper(Bootstrapper):
 def lease_bootstrapper(config: Config, membership: Membership, account: Path = ACCOUNT) -> LeaseBootstrapper:
     """Make the bootstrapper from the pod's service account. Raises `BootstrapError` outside of a pod."""
     try:
-        api = KubernetesApi(server_of(os.environ), account)
-        namespace = account_file("namespace", account)
+        api = KubernetesApi(api_server_url(os.environ), account)
+        namespace = read_account_file("namespace", account)
     except KubernetesError as error:
         raise BootstrapError(f"--bootstrap lease can't be used here: {error}") from error
 

@@ -11,7 +11,7 @@ import os
 import click
 
 from app.commands.keygen import new_key
-from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
+from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, api_server_url, read_account_file
 
 #: The entry of the Secret that the mirrors read as their key file.
 _KEY_FILE_ENTRY = "keys"
@@ -22,8 +22,8 @@ _KEY_FILE_ENTRY = "keys"
 def init_secret(name: str) -> None:
     """Write a new key into the Secret NAME in this pod's namespace, unless it has a key."""
     try:
-        secret = Resource("secrets", name, account_file("namespace"))
-        is_new_key = add_key_if_missing(KubernetesApi(server_of(os.environ)), secret)
+        secret = Resource("secrets", name, read_account_file("namespace"))
+        is_new_key = add_key_if_missing(KubernetesApi(api_server_url(os.environ)), secret)
     except KubernetesError as error:
         raise click.ClickException(str(error)) from error
 

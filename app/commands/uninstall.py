@@ -20,7 +20,7 @@ import click
 
 from app.commands.mirror import remove
 from app.config.values import seconds
-from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
+from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, api_server_url, read_account_file
 
 _POLL_INTERVAL_S = 1.0
 _TIMEOUT_ADVICE = (
@@ -46,8 +46,8 @@ _mirrors_option = click.option(
 def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
     """Run `rykte mirror remove` on this node."""
     try:
-        api = KubernetesApi(server_of(os.environ))
-        if is_installed(api, account_file("namespace"), mirrors):
+        api = KubernetesApi(api_server_url(os.environ))
+        if is_installed(api, read_account_file("namespace"), mirrors):
             _print_still_installed(mirrors)
         else:
             context.invoke(remove, certs_dir=certs_dir)
@@ -63,8 +63,8 @@ def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
 def wait(mirrors: str, daemonset: str, timeout: str, test_pod: str | None) -> None:
     """Wait until the pods of a DaemonSet are ready on all nodes; fail and name the nodes that are not."""
     try:
-        api = KubernetesApi(server_of(os.environ))
-        namespace = account_file("namespace")
+        api = KubernetesApi(api_server_url(os.environ))
+        namespace = read_account_file("namespace")
         if test_pod:
             delete_test_pod(api, namespace, test_pod)
         wait_until_cleaned(api, namespace, mirrors_name=mirrors, cleaner_name=daemonset, timeout_s=seconds(timeout))

@@ -34,8 +34,8 @@ from app.kubernetes.api import (
     ASYNC_CLIENT_ERRORS,
     KubernetesApi,
     KubernetesError,
+    api_server_url,
     http_status_of,
-    server_of,
     summary_of,
 )
 from app.kubernetes.taints import (
@@ -93,7 +93,7 @@ def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int, rea
         pod_labels[name] = value
 
     try:
-        api = KubernetesApi(server_of(os.environ))
+        api = KubernetesApi(api_server_url(os.environ))
         remover = TaintRemover(api, StartupTaints(key, ready_timeout_s=timeout))
         with suppress(asyncio.CancelledError):  # SIGTERM
             asyncio.run(remover.run(namespace, pod_labels, ready_port))

@@ -43,7 +43,7 @@ class GrowthWatcher:
         #: The ids of the watches whose files were passed to `keep_private`.
         self.private_watches: set[int] = set()
         #: How many responses have sent all bytes of their file, and wait for more. `app/herd` keeps this count.
-        self.waiting = 0
+        self.waiting_responses = 0
 
     def watch(self, path: str) -> "GrowingFile":
         """Start to watch a file. The caller must close the result. If the kernel refuses, the result polls instead."""
@@ -121,7 +121,7 @@ class GrowingFile:
         self.ignores_growth = False
 
     @property
-    def abandoned(self) -> bool:
+    def is_abandoned(self) -> bool:
         """Whether a caller that still lacks bytes should give up: the download was cancelled, failed or is private."""
         closed_for_s = time.monotonic() - self.writer_closed_at
         return self.is_private or closed_for_s > _RENAME_TIMEOUT_S

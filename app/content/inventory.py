@@ -123,7 +123,7 @@ class Inventory:
                 return tree.parts[digest].media_type
         return trees[0].parts[digest].media_type
 
-    def targets(self, digest: Digest) -> set[Digest]:
+    def targets_containing(self, digest: Digest) -> set[Digest]:
         """Return the target of each image that has this part, even if the part is missing."""
         return {tree.target.digest for tree in self.trees.containing(digest)}
 
@@ -153,7 +153,7 @@ class Inventory:
                 return entry.image
         raise NotFound(f"{key} is not in this store")
 
-    def named(self, digest: Digest) -> list[Image]:
+    def images_with_target(self, digest: Digest) -> list[Image]:
         """Return the images whose target is this digest, even if their names are not served."""
         return [entry.image for entry in self._entries_with_target(digest)]
 

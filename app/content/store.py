@@ -209,14 +209,14 @@ class ContentStore:
         if digest in self.contents:
             self.inventory.verified[digest] = state
 
-    def quarantine(self, digest: Digest, state: BlobState, reason: str, *, passing: bool = False) -> None:
+    def quarantine(self, digest: Digest, state: BlobState, reason: str, *, is_unreadable: bool = False) -> None:
         """Stop serving a faulty blob until its file changes, and log the fix. `state` is that of the faulty file.
 
-        `passing` says that the blob is not damaged but unreadable, which may be temporary.
+        `is_unreadable` says that the blob is not damaged but unreadable, which may be temporary.
         """
         # A read error can end while the file stays the same, and a blob that is read through containerd has no state
         # that would show its replacement. So these quarantines expire, and a later listing adds the blob again.
-        if passing or not state:
+        if is_unreadable or not state:
             ends_at = self._clock() + _QUARANTINE_TTL_S
         else:
             ends_at = math.inf
@@ -225,7 +225,7 @@ class ContentStore:
         if not self._is_quarantined(digest) or digest not in self.contents:
             return  # the file was replaced or deleted in the meantime
 
-        if passing:
+        if is_unreadable:
             message = "content can't be read and is not served for at least 10 minutes: check the disk"
         else:
             message = "content is damaged and no longer served: delete it from the store and pull its image again"
@@ -234,7 +234,7 @@ class ContentStore:
         self.inventory.drop_blob(digest)
         self.report_changes()
 
-    def quarantined(self) -> int:
+    def count_quarantined(self) -> int:
         """Return the number of blobs in quarantine."""
         return sum(1 for digest in self._quarantine if self._is_quarantined(digest))
 

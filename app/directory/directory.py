@@ -50,7 +50,7 @@ class MissCause(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class FilterRow:
+class FilterStatus:
     """The status of one peer's filter, as operators see it."""
 
     keys: int | None  # an estimate; None without a filter
@@ -242,14 +242,14 @@ class Directory:
 
     # -- status and metrics --
 
-    def filter_status(self, member: Member, now: float) -> FilterRow | None:
+    def filter_status(self, member: Member, now: float) -> FilterStatus | None:
         """Return the status of a member's filter, or None if the member is not present."""
         origin = origin_of(member.name)
         if origin not in self.present:
             return None
         peer = self.peers[origin]
         keys = peer.estimated_keys if origin in self.index else None
-        return FilterRow(keys, age_s=max(0.0, now - peer.heard_at), misses=peer.misses)
+        return FilterStatus(keys, age_s=max(0.0, now - peer.heard_at), misses=peer.misses)
 
     def fill_ratios_and_ages(self, now: float) -> tuple[list[float], list[float]]:
         """Return for the present peers' filters the estimated share of set bits, and the seconds since their news."""

@@ -23,7 +23,7 @@ from gevent.pool import Group
 from app.background import BackgroundTask, in_turns, let_others_run
 from app.directory import DirectoryError
 from app.directory.antientropy import MAX_RESPONSE_BYTES
-from app.directory.directory import Directory, FilterRow
+from app.directory.directory import Directory, FilterStatus
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.tombstones import find_peers_with_valid_key
 from app.directory.versions import TOPICS, Delta, encode_delta
@@ -109,13 +109,13 @@ class DirectoryService:
 
     # -- this node's keys --
 
-    def announce(self, fingerprint: int, counted: int | None = None) -> None:
+    def announce(self, fingerprint: int, count_holders_of: int | None = None) -> None:
         """Tell the peers that this node has a key.
 
         The more peers have the key already, the later they learn of it (`announcer.py`).
-        With `counted`, the holders of that other key decide instead.
+        With `count_holders_of`, the holders of that other key decide instead.
         """
-        self._pass_to_protocol(lambda protocol, now: protocol.add_key(fingerprint, now, counted))
+        self._pass_to_protocol(lambda protocol, now: protocol.add_key(fingerprint, now, count_holders_of))
 
     def withdraw(self, fingerprint: int) -> None:
         """Remove a key that this node can no longer serve. Peers go on finding it until the filter is rebuilt."""
@@ -124,7 +124,7 @@ class DirectoryService:
     def revoke(self, fingerprint: int) -> None:
         """Make an announced key invalid until it is announced again, without waiting for a rebuild (`tombstones.py`).
 
-        Only the peers' `unrevoked` shows that. Other lookups find the key until the next rebuild.
+        Only the peers' `candidates_with_valid_key` shows that. Other lookups find the key until the next rebuild.
         """
         self._pass_to_protocol(lambda protocol, now: protocol.revoke_key(fingerprint, now))
 
@@ -149,7 +149,7 @@ class DirectoryService:
         """Return whether some peer's filter may contain the key. Filters give some false positives."""
         return bool(self.sample(fingerprint, maximum=1))
 
-    def unrevoked(self, fingerprint: int) -> dict[str, bool]:
+    def candidates_with_valid_key(self, fingerprint: int) -> dict[str, bool]:
         """Return the names of the candidates that have not called `revoke` for this key, or have announced it since.
 
         A name's value is True in the second case, for example if that peer's tag has moved back to an earlier digest.
@@ -165,10 +165,10 @@ class DirectoryService:
 
     def has_filter(self, member: Member) -> bool:
         """Return whether the member is present and we have a filter of it. Otherwise no lookup can return it."""
-        status = self.filter_row(member)
+        status = self.filter_status(member)
         return status is not None and status.keys is not None
 
-    def filter_row(self, member: Member) -> FilterRow | None:
+    def filter_status(self, member: Member) -> FilterStatus | None:
         """Return the status of a member's filter, or None if the member is not a present peer."""
         return self._directory.filter_status(member, self.clock())
 

@@ -19,11 +19,11 @@ from app.doctor.containerd import (
     RUNNING_CONFIGURATION,
     ContainerdSettings,
     ContainerdVersion,
-    Unreadable,
+    UnreadableConfig,
     read_with_imports,
 )
 from app.doctor.diagnosis import Finding
-from app.hosts.plan import DEFAULT_CONFIG_PATH
+from app.hosts.registries import DEFAULT_CONFIG_PATH
 
 _TRANSFER_SERVICE_SINCE = ContainerdVersion(2, 1)
 _DEFAULT_LIST_SINCE = ContainerdVersion(2, 2)
@@ -62,7 +62,7 @@ def overriding_drop_in(main_file: Path, version: ContainerdVersion, certs_dir: P
 
     Returns None if no drop-in does that, or if the files can't be read. Source: `mergeConfig` of containerd.
     """
-    with suppress(Unreadable, *INVALID_VALUE_ERRORS):
+    with suppress(UnreadableConfig, *INVALID_VALUE_ERRORS):
         _, *drop_ins = read_with_imports(main_file)
 
         # The last file that touches the setting decides.

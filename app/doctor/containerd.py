@@ -23,7 +23,7 @@ from app.config.config import DEFAULT_CERTS_DIR, Config
 from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
-from app.hosts.files import read_routes
+from app.hosts.lookup import read_routes
 from app.hosts.routes import RegistryHeaders, Routes
 from app.oci.key import InvalidName, parse_registry
 
@@ -41,7 +41,7 @@ _DEFAULT_CONCURRENT_DOWNLOADS = 3
 _MIN_PROGRESS_TIMEOUT_S = 240.0
 
 
-class Unreadable(Exception):
+class UnreadableConfig(Exception):
     """A configuration file of containerd can't be read or parsed. The text names the file."""
 
 
@@ -121,14 +121,14 @@ class ContainerdSettings:
     def from_exports(cls, exports: Mapping[str, str], main_file: Path) -> Self:
         """Return the settings that containerd's plugins export, and those of the file for the rest.
 
-        Raises `Unreadable` if neither has settings.
+        Raises `UnreadableConfig` if neither has settings.
         """
         if "RegistryConfigPath" not in exports:
             return cls.from_file(main_file)
 
         try:
             settings = cls.from_file(main_file)
-        except Unreadable:
+        except UnreadableConfig:
             settings = cls(origin=RUNNING_CONFIGURATION)
         return replace(
             settings,
@@ -139,7 +139,7 @@ class ContainerdSettings:
 
     @classmethod
     def from_file(cls, main_file: Path) -> Self:
-        """Return the settings in a configuration file and its imports. Raises `Unreadable`."""
+        """Return the settings in a configuration file and its imports. Raises `UnreadableConfig`."""
         try:
             files = read_with_imports(main_file)
             tables = _cri_tables(_merge_files(files))
@@ -150,7 +150,7 @@ class ContainerdSettings:
                 pulls_locally=any(_selects_local_pulls(table) for table in tables),
             )
         except INVALID_VALUE_ERRORS as error:
-            raise Unreadable(f"{main_file} is not a valid configuration of containerd: {error}") from error
+            raise UnreadableConfig(f"{main_file} is not a valid configuration of containerd: {error}") from error
 
     @property
     def certs_dir(self) -> Path | None:
@@ -203,7 +203,7 @@ def find_certs_dir(config: Config) -> Path:
 
     try:
         settings = ContainerdSettings.from_file(config.containerd_config)
-    except Unreadable:
+    except UnreadableConfig:
         return DEFAULT_CERTS_DIR
     return settings.certs_dir or DEFAULT_CERTS_DIR
 
@@ -223,7 +223,7 @@ def read_registry_headers(config_file: Path) -> RegistryHeaders | None:
         for table in reversed(_cri_tables(read_configuration(config_file))):
             for name, values in table.get("registry", {}).get("headers", {}).items():
                 headers[name] = [str(value) for value in values]
-    except (Unreadable, AttributeError, TypeError, ValueError) as error:
+    except (UnreadableConfig, AttributeError, TypeError, ValueError) as error:
         # containerd also runs without a file, and then has no such headers.
         if isinstance(error.__cause__, FileNotFoundError):
             return {}
@@ -232,12 +232,12 @@ def read_registry_headers(config_file: Path) -> RegistryHeaders | None:
 
 
 def read_configuration(main_file: Path) -> dict[str, Any]:
-    """Return a configuration file, merged with its imports. Raises `Unreadable`."""
+    """Return a configuration file, merged with its imports. Raises `UnreadableConfig`."""
     return _merge_files(read_with_imports(main_file))
 
 
 def read_with_imports(main_file: Path) -> list[ContainerdConfigFile]:
-    """Return this file and all that it imports, in containerd's order. Raises `Unreadable`."""
+    """Return this file and all that it imports, in containerd's order. Raises `UnreadableConfig`."""
     files = []
     seen_paths = set()
     pending_paths = deque([main_file])
@@ -263,9 +263,9 @@ def _read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(path.read_text())
     except OSError as error:
-        raise Unreadable(f"{path} can't be read: {error.strerror}") from error
+        raise UnreadableConfig(f"{path} can't be read: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
-        raise Unreadable(f"{path} is not TOML: {error}") from error
+        raise UnreadableConfig(f"{path} is not TOML: {error}") from error
 
 
 def _merge_files(files: Sequence[ContainerdConfigFile]) -> dict[str, Any]:

@@ -22,9 +22,9 @@ from gevent import socket
 
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import Finding, join_names
-from app.hosts.files import hosts_file
-from app.hosts.layouts import MARK
-from app.hosts.plan import Registry
+from app.hosts.lookup import hosts_file
+from app.hosts.registries import Registry
+from app.hosts.schema import WRITTEN_BY_RYKTE
 
 #: The namespace of containerd in which Docker keeps its images.
 DOCKER_NAMESPACE = "moby"
@@ -111,7 +111,7 @@ def _is_overridden(certs_dir: Path, registry: str, replacements: Sequence[str]) 
 
     # We search a normalized text, without the operator's comments and indents, in which each line follows a newline.
     text = "\n" + tomli_w.dumps(document)
-    names_our_mirror = MARK in text
+    names_our_mirror = WRITTEN_BY_RYKTE in text
     return names_our_mirror and not any(replacement in text for replacement in replacements)
 
 

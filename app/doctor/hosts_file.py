@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from app.hosts.blocks import BEGIN
-from app.hosts.files import HOSTS_FILE
-from app.hosts.layouts import MARK, resolves
-from app.hosts.plan import BRACKETS, DEFAULT, mistakes
+from app.hosts.blocks import BEGIN_MARKER
+from app.hosts.lookup import HOSTS_FILE
+from app.hosts.registries import DEFAULT
 from app.hosts.routes import Route, parse_route
+from app.hosts.schema import IPV6_TABLE_HEADER, WRITTEN_BY_RYKTE, find_mistakes, resolves_tags
 from app.oci.entry import Entry
 
 
@@ -104,7 +104,7 @@ def read_hosts_file(path: Path) -> InspectedFile:
     except (ValueError, RecursionError) as error:
         return InspectedFile(path, mistake=f"no TOML: {error}")
 
-    mistake = next(mistakes(document), None)
+    mistake = next(find_mistakes(document), None)
     if mistake is not None:
         return InspectedFile(path, mistake=mistake)
 
@@ -114,14 +114,14 @@ def read_hosts_file(path: Path) -> InspectedFile:
     for url, table in document.get("host", {}).items():
         entry, host = Entry.of_url(url)
         entries.add(entry)
-        if resolves(table):
+        if resolves_tags(table):
             resolving_hosts.add(host)
         # Of a mirror's entries, the first one with a credential counts.
         if not credentials.get(host):
             credentials[host] = _authorization_header(table)
 
     route, _ = parse_route(path.parent.name, text.encode())
-    ipv6_match = BRACKETS.search(text)
+    ipv6_match = IPV6_TABLE_HEADER.search(text)
     return InspectedFile(
         path,
         document=document,
@@ -131,8 +131,8 @@ def read_hosts_file(path: Path) -> InspectedFile:
         server=document.get("server"),
         route=route,
         ipv6_table_host=ipv6_match[1] if ipv6_match else None,
-        has_our_blocks=BEGIN in text,
-        is_created_by_us=MARK in document,
+        has_our_blocks=BEGIN_MARKER in text,
+        is_created_by_us=WRITTEN_BY_RYKTE in document,
     )
 
 

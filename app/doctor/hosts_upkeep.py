@@ -20,8 +20,9 @@ from typing import Any
 from app.doctor.diagnosis import Finding
 from app.doctor.hosts_file import InspectedFile, read_hosts_file
 from app.doctor.node import InspectedNode
-from app.hosts.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
-from app.hosts.plan import DEFAULT, Registry, ambiguity, certificates
+from app.hosts.lookup import HOSTS_FILE, certificate_files, find_dangling_link, hosts_file
+from app.hosts.registries import DEFAULT, Registry
+from app.hosts.schema import certificate_options, find_ambiguity
 from app.oci.key import canonical
 
 
@@ -62,13 +63,13 @@ def _judge_file_without_blocks(file: InspectedFile, mirrored_registries: Collect
         return
 
     # A link may lead to a place that the node has, but that is not mounted in our pod.
-    link = hidden_link(file.path.parent)
+    link = find_dangling_link(file.path.parent)
     if link is not None:
         yield Finding("hosts-left", f"{link} is a link to {link.readlink()}, which can't be seen here")
         return
 
     # Some files mean different things to different versions of containerd.
-    reason = ambiguity(file.document, registry)
+    reason = find_ambiguity(file.document, registry)
     if reason is not None:
         yield Finding("hosts-left", f"{file.path}: {reason}")
 
@@ -90,7 +91,7 @@ def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iter
     """Yield what has changed around a file since `mirror add` has created it."""
     directory = file.path.parent
     with suppress(OSError):  # a directory can't be listed
-        present_options = certificates(certificate_files(directory))
+        present_options = certificate_options(certificate_files(directory))
         yield from _judge_certificates(file, present_names=_certificate_names(present_options))
 
         # A `_default` with certificates is the operator's own, and would hide the later directories without us too.

@@ -31,7 +31,7 @@ from app.doctor.containerd import (
     Containerd,
     ContainerdSettings,
     ContainerdVersion,
-    Unreadable,
+    UnreadableConfig,
     parse_version,
 )
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic, join_names
@@ -43,7 +43,7 @@ from app.doctor.network import FailedRequest, Network, attempt
 from app.doctor.node import InspectedNode
 from app.doctor.peers import inspect_peers, judge_peers
 from app.doctor.testpull import MirrorAsked, pull_test_image
-from app.hosts.plan import later_directories
+from app.hosts.registries import later_directories
 
 #: The fault of a node whose containerd can't check for the mirror whether a registry is down.
 OUTAGES_UNNOTICED = "outages-unnoticed"
@@ -237,7 +237,7 @@ class NodeInspection:
         """Inspect containerd's configuration, and the hosts.toml files to which it leads."""
         try:
             settings = self._read_settings(version)
-        except Unreadable as error:
+        except UnreadableConfig as error:
             # We go on with the defaults. If the test pull has worked, the configuration is good enough.
             settings = ContainerdSettings(origin=str(self.paths.containerd_config))
             if mirror_asked is not MirrorAsked.YES:
@@ -257,7 +257,7 @@ class NodeInspection:
         yield from self._inspect_hosts_files(certs_dir, version, mirror_asked, later_dirs)
 
     def _read_settings(self, version: ContainerdVersion) -> ContainerdSettings:
-        """Return what containerd reports, or else what its file says. Raises `Unreadable`."""
+        """Return what containerd reports, or else what its file says. Raises `UnreadableConfig`."""
         exports: Mapping[str, str] = {}
         if version.is_known:
             with suppress(StoreError):

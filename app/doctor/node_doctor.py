@@ -97,7 +97,7 @@ class NodeDoctor:
         """Return the last diagnosis, or None if there has been none."""
         return None if self.diagnosis is _NOT_YET_DIAGNOSED else self.diagnosis
 
-    def explained(self, not_ready_reason: str | None) -> str | None:
+    def explain_not_ready(self, not_ready_reason: str | None) -> str | None:
         """Add a line for each error that can be the cause of this reason. None, for a ready node, stays None."""
         if not_ready_reason is None:
             return None

@@ -61,7 +61,7 @@ class CoordinatorClient:
 
         coordinators = self._members.coordinators(message.digest, in_cell=message.in_cell)
         last_try_at = self._clock()
-        responsive = [member for member in coordinators if self._peers.health.responds(member)]
+        responsive = [member for member in coordinators if self._peers.health.is_responding(member)]
         for member in responsive[:MAX_COORDINATORS_TRIED]:
             # All tries share one long poll, so each gets what the last one has left over. With a new long poll for
             # each, containerd could time out before the last reply.
@@ -75,7 +75,7 @@ class CoordinatorClient:
                 return self._own_server.handle(message)
 
             if long_poll_s:
-                self._peers.forget(member, MAX_IDLE_BEFORE_LONG_POLL_S)  # closes the connections that were idle longer
+                self._peers.close_idle_connections(member, MAX_IDLE_BEFORE_LONG_POLL_S)
             try:
                 return post_message(self._peers, member, message, reply_type, long_poll_s + COORDINATOR_TIMEOUT_S)
             except Declined as error:

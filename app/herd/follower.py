@@ -130,7 +130,7 @@ class DownloadFollower:
         is_small = total <= SMALL_BYTES
         progress = _FileProgress(reported_at=self._clock() if is_small else -inf)
 
-        while self._store.problem is None and not watch.abandoned:
+        while self._store.problem is None and not watch.is_abandoned:
             offset = os.stat(ingest.path).st_size  # noqa: PTH116 - the path is a text
             now = self._clock()
 
@@ -144,7 +144,7 @@ class DownloadFollower:
             if self._is_unwanted(digest, pull) or self._is_stuck(download, progress, max_silence_s):
                 return
 
-            # If this node steps down, `watch.abandoned` ends the loop, provided that inotify has accepted the watch.
+            # If this node steps down, `watch.is_abandoned` ends the loop, provided that inotify has accepted the watch.
             self._step_down.hand_over_root_if_slow(digest, download)
             self._step_down.resign_as_cell_gate_if_slow(digest, download)
 

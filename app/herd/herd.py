@@ -112,7 +112,7 @@ class HerdService:
 
     def count_caught_up_children(self) -> int:
         """Return how many children have received all bytes that this node has of their content."""
-        return self._growth.waiting
+        return self._growth.waiting_responses
 
     def status(self) -> dict[str, list[str]]:
         """Return for the status API with which nodes this one shares downloads now, by their node names.

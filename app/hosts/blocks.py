@@ -275,7 +275,3 @@ def _settings_of(content: bytes) -> dict[str, Any]:
 def _split_sections(text: bytes) -> list[bytes]:
     """Split the text before each table's header, and after each block. The first section may be empty."""
     return re.split(rb"(?m)(?=%b)|(?<=%b)" % (TABLE_HEADER, _END_MARKER), text)
-
-
-# The names under which `app/doctor` still imports these.
-BEGIN = BEGIN_MARKER

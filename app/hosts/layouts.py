@@ -95,8 +95,3 @@ def _can_replace_server(url: str, *, host: HostOptions, server: HostOptions) -> 
     has_other_path = only_host_overrides_path and not url.rstrip("/").endswith("/v2")
 
     return resolves_tags(host) and has_all_server_options and not has_other_path
-
-
-# The names under which `app/doctor` still imports these.
-MARK = WRITTEN_BY_RYKTE
-resolves = resolves_tags

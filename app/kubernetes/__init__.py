@@ -8,7 +8,7 @@ that use it only if an option needs them.
 Read the files in this order:
 
 1. `api.py` makes all connections, and turns a failure into an error that tells the operator what to do.
-2. `node.py` is a small user of it. It polls the Node for its zone, and announces that to the other mirrors.
+2. `zone.py` is a small user of it. It polls the Node for its zone, and announces that to the other mirrors.
 3. `watch.py` follows all objects of one kind, for `rykte untaint`.
 4. `taints.py` decides from these objects when a new node loses its start-up taint. It does no I/O.
 

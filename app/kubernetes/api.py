@@ -169,7 +169,7 @@ class KubernetesApi:
 
     def _read_config(self, namespace: str | None) -> KubeConfig:
         """Return lightkube's configuration, with the current token."""
-        user = User(token=account_file("token", self.account))
+        user = User(token=read_account_file("token", self.account))
         cluster = Cluster(server=self.server, certificate_auth=str(self._ca_file))
         return KubeConfig.from_one(cluster=cluster, user=user, namespace=namespace)
 
@@ -239,7 +239,7 @@ def summary_of(error: Exception) -> str:
 # -- what Kubernetes gives each pod --
 
 
-def server_of(environ: Mapping[str, str]) -> str:
+def api_server_url(environ: Mapping[str, str]) -> str:
     """Return the API server's URL from the variables that every pod has. Raises `KubernetesError` outside of a pod."""
     host = environ.get("KUBERNETES_SERVICE_HOST", "")
     port = environ.get("KUBERNETES_SERVICE_PORT", "")
@@ -251,7 +251,7 @@ def server_of(environ: Mapping[str, str]) -> str:
     return f"https://{host_port(host, int(port))}"
 
 
-def account_file(name: str, account: Path = ACCOUNT) -> str:
+def read_account_file(name: str, account: Path = ACCOUNT) -> str:
     """Return the pod's `token` or `namespace`. Raises `KubernetesError`."""
     try:
         return (account / name).read_text().strip()

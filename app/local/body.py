@@ -77,7 +77,7 @@ class LocalBody:
     def send_to(self, client: socket) -> None:
         """Send the whole span. Raises `Interrupted` if the blob or its verification fails, `OSError` for the client."""
         fd = self.blob.fileno()
-        self.scheduler.bodies += 1
+        self.scheduler.running_bodies += 1
         try:
             if fd is not None:
                 with suppress(_SendfileUnsupported):
@@ -90,7 +90,7 @@ class LocalBody:
                 self.on_read_error(str(error))
             raise Interrupted(f"byte {self._offset} of {self.span.stop} can't be read: {error}") from error
         finally:
-            self.scheduler.bodies -= 1
+            self.scheduler.running_bodies -= 1
 
     def close(self) -> None:
         self.blob.close()
@@ -122,7 +122,7 @@ class LocalBody:
             if sent_bytes < slice_bytes:  # this slice has filled the buffer
                 wait_writable(client)
             # A body's turn lasts several slices, so the scheduler needs their count to tell when the others go first.
-            self.scheduler.wait(slices=sent_slices)
+            self.scheduler.wait_for_turn(sent_slices=sent_slices)
             max_slice_bytes = self._next_slice_limit(fd)
 
     def _read_ahead_if_due(self, fd: int) -> None:
@@ -141,7 +141,7 @@ class LocalBody:
 
     def _next_slice_limit(self, fd: int) -> int:
         """Return the maximum size of the next slice: large only if its bytes are cached and no other body runs."""
-        is_only_body = self.scheduler.bodies == 1
+        is_only_body = self.scheduler.running_bodies == 1
         last_byte = self._offset + _LARGE_SLICE_BYTES - 1
         if is_only_body and _probe_page_cache(fd, last_byte) is _PageCache.HIT:
             return _LARGE_SLICE_BYTES

@@ -102,7 +102,7 @@ class Verifier:
     def record_read_error(self, digest: Digest, state: tuple[int, ...], reason: str) -> None:
         """Count the error, and put the blob into a quarantine that expires, since the disk may recover."""
         self.metrics.read_errors.inc()
-        self.store.quarantine(digest, state, reason, passing=True)  # a passing fault, not a lasting one
+        self.store.quarantine(digest, state, reason, is_unreadable=True)
 
     # -- one verification --
 

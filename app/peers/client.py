@@ -136,13 +136,13 @@ class Peers:
             raise PeerError("corrupt", member.name, f"sent a body for {path} that does not match its Content-Digest")
         return response_body
 
-    def forget(self, member: Member, idle_s: float = 0.0) -> None:
+    def close_idle_connections(self, member: Member, idle_s: float = 0.0) -> None:
         """Close the connections to the member that have been idle for `idle_s`. Running requests are not affected."""
         self.pool.close_connections_to(member.name, min_idle_s=idle_s)
 
     def forget_member(self, member: Member) -> None:
         """Forget a member that has left or failed: its connections, and how it has behaved."""
-        self.forget(member)
+        self.close_idle_connections(member)
         self.health.forget(member.name)
 
     def close(self) -> None:

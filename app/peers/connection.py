@@ -121,7 +121,7 @@ class PeerStream:
     connection: PeerConnection
     #: Bytes of the body that have left the socket, but that the caller has not read. At first, those that came with
     #: the head. Each read takes them first.
-    early: bytes
+    buffered: bytes
     #: The size of the whole body.
     length: int
     #: `close` calls this with the connection, and with whether another request may follow on it.
@@ -131,7 +131,7 @@ class PeerStream:
     _is_closed: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
-        self.remaining = self.length - len(self.early)
+        self.remaining = self.length - len(self.buffered)
 
     @property
     def received(self) -> int:
@@ -140,10 +140,10 @@ class PeerStream:
 
     def read_into(self, buffer: memoryview) -> int | None:
         """Copy the next bytes of the body into `buffer`. Return their number, or None if none have arrived yet."""
-        if self.early:
-            count = min(len(buffer), len(self.early))
-            buffer[:count] = self.early[:count]
-            self.early = self.early[count:]
+        if self.buffered:
+            count = min(len(buffer), len(self.buffered))
+            buffer[:count] = self.buffered[:count]
+            self.buffered = self.buffered[count:]
             return count
         return self._take_from_socket(lambda socket_fd: os.readv(socket_fd, [buffer[: self.remaining]]))
 
@@ -152,9 +152,9 @@ class PeerStream:
 
         Raises `SpliceRefused` where splice does not work.
         """
-        if self.early:
-            count = os.write(pipe, self.early[:limit])
-            self.early = self.early[count:]
+        if self.buffered:
+            count = os.write(pipe, self.buffered[:limit])
+            self.buffered = self.buffered[count:]
             return count
         return self._take_from_socket(lambda socket_fd: splice(socket_fd, pipe, min(limit, self.remaining)))
 
@@ -173,7 +173,7 @@ class PeerStream:
 
     def put_back(self, data: bytes) -> None:
         """Undo the last read, which has returned `data`."""
-        self.early = data + self.early
+        self.buffered = data + self.buffered
 
     def wait_readable(self, timeout_s: float, max_bytes: int = _BATCH_BYTES) -> None:
         """Wait until it is worth reading up to `max_bytes`. This may return before any has arrived, so use a loop."""
@@ -191,7 +191,7 @@ class PeerStream:
         """Return the next `max_bytes`, or fewer at the body's end. Blocks, at most until `deadline` (monotonic)."""
         collected = bytearray()
         buffer = memoryview(bytearray(_RECEIVE_BYTES))
-        while len(collected) < max_bytes and (self.early or self.remaining):
+        while len(collected) < max_bytes and (self.buffered or self.remaining):
             wanted_bytes = max_bytes - len(collected)
             count = self.read_into(buffer[:wanted_bytes])
             if count is not None:

@@ -189,7 +189,7 @@ class PeerHealth:
             return PeerState.UNRESPONSIVE
         return PeerState.FAILING
 
-    def responds(self, member: Member) -> bool:
+    def is_responding(self, member: Member) -> bool:
         """Return whether the member can be expected to respond at all, even if its bodies may be slow."""
         failures = self._record_of(member.name).failures
         if not failures.has_unanswered_request:
@@ -207,10 +207,10 @@ class PeerHealth:
     def is_delivering(self, name: str) -> bool:
         return self._clock() < self._record_of(name).delivering_until
 
-    def on_probation(self, name: str) -> bool:
+    def is_on_probation(self, name: str) -> bool:
         return self._clock() < self._record_of(name).probation_until
 
-    def excluded(self, digest: Digest) -> tuple[str, ...]:
+    def excluded_peers(self, digest: Digest) -> tuple[str, ...]:
         """Return the names of the peers that must not be asked for this digest."""
         now = self._clock()
         return tuple(

@@ -4,7 +4,7 @@ Mirrors ask each other with the same requests that containerd sends to a registr
 
 - We don't know yet whether the peer has the content, so the request is a *probe*. `read_answer` turns the response into
   an `Answer`, which for a hit includes the content's digest and size.
-- We know the content, and download a range of it. `check_announced` makes sure that the peer is about to send
+- We know the content, and download a range of it. `raise_unless_expected` makes sure that the peer is about to send
   exactly that range, before we pass any of it on to our client.
 
 Paths and headers are built from parsed values, so no unchecked text of a client reaches a peer.
@@ -63,7 +63,7 @@ Answer = Hit | Miss | Full | ProbeFailure
 # -- requests --
 
 
-def path_of(kind: Kind, key: Key) -> str:
+def request_path(kind: Kind, key: Key) -> str:
     """Return the path and query that ask for this content, such as `/v2/shop/web/manifests/2.0?ns=registry.example`."""
     return f"/v2/{key.repository}/{kind.value}/{key.reference}?ns={quote(key.registry, safe='')}"
 
@@ -141,7 +141,7 @@ def _load_in(head: ResponseHead) -> int:
 # -- the response to a download --
 
 
-def check_announced(peer: str, descriptor: Descriptor, start: int, stop: int, head: ResponseHead) -> None:
+def raise_unless_expected(peer: str, descriptor: Descriptor, start: int, stop: int, head: ResponseHead) -> None:
     """Raise `PeerError` unless this response to a GET announces exactly the content's bytes from `start` to `stop`."""
     if head.status >= 400:
         raise Declined(peer, head.status, "refused the request")

@@ -147,7 +147,7 @@ class ByteCounter:
             if not part.is_layer or part.origin is not None:
                 continue
             was_complete_before = part.is_complete and part.complete_at is None
-            other_images_with_layer = self.store.inventory.targets(digest) - own_targets
+            other_images_with_layer = self.store.inventory.targets_containing(digest) - own_targets
             if was_complete_before or other_images_with_layer:
                 continue
 

@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 
 import structlog
 
-from app.content.containerd.api import ContainerdApi, Links
+from app.content.containerd.api import ContainerdApi
+from app.content.containerd.records import Links
 from app.content.containerd.store import ContainerdStore
 from app.content.values import Descriptor, NotFound
 from app.content.walk import MAX_IMAGE_WEIGHT
@@ -74,8 +75,10 @@ class Linker:
         pulled_at: dict[Digest, float] = {}
         for manifest in self.manifests:
             # An image's name points to its *target*: the manifest itself, or an index that lists it.
-            if manifest in inventory.contents and (targets := inventory.targets(manifest)):
-                pulled_at[manifest] = max(image.updated_at for target in targets for image in inventory.named(target))
+            if manifest in inventory.contents and (targets := inventory.targets_containing(manifest)):
+                pulled_at[manifest] = max(
+                    image.updated_at for target in targets for image in inventory.images_with_target(target)
+                )
 
         latest_by_repository = {}
         for manifest in sorted(pulled_at, key=pulled_at.__getitem__):
@@ -167,7 +170,7 @@ class Linker:
         """Return those of a manifest's layers that are missing because they were dropped for another image."""
         missing = {layer for layer in layers if layer not in self.store.contents}
         # Until containerd has named the image, its pull may still download them.
-        if missing and self.store.inventory.targets(digest):
+        if missing and self.store.inventory.targets_containing(digest):
             return missing & self.dropped_layers()
         return set()
 

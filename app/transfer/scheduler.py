@@ -28,7 +28,7 @@ class FairScheduler:
 
     def __init__(self) -> None:
         #: The number of bodies that are being sent. The senders update it, and choose the size of their slices by it.
-        self.bodies = 0
+        self.running_bodies = 0
         #: A sender holds this while a thread reads its next slice from the disk.
         self.disk_readers = BoundedSemaphore(_MAX_DISK_READERS)
 
@@ -39,10 +39,10 @@ class FairScheduler:
         #: Calls `_wake_next_body` after the next poll. None once the queue has been emptied.
         self._timer: Any = None
 
-    def wait(self, slices: int = 0) -> None:
+    def wait_for_turn(self, sent_slices: int = 0) -> None:
         """Block until the calling body may send its next slice.
 
-        `slices` is how many it has sent so far. A body that leaves this out has turns of one slice.
+        `sent_slices` is how many it has sent so far. A body that leaves this out has turns of one slice.
         """
         loop = gevent.get_hub().loop
         if not self._waiters and self._last_used_iteration != loop.iteration:
@@ -51,7 +51,7 @@ class FairScheduler:
 
         # In the middle of its turn, a body waits only for the next poll. At the end, it lets all others go first.
         waiter: Any = Waiter()
-        if slices % SLICES_PER_TURN == 0:
+        if sent_slices % SLICES_PER_TURN == 0:
             self._waiters.append(waiter)
         else:
             self._waiters.appendleft(waiter)
@@ -70,7 +70,7 @@ class FairScheduler:
 
     def _wake_next_body(self) -> None:
         """Let the first body in the queue send its slice. Runs in the hub."""
-        # We deal with the timer first, because the body runs during `switch`, and may call `wait` again.
+        # We deal with the timer first, because the body runs during `switch`, and may call `wait_for_turn` again.
         self._timer.stop()
         if len(self._waiters) > 1:
             self._timer.start(self._wake_next_body)

@@ -118,5 +118,7 @@ class Confirmations:
             return _NEVER
 
         # A tag that somebody has added by hand is not the image's first name.
-        is_first_name = all(image.created_at <= other.created_at for other in self.store.inventory.named(digest))
+        is_first_name = all(
+            image.created_at <= other.created_at for other in self.store.inventory.images_with_target(digest)
+        )
         return manifest.committed_at if is_first_name and manifest.committed_at else _NEVER

@@ -37,7 +37,7 @@ import gevent
 import requests
 
 from app.oci.key import Digest, parse_image_name
-from app.peers.probe import path_of
+from app.peers.probe import request_path
 from app.source import Kind
 from bench.dataplane.measure import cpu_seconds, distinct_megabytes
 from bench.overhead.crowd import Crowd
@@ -142,7 +142,7 @@ class Roles:
 
     def serve(self, count: int) -> None:
         """Be the coordinator, the aggregator and a tag's holder for this many clients."""
-        tag = path_of(Kind.MANIFEST, parse_image_name(image_name(0)))
+        tag = request_path(Kind.MANIFEST, parse_image_name(image_name(0)))
         self._flood("coordinator", count, partial(share_layer, layer=Digest.of(os.urandom(8))))
         self._flood("aggregator", count, report_rate)
         self._flood("holder of a tag", count, partial(resolve_tag, path=tag))

@@ -130,7 +130,7 @@ def test_server_does_not_import_rich() -> None:
 def test_only_a_node_that_needs_the_api_server_imports_lightkube() -> None:
     """A node loads no HTTP client until an option needs the API server, and then only one."""
     report = "print([name for name in ('lightkube', 'requests') if name in sys.modules])"
-    script = f"import sys, app.node.node; {report}; import app.bootstrap.lease, app.kubernetes.node; {report}"
+    script = f"import sys, app.node.node; {report}; import app.bootstrap.lease, app.kubernetes.zone; {report}"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n['lightkube']\n"
 

@@ -362,7 +362,7 @@ class ContentStoreSuite:
         blob = store.open(image.digest)
         blob.close()
         store.quarantine(image.digest, blob.state, "a trial")
-        assert store.quarantined() == 1
+        assert store.count_quarantined() == 1
         assert image.digest not in store.contents
         assert image.digest not in watcher.digests()
         assert watcher.tags() == {}
@@ -374,7 +374,7 @@ class ContentStoreSuite:
         started.put_blob(image.manifest.content)
         watcher.wait(lambda: watcher.tags().get(f"{NAME}:1") == image.digest)
         assert store.stat(image.digest) == image.target
-        assert store.quarantined() == 0
+        assert store.count_quarantined() == 0
 
     def test_quarantined_while_it_was_replaced(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
         """If a damaged blob was replaced before it is quarantined, the new one stays visible."""
@@ -382,7 +382,7 @@ class ContentStoreSuite:
         watcher.wait(lambda: digest in watcher.digests())
         started.store.quarantine(digest, (1, 2, 3, 4), "a trial")
         assert started.store.stat(digest).size == 7
-        assert started.store.quarantined() == 0
+        assert started.store.count_quarantined() == 0
 
     def test_missing_content(self, started: StoreHarness) -> None:
         """For missing content, the store finds no blob, no image and no running download."""

@@ -19,7 +19,7 @@ from app.bootstrap.election import Election
 from app.bootstrap.lease import LeaseBootstrapper
 from app.bootstrap.loop import Bootstrap
 from app.kubernetes.api import ACCOUNT, Conflict, KubernetesApi, KubernetesError, Resource
-from app.kubernetes.node import ZoneWatcher
+from app.kubernetes.zone import ZoneWatcher
 from lab.fakes.kubernetes import lease_path
 from lab.loopback.engines import PORT, fresh_host, make_engine, wait
 from tests.contracts.membership import Recorder

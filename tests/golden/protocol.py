@@ -34,7 +34,7 @@ from app.herd.settings import MAX_COORDINATORS
 from app.node.engines import local_tags
 from app.oci.key import Digest, Key
 from app.peers.messages import PeerMessage
-from app.peers.probe import path_of
+from app.peers.probe import request_path
 from app.peers.tags import PROTOCOL_VERSION, TAG_NAMES
 from app.source import Kind
 from app.telemetry.metrics import Metrics
@@ -102,8 +102,8 @@ def _http() -> Examples:
     names = re.findall(r'(?:PREFIX}/|Collector\(\s*")(\w+)"', source)
     for name in sorted({*names, *antientropy.KINDS}):
         yield f"end of a path /{name}", True
-    yield "request for a tag", path_of(Kind.MANIFEST, _TAG)
-    yield "request for a layer", path_of(Kind.BLOB, Key(_TAG.registry, _TAG.repository, _DIGEST))
+    yield "request for a tag", request_path(Kind.MANIFEST, _TAG)
+    yield "request for a layer", request_path(Kind.BLOB, Key(_TAG.registry, _TAG.repository, _DIGEST))
 
 
 def _gossip_tags() -> Examples:

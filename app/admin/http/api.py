@@ -29,7 +29,7 @@ from app.admin.documents import (
 from app.admin.reporting.collector import Collector, NodeReport, ReportMemory
 from app.admin.reporting.reports import ImagesReport, Reports, StateReport
 from app.admin.reporting.status import NodeStatus
-from app.doctor.regular import NodeDoctor
+from app.doctor.node_doctor import NodeDoctor
 from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
 from app.peers.client import Peers
 from app.peers.messages import BadMessage

@@ -86,7 +86,7 @@ class NodeStatus:
                 problem=self.store.problem and cut_digests(self.store.problem),  # the doctor passes it on to peers
                 files_problem=self.store.files_problem,
                 watch_problem=self.store.watch_problem,
-                damaged=self.store.quarantined(),
+                damaged=self.store.count_quarantined(),
                 keeps_layers=config.keep_layers,
                 kept_bytes=int(total(self.metrics.kept_bytes)),
                 dropped_layers=int(total(self.metrics.dropped_layers)),
@@ -113,7 +113,7 @@ class NodeStatus:
         self.metrics.registries(self.registries.summary)
         self.metrics.node_info(self._node_info)
         self.metrics.gossip_refused(lambda: self.membership.refused)
-        self.metrics.damaged_blobs.set_function(self.store.quarantined)
+        self.metrics.damaged_blobs.set_function(self.store.count_quarantined)
 
     def _node_info(self) -> tuple[str, str, str]:
         # The metrics port is open before the gossip has started.
@@ -145,7 +145,7 @@ class NodeStatus:
         return sorted(Counter(each.state.value for each in counted).items())
 
     def _member(self, member: Member) -> GossipMember:
-        known = self.directory.filter_row(member)
+        known = self.directory.filter_status(member)
         port = registry_port(member)
         return GossipMember(
             name=member.name,

@@ -44,6 +44,7 @@ from app.content.containerd.records import (
     DROPPED_LABEL,
     MIRROR_LINK_LABEL,
     SNAPSHOTTER_PLUGIN,
+    Links,
     is_image_id,
     to_content,
     to_digests,
@@ -53,7 +54,6 @@ from app.content.containerd.records import (
     to_sandbox,
     to_seconds,
 )
-from app.content.containerd.records import Links as Links
 from app.content.values import ContentInfo, Image, NotFound, PullSecret, Sandbox, StoreError, StoreUnavailable
 from app.oci.key import Digest
 

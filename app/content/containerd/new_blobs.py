@@ -208,6 +208,6 @@ class NewBlobs:
         store.report_changes()
 
         # If the blob is the target of an image, the inventory has only now learned the image's other parts.
-        images = store.inventory.named(digest)
+        images = store.inventory.images_with_target(digest)
         if is_new and images:
             self.look_up_missing_parts(images[0])  # all images with this target have the same parts

@@ -141,11 +141,11 @@ def count_daemon_set_nodes(name: str) -> int:
     if sys.platform != "linux":
         raise click.UsageError("--daemonset works only in a pod: leave it out")
     # We import this only now, since it needs lightkube, which is installed only on Linux.
-    from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
+    from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, api_server_url, read_account_file
 
     try:
-        kubernetes = KubernetesApi(server_of(os.environ))
-        daemon_set = kubernetes.get(Resource("daemonsets", name, account_file("namespace")))
+        kubernetes = KubernetesApi(api_server_url(os.environ))
+        daemon_set = kubernetes.get(Resource("daemonsets", name, read_account_file("namespace")))
     except KubernetesError as error:
         raise ApiError(f"the number of nodes is unknown: {error}") from error
 

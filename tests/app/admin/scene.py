@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from app.admin.reporting.status import NodeStatus
 from app.config.config import Config
 from app.content.store import ContentStore
-from app.directory.directory import FilterRow
+from app.directory.directory import FilterStatus
 from app.doctor.diagnosis import Diagnosis
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
@@ -23,12 +23,12 @@ class FakeDirectory:
     """Returns the members that were given for a fingerprint."""
 
     holders: dict[int, Sequence[Member]] = field(default_factory=dict)
-    rows: dict[str, FilterRow] = field(default_factory=dict)
+    rows: dict[str, FilterStatus] = field(default_factory=dict)
 
     def candidates(self, fingerprint: int) -> Sequence[Member]:
         return self.holders.get(fingerprint, ())
 
-    def filter_row(self, member: Member) -> FilterRow | None:
+    def filter_status(self, member: Member) -> FilterStatus | None:
         return self.rows.get(member.name)
 
 

@@ -158,14 +158,14 @@ def test_quarantine_ends_with_the_file(store: ContentStore, reader: CountingCont
         assert state is not None
         store.quarantine(blob.digest, state, "a trial")
     assert not store.contents
-    assert store.quarantined() == 2
+    assert store.count_quarantined() == 2
     reader.contents[replaced.digest] = b"REPLACED"
     del reader.contents[deleted.digest]
-    assert store.quarantined() == 0
+    assert store.count_quarantined() == 0
     reader.contents[replaced.digest] = replaced.content
     reader.contents[deleted.digest] = deleted.content
     store.end_listing({replaced.digest: ContentInfo(len(replaced.content))}, [])
-    assert store.quarantined() == 1
+    assert store.count_quarantined() == 1
 
 
 def test_unreadable_blobs_return_after_ten_minutes(reader: CountingContents) -> None:
@@ -183,7 +183,7 @@ def test_unreadable_blobs_return_after_ten_minutes(reader: CountingContents) -> 
     for blob, passing in ((bad, False), (unreadable, True)):
         state = reader.state(blob.digest)
         assert state is not None
-        store.quarantine(blob.digest, state, "a trial", passing=passing)
+        store.quarantine(blob.digest, state, "a trial", is_unreadable=passing)
     now[0] = 599.0
     store.end_listing(listing, [])
     assert not store.contents

@@ -101,7 +101,7 @@ def test_a_new_node_gets_the_existing_keys(lab: Lab) -> None:
 
     assert names(joiner.service.candidates(KEY)) == ["seed"]
     assert len(joiner.service.candidates(KEY)) == 1
-    row = joiner.service.filter_row(seed.membership.local())
+    row = joiner.service.filter_status(seed.membership.local())
     assert row is not None
     assert row.keys == 1
 
@@ -136,7 +136,7 @@ def test_members_from_before_the_start_are_known(lab: Lab) -> None:
     late.membership.join([lab.nodes["seed"].membership.address])
     assert late.service.candidates(KEY) == []
     assert not late.service.candidates(KEY)
-    assert late.service.filter_row(lab.nodes["seed"].membership.local()) is None
+    assert late.service.filter_status(lab.nodes["seed"].membership.local()) is None
 
     late.service.start()
     until(lambda: names(late.service.candidates(KEY)) == ["seed"])
@@ -218,7 +218,7 @@ def test_the_metrics_show_fill_ratio_and_age_of_the_filters(lab: Lab) -> None:
     fill = sample("rykte_directory_filter_fill_ratio", {"of": "max"})
     assert fill == pytest.approx(11 / (1 << 14), rel=0.1)
     assert sample("rykte_directory_filter_age_seconds", {"of": "mean"}) is not None
-    row = a.service.filter_row(b.membership.local())
+    row = a.service.filter_status(b.membership.local())
     assert row is not None
     assert row.misses == {}
     assert names(a.service.sample(KEY, 24)) == ["b"]

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from app.doctor.config_path import judge_config_path, overriding_drop_in
-from app.doctor.containerd import ContainerdSettings, ContainerdVersion, Unreadable, read_configuration
+from app.doctor.containerd import ContainerdSettings, ContainerdVersion, UnreadableConfig, read_configuration
 
 
 def test_imported_files(tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ def test_invalid_configuration(tmp_path: Path, content: bytes) -> None:
     """The error for an invalid file names the file."""
     main = tmp_path / "config.toml"
     main.write_bytes(content)
-    with pytest.raises(Unreadable, match=r"config\.toml"):
+    with pytest.raises(UnreadableConfig, match=r"config\.toml"):
         read_configuration(main)
 
 
@@ -37,7 +37,7 @@ def test_configuration_that_containerd_refuses(tmp_path: Path, content: str) -> 
     """The doctor names a file that keeps containerd from starting, and does not fail itself."""
     main = tmp_path / "config.toml"
     main.write_text(content)
-    with pytest.raises(Unreadable, match=r"config\.toml is not a valid configuration"):
+    with pytest.raises(UnreadableConfig, match=r"config\.toml is not a valid configuration"):
         ContainerdSettings.from_file(main)
 
 
@@ -96,5 +96,5 @@ def test_a_drop_in_that_is_not_to_blame(tmp_path: Path, text: str, version: tupl
 
 def test_missing_configuration(tmp_path: Path) -> None:
     """A missing file is an error, as in a pod that does not mount it."""
-    with pytest.raises(Unreadable, match="No such file"):
+    with pytest.raises(UnreadableConfig, match="No such file"):
         read_configuration(tmp_path / "config.toml")

@@ -139,8 +139,8 @@ def test_the_end_of_an_outage_is_noticed_soon(bench: Bench) -> None:
 def test_faults_explain_why_a_node_is_not_ready(bench: Bench) -> None:
     """Faults that can keep a node out of its cluster are listed below the reason why it is not ready."""
     bench.run(_KEYS, _UNSET, _VERSIONS)
-    assert bench.doctor.explained(None) is None
-    reason, cause = (bench.doctor.explained("looking for members") or "").splitlines()
+    assert bench.doctor.explain_not_ready(None) is None
+    reason, cause = (bench.doctor.explain_not_ready("looking for members") or "").splitlines()
     assert reason == "looking for members"
     assert cause == f"gossip-foreign: 12 packets. {FAULTS['gossip-foreign'].fix}"
 

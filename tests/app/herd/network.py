@@ -68,7 +68,7 @@ class Client:
         self._network = network
         self._sender = sender
 
-    def forget(self, member: Member, idle_s: float) -> None:
+    def close_idle_connections(self, member: Member, idle_s: float) -> None:
         """There are no connections."""
 
     def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float) -> bytes:

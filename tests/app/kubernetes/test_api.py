@@ -11,7 +11,7 @@ import pytest
 from gevent.event import Event
 from gevent.pywsgi import WSGIServer
 
-from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource, account_file, server_of
+from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource, api_server_url, read_account_file
 from lab.fakes.kubernetes import FakeKubernetes, write_account
 
 _LEASE = Resource("leases", "rykte", "mirrors")
@@ -222,7 +222,7 @@ def test_missing_token(tmp_path: Path) -> None:
     with pytest.raises(KubernetesError, match=r"token can't be read .*automountServiceAccountToken"):
         KubernetesApi("http://127.0.0.1:9", tmp_path).get(_LEASE)
     with pytest.raises(KubernetesError, match="namespace can't be read"):
-        account_file("namespace", tmp_path)
+        read_account_file("namespace", tmp_path)
 
 
 def test_unreachable_server(api: KubernetesApi, tmp_path: Path) -> None:
@@ -236,9 +236,10 @@ def test_unreachable_server(api: KubernetesApi, tmp_path: Path) -> None:
 def test_address_from_the_environment() -> None:
     """The server's URL comes from the variables of a pod. Outside of a pod, this is an error."""
     assert (
-        server_of({"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "443"}) == "https://[fd00::1]:443"
+        api_server_url({"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "443"})
+        == "https://[fd00::1]:443"
     )
     with pytest.raises(KubernetesError, match="is this a pod"):
-        server_of({})
+        api_server_url({})
     with pytest.raises(KubernetesError, match=r"KUBERNETES_SERVICE_PORT is 'https'.*is this a pod"):
-        server_of({"KUBERNETES_SERVICE_HOST": "10.0.0.1", "KUBERNETES_SERVICE_PORT": "https"})
+        api_server_url({"KUBERNETES_SERVICE_HOST": "10.0.0.1", "KUBERNETES_SERVICE_PORT": "https"})

@@ -92,7 +92,7 @@ def test_single_body_has_larger_slices(
     monkeypatch.setattr(os, "sendfile", noted)
     monkeypatch.setattr(os, "RWF_NOWAIT", 0, raising=False)  # all bytes count as cached, also if Python lacks the flag
     content, scheduler = CONTENT * 4, FairScheduler()
-    scheduler.bodies = others
+    scheduler.running_bodies = others
     assert (
         received(
             LocalBody(
@@ -107,7 +107,7 @@ def test_single_body_has_larger_slices(
         == content
     )
     assert max(asked) == (SLICE_BYTES if others else 4 * SLICE_BYTES)
-    assert scheduler.bodies == others
+    assert scheduler.running_bodies == others
 
 
 def test_file_without_sendfile(pair: tuple[socket.socket, socket.socket]) -> None:
@@ -167,11 +167,11 @@ def test_first_slice_is_small(tmp_path: Path, pair: tuple[socket.socket, socket.
     sent: list[int] = []
 
     class Watched(FairScheduler):
-        """Records how many bytes of the body have been sent at each call of `wait`."""
+        """Records how many bytes of the body have been sent at each call of `wait_for_turn`."""
 
-        def wait(self, slices: int = 0) -> None:
+        def wait_for_turn(self, sent_slices: int = 0) -> None:
             sent.append(body.sent)
-            super().wait(slices)
+            super().wait_for_turn(sent_slices)
 
     body = LocalBody(
         file_blob(tmp_path / "blob", CONTENT),

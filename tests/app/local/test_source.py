@@ -330,7 +330,7 @@ def test_damaged_content_is_never_sent_completely(has_files: bool, span: Span) -
     assert isinstance(failure, Interrupted)
     assert len(received) <= max(0, span.length - TAIL_BYTES)
     assert CONTENT[span.start :].startswith(received)
-    assert rest.store.quarantined() == 1
+    assert rest.store.count_quarantined() == 1
 
 
 def test_several_clients_share_a_check() -> None:

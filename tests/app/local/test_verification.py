@@ -80,7 +80,7 @@ def test_rehash_finds_damage(bench: Bench) -> None:
     bench.store.mark_verified(digest, bench.store.reader.state(digest) or ())
     bench.rehash_handler.rehash(digest, "10.0.0.2")
     assert not bench.is_trusted(digest)
-    wait(lambda: bench.store.quarantined() == 1)
+    wait(lambda: bench.store.count_quarantined() == 1)
 
 
 def test_rehashes_are_limited(bench: Bench) -> None:
@@ -114,7 +114,7 @@ def test_wrong_bytes(bench: Bench) -> None:
     assert digest not in bench.store.contents
     with pytest.raises(NotFound):
         bench.store.stat(digest)
-    assert bench.store.quarantined() == 1
+    assert bench.store.count_quarantined() == 1
 
 
 def test_clients_share_a_running_check(bench: Bench) -> None:
@@ -236,7 +236,7 @@ def test_unreadable_content(tmp_path: Path) -> None:
     digest = bench.store.put_blob(CONTENT)
     assert bench.verdict(digest) is Verdict.UNREADABLE
     assert bench.count("rykte_read_errors_total") == 1
-    assert bench.store.quarantined() == 1
+    assert bench.store.count_quarantined() == 1
     assert digest not in bench.store.contents
 
 

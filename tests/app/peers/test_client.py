@@ -75,9 +75,9 @@ def test_old_connections_are_forgotten(peers: Peers) -> None:
     """A caller can close only those connections to a peer that have been idle for some time."""
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         read_body(peers, peer.member)
-        peers.forget(peer.member, LONG)
+        peers.close_idle_connections(peer.member, LONG)
         peers.pool.idle[0].idle_since -= LONG
-        peers.forget(peer.member, LONG)
+        peers.close_idle_connections(peer.member, LONG)
         assert not peers.pool.idle
 
 
@@ -338,7 +338,7 @@ def test_member_leaves(peers: Peers) -> None:
     with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (gone, stays):
         peers.head(gone.member, "/", {}, LONG)
         peers.head(stays.member, "/", {}, LONG)
-        peers.forget(gone.member)
+        peers.close_idle_connections(gone.member)
         assert len(peers.pool.idle) == 1
         peers.head(stays.member, "/", {}, LONG)
         assert stays.connections == 1

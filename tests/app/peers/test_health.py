@@ -38,7 +38,7 @@ def test_an_unknown_peer_is_healthy(health: PeerHealth) -> None:
     assert health.state("a") is PeerState.HEALTHY
     assert health.latency_s("a") is None
     assert health.in_flight("a") == 0
-    assert "a" not in health.excluded(DIGEST)
+    assert "a" not in health.excluded_peers(DIGEST)
 
 
 def test_counts_transfers(health: PeerHealth) -> None:
@@ -106,18 +106,18 @@ def test_no_connection(health: PeerHealth, clock: FakeClock, is_delivering: bool
         health.record_no_response("a", asked_at, is_connected=False)
         health.record_no_response("a", asked_at, is_connected=False)
         assert health.state("a") is expected
-    assert not health.responds(member("a"))
+    assert not health.is_responding(member("a"))
     health.record_response("a", None)
-    assert (health.state("a"), health.responds(member("a"))) == (PeerState.FAILING, True)
+    assert (health.state("a"), health.is_responding(member("a"))) == (PeerState.FAILING, True)
 
 
 def test_wrong_bytes(health: PeerHealth, clock: FakeClock) -> None:
     """A peer that sent wrong bytes is excluded for this digest only, and for ten minutes."""
     health.record_wrong_bytes("a", DIGEST)
     clock.now += 599
-    assert (health.excluded(DIGEST), health.excluded(Digest.of(b"else"))) == (("a",), ())
+    assert (health.excluded_peers(DIGEST), health.excluded_peers(Digest.of(b"else"))) == (("a",), ())
     clock.now += 1
-    assert not health.excluded(DIGEST)
+    assert not health.excluded_peers(DIGEST)
 
 
 def test_probation(health: PeerHealth, clock: FakeClock) -> None:
@@ -127,10 +127,10 @@ def test_probation(health: PeerHealth, clock: FakeClock) -> None:
     health.record_failure("c")
     for name, suspect in (("a", True), ("b", True), ("c", False), ("d", False)):
         health.record_response(name, 0.001)
-        assert health.on_probation(name) is suspect
+        assert health.is_on_probation(name) is suspect
     clock.now += 600
-    assert not health.on_probation("a")
-    assert not health.on_probation("b")
+    assert not health.is_on_probation("a")
+    assert not health.is_on_probation("b")
 
 
 def test_forget(health: PeerHealth) -> None:
@@ -149,7 +149,7 @@ def test_limited_number_of_peers(health: PeerHealth) -> None:
         health.record_failure(f"made-up-{number}")
         health.record_wrong_bytes(f"made-up-{number}", DIGEST)
     assert health.state("first") is PeerState.HEALTHY
-    assert "first" not in health.excluded(DIGEST)
+    assert "first" not in health.excluded_peers(DIGEST)
     assert health.state("made-up-19999") is not PeerState.HEALTHY
 
 

@@ -13,10 +13,10 @@ from app.peers.probe import (
     Hit,
     Miss,
     ProbeFailure,
-    check_announced,
-    path_of,
+    raise_unless_expected,
     range_header,
     read_answer,
+    request_path,
 )
 from app.source import Kind
 
@@ -29,9 +29,9 @@ HEADERS = {"content-length": "7", "docker-content-digest": str(DIGEST), "content
 
 def test_paths() -> None:
     """The path has the registry in the parameter `ns`."""
-    assert path_of(Kind.BLOB, BLOB) == f"/v2/library/app/blobs/{DIGEST}?ns=registry.test%3A5000"
-    assert path_of(Kind.MANIFEST, TAG) == "/v2/library/app/manifests/1.0?ns=docker.io"
-    assert path_of(Kind.BLOB, Key.parse("[::1]:80", "a", str(DIGEST))).endswith("?ns=%5B%3A%3A1%5D%3A80")
+    assert request_path(Kind.BLOB, BLOB) == f"/v2/library/app/blobs/{DIGEST}?ns=registry.test%3A5000"
+    assert request_path(Kind.MANIFEST, TAG) == "/v2/library/app/manifests/1.0?ns=docker.io"
+    assert request_path(Kind.BLOB, Key.parse("[::1]:80", "a", str(DIGEST))).endswith("?ns=%5B%3A%3A1%5D%3A80")
 
 
 @pytest.mark.parametrize(
@@ -111,8 +111,8 @@ PART = ResponseHead(206, {"content-length": "7", "content-range": "bytes 3-9/10"
 
 def test_the_announced_bytes_are_those_requested() -> None:
     """The complete content must have the status 200, and a range 206."""
-    check_announced("a", SIZED, 0, 10, WHOLE)
-    check_announced("a", SIZED, 3, 10, PART)
+    raise_unless_expected("a", SIZED, 0, 10, WHOLE)
+    raise_unless_expected("a", SIZED, 3, 10, PART)
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_the_announced_bytes_are_those_requested() -> None:
 def test_other_announced_bytes_are_an_error(start: int, head: ResponseHead) -> None:
     """A response with another range than requested is refused, because the client would get wrong bytes."""
     with pytest.raises(PeerError) as caught:
-        check_announced("a", SIZED, start, 10, head)
+        raise_unless_expected("a", SIZED, start, 10, head)
     assert caught.value.reason == "changed"
 
 
@@ -142,5 +142,5 @@ def test_other_announced_bytes_are_an_error(start: int, head: ResponseHead) -> N
 def test_declined(status: int) -> None:
     """The error for a refused request contains the status, because a peer with 503 can be asked again."""
     with pytest.raises(Declined) as caught:
-        check_announced("a", SIZED, 0, 10, ResponseHead(status, {}))
+        raise_unless_expected("a", SIZED, 0, 10, ResponseHead(status, {}))
     assert caught.value.status == status

@@ -10,7 +10,7 @@ import gevent
 import pytest
 from gevent.event import Event
 
-from app.content.containerd.api import Links
+from app.content.containerd.records import Links
 from app.content.values import Disk, Image, NotFound, StoreUnavailable
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, parse_image_name

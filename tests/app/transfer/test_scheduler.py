@@ -9,10 +9,10 @@ from app.transfer.scheduler import SLICES_PER_TURN, FairScheduler
 
 
 def test_single_body_does_not_wait() -> None:
-    """If no other body is being sent, `wait` returns at once."""
+    """If no other body is being sent, `wait_for_turn` returns at once."""
     gevent.sleep(0.001)
     with gevent.Timeout(5):
-        FairScheduler().wait()
+        FairScheduler().wait_for_turn()
 
 
 def test_bodies_take_turns() -> None:
@@ -22,7 +22,7 @@ def test_bodies_take_turns() -> None:
 
     def stream(name: str) -> None:
         for _ in range(3):
-            scheduler.wait()
+            scheduler.wait_for_turn()
             order.append((name, loop.iteration))
 
     gevent.joinall([gevent.spawn(stream, name) for name in "abc"], raise_error=True, timeout=5)
@@ -33,7 +33,7 @@ def test_bodies_take_turns() -> None:
 
 
 def test_a_turn_may_be_several_slices() -> None:
-    """A body that tells `wait` how many slices it has sent may send several in one turn.
+    """A body that tells `wait_for_turn` how many slices it has sent may send several in one turn.
 
     The hub polls its sockets after each slice, also within a turn.
     """
@@ -42,7 +42,7 @@ def test_a_turn_may_be_several_slices() -> None:
 
     def stream(name: str) -> None:
         for moved in range(2 * SLICES_PER_TURN):
-            scheduler.wait(moved)
+            scheduler.wait_for_turn(moved)
             order.append((name, loop.iteration))
 
     gevent.joinall([gevent.spawn(stream, name) for name in "ab"], raise_error=True, timeout=5)
@@ -57,9 +57,9 @@ def test_readable_sockets_come_first() -> None:
     ours, theirs = gevent.socket.socketpair()
 
     def stream() -> None:
-        scheduler.wait()
+        scheduler.wait_for_turn()
         theirs.send(b"x")
-        scheduler.wait()
+        scheduler.wait_for_turn()
         order.append("slice")
 
     def request() -> None:
@@ -78,7 +78,7 @@ def test_small_request_between_large_bodies() -> None:
 
     def stream() -> None:
         while not answered.is_set():
-            scheduler.wait()
+            scheduler.wait_for_turn()
             left[0] += 1
 
     streams = [gevent.spawn(stream) for _ in range(8)]
@@ -96,8 +96,8 @@ def test_body_ends_while_it_waits(ended: int) -> None:
     scheduler, served = FairScheduler(), []
 
     def stream(name: int) -> None:
-        scheduler.wait()
-        scheduler.wait()
+        scheduler.wait_for_turn()
+        scheduler.wait_for_turn()
         served.append(name)
 
     streams = [gevent.spawn(stream, name) for name in range(3)]
@@ -106,4 +106,4 @@ def test_body_ends_while_it_waits(ended: int) -> None:
     gevent.joinall(streams, timeout=5)
     assert served == [name for name in range(3) if name != ended]
     with gevent.Timeout(5):
-        scheduler.wait()
+        scheduler.wait_for_turn()

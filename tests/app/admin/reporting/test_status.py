@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from app.directory.directory import FilterRow, MissCause
+from app.directory.directory import FilterStatus, MissCause
 from app.doctor.diagnosis import Diagnosis, Finding
 from lab.images import build_image
 from tests.app.admin.scene import NAME, Scene
@@ -126,7 +126,7 @@ def test_node_is_not_ready() -> None:
 def test_members() -> None:
     """Members are sorted by node name, with the state of their filters if they have one."""
     scene = Scene()
-    row = FilterRow(keys=165, age_s=3.14159, misses={MissCause.STALE: 2})
+    row = FilterStatus(keys=165, age_s=3.14159, misses={MissCause.STALE: 2})
     scene.directory.rows[scene.other.name] = row
 
     agent, first, second = msgspec.to_builtins(scene.status.members().members)

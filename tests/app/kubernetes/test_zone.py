@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from app.config.config import Config
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from app.kubernetes.node import ZoneWatcher, add_gossip_tags, zone_tag, zone_watcher
+from app.kubernetes.zone import ZoneWatcher, add_gossip_tags, zone_tag, zone_watcher
 from lab.fakes.kubernetes import FakeKubernetes, write_account
 from lab.fakes.membership import FakeCluster
 from tests.contracts.membership import Recorder

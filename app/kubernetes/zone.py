@@ -14,7 +14,7 @@ import structlog
 
 from app.background import BackgroundTask
 from app.config.config import Config
-from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, server_of
+from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, api_server_url
 from app.peers.tags import TAG_NAMES
 from gossip.errors import UsageError
 from gossip.membership import Membership
@@ -74,7 +74,7 @@ class ZoneWatcher:
 
 def zone_watcher(config: Config, membership: Membership) -> ZoneWatcher:
     """Return the watcher for this mirror's node. Raises `KubernetesError` outside of a pod."""
-    api = KubernetesApi(server_of(os.environ))
+    api = KubernetesApi(api_server_url(os.environ))
     return ZoneWatcher(api, Resource("nodes", config.node_name), partial(add_gossip_tags, membership))
 
 
