@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from app.admin.analysis.causes import cause, failure
+from app.admin.analysis.causes import cause_of, explain_failure
 from app.admin.analysis.rollouts import describe_rollout, group_rollouts, rollout_of, start_of
 from app.admin.documents import (
     MAX_NUMBER,
@@ -92,7 +92,7 @@ def failures_of(collected: Sequence[NodeReport[StateReport]], image: str, since_
 def _why_failed(pull: PullInfo) -> str:
     if pull.problem:
         return f"It {pull.problem}."
-    if found := failure(pull):
+    if found := explain_failure(pull):
         return " ".join([*found.evidence, found.hint or ""])
     return "It broke off or was cancelled, see `rykte pulls`."
 
@@ -230,7 +230,7 @@ def find_pull(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> Pul
     pull = next((each for each in pulls if each.id == pull_id), None)
     if pull is None:
         return None
-    return replace(pull, cause=cause(pull, pulls), rollout=_rollout_ids(pulls)[pull.node, pull.id])
+    return replace(pull, cause=cause_of(pull, pulls), rollout=_rollout_ids(pulls)[pull.node, pull.id])
 
 
 def _rollout_ids(pulls: Sequence[PullInfo]) -> dict[tuple[str, str], str]:

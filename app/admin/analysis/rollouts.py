@@ -3,7 +3,7 @@
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from app.admin.analysis.causes import cause, registry_or_other_hosts
+from app.admin.analysis.causes import cause_of, registry_or_other_hosts
 from app.admin.documents import PullInfo, RolloutInfo
 from app.doctor.diagnosis import join_names
 
@@ -91,7 +91,7 @@ def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown:
     elif any(each.state != "failed" for each in pulls):
         summary.append(f"The {sender} sent {copies:.1f} copies.")
     worst, sentences = _worst(pulls)
-    return RolloutInfo(" ".join(summary + sentences), copies, incomplete, pulls, cause(worst, others))
+    return RolloutInfo(" ".join(summary + sentences), copies, incomplete, pulls, cause_of(worst, others))
 
 
 def _worst(attempts: Sequence[PullInfo]) -> tuple[PullInfo, list[str]]:

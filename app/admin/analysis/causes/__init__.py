@@ -1,5 +1,34 @@
-"""Finds the cause of a slow or failed pull, as a headline with evidence. Pure."""
+"""Tells an operator why a pull was slow or has failed, as a headline with evidence. Pure.
 
-from app.admin.analysis.causes.main_cause import cause, failure, registry_or_other_hosts
+The obvious answer is to blame the slowest sender, but that often names a healthy node. In a rollout, one node downloads
+the image from the registry, and the others copy it from each other while it arrives. If the registry is slow, every
+peer then looks slow. So we read a pull's record together with those of the other nodes.
 
-__all__ = ["cause", "failure", "registry_or_other_hosts"]
+Each line of a cause's evidence is a whole sentence about something that a mirror has recorded. Guesses and advice go
+into its hint. A slow transfer is named by both its ends, because the limit can be at either, or in the network.
+
+Begin with `main_cause.py`, which chooses among the causes that these files find:
+
+- `failures.py`: the step at which a failed pull has ended.
+- `busy_mirror.py`, `slow_node.py`, `deadline.py`, `failovers.py`: trouble that can explain a whole download.
+- `steps.py`: the step that took the most time, if there was no such trouble.
+- `suppliers.py`, `registry.py`: where the peers got their bytes, and whether the registry was slower than usual.
+
+They share `context.py` (the other pulls), `timeline.py` (times and speeds) and `evidence.py` (wording).
+
+| Term | Meaning |
+| --- | --- |
+| part | A manifest, config or layer of the image |
+| segment | A stretch of time in which a part came from peers, or from the registry |
+| fallback | The mirror declines a part, so containerd downloads it from the registry |
+| failover | The mirror gives up one peer, and looks for another source |
+| root | The node that downloads a part from the registry for all others |
+| supplier | A pull on another node that this pull depends on, because it is still downloading the image |
+| download slot | containerd downloads only `DOWNLOAD_SLOTS` parts at once. From version 2.1 on, its pulls share these |
+"""
+
+from app.admin.analysis.causes.evidence import registry_or_other_hosts
+from app.admin.analysis.causes.failures import explain_failure
+from app.admin.analysis.causes.main_cause import cause_of
+
+__all__ = ["cause_of", "explain_failure", "registry_or_other_hosts"]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from app.admin.analysis.causes import cause
+from app.admin.analysis.causes import cause_of
 from app.admin.analysis.rollouts import describe_rollout
 from app.admin.documents import CauseKind, Failover, PartInfo, PullInfo, SegmentInfo
 from lab.fakes.admin import MB, fake_pull
@@ -34,7 +34,7 @@ def _sent(peers: str, began_s: float, ended_s: float, megabytes: int) -> Segment
 
 def _said(pull: PullInfo, others: Sequence[PullInfo]) -> str:
     """Return the kind and all texts of the pull's cause, in one line."""
-    found = cause(pull, others)
+    found = cause_of(pull, others)
     return " ".join([f"{found.kind}: {found.headline}.", *found.evidence, found.hint or ""]).strip()
 
 
@@ -101,7 +101,7 @@ _CAUSES = {
 @pytest.mark.parametrize(("pull", "kind", "evidence"), _CAUSES.values(), ids=_CAUSES)
 def test_the_largest_cause_comes_first(pull: PullInfo, kind: str, evidence: list[str]) -> None:
     """Layers that arrive at the same time count once. A failover is named even if it has cost little."""
-    found = cause(pull, [])
+    found = cause_of(pull, [])
     assert (found.kind, found.evidence) == (kind, evidence)
 
 
@@ -121,7 +121,7 @@ def test_a_sender_that_was_pulling_too(began_at: float, is_named: bool) -> None:
 
 def test_no_cause_without_the_beginning() -> None:
     """Nothing is guessed about a pull that the mirror has seen only in part."""
-    assert cause(replace(_pull([_sent("n2", 0, 4, 8)]), took_s=None), []) is None
+    assert cause_of(replace(_pull([_sent("n2", 0, 4, 8)]), took_s=None), []) is None
 
 
 def test_a_failed_pull() -> None:
@@ -154,7 +154,7 @@ def test_the_first_cause_comes_before_a_fallback() -> None:
 def test_a_wait_after_the_fallback() -> None:
     """The time until the registry's first bytes does not count against the peers."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)])
-    found = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", fell_back_s=3)]), [])
+    found = cause_of(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", fell_back_s=3)]), [])
     assert found.evidence == [
         "n1 fell back to the registry after 3.0s (--max-slowdown).",
         "Until then, it had received 4.0 MB from n2.",
@@ -192,7 +192,7 @@ def test_a_registry_that_is_slow_for_one_node() -> None:
         _pull([SegmentInfo("registry", 0, 8, 8 * MB)]),
     )
     earlier = replace(fast, began_at=50)
-    alone, beside = cause(slow, [earlier]), cause(slow, [earlier, fast])
+    alone, beside = cause_of(slow, [earlier]), cause_of(slow, [earlier, fast])
     assert (alone.kind, alone.evidence[-1]) == ("slow_registry", "In earlier pulls, the registry sent 8.0 MB/s.")
     assert (beside.kind, beside.evidence[-1]) == ("registry", "Meanwhile, the registry sent 8.0 MB/s to n2.")
 
@@ -201,13 +201,13 @@ def test_a_node_that_was_fast_before_the_registry_slowed_down() -> None:
     """Its speed does not make the later node look slow."""
     fast = _pull([SegmentInfo("registry", 0, 1, 8 * MB)], node="n2")
     slow = _pull([SegmentInfo("registry", 2, 10, 8 * MB)])
-    assert cause(slow, [replace(fast, began_at=50), fast]).kind == "slow_registry"
+    assert cause_of(slow, [replace(fast, began_at=50), fast]).kind == "slow_registry"
 
 
 def test_nodes_that_share_the_uplink() -> None:
     """The registry is not called slower if its downloads together have the usual speed."""
     first, *others = (_pull([SegmentInfo("registry", 0, 4, 8 * MB)], node=f"n{number}") for number in range(4))
-    found = cause(first, [replace(_pull([SegmentInfo("registry", 0, 1, 8 * MB)]), began_at=50), *others])
+    found = cause_of(first, [replace(_pull([SegmentInfo("registry", 0, 1, 8 * MB)]), began_at=50), *others])
     assert (found.kind, found.evidence[-1]) == ("registry", "Meanwhile, it sent 8.0 MB/s to 4 nodes together.")
 
 
@@ -238,7 +238,7 @@ def test_a_download_that_stalls_on_one_node() -> None:
     """The registry is not called slower if it has served another node during the stall."""
     stalled = _pull([SegmentInfo("registry", 0, 15, 20 * MB, gap=(10, 2))])
     fast = _pull([SegmentInfo("registry", 8, 9, 8 * MB)], node="n2")
-    found = cause(stalled, [replace(fast, began_at=50), fast])
+    found = cause_of(stalled, [replace(fast, began_at=50), fast])
     assert (found.kind, found.hint) == ("registry", "Check the network between the registry and n1.")
 
 
@@ -342,7 +342,7 @@ def test_a_pull_without_a_manifest() -> None:
     pull = replace(_pull([_sent("n2", 0, 1, 1)], unpacking_s=2), state="failed", problem="resolved to an index")
     assert _said(pull, []) == "no_manifest: The pull failed before its first layer. The pull resolved to an index."
     rollout = describe_rollout([pull], [], ())
-    assert (rollout.summary, rollout.cause) == ("n1 did not get the image.", cause(pull, []))
+    assert (rollout.summary, rollout.cause) == ("n1 did not get the image.", cause_of(pull, []))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,60 @@
+"""The wording that the causes of pulls share. Pure."""
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from app.admin.analysis.causes.timeline import bytes_of, speed_of
+from app.admin.documents import MAX_OTHER_HOSTS, Cause, PartInfo, PullInfo, SegmentInfo
+from app.admin.units import rate, size
+from app.doctor.diagnosis import join_names
+
+#: The hint for a slow transfer between two nodes if the records don't show which of them is at fault.
+EITHER_END_HINT = "The limit can be at either end, or in the network."
+
+
+def with_evidence(cause: Cause, *, before: Iterable[str] = (), after: Iterable[str] = ()) -> Cause:
+    """Return the cause with more lines of evidence, before and after its own."""
+    # Two steps of a pull can go back to the same download on another node, which should be told only once.
+    lines = [*before, *cause.evidence, *after]
+    return replace(cause, evidence=list(dict.fromkeys(lines)))
+
+
+def fallback_evidence(part: PartInfo) -> list[str]:
+    """Return the line that says why the part came from the registry, or no line if it did not."""
+    if not part.fallback_text:
+        return []
+    return [f"Reason for the fallback: {part.fallback_text}."]
+
+
+def amount_text(segments: Sequence[SegmentInfo]) -> str:
+    """Return the bytes of the segments, and their speed if they have one: `8.0 MB at 2.0 MB/s`."""
+    size_text = size(bytes_of(segments))
+    speed_text = rate(speed_of(segments))
+    return f"{size_text} at {speed_text}" if speed_text else size_text
+
+
+def senders_text(segments: Iterable[SegmentInfo]) -> str:
+    """Return who has sent the segments: `node-2, node-3, the registry`."""
+    senders = set()
+    for segment in segments:
+        if segment.source == "peers":
+            senders.update(segment.peers)
+        else:
+            senders.add("the registry")
+    return join_names(list(senders)) or "a peer"
+
+
+def registry_or_other_hosts(pulls: Iterable[PullInfo]) -> str:
+    """Return who may have sent the bytes that these pulls count as the registry's: `registry or cache.example`.
+
+    hosts.toml can name further hosts, such as a cache, and the mirror can't see which of them containerd has used.
+    """
+    hosts = [host for pull in pulls for host in pull.other_hosts]
+    named_hosts = list(dict.fromkeys(hosts))[:MAX_OTHER_HOSTS]
+    return " or ".join(["registry", *map(printable, named_hosts)])
+
+
+def printable(name: str) -> str:
+    """Return a name that may come from another machine without control characters, and cut if it is too long."""
+    return join_names([name])
