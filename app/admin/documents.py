@@ -1,8 +1,12 @@
-"""The responses of the JSON API. The OpenAPI document is generated from them, with their descriptions. Pure.
+"""The responses of the JSON API, which we call *documents*. Pure.
 
-Sizes are in bytes, durations in seconds, and fields that end in `_at` are Unix times. Mirrors send each other these
-types too, so a new field needs a default value. Every text may come from another machine: escape it before you show it.
-`reporting/bounds.py` limits the size of all fields.
+The docstrings of these classes are written for the API's users: they go into the OpenAPI document, and from there into
+docs/reference/api.md. That is why a class explains its fields in its docstring, and not beside each one.
+
+Sizes are in bytes, durations in seconds, and fields that end in `_at` are Unix times.
+
+Mirrors send each other these types too, also across versions, so a new field needs a default value. It also means that
+every text may come from another machine: escape it before you show it. `reporting/bounds.py` limits all sizes.
 """
 
 import json
@@ -23,6 +27,7 @@ LEFT_OUT = "Rykte-Left-Out"
 #: Maximum number of hosts that are named as possible senders beside the registry. More would not fit into a sentence.
 MAX_OTHER_HOSTS = 4
 
+#: An integer and a float that we accept from a peer. Decoding fails for one that is negative or too large.
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 Amount: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
@@ -69,18 +74,35 @@ class Traffic(Document, frozen=True):
     def of(cls, from_peers: int, from_registries: int, to_peers: int, across_zones: int, zone_unknown: int = 0) -> Self:
         """Return the traffic with these numbers, each cut at `MAX_NUMBER`, and with its `saved_share`."""
         pulled = from_peers + from_registries
-        share = from_peers / pulled if pulled else None
-        counts = [min(each, MAX_NUMBER) for each in (from_peers, from_registries, to_peers, across_zones, zone_unknown)]
-        return cls(counts[0], counts[1], counts[2], counts[3], counts[4], share)
-
-    @property
-    def counts(self) -> tuple[int, int, int, int, int]:
-        """The arguments of `of`."""
-        return self.from_peers, self.from_registries, self.to_peers, self.across_zones, self.zone_unknown
+        return cls(
+            from_peers=min(from_peers, MAX_NUMBER),
+            from_registries=min(from_registries, MAX_NUMBER),
+            to_peers=min(to_peers, MAX_NUMBER),
+            across_zones=min(across_zones, MAX_NUMBER),
+            zone_unknown=min(zone_unknown, MAX_NUMBER),
+            saved_share=from_peers / pulled if pulled else None,
+        )
 
     @classmethod
-    def sum(cls, parts: Iterable["Traffic"]) -> Self:
-        return cls.of(*map(sum, zip(cls().counts, *(each.counts for each in parts), strict=True)))
+    def sum(cls, traffics: Iterable["Traffic"]) -> Self:
+        terms = list(traffics)
+        return cls.of(
+            from_peers=sum(term.from_peers for term in terms),
+            from_registries=sum(term.from_registries for term in terms),
+            to_peers=sum(term.to_peers for term in terms),
+            across_zones=sum(term.across_zones for term in terms),
+            zone_unknown=sum(term.zone_unknown for term in terms),
+        )
+
+    def minus(self, earlier: "Traffic") -> Self:
+        """Return how much these counters have grown since an earlier reading."""
+        return self.of(
+            from_peers=self.from_peers - earlier.from_peers,
+            from_registries=self.from_registries - earlier.from_registries,
+            to_peers=self.to_peers - earlier.to_peers,
+            across_zones=self.across_zones - earlier.across_zones,
+            zone_unknown=self.zone_unknown - earlier.zone_unknown,
+        )
 
 
 # -- one node --
@@ -187,9 +209,17 @@ class FindingInfo(Document, frozen=True):
     about: list[str] = []
 
     @classmethod
-    def of(cls, found: Finding) -> Self:
-        fault = found.fault
-        return cls(found.name, found.what, fault.topic, fault.severity, fault.meaning, fault.fix, list(found.about))
+    def of(cls, finding: Finding) -> Self:
+        fault = finding.fault
+        return cls(
+            name=finding.name,
+            what=finding.what,
+            topic=fault.topic,
+            severity=fault.severity,
+            meaning=fault.meaning,
+            fix=fault.fix,
+            about=list(finding.about),
+        )
 
 
 class SkippedTopic(Document, frozen=True):
@@ -283,13 +313,14 @@ class Outage(Document, frozen=True):
     @classmethod
     def merge(cls, reports: Iterable[tuple[list[str], list[str]]]) -> list[Self]:
         """Merge the `outages` and the `unreachable` registries of each node. The most serious come first."""
-        nodes: Counter[str] = Counter()
-        worked: set[str] = set()
+        node_counts: Counter[str] = Counter()
+        known_to_work: set[str] = set()
         for outages, unreachable in reports:
-            nodes.update({*outages, *unreachable})
-            worked.update(outages)
-        merged = (cls(name, count, name in worked) for name, count in nodes.items())
-        return sorted(merged, key=lambda each: (not each.has_worked, -each.nodes, each.registry))
+            node_counts.update({*outages, *unreachable})
+            known_to_work.update(outages)
+
+        merged = [cls(name, nodes=count, has_worked=name in known_to_work) for name, count in node_counts.items()]
+        return sorted(merged, key=lambda outage: (not outage.has_worked, -outage.nodes, outage.registry))
 
 
 class Sample(Document, frozen=True):

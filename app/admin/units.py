@@ -1,15 +1,20 @@
-"""How sizes, speeds and times are written for people. Pure."""
+"""Formats sizes, speeds and times for people. Pure."""
+
+_BYTES_PER_UNIT = {"PB": 10**15, "TB": 10**12, "GB": 10**9, "MB": 10**6, "kB": 10**3}
+_SECONDS_PER_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
-def size(count: float) -> str:
+def size(byte_count: float) -> str:
     """Return a number of bytes in its largest decimal unit: `1.2 GB`."""
-    for exponent, unit in ((15, "PB"), (12, "TB"), (9, "GB"), (6, "MB"), (3, "kB")):
-        if count >= 0.99995 * 10**exponent:  # more would be rounded to 1000.0 of the next smaller unit
-            return f"{count / 10**exponent:.1f} {unit}"
-    return f"{count:.0f} B"
+    for unit, unit_bytes in _BYTES_PER_UNIT.items():
+        # We change the unit a little early, or 999,960 bytes would be rounded to `1000.0 kB`.
+        if byte_count >= 0.99995 * unit_bytes:
+            return f"{byte_count / unit_bytes:.1f} {unit}"
+    return f"{byte_count:.0f} B"
 
 
 def rate(bytes_per_s: float | None) -> str | None:
+    """Return a speed as `2.5 MB/s`, or None if it is 0 or unknown."""
     return f"{size(bytes_per_s)}/s" if bytes_per_s else None
 
 
@@ -17,8 +22,8 @@ def span(seconds: float) -> str:
     """Return a time span in its two largest units: `3h 12m`."""
     remaining_s = max(0, int(seconds))
     parts = []
-    for unit, length in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-        number, remaining_s = divmod(remaining_s, length)
+    for unit, unit_s in _SECONDS_PER_UNIT.items():
+        number, remaining_s = divmod(remaining_s, unit_s)
         if number:
             parts.append(f"{number}{unit}")
     return " ".join(parts[:2]) or "0s"
@@ -28,4 +33,6 @@ def duration(seconds: float) -> str:
     """Like `span`, but exact enough to compare short times: `40ms`, `2.5s`."""
     if seconds < 1:
         return f"{int(seconds * 1000)}ms"
-    return f"{seconds:.1f}s" if seconds < 60 else span(seconds)
+    if seconds < 60:
+        return f"{seconds:.1f}s"
+    return span(seconds)

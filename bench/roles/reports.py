@@ -6,7 +6,8 @@ from functools import cache
 from app import __version__
 from app.admin.documents import PartInfo, PullInfo, to_json
 from app.admin.reporting.collector import PREFIX, ReportRequest
-from app.admin.reporting.reports import HeldImage, ImagesReport, StateReport
+from app.admin.reporting.own_images import HeldImage, ImagesReport
+from app.admin.reporting.reports import StateReport
 from app.oci.key import Digest
 from app.peers.messages import parse_message
 from bench.overhead.crowd import Puppet

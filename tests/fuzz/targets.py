@@ -18,9 +18,9 @@ import msgspec
 
 from app.access.access import CONTENT_DIGEST, Access, AccessLayer, containerd_token, http_key, password
 from app.access.key_file import parse_keys
-from app.admin.analysis import overview
+from app.admin.analysis import image_list, node_list, pull_list
 from app.admin.documents import Document, Sample, to_json
-from app.admin.reporting import reports
+from app.admin.reporting import own_images, reports
 from app.admin.reporting.bounds import read_document
 from app.admin.reporting.collector import NodeReport, ReportRequest
 from app.content.layout import parse_index
@@ -351,7 +351,7 @@ def peer_message(data: bytes) -> None:
 _PULL = msgspec.structs.replace(fake_pull("n1", "a.test/app:1", 0.5, layers=1), began_at=990.0)
 REPORTS = (
     reports.StateReport("1", 5.0, history=[Sample(995, 1, 2)], outages=["a.test"], running=[_PULL], finished=[_PULL]),
-    reports.ImagesReport("linux/amd64", [held_image("a.test/app:1")]),
+    own_images.ImagesReport("linux/amd64", [held_image("a.test/app:1")]),
 )
 
 
@@ -359,16 +359,19 @@ def report(data: bytes) -> None:
     """Decode the report of two peers, and merge it. The commands must be able to decode the responses."""
     members = [fake_mirror(number).member for number in range(2)]
     try:
-        told: Document = read_document(data, reports.ImagesReport if b'"platform"' in data else reports.StateReport)
+        told: Document = read_document(data, own_images.ImagesReport if b'"platform"' in data else reports.StateReport)
     except (ValueError, RecursionError):
         return
     collected: list[NodeReport[Any]] = [NodeReport(each, told) for each in members]
     responses: list[Document]
-    if isinstance(told, reports.ImagesReport):
-        responses = [overview.images_of(collected, "", False, 10)]
+    if isinstance(told, own_images.ImagesReport):
+        responses = [image_list.list_images(collected, search="", only_last_copies=False, limit=10)]
     else:
-        responses = [overview.nodes_of(collected, 1000.0, is_cluster=True), overview.pulls_of(collected, 1000.0, 10)]
-        for find in overview.find_pull, overview.find_rollout:
+        responses = [
+            node_list.list_nodes(collected, 1000.0, is_cluster=True),
+            pull_list.list_pulls(collected, 1000.0, 10),
+        ]
+        for find in pull_list.find_pull, pull_list.find_rollout:
             responses += filter(None, (find(collected, each.id) for each in (*told.running, *told.finished)))
     for response in responses:
         assert msgspec.json.decode(to_json(response), type=type(response)) == response

@@ -20,8 +20,9 @@ from app.access import access
 from app.access.key_file import read_gossip_keys, read_http_keys
 from app.admin.documents import DiagnosisInfo, to_json
 from app.admin.reporting.collector import ReportRequest
+from app.admin.reporting.own_images import HeldImage, ImagesReport
 from app.admin.reporting.pull_history import Details, PullHistory
-from app.admin.reporting.reports import HeldImage, ImagesReport, StateReport
+from app.admin.reporting.reports import StateReport
 from app.config.config import Config
 from app.deadline.messages import RateReport, RegistryRate
 from app.directory import antientropy

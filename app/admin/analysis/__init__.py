@@ -1,6 +1,9 @@
 """Answers an operator's questions about nodes, images and pulls.
 
-- `overview.py` merges the nodes' reports into the API's responses.
-- `causes.py` finds the cause of a slow or failed pull, and `rollouts.py` that of a rollout.
-- `explain.py` predicts a pull from what this node knows, and from a few requests for content.
+- `node_list.py`, `image_list.py` and `pull_list.py` merge the nodes' reports into the API's responses. `ended_runs.py`
+  adds what mirrors have counted before they ended.
+- `causes/` finds out why a pull was slow or has failed, and `rollouts.py` groups the pulls of one image.
+- `explain.py` predicts a pull, for which `availability.py` asks the peers what they have.
+
+Many functions here take `entries`, the result of `Collector.collect`: one `NodeReport` for each node, this node first.
 """

@@ -1,7 +1,14 @@
-"""Groups pulls into rollouts, and says how a rollout went. Pure."""
+"""Groups pulls into rollouts, and says how a rollout went. Pure.
+
+A *rollout* is the pulls of one image at about the same time, as when a Deployment is updated. The mirrors know nothing
+about pods, so we infer it from names and times: a pull continues a rollout if it is for the same image, and begins
+before the earlier pulls have ended or shortly after. A node that pulls the image again begins another rollout, unless
+its first pull has failed.
+"""
 
 import re
 from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from app.admin.analysis.causes import cause_of, registry_or_other_hosts
 from app.admin.documents import PullInfo, RolloutInfo
@@ -9,7 +16,7 @@ from app.doctor.diagnosis import join_names
 
 #: A pull belongs to a rollout if it begins at most this many seconds after the pulls before it have ended.
 _MAX_ROLLOUT_GAP_S = 20
-_REFERENCE = re.compile(r"[:@][^/]*$")
+_TAG_OR_DIGEST = re.compile(r"[:@][^/]*$")
 
 
 def start_of(pull: PullInfo) -> float:
@@ -20,6 +27,10 @@ def start_of(pull: PullInfo) -> float:
 def end_of(pull: PullInfo) -> float:
     """Return the Unix time at which the pull ended, including its unpacking."""
     return pull.began_at + pull.seconds + (pull.unpacking_s or 0)
+
+
+def _whole_time_s(pull: PullInfo) -> float:
+    return end_of(pull) - start_of(pull)
 
 
 class _Rollout:
@@ -36,7 +47,8 @@ class _Rollout:
         """Return whether this pull of the same repository continues the rollout."""
         # A mirror that started during a pull has missed the tag, and names the pull only by its repository.
         # Such a name matches any tag, or that node would be missing from its rollout.
-        is_same_image = pull.image == self._image or self._repository in (pull.image, self._image)
+        is_tag_unknown = self._repository in (pull.image, self._image)
+        is_same_image = is_tag_unknown or pull.image == self._image
         is_in_time = start_of(pull) <= self._ended_at + _MAX_ROLLOUT_GAP_S
         return is_same_image and is_in_time and pull.node not in self._nodes
 
@@ -50,66 +62,86 @@ class _Rollout:
 
 
 def group_rollouts(pulls: Iterable[PullInfo]) -> list[list[PullInfo]]:
-    """Divide the pulls into rollouts: those of one image at about the same time, in the order of their start.
-
-    A node that pulls the image again begins another rollout, unless its pull has failed.
-    """
+    """Divide the pulls into rollouts. These, and the pulls in each, are in the order of their start."""
     rollouts: list[_Rollout] = []
-    latest: dict[str, _Rollout] = {}  # by the name of an image, and by that of its repository
+    latest_by_name: dict[str, _Rollout] = {}
     for pull in sorted(pulls, key=start_of):
-        repository = _REFERENCE.sub("", pull.image)
-        for name in (pull.image, repository):
-            rollout = latest.get(name)
-            if rollout and rollout.accepts(pull):
-                break
-        else:
+        # Two tags of a repository can roll out at once, so we try the image's own latest rollout first. That of the
+        # repository is for the case that its pulls so far have missed the tag.
+        repository = _TAG_OR_DIGEST.sub("", pull.image)
+        candidates = [latest_by_name[name] for name in (pull.image, repository) if name in latest_by_name]
+        rollout = next((candidate for candidate in candidates if candidate.accepts(pull)), None)
+        if rollout is None:
             rollout = _Rollout(repository)
             rollouts.append(rollout)
+
         rollout.add(pull)
-        latest[pull.image] = rollout
-        latest[repository] = rollout
-    return [each.pulls for each in rollouts]
+        latest_by_name[pull.image] = rollout
+        latest_by_name[repository] = rollout
+    return [rollout.pulls for rollout in rollouts]
 
 
 def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
     """Return the pulls of the rollout that this pull belongs to, the slowest first. Empty if the pull is unknown."""
     for rollout in group_rollouts(pulls):
-        if any(each.id == pull_id for each in rollout):
-            return sorted(rollout, key=lambda each: start_of(each) - end_of(each))
+        if any(pull.id == pull_id for pull in rollout):
+            return sorted(rollout, key=_whole_time_s, reverse=True)
     return []
 
 
-def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown: Collection[str]) -> RolloutInfo:
-    """Return the document for a result of `rollout_of`. The `unknown` nodes may have pulls that nobody reports."""
-    incomplete = sorted({*unknown, *(each.node for each in pulls if each.took_s is None and not each.problem)})
-    copies = sum(each.from_registry for each in pulls) / max(1, *(each.size for each in pulls))
-    sender = registry_or_other_hosts(pulls)
-    summary = []
+def describe_rollout(
+    rollout: list[PullInfo], all_pulls: Sequence[PullInfo], unknown_nodes: Collection[str]
+) -> RolloutInfo:
+    """Return the document for a result of `rollout_of`. The `unknown_nodes` may have pulls that nobody reports."""
+    partly_seen_nodes = [pull.node for pull in rollout if pull.took_s is None and not pull.problem]
+    incomplete = sorted({*unknown_nodes, *partly_seen_nodes})
+
+    # A pull's size leaves out the layers that its node already had, so the largest is nearest to the image's size.
+    image_bytes = max(1, *(pull.size for pull in rollout))
+    copies = sum(pull.from_registry for pull in rollout) / image_bytes
+
+    sender = registry_or_other_hosts(rollout)
+    sentences = []
     if incomplete:
-        gaps = join_names(incomplete)
-        summary.append(f"The {sender} sent at least {copies:.1f} copies: the records of {gaps} have a gap.")
-    elif any(each.state != "failed" for each in pulls):
-        summary.append(f"The {sender} sent {copies:.1f} copies.")
-    worst, sentences = _worst(pulls)
-    return RolloutInfo(" ".join(summary + sentences), copies, incomplete, pulls, cause_of(worst, others))
+        nodes = join_names(incomplete)
+        sentences.append(f"The {sender} sent at least {copies:.1f} copies: the records of {nodes} have a gap.")
+    elif any(pull.state != "failed" for pull in rollout):
+        sentences.append(f"The {sender} sent {copies:.1f} copies.")
+
+    worst = _worst_pull(rollout)
+    return RolloutInfo(
+        summary=" ".join(sentences + worst.sentences),
+        copies=copies,
+        incomplete=incomplete,
+        pulls=rollout,
+        cause=cause_of(worst.pull, all_pulls),
+    )
 
 
-def _worst(attempts: Sequence[PullInfo]) -> tuple[PullInfo, list[str]]:
-    """Return a failed pull, or else the slowest one, and the sentences that name it.
+class _WorstPull(NamedTuple):
+    pull: PullInfo
+    sentences: list[str]  # they tell the reader on which node it was, if that needs saying
 
-    Only the last attempt of each node can be chosen.
-    """
-    attempts = sorted(attempts, key=start_of)
-    last = {each.node: each for each in attempts}.values()
-    if failed := [each for each in last if each.state == "failed"]:
-        sentences = [f"{join_names([each.node for each in failed])} did not get the image."]
+
+def _worst_pull(rollout: Sequence[PullInfo]) -> _WorstPull:
+    """Choose the pull whose cause stands for the rollout: a failed one, or else the slowest."""
+    # A node that has failed and then succeeded has the image, so only the last attempt of each node counts.
+    last_attempts = {pull.node: pull for pull in sorted(rollout, key=start_of)}.values()
+
+    failed = [pull for pull in last_attempts if pull.state == "failed"]
+    if failed:
+        sentences = [f"{join_names([pull.node for pull in failed])} did not get the image."]
         if len(failed) > 1:
             sentences.append(f"The cause is that of the pull on {join_names([failed[0].node])}.")
-        return failed[0], sentences
-    pull = max(last, key=lambda each: (each.took_s is not None, end_of(each) - start_of(each)))
-    if pull.took_s is None or len(last) == 1:
-        return pull, []
-    node = join_names([pull.node])
-    if all(each.is_over for each in last):
-        return pull, [f"The slowest pull is that of {node}."]
-    return pull, [f"The slowest pull so far is that of {node}."]
+        return _WorstPull(failed[0], sentences)
+
+    # A pull that its mirror has seen only in part has no cause, so we prefer the others.
+    fully_seen = [pull for pull in last_attempts if pull.took_s is not None]
+    slowest = max(fully_seen or last_attempts, key=_whole_time_s)
+    if not fully_seen or len(last_attempts) == 1:
+        return _WorstPull(slowest, sentences=[])
+
+    node = join_names([slowest.node])
+    if all(pull.is_over for pull in last_attempts):
+        return _WorstPull(slowest, [f"The slowest pull is that of {node}."])
+    return _WorstPull(slowest, [f"The slowest pull so far is that of {node}."])

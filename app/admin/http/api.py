@@ -1,18 +1,27 @@
-"""The operations of the JSON API: their paths, parameters and responses. `views.py` serves them over HTTP."""
+"""The operations of the JSON API: their paths, parameters and responses. `views.py` serves them over HTTP.
+
+Each operation is a method of `Api` that is listed in `OPERATIONS`. The method is its only definition: `views.py` parses
+a request into the type of the method's argument, and `openapi.py` describes the operation from its name, its types and
+its docstring. So users see those names and docstrings.
+
+Most operations collect a report from each node, and have `app/admin/analysis` merge them.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 from gevent.lock import Semaphore
 from msgspec import Meta
 from msgspec.structs import replace
 
-from app.admin.analysis import overview
-from app.admin.analysis.explain import Explainer
+from app.admin.analysis.explain import Explainer, is_bare_digest
+from app.admin.analysis.image_list import list_images
+from app.admin.analysis.node_list import list_diagnoses, list_nodes, list_outages
+from app.admin.analysis.pull_list import find_pull, find_rollout, list_pulls, recent_failures
 from app.admin.documents import (
     DiagnosisInfo,
     DiagnosisList,
@@ -26,11 +35,12 @@ from app.admin.documents import (
     RolloutInfo,
     Status,
 )
-from app.admin.reporting.collector import Collector, NodeReport, ReportMemory
-from app.admin.reporting.reports import ImagesReport, Reports, StateReport
+from app.admin.reporting.collector import Collector, NodeReport, ReportMemory, count_missing_reports
+from app.admin.reporting.own_images import ImagesReport
+from app.admin.reporting.reports import Reports, StateReport
 from app.admin.reporting.status import NodeStatus
-from app.doctor.node_doctor import NodeDoctor
-from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
+from app.doctor.regular import NodeDoctor
+from app.oci.key import InvalidName, parse_typed_name
 from app.peers.client import Peers
 from app.peers.messages import BadMessage
 from app.upstream.health import ATTEMPT_TTL_S
@@ -38,6 +48,10 @@ from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
 
+#: A peer's report is reused for at least this long. That of its state has the progress of its pulls.
+_STATE_FRESH_S = 0.5
+_IMAGES_FRESH_S = 2.0
+_DIAGNOSIS_FRESH_S = 2.0
 #: Time limit for a peer's doctor to diagnose its node. To confirm that a test pull hangs can take 21 s.
 _DIAGNOSIS_TIMEOUT_S = 23.0
 
@@ -83,10 +97,11 @@ class OneImage(Scope, frozen=True, kw_only=True):
 
 @dataclass(kw_only=True, eq=False)
 class Api:
-    """The operations raise `Refusal`. The docstring of each is its summary in the OpenAPI document."""
+    """The API of one node. Its operations raise `Refusal`."""
 
     node: NodeStatus
     node_doctor: NodeDoctor
+    #: Makes this node's own reports.
     own: Reports
     cluster: Engine
     peers: Peers
@@ -95,21 +110,39 @@ class Api:
     wall_clock: Callable[[], float] = time.time
 
     def __post_init__(self) -> None:
-        shared = self.cluster, self.peers.post, self.clock, ReportMemory()
-        self._reports = Collector(
-            "state", StateReport, self.own.report, *shared, fresh_s=0.5, is_busy=lambda report: bool(report.running)
+        shared: dict[str, Any] = {
+            "cluster": self.cluster,
+            "post": self.peers.post,
+            "clock": self.clock,
+            "memory": ReportMemory(),
+        }
+        self._state_collector = Collector(
+            name="state",
+            kind=StateReport,
+            make_report=self.own.state_report,
+            fresh_s=_STATE_FRESH_S,
+            is_busy=lambda report: bool(report.running),
+            **shared,
         )
-        self._holdings = Collector("images", ImagesReport, self.own.holdings, *shared, fresh_s=2.0)
-        self._diagnoses = Collector(
-            "doctor",
-            DiagnosisInfo,
-            lambda *_: self.diagnose(),
-            *shared,
-            fresh_s=2.0,
+        self._images_collector = Collector(
+            name="images",
+            kind=ImagesReport,
+            make_report=self.own.images_report,
+            fresh_s=_IMAGES_FRESH_S,
+            **shared,
+        )
+        self._diagnosis_collector = Collector(
+            name="doctor",
+            kind=DiagnosisInfo,
+            make_report=lambda *_args, **_kwargs: self.diagnose(),  # it is the same for every reader
+            fresh_s=_DIAGNOSIS_FRESH_S,
             timeout_s=_DIAGNOSIS_TIMEOUT_S,
+            **shared,
         )
-        self._collectors = self._reports, self._holdings, self._diagnoses
-        self._merging = Semaphore()
+        self._collectors = (self._state_collector, self._images_collector, self._diagnosis_collector)
+        self._merge_lock = Semaphore()
+
+    # -- the operations --
 
     def status(self, _: Parameters) -> Status:
         """The state and the settings of this node."""
@@ -123,96 +156,126 @@ class Api:
         """Diagnose this node now."""
         return self.diagnose()
 
-    def doctors(self, asked: Scope) -> DiagnosisList:
+    def doctors(self, params: Scope) -> DiagnosisList:
         """Diagnose the nodes now."""
-        with self._collect(self._diagnoses, asked) as collected:
-            return overview.diagnoses_of(collected)
+        with self._collect(self._diagnosis_collector, params) as entries:
+            return list_diagnoses(entries)
 
-    def nodes(self, asked: Scope) -> NodeList:
+    def nodes(self, params: Scope) -> NodeList:
         """The health and the traffic of the nodes."""
-        with self._collect(self._reports, asked) as collected:
-            return overview.nodes_of(collected, self.wall_clock(), is_cluster=asked.scope == "cluster")
+        with self._collect(self._state_collector, params) as entries:
+            return list_nodes(entries, self.wall_clock(), is_cluster=params.scope == "cluster")
 
-    def pulls(self, asked: PullSearch) -> PullList:
+    def pulls(self, params: PullSearch) -> PullList:
         """The running pulls, and the latest finished ones."""
-        with self._collect(self._reports, asked) as collected:
-            return overview.pulls_of(collected, self.wall_clock(), asked.limit)
+        with self._collect(self._state_collector, params) as entries:
+            return list_pulls(entries, self.wall_clock(), params.limit)
 
-    def pull(self, asked: OnePull) -> PullInfo:
+    def pull(self, params: OnePull) -> PullInfo:
         """One pull of any node."""
-        return self._find(overview.find_pull, asked)
+        return self._find_by_pull_id(find_pull, params)
 
-    def rollout(self, asked: OnePull) -> RolloutInfo:
+    def rollout(self, params: OnePull) -> RolloutInfo:
         """The rollout that a pull belongs to."""
-        return self._find(overview.find_rollout, asked)
+        return self._find_by_pull_id(find_rollout, params)
 
-    def _find(self, find: Callable[[Sequence[NodeReport[StateReport]], str], T | None], asked: OnePull) -> T:
-        # The cause of a pull can be in the pulls of other nodes, so these are needed for one of this node too.
-        with self._collect(self._reports, Scope(scope="cluster", wait=asked.wait)) as collected:
-            if found := find(collected, asked.id):
-                return found
-        missing = overview.unknown_states(collected).total()
-        gap = f", but the reports of {missing:,} of {len(collected):,} nodes are missing" if missing else ""
-        raise Refusal(
-            404,
-            f"no node reports a pull {asked.id!r}{gap}. Other nodes report only their latest pulls, so ask the node"
-            " that has pulled. Its log also has older pulls",
-        )
-
-    @contextmanager
-    def _collect(self, collector: Collector[T], asked: Scope) -> Iterator[list[NodeReport[T]]]:
-        """Yield the reports to one client at a time. Merging takes memory, which many clients would multiply."""
-        _check_started(collector)
-        collected = collector.collect(asked.wait) if asked.scope == "cluster" else [collector.own()]
-        with self._merging:
-            yield collected
-
-    def images(self, asked: ImageSearch) -> ImageList:
+    def images(self, params: ImageSearch) -> ImageList:
         """The images, with the number of their copies."""
-        with self._collect(self._holdings, asked) as collected:
-            return overview.images_of(collected, asked.q, asked.last_copies, asked.limit)
+        with self._collect(self._images_collector, params) as entries:
+            return list_images(entries, search=params.q, only_last_copies=params.last_copies, limit=params.limit)
 
-    def explain(self, asked: OneImage) -> Explanation:
+    def explain(self, params: OneImage) -> Explanation:
         """What would happen if this node pulled an image now; with the scope `cluster`, a node that lacks it."""
-        _check_started(self._reports)
+        self._refuse_unless_started()
         try:
-            image = parse_typed_name(asked.image).image_name
+            image = parse_typed_name(params.image).image_name
         except InvalidName as error:
             raise Refusal(400, str(error)) from error
-        # Only the node on which a pull failed knows why, so collect the reports of all nodes. A bare digest needs none,
-        # since pulls are listed by the image's name.
-        reports = [] if asked.image.partition(":")[0] in ALGORITHMS else self._reports.collect(asked.wait)
+
+        # Only the node on which a pull failed knows why, so we collect the reports of all nodes. A bare digest needs
+        # none, since pulls are listed by the image's name.
+        entries = []
+        if not is_bare_digest(params.image):
+            entries = self._state_collector.collect(params.wait)
+
         explainer = self.explainer
-        if asked.scope == "cluster":
-            explainer = explainer.for_new_node({each.registry for each in overview.outages_of(reports)})
-        told = explainer.explain(asked.image)
-        failures = overview.failures_of(reports, image, self.wall_clock() - ATTEMPT_TTL_S)
-        return replace(told, summary=" ".join([*failures, told.summary]))
+        if params.scope == "cluster":
+            explainer = explainer.for_new_node(outages={outage.registry for outage in list_outages(entries)})
+        explanation = explainer.explain(params.image)
+
+        # The kubelet repeats a failed pull within `ATTEMPT_TTL_S`, so an older failure is of no pod that still waits.
+        failures = recent_failures(entries, image, since_at=self.wall_clock() - ATTEMPT_TTL_S)
+        return replace(explanation, summary=" ".join([*failures, explanation.summary]))
+
+    # -- for the rest of the node --
 
     def diagnose(self, max_age_s: float = 0.0) -> DiagnosisInfo:
         """Return a diagnosis of this node; see `NodeDoctor.refresh`. The registry port serves it to `helm test`."""
         if not self.cluster.alive:  # the metrics port is open before the gossip has started
             return DiagnosisInfo.of(self.node_doctor.diagnosis)
-        member = self.cluster.local().name
-        found = DiagnosisInfo.of(self.node_doctor.refresh(max_age_s))
-        outages = self.node.registries_in("down")
-        unreachable = self.node.registries_in("unreachable")
-        return replace(found, node=self.node.config.node_name, member=member, outages=outages, unreachable=unreachable)
 
-    def answer_peer(self, what: str, body: bytes, _sender: str) -> bytes:
+        member = self.cluster.local().name
+        return replace(
+            DiagnosisInfo.of(self.node_doctor.refresh(max_age_s)),
+            node=self.node.config.node_name,
+            member=member,
+            outages=self.node.registries_in("down"),
+            unreachable=self.node.registries_in("unreachable"),
+        )
+
+    def answer_peer(self, report_name: str, body: bytes, _sender: str) -> bytes:
         """Respond to another mirror that collects reports. Raises `BadMessage`."""
         for collector in self._collectors:
-            if collector.name == what:
+            if collector.name == report_name:
                 return collector.answer(body)
-        raise BadMessage(f"there is no report {what!r:.50}")
+        raise BadMessage(f"there is no report {report_name!r:.50}")
 
     def stop(self) -> None:
         for collector in self._collectors:
             collector.stop()
 
+    # -- helpers of the operations --
 
-#: By the path below `/api/v1/`. The annotations of a method give the types of its parameters and of its response.
-OPERATIONS: Mapping[str, Callable[[Api, Any], Document]] = {
+    def _find_by_pull_id(
+        self, find: Callable[[Sequence[NodeReport[StateReport]], str], T | None], params: OnePull
+    ) -> T:
+        """Return what `find` makes of the reports and the pull's id, or refuse with 404 if that is None."""
+        # The cause of a pull can be in the pulls of other nodes, so we need all reports even for a pull of this node.
+        with self._collect(self._state_collector, Scope(scope="cluster", wait=params.wait)) as entries:
+            document = find(entries, params.id)
+        if document is not None:
+            return document
+
+        missing = count_missing_reports(entries).total()
+        caveat = f", but the reports of {missing:,} of {len(entries):,} nodes are missing" if missing else ""
+        raise Refusal(
+            404,
+            f"no node reports a pull {params.id!r}{caveat}. Other nodes report only their latest pulls, so ask the node"
+            " that has pulled. Its log also has older pulls",
+        )
+
+    @contextmanager
+    def _collect(self, collector: Collector[T], params: Scope) -> Iterator[list[NodeReport[T]]]:
+        """Yield the reports to one client at a time. Merging takes memory, which many clients would multiply."""
+        self._refuse_unless_started()
+        if params.scope == "cluster":
+            entries = collector.collect(params.wait)
+        else:
+            entries = [collector.own_entry()]
+
+        with self._merge_lock:
+            yield entries
+
+    def _refuse_unless_started(self) -> None:
+        if not self.cluster.alive:  # the metrics port is open before the gossip has started
+            raise Refusal(503, "the node is starting or stopping: try again in some seconds")
+
+
+#: A method of `Api` that takes one kind of `Parameters`.
+Operation = Callable[[Api, Any], Document]
+
+#: The operations by their path below `/api/v1/`.
+OPERATIONS: Mapping[str, Operation] = {
     "nodes": Api.nodes,
     "pulls": Api.pulls,
     "pulls/{id}": Api.pull,
@@ -226,12 +289,11 @@ OPERATIONS: Mapping[str, Callable[[Api, Any], Document]] = {
 }
 
 
-def types_of(operation: Callable[[Api, Any], Document]) -> tuple[type[Parameters], type[Document]]:
-    """Return the types of the parameters and of the response."""
-    parameters, response = operation.__annotations__.values()
-    return parameters, response
+class OperationTypes(NamedTuple):
+    parameters: type[Parameters]
+    response: type[Document]
 
 
-def _check_started(collector: Collector[T]) -> None:
-    if not collector.cluster.alive:  # the metrics port is open before the gossip has started
-        raise Refusal(503, "the node is starting or stopping: try again in some seconds")
+def types_of(operation: Operation) -> OperationTypes:
+    """Read the types from the operation's two annotations."""
+    return OperationTypes(*operation.__annotations__.values())

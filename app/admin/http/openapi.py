@@ -7,7 +7,7 @@ import msgspec
 
 from app import __version__
 from app.admin import documents
-from app.admin.http.api import OPERATIONS, types_of
+from app.admin.http.api import OPERATIONS, Parameters, types_of
 from app.admin.reporting.bounds import MAX_RESPONSE_BYTES
 
 _DESCRIPTION = (
@@ -21,38 +21,51 @@ _DESCRIPTION = (
 
 @cache
 def document() -> dict[str, Any]:
-    responses = [types_of(operation)[1] for operation in OPERATIONS.values()]
-    (failure, *schemas), components = msgspec.json.schema_components(
-        [documents.Failure, *responses], ref_template="#/components/schemas/{name}"
+    """Return the OpenAPI document."""
+    # msgspec returns a reference for each of these types, and once the schemas of all types that they contain.
+    response_types = [types_of(operation).response for operation in OPERATIONS.values()]
+    references, schemas = msgspec.json.schema_components(
+        [documents.Failure, *response_types], ref_template="#/components/schemas/{name}"
     )
-    paths = {
-        f"/api/v1/{path}": {
-            "get": {
-                "operationId": operation.__name__,
-                "summary": (operation.__doc__ or "").removesuffix("."),
-                "parameters": _parameters(path, types_of(operation)[0]),
-                "responses": {"200": _response("The answer.", schema), "default": _response("An error.", failure)},
-            }
+    failure_reference, *response_references = references
+
+    paths = {}
+    for (path, operation), response_reference in zip(OPERATIONS.items(), response_references, strict=True):
+        description = {
+            "operationId": operation.__name__,
+            "summary": (operation.__doc__ or "").removesuffix("."),
+            "parameters": _describe_parameters(path, types_of(operation).parameters),
+            "responses": {
+                "200": _describe_response("The answer.", response_reference),
+                "default": _describe_response("An error.", failure_reference),
+            },
         }
-        for (path, operation), schema in zip(OPERATIONS.items(), schemas, strict=True)
-    }
+        paths[f"/api/v1/{path}"] = {"get": description}
+
     info = {"title": "Rykte", "version": __version__, "description": _DESCRIPTION}
-    return {"openapi": "3.1.0", "info": info, "paths": paths, "components": {"schemas": components}}
+    return {"openapi": "3.1.0", "info": info, "paths": paths, "components": {"schemas": schemas}}
 
 
-def _parameters(path: str, kind: type) -> list[dict[str, Any]]:
-    schema = msgspec.json.schema_components([kind])[1][kind.__name__]
-    return [
-        {
-            "name": name,
-            "in": "path" if f"{{{name}}}" in path else "query",
-            "required": name in schema["required"],
-            "description": field.pop("description"),
-            "schema": field,
-        }
-        for name, field in schema["properties"].items()
-    ]
+def _describe_parameters(path: str, parameters_type: type[Parameters]) -> list[dict[str, Any]]:
+    """Return a parameter for each field of the type. Those that the path does not name are in the query."""
+    _, schemas = msgspec.json.schema_components([parameters_type])
+    schema = schemas[parameters_type.__name__]
+
+    parameters = []
+    for name, field_schema in schema["properties"].items():
+        description = field_schema.pop("description")  # it moves from the schema to the parameter
+        placeholder = "{" + name + "}"
+        parameters.append(
+            {
+                "name": name,
+                "in": "path" if placeholder in path else "query",
+                "required": name in schema["required"],
+                "description": description,
+                "schema": field_schema,
+            }
+        )
+    return parameters
 
 
-def _response(description: str, schema: dict[str, Any]) -> dict[str, Any]:
+def _describe_response(description: str, schema: dict[str, Any]) -> dict[str, Any]:
     return {"description": description, "content": {"application/json": {"schema": schema}}}

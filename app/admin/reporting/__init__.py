@@ -1,8 +1,13 @@
-"""What each node reports about itself, and how the reports reach other nodes.
+"""What each node reports about itself, and how the reports reach the node that an operator asks.
 
-- Each node makes reports about its state (`reports.py`, `status.py`) and its pulls (`progress.py`).
-- The node that is asked collects those of its peers while somebody looks (`collector.py`).
+Making this node's reports:
+
+- `reports.py` puts them together, from `own_pulls.py`, `own_images.py`, `own_traffic.py` and `new_nodes.py`.
+- `progress.py` describes a single pull, and `status.py` the node's settings and components.
+
+Exchanging them:
+
+- `collector.py` asks the peers for their reports, while somebody uses the API.
+- `pull_history.py` gives this node's traffic and latest pulls to its neighbours, so that they outlive the mirror.
 - `bounds.py` limits the size of the reports, and of the responses that are made from them.
-- `pull_history.py` gives the figures and latest pulls to neighbours, so that they outlive the mirror.
-- `new_nodes.py` finds out whether new nodes pull before their mirror runs.
 """

@@ -1,21 +1,34 @@
-"""Limits the size of the documents that peers exchange, and of the responses that are made from them. Pure.
+"""Limits the size of the documents that peers exchange, and of the API's responses that are made from them. Pure.
+
+A limit on bytes alone does not protect a mirror's memory, because each JSON value becomes a Python object that is much
+larger than its text. So a document is limited in bytes, in values, and in the length of each text.
+
+- `read_document` enforces the limits on values and texts for what a peer has sent.
+- `fit_entries` lets the sender stay within the limits, since one huge pull must not cost a node its whole report.
+- `fit_response` limits what the API makes of thousands of reports.
 
 The limits apply to every field, whatever its name and type. So a new field needs no limit of its own.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import asdict, force_setattr, replace
 
 from app.admin.documents import Document, PullInfo, to_json
 from app.json_size import MAX_VALUES, count_values
 
 #: A longer text of a peer is cut. The doctor's longest sentences have about 400 characters.
 MAX_CHARACTERS = 2000
-#: The list of 5,000 nodes has about 2 MB, and as much again for a finding on each.
+#: Maximum size of a node's report. The list of 5,000 images has about 1.3 MB. The decoder can take 14 times as much for
+#: an invalid report.
+MAX_REPORT_BYTES = 2 * 1024 * 1024
+#: Maximum size of the lists in a response of the API. That of 5,000 nodes has about 2 MB, and as much again for a
+#: finding on each.
 MAX_RESPONSE_BYTES = 12_000_000
+#: One list may use this share of `MAX_VALUES`, so that the rest of its document fits too.
+_MAX_LIST_SHARE = 0.8
 
 T = TypeVar("T", bound=Document)
 
@@ -28,21 +41,21 @@ def read_document(body: bytes, kind: type[T]) -> T:
     """Decode a peer's document, and cut its long texts. Raises `TooLarge`, `ValueError` or `RecursionError`."""
     if count_values(body) > MAX_VALUES:
         raise TooLarge(f"it has more than {MAX_VALUES} values")
-    document: T = _cut(msgspec.json.decode(body, type=kind))
+    document: T = _cut_long_texts(msgspec.json.decode(body, type=kind))
     return document
 
 
-def _cut(value: Any) -> Any:
-    """Return the value without long texts. Changes documents in place, so they must not be shared yet."""
-    if isinstance(value, str):
-        return value if len(value) <= MAX_CHARACTERS else f"{value[: MAX_CHARACTERS - 3]}..."
+def _cut_long_texts(value: Any) -> Any:
+    """Return the value with all texts in it cut. Documents are changed in place, so they must not be shared yet."""
+    if isinstance(value, str) and len(value) > MAX_CHARACTERS:
+        return f"{value[: MAX_CHARACTERS - 3]}..."
+    if isinstance(value, dict):
+        return {_cut_long_texts(key): _cut_long_texts(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return type(value)(map(_cut_long_texts, value))
     if isinstance(value, msgspec.Struct):
         for name in value.__struct_fields__:
-            force_setattr(value, name, _cut(getattr(value, name)))
-    elif isinstance(value, dict):
-        return {_cut(key): _cut(each) for key, each in value.items()}
-    elif isinstance(value, (list, tuple, set, frozenset)):
-        return type(value)(map(_cut, value))
+            force_setattr(value, name, _cut_long_texts(getattr(value, name)))
     return value
 
 
@@ -52,35 +65,50 @@ def fit_entries(entries: Sequence[T], max_bytes: int, shorten: Callable[[T], T])
     The largest entries are shortened first. If that is not enough, the largest are left out. Of equal ones, the last
     goes first.
     """
-    # The list is limited in bytes and in JSON values. To enforce both with one number, charge each value a minimum
-    # size. The list may use four fifths of the values, so that the rest of the document fits too.
-    value_bytes = max_bytes / (0.8 * MAX_VALUES)
+    # The list is limited in bytes and in JSON values. To enforce both with one number, we charge each value a minimum
+    # size.
+    min_value_bytes = max_bytes / (_MAX_LIST_SHARE * MAX_VALUES)
 
-    def size(entry: T) -> float:
+    def charged_bytes(entry: T) -> float:
         text = to_json(entry) + b","
-        return max(len(text), value_bytes * count_values(text))
+        return max(len(text), min_value_bytes * count_values(text))
 
     kept = dict(enumerate(entries))
-    sizes = list(map(size, entries))
-    excess = sum(sizes) - max_bytes
-    waiting = sorted(kept, key=sizes.__getitem__)
-    while excess > 0 and waiting:
-        at = waiting.pop()
-        kept[at] = shorten(kept[at])
-        new_size = size(kept[at])
-        excess -= sizes[at] - new_size
-        sizes[at] = new_size
-    waiting = sorted(kept, key=sizes.__getitem__)
-    while excess > 0 and waiting:
-        at = waiting.pop()
-        del kept[at]
-        excess -= sizes[at]
+    sizes = [charged_bytes(entry) for entry in entries]
+    excess_bytes = sum(sizes) - max_bytes
+
+    for index in _largest_first(sizes):
+        if excess_bytes <= 0:
+            break
+        kept[index] = shorten(kept[index])
+        new_size = charged_bytes(kept[index])
+        excess_bytes -= sizes[index] - new_size
+        sizes[index] = new_size
+
+    for index in _largest_first(sizes):
+        if excess_bytes <= 0:
+            break
+        del kept[index]
+        excess_bytes -= sizes[index]
     return list(kept.values())
 
 
+def _largest_first(sizes: Sequence[float]) -> list[int]:
+    """Return the indexes of the sizes, from the largest down. Of equal sizes, the last comes first."""
+    return sorted(range(len(sizes)), key=lambda index: (sizes[index], index), reverse=True)
+
+
 def fit_pulls(pulls: Sequence[PullInfo], max_bytes: int) -> list[PullInfo]:
-    """See `fit_entries`. The largest pulls lose their parts, and keep their sums."""
-    return fit_entries(pulls, max_bytes, lambda pull: replace(pull, parts=[]))
+    """Like `fit_entries`. A pull is shortened by leaving out its parts, so it keeps its sums."""
+    return fit_entries(pulls, max_bytes, shorten=lambda pull: replace(pull, parts=[]))
+
+
+class _ListEntry(NamedTuple):
+    """An entry of one of a response's lists. These sort by size."""
+
+    size: int
+    field_name: str
+    position: int
 
 
 def fit_response(response: T, max_bytes: int = MAX_RESPONSE_BYTES) -> tuple[T, int]:
@@ -89,17 +117,24 @@ def fit_response(response: T, max_bytes: int = MAX_RESPONSE_BYTES) -> tuple[T, i
     Returns the response, and the number of entries that were left out. The largest go first, so that a few nodes with
     huge reports can't push out all others.
     """
-    lists = {name: value for name in response.__struct_fields__ if isinstance(value := getattr(response, name), list)}
-    # Encode one entry at a time. Entries can share texts, so the whole response as JSON could fill the memory.
-    sizes = [(len(to_json(each)) + 1, name, at) for name, entries in lists.items() for at, each in enumerate(entries)]
-    excess = sum(size for size, _, _ in sizes) - max_bytes
-    if excess <= 0:
+    lists = {name: value for name, value in asdict(response).items() if isinstance(value, list)}
+
+    # We encode one entry at a time. Entries can share texts, so the whole response as JSON could fill the memory.
+    entries = []
+    for name, items in lists.items():
+        entries += [_ListEntry(len(to_json(item) + b","), name, position) for position, item in enumerate(items)]
+    excess_bytes = sum(entry.size for entry in entries) - max_bytes
+    if excess_bytes <= 0:
         return response, 0
-    sizes.sort()
-    dropped = set()
-    while excess > 0:
-        size, name, at = sizes.pop()
-        excess -= size
-        dropped.add((name, at))
-    kept = {name: [each for at, each in enumerate(lists[name]) if (name, at) not in dropped] for name in lists}
-    return replace(response, **kept), len(dropped)
+
+    entries.sort()
+    left_out = set()
+    while excess_bytes > 0:
+        largest = entries.pop()
+        excess_bytes -= largest.size
+        left_out.add((largest.field_name, largest.position))
+
+    shorter_lists = {}
+    for name, items in lists.items():
+        shorter_lists[name] = [item for position, item in enumerate(items) if (name, position) not in left_out]
+    return replace(response, **shorter_lists), len(left_out)

@@ -1,7 +1,7 @@
 """Finds out whether the first pods of new nodes pull their images before the mirror runs. Pure.
 
-The mirror can't have seen such a pull, but containerd knows when it has created each pod and stored each blob. Each
-node reports its `Arrival`, and `early_nodes` merges those.
+Such a pull goes to the registry, and the mirror can't have seen it. But containerd knows when it has created each pod
+and stored each blob. So each node reports its `Arrival`, and `early_nodes` decides whether to tell the operator.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,23 +19,22 @@ _MIN_EARLY_NODES = 3
 
 
 class Arrival(Document, frozen=True):
-    """A new node. `joined_at` is when it created its first pod.
+    """How a new node has started."""
 
-    `has_pulled_early`: it pulled a workload's image before the mirror started.
-    """
-
-    joined_at: Amount
-    has_pulled_early: bool
+    joined_at: Amount  # when it created its first pod
+    has_pulled_early: bool  # it pulled a workload's image before the mirror started
 
 
 def arrival_of(pods: Sequence[Sandbox], contents: Mapping[Digest, ContentInfo], started_at: float) -> Arrival | None:
     """Return the arrival of a node whose mirror has started at this time, or None if the node was not new then."""
-    joined_at = min((each.created_at for each in pods), default=0)
+    joined_at = min((pod.created_at for pod in pods), default=0)
     if not started_at - NEW_NODE_TTL_S < joined_at < started_at:
         return None
+
     # An image that is older than the first pod came with the machine's disk, or from before a reboot.
-    images = (image for pod in pods if pod.is_workload for image in pod.images if image in contents)
-    return Arrival(joined_at, any(joined_at < (contents[each].committed_at or 0) < started_at for each in images))
+    workload_images = [image for pod in pods if pod.is_workload for image in pod.images]
+    commit_times = [contents[image].committed_at or 0 for image in workload_images if image in contents]
+    return Arrival(joined_at, has_pulled_early=any(joined_at < at < started_at for at in commit_times))
 
 
 def early_nodes(arrivals: Mapping[str, Arrival], installed_at: float) -> list[str]:
@@ -43,6 +42,7 @@ def early_nodes(arrivals: Mapping[str, Arrival], installed_at: float) -> list[st
 
     `installed_at` is the earliest known start of any mirror. A node from before then had no mirror to wait for.
     """
-    new = sorted((each.joined_at, node) for node, each in arrivals.items() if each.joined_at > installed_at)
-    early = [node for _, node in new[-_LATEST_NODES:] if arrivals[node].has_pulled_early]
+    new_nodes = [node for node, arrival in arrivals.items() if arrival.joined_at > installed_at]
+    new_nodes.sort(key=lambda node: (arrivals[node].joined_at, node))
+    early = [node for node in new_nodes[-_LATEST_NODES:] if arrivals[node].has_pulled_early]
     return sorted(early) if len(early) >= _MIN_EARLY_NODES else []

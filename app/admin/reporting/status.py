@@ -1,9 +1,10 @@
-"""What this node knows about itself and the members of the gossip."""
+"""Describes this node and the members of the gossip, for the API, the doctor and the metrics."""
 
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import astuple, dataclass, field
+from dataclasses import asdict, dataclass, field
+from functools import cached_property
 from typing import Protocol
 
 from app import __version__
@@ -27,14 +28,15 @@ from app.doctor.diagnosis import Diagnosis
 from app.herd.herd import HerdService
 from app.local.verifier import Verifier
 from app.net.address import host_port
-from app.oci.key import Digest
+from app.oci.admission import Admission
+from app.oci.key import Digest, Key
 from app.peers.tags import latest_starts, node_name, registry_port, zone
 from app.telemetry.metrics import Metrics, total
 from app.upstream.registries import Registries
 from gossip.membership import Engine, Member
 
 #: Maximum number of names in `Store.over_budget`. The log has all of them.
-_MAX_OVER_BUDGET = 3
+_MAX_OVER_BUDGET_NAMES = 3
 
 
 class Readiness(Protocol):
@@ -45,7 +47,7 @@ class Readiness(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class NodeStatus:
-    """Creates the documents on demand, from the snapshots of the node's parts."""
+    """Asks the node's components for their current state, and puts it into documents."""
 
     config: Config
     store: ContentStore
@@ -57,43 +59,33 @@ class NodeStatus:
     keys: KeyFile
     registries: Registries
     herd: HerdService
-    #: `NodeDoctor.latest`. The doctor reads this status, so it does not exist yet when the status is built.
+    #: Returns the doctor's latest diagnosis. It is a function, because the doctor needs this object and is built later.
     diagnosis: Callable[[], Diagnosis | None]
     started: float = field(default_factory=time.monotonic)
 
     def status(self) -> Status:
-        reason = self.health.not_ready()
         config = self.config
-        keys = self.keys.count()
+        not_ready_reason = self.health.not_ready()
         diagnosis = self.diagnosis()
+
+        # With a stock Serf agent, only that agent knows the gossip's address and keys.
         addresses = {"registry": host_port(*config.registry_addr), "metrics": host_port(*config.metrics_addr)}
-        is_serf = config.engine == "serf"  # then only the agent knows the keys and the gossip address
-        if is_serf:
+        key_count = self.keys.count()
+        if config.engine == "serf":
             addresses["agent"] = host_port(*config.serf_rpc_addr)
+            gossip = None
         else:
             addresses["gossip"] = host_port(*config.gossip_addr)
+            gossip = Gossip(encrypted=key_count > 0, keys=key_count)
+
         return Status(
             node=config.node_name,
             version=__version__,
             open=config.open,
-            ready=reason is None,
-            reason=reason,
+            ready=not_ready_reason is None,
+            reason=not_ready_reason,
             uptime_s=round(time.monotonic() - self.started, 1),
-            store=Store(
-                kind=config.store,
-                images=len({image.target.digest for image in self.store.inventory.images()}),
-                keys=len(self.store.contents),
-                problem=self.store.problem and cut_digests(self.store.problem),  # the doctor passes it on to peers
-                files_problem=self.store.files_problem,
-                watch_problem=self.store.watch_problem,
-                damaged=self.store.count_quarantined(),
-                keeps_layers=config.keep_layers,
-                kept_bytes=int(total(self.metrics.kept_bytes)),
-                dropped_layers=int(total(self.metrics.dropped_layers)),
-                incomplete_images=int(total(self.metrics.incomplete_images)),
-                verified=Verified(*self.verifier.round_progress),
-                over_budget=self._over_budget(),
-            ),
+            store=self._describe_store(),
             traffic=self.traffic(),
             from_peers_at=total(self.metrics.last_success) or None,
             sharing={role: list(nodes) for role, nodes in self.herd.status().items()},
@@ -103,59 +95,106 @@ class NodeStatus:
             registry_errors=dict(self.registries.errors()),
             members=dict(self.members_by_state()),
             engine=config.engine,
-            gossip=None if is_serf else Gossip(encrypted=keys > 0, keys=keys),
+            gossip=gossip,
             addresses=addresses,
         )
 
-    def register_metrics(self) -> None:
-        """Register the metrics that are computed from the parts at each scrape."""
-        self.metrics.members(self.members_by_state)
-        self.metrics.registries(self.registries.summary)
-        self.metrics.node_info(self._node_info)
-        self.metrics.gossip_refused(lambda: self.membership.refused)
-        self.metrics.damaged_blobs.set_function(self.store.count_quarantined)
-
-    def _node_info(self) -> tuple[str, str, str]:
-        # The metrics port is open before the gossip has started.
-        return self.config.node_name, zone(self.membership.local()) if self.membership.alive else "", __version__
-
     def traffic(self) -> Traffic:
-        return Traffic.of(*astuple(self.metrics.traffic()))
+        """Return the bytes since the start of this mirror."""
+        return Traffic.of(**asdict(self.metrics.traffic()))
 
     def registries_in(self, state: str) -> list[str]:
-        """Return the registries that have this state; see `Registries.summary`."""
+        """Return the registries that are `up`, `down` or `unreachable`; see `Registries.summary`."""
         return [name for name, its_state in self.registries.summary().items() if its_state == state]
 
-    def _over_budget(self) -> tuple[str, ...]:
-        """Return some names, tags first. Excluded images are left out, since the doctor passes them on to peers."""
-        admits = self.config.admission().admits
-        keys = [key for key in self.store.inventory.over_budget() if admits(key.registry, key.repository)]
+    def may_name(self, key: Key, *, to_peer: bool) -> bool:
+        """Return whether we may name this image to a peer, or else to a client on this node.
+
+        Peers must not learn of the images that `--mirrored-registry` or `--registry-filter` keep out of the cluster.
+        """
+        return not to_peer or self._admission.admits(key.registry, key.repository)
+
+    @cached_property
+    def _admission(self) -> Admission:
+        return self.config.admission()
+
+    # -- the store --
+
+    def _describe_store(self) -> Store:
+        store = self.store
+        verified_blobs, total_blobs = self.verifier.round_progress
+        return Store(
+            kind=self.config.store,
+            images=len({image.target.digest for image in store.inventory.images()}),
+            keys=len(store.contents),
+            problem=store.problem and cut_digests(store.problem),  # the doctor passes it on to peers
+            files_problem=store.files_problem,
+            watch_problem=store.watch_problem,
+            damaged=store.quarantined(),
+            keeps_layers=self.config.keep_layers,
+            kept_bytes=int(total(self.metrics.kept_bytes)),
+            dropped_layers=int(total(self.metrics.dropped_layers)),
+            incomplete_images=int(total(self.metrics.incomplete_images)),
+            verified=Verified(done=verified_blobs, total=total_blobs),
+            over_budget=self._names_over_budget(),
+        )
+
+    def _names_over_budget(self) -> tuple[str, ...]:
+        """Return a few of the images that are not shared because they are too large or too many, tags first."""
+        # The doctor passes these names on to peers.
+        keys = [key for key in self.store.inventory.over_budget() if self.may_name(key, to_peer=True)]
         keys.sort(key=lambda key: isinstance(key.reference, Digest))
-        return tuple(cut_digests(key.image_name) for key in keys[:_MAX_OVER_BUDGET])
+        return tuple(cut_digests(key.image_name) for key in keys[:_MAX_OVER_BUDGET_NAMES])
+
+    # -- the members --
 
     def members(self) -> MemberList:
-        rows = map(self._member, in_turns(self.membership.members()))
-        return MemberList(sorted(rows, key=lambda row: (row.node, row.name)))
+        members = [self._describe_member(member) for member in in_turns(self.membership.members())]
+        return MemberList(sorted(members, key=lambda member: (member.node, member.name)))
 
     def members_by_state(self) -> Iterable[tuple[str, int]]:
-        """Count the members, without the earlier starts of each node."""
-        members = self.membership.members()
+        """Return each state with its number of members, without the earlier starts of each node."""
         # The metrics port opens before the gossip starts. Until then there are no members, and `local` would fail.
-        counted = latest_starts(members, self.membership.local()) if members else ()
-        return sorted(Counter(each.state.value for each in counted).items())
+        members = self.membership.members()
+        if not members:
+            return []
+        states = Counter(member.state.value for member in latest_starts(members, self.membership.local()))
+        return sorted(states.items())
 
-    def _member(self, member: Member) -> GossipMember:
-        known = self.directory.filter_status(member)
-        port = registry_port(member)
+    def _describe_member(self, member: Member) -> GossipMember:
+        # These describe our copy of the member's Bloom filter, which says what content it has.
+        keys = age_s = misses = None
+        row = self.directory.filter_row(member)
+        if row is not None:
+            keys = row.keys
+            age_s = round(row.age_s, 1)
+            misses = {cause.value: row.misses.get(cause, 0) for cause in MissCause}
+
+        http_port = registry_port(member)
         return GossipMember(
             name=member.name,
             node=node_name(member),
             host=member.host,
             port=member.port,
-            http=None if port is None else str(port),
+            http=None if http_port is None else str(http_port),
             state=member.state.value,
             zone=zone(member),
-            keys=None if known is None else known.keys,
-            age_s=None if known is None else round(known.age_s, 1),
-            misses=None if known is None else {miss.value: known.misses.get(miss, 0) for miss in MissCause},
+            keys=keys,
+            age_s=age_s,
+            misses=misses,
         )
+
+    # -- the metrics --
+
+    def register_metrics(self) -> None:
+        """Register the metrics that are computed from the components at each scrape."""
+        self.metrics.members(self.members_by_state)
+        self.metrics.registries(self.registries.summary)
+        self.metrics.node_info(self._node_info_labels)
+        self.metrics.gossip_refused(lambda: self.membership.refused)
+        self.metrics.damaged_blobs.set_function(self.store.quarantined)
+
+    def _node_info_labels(self) -> tuple[str, str, str]:
+        """Return the node's name, zone and version. The zone is empty until the gossip has started."""
+        own_zone = zone(self.membership.local()) if self.membership.alive else ""
+        return self.config.node_name, own_zone, __version__

@@ -17,7 +17,7 @@ from app.source import PIECE_BYTES
 
 #: Shorter gaps and transfers are ignored, since they may only show how often the mirror polls.
 MIN_MEASURABLE_S = 1.0
-#: A pull that takes less time has too few polls to tell how its download went.
+#: If a pull fails within this time, we don't judge its speeds, and allow for downloads that the mirror has missed.
 SHORT_PULL_S = 5.0
 #: A speed counts as much slower than another if it is at most this share of it.
 MAX_SLOW_SHARE = 0.5

@@ -57,7 +57,17 @@ class Crowd:
         def make(_most: int, for_peer: bool) -> Count:
             return Count(self.numbers.get(node, 0), for_peer)
 
-        return Collector("count", Count, make, self, self._post, self.clock, self.memory, 0.5, lambda it: it.number > 0)
+        return Collector(
+            name="count",
+            kind=Count,
+            make_report=make,
+            cluster=self,
+            post=self._post,
+            clock=self.clock,
+            memory=self.memory,
+            fresh_s=0.5,
+            is_busy=lambda it: it.number > 0,
+        )
 
     def _post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
         self.waiting += 1
@@ -96,7 +106,7 @@ def test_unchanged_reports_are_not_sent_again(crowd: Crowd) -> None:
     crowd.numbers["node-2"] = 8
     assert crowd.collect() == {"node-0": 0, "node-1": 0, "node-2": 8}
     assert dict(crowd.responses) == {"node-1": b"", "node-2": b'{"number":8,"for_peer":true}'}
-    assert crowd.collector.own().report == Count(0, for_peer=False)
+    assert crowd.collector.own_entry().report == Count(0, for_peer=False)
 
 
 @pytest.mark.parametrize(
@@ -226,13 +236,13 @@ def test_one_answer_at_a_time(crowd: Crowd) -> None:
     """However many peers ask at once, only one report is in the making."""
     steps: list[str] = []
 
-    def make(_most: int, _for_peer: bool) -> Count:
+    def make(_most: int, for_peer: bool) -> Count:
         steps.append("begin")
         gevent.idle()
         steps.append("end")
         return Count(0)
 
-    crowd.collector.make = make
+    crowd.collector.make_report = make
     gevent.joinall(
         [gevent.spawn(crowd.collector.answer, ReportRequest().to_json()) for _ in range(3)], raise_error=True
     )

@@ -43,18 +43,18 @@ class Bench:
         self.books.answer("keep", to_json(book), "")
 
     def totals(self) -> dict[str, int]:
-        return {each.member: each.traffic.from_peers for each in self.books.earlier()}
+        return {each.member: each.traffic.from_peers for each in self.books.ended_totals()}
 
 
 def test_only_changes_are_sent() -> None:
     """Two neighbours get each version once. If one of them does not respond, the next node takes its place."""
     bench = Bench()
     for _ in range(2):
-        bench.books.write(0, [], Details([], []), is_pulling=False)
+        bench.books.update_own(0, [], Details([], []), is_pulling=False)
         bench.books.send()
     first, second = (name for name, _ in bench.sent)
     bench.down.add(first)
-    bench.books.write(0, [], Details([], []), is_pulling=True)
+    bench.books.update_own(0, [], Details([], []), is_pulling=True)
     bench.books.send()
     assert [name in (first, second) for name, _ in bench.sent[2:]] == [True, False]
 
@@ -64,7 +64,7 @@ def test_an_idle_mirror_renews_its_pull_history() -> None:
     bench, counts = Bench(), []
     for seconds in (0, HOUR_S - 1, 2):
         bench.clock.now += seconds
-        bench.books.write(0, [], Details([], []), is_pulling=False)
+        bench.books.update_own(0, [], Details([], []), is_pulling=False)
         bench.books.send()
         counts.append(len(bench.sent))
     assert counts == [2, 2, 4]
@@ -73,7 +73,9 @@ def test_an_idle_mirror_renews_its_pull_history() -> None:
 def test_large_pulls_lose_their_parts() -> None:
     """A pull history fits into a message, and keeps the sums of all pulls."""
     bench, pulls = Bench(), [fake_pull("node-0", f"app-{number}", 1, layers=127) for number in range(20)]
-    bench.books.write(0, [Hour(at, Traffic.of(*[2**53] * 5)) for at in range(30)], Details([], pulls), is_pulling=False)
+    bench.books.update_own(
+        0, [Hour(at, Traffic.of(*[2**53] * 5)) for at in range(30)], Details([], pulls), is_pulling=False
+    )
     bench.books.send()
     body = bench.sent[0][1]
     assert (len(body) <= MAX_HISTORY_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)
@@ -116,7 +118,7 @@ def test_only_the_details_in_use_stay_decoded() -> None:
     def flood() -> None:
         for number in range(30):
             bench.receive(f"forged-{number}", saved_at=_NOON + number, details=details)
-            assert bench.books.earlier_details()[0].finished
+            assert bench.books.own_earlier_details()[0].finished
 
     assert growth(flood) < 20_000_000
 
@@ -132,7 +134,7 @@ def test_older_runs_keep_only_their_sums(order: range) -> None:
     sent = [msgspec.json.decode(body, type=PullHistory) for _, body in bench.sent]
     with_pulls = {each.member for each in sent if bytes(each.details) == to_json(details)}
     assert with_pulls == {"other", "run-16", "run-17", "run-18", "run-19"}
-    assert (sum(bench.totals().values()), bench.books.earlier_details()) == (20 * 7, [details] * 3)
+    assert (sum(bench.totals().values()), bench.books.own_earlier_details()) == (20 * 7, [details] * 3)
 
 
 def test_invalid_pull_histories() -> None:
@@ -142,13 +144,13 @@ def test_invalid_pull_histories() -> None:
         with pytest.raises(BadMessage):
             bench.books.answer("keep", body, "")
     bench.receive("ended", details=b'{"finished": 5}')
-    assert bench.books.earlier_details() == [Details([], [])]
+    assert bench.books.own_earlier_details() == [Details([], [])]
 
 
 def test_a_huge_pull_pushes_no_other_out() -> None:
     """The latest pull alone would fill the pull history. It loses its parts, and the pull before it stays whole."""
     bench, huge, usual = Bench(), fake_pull("node-0", "huge", 1, layers=999), fake_pull("node-0", "app", 1)
-    bench.books.write(0, [], Details([], [huge, usual]), is_pulling=False)
+    bench.books.update_own(0, [], Details([], [huge, usual]), is_pulling=False)
     bench.books.send()
     book = msgspec.json.decode(bench.sent[0][1], type=PullHistory)
     assert bytes(book.details) == to_json(Details([], [replace(huge, parts=[]), usual]))

@@ -5,10 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from app.admin.documents import Sample, to_json
-from app.admin.reporting.bounds import read_document
-from app.admin.reporting.collector import MAX_REPORT_BYTES
+from app.admin.reporting.bounds import MAX_REPORT_BYTES, read_document
+from app.admin.reporting.own_images import ImagesReport
+from app.admin.reporting.own_traffic import TRAFFIC_TTL_S
 from app.admin.reporting.pull_history import PullHistories
-from app.admin.reporting.reports import TRAFFIC_TTL_S, ImagesReport, Reports, StateReport
+from app.admin.reporting.reports import Reports, StateReport
 from app.hosts.routes import Routes
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
@@ -39,15 +40,15 @@ def test_an_idle_node_repeats_its_report() -> None:
     bench = Bench()
     bench.scene.registries["quay.io"] = "down"
     bench.pull()
-    assert [pull.state for pull in bench.reports.report(5, True).running] == ["unpacking"]
+    assert [pull.state for pull in bench.reports.state_report(5, True).running] == ["unpacking"]
     bench.pulling.name()
     bench.pulling.wait(5)
-    report = bench.reports.report(5, True)
+    report = bench.reports.state_report(5, True)
     assert (report.running, [pull.state for pull in report.finished], report.outages) == ([], ["done"], ["quay.io"])
     bench.pulling.wait(7)
-    bench.reports.sample()
-    assert bench.reports.report(5, True) == report
-    assert bench.reports.report(0, True).finished == []
+    bench.reports.traffic.take_sample()
+    assert bench.reports.state_report(5, True) == report
+    assert bench.reports.state_report(0, True).finished == []
 
 
 def test_the_time_includes_the_tag_and_the_unpacking() -> None:
@@ -57,11 +58,11 @@ def test_the_time_includes_the_tag_and_the_unpacking() -> None:
     bench.clock.now += 1
     bench.pull()
     bench.pulling.wait(13)
-    assert bench.reports.report(5, True).running[0].state == "unpacking"
+    assert bench.reports.state_report(5, True).running[0].state == "unpacking"
     for _name in range(2):
         bench.pulling.name(IMAGE, key)
         bench.pulling.wait(5)
-    (pull,) = bench.reports.report(5, True).finished
+    (pull,) = bench.reports.state_report(5, True).finished
     assert (pull.resolving_s, pull.seconds, pull.unpacking_s, pull.took_s) == (1, 0, 13, 14)
 
 
@@ -71,7 +72,7 @@ def test_bytes_count_for_a_day() -> None:
     for hours, more in ((0, 1), (1, 20), (22, 0), (1, 0), (1, 0)):
         bench.clock.now += hours * 3600
         bench.scene.metrics.peer_bytes.inc(more)
-        counted.append(bench.reports.report(0, True).traffic.from_peers)
+        counted.append(bench.reports.state_report(0, True).traffic.from_peers)
     assert counted == [1, 21, 21, 20, 0]
 
 
@@ -81,10 +82,10 @@ def test_history() -> None:
     for peers, registry in ((100, 1), (0, 0), (0, 30)):
         bench.scene.metrics.peer_bytes.inc(peers)
         bench.scene.metrics.registry_bytes.inc(registry)
-        bench.clock.now += bench.reports.sample() + 0.25
-    assert bench.reports.report(0, True).history == [Sample(10_000, 100, 1), Sample(10_010, 0, 30)]
+        bench.clock.now += bench.reports.traffic.take_sample() + 0.25
+    assert bench.reports.state_report(0, True).history == [Sample(10_000, 100, 1), Sample(10_010, 0, 30)]
     bench.clock.now = 10_005 + TRAFFIC_TTL_S
-    assert bench.reports.report(0, True).history == [Sample(10_010, 0, 30)]
+    assert bench.reports.state_report(0, True).history == [Sample(10_010, 0, 30)]
 
 
 def test_images() -> None:
@@ -95,12 +96,12 @@ def test_images() -> None:
         bench.store.put_image(name, index)
     bench.store.drop_blob(foreign.layers[0].digest)
 
-    (held,) = bench.reports.holdings(0, True).images
+    (held,) = bench.reports.images_report(0, True).images
 
     assert (held.names, held.digest, held.manifest) == ([NAME, f"{NAME}-alpine"], str(index.digest), str(own.digest))
     assert (held.size, held.is_complete) == (6 + len(own.config.content), True)
     bench.store.drop_blob(own.layers[1].digest)
-    assert not bench.reports.holdings(0, True).images[0].is_complete
+    assert not bench.reports.images_report(0, True).images[0].is_complete
 
 
 def test_peers_learn_nothing_about_excluded_images() -> None:
@@ -109,7 +110,7 @@ def test_peers_learn_nothing_about_excluded_images() -> None:
     bench.pull()
     bench.store.put_image(f"{REGISTRY}/app:1", IMAGE)
     for _state in ("running", "finished"):
-        for report in (bench.reports.report, bench.reports.holdings):
+        for report in (bench.reports.state_report, bench.reports.images_report):
             assert REGISTRY in repr(report(5, False))
             assert REGISTRY not in repr(report(5, True))
         bench.pulling.wait(5)
@@ -124,7 +125,7 @@ def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
     bench.pulling.wait(3)
     for number in range(5):
         bench.pulling.begin(wide_image(number))
-    body = to_json(bench.reports.report(max_finished, True))
+    body = to_json(bench.reports.state_report(max_finished, True))
     report = read_document(body, StateReport)
     assert len(body) <= max_bytes
     assert (len(report.running), len(report.finished[0].parts)) == (5, 5)
@@ -137,6 +138,6 @@ def test_long_names_hide_no_image(images: int) -> None:
     bench.store.put_image(NAME, build_image([b"usual"]))
     for number in range(3900):
         bench.store.put_image(f"{'tenant.' * 30}test/{'a' * 250}:{number:0128}", own[number % images])
-    body = to_json(bench.reports.holdings(0, True))
+    body = to_json(bench.reports.images_report(0, True))
     assert len(body) <= MAX_REPORT_BYTES
     assert [NAME] in [each.names for each in read_document(body, ImagesReport).images]

@@ -1,0 +1,183 @@
+"""Finds out which nodes have an image, and where each of its parts would come from. It stores nothing.
+
+The directory has a Bloom filter of each peer's content. A filter can match by chance, and its node may be dead, so a
+match makes a peer only a *candidate*. We ask candidates as a pull would, and a *holder* is one that confirms.
+
+The result is for a pull on this node, or for one on a *new node* that has no images. For a new node, this node is one
+more peer: what is in our store would come from peers, and what we don't share is not there. Nodes are then sorted by
+name, so that the result does not depend on which mirror the operator has reached.
+"""
+
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from functools import partial
+from typing import Literal, NamedTuple
+
+from gevent.pool import Pool
+
+from app.admin.documents import MAX_NUMBER, ExplainedPart, cut_digests
+from app.admin.reporting.status import NodeStatus
+from app.content.values import Descriptor, StoreError
+from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
+from app.fetch.search.finder import HolderFinder
+from app.oci.key import Digest, Key, Tag
+from app.oci.platform import own_platform
+from app.peers.client import Peers
+from app.peers.errors import PeerError
+from app.peers.probe import Hit, path_of, read_answer
+from app.peers.tags import node_name
+from app.source import Kind
+from gossip.membership import Member
+
+#: Number of requests that run at once. One by one, each dead member would add a timeout.
+_MAX_PARALLEL_PROBES = 16
+#: Maximum number of peers to ask for the image.
+_MAX_IMAGE_PROBES = 64
+#: Maximum number of peers to ask for each of its parts, and to name for it.
+_MAX_PART_PROBES = 8
+#: Each part costs requests, so a forged manifest must not list thousands. Real images have at most 127 layers.
+_MAX_EXPLAINED_PARTS = 256
+_PROBE_TIMEOUT_S = 1.0
+
+
+class HolderAnswer(NamedTuple):
+    """What a node has said when we asked it for a tag or digest."""
+
+    member: Member
+    digest: Digest | None  # None if it does not deliver the content
+
+
+class LocatedPart(NamedTuple):
+    """The config or a layer of an image, and where it would come from."""
+
+    digest: Digest  # that in `info` is cut
+    info: ExplainedPart
+
+
+class Availability:
+    """Asks this node's store and the peers for content."""
+
+    def __init__(self, node: NodeStatus, peers: Peers, finder: HolderFinder, *, is_for_new_node: bool) -> None:
+        self._node = node
+        self._store = node.store
+        self._admission = node.config.admission()
+        self._peers = peers
+        self._finder = finder
+        self._is_for_new_node = is_for_new_node
+
+    def ask_holders(self, key: Key, *, is_manifest: bool) -> list[HolderAnswer]:
+        """Return the answers of the candidates, and this node's if it has the key."""
+        candidates = self._candidates(key, is_manifest=is_manifest)[:_MAX_IMAGE_PROBES]
+        digests = Pool(_MAX_PARALLEL_PROBES).map(lambda member: self._finder.confirm_holder(member, key), candidates)
+        answers = [HolderAnswer(member, digest) for member, digest in zip(candidates, digests, strict=True)]
+
+        own_digest = self._own_digest(key)
+        if own_digest is not None:
+            is_withheld = self._is_for_new_node and self.exclusion_reason(key)
+            if not is_withheld:
+                answers.insert(0, HolderAnswer(self._node.membership.local(), own_digest))
+
+        if self._is_for_new_node:
+            answers.sort(key=lambda answer: node_name(answer.member))
+        return answers
+
+    def exclusion_reason(self, key: Key) -> str | None:
+        """Return why mirrors with our options don't serve the key to each other, or None if they do."""
+        # We can't tell what a digest is that this node lacks. We take it for a manifest, which has the stricter rules.
+        digest = key.reference
+        if not isinstance(digest, Digest) or digest not in self._store.contents:
+            return self._admission.exclusion(key, is_manifest=True)
+
+        # For content of our own, it matters where it came from, and not which name the operator has typed.
+        is_manifest = self._store.has_manifest(digest)
+        for registry, repository in self._store.inventory.repositories(digest):
+            reason = self._admission.exclusion(Key(registry, repository, digest), is_manifest)
+            if reason:
+                return reason
+        return None
+
+    def read_manifest(self, image: Key, digest: Digest) -> Manifest | None:
+        """Return an index or manifest of the image, from this node or from a peer. None if nobody delivers it."""
+        with suppress(StoreError):
+            manifest = self._store.read_manifest(digest)
+            if manifest is not None:
+                return manifest
+
+        key = Key(image.registry, image.repository, digest)
+        path = path_of(Kind.MANIFEST, key)
+        for member in self._candidates(key, is_manifest=True)[:_MAX_PART_PROBES]:
+            with suppress(PeerError), closing(self._peers.get(member, path, {}, _PROBE_TIMEOUT_S)) as stream:
+                content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _PROBE_TIMEOUT_S)
+                if Digest.of(content, digest.algorithm) == digest:
+                    return to_manifest(content)
+        return None
+
+    def locate_parts(self, image: Key, digest: Digest) -> list[LocatedPart] | None:
+        """Return the config and the layers for this node's platform, or None if no node delivers their manifest."""
+        found = next(manifests_for(digest, own_platform(), partial(self.read_manifest, image)), None)
+        if found is None:
+            return None
+        _, manifest = found
+        parts = list(dict.fromkeys(manifest.children))[:_MAX_EXPLAINED_PARTS]
+
+        def locate(part: Descriptor) -> LocatedPart:
+            return self._locate_part(image, part, kind="config" if part is parts[0] else "layer")
+
+        return Pool(_MAX_PARALLEL_PROBES).map(locate, parts)
+
+    def _locate_part(self, image: Key, part: Descriptor, kind: Literal["config", "layer"]) -> LocatedPart:
+        key = Key(image.registry, image.repository, part.digest)
+        candidates = self._candidates(key, is_manifest=False)
+
+        source: Literal["local", "peers", "registry"]
+        if part.digest not in self._store.contents:
+            candidates = self._skip_to_first_holder(candidates, key)
+            source = "peers" if candidates else "registry"
+        elif self._is_for_new_node:
+            candidates = sorted([self._node.membership.local(), *candidates], key=node_name)
+            source = "peers"
+        else:
+            source = "local"
+
+        info = ExplainedPart(
+            digest=cut_digests(str(part.digest)),
+            kind=kind,
+            size=min(part.size, MAX_NUMBER),
+            source=source,
+            copies=len(candidates),
+            holders=[node_name(member) for member in candidates[:_MAX_PART_PROBES]],
+        )
+        return LocatedPart(part.digest, info)
+
+    def _skip_to_first_holder(self, candidates: Sequence[Member], key: Key) -> Sequence[Member]:
+        """Return the candidates from the first one on that confirms the blob. Empty if none that we ask does."""
+        path = path_of(Kind.BLOB, key)
+        for index, member in enumerate(candidates[:_MAX_PART_PROBES]):
+            with suppress(PeerError):
+                head = self._peers.head(member, path, {}, _PROBE_TIMEOUT_S)
+                if isinstance(read_answer(key, head), Hit):
+                    return candidates[index:]
+        return ()
+
+    def _candidates(self, key: Key, *, is_manifest: bool) -> Sequence[Member]:
+        """Return the peers whose filters match the key, if we may ask them for it."""
+        # A request would reveal an excluded name to the peers, or the digest of an excluded image's blob.
+        if self._admission.exclusion(key, is_manifest):
+            return ()
+        if isinstance(key.reference, Digest):
+            repositories = self._store.inventory.repositories(key.reference)
+            if repositories and not self._admission.admits_any(repositories):
+                return ()
+
+        candidates = self._node.directory.candidates(key.fingerprint)
+        return sorted(candidates, key=node_name) if self._is_for_new_node else candidates
+
+    def _own_digest(self, key: Key) -> Digest | None:
+        """Return the digest that this node's store has for the key, or None."""
+        try:
+            if isinstance(key.reference, Tag):
+                return self._store.resolve(key).target.digest
+            return self._store.stat(key.reference).digest
+        except StoreError:
+            return None

@@ -1,0 +1,55 @@
+"""Finds out what ended mirrors have counted, and on which nodes no mirror has counted.
+
+A *run* is the time from a mirror's start to its end. When a run ends, other nodes keep its pull history, and report its
+sums (`reporting/pull_history.py`). But containerd goes on pulling while a node has no mirror. The API must then say
+that its sums are incomplete, or the registry would seem to have sent less than it has.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from app.admin.reporting.collector import NodeReport
+from app.admin.reporting.pull_history import Totals
+from app.admin.reporting.reports import StateReport
+from app.background import in_turns
+
+
+def ended_runs(entries: Sequence[NodeReport[StateReport]]) -> list[Totals]:
+    """Return the sums of each ended run that any node reports."""
+    reporting_members = {entry.member.name for entry in entries if entry.report}
+    reported_runs = (run for entry in entries if entry.report for run in entry.report.earlier)
+
+    latest_by_member: dict[str, Totals] = {}
+    for run in in_turns(reported_runs, size=1000):
+        # Another node may take a mirror for ended that still reports to us. Its bytes must not count twice.
+        if run.member in reporting_members:
+            continue
+
+        # Several nodes keep each history, and not all may have its last version.
+        known = latest_by_member.get(run.member)
+        if known is None or known.saved_at < run.saved_at:
+            latest_by_member[run.member] = run
+    return list(latest_by_member.values())
+
+
+def incomplete_nodes(entries: Sequence[NodeReport[StateReport]], ended: Iterable[Totals]) -> set[str]:
+    """Return the nodes on which containerd has pulled, or may be pulling, while no mirror counted the bytes."""
+    report_by_node = {entry.node: entry.report for entry in entries}
+    incomplete = {node for node, report in report_by_node.items() if report is None}
+
+    runs_by_node: defaultdict[str, list[Totals]] = defaultdict(list)
+    for run in sorted(ended, key=lambda each: each.started_at):
+        runs_by_node[run.node].append(run)
+
+    for node, runs in runs_by_node.items():
+        successors = [*runs[1:], report_by_node.get(node)]
+        for run, successor in zip(runs, successors, strict=True):
+            # A node whose mirror is gone may still pull. Once the gossip forgets it, it is not part of the cluster.
+            has_no_mirror = run.is_listed and node not in report_by_node
+
+            # A restarted mirror may find a pull that came after its predecessor last saved its history.
+            has_missed_pull = successor is not None and successor.found_pull_at > run.saved_at
+
+            if run.was_pulling or has_no_mirror or has_missed_pull:
+                incomplete.add(node)
+    return incomplete

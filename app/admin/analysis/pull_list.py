@@ -1,0 +1,118 @@
+"""Answers questions about pulls from the nodes' reports: which there are, and how one pull or one rollout went.
+
+`entries` has one `NodeReport` for each node, this node first. A *rollout* is the pulls of one image at about the same
+time (rollouts.py).
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from app.admin.analysis.causes import cause_of, explain_failure
+from app.admin.analysis.ended_runs import ended_runs, incomplete_nodes
+from app.admin.analysis.rollouts import describe_rollout, group_rollouts, rollout_of, start_of
+from app.admin.documents import PullInfo, PullList, RolloutInfo
+from app.admin.reporting.collector import NodeReport, count_missing_reports
+from app.admin.reporting.reports import StateReport
+from app.doctor.diagnosis import join_names
+
+#: Maximum number of reasons that `recent_failures` tells. Other nodes write them, and could make the answer huge.
+_MAX_FAILURE_REASONS = 8
+
+
+def list_pulls(entries: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:
+    """Return up to `limit` running pulls and as many finished ones, each with the id of its rollout."""
+    pulls = _all_pulls(entries)
+    running = sorted((pull for pull in pulls if not pull.is_over), key=lambda pull: pull.began_at)
+    finished = sorted((pull for pull in pulls if pull.is_over), key=_download_ended_at, reverse=True)
+
+    # We group the pulls beyond the limit too. Otherwise the list could split what `find_rollout` finds as one rollout.
+    rollout_ids = _rollout_ids(pulls)
+    missing = count_missing_reports(entries)
+    return PullList(
+        node=entries[0].node,
+        now_at=round(now, 3),
+        running=[replace(pull, rollout=rollout_ids[pull.node, pull.id]) for pull in running[:limit]],
+        running_total=len(running),
+        finished=[replace(pull, rollout=rollout_ids[pull.node, pull.id]) for pull in finished[:limit]],
+        unknown_nodes=missing.total(),
+        unknown_states=dict(missing),
+    )
+
+
+def find_pull(entries: Sequence[NodeReport[StateReport]], pull_id: str) -> PullInfo | None:
+    """Return a pull with its cause and the id of its rollout, or None if no node reports it."""
+    pulls = _all_pulls(entries)
+    for pull in pulls:
+        if pull.id == pull_id:
+            return replace(pull, cause=cause_of(pull, pulls), rollout=_rollout_ids(pulls)[pull.node, pull.id])
+    return None
+
+
+def find_rollout(entries: Sequence[NodeReport[StateReport]], pull_id: str) -> RolloutInfo | None:
+    """Return the rollout that a pull belongs to, or None if no node reports that pull."""
+    pulls = _all_pulls(entries)
+    rollout = rollout_of(pull_id, pulls)
+    if not rollout:
+        return None
+
+    # The rollout says how many copies the registry has sent, so it must name the nodes whose pulls we may lack.
+    # A gap in a node's records does not matter if its present mirror has run since before the rollout.
+    began_at = min(map(start_of, rollout))
+    watching_nodes = {entry.node for entry in entries if entry.report and entry.report.started_at < began_at}
+    unwatched_nodes = incomplete_nodes(entries, ended_runs(entries)) - watching_nodes
+
+    # A report has only a node's latest pulls. If a sender reports only later ones, its pull of this image may have been
+    # cut off. That may have been the one download from the registry, and the rollout would seem to have needed none.
+    senders = {peer for pull in rollout for part in pull.parts for peer in part.peers}
+    senders_outside_rollout = senders - {pull.node for pull in rollout}
+    nodes_with_earlier_pulls = {pull.node for pull in pulls if pull.began_at < began_at}
+    nodes_with_only_later_pulls = {pull.node for pull in pulls} - nodes_with_earlier_pulls
+    cut_off_nodes = senders_outside_rollout & nodes_with_only_later_pulls
+
+    return describe_rollout(rollout, pulls, unknown_nodes=unwatched_nodes | cut_off_nodes)
+
+
+def recent_failures(entries: Sequence[NodeReport[StateReport]], image: str, since_at: float) -> Iterator[str]:
+    """Yield a text for each reason why a node's last pull of this image has failed, if that ended since `since_at`."""
+    pulls = [pull for pull in _all_pulls(entries) if pull.image == image and _download_ended_at(pull) >= since_at]
+    last_pull_by_node = {pull.node: pull for pull in sorted(pulls, key=lambda pull: pull.began_at)}
+
+    nodes_by_reason: defaultdict[str, list[str]] = defaultdict(list)
+    for node, pull in last_pull_by_node.items():
+        if pull.state == "failed":
+            nodes_by_reason[_failure_reason(pull)].append(node)
+
+    for reason in sorted(nodes_by_reason)[:_MAX_FAILURE_REASONS]:
+        yield f"The last pull on {join_names(nodes_by_reason[reason])} failed. {reason}"
+
+
+def _failure_reason(pull: PullInfo) -> str:
+    if pull.problem:
+        return f"It {pull.problem}."
+    cause = explain_failure(pull)
+    if cause is None:
+        return "It broke off or was cancelled, see `rykte pulls`."
+    return " ".join([*cause.evidence, cause.hint or ""])
+
+
+def _all_pulls(entries: Sequence[NodeReport[StateReport]]) -> list[PullInfo]:
+    pulls = []
+    for entry in entries:
+        if entry.report is None:
+            continue
+        # A pull belongs to the node that reports it, whatever name is in it. Otherwise a node could forge another's.
+        node = entry.node
+        for pull in (*entry.report.running, *entry.report.finished):
+            pulls.append(pull if pull.node == node else replace(pull, node=node))
+    return pulls
+
+
+def _rollout_ids(pulls: Sequence[PullInfo]) -> dict[tuple[str, str], str]:
+    """Return the id of each pull's rollout, by the pull's node and id. An id alone could be forged by another node."""
+    return {(pull.node, pull.id): rollout[0].id for rollout in group_rollouts(pulls) for pull in rollout}
+
+
+def _download_ended_at(pull: PullInfo) -> float:
+    return pull.began_at + pull.seconds

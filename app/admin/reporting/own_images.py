@@ -1,0 +1,117 @@
+"""Lists the images of this node for a report, and says of each whether the node has all its parts.
+
+That containerd lists an image does not mean that the node can serve it: containerd may have discarded layers after
+unpacking. So we read the image's manifest for this node's platform, and look for each of its parts in the store.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Annotated, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from app.admin.documents import MAX_NUMBER, Amount, Count, Document
+from app.admin.reporting.bounds import MAX_REPORT_BYTES, fit_entries
+from app.admin.reporting.status import NodeStatus
+from app.background import in_turns
+from app.content.values import Descriptor, StoreError
+from app.content.walk import manifests_for
+from app.oci.key import Digest, Key, Tag, parse_image_name
+from app.oci.platform import own_platform
+
+#: Room for the list of images in a report to a peer. The rest of the report is only the platform.
+_MAX_IMAGES_BYTES = MAX_REPORT_BYTES - 1024
+#: An image keeps this many of its names if the list of images is too large.
+_MIN_NAMES = 3
+
+
+class HeldImage(Document, frozen=True):
+    """An image of a node."""
+
+    names: list[str]
+    #: What the names point to: an index or a manifest.
+    digest: str
+    #: The digest of the manifest for the node's platform, or empty if the node lacks it.
+    manifest: str
+    #: The bytes of the config and the layers.
+    size: Count
+    is_complete: bool
+    #: When containerd stored the manifest, or None if that is unknown.
+    stored_at: Amount | None = None
+
+
+class ImagesReport(Document, frozen=True):
+    """The images of a node."""
+
+    platform: Annotated[str, msgspec.Meta(max_length=64)]  # limited, since the API repeats it for each image
+    images: list[HeldImage]
+
+
+class _PlatformManifest(NamedTuple):
+    digest: Digest
+    parts: Sequence[Descriptor]  # the config and the layers
+
+
+class OwnImages:
+    """Makes the `ImagesReport`, and keeps the manifests that it has read for the next one."""
+
+    def __init__(self, node: NodeStatus) -> None:
+        self._node = node
+        self._store = node.store
+        self._manifests: dict[Digest, _PlatformManifest] = {}  # by the digest of the image
+
+    def report(self, *, for_peer: bool) -> ImagesReport:
+        """Return the node's images. A report `for_peer` lacks the excluded ones, and has a size that peers accept."""
+        keys_by_image: defaultdict[Digest, list[Key]] = defaultdict(list)
+        for image in self._store.inventory.images():
+            keys_by_image[image.target.digest].append(parse_image_name(image.name))
+        self._manifests = {digest: manifest for digest, manifest in self._manifests.items() if digest in keys_by_image}
+
+        images = []
+        for digest, keys in in_turns(keys_by_image.items(), size=20):
+            allowed_keys = [key for key in keys if self._node.may_name(key, to_peer=for_peer)]
+            if allowed_keys:
+                images.append(self._describe_image(digest, _names_to_show(allowed_keys)))
+
+        if for_peer:
+            images = fit_entries(images, _MAX_IMAGES_BYTES, shorten=_keep_shortest_names)
+        return ImagesReport(own_platform(), images)
+
+    def _describe_image(self, digest: Digest, names: list[str]) -> HeldImage:
+        manifest = self._load_manifest(digest)
+        if manifest is None:
+            return HeldImage(names, str(digest), manifest="", size=0, is_complete=False)
+
+        contents = self._store.contents
+        stored_manifest = contents.get(manifest.digest)
+        part_sizes = {part.digest: part.size for part in manifest.parts}  # a layer that is listed twice counts once
+        return HeldImage(
+            names=names,
+            digest=str(digest),
+            manifest=str(manifest.digest),
+            size=min(sum(part_sizes.values()), MAX_NUMBER),
+            is_complete=stored_manifest is not None and all(part in contents for part in part_sizes),
+            stored_at=None if stored_manifest is None else stored_manifest.committed_at,
+        )
+
+    def _load_manifest(self, image: Digest) -> _PlatformManifest | None:
+        """Return the image's first manifest for this node's platform, or None if we can't read one."""
+        if image not in self._manifests:
+            with suppress(StoreError):
+                found = next(manifests_for(image, own_platform(), self._store.read_manifest), None)
+                if found is not None:
+                    digest, manifest = found
+                    self._manifests[image] = _PlatformManifest(digest, manifest.children)
+        return self._manifests.get(image)
+
+
+def _names_to_show(keys: Sequence[Key]) -> list[str]:
+    # containerd stores each tagged image under its digest too. That name would only repeat the digest.
+    tags = [key for key in keys if isinstance(key.reference, Tag)]
+    return sorted({key.image_name for key in tags or keys})
+
+
+def _keep_shortest_names(image: HeldImage) -> HeldImage:
+    return replace(image, names=sorted(image.names, key=len)[:_MIN_NAMES])
