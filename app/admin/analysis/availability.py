@@ -25,7 +25,7 @@ from app.oci.key import Digest, Key, Tag
 from app.oci.platform import own_platform
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.peers.probe import Hit, path_of, read_answer
+from app.peers.probe import Hit, read_answer, request_path
 from app.peers.tags import node_name
 from app.source import Kind
 from gossip.membership import Member
@@ -105,7 +105,7 @@ class Availability:
                 return manifest
 
         key = Key(image.registry, image.repository, digest)
-        path = path_of(Kind.MANIFEST, key)
+        path = request_path(Kind.MANIFEST, key)
         for member in self._candidates(key, is_manifest=True)[:_MAX_PART_PROBES]:
             with suppress(PeerError), closing(self._peers.get(member, path, {}, _PROBE_TIMEOUT_S)) as stream:
                 content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _PROBE_TIMEOUT_S)
@@ -152,7 +152,7 @@ class Availability:
 
     def _skip_to_first_holder(self, candidates: Sequence[Member], key: Key) -> Sequence[Member]:
         """Return the candidates from the first one on that confirms the blob. Empty if none that we ask does."""
-        path = path_of(Kind.BLOB, key)
+        path = request_path(Kind.BLOB, key)
         for index, member in enumerate(candidates[:_MAX_PART_PROBES]):
             with suppress(PeerError):
                 head = self._peers.head(member, path, {}, _PROBE_TIMEOUT_S)

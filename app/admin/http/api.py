@@ -39,7 +39,7 @@ from app.admin.reporting.collector import Collector, NodeReport, ReportMemory, c
 from app.admin.reporting.own_images import ImagesReport
 from app.admin.reporting.reports import Reports, StateReport
 from app.admin.reporting.status import NodeStatus
-from app.doctor.regular import NodeDoctor
+from app.doctor.node_doctor import NodeDoctor
 from app.oci.key import InvalidName, parse_typed_name
 from app.peers.client import Peers
 from app.peers.messages import BadMessage

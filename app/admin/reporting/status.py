@@ -130,7 +130,7 @@ class NodeStatus:
             problem=store.problem and cut_digests(store.problem),  # the doctor passes it on to peers
             files_problem=store.files_problem,
             watch_problem=store.watch_problem,
-            damaged=store.quarantined(),
+            damaged=store.count_quarantined(),
             keeps_layers=self.config.keep_layers,
             kept_bytes=int(total(self.metrics.kept_bytes)),
             dropped_layers=int(total(self.metrics.dropped_layers)),
@@ -164,7 +164,7 @@ class NodeStatus:
     def _describe_member(self, member: Member) -> GossipMember:
         # These describe our copy of the member's Bloom filter, which says what content it has.
         keys = age_s = misses = None
-        row = self.directory.filter_row(member)
+        row = self.directory.filter_status(member)
         if row is not None:
             keys = row.keys
             age_s = round(row.age_s, 1)
@@ -192,7 +192,7 @@ class NodeStatus:
         self.metrics.registries(self.registries.summary)
         self.metrics.node_info(self._node_info_labels)
         self.metrics.gossip_refused(lambda: self.membership.refused)
-        self.metrics.damaged_blobs.set_function(self.store.quarantined)
+        self.metrics.damaged_blobs.set_function(self.store.count_quarantined)
 
     def _node_info_labels(self) -> tuple[str, str, str]:
         """Return the node's name, zone and version. The zone is empty until the gossip has started."""
