@@ -100,12 +100,12 @@ def pre_pull(
     if pods_will_stay and not sleeper_image:
         click.echo("warning: without --sleeper-image, the pods stay in CrashLoopBackOff after their pull", err=True)
 
-    namespace = NamespaceClient(kubectl_flags)
+    client = NamespaceClient(kubectl_flags)
     try:
         if selector:
             target = _target_from_selector(selector)
         else:
-            target = _target_from_workload(namespace, workload, all_nodes=all_nodes)
+            target = _target_from_workload(client, workload, all_nodes=all_nodes)
     except _NoNodes as error:
         # A dry run fails here, because it has no DaemonSet to print.
         _fail_or_warn(PrePullState(end_reason=str(error)), require_all=require_all or bool(dry_run))
@@ -114,10 +114,10 @@ def pre_pull(
     manifest = build_daemon_set(target.subject, target.pod_spec, images, target.nodes, sleeper_image, overrides)
     if dry_run:
         arguments = "create", "--filename=-", f"--dry-run={dry_run}", f"--output={output}"
-        click.echo(namespace.run(*arguments, manifest=manifest), nl=False)
+        click.echo(client.run(*arguments, manifest=manifest), nl=False)
         return
 
-    run = PrePullRun(namespace, manifest, target.nodes, timeout_s=timeout or inf, keep=keep)
+    run = PrePullRun(client, manifest, target.nodes, timeout_s=timeout or inf, keep_daemon_set=keep)
     _fail_or_warn(run.execute(), require_all=require_all)
 
 
@@ -138,9 +138,9 @@ def _target_from_selector(selector: str) -> _PrePullTarget:
         raise click.UsageError(str(error)) from error
 
 
-def _target_from_workload(namespace: NamespaceClient, name: str, *, all_nodes: bool) -> _PrePullTarget:
+def _target_from_workload(client: NamespaceClient, name: str, *, all_nodes: bool) -> _PrePullTarget:
     """Return the nodes that run the workload, or with `all_nodes` those that could. Raises `_NoNodes`."""
-    workload = namespace.get(name, "--ignore-not-found")
+    workload = client.get(name, "--ignore-not-found")
     if not workload:
         raise _NoNodes(f"{name} does not exist in this namespace")
 
@@ -149,7 +149,7 @@ def _target_from_workload(namespace: NamespaceClient, name: str, *, all_nodes: b
     if all_nodes:
         return _PrePullTarget(full_name, pod_spec, nodes=set())
 
-    nodes = _list_nodes_running(workload, namespace)
+    nodes = _list_nodes_running(workload, client)
     if not nodes:
         raise _NoNodes(f"no node runs {name}: give --all-nodes for all that could")
     if workload["kind"] == "Deployment":
@@ -157,8 +157,8 @@ def _target_from_workload(namespace: NamespaceClient, name: str, *, all_nodes: b
     return _PrePullTarget(full_name, pod_spec, nodes)
 
 
-def _list_nodes_running(workload: Spec, namespace: NamespaceClient) -> set[str]:
-    node_names = namespace.run(
+def _list_nodes_running(workload: Spec, client: NamespaceClient) -> set[str]:
+    node_names = client.run(
         "get",
         "pods",
         f"--selector={selector_text(workload['spec']['selector'])}",

@@ -1,4 +1,4 @@
-"""Builds the DaemonSet that makes kubelets pull images, and the patches for it. Pure.
+"""Builds the DaemonSet that makes kubelets pull images, and the patches for it. It does no I/O.
 
 A kubelet pulls an image only for a container that it is going to start. But the images are a real application, which
 must not run. So each container gets a command that is not in its image: a program that only sleeps, the *sleeper*.
@@ -32,9 +32,9 @@ OWN_CONTAINER_NAME = re.compile(r"image-[0-9]+|init-sleeper")
 
 #: With the prefix and the hash, the DaemonSet's name must fit into the 63 characters of a label.
 _MAX_SUBJECT_CHARACTERS = 38
-#: An image can mount its own files over any directory that it can name, and so replace the sleeper. But its author does
-#: not know the pod's random UID.
 _SLEEPER_DIRECTORY = "/dev/rykte"
+#: An image can mount its own files over any directory that it can name, and so replace the sleeper. So the file's name
+#: includes the pod's random UID, which the image's author can't know.
 _SLEEPER_PROGRAM = f"{_SLEEPER_DIRECTORY}/sleep-$(POD_UID)"
 #: Our pods copy these fields from the workload, so that the kubelet pulls as it will for the workload's own pods.
 _INHERITED_FIELDS = ("imagePullSecrets", "serviceAccountName", "runtimeClassName")
@@ -53,7 +53,7 @@ _REQUIRED_AFFINITY = "requiredDuringSchedulingIgnoredDuringExecution"
 #: The DaemonSet's annotation with the number of nodes that `release_patch` has taken out of it.
 _RELEASED_ANNOTATION = "rykte/released-nodes"
 
-#: `--overrides` may change neither what runs in the pods, nor where they run.
+#: `--overrides` may not set these. The first three decide what runs in the pods, and the others name the nodes.
 _RESERVED_POD_FIELDS = {"initContainers", "ephemeralContainers", "volumes", "affinity", "nodeName"}
 #: It may change only these in a container. A command, a probe, a hook or a mount could run the image's code.
 _OVERRIDABLE_CONTAINER_FIELDS = {"resources", "securityContext", "imagePullPolicy"}
@@ -73,7 +73,7 @@ def build_daemon_set(
     """
     pod_spec = _pod_spec(workload_spec, images)
 
-    # `overrides` has one object for all containers, but the merge below applies it only to the list `containers`.
+    # The merge of `overrides` below does not reach init containers, so ours gets the containers' overrides here.
     if sleeper_image:
         container_overrides = overrides.get("spec", {}).get("containers", {})
         pod_spec["initContainers"] = [_merge_patch(_init_container(sleeper_image), container_overrides)]
@@ -96,7 +96,8 @@ def build_daemon_set(
         "metadata": {"name": name, "labels": labels},
         "spec": {
             "selector": {"matchLabels": labels},
-            # A pod with one missing image is never ready, and would stop a slower update.
+            # By default, an update replaces one pod at a time, and would stop at one that never gets ready because it
+            # lacks an image.
             "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "100%"}},
             "template": template,
         },
@@ -120,6 +121,7 @@ def _pod_spec(workload_spec: Spec, images: Sequence[str]) -> Spec:
             container["imagePullPolicy"] = "Always"
 
     # Without these, a node that is not ready would get no pod, and nobody would learn that it lacks the images.
+    # These let the pod be created. During a run, `adapt_for_run` adds others that have it evicted again.
     lost_node_tolerations = [{"key": taint, "operator": "Exists"} for taint in _LOST_NODE_TAINTS]
 
     inherited = {name: workload_spec[name] for name in _INHERITED_FIELDS if name in workload_spec}
@@ -142,14 +144,14 @@ def _sleeping_container(name: str, image: str) -> Spec:
     return {
         "name": name,
         "image": image,
-        "command": [_SLEEPER_PROGRAM, "-P"],  # the program is catatonit, and -P makes it pause
+        "command": [_SLEEPER_PROGRAM, "-P"],  # the sleeper is catatonit, a tiny init program that -P pauses
         "workingDir": "/",
         "env": [
             {"name": "POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}},
             # CUDA images would ask NVIDIA's runtime for all GPUs of the node.
             {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"},
         ],
-        # A tenant's quota may demand all four values.
+        # A namespace's quota may demand all four values.
         "resources": {"requests": {"cpu": "1m", "memory": "4Mi"}, "limits": {"cpu": "20m", "memory": "64Mi"}},
         "securityContext": {
             "runAsNonRoot": True,
@@ -211,9 +213,10 @@ def _merge_patch(original: Any, patch: Any) -> Any:
 
 def adapt_for_run(manifest: Spec, run_id: str) -> Spec:
     """Return the DaemonSet with the settings that it needs only while the command follows it."""
-    # A tenant can't list Nodes, and a pod that pulls is not ready anyway. So only a pod's eviction tells us that its
-    # node is lost. These tolerations must come first, because the first one that matches counts. They use `Equal`,
-    # because the DaemonSet's controller would overwrite them if they used `Exists`.
+    # The user may not be allowed to list Nodes, and a pod that pulls is not ready anyway. So only a pod's eviction
+    # tells us that its node is lost. These tolerations expire at once, and so cause that eviction. They must precede
+    # those of `_pod_spec` for the same taints, because the first one that matches counts. They use `Equal`, because the
+    # DaemonSet's controller would overwrite them if they used `Exists`.
     evict_if_lost = [
         {"key": taint, "operator": "Equal", "effect": "NoExecute", "tolerationSeconds": 0}
         for taint in _LOST_NODE_TAINTS
@@ -290,9 +293,12 @@ def _terms_for_nodes(nodes: Collection[str]) -> list[Spec]:
 
 
 def _term_without_nodes(term: Spec, nodes: Collection[str]) -> Spec:
+    """Return the term with one `NotIn` for each of these nodes, also if an earlier patch has added some of them.
+
+    For the nodes a and b, the `matchFields` [NotIn a] become [NotIn a, NotIn b].
+    """
     exclusions = {node: _name_requirement("NotIn", node) for node in nodes}
 
-    # An earlier patch has excluded some of these nodes already, and each should be named only once.
     other_requirements = []
     for requirement in term.get("matchFields", ()):
         node = requirement["values"][0]

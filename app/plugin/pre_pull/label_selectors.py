@@ -1,4 +1,4 @@
-"""Converts label selectors between kubectl's text, such as `pool=gpu,zone in (a,b)`, and Kubernetes' objects. Pure."""
+"""Converts label selectors between kubectl's text, such as `pool=gpu,zone in (a,b)`, and Kubernetes' objects."""
 
 import re
 

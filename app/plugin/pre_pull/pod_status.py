@@ -1,4 +1,4 @@
-"""Reads from a pre-pull's pod how far its node has got with the images. Pure.
+"""Reads from a pre-pull's pod how far its node has got with the images. It does no I/O.
 
 Kubernetes has no field for that, and the pod's readiness does not help, since our containers usually can't start. So we
 infer it from several signs:
@@ -43,10 +43,15 @@ class Stage(StrEnum):
 
 
 class PullStatus(NamedTuple):
-    """The stage of a node, or of one of its containers. In `PULLING`, `reason` is the error of the previous attempt."""
+    """How far a node, or one of its containers, has got, and why not further."""
 
     stage: Stage
     reason: str = ""
+
+    @property
+    def is_retrying(self) -> bool:
+        """Whether the kubelet goes on after a failed pull. `reason` is then the error of that pull."""
+        return self.stage is Stage.PULLING and bool(self.reason)
 
 
 @dataclass(slots=True)
@@ -77,7 +82,7 @@ class PodObserver:
         if failed:
             return _most_detailed(failed)
 
-        # The event of a failed sandbox stays after a later attempt has worked. Any pull shows that one has.
+        # The event of a failed sandbox stays after a later attempt has worked. But a pull proves a sandbox.
         pull_events = [event for event in pod_events if event["reason"] == "Pulling"]
         obstacle = _find_obstacle(pod)
         if not obstacle and not pull_events:
@@ -85,14 +90,15 @@ class PodObserver:
         if obstacle:
             return PullStatus(Stage.BLOCKED, obstacle)
 
-        has_pull_error = any(status.reason for status in unfinished)
+        # A container's status does not show that its pull has begun, so we need an error or an event as proof.
+        is_retrying = any(status.is_retrying for status in unfinished)
         has_pull_event = any(_is_about_own_container(event) for event in pull_events)
-        if unfinished and (has_pull_error or has_pull_event):
+        if unfinished and (is_retrying or has_pull_event):
             return _most_detailed(unfinished)
         return PullStatus(Stage.WAITING, "its pod has not come to the pull yet")
 
     def _observe_container(self, pod_name: str, container: Spec) -> PullStatus:
-        """Return `DONE`, `FAILED`, or else `PULLING`, even if the pull has not begun."""
+        """Return `DONE`, `FAILED`, or else `PULLING`. The caller checks whether the pull has begun."""
         waiting = container["state"].get("waiting", {})
         reason = waiting.get("reason", "")
         message = waiting.get("message", reason)
@@ -104,6 +110,7 @@ class PodObserver:
             return PullStatus(Stage.FAILED, message)
 
         # We count the attempts, and not the time, because the status keeps an old error while the next one downloads.
+        # A failure that no poll sees before it turns into `ImagePullBackOff` is not counted.
         attempts = self._attempts[pod_name, container["name"]]
         if reason in _RETRIED_PULL_ERRORS and reason != attempts.latest_waiting_reason:
             attempts.failures += 1

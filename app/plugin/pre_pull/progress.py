@@ -1,4 +1,4 @@
-"""Follows all nodes of a pre-pull from poll to poll, and decides when the run ends. Pure.
+"""Follows all nodes of a pre-pull from poll to poll, and decides when the run ends. It does no I/O.
 
 Waiting until each pod has its images is not enough, for two reasons.
 
@@ -6,9 +6,21 @@ Some nodes never get there, because they are full or lost, and a pipeline should
 skip a node that stays blocked. A node that is only late gets until the timeout.
 
 And our pods count against the namespace's quota. If that has room for two more pods and the workload has ten nodes, the
-API server refuses the other eight. So when a node has its *result* (done, failed or skipped), we *release* it: we take
-it out of the DaemonSet, its pod is deleted, and the next node gets the place. Kubernetes then no longer tells us about
-that node, so we remember its result here.
+API server refuses the other eight. So when a node's status is final (done, failed or skipped), we *release* the node:
+we take it out of the DaemonSet, its pod is deleted, and the next node gets the place. Kubernetes then no longer tells
+us about that node, so we remember its status here.
+
+| A run ends when | Decided in |
+| --- | --- |
+| All nodes have the images | `PrePullState.is_complete` |
+| No node matches | `_end_reason` |
+| A node has failed, and none has the images | `_end_reason` |
+| Each node has a final status, or further pods stay refused | `_is_worth_waiting` |
+| The DaemonSet is gone, or a quota refuses another workload's pod | `record_poll` |
+| The API server refuses the DaemonSet, or `--timeout` is over | `run.py` |
+
+The exit code does not depend on the row. It is 1 if the last state `has_pull_error`. Otherwise, nodes that lack the
+images give only a warning, unless the user has asked for `--require-all`.
 """
 
 from collections.abc import Collection, Sequence
@@ -58,12 +70,12 @@ class PrePullState:
 
     @property
     def has_pull_error(self) -> bool:
-        """Whether we must assume that a kubelet can't pull an image."""
+        """Whether we must assume that a kubelet can't pull an image. This decides the exit code, but ends no run."""
         if self.has_failed_node:
             return True
 
         # A kubelet that is still trying may overcome its error. We trust in that if another node has got the images.
-        is_retrying = any(status.stage is Stage.PULLING and status.reason for status in self.lacking_nodes.values())
+        is_retrying = any(status.is_retrying for status in self.lacking_nodes.values())
         return is_retrying and not self.done_count
 
 
@@ -81,10 +93,9 @@ class PrePullProgress:
         self._state = PrePullState()
         #: The nodes that the DaemonSet wants a pod on, plus the released ones.
         self._expected_count: int | None = None
-        #: The final status of each node that has one.
-        self._results: dict[str, PullStatus] = {}
+        self._final_statuses: dict[str, PullStatus] = {}
         self._blocked_since: dict[str, float] = {}
-        #: Since when further pods have been refused although all our pods had a result.
+        #: Since when further pods have been refused although none of ours was at work.
         self._stalled_since: float | None = None
 
     def record_poll(
@@ -102,37 +113,39 @@ class PrePullProgress:
             pod_events = events_by_uid.get(pod["metadata"]["uid"], [])
             observed[node_of_pod(pod)] = self._pod_observer.observe_pod(pod, pod_events)
         for node, status in observed.items():
-            if node not in self._results:
+            if node not in self._final_statuses:
                 self._record_node_status(node, status, now)
 
         if self._expected_count is not None:
             # Of `EVENT_REASONS`, a DaemonSet has only `FailedCreate`.
             refusals = events_by_uid.get(daemon_set["metadata"]["uid"], [])
             pod_refusal = refusals[0]["message"] if refusals else ""
-            self._update_state(observed | self._results, self._expected_count, pod_refusal, now)
+            statuses = observed | self._final_statuses
+            self._time_stall(statuses, pod_refusal, now)
+            self._state = self._sum_up(statuses, self._expected_count, pod_refusal, now)
 
         # Our DaemonSet takes each free place of a quota within a second, while another workload's controller backs off.
-        # So real pods would wait for ours.
+        # Its pods would have to wait for all of ours, so we abort the run.
         starved_workload = self._find_starved_workload(events)
         if starved_workload and not self._state.is_complete:
             return self._aborted_state(f"stopped, because a quota has refused a pod of {starved_workload}")
         return self._state
 
     def next_patch(self, daemon_set: Spec) -> Spec | None:
-        """Return the patch that releases all nodes with a result, or None if the DaemonSet needs none."""
-        has_new_results = count_released_nodes(daemon_set) != len(self._results)
+        """Return the patch that releases all nodes with a final status, or None if the DaemonSet needs none."""
+        has_nodes_to_release = count_released_nodes(daemon_set) != len(self._final_statuses)
 
         # While pods are refused, we patch at each poll, because any change makes the controller try again at once. Its
         # own back-off soon reaches minutes, and the next node would not get a place that has become free.
-        if has_new_results or self._state.pod_refusal:
-            return release_patch(daemon_set, named_nodes=self._named_nodes, released_nodes=self._results.keys())
+        if has_nodes_to_release or self._state.pod_refusal:
+            return release_patch(daemon_set, named_nodes=self._named_nodes, released_nodes=self._final_statuses)
         return None
 
     def _update_expected_count(self, daemon_set: Spec) -> None:
         status = daemon_set["status"]
 
         # Until the controller has seen our latest patch, its status still includes the nodes that we have just
-        # released, and we would count them twice. But without any count we can show nothing, so we take the first one.
+        # released, and we would count them twice. But while we have no count to show, even an outdated one will do.
         is_status_current = status.get("observedGeneration") == daemon_set["metadata"]["generation"]
         is_first_count = self._expected_count is None and status.get("desiredNumberScheduled")
         if is_status_current or is_first_count:
@@ -140,31 +153,31 @@ class PrePullProgress:
 
     def _record_node_status(self, node: str, status: PullStatus, now: float) -> None:
         if status.stage in (Stage.DONE, Stage.FAILED):
-            self._results[node] = status
+            self._final_statuses[node] = status
         elif status.stage is Stage.PULLING:
             # Only a pull resets the time. `WAITING` does not show that the obstacle is gone.
             self._blocked_since.pop(node, None)
         elif status.stage is Stage.BLOCKED:
             blocked_since = self._blocked_since.setdefault(node, now)
             if now - blocked_since > _BLOCKED_TIMEOUT_S:
-                self._results[node] = PullStatus(Stage.SKIPPED, status.reason)
+                self._final_statuses[node] = PullStatus(Stage.SKIPPED, status.reason)
 
-    def _update_state(self, statuses: dict[str, PullStatus], expected_count: int, pod_refusal: str, now: float) -> None:
-        """Sum up a poll. `statuses` has each node that has a pod or a result."""
-        are_pods_missing = len(statuses) < expected_count
-        has_unfinished_pod = len(statuses) > len(self._results)
-
+    def _time_stall(self, statuses: dict[str, PullStatus], pod_refusal: str, now: float) -> None:
         # A refusal does no harm while one of our pods is at work, since that pod will free its place.
-        if has_unfinished_pod or not pod_refusal:
+        is_stalled = bool(pod_refusal) and not self._has_unfinished_pod(statuses)
+        if not is_stalled:
             self._stalled_since = None
         elif self._stalled_since is None:
             self._stalled_since = now
 
-        # Missing pods may still come, unless they have been refused for too long. If all have come, we wait for these.
-        if are_pods_missing:
-            is_worth_waiting = self._stalled_since is None or now - self._stalled_since <= _BLOCKED_TIMEOUT_S
-        else:
-            is_worth_waiting = has_unfinished_pod
+    def _has_unfinished_pod(self, statuses: dict[str, PullStatus]) -> bool:
+        return any(node not in self._final_statuses for node in statuses)
+
+    def _sum_up(
+        self, statuses: dict[str, PullStatus], expected_count: int, pod_refusal: str, now: float
+    ) -> PrePullState:
+        """Return the state after a poll. `statuses` has each node that has a pod or a final status."""
+        are_pods_missing = len(statuses) < expected_count
 
         # If the controller has made all the pods that it wants, a named node without one will not get any.
         without_pod = _NO_POD_YET if are_pods_missing else _GETS_NO_POD
@@ -177,10 +190,24 @@ class PrePullProgress:
             lacking_nodes=lacking,
             pod_refusal=pod_refusal if are_pods_missing else "",
         )
-        self._state = replace(state, end_reason=_end_reason(state, is_worth_waiting=is_worth_waiting))
+        is_worth_waiting = self._is_worth_waiting(statuses, now, are_pods_missing=are_pods_missing)
+        return replace(state, end_reason=_end_reason(state, is_worth_waiting=is_worth_waiting))
+
+    def _is_worth_waiting(self, statuses: dict[str, PullStatus], now: float, *, are_pods_missing: bool) -> bool:
+        """Return whether a further node may still get the images."""
+        if self._has_unfinished_pod(statuses):
+            return True
+        if not are_pods_missing:
+            return False
+
+        # The missing pods may still come, unless they have been refused for too long.
+        return self._stalled_since is None or now - self._stalled_since <= _BLOCKED_TIMEOUT_S
 
     def _find_starved_workload(self, events: Sequence[Spec]) -> str:
-        """Return a workload whose pod a quota has refused during this run, or "". Other pre-pulls don't count."""
+        """Return a workload whose pod a quota has refused during this run, or "". Pre-pulls don't count.
+
+        That includes a workload that was refused before the run, as soon as it is refused again.
+        """
         for event in events:
             workload = event["involvedObject"]
             is_new = event["metadata"]["resourceVersion"] not in self._old_event_versions

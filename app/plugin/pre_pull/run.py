@@ -1,6 +1,6 @@
 """One run of a pre-pull: creates the DaemonSet, polls it until the run is over, and deletes it.
 
-A forgotten DaemonSet would keep a pod on each node, and use up the tenant's quota. So we delete it however the run
+A forgotten DaemonSet would keep a pod on each node, and use up the namespace's quota. So we delete it however the run
 ends, also after Ctrl-C or when a pipeline is cancelled. If the command is killed, the next run for the same workload
 deletes what is left. That run may also begin while ours is still going, and its DaemonSet has the same name. So we find
 our own objects by a label with a random ID.
@@ -35,14 +35,13 @@ _MIN_POLL_INTERVAL_S = 1.0
 class PrePullRun:
     """The settings of one run. Call `execute` once."""
 
-    namespace: NamespaceClient
+    client: NamespaceClient
     #: The result of `build_daemon_set`.
     manifest: Spec
     #: The nodes that the manifest names. Empty if it chooses them by labels.
     named_nodes: Collection[str]
     timeout_s: float
-    #: Whether the DaemonSet should stay after the run.
-    keep: bool
+    keep_daemon_set: bool
     _run_id: str = field(default_factory=partial(secrets.token_hex, 8), init=False)
 
     def execute(self) -> PrePullState:
@@ -59,15 +58,16 @@ class PrePullRun:
 
             state = self._wait_and_show(progress)
 
-            if self.keep and not state.must_delete and not state.has_pull_error:
-                # Undo `adapt_for_run`, or the pod of a node that is not ready would be evicted and created without end.
-                self.namespace.patch_daemon_set(self._name, {"spec": self.manifest["spec"]})
+            if self.keep_daemon_set and not state.must_delete and not state.has_pull_error:
+                # Restore the tolerations and the update strategy that `adapt_for_run` has changed. Otherwise the pod of
+                # a node that is not ready would be evicted and created without end.
+                self.client.patch_daemon_set(self._name, {"spec": self.manifest["spec"]})
                 needs_cleanup = False
                 click.echo(f"daemonset/{self._name} keeps the images until you delete it")
             return state
         finally:
             if needs_cleanup:
-                self.namespace.delete_daemon_set_and_pods(f"{RUN_LABEL}={self._run_id}")
+                self.client.delete_daemon_set_and_pods(f"{RUN_LABEL}={self._run_id}")
 
     @property
     def _name(self) -> str:
@@ -75,12 +75,12 @@ class PrePullRun:
 
     def _create_daemon_set(self) -> PrePullProgress:
         """Create the DaemonSet in place of that of an earlier run."""
-        # If the quota has refused a pod before our run, that is not our doing, and must not stop the run.
-        old_events = self.namespace.list_events("FailedCreate")
+        # If the quota has refused a pod before our run, that is not our doing, so we will ignore these events.
+        old_events = self.client.list_events("FailedCreate")
         old_event_versions = {event["metadata"]["resourceVersion"] for event in old_events}
 
-        self.namespace.delete_daemon_set_and_pods(f"{NAME_LABEL}={self._name}")
-        self.namespace.run("create", "--filename=-", manifest=adapt_for_run(self.manifest, self._run_id))
+        self.client.delete_daemon_set_and_pods(f"{NAME_LABEL}={self._name}")
+        self.client.run("create", "--filename=-", manifest=adapt_for_run(self.manifest, self._run_id))
         return PrePullProgress(self.named_nodes, old_event_versions)
 
     def _wait_and_show(self, progress: PrePullProgress) -> PrePullState:
@@ -92,24 +92,24 @@ class PrePullRun:
             return wait_for_images(poll, ProgressBar(redraw).show, self.timeout_s)
 
     def _poll_and_release(self, progress: PrePullProgress) -> PrePullState:
-        objects = self.namespace.get("daemonsets,pods", f"--selector={RUN_LABEL}={self._run_id}")["items"]
+        objects = self.client.get("daemonsets,pods", f"--selector={RUN_LABEL}={self._run_id}")["items"]
         daemon_set = next((item for item in objects if item["kind"] == "DaemonSet"), None)
         pods = [item for item in objects if item is not daemon_set]
-        events = self.namespace.list_events(*EVENT_REASONS)
+        events = self.client.list_events(*EVENT_REASONS)
         state = progress.record_poll(daemon_set, pods, events, time.monotonic())
 
         # With `--keep`, a node that is done must keep its pod.
-        if daemon_set and not self.keep and not state.is_over:
+        if daemon_set and not self.keep_daemon_set and not state.is_over:
             self._release_finished_nodes(progress, daemon_set)
         return state
 
     def _release_finished_nodes(self, progress: PrePullProgress, daemon_set: Spec) -> None:
-        """Take the nodes that have their result out of the DaemonSet, so that their pods free the quota."""
+        """Take the nodes with a final status out of the DaemonSet, so that their pods free the quota."""
         patch = progress.next_patch(daemon_set)
         if patch is None:
             return
         try:
-            self.namespace.patch_daemon_set(self._name, patch)
+            self.client.patch_daemon_set(self._name, patch)
         except KubectlError:
             pass  # the next poll tries again
 
