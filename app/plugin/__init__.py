@@ -24,6 +24,7 @@ Each other command also has a module or folder of its name: `images`, `explain` 
 | peer | Another node's mirror. containerd gets an image's bytes either from peers or from the registry |
 | document | A response of the API. `app/admin/documents.py` explains all their fields |
 | report | What one mirror tells another about itself. A document about the cluster is made from the reports |
+| gossip | The protocol (Serf's) by which the mirrors learn of each other, and notice when one fails |
 | member | One run of a mirror in the gossip. Its name is new at each start, unlike that of its node |
 | finding | A known fault that the doctor has found on a node. Its severity is error, warning or notice |
 | part | A manifest, config or layer of an image |

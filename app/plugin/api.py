@@ -1,4 +1,4 @@
-"""Sends requests to the JSON API of a mirror, and turns each failure into a message that says what to do.
+"""Sends requests to the JSON API of a mirror.
 
 Many things can be at the address that the user gave: a mirror of another version, its registry port in place of its
 metrics port, some other program, or nothing. Each needs different advice, and none may end in a traceback.
@@ -36,8 +36,7 @@ _MAX_DOCUMENT_BYTES = 32 * 1024 * 1024
 _PEER_WAIT_SHARE = 0.4
 #: The API allows no longer wait.
 _MAX_PEER_WAIT_S = 30
-#: How long `is_listening` waits for a connection.
-_CONNECT_TIMEOUT_S = 1.0
+_IS_LISTENING_TIMEOUT_S = 1.0
 #: `rykte untaint` gets this long to remove a start-up taint that we have seen, before the node counts as blocked.
 _TAINT_CONFIRMATION_DELAY_S = 3.0
 
@@ -45,13 +44,13 @@ _DocumentT = TypeVar("_DocumentT", bound=Document)
 
 
 class ApiError(click.ClickException):
-    """A mirror did not respond, or its response is useless. The message says what to do."""
+    """A mirror did not respond, or its response is useless."""
 
     exit_code = ExitCode.NO_ANSWER.value
 
 
-class InvalidQuestion(ApiError):
-    """An argument of the command was refused."""
+class InvalidArgument(ApiError):
+    """The mirror, or the way in which we reach it, does not allow what the user has asked for."""
 
     exit_code = ExitCode.USAGE.value
 
@@ -101,7 +100,8 @@ class ApiClient:
     ) -> _DocumentT:
         """Return the document at this path. Parameters that are None are not sent."""
         base_url = self.base_url()
-        with translate_request_errors(base_url, flag="--api", fix=self._fix_for_silence()), direct_session() as session:
+        advice = self._advice_without_response()
+        with translate_request_errors(base_url, flag="--api", advice=advice), direct_session() as session:
             url = f"{base_url}{path}"
             with session.get(url, params=query, headers=headers, timeout=self.timeout_s, stream=True) as response:
                 left_out = response.headers.get(LEFT_OUT)
@@ -146,7 +146,7 @@ class ApiClient:
             nodes = tunnel.kubectl.list_nodes()
         return nodes
 
-    def _fix_for_silence(self) -> str:
+    def _advice_without_response(self) -> str:
         """Return the advice for a mirror that does not respond, or "" if the usual one for an address fits."""
         if self.tunnel:
             return "try again, or ask another mirror by --node"
@@ -177,7 +177,7 @@ class ApiClient:
 def _error_from_failure(status: int, failure: Failure) -> ApiError:
     message = printable(failure.error)
     if status == 400:
-        return InvalidQuestion(message)
+        return InvalidArgument(message)
     return ApiError(message)
 
 
@@ -192,17 +192,17 @@ def _convert_document(fields: dict[str, object], document_type: type[_DocumentT]
 
 
 @contextmanager
-def translate_request_errors(url: str, *, flag: str, fix: str = "") -> Iterator[None]:
-    """Turn the errors of a request into an `ApiError`. Without `fix`, it advises to check the option `flag`."""
+def translate_request_errors(url: str, *, flag: str, advice: str = "") -> Iterator[None]:
+    """Turn the errors of a request into an `ApiError`. The default `advice` is to check the option `flag`."""
     try:
         yield
     except (OSError, NoResponse, ValueError) as error:  # the library `requests` raises OSErrors
         reason = reason_of(error)
         if reason.endswith("timed out"):  # a mirror that does not run would have refused the connection
-            fix = "the mirror may be busy, or out of reach. Try again, or give a longer --timeout"
-        elif not fix:
-            fix = f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
-        raise ApiError(f"no usable response from {url} ({reason}): {fix}") from error
+            advice = "the mirror may be busy, or out of reach. Try again, or give a longer --timeout"
+        elif not advice:
+            advice = f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
+        raise ApiError(f"no usable response from {url} ({reason}): {advice}") from error
 
 
 def direct_session() -> requests.Session:
@@ -221,7 +221,7 @@ def as_base_url(address: str) -> str:
 
 def is_listening(address: tuple[str, int]) -> bool:
     try:
-        with socket.create_connection(address, _CONNECT_TIMEOUT_S):
+        with socket.create_connection(address, _IS_LISTENING_TIMEOUT_S):
             return True
     except OSError:
         return False

@@ -3,8 +3,9 @@
 The user need not know where Rykte is installed, so we search for the chart's labels. That has three difficulties:
 
 - The user may not be allowed to search all namespaces, so we try several scopes.
-- A tenant can give any pod these labels, and could then feed the operator false answers. So a pod counts only if it
-  also mounts containerd's directory from its node, which a cluster should forbid to tenants (SECURITY.md).
+- A tenant, who may use only one namespace, can give any pod these labels, and could then feed the operator false
+  answers. So a pod counts only if it also has a `hostPath` volume with the chart's name for it. We don't check the
+  path, since a cluster should forbid all such volumes to tenants (SECURITY.md).
 - Rykte may be installed more than once, or be turned off. The error should then say so.
 """
 
@@ -18,7 +19,7 @@ from app.doctor.diagnosis import join_names
 from app.plugin.kubectl import Kubectl, KubectlError
 from app.plugin.kubernetes_objects import DAEMON_SET_PATHS, POD_PATHS, DaemonSet, Pod
 
-#: The chart's value `nameOverride` changes the label with the name, but not these two.
+#: The chart's value `nameOverride` changes the label `app.kubernetes.io/name`, so we search for these two instead.
 _MIRROR_SELECTOR = "app.kubernetes.io/component=mirror,helm.sh/chart"
 _CHART_PREFIX = "rykte-"
 #: The namespace of the installation guide.
@@ -55,7 +56,7 @@ def find_mirrors(kubectl: Kubectl, *, namespace: str | None, node: str | None) -
             continue
 
         labelled_pods = _list_labelled_pods(kubectl, scope)
-        mirror_pods = [pod for pod in labelled_pods if pod.host_mount]
+        mirror_pods = [pod for pod in labelled_pods if pod.host_path_type]
         matching_pods = [pod for pod in mirror_pods if not node or pod.node == node]
         if matching_pods:
             installation = _choose_installation(matching_pods, labelled_pods)
@@ -124,7 +125,7 @@ def _raise_if_turned_off(kubectl: Kubectl, scope: _SearchScope) -> None:
     flags = [*scope.kubectl_flags, f"--selector={_MIRROR_SELECTOR}"]
     for fields in kubectl.list_objects("daemonsets", DAEMON_SET_PATHS, flags):
         daemon_set = DaemonSet(**fields)
-        runs_mirrors = daemon_set.chart.startswith(_CHART_PREFIX) and daemon_set.host_mount
+        runs_mirrors = daemon_set.chart.startswith(_CHART_PREFIX) and daemon_set.host_path_type
         if runs_mirrors and daemon_set.pinned_node:
             turn_on = kubectl.command_to_copy(
                 "patch", f"daemonset/{daemon_set.name}", "-n", daemon_set.namespace, "--patch", _TURN_ON_PATCH

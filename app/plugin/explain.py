@@ -2,6 +2,9 @@
 
 The mirror works out the answer, by asking the peers that claim to have the image. With `--measure`, we also put the
 answer to the test: `measure.py` downloads the image through the mirror's registry port, as containerd would.
+
+The answer, an `Explanation`, names the *holders*, which are the nodes that have the image, and the *obstacles*, which
+are the faults that keep the node's containerd from using its mirror.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -19,7 +22,7 @@ from app.commands.serve import serve_option
 from app.doctor.diagnosis import join_names
 from app.net.address import host_port
 from app.oci.key import ALGORITHMS, Digest, InvalidName, Key, parse_typed_name
-from app.plugin.api import ApiClient, InvalidQuestion
+from app.plugin.api import ApiClient, InvalidArgument
 from app.plugin.findings import finding_blocks
 from app.plugin.options import api_options, cluster_option, json_option
 from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
@@ -54,6 +57,7 @@ _MAX_HOLDERS_SHOWN = 3
 @click.option("--measure", is_flag=True, help="Also download what the mirror can deliver, verify it, and keep nothing.")
 @click.option(
     "--mirror",
+    "mirror_address",
     metavar="URL",
     help="Measure at this registry address, not at that of the node. Without --api, the command then only measures, so"
     " it works from any machine.",
@@ -69,7 +73,7 @@ def explain(
     cluster: bool,
     image: str,
     measure: bool,
-    mirror: str | None,
+    mirror_address: str | None,
     layers: bool,
     key_file: Path | None,
 ) -> None:
@@ -85,15 +89,17 @@ def explain(
         key = parse_typed_name(image)
     except InvalidName as error:
         raise click.UsageError(str(error)) from error
-    if not measure and (mirror or not layers):
+    if not measure and (mirror_address or not layers):
         raise click.UsageError("--mirror and --no-layers have an effect only with --measure: add it")
 
-    measurement = _Measurement(key, mirror, key_file, api.timeout_s, with_layers=layers)
+    measurement = _Measurement(key, mirror_address, key_file, api.timeout_s, with_layers=layers)
     if not measure:
         _explain_only(api, image, cluster=cluster or api.targets_whole_cluster, as_json=as_json)
-    elif mirror and api.address is None:
-        _measure_only(measurement, mirror, as_json=as_json)
+    elif mirror_address and api.address is None:
+        # We know a registry port to download from, but no API that could explain.
+        _measure_only(measurement, mirror_address, as_json=as_json)
     else:
+        # A download is from one node, so `--cluster` has no effect here.
         _explain_and_measure(api, image, measurement, as_json=as_json)
 
 
@@ -103,16 +109,16 @@ class _Measurement:
 
     image: Key
     #: The registry address to download from, or None for that of the mirror that explains.
-    mirror: str | None
+    mirror_address: str | None
     key_file: Path | None
     timeout_s: float
     with_layers: bool
 
-    def download_from(self, mirror: str, skipped_digests: Collection[str] = ()) -> list["Download"]:
+    def download_from(self, address: str, skipped_digests: Collection[str] = ()) -> list["Download"]:
         from app.plugin.measure import download_image
 
         return download_image(
-            self.image, mirror, self.timeout_s, self.key_file, layers=self.with_layers, skipped_digests=skipped_digests
+            self.image, address, self.timeout_s, self.key_file, layers=self.with_layers, skipped_digests=skipped_digests
         )
 
 
@@ -122,8 +128,8 @@ def _explain_only(api: ApiClient, image: str, *, cluster: bool, as_json: bool) -
     print_and_exit(explanation, blocks, _exit_code(explanation), as_json=as_json)
 
 
-def _measure_only(measurement: _Measurement, mirror: str, *, as_json: bool) -> NoReturn:
-    downloads = measurement.download_from(mirror)
+def _measure_only(measurement: _Measurement, address: str, *, as_json: bool) -> NoReturn:
+    downloads = measurement.download_from(address)
     document = {"image": str(measurement.image), "measured": downloads}
     print_and_exit(document, _download_blocks(downloads), ExitCode.OK, as_json=as_json)
 
@@ -135,7 +141,7 @@ def _explain_and_measure(api: ApiClient, image: str, measurement: _Measurement, 
         command = f"{api.tunnel.exec_command()} explain {image} --measure"
         if not measurement.with_layers:
             command += " --no-layers"
-        raise InvalidQuestion(f"--measure needs the mirror's key, so it runs only in its pod: {command}")
+        raise InvalidArgument(f"--measure needs the mirror's key, so it runs only in its pod: {command}")
 
     # We show the explanation at once, since the download may take minutes, or fail.
     explanation = api.get("/api/v1/explain", Explanation, image=image)
@@ -147,9 +153,10 @@ def _explain_and_measure(api: ApiClient, image: str, measurement: _Measurement, 
         raise DownloadFailed(f"there is nothing to measure, since no node gives the manifest of {measurement.image}")
 
     # We ask by digest, because the mirror leaves most tags to the registry. And we skip the parts that no node has.
-    by_digest = replace(measurement, image=replace(measurement.image, reference=digest))
+    pinned_image = replace(measurement.image, reference=digest)
     unavailable = [part.digest for part in explanation.parts if part.source == "registry"]
-    downloads = by_digest.download_from(measurement.mirror or _ask_registry_address(api), skipped_digests=unavailable)
+    address = measurement.mirror_address or _ask_registry_address(api)
+    downloads = replace(measurement, image=pinned_image).download_from(address, skipped_digests=unavailable)
 
     document = {**msgspec.to_builtins(explanation), "measured": downloads}
     print_and_exit(document, _download_blocks(downloads), _exit_code(explanation), as_json=as_json)
@@ -200,14 +207,14 @@ def _image_fields(explanation: Explanation, *, cluster: bool) -> Iterator[Field]
     yield "image", explanation.image
     yield "digest", explanation.digest
     yield "node", "any that lacks the image" if cluster else explanation.node
-    if explanation.resolver:
+    if explanation.resolver:  # "registry" or "cluster"
         yield "tag", f"the {explanation.resolver} resolves it: {explanation.resolver_text}"
 
     confirmed = [holder.node for holder in explanation.holders if holder.confirmed]
     unconfirmed = [f"{holder.node} ({holder.state})" for holder in explanation.holders if not holder.confirmed]
     yield "holders", join_names(confirmed) or "none"
     yield "unconfirmed", join_names(unconfirmed)
-    yield "hidden", explanation.hidden
+    yield "hidden", explanation.hidden  # why nodes would not tell that they have the image
 
 
 def _part_row(part: ExplainedPart) -> list[Cell]:

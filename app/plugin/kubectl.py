@@ -12,7 +12,7 @@ from app.plugin.kubernetes_objects import NODE_PATHS, KubernetesNode
 
 
 class KubectlError(click.ClickException):
-    """kubectl has failed, or has reached no mirror. The message says what to do."""
+    """kubectl has failed, or has reached no mirror."""
 
     exit_code = 3  # `ExitCode.NO_ANSWER`
 

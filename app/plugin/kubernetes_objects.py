@@ -1,4 +1,4 @@
-"""The Kubernetes objects that the commands read, each with the JSONPaths by which kubectl prints its fields. Pure.
+"""The Kubernetes objects that the commands read, each with the JSONPaths by which kubectl prints its fields.
 
 All fields are the texts that kubectl prints. A field is empty if the object does not have it, and spaces separate
 several values. Times are in UTC, as in `2026-05-04T09:30:00Z`, so their texts sort in the order of time.
@@ -24,8 +24,8 @@ class Pod(NamedTuple):
     bound_node: str
     chart: str
     release: str
-    #: The type of the volume with containerd's directory on the node. Empty if the pod has no such `hostPath`.
-    host_mount: str
+    #: The `hostPath.type` of its volume `containerd-run`. Only whether it has one matters (see `discovery.py`).
+    host_path_type: str
     metrics_port: str
     #: When the mirror's container has started. Empty while it does not run.
     running_since: str
@@ -33,8 +33,8 @@ class Pod(NamedTuple):
     #: The end of its grace period, if it is being deleted.
     deleted_at: str
     created_at: str
-    #: The node that the DaemonSet has made it for. That is known before the pod is scheduled.
-    wanted_nodes: str
+    #: The nodes that its affinity names. A DaemonSet names the pod's node there, before the pod is scheduled.
+    affinity_nodes: str
     phase: str
     #: Why the pod as a whole has failed, such as `Evicted`.
     reason: str
@@ -46,7 +46,7 @@ class Pod(NamedTuple):
     @property
     def node(self) -> str:
         """The node that the pod runs on or is meant for. If that is unknown, the pod's name stands in."""
-        return self.bound_node or _first_word(self.wanted_nodes) or self.name
+        return self.bound_node or _first_word(self.affinity_nodes) or self.name
 
     @property
     def installation(self) -> str:
@@ -91,13 +91,13 @@ POD_PATHS = {
     "bound_node": ".spec.nodeName",
     "chart": r".metadata.labels.helm\.sh/chart",
     "release": r".metadata.labels.app\.kubernetes\.io/instance",
-    "host_mount": '.spec.volumes[?(@.name=="containerd-run")].hostPath.type',
+    "host_path_type": '.spec.volumes[?(@.name=="containerd-run")].hostPath.type',
     "metrics_port": '.spec.containers[?(@.name=="mirror")].ports[?(@.name=="metrics")].containerPort',
     "running_since": '.status.containerStatuses[?(@.name=="mirror")].state.running.startedAt',
     "ready": '.status.conditions[?(@.type=="Ready")].status',
     "deleted_at": ".metadata.deletionTimestamp",
     "created_at": ".metadata.creationTimestamp",
-    "wanted_nodes": (
+    "affinity_nodes": (
         ".spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[*]"
         '.matchFields[?(@.operator=="In")].values[*]'
     ),
@@ -110,12 +110,12 @@ POD_PATHS = {
 
 
 class DaemonSet(NamedTuple):
-    """A DaemonSet that has the labels of a mirror. `chart` and `host_mount` mean the same as in `Pod`."""
+    """A DaemonSet that has the labels of a mirror. `chart` and `host_path_type` mean the same as in `Pod`."""
 
     namespace: str
     name: str
     chart: str
-    host_mount: str
+    host_path_type: str
     #: The `nodeName` of its pods. An operator turns Rykte off by setting it to a node that does not exist.
     pinned_node: str
 
@@ -124,7 +124,7 @@ DAEMON_SET_PATHS = {
     "namespace": ".metadata.namespace",
     "name": ".metadata.name",
     "chart": r".metadata.labels.helm\.sh/chart",
-    "host_mount": '.spec.template.spec.volumes[?(@.name=="containerd-run")].hostPath.type',
+    "host_path_type": '.spec.template.spec.volumes[?(@.name=="containerd-run")].hostPath.type',
     "pinned_node": ".spec.template.spec.nodeName",
 }
 

@@ -43,7 +43,7 @@ _Endpoint: TypeAlias = Literal["manifests", "blobs"]
 
 
 class DownloadFailed(click.ClickException):
-    """The mirror has refused a part of the image, or sent wrong bytes. The message says what to do."""
+    """The mirror has refused a part of the image, or sent wrong bytes."""
 
 
 @dataclass(frozen=True, slots=True)

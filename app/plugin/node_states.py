@@ -1,4 +1,4 @@
-"""Corrects the mirrors' list of nodes by what Kubernetes knows. Pure.
+"""Corrects the mirrors' list of nodes by what Kubernetes knows. It does no I/O.
 
 The mirrors know only each other, so their list can mislead in four ways:
 
@@ -8,7 +8,7 @@ The mirrors know only each other, so their list can mislead in four ways:
 - The start-up taint may keep all new pods off a node, however healthy its mirror is. We call the node `blocked`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime
 
 from msgspec.structs import replace
@@ -34,33 +34,38 @@ def correct_node_list(node_list: NodeList, pods: Sequence[Pod], kubernetes_nodes
     else:
         existing_names = {pod.node for pod in pods}
 
-    # A drain does not stop the pod of a DaemonSet. So after each scale-down, the gossip lists a failed member for ten
-    # minutes, and Kubernetes keeps its pod for one. Neither is a fault.
-    reported_nodes = [
-        node for node in node_list.nodes if node.node in existing_names or node.state not in _SILENT_STATES
-    ]
+    listed_nodes = [node for node in node_list.nodes if not _was_deleted(node, existing_names)]
+    listed_by_name = {node.node: node for node in listed_nodes}
+
+    # Kubernetes keeps the pod of a deleted node for about a minute.
     current_pods = _latest_pod_of_each_node([pod for pod in pods if pod.node in existing_names])
-    reports = {node.node: node for node in reported_nodes}
 
     corrections: dict[str, NodeInfo] = {}
     for pod in current_pods:
-        pod_state = _state_from_pod(pod, node_list.now_at)
-        report = reports.get(pod.node)
-        if report is None or _pod_overrules_report(pod, pod_state, report):
-            problem = _describe_pod_problem(pod, pod_state, asked_node=node_list.node)
-            corrections[pod.node] = _corrected_node(pod.node, report, pod_state, problem)
+        state = _state_if_mirror_is_silent(pod, node_list.now_at)
+        listed = listed_by_name.get(pod.node)
+        if listed is None or _pod_overrules_mirrors(pod, state, listed):
+            problem = _describe_pod_problem(pod, state, asked_node=node_list.node)
+            corrections[pod.node] = _corrected_node(pod.node, listed, state, problem)
 
     # `blocked` is the worst state, so it replaces a correction by the pod.
     for node in kubernetes_nodes:
         taint = node.overdue_taint(node_list.now_at)
         if taint:
             problem = f"The taint {taint} keeps new pods off the node. See docs/how-to/runbooks.md#ryktenodeblocked."
-            corrections[node.name] = _corrected_node(node.name, reports.get(node.name), NodeState.BLOCKED, problem)
+            listed = listed_by_name.get(node.name)
+            corrections[node.name] = _corrected_node(node.name, listed, NodeState.BLOCKED, problem)
 
-    nodes = [node for node in reported_nodes if node.node not in corrections]
+    nodes = [node for node in listed_nodes if node.node not in corrections]
     nodes += corrections.values()
     nodes.sort(key=lambda node: (_STATE_RANKS[node.state], node.node))
     return replace(node_list, nodes=nodes)
+
+
+def _was_deleted(node: NodeInfo, existing_names: Collection[str]) -> bool:
+    # A drain does not stop the pod of a DaemonSet, so at a scale-down the mirror vanishes without saying that it
+    # leaves. The other mirrors then list it as failed for ten minutes.
+    return node.state in _SILENT_STATES and node.node not in existing_names
 
 
 def _latest_pod_of_each_node(pods: Sequence[Pod]) -> list[Pod]:
@@ -75,8 +80,8 @@ def _latest_pod_of_each_node(pods: Sequence[Pod]) -> list[Pod]:
     return list(latest.values())
 
 
-def _state_from_pod(pod: Pod, now_at: float) -> NodeState:
-    """Return the state that the pod's node has if no mirror works there."""
+def _state_if_mirror_is_silent(pod: Pod, now_at: float) -> NodeState:
+    """Return `STARTING` or `STOPPING` if the pod excuses a silent mirror, and else `MISSING`."""
     transition_began_at = datetime.fromisoformat(pod.deleted_at or pod.created_at).timestamp()
     if now_at - transition_began_at > _TRANSITION_TIMEOUT_S:
         return NodeState.MISSING
@@ -89,18 +94,18 @@ def _state_from_pod(pod: Pod, now_at: float) -> NodeState:
     return NodeState.STARTING
 
 
-def _pod_overrules_report(pod: Pod, pod_state: NodeState, report: NodeInfo) -> bool:
-    """Return whether `pod_state` describes the node better than the mirrors' report does."""
-    # `_state_from_pod` calls each old pod missing. If it runs well, the mirrors know more about the node.
+def _pod_overrules_mirrors(pod: Pod, pod_state: NodeState, listed: NodeInfo) -> bool:
+    """Return whether `pod_state` describes the node better than its entry in the mirrors' list does."""
+    # The pod is no excuse. If it is broken, that is the cause to show. If it runs well, the mirrors know more.
     if pod_state is NodeState.MISSING:
         return not pod.runs_without_error
 
     # The pod starts or stops. That excuses a mirror that is silent or not ready, but a working one needs no excuse.
-    if pod.is_ready or report.state is NodeState.HEALTHY:
+    if pod.is_ready or listed.state is NodeState.HEALTHY:
         return False
 
     # Nor may the excuse hide what a doctor has found.
-    return all(finding.severity == "notice" for finding in report.findings)
+    return all(finding.severity == "notice" for finding in listed.findings)
 
 
 def _describe_pod_problem(pod: Pod, pod_state: NodeState, *, asked_node: str) -> str:
@@ -112,8 +117,8 @@ def _describe_pod_problem(pod: Pod, pod_state: NodeState, *, asked_node: str) ->
     return problem
 
 
-def _corrected_node(name: str, report: NodeInfo | None, state: NodeState, problem: str) -> NodeInfo:
-    """Return the node with this state and problem. It keeps the other fields of its report, if it has one."""
-    if report is None:
+def _corrected_node(name: str, listed: NodeInfo | None, state: NodeState, problem: str) -> NodeInfo:
+    """Return the node with this state and problem. If the mirrors have listed it, it keeps its other fields."""
+    if listed is None:
         return NodeInfo(name, host="", zone="", state=state, problem=problem)
-    return replace(report, state=state, problem=problem)
+    return replace(listed, state=state, problem=problem)

@@ -8,6 +8,8 @@ The same commands run on a node, in a mirror's pod, and on an operator's laptop.
 4. If a program listens on this machine's default metrics port, we take it for the mirror.
 5. If kubectl has a current context, we use that cluster.
 6. We try this machine anyway, so that the user gets an error which names the choices.
+
+Rules 4 to 6 take time, and `version --client` needs no mirror. So `ApiClient` applies them only at its first use.
 """
 
 import signal
@@ -67,7 +69,8 @@ def _add_api_options(command: CommandFunction, default_timeout_s: float) -> Comm
         if has_kubectl_option and address_source is ParameterSource.COMMANDLINE:
             raise click.UsageError("--api needs no kubectl: leave out --kubeconfig, --context, -n and --node")
 
-        runs_as_plugin = bool(invocation.obj)  # `app/cli.py` sets it
+        # click has put `--api` (rule 1) or else the variable (rule 3) into `address`, but rule 2 lies between them.
+        runs_as_plugin = bool(invocation.obj)  # `app/cli.py` stores there whether we run as `kubectl rykte`
         wants_kubectl = runs_as_plugin or has_kubectl_option
         if wants_kubectl and address_source is ParameterSource.ENVIRONMENT:
             address = None
@@ -82,11 +85,12 @@ def _add_api_options(command: CommandFunction, default_timeout_s: float) -> Comm
 def _use_tunnel_if_needed(tunnel: Tunnel, invocation: click.Context, *, wants_kubectl: bool) -> Tunnel | None:
     """Return the tunnel, and have it closed when the command ends. Return None if this machine is to be asked."""
     if not wants_kubectl:
-        if is_listening(LOCAL_API_ADDRESS):
+        if is_listening(LOCAL_API_ADDRESS):  # rule 4
             return None
-        if not tunnel.kubectl.has_context():
+        if not tunnel.kubectl.has_context():  # rule 6
             return None
 
+    # Rule 2 or 5 applies.
     invocation.call_on_close(tunnel.close)
 
     # By default, SIGTERM ends Python without any clean-up, which would leave `kubectl port-forward` running.

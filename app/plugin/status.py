@@ -111,7 +111,7 @@ def _cluster_blocks(node_list: NodeList) -> Iterator[Block]:
         yield Paragraph(explain_missing_reports(NodeState.PENDING, node_counts[NodeState.PENDING]), "yellow")
 
     yield from _problem_blocks(node_list, doctor_hint="`rykte doctor --cluster` names the fixes.")
-    if node_list.early_nodes:
+    if node_list.early_nodes:  # they have pulled images before their mirror ran
         yield BLANK
         yield from early_pull_blocks(node_list)
 
@@ -192,7 +192,7 @@ def _store_fields(store: Store) -> Iterator[Field]:
 
 def _setting_fields(details: Status) -> Iterator[Field]:
     yield "access", "open to every client, see --open" if details.open else "by credential"
-    yield "engine", details.engine
+    yield "engine", details.engine  # what does the gossip: the built-in "swim", or a "serf" agent
     yield "encryption", _describe_encryption(details.gossip)
     for listener, address in details.addresses.items():
         yield f"{listener} at", address

@@ -29,7 +29,7 @@ from rich.segment import Segment, SegmentLines
 from rich.style import Style
 
 _COLUMN_GAP = 2
-#: A table rather drops an optional column than cuts a name to fewer characters than this.
+#: To make room for an optional column, names may be cut down to this width, but no further.
 _MIN_READABLE_NAME_WIDTH = 22
 #: However narrow the terminal is, a name or a wrapped text keeps this width.
 _MIN_WIDTH = 6
@@ -60,7 +60,7 @@ class Column:
     title: str
     #: A `name` may be shortened, and a `number` is aligned right. A `bar` is shown only on a terminal.
     kind: Literal["word", "name", "number", "bar"] = "word"
-    #: Above 0, the column is optional. If a terminal is too narrow for all, those with the highest rank are dropped.
+    #: Above 0, the column is optional. From the lowest rank up, each is shown if it still fits into the terminal.
     drop_rank: int = 0
 
 

@@ -40,7 +40,11 @@ def ui(api: ApiClient, port: int | None, browser: bool) -> None:
 
 
 def _keep_tunnel_open(api: ApiClient) -> NoReturn:
-    """Send requests for ever. kubectl notices the end of its pod only by one, and the next then reopens the tunnel."""
+    """Send requests for ever.
+
+    kubectl notices that its pod is gone only when a request fails. It then exits, and our next request reopens the
+    tunnel.
+    """
     printed_error = None
     while True:
         time.sleep(_TUNNEL_CHECK_INTERVAL_S)

@@ -27,7 +27,7 @@ from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
 from app.admin.documents import DiagnosisInfo
 from app.config.config import OPTIONS
-from app.config.values import peer
+from app.config.values import peer as parse_host_and_port
 from app.doctor.diagnosis import Diagnosis, Finding, Topic
 from app.net.address import Address, host_port
 from app.plugin.api import ApiClient, ApiError, is_listening
@@ -39,7 +39,6 @@ from app.registry.doctor import DOCTOR_PATH
 
 #: If each diagnosis takes half a second, 5,000 nodes take less than a minute.
 _MAX_PARALLEL_DIAGNOSES = 64
-#: How often `--daemonset` looks for the nodes that are still missing.
 _RETRY_INTERVAL_S = 2.0
 #: A DNS response has up to 64 KiB. With more than this many bytes of records, it probably had no room for further ones.
 _FULL_DNS_RESPONSE_BYTES = 65_000
@@ -67,7 +66,7 @@ class MirrorsByDns:
         with ThreadPoolExecutor(_MAX_PARALLEL_DIAGNOSES) as pool:
             diagnoses = pool.map(partial(self._diagnose_address, access), addresses)
             self._diagnoses = dict(zip(addresses, diagnoses, strict=True))
-        return _one_for_each_mirror(self._diagnoses)
+        return _one_for_each_mirror(_without_silent_family(self._diagnoses))
 
     def _read_access_keys(self) -> Access:
         try:
@@ -79,7 +78,7 @@ class MirrorsByDns:
     def _resolve_name(self) -> list[Address]:
         _, default_port = OPTIONS["--registry-addr"].default_value
         try:
-            host, port = peer(self.name)
+            host, port = parse_host_and_port(self.name)
             records = socket.getaddrinfo(host, port or default_port, type=socket.SOCK_STREAM)
         except OSError as error:
             raise ApiError(f"--nodes {self.name!r} leads to no node: {error}") from error
@@ -175,20 +174,25 @@ def _count_responding_nodes(diagnoses: Sequence[DiagnosisInfo]) -> int:
 
 
 def _has_started(diagnosis: DiagnosisInfo) -> bool:
-    # A new mirror that is not ready yet reports no fault for that, but skips the topic.
+    # A new mirror that is not ready yet reports no fault for that, but lists the topic `node` as not inspected.
     is_starting = any(skipped.topic == Topic.NODE for skipped in diagnosis.skipped)
     return diagnosis.member is not None and not is_starting
 
 
+def _without_silent_family(diagnoses: Mapping[Address, DiagnosisInfo]) -> Mapping[Address, DiagnosisInfo]:
+    """If mirrors respond only at IPv4 or only at IPv6 addresses, drop the other family, whose silence is no fault."""
+    working_families = {_address_family(ip) for (ip, _port), diagnosis in diagnoses.items() if diagnosis.member}
+    if not working_families:
+        return diagnoses
+    return {
+        (ip, port): diagnosis for (ip, port), diagnosis in diagnoses.items() if _address_family(ip) in working_families
+    }
+
+
 def _one_for_each_mirror(diagnoses: Mapping[Address, DiagnosisInfo]) -> list[DiagnosisInfo]:
     """Return one diagnosis for each mirror, although its pod can have an IPv4 and an IPv6 address."""
-    working_families = {_address_family(ip) for (ip, _port), diagnosis in diagnoses.items() if diagnosis.member}
-
     by_mirror = {}
     for (ip, _port), diagnosis in diagnoses.items():
-        # If mirrors respond at the addresses of only one family, silence at those of the other is no fault.
-        if working_families and _address_family(ip) not in working_families:
-            continue
         by_mirror[diagnosis.member or ip] = replace(diagnosis, node=diagnosis.node or ip)
     return list(by_mirror.values())
 

@@ -113,6 +113,7 @@ def _diagnose_node(api: ApiClient, containerd_options: dict[str, Any], *, as_jso
     try:
         diagnosis = api.get("/api/v1/doctor", DiagnosisInfo)
     except ApiError as error:
+        # Without kubectl, we assume that the mirror is this machine's, even if `--api` names another host.
         may_be_on_node = api.tunnel is None and sys.platform == "linux"
         if not may_be_on_node:
             raise

@@ -14,7 +14,7 @@ from app.plugin.options import api_options, cluster_option, json_option
 from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
 from app.plugin.pulls.detail_view import rollout_blocks
 from app.plugin.pulls.list_view import PullsDocument, PullsView
-from app.plugin.pulls.search import find_latest_pull_id, resolve_images, search_pulls, search_pulls_or_fail
+from app.plugin.pulls.search import find_latest_pull_id, prepare_search, search_pulls, search_pulls_or_fail
 from app.plugin.pulls.watch import watch_as_json, watch_in_pipe, watch_on_terminal
 from app.plugin.terminal import Terminal
 
@@ -72,7 +72,8 @@ def _choose_request(api: ApiClient, subject: str | None, *, cluster: bool, watch
     if _PULL_ID.fullmatch(subject):
         return _PullsRequest(partial(api.collect, f"/api/v1/pulls/{subject}", PullInfo, cluster=False), cluster=False)
 
-    images = resolve_images(api, subject)
+    # The order matters: for `pod/NAME`, the first line chooses the pod's node.
+    images = prepare_search(api, subject)
     cluster = cluster or not api.has_chosen_node
 
     # A user may begin to watch before the first pull, so an empty result is no error then.
@@ -97,7 +98,7 @@ def _show_rollout(api: ApiClient, subject: str, *, as_json: bool) -> NoReturn:
     if _PULL_ID.fullmatch(subject):
         pull_id = subject
     else:
-        images = resolve_images(api, subject)
+        images = prepare_search(api, subject)
         pull_id = find_latest_pull_id(api, images, cluster=not api.has_chosen_node)
 
     rollout = api.collect(f"/api/v1/rollouts/{pull_id}", RolloutInfo, cluster=False)

@@ -140,6 +140,8 @@ def _time_left_cell(pull: PullInfo) -> Cell:
 
 
 def _finished_row(pull: PullInfo, now_at: float) -> list[Cell]:
+    # `seconds` is the time of the download alone, and `took_s` that of the whole pull.
+    download_ended_at = pull.began_at + pull.seconds
     return [
         pull.id,
         pull.node,
@@ -149,7 +151,7 @@ def _finished_row(pull: PullInfo, now_at: float) -> list[Cell]:
         duration_cell(pull.took_s),
         duration_cell(pull.unpacking_s),
         _saved_share_cell(pull),
-        span(now_at - pull.began_at - pull.seconds),
+        span(now_at - download_ended_at),
     ]
 
 

@@ -30,8 +30,8 @@ _UNLISTED_PULLS_HINT = (
 )
 
 
-def resolve_images(api: ApiClient, subject: str) -> list[str]:
-    """Return the names to search for, given an image or `pod/NAME`. For a pod, `api` then leads to its node."""
+def prepare_search(api: ApiClient, subject: str) -> list[str]:
+    """Return the names to search for, given an image or `pod/NAME`. For a pod, also point `api` at its node."""
     kind, _, pod = subject.partition("/")
     is_pod = kind in ("pod", "pods", "po") and pod != ""
     try:

@@ -72,7 +72,7 @@ def part_phases(pull: PullInfo, part: PartInfo) -> list[Phase]:
     if part.state == "complete" and part.segments:
         ended_s = part.segments[-1].ended_s
 
-    # The times of a part count from the start of the download.
+    # A segment is a stretch of the part's download from one source. The times count from the start of the download.
     origin = pull.began_at
     phases = [Phase("waiting", origin + part.requested_s, origin + ended_s)]
     for segment in part.segments:
