@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from app.doctor.diagnosis import join_names
+from app.plugin.pre_pull.pod_status import PullStatus, Stage
 from app.plugin.pre_pull.progress import PrePullState
 from app.plugin.terminal import Block, Bullet, Paragraph, Redraw, Terminal
 from app.plugin.wording import counted
@@ -46,12 +47,20 @@ def _count_sentence(state: PrePullState) -> str:
 
 def _reason_bullets(state: PrePullState) -> Iterator[Bullet]:
     """Yield why nodes lack the images. Nodes with the same stage and reason share a line."""
-    nodes_by_reason: dict[str, list[str]] = {}
+    nodes_by_status: dict[PullStatus, list[str]] = {}
     for node, status in state.lacking_nodes.items():
-        reason = f"{status.stage} ({status.reason})" if status.reason else status.stage
-        nodes_by_reason.setdefault(reason, []).append(node)
+        nodes_by_status.setdefault(status, []).append(node)
 
-    for reason, nodes in list(nodes_by_reason.items())[:_MAX_REASONS_SHOWN]:
-        yield Bullet(f"{join_names(nodes)}: {reason}")
+    # Pull errors come first, because the command refers to them when it fails.
+    statuses = sorted(nodes_by_status, key=_pull_errors_first)
+    for status in statuses[:_MAX_REASONS_SHOWN]:
+        reason = f"{status.stage} ({status.reason})" if status.reason else status.stage
+        yield Bullet(f"{join_names(nodes_by_status[status])}: {reason}")
     if state.pod_refusal:
         yield Bullet(state.pod_refusal)
+
+
+def _pull_errors_first(status: PullStatus) -> int:
+    if status.stage is Stage.FAILED:
+        return 0
+    return 1 if status.is_retrying else 2

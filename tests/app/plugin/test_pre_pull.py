@@ -11,10 +11,12 @@ from click.testing import CliRunner
 from app.cli import cli
 from app.plugin.kubectl import KubectlError
 from app.plugin.pre_pull.daemon_set import Spec, build_daemon_set
+from app.plugin.pre_pull.display import ProgressLog
 from app.plugin.pre_pull.label_selectors import spec_for_selector
 from app.plugin.pre_pull.pod_status import PullStatus, Stage
 from app.plugin.pre_pull.progress import PrePullProgress, PrePullState
 from app.plugin.pre_pull.run import wait_for_images
+from app.plugin.terminal import Terminal
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
@@ -161,6 +163,15 @@ def test_a_node_that_is_done_leaves(nodes: list[str], source: Spec) -> None:
     (term,) = current["spec"]["template"]["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
     assert [each["values"] for each in term.get("matchFields", ())] == ([] if nodes else [["n1"], ["n2"]])
     assert ("matchExpressions" in term) == bool(source)
+
+
+@pytest.mark.parametrize("stage", [Stage.FAILED, Stage.PULLING])
+def test_a_pull_error_is_shown_among_many_reasons(capsys: pytest.CaptureFixture[str], stage: Stage) -> None:
+    """The command refers to it when it fails, so the reasons of other nodes must not crowd it out."""
+    blocked = {f"n{number}": PullStatus(Stage.BLOCKED, f"no address in 10.0.{number}.0/24") for number in range(9)}
+    state = PrePullState(node_count=10, lacking_nodes=blocked | {"n9": PullStatus(stage, "not found")})
+    ProgressLog(Terminal()).show(state, 0)
+    assert f"n9: {stage} (not found)" in capsys.readouterr().out
 
 
 def run(directory: Path, script: str, words: str) -> subprocess.CompletedProcess[str]:
