@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import zip_longest
 from math import inf
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from app.plugin.pre_pull.run import PrePullRun
 
 #: A workload as kubectl takes it, such as `deploy/web` or `daemonset.apps/agent`.
 _WORKLOAD = re.compile(r"(deploy(ments?)?|daemonsets?|ds|statefulsets?|sts)(\.apps)?/[a-z0-9.-]+", re.IGNORECASE)
+_DRY_RUN_MODES = ("client", "server")
 
 
 class _NoNodes(Exception):
@@ -33,9 +35,21 @@ class _PrePullTarget(NamedTuple):
     nodes: set[str]
 
 
+class _PrePullCommand(click.Command):
+    """Accepts `--dry-run ds/agent`, in which click would take the workload for the option's value."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        explicit_args = []
+        for word, next_word in zip_longest(args, args[1:]):
+            lacks_mode = word == "--dry-run" and next_word not in _DRY_RUN_MODES
+            explicit_args.append("--dry-run=client" if lacks_mode else word)
+        return super().parse_args(ctx, explicit_args)
+
+
 @click.command(
+    cls=_PrePullCommand,
     epilog="Exit codes: 0 the update can begin, 1 a kubelet can't pull an image, 2 invalid arguments, 3 kubectl has"
-    " failed."
+    " failed.",
 )
 @click.argument("names", nargs=-1, required=True, metavar="[TYPE/NAME] IMAGE...")
 @click.option("--all-nodes", is_flag=True, help="Choose all nodes that could run the workload, not only those that do.")
@@ -61,7 +75,7 @@ class _PrePullTarget(NamedTuple):
 )
 @click.option(
     "--dry-run",
-    type=click.Choice(["client", "server"]),
+    type=click.Choice(_DRY_RUN_MODES),
     is_flag=False,
     flag_value="client",
     help="Only print the DaemonSet.",

@@ -201,6 +201,21 @@ def test_exit_codes(tmp_path: Path, script: str, words: str, code: int) -> None:
     assert (done.returncode, "would not have been noticed" in done.stderr) == (code, code < 2)
 
 
+@pytest.mark.parametrize(
+    ("words", "mode"),
+    [
+        ("-l a --dry-run", "client"),
+        ("--dry-run -l a", "client"),
+        ("-l a --dry-run server", "server"),
+        ("-l a --dry-run=server", "server"),
+    ],
+)
+def test_dry_run_without_a_mode(tmp_path: Path, words: str, mode: str) -> None:
+    """It does not take the workload or image that follows for its mode."""
+    done = run(tmp_path, 'echo "$*"', words)
+    assert (done.returncode, f"--dry-run={mode}" in done.stdout) == (0, True)
+
+
 def test_a_second_signal(tmp_path: Path) -> None:
     """It does not stop the clean-up. kubectl itself sends one signal as it creates, and one as it deletes."""
     script = f"""case "$*" in
