@@ -121,7 +121,9 @@ def _diagnose_node(api: ApiClient, containerd_options: dict[str, Any], *, as_jso
         code = ExitCode.NO_ANSWER
     else:
         if api.tunnel:
-            (diagnosis,) = _apply_kubernetes_states([diagnosis], api.list_own_node())
+            corrected = _apply_kubernetes_states([diagnosis], api.list_own_node())
+            if corrected:  # a diagnosis from before the start of the gossip names no node, and so matches none
+                (diagnosis,) = corrected
         code = exit_code([diagnosis])
 
     document = {"healthy": code is ExitCode.OK, **msgspec.to_builtins(diagnosis)}

@@ -13,12 +13,13 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from app import __version__
+from app.admin.documents import DiagnosisInfo, SkippedTopic
 from app.admin.reporting.new_nodes import Arrival
 from app.cli import PLUGIN, cli
 from app.plugin.kubernetes_objects import KubernetesNode, Pod
 from app.plugin.tunnel import Tunnel
 from lab.fakes.admin import FakeFleet, held_image
-from tests.app.plugin.node_api import run, words
+from tests.app.plugin.node_api import NodeApi, run, words
 from tests.project.test_requirements import metadata, names
 
 #: Reads what the cluster has from the files beside it. A pod with a file `NAME.error` can't be reached.
@@ -277,6 +278,15 @@ def test_one_blocked_node(kubectl: FakeKubectl, command: str) -> None:
     kubectl.write("nodes", _node(0, "a.test/rykte"))
     result = _plugin(command, "--node=node-0")
     assert (result.exit_code, "The taint a.test/rykte" in result.stdout) == (1, True)
+
+
+def test_a_diagnosis_from_before_the_gossip(kubectl: FakeKubectl, fleet: FakeFleet, node: NodeApi) -> None:
+    """It names no node. It is shown all the same, if the gossip has started by the time that we ask for the node."""
+    node.documents["/api/v1/doctor"] = iter([DiagnosisInfo([], [SkippedTopic("peers", "not yet")])])
+    node.answers(fleet.app.test_client().get("/api/v1/nodes").data)
+    kubectl.write("address", f"127.0.0.1:{node.port}")
+    result = _plugin("doctor", "--node=node-0")
+    assert (result.exit_code, "not inspected: peers: not yet" in result.stdout) == (3, True)
 
 
 def test_an_old_node_that_was_just_tainted(kubectl: FakeKubectl) -> None:
