@@ -241,26 +241,30 @@ def release_patch(daemon_set: Spec, *, named_nodes: Collection[str], released_no
 
     `named_nodes` are the `nodes` that the DaemonSet was built with.
     """
-    if named_nodes:
-        terms = _terms_for_nodes(set(named_nodes) - set(released_nodes))
-        if not terms:  # an affinity without terms is invalid, whereas an empty term matches no node
-            terms = [{}]
-    else:
-        # A node needs to match only one term, so each term must exclude all released nodes.
-        current_terms = _affinity_terms(daemon_set["spec"]["template"]["spec"]) or [{}]
-        terms = [_term_without_nodes(term, released_nodes) for term in current_terms]
-
     metadata = daemon_set["metadata"]
     annotations = {
         _RELEASED_ANNOTATION: str(len(released_nodes)),
         # This makes the patch a change even if it releases no further node.
         "rykte/patched-from": metadata["resourceVersion"],
     }
-    return {
-        # With the UID, the patch fails if another run has replaced our DaemonSet by one of the same name.
-        "metadata": {"uid": metadata["uid"], "annotations": annotations},
-        "spec": {"template": {"spec": {"affinity": node_affinity(terms)}}},
-    }
+    # With the UID, the patch fails if another run has replaced our DaemonSet by one of the same name.
+    patch: Spec = {"metadata": {"uid": metadata["uid"], "annotations": annotations}}
+
+    # With no node to exclude, a DaemonSet without an affinity would get an empty term, and that matches no node.
+    if not released_nodes:
+        return patch
+
+    if named_nodes:
+        terms = _terms_for_nodes(set(named_nodes) - set(released_nodes))
+        if not terms:  # an affinity without terms is invalid, so here we do want an empty term
+            terms = [{}]
+    else:
+        # A node needs to match only one term, so each term must exclude all released nodes.
+        current_terms = _affinity_terms(daemon_set["spec"]["template"]["spec"]) or [{}]
+        terms = [_term_without_nodes(term, released_nodes) for term in current_terms]
+
+    patch["spec"] = {"template": {"spec": {"affinity": node_affinity(terms)}}}
+    return patch
 
 
 def count_released_nodes(daemon_set: Spec) -> int:

@@ -174,6 +174,15 @@ def test_a_pull_error_is_shown_among_many_reasons(capsys: pytest.CaptureFixture[
     assert f"n9: {stage} (not found)" in capsys.readouterr().out
 
 
+def test_a_refusal_before_any_node_is_done() -> None:
+    """The patch that wakes the controller adds no empty term, which would match no node and so delete all pods."""
+    progress, current = PrePullProgress([], ()), own(2)
+    progress.record_poll(current, [CREATING], [QUOTA], 0)
+    patch = progress.next_patch(current)
+    assert patch is not None
+    assert "spec" not in patch
+
+
 def run(directory: Path, script: str, words: str) -> subprocess.CompletedProcess[str]:
     """Run the command with this shell script as its kubectl."""
     (directory / "kubectl").write_text(f"#!/bin/sh\n{script}\n")
