@@ -29,6 +29,7 @@ _STOP_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT"
 #: expired, no poll will work again, and `--timeout` may be endless.
 _POLL_FAILURE_TIMEOUT_S = 300.0
 _MIN_POLL_INTERVAL_S = 1.0
+_REFUSED = PrePullState(end_reason="the API server has refused the pre-pull, for the reason above")
 
 
 @dataclass(frozen=True)
@@ -47,14 +48,18 @@ class PrePullRun:
     def execute(self) -> PrePullState:
         """Carry out the run, and return its last state. Raises `KubectlError`."""
         _interrupt_on_stop_signals()
+        try:
+            progress = self._prepare_namespace()
+        except ApiServerRefusal:
+            return _REFUSED
+
+        # From here on, the DaemonSet may exist even after an error, such as a timeout within the API server.
         needs_cleanup = True
         try:
             try:
-                progress = self._create_daemon_set()
+                self.client.run("create", "--filename=-", manifest=adapt_for_run(self.manifest, self._run_id))
             except ApiServerRefusal:
-                # We have created nothing. After any other error we can't be sure of that.
-                needs_cleanup = False
-                return PrePullState(end_reason="the API server has refused the pre-pull, for the reason above")
+                return _REFUSED
 
             state = self._wait_and_show(progress)
 
@@ -73,14 +78,13 @@ class PrePullRun:
     def _name(self) -> str:
         return str(self.manifest["metadata"]["name"])
 
-    def _create_daemon_set(self) -> PrePullProgress:
-        """Create the DaemonSet in place of that of an earlier run."""
+    def _prepare_namespace(self) -> PrePullProgress:
+        """Delete what an earlier run has left, and return the memory for ours."""
         # If the quota has refused a pod before our run, that is not our doing, so we will ignore these events.
         old_events = self.client.list_events("FailedCreate")
         old_event_versions = {event["metadata"]["resourceVersion"] for event in old_events}
 
         self.client.delete_daemon_set_and_pods(f"{NAME_LABEL}={self._name}")
-        self.client.run("create", "--filename=-", manifest=adapt_for_run(self.manifest, self._run_id))
         return PrePullProgress(self.named_nodes, old_event_versions)
 
     def _wait_and_show(self, progress: PrePullProgress) -> PrePullState:

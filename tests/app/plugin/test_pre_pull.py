@@ -225,6 +225,17 @@ def test_dry_run_without_a_mode(tmp_path: Path, words: str, mode: str) -> None:
     assert (done.returncode, f"--dry-run={mode}" in done.stdout) == (0, True)
 
 
+def test_an_error_after_the_daemon_set_was_stored(tmp_path: Path) -> None:
+    """The API server may report a timeout for a request that takes effect, so the run cleans up after any error."""
+    script = f"""case "$*" in
+        create*) echo 'Error from server: etcdserver: request timed out' >&2; exit 1 ;;
+        delete*-run=*) echo >{tmp_path}/deleted ;;
+        *) echo '{{"items": []}}' ;;
+    esac"""
+    assert run(tmp_path, script, "-l a").returncode == 0
+    assert (tmp_path / "deleted").exists()
+
+
 def test_a_second_signal(tmp_path: Path) -> None:
     """It does not stop the clean-up. kubectl itself sends one signal as it creates, and one as it deletes."""
     script = f"""case "$*" in
