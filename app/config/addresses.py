@@ -1,4 +1,8 @@
-"""The addresses of this machine."""
+"""Asks the kernel for the IP addresses of this machine.
+
+Python's standard library can list neither routes nor the addresses of interfaces. So both functions connect a UDP
+socket. That sends no packet: the kernel only chooses a route, and with it the source address, which we then read.
+"""
 
 import errno
 import socket
@@ -6,33 +10,59 @@ from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
 
-# Addresses reserved for documentation (RFC 5737, RFC 3849). Connecting a datagram socket sends nothing: the kernel only
-# chooses a route, and with it the address that packets would leave from.
-_ELSEWHERE = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
-_ANY_PORT = 9
+#: Destinations that normally only the default route covers, since they are reserved for documentation (RFC 5737,
+#: RFC 3849).
+_REMOTE_IPV4 = "192.0.2.1"
+_REMOTE_IPV6 = "2001:db8::1"
+#: `connect` needs a port, although nothing is sent to it.
+_DISCARD_PORT = 9
 
 
 def default_route_address(
     open_socket: Callable[..., socket.socket] = socket.socket, *, like: str | None = None
 ) -> str | None:
-    """Return this machine's address on the default route: IPv4 if possible, or of the same family as `like`."""
-    for family, elsewhere in _ELSEWHERE:
-        if like is not None and (":" in like) != (":" in elsewhere):
+    """Return this machine's source address on the default route, or None if there is no such route.
+
+    IPv4 is preferred. If `like` is an address, only its family is tried.
+    """
+    for destination in (_REMOTE_IPV4, _REMOTE_IPV6):
+        family = _address_family(destination)
+        if like is not None and _address_family(like) != family:
             continue
-        with suppress(OSError), open_socket(family, socket.SOCK_DGRAM) as udp:  # there may be no route or no IPv6
-            udp.connect((elsewhere, _ANY_PORT))
-            return str(udp.getsockname()[0])
+
+        # The machine may have no route of this family, or no IPv6 at all.
+        with suppress(OSError), open_socket(family, socket.SOCK_DGRAM) as udp:
+            return _connect_and_get_source(udp, destination)
     return None
 
 
 def is_own_address(address: str, open_socket: Callable[..., socket.socket] = socket.socket) -> bool:
-    """Return whether an interface of this machine has the address now."""
+    """Return whether an interface of this machine has the address now. If the kernel can't tell us, assume that it has.
+
+    A successful `bind` is no proof, because the sysctl `ip_nonlocal_bind` lets a socket bind any address.
+    """
+    family = _address_family(address)
     try:
-        with open_socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as udp:
-            # With `ip_nonlocal_bind`, any address can be bound. With IPv4, the connect then fails. With IPv6 it does
-            # not, but the kernel chooses each of its addresses as the source for packets to that same address.
-            udp.bind(("::" if ":" in address else address, 0))
-            udp.connect((address, _ANY_PORT))
-            return ip_address(udp.getsockname()[0]) == ip_address(address)
+        with open_socket(family, socket.SOCK_DGRAM) as udp:
+            if family == socket.AF_INET:
+                # If the address is not ours, either this call or `connect` fails.
+                udp.bind((address, 0))
+            else:
+                # With IPv6, both calls could succeed, so we let the kernel choose the source. For packets to one of
+                # its own addresses, it chooses that same address.
+                udp.bind(("::", 0))
+            source = _connect_and_get_source(udp, address)
     except OSError as error:
-        return error.errno not in (errno.EADDRNOTAVAIL, errno.ENETUNREACH)  # others don't mean that it is missing
+        # Other errors, such as a lack of file descriptors, say nothing about the address.
+        is_missing = error.errno in (errno.EADDRNOTAVAIL, errno.ENETUNREACH)
+        return not is_missing
+    return ip_address(source) == ip_address(address)
+
+
+def _address_family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def _connect_and_get_source(udp: socket.socket, destination: str) -> str:
+    udp.connect((destination, _DISCARD_PORT))
+    return str(udp.getsockname()[0])

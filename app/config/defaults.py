@@ -1,39 +1,81 @@
-"""The defaults that depend on the machine or on other options."""
+"""Fills in the defaults that an option can't declare, because they depend on this machine or on other options.
 
-from collections.abc import Callable, Iterator
-from typing import Any
+For example, take a machine whose default route uses 10.0.0.7, and a user who gives only `--bootstrap-peers seed`. The
+node then advertises 10.0.0.7. That is IPv4, so the default gossip address `:7946` becomes `0.0.0.0:7946`. The peer
+gets the same port, and becomes `seed:7946`.
+
+An invalid option has no value in the draft. We skip what depends on it, since its mistake is already recorded. Pure.
+"""
+
+from collections.abc import Callable
 
 from app.config import values
+from app.config.option import ConfigDraft
 
-#: The hosts that mean all interfaces, for IPv4 and for IPv6. On Linux, the second includes IPv4.
-WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - all interfaces is what they are for
+#: The fields of `Config` with an address that this node listens on, and their flags.
+LISTEN_FLAGS = {"registry_addr": "--registry-addr", "metrics_addr": "--metrics-addr", "gossip_addr": "--gossip-addr"}
 
-Found = dict[str, Any]
+_ALL_IPV4_INTERFACES = "0.0.0.0"  # noqa: S104 - the user asks for all interfaces by leaving out the host
+_ALL_IPV6_INTERFACES = "::"
+WILDCARD_HOSTS = (_ALL_IPV4_INTERFACES, _ALL_IPV6_INTERFACES)
 
 
-def complete(found: Found, host_name: Callable[[], str], route_address: Callable[[], str | None]) -> Iterator[str]:
-    """Fill in the values that follow from this machine or from other options. Yields what is wrong with them."""
-    if found.get("node_name", "") is None:
-        try:
-            found["node_name"] = values.node_name(host_name())
-        except ValueError as wrong:
-            yield f"the host name {host_name()!r}, which is the default of --node-name, {wrong}: give --node-name"
-    if not found.keys() >= {"gossip_addr", "advertise_addr"}:
-        return
-    gossip_host, gossip_port = found["gossip_addr"]
-    advertised = found["advertise_addr"] or (route_address() if gossip_host in ("", *WILDCARDS) else gossip_host)
-    if advertised is None:
-        del found["advertise_addr"]
-        yield (
-            "--advertise-addr is not given, and this machine has no default route to take it from:"
-            " give the address at which the other nodes reach this one, or 127.0.0.1 for a trial on one machine"
+def fill_in_defaults(draft: ConfigDraft, host_name: Callable[[], str], route_address: Callable[[], str | None]) -> None:
+    """Complete the draft's values. Records a mistake if the machine has no usable default for one of them."""
+    if draft.is_unset("node_name"):
+        _fill_in_node_name(draft, host_name())
+
+    if draft.is_unset("advertise_addr") and draft.is_valid("gossip_addr"):
+        _fill_in_advertised_address(draft, route_address)
+
+    if draft.is_valid("advertise_addr") and draft.is_valid("gossip_addr"):
+        _fill_in_listen_hosts(draft)
+        _fill_in_peer_ports(draft)
+
+
+def _fill_in_node_name(draft: ConfigDraft, host_name: str) -> None:
+    try:
+        draft.values["node_name"] = values.node_name(host_name)
+    except ValueError as error:
+        draft.mistakes.append(
+            f"the host name {host_name!r}, which is the default of --node-name, {error}: give --node-name"
         )
+
+
+def _fill_in_advertised_address(draft: ConfigDraft, route_address: Callable[[], str | None]) -> None:
+    # If the gossip listens on a single address, other nodes can reach it only there.
+    gossip_host, _ = draft.values["gossip_addr"]
+    if gossip_host and gossip_host not in WILDCARD_HOSTS:
+        draft.values["advertise_addr"] = gossip_host
         return
-    found["advertise_addr"] = advertised
-    all_interfaces = WILDCARDS[1 if ":" in advertised else 0]
-    for field in ("registry_addr", "metrics_addr", "gossip_addr"):
-        if field in found:
-            host, port = found[field]
-            found[field] = (host or all_interfaces, port)
-    if found.get("bootstrap_peers"):
-        found["bootstrap_peers"] = tuple((host, port or gossip_port) for host, port in found["bootstrap_peers"])
+
+    address = route_address()
+    if address is not None:
+        draft.values["advertise_addr"] = address
+        return
+
+    # The option now counts as invalid, so that the later steps skip it.
+    del draft.values["advertise_addr"]
+    draft.mistakes.append(
+        "--advertise-addr is not given, and this machine has no default route to take it from:"
+        " give the address at which the other nodes reach this one, or 127.0.0.1 for a trial on one machine"
+    )
+
+
+def _fill_in_listen_hosts(draft: ConfigDraft) -> None:
+    """Let an address without a host, such as `:7950`, listen on all interfaces of the advertised address's family."""
+    is_ipv6 = ":" in draft.values["advertise_addr"]
+    all_interfaces = _ALL_IPV6_INTERFACES if is_ipv6 else _ALL_IPV4_INTERFACES
+
+    for field_name in LISTEN_FLAGS:
+        if draft.is_valid(field_name):
+            host, port = draft.values[field_name]
+            draft.values[field_name] = (host or all_interfaces, port)
+
+
+def _fill_in_peer_ports(draft: ConfigDraft) -> None:
+    """Give each bootstrap peer without a port this node's own gossip port."""
+    peers = draft.values.get("bootstrap_peers")
+    if peers:
+        _, gossip_port = draft.values["gossip_addr"]
+        draft.values["bootstrap_peers"] = tuple((host, port or gossip_port) for host, port in peers)

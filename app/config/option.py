@@ -1,23 +1,37 @@
-"""What an option of `rykte serve` is, and how its value is read; `config.py` declares the options."""
+"""How an option is declared, and how its value is read from a flag or an environment variable.
+
+An option is a field of a dataclass (see `Config` in `config.py`):
+
+    min_free_disk: int = Option("--min-free-disk PERCENT", whole_number(0, 100), default="15").help("…")
+
+The user can now write `--min-free-disk 20`, or set `RYKTE_MIN_FREE_DISK=20`. `options_of` collects such declarations,
+and `read_options` parses the user's texts. It goes on after an invalid text, so that the user sees all mistakes at
+once. Pure.
+"""
 
 import dataclasses
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from app.config.values import boolean, path
 
 _T = TypeVar("_T")
 
-#: The texts from the command line by the option's `name`: several for a repeatable option, None if it is not given.
+#: The texts from the command line, by `Option.name`. A repeatable option has a sequence of them. An option that is not
+#: given is missing, None or an empty sequence.
 Given = Mapping[str, str | Sequence[str] | None]
 
-_PREFIX = "RYKTE_"
-_PARSERS: Mapping[object, Callable[[str], Any]] = {bool: boolean, Path: path, Path | None: path}
-# Kubernetes gives each pod variables for every Service of the namespace, including one named `rykte…`.
-_OF_KUBERNETES = re.compile(r"_SERVICE_(?:HOST|PORT)(?:_.*)?$|_PORT(?:_[0-9]+_[A-Z]+(?:_(?:PROTO|PORT|ADDR))?)?$")
+_VARIABLE_PREFIX = "RYKTE_"
+#: Fields of these types need not name their parser.
+_PARSER_BY_TYPE: Mapping[object, Callable[[str], Any]] = {bool: boolean, Path: path, Path | None: path}
+#: Kubernetes gives each pod variables for every Service of its namespace. Those for a Service named `rykte` look like
+#: ours: `RYKTE_SERVICE_HOST`, `RYKTE_PORT`, `RYKTE_PORT_5000_TCP_ADDR`.
+_KUBERNETES_SERVICE_VARIABLE = re.compile(
+    r"_SERVICE_(?:HOST|PORT)(?:_.*)?$|_PORT(?:_[0-9]+_[A-Z]+(?:_(?:PROTO|PORT|ADDR))?)?$"
+)
 
 
 class ConfigError(Exception):
@@ -30,33 +44,34 @@ class ConfigError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One option.
+    """The declaration of one option."""
 
-    - `usage`: the flag and its argument, as in `--zone NAME`.
-    - `parse`: converts a text to the value. Raises a ValueError such as "is not a name: …", which the user sees as
-      "--zone 'a b' is not a name: …". Fields of the types bool and Path need no parser.
-    - `default`: the text to parse if the option is not given. Without one, the value is None.
-    - `default_shown`: what the help and docs/reference/options.md show as the default, instead of `default`.
-    - `section`: the heading in docs/reference/options.md, for this option and those below it.
-    - `only_with`: the setting without which this option has no effect, such as `--store layout`.
-    - `needed_by`: like `only_with`, but that setting also requires this option.
-    - `field`: the field of `Config` that has the value.
-    """
-
+    #: The flag and its argument, as in `--zone NAME`.
     usage: str
+    #: Converts a text to the value, or raises `ValueError`; see `values.py`.
     parse: Callable[[str], Any] = str
+    #: The text to parse if the option is not given. Without one, the value is None.
     default: str | None = None
-    default_shown: str = ""
+    #: Describes the default to users where `default` can't, as in "the host name".
+    default_in_words: str = ""
+    #: The heading in docs/reference/options.md, for this option and those declared after it.
     section: str = ""
+    #: Whether the flag may be given several times. The value is then a tuple, which is empty by default.
     repeatable: bool = False
+    #: A condition without which this option has no effect, such as `--engine serf`.
     only_with: str = ""
+    #: Like `only_with`, but if the condition holds, this option must be given.
     needed_by: str = ""
-    field: str = ""
+
+    #: The help text. `help` sets it.
     description: str = ""
+    #: The name of the dataclass's field that holds the value. `options_of` sets it.
+    field_name: str = ""
 
     def help(self, description: str) -> Any:
-        """Return a dataclass field with this option."""
-        return dataclasses.field(metadata={"option": dataclasses.replace(self, description=description)})
+        """Finish the declaration: return a `dataclasses.field` that carries this option and its help text."""
+        option = dataclasses.replace(self, description=description)
+        return dataclasses.field(metadata={"option": option})
 
     @property
     def flag(self) -> str:
@@ -68,103 +83,154 @@ class Option:
 
     @property
     def name(self) -> str:
-        """The flag as an identifier: `registry_addr`."""
+        """The flag as an identifier, such as `registry_addr`. click passes the option's text under this name."""
         return self.flag.removeprefix("--").replace("-", "_")
 
     @property
     def variable(self) -> str:
         """The environment variable, such as `RYKTE_REGISTRY_ADDR`."""
-        return variable_of(self.flag)
-
-    @property
-    def shown_default(self) -> str:
-        return self.default_shown or self.default or ("none" if self.default is None else "empty")
+        return _VARIABLE_PREFIX + self.name.upper()
 
     @property
     def is_switch(self) -> bool:
+        """Whether the option is on or off, like `--herd` and `--no-herd`."""
         return self.parse is boolean
+
+    @property
+    def shown_default(self) -> str:
+        """The default as `--help` and docs/reference/options.md show it."""
+        if self.default_in_words:
+            return self.default_in_words
+        if self.default is None:
+            return "none"
+        return self.default or "empty"
 
     @property
     def default_value(self) -> Any:
         if self.repeatable:
             return ()
-        return None if self.default is None else self.parse(self.default)
+        if self.default is None:
+            return None
+        return self.parse(self.default)
 
 
-def options_of(configuration: type) -> dict[str, Option]:
-    """Return the options of a dataclass by flag, in their order."""
-    options, section = {}, ""
-    for field in dataclasses.fields(configuration):
-        each: Option = field.metadata["option"]
-        section = each.section or section
-        parse = _PARSERS.get(field.type, each.parse)
-        options[each.flag] = dataclasses.replace(each, parse=parse, field=field.name, section=section)
+class ConfigDraft(NamedTuple):
+    """A configuration that is still being completed and checked."""
+
+    #: The values by field name. An invalid option has no entry.
+    values: dict[str, Any]
+    mistakes: list[str]
+
+    def is_valid(self, field_name: str) -> bool:
+        return field_name in self.values
+
+    def is_unset(self, field_name: str) -> bool:
+        """Return whether the option was left out and has no default so far. An invalid option is not unset."""
+        return self.is_valid(field_name) and self.values[field_name] is None
+
+
+def options_of(config_class: type) -> dict[str, Option]:
+    """Return the options that a dataclass declares, by flag and in the order of its fields."""
+    options = {}
+    section = ""
+    for field in dataclasses.fields(config_class):
+        option: Option = field.metadata["option"]
+        if option.section:
+            section = option.section
+        parse = _PARSER_BY_TYPE.get(field.type, option.parse)
+        options[option.flag] = dataclasses.replace(option, parse=parse, field_name=field.name, section=section)
     return options
 
 
-def read(options: Mapping[str, Option], given: Given, environ: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
-    """Return the values by field, and a line for each mistake. A field with a mistake has no value.
+def read_options(options: Mapping[str, Option], given: Given, environ: Mapping[str, str]) -> ConfigDraft:
+    """Parse all options, and check their conditions. A flag takes precedence over its variable."""
+    draft = ConfigDraft(values={}, mistakes=[])
+    for option in options.values():
+        flag_texts = _texts_from_flag(option, given)
+        variable_texts = _texts_from_variable(option, environ)
+        if flag_texts:
+            _parse_into_draft(draft, option, flag_texts, source="")
+        elif variable_texts:
+            _parse_into_draft(draft, option, variable_texts, source=f" (from the variable {option.variable})")
+        else:
+            draft.values[option.field_name] = option.default_value
 
-    A flag takes precedence over its variable. An empty variable counts as unset, since templates often produce one. An
-    empty text after a flag is parsed like any other. White space separates the values of a repeatable variable.
-    """
-    values: dict[str, Any] = {}
-    mistakes: list[str] = []
-    for each in options.values():
-        texts, source = _texts(each, given, environ)
-        parsed = parse_all(each.flag, texts, each.parse, mistakes, source)
-        if not texts:
-            values[each.field] = each.default_value
-        elif len(parsed) == len(texts):
-            values[each.field] = tuple(parsed) if each.repeatable else parsed[0]
-    return values, [*mistakes, *_out_of_place(options, values)]
+    for option in options.values():
+        draft.mistakes.extend(_check_condition(option, options, draft))
+    return draft
+
+
+def _texts_from_flag(option: Option, given: Given) -> Sequence[str]:
+    argument = given.get(option.name)
+    if argument is None or (option.repeatable and not argument):
+        return []
+
+    # A single text counts as given even if it is empty, as in `--zone ''`.
+    if isinstance(argument, str):
+        return [argument]
+    return argument
+
+
+def _texts_from_variable(option: Option, environ: Mapping[str, str]) -> Sequence[str]:
+    # An empty variable counts as unset, since templates often produce one.
+    text = environ.get(option.variable)
+    if not text:
+        return []
+
+    if option.repeatable:
+        return text.split()
+    return [text]
+
+
+def _parse_into_draft(draft: ConfigDraft, option: Option, texts: Sequence[str], *, source: str) -> None:
+    """Record the option's value if all texts are valid, and otherwise their mistakes."""
+    parsed = parse_all(option.flag, texts, option.parse, draft.mistakes, source)
+    if len(parsed) == len(texts):
+        draft.values[option.field_name] = tuple(parsed) if option.repeatable else parsed[0]
 
 
 def parse_all(
     flag: str, given: Iterable[Any], parse: Callable[[Any], _T], mistakes: list[str], source: str = ""
 ) -> list[_T]:
-    """Parse an option's values. Adds a line to `mistakes` for each invalid one."""
+    """Return the values of the valid arguments of a flag, and append a line to `mistakes` for each invalid one.
+
+    `source` is put into that line after the argument, to tell the user where it came from.
+    """
     values = []
-    for each in given:
+    for argument in given:
         try:
-            values.append(parse(each))
-        except ValueError as wrong:
-            mistakes.append(f"{flag} {str(each)!r}{source} {wrong}")
+            values.append(parse(argument))
+        except ValueError as error:
+            mistakes.append(f"{flag} {str(argument)!r}{source} {error}")
     return values
 
 
-def _out_of_place(options: Mapping[str, Option], values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a line for each missing option that another setting needs, and for each option that has no effect."""
-    for each in options.values():
-        setting = each.only_with or each.needed_by
-        flag, _, text = setting.partition(" ")
-        if not setting or not values.keys() >= {each.field, options[flag].field}:
-            continue
-        value, applies = values[each.field], values[options[flag].field] == options[flag].parse(text)
-        if applies and each.needed_by and not value:
-            yield f"{setting} needs {each.usage}"
-        if not applies and value and value != each.default_value:
-            yield f"{each.flag} has no effect without {setting}: give both, or leave it out"
+def _check_condition(option: Option, options: Mapping[str, Option], draft: ConfigDraft) -> Iterator[str]:
+    """Yield a mistake if the option is missing despite `needed_by`, or is given although its condition is false."""
+    condition = option.only_with or option.needed_by
+    if not condition:
+        return
 
+    # In the condition `--store layout`, the controlling option is `--store`. If it or our option is invalid, that
+    # mistake is already recorded.
+    controlling_flag, _, required_text = condition.partition(" ")
+    controlling = options[controlling_flag]
+    if not draft.is_valid(option.field_name) or not draft.is_valid(controlling.field_name):
+        return
 
-def _texts(each: Option, given: Given, environ: Mapping[str, str]) -> tuple[Sequence[str], str]:
-    """Return the texts that were given for an option, and where they come from if that is a variable."""
-    value = given.get(each.name)
-    if value is not None and not (each.repeatable and not value):
-        return ([value] if isinstance(value, str) else value), ""
-    if text := environ.get(each.variable):
-        return (text.split() if each.repeatable else [text]), f" (from the variable {each.variable})"
-    return [], ""
-
-
-def variable_of(flag: str) -> str:
-    """Return the environment variable of a flag."""
-    return _PREFIX + flag.removeprefix("--").replace("-", "_").upper()
+    value = draft.values[option.field_name]
+    condition_holds = draft.values[controlling.field_name] == controlling.parse(required_text)
+    if condition_holds:
+        if option.needed_by and not value:
+            yield f"{condition} needs {option.usage}"
+    elif value and value != option.default_value:
+        yield f"{option.flag} has no effect without {condition}: give both, or leave it out"
 
 
 def unknown_variables(options: Mapping[str, Option], environ: Mapping[str, str]) -> list[str]:
     """Return the variables that begin with `RYKTE_` but belong to no option, usually because they are misspelt."""
-    known = {"RYKTE_API", *(each.variable for each in options.values())}  # other commands use RYKTE_API
-    return sorted(
-        name for name in environ if name.startswith(_PREFIX) and name not in known and not _OF_KUBERNETES.search(name)
-    )
+    known = {option.variable for option in options.values()}
+    known.add("RYKTE_API")  # other commands read this one
+
+    unknown = [name for name in environ if name.startswith(_VARIABLE_PREFIX) and name not in known]
+    return sorted(name for name in unknown if not _KUBERNETES_SERVICE_VARIABLE.search(name))

@@ -1,6 +1,11 @@
-"""Parsers of the options' texts. Each returns the value, or raises ValueError with what is wrong and what to write.
+"""Parsers for the texts of options. Each is named after what it returns. Pure.
 
-The error continues the flag and the text, as in "--dial-timeout '20' has no unit: write 20ms or 20s". Pure.
+A parser takes a text and returns its value, or raises `ValueError` with what is wrong and what to write instead. The
+message has no subject, because the caller puts the flag and the text in front of it:
+
+    --dial-timeout '20' has no unit: write 20ms or 20s
+
+`one_of`, `whole_number` and `duration` take an option's limits, and return a parser for them.
 """
 
 import ipaddress
@@ -8,81 +13,58 @@ import re
 import warnings
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from app.net.address import Address, client_address
 from app.oci.key import InvalidName, canonical, host_of, parse_registry, parse_repository
 
-_T = TypeVar("_T")
+# -- switches, choices and paths --
+
+_BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+
+
+def boolean(text: str) -> bool:
+    value = _BOOLEANS.get(text.lower())
+    if value is None:
+        raise ValueError("is neither yes nor no: write true or false")
+    return value
+
+
+def one_of(*choices: str) -> Callable[[str], str]:
+    def parse(text: str) -> str:
+        if text not in choices:
+            raise ValueError(f"is not a choice here: write {' or '.join(choices)}")
+        return text
+
+    return parse
+
+
+def path(text: str) -> Path:
+    """Parse a path, which need not exist."""
+    if not text or "\0" in text:
+        raise ValueError("is not a path, such as /var/lib/rykte")
+    return Path(text)
+
+
+# -- numbers --
 
 _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h)")
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
-_BYTES = {"": 1, "B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9}
-_BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
-_HOST_AND_PORT = re.compile(r"(?:\[(?P<v6>[^\[\]]*)\]|(?P<host>[^:\[\]]*))(?::(?P<port>[0-9]{1,5}))?")
-
-_LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?"
-_KUBERNETES_NAME = r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?"
-_DNS_LABEL = r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)"
+_SECONDS_PER_UNIT = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
+_BYTES_PER_UNIT = {"": 1, "B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9}
 
 
-def _parser(parse: Callable[[str], _T | None], refusal: str) -> Callable[[str], _T]:
-    """Return a parser that raises ValueError with `refusal` if `parse` returns None or raises a ValueError."""
+def whole_number(minimum: int, maximum: int) -> Callable[[str], int]:
+    """Return a parser of whole numbers. Both limits are inclusive."""
 
-    def checked(text: str) -> _T:
-        try:
-            value = parse(text)
-        except ValueError:
-            value = None
-        if value is None:
-            raise ValueError(refusal)
-        return value
+    def parse(text: str) -> int:
+        if not re.fullmatch(r"[0-9]{1,9}", text) or not minimum <= int(text) <= maximum:
+            raise ValueError(f"is not a valid number: write {minimum} to {maximum}")
+        return int(text)
 
-    return checked
+    return parse
 
 
-def _name(expression: str, longest: int, refusal: str) -> Callable[[str], str]:
-    return _parser(lambda text: text if len(text) <= longest and re.fullmatch(expression, text) else None, refusal)
-
-
-def label(longest: int, *, may_be_empty: bool = False) -> Callable[[str], str]:
-    """Return a parser of names in the form of a Kubernetes label's value, with at most `longest` characters."""
-    refusal = f"is not a name: write at most {longest} letters, digits, dots, dashes and underscores"
-    return _name(f"(?:{_LABEL})?" if may_be_empty else _LABEL, longest, refusal)
-
-
-#: 253 characters are the maximum for the name of a Kubernetes node.
-node_name = label(253)
-#: As containerd's package `identifiers` defines it. containerd refuses any other name.
-containerd_namespace = _name(r"[A-Za-z0-9]+(?:[-._][A-Za-z0-9]+)*", 76, "is not a containerd namespace, such as k8s.io")
-#: With or without a final dot.
-dns_name = _name(rf"(?:{_DNS_LABEL}\.)*{_DNS_LABEL}\.?", 253, "is not a DNS name: write one like members.example.com")
-#: The name of an object or a namespace (RFC 1123).
-kubernetes_name = _name(_KUBERNETES_NAME, 253, "is not a name in Kubernetes: write lower-case letters, digits, - and .")
-#: The key of a taint in Kubernetes: a name of at most 63 characters, usually after a domain and a slash.
-taint_key = _name(
-    rf"(?:{_KUBERNETES_NAME}/)?(?=[^/]{{1,63}}\Z){_LABEL}",
-    317,
-    "is not the key of a taint: write one such as example.com/mirror-not-ready, without its effect",
-)
-path = _parser(lambda text: Path(text) if text and "\0" not in text else None, "is not a path, such as /var/lib/rykte")
-boolean = _parser(lambda text: _BOOLEANS.get(text.lower()), "is neither yes nor no: write true or false")
-
-
-def choice(*names: str) -> Callable[[str], str]:
-    return _parser(lambda text: text if text in names else None, f"is not a choice here: write {' or '.join(names)}")
-
-
-def count(minimum: int, maximum: int) -> Callable[[str], int]:
-    """Return a parser of whole numbers. Both limits are allowed."""
-    return _parser(
-        lambda text: int(text) if re.fullmatch(r"[0-9]{1,9}", text) and minimum <= int(text) <= maximum else None,
-        f"is not a valid number: write {minimum} to {maximum}",
-    )
-
-
-def slowdown(text: str) -> float:
-    """Parse a factor from 1 to 1000. `off` is infinite."""
+def slowdown_factor(text: str) -> float:
+    """Parse a factor such as `1.5`. `off` means no limit, and gives infinity."""
     if text == "off":
         return float("inf")
     if not re.fullmatch(r"[0-9]{1,4}(?:\.[0-9]{1,9})?", text) or not 1 <= float(text) <= 1000:
@@ -91,7 +73,7 @@ def slowdown(text: str) -> float:
 
 
 def duration(minimum: str, maximum: str) -> Callable[[str], float]:
-    """Return a parser from `20ms`, `1.5s` or `1m30s` to seconds. Both limits are allowed."""
+    """Return a parser like `seconds` with inclusive limits, as in `duration("1ms", "5m")`."""
 
     def parse(text: str) -> float:
         value = seconds(text)
@@ -103,25 +85,104 @@ def duration(minimum: str, maximum: str) -> Callable[[str], float]:
 
 
 def seconds(text: str) -> float:
-    """Parse a duration with units, as Go programs write it."""
-    if text and not _DURATION_PART.sub("", text):
-        return sum(float(number) * _SECONDS[unit] for number, unit in _DURATION_PART.findall(text))
+    """Parse a duration as Go programs write it, such as `20ms`, `1.5s` or `1m30s`."""
     if re.fullmatch(r"[0-9]{1,9}(?:\.[0-9]{1,9})?", text):
         raise ValueError(f"has no unit: write {text}ms or {text}s")
-    raise ValueError("is not a duration: write a number and ms, s, m or h, such as 20ms or 1m30s")
+
+    parts = _DURATION_PART.findall(text)
+    leftover = _DURATION_PART.sub("", text)
+    if not parts or leftover:
+        raise ValueError("is not a duration: write a number and ms, s, m or h, such as 20ms or 1m30s")
+    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
 
 
-def rate(text: str) -> int:
-    """Parse a number of bytes (per second), with or without a decimal unit."""
-    found = re.fullmatch(r"([0-9]{1,9})(B|kB|MB|GB|)", text)
-    if found is None:
+def byte_count(text: str) -> int:
+    """Parse a number of bytes with an optional decimal unit, such as `25MB`."""
+    match = re.fullmatch(r"([0-9]{1,9})(B|kB|MB|GB|)", text)
+    if match is None:
         raise ValueError("is not a number of bytes: write a whole number and kB, MB or GB, such as 25MB, or 0")
-    return int(found[1]) * _BYTES[found[2]]
+    number, unit = match.groups()
+    return int(number) * _BYTES_PER_UNIT[unit]
+
+
+# -- names --
+
+#: The value of a label in Kubernetes.
+_LABEL_VALUE = r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?"
+#: The name of an object in Kubernetes (RFC 1123).
+_KUBERNETES_NAME = r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?"
+#: The part of a DNS name between two dots. It neither begins nor ends with a dash.
+_DNS_LABEL = r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)"
+
+#: Kubernetes' limit for the value of a label, and for the name in a taint's key.
+_MAX_LABEL_LENGTH = 63
+#: Kubernetes has the same limit for the names of objects, such as nodes.
+_MAX_DNS_NAME_LENGTH = 253
+_MAX_CONTAINERD_NAMESPACE_LENGTH = 76
+
+
+def node_name(text: str) -> str:
+    return label_value(text, max_length=_MAX_DNS_NAME_LENGTH)
+
+
+def zone_name(text: str) -> str:
+    """Parse a zone, which may be empty."""
+    if not text:
+        return ""
+    return label_value(text, max_length=_MAX_LABEL_LENGTH)
+
+
+def label_value(text: str, *, max_length: int) -> str:
+    """Parse a name with the characters that Kubernetes allows in the value of a label."""
+    if not _is_name(text, _LABEL_VALUE, max_length):
+        raise ValueError(f"is not a name: write at most {max_length} letters, digits, dots, dashes and underscores")
+    return text
+
+
+def containerd_namespace(text: str) -> str:
+    """Parse a name by the rule of containerd's package `identifiers`. containerd refuses any other namespace."""
+    if not _is_name(text, r"[A-Za-z0-9]+(?:[-._][A-Za-z0-9]+)*", _MAX_CONTAINERD_NAMESPACE_LENGTH):
+        raise ValueError("is not a containerd namespace, such as k8s.io")
+    return text
+
+
+def dns_name(text: str) -> str:
+    """Parse a DNS name, with or without a final dot."""
+    if not _is_name(text, rf"(?:{_DNS_LABEL}\.)*{_DNS_LABEL}\.?", _MAX_DNS_NAME_LENGTH):
+        raise ValueError("is not a DNS name: write one like members.example.com")
+    return text
+
+
+def kubernetes_name(text: str) -> str:
+    if not _is_name(text, _KUBERNETES_NAME, _MAX_DNS_NAME_LENGTH):
+        raise ValueError("is not a name in Kubernetes: write lower-case letters, digits, - and .")
+    return text
+
+
+def taint_key(text: str) -> str:
+    """Parse the key of a Kubernetes taint: a name, usually after a domain and a slash."""
+    _, _, name = text.rpartition("/")
+    max_key_length = _MAX_DNS_NAME_LENGTH + len("/") + _MAX_LABEL_LENGTH
+    if len(name) > _MAX_LABEL_LENGTH or not _is_name(text, rf"(?:{_KUBERNETES_NAME}/)?{_LABEL_VALUE}", max_key_length):
+        raise ValueError(
+            "is not the key of a taint: write one such as example.com/mirror-not-ready, without its effect"
+        )
+    return text
+
+
+def _is_name(text: str, syntax: str, max_length: int) -> bool:
+    return len(text) <= max_length and re.fullmatch(syntax, text) is not None
+
+
+# -- regular expressions --
+
+#: The regular expression that matches nothing.
+NO_PATTERN = "(?!)"
 
 
 def pattern(text: str) -> re.Pattern[str]:
-    """Compile a regular expression. Refuses one that Python warns about, such as `[[:alpha:]]`."""
     try:
+        # Python compiles POSIX classes such as `[[:digit:]]` with only a warning, but gives them another meaning.
         with warnings.catch_warnings():
             warnings.simplefilter("error", FutureWarning)
             return re.compile(text)
@@ -129,64 +190,93 @@ def pattern(text: str) -> re.Pattern[str]:
         raise ValueError(f"is not a regular expression that Python understands ({error})") from None
 
 
-#: The regular expression that matches nothing.
-NO_PATTERN = "(?!)"
-
-
 def optional_pattern(text: str) -> re.Pattern[str]:
-    """Compile a regular expression; an empty text matches nothing."""
+    """Like `pattern`, but an empty text matches nothing instead of everything."""
     return pattern(text or NO_PATTERN)
 
 
-#: A registry's host as in image names, with an optional port. `https://` in front is ignored.
-registry = _parser(
-    lambda text: canonical(parse_registry(re.sub(r"^https?://|/$", "", text))),
-    "is not a registry: write a host and perhaps a port, such as docker.io or reg.test:5000",
-)
+# -- registries --
 
 
-def _strict_registry(text: str) -> str:
+def registry(text: str) -> str:
+    """Parse a registry's host and optional port into its canonical name. It may be written as a URL without a path."""
+    host = re.sub(r"^https?://|/$", "", text)
+    try:
+        return canonical(parse_registry(host))
+    except ValueError:
+        raise ValueError(
+            "is not a registry: write a host and perhaps a port, such as docker.io or reg.test:5000"
+        ) from None
+
+
+def strict_registry(text: str) -> str:
+    """Parse `registry`, `registry/repository` or `*` into the prefix of all repository names that it covers.
+
+    `registry.example:5000/team` gives `registry.example/team/`. The port is left out, since containerd's labels lack
+    it. `*` gives the empty prefix, which covers everything.
+    """
     if text == "*":
         return ""
-    host, slash, repository = re.sub(r"^https?://|(/v1)?/$", "", text).partition("/")  # as in index.docker.io/v1/
-    name = host_of(parse_registry(host))
-    # Refuse a host without a dot or port: `team/app` is a repository of Docker Hub. Also refuse hosts such as
-    # `hub.docker.io`, which are no registry. `host_of` has already replaced Docker Hub's registry hosts by `docker.io`.
-    if not (set(".:") & set(host) or host == "localhost") or name.endswith(".docker.io"):
+
+    # The user may have copied a URL, such as Docker Hub's `https://index.docker.io/v1/`.
+    name = re.sub(r"^https?://|(/v1)?/$", "", text)
+    host, slash, repository = name.partition("/")
+    try:
+        prefix = f"{_strict_registry_host(host)}/"
+        if slash:
+            prefix += f"{parse_repository(repository)}/"
+    except ValueError:
+        raise ValueError(
+            "is not a registry or repository: write one such as registry.example, registry.example/team or"
+            " docker.io/team, or * for all"
+        ) from None
+    return prefix
+
+
+def _strict_registry_host(host: str) -> str:
+    """Return the canonical host without its port. Raises `InvalidName` for a host that images don't come from."""
+    # In an image name, a first part without a dot or port is no host: `team/app` is a repository of Docker Hub.
+    if "." not in host and ":" not in host and host != "localhost":
         raise InvalidName("registry", host)
-    return f"{name}/{parse_repository(repository)}/" if slash else f"{name}/"
+
+    # `host_of` turns Docker Hub's registry hosts into `docker.io`. Other subdomains, such as `hub.docker.io`, are no
+    # registries.
+    canonical_host = host_of(parse_registry(host))
+    if canonical_host.endswith(".docker.io"):
+        raise InvalidName("registry", host)
+    return canonical_host
 
 
-#: Returns the prefix of the repositories' names, such as `registry.example/team/`; for `*` an empty text. The
-#: registry's port is left out, since containerd's labels lack it.
-strict_registry = _parser(
-    _strict_registry,
-    "is not a registry or repository: write one such as registry.example, registry.example/team or docker.io/team,"
-    " or * for all",
-)
+# -- network addresses --
+
+_HOST_AND_PORT = re.compile(r"(?:\[(?P<ipv6>[^\[\]]*)\]|(?P<host>[^:\[\]]*))(?::(?P<port>[0-9]{1,5}))?")
+_NOT_AN_ADDRESS = "is not an address: write HOST:PORT with a port from 1 to 65535, IPv6 as in [::1]:7950"
 
 
 def listen_address(text: str) -> Address:
     """Parse `127.0.0.1:7950`, `[::1]:7950`, or `:7950` for all interfaces, which gives an empty host."""
-    host, port = _host_and_port(text)
+    host, port = _split_host_and_port(text)
     if port is None:
         raise ValueError("has no port: write :7950 for all interfaces, 127.0.0.1:7950 or [::1]:7950")
-    return (host and _ip(host)), port
+    if not host:
+        return "", port
+    return _normalize_ip(host), port
 
 
 def agent_address(text: str) -> Address:
-    """Parse `127.0.0.1:7373` or `[::1]:7373`."""
+    """Parse the address of a Serf agent, such as `127.0.0.1:7373` or `[::1]:7373`."""
     host, port = listen_address(text)
     if not host:
         raise ValueError("has no host: write 127.0.0.1:7373 or [::1]:7373")
     return host, port
 
 
-def ip_address(text: str) -> str:
-    """Parse an IPv4 or IPv6 address that other nodes can reach."""
-    address = _ip(text.removeprefix("[").removesuffix("]"))
+def reachable_ip(text: str) -> str:
+    """Parse an IPv4 or IPv6 address of a kind that other nodes can send to. Brackets are optional."""
+    address = _normalize_ip(text.removeprefix("[").removesuffix("]"))
     parsed = ipaddress.ip_address(address)
-    if parsed.is_unspecified or parsed.is_multicast or address == "255.255.255.255":
+    is_broadcast = address == "255.255.255.255"
+    if parsed.is_unspecified or parsed.is_multicast or is_broadcast:
         raise ValueError("can't be reached by others: write one of this machine's own addresses, see `ip address`")
     if parsed.version == 6 and parsed.is_link_local:
         raise ValueError("is link-local, so others can't reach it: write a global or unique local address")
@@ -194,27 +284,19 @@ def ip_address(text: str) -> str:
 
 
 def peers(text: str) -> tuple[tuple[str, int | None], ...]:
-    """Parse a list of `host[:port]` with commas between them."""
-    return tuple(peer(part.strip()) for part in text.split(",") if part.strip())
+    """Parse a comma-separated list of `host[:port]`. Empty entries are ignored."""
+    entries = [entry.strip() for entry in text.split(",")]
+    return tuple(peer(entry) for entry in entries if entry)
 
 
 def peer(text: str) -> tuple[str, int | None]:
-    """Parse `host[:port]`. The host is a name or an address."""
-    host, port = _host_and_port(text)
+    """Parse `host[:port]`. The host is a DNS name or an IP address."""
+    host, port = _split_host_and_port(text)
     if not host:
         raise ValueError(f"names no host in {text!r}: write host or host:port, several with commas between them")
-    return (host if is_ip(host) else dns_name(host)), port
-
-
-def _host_and_port(text: str) -> tuple[str, int | None]:
-    """Split `host:port`, `host`, `:port`, `[v6]:port`, `[v6]` or a bare IPv6 address."""
-    if is_ip(text):
-        return text, None
-    found = _HOST_AND_PORT.fullmatch(text)
-    if found is None or (found["port"] and not 0 < int(found["port"]) < 65536):
-        raise ValueError("is not an address: write HOST:PORT with a port from 1 to 65535, IPv6 as in [::1]:7950")
-    host = found["host"] if found["v6"] is None else _ip(found["v6"])
-    return host, (int(found["port"]) if found["port"] else None)
+    if is_ip(host):
+        return host, port
+    return dns_name(host), port
 
 
 def is_ip(text: str) -> bool:
@@ -225,8 +307,27 @@ def is_ip(text: str) -> bool:
     return True
 
 
-def _ip(text: str) -> str:
-    """Return an address in its shortest form; an IPv4 address that is written as IPv6 becomes IPv4."""
+def _split_host_and_port(text: str) -> tuple[str, int | None]:
+    """Split `host:port`, `host`, `:port`, `[ipv6]:port` or `[ipv6]`."""
+    # An IPv6 address without brackets has colons, but no port.
+    if is_ip(text):
+        return text, None
+
+    match = _HOST_AND_PORT.fullmatch(text)
+    if match is None:
+        raise ValueError(_NOT_AN_ADDRESS)
+
+    port = int(match["port"]) if match["port"] else None
+    if port is not None and not 0 < port < 65536:
+        raise ValueError(_NOT_AN_ADDRESS)
+
+    if match["ipv6"] is not None:
+        return _normalize_ip(match["ipv6"]), port
+    return match["host"], port
+
+
+def _normalize_ip(text: str) -> str:
+    """Return an IP address in its shortest form. The IPv4-mapped `::ffff:10.0.0.1` becomes `10.0.0.1`."""
     try:
         return str(client_address(text))
     except ValueError:

@@ -50,12 +50,12 @@ def test_duration_out_of_range() -> None:
 def test_invalid_count(text: str) -> None:
     """A count has only ASCII digits, and is within its range."""
     with pytest.raises(ValueError, match="write 0 to 10"):
-        values.count(0, 10)(text)
+        values.whole_number(0, 10)(text)
 
 
 def test_counts_include_both_limits() -> None:
     """Both limits of a count are allowed."""
-    assert [values.count(0, 10)(text) for text in ("0", "10", "3")] == [0, 10, 3]
+    assert [values.whole_number(0, 10)(text) for text in ("0", "10", "3")] == [0, 10, 3]
 
 
 @pytest.mark.parametrize(
@@ -63,14 +63,14 @@ def test_counts_include_both_limits() -> None:
 )
 def test_rates_in_bytes(text: str, expected: int) -> None:
     """A rate may have a decimal unit."""
-    assert values.rate(text) == expected
+    assert values.byte_count(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "-1", "1.5MB", "25 MB", "25MiB", "25mb", "MB", "9999999999", "٣MB"])
 def test_invalid_rate(text: str) -> None:
     """For an invalid rate, the error has an example."""
     with pytest.raises(ValueError, match="such as 25MB, or 0"):
-        values.rate(text)
+        values.byte_count(text)
 
 
 @pytest.mark.parametrize(
@@ -130,25 +130,25 @@ def test_invalid_listen_address(text: str, fix: str) -> None:
 def test_unreachable_advertised_address(text: str) -> None:
     """Wildcards, multicast addresses and names can't be advertised."""
     with pytest.raises(ValueError, match="write one"):
-        values.ip_address(text)
+        values.reachable_ip(text)
 
 
 @pytest.mark.parametrize("text", ["fe80::1", "fe80::1%eth0"])
 def test_link_local_ipv6_address(text: str) -> None:
     """A link-local address can't be advertised, since it is valid only with an interface."""
     with pytest.raises(ValueError, match="global or unique local"):
-        values.ip_address(text)
+        values.reachable_ip(text)
 
 
 def test_an_ipv4_address_written_as_ipv6() -> None:
     """An IPv4 address that is written as IPv6 becomes IPv4."""
-    assert values.ip_address("::ffff:10.0.0.1") == "10.0.0.1"
+    assert values.reachable_ip("::ffff:10.0.0.1") == "10.0.0.1"
     assert values.listen_address("[::ffff:10.0.0.1]:5000") == ("10.0.0.1", 5000)
 
 
 def test_ipv6_address_in_brackets() -> None:
     """An advertised IPv6 address may have brackets."""
-    assert values.ip_address("[fd00::1]") == values.ip_address("fd00::1") == "fd00::1"
+    assert values.reachable_ip("[fd00::1]") == values.reachable_ip("fd00::1") == "fd00::1"
 
 
 def test_peers() -> None:
@@ -247,11 +247,11 @@ def test_invalid_containerd_namespace(text: str) -> None:
 
 def test_labels_have_a_maximum_length() -> None:
     """Names that go into the gossip have a maximum length. Some may be empty."""
-    assert values.label(63, may_be_empty=True)("") == ""
-    assert values.label(4)("ab.c") == "ab.c"
+    assert values.zone_name("") == ""
+    assert values.label_value("ab.c", max_length=4) == "ab.c"
     for wrong in ("", "abcde", "a b", "é", "-a", "a\n"):
         with pytest.raises(ValueError, match="at most 4"):
-            values.label(4)(wrong)
+            values.label_value(wrong, max_length=4)
 
 
 def test_paths_are_not_changed() -> None:
@@ -264,11 +264,11 @@ def test_paths_are_not_changed() -> None:
 @pytest.mark.parametrize(("text", "factor"), [("1", 1.0), ("1.2", 1.2), ("1000", 1000.0), ("off", float("inf"))])
 def test_slowdown(text: str, factor: float) -> None:
     """A slowdown is a number from 1 to 1000, or `off`."""
-    assert values.slowdown(text) == factor
+    assert values.slowdown_factor(text) == factor
 
 
 @pytest.mark.parametrize("text", ["", "0", "0.99", "1000.1", "-2", "2x", "1,5", "2.", "1e1", "inf", "nan", "２", "2\n"])
 def test_invalid_slowdown(text: str) -> None:
     """For an invalid slowdown, the error names the valid values."""
     with pytest.raises(ValueError, match=r"from 1 to 1000.*or off"):
-        values.slowdown(text)
+        values.slowdown_factor(text)
