@@ -253,7 +253,7 @@ class Crowd:
         decoder, message = StreamDecoder(security=self._security), None
         while message is None and (data := stream.recv(65536)):
             message = decoder.feed(data)
-            while message is None and decoder.busy:
+            while message is None and decoder.is_decompressing:
                 message = decoder.feed(b"")
         if isinstance(message, PushPull):
             self._node_row = next(row for row in message.nodes if not row.name.startswith("puppet-"))

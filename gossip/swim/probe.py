@@ -51,20 +51,20 @@ class Prober(Component):
 
     def start(self, now: float) -> None:
         """Start after a random part of an interval, so that the nodes do not all probe at the same time."""
-        self._tick = self._timers.at(now + self._rng.random() * self._settings.probe_interval_s, self._next)
+        self._tick = self._timers.at(now + self._rng.random() * self._settings.probe_interval_s, self._start_next_probe)
 
     def stop(self) -> None:
         """Stop probing. The node still responds to pings."""
         if self._tick is not None:
             self._tick.cancel()
             self._tick = None
-        self._end()
+        self._end_probe()
 
     def tick_early(self, now: float) -> None:
         """Start the next probe now if it is nearly due. This does not move the probe after it."""
         early_s = self._settings.probe_interval_s * self._settings.early_tick_share
         if self._tick is not None and self._tick.when - now <= early_s and self._probe is None:
-            self._next(now)
+            self._start_next_probe(now)
 
     def ping(self, ping: Ping, sender: Address) -> None:
         """Respond to a ping. A ping with another name is for a node that had this address before, and is ignored."""
@@ -92,13 +92,13 @@ class Prober(Component):
 
         timer = self._timers.at(now + self._settings.probe_timeout_s, give_up)
         self._relayed[seq_no] = timer, requester, request.seq_no
-        self._dissemination.send(target.address, self._ping(target.name, seq_no))
+        self._dissemination.send(target.address, self._make_ping(target.name, seq_no))
 
     def ack(self, seq_no: int) -> None:
         """Handle an ack. It belongs to this node's probe or to an indirect ping for another member."""
         probe = self._probe
         if probe is not None and probe.seq_no == seq_no:
-            self._end()
+            self._end_probe()
             self._view.change_health(-1)
             self._set_by_stream_only(probe.target.name, False)
         elif seq_no in self._relayed:
@@ -111,10 +111,12 @@ class Prober(Component):
         if self._probe is not None and self._probe.seq_no == seq_no:
             self._probe.missing_nacks = max(0, self._probe.missing_nacks - 1)
 
-    def _next(self, now: float) -> None:
+    def _start_next_probe(self, now: float) -> None:
         assert self._tick is not None
         self._tick.cancel()
-        self._tick = self._timers.at(max(now, self._tick.when) + self._settings.probe_interval_s, self._next)
+        self._tick = self._timers.at(
+            max(now, self._tick.when) + self._settings.probe_interval_s, self._start_next_probe
+        )
         if self._probe is not None:
             return
         target = self._table.pick_probe_target(lambda record: not record.gone and record is not self._own)
@@ -125,7 +127,7 @@ class Prober(Component):
         # Lifeguard: a node that gets no acks may be slow itself, so it gives its probes more time.
         interval_s = self._settings.probe_interval_s * (self._view.health + 1)
         self._probe = _Probe(seq_no, target, target.incarnation, interval_s, timer)
-        messages: list[Message] = [self._ping(target.name, seq_no)]
+        messages: list[Message] = [self._make_ping(target.name, seq_no)]
         if target.state is WireState.SUSPECT:  # lets the member refute at once (Lifeguard's buddy system)
             messages.append(Suspect(target.incarnation, target.name, self._own.name))
         self._dissemination.send(target.address, *messages)
@@ -137,7 +139,7 @@ class Prober(Component):
         # Count the rest of the interval from now on. Otherwise the other members would have no time to respond if this
         # process was stalled.
         left_s = probe.interval_s - self._settings.probe_timeout_s
-        probe.timer = self._timers.at(now + left_s, self._fail)
+        probe.timer = self._timers.at(now + left_s, self._end_without_ack)
         target, own = probe.target, self._own
 
         def helpful(record: MemberRecord) -> bool:
@@ -148,18 +150,18 @@ class Prober(Component):
         request = IndirectPing(probe.seq_no, target.addr, target.port, target.name, True, own.addr, own.port, own.name)
         for helper in helpers:
             self._dissemination.send(helper.address, request)
-        ping = codec.encode(self._ping(target.name, probe.seq_no))
+        ping = codec.encode(self._make_ping(target.name, probe.seq_no))
         probe.stream = self._streams.exchange(target.address, lambda: ping, left_s, self._stream_done, now)
 
     def _stream_done(self, reply: Message | None, _reason: str, _now: float) -> None:
         if self._probe is not None and isinstance(reply, Ack) and reply.seq_no == self._probe.seq_no:
             self._probe.stream_answered = True
 
-    def _fail(self, now: float) -> None:
+    def _end_without_ack(self, now: float) -> None:
         """End the probe without an ack. Don't suspect a target that responded on a stream: only datagrams are lost."""
         probe = self._probe
         assert probe is not None
-        self._end()
+        self._end_probe()
         name = probe.target.name
         self._set_by_stream_only(name, probe.stream_answered)
         if probe.stream_answered:
@@ -168,9 +170,9 @@ class Prober(Component):
         # Members that were asked to ping the target send a nack if it does not respond to them either. If nacks are
         # missing too, this node may be slow itself, so its local health gets worse.
         self._view.change_health(probe.missing_nacks)
-        self._view.suspect(Suspect(probe.incarnation, name, self._own.name), now)
+        self._view.handle_suspect(Suspect(probe.incarnation, name, self._own.name), now)
 
-    def _end(self) -> None:
+    def _end_probe(self) -> None:
         if self._probe is not None:
             self._probe.timer.cancel()
             self._streams.cancel(self._probe.stream)
@@ -186,7 +188,7 @@ class Prober(Component):
         self._last_seq_no = self._last_seq_no % 0xFFFF_FFFF + 1
         return self._last_seq_no
 
-    def _ping(self, name: str, seq_no: int) -> Ping:
+    def _make_ping(self, name: str, seq_no: int) -> Ping:
         return Ping(seq_no, name, self._own.addr, self._own.port, self._own.name)
 
     def _return_address(self, message: Ping | IndirectPing, sender: Address) -> Address:

@@ -57,7 +57,7 @@ class Swim(Component):
         self.streams = Streams(context, self._respond, lambda row: self._push_pulls.is_known(row))
         self.prober = Prober(context, self._dissemination, self.streams, self._view)
         self._push_pulls = PushPulls(context, self._view, self._serf, self.streams)
-        self._leaver: object = None  # the `token` passed to `leave`, until `Finished` returns it
+        self._leave_token: object = None  # the `token` passed to `leave`, until `Finished` returns it
 
     def start(self, now: float) -> None:
         """Start to take part in the gossip, at first without other members."""
@@ -79,7 +79,7 @@ class Swim(Component):
             return
         pinged = False
         for part in parts:
-            if part in self._serf.events:
+            if part in self._serf.events:  # a duplicate of a user event, which we need not decode
                 continue
             try:
                 message = codec.decode(part)
@@ -123,20 +123,20 @@ class Swim(Component):
         Broadcasts a leave intent, and then the message that this node has left. Without the intent, Serf agents show
         the node as failed (Serf `serf.go` `Leave`). Pings still get a response afterwards.
         """
-        self._leaver = token
+        self._leave_token = token
         self.prober.stop()
         self._push_pulls.stop()
         self._own.leaving = True
-        self._dissemination.hurry(now)
+        self._dissemination.speed_up_for_leave(now)
         # The callback runs when the intent has been sent often enough, while a packet is being filled from the queues.
         # So it does not queue the goodbye itself, but sets a timer that does.
         self._serf.announce_leave(now, partial(self._timers.at, now, self._say_goodbye))
         # If the intent has not been sent often enough after half of the time, continue anyway.
         self._timers.at(now + timeout_s / 2, self._say_goodbye)
-        self._timers.at(now + timeout_s, lambda _: self._finish_leaving(False))
+        self._timers.at(now + timeout_s, lambda _: self._finish_leaving(others_know=False))
         if all(record.gone or record is self._own for record in self._table):
             self._say_goodbye(now)
-            self._finish_leaving(True)
+            self._finish_leaving(others_know=True)
 
     def take_effects(self) -> list[Effect]:
         """Return the effects since the last call, in order. The driver has to carry them out."""
@@ -168,11 +168,11 @@ class Swim(Component):
             case messages.Ack(seq_no):
                 self.prober.ack(seq_no)
             case messages.Alive():
-                self._view.alive(message, now)
+                self._view.handle_alive(message, now)
             case messages.Suspect():
-                self._view.suspect(message, now)
+                self._view.handle_suspect(message, now)
             case messages.Dead():
-                self._view.dead(message, now)
+                self._view.handle_dead(message, now)
             case messages.IndirectPing():
                 self.prober.indirect_ping(message, sender, now)
             case messages.Nack(seq_no):
@@ -195,19 +195,19 @@ class Swim(Component):
 
     def _reap(self, now: float) -> None:
         self._view.reap(now)
-        self._dissemination.check_depth(now)
+        self._dissemination.warn_of_long_queues(now)
         self._timers.at(now + self._settings.reap_interval_s, self._reap)
 
     def _say_goodbye(self, now: float) -> None:
         if not self._own.gone:
             claim = self._view.leave(now)
-            on_done = partial(self._timers.at, now, lambda _: self._finish_leaving(True))
-            self._dissemination.tell_membership(claim, claim.node, now, on_done)
+            on_done = partial(self._timers.at, now, lambda _: self._finish_leaving(others_know=True))
+            self._dissemination.queue_membership(claim, claim.node, now, on_done)
 
-    def _finish_leaving(self, told: bool) -> None:
-        if self._leaver is not None:
-            self._outbox.put(Finished(self._leaver, told))
-            self._leaver = None
+    def _finish_leaving(self, *, others_know: bool) -> None:
+        if self._leave_token is not None:
+            self._outbox.put(Finished(self._leave_token, others_know))
+            self._leave_token = None
 
 
 def _own_record(local: LocalNode) -> MemberRecord:

@@ -14,7 +14,7 @@ from gossip.swim.effects import Address, Finished, Notice
 from gossip.swim.serf import Serf
 from gossip.swim.streams import Streams
 from gossip.swim.timers import Timer
-from gossip.swim.view import View, compatible
+from gossip.swim.view import View, is_compatible
 from gossip.wire.fields import Fields
 from gossip.wire.messages import SERF_VERSIONS, Alive, Dead, Message, NodeEntry, PushPull, Suspect, WireState
 from gossip.wire.stream import encode_push_pull
@@ -34,7 +34,7 @@ class PushPulls(Component):
 
     def start(self, now: float) -> None:
         """Start after a random part of an interval."""
-        self._next_in(self._rng.random() * self._settings.push_pull_interval_s, now)
+        self._schedule_next(self._rng.random() * self._settings.push_pull_interval_s, now)
         self._timers.at(now + self._reconnect_delay_s(0), self._reconnect)
 
     def schedule_soon(self, now: float) -> None:
@@ -42,7 +42,7 @@ class PushPulls(Component):
         self._pause_s = self._settings.push_pull_after_join_s
         if self._tick is not None:
             self._tick.cancel()
-            self._next_in(self._rng.random() * self._pause_s, now)
+            self._schedule_next(self._rng.random() * self._pause_s, now)
 
     def stop(self) -> None:
         """Start no more push/pulls. The node still responds to those of others."""
@@ -84,11 +84,11 @@ class PushPulls(Component):
                 fix = "give all nodes addresses of one family"
                 done(address, f"is not of the same address family as this node's {own_host}: {fix}", now)
             else:
-                self._with_node(address, True, partial(done, address), now)
+                self._push_pull_with(address, partial(done, address), now, join=True)
 
     def answer(self, request: PushPull, now: float) -> bytes:
         """Merge the other node's table, and return our previous table. Raises `WireError` to refuse the request."""
-        state = self._state(request.join)
+        state = self._encode_state(request.join)
         self._merge(request, now, old_news=not request.join)
         return state
 
@@ -101,7 +101,7 @@ class PushPulls(Component):
         known = record.incarnation, record.state, record.addr, record.port, record.versions
         return known == tuple(map(row.get, (b"Incarnation", b"State", b"Addr", b"Port", b"Vsn")))
 
-    def _with_node(self, to: Address, join: bool, done: Callable[[str, float], None], now: float) -> None:
+    def _push_pull_with(self, to: Address, done: Callable[[str, float], None], now: float, *, join: bool) -> None:
         """Make a push/pull, then call `done(reason, now)`. The reason is empty if it succeeded."""
 
         def finished(reply: Message | None, reason: str, now: float) -> None:
@@ -114,16 +114,16 @@ class PushPulls(Component):
                 reason = f"answered with {type(reply).__name__} instead of its state"
             done(reason, now)
 
-        self._streams.exchange(to, lambda: self._state(join), self._settings.stream_timeout_s, finished, now)
+        self._streams.exchange(to, lambda: self._encode_state(join), self._settings.stream_timeout_s, finished, now)
 
-    def _next_in(self, delay_s: float, now: float) -> None:
-        self._tick = self._timers.at(now + delay_s, self._periodic)
+    def _schedule_next(self, delay_s: float, now: float) -> None:
+        self._tick = self._timers.at(now + delay_s, self._push_pull_with_random_member)
 
-    def _periodic(self, now: float) -> None:
+    def _push_pull_with_random_member(self, now: float) -> None:
         known = len(self._table.ring)
         self._pause_s *= 2
         regular_s = self._settings.push_pull_interval_s * self._settings.push_pull_scale(known)
-        self._next_in(min(self._pause_s, regular_s), now)
+        self._schedule_next(min(self._pause_s, regular_s), now)
         own = self._own
         partners = self._table.choose(1, lambda record: record.state is WireState.ALIVE and record is not own)
         if not partners:
@@ -136,9 +136,9 @@ class PushPulls(Component):
             elif len(self._table.ring) > known:
                 self.schedule_soon(now)
 
-        self._with_node(partner.address, False, done, now)
+        self._push_pull_with(partner.address, done, now, join=False)
 
-    def _state(self, join: bool) -> bytes:
+    def _encode_state(self, join: bool) -> bytes:
         return encode_push_pull(join, [record.row() for record in self._table.ring], self._serf.state())
 
     def _merge(self, remote: PushPull, now: float, *, old_news: bool) -> None:
@@ -148,30 +148,30 @@ class PushPulls(Component):
         node is just joining.
         """
         for entry in remote.nodes:
-            if entry.state is WireState.ALIVE and not compatible(entry.versions):
+            if entry.state is WireState.ALIVE and not is_compatible(entry.versions):
                 raise WireError(
                     f"{entry.name} has the protocol versions {list(entry.versions)},"
                     f" which are incompatible with this node's {list(SERF_VERSIONS)}"
                 )
         serf_state = self._serf.parse_state(remote.user_state)
         for entry in remote.nodes:
-            self._apply(entry, old_news, now)
+            self._merge_entry(entry, old_news, now)
         self._serf.merge(serf_state, now)
-        self._view.announce(now)
+        self._view.start_announcing(now)
 
-    def _apply(self, entry: NodeEntry, old_news: bool, now: float) -> None:
+    def _merge_entry(self, entry: NodeEntry, old_news: bool, now: float) -> None:
         match entry.state:
             case WireState.ALIVE:
                 claim = Alive(entry.incarnation, entry.name, entry.addr, entry.port, entry.meta, entry.versions)
-                self._view.alive(claim, now, old_news=old_news)
+                self._view.handle_alive(claim, now, old_news=old_news)
             case WireState.LEFT:
-                self._view.dead(Dead(entry.incarnation, entry.name, entry.name), now)
+                self._view.handle_dead(Dead(entry.incarnation, entry.name, entry.name), now)
             case WireState.SUSPECT if entry.name != self._own.name:
                 # The accuser already gossips about the suspicion. If this node repeated it, that would count as a
                 # confirmation by this node.
                 pass
             case _:  # treat a dead member as a suspect, so that it can refute
-                self._view.suspect(Suspect(entry.incarnation, entry.name, self._own.name), now)
+                self._view.handle_suspect(Suspect(entry.incarnation, entry.name, self._own.name), now)
 
     def _reconnect_delay_s(self, members: int) -> float:
         low, high = self._settings.reconnect_s
@@ -202,4 +202,4 @@ class PushPulls(Component):
             chosen = returned
         if chosen:
             address = chosen[int(self._rng.random() * len(chosen))]
-            self._with_node(address, False, lambda _reason, _now: None, now)
+            self._push_pull_with(address, lambda _reason, _now: None, now, join=False)

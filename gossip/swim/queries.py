@@ -41,7 +41,7 @@ class Queries(Component):
         if query.name in _KEY_QUERIES or not self._window.add(encoded, query.ltime):
             return
         if not query.flags & QUERY_NO_BROADCAST:
-            self._dissemination.tell_intent(encoded, now)
+            self._dissemination.queue_intent(encoded, now)
         if not self._matches(query):
             return
         if query.flags & QUERY_ACK:

@@ -47,10 +47,10 @@ class Serf(Component):
             case UserEvent(ltime, name, content):
                 if self.events.add(encoded, ltime):
                     self._outbox.put(Received(name, content))
-                    self._dissemination.tell_event(name, encoded, now)
+                    self._dissemination.queue_event(name, encoded, now)
             case LeaveIntent(ltime, node) | JoinIntent(ltime, node):
-                if self._apply(node, ltime, isinstance(message, LeaveIntent), now):
-                    self._dissemination.tell_intent(encoded, now)
+                if self._apply_intent(node, ltime, now, leaving=isinstance(message, LeaveIntent)):
+                    self._dissemination.queue_intent(encoded, now)
             case SerfQuery():
                 self._queries.receive(message, encoded, now)
             case _:
@@ -62,7 +62,7 @@ class Serf(Component):
         event = UserEvent(self.events.clock.stamp(), topic, payload)
         encoded = codec.encode(UserMessage(encode_serf(event)))
         self.events.add(encoded, event.ltime)
-        self._dissemination.tell_event(topic, encoded, now)
+        self._dissemination.queue_event(topic, encoded, now)
 
     def announce_join(self, now: float) -> None:
         """Announce to all members that this node has joined. Nodes that have listed it as left then correct that."""
@@ -104,18 +104,18 @@ class Serf(Component):
         left = set(state.left_members)
         for name in state.left_members:  # before the joins, as Serf does
             # The state has only the time at which the member joined. It left after that.
-            self._apply(name, state.status_ltimes.get(name, 0) + 1, True, now)
+            self._apply_intent(name, state.status_ltimes.get(name, 0) + 1, now, leaving=True)
         for name, ltime in state.status_ltimes.items():
             if name not in left:
-                self._apply(name, ltime, False, now)
+                self._apply_intent(name, ltime, now, leaving=False)
 
     def _announce(
         self, intent: LeaveIntent | JoinIntent, now: float, on_done: Callable[[], object] | None = None
     ) -> None:
-        self._apply(intent.node, intent.ltime, isinstance(intent, LeaveIntent), now)
-        self._dissemination.tell_intent(codec.encode(UserMessage(encode_serf(intent))), now, on_done)
+        self._apply_intent(intent.node, intent.ltime, now, leaving=isinstance(intent, LeaveIntent))
+        self._dissemination.queue_intent(codec.encode(UserMessage(encode_serf(intent))), now, on_done)
 
-    def _apply(self, name: str, ltime: int, leaving: bool, now: float) -> bool:
+    def _apply_intent(self, name: str, ltime: int, now: float, *, leaving: bool) -> bool:
         """Apply an intent: a member has joined or is `leaving`, or an operator removes a failed one.
 
         Return whether the intent is new and should be forwarded.
@@ -130,7 +130,7 @@ class Serf(Component):
         record.ltime = ltime
         if leaving or not record.gone:
             record.leaving = leaving
-            self._view.report(record, now)
+            self._view.publish_member(record, now)
         return True
 
 

@@ -35,7 +35,7 @@ class _Exchange:
     @property
     def size(self) -> int:
         """The bytes that its message may take. A few compressed kilobytes can grow to the limit of a message."""
-        return StreamLimits().message_bytes if self.decoder.busy else self.received_bytes
+        return StreamLimits().message_bytes if self.decoder.is_decompressing else self.received_bytes
 
 
 class Streams(Component):
@@ -101,7 +101,7 @@ class Streams(Component):
             self._make_room(stream, now)
             message = exchange.decoder.feed(data)
             if message is None:
-                if exchange.decoder.busy:  # continue after other input had a turn
+                if exchange.decoder.is_decompressing:  # continue after other input had a turn
                     self._timers.at(now, lambda now: self.received(stream, b"", now))
                 return
             if exchange.done is None:
@@ -120,7 +120,7 @@ class Streams(Component):
     def closed(self, stream: int, reason: str, now: float) -> None:
         """Handle the end of a stream. `reason` is empty if the peer has sent all its data, else it is the error."""
         exchange = self._open.get(stream)
-        if reason or exchange is None or not exchange.decoder.busy:
+        if reason or exchange is None or not exchange.decoder.is_decompressing:
             self._end(stream, None, reason or "closed without a reply", now)
 
     def _make_room(self, stream: int, now: float) -> None:

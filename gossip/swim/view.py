@@ -1,8 +1,12 @@
-"""Handles messages that say that a member is alive, suspect or dead.
+"""Keeps this node's view of the cluster: applies the *claims* that a member is alive, suspect or dead.
 
-`members.stronger` decides whether a message is new. This module does the rest: forward it, start or end a suspicion,
-report the change to the listener, and refute accusations of this node. Source: SWIM paper §4.2, memberlist `state.go`
-(`aliveNode`, `suspectNode`, `deadNode`, `refute`).
+Gossip delivers claims late, repeatedly and in any order. So each claim has an *incarnation*, a counter that the member
+itself raises. Say that node A gets no ack from B, and gossips "B is suspect at incarnation 3". Each node that hears it
+starts a suspicion, and declares B dead when that expires. But if B hears it in time, it *refutes* the accusation with
+"B is alive at incarnation 4". That ends the suspicions, and late copies of the old claim are ignored.
+
+A claim that changes a member's state is written to the table, reported to the listener, and gossiped on. Source: SWIM
+paper §4.2, memberlist `state.go` (`aliveNode`, `suspectNode`, `deadNode`, `refute`).
 """
 
 from ipaddress import ip_address
@@ -27,8 +31,8 @@ _REFUTATION = "\0refutation"
 _DIRECT_REFUTATIONS_PER_S = 10
 
 
-def compatible(versions: Versions) -> bool:
-    """Return whether nodes with these protocol versions are compatible with this node.
+def is_compatible(versions: Versions) -> bool:
+    """Return whether a node with these protocol versions can work with this node.
 
     memberlist checks this in push/pulls only. But one incompatible node that arrives by datagram makes all push/pulls
     of the cluster fail, so we check each `Alive`.
@@ -37,170 +41,130 @@ def compatible(versions: Versions) -> bool:
         return True
     if len(versions) != len(SERF_VERSIONS):
         return False
-    ours = SERF_VERSIONS
-    return all(
-        0 < versions[lowest] <= ours[current] <= versions[highest]
-        and ours[lowest] <= versions[current] <= ours[highest]
-        for lowest, highest, current in ((0, 1, 2), (3, 4, 5))
-    )
+
+    # The first three numbers are for memberlist's protocol, and the others for Serf's.
+    memberlist_matches = _understand_each_other(SERF_VERSIONS[:3], versions[:3])
+    serf_matches = _understand_each_other(SERF_VERSIONS[3:], versions[3:])
+    return memberlist_matches and serf_matches
+
+
+def _understand_each_other(ours: Versions, theirs: Versions) -> bool:
+    """Return whether the version that each node speaks is within the range that the other one understands."""
+    our_min, our_max, our_current = ours
+    their_min, their_max, their_current = theirs
+    return 0 < their_min <= our_current <= their_max and our_min <= their_current <= our_max
 
 
 class View(Component):
-    """Applies messages about members to the member table.
-
-    A node gossips about itself only after its first successful push/pull (`announcing`), since a cluster that refuses
-    the node must not list it. While it is leaving, it refutes nothing.
-    """
+    """Applies claims to the member table, and makes the claims about this node."""
 
     def __init__(self, context: Context, dissemination: Dissemination) -> None:
         super().__init__(context)
         self._dissemination = dissemination
-        self._suspicions: dict[str, Suspicion] = {}
+        self._suspicions: dict[str, Suspicion] = {}  # by member name
         self._direct_refutations = RateLimiter(_DIRECT_REFUTATIONS_PER_S)
-        self.announcing = False
-        #: The local health score of Lifeguard, from 0 (healthy) to `health_max - 1`.
+        #: Whether this node gossips about itself. It starts only after its first successful push/pull, since a cluster
+        #: that refuses the node must not list it.
+        self.is_announcing = False
+        #: Lifeguard's local health score, from 0 (healthy) to `health_max - 1`. It rises with signs that this node
+        #: itself is slow, and gives its probes more time.
         self.health = 0
+
+    # -- this node --
 
     def start(self, now: float) -> None:
         """Add this node to the table."""
         self._table.add(self._own)
-        self._become(self._own, Liveness(1, WireState.ALIVE), now)
+        self._set_liveness(self._own, Liveness(1, WireState.ALIVE), now)
 
-    def announce(self, now: float) -> None:
+    def start_announcing(self, now: float) -> None:
         """Start to gossip about this node. Only the first call has an effect."""
-        if not self.announcing:
-            self.announcing = True
-            self._tell_own(self._own.name, now)
+        if not self.is_announcing:
+            self.is_announcing = True
+            self._gossip_own_claim(now, subject=self._own.name)
 
     def set_meta(self, meta: bytes, now: float) -> None:
-        """Change the meta (the encoded tags) of this node."""
+        """Change the meta (the encoded tags) of this node. Others accept that only with a new incarnation."""
         self._own.meta = meta
-        self._become(self._own, Liveness(self._own.incarnation + 1, WireState.ALIVE), now)
-        self._tell_own(self._own.name, now)
-
-    def alive(self, claim: Alive, now: float, *, old_news: bool = False) -> None:
-        """Handle a message saying that a member is alive. `old_news` means that other nodes already gossip about it."""
-        record = self._table.get(claim.node)
-        if record is None or record.forgotten:
-            if not self._may_enter(claim, now):
-                return
-            record = record or MemberRecord(claim.node, claim.addr, claim.port)
-            self._table.add(record)
-        elif record.addr != claim.addr or record.port != claim.port:
-            if not self._may_move(record, claim, now):
-                return
-        elif record is self._own:  # this node's own message, or one from before its restart
-            if claim.incarnation >= record.incarnation and claim != self._own_claim():
-                self._refute(claim.incarnation, claim.node, now)
-            return
-        elif claim.incarnation <= record.incarnation:
-            return
-        if not compatible(claim.versions):
-            self._outbox.warn("member with incompatible protocol versions ignored", now, member=claim.node)
-            return
-        self._end_suspicion(claim.node)
-        record.move(claim.addr, claim.port)
-        record.meta, record.versions = claim.meta, claim.versions
-        record.leaving = record.leaving and not record.gone  # a member that returns is not leaving any more
-        self._become(record, Liveness(claim.incarnation, WireState.ALIVE), now)
-        self._dissemination.tell_membership(claim, claim.node, now, old_news=old_news)
-
-    def suspect(self, claim: Suspect, now: float) -> None:
-        """Handle a message saying that a member did not respond to `claim.sender`."""
-        record = self._table.get(claim.node)
-        if record is None:
-            return
-        if record is self._own:
-            if claim.incarnation >= record.incarnation:
-                self._refute(claim.incarnation, claim.sender, now)
-            elif not self._own.leaving:  # the sender has not received the refutation yet
-                self._tell_accuser(claim.sender, now)
-                self._tell_own(_REFUTATION, now)
-            return
-        if claim.incarnation < record.incarnation:
-            return
-        suspicion = self._suspicions.get(claim.node)
-        before = record.state
-        self._become(record, stronger(record.liveness, Liveness(claim.incarnation, WireState.SUSPECT)), now)
-        if suspicion is not None:
-            if suspicion.confirm(claim.sender):
-                self._set_timer(record, suspicion)
-                self._dissemination.tell_membership(claim, claim.node, now)
-        elif before is WireState.ALIVE:
-            self._begin_suspicion(record, claim, now)
-
-    def dead(self, claim: Dead, now: float) -> None:
-        """Handle a message saying that a member has failed. If the member itself is the sender, it has left."""
-        record = self._table.get(claim.node)
-        if record is None or claim.incarnation < record.incarnation:
-            return
-        if record is self._own:
-            self._refute(claim.incarnation, claim.sender, now)
-            return
-        before = record.state
-        state = WireState.LEFT if claim.sender == claim.node else WireState.DEAD
-        record.leaving = record.leaving or state is WireState.LEFT
-        self._become(record, stronger(record.liveness, Liveness(claim.incarnation, state)), now)
-        if record.state > before:
-            self._end_suspicion(claim.node)
-            self._dissemination.tell_membership(claim, claim.node, now)
+        self._set_liveness(self._own, Liveness(self._own.incarnation + 1, WireState.ALIVE), now)
+        self._gossip_own_claim(now, subject=self._own.name)
 
     def leave(self, now: float) -> Dead:
         """Mark this node as left, and return the message for the other members."""
-        self._become(self._own, Liveness(self._own.incarnation, WireState.LEFT), now)
-        return Dead(self._own.incarnation, self._own.name, self._own.name)
+        self._set_liveness(self._own, Liveness(self._own.incarnation, WireState.LEFT), now)
+        return Dead(self._own.incarnation, node=self._own.name, sender=self._own.name)
 
     def change_health(self, delta: int) -> None:
         """Add `delta` to the local health score. A negative `delta` is an improvement."""
         self.health = min(self._settings.health_max - 1, max(0, self.health + delta))
 
-    def report(self, record: MemberRecord, now: float) -> None:
-        """Report a member to the listener if it has changed, unless it is this node."""
-        try:
-            tags = decode_tags(record.meta)
-        except WireError as error:
-            self._outbox.warn("invalid tags ignored", now, member=record.name, error=str(error))
-            tags = {}
-        before, record.reported = record.reported, Member(record.name, *record.address, record.shown_state, tags)
-        if before is None or before.state is not record.reported.state:
-            record.changed_at = now
-        if before != record.reported:
-            self._table.reported = None
-        change = member_report(before, record.reported)
-        if change is not None and record is not self._own:
-            self._outbox.put(change)
+    # -- claims that a member is alive --
 
-    def reap(self, now: float) -> None:
-        """Delete members that have been gone for long: first from the protocol, then from `Swim.members`."""
-        gone = [record for record in self._table if record.gone and record is not self._own]
-        self._table.forget(record for record in gone if now - record.changed_at > self._settings.gossip_to_the_dead_s)
-        for record in gone:
-            failed = record.shown_state is MemberState.FAILED
-            kept_s = self._settings.failed_kept_s if failed else self._settings.left_kept_s
-            if record.forgotten and now - record.changed_at >= kept_s:
-                self._table.delete(record)
+    def handle_alive(self, claim: Alive, now: float, *, old_news: bool = False) -> None:
+        """Handle a claim that a member is alive. `old_news` means that other nodes already gossip about it."""
+        record = self._table.get(claim.node)
 
-    def _may_enter(self, claim: Alive, now: float) -> bool:
-        """Return whether this node accepts an unknown member."""
-        if claim.incarnation == 0 or claim.port == 0 or not compatible(claim.versions):
+        # A member that the protocol has forgotten enters like a new one, but keeps its record.
+        if record is None or record.forgotten:
+            if self._check_new_member(claim, now):
+                record = record or MemberRecord(claim.node, claim.addr, claim.port)
+                self._table.add(record)
+                self._apply_alive(record, claim, now, old_news=old_news)
+            return
+
+        if record.addr != claim.addr or record.port != claim.port:
+            if self._check_new_address(record, claim, now):
+                self._apply_alive(record, claim, now, old_news=old_news)
+            return
+
+        # Usually one of our own claims has come back. If it differs from our present claim without being older, it is
+        # from before a restart, and we must supersede it.
+        if record is self._own:
+            if claim.incarnation >= record.incarnation and claim != self._own_claim():
+                self._refute(claim.incarnation, now, accuser=claim.node)
+            return
+
+        if claim.incarnation > record.incarnation:
+            self._apply_alive(record, claim, now, old_news=old_news)
+
+    def _apply_alive(self, record: MemberRecord, claim: Alive, now: float, *, old_news: bool) -> None:
+        if not is_compatible(claim.versions):
+            self._outbox.warn("member with incompatible protocol versions ignored", now, member=claim.node)
+            return
+
+        self._end_suspicion(claim.node)
+        record.move(claim.addr, claim.port)
+        record.meta = claim.meta
+        record.versions = claim.versions
+        if record.gone:
+            record.leaving = False  # it has returned
+        self._set_liveness(record, Liveness(claim.incarnation, WireState.ALIVE), now)
+        self._dissemination.queue_membership(claim, claim.node, now, old_news=old_news)
+
+    def _check_new_member(self, claim: Alive, now: float) -> bool:
+        """Return whether this node accepts an unknown member. If not, log why."""
+        if claim.incarnation == 0 or claim.port == 0 or not is_compatible(claim.versions):
             self._outbox.warn("new member ignored: protocol versions, port or incarnation", now, member=claim.node)
             return False
         if len(self._table) >= self._settings.member_limit:
             self._outbox.warn("new member ignored: the member table is full", now, members=len(self._table))
             return False
-        return self._same_family(claim, now)
+        return self._check_address_family(claim, now)
 
-    def _may_move(self, record: MemberRecord, claim: Alive, now: float) -> bool:
-        """Return whether a member may change its address. Only a member that has left may, whatever its incarnation."""
+    def _check_new_address(self, record: MemberRecord, claim: Alive, now: float) -> bool:
+        """Return whether a known member may move to the claim's address."""
+        # A member that has left has given up its name, so the incarnation does not matter.
         if record.state is WireState.LEFT and record is not self._own and claim.port != 0:
-            return self._same_family(claim, now)
+            return self._check_address_family(claim, now)
+
+        # Otherwise the claim is either outdated, or from a second node with the same name.
         if claim.incarnation >= record.incarnation:
             host, port = record.address
             self._outbox.warn("two nodes have the same name", now, member=claim.node, host=host, port=port)
         return False
 
-    def _same_family(self, claim: Alive, now: float) -> bool:
-        """Return whether the member has the same address family as this node. Otherwise the sockets can't reach it."""
+    def _check_address_family(self, claim: Alive, now: float) -> bool:
+        """Return whether the member has this node's address family. If not, warn: our sockets can't reach it."""
         if len(claim.addr) == len(self._own.addr):
             return True
         self._outbox.warn(
@@ -211,59 +175,161 @@ class View(Component):
         )
         return False
 
-    def _refute(self, incarnation: int, accuser: str, now: float) -> None:
-        """Refute an accusation against this node: raise its incarnation, and record a sign of bad local health."""
+    # -- claims that a member is suspect or dead --
+
+    def handle_suspect(self, claim: Suspect, now: float) -> None:
+        """Handle a claim that a member did not respond to `claim.sender`."""
+        record = self._table.get(claim.node)
+        if record is self._own:
+            self._handle_suspect_about_self(claim, now)
+            return
+        if record is None or claim.incarnation < record.incarnation:
+            return
+
+        was_alive = record.state is WireState.ALIVE
+        claimed = Liveness(claim.incarnation, WireState.SUSPECT)
+        self._set_liveness(record, stronger(record.liveness, claimed), now)
+        suspicion = self._suspicions.get(claim.node)
+        if suspicion is None:
+            if was_alive:
+                self._begin_suspicion(record, claim, now)
+            return
+
+        # A further accuser can shorten the suspicion. Other nodes need its claim to shorten theirs too.
+        is_shortened = suspicion.confirm(claim.sender)
+        if is_shortened:
+            self._schedule_death(record, suspicion)
+            self._dissemination.queue_membership(claim, claim.node, now)
+
+    def handle_dead(self, claim: Dead, now: float) -> None:
+        """Handle a claim that a member has failed or has left."""
+        record = self._table.get(claim.node)
+        if record is None or claim.incarnation < record.incarnation:
+            return
+        if record is self._own:
+            self._refute(claim.incarnation, now, accuser=claim.sender)
+            return
+
+        # memberlist has no message for leaving: a member that leaves declares itself dead.
+        claimed_state = WireState.DEAD
+        if claim.sender == claim.node:
+            claimed_state = WireState.LEFT
+            record.leaving = True
+
+        previous_state = record.state
+        self._set_liveness(record, stronger(record.liveness, Liveness(claim.incarnation, claimed_state)), now)
+
+        # The states are ordered: alive, suspect, dead, left. Only a step forward is news for other nodes.
+        if record.state > previous_state:
+            self._end_suspicion(claim.node)
+            self._dissemination.queue_membership(claim, claim.node, now)
+
+    def _begin_suspicion(self, record: MemberRecord, claim: Suspect, now: float) -> None:
+        suspicion = Suspicion(self._settings, len(self._table.ring), claim.sender, now)
+        self._suspicions[record.name] = suspicion
+        self._schedule_death(record, suspicion)
+
+        # If the suspicion still runs after `minimum_s`, we may have missed the refutation. Unlike memberlist, we then
+        # send the accusation directly to the member, which responds with its refutation.
+        def accuse_directly(_now: float) -> None:
+            self._dissemination.send(record.address, Suspect(record.incarnation, record.name, sender=self._own.name))
+
+        suspicion.timers.append(self._timers.at(now + suspicion.minimum_s, accuse_directly))
+
+        self._dissemination.queue_membership(claim, claim.node, now)
+        self._outbox.warn("member suspected", now, member=claim.node, accuser=claim.sender)
+
+    def _schedule_death(self, record: MemberRecord, suspicion: Suspicion) -> None:
+        """Set a timer for the suspicion's present end. Of several such timers, the first to run cancels the others."""
+
+        def declare_dead(now: float) -> None:
+            self.handle_dead(Dead(record.incarnation, record.name, sender=self._own.name), now)
+
+        suspicion.timers.append(self._timers.at(suspicion.ends_at, declare_dead))
+
+    def _end_suspicion(self, name: str) -> None:
+        suspicion = self._suspicions.pop(name, None)
+        if suspicion is not None:
+            for timer in suspicion.timers:
+                timer.cancel()
+
+    # -- refutations --
+
+    def _handle_suspect_about_self(self, claim: Suspect, now: float) -> None:
+        if claim.incarnation >= self._own.incarnation:
+            self._refute(claim.incarnation, now, accuser=claim.sender)
+        elif not self._own.leaving:
+            # Our incarnation is already higher, but the accuser has not heard of it yet.
+            self._send_refutation(claim.sender, now)
+
+    def _refute(self, accused_incarnation: int, now: float, *, accuser: str) -> None:
+        """Supersede a claim about this node with a higher incarnation, unless this node is leaving anyway."""
         if self._own.leaving:
             return
-        if incarnation >= MAX_INCARNATION:
+        if accused_incarnation >= MAX_INCARNATION:
             self._outbox.warn("accusation with the highest incarnation cannot be refuted", now, accuser=accuser)
             return
-        self._own.liveness = Liveness(max(self._own.incarnation, incarnation) + 1, WireState.ALIVE)
-        self.change_health(1)
-        self._outbox.warn("refuted an accusation", now, accuser=accuser, incarnation=self._own.incarnation)
-        self._tell_accuser(accuser, now)
-        self._tell_own(_REFUTATION, now)
 
-    def _tell_own(self, subject: str, now: float) -> None:
-        if self.announcing:
-            self._dissemination.tell_membership(self._own_claim(), subject, now)
+        incarnation = max(self._own.incarnation, accused_incarnation) + 1
+        self._own.liveness = Liveness(incarnation, WireState.ALIVE)
+        self.change_health(1)  # an accusation is a sign that this node is slow
+        self._outbox.warn("refuted an accusation", now, accuser=accuser, incarnation=incarnation)
+        self._send_refutation(accuser, now)
 
-    def _tell_accuser(self, accuser: str, now: float) -> None:
-        """Also send the refutation directly to the accuser, unlike memberlist: gossip misses one member in 1,000."""
-        record = self._table.get(accuser)
-        if not self.announcing or record is None or record is self._own:
+    def _send_refutation(self, accuser: str, now: float) -> None:
+        if not self.is_announcing:
             return
-        if self._direct_refutations.allow(1, now):
+
+        # Gossip misses one member in 1,000. So unlike memberlist, we also send the refutation directly to the accuser.
+        record = self._table.get(accuser)
+        if record is not None and record is not self._own and self._direct_refutations.allow(1, now):
             self._dissemination.send(record.address, self._own_claim())
+        self._gossip_own_claim(now, subject=_REFUTATION)
+
+    def _gossip_own_claim(self, now: float, *, subject: str) -> None:
+        if self.is_announcing:
+            self._dissemination.queue_membership(self._own_claim(), subject, now)
 
     def _own_claim(self) -> Alive:
         own = self._own
         return Alive(own.incarnation, own.name, own.addr, own.port, own.meta, own.versions)
 
-    def _become(self, record: MemberRecord, liveness: Liveness, now: float) -> None:
+    # -- the member table --
+
+    def _set_liveness(self, record: MemberRecord, liveness: Liveness, now: float) -> None:
         record.liveness = liveness
-        self.report(record, now)
+        self.publish_member(record, now)
 
-    def _begin_suspicion(self, record: MemberRecord, claim: Suspect, now: float) -> None:
-        suspicion = Suspicion(self._settings, len(self._table.ring), claim.sender, now)
-        self._suspicions[record.name] = suspicion
-        self._set_timer(record, suspicion)
-        # Unlike memberlist: if the suspicion still runs after `minimum_s`, send it directly to the accused member. This
-        # node may have missed the member's refutation.
-        suspicion.timers.append(self._timers.at(now + suspicion.minimum_s, lambda _: self._tell_accused(record)))
-        self._dissemination.tell_membership(claim, claim.node, now)
-        self._outbox.warn("member suspected", now, member=claim.node, accuser=claim.sender)
+    def publish_member(self, record: MemberRecord, now: float) -> None:
+        """Show a record's changes in `Swim.members`, and report them to the listener unless they concern this node."""
+        try:
+            tags = decode_tags(record.meta)
+        except WireError as error:
+            self._outbox.warn("invalid tags ignored", now, member=record.name, error=str(error))
+            tags = {}
 
-    def _tell_accused(self, record: MemberRecord) -> None:
-        self._dissemination.send(record.address, Suspect(record.incarnation, record.name, self._own.name))
+        previous = record.reported
+        current = Member(record.name, *record.address, record.shown_state, tags)
+        record.reported = current
+        if previous is None or previous.state is not current.state:
+            record.changed_at = now
+        if previous != current:
+            self._table.reported = None  # `Swim.members` builds its cached result again
 
-    def _set_timer(self, record: MemberRecord, suspicion: Suspicion) -> None:
-        def expire(now: float) -> None:
-            self.dead(Dead(record.incarnation, record.name, self._own.name), now)
+        change = member_report(previous, current)
+        if change is not None and record is not self._own:
+            self._outbox.put(change)
 
-        suspicion.timers.append(self._timers.at(suspicion.ends_at, expire))
+    def reap(self, now: float) -> None:
+        """Remove members that have been dead or have left for long enough."""
+        gone = [record for record in self._table if record.gone and record is not self._own]
 
-    def _end_suspicion(self, name: str) -> None:
-        if suspicion := self._suspicions.pop(name, None):
-            for timer in suspicion.timers:
-                timer.cancel()
+        # First the protocol forgets such a member, so it gets no more gossip and is left out of push/pulls.
+        self._table.forget(record for record in gone if now - record.changed_at > self._settings.gossip_to_the_dead_s)
+
+        # `Swim.members` lists it for longer, especially if it has failed and so may return.
+        for record in gone:
+            has_failed = record.shown_state is MemberState.FAILED
+            kept_s = self._settings.failed_kept_s if has_failed else self._settings.left_kept_s
+            if record.forgotten and now - record.changed_at >= kept_s:
+                self._table.delete(record)

@@ -24,9 +24,9 @@ def acquaint(nodes: Sequence[SimulatedMembership]) -> None:
     pattern = nodes[0].swim
 
     def hear(swim: Swim, now: float) -> None:
-        swim._view.announcing = True
+        swim._view.is_announcing = True
         for claim in claims:
-            swim._view.alive(claim, now)
+            swim._view.handle_alive(claim, now)
         # everybody knows the members already, so nobody should gossip about them
         swim._view._dissemination._membership.take(_EVERYTHING, 0, 0, _EVERYTHING)
         _share(swim, pattern)

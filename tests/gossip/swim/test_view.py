@@ -12,7 +12,7 @@ from gossip.membership import Member, MemberState
 from gossip.swim.effects import Effect, MemberReport, Notice, SendDatagram
 from gossip.swim.members import host_bytes
 from gossip.swim.settings import MAX_INCARNATION
-from gossip.swim.view import compatible
+from gossip.swim.view import is_compatible
 from gossip.wire import codec
 from gossip.wire.messages import SERF_VERSIONS, Alive, Dead, Message, SerfMessage, Suspect, Versions, WireState
 from gossip.wire.serf import encode_tags
@@ -85,7 +85,7 @@ def test_change_to_incompatible_versions(versions: Versions) -> None:
 )
 def test_speakable(versions: Versions, spoken: bool) -> None:
     """Nodes are compatible if each one understands the versions that the other uses, of memberlist and of Serf."""
-    assert compatible(versions) is spoken
+    assert is_compatible(versions) is spoken
 
 
 def test_member_with_the_other_ip_version() -> None:
