@@ -94,18 +94,18 @@ class SwimEngine:
             self._wakeup.close()
             raise Unreachable(f"can't start a thread for the gossip engine: {error}") from error
         self._swim, self._loop, self.refused = swim, loop, swim.refused
-        self._reader = gevent.spawn(self._read, listener, loop)
+        self._reader = gevent.spawn(self._deliver_reports, listener, loop)
 
     def join(self, addresses: Sequence[Address]) -> int:
         if self._loop is None:
             return 0
-        return self._ask(lambda swim, answer, now: swim.join(answer, addresses, now)).get() or 0
+        return self._start_command(lambda swim, answer, now: swim.join(answer, addresses, now)).get() or 0
 
     def broadcast(self, topic: str, payload: bytes) -> None:
-        self._order(lambda swim, now: swim.broadcast(topic, payload, now))
+        self._call_core(lambda swim, now: swim.broadcast(topic, payload, now))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        self._order(lambda swim, now: swim.set_tags(tags, now))
+        self._call_core(lambda swim, now: swim.set_tags(tags, now))
 
     def members(self) -> Sequence[Member]:
         with self._lock:
@@ -120,7 +120,7 @@ class SwimEngine:
         if self._loop is None:
             return False
         if self._leaving is None:
-            self._leaving = self._ask(lambda swim, answer, now: swim.leave(answer, timeout_s, now))
+            self._leaving = self._start_command(lambda swim, answer, now: swim.leave(answer, timeout_s, now))
         return bool(self._leaving.get())
 
     def stop(self) -> None:
@@ -135,14 +135,14 @@ class SwimEngine:
             self._notify(Notice("error", "gossip thread did not stop", (("waited_s", _STOP_TIMEOUT_S),)))
             self._reader.kill()
 
-    def _ask(self, command: Callable[[Swim, object, float], None]) -> "AsyncResult[int]":
-        """Run a command on the protocol core. Return its result, or 0 if the engine stops first."""
+    def _start_command(self, command: Callable[[Swim, object, float], None]) -> "AsyncResult[int]":
+        """Start a command on the protocol core. Return its future result, which is 0 if the engine stops first."""
         answer: AsyncResult[int] = AsyncResult()
         self._answers.add(answer)
-        self._order(lambda swim, now: command(swim, answer, now))
+        self._call_core(lambda swim, now: command(swim, answer, now))
         return answer
 
-    def _order(self, command: Callable[[Swim, float], None]) -> None:
+    def _call_core(self, command: Callable[[Swim, float], None]) -> None:
         """Run a command on the protocol core. Does nothing if the engine is stopped."""
         if self._swim is not None and self._loop is not None:
             with self._lock:
@@ -154,7 +154,7 @@ class SwimEngine:
     def _run(self, loop: SocketLoop) -> None:
         try:
             loop.run()
-        except BaseException as error:  # noqa: BLE001 (`_read` logs every error that ends the thread)
+        except BaseException as error:  # noqa: BLE001 (`_deliver_reports` logs every error that ends the thread)
             self._error = error
         with self._lock:
             self._ended = True
@@ -167,7 +167,7 @@ class SwimEngine:
 
     # -- in the web hub --
 
-    def _read(self, listener: MembershipListener, loop: SocketLoop) -> None:
+    def _deliver_reports(self, listener: MembershipListener, loop: SocketLoop) -> None:
         """Pass the reports to the listener until the thread has ended, then free its resources."""
         ended = False
         while not ended:

@@ -56,8 +56,14 @@ class _Stream:
 
     def events(self) -> int:
         """Return the epoll events to wait for."""
-        reads = not (self.is_connecting or self.is_closing)
-        return EPOLLIN * reads | EPOLLOUT * (self.is_connecting or bool(self.unsent))
+        if self.is_connecting:
+            return EPOLLOUT
+        events = 0
+        if not self.is_closing:
+            events |= EPOLLIN
+        if self.unsent:
+            events |= EPOLLOUT
+        return events
 
 
 class SocketLoop:
@@ -79,9 +85,9 @@ class SocketLoop:
         self._swim = swim
         self._lock = lock
         self._report = report
-        self._tcp = _bound(bind, socket.SOCK_STREAM)
+        self._tcp = _bind_socket(bind, socket.SOCK_STREAM)
         try:
-            self._udp = _bound(bind, socket.SOCK_DGRAM)
+            self._udp = _bind_socket(bind, socket.SOCK_DGRAM)
         except Unreachable:
             self._tcp.close()
             raise
@@ -221,7 +227,7 @@ class SocketLoop:
         if counts.total() < self._settings.stream_limit:
             return True
         ((busiest, maximum),) = counts.most_common(1)
-        if counts[client] + 1 >= maximum:
+        if counts[client] + 1 >= maximum:  # with the new stream, this host would have the most itself
             return False
         oldest = next(each for each in self._streams.values() if each.client == busiest)
         self._fail(oldest.number, ConnectionAbortedError("too many streams"))
@@ -241,17 +247,17 @@ class SocketLoop:
     def _write(self, number: int, data: bytes) -> None:
         if stream := self._streams.get(number):
             stream.unsent += data
-            self._serve(stream, EPOLLOUT)
+            self._handle_stream_events(stream, EPOLLOUT)
 
     def _close(self, number: int) -> None:
         """Send the remaining data, then close. A peer that reads too slowly gets only a part of it."""
         if stream := self._streams.get(number):
             stream.is_closing = True
-            self._settle(stream)
+            self._close_or_keep_watching(stream)
             if stream.unsent:
                 self._timers.at(time.monotonic() + self._settings.stream_timeout_s, lambda _now: self._drop(stream))
 
-    def _serve(self, stream: _Stream, events: int) -> None:
+    def _handle_stream_events(self, stream: _Stream, events: int) -> None:
         """Handle events of a socket: connected, readable, writable or broken."""
         try:
             if stream.is_connecting:
@@ -268,7 +274,7 @@ class SocketLoop:
         except OSError as error:
             self._fail(stream.number, error)
         else:
-            self._settle(stream)
+            self._close_or_keep_watching(stream)
 
     def _receive(self, stream: _Stream) -> None:
         """Read once. Raises `OSError` if the connection is broken."""
@@ -292,9 +298,9 @@ class SocketLoop:
 
     def _add(self, stream: _Stream) -> None:
         self._streams[stream.number] = stream
-        self._watch(stream.connection.fileno(), partial(self._serve, stream), stream.events())
+        self._watch(stream.connection.fileno(), partial(self._handle_stream_events, stream), stream.events())
 
-    def _settle(self, stream: _Stream) -> None:
+    def _close_or_keep_watching(self, stream: _Stream) -> None:
         """Close the stream if it is finished. Otherwise choose the events to wait for."""
         if stream.is_closing and not stream.unsent:
             self._drop(stream)
@@ -312,7 +318,7 @@ def _family_of(host: str) -> int:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-def _bound(address: Address, kind: int) -> socket.socket:
+def _bind_socket(address: Address, kind: int) -> socket.socket:
     bound = _Socket(_family_of(address[0]), kind)
     try:
         bound.setblocking(False)

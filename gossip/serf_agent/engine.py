@@ -75,9 +75,9 @@ class SerfAgentEngine:
         # The broadcasts that the agent has not sent back yet. The agent sends this node all user events, including the
         # node's own, and does not name the sender. So each own event comes back once, and is ignored then. If another
         # node sends the same bytes, it does not matter which of the two events is ignored.
-        self._expected: deque[tuple[str, bytes]] = deque(maxlen=_MAX_EXPECTED)
+        self._expected_echoes: deque[tuple[str, bytes]] = deque(maxlen=_MAX_EXPECTED)
         self._tags_changed = False
-        self._work = Event()
+        self._has_unsent = Event()
         self._members_changed = Event()
         self._greenlets: list[Greenlet[..., Any]] = []
         self._left = False
@@ -98,7 +98,10 @@ class SerfAgentEngine:
                 f"no Serf agent at {self._access.shown}, but another program ({error}): give the agent's RPC address"
             ) from error
         self.alive = True
-        self._greenlets += [gevent.spawn(self._guarded, self._keep), gevent.spawn(self._guarded, self._send_changes)]
+        self._greenlets += [
+            gevent.spawn(self._run_guarded, self._keep_connected),
+            gevent.spawn(self._run_guarded, self._send_changes),
+        ]
 
     def join(self, addresses: Sequence[tuple[str, int]]) -> int:
         """See `Membership.join`. Returns 0 while the agent is unreachable."""
@@ -112,7 +115,7 @@ class SerfAgentEngine:
                 reply = own.join(wanted)
             reached = 0 if reply.body is None else get(reply.body, b"Num", uint32)
             if reached:  # the caller expects the new members in `members`
-                self._tell(self._members.reconcile(self._list(connection)))
+                self._report_to_listener(self._members.reconcile(self._list_members(connection)))
         except GossipError as error:
             self._notify(Notice("debug", "join failed", (("error", str(error)),)))
             return 0
@@ -127,7 +130,7 @@ class SerfAgentEngine:
         if len(self._waiting) < _MAX_WAITING:
             self._is_dropping = False
             self._waiting.append((topic, payload))
-            self._work.set()
+            self._has_unsent.set()
         elif not self._is_dropping:
             self._is_dropping = True
             self._notify(Notice("warning", "serf agent is slow or unreachable, broadcasts dropped"))
@@ -136,7 +139,7 @@ class SerfAgentEngine:
         """See `Membership.set_tags`. The operator's tags are kept, and count towards the size limit."""
         self._members.set_tags(tags)
         self._tags_changed = not self._left
-        self._work.set()
+        self._has_unsent.set()
 
     def members(self) -> Sequence[Member]:
         """See `Membership.members`. Returns the last known members while the agent is unreachable."""
@@ -171,33 +174,33 @@ class SerfAgentEngine:
     def _connect(self) -> None:
         """Connect, send the tags, subscribe to events and get all members. Raises `GossipError`."""
         connection = AgentConnection(self._access, self._on_record)
-        self._expected.clear()
+        self._expected_echoes.clear()
         try:
-            self._members.set_agent(read_agent_name(connection.request("stats")), self._list(connection))
+            self._members.set_agent(read_agent_name(connection.request("stats")), self._list_members(connection))
             if not self._left:
                 self._send_tags(connection)
             connection.request("stream", {"Type": EVENT_TYPES})
-            self._tell(self._members.reconcile(self._list_after_rejoin(connection)))
+            self._report_to_listener(self._members.reconcile(self._list_after_rejoin(connection)))
         except BaseException:
             connection.close()
             raise
         self._connection = connection
-        self._work.set()
+        self._has_unsent.set()
 
-    def _list(self, connection: AgentConnection) -> list[Member]:
+    def _list_members(self, connection: AgentConnection) -> list[Member]:
         return read_members(connection.request("members"), pause=partial(gevent.sleep, 0))
 
     def _list_after_rejoin(self, connection: AgentConnection) -> list[Member]:
         """Return the agent's members. If it has forgotten them in a restart, make it join some of them again first."""
-        members = self._list(connection)
+        members = self._list_members(connection)
         known = self._members.others_taking_part()
         if known and not any(each.state.takes_part for each in members if each.name != self._members.name):
             chosen = self._rng.sample(known, min(_MAX_REJOINED, len(known)))
             connection.join([(each.host, each.port) for each in chosen])
-            members = self._list(connection)
+            members = self._list_members(connection)
         return members
 
-    def _keep(self) -> None:
+    def _keep_connected(self) -> None:
         """Get all members regularly and after each change, and reconnect if the agent is lost."""
         while True:
             connection = self._connection
@@ -207,7 +210,7 @@ class SerfAgentEngine:
             if not connection.ended.is_set():
                 began = time.monotonic()
                 try:
-                    self._tell(self._members.reconcile(self._list(connection)))
+                    self._report_to_listener(self._members.reconcile(self._list_members(connection)))
                     # limit the requests: a list of thousands of members takes long, and many may join at the same time
                     gevent.sleep(min(_MAX_LISTING_DELAY_S, 9 * (time.monotonic() - began)))
                     continue
@@ -233,7 +236,7 @@ class SerfAgentEngine:
                     logged = str(error)
                     self._notify(Notice("warning", "serf agent still unreachable", (("error", logged),)))
         self._notify(Notice("info", "serf agent is back", (("members", len(self._members.members())),)))
-        self._tell([None])  # report lost broadcasts: there may have been some in the meantime
+        self._report_to_listener([None])  # report lost broadcasts: there may have been some in the meantime
 
     def _on_record(self, body: Fields) -> None:
         """Handle an event. Called by the connection's reader."""
@@ -242,16 +245,16 @@ class SerfAgentEngine:
             return
         received = read_user_event(body)
         if received is not None and not self._take_own_event(received.topic, received.payload):
-            self._tell([received])
+            self._report_to_listener([received])
 
     def _take_own_event(self, topic: str, payload: bytes) -> bool:
         """Return whether a user event is one of this node's own. If so, no longer expect it back."""
-        if (topic, payload) not in self._expected:
+        if (topic, payload) not in self._expected_echoes:
             return False
-        self._expected.remove((topic, payload))
+        self._expected_echoes.remove((topic, payload))
         return True
 
-    def _tell(self, reports: Sequence[Report | None]) -> None:
+    def _report_to_listener(self, reports: Sequence[Report | None]) -> None:
         assert self._listener is not None
         for each in reports:
             try:
@@ -262,8 +265,8 @@ class SerfAgentEngine:
     def _send_changes(self) -> None:
         """Send new tags and broadcasts to the agent, in order. They wait while the agent is unreachable."""
         while True:
-            self._work.wait()
-            self._work.clear()
+            self._has_unsent.wait()
+            self._has_unsent.clear()
             connection = self._connection
             try:
                 while connection is not None and not connection.ended.is_set():
@@ -278,7 +281,7 @@ class SerfAgentEngine:
                 self._notify(Notice(level, "could not send tags or a broadcast", (("error", str(error)),)))
 
     def _send_broadcast(self, connection: AgentConnection, topic: str, payload: bytes) -> None:
-        self._expected.append((topic, payload))
+        self._expected_echoes.append((topic, payload))
         reply = connection.call("event", {"Name": topic, "Payload": payload, "Coalesce": False})
         if reply.error:
             self._take_own_event(topic, payload)  # no longer expect it: a refused broadcast does not come back
@@ -290,7 +293,7 @@ class SerfAgentEngine:
         if reply.error and reply.error != _TAGS_BEING_TOLD:
             raise UsageError(f"the Serf agent at {self._access.shown} refuses our tags: {reply.error}")
 
-    def _guarded(self, body: Callable[[], None]) -> None:
+    def _run_guarded(self, body: Callable[[], None]) -> None:
         """Run the body of a greenlet. An unexpected error is logged and stops the engine."""
         try:
             body()

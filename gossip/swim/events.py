@@ -37,7 +37,7 @@ class EventWindow:
         """`size` is the number of Lamport times in the window. Older events are ignored."""
         self.clock = LamportClock()
         self._size = size
-        self._first_time = 0
+        self._min_time = 0
         # The Lamport time of each event, by the event's hash, in order of arrival. Python adds a secret to the hash, so
         # nobody can find two events with the same hash.
         self._times: dict[int, int] = {}
@@ -53,12 +53,16 @@ class EventWindow:
         """
         if event in self or not self.clock.witness(ltime):
             return False
-        self._first_time = max(self._first_time, self.clock.time - self._size)
-        if ltime < self._first_time:
+        self._min_time = max(self._min_time, self.clock.time - self._size)
+        if ltime < self._min_time:
             return False
+
         self._times[hash(event)] = ltime
         if len(self._times) > REMEMBERED_LIMIT:
-            self._first_time = max(self._first_time, next(iter(self._times.values())) + 1)
-        while self._times and next(iter(self._times.values())) < self._first_time:
+            self._min_time = max(self._min_time, self._time_of_first_arrival() + 1)
+        while self._times and self._time_of_first_arrival() < self._min_time:
             del self._times[next(iter(self._times))]
         return True
+
+    def _time_of_first_arrival(self) -> int:
+        return next(iter(self._times.values()))

@@ -120,7 +120,7 @@ class MemberTable:
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self._by_name: dict[str, MemberRecord] = {}
-        self._next = 0
+        self._next_probe_index = 0
         self.get = self._by_name.get
         #: The members that the protocol knows, in the order in which they are probed. Don't change it.
         self.ring: list[MemberRecord] = []
@@ -143,7 +143,7 @@ class MemberTable:
         """Remove members from the protocol, but not from `Swim.members`. Takes as long for many members as for one."""
         for record in records:
             record.forgotten = True
-        self._next -= sum(record.forgotten for record in self.ring[: self._next])
+        self._next_probe_index -= sum(record.forgotten for record in self.ring[: self._next_probe_index])
         self.ring = [record for record in self.ring if not record.forgotten]
 
     def delete(self, record: MemberRecord) -> None:
@@ -154,12 +154,12 @@ class MemberTable:
     def pick_probe_target(self, eligible: Callable[[MemberRecord], bool]) -> MemberRecord | None:
         """Return the next eligible member to probe, or None. After each round, shuffle the members."""
         for _ in range(len(self.ring) + 1):
-            if self._next >= len(self.ring):
+            if self._next_probe_index >= len(self.ring):
                 self._rng.shuffle(self.ring)
-                self._next = 0
+                self._next_probe_index = 0
                 continue
-            record = self.ring[self._next]
-            self._next += 1
+            record = self.ring[self._next_probe_index]
+            self._next_probe_index += 1
             if eligible(record):
                 return record
         return None

@@ -58,7 +58,9 @@ class BroadcastQueue:
             self._drop(self._by_subject[subject])
         if self._length >= self._limit:
             # Drop the smallest of the messages with the most transmits.
-            self._drop(next(tier for tier in reversed(self._tiers) if tier)[0][2])
+            last_tier = next(tier for tier in reversed(self._tiers) if tier)
+            _, _, smallest = last_tier[0]
+            self._drop(smallest)
         self._insert(message)
         return True
 
@@ -67,6 +69,7 @@ class BroadcastQueue:
         taken: list[_Message] = []
         for tier in self._tiers:
             while tier and budget_bytes > overhead_bytes and len(taken) < maximum:
+                # Find the largest message that fits: the one before the first that is a byte too large.
                 index = bisect_left(tier, (budget_bytes - overhead_bytes + 1,)) - 1
                 if index < 0:
                     break
