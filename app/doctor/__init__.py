@@ -14,8 +14,8 @@ files in this order:
    - `node.py` for what the node reports about itself, with `throttling.py` for its CPU limit.
    - `testpull.py` to learn whether containerd asks the mirror at all.
    - `containerd.py` and `config_path.py` for containerd's configuration, or `docker.py` for that of Docker.
-   - `hosts.py` and `hosts_upkeep.py` for the hosts.toml files. `hosts_file.py` reads them, and `hosts_mirrors.py` finds
-     the mirrors among their hosts.
+   - `hosts.py`, `hosts_tags.py` and `hosts_upkeep.py` for the hosts.toml files. Begin with `hosts_file.py`, which reads
+     them, and `hosts_mirrors.py`, which finds the mirrors among their hosts.
    - `peers.py` for the other mirrors. `network.py` sends the requests to them, and to the hosts of a hosts.toml.
 3. `node_doctor.py` decides when a running node is inspected, confirms new faults, and logs them. `wiring.py` connects
    it with the other parts of the node.

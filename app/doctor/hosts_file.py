@@ -1,24 +1,32 @@
 """Reads hosts.toml files into the facts that the doctor needs. A file that is missing or invalid is such a fact too.
 
-containerd asks the hosts of a file in order, and `server` or else the registry itself last. After `rykte mirror add`,
-the file `docker.io/hosts.toml` typically has these hosts:
+containerd asks the hosts of a file in order, and `server` or else the registry itself last. If the operator's file had
+only the first line, `rykte mirror add` makes this of it (without the hosts' options):
 
+    server = "https://a.test"
+    # BEGIN rykte: …                          the command puts its own lines between such comments
     [host."http://127.0.0.1:7950"]            the mirror's *plain entry*, which serves content
-    [host."https://registry-1.docker.io"]     the registry
+    [host."https://a.test"]                   the registry
     [host."http://127.0.0.1:7950/last/v2"]    the mirror's *last entry*, which is asked only if the registry has failed
+    # END rykte
 
-Here, all entries of a mirror count as one host. So this file has two: `http://127.0.0.1:7950` and the registry.
+All entries of a mirror count as one host here. So this file has two: `http://127.0.0.1:7950` and the registry.
+
+In an *air gap* (`mirror add --no-upstream`), containerd must not ask the registry, so the mirror is the server too:
+
+    server = "http://127.0.0.1:7950"
+    [host."http://127.0.0.1:7950"]
 """
 
 import tomllib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from app.hosts.blocks import BEGIN_MARKER
-from app.hosts.lookup import HOSTS_FILE
-from app.hosts.registries import DEFAULT
+from app.hosts.lookup import HOSTS_FILE, hosts_file
+from app.hosts.registries import DEFAULT, Registry
 from app.hosts.routes import Route, parse_route
 from app.hosts.schema import IPV6_TABLE_HEADER, WRITTEN_BY_RYKTE, find_mistakes, resolves_tags
 from app.oci.entry import Entry
@@ -36,7 +44,9 @@ class InspectedFile:
 
     #: The parsed TOML.
     document: Mapping[str, Any] = field(default_factory=dict)
-    #: The URLs of the hosts in order, each with the `Authorization` header that containerd sends to it, or "".
+    #: The URLs of the hosts, in the order in which containerd asks them.
+    hosts: Sequence[str] = ()
+    #: For each host, the `Authorization` header that containerd sends to it, or "".
     credentials: Mapping[str, str] = field(default_factory=dict)
     #: The hosts that containerd asks for tags, and not only for digests.
     resolving_hosts: Collection[str] = ()
@@ -44,20 +54,15 @@ class InspectedFile:
     entries: Collection[Entry] = ()
     #: The host that containerd asks last, in place of the registry.
     server: str | None = None
-    #: Where containerd goes after the mirror.
+    #: The file as the running mirror reads it: which other hosts it has, and whether the last entry follows them.
     route: Route = field(default_factory=Route)
     #: The first host with an IPv6 address in the name of its table, as in `[host."http://[::1]"]`.
     ipv6_table_host: str | None = None
 
-    #: Whether `mirror add` has inserted its blocks into the file.
-    has_our_blocks: bool = False
-    #: Whether the top of the file has our mark, as it does if the operator had no hosts.toml in this directory.
+    #: Whether the file has lines of `mirror add`, which begin with `# BEGIN rykte`.
+    is_edited_by_us: bool = False
+    #: Whether that command has also created the file. It then puts the option `written_by_rykte` at the top.
     is_created_by_us: bool = False
-
-    @property
-    def hosts(self) -> list[str]:
-        """The URLs of the hosts, in the order in which containerd asks them."""
-        return list(self.credentials)
 
     @property
     def directory_name(self) -> str:
@@ -70,12 +75,18 @@ class InspectedFile:
         return self.directory_name == DEFAULT
 
     @property
+    def has_early_last_entry(self) -> bool:
+        """Whether containerd can get to the mirror's last entry before it has tried all hosts that resolve tags."""
+        return Entry.LAST in self.entries and self.route.last_address is None
+
+    @property
     def is_air_gap(self) -> bool:
-        """Whether `mirror add --no-upstream` has written the file, so that containerd asks only mirrors."""
-        if not self.has_our_blocks or Entry.LAST in self.entries:
+        """Whether `mirror add --no-upstream` has written the file."""
+        if not self.is_edited_by_us or Entry.LAST in self.entries:
             return False
 
-        # To keep containerd from the registry, that command repeats the last mirror and its options as the server.
+        # We recognize that by a server that repeats one of the hosts with all its options. The options of the server
+        # are those at the top level of the file.
         server_options = {name: value for name, value in self.document.items() if name not in ("server", "host")}
         host_options = self.document.get("host", {}).get(self.server)
         return bool(host_options == server_options)
@@ -91,6 +102,11 @@ def read_hosts_files(certs_dir: Path) -> list[InspectedFile]:
     # A hidden directory, such as `.rykte-checks`, belongs to no registry.
     directories = [path for path in sorted(certs_dir.iterdir()) if not path.name.startswith(".")]
     return [read_hosts_file(directory / HOSTS_FILE) for directory in directories]
+
+
+def read_file_for(certs_dir: Path, registry: str) -> InspectedFile:
+    """Read the hosts.toml that containerd uses for this registry, which may be that of `_default`."""
+    return read_hosts_file(hosts_file(certs_dir, Registry(registry, server=None)))
 
 
 def read_hosts_file(path: Path) -> InspectedFile:
@@ -125,15 +141,23 @@ def read_hosts_file(path: Path) -> InspectedFile:
     return InspectedFile(
         path,
         document=document,
+        hosts=list(credentials),
         credentials=credentials,
         resolving_hosts=resolving_hosts,
         entries=entries,
         server=document.get("server"),
         route=route,
         ipv6_table_host=ipv6_match[1] if ipv6_match else None,
-        has_our_blocks=BEGIN_MARKER in text,
+        is_edited_by_us=BEGIN_MARKER in text,
         is_created_by_us=WRITTEN_BY_RYKTE in document,
     )
+
+
+def url_authority(url: str) -> str:
+    """Return the host and port of a URL, which may lack its scheme: `a.test:8443` for `https://a.test:8443/v2/hub`."""
+    _, _, without_scheme = url.rpartition("://")
+    authority, _, _ = without_scheme.partition("/")
+    return authority
 
 
 def _authorization_header(host_table: Mapping[str, Any]) -> str:

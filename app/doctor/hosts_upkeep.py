@@ -40,7 +40,7 @@ def judge_upkeep(
     # Only a file that we have created can be outdated: one of the operator would hide the same settings without us. In
     # an air gap (`--no-upstream`) containerd asks no registry, so the registry's settings don't matter.
     for file in files:
-        if not file.has_our_blocks:
+        if not file.is_edited_by_us:
             yield from _judge_file_without_blocks(file, mirrored_registries)
         elif file.is_created_by_us and not file.is_air_gap:
             yield from _judge_created_file(file, later_dirs)

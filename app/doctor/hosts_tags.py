@@ -1,0 +1,130 @@
+"""Finds the hosts.toml files that let the wrong party resolve a tag, which means turning it into a digest.
+
+For an ordinary registry, the mirror resolves tags while the registry is down. It learns of the failure from its *last
+entry*: a second place in the file, behind the registry, which containerd reaches only if the registry has failed.
+Without that entry, pulls by tag fail in an outage although peers have the image.
+
+A *strict* registry (`--strict-registry`) must approve each pull, so only the registry itself may resolve its tags. Its
+file must lead containerd to the registry, and let it ask the mirror only for digests.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from app.doctor.diagnosis import Finding, join_names
+from app.doctor.hosts_file import InspectedFile, read_file_for, url_authority
+from app.doctor.hosts_mirrors import MirrorFinder
+from app.hosts.exchange import is_learnable
+from app.hosts.registries import DEFAULT, Registry
+from app.oci.entry import Entry
+from app.oci.key import host_of
+
+#: What `--strict-registry '*'` becomes, both as a prefix of image names and as a host.
+_ALL_REGISTRIES = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TagsInspection:
+    certs_dir: Path
+    finder: MirrorFinder
+    #: The beginnings of strict images' names, such as `reg.test/` for a whole registry, or `reg.test/team/`.
+    strict_prefixes: Collection[str]
+
+    def judge(self, files: Sequence[InspectedFile], registries: Collection[str]) -> Iterator[Finding]:
+        """Yield the faults of the `files` in `certs_dir`, on a node that has images of these `registries`."""
+        yield from self._judge_strict_tags(registries)
+        yield from self._judge_strict_proxies(files)
+        yield from self._judge_last_entries(registries)
+
+    def find_cut_off_strict_registries(self, registries: Collection[str]) -> list[str]:
+        """Return the strict registries that containerd never asks, because a mirror is their `server`."""
+        # The node can't pull from such a registry, so `registries` may lack it, and we begin with the option's values.
+        # For `*` we look at `_default`, the file of all registries without a directory.
+        strict_registries = {DEFAULT if host == _ALL_REGISTRIES else host for host in self._strict_hosts}
+        # The option names no ports. `reg.test` also makes `reg.test:5000` strict, which may have a different file.
+        strict_registries |= {registry for registry in registries if host_of(registry) in self._strict_hosts}
+
+        affected = []
+        for registry in sorted(strict_registries):
+            file = read_file_for(self.certs_dir, registry)
+            if file.server in self.finder.find_mirrors(file):
+                label = "all" if registry == DEFAULT else registry
+                affected.append(f"{label} ({file.path})")
+        return affected
+
+    def _judge_strict_tags(self, registries: Collection[str]) -> Iterator[Finding]:
+        """Yield the registries that are strict as a whole, once for each mirror that containerd asks for their tags.
+
+        The mirror declines these requests. But while it is stopped, any process can take its port and resolve the tags.
+        """
+        affected = []
+        for registry in sorted(filter(self._is_wholly_strict, registries)):
+            file = read_file_for(self.certs_dir, registry)
+            affected += [f"{registry} ({file.path})"] * len(self._find_resolving_mirrors(file))
+
+        if affected:
+            yield Finding("strict-tags-exposed", ", ".join(affected))
+
+    def _judge_strict_proxies(self, files: Sequence[InspectedFile]) -> Iterator[Finding]:
+        """Yield the files that get the images of an ordinary registry from a strict one.
+
+        For example, `docker.io/hosts.toml` may lead to a proxy at `harbor.test`, which the operator has made strict.
+        That option goes by an image's name, which still begins with `docker.io`. So peers serve these images, and the
+        proxy does not get to approve their pulls.
+        """
+        if _ALL_REGISTRIES in self._strict_hosts:
+            return
+
+        affected = []
+        for file in files:
+            registry = Registry.of_directory(file.directory_name)
+            is_strict_itself = registry is not None and host_of(registry.host) in self._strict_hosts
+            if is_strict_itself or not self.finder.find_mirrors(file):
+                continue
+
+            upstream_hosts = {host_of(url_authority(url)) for url in (*file.hosts, file.server or "")}
+            for host in sorted(upstream_hosts & self._strict_hosts):
+                affected.append(f"{file.path} leads {file.directory_name} to {host}")
+
+        if affected:
+            yield Finding("registry-behind-other-name", join_names(affected))
+
+    def _judge_last_entries(self, registries: Collection[str]) -> Iterator[Finding]:
+        """Yield the registries whose failures the mirror does not notice, so that it can't resolve their tags."""
+        affected = []
+        # `is_learnable` leaves out the registries whose tags the mirror never resolves, such as those on `localhost`.
+        for registry in sorted(filter(is_learnable, registries)):
+            file = read_file_for(self.certs_dir, registry)
+            if self._needs_last_entry(file) and Entry.LAST not in file.entries:
+                affected.append(f"{registry} ({file.path})")
+
+        # The fault's name says that the file names the mirror only once. It does not refer to `Entry.SINGLE`.
+        if affected:
+            yield Finding("hosts-single-entry", ", ".join(affected))
+
+    def _needs_last_entry(self, file: InspectedFile) -> bool:
+        resolving_mirrors = self._find_resolving_mirrors(file)
+        if not resolving_mirrors:
+            return False
+
+        # If containerd asks only mirrors, there is no failure of the registry to notice.
+        if file.is_air_gap or file.server in resolving_mirrors:
+            return False
+
+        # Bottlerocket sorts the hosts by name, so no entry can stay behind the registry. Its files name the mirror as
+        # `…/single/v2` instead, which is enough if they have just one other host.
+        has_substitute = Entry.SINGLE in file.entries and file.route.has_one_host
+        return not has_substitute
+
+    def _find_resolving_mirrors(self, file: InspectedFile) -> list[str]:
+        """Return the file's mirrors that containerd asks for tags, and not only for digests."""
+        return [mirror for mirror in self.finder.find_mirrors(file) if mirror in file.resolving_hosts]
+
+    def _is_wholly_strict(self, registry: str) -> bool:
+        return _ALL_REGISTRIES in self.strict_prefixes or f"{host_of(registry)}/" in self.strict_prefixes
+
+    @property
+    def _strict_hosts(self) -> set[str]:
+        """The registries that are strict as a whole or in part."""
+        return {prefix.partition("/")[0] for prefix in self.strict_prefixes}
