@@ -22,8 +22,8 @@ files in this order:
 
 Apart from diagnoses, `obstacles.py` tells `rykte explain` which faults affect the pulls from one registry.
 
-To add a fault, describe it in `faults.toml`, yield a `Finding` with its name in the file of its topic, and add a row to
-`tests/app/doctor/test_planted.py`.
+To add a fault, describe it in `faults.toml`, yield a `Finding` with its name in the file that has the facts, and add a
+row to `tests/app/doctor/test_planted.py`. A new fact about the running node is collected in `wiring.py`.
 
 **Terms.**
 
@@ -32,11 +32,10 @@ To add a fault, describe it in `faults.toml`, yield a `Finding` with its name in
 | mirror, peer | Rykte's server on a node, which containerd asks before the registry. A peer is that of another node |
 | fault, finding | A fault is a kind of problem in `faults.toml`. A finding is one occurrence, with its details |
 | inspection, diagnosis | One pass through all topics, and its result |
-| judge | To yield the findings for one subject |
+| judge | To produce the findings for one subject, which may take requests or reading files |
 | hosts.toml | The file that lists the hosts which containerd asks, in order, for the images of one registry |
 | certs directory | Has a directory with a hosts.toml for each registry, and `_default` for all others |
 | `mirror add` | The command `rykte mirror add`, which inserts the mirror into these files |
-| entry | A place at which a hosts.toml names the mirror. The *last* entry is asked if the registry fails |
 | strict registry | Must approve each pull (`--strict-registry`), so the mirror does not serve its tags and manifests |
 | registry check | A pull by which the mirror learns whether a registry is down. It belongs to `app/upstream` |
 | CRI plugin | The part of containerd that the kubelet talks to |

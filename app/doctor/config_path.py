@@ -3,11 +3,11 @@
 containerd reads hosts.toml files only in the directories of `config_path`. If it finds none there, it pulls from the
 registry without complaint. That happens in four ways:
 
+- The main configuration file is right, but a *drop-in*, which is a file that it imports, overrides the setting.
 - The setting is empty, which is the default before containerd 2.2.
 - It is a list such as `/etc/containerd/certs.d:/etc/docker/certs.d`, which is the default since 2.2. Since 2.1, pulls
   normally go through containerd's *transfer service*, which does not split the list, and so finds no directory.
 - It names another directory than the one that `rykte mirror add` has written to.
-- The main configuration file is right, but a *drop-in*, which is a file that it imports, overrides the setting.
 """
 
 from collections.abc import Iterator

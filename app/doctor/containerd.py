@@ -1,4 +1,6 @@
-"""Reads containerd's version and settings, for the doctor and for the code that needs the hosts.toml files.
+"""Reads containerd's version and settings.
+
+The doctor judges them. The node and `rykte mirror add` need some too, and use `find_certs_dir` and what follows it.
 
 No single source has the settings that a running containerd uses:
 
@@ -37,7 +39,8 @@ INVALID_VALUE_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
 _CRI_PLUGIN_NAMES = ("io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri", "cri")
 #: containerd's default for `max_concurrent_downloads`.
 _DEFAULT_CONCURRENT_DOWNLOADS = 3
-#: A node that shares a download may get no byte for a little more than three minutes; see `app.herd.settings`.
+#: While a node waits for a layer that another node downloads, containerd may get no byte for a little more than three
+#: minutes. The timeouts that add up to this are in `app.herd.settings`.
 _MIN_PROGRESS_TIMEOUT_S = 240.0
 
 
@@ -89,8 +92,8 @@ class ContainerdSettings:
 
     #: Where the settings come from, for the text of a finding.
     origin: str
-    #: The directories with hosts.toml files, separated by colons. Empty if there are none, and None if the default of
-    #: containerd's version applies.
+    #: The directories with hosts.toml files, separated by colons. "" means that containerd reads no such files. None
+    #: means that the configuration names no directory, so that the default of containerd's version applies.
     config_path: str | None = None
     #: Whether containerd itself has reported `config_path`, even if `origin` names a file.
     is_config_path_reported: bool = False
@@ -295,14 +298,14 @@ def _cri_tables(document: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 def _effective_config_path(
     files: Sequence[ContainerdConfigFile], merged_tables: Sequence[Mapping[str, Any]]
 ) -> str | None:
-    """Return the value for `ContainerdSettings.config_path`."""
     # The last file wins, even if it has an older name for the plugin. The merged tables don't show which that was.
     config_paths = [file.config_path for file in files if file.config_path is not None]
     has_inline_mirrors = any(table.get("registry", {}).get("mirrors") for table in merged_tables)
     if config_paths and config_paths[-1]:
         return config_paths[-1]
 
-    # With `registry.mirrors`, the older way to name mirrors, containerd does not use its default directories.
+    # An empty value counts as a missing one, so the default applies. But with `registry.mirrors`, the older way to name
+    # mirrors, containerd does not use its default directories.
     if has_inline_mirrors:
         return ""
     return None

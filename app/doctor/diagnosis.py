@@ -68,7 +68,7 @@ class Finding:
     name: str
     #: What exactly was found, such as the file and its wrong value.
     what: str
-    #: The other nodes that have the fault. Empty if the inspected node has it.
+    #: Who is to blame: the names of peers, or a phrase for an unknown machine. Empty if it is the inspected node.
     about: tuple[str, ...] = ()
 
     @property
@@ -93,8 +93,6 @@ Result = Finding | Skipped
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """All results of one inspection."""
-
     findings: tuple[Finding, ...] = ()
     skipped: tuple[Skipped, ...] = ()
 
@@ -114,7 +112,8 @@ def blamed_peers(affected: Sequence[str], *, out_of: int) -> tuple[str, ...]:
     """Return `Finding.about` for a problem between this node and the `affected` peers, `out_of` all that were examined.
 
     A failed connection does not show which end is at fault. If 3 of 16 peers can't be reached, we blame these three. If
-    9 of 16 can't, the cause is most likely on this node, so we blame no peer.
+    9 of 16 can't, the cause is most likely on this node, so we blame no peer. A single affected peer is blamed even if
+    it is the only one.
     """
     is_majority = len(affected) > out_of / 2
     if is_majority and len(affected) > 1:

@@ -90,29 +90,31 @@ def _find_ignored_settings(config: _RegistryConfig, certs_dir: Path) -> list[str
 
     indexes = config.index_configs or {}
     for registry, index in indexes.items():
-        # An insecure registry has no TLS, or a certificate that the host does not trust.
-        replacements = [f"http://{registry}", "skip_verify", "\nca = "]
-        if not index.secure and _is_overridden(certs_dir, registry, replacements):
+        # An insecure registry has no TLS, or a certificate that the host does not trust. A hosts.toml allows for that
+        # by an http URL, by `skip_verify`, or by a line that sets `ca`.
+        equivalents = [f"http://{registry}", "skip_verify", "\nca = "]
+        if not index.secure and _is_overridden(certs_dir, registry, equivalents):
             ignored_settings.append(f"{registry} in insecure-registries")
 
     for url in config.mirrors or ():
-        if _is_overridden(certs_dir, "docker.io", replacements=[url.rstrip("/")]):
+        if _is_overridden(certs_dir, "docker.io", equivalents=[url.rstrip("/")]):
             ignored_settings.append(f"{url} in registry-mirrors")
 
     return ignored_settings
 
 
-def _is_overridden(certs_dir: Path, registry: str, replacements: Sequence[str]) -> bool:
-    """Return whether the registry's hosts.toml names our mirror, and contains none of the texts in `replacements`."""
+def _is_overridden(certs_dir: Path, registry: str, equivalents: Sequence[str]) -> bool:
+    """Return whether the registry's hosts.toml names our mirror, and contains none of the texts in `equivalents`."""
     try:
-        document = tomllib.loads(hosts_file(certs_dir, Registry(registry, None)).read_text())
+        document = tomllib.loads(hosts_file(certs_dir, Registry(registry, server=None)).read_text())
     except (OSError, ValueError, RecursionError):
         return False
 
-    # We search a normalized text, without the operator's comments and indents, in which each line follows a newline.
+    # The settings may be at the top or in any host's table, and a URL may be a value or a table's name. So we search
+    # the text. Writing it anew drops the operator's comments and indents, so that each option follows a newline.
     text = "\n" + tomli_w.dumps(document)
     names_our_mirror = WRITTEN_BY_RYKTE in text
-    return names_our_mirror and not any(replacement in text for replacement in replacements)
+    return names_our_mirror and not any(replacement in text for replacement in equivalents)
 
 
 @dataclass(frozen=True, slots=True)

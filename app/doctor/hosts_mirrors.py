@@ -1,11 +1,12 @@
 """Finds out which hosts of a hosts.toml are Rykte's mirrors.
 
 A URL does not show that. `http://127.0.0.1:5000` may be the mirror or a registry of the operator, and the operator may
-have written the file by hand. So we send each host a request with the credential that containerd would send. A mirror
-responds with its node's name, or refuses the credential in a way that we recognize.
+have written the file by hand. So we send a request with the credential that containerd would send. A mirror responds
+with its node's name, or refuses the credential in a way that we recognize. We ask only hosts with plain http and an IP
+address or `localhost`, since other names can take too long to look up.
 
 The doctor often runs in a pod, where 127.0.0.1 is not the node's loopback address. containerd reaches the mirror there
-through a hostPort, which forwards to the pod. So in the mirror's pod, we ask that mirror for each loopback host.
+through a hostPort, which forwards to the pod. So in the mirror's pod, we ask that mirror instead of a loopback host.
 """
 
 from ipaddress import ip_address
@@ -18,6 +19,7 @@ from app.net.address import Address
 #: A `MirrorFinder` sends no more requests once it has this many results, since each may have to wait for its timeout.
 #: The result for a host that was not asked counts too.
 _MAX_RESULTS = 8
+#: The result for a host that gets no request. As with one that does not respond, we don't know who it is.
 _NOT_ASKED = FailedRequest("not asked")
 
 
@@ -90,10 +92,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _literal_http_address(host: str) -> Address | None:
-    """Return the address in an http URL with an IP address or `localhost`, and None for any other host.
-
-    We don't ask hosts with other names, because these can take too long to look up.
-    """
+    """Return the address in an http URL with an IP address or `localhost`, and None for any other host."""
     try:
         # containerd uses https for a host without a scheme.
         url = urlsplit(host if "://" in host else f"https://{host}")

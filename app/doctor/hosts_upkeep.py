@@ -1,14 +1,18 @@
-"""Finds the hosts.toml files that `rykte mirror add` has had to leave alone, or should write again.
+"""Finds the hosts.toml files that `rykte mirror add` could not edit (`hosts-left`), or should write again.
 
-That command must not change how containerd reaches a registry. But a new file or directory hides other settings:
+That command must not change how containerd reaches a registry. But what it creates can *hide* the operator's settings,
+so that containerd no longer reads them. Here, containerd's `config_path` is `certs.d:more.d`:
 
-- containerd uses the certificate files in a registry's directory only if there is no hosts.toml. So the command names
-  these certificates in the file that it creates.
-- containerd's `config_path` can list several directories, and containerd uses the first that has the registry or
-  `_default`. So the command copies the settings from the *later* directories that its own would hide.
+    certs.d/                   the `certs_dir`, to which the command writes
+        a.test/ca.crt
+        a.test/hosts.toml      hides ca.crt: beside a hosts.toml, only the certificates that it names count
+        _default/hosts.toml    hides more.d/b.test: containerd stops at the first directory with a match
+    more.d/                    a *later* directory
+        b.test/hosts.toml
 
-If the operator adds a certificate or a directory afterwards, containerd does not see it, and our file is *outdated*. If
-the command can't tell what a registry's settings are, it changes nothing, and that registry is *left* without a mirror.
+So the command names `ca.crt` in its file, and copies the settings of `b.test` to `certs.d`. What the operator adds
+afterwards stays hidden until the command runs again (`hosts-outdated`). And if the command can't tell what a registry's
+settings are, it leaves them untouched, so that this registry gets no mirror.
 """
 
 import os
@@ -34,14 +38,14 @@ def judge_upkeep(
     *,
     in_pod: bool,
 ) -> Iterator[Finding]:
-    """Yield what is left or outdated among the `files` of `certs_dir`, and what is left in the `later_dirs`."""
+    """Yield the faults among the `files` of `certs_dir`, and in the `later_dirs`."""
     mirrored_registries = node.mirrored_registries if node else ()
 
-    # Only a file that we have created can be outdated: one of the operator would hide the same settings without us. In
-    # an air gap (`--no-upstream`) containerd asks no registry, so the registry's settings don't matter.
+    # If the operator has created a file, it is not our fault that it hides something. And in an air gap containerd asks
+    # no registry, so the registry's settings don't matter.
     for file in files:
         if not file.is_edited_by_us:
-            yield from _judge_file_without_blocks(file, mirrored_registries)
+            yield from _judge_unedited_file(file, mirrored_registries)
         elif file.is_created_by_us and not file.is_air_gap:
             yield from _judge_created_file(file, later_dirs)
 
@@ -53,10 +57,10 @@ def judge_upkeep(
         if in_pod and not later_dir.exists():
             yield Finding("hosts-left", f"{later_dir} is in containerd's config_path, and is not mounted")
         for directory in sorted(later_dir.glob("*")):
-            yield from _judge_file_without_blocks(read_hosts_file(directory / HOSTS_FILE), mirrored_registries)
+            yield from _judge_unedited_file(read_hosts_file(directory / HOSTS_FILE), mirrored_registries)
 
 
-def _judge_file_without_blocks(file: InspectedFile, mirrored_registries: Collection[str]) -> Iterator[Finding]:
+def _judge_unedited_file(file: InspectedFile, mirrored_registries: Collection[str]) -> Iterator[Finding]:
     """Yield the reason why `mirror add` can't insert the mirror into this file, if there is one."""
     registry = _registry_needing_a_mirror(file, mirrored_registries)
     if registry is None:
@@ -77,7 +81,7 @@ def _judge_file_without_blocks(file: InspectedFile, mirrored_registries: Collect
 def _registry_needing_a_mirror(file: InspectedFile, mirrored_registries: Collection[str]) -> Registry | None:
     """Return the file's registry, or None if it has none, or if `--mirrored-registry` leaves that out."""
     if file.is_default:
-        return Registry(DEFAULT, None)
+        return Registry(DEFAULT, server=None)
 
     registry = Registry.of_directory(file.directory_name)
     if registry is None:
@@ -94,7 +98,7 @@ def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iter
         present_options = certificate_options(certificate_files(directory))
         yield from _judge_certificates(file, present_names=_certificate_names(present_options))
 
-        # A `_default` with certificates is the operator's own, and would hide the later directories without us too.
+        # A `_default` with certificates is the operator's own directory, so it is not we who hide the later ones.
         if file.is_default and not present_options:
             for hidden in _find_hidden_directories(file, later_dirs):
                 yield Finding("hosts-outdated", f"{directory} hides {hidden}")
@@ -115,7 +119,7 @@ def _judge_certificates(file: InspectedFile, present_names: set[str]) -> Iterato
 
 
 def _find_hidden_directories(default_file: InspectedFile, later_dirs: Sequence[Path]) -> Iterator[Path]:
-    """Yield the registries' directories in `later_dirs` that containerd would use if our `_default` did not exist."""
+    """Yield the registries' directories in `later_dirs` that our `_default` hides."""
     certs_dir = default_file.path.parent.parent
     for later_dir in later_dirs:
         if not later_dir.is_dir():
@@ -126,7 +130,7 @@ def _find_hidden_directories(default_file: InspectedFile, later_dirs: Sequence[P
             if registry is not None and directory.is_dir() and hosts_file(certs_dir, registry) == default_file.path:
                 yield directory
 
-        # This `_default` would hide the remaining directories even without ours.
+        # The operator's own `_default` hides the remaining directories anyway.
         if (later_dir / DEFAULT).exists():
             return
 

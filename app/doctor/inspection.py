@@ -6,8 +6,13 @@ and the peers. Two early results decide much of what follows:
 - containerd's version, because the same files mean different things to different versions. If containerd does not
   respond, we ask it nothing more, but still read its files.
 - Whether the test pull has reached the mirror (testpull.py). The doctor often runs in a pod that sees only some of the
-  node's files, and these may have changed since containerd read them. So a test pull that works outweighs files that
-  seem to say that it can't. If it fails, the files tell us why.
+  node's files, and these may have changed since containerd read them. So a test pull that works outweighs the files:
+
+  | `MirrorAsked` | Reported only then |
+  | --- | --- |
+  | `YES` | A registry check that fails |
+  | `NO` or `UNKNOWN` | A wrong `config_path`, files that we can't read, and that no file has a mirror |
+  | `NO` | A mirror in the files that does not respond to us |
 
 An inspection also works while the mirror does not run. It then covers only containerd and its files.
 """
@@ -107,7 +112,10 @@ class NodeInspection:
     try_registry_check: Callable[[int], str | None] | None
 
     def run(self) -> Diagnosis:
-        """Inspect all topics. This takes a fraction of a second, or several seconds if requests time out."""
+        """Inspect all topics.
+
+        This normally takes a fraction of a second. Each request has a timeout, but there is no limit for their sum.
+        """
         if self.node is None:
             return Diagnosis.of(self._inspect_containerd())
         return Diagnosis.of(self._inspect_running_node(self.node))
@@ -149,7 +157,9 @@ class NodeInspection:
 
         # This must follow the test pull, which creates the namespace on a new node.
         if self.node is not None and version.is_known:
-            yield from self._inspect_namespace()
+            namespace_fault = self._find_namespace_fault()
+            if namespace_fault is not None:
+                yield namespace_fault
 
     def _inspect_kubelet_runtime(self) -> Iterator[Finding]:
         """Yield a finding if the kubelet does not use this containerd.
@@ -164,7 +174,7 @@ class NodeInspection:
         try:
             if not self.containerd.sandboxes():
                 yield Finding("runtime-differs", f"the containerd at {socket} runs no pod")
-        except NotServed:
+        except NotServed:  # gRPC's "unimplemented"
             yield Finding("runtime-differs", f"the containerd at {socket} has not loaded its CRI plugin")
         except StoreError:
             pass  # a containerd that is busy or starting may still be the right one
@@ -175,16 +185,17 @@ class NodeInspection:
             if snapshotter:
                 yield Finding("snapshotter-remote", f"containerd uses the snapshotter {snapshotter}")
 
-    def _inspect_namespace(self) -> Iterator[Finding]:
+    def _find_namespace_fault(self) -> Finding | None:
         try:
             namespaces = self.containerd.namespaces()
         except StoreError:
-            return
+            return None
 
         # A containerd that has never been used has no namespace at all, which is no sign that ours is wrong.
         ours = self.paths.containerd_namespace
-        if namespaces and ours not in namespaces:
-            yield Finding("namespace-missing", f"containerd has no namespace {ours}, only {join_names(namespaces)}")
+        if not namespaces or ours in namespaces:
+            return None
+        return Finding("namespace-missing", f"containerd has no namespace {ours}, only {join_names(namespaces)}")
 
     def _inspect_docker_pulls(self, version: ContainerdVersion) -> Iterator[Result]:
         """Inspect the way from Docker to the mirror. containerd's own settings for pulls don't apply to it."""
@@ -301,7 +312,7 @@ class NodeInspection:
 
         # A wrong namespace can make the check fail too, but it has a finding of its own.
         problem = self.try_registry_check(version.major)
-        if problem and not any(self._inspect_namespace()):
+        if problem and self._find_namespace_fault() is None:
             yield Finding(OUTAGES_UNNOTICED, problem)
 
 

@@ -2,7 +2,8 @@
 
 A single inspection is not reliable. On a busy node any of its requests can time out once, and a peer that has just
 started gossips some seconds before it opens its registry port. If we reported that, `helm test` would fail by chance.
-So we *confirm* each new fault: after a pause we inspect again, and report only the later result.
+So we *confirm* a new error or warning: after a pause we inspect again, and report only the later result. A finding ends
+without confirmation, as soon as a diagnosis lacks it, even if its topic could not be inspected.
 
 The node diagnoses itself soon after its start, and then at long intervals. While it has a serious fault, the intervals
 are short, so that the log and the metrics soon show when the fault is over. Clients such as `rykte doctor` can also
@@ -51,11 +52,12 @@ _NOT_YET_DIAGNOSED = Diagnosis(skipped=(Skipped(Topic.NODE, "the node has not in
 class InspectionParameters:
     """What an inspection and its confirmations have in common."""
 
-    #: The number of recent gossip packets and streams that were refused because they have another key.
+    #: See `InspectedNode`.
     foreign_gossip_count: int
     #: Whether to test that containerd can check registries for the mirror.
     may_try_registry_check: bool
-    #: Chooses the sample of peers. In a large cluster, a confirmation with another sample would miss the faulty peer.
+    #: Chooses the test image, and then the sample of peers. In a large cluster, a confirmation with another sample
+    #: would miss the faulty peer. The sample still changes if the number of test pulls does.
     seed: int
 
 
@@ -113,7 +115,7 @@ class NodeDoctor:
 
         If too many clients are waiting already, this one gets the last diagnosis at once, however old that is.
         """
-        # We read the clock before we wait, so that the waiting clients can share the next diagnosis.
+        # A diagnosis that begins after this client's arrival is fresh enough, so all who wait can share the next one.
         oldest_acceptable_at = self.clock() - max_age_s
         if self._request_slots.locked():
             return self.diagnosis

@@ -2,10 +2,7 @@
 
 The gossip can list a peer as alive although we can get no content from it, for example because a firewall blocks its
 registry port. So `inspect_peers` sends requests of its own to a sample of the peers, and `judge_peers` turns the
-results into findings.
-
-A problem between two nodes does not show which of them is at fault, so the majority decides. If most peers can't be
-reached from here, the finding is about this node. If only a few can't, it is about them (`blamed_peers`).
+results into findings. `blamed_peers` decides whether a finding is about the peers or about this node.
 """
 
 import random
@@ -36,8 +33,6 @@ _GOSSIP_UNREACHABLE = "peer-gossip-unreachable"
 
 @dataclass(frozen=True, slots=True)
 class InspectedPeer:
-    """The results of the requests to one peer."""
-
     peer: PeerMirror
     #: The mirror that has responded at the peer's registry port, or None if no mirror has.
     identity: Identity | None

@@ -5,7 +5,7 @@ credential in them, and the network. Their rules differ between versions of cont
 files. A real pull is the only test that works with every version and configuration.
 
 The test image has a random digest, and its registry has no address. So the pull can't succeed, and leaves no content
-behind. Its result does not matter: the mirror records the digests that it was asked for, and we look for ours there.
+behind. The mirror records the digests that it was asked for, and the test is passed if ours is among them.
 On a Docker host, Docker makes the pull in containerd's place.
 """
 
@@ -24,8 +24,9 @@ from app.registry.doctor import DOCTOR_REPOSITORY
 
 #: containerd asks the mirror within some milliseconds, and what it does after that does not matter.
 _PULL_TIMEOUT_S = 3.0
-#: A Kubernetes Service leads to a new mirror only some seconds after it is ready, so the first pull may miss it. The
-#: confirmation in `NodeDoctor` is not enough: it skips a fault that it has already seen before the node was ready.
+#: A Kubernetes Service leads to a new mirror only some seconds after it is ready, so the first pull may miss it.
+#: `NodeDoctor` would not repeat that pull. It confirms only new faults, and may know this one from an inspection before
+#: the mirror was ready.
 _MAX_ATTEMPTS_ON_NEW_NODE = 2
 
 
@@ -60,7 +61,6 @@ def pull_test_image(
     `requested_digests` is the mirror's own record of the requests for test images, which changes during this call.
     """
     max_attempts = _MAX_ATTEMPTS_ON_NEW_NODE if is_new_node else 1
-    mirror_asked = MirrorAsked.UNKNOWN
     cause = "it succeeded"  # unless a pull raises an error, as it should
 
     for attempt_number in range(max_attempts):
@@ -74,6 +74,8 @@ def pull_test_image(
         except NotServed as error:
             hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
             skipped = Skipped(Topic.TEST_PULL, f"{error}: its CRI plugin is not loaded. {hint}")
+            # If this is a retry, the attempt before it has missed the mirror.
+            mirror_asked = MirrorAsked.NO if attempt_number > 0 else MirrorAsked.UNKNOWN
             return TestPullOutcome(mirror_asked, (skipped,), lacks_cri_plugin=True)
         except NotFound:
             # The registry can't have sent a 404. If our mirror has not either, containerd has taken another program for
@@ -84,7 +86,6 @@ def pull_test_image(
 
         if digest in requested_digests:
             return TestPullOutcome(MirrorAsked.YES)
-        mirror_asked = MirrorAsked.NO
 
     finding = Finding("mirror-not-asked", f"the test pull ended without the mirror: {cause}")
     return TestPullOutcome(MirrorAsked.NO, (finding,))

@@ -82,7 +82,7 @@ def build_node_doctor(
 class _NodeInspector:
     config: Config
     api: NodeApi
-    #: Declines the requests for test images, and records them.
+    #: The mirror's filter of requests. We need it because it records those for test images.
     exclusions: Exclusions
     access: Access
     membership: Engine
@@ -142,7 +142,8 @@ def _needs_registry_check(config: Config) -> bool:
     if not config.resolve_tags:
         return False
 
-    # The cluster resolves stale tags after a failure without such proof, and immutable tags at any time.
+    # Two options do without that proof. The cluster resolves the tags that match `--stale-tags` after a failure, and
+    # those that match `--immutable-tags` at any time. The regular expression `.` matches every tag.
     has_stale_tags = config.stale_tags.pattern != NO_PATTERN
     are_all_tags_immutable = config.immutable_tags.pattern == "."
     return not has_stale_tags and not are_all_tags_immutable
