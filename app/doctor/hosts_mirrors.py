@@ -16,9 +16,8 @@ from app.doctor.hosts_file import InspectedFile
 from app.doctor.network import FailedRequest, Identity, Network, attempt
 from app.net.address import Address
 
-#: A `MirrorFinder` sends no more requests once it has this many results, since each may have to wait for its timeout.
-#: The result for a host that was not asked counts too.
-_MAX_RESULTS = 8
+#: A `MirrorFinder` sends no more requests than this, since each may have to wait for its timeout.
+_MAX_REQUESTS = 8
 #: The result for a host that gets no request. As with one that does not respond, we don't know who it is.
 _NOT_ASKED = FailedRequest("not asked")
 
@@ -33,6 +32,7 @@ class MirrorFinder:
         self._in_pod = in_pod
         #: The results by host and credential. Most files name the same mirror with the same credential.
         self._results: dict[tuple[str, str], Identity | FailedRequest] = {}
+        self._request_count = 0
 
     def find_mirrors(self, file: InspectedFile) -> list[str]:
         """Return the file's hosts that are mirrors, in the file's order."""
@@ -67,8 +67,10 @@ class MirrorFinder:
         else:
             address = _literal_http_address(host)
 
-        if address is None or len(self._results) >= _MAX_RESULTS:
+        if address is None or self._request_count >= _MAX_REQUESTS:
             return _NOT_ASKED
+
+        self._request_count += 1
         return attempt(self._network.identify, address, credential)
 
     def _is_on_this_node(self, host: str) -> bool:

@@ -868,3 +868,13 @@ def test_only_registries_without_a_file_are_named(scene: Scene) -> None:
     assert [each.what for each in scene.diagnose().findings] == [f"new.test ({scene.certs}/_default/hosts.toml)"]
     scene.write_hosts("_default", _SINGLE)
     assert scene.found() == []
+
+
+def test_mirror_behind_many_other_hosts(scene: Scene) -> None:
+    """Hosts that get no request don't use up the limit of requests, so the mirror in a later file is still asked."""
+    for number in range(20):
+        scene.write_hosts(f"{number}.test", f'[host."https://{number}.test"]\n')
+    _not_asked(scene)
+    assert scene.found() == ["mirror-not-asked"]
+    scene.network.credential = "Bearer new"
+    assert "credential-refused" in scene.found()
