@@ -25,6 +25,7 @@ from app.config.config import DEFAULT_CERTS_DIR, Config
 from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
+from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE
 from app.hosts.lookup import read_routes
 from app.hosts.routes import RegistryHeaders, Routes
 from app.oci.key import InvalidName, parse_registry
@@ -200,9 +201,11 @@ class ContainerdConfigFile:
 
 
 def find_certs_dir(config: Config) -> Path:
-    """Return the directory of the hosts.toml files: `--certs-dir`, or else what containerd's file says now."""
+    """Return the directory of the hosts.toml files: `--certs-dir`, Docker's, or what containerd's file says now."""
     if config.certs_dir is not None:
         return config.certs_dir
+    if config.containerd_namespace == DOCKER_NAMESPACE:
+        return DOCKER_CERTS_DIR
 
     try:
         settings = ContainerdSettings.from_file(config.containerd_config)

@@ -4,8 +4,15 @@ from pathlib import Path
 
 import pytest
 
+from app.config.config import Config
 from app.doctor.config_path import judge_config_path, overriding_drop_in
-from app.doctor.containerd import ContainerdSettings, ContainerdVersion, UnreadableConfig, read_configuration
+from app.doctor.containerd import (
+    ContainerdSettings,
+    ContainerdVersion,
+    UnreadableConfig,
+    find_certs_dir,
+    read_configuration,
+)
 
 
 def test_imported_files(tmp_path: Path) -> None:
@@ -98,3 +105,15 @@ def test_missing_configuration(tmp_path: Path) -> None:
     """A missing file is an error, as in a pod that does not mount it."""
     with pytest.raises(UnreadableConfig, match="No such file"):
         read_configuration(tmp_path / "config.toml")
+
+
+def test_certs_dir_of_docker(tmp_path: Path) -> None:
+    """Docker has a directory of its own, whatever containerd's file says. `--certs-dir` still comes first."""
+    main = tmp_path / "config.toml"
+    main.write_text('[plugins.cri.registry]\nconfig_path = "/a"')
+    options = {"advertise_addr": "10.0.0.1", "open": "true", "containerd_config": str(main)}
+    assert find_certs_dir(Config.from_options(options)) == Path("/a")
+    options["containerd_namespace"] = "moby"
+    assert find_certs_dir(Config.from_options(options)) == Path("/etc/docker/certs.d")
+    options["certs_dir"] = "/b"
+    assert find_certs_dir(Config.from_options(options)) == Path("/b")
