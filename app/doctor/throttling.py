@@ -6,6 +6,7 @@ times, in the cgroup's file `cpu.stat`. So we keep earlier readings to tell how 
 """
 
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
@@ -21,19 +22,19 @@ _COUNTER_UNITS_S = {
 }
 
 
-def read_throttled_s(root: Path = Path("/")) -> float:
-    """Return the largest total of throttled seconds among this process's cgroups and their parents; 0 if unknown."""
+def read_throttled_s(root: Path = Path("/")) -> dict[Path, float]:
+    """Return the throttled seconds of this process's cgroups and their parents, by directory, as far as we see them."""
     try:
         memberships = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
     except OSError:
-        return 0.0
+        return {}
 
-    totals_s = []
+    totals_s = {}
     for membership in memberships:
         for directory in _cpu_cgroup_directories(root, membership):
             with suppress(OSError):
-                totals_s.append(_parse_throttled_s((directory / "cpu.stat").read_text()))
-    return max(totals_s, default=0.0)
+                totals_s[directory] = _parse_throttled_s((directory / "cpu.stat").read_text())
+    return totals_s
 
 
 def _cpu_cgroup_directories(root: Path, membership: str) -> list[Path]:
@@ -64,7 +65,7 @@ def _parse_throttled_s(cpu_stat: str) -> float:
 
 class _Reading(NamedTuple):
     taken_at: float
-    total_s: float
+    totals_s: Mapping[Path, float]
 
 
 class ThrottlingHistory:
@@ -76,13 +77,17 @@ class ThrottlingHistory:
     def __init__(self) -> None:
         self._readings: deque[_Reading] = deque()
 
-    def record_reading(self, now: float, total_s: float) -> float:
-        """Record a result of `read_throttled_s`, and return its growth since the oldest reading that is still kept."""
+    def record_reading(self, now: float, totals_s: Mapping[Path, float]) -> float:
+        """Record a result of `read_throttled_s`, and return the largest growth since the oldest kept reading."""
         readings = self._readings
         if not readings or now - readings[-1].taken_at >= _MIN_READING_INTERVAL_S:
-            readings.append(_Reading(now, total_s))
+            readings.append(_Reading(now, totals_s))
 
         while now - readings[0].taken_at > _READING_TTL_S:
             readings.popleft()
 
-        return total_s - readings[0].total_s
+        # Each cgroup is compared with itself. If a parent stays at 100 s while ours goes from 0 to 50 s, the largest
+        # total does not grow. And a sum would count twice the time in which both are throttled.
+        oldest_s = readings[0].totals_s
+        growths_s = [totals_s[cgroup] - oldest_s[cgroup] for cgroup in totals_s if cgroup in oldest_s]
+        return max(growths_s, default=0.0)

@@ -30,13 +30,31 @@ def test_counters(tmp_path: Path, groups: str | None, files: dict[str, str], sec
     for group, text in files.items():
         (tmp_path / "sys/fs/cgroup" / group).mkdir(parents=True, exist_ok=True)
         (tmp_path / "sys/fs/cgroup" / group / "cpu.stat").write_text(text)
-    assert read_throttled_s(tmp_path) == pytest.approx(seconds)
+    assert max(read_throttled_s(tmp_path).values(), default=0) == pytest.approx(seconds)
 
 
 def test_only_the_last_hour_counts() -> None:
     """The start is ignored. Later throttling is reported for an hour, however often the node is checked."""
+    throttling, cgroup = ThrottlingHistory(), Path("a")
+    assert throttling.record_reading(0, {cgroup: 20}) == 0
+    assert {throttling.record_reading(now, {cgroup: 25}) for now in range(1, 3600)} == {5}
+    assert throttling.record_reading(3700, {cgroup: 25}) == 0
+    assert throttling.record_reading(99_000, {cgroup: 25}) == 0
+
+
+def test_old_throttling_of_a_parent(tmp_path: Path) -> None:
+    """A parent's large total does not hide new throttling, and a stall that both cgroups report counts once."""
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text("0::/a/b\n")
+    own = tmp_path / "sys/fs/cgroup/a/b"
+    own.mkdir(parents=True)
     throttling = ThrottlingHistory()
-    assert throttling.record_reading(0, 20) == 0
-    assert {throttling.record_reading(now, 25) for now in range(1, 3600)} == {5}
-    assert throttling.record_reading(3700, 25) == 0
-    assert throttling.record_reading(99_000, 25) == 0
+
+    def recent_s(now: float, *, own_s: int, parent_s: int) -> float:
+        (own / "cpu.stat").write_text(f"throttled_usec {own_s * 10**6}\n")
+        (own.parent / "cpu.stat").write_text(f"throttled_usec {parent_s * 10**6}\n")
+        return throttling.record_reading(now, read_throttled_s(tmp_path))
+
+    assert recent_s(0, own_s=0, parent_s=100) == 0
+    assert recent_s(600, own_s=50, parent_s=100) == pytest.approx(50)
+    assert recent_s(1200, own_s=60, parent_s=110) == pytest.approx(60)
