@@ -101,7 +101,7 @@ def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iter
         # A `_default` with certificates is the operator's own directory, so it is not we who hide the later ones.
         if file.is_default and not present_options:
             for hidden in _find_hidden_directories(file, later_dirs):
-                yield Finding("hosts-outdated", f"{directory} hides {hidden}")
+                yield Finding("hosts-outdated", f"{directory} hides {hidden}", hosts_files=(file.path,))
 
 
 def _judge_certificates(file: InspectedFile, present_names: set[str]) -> Iterator[Finding]:
@@ -109,13 +109,13 @@ def _judge_certificates(file: InspectedFile, present_names: set[str]) -> Iterato
     listed_names = _certificate_names(file.document)
 
     for name in sorted(present_names - listed_names):
-        yield Finding("hosts-outdated", f"{file.path} does not name {name}")
+        yield Finding("hosts-outdated", f"{file.path} does not name {name}", hosts_files=(file.path,))
 
     # An absolute path may be outside of what our pod mounts, so we look only for the relative ones.
     for name in sorted(listed_names):
         path = os.path.normpath(file.path.parent / name)
         if not Path(name).is_absolute() and not os.path.lexists(path):
-            yield Finding("hosts-outdated", f"{file.path} names {name}, which is missing")
+            yield Finding("hosts-outdated", f"{file.path} names {name}, which is missing", hosts_files=(file.path,))
 
 
 def _find_hidden_directories(default_file: InspectedFile, later_dirs: Sequence[Path]) -> Iterator[Path]:

@@ -1,8 +1,8 @@
 """Tells `rykte explain` which faults keep a node's containerd from its mirror when it pulls from one registry.
 
 Peers may have all layers of an image, and the node would still get them from the registry if containerd never asks the
-mirror. Causes that affect all pulls are in the node's last diagnosis. But that covers only the registries of which the
-node has images, and the operator may ask about another one. So we also read that registry's hosts.toml.
+mirror. Most causes are errors in the node's last diagnosis. But that covers only the registries of which the node has
+images, and the operator may ask about another one. So we also read that registry's hosts.toml.
 """
 
 from collections.abc import Iterator
@@ -17,11 +17,11 @@ from app.doctor.hosts import HostsInspection
 from app.doctor.hosts_file import read_hosts_files
 from app.doctor.network import Network
 from app.doctor.node_doctor import NodeDoctor
+from app.hosts.lookup import hosts_file
+from app.hosts.registries import Registry
 
 #: Errors of these topics can keep containerd from its mirror.
 _PULL_TOPICS = (Topic.SETTINGS, Topic.DOCKER, Topic.HOSTS, Topic.TEST_PULL)
-#: These faults concern single registries, which need not include the one in question.
-_FAULTS_OF_SINGLE_REGISTRIES = ("registry-not-mirrored", "registry-cut-off", "strict-tags-exposed")
 
 
 @dataclass(frozen=True)
@@ -31,10 +31,10 @@ class PullObstacles:
     access: Access
 
     def of(self, registry: str) -> Diagnosis:
-        """Return the errors that can affect any pull, or, if there are none, the faults of this registry's file."""
-        general_errors = [finding for finding in self.doctor.diagnosis.findings if _can_affect_any_pull(finding)]
-        if general_errors or self.config.store != "containerd":
-            return Diagnosis.of(general_errors)
+        """Return the known errors that affect this registry, or, if there are none, the faults of its file."""
+        errors = [finding for finding in self.doctor.diagnosis.findings if _can_affect_pulls(finding, registry)]
+        if errors or self.config.store != "containerd":
+            return Diagnosis.of(errors)
         return Diagnosis.of(self._judge_hosts_file(registry))
 
     def _judge_hosts_file(self, registry: str) -> Iterator[Finding]:
@@ -46,7 +46,12 @@ class PullObstacles:
             yield from hosts.judge_registries([registry])
 
 
-def _can_affect_any_pull(finding: Finding) -> bool:
-    if finding.name in _FAULTS_OF_SINGLE_REGISTRIES:
+def _can_affect_pulls(finding: Finding, registry: str) -> bool:
+    if not finding.is_error or finding.fault.topic not in _PULL_TOPICS:
         return False
-    return finding.is_error and finding.fault.topic in _PULL_TOPICS
+    if not finding.hosts_files:
+        return True
+
+    # A broken `quay.io/hosts.toml` does not affect `docker.io`. A broken `_default` does, unless that has a directory.
+    certs_dir = finding.hosts_files[0].parent.parent
+    return hosts_file(certs_dir, Registry(registry, server=None)) in finding.hosts_files

@@ -14,8 +14,11 @@ from app.config.config import Config
 from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Skipped, Topic
 from app.doctor.node_doctor import InspectionParameters, NodeDoctor
 from app.doctor.obstacles import PullObstacles
+from app.hosts.blocks import BEGIN_MARKER
+from app.hosts.schema import WRITTEN_BY_RYKTE
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
+from tests.app.doctor.scene import MIRROR, Scene
 
 _KEYS = Finding("gossip-foreign", "12 packets")
 _VERSIONS = Finding("versions-differ", "n2")
@@ -225,3 +228,30 @@ def test_obstacles(tmp_path: Path) -> None:
     assert (found.name, found.what.split()[0]) == ("registry-not-mirrored", "b.test")
     doctor.diagnosis = Diagnosis((_KEYS, _UNSET))
     assert obstacles.of("a.test").findings == (_UNSET,)
+
+
+@pytest.mark.parametrize(
+    ("fault", "text"),
+    [
+        ("hosts-broken", "["),
+        ("hosts-ipv6", '[host."http://[fd00::1]:5000"]'),
+        ("hosts-wrong-order", f'[host."{MIRROR}/last/v2"]\n[host."https://a.test"]'),
+        ("hosts-outdated", f'{BEGIN_MARKER}{WRITTEN_BY_RYKTE} = true\nca = "gone.crt"'),
+        ("credential-refused", f'[host."{MIRROR}"]'),
+    ],
+)
+def test_error_in_the_file_of_another_registry(tmp_path: Path, fault: str, text: str) -> None:
+    """An error in one hosts.toml hinders only the pulls that use this file, and hides no fault of another file."""
+    scene = Scene(tmp_path)
+    scene.containerd.said_version = "1.7.34"
+    scene.network.credential = "Bearer new"
+    scene.write_hosts("_default", '[host."http://127.0.0.1:9"]', as_it_is=True)
+    scene.write_hosts("a.test", text, as_it_is=True)
+    scene.write_hosts("b.test", "")
+    config = Config.from_options({"advertise_addr": "10.0.0.1", "open": "true", "certs_dir": str(scene.certs)})
+    doctor = Bench().doctor
+    doctor.diagnosis = scene.diagnose()
+    obstacles = PullObstacles(config, doctor, Access((), FakeClock()))
+    assert fault in [finding.name for finding in obstacles.of("a.test").findings]
+    assert [finding.name for finding in obstacles.of("b.test").findings] == ["registry-not-mirrored"]
+    assert obstacles.of("c.test").findings == ()
