@@ -13,7 +13,8 @@ name. When a peer then requests the layer, `app/local` calls `stat` and `open`, 
 
 Read the files in this order:
 
-1. `values.py` has the values and errors, and `store.py` the interface of all stores.
+1. `values.py` has the values and errors, and `store.py` the base class of all stores. `runtime.py` has its optional
+   methods, which only containerd can answer.
 2. `inventory.py` has the blobs and names. `trees.py` knows the parts of each image, which `walk.py` finds in the
    manifests. `manifest_cache.py` and `name_limit.py` save memory for them.
 3. `layout.py` is the simplest store, for a directory. It reads files with `blob.py`, and watches them with `watch.py`.

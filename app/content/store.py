@@ -12,7 +12,7 @@ Every store, real or fake, must pass the tests in `tests/contracts/content_store
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -22,16 +22,14 @@ from gevent.event import Event
 
 from app.content.blob import is_wrongly_empty
 from app.content.inventory import MAX_WEIGHT_WITHOUT_PAUSE, Inventory
+from app.content.runtime import RuntimeView
 from app.content.values import (
     Blob,
     BlobState,
     ContentInfo,
     Descriptor,
     Image,
-    Ingest,
     NotFound,
-    PullSecret,
-    Sandbox,
     StoreError,
     StoreWatcher,
 )
@@ -75,7 +73,7 @@ class _QuarantineEntry:
     ends_at: float
 
 
-class ContentStore:
+class ContentStore(RuntimeView):
     """The images and blobs of this node.
 
     Unless its description says otherwise, a method uses only memory, the file system and `reader`. But `reader` may
@@ -123,6 +121,13 @@ class ContentStore:
 
     def resolve(self, key: Key) -> Image:
         """Return the image of a tag. Raises `NotFound`, also if its target is missing. Other parts may be missing."""
+        return self.inventory.resolve(key)
+
+    def look_up(self, key: Key) -> Image:
+        """Like `resolve`, but return containerd's present record, even if its event is still on the way.
+
+        In `ContainerdStore`, it switches greenlets and raises `StoreError`.
+        """
         return self.inventory.resolve(key)
 
     def stat(self, digest: Digest) -> Descriptor:
@@ -277,66 +282,6 @@ class ContentStore:
             log.warning("content lost", digest=str(digest), place=self.reader.place(digest), reason=reason)
             self.inventory.drop_blob(digest)
             self.report_changes()
-
-    # -- running downloads ----------------------------------------------------
-    # Only containerd downloads. These defaults are for the other stores.
-
-    def ingests(self) -> Iterable[Digest]:
-        """Return the digests of the running downloads."""
-        return ()
-
-    def ingest(self, digest: Digest) -> Ingest | None:  # noqa: ARG002
-        """Return the running download of this digest, or None. `ContainerdStore` reads it from the file system."""
-        return None
-
-    def is_pulled(self, digest: Digest) -> bool:  # noqa: ARG002
-        """Return whether a running download of this digest belongs to a pull, and not to an import."""
-        return False
-
-    def is_unshared(self, digest: Digest) -> bool:  # noqa: ARG002
-        """Return whether containerd downloads this digest, but `ingest` does not show that.
-
-        The download is for another namespace, or its first bytes may be from before the machine's start.
-        """
-        return False
-
-    # -- calls of containerd --------------------------------------------------
-    # In `ContainerdStore`, these switch greenlets and raise `StoreError`. The defaults are for the other stores.
-
-    def look_up(self, key: Key) -> Image:
-        """Like `resolve`, but return containerd's present record, even if its event is still on the way."""
-        return self.inventory.resolve(key)
-
-    def leases(self) -> Mapping[str, float]:
-        """Return the id of each temporary lease, and its Unix time of creation.
-
-        A lease keeps content from containerd's garbage collector. Each pull has one, from before its first request
-        until it has failed or stored its image.
-        """
-        return {}
-
-    def leased(self, lease: str) -> set[Digest]:
-        """Return what the pull with this lease has or is downloading."""
-        raise NotFound(f"there is no lease {lease}")
-
-    def locked_manifests(self) -> set[Digest]:
-        """Return the manifests that containerd is downloading. Other pulls that need them must wait."""
-        return set()
-
-    def sandboxes(self) -> Sequence[Sandbox]:
-        """Return the pods of the node."""
-        return ()
-
-    def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:  # noqa: ARG002
-        """Let containerd pull an image, and return its error, or "". See `ContainerdApi.try_pull`."""
-        return ""
-
-    def try_resolve(self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:  # noqa: ARG002
-        """Let containerd resolve a name, and return its error, or "". See `ContainerdApi.try_resolve`."""
-        return ""
-
-    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
-        """Add an entry to the manifest's `ContentInfo.confirmations`. This call neither waits nor raises."""
 
 
 def _pause_after_work(weight: int) -> None:

@@ -167,7 +167,7 @@ class ContainerdStore(ContentStore):
             follow_files = partial(self._root_watcher.follow_files, files)
             self._files_loop = self._greenlets.spawn(self._run_loop, "files", follow_files)
 
-    # -- running downloads: see `ContentStore` --------------------------------
+    # -- running downloads: see `RuntimeView` ---------------------------------
 
     def ingests(self) -> Iterable[Digest]:
         return self._downloads.digests()
@@ -181,7 +181,7 @@ class ContainerdStore(ContentStore):
     def is_unshared(self, digest: Digest) -> bool:
         return self._downloads.is_unshared(digest)
 
-    # -- calls of containerd: see `ContentStore` ------------------------------
+    # -- calls of containerd: see `RuntimeView` -------------------------------
 
     def look_up(self, key: Key) -> Image:
         return self._api.image(key.image_name)
