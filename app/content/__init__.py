@@ -1,10 +1,10 @@
 """Knows which images and blobs this node has, gives access to their bytes, and reports each change.
 
-Rykte keeps no cache of its own, but serves what containerd has stored. Other nodes may be waiting for a new blob, so we
-must learn of it within milliseconds, and we should not advertise a blob that we can't deliver. containerd makes that
-hard: its events and its files can both miss changes, and it may list a blob whose file is gone. So a store follows
-several sources, and merges them into an inventory in memory. Since anybody who may start a pod can bring any image to
-the node, the inventory also limits the memory and the time that images can cost.
+This program, the *mirror*, keeps no cache of its own, but serves what containerd has stored. Other nodes may be waiting
+for a new blob, so we must learn of it within milliseconds, and we should not advertise a blob that we can't deliver.
+containerd makes that hard: its events and its files can both miss changes, and it may list a blob whose file is gone.
+So a store follows several sources, and merges them into an inventory in memory. Since anybody who may start a pod can
+bring any image to the node, the inventory also limits the memory and the time that images can cost.
 
 **One pull.** containerd finishes a layer, and moves its file into place. inotify tells `ContainerdStore`, which puts
 the blob into the `Inventory`. That notifies the watcher, which advertises the blob to the peers. At the end of the
@@ -20,7 +20,8 @@ Read the files in this order:
 3. `layout.py` is the simplest store, for a directory. It reads files with `blob.py`, and watches them with `watch.py`.
 4. `containerd/` is the store of a real node.
 
-Apart from the stores, `growth.py` lets `app/herd` wait for the next bytes of a running download.
+Apart from the stores, `growth.py` waits for the next bytes of a running download. It is for `app/herd`, which lets
+nodes that pull the same image share one download.
 
 A store runs in gevent's greenlets, on one thread. So its state needs no locks, but it can change whenever a greenlet
 *switches*: during a sleep, or a call of containerd.

@@ -8,7 +8,11 @@ it renames the file right away, and the caller stops waiting because it has all 
 time after the close, the download is *abandoned*. containerd may open the file again for a retry, and the first new
 write then makes it a running download again.
 
-Each caller gets a `GrowingFile` of its own. The kernel has one *watch* for each file, which those callers share.
+A node that downloads too slowly can also declare a download *private*. containerd continues it, but it looks abandoned
+to the callers, so that other nodes stop copying from this one.
+
+Each caller gets a `GrowingFile` of its own. The kernel has one *watch* for each file, which those callers share. If the
+kernel refuses the watch, the caller polls, and never learns that the download is abandoned or private.
 """
 
 import time
@@ -42,7 +46,8 @@ class GrowthWatcher:
         self._files_by_watch: dict[int, list[GrowingFile]] = {}
         #: The ids of the watches whose files were passed to `keep_private`.
         self.private_watches: set[int] = set()
-        #: How many responses have sent all bytes of their file, and wait for more. `app/herd` keeps this count.
+        #: How many responses to peers have sent all bytes of their file, and wait for more. This class only holds the
+        #: number: the responses in `app/herd/parent.py` count themselves.
         self.waiting_responses = 0
 
     def watch(self, path: str) -> "GrowingFile":
@@ -54,17 +59,13 @@ class GrowthWatcher:
 
         # If containerd has already closed the file, only those who were watching it then can know that.
         file = GrowingFile(self, watch_id)
-        watchers = self._files_by_watch.setdefault(watch_id, [])
-        file.writer_closed_at = min((other.writer_closed_at for other in watchers), default=inf)
-        watchers.append(file)
+        files = self._files_by_watch.setdefault(watch_id, [])
+        file.writer_closed_at = min((other.writer_closed_at for other in files), default=inf)
+        files.append(file)
         return file
 
     def keep_private(self, path: str) -> None:
-        """Make a download look abandoned to all who watch its file, although containerd continues it.
-
-        A node does this if it is so slow that others should stop copying from it. The mark lasts only as long as
-        somebody watches the file.
-        """
+        """Declare a download private. That lasts only as long as some caller watches its file."""
         with closing(self.watch(path)) as own_file:  # this is how we learn the id of the file's watch
             if own_file.watch_id is None:
                 return
@@ -74,9 +75,9 @@ class GrowthWatcher:
 
     def release(self, file: "GrowingFile", watch_id: int) -> None:
         """Remove a caller's file from its watch, and end the watch with the last. `GrowingFile.close` calls this."""
-        watchers = self._files_by_watch[watch_id]
-        watchers.remove(file)
-        if watchers or self._inotify is None:
+        files = self._files_by_watch[watch_id]
+        files.remove(file)
+        if files or self._inotify is None:
             return
 
         del self._files_by_watch[watch_id]
@@ -128,7 +129,7 @@ class GrowingFile:
 
     @property
     def is_private(self) -> bool:
-        """Whether other nodes must not wait for this download; see `GrowthWatcher.keep_private`."""
+        """Whether other nodes must not wait for this download, although containerd continues it."""
         return self.watch_id in self._watcher.private_watches
 
     def wait(self, timeout_s: float) -> None:

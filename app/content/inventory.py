@@ -5,9 +5,9 @@ complete, but takes time, so it may already be out of date when it ends. If a bl
 listed it, the listing would bring it back. So the inventory notes what changes during a listing, and the listing leaves
 these blobs and names alone.
 
-A name and its blobs can arrive in any order. The name is *served* only while its *target*, the manifest or index that
-it points to, is present and usable. Otherwise it is hidden, and `skipped` may have a reason for the operator. A broken
-image hides no other image.
+A name and its blobs can arrive in any order. A name is *served*, which means that `resolve` finds it, only while its
+*target* (its manifest or index) is present and usable. If there is a fault to tell the operator, the name is also in
+`skipped`: it is invalid, its target is broken or missing, or its image is over a budget. That affects no other image.
 
 The store first records a change (`put_blob`, `drop_image` and so on), which never switches greenlets. It then calls
 `report_changes`, which does the slow work: it reads the new manifests to learn which blobs belong to which image
@@ -16,8 +16,7 @@ The store first records a change (`put_blob`, `drop_image` and so on), which nev
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import structlog
 
@@ -39,7 +38,8 @@ from app.oci.key import Digest, InvalidName, Key, Tag, host_of, parse_image_name
 
 log = structlog.get_logger()
 
-#: Work is measured like manifests, by *weight* (walk.py). After this much, which takes about 2 ms, we let requests run.
+#: A manifest's *weight* (walk.py) also bounds the time to parse it, so we measure all work in that unit. After this
+#: much, which takes about 2 ms, we let requests run.
 MAX_WEIGHT_WITHOUT_PAUSE = 128 << 10
 #: The weight of one call of the watcher. `on_renamed` costs as much again for each repository of the blob.
 _NOTIFICATION_WEIGHT = 128
@@ -69,15 +69,23 @@ class _WorkMeter:
             self._weight = 0
 
 
+@dataclass(slots=True)
+class _RecentChanges:
+    """What has changed since a listing began. The listing may be out of date for these."""
+
+    blobs: set[Digest] = field(default_factory=set)
+    names: set[str] = field(default_factory=set)
+
+
 class Inventory:
     """What one store has. `max_weight` is the node's budget for manifests."""
 
     def __init__(self, max_weight: int = MAX_NODE_WEIGHT) -> None:
-        #: All blobs that can be served. Read-only for callers.
+        #: The blobs that are present. Read-only for callers.
         self.contents: dict[Digest, ContentInfo] = {}
         #: The state that a blob's file had when it was verified. An entry is removed with its blob.
         self.verified: dict[Digest, BlobState] = {}
-        #: The image names that are not served, with the reasons. Read-only for callers.
+        #: The image names that a fault keeps from being served, with the reasons. Read-only for callers.
         self.skipped: dict[str, str] = {}
         self.manifests = ManifestCache(self.contents)
         self.trees = ImageTrees(self.contents, self.manifests, max_weight)
@@ -86,10 +94,7 @@ class Inventory:
         # Several names can mean the same key, such as `reg.test/x:1@DIGEST` and `reg.test/x@DIGEST`.
         self._entries_by_key: dict[Key, dict[str, _NameEntry]] = {}
         self._left_out_names: list[Key] = []  # see `NameSelection.left_out`
-
-        # What has changed since the last listing began.
-        self._changed_blobs: set[Digest] = set()
-        self._changed_names: set[str] = set()
+        self._recent_changes = _RecentChanges()
 
         #: Gets all notifications. While it is None, they wait in the queue.
         self.watcher: StoreWatcher | None = None
@@ -133,8 +138,9 @@ class Inventory:
         if digest not in self.contents:
             return from_names
 
-        # A label lacks the registry's port, so `reg.test:5000/app` is labelled as `reg.test/app`. A filter that
-        # excludes the former would still admit the latter. So a label counts only if no image name covers it.
+        # A label lacks the registry's port, so `reg.test:5000/app` is labelled as `reg.test/app`. If the operator has
+        # excluded the former from sharing, the label would still let its blobs through. So a label counts only if no
+        # image name covers it.
         covered = {_without_port(repository) for repository in from_names}
         from_labels = self.contents[digest].sources
         return from_names.union(repository for repository in from_labels if _without_port(repository) not in covered)
@@ -194,15 +200,15 @@ class Inventory:
 
     def put_blob(self, digest: Digest, content: ContentInfo) -> None:
         """Add or update a blob. Unlike a listing, this never removes its `sources` or its `committed_at`."""
-        self._changed_blobs.add(digest)
+        self._recent_changes.blobs.add(digest)
         known = self.contents.get(digest)
         if known is not None:
             content = _keep_known_facts(content, known)
         self._set_content(digest, content)
 
     def drop_blob(self, digest: Digest) -> None:
-        """Remove a blob. The names that point to it are hidden until it returns."""
-        self._changed_blobs.add(digest)
+        """Remove a blob. The names that point to it are not served until it returns."""
+        self._recent_changes.blobs.add(digest)
         if digest not in self.contents:
             return
         del self.contents[digest]
@@ -231,7 +237,7 @@ class Inventory:
             self._add_name(image)
             return
 
-        self._changed_names.add(image.name)
+        self._recent_changes.names.add(image.name)
         old_target = entry.image.target.digest
         entry.image = image
         if image.target.digest == old_target:
@@ -242,7 +248,7 @@ class Inventory:
 
     def drop_image(self, name: str) -> None:
         """Remove an image name. Its blobs stay until they are removed themselves."""
-        self._changed_names.add(name)
+        self._recent_changes.names.add(name)
         self.skipped.pop(name, None)
         self._remove_name(name)
 
@@ -251,7 +257,7 @@ class Inventory:
         if max(len(self._entries), len(self.skipped)) >= 2 * MAX_IMAGE_NAMES:
             return
 
-        self._changed_names.add(image.name)
+        self._recent_changes.names.add(image.name)
         try:
             key = parse_image_name(image.name)
         except InvalidName as error:
@@ -277,7 +283,7 @@ class Inventory:
 
     def _join_tree(self, entry: _NameEntry) -> None:
         tree = self.trees.add_name(entry.image.name, entry.key, entry.image.target)
-        # If a walk is due, its result decides. Otherwise a tag that moves would vanish for a moment.
+        # A queued walk will update the name. If we did it before that, a tag that moves would vanish for a moment.
         if not self.trees.is_queued(tree):
             self._serve_or_skip(entry)
 
@@ -306,24 +312,23 @@ class Inventory:
 
     def begin_listing(self) -> None:
         """Call this before the store starts to list. If the listing fails, just begin the next one."""
-        self._changed_blobs = set()
-        self._changed_names = set()
+        self._recent_changes = _RecentChanges()
 
     def end_listing(
-        self, contents: Mapping[Digest, ContentInfo], images: Iterable[Image], refused: Mapping[str, str] = {}
+        self, contents: Mapping[Digest, ContentInfo], images: Iterable[Image], invalid_names: Mapping[str, str] = {}
     ) -> None:
         """Make the inventory match a listing, except for what has changed since `begin_listing`.
 
-        `refused` has the names whose records are invalid, with the reasons.
+        `invalid_names` has the names whose records are invalid, with the reasons.
         """
-        changed_blobs = self._changed_blobs
-        changed_names = self._changed_names
-        self.begin_listing()  # so that our own changes below don't end up in those two sets
+        # Applying the listing makes changes too, which must not end up in the sets that it has to ignore.
+        changes = self._recent_changes
+        self._recent_changes = _RecentChanges()
 
         selection = limit_names(images)
         self._left_out_names = selection.left_out
-        self._apply_listed_blobs(contents, ignored=changed_blobs)
-        self._apply_listed_names(selection.kept, refused, ignored=changed_names)
+        self._apply_listed_blobs(contents, ignored=changes.blobs)
+        self._apply_listed_names(selection.kept, invalid_names, ignored=changes.names)
         self.trees.queue_walks_after_listing()
 
     def _apply_listed_blobs(self, contents: Mapping[Digest, ContentInfo], ignored: set[Digest]) -> None:
@@ -333,13 +338,13 @@ class Inventory:
             if digest not in ignored:
                 self._set_content(digest, content)
 
-    def _apply_listed_names(self, images: list[Image], refused: Mapping[str, str], ignored: set[str]) -> None:
+    def _apply_listed_names(self, images: list[Image], invalid_names: Mapping[str, str], ignored: set[str]) -> None:
         listed = {image.name: image for image in images}
         known_names = self._entries.keys() | self.skipped.keys()
-        for name in known_names - listed.keys() - refused.keys() - ignored:
+        for name in known_names - listed.keys() - invalid_names.keys() - ignored:
             self.drop_image(name)
 
-        for name, reason in refused.items():
+        for name, reason in invalid_names.items():
             if name not in ignored:
                 self._remove_name(name)
                 self._skip_name(name, reason)
@@ -362,24 +367,27 @@ class Inventory:
         """
         meter = _WorkMeter(pause)
 
-        # If a manifest can't be read now, or this greenlet is killed, the next call must repeat the walk. We queue such
-        # trees only at the end, because this loop would otherwise take them again at once.
-        unfinished: list[ImageTree] = []
+        # A walk that fails must be repeated by the next call. We queue such trees only at the end, because this loop
+        # would otherwise take them again at once.
+        failed: list[ImageTree] = []
         try:
             while tree := self.trees.pop_queued():
-                unfinished.append(tree)
-                with suppress(StoreError):
+                try:
                     self._walk_and_update_names(tree, read)
-                    unfinished.pop()
+                except StoreError:
+                    failed.append(tree)
+                except BaseException:  # for example, this greenlet is killed
+                    failed.append(tree)
+                    raise
                 self._send_notifications(meter)
                 meter.add_work(min(tree.weight, MAX_IMAGE_WEIGHT))
         finally:
-            self.trees.requeue(unfinished)
+            self.trees.requeue(failed)
 
         self._send_notifications(meter)
 
     def _walk_and_update_names(self, tree: ImageTree, read: ReadBytes) -> None:
-        self.trees.walk(tree, read)
+        self.trees.walk_tree(tree, read)
         self._update_names(tree)
         for evicted in self.trees.evict_largest():
             self._update_names(evicted)
@@ -389,7 +397,7 @@ class Inventory:
             self._serve_or_skip(self._entries[name])
 
     def _send_notifications(self, meter: _WorkMeter) -> None:
-        """Send the queued notifications in order, and then one `on_renamed` for each renamed blob that is present."""
+        """Send the queued notifications in order, and then `on_renamed` for each present blob with changed names."""
         renamed_blobs = self.trees.renamed_blobs
         while self.watcher is not None and (self._notifications or renamed_blobs):
             if self._notifications:

@@ -50,7 +50,7 @@ class LayoutStore(ContentStore):
 
         # What the last valid `index.json` said: its images by name, and its invalid names with the reasons.
         self._images: dict[str, Image] = {}
-        self._refused_names: dict[str, str] = {}
+        self._invalid_names: dict[str, str] = {}
 
     def start(self, watcher: StoreWatcher) -> None:
         self._require_layout()
@@ -116,7 +116,7 @@ class LayoutStore(ContentStore):
         else:
             # This store gets no events, so no change is newer than the listing, and it may begin as late as this.
             self.inventory.begin_listing()
-            self.end_listing(contents, self._images.values(), self._refused_names)
+            self.end_listing(contents, self._images.values(), self._invalid_names)
 
         self._record_result(problem)
 
@@ -132,7 +132,7 @@ class LayoutStore(ContentStore):
             self._metrics.store_listings.labels("failed").inc()
 
     def _list_blobs(self) -> dict[Digest, ContentInfo]:
-        files = in_turns(self._files.scan())
+        files = in_turns(self._files.scan())  # lets other greenlets run now and then
         return {digest: ContentInfo(size) for digest, size in files if not is_wrongly_empty(digest, size)}
 
     def _update_names(self) -> None:
@@ -150,14 +150,14 @@ class LayoutStore(ContentStore):
             raise StoreUnavailable(f"{path} has more than {_MAX_INDEX_BYTES} bytes")
 
         images = {}
-        refused_names = {}
+        invalid_names = {}
         for name, target_or_problem in parse_index(content).items():
             if isinstance(target_or_problem, Descriptor):
                 images[name] = self._date_image(name, target_or_problem, index_modified_at=modified_at)
             else:
-                refused_names[name] = target_or_problem
+                invalid_names[name] = target_or_problem
         self._images = images
-        self._refused_names = refused_names
+        self._invalid_names = invalid_names
 
     def _date_image(self, name: str, target: Descriptor, index_modified_at: float) -> Image:
         """A layout does not record when a name changed, so we use the time of the first index that had this target."""

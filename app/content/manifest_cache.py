@@ -1,8 +1,8 @@
 """Remembers the manifests that were parsed, so that images which share a manifest don't parse it again.
 
 The cache has no size limit, because it keeps no manifest alive. A manifest stays as long as an image holds it, and the
-images have a budget (trees.py). Two small facts outlive it, until its blob is removed: its media type and its weight,
-which is a bound for the memory and time that it costs (walk.py).
+images have a budget (trees.py). Two small facts outlive it, until its blob is removed: its media type and its weight
+(walk.py).
 """
 
 from collections.abc import Callable, Mapping
@@ -47,11 +47,17 @@ class ManifestCache:
             return None
         manifest = to_manifest(content, str(digest))
 
-        # A damaged file may be replaced, so we must not remember anything about it.
+        # A damaged file may be replaced, so we must not keep what we have parsed from it.
         is_intact = Digest.of(content, digest.algorithm) == digest
         if is_intact:
             self._remember(digest, manifest)
         return manifest
+
+    def remember_own_type(self, digest: Digest, own_type: str) -> str:
+        """Add an entry to `own_types`, and return the type that counts: an existing entry comes first."""
+        if digest not in self._contents:  # it was removed while the caller was reading
+            return own_type
+        return self.own_types.setdefault(digest, own_type)
 
     def forget_blob(self, digest: Digest) -> None:
         """Remove the weight and the media type of a blob that has left the store."""

@@ -23,8 +23,6 @@ MAX_IMAGE_NAMES = 10_000
 
 @dataclass(frozen=True, slots=True)
 class NameSelection:
-    """The result of `limit_names`."""
-
     kept: list[Image]
     #: The most recently pulled of the other names, so that we can tell the operator why they are not shared.
     left_out: list[Key]

@@ -1,4 +1,4 @@
-"""The interface of all content stores, and the rules that they share.
+"""The base class of all content stores: reading blobs, and what happens if one is lost or damaged.
 
 A store has two halves. Its `Inventory` says which blobs and image names exist, and its `ContentReader` gets their
 bytes. A subclass keeps the inventory up to date: `ContainerdStore` follows containerd, and `LayoutStore` a directory.
@@ -7,7 +7,13 @@ Peers rely on what we advertise, but the inventory can be wrong: a file may vani
 `stat` and `open` check the file each time, and drop a blob that is lost. Dropping a damaged blob is not enough, because
 the next listing would add it again. It goes into *quarantine*, which makes it look absent until its file changes.
 
-Every store, real or fake, must pass the tests in `tests/contracts/content_store.py`.
+A subclass must:
+
+- supply a `ContentReader`, and extend `start` and `stop` to follow its source in the background;
+- record each single change in `inventory`, and then call `report_changes`;
+- put each full listing between `inventory.begin_listing` and this class's `end_listing`;
+- keep `listed` and `problem` up to date;
+- pass the tests in `tests/contracts/content_store.py`. `app/node/node.py` chooses the store.
 """
 
 import math
@@ -40,9 +46,9 @@ from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
 
-#: A quarantine ends after this time if the file's state would not show that the fault is over.
+#: How long a quarantine lasts if it can't wait for the file to change; see `ContentStore.quarantine`.
 _QUARANTINE_TTL_S = 600.0
-#: Work on manifests of this weight (walk.py) earns requests a pause of one second, and less work a shorter one.
+#: After parsing manifests we pause, so that requests can run. The pause is one second for this much weight (walk.py).
 _WEIGHT_PER_SECOND_OF_PAUSE = 64 << 20
 #: This many bytes from the start of a blob tell us whether it may be JSON.
 _PEEK_BYTES = 64
@@ -61,7 +67,7 @@ class ContentReader(Protocol):
         """Return the present state of the blob's file, or None if it is missing. Costs one `stat(2)` at most."""
 
     def place(self, digest: Digest) -> str:
-        """Return where an operator finds the blob."""
+        """Return a text for the log that tells the operator where the blob is, such as the path of its file."""
 
     def read(self, digest: Digest, limit: int) -> bytes | None:
         """Return up to `limit` bytes, or None if the blob is missing. Raises `StoreUnavailable`."""
@@ -154,13 +160,16 @@ class ContentStore(RuntimeView):
             return False
 
     def read_manifest(self, digest: Digest) -> Manifest | None:
-        """Return a manifest or index, or None if we can't serve it. Raises `StoreUnavailable`. May switch greenlets."""
+        """Like `load_manifest`, but return None unless the blob is in the inventory and can be served."""
         if digest not in self.contents or not self.can_serve(digest, self.inventory.size(digest)):
             return None
         return self.load_manifest(digest)
 
     def load_manifest(self, digest: Digest, max_weight: int = MAX_IMAGE_WEIGHT) -> Manifest | None:
-        """Like `read_manifest`, but also for a file that is not in the inventory yet. See `ManifestCache.load`."""
+        """Return a manifest or index, even if it is not in the inventory yet, or None if its bytes are missing.
+
+        Raises `StoreUnavailable`. May switch greenlets. `ManifestCache.load` explains `max_weight`.
+        """
         manifest = self.inventory.manifests.load(digest, self._read_manifest_bytes, max_weight=max_weight)
 
         # A caller may go through many large manifests, and requests must not wait for all of them.
@@ -172,38 +181,33 @@ class ContentStore(RuntimeView):
         return self.reader.read(digest, MAX_MANIFEST_BYTES + 1)  # one more byte shows that it is too large
 
     def _find_media_type(self, digest: Digest, size: int) -> str:
-        """Return the blob's media type, or "" if it is unknown."""
-        listed_type = self.inventory.media_type(digest)
-        if listed_type in MANIFEST_TYPES:
-            return listed_type
+        """Return the type in the blob's own JSON, else the type that an image gives it, else ""."""
+        type_in_image = self.inventory.media_type(digest) or ""
+        if type_in_image in MANIFEST_TYPES:
+            return type_in_image
 
         # An image could list the manifest of another image as a layer, and clients would then get it without the checks
-        # for manifests. So we believe any other type only if the blob's bytes are no manifest.
+        # for manifests. So we look at the bytes before we believe any other type.
         own_type = self.inventory.manifests.own_types.get(digest)
         if own_type is None:
-            own_type = self._detect_own_type(digest, size)
-        return own_type or listed_type or ""
-
-    def _detect_own_type(self, digest: Digest, size: int) -> str:
-        """Return the type in a manifest's JSON, and remember it. Returns "" for other blobs, and if reading fails."""
-        try:
-            own_type = self._read_own_type(digest, size)
-        except StoreError:
-            return ""  # we don't remember this, so the next call tries again
-
-        if digest not in self.contents:  # it was removed while we were reading
-            return own_type
-        return self.inventory.manifests.own_types.setdefault(digest, own_type)
+            try:
+                own_type = self._read_own_type(digest, size)
+            except StoreError:
+                return type_in_image  # we don't remember this, so the next call tries again
+            own_type = self.inventory.manifests.remember_own_type(digest, own_type)
+        return own_type or type_in_image
 
     def _read_own_type(self, digest: Digest, size: int) -> str:
+        """Return the media type of a manifest or index, and "" for other blobs."""
         if size > MAX_MANIFEST_BYTES:
             return ""
 
-        # Most blobs are layers, which we don't want to read completely.
+        # Most blobs are layers, which we don't want to read completely. This misses JSON after very much white space.
         first_bytes = self.reader.read(digest, _PEEK_BYTES) or b""
         if not first_bytes.lstrip().startswith(b"{"):
             return ""
 
+        # The default budget is a little below the size that a manifest may have, and would refuse the largest unread.
         manifest = self.load_manifest(digest, max_weight=MAX_MANIFEST_BYTES)
         return "" if manifest is None else manifest.media_type
 
@@ -227,8 +231,9 @@ class ContentStore(RuntimeView):
             ends_at = math.inf
         self._quarantine[digest] = _QuarantineEntry(state, ends_at)
 
-        if not self._is_quarantined(digest) or digest not in self.contents:
-            return  # the file was replaced or deleted in the meantime
+        has_file_changed = self.reader.state(digest) != state
+        if has_file_changed or digest not in self.contents:
+            return
 
         if is_unreadable:
             message = "content can't be read and is not served for at least 10 minutes: check the disk"
@@ -240,7 +245,6 @@ class ContentStore(RuntimeView):
         self.report_changes()
 
     def count_quarantined(self) -> int:
-        """Return the number of blobs in quarantine."""
         return sum(1 for digest in self._quarantine if self._is_quarantined(digest))
 
     def _is_quarantined(self, digest: Digest) -> bool:
@@ -258,14 +262,14 @@ class ContentStore(RuntimeView):
         return self.reader.holds(digest, size) and not self._is_quarantined(digest)
 
     def end_listing(
-        self, contents: Mapping[Digest, ContentInfo], images: Iterable[Image], refused: Mapping[str, str] = {}
+        self, contents: Mapping[Digest, ContentInfo], images: Iterable[Image], invalid_names: Mapping[str, str] = {}
     ) -> None:
         """Apply a full listing, except for quarantined blobs, and report the changes. See `Inventory.end_listing`."""
-        # A quarantine ends when its blob has been deleted.
+        # We forget the quarantine of a blob that the listing lacks, which usually means that it has been deleted.
         self._quarantine = {digest: entry for digest, entry in self._quarantine.items() if digest in contents}
 
         servable = {digest: content for digest, content in contents.items() if not self._is_quarantined(digest)}
-        self.inventory.end_listing(servable, images, refused)
+        self.inventory.end_listing(servable, images, invalid_names)
         self.report_changes()
 
     def report_changes(self) -> None:

@@ -5,13 +5,14 @@ target and the manifests below it, which is called a *walk* (walk.py). The resul
 target share one tree, so further tags of an image cost no further walk.
 
 A walk may have to wait for containerd, and one can be too early, since the manifests of an index arrive at different
-times. So changes only put a tree into a queue, and `Inventory.report_changes` walks it later.
+times. So changes only put a tree into a queue, and `Inventory.report_changes` walks it later. A tree is queued when it
+is new, when a manifest that it waits for arrives, and after a listing if another try may help.
 
-Anybody who may start a pod can bring huge images to a node. So a manifest has a *weight*, a bound for its memory, and
-there are two budgets. An image that exceeds `MAX_IMAGE_WEIGHT` is refused. If all images together exceed
-`MAX_NODE_WEIGHT`, the largest are evicted, so that huge images can't keep ordinary ones out. For example, with a budget
-of 1 MiB, an image of 30 layers evicts one of 350 layers, and leaves one of 250 alone. The names of a refused or evicted
-image are not served, but its blobs are still served by digest.
+Huge images must not fill our memory. So a manifest has a *weight* (walk.py), and there are two budgets. An image that
+exceeds `MAX_IMAGE_WEIGHT` is *too large*. If all images together exceed `MAX_NODE_WEIGHT`, the largest is *evicted*, so
+that huge images can't keep ordinary ones out. For example, if the budget is full and an image of 30 layers arrives, an
+older one of 350 layers has to go. The names of a too large or evicted image are not served. Its blobs can still be
+requested by digest, up to the store's limit for blobs that belong to no image.
 """
 
 from collections import Counter
@@ -60,12 +61,12 @@ class ImageTree:
     held_manifests: tuple[Manifest, ...] = ()
     #: The weight that the last walk has found. An evicted tree keeps it, so we know how much room it needs.
     weight: int = 0
-    #: The weights of all walks since the last listing, as a measure of the time that this tree has cost.
-    walked_weight: int = 0
+    #: The time that this tree's walks have cost since the last listing, measured as the sum of their weights.
+    work_since_listing: int = 0
 
 
 class ImageTrees:
-    """The trees of one store. `contents` is the inventory's live table of blobs. Only `walk` can switch greenlets."""
+    """The trees of one store. `contents` is the inventory's table of blobs. Only `walk_tree` switches greenlets."""
 
     def __init__(self, contents: Mapping[Digest, ContentInfo], cache: ManifestCache, max_weight: int) -> None:
         self._contents = contents
@@ -76,7 +77,7 @@ class ImageTrees:
 
         self.by_target: dict[Digest, ImageTree] = {}
         #: The weight of all held manifests. A manifest that several trees hold counts for each of them.
-        self.weight = 0
+        self.held_weight = 0
         #: The blobs whose repositories or tags may have changed. The inventory removes them as it reports them.
         self.renamed_blobs: set[Digest] = set()
 
@@ -131,16 +132,16 @@ class ImageTrees:
             is_target = digest == tree.target.digest
             # If the manifests of a large index arrive one by one, a walk for each would take quadratic time. So we stop
             # at some point, and leave the rest to the next listing.
-            may_walk_again = tree.walked_weight < MAX_IMAGE_WEIGHT
+            may_walk_again = tree.work_since_listing < MAX_IMAGE_WEIGHT
             if is_target or (digest in tree.awaited_manifests and may_walk_again):
                 self._queue_walk(tree)
 
     def queue_walks_after_listing(self) -> None:
         """Queue the trees for which another walk may have another result."""
-        free_weight = self._max_weight - self.weight
+        free_weight = self._max_weight - self.held_weight
         smallest_first = sorted(self.by_target.values(), key=lambda tree: tree.weight)
         for tree in smallest_first:
-            tree.walked_weight = 0
+            tree.work_since_listing = 0
 
             # Without room, an evicted tree would be parsed and evicted again at each listing.
             if tree.state is TreeState.EVICTED and tree.weight <= free_weight:
@@ -177,7 +178,7 @@ class ImageTrees:
 
     # -- walks and budgets ----------------------------------------------------
 
-    def walk(self, tree: ImageTree, read: ReadBytes) -> None:
+    def walk_tree(self, tree: ImageTree, read: ReadBytes) -> None:
         """Read the manifests of an image, and update its parts and state. Raises what `read` raises.
 
         The node's budget may be exceeded afterwards, so call `evict_largest` next.
@@ -200,8 +201,8 @@ class ImageTrees:
 
     def _apply_walk(self, tree: ImageTree, found: Walk, unreadable: set[Digest]) -> None:
         tree.weight = found.weight
-        tree.walked_weight += found.weight
-        # A refused image holds its manifests too. Otherwise each further image that lists them would parse them again.
+        tree.work_since_listing += found.weight
+        # Even a too large image holds its manifests, or else each further image that lists them would parse them anew.
         self._hold_manifests(tree, tuple(found.manifests.values()))
 
         if found.weight > MAX_IMAGE_WEIGHT:
@@ -224,7 +225,7 @@ class ImageTrees:
         """Free the manifests of the largest trees until the rest fit the node's budget. Returns the evicted trees."""
         budget = f"the node's budget for manifests ({self._max_weight >> 20} MiB of memory)"
         evicted = []
-        while self.weight > self._max_weight:
+        while self.held_weight > self._max_weight:
             # Among trees of equal weight, `max` takes the first, so the newest one is evicted.
             newest_first = (tree for tree in reversed(self.by_target.values()) if tree.held_manifests)
             largest = max(newest_first, key=lambda tree: tree.weight)
@@ -254,9 +255,9 @@ class ImageTrees:
         self.renamed_blobs.add(tree.target.digest)
 
     def _hold_manifests(self, tree: ImageTree, manifests: tuple[Manifest, ...]) -> None:
-        """Replace the manifests that the tree keeps in memory, and update the node's weight."""
-        self.weight -= sum(manifest.weight for manifest in tree.held_manifests)
-        self.weight += sum(manifest.weight for manifest in manifests)
+        """Replace the manifests that the tree keeps in memory, and update `held_weight`."""
+        self.held_weight -= sum(manifest.weight for manifest in tree.held_manifests)
+        self.held_weight += sum(manifest.weight for manifest in manifests)
         tree.held_manifests = manifests
 
     def _set_parts(self, tree: ImageTree, parts: Mapping[Digest, Descriptor]) -> None:

@@ -84,12 +84,13 @@ class ContentInfo:
     sources: frozenset[Repository] = frozenset()
     #: When containerd stored the blob, by the wall clock, which can jump.
     committed_at: float | None = None
-    #: For a manifest: when the registry last said that a tag points to it, by the tag's `Key.fingerprint`.
+    #: For a manifest: the Unix time at which the registry last said that a tag points to it. The key of each entry is a
+    #: hash of the tag, its `Key.fingerprint`.
     confirmations: Mapping[int, float] = field(default_factory=dict)
 
 
 class StoreError(Exception):
-    """Base class of the stores' errors."""
+    """A store can't answer. Callers catch this if they treat absent and unreachable content alike."""
 
 
 class NotFound(StoreError):
@@ -144,7 +145,7 @@ class StoreWatcher(Protocol):
         """The blob can't be served any more."""
 
     def on_renamed(self, digest: Digest) -> None:
-        """The repositories or tags of this blob may have changed."""
+        """The names under which this blob is known, its repositories or tags, may have changed."""
 
     def on_tagged(self, name: str, image: Image | None) -> None:
         """The image name is new, or its target or `updated_at` has changed. With None, it is no longer served."""

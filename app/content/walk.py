@@ -4,7 +4,7 @@ An image is a small tree of blobs. An *index* lists one manifest for each platfo
 the layers. A *walk* reads this tree from the top. It covers the OCI image spec (image-index.md, manifest.md) and
 Docker's schema 2, which have the same shape. The `subject` of a manifest is not followed, because it is another image.
 
-Anybody who may start a pod can bring any image to a node, which has two consequences:
+A node's images may be hostile, which has two consequences:
 
 - A manifest can be built to exhaust us. So each has a *weight*, which is a bound for the bytes read, the time to parse
   them, and the memory that is kept. It is the manifest's size plus fixed amounts for its entries. For example, a
@@ -28,7 +28,8 @@ from app.oci.platform import platform_of
 
 #: The same limit as containerd's (`MaxManifestSize` in its resolver). 1048 is no typo: containerd has these factors.
 MAX_MANIFEST_BYTES = 4 * 1048 * 1048
-#: The budget of an image: the weight of all its manifests on this node. That is enough for 2,000 layers.
+#: The budget of an image: the weight of all its manifests on this node. That is enough for 2,000 layers. A walk has no
+#: other limit for the number of manifests.
 MAX_IMAGE_WEIGHT = 4 << 20
 #: The bytes of memory that the inventory needs for one entry of a manifest, without its texts.
 _ENTRY_WEIGHT = 512
@@ -183,8 +184,8 @@ def parse_manifest(content: bytes, origin: str) -> Manifest:
     children = tuple(parse_descriptor(entry, origin) for entry in entries)
     platforms = tuple(bounded_text(platform_of(entry)) for entry in entries)
 
-    # We count configs and layers as present, even before they arrive. A manifest below an index counts for itself if it
-    # is read, so the many platforms that a node never pulls stay cheap.
+    # Each config and layer is charged as a blob on the node, even before it arrives. The manifests of an index are not:
+    # each has a weight of its own once it is read. So the many platforms that a node never pulls stay cheap.
     leaves = [child for child in children if not _is_followed(child, is_in_index=is_index)]
     blob_count = 1 + len(leaves)  # with the manifest itself
     weight = len(content) + _ENTRY_WEIGHT * len(children) + _BLOB_WEIGHT * blob_count
@@ -225,7 +226,10 @@ def parse_descriptor(entry: object, origin: str) -> Descriptor:
 
 
 def bounded_text(text: str) -> str:
-    """Return a media type or platform in a form that takes little memory. One that can't be valid is replaced."""
+    """Return a media type or platform in a form that takes little memory.
+
+    A text that can't be valid becomes the media type for unknown data. As a platform, that matches no node.
+    """
     if len(text) > _MAX_TYPE_LENGTH or not text.isascii():
         return "application/octet-stream"
     return _deduplicated(text)

@@ -62,7 +62,7 @@ from app.oci.key import Digest
 _SIGNAL_INTERVAL_S = 30.0
 _GRPC_TIMEOUT_S = 5.0
 _GRPC_LIST_TIMEOUT_S = 60.0
-#: Each waiting call takes one of the ten threads of gevent's pool, which the verifier and DNS look-ups need too.
+#: Each waiting call takes one of the ten threads of gevent's pool, which hashing and DNS look-ups need too.
 _MAX_PARALLEL_CALLS = 8
 _CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", 64 << 20),  # the list of 20,000 images is one message of more than 4 MiB
@@ -235,7 +235,7 @@ class ContainerdApi:
         replies = self._call_streaming("content.v1.Content/Read", request, pb.ReadContentResponse)
         return b"".join(reply.data for reply in replies)
 
-    def ingests(self, pattern: str) -> set[Digest]:
+    def downloading_digests(self, pattern: str) -> set[Digest]:
         """Return the digests of the unfinished downloads whose ref, such as `layer-DIGEST`, has this pattern."""
         request = pb.Filters(filters=[f'ref~="{pattern}"'])
         reply = self._call("content.v1.Content/ListStatuses", request, pb.ListStatusesResponse)
@@ -299,17 +299,18 @@ class ContainerdApi:
         request = pb.Filters(filters=[f'labels."{_EXPIRY_LABEL}"'])
         reply = self._call("leases.v1.Leases/List", request, pb.ListLeasesResponse)
 
-        # A lease from before containerd's start was left by a crash, so its pull is not running. But if the clock was
-        # set back since the start, every new lease would look that old.
+        # A lease from before containerd's start was left by a crash, so its pull is not running.
         started_at = self.started_at()
-        was_clock_set_back = time.time() < started_at < inf
-        min_created_at = -inf if was_clock_set_back else started_at
+        # But if the clock was set back since the start, every new lease would look that old.
+        is_start_known = started_at != inf
+        was_clock_set_back = is_start_known and time.time() < started_at
 
         leases = {}
         for lease in reply.leases:
             created_at = to_seconds(lease.created_at)
+            is_left_over = created_at < started_at and not was_clock_set_back
             is_our_check = lease.id.startswith(_CHECK_LEASE_PREFIX)
-            if created_at >= min_created_at and not is_our_check:
+            if not is_left_over and not is_our_check:
                 leases[lease.id] = created_at
         return leases
 
@@ -360,6 +361,7 @@ class ContainerdApi:
         return [to_sandbox(pod, image_refs_by_pod.get(pod.id, ())) for pod in pods]
 
     # -- pulls ----------------------------------------------------------------
+    # The `try_` methods test a registry from containerd's side. Their result is containerd's error, not the image.
 
     def pull(self, name: str, timeout_s: float) -> None:
         """Pull an image as the kubelet does, over CRI."""
@@ -527,7 +529,10 @@ class ContainerdApi:
 
 
 def _error_text(code: grpc.StatusCode, details: str) -> str:
-    """Return the error of a failed pull. If our own timeout has ended it, that is Go's usual text for a timeout."""
+    """Return the error of a failed pull. If our own timeout has ended it, that is Go's usual text for a timeout.
+
+    `app/upstream/error_texts.py` reads these texts to judge whether the registry is reachable.
+    """
     # containerd's own timeouts have the same code, but name their cause. We keep that text, because it proves that the
     # registry is silent, which our timeout does not.
     names_cause = "failed to resolve" in details and "deadline exceeded" not in details
@@ -537,13 +542,11 @@ def _error_text(code: grpc.StatusCode, details: str) -> str:
 
 
 def _to_auth(secret: PullSecret | None) -> pb.CriAuth | None:
-    """Return the credential for a pull over CRI."""
-    # An empty credential keeps containerd from using those of its own configuration.
+    """Return the credential for a pull over CRI. If a pull has none, containerd uses those of its configuration."""
     if secret is None:
-        return pb.CriAuth()
-    # A pod without a secret sends no credential at all, so containerd does use them.
+        return pb.CriAuth()  # an anonymous pull: the empty credential keeps containerd from using its own
     if secret.is_empty:
-        return None
+        return None  # like the kubelet, for a pod without a secret
     return pb.CriAuth(username=secret.username, password=secret.password, identity_token=secret.identity_token)
 
 

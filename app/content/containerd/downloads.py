@@ -10,7 +10,8 @@ containerd calls a download an *ingest*, and gives each a directory `ingest/<SHA
 inotify shows us a new directory before its `ref` is written. So we note the directory first, and identify it later.
 
 We don't share the downloads of other namespaces. Nor do we share one that containerd has *inherited* from before its
-start, and continues: if the machine lost power, the file can have holes, which containerd notices only at the end.
+start, and continues: if the machine lost power, the file can have holes, which containerd notices only at the end. Only
+`scan` looks for those. That is enough, since a loss of power restarts us too.
 """
 
 import re
@@ -150,7 +151,8 @@ class Downloads:
             self._unshared[directory] = digest
             return
 
-        # If a full table refused new downloads, one image with thousands of layers would hide all later ones.
+        # If a full table refused new downloads, one image with thousands of layers would hide all later ones. So an old
+        # one has to go, if possible one that has hardly begun.
         if len(self._shared) >= MAX_INGESTS:
             self.remove(least_needed(self._shared, need=self._has_progress))
 

@@ -22,8 +22,8 @@ from app.oci.key import Digest
 log = structlog.get_logger()
 
 #: A blob is *loose* if it is not part of a known image, for example because its image is over its budget. A listing
-#: takes at most this many of them, to limit memory. After a start, all blobs but the images' targets are loose, so the
-#: second listing may have to add the rest.
+#: takes at most this many of them, to limit memory. At the first listing, no manifest has been read, so all blobs but
+#: the images' targets are loose. A second listing follows soon (schedule.py), and adds the rest.
 MAX_LOOSE_BLOBS = 20_000
 
 
@@ -51,9 +51,10 @@ class ContentLister:
         began_at = time.monotonic()
         images = self._api.images()
         listed = self._list_blobs(images)
-
-        # Missing files can mean that we look at the wrong directory. containerd can then read those blobs for us.
         readable = self._check_blobs(listed)
+
+        # Missing files can mean that we look at the wrong directory. If so, the store now reads through containerd, and
+        # we check the blobs again that way.
         unreadable = (digest for digest in listed.keys() - readable.keys() if listed[digest].size != 0)
         if self._root.give_up_if_stale(unreadable):
             readable = self._check_blobs(listed)

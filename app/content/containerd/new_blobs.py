@@ -6,9 +6,14 @@ up to 40 ms during a pull (measured with containerd 1.x and 2.3), and a busy dis
 with the repository come later still. So we start a *lookup*, which asks for the record again and again, with growing
 pauses. A file that never gets a record usually belongs to another namespace, and is not served.
 
-If we have seen our namespace download the blob, we know that the file is ours. We then add it at once, because other
-nodes may be waiting for it. The record still brings the labels, and it shows that containerd has checked the digest, so
-that we need not hash the file ourselves.
+If we have seen our namespace download the blob, we know that the file is ours, and other nodes may be waiting for it.
+Such a blob has three stages:
+
+| Stage | What happens |
+| --- | --- |
+| The download ends | We add the blob at once. For a while, a listing that lacks it does not drop it |
+| We see its record | containerd has checked the digest, so we need not hash a manifest or a large blob ourselves |
+| The record has labels | We know the blob's repositories, and the lookup ends |
 """
 
 import time
@@ -29,12 +34,13 @@ from app.oci.key import Digest
 
 log = structlog.get_logger()
 
-#: A lookup pauses before each request. These pauses are for a blob that we can't serve until it has a record.
+# A lookup pauses before each request, and ends when it has no pauses left.
+#: For a blob that we can't add until it has a record.
 _RECORD_PAUSES_S = (0.001, 0.001, 0.002, 0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
-#: For a blob that we already serve, there is no hurry. Each request takes time from others while many layers arrive.
-LABEL_PAUSES_S = _RECORD_PAUSES_S[6:]
-#: A manifest is served only when its repository is known, and other nodes that pull the same new image wait for that.
-MANIFEST_PAUSES_S = _RECORD_PAUSES_S[3:]
+#: For a downloaded manifest. `app/local` serves it only under its repositories, so other nodes wait for its labels.
+MANIFEST_PAUSES_S = (0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
+#: For a downloaded layer, whose labels are not urgent. Each request takes time from others while many layers arrive.
+LABEL_PAUSES_S = (0.03, 0.1, 0.5, 2.0)
 #: If a layer's record has no labels, a lookup asks again at most this often, after its longest pauses.
 _MAX_RETRIES_FOR_LABELS = 3
 #: How long we allow containerd to take for a record, even on a busy disk.
@@ -65,34 +71,34 @@ class NewBlobs:
         self._lookups: dict[Digest, _RecordLookup] = {}
         #: Lookups send one request at a time, to leave containerd time for its other work.
         self._request_lock = BoundedSemaphore()
-        #: The finished downloads, if they are large or manifests. They count as verified once they have records.
-        self._awaiting_record: set[Digest] = set()
-        #: The finished downloads that no listing has shown yet, each with the monotonic time of its end.
-        self._unlisted_since: dict[Digest, float] = {}
+        #: The finished downloads that will count as verified when we see their records.
+        self._to_trust: set[Digest] = set()
+        #: The finished downloads that a listing must not drop yet, each with the monotonic time of its end.
+        self._protected_since: dict[Digest, float] = {}
 
     # -- changes of files -----------------------------------------------------
 
     def on_download_finished(self, digest: Digest, size: int) -> None:
-        """Serve a blob at once, since our namespace has downloaded it. If containerd refuses it, a listing drops it."""
-        self._awaiting_record.discard(digest)  # that was about an earlier file
+        """Add a blob at once, since our namespace has downloaded it. If containerd refuses it, a listing drops it."""
+        self._to_trust.discard(digest)  # an entry would be about an earlier file
         self._store.inventory.put_blob(digest, ContentInfo(size))
-        self._unlisted_since[digest] = time.monotonic()
+        self._protected_since[digest] = time.monotonic()
         self._store.report_changes()
 
         if self._store.has_manifest(digest):
-            self._awaiting_record.add(digest)
+            self._to_trust.add(digest)
             self.start_lookup(digest, MANIFEST_PAUSES_S)
         elif size > _MAX_BYTES_WITHOUT_LOOKUP:
-            self._awaiting_record.add(digest)
+            self._to_trust.add(digest)
             self.start_lookup(digest, LABEL_PAUSES_S)
 
     def on_unknown_file(self, digest: Digest) -> None:
         """Ask containerd about a file that was created or changed, but not by a download that we know."""
-        self._awaiting_record.discard(digest)  # containerd's check of an earlier file says nothing about this one
+        self._to_trust.discard(digest)  # containerd's check of an earlier file says nothing about this one
         self.start_lookup(digest)
 
     def on_file_deleted(self, digest: Digest) -> None:
-        self._awaiting_record.discard(digest)
+        self._to_trust.discard(digest)
         self._lookups.pop(digest, None)
         self._store.inventory.drop_blob(digest)
         self._store.report_changes()
@@ -106,18 +112,18 @@ class NewBlobs:
         lookup, it would be missing until the next listing.
         """
         overdue_at = listing_began_at - _RECORD_TIMEOUT_S
-        self._unlisted_since = {
+        self._protected_since = {
             digest: finished_at
-            for digest, finished_at in self._unlisted_since.items()
+            for digest, finished_at in self._protected_since.items()
             if digest not in listed and finished_at > overdue_at
         }
         contents = self._store.contents
-        return {digest: contents[digest] for digest in self._unlisted_since if digest in contents}
+        return {digest: contents[digest] for digest in self._protected_since if digest in contents}
 
     def mark_downloads_verified(self, recorded: Iterable[Digest]) -> None:
-        """Trust the downloads that were awaiting these records. containerd records a blob after checking its digest."""
-        downloads = self._awaiting_record.intersection(recorded)
-        self._awaiting_record -= downloads
+        """Trust the downloads among these blobs. containerd records a blob only after checking its digest."""
+        downloads = self._to_trust.intersection(recorded)
+        self._to_trust -= downloads
         for digest in downloads:
             # We take the file's state only now, because containerd changes its mode and times before it records it.
             state = self._store.reader.state(digest)
@@ -175,7 +181,8 @@ class NewBlobs:
             if record.sources:
                 return
 
-            # An imported blob may never get labels, so we skip the short pauses. A manifest's labels are too urgent.
+            # An imported blob may never get labels, so we keep only the last and longest pauses. For a manifest we keep
+            # them all, because other nodes wait for its labels.
             if not self._store.has_manifest(lookup.digest):
                 lookup.remaining_pauses_s = lookup.remaining_pauses_s[-_MAX_RETRIES_FOR_LABELS:]
 

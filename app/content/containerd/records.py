@@ -77,7 +77,6 @@ def to_image(image: pb.Image) -> Image | None:
 
 
 def to_content(info: pb.Info) -> ContentInfo:
-    """Convert a blob's record."""
     source_labels = frozenset((label.key, label.value) for label in info.labels if label.key.startswith(_SOURCE_LABEL))
     return ContentInfo(
         size=info.size,

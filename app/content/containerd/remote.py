@@ -1,6 +1,7 @@
 """Reads blobs through containerd's API, for nodes on which we can't read containerd's files (root.py).
 
-This is slower than a file, since each check is a request, and the bytes pass through our memory instead of sendfile(2).
+*Remote* means behind containerd's socket on this node, not on a peer. That is slower than a file, since each check is a
+request, and the bytes pass through our memory instead of sendfile(2).
 """
 
 from dataclasses import dataclass
@@ -45,7 +46,10 @@ class RemoteContents:
     api: ContainerdApi
 
     def holds(self, digest: Digest, size: int) -> bool:
-        """Return whether containerd can read the last byte. A record is no proof, since its file may be missing."""
+        """Return whether containerd can read the last byte. A record is no proof, since its file may be missing.
+
+        If containerd does not respond, the result is False too, so the caller takes the blob for lost.
+        """
         if size == 0:
             return True
         try:

@@ -34,7 +34,10 @@ class _StaleRoot:
 
 
 class ContentRoot:
-    """The present choice between containerd's files and its API. `on_choice` is called after each new choice."""
+    """The present choice between containerd's files and its API.
+
+    `on_choice` is called whenever we choose, even if we choose the API once again.
+    """
 
     def __init__(self, api: ContainerdApi, configured_path: Path | None, on_choice: Callable[[], None]) -> None:
         self._api = api

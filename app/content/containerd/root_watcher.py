@@ -49,8 +49,10 @@ class RootWatcher:
         try:
             watch = DirectoryWatch(_directories_to_watch(files))
         except StoreUnavailable as error:
-            # If the root does not exist yet, we may only lack access to its parent. That is no reason to warn or wait.
-            if files.root.is_dir() or isinstance(error, NoInotify):
+            # A root that does not exist yet is watched through its parent, which we may not be allowed to read. That
+            # ends when containerd creates the root, so we retry soon and quietly.
+            may_end_with_first_blob = not files.root.is_dir() and not isinstance(error, NoInotify)
+            if not may_end_with_first_blob:
                 self.store.watch_problem = str(error)
                 log.warning("can't watch the content root, so running downloads are not shared", reason=str(error))
                 gevent.sleep(_WATCH_RETRY_INTERVAL_S)
@@ -106,7 +108,8 @@ class RootWatcher:
 
     def _handle_blob_file(self, digest: Digest) -> None:
         """Decide whether a new or changed file is the result of our namespace's download."""
-        files = self.root.files  # None if the store has just given them up
+        # We ask `root` for the files, because the store may have given them up since this watch began.
+        files = self.root.files
         size = None if files is None else files.size(digest)
         if size is not None and digest in self.downloads and not is_wrongly_empty(digest, size):
             self.new_blobs.on_download_finished(digest, size)

@@ -56,7 +56,7 @@ class ListingSchedule:
             self._rescheduled.clear()
             self._rescheduled.wait(remaining_s if self.is_connected else None)
 
-        # We reset the requests before the listing, because it may be too early for those that arrive while it runs.
+        # We reset the requests now, and not after the listing. A request during the listing needs another listing.
         self._is_first_of_two = self._is_second_listing_requested
         self._is_second_listing_requested = False
         self._due_at = time.monotonic() + _LISTING_INTERVAL_S

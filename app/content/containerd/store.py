@@ -8,7 +8,12 @@ each in a greenlet of its own:
 - `files` watches the content root, where new and deleted blobs show at once (root_watcher.py).
 - `listing` lists everything from time to time, because both kinds of events can be lost (listing.py).
 
-This file runs the loops, and restarts each after an error, for example while containerd is restarted.
+This file runs the loops, and restarts each after an error.
+
+**When containerd restarts**, the stream of events breaks. `problem` says so, listings stop, and `connection` retries.
+The inventory stays, and we go on serving and watching the files. If we read through containerd instead, each blob that
+is requested meanwhile looks lost, and is dropped. Once we are connected again, we look for the content root anew, and
+two listings bring the inventory up to date. The first of them clears `problem`.
 """
 
 import shutil
@@ -40,7 +45,8 @@ log = structlog.get_logger()
 _GRPC_CONNECT_TIMEOUT_S = 5.0
 #: The pause before a loop's next round.
 _LOOP_DELAY_S = 0.3
-#: The further pause after an unexpected error. If the error persists, its tracebacks must not fill the log.
+#: The further pause after an unexpected error. If the error persists, its tracebacks must not fill the log. The next
+#: round of `listing` then still waits until a listing is due.
 _ERROR_DELAY_S = 10.0
 #: containerd's name for a download, its *ref*, has this form if a pull downloads an index or a manifest.
 _MANIFEST_REF_PATTERN = "^(index|manifest)-sha[0-9]{3}:[0-9a-f]+$"
@@ -59,6 +65,7 @@ class ContainerdStore(ContentStore):
         self._greenlets = Group()
         self._files_loop: gevent.Greenlet[..., None] | None = None
 
+        # The last three parts get this store, since they change its inventory.
         self._schedule = ListingSchedule()
         self._downloads = Downloads(api.namespace)
         self._root = ContentRoot(api, content_path, on_choice=self._switch_reader)
@@ -87,7 +94,7 @@ class ContainerdStore(ContentStore):
     # -- the three loops ------------------------------------------------------
 
     def _run_loop(self, name: str, run_round: Callable[[], None]) -> None:
-        """Call `run_round` again and again, and show its errors in the log and in `problem`."""
+        """Call `run_round` again and again, and show its errors in the log and in `problem`, which all loops share."""
         while True:
             try:
                 run_round()
@@ -193,7 +200,7 @@ class ContainerdStore(ContentStore):
         return self._api.leased(lease)
 
     def locked_manifests(self) -> set[Digest]:
-        return self._api.ingests(_MANIFEST_REF_PATTERN)
+        return self._api.downloading_digests(_MANIFEST_REF_PATTERN)
 
     def sandboxes(self) -> Sequence[Sandbox]:
         try:
