@@ -34,7 +34,7 @@ class TreeState(Enum):
 
     NOT_WALKED = auto()
     VALID = auto()
-    INVALID = auto()  # the target is no manifest
+    INVALID = auto()  # the target is no manifest, or its bytes are missing
     TOO_LARGE = auto()  # the manifests exceed the budget of an image
     EVICTED = auto()  # the node's budget was full
 
@@ -54,7 +54,7 @@ class ImageTree:
     problem: str = ""
     #: The blobs of the image, present or missing. Unless the tree is valid, the target is its only part.
     parts: Mapping[Digest, Descriptor] = field(default_factory=dict)
-    #: The manifests that were missing at the last walk. Each may add more parts when it arrives.
+    #: The manifests that were missing or unreadable at the last walk. Each may add more parts when it arrives.
     awaited_manifests: frozenset[Digest] = frozenset()
 
     #: These references keep the manifests in the cache, so they count for the node's budget.
@@ -149,7 +149,8 @@ class ImageTrees:
                 self._queue_walk(tree)
 
             may_be_repaired = tree.state is TreeState.INVALID  # somebody may have replaced a damaged file
-            if may_be_repaired or self._has_new_manifests(tree):
+            has_new_manifests = any(digest in self._contents for digest in tree.awaited_manifests)
+            if may_be_repaired or has_new_manifests:
                 self._queue_walk(tree)
 
     def is_queued(self, tree: ImageTree) -> bool:
@@ -172,9 +173,6 @@ class ImageTrees:
         # Without its target, there is nothing to read. The target's arrival will queue the tree.
         if tree.target.digest in self._contents:
             self._walk_queue[tree] = None
-
-    def _has_new_manifests(self, tree: ImageTree) -> bool:
-        return any(digest in self._contents for digest in tree.awaited_manifests)
 
     # -- walks and budgets ----------------------------------------------------
 
@@ -211,14 +209,19 @@ class ImageTrees:
             return
 
         # Only the target can make an image invalid. If one platform's manifest is broken, the others are still useful.
+        if tree.target.digest in unreadable:
+            self._mark_unusable(tree, TreeState.INVALID, f"its target {tree.target.digest} is not in the store")
+            return
         target_manifest = found.manifests.get(tree.target.digest)
         if target_manifest is not None and target_manifest.problem:
             self._mark_unusable(tree, TreeState.INVALID, target_manifest.problem)
             return
 
-        # We don't await an unreadable manifest. It would look as if it had just arrived, and we would walk for ever.
-        self._mark_valid(tree, found.parts, awaited_manifests=frozenset(found.missing - unreadable))
-        if self._has_new_manifests(tree):  # they have arrived while we were reading
+        self._mark_valid(tree, found.parts, awaited_manifests=frozenset(found.missing))
+
+        # A manifest may have arrived while we were reading. An unreadable one looks the same, but must wait for the
+        # next listing, or we would walk for ever.
+        if any(digest in self._contents for digest in found.missing - unreadable):
             self._queue_walk(tree)
 
     def evict_largest(self) -> list[ImageTree]:

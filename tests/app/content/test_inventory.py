@@ -322,6 +322,25 @@ def test_unreadable_manifest_is_read_again(owner: Owner, image: TestImage) -> No
     assert owner.settled() == [Tagged(Image(NAME, image.target, 0.0))]
 
 
+@pytest.mark.parametrize("is_target", [True, False])
+def test_listed_manifest_without_bytes(owner: Owner, image: TestImage, is_target: bool) -> None:
+    """If a read finds no bytes for a listed manifest, the next listing reads it again. A name needs its target read."""
+    index = build_index({"linux/amd64": image})
+    named = Image(NAME, index.target, 0.0)
+    without_bytes = index.digest if is_target else image.digest
+    owner.put(*index.blobs.values())
+    owner.inventory.put_image(named)
+    owner.settled(lambda digest: None if digest == without_bytes else owner.contents.get(digest))
+    assert owner.inventory.images() == ([] if is_target else [named])
+
+    owner.inventory.begin_listing()
+    owner.inventory.end_listing(owner.listing(), [named])
+    owner.settled()
+    assert owner.inventory.images() == [named]
+    assert owner.inventory.skipped == {}
+    assert owner.inventory.repositories(image.layers[0].digest) == {("registry.test", "team/app")}
+
+
 def test_killed_while_reading(owner: Owner, image: TestImage) -> None:
     """If a greenlet is killed while it reads an image, the next one reads the image again."""
 
