@@ -19,6 +19,7 @@ A subclass must:
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -37,6 +38,7 @@ from app.content.values import (
     Image,
     NotFound,
     StoreError,
+    StoreUnavailable,
     StoreWatcher,
 )
 from app.content.walk import MAX_IMAGE_WEIGHT, MAX_MANIFEST_BYTES, Manifest
@@ -137,7 +139,10 @@ class ContentStore(RuntimeView):
         return self.inventory.resolve(key)
 
     def stat(self, digest: Digest) -> Descriptor:
-        """Return a blob's size and media type. Raises `NotFound`, and drops the blob if its file is lost."""
+        """Return a blob's size and media type. Raises `NotFound`, and drops the blob if its file is lost.
+
+        Raises `StoreUnavailable` if the type can't be read, since the caller must not take a manifest for a layer.
+        """
         size = self.inventory.size(digest)
         if not self.can_serve(digest, size):
             self.drop_lost_blob(digest, f"its file is missing or does not have {size} bytes")
@@ -192,24 +197,44 @@ class ContentStore(RuntimeView):
         if own_type is None:
             try:
                 own_type = self._read_own_type(digest, size)
-            except StoreError:
-                return type_in_image  # we don't remember this, so the next call tries again
+            except StoreUnavailable:
+                self._quarantine_if_unreadable(digest)
+                raise
             own_type = self.inventory.manifests.remember_own_type(digest, own_type)
         return own_type or type_in_image
 
     def _read_own_type(self, digest: Digest, size: int) -> str:
-        """Return the media type of a manifest or index, and "" for other blobs."""
+        """Return the media type of a manifest or index, and "" for other blobs. Raises `StoreError`."""
         if size > MAX_MANIFEST_BYTES:
             return ""
 
         # Most blobs are layers, which we don't want to read completely. This misses JSON after very much white space.
-        first_bytes = self.reader.read(digest, _PEEK_BYTES) or b""
+        first_bytes = self.reader.read(digest, _PEEK_BYTES)
+        if first_bytes is None:
+            raise NotFound(f"{digest} is not in this store any more")
         if not first_bytes.lstrip().startswith(b"{"):
             return ""
 
         # The default budget is a little below the size that a manifest may have, and would refuse the largest unread.
         manifest = self.load_manifest(digest, max_weight=MAX_MANIFEST_BYTES)
-        return "" if manifest is None else manifest.media_type
+        if manifest is None:
+            raise NotFound(f"{digest} is not in this store any more")
+        return manifest.media_type
+
+    def _quarantine_if_unreadable(self, digest: Digest) -> None:
+        """Put a blob into quarantine if its file opens, but can't be read. Raises `StoreError` if it does not open.
+
+        Usually a verification notices a bad disk. But nobody verifies a blob whose `stat` fails, so we would go on
+        advertising it.
+        """
+        if not self.reader.state(digest):  # without a file, an error says nothing about the disk
+            return
+        with closing(self.open(digest)) as blob:
+            try:
+                blob.pread(blob.size, 0)
+            except StoreUnavailable as error:
+                self._metrics.read_errors.inc()
+                self.quarantine(digest, blob.state, str(error), is_unreadable=True)
 
     # -- results of verifications ---------------------------------------------
 

@@ -1,5 +1,6 @@
 """Tests for the common part of all stores: lost blobs, media types, and reports to the watcher."""
 
+import errno
 import gzip
 import json
 import random
@@ -126,13 +127,39 @@ def test_large_content_is_not_read_for_its_type(store: ContentStore, reader: Cou
 
 
 def test_media_type_while_unavailable(store: ContentStore, reader: CountingContents) -> None:
-    """If content can't be read, its media type is unknown, and is determined later."""
+    """If content can't be read, `stat` fails, and the media type is determined later."""
     image = build_image()
     _put(store, reader, image.manifest)
     reader.is_away = True
-    assert store.stat(image.digest).media_type == ""
+    with pytest.raises(StoreUnavailable):
+        store.stat(image.digest)
     reader.is_away = False
     assert store.stat(image.digest).media_type == OCI_MANIFEST
+
+
+def test_media_type_on_a_bad_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file whose type can't be read goes into quarantine, although no caller gets as far as to verify it."""
+    metrics = Metrics()
+    reader = MemoryContents(has_files=True)
+    store = ContentStore(reader, metrics)
+    digest = Digest.of(b"layer")
+    reader.contents[digest] = b"layer"
+    store.inventory.put_blob(digest, ContentInfo(5))
+
+    def fail(*_arguments: object) -> bytes:
+        raise OSError(errno.EIO, "Input/output error")
+
+    reader.is_available = False
+    with pytest.raises(StoreUnavailable):
+        store.stat(digest)
+    assert digest in store.contents, "a single failure says nothing about the disk"
+
+    monkeypatch.setattr("os.pread", fail)
+    with pytest.raises(StoreUnavailable):
+        store.stat(digest)
+    assert digest not in store.contents
+    assert store.count_quarantined() == 1
+    assert metrics.registry.get_sample_value("rykte_read_errors_total") == 1
 
 
 def test_skipped_image(reader: CountingContents) -> None:

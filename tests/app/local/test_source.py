@@ -1,5 +1,6 @@
 """Tests for this node's store as a source: what it finds, and what it sends while the content is being verified."""
 
+import itertools
 import json
 import os
 from types import SimpleNamespace
@@ -117,6 +118,31 @@ def test_repositories_of_a_manifest(kind: Kind) -> None:
         assert source.find(Query(kind, Key.parse("private.test:5000", "team/app", str(manifest)))) is not None
     for blob in (image.config, *image.layers):
         assert source.find(query(Kind.BLOB, str(blob.digest))) is not None, "layers need no verification"
+
+
+@pytest.mark.parametrize("failing_read", [0, 1])
+@pytest.mark.parametrize("raises", [True, False])
+def test_a_failed_read_does_not_give_a_manifest_away(
+    monkeypatch: pytest.MonkeyPatch, failing_read: int, raises: bool
+) -> None:
+    """If one of the reads for its type fails, a manifest is not taken for a layer, neither then nor later."""
+    store = FakeStore()
+    digest = store.put_blob(build_image().manifest.content, sources=[("private.test", "team/app")])
+    source = source_of(store)
+    real_read = store.reader.read
+    read_numbers = itertools.count()
+
+    def read(digest: Digest, limit: int) -> bytes | None:
+        if next(read_numbers) != failing_read:
+            return real_read(digest, limit)
+        if raises:
+            raise StoreUnavailable("too many open files")
+        return None
+
+    monkeypatch.setattr(store.reader, "read", read)
+    for _ in range(2):
+        assert source.find(query(Kind.BLOB, str(digest))) is None
+    assert source.find(Query(Kind.MANIFEST, Key.parse("private.test", "team/app", str(digest)))) is not None
 
 
 @pytest.mark.parametrize("kind", list(Kind))
