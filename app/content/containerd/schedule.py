@@ -70,4 +70,6 @@ class ListingSchedule:
             self.request_listing(within_s=_UNWATCHED_LISTING_INTERVAL_S)
 
     def record_failure(self) -> None:
+        if self._is_first_of_two:  # the retry takes its place, so the second listing is still to come
+            self._is_second_listing_requested = True
         self.request_listing(within_s=_RETRY_DELAY_S)
