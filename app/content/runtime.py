@@ -23,7 +23,7 @@ class RuntimeView:
         """Return the running download of this digest, or None. `ContainerdStore` reads it from the file system."""
         return None
 
-    def is_pulled(self, digest: Digest) -> bool:  # noqa: ARG002
+    def is_being_pulled(self, digest: Digest) -> bool:  # noqa: ARG002
         """Return whether a pull is downloading this digest now. An import of an archive does not count."""
         return False
 
@@ -45,7 +45,7 @@ class RuntimeView:
         """
         return {}
 
-    def leased(self, lease: str) -> set[Digest]:
+    def digests_of_lease(self, lease: str) -> set[Digest]:
         """Return the digests that the pull with this lease has or is downloading."""
         raise NotFound(f"there is no lease {lease}")
 

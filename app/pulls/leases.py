@@ -190,7 +190,7 @@ class Leases:
 
     def _read_lease(self, lease: Lease, sought: Collection[Digest]) -> None:
         try:
-            held = self._store.leased(lease.id)
+            held = self._store.digests_of_lease(lease.id)
         except NotFound:
             self._end_lease(lease)
             return

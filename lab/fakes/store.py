@@ -139,7 +139,7 @@ class FakeStore(ContentStore):
     def leases(self) -> dict[str, float]:
         return {lease: at for lease, (at, _) in self.pulls.items()}
 
-    def leased(self, lease: str) -> set[Digest]:
+    def digests_of_lease(self, lease: str) -> set[Digest]:
         if lease not in self.pulls:
             raise NotFound(f"there is no lease {lease}")
         return set(self.pulls[lease][1])
@@ -172,7 +172,7 @@ class FakeStore(ContentStore):
     def ingest(self, digest: Digest) -> Ingest | None:
         return self.downloads.get(digest)
 
-    def is_pulled(self, digest: Digest) -> bool:
+    def is_being_pulled(self, digest: Digest) -> bool:
         return digest in self.downloads
 
     def ingests(self) -> list[Digest]:

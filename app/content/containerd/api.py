@@ -314,7 +314,7 @@ class ContainerdApi:
                 leases[lease.id] = created_at
         return leases
 
-    def leased(self, lease: str) -> set[Digest]:
+    def digests_of_lease(self, lease: str) -> set[Digest]:
         """Return the digests of the blobs and downloads that a lease holds."""
         reply = self._call("leases.v1.Leases/ListResources", StringValue(value=lease), pb.ListResourcesResponse)
         return to_digests(resource.value for resource in reply.resources)

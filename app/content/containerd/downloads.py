@@ -65,7 +65,7 @@ class Downloads:
         """Return the digests of the shared downloads."""
         return list(self._kinds_by_digest)
 
-    def is_pulled(self, digest: Digest) -> bool:
+    def is_being_pulled(self, digest: Digest) -> bool:
         """Return whether a shared download of this digest belongs to a pull, and not to an import."""
         kinds = self._kinds_by_digest.get(digest, {})
         return any(kind is not None for kind in kinds.values())

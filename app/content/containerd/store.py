@@ -182,8 +182,8 @@ class ContainerdStore(ContentStore):
     def ingest(self, digest: Digest) -> Ingest | None:
         return self._downloads.find(digest)
 
-    def is_pulled(self, digest: Digest) -> bool:
-        return self._downloads.is_pulled(digest)
+    def is_being_pulled(self, digest: Digest) -> bool:
+        return self._downloads.is_being_pulled(digest)
 
     def is_unshared(self, digest: Digest) -> bool:
         return self._downloads.is_unshared(digest)
@@ -196,8 +196,8 @@ class ContainerdStore(ContentStore):
     def leases(self) -> Mapping[str, float]:
         return self._api.leases()
 
-    def leased(self, lease: str) -> set[Digest]:
-        return self._api.leased(lease)
+    def digests_of_lease(self, lease: str) -> set[Digest]:
+        return self._api.digests_of_lease(lease)
 
     def locked_manifests(self) -> set[Digest]:
         return self._api.downloading_digests(_MANIFEST_REF_PATTERN)

@@ -33,7 +33,7 @@ def test_from_begin_to_end(tmp_path: Path, ref: str) -> None:
     assert DIGEST not in downloads
     assert not downloads.identify_new()
     assert DIGEST in downloads
-    assert downloads.is_pulled(DIGEST) is ref.startswith("layer-")
+    assert downloads.is_being_pulled(DIGEST) is ref.startswith("layer-")
     downloads.remove(directory)
     assert DIGEST not in downloads
 
@@ -64,7 +64,7 @@ def test_ref_file_is_written_much_later(tmp_path: Path) -> None:
     (directory / "ref").write_text(f"k8s.io/1/layer-{DIGEST}")
     (directory / "data").touch()
     assert downloads.find(DIGEST) == Ingest(DIGEST, str(directory / "data"), 0, None)
-    assert downloads.is_pulled(DIGEST)
+    assert downloads.is_being_pulled(DIGEST)
 
 
 def test_other_downloads_are_ignored(tmp_path: Path) -> None:
