@@ -225,7 +225,7 @@ class Reporter:
     def _wait_until_manifest_is_served(self, digest: Digest) -> None:
         """If the digest is that of a new manifest, wait until other nodes can get it from here.
 
-        A manifest is served only under its repositories (`Admission.gives_manifest`), and containerd records the
+        A manifest is served only under its repositories (`Admission.may_serve_manifest`), and containerd records the
         repository some milliseconds after it has stored the manifest. A child that came earlier would be refused.
         """
         give_up_at = self._clock() + settings.SETTLE_TIMEOUT_S  # an imported image never gets a repository

@@ -93,12 +93,12 @@ class Tracker:
 
     def _may_advertise(self, digest: Digest) -> bool:
         admission = self.admission
-        if not (admission.restricted or admission.strict):
+        if not (admission.is_restricted or admission.strict):
             return True
         repositories = self.store.inventory.repositories(digest)
         if not admission.admits_any(repositories):
             return False
-        if not admission.strict or (repositories and not admission.has_strict(repositories)):
+        if not admission.strict or (repositories and not admission.is_any_strict(repositories)):
             return True
         try:
             is_manifest = self.store.stat(digest).media_type in MANIFEST_TYPES

@@ -1,40 +1,77 @@
-"""The mirror's entries in a hosts.toml. Pure.
+"""Tells apart the *entries* of the mirror: the places at which containerd's hosts.toml names it.
 
-containerd asks the hosts of a hosts.toml in order, and goes to the next one only if a request has failed. So an entry
-behind the registry tells the mirror that the registry has failed. The entries differ in the start of their path.
-`app/hosts/layouts.py` puts them in order.
+containerd asks the hosts of a hosts.toml in order, and goes to the next one only if a request has failed. The mirror
+wants to serve content before the registry is asked, but normally resolves a tag only after the registry has failed.
+A request does not say what has happened to it before, so the file names the mirror twice, with different paths:
+
+    [host."http://127.0.0.1:5000"]             # Entry.PLAIN: requests arrive at /v2/…
+    [host."https://registry.example"]
+    [host."http://127.0.0.1:5000/last/v2"]     # Entry.LAST: requests arrive at /last/v2/…
+
+`app/hosts/layouts.py` writes such files.
 """
 
 from enum import Enum
+from typing import NamedTuple
+
+
+class EntryPath(NamedTuple):
+    """The path of a request, taken apart."""
+
+    entry: "Entry"
+    api_path: str  # the path without the entry's prefix
+
+
+class EntryUrl(NamedTuple):
+    """The URL of a host in a hosts.toml, taken apart."""
+
+    entry: "Entry"
+    address: str  # the URL without the entry's path, so it is the same for all entries of one mirror
 
 
 class Entry(Enum):
-    """The value comes before `/v2` in the path."""
+    """One of the mirror's entries. Its value is the prefix that comes before `/v2` in a path."""
 
-    #: Comes before the registry, and serves content. Other mirrors and other clients use this path too.
+    #: Comes before the registry, and serves content. Other mirrors, and clients such as skopeo, use this path too.
     PLAIN = ""
-    #: Follows all other hosts. It resolves names, but `PLAIN` has had its turn for the content. The exception is a
-    #: manifest that `PLAIN` has declined for the sake of a lazy cache (`app/upstream/lazy_caches.py`).
+    #: Follows all other hosts, so a request that arrives here has failed at the registry. It resolves names. It rarely
+    #: searches for content, because `PLAIN` has usually done that already (see `app/upstream/lazy_caches.py`).
     LAST = "/last"
-    #: Like `PLAIN`, on a node whose files can't have a last entry. Bottlerocket sorts their hosts by name.
+    #: Takes the place of `PLAIN` on a node that can't have a last entry, so that the mirror does not count on one.
+    #: That is the case on Bottlerocket, which sorts the hosts by name.
     SINGLE = "/single"
 
     @classmethod
-    def of_path(cls, path: str) -> tuple["Entry", str]:
-        """Return the entry of a request's path, and the path without it."""
-        prefix, api, rest = path.partition("/v2/")
-        return (_BY_PREFIX[prefix], api + rest) if api and prefix in _BY_PREFIX else (cls.PLAIN, path)
+    def of_path(cls, path: str) -> EntryPath:
+        """Split a request's path: `/last/v2/app/…` gives `LAST` and `/v2/app/…`. An unknown prefix stays in place."""
+        prefix, api_root, rest = path.partition("/v2/")
+        if api_root and prefix in _ENTRY_BY_PREFIX:
+            return EntryPath(_ENTRY_BY_PREFIX[prefix], api_root + rest)
+        return EntryPath(cls.PLAIN, path)
 
     @classmethod
-    def of_url(cls, url: str) -> tuple["Entry", str]:
-        """Return the entry of a host in a hosts.toml, and the mirror's address. Any other host is `PLAIN`."""
-        address, _, name = url.removesuffix("/").removesuffix("/v2").rpartition("/")
-        is_entry = name and f"/{name}" in _BY_PREFIX and address.startswith("http://") and address.count("/") == 2
-        return (_BY_PREFIX[f"/{name}"], address) if is_entry else (cls.PLAIN, url)
+    def of_url(cls, url: str) -> EntryUrl:
+        """Undo `url`: `http://127.0.0.1:5000/last/v2` gives `LAST` and `http://127.0.0.1:5000`.
+
+        Any other URL gives `PLAIN` and stays as it is, since a plain entry looks like the host of any registry.
+        """
+        # containerd adds `/v2` if it is missing, so the URL may be written with or without it.
+        url_without_api = url.removesuffix("/").removesuffix("/v2")
+        address, _, last_segment = url_without_api.rpartition("/")
+
+        # The mirror speaks plain HTTP, and its prefix is the whole path. So `https://a.test/last` and
+        # `http://a.test/team/last` belong to somebody else.
+        may_be_mirror = address.startswith("http://") and "/" not in address.removeprefix("http://")
+        entry = _ENTRY_BY_PREFIX.get(f"/{last_segment}")
+        if may_be_mirror and entry is not None:
+            return EntryUrl(entry, address)
+        return EntryUrl(cls.PLAIN, url)
 
     def url(self, mirror: str) -> str:
-        """Return the host's name in a hosts.toml."""
-        return mirror if self is Entry.PLAIN else f"{mirror}{self.value}/v2"
+        """Return this entry's URL for a hosts.toml. `mirror` is an address such as `http://127.0.0.1:5000`."""
+        if self is Entry.PLAIN:
+            return mirror
+        return f"{mirror}{self.value}/v2"
 
 
-_BY_PREFIX = {each.value: each for each in Entry}
+_ENTRY_BY_PREFIX = {entry.value: entry for entry in Entry}

@@ -1,7 +1,16 @@
-"""The names of content: digests, tags, and keys with registry and repository. Pure.
+"""The names of content: digests, tags, and the `Key` that joins one of them with a registry and a repository.
 
-Text from outside is parsed here once, or refused with `InvalidName`. Grammar: OCI distribution spec (names, tags) and
-OCI image spec (digests).
+Text from outside is parsed here once, or refused with `InvalidName`. The grammar is that of the OCI distribution spec
+for repositories and tags, and that of the OCI image spec for digests.
+
+One registry can have several names. A `Key` keeps the spelling that it was given, because containerd picks its
+hosts.toml by that. To compare registries, use one of these:
+
+| As written | `canonical` | `host_of` |
+| --- | --- | --- |
+| `Reg.Test:443` | `reg.test` | `reg.test` |
+| `reg.test:5000` | `reg.test:5000` | `reg.test` |
+| `index.docker.io` | `docker.io` | `docker.io` |
 """
 
 import hashlib
@@ -12,51 +21,64 @@ from functools import cached_property, lru_cache
 from ipaddress import IPv6Address
 from typing import Self
 
-#: The doctor lets containerd pull from this registry; see `app/registry/doctor.py`.
+#: To test whether containerd asks the mirror, the doctor lets it pull from this registry, which does not exist.
 DOCTOR_REGISTRY = "rykte.invalid"
 #: The algorithms that containerd accepts (opencontainers/go-digest), and how many hex digits each digest has.
 ALGORITHMS = {"sha256": 64, "sha384": 96, "sha512": 128}
+
 _TAG = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}", re.ASCII)
-_REPOSITORY = re.compile(r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*)*", re.ASCII)
-_REGISTRY = re.compile(
-    r"(?:[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?)*|\[[0-9a-fA-F:.]+\])(?::(?P<port>[0-9]{1,5}))?",
-    re.ASCII,
-)
+
+_PATH_COMPONENT = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"
+_REPOSITORY = re.compile(rf"{_PATH_COMPONENT}(?:/{_PATH_COMPONENT})*", re.ASCII)
+
+_DNS_LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?"
+_HOST_NAME = rf"{_DNS_LABEL}(?:\.{_DNS_LABEL})*"  # also matches an IPv4 address
+_IPV6_HOST = r"\[(?P<ipv6>[0-9a-fA-F:.]+)\]"
+_REGISTRY = re.compile(rf"(?:{_HOST_NAME}|{_IPV6_HOST})(?::(?P<port>[0-9]{{1,5}}))?", re.ASCII)
+_PORT_SUFFIX = re.compile(r":[0-9]+\Z", re.ASCII)
+
 #: Names and addresses of this machine. On Linux, they include the short form `127.1`, `0.0.0.0` and `[::]`.
-_LOCAL = re.compile(
+_LOCAL_REGISTRY = re.compile(
     r"(?:localhost|127(?:\.[0-9]+){1,3}|0(?:\.0){3}|\[::(?:ffff:127\.[0-9.]+)?1?\])(?::[0-9]+)?",
     re.ASCII | re.IGNORECASE,
 )
-_PORT = re.compile(r":[0-9]+\Z", re.ASCII)
-_MAX_NAME = 255
+
+#: Limits a registry and a repository, each by itself.
+_MAX_NAME_CHARS = 255
+#: An error quotes only this much of an invalid text, which any client can send.
+_MAX_QUOTED_CHARS = 100
+
 _DOCKER_HUB = "docker.io"
 #: Other hosts of Docker Hub. An image name may have them, and containerd then uses them in `ns` and in labels.
-_DOCKER_HUB_HOSTS = {"index.docker.io", "registry.docker.io", "registry-1.docker.io", "registry.hub.docker.com"}
+_DOCKER_HUB_ALIASES = {"index.docker.io", "registry.docker.io", "registry-1.docker.io", "registry.hub.docker.com"}
 
 
 class InvalidName(ValueError):
     """The text is not a valid digest, tag, repository or registry. `kind` says what it should be."""
 
     def __init__(self, kind: str, text: str) -> None:
-        shown = text if len(text) <= 100 else f"{text[:100]}…"
-        super().__init__(f"{shown!r} is not a valid {kind}")
+        if len(text) > _MAX_QUOTED_CHARS:
+            text = f"{text[:_MAX_QUOTED_CHARS]}…"
+        super().__init__(f"{text!r} is not a valid {kind}")
         self.kind = kind
 
 
 @dataclass(frozen=True)
 class Digest:
-    """`algorithm` is one of `ALGORITHMS`, `hex` the hash in lower case."""
+    """The hash of some content, written as `sha256:9f86d0…`."""
 
-    algorithm: str
-    hex: str
+    algorithm: str  # one of `ALGORITHMS`
+    hex: str  # in lower case
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises `InvalidName`."""
-        algorithm, colon, hexadecimal = text.partition(":")
-        if not colon or len(hexadecimal) != ALGORITHMS.get(algorithm) or hexadecimal.strip("0123456789abcdef"):
+        """Parse `algorithm:hex`. Raises `InvalidName`."""
+        algorithm, _, hex_digits = text.partition(":")
+        has_right_length = len(hex_digits) == ALGORITHMS.get(algorithm)
+        has_only_hex_digits = not hex_digits.strip("0123456789abcdef")
+        if not (has_right_length and has_only_hex_digits):
             raise InvalidName("digest", text)
-        return cls(algorithm, hexadecimal)
+        return cls(algorithm, hex_digits)
 
     @classmethod
     def parse_or_none(cls, text: str) -> Self | None:
@@ -68,6 +90,7 @@ class Digest:
 
     @classmethod
     def of(cls, content: bytes | bytearray, algorithm: str = "sha256") -> Self:
+        """Hash the content."""
         return cls(algorithm, hashlib.new(algorithm, content).hexdigest())
 
     def __str__(self) -> str:
@@ -75,17 +98,19 @@ class Digest:
 
     @property
     def fingerprint(self) -> int:
-        """The first 8 bytes as a big-endian number. Filters and deltas contain these."""
+        """The first 8 bytes as a number, which stands for this digest in the nodes' Bloom filters."""
         return int(self.hex[:16], 16)
 
 
 @dataclass(frozen=True)
 class Tag:
+    """A name within a repository, such as `latest`. It may point to another digest tomorrow."""
+
     name: str
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises `InvalidName`."""
+        """Return the text as a tag. Raises `InvalidName`."""
         if not _TAG.fullmatch(text):
             raise InvalidName("tag", text)
         return cls(text)
@@ -96,11 +121,10 @@ class Tag:
 
 @dataclass(frozen=True)
 class Key:
-    """Names one piece of content. `registry` is a host with an optional port, as in containerd's `ns`.
+    """Names one piece of content, such as `docker.io/library/redis:7`."""
 
-    It keeps its spelling: containerd reads another hosts.toml for a host in capitals, and may get another image there.
-    """
-
+    #: A host with an optional port, as in containerd's `ns`. It keeps its spelling: for a host in capitals, containerd
+    #: reads another hosts.toml, and may get another image there.
     registry: str
     repository: str
     reference: Digest | Tag
@@ -130,7 +154,10 @@ class Key:
 
     @cached_property
     def fingerprint(self) -> int:
-        """The fingerprint of the digest. For a tag, that of the SHA-256 of the image name."""
+        """The number that stands for this key in the nodes' Bloom filters.
+
+        A digest is the same content in any repository, so only a tag's fingerprint depends on the whole name.
+        """
         if isinstance(self.reference, Digest):
             return self.reference.fingerprint
         return Digest.of(self.image_name.encode()).fingerprint
@@ -140,23 +167,19 @@ class Key:
         return self.fingerprint ^ digest.fingerprint
 
 
-def parse_registry(text: str) -> str:
-    """Return the text if it is a host with an optional port. Raises `InvalidName`."""
-    match = _REGISTRY.fullmatch(text) if len(text) <= _MAX_NAME else None
-    if match is None or (match["port"] is not None and not 0 < int(match["port"]) < 65536):
-        raise InvalidName("registry", text)
-    if text.startswith("["):
-        try:
-            IPv6Address(text[1 : text.index("]")])
-        except ValueError as error:
-            raise InvalidName("registry", text) from error
-    return text
+# -- comparing registries --
 
 
 def canonical(registry: str) -> str:
     """Return one name for a registry that has several: in lower case, without port 443, `docker.io` for Docker Hub."""
     name = registry.lower().removesuffix(":443")
-    return _DOCKER_HUB if name in _DOCKER_HUB_HOSTS else name
+    return _DOCKER_HUB if name in _DOCKER_HUB_ALIASES else name
+
+
+@lru_cache(maxsize=256)
+def host_of(registry: str) -> str:
+    """Return the canonical name without any port. containerd's labels lack the port, so compare with them by this."""
+    return canonical(_PORT_SUFFIX.sub("", registry))
 
 
 def api_host(registry: str) -> str:
@@ -164,25 +187,42 @@ def api_host(registry: str) -> str:
     return "registry-1.docker.io" if registry == _DOCKER_HUB else registry
 
 
-@lru_cache(maxsize=256)
-def host_of(registry: str) -> str:
-    """Return the canonical name without the port, which containerd's labels lack."""
-    return canonical(_PORT.sub("", registry))
+def is_local(registry: str) -> bool:
+    """Return whether this name means a different registry on each node: localhost or a loopback address."""
+    return _LOCAL_REGISTRY.fullmatch(registry) is not None
 
 
 def has_repository(repositories: Iterable[tuple[str, str]], key: Key) -> bool:
-    """Return whether one of these `(registry, repository)` pairs is that of the key; see `host_of`."""
-    return any(host_of(registry) == host_of(key.registry) and name == key.repository for registry, name in repositories)
+    """Return whether one of these `(registry, repository)` pairs is that of the key. Ports are ignored."""
+    key_host = host_of(key.registry)
+    return any(host_of(registry) == key_host and repository == key.repository for registry, repository in repositories)
 
 
-def is_local(registry: str) -> bool:
-    """Whether this name means a different registry on each node: localhost or a loopback address."""
-    return _LOCAL.fullmatch(registry) is not None
+# -- parsing --
+
+
+def parse_registry(text: str) -> str:
+    """Return the text if it is a host with an optional port. Raises `InvalidName`."""
+    if len(text) > _MAX_NAME_CHARS:
+        raise InvalidName("registry", text)
+    match = _REGISTRY.fullmatch(text)
+    if match is None:
+        raise InvalidName("registry", text)
+
+    # The pattern checks only the characters of a port and of an IPv6 address.
+    if match["port"] is not None and not 0 < int(match["port"]) < 65536:
+        raise InvalidName("registry", text)
+    if match["ipv6"] is not None:
+        try:
+            IPv6Address(match["ipv6"])
+        except ValueError as error:
+            raise InvalidName("registry", text) from error
+    return text
 
 
 def parse_repository(text: str) -> str:
     """Return the text if it is a repository name. Raises `InvalidName`."""
-    if len(text) > _MAX_NAME or not _REPOSITORY.fullmatch(text):
+    if len(text) > _MAX_NAME_CHARS or not _REPOSITORY.fullmatch(text):
         raise InvalidName("repository", text)
     return text
 
@@ -190,37 +230,49 @@ def parse_repository(text: str) -> str:
 def parse_image_name(text: str) -> Key:
     """Parse `host/repo:tag` or `host/repo@digest`, as containerd stores it. Raises `InvalidName`."""
     registry, slash, rest = text.partition("/")
-    name, at, digest = rest.partition("@")
-    repository, colon, tag = name.rpartition(":") if ":" in name else (name, "", "")
-    if not slash or not (colon or at) or "/" in tag:
+    name, at_sign, digest = rest.partition("@")
+    has_digest = bool(at_sign)
+    has_tag = ":" in name
+    if has_tag:
+        repository, _, tag = name.rpartition(":")
+    else:
+        repository = name
+        tag = ""
+    if not slash or not (has_tag or has_digest) or "/" in tag:
         raise InvalidName("image name (registry/repository:tag)", text)
-    # in name:tag@digest, the tag has no effect
-    reference = Digest.parse(digest) if at else Tag.parse(tag)
+
+    # A name may have both, as in `repo:tag@digest`. The tag then has no effect.
+    reference = Digest.parse(digest) if has_digest else Tag.parse(tag)
     return Key(parse_registry(registry), parse_repository(repository), reference)
 
 
 def split_registry(name: str, default: str) -> tuple[str, str]:
-    """Return the registry of a name, and the rest. The first component is the registry if it looks like a host."""
-    host, slash, rest = name.partition("/")
-    is_host = slash and (set(".:") & set(host) or host == "localhost" or host != host.lower())
-    return (host, rest) if is_host else (default, name)
+    """Return the registry of a name, and the rest. A name such as `bitnami/redis` gets the `default` registry."""
+    first, slash, rest = name.partition("/")
+    looks_like_host = "." in first or ":" in first or first == "localhost" or first != first.lower()
+    if slash and looks_like_host:
+        return first, rest
+    return default, name
 
 
 def parse_typed_name(text: str, any_registry: str = "localhost") -> Key:
-    """Parse an image name as people type it, such as `redis`, `bitnami/redis:7` or a bare digest.
-
-    Adds what is missing like `docker pull`: the host `docker.io`, its folder `library`, and the tag `latest`. A bare
-    digest gets `any_registry`, and a placeholder for the repository. Raises `InvalidName`.
-    """
-    if text.partition(":")[0] in ALGORITHMS:
+    """Parse an image name as people type it, such as `redis`, `bitnami/redis:7` or a digest. Raises `InvalidName`."""
+    # A bare digest belongs to no repository, so its key gets placeholders.
+    is_bare_digest = text.partition(":")[0] in ALGORITHMS
+    if is_bare_digest:
         return Key(any_registry, "any", Digest.parse(text))
-    host, rest = split_registry(text, _DOCKER_HUB)
-    host = _DOCKER_HUB if host == "index.docker.io" else host
-    if host == _DOCKER_HUB and "/" not in rest:
+
+    # Add what is missing, as `docker pull` does: `redis` becomes `docker.io/library/redis:latest`.
+    registry, rest = split_registry(text, default=_DOCKER_HUB)
+    if registry == "index.docker.io":
+        registry = _DOCKER_HUB
+    if registry == _DOCKER_HUB and "/" not in rest:
         rest = f"library/{rest}"
-    if "@" not in rest and ":" not in rest.rpartition("/")[2]:
+    last_component = rest.rpartition("/")[2]
+    if "@" not in rest and ":" not in last_component:
         rest = f"{rest}:latest"
+
     try:
-        return parse_image_name(f"{host}/{rest}")
+        return parse_image_name(f"{registry}/{rest}")
     except InvalidName as error:
         raise InvalidName("image name, such as redis:7 or registry.example/team/app:1.0", text) from error

@@ -107,7 +107,7 @@ class Linker:
             if not links.by_containerd:
                 return False
             # If some repositories are excluded, we can't tell yet whether we may serve a manifest of unknown origin.
-            if self.admission.restricted and not repositories:
+            if self.admission.is_restricted and not repositories:
                 return False
 
             # This comes after the checks above, so that their retries don't read a large manifest again and again. It

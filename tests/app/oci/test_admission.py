@@ -19,7 +19,7 @@ def _filtered(*expressions: str) -> Admission:
 def test_no_options() -> None:
     """Without settings, everything is admitted."""
     assert make_admission().exclusion(Key.parse("any.test", "a/b", "1"), is_manifest=False) is None
-    assert not make_admission().restricted
+    assert not make_admission().is_restricted
 
 
 def test_mirrored_registry() -> None:
@@ -27,7 +27,7 @@ def test_mirrored_registry() -> None:
     admission = make_admission(registries=frozenset({"docker.io", "reg.test:5000"}))
     assert admission.exclusion(Key.parse("reg.test:5000", "a", "1"), is_manifest=False) is None
     assert admission.exclusion(Key.parse("reg.test", "a", "1"), is_manifest=False) is not None
-    assert admission.restricted
+    assert admission.is_restricted
 
 
 def test_labels_lack_the_port() -> None:
@@ -158,7 +158,7 @@ def test_strict_registry(named: str, repository: str, strict: bool) -> None:
     for reason in (admission.exclusion(tag, is_manifest=False), admission.exclusion(digest, True)):
         assert ("--strict-registry" in (reason or "")) is strict
     assert admission.exclusion(digest, is_manifest=False) is None, "layers still come from peers"
-    assert admission.gives_manifest(digest, [(registry, name)]) is not strict
+    assert admission.may_serve_manifest(digest, [(registry, name)]) is not strict
 
 
 @pytest.mark.parametrize(
@@ -177,13 +177,13 @@ def test_repositories_of_a_manifest(has_it_from: list[tuple[str, str]], served: 
     """A manifest is served only under its own repositories, and not at all if one of them is strict."""
     admission = make_admission(strict=("strict.test/", "docker.io/team/"))
     key = Key.parse("docker.io", "library/nginx", _DIGEST)
-    assert admission.gives_manifest(key, has_it_from) is served
+    assert admission.may_serve_manifest(key, has_it_from) is served
 
 
 @pytest.mark.parametrize(("asked", "label"), [("reg.test:5000", "reg.test"), ("[fd00::1]:5000", "[fd00::1]")])
 def test_strict_manifest_during_its_pull(asked: str, label: str) -> None:
     """A repository is recognised without the registry's port, which containerd's labels lack."""
-    assert make_admission().gives_manifest(Key.parse(asked, "team/app", _DIGEST), [(label, "team/app")])
+    assert make_admission().may_serve_manifest(Key.parse(asked, "team/app", _DIGEST), [(label, "team/app")])
 
 
 @pytest.mark.parametrize("pattern", [r"^myteam\.test:443/", r"^MyTeam\.test[:/]", r"^myteam\.test/app:v1$"])
