@@ -1,1 +1,26 @@
-"""Who may ask this mirror: credentials, and the file with the keys that they are made from."""
+"""Decides who may use the mirror's registry port, and lets mirrors recognize each other.
+
+A mirror serves private images without asking for a pull secret, and its port must be open to the other nodes. Without
+credentials, any pod could read those images, or pose as a mirror and respond to a tag with the digest of its own image.
+So all nodes of a cluster share a key file, and each credential is derived from it (docs/decisions/0012-access.md).
+
+**One request.** A mirror signs its request with `Access.sign`. At the other mirror, `AccessLayer` verifies the
+signature, lets the app respond, and adds a proof to the response. The first mirror verifies that by
+`Access.is_genuine`. containerd can't sign, so it sends a fixed token instead. Read the files in this order:
+
+1. `access.py` makes and verifies each kind of credential.
+2. `layer.py` is the WSGI layer that refuses a request without one.
+3. `key_file.py` reads the keys, and follows their rotation.
+4. `headers.py` lists the headers that mirrors send to each other.
+
+| Term | Meaning |
+| --- | --- |
+| mirror | The Rykte process of a node. A *peer* is the mirror of another node |
+| client | A program that pulls from a mirror: usually the containerd of the same node, or a tool such as skopeo |
+| cluster key | One line of the key file. An *HTTP key* and a *gossip key* are derived from it |
+| token | A client's credential, which is the same on all nodes |
+| login token | The credential of one containerd for the rest of one pull, after it has logged in at the mirror |
+| ticket | Ties such a login to the request that has asked for it (`app/registry/tickets.py`) |
+| signature | A mirror's credential for one request |
+| proof | The counterpart of a signature in the response |
+"""

@@ -11,7 +11,7 @@ right way, so that containerd really moves on, and the pod reads the true error 
 A request passes these WSGI layers until one responds:
 
 1. `EntryLayer` (entries.py) removes the path's prefix, and responds to containerd's login.
-2. `AccessLayer` (app/access/access.py) turns away requests without a valid credential.
+2. `AccessLayer` (app/access/layer.py) turns away requests without a valid credential.
 3. `FastLayer` (views.py) hands requests by digest to `ContentHandler` (content.py).
 4. `MessageLayer` (views.py) responds to the messages that mirrors send each other.
 5. Flask (views.py) gets the rest, and hands requests by tag to the same `ContentHandler`.

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from app.access.access import AccessLayer
+from app.access.layer import AccessLayer
 from app.oci.entry import Entry
 from app.registry.tickets import Tickets
 from app.source import ENTRY, ResponseBody

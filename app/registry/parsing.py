@@ -6,7 +6,8 @@ from functools import lru_cache
 from typing import Any, TypeAlias
 from urllib.parse import parse_qsl
 
-from app.access.access import FORWARDED_BY, PLACED, wsgi_key
+from app.access.access import FORWARDED_BY
+from app.access.headers import ASSIGNED_CHILD, wsgi_key
 from app.oci.entry import Entry
 from app.registry.containerd import (
     BUILDKIT_AGENT_PREFIX,
@@ -25,7 +26,7 @@ Environ: TypeAlias = Mapping[str, Any]
 PEER_NAME_HEADER = wsgi_key(FORWARDED_BY)
 #: Nodes that want the same layer at once pass it on in a tree (app/herd). This header says that the peer is our child
 #: in that tree, so it may also get a layer that we are still downloading.
-_ASSIGNED_CHILD_HEADER = wsgi_key(PLACED)
+_ASSIGNED_CHILD_HEADER = wsgi_key(ASSIGNED_CHILD)
 
 _MAX_PEER_NAME_CHARS = 128
 #: Matches a range without an end, such as `bytes=1000-`, by which a client resumes a download.

@@ -49,7 +49,8 @@ from gevent import Greenlet
 from gevent.pool import Group
 from gevent.queue import Empty, Queue
 
-from app.access.access import AccessLayer, ticket_of
+from app.access.access import ticket_of
+from app.access.layer import AccessLayer
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
 from app.registry.parsing import Environ

@@ -24,7 +24,7 @@ from gevent import Greenlet, socket
 from gevent.pool import Group
 from gevent.server import StreamServer
 
-from app.access.access import CONTENT_DIGEST, PROOF, Access, _proof, content_digest
+from app.access.access import CONTENT_DIGEST, PROOF, Access, content_digest, response_proof
 from app.access.key_file import read_gossip_keys, read_http_keys
 from app.directory import antientropy, bloom
 from app.directory.announcer import REFRESH_INTERVAL_S
@@ -286,7 +286,9 @@ class Crowd:
                 answer = self._answer(puppet, request.split()[1].decode(), body)
                 fields = {CONTENT_DIGEST.lower(): content_digest(answer), "content-length": str(len(answer))}
                 if self._keys:
-                    fields[PROOF] = _proof(self._keys[0], headers.get(b"authorization", b"").decode(), "200", fields)
+                    fields[PROOF] = response_proof(
+                        self._keys[0], headers.get(b"authorization", b"").decode(), "200", fields
+                    )
                 head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
                 stream.sendall(f"HTTP/1.1 200 OK\r\n{head}\r\n".encode() + answer)
 

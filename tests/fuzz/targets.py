@@ -16,9 +16,10 @@ from typing import Any
 import msgpack
 import msgspec
 
-from app.access.access import CONTENT_DIGEST, Access, AccessLayer, containerd_token, http_key, password
+from app.access.access import CONTENT_DIGEST, Access, containerd_token, http_key, password
 from app.access.key_file import parse_keys
-from app.admin.analysis import image_list, node_list, pull_list
+from app.access.layer import AccessLayer
+from app.admin.analysis import overview
 from app.admin.documents import Document, Sample, to_json
 from app.admin.reporting import own_images, reports
 from app.admin.reporting.bounds import read_document

@@ -17,7 +17,9 @@ import msgspec
 
 import app.node.node  # defines all subclasses of `PeerMessage`
 from app.access import access
+from app.access.headers import content_digest
 from app.access.key_file import read_gossip_keys, read_http_keys
+from app.access.layer import AccessLayer
 from app.admin.documents import DiagnosisInfo, to_json
 from app.admin.reporting.collector import ReportRequest
 from app.admin.reporting.own_images import HeldImage, ImagesReport
@@ -68,7 +70,7 @@ def _credentials() -> Examples:
     yield "token", access.containerd_token(key)
 
     signer = access.Access([key], lambda: _NOW)
-    body_hash = access.content_digest(b"body")
+    body_hash = content_digest(b"body")
     signature = signer.sign("GET", _HOST, "/path?ns=registry.example", {})
     yield "hash of a body", body_hash
     yield "signature of a GET", signature
@@ -88,7 +90,7 @@ def _credentials() -> Examples:
         "REMOTE_ADDR": "::1",
     }
     responses = []
-    layer = access.AccessLayer(signer, respond, Metrics(), lambda: 0, lambda: _HOST, "node", is_open=False)
+    layer = AccessLayer(signer, respond, Metrics(), lambda: 0, lambda: _HOST, "node", is_open=False)
     layer(request, lambda status, headers: responses.append((status, dict(headers))))
     yield "response with its proof", responses[0]
 

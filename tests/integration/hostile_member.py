@@ -15,8 +15,9 @@ from typing import Any
 
 from gevent.pywsgi import WSGIServer
 
-from app.access.access import Access, AccessLayer
+from app.access.access import Access
 from app.access.key_file import read_http_keys
+from app.access.layer import AccessLayer
 from app.telemetry.metrics import Metrics
 
 

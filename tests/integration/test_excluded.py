@@ -5,7 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from app.access.access import PLACED, Access
+from app.access.access import Access
+from app.access.headers import ASSIGNED_CHILD
 from app.access.key_file import read_http_keys
 from lab.nodes.herd import pull_everywhere
 from lab.nodes.http import ask
@@ -34,7 +35,7 @@ def served(lab: Lab, digests: list[str]) -> list[str]:
     host = f"{address}:{REGISTRY_PORT}"
 
     def status(path: str) -> int:
-        headers = {"Authorization": access.sign("HEAD", host, path, {}), "Host": host, PLACED: "1"}
+        headers = {"Authorization": access.sign("HEAD", host, path, {}), "Host": host, ASSIGNED_CHILD: "1"}
         return ask(member.namespace, REGISTRY_PORT, "HEAD", path, headers=headers, host=address).status
 
     return [

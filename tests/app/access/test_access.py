@@ -15,12 +15,12 @@ from app.access.access import (
     PROOF,
     TAG_AGE,
     Access,
-    AccessLayer,
     containerd_token,
     content_digest,
     http_key,
     password,
 )
+from app.access.layer import AccessLayer
 from app.source import ADMITTED
 from app.telemetry.metrics import Metrics, total
 

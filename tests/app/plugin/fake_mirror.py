@@ -8,7 +8,8 @@ from typing import Any
 
 from gevent.pywsgi import WSGIServer
 
-from app.access.access import Access, AccessLayer
+from app.access.access import Access
+from app.access.layer import AccessLayer
 from app.oci.key import Digest
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics

@@ -14,7 +14,8 @@ from structlog.testing import capture_logs
 from werkzeug.test import create_environ
 from werkzeug.wrappers import Response
 
-from app.access.access import LOGIN_TOKEN_TTL_S, Access, AccessLayer, password
+from app.access.access import LOGIN_TOKEN_TTL_S, Access, password
+from app.access.layer import AccessLayer
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
 from app.registry.tickets import MAX_SECRET_BYTES, Ticket, Tickets
