@@ -1,10 +1,12 @@
-"""The log: structlog's events and `logging` records, in one format, on one descriptor.
+"""Writes the log: as JSON lines, or in colour if it goes to a terminal.
 
-Each event is written by a single call, so that lines of several threads and processes don't mix (in a pipe, up to
-4 KiB). There is no lock, because gevent's locks can't be shared by threads that each have a hub. A slow reader makes
-the writer wait, as with any log on stderr. If the reader is gone, the log is silent.
+Our own code logs with structlog, but gunicorn and other libraries use the standard `logging` module. Both end in the
+same format, because both are first turned into an *event*: a dictionary with `time`, `level`, the message under the key
+`event`, and any further fields.
 
-Only `configure` imports structlog: the server's master process logs, too, and loads nothing that it does not need.
+Several threads and processes write to the same descriptor. A lock can't keep their lines apart, because gevent's locks
+can't be shared by threads that each have an event loop. So each line is written by a single system call, which a pipe
+does not mix with others up to 4 KiB. A slow reader makes the writer wait, as with any log on stderr.
 """
 
 import json
@@ -21,57 +23,80 @@ from typing import Any
 Renderer = Callable[[Mapping[str, Any]], str]
 
 STDERR_FD = 2
-# At level info, these loggers write messages that only help to debug them.
-_QUIET = dict.fromkeys(("httpx2", "httpcore2", "grpc", "asyncio"), logging.WARNING)
-# `json.dumps` with these arguments would create an encoder for each line
-_encode = json.JSONEncoder(default=str, ensure_ascii=False).encode
-_FIRST = {"time": "", "level": "", "event": ""}
-_COLOURS = {"debug": "\x1b[2m", "info": "\x1b[32m", "warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[31m"}
-_PLAIN = "\x1b[0m"
-_EVENT_WIDTH = 28
-_BARE = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-:/@+[],")
+#: At level info, these libraries write messages that only help to debug them. So they log only from warning on.
+_NOISY_LOGGERS = ("httpx2", "httpcore2", "grpc", "asyncio")
+#: An event is merged into this, so that it has these fields, and has them first.
+_LEADING_FIELDS = {"time": "", "level": "", "event": ""}
+
+#: `json.dumps` with these arguments would create an encoder for each line.
+_JSON_ENCODER = json.JSONEncoder(default=str, ensure_ascii=False)
+
+_DIM = "\x1b[2m"
+_GREEN = "\x1b[32m"
+_YELLOW = "\x1b[33m"
+_RED = "\x1b[31m"
+_RESET_COLOUR = "\x1b[0m"
+_LEVEL_COLOURS = {"debug": _DIM, "info": _GREEN, "warning": _YELLOW, "error": _RED, "critical": _RED}
+#: On a terminal, messages are padded to this width, so that the fields behind them line up.
+_MESSAGE_WIDTH = 28
+#: On a terminal, a value that has only these characters needs no quotes.
+_UNQUOTED_CHARS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-:/@+[],")
+#: The place of `03:04:05.678` in `2026-01-02T03:04:05.678Z`.
+_TIME_OF_DAY = slice(11, 23)
+
+
+# -- setting up --
 
 
 def configure(level: str, *, fd: int = STDERR_FD) -> None:
     """Set up structlog and `logging`. May be called again. `level` is a value of `--log-level`."""
+    # gunicorn's master calls only `adopt_logging`, and should not spend memory on structlog.
     import structlog
 
     adopt_logging(level, fd=fd)
-    render = _renderer(fd)
-    # structlog's innermost logger needs a method for each level. They are the same, since the event has the level.
-    methods = dict.fromkeys(("debug", "info", "warning", "error", "critical"), partial(write_line, fd))
+    render = _choose_renderer(fd)
+
+    def render_with_time(_logger: object, _method: str, event: Mapping[str, Any]) -> str:
+        return render({**event, "time": iso_time(time.time())})
+
+    # structlog passes the finished line to the method that is named after its level. All levels go to the same place.
+    write = partial(write_line, fd)
+    line_writer = SimpleNamespace(debug=write, info=write, warning=write, error=write, critical=write)
+
     structlog.configure(
-        processors=[
-            structlog.processors.add_log_level,
-            structlog.processors.format_exc_info,
-            lambda _logger, _method, event: render({**event, "time": iso_time(time.time())}),
-        ],
-        wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
-        logger_factory=lambda *_: SimpleNamespace(**methods),
-        # Not cached: a module's logger may have been used before this call, and must use the new settings.
+        processors=[structlog.processors.add_log_level, structlog.processors.format_exc_info, render_with_time],
+        wrapper_class=structlog.make_filtering_bound_logger(_level_number(level)),
+        logger_factory=lambda *_: line_writer,
+        # A module's logger may have been used before this call, and must follow the new settings all the same.
         cache_logger_on_first_use=False,
     )
 
 
 def adopt_logging(level: str, *, fd: int = STDERR_FD) -> None:
     """Write all `logging` records (gunicorn's, werkzeug's, …) to `fd`, in the same format as structlog's events."""
-    number = logging.getLevelNamesMapping()[level.upper()]
+    level_number = _level_number(level)
     root = logging.getLogger()
-    for old in list(root.handlers):
-        if isinstance(old, _LineHandler):
-            root.removeHandler(old)
-    root.addHandler(_LineHandler(fd, _renderer(fd)))
-    root.setLevel(number)
-    for name, minimum in _QUIET.items():
-        logging.getLogger(name).setLevel(max(minimum, number))
+
+    # The handler of an earlier call would write each line a second time.
+    for handler in list(root.handlers):
+        if isinstance(handler, _LineHandler):
+            root.removeHandler(handler)
+    root.addHandler(_LineHandler(fd, _choose_renderer(fd)))
+
+    root.setLevel(level_number)
+    for name in _NOISY_LOGGERS:
+        logging.getLogger(name).setLevel(max(logging.WARNING, level_number))
 
 
-def write_line(fd: int, line: str) -> None:
-    """Write a whole line at once. If the reader is gone or accepts no more, the rest is lost."""
-    data = f"{line}\n".encode(errors="backslashreplace")
-    with suppress(OSError):  # there is no other place for an error
-        while data:
-            data = data[os.write(fd, data) :]
+def _level_number(level: str) -> int:
+    return logging.getLevelNamesMapping()[level.upper()]
+
+
+def _choose_renderer(fd: int) -> Renderer:
+    return console_line if os.isatty(fd) else json_line
+
+
+# -- from a `logging` record to an event --
 
 
 class _LineHandler(logging.Handler):
@@ -81,35 +106,24 @@ class _LineHandler(logging.Handler):
         self._render = render
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Write the record, without the lock and the filters of the base class."""
+        """Write the record. We override this instead of `emit`, because the base class would take a lock here."""
         write_line(self._fd, self._render(event_of(record)))
         return True
 
 
-def json_line(event: Mapping[str, Any]) -> str:
-    """Return a JSON object that begins with time, level and event. Values of other types than JSON's become strings."""
-    return _encode({**_FIRST, **event}).replace("\u2028", "\\u2028")
-
-
-def console_line(event: Mapping[str, Any]) -> str:
-    """Return the time of day, the level, the event and `key=value` pairs. A traceback follows on its own lines."""
-    more = {**_FIRST, **event}
-    at, level, words, trace = (str(more.pop(name, "")) for name in (*_FIRST, "exception"))
-    mark = f"{_COLOURS.get(level, '')}{level:<7}{_PLAIN}"
-    pairs = " ".join(f"{key}={_shown(value)}" for key, value in more.items())
-    words = words if words.isprintable() else json.dumps(words, ensure_ascii=False)
-    line = f"{at[11:23]} {mark} {words:<{_EVENT_WIDTH if pairs else 0}} {pairs}".rstrip()
-    return f"{line}\n{trace}" if trace else line
-
-
 def event_of(record: logging.LogRecord) -> dict[str, Any]:
-    """Convert a `logging` record. A message that can't be formatted is shown as it is."""
+    """Convert a `logging` record to an event."""
     try:
-        words = record.getMessage()
-    except (TypeError, ValueError, KeyError):
-        words = f"{record.msg} {record.args!r}"
-    level = record.levelname.lower()
-    event: dict[str, Any] = {"time": iso_time(record.created), "level": level, "event": words, "logger": record.name}
+        message = record.getMessage()
+    except (TypeError, ValueError, KeyError):  # the arguments don't fit the format, so show both as they are
+        message = f"{record.msg} {record.args!r}"
+
+    event: dict[str, Any] = {
+        "time": iso_time(record.created),
+        "level": record.levelname.lower(),
+        "event": message,
+        "logger": record.name,
+    }
     if record.exc_info and record.exc_info[0] is not None:
         event["exception"] = "".join(traceback.format_exception(*record.exc_info)).rstrip()
     return event
@@ -121,10 +135,44 @@ def iso_time(at: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{ms:03}Z"
 
 
-def _shown(value: Any) -> str:
+# -- from an event to a line --
+
+
+def json_line(event: Mapping[str, Any]) -> str:
+    """Return a JSON object that begins with time, level and event. Values of other types than JSON's become strings."""
+    line = _JSON_ENCODER.encode({**_LEADING_FIELDS, **event})
+    return line.replace("\u2028", "\\u2028")  # JSON allows this separator, but some readers would end the line there
+
+
+def console_line(event: Mapping[str, Any]) -> str:
+    """Return a line such as `03:04:05.678 info    member joined    node="a b" port=7946`, and any traceback below."""
+    fields = {**_LEADING_FIELDS, **event}
+    time_of_day = str(fields.pop("time"))[_TIME_OF_DAY]
+    level = str(fields.pop("level"))
+    message = str(fields.pop("event"))
+    exception = str(fields.pop("exception", ""))
+
+    # A line break or an escape sequence in the message must not reach the terminal.
+    if not message.isprintable():
+        message = json.dumps(message, ensure_ascii=False)
+
+    coloured_level = f"{_LEVEL_COLOURS.get(level, '')}{level:<7}{_RESET_COLOUR}"
+    pairs = " ".join(f"{name}={_quote_if_needed(value)}" for name, value in fields.items())
+    line = f"{time_of_day} {coloured_level} {message:<{_MESSAGE_WIDTH}} {pairs}".rstrip()
+    return f"{line}\n{exception}" if exception else line
+
+
+def _quote_if_needed(value: object) -> str:
     text = str(value)
-    return text if text and _BARE.issuperset(text) else json.dumps(text, ensure_ascii=False)
+    if text and _UNQUOTED_CHARS.issuperset(text):
+        return text
+    return json.dumps(text, ensure_ascii=False)
 
 
-def _renderer(fd: int) -> Renderer:
-    return console_line if os.isatty(fd) else json_line
+def write_line(fd: int, line: str) -> None:
+    """Write the line, by one system call if possible. If the reader is gone or accepts no more, the rest is lost."""
+    data = f"{line}\n".encode(errors="backslashreplace")
+    with suppress(OSError):  # there is no other place to report an error
+        while data:
+            written = os.write(fd, data)
+            data = data[written:]
