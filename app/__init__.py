@@ -1,4 +1,9 @@
-"""The mirror: composes membership, directory and the search for peers around a content store."""
+"""Rykte, a registry mirror that lets the nodes of a cluster serve container images to each other.
+
+ARCHITECTURE.md has a map of the packages. Begin with `app/node/node.py`, which puts them together. The modules that lie
+directly in this directory are the command line (`cli.py`), the contract of the content sources (`source.py`), and small
+helpers that several packages share.
+"""
 
 import sys
 

@@ -1,4 +1,9 @@
-"""Work that a node repeats in the background, such as looking for peers or reading a file again."""
+"""Helps long or repeated work to share the process with the requests that it serves.
+
+A node runs on gevent, which switches to another greenlet only when the current one waits. So a loop over thousands of
+items would hold up every request, unless it pauses now and then: `in_turns` does that. `BackgroundTask` runs periodic
+work, such as looking for peers or reading a file again.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
@@ -23,26 +28,32 @@ def in_turns(items: Iterable[T], size: int = 100) -> Iterator[T]:
 
 
 def let_others_run() -> None:
-    """Return after the hub has run the greenlets that are ready, also those that wait for a socket."""
-    gevent.sleep(0.0001)  # after 0 s, this greenlet may run again before the hub looks at its sockets
+    """Pause until the other greenlets that are ready have run, also those whose socket has become ready."""
+    # After `sleep(0)`, this greenlet may run again before gevent's event loop has polled the sockets.
+    gevent.sleep(0.0001)
 
 
 class BackgroundTask:
     """Calls a function again and again, in a greenlet of its own.
 
-    The function returns the seconds until its next call, infinity to wait for `wake`, or None when there is nothing
-    left to do. If it raises an exception, that is logged, and the function is called again after `retry_s`.
+    The function's result says when to call it next:
+
+    - a number: after this many seconds, or earlier if somebody calls `wake`
+    - infinity: only when somebody calls `wake`
+    - None: never again
+
+    If the function raises an exception, that is logged, and the next call follows after `retry_s`.
     """
 
     def __init__(self, name: str, run: Callable[[], float | None], *, retry_s: float) -> None:
         self._name = name
         self._run = run
         self._retry_s = retry_s
-        self._awake = Event()
+        self._wake_requested = Event()
         self._greenlet: Greenlet[..., None] | None = None
 
     def start(self, after_s: float = 0.0) -> None:
-        """Make the first call after this time. Returns at once."""
+        """Schedule the first call, and return at once."""
         self._greenlet = gevent.spawn(self._repeat, after_s)
 
     def stop(self) -> None:
@@ -53,17 +64,24 @@ class BackgroundTask:
 
     def wake(self) -> None:
         """Make the next call now. If a call is running, the next one follows right after it. Never blocks."""
-        self._awake.set()
+        self._wake_requested.set()
 
     def _repeat(self, pause_s: float | None) -> None:
         while pause_s is not None:
-            if pause_s > 0:
-                self._awake.wait(pause_s if pause_s < inf else None)
-            else:
-                gevent.sleep(0)  # let other greenlets run
-            self._awake.clear()
+            self._pause(pause_s)
+
+            # Clear the event before the call, so that a `wake` during the call is not lost.
+            self._wake_requested.clear()
             try:
                 pause_s = self._run()
             except Exception:
                 log.exception("background task failed", task=self._name, retry_in_s=self._retry_s)
                 pause_s = self._retry_s
+
+    def _pause(self, pause_s: float) -> None:
+        if pause_s == inf:
+            self._wake_requested.wait()
+        elif pause_s > 0:
+            self._wake_requested.wait(pause_s)
+        else:
+            gevent.sleep(0)  # otherwise a task that always has more to do would never let other greenlets run

@@ -1,4 +1,8 @@
-"""How a part tells the parts above it that something has happened. `Node._connect` has most of the listeners."""
+"""Lets a component announce an event without knowing who listens.
+
+A package must not import those above it (ARCHITECTURE.md), so it can't call them. It sends a `Signal` instead, and
+`Node` (app/node/node.py) connects most of the listeners.
+"""
 
 from collections.abc import Callable
 from typing import Generic, ParamSpec
@@ -7,7 +11,10 @@ P = ParamSpec("P")
 
 
 class Signal(Generic[P]):
-    """Calls its listeners in the sender's greenlet, in the order in which they were connected."""
+    """Calls its listeners in the sender's greenlet, in the order in which they were connected.
+
+    `Signal[[Digest]]` is a signal whose listeners take one `Digest`. An exception in a listener reaches the sender.
+    """
 
     def __init__(self) -> None:
         self._listeners: list[Callable[P, object]] = []

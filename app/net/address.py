@@ -1,4 +1,4 @@
-"""Network addresses, in the form that all parts use. Pure."""
+"""Formats and parses network addresses, for IPv4 and IPv6 alike."""
 
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
@@ -14,4 +14,6 @@ def host_port(host: str, port: int) -> str:
 def client_address(host: str) -> IPv4Address | IPv6Address:
     """Return a client's address. If an IPv6 socket shows an IPv4 client as `::ffff:192.0.2.1`, return `192.0.2.1`."""
     address = ip_address(host)
-    return getattr(address, "ipv4_mapped", None) or address
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address

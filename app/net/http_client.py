@@ -1,13 +1,17 @@
-"""Helps with HTTP requests to servers that are not mirrors: limits the size of a response, and words an error."""
+"""Reads the responses and errors of HTTP requests that go through a library, as those of Rykte's commands do.
+
+A wrong port can lead to any program, so neither the size of a response nor the text of an error can be trusted.
+Requests between mirrors don't come here: they have a client of their own, in `app/peers`.
+"""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    import requests  # it takes 6 MB, and a mirror does not need it
+    import requests  # only for the type: it takes 6 MB, and a running mirror does not need it
 
 _CHUNK_BYTES = 256 * 1024
-_REASON_CHARACTERS = 300
+_MAX_REASON_CHARS = 300
 
 
 class NoResponse(Exception):
@@ -25,9 +29,15 @@ def body_of(response: "requests.Response", limit: int) -> Iterator[bytes]:
 
 
 def reason_of(error: BaseException) -> str:
-    """Return the message of the first error in a chain, which is usually the system's: `connection refused`."""
+    """Return the message of an error's root cause, such as `connection refused`, in a form that is safe to print."""
+    # HTTP libraries wrap the system's error several times, in messages that are of no use to an operator.
     while cause := error.__cause__ or error.__context__:
         error = cause
-    words = error.strerror.lower() if isinstance(error, OSError) and error.strerror else str(error).strip()
-    # http.client quotes the first line of a response that is not HTTP: up to 64 KiB, with control characters
-    return "".join(filter(str.isprintable, (words or type(error).__name__)[:_REASON_CHARACTERS]))
+
+    if isinstance(error, OSError) and error.strerror:
+        reason = error.strerror.lower()
+    else:
+        reason = str(error).strip() or type(error).__name__
+
+    # If a response is not HTTP, http.client quotes its first line: up to 64 KiB, with control characters.
+    return "".join(char for char in reason[:_MAX_REASON_CHARS] if char.isprintable())
