@@ -1,11 +1,14 @@
-"""Turns the content of this node's store into the keys that the node advertises.
+"""Keeps what this node advertises to its peers in step with the content of its store.
 
-A node advertises only keys that it could serve: the digests of its content, and the tags that the cluster may resolve
-and whose manifest is present. With `--mirrored-registry` or `--registry-filter`, a digest must be known to belong to an
-admitted repository. With strict registries, a manifest must be known to belong to none of them. Names and labels
-arrive after the content, so each digest is looked at again when its repositories change.
+Peers find content by looking up 64-bit *fingerprints* in each node's Bloom filter. If the store has the image `app:v1`,
+with the manifest M, the config C and one layer L, the tracker puts five fingerprints into this node's filter:
 
-Each tag has a second key, which combines it with its digest. By that, peers see whether the holders of a tag agree.
+- those of the digests M, C and L, which say that the node can serve these blobs
+- that of the tag `app:v1`, which says that the node has some image for it
+- that of the pair (`app:v1`, M), by which peers see whether the holders of the tag agree, without asking each one
+
+The operator's options (`Admission`) may exclude some repositories from sharing. But containerd stores a blob first, and
+records only later which repositories and tags it belongs to. So the tracker judges a digest again at each such change.
 """
 
 from collections import Counter
@@ -23,7 +26,7 @@ from app.telemetry.metrics import Metrics
 
 @dataclass(eq=False)
 class Tracker:
-    """Watches a store (see `StoreWatcher`), and advertises what `admission` admits. Each key is announced once."""
+    """Receives the store's changes as its `StoreWatcher`, updates the directory, and passes the news on by signals."""
 
     store: ContentStore
     directory: DirectoryService
@@ -31,80 +34,121 @@ class Tracker:
     metrics: Metrics
 
     def __post_init__(self) -> None:
-        self.blob_arrived: Signal[[Digest]] = Signal()  # for each blob that the store has or gets
-        self.blob_renamed: Signal[[Digest]] = Signal()  # see `StoreWatcher.on_renamed`
-        self.image_named: Signal[[Key, Image]] = Signal()  # for each name of an image
-        self._advertised: dict[Digest, tuple[Key, ...]] = {}  # digest -> its tags
-        self._uses: Counter[int] = Counter()  # fingerprint -> number of digests that it is advertised for
-        self.metrics.advertised_keys.set_function(lambda: len(self._uses))
-        self.metrics.advertised_images.set_function(lambda: sum(map(len, self._advertised.values())))
+        #: Sent for each blob that the store has at the start or gets later, even if it is not advertised.
+        self.blob_arrived: Signal[[Digest]] = Signal()
+        #: Sent when the repositories or tags of a blob may have changed.
+        self.blob_renamed: Signal[[Digest]] = Signal()
+        #: Sent when an image name is new or was updated.
+        self.image_named: Signal[[Key, Image]] = Signal()
+
+        #: The digests that are advertised, each with the advertised tags that point to it.
+        self._advertised_tags: dict[Digest, tuple[Key, ...]] = {}
+        #: How many digests need each fingerprint. While a tag moves, its old and its new digest may both have it, and
+        #: removing the old one must not withdraw the tag.
+        self._reference_counts: Counter[int] = Counter()
+
+        self.metrics.advertised_keys.set_function(lambda: len(self._reference_counts))
+        self.metrics.advertised_images.set_function(self._count_advertised_tags)
+
+    def _count_advertised_tags(self) -> int:
+        return sum(len(tags) for tags in self._advertised_tags.values())
 
     # -- StoreWatcher --
 
     def on_added(self, digest: Digest) -> None:
         self.blob_arrived.send(digest)
-        self._update(digest)
+        self._update_advertisement(digest)
 
     def on_removed(self, digest: Digest) -> None:
-        self._update(digest)
+        self._update_advertisement(digest)
 
     def on_renamed(self, digest: Digest) -> None:
         self.blob_renamed.send(digest)
-        self._update(digest)
+        self._update_advertisement(digest)
 
     def on_tagged(self, name: str, image: Image | None) -> None:
         key = parse_image_name(name)
         if image is not None:
             self.image_named.send(key, image)
 
-    def _update(self, digest: Digest) -> None:
-        """Advertise a digest and the tags that point to it, or withdraw them."""
+    # -- what to advertise --
+
+    def _update_advertisement(self, digest: Digest) -> None:
+        """Advertise a digest and the tags that point to it, or withdraw them, as the store's present state demands."""
+        # `_may_advertise` can let other greenlets run. They may remove the digest, so look for it again afterwards.
         contents = self.store.contents
-        # The digest may be removed during the call of `_may_advertise`, so check it again afterwards.
-        is_advertised = digest in contents and self._may_advertise(digest) and digest in contents
-        was_advertised = digest in self._advertised
-        before = set(self._advertised.pop(digest, ()))
-        named = self.store.inventory.tags(digest) if is_advertised else ()
-        tags = {tag for tag in named if self.admission.exclusion(tag, is_manifest=True) is None}
-        if is_advertised:
-            self._advertised[digest] = tuple(tags)
-            self._add_use(digest.fingerprint)
+        should_advertise = digest in contents and self._may_advertise(digest) and digest in contents
+
+        was_advertised = digest in self._advertised_tags
+        old_tags = set(self._advertised_tags.pop(digest, ()))
+        new_tags: set[Key] = set()
+
+        # Add before removing, so that a digest which stays advertised is not withdrawn in between.
+        if should_advertise:
+            new_tags = self._admitted_tags(digest)
+            self._advertised_tags[digest] = tuple(new_tags)
+            self._add_reference(digest.fingerprint)
         if was_advertised:
-            self._remove_use(digest.fingerprint)
-        for tag in tags - before:
-            # However many nodes have the tag, it is news if few have this digest for it. Otherwise an outage that
-            # begins before the next anti-entropy would miss this node. Case: `test_a_moved_tag_among_many_holders`.
-            self._add_use(tag.fingerprint, counted=tag.fingerprint_with(digest))
-            self.directory.announce(tag.fingerprint_with(digest))
-        for tag in before - tags:
-            self._remove_use(tag.fingerprint)
-            self.directory.revoke(tag.fingerprint_with(digest))
+            self._remove_reference(digest.fingerprint)
 
-    def _add_use(self, fingerprint: int, counted: int | None = None) -> None:
-        self._uses[fingerprint] += 1
-        if self._uses[fingerprint] == 1:
-            self.directory.announce(fingerprint, counted)
-
-    def _remove_use(self, fingerprint: int) -> None:
-        self._uses[fingerprint] -= 1
-        if not self._uses[fingerprint]:
-            del self._uses[fingerprint]
-            self.directory.withdraw(fingerprint)
+        for tag in new_tags - old_tags:
+            self._advertise_tag(tag, digest)
+        for tag in old_tags - new_tags:
+            self._withdraw_tag(tag, digest)
 
     def _may_advertise(self, digest: Digest) -> bool:
+        """Return whether the operator's options let us share this blob. It may have to wait for the store."""
         admission = self.admission
-        if not (admission.is_restricted or admission.strict):
+        if not admission.is_restricted and not admission.strict:
             return True
+
+        # If some repositories are excluded, the blob must be known to belong to another one.
         repositories = self.store.inventory.repositories(digest)
         if not admission.admits_any(repositories):
             return False
-        if not admission.strict or (repositories and not admission.is_any_strict(repositories)):
+
+        # Of a strict registry we share the layers, but no manifests. A blob of unknown origin may be from there too.
+        may_be_strict = bool(admission.strict) and (not repositories or admission.is_any_strict(repositories))
+        if not may_be_strict:
             return True
         try:
             is_manifest = self.store.stat(digest).media_type in MANIFEST_TYPES
         except StoreError:
-            return False  # the content may be a manifest of a strict registry
-        # `stat` lets other greenlets run, which may have changed the repositories
+            return False  # it may be a manifest
+
+        # `stat` has let other greenlets run. If they have changed the repositories, our decision is out of date.
         if self.store.inventory.repositories(digest) != repositories:
             return self._may_advertise(digest)
         return not is_manifest
+
+    def _admitted_tags(self, digest: Digest) -> set[Key]:
+        tags = self.store.inventory.tags(digest)
+        return {tag for tag in tags if self.admission.exclusion(tag, is_manifest=True) is None}
+
+    # -- telling the directory --
+
+    def _advertise_tag(self, tag: Key, digest: Digest) -> None:
+        # The directory does not gossip a fingerprint that many nodes have already, and leaves it to its slow periodic
+        # repair. But a tag with a new digest is news, however many nodes have the tag: an outage that begins before
+        # the repair would miss this node. So the directory must count the holders of the pair instead.
+        # Case: `test_a_moved_tag_among_many_holders`.
+        pair_fingerprint = tag.fingerprint_with(digest)
+        self._add_reference(tag.fingerprint, count_holders_of=pair_fingerprint)
+        self.directory.announce(pair_fingerprint)
+
+    def _withdraw_tag(self, tag: Key, digest: Digest) -> None:
+        # A withdrawn fingerprint stays in the filter until that is rebuilt. For the pair, that is too late, since this
+        # node would still seem to agree on the old digest. Revoking takes effect without a rebuild.
+        self._remove_reference(tag.fingerprint)
+        self.directory.revoke(tag.fingerprint_with(digest))
+
+    def _add_reference(self, fingerprint: int, count_holders_of: int | None = None) -> None:
+        self._reference_counts[fingerprint] += 1
+        if self._reference_counts[fingerprint] == 1:
+            self.directory.announce(fingerprint, count_holders_of)
+
+    def _remove_reference(self, fingerprint: int) -> None:
+        self._reference_counts[fingerprint] -= 1
+        if self._reference_counts[fingerprint] == 0:
+            del self._reference_counts[fingerprint]
+            self.directory.withdraw(fingerprint)
