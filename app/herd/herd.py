@@ -95,7 +95,7 @@ class HerdService:
         return HerdLink(self._link_services, query, digest, pull)
 
     def _is_kind_of_request_shared(self, query: Query) -> bool:
-        asks_for_body = query.start is not None
+        asks_for_body = query.download_start is not None
         if asks_for_body:
             return True
 

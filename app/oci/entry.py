@@ -37,7 +37,7 @@ class Entry(Enum):
     #: Follows all other hosts, so a request that arrives here has failed at the registry. It resolves names. It rarely
     #: searches for content, because `PLAIN` has usually done that already (see `app/upstream/lazy_caches.py`).
     LAST = "/last"
-    #: Takes the place of `PLAIN` on a node that can't have a last entry, so that the mirror does not count on one.
+    #: Takes the place of `PLAIN` on a node that can't have a last entry, so the mirror knows that none follows.
     #: That is the case on Bottlerocket, which sorts the hosts by name.
     SINGLE = "/single"
 

@@ -131,7 +131,7 @@ class ByteCounter:
 
     def record_success(self, pull: Pull) -> None:
         """Count the bytes of a successful pull that the mirror could not see, and close its open parts."""
-        if self.store.remote_snapshotter and pull.ready_at is not None and pull.is_containerd:
+        if self.store.remote_snapshotter and pull.ready_at is not None and pull.acts_like_containerd:
             self._count_snapshotter_layers(pull)
         for _, part in list(pull.open_parts()):
             self._close_part(part)

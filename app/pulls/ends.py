@@ -118,7 +118,7 @@ class PullEnds:
 
         # The mirror can't watch another client at the registry, and assumes that it succeeds there. So the pull has
         # failed only if a part from the peers is incomplete.
-        if not pull.is_containerd:
+        if not pull.acts_like_containerd:
             return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
 
         # No image has appeared, which proves a failure if the mirror would have seen one.

@@ -59,19 +59,19 @@ def parse_query(environ: Environ, *, default_registry: str) -> Query:
     version = containerd_version(user_agent)
     has_ns = bool(ns_values)
 
-    # `client` and `start` describe a download, and `Query.is_download` follows from `start`. A HEAD is no download, and
-    # a conditional GET may end without a body. So for these, only `containerd_major` shows that containerd asks.
+    # `client` and `download_start` describe a download. A HEAD is no download, and a conditional GET may end without a
+    # body. So for these, only `containerd_major` shows that containerd asks.
     if environ["REQUEST_METHOD"] == "GET" and "HTTP_IF_NONE_MATCH" not in environ:
         client = _downloading_client(environ, user_agent, version, has_ns=has_ns)
-        start = _download_start(environ)
+        download_start = _download_start(environ)
     else:
         client = Client()
-        start = None
+        download_start = None
 
     return Query(
         kind,
         key,
-        start=start,
+        download_start=download_start,
         client=client,
         # containerd begins each pull with a HEAD, and adds `ns` when it talks to a mirror.
         begins_pull=environ["REQUEST_METHOD"] == "HEAD" and has_ns,
@@ -86,7 +86,7 @@ def _downloading_client(environ: Environ, user_agent: str, version: Version | No
     # our address is part of the image's name, so they have no other host.
     acts_like_containerd = version is not None or (has_ns and embeds_containerd(user_agent))
     return Client(
-        is_containerd=acts_like_containerd,
+        acts_like_containerd=acts_like_containerd,
         shares_slots=version is not None and version >= SHARED_SLOTS_SINCE,
         has_left=environ.get(CLIENT_LEFT, lambda: False),
         is_builder=user_agent.startswith(BUILDKIT_AGENT_PREFIX),

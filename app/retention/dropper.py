@@ -94,7 +94,7 @@ class Dropper:
 
     def _bytes_to_download(self) -> int:
         """Return how much containerd will still download for its running pulls. A shared part counts once."""
-        pulls = (pull for pull in self.pulls.running if pull.is_containerd)
+        pulls = (pull for pull in self.pulls.running if pull.acts_like_containerd)
         parts = {digest: part for pull in pulls for digest, part in pull.open_parts()}
 
         # containerd skips the layers that it has unpacked for another image, even if their blobs are gone. So a part

@@ -54,7 +54,7 @@ class LazyCacheRule:
 
     def _attempt_with_missing_layer(self, query: Query) -> Pull | None:
         """Return the last attempt of the manifest that containerd downloads, if it may have failed at a lazy cache."""
-        if not (query.kind is Kind.MANIFEST and query.is_download and query.client.is_containerd):
+        if not (query.kind is Kind.MANIFEST and query.is_download and query.client.acts_like_containerd):
             return None
 
         attempt = self.pulls.failed_attempt(query.key)

@@ -117,7 +117,7 @@ def metrics() -> Iterator[str]:
 def _all_metrics() -> Metrics:
     """Return metrics that all have a sample. A label whose values come from outside is empty."""
     found = Metrics()
-    found.add_registry("")
+    found.create_request_series("")
     found.doctor_findings.labels("")
     found.node_info(lambda: ("", "", ""))
     found.registries(lambda: {"": "up"})

@@ -43,7 +43,7 @@ def ring(keys: KeyFile) -> tuple[ClusterKey, ...]:
 def accepted(access: Access) -> list[ClusterKey]:
     """Return the keys whose token is accepted from containerd."""
     tokens = {key: containerd_token(http_key(key.text().encode())) for key in (FIRST, SECOND, SHORT)}
-    return [key for key, token in tokens.items() if access.is_containerd(token)]
+    return [key for key, token in tokens.items() if access.is_containerd_token(token)]
 
 
 def looked(keys: KeyFile) -> list[Any]:

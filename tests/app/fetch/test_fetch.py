@@ -35,7 +35,7 @@ def sharing(*behaviours: Behaviour) -> Iterator[RelayBench]:
 def test_a_fallback_is_logged_with_its_reason() -> None:
     """A request that falls back to the registry logs the rule that has ended its wait."""
     with sharing() as bench, capture_logs() as lines:
-        assert bench.source.find(replace(query_for(CONTENT), start=0)) is None
+        assert bench.source.find(replace(query_for(CONTENT), download_start=0)) is None
     assert lines == [LINE | {"reason": "no_coordinator", "fell_back": True}]
 
 

@@ -31,7 +31,7 @@ class Pulling:
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:
         """Record a request of containerd, and return its pull."""
         self.pulls.record_request(
-            Query(kind, Key(registry, REPOSITORY, digest), start=0, client=Client(is_containerd=True))
+            Query(kind, Key(registry, REPOSITORY, digest), download_start=0, client=Client(acts_like_containerd=True))
         )
         return self.pulls.running[-1]
 

@@ -17,7 +17,7 @@ from app.local.source import LocalSource
 from app.local.verifier import Verifier
 from app.oci.key import Digest, Key
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
-from app.source import VERIFIED_BYTES, Interrupted, Kind, Query, SourceGone, Span
+from app.source import MAX_VERIFY_FIRST_BYTES, Interrupted, Kind, Query, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
 from lab.fakes.permissive import make_admission, make_local_source
@@ -242,7 +242,7 @@ def test_small_file_with_a_wrong_size() -> None:
 def test_a_large_file_of_another_size_can_not_be_opened() -> None:
     """If a large file has another size than expected, opening it raises an error."""
     store = ShrunkenStore()
-    content = source_of(store).find(query(Kind.BLOB, str(store.put_blob(bytes(VERIFIED_BYTES + 1)))))
+    content = source_of(store).find(query(Kind.BLOB, str(store.put_blob(bytes(MAX_VERIFY_FIRST_BYTES + 1)))))
     assert content is not None
     with pytest.raises(SourceGone, match="5 bytes"):
         content.open(Span(0, 14))
@@ -273,8 +273,8 @@ def test_changed_content_is_checked_again_when_it_is_opened() -> None:
 def test_damaged_large_content_can_not_be_opened() -> None:
     """If damage is found before the first byte is sent, `open` fails. Afterwards, the content is not found."""
     store, metrics = FakeStore(), Metrics()
-    digest = store.put_blob(bytes(VERIFIED_BYTES + 1))
-    store.damage(digest, bytes(VERIFIED_BYTES) + b"x")
+    digest = store.put_blob(bytes(MAX_VERIFY_FIRST_BYTES + 1))
+    store.damage(digest, bytes(MAX_VERIFY_FIRST_BYTES) + b"x")
     source = source_of(store, metrics, large_blob_timeout_s=60.0)
     content = source.find(query(Kind.BLOB, str(digest)))
     assert content is not None
@@ -287,7 +287,7 @@ def test_damaged_large_content_can_not_be_opened() -> None:
 def test_large_content_is_hashed_once() -> None:
     """Large content is hashed for the first reader only."""
     store, metrics = FakeStore(), Metrics()
-    large = bytes(VERIFIED_BYTES + 1)
+    large = bytes(MAX_VERIFY_FIRST_BYTES + 1)
     content = source_of(store, metrics).find(query(Kind.BLOB, str(store.put_blob(large))))
     assert content is not None
     for _ in range(2):
@@ -298,14 +298,14 @@ def test_large_content_is_hashed_once() -> None:
 def test_damaged_content_with_a_slow_check_ends_early() -> None:
     """If hashing takes long and the content is damaged, the response ends early. Then the content is hidden."""
     store = FakeStore()
-    digest = store.put_blob(bytes(VERIFIED_BYTES + 1))
-    store.damage(digest, bytes(VERIFIED_BYTES) + b"x")
+    digest = store.put_blob(bytes(MAX_VERIFY_FIRST_BYTES + 1))
+    store.damage(digest, bytes(MAX_VERIFY_FIRST_BYTES) + b"x")
     source = source_of(store, large_blob_timeout_s=0.0)
     content = source.find(query(Kind.BLOB, str(digest)))
     assert content is not None
-    body = content.open(Span(0, VERIFIED_BYTES + 1))
+    body = content.open(Span(0, MAX_VERIFY_FIRST_BYTES + 1))
     assert isinstance(receive(body)[1], Interrupted)
-    assert body.sent < VERIFIED_BYTES + 1
+    assert body.sent < MAX_VERIFY_FIRST_BYTES + 1
     assert source.find(query(Kind.BLOB, str(digest))) is None
 
 

@@ -21,7 +21,7 @@ IMAGE = build_image([bytes([number]) * 10 * MB for number in range(3)])
 
 
 def query(kind: Kind, reference: Digest | Tag, start: int | None = 0, registry: str = REGISTRY) -> Query:
-    return Query(kind, Key(registry, "app", reference), start=start, client=Client(is_containerd=True))
+    return Query(kind, Key(registry, "app", reference), download_start=start, client=Client(acts_like_containerd=True))
 
 
 def wide_image(number: int, layers: int = 999) -> TestImage:

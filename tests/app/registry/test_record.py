@@ -93,7 +93,7 @@ def test_counters_move_with_a_body() -> None:
     recorded.send_to(None)
     recorded.close()
     assert [*seen, metrics.traffic().to_peers] == [1, 3, 5]
-    assert not metrics.moving
+    assert not metrics.progress_callbacks
 
 
 @pytest.mark.parametrize(("peers", "outcome"), [((), "refused"), (("n2",), "hit")])

@@ -321,7 +321,7 @@ def test_order_of_the_sources(registry: Registry) -> None:
 
 
 def test_wanted_range_in_the_query(registry: Registry) -> None:
-    """`Query.start` is set only for a GET without `If-None-Match` that downloads everything from some byte on."""
+    """`Query.download_start` is set only for a GET without `If-None-Match` that wants everything from some byte on."""
     content = b"a peer's layer"
     registry.peers.put(content)
     client, path = registry.client(), blob_path(content)
@@ -329,7 +329,7 @@ def test_wanted_range_in_the_query(registry: Registry) -> None:
     client.head(path)
     client.get(path, headers={"Range": "bytes=2-"})
     client.get(path, headers={"If-None-Match": f'"{Digest.of(content)}"'})
-    assert [query.start for query in registry.peers.asked] == [0, None, 2, None]
+    assert [query.download_start for query in registry.peers.asked] == [0, None, 2, None]
 
 
 @pytest.mark.parametrize(
@@ -354,7 +354,7 @@ def test_rest_of_a_layer(registry: Registry, version: str, earlier: list[str], s
         client.get(path, headers=agent | ({"Range": each} if each else {})).close()
     answer = client.get(path, headers=agent | {"Range": "bytes=2-"})
     assert (answer.status_code, answer.data) == (status, b"layer" if status == 200 else b"yer")
-    assert registry.peers.asked[-1].start == start
+    assert registry.peers.asked[-1].download_start == start
 
 
 @pytest.mark.parametrize(("version", "warnings"), [("2.1.4", 1), ("2.1.5", 0), ("1.7.0", 0)])
@@ -379,20 +379,24 @@ def test_body_of_a_miss(registry: Registry, agent: str, status: int, has_body: b
 
 
 @pytest.mark.parametrize(
-    ("agent", "is_containerd"),
+    ("agent", "acts_like_containerd"),
     [
         ("docker/28.5.2 go/go1.25 os/linux containerd-client/2.1.9+unknown storage-driver/overlayfs", True),
         ("buildkit/v0.25", True),
         ("docker/20.10.24 go/go1.19 os/linux UpstreamClient(Docker-Client/20.10.24)", False),
     ],
 )
-def test_docker_as_a_client(registry: Registry, agent: str, is_containerd: bool) -> None:
+def test_docker_as_a_client(registry: Registry, agent: str, acts_like_containerd: bool) -> None:
     """Docker counts as containerd only if it has the containerd image store, and uses this host as a mirror."""
     path = blob_path(b"new").partition("?")[0]
     for query in ("?ns=docker.io", ""):
         registry.client().get(path + query, headers={"User-Agent": agent})
     mirrored, direct = (each.client for each in registry.peers.asked)
-    assert (mirrored.is_containerd, mirrored.shares_slots, direct.is_containerd) == (is_containerd, False, False)
+    assert (mirrored.acts_like_containerd, mirrored.shares_slots, direct.acts_like_containerd) == (
+        acts_like_containerd,
+        False,
+        False,
+    )
 
 
 @pytest.mark.parametrize(("agent", "is_builder"), [("buildkit/v0.25", True), ("containerd/v2.4.0", False)])
@@ -407,7 +411,7 @@ def test_chunks_in_the_query(registry: Registry) -> None:
     client, first = registry.client(), {"Range": "bytes=0-"}
     for version, headers in (("2.4.0", first), ("2.4.0", {}), ("2.1.4", first), ("1.7.0", first)):
         client.get(blob_path(b"new"), headers={"User-Agent": f"containerd/{version}"} | headers)
-    asked = [(query.start, query.client.shares_slots) for query in registry.peers.asked]
+    asked = [(query.download_start, query.client.shares_slots) for query in registry.peers.asked]
     assert asked == [(0, True), (0, True), (None, True), (0, False)]
 
 

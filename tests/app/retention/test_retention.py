@@ -121,7 +121,7 @@ class Scene:
         return [_MEMBER] * sum(count for layer, count in self.holders.items() if layer.fingerprint == fingerprint)
 
     def request(self, kind: Kind, digest: Digest) -> None:
-        query = Query(kind, Key(*SOURCE, digest), start=0, client=Client(is_containerd=True))
+        query = Query(kind, Key(*SOURCE, digest), download_start=0, client=Client(acts_like_containerd=True))
         self.pulls.record_request(query)
         self.retention.hold_until_linked(query)
 

@@ -17,7 +17,7 @@ from app.upstream.decision import (
     decide_on_arrival,
 )
 from app.upstream.result import CheckReport, CheckResult
-from app.upstream.rule import RESOLVERS
+from app.upstream.rule import RESOLVER_BY_ACTION
 
 IMMUTABLE, STALE = ({"setting": TagSetting[name]} for name in ("IMMUTABLE", "STALE"))
 HANGS = {"real_names_are_failing": True, "registry_hangs": True}
@@ -111,7 +111,7 @@ def test_who_is_asked_for_a_secret() -> None:
 
 def test_the_cluster_resolves_only_for_a_failed_request() -> None:
     """The only exceptions are an immutable tag, a proved hang, and a single entry after another pull has failed."""
-    for request, facts in inputs_for(*RESOLVERS):
+    for request, facts in inputs_for(*RESOLVER_BY_ACTION):
         was_at_registry = request.entry is Entry.LAST and request.begins_pull
         if not was_at_registry and request.setting is not TagSetting.IMMUTABLE:
             assert request.registry_hangs or (

@@ -94,7 +94,7 @@ def test_other_requests(scene: Scene) -> None:
     scene.fail_attempt()
     requests = [
         replace(MANIFEST_REQUEST, client=Client()),
-        replace(MANIFEST_REQUEST, start=None, begins_pull=True),
+        replace(MANIFEST_REQUEST, download_start=None, begins_pull=True),
         query(Kind.MANIFEST, IMAGE.manifest.digest, registry="other.test"),
         query(Kind.BLOB, IMAGE.layers[0].digest),
     ]

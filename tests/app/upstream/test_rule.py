@@ -16,7 +16,7 @@ from app.oci.key import Key, parse_image_name
 from app.source import Client, HolderCounts, Kind, Query
 from app.upstream.decision import MAX_WAIT_S
 from app.upstream.result import CheckResult
-from app.upstream.rule import RESOLVERS
+from app.upstream.rule import RESOLVER_BY_ACTION
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image
@@ -66,11 +66,11 @@ class Bench:
         self.pulls.record_request(query)
         self.rule.record_request(query)
         action, _ = self.rule.choose(query, pod)
-        if action not in RESOLVERS:
+        if action not in RESOLVER_BY_ACTION:
             self.rule.record_decline(query)
         else:
             self.rule.record_resolution(tag, action, OLD.digest, 50.0, HolderCounts())
-        return RESOLVERS.get(action, "registry")
+        return RESOLVER_BY_ACTION.get(action, "registry")
 
     def attempt(self, tag: Key = TAG, lease: str | None = None, pod: Pod | None = None) -> str:
         """Make an attempt that gets no digest from the registry."""
@@ -98,7 +98,12 @@ class Bench:
         """Request the manifest. The latest lease lists it, unless another one does."""
         if not any(image.digest in digests for _, digests in self.store.pulls.values()):
             next(reversed(self.store.pulls.values()))[1].add(image.digest)
-        query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), start=0, client=Client(is_containerd=True))
+        query = Query(
+            Kind.MANIFEST,
+            replace(TAG, reference=image.digest),
+            download_start=0,
+            client=Client(acts_like_containerd=True),
+        )
         self.pulls.record_request(query)
         self.rule.record_request(query)
         self.pulls.poll_leases()
