@@ -12,7 +12,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-def least_needed(table: Mapping[K, V], need: Callable[[V], int]) -> K:
+def key_to_evict(table: Mapping[K, V], need: Callable[[V], int]) -> K:
     """Return the key to evict from a full table, which must have its oldest entry first.
 
     `need` rates how much a value is still needed: 0 or more, or a bool. Of the older half of the table, the entry with
@@ -35,7 +35,7 @@ class LimitedDict(OrderedDict[K, V]):
     """Holds at most `maximum` entries, and evicts one when another is added.
 
     By default it evicts the entry that was set longest ago; reading does not count. With `need`, it prefers to keep
-    the entries that this function rates higher (see `least_needed`).
+    the entries that this function rates higher (see `key_to_evict`).
     """
 
     def __init__(self, maximum: int, need: Callable[[V], int] = lambda _value: 0) -> None:
@@ -47,4 +47,4 @@ class LimitedDict(OrderedDict[K, V]):
         super().__setitem__(key, value)
         self.move_to_end(key)
         if len(self) > self._maximum:
-            del self[least_needed(self, self._need)]
+            del self[key_to_evict(self, self._need)]

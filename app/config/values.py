@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from app.net.address import Address, client_address
-from app.oci.key import InvalidName, canonical, host_of, parse_registry, parse_repository
+from app.oci.key import InvalidName, canonical_host, canonical_registry, parse_registry, parse_repository
 
 # -- switches, choices and paths --
 
@@ -202,7 +202,7 @@ def registry(text: str) -> str:
     """Parse a registry's host and optional port into its canonical name. It may be written as a URL without a path."""
     host = re.sub(r"^https?://|/$", "", text)
     try:
-        return canonical(parse_registry(host))
+        return canonical_registry(parse_registry(host))
     except ValueError:
         raise ValueError(
             "is not a registry: write a host and perhaps a port, such as docker.io or reg.test:5000"
@@ -239,12 +239,12 @@ def _strict_registry_host(host: str) -> str:
     if "." not in host and ":" not in host and host != "localhost":
         raise InvalidName("registry", host)
 
-    # `host_of` turns Docker Hub's registry hosts into `docker.io`. Other subdomains, such as `hub.docker.io`, are no
-    # registries.
-    canonical_host = host_of(parse_registry(host))
-    if canonical_host.endswith(".docker.io"):
+    # `canonical_host` turns Docker Hub's registry hosts into `docker.io`. Other subdomains, such as `hub.docker.io`,
+    # are no registries.
+    name = canonical_host(parse_registry(host))
+    if name.endswith(".docker.io"):
         raise InvalidName("registry", host)
-    return canonical_host
+    return name
 
 
 # -- network addresses --

@@ -34,7 +34,7 @@ from app.content.values import (
     StoreWatcher,
 )
 from app.content.walk import MAX_IMAGE_WEIGHT
-from app.oci.key import Digest, InvalidName, Key, Tag, host_of, parse_image_name
+from app.oci.key import Digest, InvalidName, Key, Tag, canonical_host, parse_image_name
 
 log = structlog.get_logger()
 
@@ -423,4 +423,4 @@ def _keep_known_facts(new: ContentInfo, known: ContentInfo) -> ContentInfo:
 
 def _without_port(repository: Repository) -> Repository:
     registry, path = repository
-    return host_of(registry), path
+    return canonical_host(registry), path

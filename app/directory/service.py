@@ -93,7 +93,7 @@ class DirectoryService:
                 protocol.add_member(member, now)
 
         self.metrics.directory_filters.set_function(protocol.directory.index.live_count)
-        self.metrics.filters(lambda: self._directory.fill_ratios_and_ages(self.clock()))
+        self.metrics.register_filter_statistics(lambda: self._directory.fill_ratios_and_ages(self.clock()))
         self._task.start()
 
     def stop(self) -> None:

@@ -18,7 +18,7 @@ from app.doctor.hosts_mirrors import MirrorFinder
 from app.hosts.exchange import is_learnable
 from app.hosts.registries import DEFAULT, Registry
 from app.oci.entry import Entry
-from app.oci.key import host_of
+from app.oci.key import canonical_host
 
 #: What `--strict-registry '*'` becomes, both as a prefix of image names and as a host.
 _ALL_REGISTRIES = ""
@@ -43,7 +43,7 @@ class TagsInspection:
         # For `*` we look at `_default`, the file of all registries without a directory.
         strict_registries = {DEFAULT if host == _ALL_REGISTRIES else host for host in self._strict_hosts}
         # The option names no ports. `reg.test` also makes `reg.test:5000` strict, which may have a different file.
-        strict_registries |= {registry for registry in registries if host_of(registry) in self._strict_hosts}
+        strict_registries |= {registry for registry in registries if canonical_host(registry) in self._strict_hosts}
 
         affected = []
         for registry in sorted(strict_registries):
@@ -79,11 +79,11 @@ class TagsInspection:
         affected = []
         for file in files:
             registry = Registry.of_directory(file.directory_name)
-            is_strict_itself = registry is not None and host_of(registry.host) in self._strict_hosts
+            is_strict_itself = registry is not None and canonical_host(registry.host) in self._strict_hosts
             if is_strict_itself or not self.finder.find_mirrors(file):
                 continue
 
-            upstream_hosts = {host_of(url_authority(url)) for url in (*file.hosts, file.server or "")}
+            upstream_hosts = {canonical_host(url_authority(url)) for url in (*file.hosts, file.server or "")}
             for host in sorted(upstream_hosts & self._strict_hosts):
                 affected.append(f"{file.path} leads {file.directory_name} to {host}")
 
@@ -122,7 +122,7 @@ class TagsInspection:
         return [mirror for mirror in self.finder.find_mirrors(file) if mirror in file.resolving_hosts]
 
     def _is_wholly_strict(self, registry: str) -> bool:
-        return _ALL_REGISTRIES in self.strict_prefixes or f"{host_of(registry)}/" in self.strict_prefixes
+        return _ALL_REGISTRIES in self.strict_prefixes or f"{canonical_host(registry)}/" in self.strict_prefixes
 
     @property
     def _strict_hosts(self) -> set[str]:

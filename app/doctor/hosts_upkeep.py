@@ -27,7 +27,7 @@ from app.doctor.node import InspectedNode
 from app.hosts.lookup import HOSTS_FILE, certificate_files, find_dangling_link, hosts_file
 from app.hosts.registries import DEFAULT, Registry
 from app.hosts.schema import certificate_options, find_ambiguity
-from app.oci.key import canonical
+from app.oci.key import canonical_registry
 
 
 def judge_upkeep(
@@ -86,7 +86,7 @@ def _registry_needing_a_mirror(file: InspectedFile, mirrored_registries: Collect
     registry = Registry.of_directory(file.directory_name)
     if registry is None:
         return None
-    if mirrored_registries and canonical(registry.host) not in mirrored_registries:
+    if mirrored_registries and canonical_registry(registry.host) not in mirrored_registries:
         return None
     return registry
 

@@ -17,7 +17,7 @@ import msgspec
 
 from app.hosts.atomic import FileSnapshot, FileSystem
 from app.hosts.routes import Routes
-from app.oci.key import DOCTOR_REGISTRY, InvalidName, is_local, parse_registry
+from app.oci.key import DOCTOR_REGISTRY, InvalidName, is_local_registry, parse_registry
 
 REGISTRIES_FILE = "registries"
 ROUTES_FILE = "routes.json"
@@ -30,7 +30,7 @@ _MAX_LIST_BYTES = MAX_LEARNED * 256
 def is_learnable(name: str) -> bool:
     """Return whether this is a registry whose tags the cluster can resolve. Such a name is safe for a directory."""
     try:
-        return parse_registry(name) != DOCTOR_REGISTRY and not is_local(name)
+        return parse_registry(name) != DOCTOR_REGISTRY and not is_local_registry(name)
     except InvalidName:
         return False
 

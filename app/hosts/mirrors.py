@@ -13,7 +13,7 @@ from typing import Any
 
 from app.hosts.registries import Registry, split_url
 from app.hosts.schema import CAPABILITIES_FOR_TAGS, OPTIONS, WRITTEN_BY_RYKTE, HostOptions, find_mistakes
-from app.oci.key import host_of, is_local
+from app.oci.key import canonical_host, is_local_registry
 
 DEFAULT_DIAL_TIMEOUT = "200ms"
 _BRACKETED_IPV4 = re.compile(r"(?<=://)\[([0-9.]+)\]", re.ASCII)
@@ -70,13 +70,13 @@ class Mirrors:
         """Return the mirrors for a directory that these registries share."""
         # Any process may take the first mirror's port while it is stopped, and could then say what a tag means. We can
         # prevent that only for a registry that is strict as a whole, since a hosts.toml is for all its repositories.
-        if any(f"{host_of(registry.host)}/".startswith(self.strict_prefixes) for registry in registries):
+        if any(f"{canonical_host(registry.host)}/".startswith(self.strict_prefixes) for registry in registries):
             return replace(self, resolve_tags=False)
         return self
 
     def is_air_gap(self, registry: Registry) -> bool:
         """Return whether only the mirrors are asked. localhost is exempt, since they don't resolve its tags."""
-        return not self.upstream and not is_local(registry.host)
+        return not self.upstream and not is_local_registry(registry.host)
 
     @property
     def has_secrets(self) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from app.oci.key import InvalidName, api_host, is_local, parse_registry
+from app.oci.key import InvalidName, api_host, is_local_registry, parse_registry
 
 #: The directory for all registries that have none of their own.
 DEFAULT = "_default"
@@ -39,7 +39,7 @@ class Registry:
         scheme, host, path = split_url(text if has_scheme else f"https://{text}")
 
         # Kubernetes takes `team/app` as an image of Docker Hub. So a host without a dot or port must be given as a URL.
-        is_clearly_a_host = has_scheme or "." in host or ":" in host or is_local(host)
+        is_clearly_a_host = has_scheme or "." in host or ":" in host or is_local_registry(host)
         if path or not is_clearly_a_host:
             raise ValueError(f"is no registry: write its host and port alone, such as docker.io, or {DEFAULT} for all")
 
@@ -48,7 +48,7 @@ class Registry:
             return cls("docker.io", server=f"{scheme}://{api_host('docker.io')}")
 
         # On localhost, containerd chooses the scheme unless the operator has.
-        if is_local(host) and not has_scheme:
+        if is_local_registry(host) and not has_scheme:
             return cls(host, server=None)
         return cls(host, server=f"{scheme}://{host}")
 

@@ -36,7 +36,7 @@ from app.hosts.schema import (
     server_options,
 )
 from app.oci.entry import Entry
-from app.oci.key import api_host, is_local
+from app.oci.key import api_host, is_local_registry
 
 CHECKS_DIRECTORY = ".rykte-checks"
 #: No process can listen on this port, so a request fails at once. If containerd reads a check's directory, its error
@@ -80,7 +80,7 @@ class Route:
     @property
     def secret_address(self) -> str | None:
         """Where the mirror may ask for a pull secret: only on loopback, since containerd sends it without TLS."""
-        if self.last_address and is_local(self.last_address):
+        if self.last_address and is_local_registry(self.last_address):
             return self.last_address
         return None
 
@@ -244,7 +244,7 @@ def _with_headers(options: HostOptions, headers: RegistryHeaders) -> HostOptions
 def _registry_api_url(directory: str) -> str:
     """Return the URL that containerd asks by default, or "" for `_default` and for a registry on localhost."""
     registry = Registry.of_directory(directory)
-    if registry is None or is_local(registry.host):
+    if registry is None or is_local_registry(registry.host):
         return ""
     return f"https://{api_host(registry.host)}/v2"
 

@@ -19,7 +19,7 @@ from pathlib import PurePosixPath
 from typing import Any, NamedTuple, TypeAlias
 
 from app.hosts.registries import Registry
-from app.oci.key import canonical
+from app.oci.key import canonical_registry
 
 HostOptions: TypeAlias = Mapping[str, Any]
 #: The options of each host by its URL, in containerd's order.
@@ -128,7 +128,7 @@ def find_ambiguity(document: Mapping[str, Any], registry: Registry, *, is_surely
         return None
     server = document.get("server", "")
     server_host = server.rpartition("://")[2].partition("/")[0]
-    if server and canonical(server_host) != canonical(registry.host):
+    if server and canonical_registry(server_host) != canonical_registry(registry.host):
         return f"containerd 2 asks {server}, and containerd 1.x ignores the file: add the line [host] at its end"
     return None
 

@@ -25,7 +25,7 @@ from lightkube.core.resource import api_info
 from lightkube.generic_resource import create_global_resource, create_namespaced_resource
 
 from app.net.address import host_port
-from app.net.http_client import reason_of
+from app.net.http_client import describe_root_cause
 
 #: Where the kubelet puts the pod's token, and the CA certificate for the API server.
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -159,7 +159,7 @@ class KubernetesApi:
         except ApiError as error:
             raise _translate_refusal(error, verb, resource) from error
         except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
-            raise KubernetesError(f"{server} can't be reached ({reason_of(error)})") from error
+            raise KubernetesError(f"{server} can't be reached ({describe_root_cause(error)})") from error
         except msgspec.DecodeError as error:
             raise KubernetesError(f"{server} sends no usable JSON ({error}): is it another program?") from error
 
@@ -178,7 +178,7 @@ class KubernetesApi:
         try:
             context = ssl.create_default_context(cafile=self._ca_file)
         except OSError as error:
-            raise KubernetesError(f"{self._ca_file} can't be used ({reason_of(error)})") from error
+            raise KubernetesError(f"{self._ca_file} can't be used ({describe_root_cause(error)})") from error
 
         # We must accept the CAs that kubectl accepts. Before 3.13, Python refuses an intermediate CA, such as one below
         # a company's own. From 3.13 on, it refuses a CA without key identifiers, which older EKS clusters have.

@@ -18,7 +18,7 @@ class NoResponse(Exception):
     """There was no usable response. The text says why, and continues a sentence that begins with the server's name."""
 
 
-def body_of(response: "requests.Response", limit: int) -> Iterator[bytes]:
+def iter_limited_body(response: "requests.Response", limit: int) -> Iterator[bytes]:
     """Yield the body in pieces. Raises `NoResponse` if it has more than `limit` bytes."""
     received = 0
     for chunk in response.iter_content(_CHUNK_BYTES):
@@ -28,7 +28,7 @@ def body_of(response: "requests.Response", limit: int) -> Iterator[bytes]:
         yield chunk
 
 
-def reason_of(error: BaseException) -> str:
+def describe_root_cause(error: BaseException) -> str:
     """Return the message of an error's root cause, such as `connection refused`, in a form that is safe to print."""
     # HTTP libraries wrap the system's error several times, in messages that are of no use to an operator.
     while cause := error.__cause__ or error.__context__:

@@ -123,7 +123,7 @@ class Tracker:
 
     def _admitted_tags(self, digest: Digest) -> set[Key]:
         tags = self.store.inventory.tags(digest)
-        return {tag for tag in tags if self.admission.exclusion(tag, is_manifest=True) is None}
+        return {tag for tag in tags if self.admission.exclusion_reason(tag, is_manifest=True) is None}
 
     # -- telling the directory --
 

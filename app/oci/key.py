@@ -6,7 +6,7 @@ for repositories and tags, and that of the OCI image spec for digests.
 One registry can have several names. A `Key` keeps the spelling that it was given, because containerd picks its
 hosts.toml by that. To compare registries, use one of these:
 
-| As written | `canonical` | `host_of` |
+| As written | `canonical_registry` | `canonical_host` |
 | --- | --- | --- |
 | `Reg.Test:443` | `reg.test` | `reg.test` |
 | `reg.test:5000` | `reg.test:5000` | `reg.test` |
@@ -170,16 +170,16 @@ class Key:
 # -- comparing registries --
 
 
-def canonical(registry: str) -> str:
+def canonical_registry(registry: str) -> str:
     """Return one name for a registry that has several: in lower case, without port 443, `docker.io` for Docker Hub."""
     name = registry.lower().removesuffix(":443")
     return _DOCKER_HUB if name in _DOCKER_HUB_ALIASES else name
 
 
 @lru_cache(maxsize=256)
-def host_of(registry: str) -> str:
+def canonical_host(registry: str) -> str:
     """Return the canonical name without any port. containerd's labels lack the port, so compare with them by this."""
-    return canonical(_PORT_SUFFIX.sub("", registry))
+    return canonical_registry(_PORT_SUFFIX.sub("", registry))
 
 
 def api_host(registry: str) -> str:
@@ -187,15 +187,17 @@ def api_host(registry: str) -> str:
     return "registry-1.docker.io" if registry == _DOCKER_HUB else registry
 
 
-def is_local(registry: str) -> bool:
+def is_local_registry(registry: str) -> bool:
     """Return whether this name means a different registry on each node: localhost or a loopback address."""
     return _LOCAL_REGISTRY.fullmatch(registry) is not None
 
 
 def has_repository(repositories: Iterable[tuple[str, str]], key: Key) -> bool:
     """Return whether one of these `(registry, repository)` pairs is that of the key. Ports are ignored."""
-    key_host = host_of(key.registry)
-    return any(host_of(registry) == key_host and repository == key.repository for registry, repository in repositories)
+    key_host = canonical_host(key.registry)
+    return any(
+        canonical_host(registry) == key_host and repository == key.repository for registry, repository in repositories
+    )
 
 
 # -- parsing --

@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
-from app.access.access import CONTENT_DIGEST, FORWARDED_BY, Access, content_digest
+from app.access.access import Access
+from app.access.headers import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.limited_dict import LimitedDict
 from app.net.address import Address, host_port
 from app.peers.connection import PeerConnection, PeerStream

@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass, field
 from urllib.parse import quote
 
-from app.access.access import LOAD, TAG_AGE
+from app.access.headers import LOAD, TAG_AGE
 from app.content.values import Descriptor
 from app.oci.key import Digest, InvalidName, Key
 from app.peers.errors import Declined, PeerError

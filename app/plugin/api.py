@@ -18,7 +18,7 @@ import requests
 from app.admin.documents import LEFT_OUT, Document, Failure, NodeList
 from app.config.config import OPTIONS
 from app.net.address import host_port
-from app.net.http_client import NoResponse, body_of, reason_of
+from app.net.http_client import NoResponse, describe_root_cause, iter_limited_body
 from app.plugin.kubectl import KubectlError
 from app.plugin.kubernetes_objects import KubernetesNode
 from app.plugin.node_states import correct_node_list
@@ -108,7 +108,7 @@ class ApiClient:
                 if left_out:
                     click.echo(f"Warning: the response is too large. Entries left out: {printable(left_out)}", err=True)
 
-                body = b"".join(body_of(response, _MAX_DOCUMENT_BYTES))
+                body = b"".join(iter_limited_body(response, _MAX_DOCUMENT_BYTES))
                 return self._decode_response(response.status_code, body, document_type)
 
     def collect(self, path: str, document_type: type[_DocumentT], *, cluster: bool, **query: str | None) -> _DocumentT:
@@ -197,7 +197,7 @@ def translate_request_errors(url: str, *, flag: str, advice: str = "") -> Iterat
     try:
         yield
     except (OSError, NoResponse, ValueError) as error:  # the library `requests` raises OSErrors
-        reason = reason_of(error)
+        reason = describe_root_cause(error)
         if reason.endswith("timed out"):  # a mirror that does not run would have refused the connection
             advice = "the mirror may be busy, or out of reach. Try again, or give a longer --timeout"
         elif not advice:

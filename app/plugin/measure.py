@@ -19,12 +19,13 @@ import click
 import requests
 
 from app import __version__
-from app.access.access import FORWARDED_BY, Access, containerd_token
+from app.access.access import Access, containerd_token
+from app.access.headers import FORWARDED_BY
 from app.access.key_file import KeyFileError, read_http_keys
 from app.content.values import Descriptor
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, Manifest, parse_manifest
 from app.net.address import host_port
-from app.net.http_client import body_of
+from app.net.http_client import iter_limited_body
 from app.oci.key import Digest, InvalidName, Key
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import own_platform
@@ -150,7 +151,7 @@ class _ImageClient:
     def _fetch_manifest(self, reference: str) -> Manifest:
         """Return a verified manifest or index."""
         with self._open_response("manifests", reference) as response:
-            body = b"".join(body_of(response, MAX_MANIFEST_BYTES))
+            body = b"".join(iter_limited_body(response, MAX_MANIFEST_BYTES))
 
         if _is_tag(reference):
             digest = Digest.parse(response.headers.get("Docker-Content-Digest", ""))
@@ -203,7 +204,7 @@ def _is_tag(reference: str) -> bool:
 def _read_exclusion_reason(response: requests.Response) -> str:
     """Return which option of the mirror excludes the content, or "" if the mirror's error names none."""
     try:
-        body = b"".join(body_of(response, MAX_MANIFEST_BYTES))
+        body = b"".join(iter_limited_body(response, MAX_MANIFEST_BYTES))
         (error,) = json.loads(body)["errors"]
         _, _, reason = error["detail"].partition(": ")
     except (LookupError, TypeError, ValueError, AttributeError):  # the body has another form than a mirror's error

@@ -25,4 +25,4 @@ class Exclusions:
         """Return why we must not serve this name, or None if we may."""
         if key.registry == DOCTOR_REGISTRY:
             return "it is a test request of the doctor"
-        return self._admission.exclusion(key, is_manifest)
+        return self._admission.exclusion_reason(key, is_manifest)

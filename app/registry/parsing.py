@@ -6,8 +6,7 @@ from functools import lru_cache
 from typing import Any, TypeAlias
 from urllib.parse import parse_qsl
 
-from app.access.access import FORWARDED_BY
-from app.access.headers import ASSIGNED_CHILD, wsgi_key
+from app.access.headers import ASSIGNED_CHILD, FORWARDED_BY, wsgi_key
 from app.oci.entry import Entry
 from app.registry.containerd import (
     BUILDKIT_AGENT_PREFIX,

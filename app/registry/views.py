@@ -15,7 +15,7 @@ from werkzeug.datastructures import Headers
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
 from app import __version__
-from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
+from app.access.headers import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.directory import DirectoryError
 from app.net.address import client_address
 from app.peers.messages import BadMessage, MessageHandler

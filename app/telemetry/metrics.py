@@ -264,7 +264,7 @@ class Metrics:
 
     # -- metrics that are computed at each scrape, from what the given function returns --
 
-    def node_info(self, get_name_zone_version: Callable[[], tuple[str, str, str]]) -> None:
+    def register_node_info(self, get_name_zone_version: Callable[[], tuple[str, str, str]]) -> None:
         def collect() -> Iterable[Metric]:
             help_text = "Always 1. Join it with another metric to get the node's name."
             family = GaugeMetricFamily("rykte_node_info", help_text, labels=["node", "zone", "version"])
@@ -273,7 +273,7 @@ class Metrics:
 
         self._register_collector(collect)
 
-    def registries(self, get_state_by_registry: Callable[[], Mapping[str, str]]) -> None:
+    def register_registry_states(self, get_state_by_registry: Callable[[], Mapping[str, str]]) -> None:
         def collect() -> Iterable[Metric]:
             help_text = "1 while a registry that is known to have worked fails or hangs, even if only behind its login."
             family = GaugeMetricFamily("rykte_registry_down", help_text, labels=["registry"])
@@ -285,7 +285,7 @@ class Metrics:
 
         self._register_collector(collect)
 
-    def gossip_refused(self, get_count_by_reason: Callable[[], Mapping[str, int]]) -> None:
+    def register_gossip_refusals(self, get_count_by_reason: Callable[[], Mapping[str, int]]) -> None:
         def collect() -> Iterable[Metric]:
             help_text = "Gossip packets, messages and streams that were refused."
             family = CounterMetricFamily("rykte_gossip_refused", help_text, labels=["reason"])
@@ -295,7 +295,7 @@ class Metrics:
 
         self._register_collector(collect)
 
-    def members(self, get_counts_by_state: Callable[[], Iterable[tuple[str, int]]]) -> None:
+    def register_member_counts(self, get_counts_by_state: Callable[[], Iterable[tuple[str, int]]]) -> None:
         def collect() -> Iterable[Metric]:
             help_text = "Members of the cluster by state, including this node."
             family = GaugeMetricFamily("rykte_members", help_text, labels=["state"])
@@ -305,7 +305,9 @@ class Metrics:
 
         self._register_collector(collect)
 
-    def filters(self, get_fills_and_ages: Callable[[], tuple[Sequence[float], Sequence[float]]]) -> None:
+    def register_filter_statistics(
+        self, get_fills_and_ages: Callable[[], tuple[Sequence[float], Sequence[float]]]
+    ) -> None:
         """The function returns two lists, each with a value for every peer's filter."""
 
         def collect() -> Iterable[Metric]:

@@ -24,7 +24,8 @@ from gevent import Greenlet, socket
 from gevent.pool import Group
 from gevent.server import StreamServer
 
-from app.access.access import CONTENT_DIGEST, PROOF, Access, content_digest, response_proof
+from app.access.access import Access, response_proof
+from app.access.headers import CONTENT_DIGEST, PROOF, content_digest
 from app.access.key_file import read_gossip_keys, read_http_keys
 from app.directory import antientropy, bloom
 from app.directory.announcer import REFRESH_INTERVAL_S

@@ -13,7 +13,7 @@ from contextlib import suppress
 from gevent.socket import wait_read, wait_write
 from msgspec.structs import replace
 
-from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
+from app.access.headers import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.deadline.exchange import AGGREGATOR_TIMEOUT_S, RATES_PREFIX
 from app.deadline.messages import RateReport, RegistryRate
 from app.deadline.settings import RATE_REPORT_PAUSE_S

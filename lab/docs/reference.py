@@ -119,11 +119,11 @@ def _all_metrics() -> Metrics:
     found = Metrics()
     found.create_request_series("")
     found.doctor_findings.labels("")
-    found.node_info(lambda: ("", "", ""))
-    found.registries(lambda: {"": "up"})
-    found.gossip_refused(lambda: {"": 0})
-    found.members(lambda: [("", 0)])
-    found.filters(lambda: ([], []))
+    found.register_node_info(lambda: ("", "", ""))
+    found.register_registry_states(lambda: {"": "up"})
+    found.register_gossip_refusals(lambda: {"": 0})
+    found.register_member_counts(lambda: [("", 0)])
+    found.register_filter_statistics(lambda: ([], []))
     return found
 
 

@@ -17,7 +17,7 @@ from gevent.event import Event
 from gevent.pool import Pool
 from gevent.server import StreamServer
 
-from app.access.access import CONTENT_DIGEST, content_digest
+from app.access.headers import CONTENT_DIGEST, content_digest
 from app.oci.key import Digest, Key
 from app.source import Kind, Query
 from gossip.membership import Member, MemberState

@@ -28,10 +28,10 @@ _METRIC = re.compile(r"\brykte_\w+")
 def exported() -> dict[str, set[str]]:
     """Return the names of all exported samples, with the names of their labels."""
     metrics = Metrics()
-    metrics.members(lambda: [("alive", 1)])
-    metrics.gossip_refused(lambda: {"foreign": 1})
-    metrics.node_info(lambda: ("n1", "", "1"))
-    metrics.registries(lambda: {"docker.io": "up"})
+    metrics.register_member_counts(lambda: [("alive", 1)])
+    metrics.register_gossip_refusals(lambda: {"foreign": 1})
+    metrics.register_node_info(lambda: ("n1", "", "1"))
+    metrics.register_registry_states(lambda: {"docker.io": "up"})
     samples: dict[str, set[str]] = {}
     for attribute in vars(metrics).values():
         if labels := getattr(attribute, "_labelnames", ()):

@@ -16,10 +16,11 @@ from typing import Any
 import msgpack
 import msgspec
 
-from app.access.access import CONTENT_DIGEST, Access, containerd_token, http_key, password
+from app.access.access import Access, containerd_token, http_key, password
+from app.access.headers import CONTENT_DIGEST
 from app.access.key_file import parse_keys
 from app.access.layer import AccessLayer
-from app.admin.analysis import overview
+from app.admin.analysis import image_list, node_list, pull_list
 from app.admin.documents import Document, Sample, to_json
 from app.admin.reporting import own_images, reports
 from app.admin.reporting.bounds import read_document

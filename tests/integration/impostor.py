@@ -10,7 +10,7 @@ import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from app.access.access import CONTENT_DIGEST, PROOF, TAG_AGE, content_digest
+from app.access.headers import CONTENT_DIGEST, PROOF, TAG_AGE, content_digest
 from lab.images import build_image
 
 #: The image that it returns for every tag.

@@ -87,12 +87,12 @@ class Availability:
         # We can't tell what a digest is that this node lacks. We take it for a manifest, which has the stricter rules.
         digest = key.reference
         if not isinstance(digest, Digest) or digest not in self._store.contents:
-            return self._admission.exclusion(key, is_manifest=True)
+            return self._admission.exclusion_reason(key, is_manifest=True)
 
         # For content of our own, it matters where it came from, and not which name the operator has typed.
         is_manifest = self._store.has_manifest(digest)
         for registry, repository in self._store.inventory.repositories(digest):
-            reason = self._admission.exclusion(Key(registry, repository, digest), is_manifest)
+            reason = self._admission.exclusion_reason(Key(registry, repository, digest), is_manifest)
             if reason:
                 return reason
         return None
@@ -163,7 +163,7 @@ class Availability:
     def _candidates(self, key: Key, *, is_manifest: bool) -> Sequence[Member]:
         """Return the peers whose filters match the key, if we may ask them for it."""
         # A request would reveal an excluded name to the peers, or the digest of an excluded image's blob.
-        if self._admission.exclusion(key, is_manifest):
+        if self._admission.exclusion_reason(key, is_manifest):
             return ()
         if isinstance(key.reference, Digest):
             repositories = self._store.inventory.repositories(key.reference)

@@ -112,7 +112,7 @@ class NodeStatus:
 
         Peers must not learn of the images that `--mirrored-registry` or `--registry-filter` keep out of the cluster.
         """
-        return not to_peer or self._admission.admits(key.registry, key.repository)
+        return not to_peer or self._admission.admits_repository(key.registry, key.repository)
 
     @cached_property
     def _admission(self) -> Admission:
@@ -188,10 +188,10 @@ class NodeStatus:
 
     def register_metrics(self) -> None:
         """Register the metrics that are computed from the components at each scrape."""
-        self.metrics.members(self.members_by_state)
-        self.metrics.registries(self.registries.summary)
-        self.metrics.node_info(self._node_info_labels)
-        self.metrics.gossip_refused(lambda: self.membership.refused)
+        self.metrics.register_member_counts(self.members_by_state)
+        self.metrics.register_registry_states(self.registries.summary)
+        self.metrics.register_node_info(self._node_info_labels)
+        self.metrics.register_gossip_refusals(lambda: self.membership.refused)
         self.metrics.damaged_blobs.set_function(self.store.count_quarantined)
 
     def _node_info_labels(self) -> tuple[str, str, str]:

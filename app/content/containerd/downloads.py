@@ -21,7 +21,7 @@ from heapq import nlargest
 from pathlib import Path
 
 from app.content.values import Ingest
-from app.limited_dict import LimitedDict, least_needed
+from app.limited_dict import LimitedDict, key_to_evict
 from app.oci.key import Digest
 
 #: Maximum number of downloads in each table. From version 2.1 on, containerd begins all layers of a pull at once.
@@ -154,7 +154,7 @@ class Downloads:
         # If a full table refused new downloads, one image with thousands of layers would hide all later ones. So an old
         # one has to go, if possible one that has hardly begun.
         if len(self._shared) >= MAX_INGESTS:
-            self.remove(least_needed(self._shared, need=self._has_progress))
+            self.remove(key_to_evict(self._shared, need=self._has_progress))
 
         self._shared[directory] = digest
         self._kinds_by_digest.setdefault(digest, {})[directory] = _kind_of(ref)

@@ -23,7 +23,8 @@ from typing import NoReturn
 import click
 from msgspec.structs import replace
 
-from app.access.access import FORWARDED_BY, Access
+from app.access.access import Access
+from app.access.headers import FORWARDED_BY
 from app.access.key_file import KeyFileError, read_http_keys
 from app.admin.documents import DiagnosisInfo
 from app.config.config import OPTIONS

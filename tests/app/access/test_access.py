@@ -8,18 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 from werkzeug.test import create_environ
 
-from app.access.access import (
-    CLOCK_TOLERANCE_S,
-    CONTENT_DIGEST,
-    LOAD,
-    PROOF,
-    TAG_AGE,
-    Access,
-    containerd_token,
-    content_digest,
-    http_key,
-    password,
-)
+from app.access.access import CLOCK_TOLERANCE_S, Access, containerd_token, http_key, password
+from app.access.headers import CONTENT_DIGEST, LOAD, PROOF, TAG_AGE, content_digest
 from app.access.layer import AccessLayer
 from app.source import ADMITTED
 from app.telemetry.metrics import Metrics, total

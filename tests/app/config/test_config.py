@@ -194,9 +194,9 @@ def test_one_mistake_causes_no_further_errors() -> None:
 def test_options_for_the_admission() -> None:
     """`admission()` returns the rules that the options set."""
     admission = _config(mirrored_registry=["docker.io"], registry_filter=["/secret/"], resolve_tags="false").admission()
-    assert admission.admits("docker.io", "library/nginx")
-    assert not admission.admits("ghcr.io", "library/nginx")
-    assert not admission.admits("docker.io", "a/secret/b")
+    assert admission.admits_repository("docker.io", "library/nginx")
+    assert not admission.admits_repository("ghcr.io", "library/nginx")
+    assert not admission.admits_repository("docker.io", "a/secret/b")
     assert not admission.resolve_tags
 
 

@@ -7,7 +7,7 @@ import requests
 from gevent.server import StreamServer
 from gevent.socket import socket
 
-from app.net.http_client import NoResponse, body_of, reason_of
+from app.net.http_client import NoResponse, describe_root_cause, iter_limited_body
 
 
 def _response(body: bytes) -> requests.Response:
@@ -21,14 +21,14 @@ def _reason(url: str) -> str:
         session.trust_env = False
         with pytest.raises(requests.RequestException) as raised:
             session.get(url, timeout=30)
-    return reason_of(raised.value)
+    return describe_root_cause(raised.value)
 
 
 def test_size_of_a_response() -> None:
     """A body is returned up to the limit, and refused if it is longer."""
-    assert b"".join(body_of(_response(b"four"), 4)) == b"four"
+    assert b"".join(iter_limited_body(_response(b"four"), 4)) == b"four"
     with pytest.raises(NoResponse, match="more than 3 bytes"):
-        list(body_of(_response(b"four"), 3))
+        list(iter_limited_body(_response(b"four"), 3))
 
 
 def test_unreachable_server() -> None:

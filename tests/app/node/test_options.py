@@ -11,7 +11,7 @@ import gevent
 import pytest
 import structlog
 
-from app.access.access import FORWARDED_BY
+from app.access.headers import FORWARDED_BY
 from app.commands.serve import load_from_environment
 from app.config.config import OPTIONS
 from app.node.node import Node

@@ -12,7 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from structlog.testing import capture_logs
 
 from app import __version__
-from app.access.access import FORWARDED_BY, Access, http_key
+from app.access.access import Access, http_key
+from app.access.headers import FORWARDED_BY
 from app.admin.reporting.collector import PREFIX as REPORTS_PREFIX
 from app.admin.reporting.pull_history import PREFIX as HISTORY_PREFIX
 from app.bootstrap.loop import READINESS_TIMEOUT_S

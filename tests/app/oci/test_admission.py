@@ -18,25 +18,25 @@ def _filtered(*expressions: str) -> Admission:
 
 def test_no_options() -> None:
     """Without settings, everything is admitted."""
-    assert make_admission().exclusion(Key.parse("any.test", "a/b", "1"), is_manifest=False) is None
+    assert make_admission().exclusion_reason(Key.parse("any.test", "a/b", "1"), is_manifest=False) is None
     assert not make_admission().is_restricted
 
 
 def test_mirrored_registry() -> None:
     """Only the listed registries are admitted. The port is part of the name."""
     admission = make_admission(registries=frozenset({"docker.io", "reg.test:5000"}))
-    assert admission.exclusion(Key.parse("reg.test:5000", "a", "1"), is_manifest=False) is None
-    assert admission.exclusion(Key.parse("reg.test", "a", "1"), is_manifest=False) is not None
+    assert admission.exclusion_reason(Key.parse("reg.test:5000", "a", "1"), is_manifest=False) is None
+    assert admission.exclusion_reason(Key.parse("reg.test", "a", "1"), is_manifest=False) is not None
     assert admission.is_restricted
 
 
 def test_labels_lack_the_port() -> None:
     """containerd's labels name a registry without its port. Such a name matches a listed registry with any port."""
     admission = make_admission(frozenset({"reg.test:5000"}), (re.compile("secret"),))
-    assert admission.admits("reg.test", "a")
-    assert admission.admits("reg.test:5000", "a")
-    assert not admission.admits("reg.test:6000", "a")
-    assert not admission.admits("reg.test", "secret")
+    assert admission.admits_repository("reg.test", "a")
+    assert admission.admits_repository("reg.test:5000", "a")
+    assert not admission.admits_repository("reg.test:6000", "a")
+    assert not admission.admits_repository("reg.test", "secret")
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_filters(expression: str, tag: str | None, admitted: bool) -> None:
     """A filter for a whole repository excludes all of its tags, too. A filter for a tag does not exclude digests."""
     admission = _filtered("^never$", expression)
     assert (
-        admission.exclusion(Key.parse("docker.io", "library/nginx", tag or _DIGEST), is_manifest=False) is None
+        admission.exclusion_reason(Key.parse("docker.io", "library/nginx", tag or _DIGEST), is_manifest=False) is None
     ) is admitted
 
 
@@ -71,24 +71,24 @@ def test_filters(expression: str, tag: str | None, admitted: bool) -> None:
 def test_other_names_of_docker_hub(expression: str, registry: str) -> None:
     """`--registry-filter` and `--mirrored-registry` apply to all names of a registry, but not to another port."""
     admission = _filtered(expression)
-    assert not admission.admits(registry, "team/app")
-    assert admission.admits("reg.test:5000", "team/app")
-    assert make_admission(registries={"docker.io"}).admits("registry-1.docker.io", "team/app")
+    assert not admission.admits_repository(registry, "team/app")
+    assert admission.admits_repository("reg.test:5000", "team/app")
+    assert make_admission(registries={"docker.io"}).admits_repository("registry-1.docker.io", "team/app")
 
 
 @pytest.mark.parametrize(("reference", "admitted"), [("blocked", False), ("open", True), (_DIGEST, True)])
 def test_filter_for_tags_does_not_match_a_digest(reference: str, admitted: bool) -> None:
     """A filter for a tag does not apply to a digest."""
     assert (
-        _filtered(":blocked").exclusion(Key.parse("docker.io", "a", reference), is_manifest=False) is None
+        _filtered(":blocked").exclusion_reason(Key.parse("docker.io", "a", reference), is_manifest=False) is None
     ) is admitted
 
 
 def test_no_resolve_tags() -> None:
     """With `--no-resolve-tags`, only digests are admitted."""
     admission = make_admission(resolve_tags=False)
-    assert admission.exclusion(Key("docker.io", "a", Tag("1.27")), is_manifest=False) is not None
-    assert admission.exclusion(Key.parse("docker.io", "a", _DIGEST), is_manifest=False) is None
+    assert admission.exclusion_reason(Key("docker.io", "a", Tag("1.27")), is_manifest=False) is not None
+    assert admission.exclusion_reason(Key.parse("docker.io", "a", _DIGEST), is_manifest=False) is None
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_no_resolve_tags() -> None:
 )
 def test_reason_names_the_option(admission: Admission, option: str | None) -> None:
     """The reason names the option that excludes the key."""
-    reason = admission.exclusion(Key("docker.io", "a", Tag("1.27")), is_manifest=False)
+    reason = admission.exclusion_reason(Key("docker.io", "a", Tag("1.27")), is_manifest=False)
     assert (reason is None) if option is None else (option in (reason or ""))
 
 
@@ -123,9 +123,9 @@ def test_reason_names_the_option(admission: Admission, option: str | None) -> No
 )
 def test_tags_of_a_local_registry(registry: str, answered: bool) -> None:
     """Tags at localhost are refused, because each node may have a different registry there."""
-    reason = make_admission().exclusion(Key.parse(registry, "a", "1.27"), is_manifest=False)
+    reason = make_admission().exclusion_reason(Key.parse(registry, "a", "1.27"), is_manifest=False)
     assert reason is None if answered else f"--registry {registry}" in (reason or "")
-    assert make_admission().exclusion(Key.parse(registry, "a", _DIGEST), is_manifest=False) is None
+    assert make_admission().exclusion_reason(Key.parse(registry, "a", _DIGEST), is_manifest=False) is None
 
 
 @pytest.mark.parametrize(
@@ -155,9 +155,9 @@ def test_strict_registry(named: str, repository: str, strict: bool) -> None:
     admission = make_admission(strict=(strict_registry("other.test"), strict_registry(named)))
     registry, _, name = repository.partition("/")
     tag, digest = Key.parse(registry, name, "1.27"), Key.parse(registry, name, _DIGEST)
-    for reason in (admission.exclusion(tag, is_manifest=False), admission.exclusion(digest, True)):
+    for reason in (admission.exclusion_reason(tag, is_manifest=False), admission.exclusion_reason(digest, True)):
         assert ("--strict-registry" in (reason or "")) is strict
-    assert admission.exclusion(digest, is_manifest=False) is None, "layers still come from peers"
+    assert admission.exclusion_reason(digest, is_manifest=False) is None, "layers still come from peers"
     assert admission.may_serve_manifest(digest, [(registry, name)]) is not strict
 
 
@@ -191,12 +191,12 @@ def test_strict_manifest_during_its_pull(asked: str, label: str) -> None:
 def test_exclusions_match_every_spelling(pattern: str, registry: str) -> None:
     """Neither a filter nor a strict registry depends on the case of the host."""
     key = Key.parse(registry, "app", "v1")
-    assert make_admission(filters=[re.compile(pattern)]).exclusion(key, is_manifest=False)
-    assert make_admission(strict=("myteam.test/",)).exclusion(key, is_manifest=False)
+    assert make_admission(filters=[re.compile(pattern)]).exclusion_reason(key, is_manifest=False)
+    assert make_admission(strict=("myteam.test/",)).exclusion_reason(key, is_manifest=False)
 
 
 def test_a_filter_for_tags_keeps_its_case() -> None:
     """Capitals that are meant for tags don't exclude a repository with the same word."""
     admission = make_admission(filters=[re.compile("SNAPSHOT")])
-    assert admission.exclusion(Key.parse("reg.test", "app", "1-SNAPSHOT"), is_manifest=False)
-    assert not admission.exclusion(Key.parse("reg.test", "snapshot-controller", "1"), is_manifest=False)
+    assert admission.exclusion_reason(Key.parse("reg.test", "app", "1-SNAPSHOT"), is_manifest=False)
+    assert not admission.exclusion_reason(Key.parse("reg.test", "snapshot-controller", "1"), is_manifest=False)

@@ -10,7 +10,8 @@ from gevent import socket
 from gevent.event import Event
 from gevent.monkey import get_original
 
-from app.access.access import CONTENT_DIGEST, FORWARDED_BY, Access, content_digest
+from app.access.access import Access
+from app.access.headers import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 from gossip.membership import Member

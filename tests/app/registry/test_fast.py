@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from werkzeug.test import create_environ
 
-from app.access.access import FORWARDED_BY
+from app.access.headers import FORWARDED_BY
 from app.local.verifier import Verifier
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler

@@ -8,7 +8,7 @@ from gevent.event import Event
 from structlog.testing import capture_logs
 from werkzeug.test import create_environ
 
-from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
+from app.access.headers import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.directory import DirectoryError
 from app.peers.messages import BadMessage
 from app.registry.views import MessageLayer

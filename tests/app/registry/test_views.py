@@ -98,7 +98,7 @@ class FakePeers(NoPeers):
 
 
 ADMISSION = make_admission()
-ADMITTED = ADMISSION.exclusion
+ADMITTED = ADMISSION.exclusion_reason
 
 
 class Client(FlaskClient):
@@ -489,7 +489,7 @@ def test_who_begins_a_pull(
 
 def test_no_resolve_tags(registry: Registry) -> None:
     """With `--no-resolve-tags`, only requests by digest are served."""
-    client = registry.client(exclusion=make_admission(resolve_tags=False).exclusion)
+    client = registry.client(exclusion=make_admission(resolve_tags=False).exclusion_reason)
     assert client.get("/v2/library/nginx/manifests/1.27").status_code == 404
     assert client.get(blob_path(b"layer one")).status_code == 200
 
@@ -509,7 +509,7 @@ def test_excluded_image(registry: Registry) -> None:
 def test_strict_registry(registry: Registry, method: str, headers: dict[str, str]) -> None:
     """Manifests of a strict registry get a 404 under any path and name. Its layers and configs are served."""
     registry.admission = make_admission(strict=("docker.io/library/",))
-    client = registry.client(exclusion=registry.admission.exclusion)
+    client = registry.client(exclusion=registry.admission.exclusion_reason)
     digest, config = registry.image.digest, registry.image.config.digest
 
     def status(path: str) -> int:
@@ -707,7 +707,7 @@ def test_refused_request_is_logged(registry: Registry, method: str, path: str, p
     """Refused requests are logged at level info. It is no problem if the configuration leaves one to the registry."""
     admission = make_admission(registries={"docker.io"}, filters=(re.compile("secret"),))
     registry.tag_rule = make_tag_rule(registry.store, immutable="(?!)")
-    client = registry.client(exclusion=admission.exclusion)
+    client = registry.client(exclusion=admission.exclusion_reason)
     with capture_logs() as logs:
         client.open(path, method=method)
     [line] = logs
