@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from app.hosts.atomic import FileSnapshot
-from app.hosts.blocks import strip_blocks
 from app.hosts.certs_directory import CertsDirectory, is_readable
 from app.hosts.lookup import HOSTS_FILE, certificate_files
 from app.hosts.plan import MirrorError, OriginalSettings
 from app.hosts.registries import DEFAULT, Registry
 from app.hosts.registry_directory import RegistryDirectory
+from app.hosts.strip import strip_blocks
 
 #: Maximum number of links on the way to a hosts.toml. It ends a loop.
 _MAX_LINKS = 8

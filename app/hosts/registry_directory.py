@@ -13,10 +13,10 @@ from enum import StrEnum
 from pathlib import Path
 
 from app.hosts.atomic import FileSnapshot, FileSystem
-from app.hosts.blocks import read_note, strip_blocks
 from app.hosts.lookup import HOSTS_FILE, certificate_files
 from app.hosts.registries import DEFAULT
 from app.hosts.schema import WRITTEN_BY_RYKTE, certificate_options
+from app.hosts.strip import read_note, strip_blocks
 
 #: Each directory that we have created has this entry. It is an empty directory itself, because programs such as Puppet
 #: purge only files. If nothing then showed that the directory is ours, it would hide `_default` for ever.

@@ -136,6 +136,30 @@ def find_ambiguity(document: Mapping[str, Any], registry: Registry, *, is_surely
 # -- What a file means -----------------------------------------------------------
 
 
+class _Meaning(NamedTuple):
+    """What containerd reads in a file. Two dicts are equal in any order, so the order of the hosts is listed too."""
+
+    settings: dict[str, Any]
+    host_order: list[str]
+
+
+def meaning_of(content: bytes) -> _Meaning | None:
+    """Return None for a file that containerd would ignore."""
+    try:
+        document = tomllib.loads(content.decode())
+    except (ValueError, RecursionError):
+        return None
+    if any(find_mistakes(document)):
+        return None
+    return _Meaning(document, host_order=list(document.get("host", ())))
+
+
+def settings_of(content: bytes) -> dict[str, Any]:
+    """Return the settings in a file or section. There are none if containerd would ignore it."""
+    meaning = meaning_of(content)
+    return meaning.settings if meaning else {}
+
+
 def hosts_with_tables(content: bytes) -> set[str]:
     """Return the hosts that have a line `[host."URL"]`, as opposed to only dotted keys or an inline table.
 

@@ -17,12 +17,14 @@ from hypothesis import strategies as st
 
 from app.access.access import containerd_token
 from app.hosts.atomic import FileSnapshot, FileSystem
-from app.hosts.blocks import BEGIN_MARKER, insert_blocks, strip_blocks
+from app.hosts.blocks import BEGIN_MARKER
 from app.hosts.files import HostsFiles
+from app.hosts.insert import insert_blocks
 from app.hosts.mirrors import Mirrors
 from app.hosts.note import restrict_access
 from app.hosts.plan import OriginalSettings, hosts_toml
 from app.hosts.registries import Registry
+from app.hosts.strip import strip_blocks
 
 TOKEN = containerd_token(b"key")
 MIRRORS = Mirrors(("http://127.0.0.1:7950",), token=TOKEN, is_surely_2=True)
