@@ -10,10 +10,10 @@ blocks is what would be there without Rykte** (docs/decisions/0021-blocks.md).
 1. `files.py` chooses the directories, and takes each of them through the next steps.
 2. `originals.py` finds the settings that the registry would have without Rykte.
 3. `plan.py` says what the new file must mean: first the mirrors (`mirrors.py`), and then those settings. `layouts.py`
-   adds the entry by which the mirror learns that the registry has failed.
-4. `blocks.py` inserts blocks into the operator's text, so that it has this meaning. `note.py` records what else we
-   need in order to restore the file, such as its mode.
-5. `registry_directory.py` puts the file in place, or restores the original.
+   adds the entry by which the mirror learns that the registry has failed. `dotted.py` has the rare forms of a host.
+4. `insert.py` puts blocks (`blocks.py`) into the operator's text, so that it has this meaning. `note.py` records what
+   else we need in order to restore the file, such as its mode.
+5. `registry_directory.py` puts the file in place, or restores the original, which `strip.py` gets back from our file.
 
 `watch.py` repeats the command when other programs change the files. `routes.py` and `checks.py` prepare for the checks
 by which the mirror finds out whether a registry is down, and `exchange.py` passes data between command and mirror.
@@ -33,7 +33,7 @@ containerd's own rules are in `registries.py` (which directory it reads) and `sc
 | server | The host that containerd tries last: `server` at the top of the file, or else the registry itself |
 | entry | A host that is our mirror. The *plain* entry comes before the other hosts, and the *last* entry after them |
 | original | The hosts.toml that a directory would have without Rykte. It may be a link, or missing |
-| learned | Said of a registry that has a directory only because the mirror has seen the node use it |
+| learned | Said of a registry that the mirror has seen the node use, and has listed for us |
 | strict | Said of a registry whose tags the mirror must not resolve (`--strict-registry`) |
 | air gap | With `--no-upstream`, containerd may ask only the mirrors |
 | token | The credential that containerd sends to the mirror. Ordinary users must not be able to read it |

@@ -1,8 +1,7 @@
-"""Inserts Rykte's settings into the operator's hosts.toml as marked blocks, and strips them again. Pure.
+"""The format of the marked blocks that we put into the operator's hosts.toml. Pure.
 
-Scripts go on editing a hosts.toml after we have written it, so a backup would soon be outdated. Instead, **the file
-without our blocks is what would be there without Rykte**, and each edit outside of the blocks counts as an edit of the
-original (docs/decisions/0021-blocks.md). A file has one of two forms, shown here without the tables' options:
+`insert.py` writes the blocks, and `strip.py` takes them out again (docs/decisions/0021-blocks.md). A file has one of
+two forms, shown here without the tables' options:
 
     The usual form                              The commented form
 
@@ -19,8 +18,6 @@ original (docs/decisions/0021-blocks.md). A file has one of two forms, shown her
 The usual form can only add settings. If some of the operator's must not apply, as in the air gap on the right, we
 comment out all their lines, and one block has the complete settings. A file without text of the operator is one block
 too. The first block may also have a *note* about the original, such as its mode (`note.py`).
-
-Stripping must cope with edits that have damaged the blocks, since the mirror's token must not stay in the file.
 """
 
 import re
@@ -41,6 +38,7 @@ BLOCK = re.compile(
     rb"[ \t]*# END rykte\b.*\n?" % ANY_MARKER
 )
 OUR_COMMENT = re.compile(rb"(?m)(?:%b|^[ \t]*# rykte:).*\n?" % ANY_MARKER)
+#: `#rykte# ` precedes a line as it was, and `#rykte% ` one that is percent-encoded.
 COMMENTED_OUT_LINE = re.compile(rb"(?m)^#rykte(?P<sign>[#%]) ?(?P<line>.*)")
 
 

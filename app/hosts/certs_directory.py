@@ -7,12 +7,20 @@ because we have created them, so containerd would read another one without Rykte
 
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from app.hosts.atomic import FileSystem
 from app.hosts.registries import DEFAULT, Registry
 from app.hosts.registry_directory import RegistryDirectory
+
+
+class UnreadableCertsDirectory(Exception):
+    """We can't tell what containerd reads, because this certs directory is missing here or closed to us."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +45,6 @@ class CertsDirectory:
         return registry.directories[-1]
 
     def by_name(self, registries: Iterable[Registry]) -> dict[str, Registry]:
-        """Return the registries by the name of their directory."""
         return {self.name_of(registry): registry for registry in registries}
 
     def group_aliases(self, names: Iterable[str]) -> dict[str, list[str]]:
@@ -60,6 +67,7 @@ class CertsDirectory:
         return name
 
     # -- Whose a directory is ----------------------------------------------------
+    # One that can't be read counts as the operator's. We report the error when we try to write to it.
 
     def operators_registries(self) -> dict[str, Registry]:
         """Return the registries that would have a directory here without us too, by its name."""
@@ -70,11 +78,11 @@ class CertsDirectory:
                 registries[name] = registry
         return registries
 
-    def is_named(self, name: str) -> bool:
+    def is_requested(self, name: str) -> bool:
         """Return whether the directory has a file from `mirror add --registry NAME`."""
         try:
-            return self.open(name).is_named
-        except OSError:  # writing the file will fail too, and report the error
+            return self.open(name).is_requested
+        except OSError:
             return False
 
     def _is_operators(self, name: str) -> bool:
@@ -82,7 +90,7 @@ class CertsDirectory:
         path = self.path / name
         try:
             return path.is_symlink() or (path.is_dir() and not self.open(name).is_only_ours)
-        except OSError:  # writing the file will fail too, and report the error
+        except OSError:
             return True
 
     # -- What containerd would read without Rykte --------------------------------
@@ -90,11 +98,11 @@ class CertsDirectory:
     def directory_without_rykte(self, registry: Registry) -> Path | None:
         """Return the directory that containerd would read for this registry if ours did not exist, or None.
 
-        If the search reaches a certs directory that we can't read, the result is that certs directory itself.
+        Raises `UnreadableCertsDirectory` if the search reaches one.
         """
         for root in (self.path, *self.later_dirs):
             if not is_readable(root):
-                return root
+                raise UnreadableCertsDirectory(root)
             for name in (*registry.directories, DEFAULT):
                 if not os.path.lexists(root / name):
                     continue
@@ -108,8 +116,9 @@ class CertsDirectory:
         for root in filter(is_readable, self.later_dirs):
             for path in sorted(root.iterdir()):
                 registry = Registry.of_directory(path.name)
-                if registry and self.directory_without_rykte(registry) == path:
-                    registries.append(registry)
+                with suppress(UnreadableCertsDirectory):  # an earlier one may have the registry's settings
+                    if registry and self.directory_without_rykte(registry) == path:
+                        registries.append(registry)
         return registries
 
 

@@ -32,9 +32,9 @@ from app.oci.entry import Entry
 from app.oci.key import api_host
 
 #: The `dial_timeout` of the server's copy. Without one, a registry that drops packets would cost each pull 30 s more.
-#: The time includes the DNS lookup, which takes 5 s if the first name server is dead. With a limit below that, each
-#: request to a healthy registry would then fail at first, and make the mirror check for an outage. A connection that
-#: takes even longer still works, because containerd asks the server itself in the end.
+#: The time includes the DNS lookup, which takes 5 s if the first name server is dead. So it must be longer than that,
+#: or the copy would always fail on such a node, and each pull by tag would make the mirror check for an outage. A
+#: connection that takes even longer still works, because containerd asks the server itself in the end.
 _COPY_DIAL_TIMEOUT = "7s"
 
 
@@ -66,7 +66,7 @@ def with_last_entry(hosts: Hosts, top_level: Mapping[str, Any], only_registry: s
     if server_url not in hosts:
         return {**hosts, server_url: _copy_of_server(options), **last_entry}
 
-    # The operator has a host with the server's URL, and TOML allows no second one. Their host must do as the copy.
+    # The operator has a host with the server's URL, and TOML allows no second one. Their host must serve as the copy.
     # If it could fail while the server works, containerd would reach the last entry without an outage.
     if _can_replace_server(server_url, host=hosts[server_url], server=options):
         return {**hosts, **last_entry}

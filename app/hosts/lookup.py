@@ -26,7 +26,7 @@ def read_hosts_files(certs_dir: Path) -> dict[str, bytes]:
     except OSError:
         return {}
 
-    # Hidden names, such as that of our lock, are no registries.
+    # Names with a leading dot, such as that of our lock, are no registries.
     contents = {name: b"" for name in names if not name.startswith(".")}
     for name in contents:
         with suppress(OSError):

@@ -32,7 +32,8 @@ class Mirrors:
     dial_timeout: str = DEFAULT_DIAL_TIMEOUT
     #: Whether containerd may ask the operator's hosts and the registry after the mirrors. False makes an *air gap*.
     upstream: bool = True
-    #: The major version of the node's containerd, as the operator has given it. It may be only the option's default.
+    #: The major version of containerd by `--containerd`. A 2 may be only the default, so this decides nothing but the
+    #: form of a mirror's IPv6 address, about which the command warns.
     containerd: int = 2
     #: The `Authorization` header for the first mirror, or "" for none.
     token: str = ""
@@ -40,9 +41,10 @@ class Mirrors:
     header: Mapping[str, str] = field(default_factory=dict)
     #: Options of hosts.toml for single mirrors, by URL. Each replaces our default of the same name.
     options: Mapping[str, HostOptions] = field(default_factory=dict)
-    #: Whether containerd's own configuration file proves that its version is 2.x.
+    #: Whether containerd's own configuration file proves that its version is 2.x. Only this may decide what the
+    #: operator's files mean.
     is_surely_2: bool = False
-    #: The beginnings of the image names that are strict (see `Admission`), such as `a.test/` or `a.test/team/`.
+    #: The beginnings of the image names that `--strict-registry` has given, such as `a.test/` or `a.test/team/`.
     strict_prefixes: tuple[str, ...] = ()
 
     def host_options(self, url: str) -> dict[str, Any]:
@@ -55,7 +57,7 @@ class Mirrors:
         options |= self.options.get(url, {})
         options[WRITTEN_BY_RYKTE] = True
 
-        # This comes after the mirror's own options, so that they can't overrule a strict registry.
+        # `for_registries` turns `resolve_tags` off for a strict registry, so the mirror's options must not overrule it.
         if is_first and not self.resolve_tags:
             options["capabilities"] = ["pull"]
 

@@ -26,8 +26,8 @@ _MAX_ID = 2**32 - 2
 
 def restrict_access(file: FileSnapshot) -> FileSnapshot:
     """Return the file with the mode and owner that the token needs: ours, and closed to other users and groups."""
-    # Our group is root's. It includes the doctor's pod, and can use containerd's socket anyway. But it may read the
-    # file only if it could before.
+    # Our group is root's. The pod of `rykte doctor` reads the file as a member of it, and members can use containerd's
+    # socket anyway. But the group may read the file only if it could before.
     could_our_group_read = file.gid == os.getegid() or file.mode & stat.S_IROTH
     max_mode = 0o640 if could_our_group_read else 0o600
     return replace(file, mode=file.mode & max_mode, uid=os.geteuid(), gid=os.getegid())
@@ -43,8 +43,8 @@ class _ModeAndOwner(NamedTuple):
 class BlockNote:
     """The content of a note. The defaults stand for a file without one."""
 
-    #: The name of the file's directory if `--registry` has named it, or "" if only `_default` has covered it.
-    named: str = ""
+    #: The name of the file's directory if `--registry` has requested it, or else "". The note calls it `named`.
+    requested_name: str = ""
     #: The original's mode and owner, if our file has those of `restrict_access`.
     was: _ModeAndOwner | None = None
     #: The original was a symbolic link to this path.
@@ -55,17 +55,17 @@ class BlockNote:
     lacked_newline: bool = False
 
     @classmethod
-    def describe(cls, original: FileSnapshot | None, *, is_restricted: bool, named: str) -> "BlockNote":
+    def describe(cls, original: FileSnapshot | None, *, is_restricted: bool, requested_name: str) -> "BlockNote":
         """Return the note for a file that replaces `original`."""
         if original is None:
-            return cls(named)
+            return cls(requested_name)
 
         was = _ModeAndOwner(original.mode, original.uid, original.gid) if is_restricted else None
         if original.link:
-            return cls(named, was, link=original.link)
+            return cls(requested_name, was, link=original.link)
         if not original.content:
-            return cls(named, was, was_empty=True)
-        return cls(named, was, lacked_newline=not original.content.endswith(b"\n"))
+            return cls(requested_name, was, was_empty=True)
+        return cls(requested_name, was, lacked_newline=not original.content.endswith(b"\n"))
 
     @classmethod
     def parse(cls, blocks: bytes) -> "BlockNote":
@@ -80,7 +80,7 @@ class BlockNote:
             values[name] = value
 
         return cls(
-            named=values.get("named", ""),
+            requested_name=values.get("named", ""),
             was=_parse_mode_and_owner(values.get("was", "")),
             link=os.fsdecode(unquote_to_bytes(values["link"])) if "link" in values else None,
             was_empty="empty" in values,
@@ -90,8 +90,8 @@ class BlockNote:
     def to_comment(self) -> bytes:
         """Return the note's line, or nothing if there is nothing to note. `watch.py` relies on `link` being last."""
         words = []
-        if self.named:
-            words.append(f"named={self.named}")
+        if self.requested_name:
+            words.append(f"named={self.requested_name}")
         if self.was:
             words.append(f"was={self.was.mode:04o}:{self.was.uid}:{self.was.gid}")
         if self.link:

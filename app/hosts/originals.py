@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from app.hosts.atomic import FileSnapshot
-from app.hosts.certs_directory import CertsDirectory, is_readable
+from app.hosts.certs_directory import CertsDirectory, UnreadableCertsDirectory, is_readable
 from app.hosts.lookup import HOSTS_FILE, certificate_files
 from app.hosts.plan import MirrorError, OriginalSettings
 from app.hosts.registries import DEFAULT, Registry
@@ -73,13 +73,13 @@ class OriginalsFinder:
 
     def _find_hidden_directory(self, ours: RegistryDirectory, registry: Registry) -> Path | None:
         """Return the directory that one of ours hides, if any. Raises `MirrorError` if settings would be lost."""
-        hidden = self._certs.directory_without_rykte(registry)
-        is_unreadable_certs_dir = hidden in self._certs.later_dirs
-        if is_unreadable_certs_dir:
+        try:
+            hidden = self._certs.directory_without_rykte(registry)
+        except UnreadableCertsDirectory as unreadable:
             raise MirrorError(
-                f"{ours.path} is not created, because it would hide {hidden}, which is in containerd's"
+                f"{ours.path} is not created, because it would hide {unreadable.path}, which is in containerd's"
                 " config_path and can't be read here: mount it (chart: containerd.hosts.laterCertsDirs)"
-            )
+            ) from None
 
         # Our `_default` hides all registries in the later certs directories. `files.py` gives each of them a directory
         # here first, but that may have failed.
@@ -93,7 +93,12 @@ class OriginalsFinder:
     def _follow_links(self, start: Path) -> FileSnapshot | None:
         """Return the file that this path would lead to without Rykte. Raises `MirrorError` if it can't be seen.
 
-        The kernel can't do this for us, because our files may have replaced some of the links on the way.
+        The kernel can't do this for us, because our files may have replaced some of the links on the way. Without
+        Rykte, the first of these paths would lead to the last:
+
+            a.test/hosts.toml    a link to ../b.test/hosts.toml
+            b.test/hosts.toml    our file, whose note says that it has replaced a link to ../shared.toml
+            shared.toml          the operator's settings
         """
         path = start
         must_exist = start.parent  # a directory needs no hosts.toml, but a link needs its target
@@ -103,7 +108,8 @@ class OriginalsFinder:
             file = self._read_original(path)
             if file is None or file.link is None:
                 return file
-            path = must_exist = Path(os.path.realpath(path.parent / file.link))
+            path = Path(os.path.realpath(path.parent / file.link))
+            must_exist = path
         raise MirrorError(
             f"{start} is left as it is, because a link leads to {os.path.realpath(must_exist)}, which can't be seen"
             " here: replace the link by a copy"
@@ -111,11 +117,11 @@ class OriginalsFinder:
 
     def _is_shared(self, directory: RegistryDirectory) -> bool:
         """Return whether links lead other registries to this directory's hosts.toml."""
-        # That file may be a link itself. Following the others' links then ends at its target.
         own_file = Path(os.path.realpath(directory.path)) / HOSTS_FILE
-        own_paths = str(own_file), os.path.realpath(own_file)
-        other_links = [link for link in self._links if link.directory != directory.path]
-        return any(os.path.realpath(link.target) in own_paths for link in other_links)
+        others_targets = {os.path.realpath(link.target) for link in self._links if link.directory != directory.path}
+
+        # If our file is still a link itself, `realpath` has followed the others' links through it, to its target.
+        return str(own_file) in others_targets or os.path.realpath(own_file) in others_targets
 
     def _find_links(self) -> list[_HostsLink]:
         links = []

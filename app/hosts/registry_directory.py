@@ -4,6 +4,13 @@ The directory itself needs as much care as the file. containerd reads `_default`
 directory, so even an empty one *hides* `_default`, and pulls then bypass the operator's cache or CA. A directory that
 we create must therefore have its file from its first moment, and go away as a whole when we leave. It stays only if the
 operator has put a file of their own there, for which they would have created the directory themselves.
+
+| The directory | Has `MADE_BY_RYKTE` | What `restore` does |
+| --- | --- | --- |
+| The operator's | no | Strips our blocks from the file |
+| Ours, with text or a file of the operator | until we notice | The same, and leaves the directory to them |
+| Ours, with only our file | yes | Deletes the directory |
+| Ours, with *strays*, such as a swap file | yes | Moves it aside, and deletes our file |
 """
 
 import os
@@ -18,8 +25,8 @@ from app.hosts.registries import DEFAULT
 from app.hosts.schema import WRITTEN_BY_RYKTE, certificate_options
 from app.hosts.strip import read_note, strip_blocks
 
-#: Each directory that we have created has this entry. It is an empty directory itself, because programs such as Puppet
-#: purge only files. If nothing then showed that the directory is ours, it would hide `_default` for ever.
+#: Each directory that we have created has this mark in it. The mark is an empty directory, because programs such as
+#: Puppet purge only files. If nothing then showed that the directory is ours, it would hide `_default` for ever.
 MADE_BY_RYKTE = ".rykte-made"
 DIRECTORY_MODE = 0o755
 #: How much of a directory's name is kept when it is moved aside. The new name is longer, and may have only 255 bytes.
@@ -33,7 +40,7 @@ class HostsOutcome(StrEnum):
     UNCHANGED = "unchanged"  # it had the right blocks already
     RESTORED = "restored"  # the operator's file is back
     REMOVED = "removed"  # our file is gone, and the operator had none
-    KEPT = "kept"  # we could not safely do what was asked, and the operator should have a look
+    KEPT = "kept"  # the operator should have a look, since we could not safely do all that was asked
     FAILED = "failed"  # the file system has reported an error
 
 
@@ -56,17 +63,10 @@ class RegistryDirectory:
         self._file_system = file_system
         #: The hosts.toml as it is now, or None if there is none.
         self.current = file_system.snapshot(self.hosts_file)
+        #: Whether we have created the directory, or would be the ones to create it.
+        self._is_made_by_us = not os.path.lexists(path) or (self._has_ownership_mark() and not path.is_symlink())
         #: The hosts.toml as it would be without Rykte, or None if there would be none.
-        self.original = strip_blocks(self.current) if self.current else None
-
-        # A missing directory counts as made by us, since we would be the ones to create it.
-        is_missing = not os.path.lexists(path)
-        self._is_made_by_us = is_missing or (self._has_ownership_entry() and not path.is_symlink())
-
-        # A script that appends to all hosts.toml files also hits those that exist only because of us. If that text made
-        # such a file the operator's, the registry would lose the other settings of `_default`.
-        if self._is_made_by_us and self._has_same_addition_as_default():
-            self.original = None
+        self.original = self._find_original()
 
     @property
     def is_only_ours(self) -> bool:
@@ -76,10 +76,10 @@ class RegistryDirectory:
         return not certificate_options(certificate_files(self.path))
 
     @property
-    def is_named(self) -> bool:
-        """Whether `--registry` has named this directory, as opposed to covering it by `_default`."""
-        # The note has the name instead of a flag, so that a copy of the directory does not count as named.
-        return self.current is not None and read_note(self.current.content).named == self.path.name
+    def is_requested(self) -> bool:
+        """Whether `--registry` has requested this directory's file, as opposed to only `_default`."""
+        # The note has the name instead of a flag, so that a copy of the directory does not count as requested.
+        return self.current is not None and read_note(self.current.content).requested_name == self.path.name
 
     def write(self, wanted: FileSnapshot) -> HostsChange:
         """Put our hosts.toml in place, unless it is there already."""
@@ -94,10 +94,7 @@ class RegistryDirectory:
             self._file_system.create_with_directory(self.hosts_file, wanted, DIRECTORY_MODE, subdirectory=MADE_BY_RYKTE)
             return self._report(HostsOutcome.WRITTEN)
 
-        # Without the right to change owners, we could take over a file but never give it back. So we first try to write
-        # the original. The next step overwrites that temporary file.
-        if self.original:
-            self._file_system.write_temporary(self.hosts_file, self.original)
+        self._require_can_restore()
         self._file_system.replace_if_unchanged(self.hosts_file, old=self.current, new=wanted)
         return self._report(HostsOutcome.WRITTEN)
 
@@ -106,11 +103,34 @@ class RegistryDirectory:
         # A crash may have left a temporary file with the token.
         self._file_system.discard(self._file_system.temporary_path(self.hosts_file))
 
-        foreign_names = [name for name in self._file_system.list_names(self.path) if not _is_our_entry(name)]
-        is_our_directory = self.is_only_ours and self._has_ownership_entry()
-        if is_our_directory and all(map(self._is_stray, foreign_names)):
+        foreign_names = [name for name in self._file_system.list_names(self.path) if not _goes_with_directory(name)]
+        if self.is_only_ours and self._has_ownership_mark() and all(map(self._is_stray, foreign_names)):
             return self._remove_directory(strays=foreign_names)
         return self._restore_file()
+
+    def _find_original(self) -> FileSnapshot | None:
+        stripped = strip_blocks(self.current) if self.current else None
+        has_text_beside_blocks = stripped != self.current
+        if stripped and has_text_beside_blocks and self._is_made_by_us and self._was_appended_to_default(stripped):
+            return None
+        return stripped
+
+    def _was_appended_to_default(self, stripped: FileSnapshot) -> bool:
+        """Return whether the text outside of our blocks is also the end of the operator's `_default`.
+
+        A script that appends a host to `*/hosts.toml` also hits the files that exist only because of us. If that text
+        made such a file the operator's, its registry would keep this one host, and lose the rest of `_default`.
+        """
+        if self.path.name == DEFAULT:
+            return False
+        default = RegistryDirectory(self.path.with_name(DEFAULT), self._file_system).original
+        return default is not None and default.content.endswith(stripped.content)
+
+    def _require_can_restore(self) -> None:
+        # Without the right to change owners, we could take over a file but never give it back. So we try to write the
+        # original under the temporary name, which the next write uses again.
+        if self.original:
+            self._file_system.write_temporary(self.hosts_file, self.original)
 
     def _restore_file(self) -> HostsChange | None:
         if self.original is None:
@@ -132,16 +152,16 @@ class RegistryDirectory:
             self._file_system.discard_with_directory(self.hosts_file)
             return self._report(HostsOutcome.REMOVED)
 
-        # The strays are not ours to delete. They stay in a directory with a hidden name, where containerd never looks.
-        aside = self._free_hidden_path()
+        # The strays are not ours to delete. They stay under a name with a leading dot, where containerd never looks.
+        aside = self._free_path_aside()
         self._file_system.rename(self.path, aside)
         for name in self._file_system.list_names(aside):
-            if _is_our_entry(name):
+            if _goes_with_directory(name):
                 self._file_system.discard_tree(aside / name)
         message = f"Rykte's directory {self.path} also had {', '.join(strays)}, which containerd ignored: see {aside}"
         return self._report(HostsOutcome.REMOVED, message)
 
-    def _free_hidden_path(self) -> Path:
+    def _free_path_aside(self) -> Path:
         # The operator may well repeat a copy that had no effect, and the earlier one must not be overwritten.
         short_name = self.path.name[:_MAX_MOVED_NAME_LENGTH]
         number = 1
@@ -152,30 +172,24 @@ class RegistryDirectory:
             number += 1
 
     def _is_stray(self, name: str) -> bool:
-        """Return whether somebody's entry has landed here only because our directory exists.
+        """Return whether somebody's file or directory has landed here only because our directory exists.
 
         `cp -a ghcr.io quay.io` is meant to create quay.io, but puts the copy into our directory of that name, and so do
-        `mv` and `ln -s`. An editor leaves a hidden swap file.
+        `mv` and `ln -s`. An editor leaves a swap file, whose name begins with a dot.
         """
         return name.startswith(".") or not (self.path / name).is_file()
 
-    def _has_ownership_entry(self) -> bool:
+    def _has_ownership_mark(self) -> bool:
         return (self.path / MADE_BY_RYKTE).is_dir()
-
-    def _has_same_addition_as_default(self) -> bool:
-        """Return whether the text outside of our blocks is also the end of the operator's `_default`."""
-        if self.path.name == DEFAULT or self.original is None or self.original == self.current:
-            return False
-        default = RegistryDirectory(self.path.with_name(DEFAULT), self._file_system).original
-        return default is not None and default.content.endswith(self.original.content)
 
     def _report(self, outcome: HostsOutcome, message: str | None = None) -> HostsChange:
         return HostsChange(self.path.name, outcome, message)
 
 
-def _is_our_entry(name: str) -> bool:
-    """Return whether this entry of a directory that we have created goes with it.
+def _goes_with_directory(name: str) -> bool:
+    """Return whether we delete this name along with a directory that we have created.
 
-    That includes an editor's backup of our file, such as hosts.toml.bak, because it has the token.
+    That includes each name that begins with hosts.toml, whoever has put it there, since an editor's backup such as
+    hosts.toml.bak has the token.
     """
     return name == MADE_BY_RYKTE or name.startswith(HOSTS_FILE)

@@ -8,8 +8,17 @@ reads in place of its `config_path`:
     .rykte-checks/LABEL/_default/hosts.toml       the host with all its options and headers, and no mirror
     .rykte-checks/LABEL/127.0.0.1:0/hosts.toml    shows that containerd reads this directory; see `CONTROL_REGISTRY`
 
-The label is a hash of the first file, so a directory never has outdated settings. `checks.py` writes the directories,
-and the `Route` of a hosts.toml tells the mirror which of them to use. Source: containerd's docs/hosts.md.
+The first file looks like this. Its `server` is there only to fail at once; see `DEAD_END`.
+
+    server = "http://127.0.0.1:0/rykte-check"
+    [host."https://cache.test/v2"]
+    ca = "../../../a.test/ca.crt"
+    override_path = true
+
+The label is a hash of that file, so a directory never has outdated settings. `parse_route` turns one hosts.toml into
+two results: these files, which `checks.py` writes, and a `Route`, which tells the mirror which of them to use.
+
+Source: containerd's docs/hosts.md.
 """
 
 import hashlib
@@ -39,10 +48,12 @@ from app.oci.entry import Entry
 from app.oci.key import api_host, is_local_registry
 
 CHECKS_DIRECTORY = ".rykte-checks"
-#: No process can listen on this port, so a request fails at once. If containerd reads a check's directory, its error
-#: for this registry names `DEAD_END`.
+#: If containerd ignored a check's directory, it would ask other hosts than we think. To find that out, the mirror has
+#: it pull from this made-up registry, as the control of an experiment. No process can listen on port 0, so the pull
+#: fails at once, and its error names `DEAD_END` only if containerd has read the directory.
 CONTROL_REGISTRY = "127.0.0.1:0"
-#: The `server` of a check's files. containerd repeats requests to its last host, which would triple a check's time.
+#: The `server` of a check's files. containerd repeats requests to the host that it asks last, which would triple a
+#: check's time if that were the real one.
 DEAD_END = f"http://{CONTROL_REGISTRY}/rykte-check"
 
 #: The `registry.headers` of containerd's configuration: the values of each header field, which all hosts get.
@@ -56,7 +67,8 @@ class UpstreamHost:
 
     #: The name of its directory for checks.
     label: str
-    #: Whether it is the registry itself, with TLS and without options or headers. A check then needs no directory.
+    #: Whether it is the registry itself as containerd asks it by default: with TLS, and without options or headers. A
+    #: check then needs no directory.
     is_plain: bool
 
 
@@ -146,15 +158,18 @@ def _build_route(directory: str, tables: Sequence[_HostTable], headers: Registry
     upstreams = _find_upstreams(tables, registry_api_url)
     resolvers = [upstream for upstream in upstreams if resolves_tags(upstream.options)]
 
-    # The server and our copy of it give the same file. A host that is named twice counts at its last place.
     check_files: dict[str, str] = {}
-    hosts: dict[str, UpstreamHost] = {}
+    hosts: list[UpstreamHost] = []
     for resolver in resolvers:
         text = _check_file(resolver.api_url, _with_headers(resolver.options, headers), directory)
         label = hashlib.sha256(text.encode()).hexdigest()[:32]
         check_files[label] = text
-        hosts.pop(label, None)
-        hosts[label] = UpstreamHost(label, is_plain=text == _check_file(registry_api_url, {}, directory))
+
+        # The server and our copy of it give the same file, and need only one check. It takes the later place.
+        host = UpstreamHost(label, is_plain=text == _check_file(registry_api_url, {}, directory))
+        if host in hosts:
+            hosts.remove(host)
+        hosts.append(host)
 
     # A request at the last entry says nothing of an outage if containerd has a host left that it has not tried yet.
     last_address = _find_last_address(tables)
@@ -165,7 +180,7 @@ def _build_route(directory: str, tables: Sequence[_HostTable], headers: Registry
     api_urls = [upstream.api_url for upstream in upstreams]
     host_names = [_host_and_port(url) for url in api_urls if url]
     route = Route(
-        hosts=tuple(hosts.values()),
+        hosts=tuple(hosts),
         has_one_host=len(hosts) == 1 and len(set(api_urls)) == 1,
         last_address=last_address,
         host_names=tuple(dict.fromkeys(host_names)),
@@ -195,7 +210,8 @@ def _find_mirror_addresses(tables: Sequence[_HostTable]) -> set[str]:
         if has_token(options) or entry is not Entry.PLAIN:
             addresses.add(address)
 
-    # A mirror with `--open` gets no token, and may have no last entry. Then only its place in the file shows it.
+    # A mirror that serves anybody (`rykte serve --open`) gets no token, and may have no last entry. We then know it
+    # only by its place in the file.
     first = tables[0]
     if WRITTEN_BY_RYKTE in first.options:
         addresses.add(first.url)
@@ -229,8 +245,9 @@ def _with_headers(options: HostOptions, headers: RegistryHeaders) -> HostOptions
     """Return a host's options with these header fields too. Their values come before the host's own, as in a pull.
 
     A check could pass them to containerd with its request instead. But containerd would not send those to the
-    registry's token service, as it does in a pull. If a gateway there demanded them, all checks would fail, and a pod
-    without a secret would get a private image.
+    registry's token service, as it does in a pull. If a gateway there demanded them, each check would fail, and the
+    mirror would see an outage. It would then resolve tags in the registry's place, and so give a private image to a pod
+    that has no secret for it.
     """
     merged = dict(options.get("header", {}))
     for name, values in headers.items():

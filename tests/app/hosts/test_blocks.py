@@ -38,7 +38,7 @@ def file_of(content: bytes, mode: int = 0o644) -> FileSnapshot:
 
 def with_blocks(text: bytes, mirrors: Mirrors = MIRRORS, beside: tuple[str, ...] = ()) -> FileSnapshot:
     settings = hosts_toml(Registry.parse("a.test"), mirrors, OriginalSettings("path", text, beside))
-    return restrict_access(file_of(insert_blocks(settings, file_of(text), is_restricted=True, named="")))
+    return restrict_access(file_of(insert_blocks(settings, file_of(text), is_restricted=True, requested_name="")))
 
 
 def test_the_usual_form() -> None:
@@ -146,7 +146,9 @@ def test_a_link_in_the_note(change: dict[str, int]) -> None:
     """It counts only in a file that nobody else may write. Otherwise the settings of its target stay."""
     link = replace(file_of(b""), link="../a b%\n.toml")
     settings = hosts_toml(Registry.parse("a.test"), MIRRORS, OriginalSettings("path", OWN))
-    found = strip_blocks(replace(file_of(insert_blocks(settings, link, is_restricted=True, named=""), 0o640), **change))
+    found = strip_blocks(
+        replace(file_of(insert_blocks(settings, link, is_restricted=True, requested_name=""), 0o640), **change)
+    )
     assert found is not None
     assert (found.link, tomllib.loads(found.content.decode())) == (
         (None, tomllib.loads(OWN.decode())) if change else (link.link, {})
@@ -157,7 +159,7 @@ def test_a_note_in_a_copied_value() -> None:
     """The owner of `_default` can't forge the note of a learned file, which is root's."""
     text = b'x = "\\n# rykte: note: was=0644:12:12 link=/etc/secret.toml \\n"\n[host]\n'
     settings = hosts_toml(Registry.parse("a.test"), MIRRORS, OriginalSettings("path", text, copied_from="_default"))
-    assert strip_blocks(file_of(insert_blocks(settings, None, is_restricted=True, named=""), 0o640)) is None
+    assert strip_blocks(file_of(insert_blocks(settings, None, is_restricted=True, requested_name=""), 0o640)) is None
 
 
 # -- histories ------------------------------------------------------------------
