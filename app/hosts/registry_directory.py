@@ -14,6 +14,7 @@ operator has put a file of their own there, for which they would have created th
 """
 
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -31,6 +32,7 @@ MADE_BY_RYKTE = ".rykte-made"
 DIRECTORY_MODE = 0o755
 #: How much of a directory's name is kept when it is moved aside. The new name is longer, and may have only 255 bytes.
 _MAX_MOVED_NAME_LENGTH = 200
+_MOVED_NAME = re.compile(r"\..+\.moved-[0-9]+")
 
 
 class HostsOutcome(StrEnum):
@@ -155,9 +157,7 @@ class RegistryDirectory:
         # The strays are not ours to delete. They stay under a name with a leading dot, where containerd never looks.
         aside = self._free_path_aside()
         self._file_system.rename(self.path, aside)
-        for name in self._file_system.list_names(aside):
-            if _goes_with_directory(name):
-                self._file_system.discard_tree(aside / name)
+        _delete_our_part(aside, self._file_system)
         message = f"Rykte's directory {self.path} also had {', '.join(strays)}, which containerd ignored: see {aside}"
         return self._report(HostsOutcome.REMOVED, message)
 
@@ -184,6 +184,22 @@ class RegistryDirectory:
 
     def _report(self, outcome: HostsOutcome, message: str | None = None) -> HostsChange:
         return HostsChange(self.path.name, outcome, message)
+
+
+def finish_moves_aside(certs_dir: Path, file_system: FileSystem) -> None:
+    """Delete our files, which may have the token, from each directory that was moved aside just before a crash."""
+    for name in file_system.list_names(certs_dir):
+        path = certs_dir / name
+        if _MOVED_NAME.fullmatch(name) and not path.is_symlink() and os.path.lexists(path / MADE_BY_RYKTE):
+            _delete_our_part(path, file_system)
+
+
+def _delete_our_part(directory: Path, file_system: FileSystem) -> None:
+    # The mark goes last, since it shows `finish_moves_aside` that something is left to do.
+    for name in file_system.list_names(directory):
+        if _goes_with_directory(name) and name != MADE_BY_RYKTE:
+            file_system.discard_tree(directory / name)
+    file_system.discard_tree(directory / MADE_BY_RYKTE)
 
 
 def _goes_with_directory(name: str) -> bool:
