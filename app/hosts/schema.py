@@ -37,7 +37,8 @@ TABLE_HEADER = rb"""^[ \t]*\[\[?[ \t]*["']?[\w-]+["']?[ \t]*[.\]].*"""
 #: Finds a URL with an IPv6 address in the header of a host's table. containerd 1.x ignores such a file.
 IPV6_TABLE_HEADER = re.compile(r"""^\s*\[\s*host\s*\.\s*["']([^"'\n]*\[[^"'\n]*)""", re.MULTILINE)
 
-_DURATION = re.compile(r"([0-9]+(\.[0-9]*)?(ns|us|µs|ms|s|m|h))+", re.ASCII)
+#: The syntax of Go's `time.ParseDuration`. It accepts both the micro sign and the Greek letter mu.
+_DURATION = re.compile(r"[-+]?(0|(([0-9]+(\.[0-9]*)?|\.[0-9]+)(ns|us|\u00b5s|\u03bcs|ms|s|m|h))+)")
 _KNOWN_CAPABILITIES = {"pull", "resolve", "push", "referrers"}
 #: The keys that don't change how containerd talks to a host.
 _NEUTRAL_KEYS = {"server", "host", "capabilities", "dial_timeout", WRITTEN_BY_RYKTE}
@@ -77,6 +78,8 @@ def _is_header_table(value: Any) -> bool:
 
 
 def _is_duration(value: Any) -> bool:
+    if value == "":  # containerd takes this for no value
+        return True
     return isinstance(value, str) and _DURATION.fullmatch(value) is not None
 
 

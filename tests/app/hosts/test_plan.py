@@ -198,6 +198,20 @@ def test_further_mirrors_serve_digests_only(options: str, upstream: bool, capabi
     assert hosts[url]["capabilities"] == capabilities
 
 
+@pytest.mark.parametrize("text", ["0", "-0", ".5s", "1.s", "+1s", "-1h2.5m", "1\u00b5s", "1\u03bcs", ""])
+def test_durations_that_containerd_accepts(text: str) -> None:
+    """The operator's `dial_timeout` may have any form of Go's `time.ParseDuration`, or be empty."""
+    content = f'[host."https://cache.test"]\ndial_timeout = "{text}"\n'.encode()
+    assert _parsed(content=content)["host"]["https://cache.test"] == {"dial_timeout": text}
+
+
+@pytest.mark.parametrize("text", ["1", "00", "-", ".s", "s", "1s0", "1s-1s", "1d", "1 s", "1.2.3s"])
+def test_durations_that_containerd_rejects(text: str) -> None:
+    """containerd ignores a file with such a `dial_timeout`, so we must not copy it."""
+    with pytest.raises(MirrorError, match="has to be a duration"):
+        _parsed(content=f'[host."https://cache.test"]\ndial_timeout = "{text}"\n'.encode())
+
+
 def test_headers() -> None:
     """A header is part of the mirror's entry."""
     entry = _parsed(mirrors=Mirrors((_URL,), header={"Authorization": "Basic eA=="}))["host"][_URL]
