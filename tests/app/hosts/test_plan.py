@@ -14,6 +14,7 @@ from app.hosts.mirrors import Mirrors, parse_mirror
 from app.hosts.plan import MirrorError, OriginalSettings, hosts_toml
 from app.hosts.registries import DEFAULT, Registry, later_directories
 from app.hosts.schema import OPTIONS, WRITTEN_BY_RYKTE, hosts_with_tables
+from app.oci.key import DOCTOR_REGISTRY
 
 _URL = "http://127.0.0.1:5000"
 _LAST = f"{_URL}/last/v2"
@@ -36,6 +37,19 @@ def test_the_file_for_docker_hub() -> None:
 def test_default_has_no_server() -> None:
     """The file for `_default` has no `server`, so each registry itself is asked last."""
     assert "server" not in _parsed(Registry.parse(DEFAULT))
+
+
+def test_the_operators_server_gets_no_token() -> None:
+    """The doctor's registry has the mirror as its server, but a `server` in the operator's `_default` replaces that."""
+    token = containerd_token(b"key")
+    registry = Registry(DOCTOR_REGISTRY, server=_URL)
+    mirrors = Mirrors((_URL,), token=token)
+    assert _parsed(registry, mirrors)["header"] == {"Authorization": token}
+
+    document = _parsed(registry, mirrors, content=b'server = "https://cache.test"\n[host]\n', copied_from=DEFAULT)
+    assert document.keys() == {WRITTEN_BY_RYKTE, "server", "host"}
+    assert document["server"] == "https://cache.test"
+    assert document["host"][_URL]["header"] == {"Authorization": token}
 
 
 @pytest.mark.parametrize(
