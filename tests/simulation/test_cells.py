@@ -21,10 +21,16 @@ def measure(run: Run, fleet: Fleet, scenario: Scenario | None = None) -> Rollout
 
 @pytest.mark.parametrize("by_tag", [True, False], ids=["by tag", "by digest"])
 def test_thousands_of_nodes(run: Run, by_tag: bool) -> None:
-    """5,000 nodes take one copy, and none of them takes a busy mirror for dead."""
-    outcome = run((fleet := replace(_THOUSANDS, by_tag=by_tag)).scenario())
-    assert fleet.measured(outcome)[0].copies < 1.01
-    assert not [line for line in outcome.log if "peer failed" in line or "coordinator does not respond" in line]
+    """5,000 nodes take one copy from the registry, and none of them takes a busy mirror for dead."""
+    # Each of the 50 simulated hosts causes the load of 100 nodes.
+    fleet = Fleet(nodes=5000, stand_ins=50, layers_mb=[8, 4], by_tag=by_tag)
+
+    outcome = run(fleet.scenario())
+
+    (rollout,) = fleet.measured(outcome)
+    assert rollout.copies < 1.01
+    false_alarms = [line for line in outcome.log if "peer failed" in line or "coordinator does not respond" in line]
+    assert not false_alarms
 
 
 def test_thousands_of_nodes_without_cells(run: Run) -> None:
@@ -56,22 +62,52 @@ def test_the_gate_of_a_cell_vanishes(run: Run) -> None:
 
 @pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
 def test_a_slow_gate_of_a_cell(run: Run, is_held: bool) -> None:
-    """A gate with a tenth of the speed resigns. Its cell would otherwise need 30 s or more, or go to the registry."""
-    fleet = replace(_FLEET, first=[0, 1, 2, 3, 4], is_held=is_held)
-    rollout = measure(run, replace(fleet, faults=[Fault(Mishap.SLOW, 0, 60, host=4)]))
-    assert rollout.copies < (0.5 if is_held else 1.5)  # the slow host itself becomes late
+    """The gate of a cell has a tenth of the speed. It resigns, so that its cell need not wait or go to the registry."""
+    slow_gate = 4
+    fleet = Fleet(
+        nodes=16,
+        cell_nodes=4,
+        layers_mb=[150],
+        sends=50 * MB,
+        receives=50 * MB,
+        uplink=25 * MB,
+        first=[0, 1, 2, 3, slow_gate],
+        is_held=is_held,
+        faults=[Fault(Mishap.SLOW, at_s=0, for_s=60, host=slow_gate)],
+    )
+
+    rollout = measure(run, fleet)
+
+    # A new image costs one copy. The slow gate itself becomes late, and takes another 0.35 from the registry.
+    assert rollout.copies < (0.5 if is_held else 1.5)
+    # One download takes 6 s, and a copy from the slow gate would take 30 s. Measured: 10.9 s, and 8.8 s with a holder.
     assert rollout.last_fast_s < 2 * rollout.alone_s
 
 
 def test_the_root_skips_its_cell(run: Run) -> None:
-    """Only the root lacks the base, so its cell has a gate for the last layer before the root asks for that layer."""
-    images = [Image("base", [MB], [8 * MB] * 3), Image("app", [8 * MB], [8 * MB] * 3)]
-    pulls = [Pull(host, "base") for host in range(1, 6)] + [
-        Pull(host, "app", 5 + min(host, 1) / 20) for host in range(6)
-    ]
-    outcome = run(Scenario([Host(link=25 * MB)] * 6, images, pulls, cell_hosts=2.9))
+    """The root does not wait for its cell's gate, which waits for the root.
+
+    Only the root lacks the base, so its cell has a gate for the last layer before the root asks for that layer.
+    """
+    root, *others = range(6)
+    base = [8 * MB] * 3
+    scenario = Scenario(
+        hosts=[Host(link=25 * MB)] * 6,
+        cell_hosts=2.9,
+        images=[Image("base", layers=[1 * MB], base=base), Image("app", layers=[8 * MB], base=base)],
+        pulls=[
+            *(Pull(host, "base") for host in others),
+            Pull(root, "app", at_s=5),
+            *(Pull(host, "app", at_s=5.05) for host in others),
+        ],
+    )
+
+    outcome = run(scenario)
+
     assert outcome.copies < 1.01
-    assert outcome.seconds[-1] < 4
+    # The root's link needs 1.3 s for the whole image. Measured: 1.6 s.
+    slowest_pull_s = max(outcome.seconds)
+    assert slowest_pull_s < 4
 
 
 def test_the_root_of_cells_restarts(run: Run) -> None:

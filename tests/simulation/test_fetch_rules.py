@@ -1,6 +1,10 @@
-"""Small simulated cases for the heuristics of `app/fetch`. Each fails without the rule whose comment names it."""
+"""Small simulated cases for the heuristics of `app/fetch`. Each fails without the rule whose comment names it.
 
-from collections.abc import Mapping, Sequence
+Sizes are in bytes, and speeds in bytes per second. A scenario always gives the same run, so a bound can be close to the
+figure that its comment gives as "measured".
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -19,273 +23,550 @@ from lab.simulation.pulls.scenario import (
     Mishap,
     Outcome,
     Pull,
+    PullResult,
     RegistryFault,
     Scenario,
 )
+from tests.simulation.outcomes import count_requests, pull_of
 
 _FAST = 125 * MB
+#: By this time the holders have the image, and the clients begin to pull it.
+_START_S = 5
 #: Manifests and configs have fewer bytes.
-_NO_LAYER = 10_000
+_LESS_THAN_A_LAYER = 10_000
+#: Orders in which containerd requests the layers. The last one was recorded from a real containerd.
+_FORWARDS = range(40)
 _BACKWARDS = range(40)[::-1]
+_FIRST_LAYERS_LAST = ORDERS[11]
 
 
-def host(sends: float = _FAST, options: Mapping[str, str] | None = None, **fields: Any) -> Host:
+def host(*, sends: float = _FAST, options: Mapping[str, str] | None = None, **fields: Any) -> Host:
     """Return a host without a deadline, which would hide what a rule does."""
     return replace(Host(link=sends, receives=_FAST, options={**NO_DEADLINE, **(options or {})}), **fields)
 
 
-def loner(sends: float = _FAST, zone: str = "", **fields: Any) -> Host:
-    """Return a host that shares no running downloads. It asks the holders of its own zone first."""
-    return host(sends, {"herd": "false", "zone": zone}, **fields)
+def host_without_herd(*, zone: str = "", **fields: Any) -> Host:
+    """Return a `host` that shares no running downloads. It asks the holders of its own zone first."""
+    return host(options={"herd": "false", "zone": zone}, **fields)
 
 
-def held(holders: list[Host], others: list[Host], layers: list[int], *faults: Fault, at_s: float = 5) -> Scenario:
-    """Return a scenario in which the `others` pull later than the `holders`. The faults' times count from then."""
-    hosts, later = [*holders, *others], [replace(each, at_s=at_s + each.at_s) for each in faults]
-    pulls = [Pull(number, "app", at_s * (number >= len(holders))) for number in range(len(hosts))]
-    return Scenario(hosts, [Image("app", layers)], pulls, later, _FAST)
+def pull_from_holders(
+    *,
+    holders: Sequence[Host],
+    clients: Sequence[Host],
+    layers: Sequence[int],
+    start_s: float = _START_S,
+    uplink: float = _FAST,
+    **fields: Any,
+) -> Scenario:
+    """Return a scenario in which the holders pull an image first, and the clients at `start_s`.
+
+    The hosts are numbered from 0, beginning with the holders.
+    """
+    hosts = [*holders, *clients]
+    pulls = [Pull(number, "app") for number in range(len(holders))]
+    pulls += [Pull(number, "app", at_s=start_s) for number in range(len(holders), len(hosts))]
+    return Scenario(hosts, [Image("app", layers)], pulls, uplink=uplink, **fields)
 
 
-def herd(hosts: Sequence[Host], layers: list[int], **fields: Any) -> Scenario:
-    """Return a scenario in which the first host is the root."""
-    pulls = [Pull(number, "app", 0.05 * bool(number)) for number in range(len(hosts))]
+def pull_from_root(*, root: Host, children: Sequence[Host], layers: Sequence[int], **fields: Any) -> Scenario:
+    """Return a scenario in which all hosts pull a new image, the root a moment before its children."""
+    hosts = [root, *children]
+    pulls = [Pull(0, "app"), *(Pull(number, "app", at_s=0.05) for number in range(1, len(hosts)))]
     return Scenario(hosts, [Image("app", layers)], pulls, **fields)
 
 
-def frozen(hosts: int, at_s: float) -> list[Fault]:
-    return [Fault(Mishap.FREEZE, at_s, 60, number) for number in range(hosts)]
+def freeze_for_a_minute(*, hosts: Iterable[int], at_s: float) -> list[Fault]:
+    return [Fault(Mishap.FREEZE, at_s=at_s, for_s=60, host=number) for number in hosts]
 
 
-def requests(outcome: Outcome) -> int:
-    """Return how many requests for content the mirrors have got."""
-    return sum(" request method=" in line for line in outcome.log)
+def last_hosts_pull(outcome: Outcome) -> PullResult:
+    """Return the pull of the last client or child."""
+    return pull_of(outcome, host=len(outcome.scenario.hosts) - 1)
 
 
 # -- the search --
 
 
 def test_a_single_candidate(run: Run) -> None:
-    """Each blob of the only holder takes one round trip, and not two."""
-    assert run(held([host(latency_s=0.02)], [host()], [2000] * 9)).pulls[-1].seconds < 0.45
+    """The client asks the only holder without a probe, so each blob takes one round trip, and not two."""
+    scenario = pull_from_holders(holders=[host(latency_s=0.02)], clients=[host()], layers=[2000] * 9)
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The layers are tiny, so the pull consists of round trips, at 0.04 s each. Measured: 0.34 s.
+    assert client_pull.seconds < 0.45
 
 
 def test_frozen_candidates(run: Run) -> None:
-    """The best three candidates don't respond, and hardly delay the search."""
-    outcome = run(held([*[loner()] * 3, loner(zone="b")], [loner()], [MB], *frozen(3, -0.1)))
-    assert outcome.pulls[-1].seconds < 0.2
+    """The three best candidates don't respond. The search hardly waits for them before it probes the fourth."""
+    near, far = host_without_herd(), host_without_herd(zone="b")
+    scenario = pull_from_holders(
+        holders=[near, near, near, far],
+        clients=[near],
+        layers=[1 * MB],
+        faults=freeze_for_a_minute(hosts=[0, 1, 2], at_s=_START_S - 0.1),
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # A single probe takes 1 s to time out. Measured: 0.12 s.
+    assert client_pull.seconds < 0.2
 
 
 def test_holders_behind_a_firewall(run: Run) -> None:
     """Holders that are known to be unreachable are neither probed nor awaited for each layer."""
-    assert run(held([loner(has_firewall=True)] * 2, [host()], [MB] * 9)).pulls[-1].seconds < 1
+    unreachable = host_without_herd(has_firewall=True)
+    scenario = pull_from_holders(holders=[unreachable] * 2, clients=[host()], layers=[1 * MB] * 9)
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # A single probe may take 1 s to time out. Measured: 0.18 s for all nine layers, which come from the registry.
+    assert client_pull.seconds < 1
 
 
 def test_a_better_holder_appears(run: Run) -> None:
-    """A request with a slow holder finds one that was away when it began."""
-    outcome = run(held([loner(60_000), loner()], [host()], [2 * MB], Fault(Mishap.RESTART, -3, 5, 1)))
-    assert outcome.pulls[-1].seconds < 5
+    """A request that has a slow holder searches again, and finds a fast one that was away when it began."""
+    fast_holder_is_away = Fault(Mishap.RESTART, at_s=_START_S - 3, for_s=5, host=1)
+    scenario = pull_from_holders(
+        holders=[host_without_herd(sends=60_000), host_without_herd(sends=_FAST)],
+        clients=[host()],
+        layers=[2 * MB],
+        faults=[fast_holder_is_away],
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The fast holder is back 2 s into the pull, and the slow one alone would need 33 s. Measured: 3.0 s.
+    assert client_pull.seconds < 5
 
 
 # -- the rounds --
 
 
 def test_holders_freeze(run: Run) -> None:
-    """Each frozen holder costs a second, however many have failed before it."""
-    outcome = run(held([*[loner(5 * MB)] * 5, loner(zone="b")], [loner()], [7 * MB], *frozen(5, 0.1)))
-    assert outcome.pulls[-1].seconds < 7
+    """Five holders freeze during the pull. Each costs a second, however many have failed before it."""
+    near, far = host_without_herd(sends=5 * MB), host_without_herd(zone="b")
+    scenario = pull_from_holders(
+        holders=[near] * 5 + [far],
+        clients=[host_without_herd()],
+        layers=[7 * MB],
+        faults=freeze_for_a_minute(hosts=range(5), at_s=_START_S + 0.1),
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The frozen holders cost 5 s, and the far one then sends the rest. Measured: 5.7 s.
+    assert client_pull.seconds < 7
 
 
 def test_only_a_slow_holder_delivers(run: Run) -> None:
-    """The request stays with it, and does not try a frozen one again and again."""
-    assert run(held([loner(100_000)] * 2, [host()], [MB], *frozen(1, -0.1))).pulls[-1].seconds < 15
+    """A request stays with a slow holder that delivers, and does not try a frozen one again and again."""
+    scenario = pull_from_holders(
+        holders=[host_without_herd(sends=100_000)] * 2,
+        clients=[host()],
+        layers=[1 * MB],
+        faults=freeze_for_a_minute(hosts=[0], at_s=_START_S - 0.1),
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The slow holder needs 10 s if nothing interrupts it. Measured: 12.5 s.
+    assert client_pull.seconds < 15
 
 
 def test_a_frozen_holder_of_the_manifest(run: Run) -> None:
-    """The HEAD request that begins the pull does not wait, although no deadline would end it."""
-    assert run(held([loner()], [Host()], [MB], *frozen(1, -0.1))).pulls[-1].seconds < 10
+    """The HEAD request that begins a pull has no deadline. It still gives up a frozen holder if the registry works."""
+    client_with_deadline = Host()
+    scenario = pull_from_holders(
+        holders=[host_without_herd()],
+        clients=[client_with_deadline],
+        layers=[1 * MB],
+        faults=freeze_for_a_minute(hosts=[0], at_s=_START_S - 0.1),
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # Measured: 7.6 s. The HEAD request gives up after 1.2 s, and the GET after it waits 6.4 s, until the deadline.
+    assert client_pull.seconds < 10
 
 
 def test_a_congested_holder(simulator: Simulator) -> None:
-    """In an outage, a pull gets the image from a holder whose round trip takes seconds."""
-    outage = Fault(Mishap.BLOCK, -1, 300, 1)
-    outcome = simulator.run(held([host(latency_s=1.2)], [host()], [MB], outage, at_s=30))
-    # The second attempt works. containerd dials twice for a digest, so the check proves the outage only after 76 s.
-    assert outcome.pulls[-1].seconds < 93
+    """In an outage, a pull gets the image from a holder whose round trip takes 2.4 s."""
+    start_s = 30
+    client_loses_registry = Fault(Mishap.BLOCK, at_s=start_s - 1, for_s=300, host=1)
+    scenario = pull_from_holders(
+        holders=[host(latency_s=1.2)],
+        clients=[host()],
+        layers=[1 * MB],
+        start_s=start_s,
+        faults=[client_loses_registry],
+    )
+
+    client_pull = last_hosts_pull(simulator.run(scenario))
+
+    # containerd dials twice for a digest, so the check proves the outage only after 65 s. The first attempt fails after
+    # 74 s, and the second one, which works, begins 10 s later. Measured: 91.5 s.
+    assert client_pull.seconds < 93
 
 
 def test_the_own_download_has_the_upload_slot(run: Run) -> None:
-    """The second layer waits for as long as the first one arrives."""
-    one = host(MB, ONE_SLOT | {"herd": "false"})
-    assert run(held([one], [one], [25 * MB, 24 * MB])).pulls[-1].registry_bytes < _NO_LAYER
+    """The holder's only upload slot sends one layer for about 25 s. The client's other layer waits that long."""
+    one_slot = host(sends=1 * MB, options=ONE_SLOT | {"herd": "false"})
+    scenario = pull_from_holders(holders=[one_slot], clients=[one_slot], layers=[25 * MB, 24 * MB])
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    assert client_pull.registry_bytes < _LESS_THAN_A_LAYER
 
 
 def test_a_holder_in_another_zone(run: Run) -> None:
-    """The layer crosses the border once."""
-    outcome = run(held([host(options={"zone": "a"})], [host(options={"zone": "b"})] * 3, [20 * MB]))
+    """Three clients of one zone need a layer that only another zone has. It crosses the border once."""
+    scenario = pull_from_holders(
+        holders=[host(options={"zone": "a"})],
+        clients=[host(options={"zone": "b"})] * 3,
+        layers=[20 * MB],
+    )
+
+    outcome = run(scenario)
+
+    # One copy has 20 MB, and the mirrors' messages count too. Measured: 20.4 MB.
     assert outcome.crossed_bytes < 25 * MB
 
 
 def test_small_layers_from_another_zone(run: Run) -> None:
-    """Each layer takes two round trips to the holder, and none to a coordinator."""
-    far = host(options={"zone": "a"}, latency_s=0.02)
-    assert run(held([far], [host(options={"zone": "b"})], [2000] * 9)).pulls[-1].seconds < 0.58
+    """A small layer from another zone takes two round trips to the holder, and none to a coordinator."""
+    scenario = pull_from_holders(
+        holders=[host(options={"zone": "a"}, latency_s=0.02)],
+        clients=[host(options={"zone": "b"})],
+        layers=[2000] * 9,
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # A round trip takes 0.04 s, so the bound has room for just one more. Measured: 0.535 s.
+    assert client_pull.seconds < 0.58
 
 
 def test_the_near_holder_freezes(run: Run) -> None:
-    """One in another zone takes over at once."""
-    near, far = host(10 * MB, {"zone": "a"}), host(options={"zone": "b"})
-    assert run(held([near, far], [near], [7 * MB], *frozen(1, 0.1))).pulls[-1].seconds < 2.5
+    """If the holder in the client's zone freezes during the pull, one in another zone takes over."""
+    near, far = host(sends=10 * MB, options={"zone": "a"}), host(options={"zone": "b"})
+    scenario = pull_from_holders(
+        holders=[near, far],
+        clients=[near],
+        layers=[7 * MB],
+        faults=freeze_for_a_minute(hosts=[0], at_s=_START_S + 0.1),
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The frozen holder costs about a second, and the far one needs 0.06 s for the whole layer. Measured: 1.5 s.
+    assert client_pull.seconds < 2.5
 
 
 # -- the wait for a parent --
 
 
 def test_hosts_wait_in_line(run: Run) -> None:
-    """Hosts that a busy holder refuses copy from each other. The holder alone would need 30 s."""
-    assert run(held([host(2 * MB)], [host(2 * MB)] * 4, [5 * MB] * 3, at_s=40)).seconds[-1] < 25
+    """Clients that a busy holder refuses copy from each other."""
+    slow = host(sends=2 * MB)
+    scenario = pull_from_holders(holders=[slow], clients=[slow] * 4, layers=[5 * MB] * 3, start_s=40)
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # The holder alone would need 30 s for four copies. Measured: 22.6 s.
+    assert slowest_pull_s < 25
 
 
 def test_children_of_a_holder(run: Run) -> None:
     """Hosts that have found a holder without a coordinator become parents too, if that holder sends several bodies."""
-    fleet = Fleet(16, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
-    assert run(fleet.scenario()).seconds[-1] < 14.3
+    fleet = Fleet(nodes=16, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
+
+    slowest_pull_s = max(run(fleet.scenario()).seconds)
+
+    # One copy takes 5.6 s, so the holder alone would need 84 s for the other 15 hosts. Measured: 12.0 s.
+    assert slowest_pull_s < 14.3
 
 
 def test_one_upload_slot(run: Run) -> None:
-    """Hosts that the holder keeps refusing don't flood it with requests, and ask it directly in the end.
+    """Clients that the holder keeps refusing don't flood it with requests, and ask it directly in the end."""
+    one_slot = host(sends=2 * MB, options=ONE_SLOT)
+    scenario = pull_from_holders(holders=[one_slot], clients=[one_slot] * 2, layers=[12 * MB] * 3)
 
-    That does not always help: the seeds take 21 to 27 s. If the hosts only asked the coordinator, all would take 27 s.
-    """
-    one = host(2 * MB, ONE_SLOT)
-    outcomes = [run(replace(held([one], [one] * 2, [12 * MB] * 3), seed=seed)) for seed in range(5)]
-    seconds = [each.seconds[-1] for each in outcomes]
-    assert min(seconds) < 24
-    assert max(seconds) < 28
-    assert max(map(requests, outcomes)) < 110
+    outcomes = [run(replace(scenario, seed=seed)) for seed in range(5)]
+
+    # One copy takes 18 s. Asking directly does not always help: the seeds take 21 to 27 s. If the clients only asked
+    # the coordinator, all would take 27 s. So at least one seed must be faster than that, and none much slower.
+    rollouts_s = [max(outcome.seconds) for outcome in outcomes]
+    assert min(rollouts_s) < 24
+    assert max(rollouts_s) < 28
+    # Measured: 98 to 108 requests.
+    assert max(count_requests(outcome) for outcome in outcomes) < 110
 
 
 def test_a_parent_replaces_a_frozen_holder(run: Run) -> None:
-    """When one host goes to the registry by its deadline, the other one copies the growing layer."""
-    scenario = held([host(10 * MB)], [Host(), host(receives=10 * MB)], [60 * MB], *frozen(1, 0.5), at_s=20)
-    assert run(replace(scenario, uplink=10 * MB)).pulls[-1].seconds < 22
+    """The only holder freezes. When one client falls back to the registry, the other one copies the growing layer."""
+    start_s = 20
+    with_deadline, without_deadline = Host(), host(receives=10 * MB)
+    scenario = pull_from_holders(
+        holders=[host(sends=10 * MB)],
+        clients=[with_deadline, without_deadline],
+        layers=[60 * MB],
+        start_s=start_s,
+        uplink=10 * MB,
+        faults=freeze_for_a_minute(hosts=[0], at_s=start_s + 0.5),
+    )
+
+    pull_without_deadline = last_hosts_pull(run(scenario))
+
+    # A download takes 6 s, so the second client has no time for one after the first client has finished.
+    # Measured: 18.6 s for the first client, and 19.8 s for the second.
+    assert pull_without_deadline.seconds < 22
 
 
 def test_a_holder_thaws(run: Run) -> None:
-    """The wait for a parent does not keep the request from its holder."""
-    assert run(held([loner()], [host()], [20 * MB], Fault(Mishap.FREEZE, 0.05, 2.5, 0))).pulls[-1].seconds < 4
+    """The only holder pauses, and the request begins to wait for a parent. It still returns to the holder."""
+    holder_pauses = Fault(Mishap.FREEZE, at_s=_START_S + 0.05, for_s=2.5, host=0)
+    scenario = pull_from_holders(
+        holders=[host_without_herd()], clients=[host()], layers=[20 * MB], faults=[holder_pauses]
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The pause takes 2.5 s, and the layer 0.16 s. Measured: 2.7 s.
+    assert client_pull.seconds < 4
 
 
 def test_a_holder_outside_the_herd(run: Run) -> None:
-    """While the root is stuck, its child finds a holder that no coordinator knows."""
-    hosts, pulls = [host(receives=2 * MB), loner(), host()], [Pull(0, "app"), Pull(1, "app", 1), Pull(2, "app", 0.1)]
-    outcome = run(Scenario(hosts, [Image("app", [5 * MB] * 3)], pulls, [Fault(Mishap.BLOCK, 0.5, 12, 0)], _FAST))
-    assert outcome.pulls[-1].seconds < 5
+    """While the root is stuck, its child finds a new holder that no coordinator knows."""
+    root, holder, child = range(3)
+    scenario = Scenario(
+        hosts=[host(receives=2 * MB), host_without_herd(), host()],
+        images=[Image("app", layers=[5 * MB] * 3)],
+        pulls=[Pull(root, "app"), Pull(holder, "app", at_s=1), Pull(child, "app", at_s=0.1)],
+        faults=[Fault(Mishap.BLOCK, at_s=0.5, for_s=12, host=root)],
+        uplink=_FAST,
+    )
+
+    child_pull = pull_of(run(scenario), child)
+
+    # The holder has the image after 1.2 s, while the root can't reach the registry until 12.5 s. Measured: 2.1 s.
+    assert child_pull.seconds < 5
 
 
 def test_a_root_behind_a_firewall(run: Run) -> None:
-    """The child soon goes to the registry, although the coordinator keeps naming the root."""
-    assert run(herd([host(has_firewall=True), host()], [20 * MB], stream=MB)).pulls[-1].seconds < 20 + 8
+    """A child that can't connect to the root soon goes to the registry, although the coordinator keeps naming it."""
+    scenario = pull_from_root(root=host(has_firewall=True), children=[host()], layers=[20 * MB], stream=1 * MB)
+
+    child_pull = last_hosts_pull(run(scenario))
+
+    # The child's own download takes 20 s, and it may wait for the root for 8 s before that. Measured: 24.4 s.
+    assert child_pull.seconds < 20 + 8
 
 
 def test_the_same_image_in_two_repositories(run: Run) -> None:
-    """The root will never send its manifest under the other name, and the child soon stops asking."""
-    images = [Image("a", [2 * MB]), Image("b", [2 * MB], copy_of="a")]
-    assert run(Scenario([host()] * 2, images, [Pull(0, "a"), Pull(1, "b", 0.005)])).pulls[-1].seconds < 2
+    """The root will never send its manifest under the other repository's name, and the child soon stops asking."""
+    root, child = range(2)
+    scenario = Scenario(
+        hosts=[host()] * 2,
+        images=[Image("a", layers=[2 * MB]), Image("b", layers=[2 * MB], copy_of="a")],
+        pulls=[Pull(root, "a"), Pull(child, "b", at_s=0.005)],
+    )
+
+    child_pull = pull_of(run(scenario), child, image="b")
+
+    # The root's own pull takes 0.14 s, so most of the child's time is the wait. Measured: 0.7 s.
+    assert child_pull.seconds < 2
 
 
 def test_a_registry_with_long_gaps(run: Run) -> None:
-    """The children learn that the root's file grows only every 7 s, and stop breaking off their bodies."""
-    assert requests(run(herd([host()] * 3, [5 * MB], uplink=0.15 * MB))) < 23
+    """The children learn that the root's file grows only every 7 s, by 1 MiB, and stop breaking off their bodies."""
+    scenario = pull_from_root(root=host(), children=[host()] * 2, layers=[5 * MB], uplink=0.15 * MB)
+
+    outcome = run(scenario)
+
+    # Each body that a child breaks off costs another request. Measured: 20 requests.
+    assert count_requests(outcome) < 23
 
 
 @pytest.mark.parametrize("chunks", [False, True])
 def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
-    """A host gets an image of which it is the root, while the layers of another one wait for a stuck root."""
-    images = [Image("a", [5 * MB] * 3), Image("b", [20 * MB], has_index=True)]
-    pulls = [Pull(0, "a"), Pull(1, "a", 0.24), Pull(1, "b", 0.2)]
-    hosts = [host(), host(chunks=chunks)]
-    outcome = run(Scenario(hosts, images, pulls, [Fault(Mishap.BLOCK, 0.07, 14, 0)]))
-    assert outcome.pulls[-1].seconds < 2
+    """A host's three download slots wait for a stuck root. It still gets another image, of which it is the root."""
+    stuck_root, waiting_host = range(2)
+    scenario = Scenario(
+        hosts=[host(), host(chunks=chunks)],
+        images=[Image("a", layers=[5 * MB] * 3), Image("b", layers=[20 * MB], has_index=True)],
+        pulls=[Pull(stuck_root, "a"), Pull(waiting_host, "a", at_s=0.24), Pull(waiting_host, "b", at_s=0.2)],
+        faults=[Fault(Mishap.BLOCK, at_s=0.07, for_s=14, host=stuck_root)],
+        uplink=25 * MB,
+    )
+
+    own_pull = pull_of(run(scenario), waiting_host, image="b")
+
+    # The download of "b" takes 0.8 s, while "a" is stuck for 14 s. Measured: 1.1 s, and 1.8 s with chunks.
+    assert own_pull.seconds < 2
 
 
 def test_a_busy_holder_refuses(run: Run) -> None:
-    """If all hosts forced the only holder, its link would feed none of them in time."""
-    fleet = Fleet(6, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
-    assert run(fleet.scenario()).seconds[-1] < 15
+    """The only holder may refuse hosts while it is busy. If all forced it, its link would feed none of them in time."""
+    fleet = Fleet(nodes=6, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
+
+    slowest_pull_s = max(run(fleet.scenario()).seconds)
+
+    # One copy takes 5.6 s, so the holder alone would need 28 s for the other five hosts. Measured: 9.9 s.
+    assert slowest_pull_s < 15
 
 
 def test_all_slots_wait_for_minutes(run: Run) -> None:
-    """Before containerd would cancel the pull, the child turns to the layers that the root is downloading."""
-    hosts = [host(), host(order=_BACKWARDS)]
-    assert run(herd(hosts, [19 * MB] * 3 + [1_500_000] * 6, uplink=0.3 * MB)).copies < 1.01
+    """A child requests a layer that the root begins only minutes later. The request waits, and stays with the root.
+
+    containerd would go to the registry after 30 s without headers. One of the child's other slots copies a large layer
+    meanwhile, so this case does not reach the rules for a pull that gets no byte at all.
+    """
+    # The large layers take the root over 3 minutes.
+    large_layers, small_layers = [19 * MB] * 3, [1_500_000] * 6
+    scenario = pull_from_root(
+        root=host(), children=[host(order=_BACKWARDS)], layers=large_layers + small_layers, uplink=0.3 * MB
+    )
+
+    outcome = run(scenario)
+
+    # The registry sends the image once.
+    assert outcome.copies < 1.01
 
 
 # -- the order of the layers --
 
 
 @pytest.mark.parametrize(
-    ("order", "layers", "max_s"),
-    [(ORDERS[11], [8 * MB] * 9, 3.9), (_BACKWARDS, [4 * MB] * 24, 5.6)],
-    ids=["few", "many"],
+    ("root_order", "layers", "max_s"),
+    [
+        pytest.param(_FIRST_LAYERS_LAST, [8 * MB] * 9, 3.9, id="few"),  # One download takes 2.9 s. Measured: 3.6 s.
+        pytest.param(_BACKWARDS, [4 * MB] * 24, 5.6, id="many"),  # One download takes 3.8 s. Measured: 5.1 s.
+    ],
 )
-def test_first_layers_last(run: Run, order: Sequence[int], layers: list[int], max_s: float) -> None:
+def test_first_layers_last(run: Run, root_order: Sequence[int], layers: list[int], max_s: float) -> None:
     """A child that requests the layers in order keeps up with a root whose containerd has drawn a bad order."""
-    hosts = [host(25 * MB, order=order), host(order=range(40))]
-    assert run(herd(hosts, layers)).pulls[-1].seconds < max_s
+    scenario = pull_from_root(
+        root=host(sends=25 * MB, order=root_order), children=[host(order=_FORWARDS)], layers=layers, uplink=25 * MB
+    )
+
+    child_pull = last_hosts_pull(run(scenario))
+
+    # A child that began only at the root's end would need the time of two downloads.
+    assert child_pull.seconds < max_s
 
 
-@pytest.mark.parametrize("layers", [[MB] * 12, [15 * MB] * 5], ids=["few bytes", "few layers"])
+@pytest.mark.parametrize("layers", [[1 * MB] * 12, [15 * MB] * 5], ids=["few bytes", "few layers"])
 def test_a_small_pull(run: Run, layers: list[int]) -> None:
-    """No layer is requested twice."""
-    assert requests(run(herd([host(order=_BACKWARDS)], layers, uplink=_FAST))) == len(layers) + 3
+    """A small pull is not reordered, however bad its order is. So containerd requests no layer twice."""
+    scenario = pull_from_root(root=host(order=_BACKWARDS), children=[], layers=layers, uplink=_FAST)
+
+    outcome = run(scenario)
+
+    # The other three requests are the HEAD and the GET for the manifest, and the GET for the config.
+    assert count_requests(outcome) == len(layers) + 3
 
 
 def test_a_larger_pull_follows(run: Run) -> None:
-    """The layers of the first pull don't move behind it."""
-    images, pulls = [Image("a", [6 * MB] * 12), Image("b", [50 * MB] * 4)], [Pull(0, "a"), Pull(0, "b", 0.001)]
-    assert run(Scenario([host(order=ORDERS[11])], images, pulls)).pulls[0].seconds < 5
+    """A pull is not reordered if a larger one follows on the same host, since its layers would move behind that."""
+    scenario = Scenario(
+        hosts=[host(order=_FIRST_LAYERS_LAST)],
+        images=[Image("a", layers=[6 * MB] * 12), Image("b", layers=[50 * MB] * 4)],
+        pulls=[Pull(host=0, image="a"), Pull(host=0, image="b", at_s=0.001)],
+        uplink=25 * MB,
+    )
+
+    first_pull, _larger_pull = run(scenario).pulls
+
+    # The first image alone takes 2.9 s, and both together take 10.9 s. Measured: 2.9 s.
+    assert first_pull.seconds < 5
 
 
 def test_an_earlier_pull(run: Run) -> None:
-    """It is ahead in the root's queue anyway. So the layers are ordered, and the child keeps up."""
-    hosts = [host(25 * MB, order=ORDERS[11]), host()]
-    images = [Image("a", [30 * MB]), Image("b", [8 * MB] * 9)]
-    assert run(Scenario(hosts, images, [Pull(0, "a"), Pull(0, "b", 0.1), Pull(1, "b", 0.15)])).pulls[-1].seconds < 5.2
+    """An earlier pull is ahead in the root's queue anyway. So the next one is reordered, and the child keeps up."""
+    root, child = range(2)
+    scenario = Scenario(
+        hosts=[host(sends=25 * MB, order=_FIRST_LAYERS_LAST), host()],
+        images=[Image("a", layers=[30 * MB]), Image("b", layers=[8 * MB] * 9)],
+        pulls=[Pull(root, "a"), Pull(root, "b", at_s=0.1), Pull(child, "b", at_s=0.15)],
+        uplink=25 * MB,
+    )
+
+    child_pull = pull_of(run(scenario), child, image="b")
+
+    # The root needs 4.1 s for both images, and a copy that began only then would add 2.9 s. Measured: 4.6 s.
+    assert child_pull.seconds < 5.2
 
 
 # -- bodies --
 
 
 def test_a_small_layer_in_a_chain(run: Run) -> None:
-    """Each host passes the layer on before it has all of it."""
-    assert run(herd([host(2 * MB)] * 4, [4 * MB], uplink=2 * MB)).seconds[-1] < 5
+    """Each host of a chain passes a small layer on before it has all of it."""
+    slow = host(sends=2 * MB)
+    scenario = pull_from_root(root=slow, children=[slow] * 3, layers=[4 * MB], uplink=2 * MB)
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # One copy takes 2 s, so four copies in turn would take 8 s. Measured: 3.7 s.
+    assert slowest_pull_s < 5
 
 
 def test_a_small_layer_takes_long(run: Run) -> None:
-    """containerd 2 gets a head before it would go to the registry."""
-    assert run(held([loner(100_000)], [host()], [4 * MB])).pulls[-1].registry_bytes < _NO_LAYER
+    """A small layer takes 40 s. containerd 2 gets the headers earlier, since it would go to the registry after 30 s."""
+    scenario = pull_from_holders(holders=[host_without_herd(sends=100_000)], clients=[host()], layers=[4 * MB])
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    assert client_pull.registry_bytes < _LESS_THAN_A_LAYER
 
 
-@pytest.mark.parametrize(("first", "second", "max_s"), [(60, 60, 0.58), (1, 25, 6), (125, 5, 0.45)])
-def test_two_holders(run: Run, first: int, second: int, max_s: float) -> None:
-    """Equal holders share a layer. A much slower one does not delay it, whether it is asked first or not."""
-    assert run(held([loner(first * MB), loner(second * MB, "b")], [loner()], [40 * MB])).pulls[-1].seconds < max_s
+@pytest.mark.parametrize(
+    ("near_mb_per_s", "far_mb_per_s", "max_s"),
+    [
+        (60, 60, 0.58),  # Either holder alone would need 0.67 s. Measured: 0.47 s.
+        (1, 25, 6),  # The near holder alone would need 40 s, and the far one 1.6 s. Measured: 3.9 s.
+        (125, 5, 0.45),  # The near holder alone needs 0.32 s. Measured: 0.33 s.
+    ],
+)
+def test_two_holders(run: Run, near_mb_per_s: int, far_mb_per_s: int, max_s: float) -> None:
+    """Equal holders share a layer. A much slower one does not set the pace, even if it is near, and so asked first."""
+    near = host_without_herd(sends=near_mb_per_s * MB)
+    far = host_without_herd(sends=far_mb_per_s * MB, zone="b")
+    scenario = pull_from_holders(holders=[near, far], clients=[host_without_herd()], layers=[40 * MB])
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    assert client_pull.seconds < max_s
 
 
 def test_a_slow_client(run: Run) -> None:
-    """If the client's disk is the limit, no stripes are requested."""
-    assert requests(run(held([loner()] * 2, [host(disk=10 * MB)], [40 * MB]))) < 30
+    """If the client's disk is the limit, a second holder can't help. So no stripes are requested."""
+    scenario = pull_from_holders(holders=[host_without_herd()] * 2, clients=[host(disk=10 * MB)], layers=[40 * MB])
+
+    outcome = run(scenario)
+
+    # Each stripe of 2 MiB would be another request. Measured: 24 requests, including those of the holders' own pulls.
+    assert count_requests(outcome) < 30
 
 
 def test_a_rejected_layer_takes_long(simulator: Simulator) -> None:
     """In an outage, the attempt after wrong bytes works, although the layer's verification takes over 30 s."""
-    wrong_bytes = Fault(Mishap.LIE, at_s=5, for_s=36, host=0)  # the last bytes of the layer, which takes 40 s
-    client = Host()  # its deadline makes it check the registry, and so find the outage
-    scenario = held([loner(1 * MB)], [client], [40 * MB], wrong_bytes)
-    outage = RegistryFault(503, at_s=4, for_s=900)
+    # The holder needs 40 s for the layer, so the fault lasts until its last bytes.
+    wrong_bytes = Fault(Mishap.LIE, at_s=_START_S + 5, for_s=36, host=0)
+    client_with_deadline = Host()  # the deadline makes it check the registry, and so find the outage
+    scenario = pull_from_holders(
+        holders=[host_without_herd(sends=1 * MB)],
+        clients=[client_with_deadline],
+        layers=[40 * MB],
+        faults=[wrong_bytes],
+        registry_faults=[RegistryFault(status=503, at_s=4, for_s=900)],
+        patience_s=300,
+    )
 
-    outcome = simulator.run(replace(scenario, registry_faults=[outage], patience_s=300))
+    outcome = simulator.run(scenario)
 
     assert not outcome.errors
-    (failure,) = outcome.pulls[-1].failures
+    (failure,) = last_hosts_pull(outcome).failures
     assert "has wrong bytes" in failure

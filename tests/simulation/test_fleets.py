@@ -58,8 +58,12 @@ def test_a_slow_node_is_the_root(run: Run) -> None:
 
 def test_one_holder_on_slow_links(run: Run) -> None:
     """The tree needs seconds to grow. Meanwhile, the nodes that wait leave the holder's link to its first children."""
-    (rollout,) = run(replace(_SLOW, is_held=True))
-    assert rollout.copies == 0
+    fleet = Fleet(nodes=16, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
+
+    (rollout,) = run(fleet)
+
+    assert rollout.copies == 0  # the registry sends nothing
+    # A single download (`alone_s`) takes 5.6 s. Measured: 12.0 s for the last node.
     assert rollout.last_s < 3 * rollout.alone_s
 
 
@@ -70,17 +74,30 @@ def test_a_slow_node_becomes_a_leaf(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fleet", "downloads"),
+    ("nodes", "zones", "faults", "max_downloads"),
     [
-        pytest.param(_CHAIN, 1.1, id="healthy"),
-        pytest.param(replace(_CHAIN, nodes=5, faults=[Fault(Mishap.SLOW, 2, 4, 2)]), 1.5, id="slow for a moment"),
-        pytest.param(replace(_CHAIN, zones=3), 1.5, id="three zones"),
+        pytest.param(9, 1, [], 1.1, id="healthy"),  # Measured: 15.5 s.
+        pytest.param(5, 1, [Fault(Mishap.SLOW, at_s=2, for_s=4, host=2)], 1.5, id="slow for a moment"),  # 19.0 s.
+        pytest.param(9, 3, [], 1.5, id="three zones"),  # 20.2 s.
     ],
 )
-def test_a_chain(run: Run, fleet: Fleet, downloads: float) -> None:
-    """A large layer passes through a chain, in which no fork stays. A fork would take the time of two downloads."""
+def test_a_chain(run: Run, nodes: int, zones: int, faults: list[Fault], max_downloads: float) -> None:
+    """A large layer passes through a chain, in which no fork stays."""
+    fleet = Fleet(
+        nodes=nodes,
+        zones=zones,
+        layers_mb=[150],
+        sends=10 * MB,
+        receives=10 * MB,
+        uplink=20 * MB,
+        first=[0, 1, 2],
+        faults=faults,
+    )
+
     (rollout,) = run(fleet)
-    assert rollout.last_fast_s < downloads * rollout.alone_s
+
+    # A single download (`alone_s`) takes 15 s, and a node with two children would need the time of two.
+    assert rollout.last_fast_s < max_downloads * rollout.alone_s
 
 
 @pytest.mark.parametrize("seed", range(3))  # the seed decides which node is the coordinator
@@ -96,18 +113,29 @@ def test_a_node_of_a_chain_dies(simulator: Simulator, seed: int) -> None:
 
 def test_a_slow_sender_in_a_chain(simulator: Simulator) -> None:
     """A node that keeps up, but sends at a third of the speed, moves to the end after its second slow child."""
-    fleet = replace(_CHAIN, nodes=6)
-    hosts = list(fleet.scenario().hosts)
-    hosts[2] = replace(hosts[2], link=fleet.sends / 3)
-    (rollout,) = fleet.measured(simulator.run(replace(fleet.scenario(), hosts=hosts)))
+    slow_sender = 2
+    fleet = Fleet(nodes=6, layers_mb=[150], sends=10 * MB, receives=10 * MB, uplink=20 * MB, first=[0, 1, slow_sender])
+    scenario = fleet.scenario()
+    hosts = list(scenario.hosts)
+    hosts[slow_sender] = replace(hosts[slow_sender], link=fleet.sends / 3)
+
+    (rollout,) = fleet.measured(simulator.run(replace(scenario, hosts=hosts)))
+
     assert rollout.copies < 1.01
+    # A single download (`alone_s`) takes 15 s, and a copy from the slow sender would take 45 s. Measured: 22.4 s.
     assert rollout.last_s < 1.8 * rollout.alone_s
 
 
 @pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
 def test_zones(run: Run, is_held: bool) -> None:
-    """Each layer enters each other zone once."""
-    (rollout,) = run(replace(_FAST, zones=3, is_held=is_held))
+    """Each layer enters each other zone once, whether it comes from the registry or from a holder."""
+    fleet = Fleet(
+        nodes=12, zones=3, layers_mb=[50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB, is_held=is_held
+    )
+
+    (rollout,) = run(fleet)
+
+    # Both figures count copies of the image: two cross a border, and at most one comes from the registry.
     assert 1.99 < rollout.crossed < 2.1
     assert rollout.copies < (0.01 if is_held else 1.01)
 

@@ -1,9 +1,16 @@
-"""A case for each rule of `app/herd` that only saves time or traffic. Each one fails without the rules that name it."""
+"""A case for each rule of `app/herd` that only saves time or traffic. Each one fails without the rules that name it.
+
+Sizes are in bytes, and speeds in bytes per second. A scenario always gives the same run, so a bound can be close to the
+figure that its comment gives as "measured". containerd writes a layer in pieces of 1 MiB, and a host can pass on only
+what is written. `copies < 1.01` says that the registry has sent each layer once.
+"""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from statistics import median
+from typing import Any
 
 import pytest
 
@@ -25,152 +32,334 @@ from lab.simulation.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
+from tests.simulation.outcomes import count_requests, pull_of
 
-#: Hosts without a deadline, so that the cases show what the herd itself does.
-_HOST = Host(NEW, link=10 * MB, options=NO_DEADLINE)
-_FAST = replace(_HOST, link=125 * MB)
-
-
-def rollout(hosts: Sequence[Host], layers_mb: Sequence[float], *faults: Fault, at_s: Sequence[float] = ()) -> Scenario:
-    """Return a scenario with an uplink of 10 MB/s. Without `at_s`, the hosts begin in turn, and so form a chain."""
-    pulls = [Pull(host, "app", at_s[host] if at_s else 0.2 * host) for host in range(len(hosts))]
-    return Scenario(hosts, [Image("app", [round(each * MB) for each in layers_mb])], pulls, faults, 10 * MB)
+#: As `RegistryFault.every`, this hits only the first request that matches.
+_ONCE = 1000
+#: The options of a mirror that joins the cluster through host 0.
+_JOINS_HOST_0 = {"bootstrap_peers": "10.0.0.1"}
 
 
-def in_zones(zones: str, link: float = 10 * MB) -> list[Host]:
-    return [replace(_HOST, link=link, options=NO_DEADLINE | {"zone": zone}) for zone in zones]
+def host(*, link: float = 125 * MB, options: Mapping[str, str] | None = None, **fields: Any) -> Host:
+    """Return a host without a deadline, so that a case shows what the herd itself does."""
+    return Host(link=link, options={**NO_DEADLINE, **(options or {})}, **fields)
+
+
+def hosts_in_zones(*zones: str, link: float) -> list[Host]:
+    """Return one `host` for each of these zones."""
+    return [host(link=link, options={"zone": zone}) for zone in zones]
+
+
+def rollout(*, hosts: Sequence[Host], layers_mb: Sequence[float], starts_s: Sequence[float], **fields: Any) -> Scenario:
+    """Return a scenario in which each host pulls the image "app" at its time. Host 0 is usually the root."""
+    image = Image("app", [round(size_mb * MB) for size_mb in layers_mb])
+    pulls = [Pull(number, "app", at_s=start_s) for number, start_s in enumerate(starts_s)]
+    return Scenario(hosts, [image], pulls, **fields)
+
+
+def one_after_another(hosts: int) -> list[float]:
+    """Return start times at which the hosts form a chain in the order of their numbers."""
+    return [0.2 * number for number in range(hosts)]
+
+
+def first_layer_digest(image: Image) -> str:
+    _config, first_layer, *_ = build(image).children
+    return first_layer.digest
 
 
 # -- chains and trees --
 
 
 def test_a_short_chain(run: Run) -> None:
-    """Few hosts pass small layers through a chain too, and each hop begins at once. One download takes 4.5 s."""
-    assert run(rollout([_HOST] * 5, [15] * 3, at_s=[0] + [0.05] * 4)).seconds[-1] < 6.4
+    """A few hosts pass even small layers through a chain, and each hop begins at once."""
+    scenario = rollout(hosts=[host(link=10 * MB)] * 5, layers_mb=[15] * 3, starts_s=[0] + [0.05] * 4, uplink=10 * MB)
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # One download takes 4.5 s, and a host with two children would need 9 s. Measured: 5.9 s.
+    assert slowest_pull_s < 6.4
 
 
 def test_a_busy_disk(run: Run) -> None:
     """The middle host's disk is busy with another image. Its child moves up, and so does not miss its deadline."""
-    images = [Image("app", [80 * MB]), Image("other", [60 * MB] * 3)]
-    pulls = [Pull(0, "app"), Pull(1, "app", 0.3), Pull(2, "app", 1.5), Pull(1, "other")]
-    outcome = run(Scenario([Host(disk=10 * MB, cached=MB)] * 3, images, pulls, uplink=125 * MB))
-    assert outcome.pulls[2].seconds < 13
+    root, middle, child = range(3)
+    scenario = Scenario(
+        hosts=[Host(disk=10 * MB, cached=1 * MB)] * 3,
+        images=[Image("app", layers=[80 * MB]), Image("other", layers=[60 * MB] * 3)],
+        pulls=[Pull(root, "app"), Pull(middle, "app", at_s=0.3), Pull(child, "app", at_s=1.5), Pull(middle, "other")],
+        uplink=125 * MB,
+    )
+
+    outcome = run(scenario)
+
+    # A free disk writes the image in 8 s. Measured: 7.9 s for the child, and 25.7 s for the middle host.
+    assert pull_of(outcome, child).seconds < 13
     assert outcome.copies < 1.01
 
 
 def test_quick_hops(run: Run) -> None:
     """A waiting host hears of a parent as soon as there is one."""
-    assert run(rollout([_FAST] * 6, [2], at_s=[0] + [0.05] * 5)).seconds[-1] < 0.6
+    scenario = rollout(hosts=[host()] * 6, layers_mb=[2], starts_s=[0] + [0.05] * 5, uplink=10 * MB)
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # The root's download takes 0.2 s, and all hops together must add less than 0.4 s. Measured: 0.31 s.
+    assert slowest_pull_s < 0.6
 
 
 def test_a_root_with_a_thin_link(run: Run) -> None:
     """The root of a tree has only one child, so all hosts get the full speed of its link."""
-    assert run(rollout([_HOST] + [_FAST] * 9, [30], at_s=[0] + [0.1] * 9)).seconds[-1] < 4.5
+    root = host(link=10 * MB)
+    scenario = rollout(hosts=[root] + [host()] * 9, layers_mb=[30], starts_s=[0] + [0.1] * 9, uplink=10 * MB)
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # The root needs 3 s to send one copy, and would need 6 s for two. Measured: 3.2 s.
+    assert slowest_pull_s < 4.5
 
 
 def test_a_stuck_chain(run: Run) -> None:
     """A host does not wait for a chain's end that needs 14 s for its first bytes."""
-    hosts = [_FAST, replace(_HOST, link=0.7 * MB), replace(_HOST, link=1.2 * MB)]
-    scenario = rollout(hosts, [13], Fault(Mishap.SLOW, 0, 14, host=1), at_s=[0, 0.2, 2])
-    assert run(replace(scenario, uplink=MB)).pulls[2].seconds < 19
+    _root, chain_end, latecomer = range(3)
+    scenario = rollout(
+        hosts=[host(), host(link=0.7 * MB), host(link=1.2 * MB)],
+        layers_mb=[13],
+        starts_s=[0, 0.2, 2],
+        faults=[Fault(Mishap.SLOW, at_s=0, for_s=14, host=chain_end)],
+        uplink=1 * MB,
+    )
+
+    late_pull = pull_of(run(scenario), latecomer)
+
+    # The latecomer's link needs 10.8 s, and a wait for the chain's end would add 12 s. Measured: 15.8 s.
+    assert late_pull.seconds < 19
 
 
 def test_a_stuck_tree(run: Run) -> None:
     """The root soon gets a second child if its first one has nothing to pass on."""
-    scenario = rollout([_FAST, replace(_HOST, link=0.2 * MB), _FAST], [3])
-    assert run(replace(scenario, uplink=2 * MB)).pulls[2].seconds < 1.6
+    root, slow_child, second_child = host(), host(link=0.2 * MB), host()
+    scenario = rollout(
+        hosts=[root, slow_child, second_child], layers_mb=[3], starts_s=one_after_another(3), uplink=2 * MB
+    )
+
+    *_, second_childs_pull = run(scenario).pulls
+
+    # The root's download takes 1.5 s, while the slow child needs 5 s for its first piece. Measured: 1.2 s.
+    assert second_childs_pull.seconds < 1.6
 
 
 def test_a_small_layer_takes_one_hop(run: Run) -> None:
-    """All waiting hosts get it from the root at once. The download takes 1 s, and a round trip 0.08 s."""
-    scenario = rollout([replace(_FAST, latency_s=0.02)] * 10, [0.1], at_s=[0] + [0.05] * 9)
-    assert run(replace(scenario, stream=0.1 * MB)).seconds[-1] < 1.5
+    """All waiting hosts get a small layer straight from the root, and not through a tree."""
+    scenario = rollout(
+        hosts=[host(latency_s=0.02)] * 10, layers_mb=[0.1], starts_s=[0] + [0.05] * 9, uplink=10 * MB, stream=0.1 * MB
+    )
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # The download takes 1 s, and each round trip between two hosts 0.08 s. Measured: 1.3 s.
+    assert slowest_pull_s < 1.5
 
 
 def test_many_held_layers(run: Run) -> None:
     """A busy host passes on the layers that it is receiving, and leaves complete ones to hosts that are free."""
-    fleet = Fleet(8, [5] * 12, sends=25 * MB, receives=25 * MB, is_held=True)
-    assert run(fleet.scenario()).seconds[-1] < 4.6
+    fleet = Fleet(nodes=8, layers_mb=[5] * 12, sends=25 * MB, receives=25 * MB, is_held=True)
+
+    slowest_pull_s = max(run(fleet.scenario()).seconds)
+
+    # One copy takes 2.4 s, and the bound is a little less than two. Measured: 4.0 s.
+    assert slowest_pull_s < 4.6
 
 
 def test_a_busy_parent_is_left_alone(run: Run) -> None:
     """After a parent has refused a child, the waiting hosts don't all ask it again and again."""
-    fleet = Fleet(12, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
-    assert sum(" request method=" in line for line in run(fleet.scenario()).log) < 500
+    fleet = Fleet(nodes=12, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
+
+    outcome = run(fleet.scenario())
+
+    # Measured: 243 requests, so the bound allows about twice as many.
+    assert count_requests(outcome) < 500
 
 
 # -- slow hosts --
 
 
-@pytest.mark.parametrize("link", [3.3 * MB, 5 * MB], ids=["receives slowly", "can't feed two children"])
-def test_a_slow_sibling(run: Run, link: float) -> None:
+@pytest.mark.parametrize("slow_link", [3.3 * MB, 5 * MB], ids=["receives slowly", "can't feed two children"])
+def test_a_slow_sibling(run: Run, slow_link: float) -> None:
     """A host in a tree loses its children if they would do much better below its sibling."""
-    hosts = [_HOST, _HOST, replace(_HOST, link=link), *[_HOST] * 8]
-    assert run(rollout(hosts, [44], at_s=[0, 0.1, 0.3] + [0.32] * 8)).seconds[-2] < 14
+    usual, slow = host(link=10 * MB), host(link=slow_link)
+    scenario = rollout(
+        hosts=[usual, usual, slow] + [usual] * 8, layers_mb=[44], starts_s=[0, 0.1, 0.3] + [0.32] * 8, uplink=10 * MB
+    )
+
+    *_, second_slowest_s, _slowest_s = run(scenario).seconds  # the slow host itself may be last
+
+    # The slow host would need 27 s or 18 s to feed two children. Measured: 10.5 s and 11.6 s.
+    assert second_slowest_s < 14
 
 
 def test_a_slow_sender(run: Run) -> None:
     """The root's only child keeps up, but then sends slowly. It loses its children."""
-    fast = replace(_HOST, link=40 * MB)
-    hosts = [fast, replace(fast, link=10 * MB, receives=200 * MB), *[fast] * 7]
-    scenario = rollout(hosts, [36], Fault(Mishap.SLOW, 1, 20, host=1), at_s=[0, 0.05] + [0.3] * 7)
-    assert run(replace(scenario, uplink=3 * MB)).seconds[-1] < 18
+    usual, slow_sender = host(link=40 * MB), host(link=10 * MB, receives=200 * MB)
+    sends_1_mb_per_s = Fault(Mishap.SLOW, at_s=1, for_s=20, host=1)
+    scenario = rollout(
+        hosts=[usual, slow_sender] + [usual] * 7,
+        layers_mb=[36],
+        starts_s=[0, 0.05] + [0.3] * 7,
+        faults=[sends_1_mb_per_s],
+        uplink=3 * MB,
+    )
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # The root's download takes 12 s. A host below the slow sender would not finish before 21 s. Measured: 12.1 s.
+    assert slowest_pull_s < 18
 
 
 def test_wavering_links(run: Run) -> None:
-    """One bad measurement does not reorder a chain."""
-    outcome = run(replace(rollout([replace(_HOST, wavers=0.6)] * 5, [120]), seed=1))
-    assert outcome.seconds[2] < 23
+    """The links lose up to 60% of their speed at random. One bad measurement does not reorder the chain."""
+    scenario = rollout(
+        hosts=[host(link=10 * MB, wavers=0.6)] * 5,
+        layers_mb=[120],
+        starts_s=one_after_another(5),
+        uplink=10 * MB,
+        seed=1,
+    )
+
+    median_pull_s = median(run(scenario).seconds)
+
+    # Steady links would need 12 s. Measured: 15.1 s for the root, and a median of 20.9 s.
+    assert median_pull_s < 23
 
 
 def test_coarse_measurements(run: Run) -> None:
     """On slow links, one piece more or less changes a measured speed much. That does not reorder a chain."""
-    assert run(replace(rollout([replace(_HOST, link=MB, wavers=0.6)] * 4, [20]), seed=1)).seconds[-1] < 43
+    scenario = rollout(
+        hosts=[host(link=1 * MB, wavers=0.6)] * 4, layers_mb=[20], starts_s=one_after_another(4), uplink=10 * MB, seed=1
+    )
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # Steady links would need 20 s for one copy. Measured: 25.7 s for the root, and 40.5 s for the last host.
+    assert slowest_pull_s < 43
 
 
 def test_a_root_is_replaced(run: Run) -> None:
     """One child continues for a slow root. So the deadline does not send each child to the registry."""
-    images = [Image("earlier", [20 * MB]), Image("app", [30 * MB] * 3)]
-    pulls = [Pull(1, "earlier"), Pull(0, "app", 5), *(Pull(host, "app", 5.1) for host in (1, 2, 3))]
-    hosts, slow = [Host(link=10 * MB), *[Host()] * 3], Fault(Mishap.SLOW, 4, 25, host=0)
-    assert max(each.seconds for each in run(Scenario(hosts, images, pulls, [slow], 10 * MB)).pulls[2:]) < 22
+    root, *children = range(4)
+    shows_registry_speed = Pull(children[0], "earlier")
+    scenario = Scenario(
+        hosts=[Host(link=10 * MB)] + [Host()] * 3,
+        images=[Image("earlier", layers=[20 * MB]), Image("app", layers=[30 * MB] * 3)],
+        pulls=[shows_registry_speed, Pull(root, "app", at_s=5), *(Pull(child, "app", at_s=5.1) for child in children)],
+        faults=[Fault(Mishap.SLOW, at_s=4, for_s=25, host=root)],
+        uplink=10 * MB,
+    )
+
+    outcome = run(scenario)
+
+    # The registry needs 9 s for one copy, and would need 27 s for one for each child. Measured: 16.9 s.
+    slowest_child_s = max(pull_of(outcome, child).seconds for child in children)
+    assert slowest_child_s < 22
 
 
 def test_each_root_would_be_slow(run: Run) -> None:
     """If the registry itself has become slow, the second root stays. Each further one would share the uplink."""
-    images = [Image("earlier", [60 * MB]), Image("app", [15 * MB] * 3)]
-    pulls = [Pull(1, "earlier"), Pull(0, "app", 5), *(Pull(host, "app", 5.1) for host in (1, 2, 3))]
-    scenario = Scenario([Host()] * 4, images, pulls, uplink=40 * MB, later_uplink=3 * MB, rollout_at_s=4)
-    assert run(scenario).seconds[-1] < 42
+    root, *children = range(4)
+    shows_registry_speed = Pull(children[0], "earlier")
+    scenario = Scenario(
+        hosts=[Host()] * 4,
+        images=[Image("earlier", layers=[60 * MB]), Image("app", layers=[15 * MB] * 3)],
+        pulls=[shows_registry_speed, Pull(root, "app", at_s=5), *(Pull(child, "app", at_s=5.1) for child in children)],
+        uplink=40 * MB,
+        later_uplink=3 * MB,
+        rollout_at_s=4,
+    )
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # The slow registry needs 15 s for one copy, so the bound allows fewer than three. Measured: 36.5 s, for 2.4 copies.
+    # They go to the two roots, and to one child that falls back to the registry at its deadline.
+    assert slowest_pull_s < 42
 
 
 # -- zones --
 
 
 def test_a_gate_gives_way(run: Run) -> None:
-    """A zone gate that was first moves behind the hosts of its parent's zone, so that no fork stays."""
-    assert run(rollout(in_zones("abaab"), [120])).seconds[-1] < 19
+    """The gate of zone b is the root's first child. It moves behind the later hosts of zone a, so no fork stays."""
+    scenario = rollout(
+        hosts=hosts_in_zones("a", "b", "a", "a", "b", link=10 * MB),
+        layers_mb=[120],
+        starts_s=one_after_another(5),
+        uplink=10 * MB,
+    )
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # One download takes 12 s, and a host with two children would need 24 s. Measured: 14.6 s.
+    assert slowest_pull_s < 19
 
 
 def test_a_gate_is_far_ahead(run: Run) -> None:
-    """A zone does not wait until a late host of another zone has caught up."""
-    assert run(rollout(in_zones("abba"), [160], at_s=[0, 0.2, 0.4, 10])).seconds[-1] < 26
+    """A host of the root's zone begins 10 s late. Zone b does not stand still until that host has caught up."""
+    scenario = rollout(
+        hosts=hosts_in_zones("a", "b", "b", "a", link=10 * MB),
+        layers_mb=[160],
+        starts_s=[0, 0.2, 0.4, 10],
+        uplink=10 * MB,
+    )
+
+    slowest_pull_s = max(run(scenario).seconds)
+
+    # One copy takes 16 s, so behind the late host, zone b would need about 26 s at best. Measured: 22.3 s.
+    assert slowest_pull_s < 26
 
 
 def test_a_slow_gate(run: Run) -> None:
     """The child of a slow zone gate does not return to it, but becomes the next gate."""
-    assert run(rollout(in_zones("abbb"), [80], Fault(Mishap.SLOW, 1, 12, host=1))).seconds[-2] < 14
+    gate = 1
+    scenario = rollout(
+        hosts=hosts_in_zones("a", "b", "b", "b", link=10 * MB),
+        layers_mb=[80],
+        starts_s=one_after_another(4),
+        faults=[Fault(Mishap.SLOW, at_s=1, for_s=12, host=gate)],
+        uplink=10 * MB,
+    )
+
+    *_, second_slowest_s, _slow_gate_s = run(scenario).seconds
+
+    # One download takes 8 s. Measured: 10.6 s, and 18.9 s for the slow gate itself.
+    assert second_slowest_s < 14
 
 
 def test_a_stuck_zone(run: Run) -> None:
     """A host does not wait for a zone gate that needs 10 s for its first bytes."""
-    hosts = [*in_zones("a"), *in_zones("b", link=0.1 * MB), *in_zones("b")]
-    assert run(rollout(hosts, [2])).pulls[2].seconds < 5
+    root = host(link=10 * MB, options={"zone": "a"})
+    stuck_gate = host(link=0.1 * MB, options={"zone": "b"})
+    neighbour = host(link=10 * MB, options={"zone": "b"})
+    scenario = rollout(
+        hosts=[root, stuck_gate, neighbour], layers_mb=[2], starts_s=one_after_another(3), uplink=10 * MB
+    )
+
+    *_, neighbours_pull = run(scenario).pulls
+
+    # The neighbour is overdue after 2 s, and then needs 0.2 s for a copy from the root. Measured: 2.2 s.
+    assert neighbours_pull.seconds < 5
 
 
 def test_a_slow_zone(run: Run) -> None:
     """If all hosts need seconds for their first bytes, the zone is not stuck, and the layer enters it only once."""
-    assert run(rollout(in_zones("abbb", link=0.3 * MB), [3], at_s=[0, 11, 11.1, 11.2])).crossed_bytes < 4 * MB
+    scenario = rollout(
+        hosts=hosts_in_zones("a", "b", "b", "b", link=0.3 * MB),
+        layers_mb=[3],
+        starts_s=[0, 11, 11.1, 11.2],
+        uplink=10 * MB,
+    )
+
+    outcome = run(scenario)
+
+    # One copy has 3 MB, and the mirrors' messages count too. Measured: 3.5 MB.
+    assert outcome.crossed_bytes < 4 * MB
 
 
 # -- roots and coordinators --
@@ -178,130 +367,264 @@ def test_a_slow_zone(run: Run) -> None:
 
 def test_one_root_for_all_layers(run: Run) -> None:
     """The root does not come to depend on a slower host that requests some layers before it."""
-    hosts = [replace(_FAST, containerd=OLD), replace(_HOST, link=2 * MB)]
-    assert run(rollout(hosts, [2] * 6, at_s=[0, 0.05])).pulls[0].seconds < 3
+    # containerd 1 requests the layers in order, and containerd 2 does not.
+    root, slow_host = host(containerd=OLD), host(containerd=NEW, link=2 * MB)
+    scenario = rollout(hosts=[root, slow_host], layers_mb=[2] * 6, starts_s=[0, 0.05], uplink=10 * MB)
+
+    root_pull, _slow_pull = run(scenario).pulls
+
+    # The root needs 1.2 s for all layers, and the slow host needs 1 s for each. Measured: 1.3 s.
+    assert root_pull.seconds < 3
 
 
-@pytest.mark.parametrize(("at_s", "busy_s", "max_s"), [(0.03, 30, 24), (0.005, 80, 70)], ids=["config", "layer"])
-def test_an_occupied_root(run: Run, at_s: float, busy_s: int, max_s: float) -> None:
+@pytest.mark.parametrize(
+    ("root_start_s", "occupied_s", "max_s"),
+    [
+        pytest.param(0.03, 30, 24, id="config"),  # The wait for a config ends after 20 s. Measured: 20.1 s.
+        pytest.param(0.005, 80, 70, id="layer"),  # A stalled pull is given up after 60 s. Measured: 60.1 s.
+    ],
+)
+def test_an_occupied_root(run: Run, root_start_s: float, occupied_s: int, max_s: float) -> None:
     """A host stops waiting for a root whose download slots another image has taken, before the config or the layer."""
-    images = [Image("large", [busy_s * MB // 10] * 3), Image("app", [10_000])]
-    pulls = [Pull(0, "large"), Pull(0, "app", at_s), Pull(1, "app", 1)]
-    assert run(Scenario([_FAST] * 2, images, pulls, stream=MB / 10)).pulls[2].seconds < max_s
+    root, child = range(2)
+    stream = MB // 10
+    scenario = Scenario(
+        hosts=[host()] * 2,
+        images=[Image("large", layers=[occupied_s * stream] * 3), Image("app", layers=[10_000])],
+        pulls=[Pull(root, "large"), Pull(root, "app", at_s=root_start_s), Pull(child, "app", at_s=1)],
+        stream=stream,
+    )
+
+    child_pull = pull_of(run(scenario), child)
+
+    assert child_pull.seconds < max_s
 
 
 def test_an_unreachable_root(run: Run) -> None:
     """A host that can't connect to the root does not wait for it again at each layer."""
-    host = replace(_FAST, containerd=OLD)
-    scenario = rollout([replace(host, has_firewall=True), host], [5] * 6, at_s=[0, 0.05])
-    assert run(replace(scenario, stream=MB)).pulls[1].seconds < 16.5
+    root, child = host(containerd=OLD, has_firewall=True), host(containerd=OLD)
+    scenario = rollout(hosts=[root, child], layers_mb=[5] * 6, starts_s=[0, 0.05], uplink=10 * MB, stream=1 * MB)
+
+    _root_pull, child_pull = run(scenario).pulls
+
+    # The child's own download takes 10 s, three layers at a time. The rest is its wait for the root. Measured: 14.9 s.
+    assert child_pull.seconds < 16.5
 
 
 def test_a_new_manifest(run: Run) -> None:
     """No host is sent to the root before that may serve the manifest, so none has to ask twice."""
-    outcome = run(rollout([_FAST] * 4, [0.01], at_s=[0] + [0.005] * 3))
-    assert sum(" request method=" in line for line in outcome.log) < 27
+    scenario = rollout(hosts=[host()] * 4, layers_mb=[0.01], starts_s=[0] + [0.005] * 3, uplink=10 * MB)
+
+    outcome = run(scenario)
+
+    # Measured: 25 requests. If each of the three children asked twice, there would be 28.
+    assert count_requests(outcome) < 27
 
 
 def test_all_are_refused(simulator: Simulator) -> None:
-    """If the registry refuses all hosts, they don't find that out one by one. Each repeats its pull after 10 s."""
-    faults = [Fault(Mishap.REFUSE, 0, 9, host) for host in range(7)]
-    outcome = simulator.run(rollout([_FAST] * 7, [2], *faults, at_s=[0] + [0.05] * 6))
+    """If the registry refuses all hosts, they don't find that out one by one."""
+    scenario = rollout(
+        hosts=[host()] * 7,
+        layers_mb=[2],
+        starts_s=[0] + [0.05] * 6,
+        faults=[Fault(Mishap.REFUSE, at_s=0, for_s=9, host=number) for number in range(7)],
+        uplink=10 * MB,
+    )
+
+    outcome = simulator.run(scenario)
+
     assert not outcome.errors
-    assert outcome.seconds[-1] < 13
+    # The kubelet repeats a pull 10 s after its failure, so each first attempt must fail within 3 s. Measured: 12.2 s.
+    slowest_pull_s = max(outcome.seconds)
+    assert slowest_pull_s < 13
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
 def test_the_retry_of_a_failed_rollout(simulator: Simulator, release: str) -> None:
     """All hosts have failed on a layer. Their retries share one copy, although all begin before its first piece."""
-    scenario = rollout([replace(_FAST, containerd=release)] * 4, [3], at_s=[0] + [0.05] * 3)
-    outage = RegistryFault(503, 0, 9, build(scenario.images[0]).children[-1].digest)
-    outcome = simulator.run(replace(scenario, uplink=MB / 4, registry_faults=[outage]))
+    scenario = rollout(hosts=[host(containerd=release)] * 4, layers_mb=[3], starts_s=[0] + [0.05] * 3, uplink=MB / 4)
+    layer_fails = RegistryFault(status=503, at_s=0, for_s=9, path=first_layer_digest(scenario.images[0]))
+
+    outcome = simulator.run(replace(scenario, registry_faults=[layer_fails]))
+
     assert not outcome.errors
-    assert [len(each.failures) for each in outcome.pulls] == [1] * 4
+    assert [len(pull.failures) for pull in outcome.pulls] == [1] * 4
     assert outcome.copies < 1.01
 
 
 def test_a_config_hangs(simulator: Simulator) -> None:
     """Another host waits only some seconds for a root that gets no response for the config."""
-    hangs = RegistryFault(None, 0, 18, "/blobs/", every=1000)
-    outcome = simulator.run(replace(rollout([_FAST] * 2, [0.1]), registry_faults=[hangs]))
+    config_hangs = RegistryFault(status=None, at_s=0, for_s=18, path="/blobs/", every=_ONCE)
+    scenario = rollout(
+        hosts=[host()] * 2,
+        layers_mb=[0.1],
+        starts_s=one_after_another(2),
+        registry_faults=[config_hangs],
+        uplink=10 * MB,
+    )
+
+    outcome = simulator.run(scenario)
+
     assert not outcome.errors
-    assert outcome.pulls[1].seconds < 8
+    # A stalled config is given up after 5 s, where a layer gets 15 s. Measured: 4.9 s.
+    _root_pull, child_pull = outcome.pulls
+    assert child_pull.seconds < 8
 
 
 @pytest.mark.parametrize("seed", [3, 5])  # the seed decides which hosts are the coordinators
 def test_a_forgotten_root(run: Run, seed: int) -> None:
     """A host finds a running download, although the only mirror that knew the image's root has restarted."""
-    scenario = rollout([_FAST] * 2, [40], Fault(Mishap.CRASH, 0.5, 0.3, host=0), at_s=[0, 2.5])
-    assert run(replace(scenario, seed=seed)).copies < 1.01
+    # The root's containerd goes on with its download, which takes 4 s.
+    roots_mirror_restarts = Fault(Mishap.CRASH, at_s=0.5, for_s=0.3, host=0)
+    scenario = rollout(
+        hosts=[host()] * 2, layers_mb=[40], starts_s=[0, 2.5], faults=[roots_mirror_restarts], uplink=10 * MB, seed=seed
+    )
+
+    outcome = run(scenario)
+
+    assert outcome.copies < 1.01
 
 
 def test_a_root_needs_a_slot(run: Run) -> None:
     """Requests that wait for another root free their download slots for the image of which this host is the root."""
-    images = [Image("slow", [MB] * 3), Image("app", [10_000])]
-    pulls = [Pull(0, "slow"), Pull(1, "app", 0.11), Pull(1, "slow", 0.1)]
-    assert run(Scenario([replace(_FAST, containerd=OLD), _FAST], images, pulls, stream=0.2 * MB)).pulls[1].seconds < 2
+    slow_root, app_root = range(2)
+    scenario = Scenario(
+        hosts=[host(containerd=OLD), host()],
+        images=[Image("slow", layers=[1 * MB] * 3), Image("app", layers=[10_000])],
+        pulls=[Pull(slow_root, "slow"), Pull(app_root, "app", at_s=0.11), Pull(app_root, "slow", at_s=0.1)],
+        stream=0.2 * MB,
+    )
+
+    app_pull = pull_of(run(scenario), app_root, image="app")
+
+    # The three slow layers would keep all slots for 5 s. Measured: 0.25 s.
+    assert app_pull.seconds < 2
 
 
 def test_one_slot_is_enough(run: Run) -> None:
     """Two layers wait for a slow root's first bytes. They stay, since the host's own image can use the third slot."""
-    images = [Image("slow", [2 * MB] * 2), Image("app", [2 * MB])]
-    pulls = [Pull(0, "slow"), Pull(1, "app", 0.1), Pull(1, "slow", 0.5)]
-    assert run(Scenario([_FAST] * 2, images, pulls, stream=0.1 * MB)).copies < 1.01
+    slow_root, app_root = range(2)
+    scenario = Scenario(
+        hosts=[host()] * 2,
+        images=[Image("slow", layers=[2 * MB] * 2), Image("app", layers=[2 * MB])],
+        pulls=[Pull(slow_root, "slow"), Pull(app_root, "app", at_s=0.1), Pull(app_root, "slow", at_s=0.5)],
+        stream=0.1 * MB,  # so each first piece takes 10 s
+    )
+
+    outcome = run(scenario)
+
+    assert outcome.copies < 1.01
 
 
 def test_a_download_needs_a_slot(run: Run) -> None:
     """Base layers that wait for another image's root free a slot for the layer that this host must download."""
-    images = [Image("a", [], base=[MB] * 3), Image("b", [MB], base=[MB] * 3)]
-    hosts, pulls = [replace(_FAST, containerd=OLD), _FAST], [Pull(0, "a"), Pull(1, "b", 0.2)]
-    assert run(Scenario(hosts, images, pulls, stream=0.2 * MB)).pulls[1].seconds < 7
+    root_of_a, root_of_b = range(2)
+    base = [1 * MB] * 3
+    scenario = Scenario(
+        hosts=[host(containerd=OLD), host()],
+        images=[Image("a", layers=[], base=base), Image("b", layers=[1 * MB], base=base)],
+        pulls=[Pull(root_of_a, "a"), Pull(root_of_b, "b", at_s=0.2)],
+        stream=0.2 * MB,
+    )
+
+    pull_of_b = pull_of(run(scenario), root_of_b, image="b")
+
+    # The base takes 5 s, and so does the last layer. One after the other, they would take 10 s. Measured: 5.1 s.
+    assert pull_of_b.seconds < 7
 
 
 def test_one_download_stalls(run: Run) -> None:
-    """A host takes over a layer that stands still at the root, although the root's other layer arrives for 100 s."""
-    scenario = rollout([_FAST] * 2, [2, 30])
-    stall = RegistryFault(STALLS_BODY, 0, 130, build(scenario.images[0]).children[1].digest, every=1000)
-    assert run(replace(scenario, stream=0.3 * MB, registry_faults=[stall])).pulls[1].seconds < 108
+    """A host takes over a layer that stands still at the root, although the root's other layer keeps arriving."""
+    scenario = rollout(
+        hosts=[host()] * 2, layers_mb=[2, 30], starts_s=one_after_another(2), uplink=10 * MB, stream=0.3 * MB
+    )
+    small_layer = first_layer_digest(scenario.images[0])
+    stall = RegistryFault(status=STALLS_BODY, at_s=0, for_s=130, path=small_layer, every=_ONCE)
+
+    _root_pull, child_pull = run(replace(scenario, registry_faults=[stall])).pulls
+
+    # The large layer takes 100 s, and the root gets the small one only after 130 s. Measured: 99.8 s.
+    assert child_pull.seconds < 108
 
 
 def test_the_root_has_the_base(run: Run) -> None:
     """A mirror that has just started lacks the root's filter. It still gets the root's old layers at once."""
-    hosts = [replace(_FAST, options=NO_DEADLINE | {"bootstrap_peers": "10.0.0.1"})] * 3
-    images = [Image("a", [], base=[2 * MB] * 6), Image("b", [2 * MB], base=[2 * MB] * 6)]
-    pulls = [Pull(1, "a", 0.2), Pull(1, "b", 34.99), Pull(2, "b", 35.05)]
-    assert run(Scenario(hosts, images, pulls, [Fault(Mishap.RESTART, 0, 35, host=2)], seed=1)).pulls[2].seconds < 1
+    root, newcomer = 1, 2
+    base = [2 * MB] * 6
+    scenario = Scenario(
+        hosts=[host(options=_JOINS_HOST_0)] * 3,
+        images=[Image("a", layers=[], base=base), Image("b", layers=[2 * MB], base=base)],
+        pulls=[Pull(root, "a", at_s=0.2), Pull(root, "b", at_s=34.99), Pull(newcomer, "b", at_s=35.05)],
+        faults=[Fault(Mishap.RESTART, at_s=0, for_s=35, host=newcomer)],
+        seed=1,
+    )
+
+    newcomers_pull = pull_of(run(scenario), newcomer, image="b")
+
+    # The root's link needs 0.11 s for all layers. Measured: 0.16 s.
+    assert newcomers_pull.seconds < 1
 
 
 @pytest.mark.parametrize("seed", range(3))  # the seed decides which hosts are the coordinators
 def test_a_new_member(run: Run, seed: int) -> None:
-    """A host shares the download, although it asks before the gossip has told all coordinators of it.
+    """A host shares the download, although it asks before the gossip has told all coordinators of it."""
+    newcomer = 3
+    scenario = rollout(
+        hosts=[host(options=_JOINS_HOST_0)] * 4,
+        layers_mb=[3] * 3,
+        starts_s=[0.8, 0.9, 0.9, 1.02],
+        faults=[Fault(Mishap.RESTART, at_s=0, for_s=1, host=newcomer)],
+        uplink=10 * MB,
+        seed=seed,
+    )
 
-    It downloads only the layers that it coordinates itself, since no report of the root has reached it yet.
-    """
-    hosts = [replace(_FAST, options=NO_DEADLINE | {"bootstrap_peers": "10.0.0.1"})] * 4
-    scenario = rollout(hosts, [3] * 3, Fault(Mishap.RESTART, 0, 1, host=3), at_s=[0.8, 0.9, 0.9, 1.02])
-    outcome = run(replace(scenario, seed=seed))
-    members = dict(re.findall(r"member joined node=(\S+) member=(\S+)", "\n".join(outcome.log)))
+    outcome = run(scenario)
+
+    # The newcomer may download the layers that it coordinates itself, since no report of the root has reached it yet.
+    members_by_node = dict(re.findall(r"member joined node=(\S+) member=(\S+)", "\n".join(outcome.log)))
     _config, *layers = build(scenario.images[0]).children
-    coordinators = [min(members.values(), key=partial(coordinator_rank, each.digest)) for each in layers]
-    assert outcome.copies < 1.01 + coordinators.count(members["n3"]) / len(layers)
+    coordinators = [min(members_by_node.values(), key=partial(coordinator_rank, layer.digest)) for layer in layers]
+    newcomers_layers = coordinators.count(members_by_node[f"n{newcomer}"])
+    assert outcome.copies < 1.01 + newcomers_layers / len(layers)
 
 
 def test_dead_coordinators(run: Run) -> None:
     """A pull hardly waits for coordinators whose machines have crashed since the last pull."""
-    images = [Image(name, [2 * MB] * 6) for name in ("earlier", "app")]
-    faults = [Fault(Mishap.CUT, 2.4, 20, host) for host in (1, 2)]
-    outcome = run(Scenario([_FAST] * 3, images, [Pull(0, "earlier"), Pull(0, "app", 2.5)], faults, 125 * MB))
-    assert outcome.pulls[1].seconds < 2
+    survivor, *crashed = range(3)
+    scenario = Scenario(
+        hosts=[host()] * 3,
+        images=[Image("earlier", layers=[2 * MB] * 6), Image("app", layers=[2 * MB] * 6)],
+        pulls=[Pull(survivor, "earlier"), Pull(survivor, "app", at_s=2.5)],
+        faults=[Fault(Mishap.CUT, at_s=2.4, for_s=20, host=number) for number in crashed],
+        uplink=125 * MB,
+    )
+
+    later_pull = pull_of(run(scenario), survivor, image="app")
+
+    # One unanswered long poll would take up to 2 s. Measured: 0.8 s, and 0.2 s for the pull before the crash.
+    assert later_pull.seconds < 2
 
 
 def test_an_isolated_host(run: Run) -> None:
     """If no coordinator responds although the gossip sees no fault, a pull does not try all of them."""
-    hosts, faults = [replace(_FAST, receives=125 * MB)] * 16, [Fault(Mishap.FREEZE, 0.9, 60, n) for n in range(15)]
-    assert run(FleetScenario(hosts, [Image("app", [2 * MB] * 3)], [Pull(15, "app", 1)], faults)).seconds[-1] < 12
+    *frozen, isolated = range(16)
+    scenario = FleetScenario(  # its gossip does not notice faults
+        hosts=[host(receives=125 * MB)] * 16,
+        images=[Image("app", layers=[2 * MB] * 3)],
+        pulls=[Pull(isolated, "app", at_s=1)],
+        faults=[Fault(Mishap.FREEZE, at_s=0.9, for_s=60, host=number) for number in frozen],
+    )
+
+    (pull,) = run(scenario).pulls
+
+    # Each of the 15 frozen coordinators would cost at least its timeout of 1 s. Measured: 5.3 s.
+    assert pull.seconds < 12
 
 
 def test_small_layers_on_a_thin_uplink(run: Run) -> None:
     """The root's files show no byte for 10 s, since containerd writes whole pieces. The others go on waiting."""
-    assert run(replace(rollout([_FAST] * 3, [1] * 3), uplink=0.3 * MB)).copies < 1.01
+    scenario = rollout(hosts=[host()] * 3, layers_mb=[1] * 3, starts_s=one_after_another(3), uplink=0.3 * MB)
+
+    outcome = run(scenario)
+
+    assert outcome.copies < 1.01

@@ -22,6 +22,7 @@ from lab.simulation.pulls.scenario import (
     Scenario,
     promised_s,
 )
+from tests.simulation.outcomes import pull_of
 
 #: The holders have pulled the image by this time, and the other hosts begin.
 AT_S = 30.0
@@ -53,44 +54,92 @@ def test_a_slow_holder_occupies_all_download_slots(run: Run, release: str) -> No
 
 def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
     """An earlier pull with one huge layer takes only one slot. So its size is no reason to stay with a slow holder."""
-    scenario = held([Host(link=10 * MB)], [Host(NEW)], Fault(Mishap.SLOW, AT_S - 1, 90, host=0))
-    images, pulls = [_IMAGE, Image("huge", [700 * MB])], [*scenario.pulls, Pull(1, "huge", AT_S - 2)]
-    outcome = run(replace(scenario, images=images, pulls=pulls))
-    assert outcome.pulls[1].seconds < promised_s(12)  # at half of the uplink; the holder would need 60 s
+    holder, client = range(2)
+    scenario = Scenario(
+        hosts=[Host(link=10 * MB), Host()],
+        images=[Image("app", layers=[10 * MB] * 6), Image("huge", layers=[700 * MB])],
+        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=AT_S), Pull(client, "huge", at_s=AT_S - 2)],
+        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=holder)],
+        uplink=10 * MB,
+    )
+
+    app_pull = pull_of(run(scenario), client, image="app")
+
+    # At half of the uplink, "app" takes 12 s, for which 34 s are promised. The slow holder would need 60 s.
+    # Measured: 30.6 s.
+    assert app_pull.seconds < promised_s(without_s=12)
 
 
 @pytest.mark.parametrize("by_tag", [False, True])
 def test_a_queued_pull(run: Run, by_tag: bool) -> None:
     """A pull gets its first download slot only when the pull before it leaves a slow holder. That wait counts."""
-    images = [Image("first", [4 * MB] * 3), Image("queued", [4 * MB] * 3)]
-    pulls = [Pull(0, "first"), Pull(0, "queued"), Pull(1, "first", AT_S), Pull(1, "queued", AT_S + 0.5, by_tag)]
-    slow = Fault(Mishap.SLOW, AT_S - 1, 90, host=0)
-    outcome = run(Scenario([Host(link=10 * MB), Host(NEW)], images, pulls, [slow], 10 * MB))
-    assert outcome.pulls[-1].seconds < promised_s(2)
+    holder, client = range(2)
+    scenario = Scenario(
+        hosts=[Host(link=10 * MB), Host()],
+        images=[Image("first", layers=[4 * MB] * 3), Image("queued", layers=[4 * MB] * 3)],
+        pulls=[
+            Pull(holder, "first"),
+            Pull(holder, "queued"),
+            Pull(client, "first", at_s=AT_S),
+            Pull(client, "queued", at_s=AT_S + 0.5, by_tag=by_tag),
+        ],
+        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=holder)],
+        uplink=10 * MB,
+    )
+
+    queued_pull = pull_of(run(scenario), client, image="queued")
+
+    # Without mirrors, the queued pull takes about 2 s, for which 14 s are promised. Measured: 10.3 s, of which it
+    # waits 7 s for its first slot.
+    assert queued_pull.seconds < promised_s(without_s=2)
 
 
 @pytest.mark.parametrize("by_tag", [False, True])
 def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool) -> None:
     """A small pull is late already when a large one leaves its slow holder. But its own holder beats the registry."""
-    images = [Image("first", [20 * MB] * 3), Image("queued", [4 * MB] * 3)]
-    pulls = [Pull(0, "first"), Pull(2, "queued", 10), Pull(1, "first", AT_S), Pull(1, "queued", AT_S + 0.5, by_tag)]
-    slow = Fault(Mishap.SLOW, AT_S - 1, 100, host=0)
-    hosts = [Host(link=10 * MB), Host(NEW), Host(link=25 * MB, latency_s=0.01)]
-    queued = simulator.run(Scenario(hosts, images, pulls, [slow], 10 * MB)).pulls[-1]
-    assert (queued.failures, queued.registry_bytes) == ([], 0)
-    assert promised_s(1.2) < queued.seconds < promised_s(6)
+    slow_holder, client, fast_holder = range(3)
+    scenario = Scenario(
+        hosts=[Host(link=10 * MB), Host(), Host(link=25 * MB, latency_s=0.01)],
+        images=[Image("first", layers=[20 * MB] * 3), Image("queued", layers=[4 * MB] * 3)],
+        pulls=[
+            Pull(slow_holder, "first"),
+            Pull(fast_holder, "queued", at_s=10),
+            Pull(client, "first", at_s=AT_S),
+            Pull(client, "queued", at_s=AT_S + 0.5, by_tag=by_tag),
+        ],
+        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=100, host=slow_holder)],
+        uplink=10 * MB,
+    )
+
+    queued_pull = pull_of(simulator.run(scenario), client, image="queued")
+
+    assert (queued_pull.failures, queued_pull.registry_bytes) == ([], 0)
+    # The registry needs 1.2 s for the small image, and 6 s for the large one. The lower bound (12.4 s) shows that the
+    # pull really was late, and the upper one (22 s) is the promise for the large image. Measured: 18.2 s.
+    assert promised_s(without_s=1.2) < queued_pull.seconds < promised_s(without_s=6)
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("root", [0, 1])
-def test_a_registry_is_fast_again(run: Run, root: int, seed: int) -> None:
+@pytest.mark.parametrize("holder", [0, 1])
+def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
     """A download counts although its pull ends before the next report is due. So a slow period is forgotten."""
-    images = [Image("before", [2 * MB]), Image("app", [10 * MB] * 3)]
-    pulls = [Pull(root, "before"), Pull(root, "app", 15), Pull(2, "app", 20)]
-    crawl = Fault(Mishap.CRAWL, 19, 90, host=root)
-    scenario = Scenario([Host(link=100 * MB)] * 3, images, pulls, [crawl], MB / 4, seed=seed)
-    outcome = run(replace(scenario, later_uplink=100 * MB, rollout_at_s=14))
-    assert outcome.pulls[-1].seconds < promised_s(0.4)  # the holder would need 30 s
+    client = 2
+    slow_download, fast_download = Pull(holder, "before"), Pull(holder, "app", at_s=15)
+    scenario = Scenario(
+        hosts=[Host(link=100 * MB)] * 3,
+        images=[Image("before", layers=[2 * MB]), Image("app", layers=[10 * MB] * 3)],
+        pulls=[slow_download, fast_download, Pull(client, "app", at_s=20)],
+        faults=[Fault(Mishap.CRAWL, at_s=19, for_s=90, host=holder)],
+        uplink=MB / 4,
+        later_uplink=100 * MB,
+        rollout_at_s=14,
+        seed=seed,
+    )
+
+    client_pull = pull_of(run(scenario), client)
+
+    # The fast registry needs 0.4 s, for which 10.8 s are promised. The holder would need 30 s. Measured: 7.2 s.
+    assert client_pull.seconds < promised_s(without_s=0.4)
 
 
 def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scenario:
@@ -125,12 +174,24 @@ def test_a_refusal_fails_only_one_pod(simulator: Simulator) -> None:
 
 
 def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
-    """If a slow holder makes a pull late, another host copies the growing layer when that holder is gone."""
-    faults = Fault(Mishap.SLOW, AT_S - 1, 17, host=0), Fault(Mishap.CRASH, AT_S + 16, 30, host=0)
-    pulls = [Pull(0, "app"), Pull(1, "app", AT_S), Pull(2, "app", AT_S + 17)]
-    outcome = run(Scenario([Host(link=10 * MB), Host(), Host()], [Image("app", [60 * MB])], pulls, faults, 10 * MB))
-    assert outcome.pulls[1].registry_bytes > 40 * MB
-    assert outcome.pulls[2].registry_bytes < NO_LAYER
+    """A slow holder makes a pull fall back to the registry, and then dies. A second client copies the growing layer."""
+    holder, first_client, second_client = range(3)
+    scenario = Scenario(
+        hosts=[Host(link=10 * MB), Host(), Host()],
+        images=[Image("app", layers=[60 * MB])],
+        pulls=[Pull(holder, "app"), Pull(first_client, "app", at_s=AT_S), Pull(second_client, "app", at_s=AT_S + 17)],
+        faults=[
+            Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=17, host=holder),
+            Fault(Mishap.CRASH, at_s=AT_S + 16, for_s=30, host=holder),
+        ],
+        uplink=10 * MB,
+    )
+
+    outcome = run(scenario)
+
+    # The first client really has fallen back. Measured: 46 of the 60 MB.
+    assert pull_of(outcome, first_client).registry_bytes > 40 * MB
+    assert pull_of(outcome, second_client).registry_bytes < NO_LAYER
 
 
 @pytest.mark.parametrize(("mishap", "hosts"), [(Mishap.SLOW, 1), (Mishap.FREEZE, 2)])
@@ -169,12 +230,21 @@ def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
 
 @pytest.mark.parametrize("mishap", [Mishap.REMOVE, Mishap.RESTART, Mishap.CRASH, Mishap.CUT], ids=lambda it: it.name)
 def test_the_zone_gate_is_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
-    """The coordinator still knows that the gate had the image. Its zone does not wait for it."""
-    hosts = [Host(options={"zone": zone, **NO_DEADLINE}) for zone in "abb"]
-    pulls = [Pull(0, "app"), Pull(1, "app", AT_S), Pull(2, "app", AT_S + 2)]
-    outcome = run(Scenario(hosts, [_IMAGE], pulls, [Fault(mishap, AT_S + 1.5, 30, host=1)], 10 * MB))
-    assert outcome.pulls[2].seconds < 2
-    assert outcome.pulls[2].registry_bytes < NO_LAYER
+    """The coordinator still knows that a lost gate had the image. The next host of its zone does not wait for it."""
+    holder, gate, neighbour = range(3)
+    scenario = Scenario(
+        hosts=[Host(options={"zone": zone, **NO_DEADLINE}) for zone in ("a", "b", "b")],
+        images=[Image("app", layers=[10 * MB] * 6)],
+        pulls=[Pull(holder, "app"), Pull(gate, "app", at_s=AT_S), Pull(neighbour, "app", at_s=AT_S + 2)],
+        faults=[Fault(mishap, at_s=AT_S + 1.5, for_s=30, host=gate)],
+        uplink=10 * MB,
+    )
+
+    neighbours_pull = pull_of(run(scenario), neighbour)
+
+    # A copy from the holder takes 0.5 s. Measured: just that, or 1.1 s if the gate has lost its network.
+    assert neighbours_pull.seconds < 2
+    assert neighbours_pull.registry_bytes < NO_LAYER
 
 
 def test_a_filtered_download_is_not_shared(run: Run) -> None:
@@ -202,8 +272,21 @@ def test_the_only_holder_pauses(run: Run, release: str, has_registry: bool, afte
 )
 def test_the_only_holder_fails_in_an_outage(run: Run, mishap: Mishap, after_s: float, for_s: float) -> None:
     """Without a registry, the first attempt waits for the holder, even if the gossip has given it up."""
-    faults = Fault(mishap, AT_S + after_s, for_s, host=0), Fault(Mishap.BLOCK, AT_S - 9, 90, host=1)
-    assert run(held([Host()], [Host()], *faults)).pulls[1].seconds < for_s + 2.5
+    holder, client = range(2)
+    holder_is_away = Fault(mishap, at_s=AT_S + after_s, for_s=for_s, host=holder)
+    client_loses_registry = Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=client)
+    scenario = Scenario(
+        hosts=[Host(), Host()],
+        images=[Image("app", layers=[10 * MB] * 6)],
+        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=AT_S)],
+        faults=[holder_is_away, client_loses_registry],
+        uplink=10 * MB,
+    )
+
+    client_pull = pull_of(run(scenario), client)  # `run` asserts that no attempt has failed
+
+    # The copy itself takes 0.5 s. Measured: 0.4 to 0.9 s longer than the holder is away.
+    assert client_pull.seconds < for_s + 2.5
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -223,11 +306,28 @@ def test_the_only_holder_is_killed(run: Run, release: str) -> None:
     assert pull.seconds < 6 + 1
 
 
-@pytest.mark.parametrize(("options", "max_s"), [({}, promised_s(6)), (NO_DEADLINE, 20 + 6 + 6)])
+@pytest.mark.parametrize(
+    ("options", "max_s"),
+    [
+        ({}, promised_s(without_s=6)),  # 22 s. Measured: 18.5 s.
+        (NO_DEADLINE, 20 + 6 + 6),  # One wait, the download, and a margin. Measured: 25.6 s.
+    ],
+)
 def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], max_s: float) -> None:
     """The registry takes over at the deadline. Without one, the pull waits for 20 s once, and not for each layer."""
-    outcome = run(held([Host()], [Host(options=options)], Fault(Mishap.FREEZE, AT_S + 0.1, 60, host=0)))
-    assert 6 < outcome.pulls[1].seconds < max_s
+    holder, client = range(2)
+    scenario = Scenario(
+        hosts=[Host(), Host(options=options)],
+        images=[Image("app", layers=[10 * MB] * 6)],
+        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=AT_S)],
+        faults=[Fault(Mishap.FREEZE, at_s=AT_S + 0.1, for_s=60, host=holder)],
+        uplink=10 * MB,
+    )
+
+    client_pull = pull_of(run(scenario), client)
+
+    # The registry needs 6 s for the whole image, so the lower bound shows that the pull has waited for the holder.
+    assert 6 < client_pull.seconds < max_s
 
 
 def test_busy_holders_without_a_deadline(run: Run) -> None:

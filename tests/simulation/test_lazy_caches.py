@@ -21,6 +21,7 @@ from lab.simulation.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
+from tests.simulation.outcomes import pull_of
 
 _LAYER_BYTES = 5 * MB
 #: By this time, host 0 has the image, and loses its layers.
@@ -53,10 +54,17 @@ def run_to_end(simulator: Simulator, scenario: Scenario) -> Outcome:
 @pytest.mark.parametrize("by_tag", [False, True])
 @pytest.mark.parametrize("has_index", [False, True])
 def test_a_lazy_cache(simulator: Simulator, release: str, layout: Layout, by_tag: bool, has_index: bool) -> None:
-    """The second attempt works, by tag and by digest, and also below an index."""
-    scenario = without_layers([Host(release, layout=layout)], by_tag=by_tag, has_index=has_index)
+    """A pull from a lazy cache works at its second attempt, by tag and by digest, and also below an index.
+
+    The cache has a layer only after a request for its manifest. In the first attempt, a peer that lacks the layers
+    serves the manifest, so the cache refuses them. In the second, the mirror leaves the manifest to the cache.
+    """
+    client = 1
+    scenario = without_layers([Host(containerd=release, layout=layout)], by_tag=by_tag, has_index=has_index)
+
     outcome = run_to_end(simulator, replace(scenario, lazy_from_s=_DISCARD_AT_S))
-    assert len(outcome.pulls[-1].failures) == 1
+
+    assert len(pull_of(outcome, client).failures) == 1
 
 
 def test_the_retries_share_the_layers(simulator: Simulator) -> None:
@@ -94,17 +102,22 @@ def test_a_registry_that_refuses_manifests(
 @pytest.mark.parametrize("release", [OLD, NEW])
 def test_a_silent_registry(simulator: Simulator, release: str) -> None:
     """If a peer has the layers by the second attempt, that does not wait for a registry that has begun to hang."""
-    scenario = without_layers([Host(release)])
-    second_holder = Pull(host=2, image="app")
-    holder_restarts = Fault(Mishap.RESTART, _PULL_AT_S - 2, for_s=5, host=2)
-    registry_faults = [RegistryFault(503, _PULL_AT_S - 1, for_s=3), RegistryFault(None, _PULL_AT_S + 2, for_s=120)]
+    client, full_holder = 1, 2
+    scenario = without_layers([Host(containerd=release)])
+    # The first attempt fails, since neither the only host with the layers nor the registry sends them.
+    holder_restarts = Fault(Mishap.RESTART, at_s=_PULL_AT_S - 2, for_s=5, host=full_holder)
+    registry_fails = RegistryFault(status=503, at_s=_PULL_AT_S - 1, for_s=3)
+    registry_hangs = RegistryFault(status=None, at_s=_PULL_AT_S + 2, for_s=120)
     scenario = replace(
         scenario,
         hosts=[*scenario.hosts, Host()],
-        pulls=[second_holder, *scenario.pulls],
+        pulls=[Pull(full_holder, "app"), *scenario.pulls],
         faults=[*scenario.faults, holder_restarts],
-        registry_faults=registry_faults,
+        registry_faults=[registry_fails, registry_hangs],
     )
-    pull = run_to_end(simulator, scenario).pulls[-1]
-    assert len(pull.failures) == 1
-    assert pull.seconds < BACK_OFF_S + 2
+
+    client_pull = pull_of(run_to_end(simulator, scenario), client)
+
+    assert len(client_pull.failures) == 1
+    # The kubelet's back-off takes 10 s, so both attempts together must take less than 2 s. Measured: 10.2 s.
+    assert client_pull.seconds < BACK_OFF_S + 2

@@ -27,6 +27,7 @@ from lab.simulation.pulls.scenario import (
     Scenario,
     Secret,
 )
+from tests.simulation.outcomes import pull_of
 
 #: When the second host begins to pull. By then, the first one has all images.
 AT_S = 20.0
@@ -75,11 +76,25 @@ def first_in_outage(layout: Layout) -> tuple[int, str]:
 
 @all_layouts
 def test_a_healthy_registry_is_never_checked(simulator: Simulator, layout: Layout) -> None:
-    """Pulls of new and of held images, also of one that the node has, cause no check."""
-    images = [Image("app", [20 * MB] * 3), Image("other", [1000], has_index=True)]
-    pulls = [Pull(host, it.name, at_s, by_tag=True) for host in (0, 1) for it in images for at_s in (host, 3, 9, 30)]
-    hosts = [Host(OLD, layout=layout), Host(NEW, layout=layout)]
-    outcome = simulator.run(Scenario(hosts, images, [*pulls, Pull(0, "app", 60)], uplink=5 * MB))
+    """Pulls of new and of held images, also of one that the node has, cause no check of the registry."""
+    # The download of "app" takes 12 s. So its pulls at 3 s and 9 s overlap with the first, and later ones don't.
+    images = [Image("app", layers=[20 * MB] * 3), Image("other", layers=[1000], has_index=True)]
+    pulls_by_tag = [
+        Pull(host, image.name, at_s=at_s, by_tag=True)
+        for host, starts_s in enumerate([(0, 3, 9, 30), (1, 3, 9, 30)])
+        for image in images
+        for at_s in starts_s
+    ]
+    pull_by_digest = Pull(host=0, image="app", at_s=60)
+    scenario = Scenario(
+        hosts=[Host(containerd=OLD, layout=layout), Host(containerd=NEW, layout=layout)],
+        images=images,
+        pulls=[*pulls_by_tag, pull_by_digest],
+        uplink=5 * MB,
+    )
+
+    outcome = simulator.run(scenario)
+
     assert (outcome.errors, outcome.checks) == ([], 0)
 
 
@@ -122,17 +137,33 @@ def test_a_registry_that_hangs(simulator: Simulator, release: str, check_s: floa
     assert max(each.seconds for each in pulls[1:]) < check_s + 1
 
 
-@pytest.mark.parametrize("syncing", [1, 2])
-def test_a_cache_that_syncs_another_image(simulator: Simulator, syncing: int) -> None:
+@pytest.mark.parametrize("syncing_images", [1, 2])
+def test_a_cache_that_syncs_another_image(simulator: Simulator, syncing_images: int) -> None:
     """Although other names have timed out, a tag for which the registry needs 7 s gives the registry's new image."""
-    large = [Image(f"large{number}", [1000]) for number in range(syncing)]
-    images = [Image("old", [1000], pushed_to="app"), Image("new", [1000], pushed_to="app", pushed_at_s=30), *large]
-    pulls = [Pull(0, "old", by_tag=True), *(Pull(1, it.name, 30, by_tag=True) for it in large)]
-    scenario = Scenario([Host(NEW)] * 2, images, [*pulls, Pull(1, "new", 100, by_tag=True)], first_byte_s=7)
-    syncs = RegistryFault(None, 29, 150, "/large./manifests/v1")
-    outcome = simulator.run(replace(scenario, registry_faults=[syncs], patience_s=300))
+    holder, client = range(2)
+    old = Image("old", layers=[1000], pushed_to="app")
+    new = Image("new", layers=[1000], pushed_to="app", pushed_at_s=30)
+    large_images = [Image(f"large{number}", layers=[1000]) for number in range(syncing_images)]
+    large_images_hang = RegistryFault(status=None, at_s=29, for_s=150, path="/large./manifests/v1")
+    scenario = Scenario(
+        hosts=[Host()] * 2,
+        images=[old, new, *large_images],
+        pulls=[
+            Pull(holder, "old", by_tag=True),
+            *(Pull(client, image.name, at_s=30, by_tag=True) for image in large_images),
+            Pull(client, "new", at_s=100, by_tag=True),
+        ],
+        registry_faults=[large_images_hang],
+        first_byte_s=7,
+        patience_s=300,
+    )
+
+    outcome = simulator.run(scenario)
+
+    # The hanging names have made the client's mirror declare an outage. Its pod still does not get the holder's image.
     assert any("registry is down" in line for line in outcome.log)
-    assert (outcome.errors, [each.image for each in outcome.pulls[-1].attempts]) == ([], ["new"])
+    received_images = [attempt.image for attempt in pull_of(outcome, client, image="new").attempts]
+    assert (outcome.errors, received_images) == ([], ["new"])
 
 
 @all_layouts
@@ -175,11 +206,18 @@ def test_all_mirrors_restart_in_the_outage(simulator: Simulator) -> None:
 
 
 @all_layouts
-@pytest.mark.parametrize("back_s", [1.0, 30.0])
-def test_the_outage_returns(simulator: Simulator, back_s: float, layout: Layout) -> None:
+@pytest.mark.parametrize("back_for_s", [1.0, 30.0])
+def test_the_outage_returns(simulator: Simulator, back_for_s: float, layout: Layout) -> None:
     """The registry resolves a tag as soon as it is back, and the next outage is noticed like the first."""
-    outages = RegistryFault(503, 10, 50), RegistryFault(503, 60 + back_s, FOREVER_S)
-    pulls, _ = run(simulator, *outages, starts_s=[AT_S, 60.5, 61 + back_s], layout=layout)
+    back_at_s = 60
+    first_outage = RegistryFault(status=503, at_s=10, for_s=50)
+    second_outage = RegistryFault(status=503, at_s=back_at_s + back_for_s, for_s=FOREVER_S)
+    # One pull begins in the first outage, one between the two, and one in the second.
+    starts_s = [AT_S, back_at_s + 0.5, second_outage.at_s + 1]
+
+    pulls, _ = run(simulator, first_outage, second_outage, starts_s=starts_s, layout=layout)
+
+    # Each pair says which attempt has worked, and who has resolved the tag.
     assert attempts(pulls) == [first_in_outage(layout), (1, "registry"), first_in_outage(layout)]
 
 
@@ -279,15 +317,30 @@ def pull_a_moved_tag(simulator: Simulator, fault: Fault, *other_pulls: Pull) -> 
 @pytest.mark.parametrize(
     ("fault", "other_pulls"),
     [
-        pytest.param(Fault(Mishap.FREEZE, 39.9, 2, host=1), [], id="it pauses"),
-        pytest.param(Fault(Mishap.CUT, 39.9, 2, host=1), [], id="it drops SYNs, as with a full backlog"),
-        pytest.param(Fault(Mishap.FREEZE, 38.4, 4, host=1), [Pull(2, "other", 38.5)], id="it has just timed out"),
-        pytest.param(Fault(Mishap.CUT, 38.4, 3, host=1), [Pull(2, "other", 38.5)], id="it was just unreachable"),
+        pytest.param(Fault(Mishap.FREEZE, at_s=39.9, for_s=2, host=1), [], id="it pauses"),
+        pytest.param(Fault(Mishap.CUT, at_s=39.9, for_s=2, host=1), [], id="it drops SYNs, as with a full backlog"),
+        pytest.param(
+            Fault(Mishap.FREEZE, at_s=38.4, for_s=4, host=1),
+            [Pull(host=2, image="other", at_s=38.5)],
+            id="it has just timed out",
+        ),
+        pytest.param(
+            Fault(Mishap.CUT, at_s=38.4, for_s=3, host=1),
+            [Pull(host=2, image="other", at_s=38.5)],
+            id="it was just unreachable",
+        ),
     ],
 )
 def test_the_holder_of_the_newer_image_is_late(simulator: Simulator, fault: Fault, other_pulls: list[Pull]) -> None:
-    """In an outage, a pod gets the newer image although its only holder responds seconds after the other one."""
-    assert pull_a_moved_tag(simulator, fault, *other_pulls).attempts[-1].image == "new"
+    """In an outage, a pod gets the newer image although its only holder responds seconds after the other one.
+
+    Host 2 pulls the tag at 40 s. Host 0 has the old image, and host 1, which has the fault, the new one. Only host 1
+    has the image "other", so a pull of that makes host 2 run into the fault just before.
+    """
+    pull = pull_a_moved_tag(simulator, fault, *other_pulls)
+
+    last_attempt = pull.attempts[-1]
+    assert last_attempt.image == "new"
 
 
 def test_the_holder_of_the_newer_image_stays_frozen(simulator: Simulator) -> None:
@@ -298,9 +351,13 @@ def test_the_holder_of_the_newer_image_stays_frozen(simulator: Simulator) -> Non
 
 
 def test_a_moved_tag_among_many_holders(simulator: Simulator) -> None:
-    """Thousands of old holders pull at once, and all get the image that three nodes have pulled a moment before."""
-    fleet = MovedTag(5000, stand_ins=28)
+    """In an outage, thousands of nodes with a tag's old image pull the tag. All get the new one, which three have."""
+    # The 28 simulated hosts together cause the load of all 5,000 nodes.
+    fleet = MovedTag(nodes=5000, stand_ins=28, new_holders=3)
+
     (rollout,) = fleet.measured(simulator.run(fleet.scenario()))
+
+    # These count the hosts that have got the new image at their first attempt, and those that have got the old one.
     assert (rollout.new, rollout.old) == (fleet.hosts, 0)
 
 
@@ -358,7 +415,16 @@ def images_in_outage(simulator: Simulator, starts_s: Sequence[tuple[int, float]]
 
 def test_a_tag_that_moves_twice_in_a_minute(simulator: Simulator) -> None:
     """A holder's filter still has the bits of its previous digest, but its tombstone makes the other node ask it."""
-    assert images_in_outage(simulator, [(0, 1), (0, 4), (1, 5), (0, 15), (1, AT_S)]) == ["c"]
+    holder, client = range(2)
+    starts_s = [
+        (holder, 1),  # The tag means "a".
+        (holder, 4),  # It has moved to "b", which both hosts get.
+        (client, 5),
+        (holder, 15),  # It has moved to "c", which only the holder gets.
+        (client, AT_S),  # The registry is down.
+    ]
+
+    assert images_in_outage(simulator, starts_s) == ["c"]
 
 
 def test_the_only_holder_of_the_winner_keeps_it(simulator: Simulator) -> None:

@@ -22,6 +22,7 @@ from lab.simulation.pulls.scenario import (
     promised_s,
     scenario_of,
 )
+from tests.simulation.outcomes import pull_of
 
 _IMAGE = Image("app", [5 * MB] * 8)
 #: Hosts without a deadline, so that the tests show what the herd itself does.
@@ -90,20 +91,43 @@ def test_several_images_at_once(run: Run) -> None:
 
 def test_images_with_the_same_base(run: Run) -> None:
     """Two roots don't wait for each other's copy of a layer that both images have."""
-    images = [Image(name, [MB], base=[5 * MB] * 4) for name in "ab"]
-    pulls = [Pull(0, "a"), Pull(1, "b"), Pull(0, "b", 0.02), Pull(1, "a", 0.02)]
-    outcome = run(Scenario([_OLD] * 2, images, pulls, patience_s=1))
+    root_of_a, root_of_b = range(2)
+    base = [5 * MB] * 4
+    scenario = Scenario(
+        hosts=[Host(containerd=OLD, options=NO_DEADLINE)] * 2,
+        images=[Image("a", layers=[1 * MB], base=base), Image("b", layers=[1 * MB], base=base)],
+        pulls=[
+            Pull(root_of_a, "a"),
+            Pull(root_of_b, "b"),
+            Pull(root_of_a, "b", at_s=0.02),
+            Pull(root_of_b, "a", at_s=0.02),
+        ],
+        uplink=25 * MB,
+        patience_s=1,
+    )
+
+    outcome = run(scenario)
+
     assert outcome.copies < 1.05
-    assert outcome.seconds[-1] < 2
+    # The registry needs 0.9 s to send each layer once. Measured: 1.0 s.
+    slowest_pull_s = max(outcome.seconds)
+    assert slowest_pull_s < 2
 
 
 @pytest.mark.parametrize("has_index", [False, True])
 def test_nobody_waits_for_a_remote_snapshotter(run: Run, has_index: bool) -> None:
     """A host whose snapshotter gets the layers itself is no root, although it begins first."""
-    images = [replace(_IMAGE, has_index=has_index)]
-    outcome = run(herd([replace(_NEW, snapshotter="soci"), _NEW, _OLD], images=images, uplink=250 * MB))
+    soci_host = replace(_NEW, snapshotter="soci")
+    image = Image("app", layers=[5 * MB] * 8, has_index=has_index)
+    scenario = herd([soci_host, _NEW, _OLD], images=[image], uplink=250 * MB)
+
+    outcome = run(scenario)
+
+    # The snapshotter takes one copy, and the other two hosts share another.
     assert outcome.copies < 2.01
-    assert outcome.seconds[-1] < outcome.scenario.fastest_s + 0.7
+    # One download (`fastest_s`) takes 0.32 s. Measured: 0.5 s.
+    slowest_pull_s = max(outcome.seconds)
+    assert slowest_pull_s < scenario.fastest_s + 0.7
 
 
 def test_a_remote_snapshotter_with_a_usual_image(run: Run) -> None:
@@ -130,15 +154,29 @@ def test_the_root_dies(run: Run, host: Host) -> None:
 @pytest.mark.parametrize("seed", range(4))  # the seed decides which hosts are the coordinators
 def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
     """The root's containerd goes on while its mirror restarts, so no other host downloads the image."""
-    assert run(replace(herd([_NEW] * 3, Fault(Mishap.CRASH, 1, 1)), seed=seed)).copies < 1.1
+    # A fault without a host hits the root, here 1 s into a download of 4 s.
+    roots_mirror_restarts = Fault(Mishap.CRASH, at_s=1, for_s=1)
+    scenario = herd([_NEW] * 3, roots_mirror_restarts, images=[Image("app", layers=[5 * MB] * 8)], uplink=10 * MB)
+
+    outcome = run(replace(scenario, seed=seed))
+
+    # Measured: 1.0 copies from the registry.
+    assert outcome.copies < 1.1
 
 
-@pytest.mark.parametrize("for_s", [5, 11])
-def test_the_mirror_of_the_root_restarts_slowly(run: Run, for_s: float) -> None:
-    """A long download waits for it, even after the gossip has given it up. A second download would share the uplink."""
-    images, crash = [Image("app", [15 * MB, 9 * MB, 5 * MB, 2 * MB])], Fault(Mishap.CRASH, 6, for_s)
+@pytest.mark.parametrize("restart_s", [5, 11])
+def test_the_mirror_of_the_root_restarts_slowly(run: Run, restart_s: float) -> None:
+    """A long download waits for the root's mirror, even after the gossip has given that up."""
+    # A fault without a host hits the root, here 6 s into a download of 31 s.
+    roots_mirror_restarts = Fault(Mishap.CRASH, at_s=6, for_s=restart_s)
+    image = Image("app", layers=[15 * MB, 9 * MB, 5 * MB, 2 * MB])
+    scenario = herd([Host()] * 3, roots_mirror_restarts, images=[image], uplink=1 * MB)
+
     # With the seeds 0 and 2, a host estimates the registry's speed too high, and so waits for less than 11 s.
-    assert run(replace(herd([Host(NEW)] * 3, crash, images=images, uplink=MB), seed=1)).copies < 1.1
+    outcome = run(replace(scenario, seed=1))
+
+    # A second download would share the thin uplink with the first. Measured: 1.0 copies from the registry.
+    assert outcome.copies < 1.1
 
 
 def test_a_short_download_does_not_await_a_restart(run: Run) -> None:
@@ -168,9 +206,16 @@ def test_one_large_layer_on_a_slow_connection(run: Run) -> None:
 
 
 def test_the_root_loses_the_registry(run: Run) -> None:
-    """The other hosts give up all downloads of a root at once if it has long got no byte."""
-    outcome = run(herd([_NEW] * 2, Fault(Mishap.BLOCK, 1, 40)))
-    assert outcome.seconds[0] < outcome.scenario.fastest_s + 20
+    """A child gives up all downloads of a root at once if that has got no byte for 15 s."""
+    # A fault without a host hits the root.
+    root_loses_registry = Fault(Mishap.BLOCK, at_s=1, for_s=40)
+    scenario = herd([_NEW] * 2, root_loses_registry, images=[Image("app", layers=[5 * MB] * 8)], uplink=10 * MB)
+
+    child_s, _root_s = run(scenario).seconds  # the shortest comes first
+
+    # One download (`fastest_s`) takes 4 s, and the other 20 s have room for one such wait, but not for two.
+    # Measured: 20.0 s, and 44.1 s for the root.
+    assert child_s < scenario.fastest_s + 20
 
 
 @pytest.mark.parametrize("host", [_OLD, _NEW], ids=[OLD, NEW])
@@ -187,11 +232,20 @@ def test_two_roots_are_cancelled(run: Run) -> None:
 
 
 def test_a_slow_child(run: Run) -> None:
-    """If a host in the middle of a chain becomes slow, the hosts behind it soon get another parent."""
-    hosts = [_OLD, replace(_OLD, link=12 * MB), _OLD]
-    pulls = [Pull(host, "app", 0.3 * host) for host in range(3)]
-    outcome = run(Scenario(hosts, [Image("app", [60 * MB])], pulls, [Fault(Mishap.SLOW, 1, 15, host=1)], 10 * MB))
-    assert outcome.pulls[2].seconds < outcome.scenario.fastest_s + 1
+    """If a host in the middle of a chain becomes slow, the host behind it soon gets another parent."""
+    root, middle, last = range(3)
+    scenario = Scenario(
+        hosts=[_OLD, replace(_OLD, link=12 * MB), _OLD],
+        images=[Image("app", layers=[60 * MB])],
+        pulls=[Pull(root, "app"), Pull(middle, "app", at_s=0.3), Pull(last, "app", at_s=0.6)],
+        faults=[Fault(Mishap.SLOW, at_s=1, for_s=15, host=middle)],
+        uplink=10 * MB,
+    )
+
+    last_hosts_pull = pull_of(run(scenario), last)
+
+    # One download (`fastest_s`) takes 6 s. Measured: 5.5 s, which ends with the root's, and 18.6 s for the middle host.
+    assert last_hosts_pull.seconds < scenario.fastest_s + 1
 
 
 @pytest.mark.parametrize("host", [_OLD, _NEW], ids=[OLD, NEW])

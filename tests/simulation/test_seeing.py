@@ -255,21 +255,42 @@ def test_a_random_fault_is_named(simulator: Simulator, case: int, seed: int) -> 
 
 
 @pytest.mark.parametrize(
-    ("containerd", "layers", "slowdown", "at_s"),
-    [(NEW, [2 * MB] * 4, 40, 10.6), (OLD, [MB] * 6, 20, 8)],
-    ids=["during the pulls", "with layers of one piece"],
+    ("containerd", "layers", "slowdown", "slow_from_s"),
+    [
+        pytest.param(NEW, [2 * MB] * 4, 40, 10.6, id="during the pulls"),
+        pytest.param(OLD, [1 * MB] * 6, 20, 8, id="with layers of one piece"),
+    ],
 )
 def test_a_slower_registry_is_not_blamed_on_a_root(
-    simulator: Simulator, containerd: str, layers: list[int], slowdown: int, at_s: float
+    simulator: Simulator, containerd: str, layers: list[int], slowdown: int, slow_from_s: float
 ) -> None:
     """If the registry gets so slow that healthy roots are replaced, each cause names the registry, and no node."""
-    pulls = [Pull(0, "old"), *(Pull(host, "app", 10 + 0.05 * host, by_tag=True) for host in range(4))]
-    hosts, images = [Host(containerd, link=12 * MB)] * 4, [Image("old", [20 * MB]), Image("app", layers)]
-    scenario = Scenario(hosts, images, pulls, uplink=7 * MB, later_uplink=7 * MB / slowdown, rollout_at_s=at_s)
-    outcome = simulator.run(replace(scenario, looks_s=[150], patience_s=150, seed=106))
+    look_at_s = 150  # all pulls have finished by then
+    shows_registry_speed = Pull(host=0, image="old")
+    rollout = [Pull(host, "app", at_s=10 + 0.05 * host, by_tag=True) for host in range(4)]
+    scenario = Scenario(
+        hosts=[Host(containerd=containerd, link=12 * MB)] * 4,
+        images=[Image("old", layers=[20 * MB]), Image("app", layers=layers)],
+        pulls=[shows_registry_speed, *rollout],
+        uplink=7 * MB,
+        later_uplink=7 * MB / slowdown,
+        rollout_at_s=slow_from_s,
+        looks_s=[look_at_s],
+        patience_s=150,
+        seed=106,
+    )
+
+    outcome = simulator.run(scenario)
+
     assert not outcome.errors
-    explained = [each for each in outcome.seen[150, "n1"]["finished"] if "/app" in each["image"]]
-    failovers = [each for pull in explained for part in pull["parts"] for each in part["latest_failovers"]]
-    assert any(each["reason"] == "replaced" for each in failovers)
-    assert [_BLAME.findall(_text(each["cause"])) for each in explained] == [[]] * 4
-    assert [each["cause"]["kind"] for each in explained] == ["slow_registry"] * 4
+    # An operator asks the mirror of host 1 for the finished pulls of all hosts.
+    finished_pulls = outcome.seen[look_at_s, "n1"]["finished"]
+    app_pulls = [pull for pull in finished_pulls if "/app" in pull["image"]]
+
+    # A root really has been replaced, so there is a node that could be blamed.
+    failovers = [each for pull in app_pulls for part in pull["parts"] for each in part["latest_failovers"]]
+    assert any(failover["reason"] == "replaced" for failover in failovers)
+
+    blamed_nodes = [_BLAME.findall(_text(pull["cause"])) for pull in app_pulls]
+    assert blamed_nodes == [[]] * 4
+    assert [pull["cause"]["kind"] for pull in app_pulls] == ["slow_registry"] * 4
