@@ -6,33 +6,34 @@ copy of every peer's filter. A lookup then only reads memory. The hard part is t
 fast, but it loses messages and is too expensive for every change, so the nodes also compare their copies regularly.
 
 **One key's way.** Node A gets a new layer, and `DirectoryService.announce` adds the layer's key to A's filter. A
-broadcasts the key by gossip, and node B adds it to its copy of that filter. From then on, a lookup on B returns A. If B
-misses the broadcast, it notices that at A's next broadcast or at its own next comparison, and gets the filter by HTTP.
+broadcasts the key by gossip, unless many nodes have it, and node B adds it to its copy of that filter. From then on, a
+lookup on B returns A. If no broadcast arrives, B gets A's filter by HTTP, at the latest through a comparison.
 
 Read the files in this order:
 
 1. `bloom.py` is the filter. `versions.py` numbers its changes, and has the format of a broadcast.
 2. The sender: `own_filter.py` has this node's keys, and `announcer.py` decides which of them to broadcast, and when.
-   `tombstones.py` takes a key back, although a Bloom filter can't remove one.
+   `tombstones.py` revokes a key, although a Bloom filter can't remove one.
 3. The receiver: `directory.py` has the copies of the peers' filters. `replica.py` knows what a copy lacks, and
    `index.py` searches all copies at once.
 4. The repair: `antientropy.py` has the HTTP messages, and `sync_schedule.py` decides when to send them, and to whom.
-5. `protocol.py` connects these parts, and `service.py` runs them in a node. No other file does I/O or reads a clock.
+5. `protocol.py` connects these parts. `service.py` runs them in a node, and is the only file with I/O or a clock.
 
 **Terms.**
 
 | Term | Meaning |
 | --- | --- |
 | member, peer | A member is a node in the gossip. A peer is another member that runs a compatible mirror |
+| Serf agent | An optional process that gossips for a mirror. It can go on running when the mirror has stopped |
 | key | Stands for a digest or a tag. A filter stores its *fingerprint*, a hash of 64 bits |
-| holder, candidate | A holder has a key. A candidate is a peer whose filter matches the key, perhaps by mistake |
+| holder, candidate | A holder has a key. We know only *candidates*, whose filters match it, and count these instead |
+| withdraw, revoke | A withdrawn key is removed by a rebuild of the filter. A revoked key gets a tombstone before that |
 | origin | The node that owns a filter, as 8 bytes |
 | epoch | Identifies one build of a filter. The origin begins a new epoch when it rebuilds the filter |
 | version, vector | A filter's version is its epoch and its count of added keys. A vector lists many versions |
-| delta | One broadcast of an origin. It has new keys, announces a new epoch, or is a refresh |
-| refresh | An empty delta, which shows that the origin still runs, so that copies of its filter do not expire |
+| delta | One broadcast of an origin. It has new keys, announces a new epoch, or is a *refresh*: a sign of life |
 | gap | Our copy of a filter is known to lack a broadcast or an epoch, so we *fetch* the filter from its origin |
-| anti-entropy | Two nodes compare their vectors, and one takes the filters of which the other has a newer version |
+| anti-entropy | The regular *rounds*, in which a node compares its vector with a peer's, and takes the newer filters |
 """
 
 

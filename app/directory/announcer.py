@@ -1,9 +1,8 @@
 """Decides which of this node's new keys are broadcast by gossip, and when.
 
 A peer can download a layer from this node only after it has learned the layer's key, so a new key should travel fast.
-But gossip delivers each broadcast to every node 12 to 16 times. When 100 nodes pulled an image of 15 layers within 30 s
-and did not wait with their keys, they sent 480 broadcasts, or 13 kB/s for each node
-(docs/decisions/0010-directory-at-scale.md).
+But gossip delivers each broadcast to every node 12 to 16 times. A delta for each key would overload it when many nodes
+pull an image (docs/decisions/0010-directory-at-scale.md).
 
 So one broadcast, a *delta*, carries several keys, and a key's urgency depends on its *holders*, the peers that have it:
 
@@ -13,9 +12,6 @@ So one broadcast, a *delta*, carries several keys, and a key's urgency depends o
 
 A token bucket also limits the number of deltas, and keys that wait too long are dropped from the queue. No key is lost
 by that: it is in this node's filter, and the peers get that filter when they compare directories (`antientropy.py`).
-
-Two kinds of deltas have no keys. One announces a new *epoch*: this node has rebuilt its filter, and the peers must
-fetch it. The other is a *refresh*, which shows that a node without changes still runs.
 """
 
 import random
@@ -38,10 +34,12 @@ BATCH_DELAY_S = 2.0
 BUSY_DELTAS_PER_S = 20.0
 #: Size of the token bucket. A delta with keys takes one token. Each second adds one, unless the gossip is busy.
 MAX_BURST_DELTAS = 64
-#: A key is dropped after this time in the queue. That is one interval of anti-entropy, which spreads the key anyway.
+#: A key is dropped after this time in the queue. That is `SYNC_INTERVAL_S`: anti-entropy spreads the key anyway.
 QUEUED_KEY_TTL_S = 10.0
 #: Above this number of new keys, it costs the peers less to fetch the whole filter than to receive deltas.
 MAX_QUEUED_KEYS = 8 * MAX_DELTA_KEYS
+#: A full queue begins a new epoch at most once in this time.
+_FULL_QUEUE_COOLDOWN_S = QUEUED_KEY_TTL_S
 #: A node that has broadcast nothing for this long sends a refresh, so that its filter does not expire (`FILTER_TTL_S`).
 REFRESH_INTERVAL_S = 540.0
 
@@ -77,7 +75,7 @@ class Announcer:
         self._last_batch_at = -inf
 
         self._new_epoch_at = inf  # for any reason but removed keys, which `OwnFilter.rebuild_at` covers
-        self._ignores_full_queue_until = -inf
+        self._full_queue_cooldown_ends_at = -inf
 
         # All nodes of a cluster may start together, so the first refresh is at a random time.
         self._refresh_at = now + REFRESH_INTERVAL_S * rng.uniform(0.5, 1.0)
@@ -87,12 +85,13 @@ class Announcer:
         self._rate_and_tokens_updated_at = now
 
     def add_key(
-        self, fingerprint: int, holders: int, cluster_size: int, now: float, count_holders_of: int | None = None
+        self, fingerprint: int, holder_count: int, cluster_size: int, now: float, count_holders_of: int | None = None
     ) -> None:
-        """Add a key to this node's filter, and plan its broadcast. `holders` is the number of peers that have it.
+        """Add a key to this node's filter, and plan its broadcast. `holder_count` peers have it already.
 
-        With `count_holders_of`, the holders of that other key decide instead, and `holders` is their number. For
-        example, a tag that thousands of nodes have is still news if few of them have our digest for it.
+        With `count_holders_of`, `holder_count` is that of this other key. For example, a node has one key for "I have
+        the tag app:1", and one for "my app:1 is digest D". Thousands of nodes may have the first, but it is still
+        news if few have the second.
         """
         is_new = self._own.add(fingerprint)
         if not is_new:
@@ -115,7 +114,7 @@ class Announcer:
 
         queued = _QueuedKey(fingerprint, self._own.revision, now, count_holders_of or fingerprint)
         self._queue.append(queued)
-        self._plan_batch(holders, cluster_size, now)
+        self._plan_batch(holder_count, cluster_size, now)
 
     def overtake_epoch(self, known_by_peer: Version, now: float) -> None:
         """Begin a later epoch if a peer knows our filter with a higher epoch than we use.
@@ -154,15 +153,15 @@ class Announcer:
     def _handle_full_queue(self, now: float) -> None:
         """Announce a new epoch instead of the queued keys, unless we have done that recently."""
         # Each epoch makes all peers fetch the filter. If keys keep coming, we leave the excess to anti-entropy.
-        if self._ignores_full_queue_until <= now:
+        if self._full_queue_cooldown_ends_at <= now:
             self._new_epoch_at = now
-            self._ignores_full_queue_until = now + QUEUED_KEY_TTL_S
+            self._full_queue_cooldown_ends_at = now + _FULL_QUEUE_COOLDOWN_S
 
-    def _plan_batch(self, holders: int, cluster_size: int, now: float) -> None:
+    def _plan_batch(self, holder_count: int, cluster_size: int, now: float) -> None:
         """Decide when to send the queue, to which a key with this many holders was just added."""
         self._update_rate_and_tokens(now)
         is_busy = self._received_deltas_per_s >= BUSY_DELTAS_PER_S
-        is_urgent = holders < ENOUGH_HOLDERS and not is_busy
+        is_urgent = holder_count < ENOUGH_HOLDERS and not is_busy
         wanted_at = now if is_urgent else now + BATCH_DELAY_S
         allowed_at = self._last_batch_at + min_batch_interval_s(cluster_size)
 

@@ -15,9 +15,10 @@ from typing import Self
 from app.directory import DirectoryError
 
 #: Bit positions for each key. For 16 bits a key, this is the best number (16 ln 2 = 11.1). For 20 bits a key, it gives
-#: 15 % more false positives than the best one.
+#: 15 % more false positives than the best one. It must be the length of the list in `positions`, on all nodes.
 HASHES = 11
 #: Filter sizes as log2 of the bits: 2 KiB to 32 KiB. There are few sizes, because a lookup searches each size in use.
+#: A larger one would not fit the 16-bit length in `antientropy.py`.
 MIN_LOG2 = 14
 MAX_LOG2 = 18
 
@@ -29,29 +30,30 @@ _MASK = (1 << MAX_LOG2) - 1
 def positions(fingerprint: int) -> list[int]:
     """Return the bit positions of a 64-bit fingerprint in the largest filter. Mask them for a smaller one."""
     at = fingerprint & _MASK
-    step = fingerprint >> 32 & _MASK
+    step = (fingerprint >> 32) & _MASK
     # Position i is at + i * step + (i^3 - i) / 6. Without the last term, a key whose step is a multiple of the filter's
     # size would have only one position. The list is written out, because a loop would make each lookup slower.
     return [
         at,
-        at + step & _MASK,
-        at + 2 * step + 1 & _MASK,
-        at + 3 * step + 4 & _MASK,
-        at + 4 * step + 10 & _MASK,
-        at + 5 * step + 20 & _MASK,
-        at + 6 * step + 35 & _MASK,
-        at + 7 * step + 56 & _MASK,
-        at + 8 * step + 84 & _MASK,
-        at + 9 * step + 120 & _MASK,
-        at + 10 * step + 165 & _MASK,
+        (at + step) & _MASK,
+        (at + 2 * step + 1) & _MASK,
+        (at + 3 * step + 4) & _MASK,
+        (at + 4 * step + 10) & _MASK,
+        (at + 5 * step + 20) & _MASK,
+        (at + 6 * step + 35) & _MASK,
+        (at + 7 * step + 56) & _MASK,
+        (at + 8 * step + 84) & _MASK,
+        (at + 9 * step + 120) & _MASK,
+        (at + 10 * step + 165) & _MASK,
     ]
 
 
 def log2_for(key_count: int, cluster_size: int) -> int:
     """Return the filter size for this number of keys and members, as log2 of the bits.
 
-    A key gets at least 16 bits, and 20 above 500 members, because more filters cause more false positives for each
-    lookup. Above the capacity of the largest size a key gets fewer bits.
+    A key gets at least 16 bits, so that a filter matches at most 0.05 % of the keys that it does not have. Above 500
+    members it gets 20 bits (0.008 %), because a lookup then searches more filters. Above the capacity of the largest
+    size a key gets fewer bits.
     """
     bits_per_key = 16 if cluster_size <= 500 else 20
     needed_log2 = math.ceil(math.log2(max(key_count * bits_per_key, 1)))

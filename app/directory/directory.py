@@ -6,10 +6,12 @@ mirror broadcasts something at least every few minutes, and a filter without suc
 
 | The peer is | Lookups find it | Its filter is |
 | --- | --- | --- |
-| *present* (alive or suspect), with news in the last `FILTER_TTL_S` | yes: it is *live* | given to other nodes too |
+| *present*, with news in the last `FILTER_TTL_S` | yes: it is *live* | given to other nodes too |
 | present, but expired | no | kept, since any news makes it valid again |
 | failed | no | kept until it expires, since the peer may return |
 | gone from the cluster | no | removed |
+
+A peer is present while the gossip says that it is alive, or only *suspects* that it has failed.
 
 A *miss* is a peer's 404 for a key that its filter matches. For the metrics, the directory also finds out whether a miss
 was a false positive, or whether the peer had deleted the content.
@@ -33,10 +35,11 @@ from gossip.membership import Member
 
 #: A filter expires if its peer has not changed or confirmed it for this long.
 FILTER_TTL_S = 600.0
-#: If a peer is silent for this long, we have missed its refresh. That is sent within `REFRESH_INTERVAL_S`, and takes at
-#: most 25 s to arrive.
+#: If a peer is silent for this long, we have missed its refresh. That is sent within `REFRESH_INTERVAL_S` (540 s), and
+#: takes at most 25 s to arrive. The other 15 s are a margin.
 _REFRESH_TIMEOUT_S = 580.0
-#: How long we wait for a rebuilt filter after a miss: the longest time until a rebuild, and some comparisons.
+#: How long we wait for a rebuilt filter after a miss: the longest time until a rebuild, and 45 s for about four
+#: comparisons (`SYNC_INTERVAL_S`).
 MISS_TIMEOUT_S = REBUILD_INTERVAL_S + REBUILD_DELAY_S + 45.0
 #: Maximum number of misses whose cause is not known yet. Further ones are not counted.
 MAX_OPEN_MISSES = 4096
@@ -46,7 +49,7 @@ class MissCause(Enum):
     """Why a peer responded with 404 although its filter matches the key."""
 
     FALSE_POSITIVE = "false_positive"  # or the peer has the content, but is configured not to serve it
-    STALE = "stale"  # the peer had deleted the content
+    STALE = "stale"  # the peer had deleted the content, or a rebuild has happened to clear a false positive
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +88,7 @@ class Directory:
         self.present: dict[Origin, None] = {}
         #: The filters of all `peers` from which a delta or a whole filter has arrived.
         self.index: FilterIndex[Origin] = FilterIndex()
-        self._vector: dict[Origin, Version] = {}  # see `vector`
+        self._vector: dict[Origin, Version] = {}  # of the live peers whose whole filter we have
         self._open_misses: dict[tuple[Origin, int], _OpenMiss] = {}  # by peer and fingerprint
 
     # -- members --

@@ -168,8 +168,9 @@ class SlicedFilters(Generic[OwnerT]):
         over the second half of the slots: of 64 slots and four blocks, the 40th, 48th, 56th and 64th each widen one.
         """
         old_stride = self._strides[-1]  # the last block is widened last
-        half_capacity = 4 * old_stride
-        slots_in_second_half = self._slot_count + 1 - half_capacity
+        capacity = 8 * old_stride  # a slot is one bit of a row
+        half_capacity = capacity // 2
+        slots_in_second_half = max(0, self._slot_count + 1 - half_capacity)
         due_block_count = len(self._blocks) * slots_in_second_half // half_capacity
         widened_block_count = self._strides.count(2 * old_stride)
         for block_number in range(widened_block_count, due_block_count):
@@ -318,7 +319,7 @@ def _draw_owners(matches: Sequence[_Matches[OwnerT]], maximum: int, rng: Random)
     mask, matrix = matches[start]
     start_slot = _slot_with_rank(mask, counts[start], rank)
 
-    # The ring ends with the first mask again. No owner is taken twice, because we take fewer than `total`.
+    # The ring ends with the start's mask again. No owner is taken twice, because we take fewer than `total`.
     from_start_slot_down = mask & ((2 << start_slot) - 1)
     ring = [(from_start_slot_down, matrix), *matches[start + 1 :], *matches[: start + 1]]
     return _first_owners(ring, maximum)
@@ -327,7 +328,7 @@ def _draw_owners(matches: Sequence[_Matches[OwnerT]], maximum: int, rng: Random)
 def _slot_with_rank(mask: int, slot_count: int, rank: int) -> int:
     """Return the slot that has `rank` higher ones in a mask of `slot_count` slots: 4 for 0b110010 and rank 1.
 
-    This is "select" on succinct bit vectors. It halves the mask until one slot is left.
+    This is a binary search, which halves the mask until one slot is left.
     """
     dropped_low_bits = 0
     while slot_count > 1:

@@ -24,7 +24,7 @@ class OwnFilter:
     """The filter of this node. It also numbers the deltas, which tell the peers about its changes.
 
     Peers ignore an epoch that is older than the one they know, so `first_epoch` must be greater than every epoch that
-    a node of this name has used. The start time in seconds will do, because epochs increase by less than one a second.
+    a node of this name has used. The start time in seconds will do, as long as rebuilds are rarer than one a second.
     """
 
     def __init__(self, origin: Origin, first_epoch: int) -> None:
@@ -34,10 +34,12 @@ class OwnFilter:
         self.sequence = 0
         self.filter = Bloom(bloom.MIN_LOG2)
 
-        # `filter` has the bits of all three groups of keys. A rebuild keeps only the first.
+        # `filter` has the bits of all four groups of keys. A rebuild keeps only the first.
         self._keys: dict[int, None] = {}  # an ordered set
         self._removed_keys: set[int] = set()  # these make a rebuild due
-        self._temporary_keys: set[int] = set()  # revoked keys and tombstones, which can wait for any rebuild
+        # These make no rebuild due, but count for `is_too_small`. `tombstones.py` explains them.
+        self._revoked_keys: set[int] = set()
+        self._tombstones: set[int] = set()
 
         self._first_removal_at = 0.0
         self._last_removal_at = 0.0
@@ -60,9 +62,9 @@ class OwnFilter:
         self._keys[fingerprint] = None
 
         # A key that returns before the rebuild still has its bits, so the peers need no delta for it.
-        if fingerprint in self._removed_keys or fingerprint in self._temporary_keys:
+        if fingerprint in self._removed_keys or fingerprint in self._revoked_keys:
             self._removed_keys.discard(fingerprint)
-            self._temporary_keys.discard(fingerprint)
+            self._revoked_keys.discard(fingerprint)
             return False
 
         self.filter.add(fingerprint)
@@ -80,13 +82,21 @@ class OwnFilter:
         self._last_removal_at = now
         self._removed_keys.add(fingerprint)
 
-    def make_temporary(self, fingerprint: int) -> None:
-        """Leave this key out at the next rebuild, but don't cause one. `tombstones.py` says which keys need this."""
+    def mark_revoked(self, fingerprint: int) -> None:
+        """Leave this key out at the next rebuild, without planning one. A tombstone tells the peers meanwhile."""
         self._keys.pop(fingerprint, None)
-        self._temporary_keys.add(fingerprint)
+        self._revoked_keys.add(fingerprint)
 
-    def is_temporary(self, fingerprint: int) -> bool:
-        return fingerprint in self._temporary_keys
+    def mark_as_tombstone(self, fingerprint: int) -> None:
+        """Record that a key which was just added is a tombstone, which the next rebuild leaves out."""
+        self._keys.pop(fingerprint, None)
+        self._tombstones.add(fingerprint)
+
+    def is_revoked(self, fingerprint: int) -> bool:
+        return fingerprint in self._revoked_keys
+
+    def has_tombstone(self, tombstone: int) -> bool:
+        return tombstone in self._tombstones
 
     # -- rebuilds --
 
@@ -101,7 +111,7 @@ class OwnFilter:
 
     def is_too_small(self, cluster_size: int) -> bool:
         """Return whether the filter has too few bits for its keys, and so gives too many false positives."""
-        keys_in_filter = len(self._keys) + len(self._removed_keys) + len(self._temporary_keys)
+        keys_in_filter = len(self._keys) + len(self._removed_keys) + len(self._revoked_keys) + len(self._tombstones)
         return bloom.log2_for(keys_in_filter, cluster_size) > self.filter.log2
 
     def rebuild(self, cluster_size: int, now: float) -> Delta:
@@ -109,7 +119,8 @@ class OwnFilter:
         if self._removed_keys:
             self._rebuilt_for_removals_at = now
         self._removed_keys.clear()
-        self._temporary_keys.clear()
+        self._revoked_keys.clear()
+        self._tombstones.clear()
 
         log2 = bloom.log2_for(len(self._keys), cluster_size)
         self.filter = Bloom.of(self._keys, log2)

@@ -1,9 +1,8 @@
 """One node's side of the directory protocol, which keeps a copy of every node's Bloom filter on every other node.
 
-A node broadcasts its new keys by gossip, in *deltas*. That is fast, but gossip loses messages, and a node leaves out
-keys that many others have. So a node also sends HTTP requests for what it lacks, for three reasons (`SyncReason`):
+Not every new key arrives in a broadcast, a *delta*. So a node also sends HTTP requests, for three reasons:
 
-| Reason | When | Requests |
+| `SyncReason` | When | Requests |
 | --- | --- | --- |
 | join | The node is new | `filters` for everything, to a random peer. Again for the rest, if the response was full |
 | comparison | Every few seconds | `compare`, to a random peer. Then `filters`, if that peer has newer versions |
@@ -31,17 +30,8 @@ from app.directory.antientropy import COMPARE, FILTERS, KINDS
 from app.directory.directory import Directory
 from app.directory.own_filter import OwnFilter
 from app.directory.sync_schedule import SyncReason, SyncSchedule
-from app.directory.tombstones import tombstone_of
-from app.directory.versions import (
-    REFRESH_TOPIC,
-    Delta,
-    FilterSnapshot,
-    Origin,
-    Vector,
-    Version,
-    decode_delta,
-    origin_of,
-)
+from app.directory.tombstones import next_tombstone
+from app.directory.versions import Delta, FilterSnapshot, Origin, Vector, Version, decode_delta, origin_of
 from app.peers.tags import registry_port
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
@@ -79,11 +69,11 @@ class DirectoryProtocol:
         self.schedule = SyncSchedule(rng)
         self._announcer = Announcer(self.own, rng, now)
         self._metrics = metrics
-        self._protocol_version = local.tags.get("v")
+        self._protocol_version = local.tags.get("v")  # a member's gossip tags describe its mirror
 
         self._effects: list[Delta | DirectoryRequest] = []
         self._next_sweep_at = now + _SWEEP_INTERVAL_S
-        self._last_requested_in_join: set[Origin] = set()  # see `_continue_join`
+        self._last_requested_in_join: set[Origin] = set()
 
     # -- effects and time --
 
@@ -126,32 +116,28 @@ class DirectoryProtocol:
     def add_key(self, fingerprint: int, now: float, count_holders_of: int | None = None) -> None:
         """Add a key to this node's filter, and tell the peers. `Announcer.add_key` explains `count_holders_of`."""
         # A revoked key is still in the peers' copies, so adding it would tell them nothing. One more tombstone does.
-        was_revoked = self.own.is_temporary(fingerprint)
-        if was_revoked:
+        if self.own.is_revoked(fingerprint):
             self._add_tombstone(fingerprint, now)
         self._announce_key(fingerprint, now, count_holders_of)
 
     def revoke_key(self, fingerprint: int, now: float) -> None:
-        """Tell the peers at once that a key is no longer valid. The key must be valid when this is called."""
+        """Announce that a key is no longer valid (`tombstones.py`). The key must be valid when this is called."""
         self._add_tombstone(fingerprint, now)
-        self.own.make_temporary(fingerprint)
+        self.own.mark_revoked(fingerprint)
 
     def _add_tombstone(self, fingerprint: int, now: float) -> None:
-        """Extend the key's chain of tombstones, which turns it from valid to revoked or back (`tombstones.py`)."""
-        tombstone = tombstone_of(fingerprint)
-        while self.own.is_temporary(tombstone):
-            tombstone = tombstone_of(tombstone)
+        tombstone = next_tombstone(fingerprint, self.own.has_tombstone)
         self._announce_key(tombstone, now)
-        self.own.make_temporary(tombstone)
+        self.own.mark_as_tombstone(tombstone)
 
     def _announce_key(self, fingerprint: int, now: float, count_holders_of: int | None = None) -> None:
-        holders = self.directory.index.count(count_holders_of or fingerprint)
-        self._announcer.add_key(fingerprint, holders, self.directory.cluster_size, now, count_holders_of)
+        holder_count = self.directory.index.count(count_holders_of or fingerprint)
+        self._announcer.add_key(fingerprint, holder_count, self.directory.cluster_size, now, count_holders_of)
 
     # -- members --
 
     def add_member(self, member: Member, now: float) -> None:
-        """Record that a member has joined or returned, or that its state or its gossip tags have changed."""
+        """Record that a member is new or has returned, or that its state or its gossip tags have changed."""
         is_peer = registry_port(member) is not None and member.tags.get("v") == self._protocol_version
         if not is_peer:
             self.remove_member(member)  # it may have been a peer until now
@@ -194,7 +180,7 @@ class DirectoryProtocol:
         self._metrics.directory_deltas.labels("received").inc()
 
         # Refreshes only show that their senders still run. They must not make the cluster look busy and delay our keys.
-        if delta.topic != REFRESH_TOPIC:
+        if not delta.is_refresh:
             self._announcer.record_received_delta(now)
 
         is_new = self.directory.apply_delta(delta, now)
@@ -245,27 +231,47 @@ class DirectoryProtocol:
             body = antientropy.encode_wanted(self._full_vector(), everything=True)
             return DirectoryRequest(peer.member, FILTERS, body)
 
-        # This is a fetch. If the lost delta had no keys, our copy has the same version as the peer's filter, and the
-        # peer would send nothing. So for a gap, we ask as if we had no copy.
+        # This is a fetch.
         known = self._versions_with_gaps(max_count=_MAX_GAPS_PER_FETCH)
-        known[origin] = Version() if peer.replica.has_gap else peer.replica.version
+        if peer.replica.has_gap:
+            # We ask as if we had no copy. If the lost delta had no keys, our copy has the same version as the peer's
+            # filter, and the peer would send nothing.
+            known[origin] = Version()
+        else:
+            # The copy is about to expire, or has expired. A response without the filter is enough to confirm it.
+            known[origin] = peer.replica.version
         return _request_newer_filters(peer.member, known)
 
     def _versions_with_gaps(self, max_count: int | None) -> dict[Origin, Version]:
         origins = islice(self.directory.origins_with_gaps(), max_count)
         return {origin: self.directory.peers[origin].replica.version for origin in origins}
 
+    # -- the responses --
+
     def handle_response(self, member: Member, kind: str, response: bytes, now: float) -> Iterator[None]:
         """Process the response to a `DirectoryRequest`. An invalid one counts as a failure.
 
         Thousands of filters take long to load, so the work is done in steps, and the caller must exhaust the iterator.
         It may pass other events to the protocol between two steps.
+
+        A `_continue_…` method below sends a further request or finishes. A `_finish_…` method tells the schedule that
+        the request has succeeded, and until then it counts as running.
         """
         try:
             if kind == COMPARE:
-                self._handle_comparison(member, antientropy.decode_comparison(response), now)
+                self._continue_comparison(member, antientropy.decode_comparison(response), now)
+                return
+            uncompressed_bytes = yield from self._load_filters(response, now)
+
+            # A peer has one request at most, so the schedule knows why we asked it for filters.
+            reason = self.schedule.running.get(origin_of(member.name))
+            if reason is SyncReason.JOIN:
+                self._continue_join(member, uncompressed_bytes, now)
+            elif reason is SyncReason.FETCH:
+                self._finish_fetch(member, now)
             else:
-                yield from self._handle_filters(member, response, now)
+                self._finish_comparison(member, differs=True, now=now)
+            self._metrics.directory_syncs.labels("repaired").inc()
         except DirectoryError as error:
             log.info("peer's response about filters can't be used", peer=member.name, what=kind, reason=str(error))
             self.handle_failure(member, now)
@@ -275,7 +281,19 @@ class DirectoryProtocol:
         self._metrics.directory_syncs.labels("failed").inc()
         self.schedule.record_failure(origin_of(member.name), now)
 
-    def _handle_comparison(self, member: Member, their_vector: Vector | None, now: float) -> None:
+    def _load_filters(self, response: bytes, now: float) -> Generator[None, None, int]:
+        """Store the filters of a response, a few in each step. Returns the response's size before compression."""
+        uncompressed_bytes = 0
+        for count, snapshot in enumerate(antientropy.decode_filters(response), start=1):
+            uncompressed_bytes += len(antientropy.encode_filter(snapshot))  # encoded only to measure it
+            is_new = self.directory.load_filter(snapshot, now)
+            if is_new and not self.directory.peers[snapshot.origin].replica.has_gap:
+                self.schedule.cancel_fetch(snapshot.origin)
+            if count % _FILTERS_PER_STEP == 0:
+                yield
+        return uncompressed_bytes
+
+    def _continue_comparison(self, member: Member, their_vector: Vector | None, now: float) -> None:
         """Request the filters of which the member has newer versions. `their_vector` is None if it equals ours."""
         outdated: dict[Origin, Version] = {}
         for origin, their_version in (their_vector or {}).items():
@@ -289,67 +307,44 @@ class DirectoryProtocol:
             if their_version > peer.replica.version:
                 outdated[origin] = peer.replica.version
             elif peer.is_expired and origin in self.directory.present:
-                # The filter has expired here but not there, so this node was suspended or has missed a refresh. The
-                # member has no newer version, and only the owner can confirm an unchanged filter.
+                # Say that we compare with B. Our copy of C's filter has expired and B's has not, so we were suspended
+                # or have missed C's refresh. B has no newer version to send, so only C can confirm our copy.
                 self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
 
-        # For the schedule, the second request is part of the same comparison. `_handle_filters` reports its end.
         if outdated:
             self._effects.append(_request_newer_filters(member, outdated))
             return
 
         self._metrics.directory_syncs.labels("equal").inc()  # also if the member has only older versions
-        self.schedule.record_success(origin_of(member.name), differs=their_vector is not None, now=now)
+        self._finish_comparison(member, differs=their_vector is not None, now=now)
 
-    def _handle_filters(self, member: Member, response: bytes, now: float) -> Iterator[None]:
-        """Store the filters of a response, and end the request according to its reason. Raises `DirectoryError`."""
-        uncompressed_bytes = yield from self._load_filters(response, now)
+    def _finish_comparison(self, member: Member, differs: bool, now: float) -> None:
+        self.schedule.record_success(origin_of(member.name), now, differs=differs)
 
-        origin = origin_of(member.name)
-        reason = self.schedule.running.get(origin)
-        if reason is SyncReason.FETCH:
-            self._confirm_fetched_filter(origin, now)
-        self._metrics.directory_syncs.labels("repaired").inc()
-
-        if reason is not SyncReason.JOIN:
-            self.schedule.record_success(origin, differs=True, now=now)
-        elif antientropy.is_response_full(uncompressed_bytes):
-            self._continue_join(member, now)
-        else:
-            self._finish_join(member, now)
-
-    def _load_filters(self, response: bytes, now: float) -> Generator[None, None, int]:
-        """Store the filters of a response, a few in each step. Returns the response's size before compression."""
-        uncompressed_bytes = 0
-        for count, snapshot in enumerate(antientropy.decode_filters(response), start=1):
-            uncompressed_bytes += len(antientropy.encode_filter(snapshot))
-            is_new = self.directory.load_filter(snapshot, now)
-            if is_new and not self.directory.peers[snapshot.origin].replica.has_gap:
-                self.schedule.cancel_fetch(snapshot.origin)
-            if count % _FILTERS_PER_STEP == 0:
-                yield
-        return uncompressed_bytes
-
-    def _confirm_fetched_filter(self, origin: Origin, now: float) -> None:
-        """Record that a filter's owner has responded to our fetch. Raises `DirectoryError` if a gap remains."""
+    def _finish_fetch(self, owner: Member, now: float) -> None:
+        """Confirm our copy of the owner's filter. Raises `DirectoryError` if it still has a gap."""
+        origin = origin_of(owner.name)
         peer = self.directory.peers.get(origin)
-        if peer is None:  # it has left meanwhile
-            return
-        if peer.replica.has_gap:
-            raise DirectoryError("the peer did not send what is missing of its own filter")
+        if peer is not None:  # otherwise it has left meanwhile
+            if peer.replica.has_gap:
+                raise DirectoryError("the peer did not send what is missing of its own filter")
+            # An unchanged filter is not in the response, but the owner has still shown that our copy is valid.
+            self.directory.confirm_filter(origin, now)
+        self.schedule.record_success(origin, now)
 
-        # An unchanged filter is not in the response, but the owner has still shown that our copy is valid.
-        self.directory.confirm_filter(origin, now)
-
-    def _continue_join(self, member: Member, now: float) -> None:
+    def _continue_join(self, member: Member, response_bytes: int, now: float) -> None:
         """Ask the same member for the filters that did not fit into its response, if that can help.
 
         Otherwise a new node would report ready without them, and then fetch them in thousands of small requests.
         Case: `test_a_new_node_requests_the_rest_of_a_full_response`.
         """
-        missing = self._versions_with_gaps(max_count=None)
+        if not antientropy.is_response_full(response_bytes):
+            self._finish_join(member, now)
+            return
 
-        # If we repeated a request, a peer whose full responses don't help would keep this node from getting ready.
+        # A full response may close no gap, for example if its filters are outdated. To ask for the same ones again and
+        # again would keep this node from getting ready.
+        missing = self._versions_with_gaps(max_count=None)
         is_repetition = missing.keys() == self._last_requested_in_join
         if not missing or is_repetition:
             self._finish_join(member, now)
@@ -360,7 +355,7 @@ class DirectoryProtocol:
 
     def _finish_join(self, member: Member, now: float) -> None:
         """Count this node as synchronised, and fetch from their owners the filters that the member did not send."""
-        self.schedule.record_success(origin_of(member.name), differs=True, now=now)
+        self.schedule.record_success(origin_of(member.name), now, differs=True)
         for origin in self.directory.origins_with_gaps():
             self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
 

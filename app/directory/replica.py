@@ -10,7 +10,8 @@ A copy that lacks something is in one of two states:
 - It is only *behind*: it lacks keys that the peer chose not to broadcast. A later comparison finds them.
 
 For example, a copy has all deltas up to number 3 when number 5 arrives. It now has a gap, and delta 5 is *pending*. If
-delta 4 arrives before the fetch, the version advances over both, and the gap is closed.
+delta 4 arrives before the fetch, the version advances over both, and the gap is closed. In a copy that is behind,
+a delta is pending too, until the keys before it have arrived.
 """
 
 from dataclasses import dataclass, field
@@ -23,7 +24,7 @@ MAX_PENDING_DELTAS = 64
 
 @dataclass(slots=True)
 class Replica:
-    """The counters of our copy of one filter. The bits are in the `FilterIndex`."""
+    """How far our copy of one filter has come. The copy's bits are not here, but in the `FilterIndex`."""
 
     #: The copy has all keys up to this version. The epoch is 0 until a whole filter has arrived.
     version: Version = field(default_factory=Version)
@@ -40,15 +41,17 @@ class Replica:
         return self.version.epoch == 0 or (self.version.epoch, self.sequence) < self._newest_epoch_and_sequence
 
     def record_delta(self, delta: Delta) -> bool:
-        """Record a delta. Returns True if it is new: the caller must then add its keys to the copy."""
-        # The delta is outdated if it belongs to an epoch before our copy's, or to one between that and the newest.
+        """Record a delta. Returns True unless it is known to be old: the caller must then add its keys to the copy."""
+        # If the copy has epoch 5 and we have heard of 8, only deltas of 5, and of 8 or later, are still of use.
         copy_epoch = self.version.epoch
         newest_epoch, _ = self._newest_epoch_and_sequence
-        if delta.epoch < copy_epoch or copy_epoch < delta.epoch < newest_epoch:
+        is_outdated = delta.epoch != copy_epoch and delta.epoch < max(copy_epoch, newest_epoch)
+        if is_outdated:
             return False
         self._newest_epoch_and_sequence = max(self._newest_epoch_and_sequence, (delta.epoch, delta.sequence))
 
         # Only a whole filter can take the copy to a new epoch. Until it arrives, the old one gets the new keys.
+        # We don't recognise duplicates meanwhile, since adding a key twice does no harm.
         if delta.epoch > copy_epoch:
             return True
 

@@ -68,7 +68,7 @@ class DirectoryService:
     def __post_init__(self) -> None:
         #: Set when a peer has sent all filters that it has, or after `_MAX_FAILED_JOINS`.
         self.first_sync = Event()
-        #: A member has left or failed, or is no longer a mirror.
+        #: A member has left or failed, or was updated and runs no mirror.
         self.member_gone: Signal[[Member]] = Signal()
 
         self._protocol: DirectoryProtocol | None = None  # until `start`
@@ -112,7 +112,7 @@ class DirectoryService:
     def announce(self, fingerprint: int, count_holders_of: int | None = None) -> None:
         """Tell the peers that this node has a key.
 
-        The more peers have the key already, the later they learn of it (`announcer.py`).
+        The more peers have the key already, the less urgent that news is (`announcer.py`).
         With `count_holders_of`, the holders of that other key decide instead.
         """
         self._pass_to_protocol(lambda protocol, now: protocol.add_key(fingerprint, now, count_holders_of))
@@ -125,6 +125,7 @@ class DirectoryService:
         """Make an announced key invalid until it is announced again, without waiting for a rebuild (`tombstones.py`).
 
         Only the peers' `candidates_with_valid_key` shows that. Other lookups find the key until the next rebuild.
+        Don't revoke a key twice in a row: the second call would make it valid again.
         """
         self._pass_to_protocol(lambda protocol, now: protocol.revoke_key(fingerprint, now))
 
@@ -199,6 +200,7 @@ class DirectoryService:
             self._pass_to_protocol(lambda protocol, now: protocol.receive_delta(payload, now))
 
     def lost(self) -> None:
+        """Broadcasts were lost, and it is not known whose."""
         self._pass_to_protocol(lambda protocol, now: protocol.schedule.compare_soon(now))
         log.warning("broadcasts of other nodes may be lost; anti-entropy repairs it")
 

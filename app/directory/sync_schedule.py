@@ -13,7 +13,7 @@ A *round* gets the changes of all filters from one random peer. Only one round r
 
 A *fetch* gets a peer's filter from that peer itself, for example after one of its broadcasts was lost.
 
-`antientropy.py` has the messages, and `protocol.py` sends them.
+This file has only the timing. `protocol.py` decides what a request asks for, and reports when it has ended.
 """
 
 import random
@@ -24,7 +24,9 @@ from typing import NamedTuple
 
 from app.directory.versions import Origin
 
+#: The longest interval of rounds, in a quiet cluster. `QUEUED_KEY_TTL_S` and `MISS_TIMEOUT_S` are chosen to match it.
 SYNC_INTERVAL_S = 10.0
+#: The interval of rounds while they find differences.
 SHORT_SYNC_INTERVAL_S = 2.0
 #: When the first peer appears, the first round waits this long for others that appear with it.
 FIRST_SYNC_DELAY_S = 0.005
@@ -35,8 +37,8 @@ MAX_REQUESTS = 4
 
 #: The intervals of rounds vary by this share at random.
 _INTERVAL_JITTER = 0.1
-#: After a round, the node rests this many times as long as the round took, up to `SYNC_INTERVAL_S`. If thousands of
-#: nodes pull an image at the same time, each round transfers megabytes.
+#: After a round, the node rests this many times as long as the round took (up to `SYNC_INTERVAL_S`), so that rounds
+#: take a tenth of its time. If thousands of nodes pull an image at the same time, each round transfers megabytes.
 _REST_FACTOR = 9
 #: Requests that many nodes send for the same reason are spread over a time between these two.
 _MIN_SPREAD_S = 0.5
@@ -56,7 +58,7 @@ class SyncReason(Enum):
 
     JOIN = auto()  # the first round, for all filters
     COMPARISON = auto()  # a later round
-    FETCH = auto()  # for the peer's own filter
+    FETCH = auto()  # for the peer's own filter, and some others that we lack
 
 
 class _PlannedFetch(NamedTuple):
@@ -80,24 +82,32 @@ class SyncSchedule:
         self.failed_joins = 0
         self._peers_that_failed_join: set[Origin] = set()
 
-        self._next_round_at = inf  # infinite during a round, and after a round that found no peer
+        self._next_round_at = inf  # infinite unless `_is_round_planned`
         self._round_interval_s = SYNC_INTERVAL_S
         self._round_began_at = 0.0
         self._rests_until = 0.0  # see `_REST_FACTOR`
         self._preferred_peer: Origin | None = None  # for the next round
 
         self._fetches: dict[Origin, _PlannedFetch] = {}  # a fetch stays here while it runs
-        # When the first fetch is due that does not run yet, or None if that must be computed again. It is cached,
-        # because after a partition thousands of peers return, and `next_deadline` is called for each of them.
-        self._next_fetch_at: float | None = inf
+        # After a partition thousands of peers return, and `next_deadline` is called for each of them. So we cache the
+        # result of `_fetch_deadline`. None means that it must be computed again.
+        self._cached_fetch_deadline: float | None = inf
+
+    @property
+    def _is_round_planned(self) -> bool:
+        """False while a round runs, since its end plans the next one, and while the rounds pause for lack of peers."""
+        return self._next_round_at < inf
+
+    @property
+    def _is_round_running(self) -> bool:
+        return any(reason is not SyncReason.FETCH for reason in self.running.values())
 
     # -- reasons for a request --
 
     def add_peer(self, peer: Origin, cluster_size: int, now: float) -> None:
         """Record a new or returned peer, whose filter may be unknown or outdated."""
-        # The rounds stop while this node is alone, so they may have to be started.
-        is_round_running = any(reason is not SyncReason.FETCH for reason in self.running.values())
-        if self._next_round_at == inf and not is_round_running:
+        are_rounds_paused = not self._is_round_planned and not self._is_round_running
+        if are_rounds_paused:
             self._next_round_at = now + FIRST_SYNC_DELAY_S
 
         self.schedule_fetch(peer, cluster_size, now)
@@ -123,19 +133,19 @@ class SyncSchedule:
             # The fetch has failed, but the peer may be reachable by now, so bring the retry forward.
             self._fetches[peer] = _PlannedFetch(min(due_at, planned.due_at), planned.failures)
 
-        if self._next_fetch_at is not None and peer not in self.running:
-            self._next_fetch_at = min(self._next_fetch_at, due_at)
+        if self._cached_fetch_deadline is not None and peer not in self.running:
+            self._cached_fetch_deadline = min(self._cached_fetch_deadline, due_at)
         return planned is None
 
     def cancel_fetch(self, peer: Origin) -> None:
         """Drop the plan to fetch this peer's filter, if there is one."""
         if peer in self._fetches:
             del self._fetches[peer]
-            self._next_fetch_at = None
+            self._cached_fetch_deadline = None
 
     def compare_soon(self, now: float) -> None:
         """Bring the next round forward. Call this if broadcasts were lost, and it is not known whose."""
-        if self._next_round_at < inf:
+        if self._is_round_planned:
             soon = now + self._rng.uniform(0.0, _MIN_SPREAD_S)
             self._next_round_at = min(self._next_round_at, soon)
 
@@ -144,7 +154,7 @@ class SyncSchedule:
 
         A comparison updates only the node that sent it, and the peer may have changes that we lack.
         """
-        if not self.is_synchronised or self._next_round_at == inf:
+        if not self.is_synchronised or not self._is_round_planned:
             return
         is_round_due_soon = self._next_round_at <= now + SHORT_SYNC_INTERVAL_S * (1.0 + _INTERVAL_JITTER)
         if is_round_due_soon:
@@ -160,10 +170,14 @@ class SyncSchedule:
         """Return when to call `take_due` next. Infinite if nothing is planned, or if a request must end first."""
         if not self._can_start_request():
             return inf
-        if self._next_fetch_at is None:
+        return min(self._next_round_at, self._fetch_deadline())
+
+    def _fetch_deadline(self) -> float:
+        """Return the earliest time of the fetches that wait for their start. Infinite if there is none."""
+        if self._cached_fetch_deadline is None:
             due_times = (fetch.due_at for peer, fetch in self._fetches.items() if peer not in self.running)
-            self._next_fetch_at = min(due_times, default=inf)
-        return min(self._next_round_at, self._next_fetch_at)
+            self._cached_fetch_deadline = min(due_times, default=inf)
+        return self._cached_fetch_deadline
 
     def take_due(self, present_peers: Collection[Origin], now: float) -> dict[Origin, SyncReason]:
         """Return the requests to send now, by their peer. They count as `running` from now on."""
@@ -181,7 +195,7 @@ class SyncSchedule:
                 started[peer] = SyncReason.FETCH
 
         if started:
-            self._next_fetch_at = None
+            self._cached_fetch_deadline = None
         return started
 
     def _start_round(self, present_peers: Collection[Origin], now: float) -> Origin | None:
@@ -214,10 +228,9 @@ class SyncSchedule:
 
     # -- the end of a request --
 
-    def record_success(self, peer: Origin, differs: bool, now: float) -> None:
+    def record_success(self, peer: Origin, now: float, *, differs: bool = False) -> None:
         """Record a successful request. After a round, `differs` says whether the two directories were different."""
-        reason = self.running.pop(peer, None)
-        self._next_fetch_at = None
+        reason = self._end_request(peer)
         if reason is SyncReason.FETCH:
             self.cancel_fetch(peer)
             return
@@ -237,14 +250,17 @@ class SyncSchedule:
 
     def record_failure(self, peer: Origin, now: float) -> None:
         """Record a request that failed or did not return what was missing, and plan the next attempt."""
-        reason = self.running.pop(peer, None)
-        self._next_fetch_at = None
+        reason = self._end_request(peer)
         if reason is SyncReason.FETCH:
             self._retry_fetch(peer, now)
         elif reason is SyncReason.JOIN:
             self._retry_join(peer, now)
         elif reason is SyncReason.COMPARISON:
             self._next_round_at = now + self._with_jitter(SHORT_SYNC_INTERVAL_S)
+
+    def _end_request(self, peer: Origin) -> SyncReason | None:
+        self._cached_fetch_deadline = None  # a fetch from this peer may have waited for the request
+        return self.running.pop(peer, None)
 
     def _retry_fetch(self, peer: Origin, now: float) -> None:
         fetch = self._fetches.pop(peer, None)

@@ -4,7 +4,7 @@ Each node owns one Bloom filter, and is called its *origin*. All other nodes kee
 whether a copy is up to date without comparing its bits, so the origin maintains three counters:
 
 - `epoch` increases when the origin rebuilds the filter, for example to remove keys.
-- `revision` increases with each key that is added, even if that key is never broadcast.
+- `revision` increases with each key that is added, even if that key is never broadcast. A new epoch does not reset it.
 - `sequence` increases with each broadcast, and starts again in each epoch. It shows that a broadcast was lost.
 
 A delta *covers* the revisions above `since`, up to and including `revision`: it has all of their keys. So a copy that
@@ -69,7 +69,7 @@ def hash_vector(vector: Vector) -> bytes:
 
 # -- deltas --
 
-#: Name of the broadcast, as Serf agents show it. It is short because each delta contains it.
+#: Name of the broadcast, as Serf agents show it. It is just the product's name, because each delta contains it.
 TOPIC = "rykte"
 #: Name of a *refresh*, a delta that only shows that its origin still runs. In a quiet cluster, most broadcasts are
 #: refreshes. Their own name lets the gossip engine delay them.
@@ -86,7 +86,7 @@ MAX_DELTA_KEYS = (MAX_PAYLOAD_BYTES - len(TOPIC) - _HEADER.size) // _FINGERPRINT
 class Delta:
     """One broadcast, with at most `MAX_DELTA_KEYS` fingerprints. It can cover up to 255 revisions.
 
-    A delta without keys announces a new epoch, or is a refresh if its revision is 0.
+    A delta without keys is a refresh, or else announces a new epoch.
     """
 
     origin: Origin
@@ -97,10 +97,12 @@ class Delta:
     keys: tuple[int, ...] = ()
 
     @property
+    def is_refresh(self) -> bool:
+        return not self.keys and self.revision == 0
+
+    @property
     def topic(self) -> str:
-        if self.keys or self.revision:
-            return TOPIC
-        return REFRESH_TOPIC
+        return REFRESH_TOPIC if self.is_refresh else TOPIC
 
 
 def encode_delta(delta: Delta) -> bytes:

@@ -121,7 +121,7 @@ def test_the_interval_of_comparisons() -> None:
     ):
         now = next_at(it)
         assert it.take_due([A], now) == {A: SyncReason.COMPARISON}
-        it.record_success(A, differs, now)
+        it.record_success(A, now, differs=differs)
         assert 0.9 * interval <= next_at(it) - now <= 1.1 * interval
 
 
@@ -325,7 +325,7 @@ def test_deadline_with_many_gaps(seed: int) -> None:
             it.take_due(PEERS, now)
         elif action == 1 and it.running:
             asked = next(iter(it.running))
-            it.record_failure(asked, now) if rng.random() < 0.5 else it.record_success(asked, True, now)
+            it.record_failure(asked, now) if rng.random() < 0.5 else it.record_success(asked, now, differs=True)
         elif action == 2:
             it.cancel_fetch(peer)
         else:
