@@ -17,10 +17,10 @@ others, a few at a time, until one responds. Gossip then brings all other member
 
 | Term | Meaning |
 | --- | --- |
-| member | A node that takes part in the gossip |
+| member | A node that takes part in the gossip. It is a *mirror* if it serves images; a bare Serf agent does not |
 | bootstrapper | A source of addresses at which members may run |
 | join | To exchange the lists of members with the node at an address |
 | alone | The node knows no other member |
-| settled | The node has found another member, or knows that it is the first of its cluster |
+| settled | The node has known another member, or a round has made it count as the first of its cluster |
 | Lease | A small Kubernetes object that names one *holder*. The nodes that may take it are the *candidates* |
 """

@@ -26,7 +26,8 @@ Lookup = Callable[[str, int], list[Address]]
 _DNS_TIMEOUT_S = 7.0
 #: The resolver waits for seconds if a query is lost, so another attempt starts beside it after this time.
 _DNS_REPEAT_INTERVAL_S = 0.5
-#: Each attempt blocks one of gevent's ten threads until the resolver gives up. The others stay free to read blobs.
+#: Each attempt blocks one of gevent's ten threads until the resolver gives up. Blobs are read in the same threads,
+#: so we don't repeat a query while this many are busy.
 _MAX_BUSY_THREADS = 5
 #: These errors mean that the list of members is empty: a headless Service without a ready pod has no DNS name.
 _NO_SUCH_HOST_ERRORS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
@@ -56,7 +57,9 @@ def _resolve_until_answered(host: str, port: int) -> list[Address] | BootstrapEr
     try:
         while True:
             # We need one attempt even if the threads are busy. Only the repetitions are optional.
-            if not attempts or len(gevent.get_hub().threadpool) < _MAX_BUSY_THREADS:
+            is_attempt_running = len(attempts) > 0
+            busy_thread_count = len(gevent.get_hub().threadpool)
+            if not is_attempt_running or busy_thread_count < _MAX_BUSY_THREADS:
                 attempts.spawn(lambda: answers.put(_resolve_once(host, port)))
             with suppress(Empty):
                 return answers.get(timeout=_DNS_REPEAT_INTERVAL_S)

@@ -1,6 +1,7 @@
 """The contract of a *bootstrapper*, which tells a node at what addresses it may find the cluster's gossip.
 
-CONTRIBUTING.md describes how to add one.
+CONTRIBUTING.md describes how to add one. If it names only members that have started, `app/node/node.py` should also set
+`Bootstrap.lists_running_members` for it.
 """
 
 from collections.abc import Sequence
@@ -10,7 +11,7 @@ from app.net.address import Address
 
 
 class BootstrapError(Exception):
-    """The source of addresses can't be used now. The text names it and the reason. Trying again later may help."""
+    """The source of addresses can't be used now. The text names it and the reason."""
 
 
 class Bootstrapper(Protocol):

@@ -27,10 +27,11 @@ from app.net.address import Address, host_port
 LEASE_DURATION_S = 10
 #: How often the candidates read the Lease, and the holder renews it.
 ELECTION_INTERVAL_S = 2.0
-#: If this node has not read the Lease for longer, it assumes that the API server was down.
-_API_SERVER_TIMEOUT_S = 5.0
+#: If this node has not read the Lease for longer, it assumes that the API server was down. So the interval and one
+#: request together must take less, or the Lease never expires.
+_OUTAGE_GAP_S = 5.0
 
-#: A Lease as the API server sends it in JSON. Any field may be missing, and `spec` or its fields may be null.
+#: A Lease as the API server sends it in JSON. Any field may be missing, and `spec` and `holderIdentity` may be null.
 LeaseObject = Mapping[str, Any]
 
 
@@ -44,8 +45,8 @@ class Election:
     Read the Lease, and pass it to `record_lease` and then to `lease_to_write`. If that returns a Lease, write it, and
     pass the API server's response to `record_lease` too.
 
-    `node_name` must be unique. `get_address` returns this node's gossip address. It is a function, because a Serf agent
-    tells the address only after the gossip has started.
+    `node_name` must be unique. `get_address` returns this node's gossip address. It is a function, because an external
+    gossip process (a Serf agent) tells the address only after the gossip has started.
     """
 
     def __init__(self, node_name: str, get_address: Callable[[], Address]) -> None:
@@ -81,13 +82,17 @@ class Election:
         # While the API server was down, the holder could not renew either. So it gets the full duration again, or each
         # longer outage would make the Lease look expired.
         resource_version = lease.get("metadata", {}).get("resourceVersion")
-        follows_outage = now - self._recorded_at > _API_SERVER_TIMEOUT_S
+        follows_outage = now - self._recorded_at > _OUTAGE_GAP_S
         if resource_version != self._resource_version or follows_outage:
             self._unchanged_since = now
 
         self._holder_identity = _spec_of(lease).get("holderIdentity") or ""
         self._resource_version = resource_version
         self._recorded_at = now
+
+    def forget_holder(self, now: float) -> None:
+        """Assume that nobody holds the Lease, until the next one is recorded."""
+        self.record_lease({}, now)
 
     def lease_to_write(
         self, lease: LeaseObject | None, utc_now: datetime, *, is_candidate: bool
@@ -161,5 +166,5 @@ def parse_identity(identity: str) -> Address:
 
 
 def _spec_of(lease: LeaseObject) -> dict[str, Any]:
-    """Return a copy of the Lease's spec, which is empty if it has none."""
+    """Return a copy, which the caller may change."""
     return dict(lease.get("spec") or {})

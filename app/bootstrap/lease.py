@@ -3,7 +3,8 @@
 Some nodes must read the Lease every few seconds, to replace a holder that has crashed. If thousands of nodes did so,
 they would overload the API server. So only a few *candidates* and the holder poll it in the background, and the other
 nodes read it when they search for members. A node that is alone counts itself as a candidate, which is how the first
-node of a cluster gets the Lease.
+node of a cluster gets the Lease. There is only one holder, so if a cluster has split, the part without it finds an
+unknown address in the Lease, and joins that.
 
 `election.py` decides who may write the Lease. This file sends the requests.
 """
@@ -64,7 +65,7 @@ class LeaseBootstrapper(Bootstrapper):
         self._task = BackgroundTask("lease", self._poll_in_background, retry_s=self.poll_interval_s)
 
     def start(self) -> None:
-        self._task.start(self.poll_interval_s)
+        self._task.start(after_s=self.poll_interval_s)
 
     def stop(self) -> None:
         """Stop, and release the Lease if this node holds it, so that another node can take it at once."""
@@ -73,6 +74,7 @@ class LeaseBootstrapper(Bootstrapper):
             self._release_lease()
 
     def addresses(self) -> Sequence[Address]:
+        """Return the holder's address. That may be our own, since a candidate takes a free or expired Lease here."""
         try:
             self.poll_lease()
             holder_address = self.election.holder_address()
@@ -93,7 +95,8 @@ class LeaseBootstrapper(Bootstrapper):
                     log.info(event, lease=str(self.resource))
 
     def _poll_in_background(self) -> float:
-        with suppress(KubernetesError, ForeignLease):  # `addresses` will soon report the same error
+        """Poll if this node has to. Returns the seconds until the next call."""
+        with suppress(KubernetesError, ForeignLease):  # the next round of the search reports a lasting error
             if self.election.is_holder or self.is_candidate():
                 self.poll_lease()
         return self.poll_interval_s
@@ -129,8 +132,8 @@ class LeaseBootstrapper(Bootstrapper):
         else:
             log.info("lease released", lease=str(self.resource))
 
-        # Record a Lease without a holder in either case, so that a second `stop` does not try again.
-        self.election.record_lease({}, self.clock())
+        # Also after a failure, so that a second `stop` does not try again.
+        self.election.forget_holder(self.clock())
 
 
 def lease_bootstrapper(config: Config, membership: Membership, account: Path = ACCOUNT) -> LeaseBootstrapper:
@@ -155,7 +158,7 @@ def lease_bootstrapper(config: Config, membership: Membership, account: Path = A
 
 
 def is_among_candidates(local: Member, members: Sequence[Member]) -> bool:
-    """Return whether this node is among the first mirrors by name. Nodes that know the same members agree on these."""
+    """Return whether fewer than `MAX_CANDIDATES` mirrors come before this node by name."""
     mirrors = [member for member in members if member.state.takes_part and registry_port(member) is not None]
     earlier_mirrors = [mirror for mirror in mirrors if mirror.name < local.name]
     return len(earlier_mirrors) < MAX_CANDIDATES

@@ -1,17 +1,16 @@
 """Decides which addresses a round of the search for members tries, and how long the pause after the round is.
 
 Pods may wait for a new node's mirror, so that node should find its cluster fast. But thousands of nodes that find
-nobody must not flood the name server. And the search can't end, because after a long partition the two parts of a
-cluster have forgotten each other. So the pause depends on the node's situation:
+nobody must not flood the name server. So the pause depends on the node's situation:
 
 | The node | Pause |
 | --- | --- |
-| is alone, has just started, and is not settled | `MIN_LONE_INTERVAL_S` |
-| is alone otherwise | doubles with each round, up to `MAX_LONE_INTERVAL_S` |
-| knows other members | `SEARCH_INTERVAL_S` |
+| is alone, has just started, and is not settled | `MIN_PAUSE_ALONE_S` |
+| is alone otherwise | doubles with each round, up to `MAX_PAUSE_ALONE_S` |
+| knows other members | `PAUSE_IN_CLUSTER_S` |
 
-A node is *settled* once it has known another member, or a round has shown that it is the first one. A round that merely
-fails shows nothing. This file does no I/O; `loop.py` runs the rounds.
+A node is *settled* once it has known another member, or counts as the first one. A failed round does not settle it.
+This file does no I/O; `loop.py` runs the rounds.
 """
 
 import random
@@ -19,9 +18,9 @@ from collections.abc import Collection, Iterator
 
 from app.net.address import Address
 
-MIN_LONE_INTERVAL_S = 0.4
-MAX_LONE_INTERVAL_S = 15.0
-SEARCH_INTERVAL_S = 60.0
+MIN_PAUSE_ALONE_S = 0.4
+MAX_PAUSE_ALONE_S = 15.0
+PAUSE_IN_CLUSTER_S = 60.0
 #: A node that is not settled does not back off for this long after its start. On a new node, the mirror may start
 #: before the network works.
 BACKOFF_DELAY_S = 60.0
@@ -65,22 +64,23 @@ class SearchSchedule:
     def end_round(self, age_s: float, *, is_alone: bool, is_first: bool = False) -> float:
         """Record the end of a round, `age_s` after the node's start. Returns the seconds until the next one.
 
-        `is_first` means that the round has shown that no other member runs.
+        `is_first` means that the round gives no reason to believe that another member runs.
         """
-        if is_first or not is_alone:
+        if not is_alone:
             self.is_settled = True
-
-        if is_alone:
-            pause_s = min(MIN_LONE_INTERVAL_S * 2.0**self._doublings, MAX_LONE_INTERVAL_S)
-        else:
-            pause_s = SEARCH_INTERVAL_S
-
-        may_back_off = self.is_settled or age_s >= BACKOFF_DELAY_S
-        if is_alone and may_back_off:
-            self._doublings = min(self._doublings + 1, _MAX_DOUBLINGS)
-        else:
             self._doublings = 0
+            return self._with_jitter(PAUSE_IN_CLUSTER_S)
 
+        if is_first:
+            self.is_settled = True
+        pause_s = min(MIN_PAUSE_ALONE_S * 2.0**self._doublings, MAX_PAUSE_ALONE_S)
+
+        # This decides the pause after the next round.
+        may_back_off = self.is_settled or age_s >= BACKOFF_DELAY_S
+        self._doublings = min(self._doublings + 1, _MAX_DOUBLINGS) if may_back_off else 0
+        return self._with_jitter(pause_s)
+
+    def _with_jitter(self, pause_s: float) -> float:
         return pause_s * self._rng.uniform(1.0 - _JITTER, 1.0 + _JITTER)
 
 
