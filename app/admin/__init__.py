@@ -20,11 +20,11 @@ which formats numbers, are at the bottom. The operator's client (`app/plugin`) u
 | --- | --- |
 | document | A value that is sent as JSON, to a client of the API or to a peer |
 | report | A document in which a node describes itself: its state, its images, or its doctor's diagnosis |
-| entry | A `NodeReport`: one node's report, or the reason why it is missing |
+| entry | A `ReportEntry`: one node's report, or the reason why it is missing |
 | member | A mirror as the gossip lists it. Its name is new at each start, unlike that of its node |
 | run | The time from a mirror's start to its end |
 | pull history | The traffic and the latest pulls of a run. Other nodes keep it for the time after the run |
-| part | A manifest, config or layer of an image |
+| part | An index, manifest, config or layer of an image |
 | rollout | The pulls of one image at about the same time |
 | finding | A fault that a node's doctor (`app/doctor`) has found |
 | Pure | In a module's first line: it does no I/O, and reads no clock |

@@ -1,12 +1,18 @@
 """The responses of the JSON API, which we call *documents*. Pure.
 
 The docstrings of these classes are written for the API's users: they go into the OpenAPI document, and from there into
-docs/reference/api.md. That is why a class explains its fields in its docstring, and not beside each one.
+docs/reference/api.md. Comments beside the fields add what a reader of the code needs.
 
 Sizes are in bytes, durations in seconds, and fields that end in `_at` are Unix times.
 
 Mirrors send each other these types too, also across versions, so a new field needs a default value. It also means that
 every text may come from another machine: escape it before you show it. `reporting/bounds.py` limits all sizes.
+
+Terms of pulls:
+
+- A part *falls back* when the mirror declines it, so that containerd downloads it from the registry.
+- A *root* is the node that was chosen to download a part from the registry for all others.
+- A *rollout* is the pulls of one image at about the same time.
 """
 
 import json
@@ -122,16 +128,16 @@ class Store(Document, frozen=True):
     `watch_problem` says why containerd's running downloads are not seen.
     """
 
-    kind: str
+    kind: str  # the value of `--store`
     images: int
     keys: int
     problem: str | None
-    files_problem: str | None
-    damaged: int
-    keeps_layers: bool
-    kept_bytes: int
-    dropped_layers: int
-    incomplete_images: int
+    files_problem: str | None  # why blobs are read through containerd, which is slower than reading their files
+    damaged: int  # blobs in quarantine
+    keeps_layers: bool  # `--keep-layers`: the mirror keeps layers that containerd would discard after unpacking
+    kept_bytes: int  # of those layers
+    dropped_layers: int  # layers of each repository's latest image that the mirror has stopped keeping
+    incomplete_images: int  # images that lack layers which containerd has discarded
     verified: Verified
     over_budget: tuple[str, ...] = ()
     watch_problem: str | None = None
@@ -141,7 +147,7 @@ class Gossip(Document, frozen=True):
     """The settings of the embedded gossip engine."""
 
     encrypted: bool
-    keys: int
+    keys: int  # the number of encryption keys
 
 
 class Status(Document, frozen=True):
@@ -155,7 +161,7 @@ class Status(Document, frozen=True):
 
     node: str
     version: str
-    open: bool
+    open: bool  # `--open`: the registry port serves clients without a credential
     ready: bool
     reason: str | None
     uptime_s: float
@@ -180,12 +186,14 @@ class GossipMember(Document, frozen=True):
     node: str
     host: str
     port: int
-    http: str | None
+    http: str | None  # the number of its registry port, or None if it is no mirror
     state: str
     zone: str
-    keys: int | None
-    age_s: float | None
-    misses: dict[str, int] | None
+
+    # Our copy of the Bloom filter that says what content the member has. These are None if we have none.
+    keys: int | None  # about how many digests and tags it holds
+    age_s: float | None  # since we last heard of it
+    misses: dict[str, int] | None  # how often it matched although the member lacked the content, by cause
 
 
 class MemberList(Document, frozen=True):
@@ -240,6 +248,7 @@ class DiagnosisInfo(Document, frozen=True):
     skipped: list[SkippedTopic]
     node: str | None = None
     member: str | None = None
+    # Both list registries that are down. An outage is of one that has worked before.
     outages: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
     unreachable: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
 
@@ -276,10 +285,11 @@ class NodeState(StrEnum):
     FAILED = "failed"
     UNREACHABLE = "unreachable"
     UNHEALTHY = "unhealthy"
-    WARNING = "warning"
+    WARNING = "warning"  # a doctor has found a fault of this node, but no error
     OTHER_VERSION = "other_version"
     LEFT_OUT = "left_out"
     PENDING = "pending"
+    # Like `MISSING`, but only because the mirror is just starting or stopping.
     STARTING = "starting"
     STOPPING = "stopping"
     HEALTHY = "healthy"
@@ -372,7 +382,7 @@ class SegmentInfo(Document, frozen=True):
     ended_s: Amount
     bytes: Count
     peers: list[str] = []
-    gap: tuple[Amount, Amount] = (0, 0)
+    gap: tuple[Amount, Amount] = (0, 0)  # `gap_s, gap_after_s`. (10, 2) means no bytes from second 2 to 12
 
 
 class Failover(Document, frozen=True):
@@ -499,8 +509,12 @@ class PullInfo(Document, frozen=True):
     image: str
     digest: str | None
     state: Literal["running", "unpacking", "done", "failed"]
+
+    # ├── resolving_s ──┼──────── seconds ────────┼── unpacking_s ──┤   Together they are `took_s`.
+    #    the tag     began_at    the download
     began_at: Amount
     seconds: Amount
+
     size: Count
     received: Count
     from_peers: Count
@@ -510,6 +524,7 @@ class PullInfo(Document, frozen=True):
     fell_back: bool
     slowest_peer: str | None
     parts: list[PartInfo]
+
     resolving_s: Amount = 0
     unpacking_s: Amount | None = None
     took_s: Amount | None = None
@@ -615,8 +630,8 @@ class ExplainedPart(Document, frozen=True):
     kind: Literal["config", "layer"]
     size: int
     source: Literal["local", "peers", "registry"]
-    copies: int
-    holders: list[str]
+    copies: int  # for a part that this node lacks, it counts only from the first peer on that has confirmed it
+    holders: list[str]  # with the scope `cluster` they are sorted by name, so an unconfirmed one may precede this node
 
 
 class Explanation(Document, frozen=True):

@@ -24,7 +24,7 @@ from app.admin.analysis import image_list, node_list, pull_list
 from app.admin.documents import Document, Sample, to_json
 from app.admin.reporting import own_images, reports
 from app.admin.reporting.bounds import read_document
-from app.admin.reporting.collector import NodeReport, ReportRequest
+from app.admin.reporting.collector import ReportEntry, ReportRequest
 from app.content.layout import parse_index
 from app.content.values import Descriptor
 from app.content.walk import MalformedManifest, to_manifest, walk
@@ -352,7 +352,7 @@ def peer_message(data: bytes) -> None:
 
 _PULL = msgspec.structs.replace(fake_pull("n1", "a.test/app:1", 0.5, layers=1), began_at=990.0)
 REPORTS = (
-    reports.StateReport("1", 5.0, history=[Sample(995, 1, 2)], outages=["a.test"], running=[_PULL], finished=[_PULL]),
+    reports.StateReport("1", 5.0, samples=[Sample(995, 1, 2)], outages=["a.test"], running=[_PULL], finished=[_PULL]),
     own_images.ImagesReport("linux/amd64", [held_image("a.test/app:1")]),
 )
 
@@ -364,7 +364,7 @@ def report(data: bytes) -> None:
         told: Document = read_document(data, own_images.ImagesReport if b'"platform"' in data else reports.StateReport)
     except (ValueError, RecursionError):
         return
-    collected: list[NodeReport[Any]] = [NodeReport(each, told) for each in members]
+    collected: list[ReportEntry[Any]] = [ReportEntry(each, told) for each in members]
     responses: list[Document]
     if isinstance(told, own_images.ImagesReport):
         responses = [image_list.list_images(collected, search="", only_last_copies=False, limit=10)]

@@ -1,11 +1,9 @@
 """Finds out which nodes have an image, and where each of its parts would come from. It stores nothing.
 
 The directory has a Bloom filter of each peer's content. A filter can match by chance, and its node may be dead, so a
-match makes a peer only a *candidate*. We ask candidates as a pull would, and a *holder* is one that confirms.
+match makes a peer only a *candidate*. We ask the candidates as a pull would, to see which of them confirm it.
 
-The result is for a pull on this node, or for one on a *new node* that has no images. For a new node, this node is one
-more peer: what is in our store would come from peers, and what we don't share is not there. Nodes are then sorted by
-name, so that the result does not depend on which mirror the operator has reached.
+An image is *excluded* if the mirrors' options keep it out of the cluster. We then ask no peer for it.
 """
 
 import time
@@ -51,20 +49,24 @@ class HolderAnswer(NamedTuple):
 class LocatedPart(NamedTuple):
     """The config or a layer of an image, and where it would come from."""
 
-    digest: Digest  # that in `info` is cut
+    digest: Digest  # `info.digest` has only its first digits
     info: ExplainedPart
 
 
-class Availability:
-    """Asks this node's store and the peers for content."""
+class _BlobSource(NamedTuple):
+    source: Literal["local", "peers", "registry"]
+    holders: Sequence[Member]  # they say that they have the blob, but most were not asked
 
-    def __init__(self, node: NodeStatus, peers: Peers, finder: HolderFinder, *, is_for_new_node: bool) -> None:
+
+class Availability:
+    """Asks this node's store and the peers for content, for a pull on this node."""
+
+    def __init__(self, node: NodeStatus, peers: Peers, finder: HolderFinder) -> None:
         self._node = node
         self._store = node.store
         self._admission = node.config.admission()
         self._peers = peers
         self._finder = finder
-        self._is_for_new_node = is_for_new_node
 
     def ask_holders(self, key: Key, *, is_manifest: bool) -> list[HolderAnswer]:
         """Return the answers of the candidates, and this node's if it has the key."""
@@ -74,12 +76,7 @@ class Availability:
 
         own_digest = self._own_digest(key)
         if own_digest is not None:
-            is_withheld = self._is_for_new_node and self.exclusion_reason(key)
-            if not is_withheld:
-                answers.insert(0, HolderAnswer(self._node.membership.local(), own_digest))
-
-        if self._is_for_new_node:
-            answers.sort(key=lambda answer: node_name(answer.member))
+            answers.insert(0, HolderAnswer(self._node.membership.local(), own_digest))
         return answers
 
     def exclusion_reason(self, key: Key) -> str | None:
@@ -128,27 +125,23 @@ class Availability:
 
     def _locate_part(self, image: Key, part: Descriptor, kind: Literal["config", "layer"]) -> LocatedPart:
         key = Key(image.registry, image.repository, part.digest)
-        candidates = self._candidates(key, is_manifest=False)
-
-        source: Literal["local", "peers", "registry"]
-        if part.digest not in self._store.contents:
-            candidates = self._skip_to_first_holder(candidates, key)
-            source = "peers" if candidates else "registry"
-        elif self._is_for_new_node:
-            candidates = sorted([self._node.membership.local(), *candidates], key=node_name)
-            source = "peers"
-        else:
-            source = "local"
-
+        source, holders = self._find_source(key)
         info = ExplainedPart(
             digest=cut_digests(str(part.digest)),
             kind=kind,
             size=min(part.size, MAX_NUMBER),
             source=source,
-            copies=len(candidates),
-            holders=[node_name(member) for member in candidates[:_MAX_PART_PROBES]],
+            copies=len(holders),
+            holders=[node_name(member) for member in holders[:_MAX_PART_PROBES]],
         )
         return LocatedPart(part.digest, info)
+
+    def _find_source(self, blob: Key) -> _BlobSource:
+        candidates = self._candidates(blob, is_manifest=False)
+        if blob.reference in self._store.contents:
+            return _BlobSource("local", candidates)
+        holders = self._skip_to_first_holder(candidates, blob)
+        return _BlobSource("peers" if holders else "registry", holders)
 
     def _skip_to_first_holder(self, candidates: Sequence[Member], key: Key) -> Sequence[Member]:
         """Return the candidates from the first one on that confirms the blob. Empty if none that we ask does."""
@@ -170,8 +163,7 @@ class Availability:
             if repositories and not self._admission.admits_any(repositories):
                 return ()
 
-        candidates = self._node.directory.candidates(key.fingerprint)
-        return sorted(candidates, key=node_name) if self._is_for_new_node else candidates
+        return self._node.directory.candidates(key.fingerprint)
 
     def _own_digest(self, key: Key) -> Digest | None:
         """Return the digest that this node's store has for the key, or None."""
@@ -181,3 +173,28 @@ class Availability:
             return self._store.stat(key.reference).digest
         except StoreError:
             return None
+
+
+class EmptyNodeAvailability(Availability):
+    """The same for a pull on an imagined node without images, to which this node is one more peer.
+
+    Nodes are sorted by name, so that the result does not depend on which mirror the operator has reached.
+    """
+
+    def ask_holders(self, key: Key, *, is_manifest: bool) -> list[HolderAnswer]:
+        answers = super().ask_holders(key, is_manifest=is_manifest)
+        return sorted(answers, key=lambda answer: node_name(answer.member))
+
+    def _find_source(self, blob: Key) -> _BlobSource:
+        found = super()._find_source(blob)
+        if found.source != "local":
+            return found
+        # We don't check here whether this node shares the blob.
+        return _BlobSource("peers", sorted([self._node.membership.local(), *found.holders], key=node_name))
+
+    def _candidates(self, key: Key, *, is_manifest: bool) -> Sequence[Member]:
+        return sorted(super()._candidates(key, is_manifest=is_manifest), key=node_name)
+
+    def _own_digest(self, key: Key) -> Digest | None:
+        """Return None also for an excluded key, since the other node would not get it from us."""
+        return None if self.exclusion_reason(key) else super()._own_digest(key)

@@ -8,16 +8,16 @@ that its sums are incomplete, or the registry would seem to have sent less than 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-from app.admin.reporting.collector import NodeReport
+from app.admin.reporting.collector import ReportEntry
 from app.admin.reporting.pull_history import Totals
 from app.admin.reporting.reports import StateReport
 from app.background import in_turns
 
 
-def ended_runs(entries: Sequence[NodeReport[StateReport]]) -> list[Totals]:
+def ended_runs(entries: Sequence[ReportEntry[StateReport]]) -> list[Totals]:
     """Return the sums of each ended run that any node reports."""
     reporting_members = {entry.member.name for entry in entries if entry.report}
-    reported_runs = (run for entry in entries if entry.report for run in entry.report.earlier)
+    reported_runs = (run for entry in entries if entry.report for run in entry.report.ended_runs)
 
     latest_by_member: dict[str, Totals] = {}
     for run in in_turns(reported_runs, size=1000):
@@ -32,7 +32,7 @@ def ended_runs(entries: Sequence[NodeReport[StateReport]]) -> list[Totals]:
     return list(latest_by_member.values())
 
 
-def incomplete_nodes(entries: Sequence[NodeReport[StateReport]], ended: Iterable[Totals]) -> set[str]:
+def incomplete_nodes(entries: Sequence[ReportEntry[StateReport]], ended: Iterable[Totals]) -> set[str]:
     """Return the nodes on which containerd has pulled, or may be pulling, while no mirror counted the bytes."""
     report_by_node = {entry.node: entry.report for entry in entries}
     incomplete = {node for node, report in report_by_node.items() if report is None}
@@ -45,10 +45,10 @@ def incomplete_nodes(entries: Sequence[NodeReport[StateReport]], ended: Iterable
         successors = [*runs[1:], report_by_node.get(node)]
         for run, successor in zip(runs, successors, strict=True):
             # A node whose mirror is gone may still pull. Once the gossip forgets it, it is not part of the cluster.
-            has_no_mirror = run.is_listed and node not in report_by_node
+            has_no_mirror = run.is_in_gossip and node not in report_by_node
 
             # A restarted mirror may find a pull that came after its predecessor last saved its history.
-            has_missed_pull = successor is not None and successor.found_pull_at > run.saved_at
+            has_missed_pull = successor is not None and successor.previous_pull_at > run.saved_at
 
             if run.was_pulling or has_no_mirror or has_missed_pull:
                 incomplete.add(node)

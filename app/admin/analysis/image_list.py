@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from app.admin.documents import ImageInfo, ImageList
-from app.admin.reporting.collector import NodeReport, count_missing_reports
+from app.admin.reporting.collector import ReportEntry, count_missing_reports
 from app.admin.reporting.own_images import HeldImage, ImagesReport
 from app.background import in_turns
 from app.oci.key import InvalidName, parse_typed_name
@@ -38,9 +38,9 @@ class _ImageCopy(NamedTuple):
 
 
 def list_images(
-    entries: Sequence[NodeReport[ImagesReport]], *, search: str, only_last_copies: bool, limit: int
+    entries: Sequence[ReportEntry[ImagesReport]], *, search: str, only_last_copies: bool, limit: int
 ) -> ImageList:
-    """Return the images of the nodes in `entries`, of which this node is the first.
+    """Return the first `limit` images by name that match the search.
 
     `search` is a part of a name or digest, or a name as people type it. With `only_last_copies`, the list has only the
     images that exactly one node has completely.
@@ -50,7 +50,7 @@ def list_images(
     with suppress(InvalidName):
         search_texts.add(parse_typed_name(search.strip()).image_name.lower())
 
-    matching = [copies for copies in in_turns(_group_copies(entries)) if _matches(copies, search_texts)]
+    matching = [copies for copies in in_turns(_group_copies_by_image(entries)) if _matches(copies, search_texts)]
     last_copies = [copies for copies in in_turns(matching) if len(_complete_holders(copies)) == 1]
     chosen = last_copies if only_last_copies else matching
 
@@ -69,8 +69,7 @@ def list_images(
     )
 
 
-def _group_copies(entries: Sequence[NodeReport[ImagesReport]]) -> list[list[_ImageCopy]]:
-    """Return a list of copies for each image."""
+def _group_copies_by_image(entries: Sequence[ReportEntry[ImagesReport]]) -> list[list[_ImageCopy]]:
     copies_by_digests: defaultdict[tuple[str, str], list[_ImageCopy]] = defaultdict(list)
     for entry in in_turns(entries, size=20):
         if entry.report is None:

@@ -1,7 +1,4 @@
-"""Merges the nodes' reports into the list of nodes, with their health and traffic, and into the list of diagnoses.
-
-`entries` has one `NodeReport` for each node, this node first. A node whose report is missing is listed too.
-"""
+"""Merges the nodes' reports into the list of nodes, with their health and traffic, and into the list of diagnoses."""
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -22,7 +19,7 @@ from app.admin.documents import (
     SkippedTopic,
     Traffic,
 )
-from app.admin.reporting.collector import NodeReport
+from app.admin.reporting.collector import ReportEntry
 from app.admin.reporting.new_nodes import early_nodes
 from app.admin.reporting.own_traffic import TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S
 from app.admin.reporting.pull_history import Totals, counted_since
@@ -37,7 +34,7 @@ _STATE_RANKS = {state: rank for rank, state in enumerate(NodeState)}
 #: fill the memory. A real doctor inspects only 16 peers.
 _MAX_BLAMES = 100
 
-_StateEntry = NodeReport[StateReport]
+_StateEntry = ReportEntry[StateReport]
 
 
 def list_nodes(entries: Sequence[_StateEntry], now: float, *, is_cluster: bool) -> NodeList:
@@ -45,8 +42,7 @@ def list_nodes(entries: Sequence[_StateEntry], now: float, *, is_cluster: bool) 
     own_node = entries[0].node
     reports = [entry.report for entry in entries if entry.report is not None]
 
-    # A *run* is the time from a mirror's start to its end. This node also reports ended runs of other nodes, which
-    # don't belong into a response about this node alone.
+    # This node also reports ended runs of other nodes, which don't belong into a response about this node alone.
     ended = ended_runs(entries)
     if not is_cluster:
         ended = [run for run in ended if run.node == own_node]
@@ -85,6 +81,9 @@ def _assign_findings(entries: Sequence[_StateEntry]) -> defaultdict[_StateEntry,
 
     Each node's doctor also inspects some peers. If a finding stayed with its reporter, a healthy node would be shown as
     unhealthy because it has found a broken peer.
+
+    In the result, a finding with an empty `about` is a fault of the node that has it. Only those affect its state. A
+    node without a report gets findings too, but `_describe_node` does not show them.
     """
     entry_by_node = {entry.node: entry for entry in entries}
     reported = [(entry, finding) for entry in entries if entry.report for finding in entry.report.findings]
@@ -109,7 +108,7 @@ def _assign_findings(entries: Sequence[_StateEntry]) -> defaultdict[_StateEntry,
         if not blamed:
             findings[reporter].append(finding)
 
-        # A node gets a fault once, however many others report it.
+        # The copy becomes the node's own fault. It gets that once, however many others report it.
         for entry in blamed:
             has_fault = any(known.name == finding.name and not known.about for known in findings[entry])
             if not has_fault:
@@ -151,7 +150,7 @@ def _sum_samples(reports: Sequence[StateReport], now: float) -> list[Sample]:
     from_peers: Counter[int] = Counter()
     from_registries: Counter[int] = Counter()
     for report in in_turns(reports):
-        for sample in report.history:
+        for sample in report.samples:
             # A peer can send any times. We keep only the intervals that the response covers.
             if now - TRAFFIC_TTL_S < sample.at <= now + TRAFFIC_INTERVAL_S:
                 at = sample.at - sample.at % TRAFFIC_INTERVAL_S
@@ -162,13 +161,13 @@ def _sum_samples(reports: Sequence[StateReport], now: float) -> list[Sample]:
     return [Sample(at, min(from_peers[at], MAX_NUMBER), min(from_registries[at], MAX_NUMBER)) for at in times]
 
 
-def list_diagnoses(entries: Sequence[NodeReport[DiagnosisInfo]]) -> DiagnosisList:
+def list_diagnoses(entries: Sequence[ReportEntry[DiagnosisInfo]]) -> DiagnosisList:
     """Return a diagnosis for each node. If a node has sent none, its diagnosis says why."""
     diagnoses = [replace(_diagnosis_of(entry), node=entry.node, member=entry.member.name) for entry in entries]
     return DiagnosisList(sorted(diagnoses, key=lambda diagnosis: diagnosis.node or ""))
 
 
-def _diagnosis_of(entry: NodeReport[DiagnosisInfo]) -> DiagnosisInfo:
+def _diagnosis_of(entry: ReportEntry[DiagnosisInfo]) -> DiagnosisInfo:
     if entry.report is not None:
         return entry.report
 

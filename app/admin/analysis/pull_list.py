@@ -1,7 +1,6 @@
 """Answers questions about pulls from the nodes' reports: which there are, and how one pull or one rollout went.
 
-`entries` has one `NodeReport` for each node, this node first. A *rollout* is the pulls of one image at about the same
-time (rollouts.py).
+A *rollout* is the pulls of one image at about the same time (rollouts.py).
 """
 
 from collections import defaultdict
@@ -13,7 +12,7 @@ from app.admin.analysis.causes import cause_of, explain_failure
 from app.admin.analysis.ended_runs import ended_runs, incomplete_nodes
 from app.admin.analysis.rollouts import describe_rollout, group_rollouts, rollout_of, start_of
 from app.admin.documents import PullInfo, PullList, RolloutInfo
-from app.admin.reporting.collector import NodeReport, count_missing_reports
+from app.admin.reporting.collector import ReportEntry, count_missing_reports
 from app.admin.reporting.reports import StateReport
 from app.doctor.diagnosis import join_names
 
@@ -21,7 +20,7 @@ from app.doctor.diagnosis import join_names
 _MAX_FAILURE_REASONS = 8
 
 
-def list_pulls(entries: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:
+def list_pulls(entries: Sequence[ReportEntry[StateReport]], now: float, limit: int) -> PullList:
     """Return up to `limit` running pulls and as many finished ones, each with the id of its rollout."""
     pulls = _all_pulls(entries)
     running = sorted((pull for pull in pulls if not pull.is_over), key=lambda pull: pull.began_at)
@@ -41,7 +40,7 @@ def list_pulls(entries: Sequence[NodeReport[StateReport]], now: float, limit: in
     )
 
 
-def find_pull(entries: Sequence[NodeReport[StateReport]], pull_id: str) -> PullInfo | None:
+def find_pull(entries: Sequence[ReportEntry[StateReport]], pull_id: str) -> PullInfo | None:
     """Return a pull with its cause and the id of its rollout, or None if no node reports it."""
     pulls = _all_pulls(entries)
     for pull in pulls:
@@ -50,7 +49,7 @@ def find_pull(entries: Sequence[NodeReport[StateReport]], pull_id: str) -> PullI
     return None
 
 
-def find_rollout(entries: Sequence[NodeReport[StateReport]], pull_id: str) -> RolloutInfo | None:
+def find_rollout(entries: Sequence[ReportEntry[StateReport]], pull_id: str) -> RolloutInfo | None:
     """Return the rollout that a pull belongs to, or None if no node reports that pull."""
     pulls = _all_pulls(entries)
     rollout = rollout_of(pull_id, pulls)
@@ -58,23 +57,34 @@ def find_rollout(entries: Sequence[NodeReport[StateReport]], pull_id: str) -> Ro
         return None
 
     # The rollout says how many copies the registry has sent, so it must name the nodes whose pulls we may lack.
-    # A gap in a node's records does not matter if its present mirror has run since before the rollout.
-    began_at = min(map(start_of, rollout))
-    watching_nodes = {entry.node for entry in entries if entry.report and entry.report.started_at < began_at}
-    unwatched_nodes = incomplete_nodes(entries, ended_runs(entries)) - watching_nodes
+    unknown_nodes = _unwatched_nodes(entries, rollout) | _senders_with_cut_off_pulls(rollout, pulls)
+    return describe_rollout(rollout, pulls, unknown_nodes)
 
-    # A report has only a node's latest pulls. If a sender reports only later ones, its pull of this image may have been
-    # cut off. That may have been the one download from the registry, and the rollout would seem to have needed none.
+
+def _unwatched_nodes(entries: Sequence[ReportEntry[StateReport]], rollout: Sequence[PullInfo]) -> set[str]:
+    """Return the nodes whose records have a gap, unless their present mirror has run since before the rollout."""
+    began_at = min(map(start_of, rollout))
+    watched_nodes = {entry.node for entry in entries if entry.report and entry.report.started_at < began_at}
+    return incomplete_nodes(entries, ended_runs(entries)) - watched_nodes
+
+
+def _senders_with_cut_off_pulls(rollout: Sequence[PullInfo], all_pulls: Sequence[PullInfo]) -> set[str]:
+    """Return the nodes that have sent the image, and whose own pull of it may be too old for their report.
+
+    A report has only a node's latest pulls. The missing one may have been the one download from the registry, and the
+    rollout would seem to have needed none.
+    """
     senders = {peer for pull in rollout for part in pull.parts for peer in part.peers}
     senders_outside_rollout = senders - {pull.node for pull in rollout}
-    nodes_with_earlier_pulls = {pull.node for pull in pulls if pull.began_at < began_at}
-    nodes_with_only_later_pulls = {pull.node for pull in pulls} - nodes_with_earlier_pulls
-    cut_off_nodes = senders_outside_rollout & nodes_with_only_later_pulls
 
-    return describe_rollout(rollout, pulls, unknown_nodes=unwatched_nodes | cut_off_nodes)
+    # A report that reaches back to before the rollout can't have lost a pull of it. Nor can one without any pulls.
+    began_at = min(map(start_of, rollout))
+    nodes_with_pulls = {pull.node for pull in all_pulls}
+    nodes_with_earlier_pulls = {pull.node for pull in all_pulls if pull.began_at < began_at}
+    return (senders_outside_rollout & nodes_with_pulls) - nodes_with_earlier_pulls
 
 
-def recent_failures(entries: Sequence[NodeReport[StateReport]], image: str, since_at: float) -> Iterator[str]:
+def recent_failures(entries: Sequence[ReportEntry[StateReport]], image: str, since_at: float) -> Iterator[str]:
     """Yield a text for each reason why a node's last pull of this image has failed, if that ended since `since_at`."""
     pulls = [pull for pull in _all_pulls(entries) if pull.image == image and _download_ended_at(pull) >= since_at]
     last_pull_by_node = {pull.node: pull for pull in sorted(pulls, key=lambda pull: pull.began_at)}
@@ -97,7 +107,7 @@ def _failure_reason(pull: PullInfo) -> str:
     return " ".join([*cause.evidence, cause.hint or ""])
 
 
-def _all_pulls(entries: Sequence[NodeReport[StateReport]]) -> list[PullInfo]:
+def _all_pulls(entries: Sequence[ReportEntry[StateReport]]) -> list[PullInfo]:
     pulls = []
     for entry in entries:
         if entry.report is None:
@@ -110,7 +120,7 @@ def _all_pulls(entries: Sequence[NodeReport[StateReport]]) -> list[PullInfo]:
 
 
 def _rollout_ids(pulls: Sequence[PullInfo]) -> dict[tuple[str, str], str]:
-    """Return the id of each pull's rollout, by the pull's node and id. An id alone could be forged by another node."""
+    """Return the id of each pull's rollout, by the pull's node and id, since another node could report the same id."""
     return {(pull.node, pull.id): rollout[0].id for rollout in group_rollouts(pulls) for pull in rollout}
 
 

@@ -33,29 +33,35 @@ def _whole_time_s(pull: PullInfo) -> float:
     return end_of(pull) - start_of(pull)
 
 
+def _repository_of(pull: PullInfo) -> str:
+    return _TAG_OR_DIGEST.sub("", pull.image)
+
+
+def _full_name_of(pull: PullInfo) -> str | None:
+    """Return the name with its tag or digest, or None if the mirror started during the pull and has missed these."""
+    return None if pull.image == _repository_of(pull) else pull.image
+
+
 class _Rollout:
     """A rollout to which pulls are added in the order of their start."""
 
-    def __init__(self, repository: str) -> None:
+    def __init__(self) -> None:
         self.pulls: list[PullInfo] = []
-        self._repository = repository
-        self._image = repository  # until a pull names the tag or the digest
+        self._full_name: str | None = None  # None until one of the pulls has one
         self._nodes: set[str] = set()  # those that have the image, or are getting it
         self._ended_at = 0.0
 
     def accepts(self, pull: PullInfo) -> bool:
         """Return whether this pull of the same repository continues the rollout."""
-        # A mirror that started during a pull has missed the tag, and names the pull only by its repository.
-        # Such a name matches any tag, or that node would be missing from its rollout.
-        is_tag_unknown = self._repository in (pull.image, self._image)
-        is_same_image = is_tag_unknown or pull.image == self._image
+        # An unknown tag matches any other, or a node whose mirror has missed it would be missing from its rollout.
+        full_name = _full_name_of(pull)
+        is_same_image = full_name is None or self._full_name is None or full_name == self._full_name
         is_in_time = start_of(pull) <= self._ended_at + _MAX_ROLLOUT_GAP_S
         return is_same_image and is_in_time and pull.node not in self._nodes
 
     def add(self, pull: PullInfo) -> None:
         self.pulls.append(pull)
-        if pull.image != self._repository:
-            self._image = pull.image
+        self._full_name = _full_name_of(pull) or self._full_name
         if pull.state != "failed":
             self._nodes.add(pull.node)
         self._ended_at = max(self._ended_at, end_of(pull))
@@ -64,20 +70,23 @@ class _Rollout:
 def group_rollouts(pulls: Iterable[PullInfo]) -> list[list[PullInfo]]:
     """Divide the pulls into rollouts. These, and the pulls in each, are in the order of their start."""
     rollouts: list[_Rollout] = []
-    latest_by_name: dict[str, _Rollout] = {}
+    latest_by_image: dict[str, _Rollout] = {}
+    latest_by_repository: dict[str, _Rollout] = {}
     for pull in sorted(pulls, key=start_of):
-        # Two tags of a repository can roll out at once, so we try the image's own latest rollout first. That of the
-        # repository is for the case that its pulls so far have missed the tag.
-        repository = _TAG_OR_DIGEST.sub("", pull.image)
-        candidates = [latest_by_name[name] for name in (pull.image, repository) if name in latest_by_name]
-        rollout = next((candidate for candidate in candidates if candidate.accepts(pull)), None)
+        # Two tags of a repository can roll out at once, so we try the image's own latest rollout first. The
+        # repository's latest one is for the case that this pull, or that rollout so far, lacks the tag.
+        full_name = _full_name_of(pull)
+        repository = _repository_of(pull)
+        candidates = [latest_by_image.get(pull.image), latest_by_repository.get(repository)]
+        rollout = next((each for each in candidates if each is not None and each.accepts(pull)), None)
         if rollout is None:
-            rollout = _Rollout(repository)
+            rollout = _Rollout()
             rollouts.append(rollout)
 
         rollout.add(pull)
-        latest_by_name[pull.image] = rollout
-        latest_by_name[repository] = rollout
+        latest_by_repository[repository] = rollout
+        if full_name is not None:
+            latest_by_image[full_name] = rollout
     return [rollout.pulls for rollout in rollouts]
 
 

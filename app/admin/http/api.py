@@ -35,7 +35,7 @@ from app.admin.documents import (
     RolloutInfo,
     Status,
 )
-from app.admin.reporting.collector import Collector, NodeReport, ReportMemory, count_missing_reports
+from app.admin.reporting.collector import Collector, ReportEntry, ReportMemory, count_missing_reports
 from app.admin.reporting.own_images import ImagesReport
 from app.admin.reporting.reports import Reports, StateReport
 from app.admin.reporting.status import NodeStatus
@@ -48,7 +48,7 @@ from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
 
-#: A peer's report is reused for at least this long. That of its state has the progress of its pulls.
+#: A peer's report is reused for at least this long. State reports expire sooner, since they show running pulls.
 _STATE_FRESH_S = 0.5
 _IMAGES_FRESH_S = 2.0
 _DIAGNOSIS_FRESH_S = 2.0
@@ -103,6 +103,7 @@ class Api:
     node_doctor: NodeDoctor
     #: Makes this node's own reports.
     own: Reports
+    #: The gossip, which lists the other mirrors.
     cluster: Engine
     peers: Peers
     explainer: Explainer
@@ -200,10 +201,10 @@ class Api:
 
         explainer = self.explainer
         if params.scope == "cluster":
-            explainer = explainer.for_new_node(outages={outage.registry for outage in list_outages(entries)})
+            explainer = explainer.for_empty_node(outages={outage.registry for outage in list_outages(entries)})
         explanation = explainer.explain(params.image)
 
-        # The kubelet repeats a failed pull within `ATTEMPT_TTL_S`, so an older failure is of no pod that still waits.
+        # The kubelet repeats a failed pull within `ATTEMPT_TTL_S`, so no pod still waits because of an older failure.
         failures = recent_failures(entries, image, since_at=self.wall_clock() - ATTEMPT_TTL_S)
         return replace(explanation, summary=" ".join([*failures, explanation.summary]))
 
@@ -237,7 +238,7 @@ class Api:
     # -- helpers of the operations --
 
     def _find_by_pull_id(
-        self, find: Callable[[Sequence[NodeReport[StateReport]], str], T | None], params: OnePull
+        self, find: Callable[[Sequence[ReportEntry[StateReport]], str], T | None], params: OnePull
     ) -> T:
         """Return what `find` makes of the reports and the pull's id, or refuse with 404 if that is None."""
         # The cause of a pull can be in the pulls of other nodes, so we need all reports even for a pull of this node.
@@ -255,7 +256,7 @@ class Api:
         )
 
     @contextmanager
-    def _collect(self, collector: Collector[T], params: Scope) -> Iterator[list[NodeReport[T]]]:
+    def _collect(self, collector: Collector[T], params: Scope) -> Iterator[list[ReportEntry[T]]]:
         """Yield the reports to one client at a time. Merging takes memory, which many clients would multiply."""
         self._refuse_unless_started()
         if params.scope == "cluster":

@@ -63,7 +63,7 @@ def create_admin(
     api: Api,
     clock: Callable[[], float] = time.monotonic,
 ) -> Flask:
-    """Create the Flask app. `registry` has the metrics. `alive` and `ready` return what is wrong, or None."""
+    """Create the Flask app. `registry` is Prometheus's. `alive` and `ready` return what is wrong, or None."""
     app = Flask("rykte.admin", static_folder=None)
     add_route = partial(app.add_url_rule, methods=["GET", "HEAD"], provide_automatic_options=False)
     add_route("/metrics", "metrics", _make_metrics_view(registry, clock))

@@ -4,10 +4,11 @@ A limit on bytes alone does not protect a mirror's memory, because each JSON val
 larger than its text. So a document is limited in bytes, in values, and in the length of each text.
 
 - `read_document` enforces the limits on values and texts for what a peer has sent.
-- `fit_entries` lets the sender stay within the limits, since one huge pull must not cost a node its whole report.
+- `fit_list` lets the sender stay within the limits, since one huge pull must not cost a node its whole report.
 - `fit_response` limits what the API makes of thousands of reports.
 
-The limits apply to every field, whatever its name and type. So a new field needs no limit of its own.
+The limits apply to every field, whatever its name and type. Some fields also have a tighter limit of their own. That is
+needed where the API multiplies their cost, as by repeating a text for each image, or by merging a list from each node.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,8 +25,8 @@ MAX_CHARACTERS = 2000
 #: Maximum size of a node's report. The list of 5,000 images has about 1.3 MB. The decoder can take 14 times as much for
 #: an invalid report.
 MAX_REPORT_BYTES = 2 * 1024 * 1024
-#: Maximum size of the lists in a response of the API. That of 5,000 nodes has about 2 MB, and as much again for a
-#: finding on each.
+#: Maximum size of the lists in a response of the API. A list of 5,000 nodes has about 2 MB, or 4 MB if each node has a
+#: finding.
 MAX_RESPONSE_BYTES = 12_000_000
 #: One list may use this share of `MAX_VALUES`, so that the rest of its document fits too.
 _MAX_LIST_SHARE = 0.8
@@ -59,22 +60,22 @@ def _cut_long_texts(value: Any) -> Any:
     return value
 
 
-def fit_entries(entries: Sequence[T], max_bytes: int, shorten: Callable[[T], T]) -> list[T]:
+def fit_list(items: Sequence[T], max_bytes: int, shorten: Callable[[T], T]) -> list[T]:
     """Return a list that has at most `max_bytes` as JSON, and few enough values for `read_document`.
 
-    The largest entries are shortened first. If that is not enough, the largest are left out. Of equal ones, the last
+    The largest items are shortened first. If that is not enough, the largest are left out. Of equal ones, the last
     goes first.
     """
     # The list is limited in bytes and in JSON values. To enforce both with one number, we charge each value a minimum
-    # size.
+    # size. If a list may have 1,000 bytes and 100 values, a value costs at least 10 bytes, so 101 values never fit.
     min_value_bytes = max_bytes / (_MAX_LIST_SHARE * MAX_VALUES)
 
-    def charged_bytes(entry: T) -> float:
-        text = to_json(entry) + b","
+    def charged_bytes(item: T) -> float:
+        text = to_json(item) + b","
         return max(len(text), min_value_bytes * count_values(text))
 
-    kept = dict(enumerate(entries))
-    sizes = [charged_bytes(entry) for entry in entries]
+    kept = dict(enumerate(items))
+    sizes = [charged_bytes(item) for item in items]
     excess_bytes = sum(sizes) - max_bytes
 
     for index in _largest_first(sizes):
@@ -99,12 +100,12 @@ def _largest_first(sizes: Sequence[float]) -> list[int]:
 
 
 def fit_pulls(pulls: Sequence[PullInfo], max_bytes: int) -> list[PullInfo]:
-    """Like `fit_entries`. A pull is shortened by leaving out its parts, so it keeps its sums."""
-    return fit_entries(pulls, max_bytes, shorten=lambda pull: replace(pull, parts=[]))
+    """Like `fit_list`. A pull is shortened by leaving out its parts, so it keeps its sums."""
+    return fit_list(pulls, max_bytes, shorten=lambda pull: replace(pull, parts=[]))
 
 
-class _ListEntry(NamedTuple):
-    """An entry of one of a response's lists. These sort by size."""
+class _ListItem(NamedTuple):
+    """An item of one of a response's lists. These sort by size."""
 
     size: int
     field_name: str
@@ -112,25 +113,25 @@ class _ListEntry(NamedTuple):
 
 
 def fit_response(response: T, max_bytes: int = MAX_RESPONSE_BYTES) -> tuple[T, int]:
-    """Leave out the largest entries of the response's lists, until these have at most `max_bytes` as JSON.
+    """Leave out the largest items of the response's lists, until these have at most `max_bytes` as JSON.
 
-    Returns the response, and the number of entries that were left out. The largest go first, so that a few nodes with
+    Returns the response, and the number of items that were left out. The largest go first, so that a few nodes with
     huge reports can't push out all others.
     """
     lists = {name: value for name, value in asdict(response).items() if isinstance(value, list)}
 
-    # We encode one entry at a time. Entries can share texts, so the whole response as JSON could fill the memory.
-    entries = []
+    # We encode one item at a time. Items can share texts, so the whole response as JSON could fill the memory.
+    sized_items = []
     for name, items in lists.items():
-        entries += [_ListEntry(len(to_json(item) + b","), name, position) for position, item in enumerate(items)]
-    excess_bytes = sum(entry.size for entry in entries) - max_bytes
+        sized_items += [_ListItem(len(to_json(item) + b","), name, position) for position, item in enumerate(items)]
+    excess_bytes = sum(item.size for item in sized_items) - max_bytes
     if excess_bytes <= 0:
         return response, 0
 
-    entries.sort()
+    sized_items.sort()
     left_out = set()
     while excess_bytes > 0:
-        largest = entries.pop()
+        largest = sized_items.pop()
         excess_bytes -= largest.size
         left_out.add((largest.field_name, largest.position))
 

@@ -7,7 +7,15 @@ second, each of 1,000 nodes is asked every 5 s. Nodes that are pulling are *busy
 so that their progress stays up to date.
 
 A response of the API never needs all reports. It has those that have arrived in time and fit into `ReportMemory`, and
-the state of each other node says why its report is missing. See docs/decisions/0017-reports.md.
+the state of each other node says why its report is missing (docs/decisions/0017-reports.md):
+
+| State | The entry gets it when |
+| --- | --- |
+| `PENDING` | it is new, the gossip has found the node again, or we retry an unreachable node after a pause |
+| `UNREACHABLE` | the request has failed |
+| `OTHER_VERSION` | the node refuses the request, or we can't read its report |
+| `LEFT_OUT` | its report is too large |
+| `FAILED` | the gossip has lost the node. We don't ask it then |
 """
 
 import hashlib
@@ -42,14 +50,15 @@ _MAX_REPORTS_PER_S = 200
 _REPORT_TIMEOUT_S = 2.0
 #: If no client has used the API for this long, the reports are dropped to free their memory.
 _REPORT_TTL_S = 60.0
-#: All nodes together report this many finished pulls, but each at least one.
+#: This node lists up to this many of its own finished pulls. Each peer is asked for this number divided by the number
+#: of nodes, but at least for one.
 _MAX_LISTED_PULLS = 500
 #: A request of the API does not wait for a node that was unreachable this recently, or one dead node would delay every
 #: response. After this time the node may be back, so it is `pending` again.
 _UNREACHABLE_TTL_S = 5.0
 
 #: Memory for the reports of all kinds together: about 150,000 copies of images. A mirror among 5,000 members needs
-#: about 170 MiB without them, merging them takes more, and the chart's limit is 512 MiB.
+#: about 170 MiB without them, merging them takes more, and the Helm chart's limit is 512 MiB.
 _MAX_KEPT_BYTES = 100_000_000
 #: A full memory is emptied down to this share. Otherwise each further report would cause a sort of all others.
 _KEPT_SHARE = 0.9
@@ -77,11 +86,12 @@ class ReportRequest(PeerMessage, frozen=True):
 
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
-class NodeReport(Generic[T]):
+class ReportEntry(Generic[T]):
     """A collector's entry for one node: its report, or in `state` and `problem` the reason why there is none."""
 
     member: Member
     report: T | None = None
+    #: It means nothing if there is a report. `analysis/node_list.py` then judges the node's health.
     state: NodeState = NodeState.PENDING
     problem: str | None = None
 
@@ -116,7 +126,7 @@ class NodeReport(Generic[T]):
         self.drop_report(NodeState.LEFT_OUT, "the mirror that was asked has no room for its report: ask this node")
 
 
-def count_missing_reports(entries: Iterable[NodeReport[Any]]) -> Counter[NodeState]:
+def count_missing_reports(entries: Iterable[ReportEntry[Any]]) -> Counter[NodeState]:
     """Count the nodes whose report is missing, by their state."""
     return Counter(entry.state for entry in entries if entry.report is None)
 
@@ -128,9 +138,9 @@ class ReportMemory:
     max_bytes: int = _MAX_KEPT_BYTES
     #: An upper bound, since nobody tells us when a report is replaced or forgotten.
     _kept_bytes: int = field(default=0, init=False)
-    _entries: WeakSet[NodeReport[Any]] = field(default_factory=WeakSet, init=False)
+    _entries: WeakSet[ReportEntry[Any]] = field(default_factory=WeakSet, init=False)
 
-    def add(self, entry: NodeReport[Any], now: float) -> None:
+    def add(self, entry: ReportEntry[Any], now: float) -> None:
         """Count the entry's new report. If the memory is full, drop the largest reports, which may include this one."""
         self._entries.add(entry)
         self._kept_bytes += entry.memory_bytes
@@ -164,8 +174,8 @@ class Collector(Generic[T]):
     is_busy: Callable[[T], bool] = lambda _report: False
     timeout_s: float = _REPORT_TIMEOUT_S
 
-    _entries: dict[str, NodeReport[T]] = field(default_factory=dict, init=False)  # of the peers, by member name
-    _queue: deque[NodeReport[T]] = field(default_factory=deque, init=False)  # those whose request has yet to start
+    _entries: dict[str, ReportEntry[T]] = field(default_factory=dict, init=False)  # of the peers, by member name
+    _queue: deque[ReportEntry[T]] = field(default_factory=deque, init=False)  # those whose request has yet to start
     _requests: Pool = field(default_factory=lambda: Pool(_MAX_PARALLEL_REPORTS), init=False)
     _request_starter: "Greenlet[..., None] | None" = field(default=None, init=False)
     _idle_timer: "Greenlet[..., None] | None" = field(default=None, init=False)
@@ -180,10 +190,10 @@ class Collector(Generic[T]):
             report = to_json(self.make_report(request.max_finished, for_peer=True))
         return b"" if _hash_of(report) == request.known else report
 
-    def own_entry(self) -> NodeReport[T]:
-        return NodeReport(self.cluster.local(), self.make_report(_MAX_LISTED_PULLS, for_peer=False))
+    def own_entry(self) -> ReportEntry[T]:
+        return ReportEntry(self.cluster.local(), self.make_report(_MAX_LISTED_PULLS, for_peer=False))
 
-    def collect(self, wait_s: float) -> list[NodeReport[T]]:
+    def collect(self, wait_s: float) -> list[ReportEntry[T]]:
         """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for unreachable ones."""
         self._restart_idle_timer()
         self._update_members()
@@ -199,7 +209,7 @@ class Collector(Generic[T]):
         # We return copies, because reports keep arriving while the caller merges them. It could otherwise pass a node
         # that has no report yet, and later count that node as included.
         own = self.own_entry()
-        return [own, *(NodeReport(entry.member, entry.report, entry.state, entry.problem) for entry in entries)]
+        return [own, *(ReportEntry(entry.member, entry.report, entry.state, entry.problem) for entry in entries)]
 
     def stop(self) -> None:
         """End the requests. May be called twice."""
@@ -220,7 +230,7 @@ class Collector(Generic[T]):
         """Keep one entry for each other mirror that the gossip lists, and follow what it says about their health."""
         entries = {}
         for member in _other_mirrors(self.cluster.members(), self.cluster.local()):
-            entry = self._entries.get(member.name) or NodeReport(member)
+            entry = self._entries.get(member.name) or ReportEntry(member)
             entry.member = member
             if not member.state.takes_part:
                 entry.drop_report(NodeState.FAILED, "the gossip has lost it: is its mirror running?")
@@ -229,7 +239,7 @@ class Collector(Generic[T]):
             entries[member.name] = entry
         self._entries = entries
 
-    def _queue_due_requests(self, entries: list[NodeReport[T]], now: float) -> None:
+    def _queue_due_requests(self, entries: list[ReportEntry[T]], now: float) -> None:
         """Queue a request for each peer whose report is too old. Busy peers are asked first, and more often."""
         busy_entries = {entry for entry in entries if entry.report is not None and self.is_busy(entry.report)}
         for entry in entries:
@@ -239,10 +249,7 @@ class Collector(Generic[T]):
             if not self._is_due(entry, now, round_s):
                 continue
 
-            # If we have not asked an unreachable node for a while, it may be back, and `collect` should wait for it.
-            # In a large cluster, a whole round passes between any two requests, so that alone is not enough.
-            age_s = now - entry.asked_at
-            if entry.state is NodeState.UNREACHABLE and age_s > max(_UNREACHABLE_TTL_S, 2 * round_s):
+            if _may_be_back(entry, now, round_s):
                 entry.drop_report(NodeState.PENDING)
 
             entry.request_ended = Event()
@@ -254,7 +261,7 @@ class Collector(Generic[T]):
         if self._queue and (self._request_starter is None or self._request_starter.dead):
             self._request_starter = gevent.spawn(self._start_requests)
 
-    def _is_due(self, entry: NodeReport[T], now: float, round_s: float) -> bool:
+    def _is_due(self, entry: ReportEntry[T], now: float, round_s: float) -> bool:
         has_request = entry.request_ended is not None
         if has_request or not entry.member.state.takes_part:
             return False
@@ -270,7 +277,7 @@ class Collector(Generic[T]):
             self._requests.spawn(self._run_request, self._queue.popleft())  # waits while the pool is full
             let_others_run()
 
-    def _run_request(self, entry: NodeReport[T]) -> None:
+    def _run_request(self, entry: ReportEntry[T]) -> None:
         """Renew the entry's report or record why that failed, and wake those that wait for it."""
         try:
             self._fetch_report(entry)
@@ -290,7 +297,7 @@ class Collector(Generic[T]):
                 entry.request_ended.set()
             entry.request_ended = None
 
-    def _fetch_report(self, entry: NodeReport[T]) -> None:
+    def _fetch_report(self, entry: ReportEntry[T]) -> None:
         """Ask the peer for its report, and keep it. Raises `PeerError`, and what `read_document` raises."""
         node_count = len(self._entries) + 1
         request = ReportRequest(known=entry.report_hash, max_finished=max(1, _MAX_LISTED_PULLS // node_count))
@@ -300,6 +307,13 @@ class Collector(Generic[T]):
         if not is_unchanged:
             entry.keep_report(read_document(body, self.kind), body)
             self.memory.add(entry, self.clock())
+
+
+def _may_be_back(entry: ReportEntry[Any], now: float, round_s: float) -> bool:
+    """Return whether a node was found unreachable so long ago that `collect` should wait for it again."""
+    # In a large cluster, one round can be longer than the TTL. A dead node would then delay a response in each round,
+    # so the pause must also be longer than two rounds.
+    return entry.state is NodeState.UNREACHABLE and now - entry.asked_at > max(_UNREACHABLE_TTL_S, 2 * round_s)
 
 
 def _estimate_memory_bytes(body: bytes) -> int:

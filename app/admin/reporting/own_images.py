@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from app.admin.documents import MAX_NUMBER, Amount, Count, Document
-from app.admin.reporting.bounds import MAX_REPORT_BYTES, fit_entries
+from app.admin.reporting.bounds import MAX_REPORT_BYTES, fit_list
 from app.admin.reporting.status import NodeStatus
 from app.background import in_turns
 from app.content.values import Descriptor, StoreError
@@ -28,7 +28,7 @@ _MIN_NAMES = 3
 
 
 class HeldImage(Document, frozen=True):
-    """An image of a node."""
+    """An image in the node's store, which may lack some parts."""
 
     names: list[str]
     #: What the names point to: an index or a manifest.
@@ -43,8 +43,6 @@ class HeldImage(Document, frozen=True):
 
 
 class ImagesReport(Document, frozen=True):
-    """The images of a node."""
-
     platform: Annotated[str, msgspec.Meta(max_length=64)]  # limited, since the API repeats it for each image
     images: list[HeldImage]
 
@@ -76,7 +74,7 @@ class OwnImages:
                 images.append(self._describe_image(digest, _names_to_show(allowed_keys)))
 
         if for_peer:
-            images = fit_entries(images, _MAX_IMAGES_BYTES, shorten=_keep_shortest_names)
+            images = fit_list(images, _MAX_IMAGES_BYTES, shorten=_keep_shortest_names)
         return ImagesReport(own_platform(), images)
 
     def _describe_image(self, digest: Digest, names: list[str]) -> HeldImage:

@@ -2,6 +2,9 @@
 
 They come from two places. `Pulls` has the records of this mirror. The pulls from before its start are in the pull
 histories of this node's earlier mirrors, which other nodes have kept and sent back (pull_history.py).
+
+A finished pull stays visible until newer ones push it out. `Pulls` keeps `MAX_FINISHED_PULLS`, a collector asks each
+peer for its share of `_MAX_LISTED_PULLS`, and `_MAX_SAVED_PULLS` survive a restart, for up to a day.
 """
 
 from collections.abc import Callable, Iterator
@@ -58,6 +61,7 @@ class OwnPulls:
     def worth_saving(self) -> list[PullInfo]:
         """Return the pulls for the pull history, which peers keep. The latest is the first."""
         # We save pulls that are still unpacking as done. If the mirror ends now, no later one would learn of them.
+        # Their `took_s` still includes the unpacking so far.
         downloaded = []
         for record in reversed(self._running_records(for_peer=True)):
             if record.has_all_parts:

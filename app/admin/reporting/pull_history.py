@@ -7,8 +7,13 @@ A *run* is the time from a mirror's start to its end, and each run has one *pull
 2. That mirror ends. The neighbours now add its bytes to their reports, so the cluster's sums don't drop.
 3. A new mirror starts on node-1. The neighbours send it the old history, and it lists the old pulls with its own.
 
-One rule does all of this: each mirror sends its own history, and those of ended runs that it has, to the running mirror
-of the history's node and to that node's neighbours. So a history survives as long as one of these mirrors runs.
+All three steps come from one rule, which each mirror follows:
+
+- It sends its own history, and each history of an ended run that it has.
+- A history goes to the mirror that now runs on the history's node, and to that node's neighbours.
+
+So a history survives as long as one of these mirrors runs.
+
 Histories are never merged. A later version of a run's history replaces the earlier one, so no byte can count twice.
 """
 
@@ -37,13 +42,14 @@ MAX_HISTORY_BYTES = 128 * 1024
 
 #: The part of `MAX_HISTORY_BYTES` that is reserved for all fields but `details`.
 _RESERVED_BYTES = 8192
-#: The sums cover this many hours, of which the current one is the last.
+#: The sums cover this many hours, of which the current one is the last. An ended run's history expires with its last
+#: hour. Mirrors refuse a history with more hours, so this number is part of the protocol.
 _COUNTED_HOURS = 24
 #: Number of other nodes that should have each history.
 _NEIGHBOUR_COPIES = 2
 #: If neighbours don't respond, the next nodes in the ring take their place. This many are tried in all.
 _MAX_TRIED_NEIGHBOURS = 5
-#: A mirror keeps this many histories of other runs. Beyond that, it drops the one with the fewest bytes.
+#: A mirror keeps this many histories of other runs.
 _MAX_KEPT_HISTORIES = 64
 #: Number of a node's ended runs whose pulls are read. A few are enough, since each repeats the pulls of earlier ones.
 _MAX_READ_RUNS = 3
@@ -63,7 +69,7 @@ class Hour(Document, frozen=True):
 class Details(Document, frozen=True):
     """The part of a pull history that only later runs on the same node read."""
 
-    history: list[Sample]  # the latest samples of the traffic
+    samples: list[Sample] = msgspec.field(name="history")  # of the recent traffic
     finished: list[PullInfo]  # the latest first
 
 
@@ -82,7 +88,7 @@ class PullHistory(Document, frozen=True):
     #: `Details` as JSON. They take ten times the memory when decoded, and neighbours only pass them on.
     details: msgspec.Raw
     #: When containerd last pulled something before this run, or 0.
-    found_pull_at: Amount = 0
+    previous_pull_at: Amount = msgspec.field(default=0, name="found_pull_at")
 
 
 class Totals(Document, frozen=True):
@@ -94,9 +100,9 @@ class Totals(Document, frozen=True):
     saved_at: Amount
     was_pulling: bool
     traffic: Traffic
-    found_pull_at: Amount = 0
+    previous_pull_at: Amount = msgspec.field(default=0, name="found_pull_at")
     #: The gossip still remembers the run's member, as one that has failed or left.
-    is_listed: bool = False
+    is_in_gossip: bool = msgspec.field(default=False, name="is_listed")
 
 
 def counted_since(now: float) -> int:
@@ -155,10 +161,16 @@ class PullHistories:
     # -- writing and sending --
 
     def update_own(
-        self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool, found_pull_at: float = 0
+        self,
+        started_at: float,
+        hours: Sequence[Hour],
+        details: Details,
+        *,
+        is_pulling: bool,
+        previous_pull_at: float = 0,
     ) -> None:
         """Make a new version of this run's history if it needs one. If it is too large, pulls lose their parts."""
-        max_pulls_bytes = MAX_HISTORY_BYTES - _RESERVED_BYTES - len(to_json(details.history))
+        max_pulls_bytes = MAX_HISTORY_BYTES - _RESERVED_BYTES - len(to_json(details.samples))
         details = replace(details, finished=fit_pulls(details.finished, max_pulls_bytes))
         own_member = self.cluster.local()
         now = self.wall_clock()
@@ -170,7 +182,7 @@ class PullHistories:
             was_pulling=is_pulling,
             hours=list(hours[-_COUNTED_HOURS:]),
             details=msgspec.Raw(to_json(details)),
-            found_pull_at=found_pull_at,
+            previous_pull_at=previous_pull_at,
         )
 
         if self._own is not None:
@@ -232,7 +244,7 @@ class PullHistories:
     # -- receiving --
 
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
-        """Keep a history that a peer has sent, unless we have a later version. Raises `BadMessage`."""
+        """Keep a history of any node that a peer has sent, unless we have a later version. Raises `BadMessage`."""
         try:
             history = read_document(body, PullHistory)
         except (ValueError, RecursionError) as error:
@@ -247,7 +259,8 @@ class PullHistories:
             self._received[history.member] = _KeptHistory(history)
             self._drop_old_details(history.node)
 
-        # If we dropped the oldest history, a mirror that restarts again and again would push out those that matter.
+        # We drop the history with the fewest bytes. So a mirror that restarts again and again, and pulls nothing, can't
+        # push out the histories that matter.
         if len(self._received) > _MAX_KEPT_HISTORIES:
             least_important = min((kept.history for kept in self._received.values()), key=self._importance)
             del self._received[least_important.member]
@@ -284,8 +297,8 @@ class PullHistories:
                 saved_at=history.saved_at,
                 was_pulling=history.was_pulling,
                 traffic=self._counted_traffic(history),
-                found_pull_at=history.found_pull_at,
-                is_listed=history.member in listed_names,
+                previous_pull_at=history.previous_pull_at,
+                is_in_gossip=history.member in listed_names,
             )
             for history in histories
         ]
@@ -319,7 +332,7 @@ def _has_same_content(new: PullHistory, old: PullHistory) -> bool:
         new.was_pulling == old.was_pulling
         and new.hours == old.hours
         and new.details == old.details
-        and new.found_pull_at == old.found_pull_at
+        and new.previous_pull_at == old.previous_pull_at
     )
 
 

@@ -1,18 +1,16 @@
 """Makes this node's reports, for its own API and for the peer that collects those of the whole cluster.
 
-There are two: a `StateReport` with the node's health, traffic and pulls, and an `ImagesReport`. A report has no value
-that changes all the time, such as an age. So an idle node can usually tell the collector that nothing has changed.
+A `StateReport` has the node's health, traffic and pulls, and an `ImagesReport` its images. The third kind of report,
+the diagnosis, comes from the doctor. While a node is idle, its reports have no value that keeps changing, such as an
+age. So it can usually tell the collector that nothing has changed.
 
 Reports are made on demand. But some facts would be lost by the time that somebody asks, so background tasks record
 them: when the bytes arrived, whether the node's first pods pulled before the mirror ran, and the *pull history*, which
 other nodes keep for the time after this mirror has ended (pull_history.py).
-
-A *run* is the time from a mirror's start to its end.
 """
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Annotated
 
 import msgspec
@@ -44,7 +42,7 @@ _LIST_LIMIT = msgspec.Meta(max_length=1000)
 
 
 class StateReport(Document, frozen=True):
-    """The health, traffic and pulls of a node."""
+    """The health, traffic and pulls of a node. A *run* is the time from a mirror's start to its end."""
 
     version: str
     started_at: Amount
@@ -53,7 +51,7 @@ class StateReport(Document, frozen=True):
     #: The bytes of this run within the last day.
     traffic: Traffic = Traffic()
     #: The latest samples of the traffic, also those of this node's earlier runs.
-    history: Annotated[list[Sample], _LIST_LIMIT] = msgspec.field(default_factory=list)
+    samples: Annotated[list[Sample], _LIST_LIMIT] = msgspec.field(default_factory=list, name="history")
     #: The registries that are down, and are known to have worked.
     outages: Annotated[list[str], _LIST_LIMIT] = msgspec.field(default_factory=list)
     findings: Annotated[list[FindingInfo], _LIST_LIMIT] = msgspec.field(default_factory=list)
@@ -61,9 +59,9 @@ class StateReport(Document, frozen=True):
     #: The latest finished pulls, also those of this node's earlier runs.
     finished: Annotated[list[PullInfo], _LIST_LIMIT] = msgspec.field(default_factory=list)
     #: The bytes of the ended runs, of any node, whose pull histories this mirror keeps.
-    earlier: Annotated[list[Totals], _LIST_LIMIT] = msgspec.field(default_factory=list)
+    ended_runs: Annotated[list[Totals], _LIST_LIMIT] = msgspec.field(default_factory=list, name="earlier")
     #: When containerd last pulled something before this run, or 0.
-    found_pull_at: Amount = 0
+    previous_pull_at: Amount = msgspec.field(default=0, name="found_pull_at")
     #: The registries that are down, and are not known to have ever worked.
     unreachable: Annotated[list[str], _LIST_LIMIT] = msgspec.field(default_factory=list)
     #: None unless the node was new when this run began.
@@ -137,14 +135,14 @@ class Reports:
             started_at=self._started_at,
             not_ready=self._node.health.not_ready(),
             traffic=Traffic.sum(hour.traffic for hour in self.traffic.update_hours()),
-            history=self._samples_of_all_runs(),
+            samples=self._samples_of_all_runs(),
             outages=self._node.registries_in("down"),
             unreachable=self._node.registries_in("unreachable"),
             findings=[FindingInfo.of(finding) for finding in diagnosis.findings] if diagnosis else [],
             running=[pull for pull in pulls if not pull.is_over],
             finished=[pull for pull in pulls if pull.is_over],
-            earlier=self._histories.ended_totals(),
-            found_pull_at=self._find_previous_pull(),
+            ended_runs=self._histories.ended_totals(),
+            previous_pull_at=self._find_previous_pull(),
             arrival=self._arrival,
         )
 
@@ -161,13 +159,13 @@ class Reports:
         return TRAFFIC_INTERVAL_S - self._wall_clock() % TRAFFIC_INTERVAL_S
 
     def _update_pull_history(self) -> None:
-        details = Details(history=self._samples_of_all_runs(), finished=self._pulls.worth_saving())
+        details = Details(samples=self._samples_of_all_runs(), finished=self._pulls.worth_saving())
         self._histories.update_own(
             started_at=self._started_at,
             hours=self.traffic.update_hours(),
             details=details,
             is_pulling=self._pulls.is_downloading(),
-            found_pull_at=self._find_previous_pull(),
+            previous_pull_at=self._find_previous_pull(),
         )
 
     def _samples_of_all_runs(self) -> list[Sample]:
@@ -175,7 +173,7 @@ class Reports:
         # Each run saves the samples of the runs before it too, so the same one can come from several.
         samples = set(self.traffic.samples)
         for run in self._histories.own_earlier_details():
-            samples.update(run.history)
+            samples.update(run.samples)
 
         since = self._wall_clock() - TRAFFIC_TTL_S
         recent = [sample for sample in samples if sample.at > since]
@@ -194,12 +192,13 @@ class Reports:
 
     def _update_arrival(self) -> float | None:
         """Look at the node's first pods. Return the seconds until the next call, or None if the result is final."""
-        with suppress(StoreError):
+        try:
             self._arrival = arrival_of(self._store.sandboxes(), self._store.contents, self._watching_since)
-            if self._arrival is None or self._arrival.has_pulled_early:
-                return None
+        except StoreError:
+            is_final = False
+        else:
+            # "Has not pulled early" can still change, since a pull that began before the mirror may be running.
+            is_final = self._arrival is None or self._arrival.has_pulled_early
 
-        # A pull that began before the mirror may still be running, or containerd did not respond.
-        if self._wall_clock() < self._watching_since + NEW_NODE_TTL_S:
-            return _ARRIVAL_INTERVAL_S
-        return None
+        is_node_still_new = self._wall_clock() < self._watching_since + NEW_NODE_TTL_S
+        return _ARRIVAL_INTERVAL_S if is_node_still_new and not is_final else None

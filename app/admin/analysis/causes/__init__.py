@@ -18,7 +18,6 @@ They share `context.py` (the other pulls), `timeline.py` (times and speeds) and 
 
 | Term | Meaning |
 | --- | --- |
-| part | A manifest, config or layer of the image |
 | segment | A stretch of time in which a part came from peers, or from the registry |
 | fallback | The mirror declines a part, so containerd downloads it from the registry |
 | failover | The mirror gives up one peer, and looks for another source |

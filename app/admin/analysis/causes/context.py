@@ -40,14 +40,14 @@ class PullContext:
         #: The pull that we explain, with corrected times.
         self.pull = self.with_corrected_times(pull)
 
-        #: The other nodes that downloaded the same image at the same time, each with these pulls. Corrected too.
-        self.herd: dict[str, list[PullInfo]] = {}
+        #: The pulls of other nodes that downloaded the same image at the same time, also with corrected times.
+        self.concurrent_pulls_by_node: dict[str, list[PullInfo]] = {}
         for other in all_pulls:
             if other.digest == pull.digest and other.node != pull.node and _overlaps(pull, other):
-                self.herd.setdefault(other.node, []).append(self.with_corrected_times(other))
+                self.concurrent_pulls_by_node.setdefault(other.node, []).append(self.with_corrected_times(other))
 
-    def pull_and_herd(self) -> list[PullInfo]:
-        return [self.pull, *(other for pulls in self.herd.values() for other in pulls)]
+    def concurrent_pulls(self) -> list[PullInfo]:
+        return [other for pulls in self.concurrent_pulls_by_node.values() for other in pulls]
 
     def other_pulls_on_node(self, pull: PullInfo) -> list[PullInfo]:
         """Return the other pulls of this pull's node, of any image and at any time."""
@@ -72,17 +72,14 @@ class PullContext:
     def registry_segments_during(self, period: Period) -> dict[str, list[SegmentInfo]]:
         """Return by node what the registry was sending of this image. Nodes that received nothing are left out."""
         segments_by_node: dict[str, list[SegmentInfo]] = {}
-        for pull in self.pull_and_herd():
+        for pull in (self.pull, *self.concurrent_pulls()):
             for segment in self.segments_during(period, pull, segments_from("registry", pull)):
                 segments_by_node.setdefault(pull.node, []).append(segment)
         return segments_by_node
 
     @cached_property
     def usual_registry_speed(self) -> float:
-        """The median speed at which the same registry has sent earlier pulls of any image, or 0 if there are none.
-
-        `app/deadline` expects a rate of the registry too, but that is only an estimate, and so no evidence.
-        """
+        """The median speed at which the same registry has sent earlier pulls of any image, or 0 if there are none."""
         speeds = []
         for other in self.all_pulls:
             is_earlier = other.began_at + other.seconds < self.pull.began_at
@@ -106,13 +103,13 @@ def _begin_at_fallback(part: PartInfo, peer_segments: Sequence[SegmentInfo]) -> 
     if download.source != "registry":
         return part
 
-    # While the pull was receiving from peers, this part may have waited for a download slot. That is not the registry's
-    # time, and neither is that of the part's own earlier segments.
-    requested_s = part.fell_back_s
+    # We estimate when containerd asked the registry. That was not before the part's own earlier segments had ended. And
+    # while the pull was receiving from peers, this part may have waited for a download slot.
+    asked_registry_s = part.fell_back_s
     for segment in (*peer_segments, *earlier_segments):
         if segment.began_s < download.began_s:
-            requested_s = max(requested_s, segment.ended_s)
-    began_s = min(download.began_s, requested_s)
+            asked_registry_s = max(asked_registry_s, segment.ended_s)
+    began_s = min(download.began_s, asked_registry_s)
 
     # The gap counts from the segment's beginning, and must stay where it was.
     gap_s, gap_after_s = download.gap

@@ -3,6 +3,9 @@
 In a *failover*, a mirror gives up a peer and looks for another source. To name one is to point the operator at that
 peer, but the peer is often innocent. A transfer also stalls if the peer is waiting for the same layer itself, or if the
 receiving mirror lacks CPU time. So we check each failover against the records of both nodes before we name it.
+
+A failover can also delay nodes that had none: if node-2 loses its peer, node-3 waits too while it copies from node-2.
+So for a pull without a failover, we look at its *suppliers*, the running pulls from which its bytes came.
 """
 
 from math import inf
@@ -63,12 +66,13 @@ def worst_failover(context: PullContext) -> WorstFailover | None:
     if not failovers:
         return _first_supplier_failover(context)
 
-    # Later failovers from a peer follow from the first, so we tell that one. If several layers failed within the same
-    # tenth of a second, we tell the one that lost the most time.
+    # The costliest failover decides which peer we name, and gives the cost.
     costliest = max(failovers, key=lambda each: (each.cost_s, each.failover.node))
+
+    # But the text describes the first failover from that peer, since the later ones only follow from it. If several
+    # layers failed within the same tenth of a second, we take the one that lost the most time.
     from_same_peer = [each for each in failovers if each.failover.node == costliest.failover.node]
     first = min(from_same_peer, key=lambda each: (round(each.failover.at_s, 1), -each.cost_s))
-
     cause = _failover_cause(pull, first.failover, first.failover.at_s)
     cause = with_evidence(cause, after=_recovery_evidence(first.part, first.failover))
     return WorstFailover(cause, costliest.cost_s)
@@ -96,7 +100,7 @@ def _first_supplier_failover(context: PullContext) -> WorstFailover | None:
 
 
 def _unexcused_failovers(context: PullContext, pull: PullInfo) -> list[_PartFailover]:
-    """Return the failovers of any pull, except for those that are not the peer's fault."""
+    """Return the failovers that may be the peer's fault. The pull is ours, or that of a supplier."""
     if was_starved(pull):
         return []
 
@@ -110,24 +114,31 @@ def _unexcused_failovers(context: PullContext, pull: PullInfo) -> list[_PartFail
 
 def _is_peer_excused(context: PullContext, failover: Failover, part: PartInfo, at: float) -> bool:
     """Return whether the peer's own pull explains why it was given up at the Unix time `at`."""
+    # A supplier may have given up our own node.
     if failover.node == context.pull.node:
         pulls_of_peer = [context.pull]
     else:
-        pulls_of_peer = context.herd.get(failover.node, [])
+        pulls_of_peer = context.concurrent_pulls_by_node.get(failover.node, [])
 
     # A peer can't send what it has not received yet.
     if failover.reason in ("stalled", "closed"):
         return any(_was_lacking(pull, part.digest, at) for pull in pulls_of_peer)
 
-    # The peer was to download from the registry for all nodes, and that was too slow. If its download was running, we
-    # don't blame the peer. If it was still waiting for bytes, we do so only if the registry then worked for some node.
+    # The peer was a root, which downloads from the registry for all nodes, and that took too long.
     if failover.reason == "replaced":
-        if any(_was_receiving_from_registry(pull, at) for pull in pulls_of_peer):
-            return True
-        was_waiting = any(_was_awaiting_registry(pull, at) for pull in pulls_of_peer)
-        return was_waiting and not _has_registry_worked_since(context, at)
+        return _was_root_held_up_by_registry(context, pulls_of_peer, at)
 
     return False
+
+
+def _was_root_held_up_by_registry(context: PullContext, pulls_of_root: list[PullInfo], at: float) -> bool:
+    # Its download was running, so it could only pass on what the registry sent.
+    if any(_was_receiving_from_registry(pull, at) for pull in pulls_of_root):
+        return True
+
+    # It was waiting for the registry. That excuses it unless the registry then sent the image at its usual speed.
+    was_waiting = any(_was_awaiting_registry(pull, at) for pull in pulls_of_root)
+    return was_waiting and not _has_registry_worked_since(context, at)
 
 
 def _was_lacking(pull: PullInfo, digest: str, at: float) -> bool:

@@ -68,7 +68,7 @@ def _explain_delay(context: PullContext) -> Cause:
     if busy_mirror:
         return busy_mirror
 
-    # A failover is named even if it has cost too little to be the cause.
+    # A failover that is not the cause is still told as evidence, unless the cause is a slow node.
     failover = worst_failover(context)
     failover_evidence = failover.cause.evidence if failover else []
 

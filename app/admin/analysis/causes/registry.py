@@ -10,15 +10,12 @@ We say that the registry has become slower only if neither is the case.
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from app.admin.analysis.causes.context import PullContext
-from app.admin.analysis.causes.evidence import amount_text, printable, registry_or_other_hosts, with_evidence
+from app.admin.analysis.causes.evidence import amount_text, printable, registry_or_other_hosts
 from app.admin.analysis.causes.timeline import (
     MAX_SLOW_SHARE,
     MIN_MEASURABLE_S,
     NodeSpeed,
-    Period,
     bytes_of,
     comparable_speed,
     download_period,
@@ -44,71 +41,82 @@ def explain_registry_download(context: PullContext, segments: Sequence[SegmentIn
 
     The cause's kind is `SLOW_REGISTRY` if the registry was slower than in earlier pulls, and otherwise `REGISTRY`.
     """
-    sender = registry_or_other_hosts(pull for pull in context.pull_and_herd() if pull.node in receivers)
+    pulls = [context.pull, *context.concurrent_pulls()]
+    sender = registry_or_other_hosts(pull for pull in pulls if pull.node in receivers)
+    headline = "The download from the registry took the most time"
     evidence = [f"The {sender} sent {amount_text(segments)} to {join_names(receivers)}."]
-    cause = Cause(CauseKind.REGISTRY, "The download from the registry took the most time", evidence)
 
     # The speed of a small or short download shows only the round trips, and how often the mirror polls.
     if not comparable_speed(segments) or receiving_s(segments) < MIN_MEASURABLE_S:
-        return cause
-    cause = replace(cause, hint=_large_layer_hint(segments))
+        return Cause(CauseKind.REGISTRY, headline, evidence)
 
-    # A node that was fast only before or after a stall does not show that the registry worked during it.
-    whole_period = period_of(segments)
     stall_s = stalled_s(segments)
     if stall_s:
-        cause = with_evidence(cause, after=[f"That download stalled for {duration(stall_s)}."])
-        fastest = _fastest_receiver(context, longest_gap(segments))
-    else:
-        fastest = _fastest_receiver(context, whole_period)
+        evidence.append(f"That download stalled for {duration(stall_s)}.")
 
     # The registry has served another node well, so the problem is on the way to these nodes.
-    speed = speed_of(segments)
-    usual_speed = context.usual_registry_speed
-    is_fastest_as_usual = fastest.bytes_per_s >= MAX_SLOW_SHARE * usual_speed
-    if is_much_slower(speed, than=fastest.bytes_per_s) and is_fastest_as_usual:
-        line = f"Meanwhile, the {sender} sent {rate(fastest.bytes_per_s)} to {printable(fastest.node)}."
-        hint = f"Check the network between the {sender} and {join_names(receivers)}."
-        return replace(with_evidence(cause, after=[line]), hint=hint)
+    faster = _well_served_node(context, segments)
+    if faster:
+        evidence.append(f"Meanwhile, the {sender} sent {rate(faster.bytes_per_s)} to {printable(faster.node)}.")
+        network_hint = f"Check the network between the {sender} and {join_names(receivers)}."
+        return Cause(CauseKind.REGISTRY, headline, evidence, network_hint)
 
-    if not is_much_slower(speed, than=usual_speed):
-        return cause
+    if is_much_slower(speed_of(segments), than=context.usual_registry_speed):
+        # Nodes that download at the same time share the uplink. Each is then slow, although the registry is not.
+        period = period_of(segments)
+        segments_by_node = context.registry_segments_during(period)
+        total_speed = speed_during(period, [segment for sent in segments_by_node.values() for segment in sent])
+        if is_much_slower(total_speed, than=context.usual_registry_speed):
+            return _slow_registry_cause(context, segments, sender, evidence)
+        evidence.append(f"Meanwhile, it sent {rate(total_speed)} to {len(segments_by_node)} nodes together.")
 
-    # Nodes that download at the same time share the uplink. Each is then slow, although the registry is not.
-    segments_by_node = context.registry_segments_during(whole_period)
-    total_speed = speed_during(whole_period, [segment for sent in segments_by_node.values() for segment in sent])
-    if not is_much_slower(total_speed, than=usual_speed):
-        line = f"Meanwhile, it sent {rate(total_speed)} to {len(segments_by_node)} nodes together."
-        return with_evidence(cause, after=[line])
+    return Cause(CauseKind.REGISTRY, headline, evidence, _large_layer_hint(segments))
 
-    # Downloads of other images may have filled the uplink. We can't tell whether they share it, so we only name them.
-    evidence = [*cause.evidence, f"In earlier pulls, the {sender} sent {rate(usual_speed)}."]
-    competing_images = _competing_images(context, own_bytes=bytes_of(segments))
+
+def _slow_registry_cause(
+    context: PullContext, segments: Sequence[SegmentInfo], sender: str, evidence: Sequence[str]
+) -> Cause:
+    evidence = [*evidence, f"In earlier pulls, the {sender} sent {rate(context.usual_registry_speed)}."]
+
+    # Large downloads of other images may have filled the uplink. We can't tell whether they share it, so we only name
+    # them.
+    competing_images = _competing_images(context, min_bytes=bytes_of(segments) / 2)
     if competing_images:
         evidence.append(f"Meanwhile, nodes also downloaded {join_names(competing_images)} from a registry.")
+
     hint = f"Check the {sender}, and the network between it and the nodes."
-    if cause.hint:
-        hint += f" {cause.hint}"
+    large_layer_hint = _large_layer_hint(segments)
+    if large_layer_hint:
+        hint += f" {large_layer_hint}"
     headline = "The download from the registry was slower than in earlier pulls"
     return Cause(CauseKind.SLOW_REGISTRY, headline, evidence, hint)
 
 
-def _fastest_receiver(context: PullContext, period: Period) -> NodeSpeed:
-    """Return the node to which the registry was sending this image fastest. Its speed is 0 if there is none."""
+def _well_served_node(context: PullContext, segments: Sequence[SegmentInfo]) -> NodeSpeed | None:
+    """Return the node that meanwhile got this image fastest, if that was much faster, and about as fast as usual."""
+    # A node that was fast only before or after a stall does not show that the registry worked during it.
+    period = longest_gap(segments) if stalled_s(segments) else period_of(segments)
     segments_by_node = context.registry_segments_during(period)
-    speeds = [NodeSpeed(comparable_speed(segments), node) for node, segments in segments_by_node.items()]
-    return max(speeds, default=NodeSpeed(0.0, node=""))
+    speeds = [NodeSpeed(comparable_speed(sent), node) for node, sent in segments_by_node.items()]
+    if not speeds:
+        return None
+
+    fastest = max(speeds)
+    is_as_usual = fastest.bytes_per_s >= MAX_SLOW_SHARE * context.usual_registry_speed
+    if is_as_usual and is_much_slower(speed_of(segments), than=fastest.bytes_per_s):
+        return fastest
+    return None
 
 
-def _competing_images(context: PullContext, own_bytes: int) -> list[str]:
-    """Return the other images of which a pull got over half of `own_bytes` from a registry during our pull."""
+def _competing_images(context: PullContext, min_bytes: float) -> list[str]:
+    """Return the images of other pulls that got more than `min_bytes` from a registry while ours was downloading."""
     pull = context.pull
     images = set()
     for other in context.all_pulls:
         # The other pull got about `from_registry * shared_s / seconds` meanwhile. Its `seconds` may be 0, so we
         # multiply both sides by it.
         shared_s = overlap_s(pull, other, download_period(pull))
-        is_large = other.from_registry * shared_s > other.seconds * own_bytes / 2
+        is_large = other.from_registry * shared_s > other.seconds * min_bytes
         if other.digest != pull.digest and is_large:
             images.add(other.image)
     return list(images)

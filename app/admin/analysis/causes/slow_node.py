@@ -74,11 +74,11 @@ def _transfers_by_sender(segments: Sequence[SegmentInfo]) -> list[list[SegmentIn
 def _pulls_to_compare(context: PullContext) -> list[PullInfo]:
     """Return the pulls whose speeds show what the senders can deliver. They include the pull that we explain."""
     pull = context.pull
-    pulls = context.pull_and_herd()
+    pulls = [pull, *context.concurrent_pulls()]
 
-    # If no other node pulled the image at the same time, we use pulls from other times, but only if this one has fallen
-    # back to the registry. The registry is then one of the senders that must have been slow for this node. Without that
-    # condition, peers that were only busy for a moment would make this node look slow.
-    if pull.fell_back and not context.herd:
+    # A pull from another time is weaker evidence, since the peers may have been idle then and overloaded now. We use
+    # such pulls only if there is no concurrent one, and if ours has fallen back to the registry. The registry does not
+    # suffer from overloaded peers, so if it was slow too, the fault is likely this node's.
+    if pull.fell_back and not context.concurrent_pulls_by_node:
         pulls += [context.with_corrected_times(other) for other in context.all_pulls if other.digest == pull.digest]
     return pulls

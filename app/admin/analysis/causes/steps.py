@@ -185,14 +185,15 @@ def _explain_waiting(context: PullContext, time: str) -> Cause:
 
 def _is_longest_wait_after_registry(part: PartInfo) -> bool:
     """Return whether the part's longest wait, for its first byte or between segments, followed the registry's bytes."""
-    longest_s = part.wait_s or 0.0
     waits_after_registry = []
+    other_waits = [part.wait_s or 0.0]
     for before, after in pairwise(part.segments):
         wait_s = after.began_s - before.ended_s
-        longest_s = max(longest_s, wait_s)
         if before.source == "registry":
             waits_after_registry.append(wait_s)
-    return longest_s in waits_after_registry
+        else:
+            other_waits.append(wait_s)
+    return bool(waits_after_registry) and max(waits_after_registry) >= max(other_waits)
 
 
 # -- receiving data --

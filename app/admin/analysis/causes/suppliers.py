@@ -5,8 +5,11 @@ A peer can't send what it has not received yet. In a rollout, the bytes flow thr
     registry ──► node-1 ──► node-2 ──► node-3
 
 If the registry sends 2 MB/s, node-3 gets no more than that from node-2, although nothing is wrong with node-2. We call
-the pulls on node-1 and node-2 the *suppliers* of node-3, and report how the image entered that group. node-1 is the
-*root*: the node that was chosen to download from the registry for all others.
+the pulls on node-1 and node-2 the *suppliers* of node-3. node-1 is the *root*: the node that was chosen to download
+from the registry for all others.
+
+What limits the chain is its *inflow*: the bytes that the suppliers receive from outside the chain. Here they come from
+the registry. They can also come from a peer that has the whole image, or there may be none for a while.
 """
 
 from msgspec.structs import replace
@@ -36,26 +39,30 @@ def explain_suppliers(context: PullContext, period: Period) -> Cause | None:
             return busy_mirror
 
     inflow_by_node = _inflow_by_node(context, suppliers, period)
-    receivers = list(inflow_by_node)
     inflow = [segment for segments in inflow_by_node.values() for segment in segments]
-
-    # Nothing entered the group. If it has a root, the others were waiting for that node's download.
     if not inflow:
-        roots = {supplier.node for supplier in suppliers if any(map(_is_downloaded_as_root, supplier.parts))}
-        if roots:
-            return _waited_for_peers(f"Meanwhile, the registry sent no layer to {join_names(list(roots))}.")
-        supplier_nodes = {supplier.node for supplier in suppliers}
-        return _waited_for_peers(f"Meanwhile, no layer arrived on {join_names(list(supplier_nodes))}.")
+        return _explain_missing_inflow(suppliers)
 
+    entry_nodes = list(inflow_by_node)  # where the image entered the chain
     if any(segment.source == "peers" for segment in inflow):
-        return _waited_for_peers(f"{join_names(receivers)} received {amount_text(inflow)} from {senders_text(inflow)}.")
+        evidence = f"{join_names(entry_nodes)} received {amount_text(inflow)} from {senders_text(inflow)}."
+        return _waited_for_peers(evidence)
 
-    # It all came from the registry. That gets the headline only if it was slower than usual.
-    download = explain_registry_download(context, inflow, receivers)
+    # All inflow came from the registry, which gets the headline only if it was slower than usual.
+    download = explain_registry_download(context, inflow, receivers=entry_nodes)
     if download.kind is CauseKind.SLOW_REGISTRY:
         return download
     headline = "The pull waited for a shared download from the registry"
     return replace(download, kind=CauseKind.SHARED_DOWNLOAD, headline=headline)
+
+
+def _explain_missing_inflow(suppliers: list[PullInfo]) -> Cause:
+    """Name the roots, since the other suppliers were waiting for their download. Without any, name all suppliers."""
+    roots = {supplier.node for supplier in suppliers if _digests_as_root(supplier)}
+    if roots:
+        return _waited_for_peers(f"Meanwhile, the registry sent no layer to {join_names(list(roots))}.")
+    supplier_nodes = {supplier.node for supplier in suppliers}
+    return _waited_for_peers(f"Meanwhile, no layer arrived on {join_names(list(supplier_nodes))}.")
 
 
 def main_suppliers(context: PullContext, period: Period) -> list[PullInfo]:
@@ -69,37 +76,48 @@ def all_suppliers(context: PullContext) -> list[PullInfo]:
 
 
 def _find_suppliers(context: PullContext, period: Period, min_overlap_s: float) -> list[PullInfo]:
-    """Follow our pull's senders and their senders, as far as they ran for more than `min_overlap_s` of the period."""
+    """Walk up the chain from our pull: to its senders, to their senders, and so on.
+
+    A pull counts only if it was downloading for more than `min_overlap_s` of the period. At any other, the walk ends.
+    """
     pull = context.pull
-    unvisited: dict[str, list[PullInfo]] = {}
-    for node, pulls in context.herd.items():
-        unvisited[node] = [other for other in pulls if overlap_s(pull, other, period) > min_overlap_s]
+    downloading_by_node: dict[str, list[PullInfo]] = {}
+    for node, pulls in context.concurrent_pulls_by_node.items():
+        downloading_by_node[node] = [other for other in pulls if overlap_s(pull, other, period) > min_overlap_s]
 
     # The root of a part that we need is a supplier even if it has sent nothing, since the others wait for it.
-    nodes_to_visit = _layer_senders(pull)
-    awaited = {part.digest for part in pull.parts if part.state != "present" and not _is_downloaded_as_root(part)}
-    for node, pulls in unvisited.items():
-        parts = [part for other in pulls for part in other.parts]
-        if any(_is_downloaded_as_root(part) and part.digest in awaited for part in parts):
-            nodes_to_visit.append(node)
-
+    nodes_to_visit = _layer_senders(pull) + _awaited_roots(pull, downloading_by_node)
+    visited_nodes = set()
     suppliers = []
     while nodes_to_visit:
         node = nodes_to_visit.pop()
-        for supplier in unvisited.pop(node, []):
+        if node in visited_nodes:
+            continue
+        visited_nodes.add(node)
+        for supplier in downloading_by_node.get(node, []):
             suppliers.append(supplier)
             nodes_to_visit += _layer_senders(supplier)
     return suppliers
 
 
+def _awaited_roots(pull: PullInfo, pulls_by_node: dict[str, list[PullInfo]]) -> list[str]:
+    """Return those of the nodes that are the root of a part which this pull needs from others."""
+    awaited = {part.digest for part in pull.parts if part.state != "present" and not _is_downloaded_as_root(part)}
+    roots = []
+    for node, pulls in pulls_by_node.items():
+        if any(awaited & _digests_as_root(other) for other in pulls):
+            roots.append(node)
+    return roots
+
+
 def _inflow_by_node(context: PullContext, suppliers: list[PullInfo], period: Period) -> dict[str, list[SegmentInfo]]:
     """Return what the suppliers were receiving during the period from outside: not from each other, and not from us."""
-    group = {context.pull.node, *(supplier.node for supplier in suppliers)}
+    chain = {context.pull.node, *(supplier.node for supplier in suppliers)}
     inflow_by_node = {}
     for supplier in suppliers:
         inflow = []
         for segment in context.segments_during(period, supplier, layer_segments(supplier)):
-            outside_peers = sorted(set(segment.peers) - group)
+            outside_peers = sorted(set(segment.peers) - chain)
             if outside_peers or segment.source == "registry":
                 inflow.append(replace(segment, peers=outside_peers))
         inflow_by_node[supplier.node] = inflow
@@ -111,6 +129,10 @@ def _inflow_by_node(context: PullContext, suppliers: list[PullInfo], period: Per
 
 def _layer_senders(pull: PullInfo) -> list[str]:
     return [peer for segment in layer_segments(pull) for peer in segment.peers]
+
+
+def _digests_as_root(pull: PullInfo) -> set[str]:
+    return {part.digest for part in pull.parts if _is_downloaded_as_root(part)}
 
 
 def _is_downloaded_as_root(part: PartInfo) -> bool:

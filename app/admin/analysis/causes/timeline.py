@@ -1,7 +1,7 @@
 """Reads times and speeds from the record of a pull. Pure.
 
-Each part of a pull (a manifest, config or layer) has *segments*: stretches of time in which it came from peers, or from
-the registry. containerd downloads several parts at once, so we can't add up their times. If one layer arrives from
+A *segment* is a stretch of time in which a part of the image, such as a layer, came from peers or from the registry.
+containerd downloads several parts at once, so we can't add up the times of their segments. If one layer arrives from
 second 0 to 4 and another from 2 to 6, the node was receiving for 6 s. With 12 MB each, its speed was 4 MB/s.
 
 The record is also coarse. The mirror polls containerd's progress, and containerd writes only whole pieces. So a short
@@ -132,11 +132,12 @@ def stalled_s(segments: Sequence[SegmentInfo]) -> float:
     if silent_s < MIN_MEASURABLE_S:
         return 0.0
 
-    # containerd writes whole pieces, so a slow download has gaps although its bytes keep arriving. A gap is a stall
-    # only if far more than these pieces should have arrived in it. With pieces of 1 MiB, a gap of 10 s within 15 s is a
-    # stall in a layer of 20 MB, but not in one of 2 MB.
-    unwritten_bytes = PIECE_BYTES * segments_with_gap
-    if unwritten_bytes >= MAX_SLOW_SHARE * silent_s * speed_of(segments):
+    # containerd writes whole pieces, so a slow download has gaps although its bytes keep arriving: each segment may
+    # have received a piece unseen. It is a stall only if even that would be much slower than the download's mean. With
+    # pieces of 1 MiB, a gap of 10 s within 15 s is a stall in a layer of 20 MB, but not in one of 2 MB.
+    unseen_bytes = PIECE_BYTES * segments_with_gap
+    expected_bytes = silent_s * speed_of(segments)
+    if unseen_bytes >= MAX_SLOW_SHARE * expected_bytes:
         return 0.0
     return silent_s
 

@@ -32,9 +32,9 @@ def test_the_worst_nodes_come_first(fleet_of: FleetOf) -> None:
 def test_sums(fleet_of: FleetOf) -> None:
     """Traffic, history and outages are summed over the nodes. Without the scope, no peer is asked."""
     fleet, at = fleet_of(3), int(time.time()) // 5 * 5
-    change(fleet, 0, traffic=Traffic.of(0, 100, 300, 0), history=[Sample(at - 5, 0, 100)], outages=["a.test"])
-    change(fleet, 1, traffic=Traffic.of(100, 0, 0, 100), history=[Sample(at - 5, 100, 0)], outages=["a.test"])
-    change(fleet, 2, traffic=Traffic.of(200, 0, 0, 0), history=[Sample(at - 4000, 150, 0), Sample(at - 20, 50, 0)])
+    change(fleet, 0, traffic=Traffic.of(0, 100, 300, 0), samples=[Sample(at - 5, 0, 100)], outages=["a.test"])
+    change(fleet, 1, traffic=Traffic.of(100, 0, 0, 100), samples=[Sample(at - 5, 100, 0)], outages=["a.test"])
+    change(fleet, 2, traffic=Traffic.of(200, 0, 0, 0), samples=[Sample(at - 4000, 150, 0), Sample(at - 20, 50, 0)])
     assert (get(fleet, "nodes")["traffic"]["saved_share"], fleet.asked) == (0.0, [])
     nodes = get(fleet, "nodes", scope="cluster")
     assert list(nodes["traffic"].values()) == [300, 100, 300, 100, 0, 0.75]

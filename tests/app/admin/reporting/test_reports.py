@@ -83,9 +83,9 @@ def test_history() -> None:
         bench.scene.metrics.peer_bytes.inc(peers)
         bench.scene.metrics.registry_bytes.inc(registry)
         bench.clock.now += bench.reports.traffic.take_sample() + 0.25
-    assert bench.reports.state_report(0, True).history == [Sample(10_000, 100, 1), Sample(10_010, 0, 30)]
+    assert bench.reports.state_report(0, True).samples == [Sample(10_000, 100, 1), Sample(10_010, 0, 30)]
     bench.clock.now = 10_005 + TRAFFIC_TTL_S
-    assert bench.reports.state_report(0, True).history == [Sample(10_010, 0, 30)]
+    assert bench.reports.state_report(0, True).samples == [Sample(10_010, 0, 30)]
 
 
 def test_images() -> None:
