@@ -30,7 +30,7 @@ from app.admin.units import rate
 
 
 def explain_slow_node(context: PullContext) -> Cause | None:
-    """Return a cause if the pull had several senders, and was much slower with each than the fastest known pull."""
+    """Return a cause if the pull had several senders, and was much slower with each than another node was."""
     pull = context.pull
     segments = layer_segments(pull)
     transfers = _transfers_by_sender(segments)
@@ -41,9 +41,12 @@ def explain_slow_node(context: PullContext) -> Cause | None:
     if stalled_s(segments) or main_suppliers(context, download_period(pull)):
         return None
 
+    compared_pulls = _pulls_to_compare(context)
+    if not compared_pulls:
+        return None
+
     # Senders that run at the same time share the node's link. So we count all that the node received during a transfer,
     # and compare it with the best speed from the same kind of source: peers, or the registry.
-    compared_pulls = _pulls_to_compare(context)
     for transfer in transfers:
         source = transfer[0].source
         best_speed = max(comparable_speed(segments_from(source, other)) for other in compared_pulls)
@@ -72,13 +75,14 @@ def _transfers_by_sender(segments: Sequence[SegmentInfo]) -> list[list[SegmentIn
 
 
 def _pulls_to_compare(context: PullContext) -> list[PullInfo]:
-    """Return the pulls whose speeds show what the senders can deliver. They include the pull that we explain."""
+    """Return the pulls of other nodes whose speeds show what the senders can deliver."""
     pull = context.pull
-    pulls = [pull, *context.concurrent_pulls()]
+    concurrent_pulls = context.concurrent_pulls()
 
     # A pull from another time is weaker evidence, since the peers may have been idle then and overloaded now. We use
     # such pulls only if there is no concurrent one, and if ours has fallen back to the registry. The registry does not
     # suffer from overloaded peers, so if it was slow too, the fault is likely this node's.
-    if pull.fell_back and not context.concurrent_pulls_by_node:
-        pulls += [context.with_corrected_times(other) for other in context.all_pulls if other.digest == pull.digest]
-    return pulls
+    if concurrent_pulls or not pull.fell_back:
+        return concurrent_pulls
+    same_image = [other for other in context.all_pulls if other.digest == pull.digest and other.node != pull.node]
+    return [context.with_corrected_times(other) for other in same_image]

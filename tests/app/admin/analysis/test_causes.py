@@ -259,6 +259,15 @@ def test_a_slow_node_that_pulls_alone(ended_s: float, is_named: bool) -> None:
     assert (said.startswith("slow_node: All senders were slow for n1"), "earlier pulls" in said) == (is_named, False)
 
 
+@pytest.mark.parametrize("fell_back", [False, True])
+def test_a_node_is_not_compared_with_itself(fell_back: bool) -> None:
+    """Neither a short burst in its pull nor its own earlier pull shows that the senders are faster for other nodes."""
+    pull = _pull([_sent("n2", 0, 10, 10), _sent("n3", 10, 20, 10), _sent("n4", 20, 20.9, 90)])
+    pull = replace(pull, fell_back=fell_back)
+    earlier = replace(_pull([_sent("n2", 0, 1, 110)]), id="earlier", began_at=50)
+    assert cause_of(pull, [earlier, pull]).kind == "peers"
+
+
 @pytest.mark.parametrize(("node", "layers", "is_named"), [("n1", 3, True), ("n1", 2, False), ("n2", 3, False)])
 def test_a_pull_behind_another(node: str, layers: int, is_named: bool) -> None:
     """The time before the first request does not count against the registry if the node had no free download slot."""
