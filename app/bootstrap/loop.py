@@ -110,11 +110,11 @@ class Bootstrap:
             reason += f": {self._last_error}"
         return reason
 
-    def problem(self) -> str:
+    def timeout_reason(self) -> str:
         """Return the latest error if the search has timed out, and otherwise "". `rykte doctor` shows it."""
         return self._last_error if self._state() is _SearchState.TIMED_OUT else ""
 
-    def wait_connected(self, timeout_s: float, first_sync: Event) -> bool:
+    def wait_until_ready(self, timeout_s: float, first_sync: Event) -> bool:
         """Wait until a round leaves the node ready, even if alone, or `first_sync` is set. False after the timeout.
 
         Set `first_sync` when another member has told this node who has which content. Then it need not wait for the

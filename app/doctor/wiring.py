@@ -128,7 +128,7 @@ class _NodeInspector:
             peers=peers,
             failed_nodes=find_failed_nodes(membership.members(), membership.local()),
             foreign_gossip_count=foreign_gossip_count,
-            bootstrap_problem=self.bootstrap.problem(),
+            bootstrap_problem=self.bootstrap.timeout_reason(),
             mirrored_registries=config.mirrored_registries,
             strict_prefixes=config.strict_registries,
             needs_registry_check=_needs_registry_check(config),
