@@ -1,4 +1,4 @@
-"""Runs a node as a process, and serves its two HTTP ports.
+"""Runs a node, which is one instance of the image mirror, as a process, and serves its two HTTP ports.
 
 containerd asks the mirror before the registry. If the mirror refuses the connection or closes it, containerd goes on to
 its next host at once. But if the mirror accepts the connection and stays silent, the pull hangs. An ordinary web server
@@ -14,10 +14,11 @@ parses each request, calls the node's WSGI app, and writes the response. Read th
 4. `connection.py` serves the requests of one connection. `plain_head.py` parses the most common ones quickly.
 5. `watchdog.py` kills a frozen worker, and `memory.py` keeps the worker's heap small.
 
-That is `rykte serve`. A node can also run under gunicorn's own command, `gunicorn -k gevent wsgi:app`. Then
-`adapter.py` and `handover.py` take the place of `master.py` and `worker.py`.
+That is our command `rykte serve`. The master imports most of these files, so they log with `logging`: structlog would
+cost that process 7 MB.
 
-The master imports most of these files. They log with `logging`, because structlog would cost that process 7 MB.
+The node is a WSGI application, so gunicorn's own command can run it too (docs/how-to/gunicorn.md). `adapter.py` and
+`handover.py` serve only that case. They reuse the ports and the watchdog, but the master and the worker are gunicorn's.
 
 **Terms.**
 
@@ -27,7 +28,7 @@ The master imports most of these files. They log with `logging`, because structl
 | metrics port | Serves the *admin app*: metrics, the kubelet's probes, the API and the web UI |
 | head | The first line and the header fields of a request or response |
 | environ | The dictionary in which WSGI passes a request to the app (PEP 3333) |
-| admitted | The app has let a request through its access check, and has set `ADMITTED` in its environ |
+| admitted | The app has let a request in, normally for its credential, and has set `ADMITTED` in its environ |
 | busy | A connection is busy from the moment at which a request is parsed until the response has ended |
 | drain | To refuse new connections and close the idle ones, but let running responses finish |
 | hub | gevent's event loop, which runs all connections in the worker's main thread |

@@ -12,6 +12,9 @@ must join the cluster before the first request, and leave it when the worker sto
 
 Other nodes connect to the address in `RYKTE_REGISTRY_ADDR`, whatever `--bind` says. If gunicorn does not listen there,
 we open that port ourselves, as we always do with the metrics port.
+
+gunicorn's own ports lack the protection of a `Listener`. They have no limit for each client, and they accept
+connections while the node starts, so a pull can hang there. That is why `rykte serve` is the usual way.
 """
 
 import errno
@@ -42,7 +45,7 @@ from app.server.worker import STOP_RESERVE_S, Service, StartError, bind_metrics_
 from app.source import CLIENT_LEFT, Body, Interrupted, WsgiApp
 from app.transfer.sockets import has_left
 
-#: How often we look whether the worker has been told to stop. gunicorn's own loop looks just as often.
+#: gunicorn's own loop looks just as often whether the worker has been told to stop.
 _POLL_INTERVAL_S = 1.0
 
 log = logging.getLogger(__name__)
@@ -95,14 +98,14 @@ class Adapter:
                 wait_for_old_workers(worker, master)
                 service = self._load()
                 cleanup.callback(service.stop)
-                own_registry_port = _start_node(service, worker, cleanup)
+                registry_listener = _start_node(service, worker, cleanup)
             except StartError as error:
                 _abort_start(str(error))
             self._registry_app = service.registry_app
 
             # `original_run` returns only after gunicorn has finished its running requests. The node must leave the
             # cluster before that, so another greenlet waits for the stop to begin.
-            supervisor = gevent.spawn(_supervise_node, service, worker, own_registry_port)
+            supervisor = gevent.spawn(_supervise_node, service, worker, registry_listener)
             try:
                 with Watchdog().watching():
                     original_run()
@@ -182,30 +185,30 @@ def _abort_start(problem: str) -> NoReturn:
 def _start_node(service: Service, worker: GeventWorker, cleanup: ExitStack) -> Listener | None:
     """Start the node, and open the ports on which gunicorn does not listen. `cleanup` closes them again.
 
-    Return the registry port if we have opened it. Raises `StartError`.
+    Return the listener of the registry port, or None if gunicorn serves that port. Raises `StartError`.
     """
     # The flags on gunicorn's command line apply only to its own ports, so ours get a fresh configuration.
     settings = GunicornConfig()
     for name, value in PARSER_SETTINGS.items():
         settings.set(name, value)
 
-    metrics_port = bind_metrics_port(service, settings)
-    cleanup.callback(metrics_port.close)
+    metrics_listener = bind_metrics_port(service, settings)
+    cleanup.callback(metrics_listener.close)
 
-    own_registry_port = None
+    registry_listener = None
     gunicorn_addresses = _tcp_addresses_of(worker)
     if service.registry_addr not in gunicorn_addresses:
         _raise_if_port_is_taken(service.registry_addr, gunicorn_addresses)
-        own_registry_port = bind_registry_port(service, settings)
-        cleanup.callback(own_registry_port.close)
+        registry_listener = bind_registry_port(service, settings)
+        cleanup.callback(registry_listener.close)
 
     # The metrics port answers the kubelet's probes during the start. The registry port waits until the node can serve.
-    metrics_port.open()
+    metrics_listener.open()
     service.start()
-    if own_registry_port is not None:
-        own_registry_port.open()
+    if registry_listener is not None:
+        registry_listener.open()
     log.info("serving on %s, metrics on %s", host_port(*service.registry_addr), host_port(*service.metrics_addr))
-    return own_registry_port
+    return registry_listener
 
 
 def _tcp_addresses_of(worker: GeventWorker) -> list[Address]:
@@ -223,7 +226,7 @@ def _raise_if_port_is_taken(registry_addr: Address, gunicorn_addresses: list[Add
             )
 
 
-def _supervise_node(service: Service, worker: GeventWorker, own_registry_port: Listener | None) -> None:
+def _supervise_node(service: Service, worker: GeventWorker, registry_listener: Listener | None) -> None:
     """Stop the worker if the node needs a restart. Once the worker stops for any reason, leave the cluster."""
     # gunicorn clears `alive` on a signal, and its loop then ends. If we clear it, the master starts a new worker.
     while worker.alive:
@@ -236,9 +239,9 @@ def _supervise_node(service: Service, worker: GeventWorker, own_registry_port: L
 
     service.leave()
 
-    # gunicorn finishes the requests on its own ports, and we those on ours. The master kills the worker after
-    # `graceful_timeout`. Of that time, we may have missed one poll, and we allow one reserve each for leaving and
-    # stopping. With gunicorn's default of 30 s, that leaves 26 s.
-    if own_registry_port is not None:
-        available_s = worker.cfg.graceful_timeout - _POLL_INTERVAL_S - 2 * STOP_RESERVE_S
-        own_registry_port.drain(timeout_s=max(0.0, min(service.drain_s, available_s)))
+    # gunicorn drains its own ports, and we drain ours. The master kills the worker `graceful_timeout` after the signal,
+    # and a part of that time is not ours. With the default of 30 s, 26 s remain.
+    if registry_listener is not None:
+        noticing_and_leaving_s = _POLL_INTERVAL_S + STOP_RESERVE_S
+        available_s = worker.cfg.graceful_timeout - noticing_and_leaving_s - STOP_RESERVE_S
+        registry_listener.drain(timeout_s=max(0.0, min(service.drain_s, available_s)))

@@ -4,7 +4,7 @@ gunicorn has such a loop too, but it does not fit a mirror:
 
 - It sends a body chunk by chunk through Python. Our layers are `Body` objects, which write to the socket themselves.
 - It has no deadline for a head, so a client could hold a connection by sending one byte now and then.
-- It may end a connection by RST. containerd's pull then fails, whereas after a FIN it resumes the download.
+- It may end a connection by RST. During a body, that fails containerd's pull, whereas after a FIN it resumes.
 - It lets a client that always has its next request ready block all other clients.
 
 So `Connection` has its own loop. It parses a request's head, calls the WSGI app, and passes the app's result to a
@@ -93,7 +93,7 @@ class Connection:
     #: Gets a reason and the client's address for each invalid request.
     record_refusal: Callable[[str, str], None]
 
-    #: How long we wait for the next request. Other mirrors stop using an idle connection much earlier.
+    #: How long we wait for the next request. Peers drop an idle connection much earlier, so our close meets no request.
     idle_timeout_s: float = 60.0
     #: How long a request's head may take, from its first byte to its last.
     head_timeout_s: float = 10.0
@@ -111,7 +111,7 @@ class Connection:
 
     @property
     def is_new(self) -> bool:
-        """Whether no request has arrived yet."""
+        """Whether no request has been parsed and passed to the app yet."""
         return not self._latest_environ
 
     @property
@@ -213,9 +213,9 @@ class Connection:
         try:
             self._run_app(environ, writer)
         except Interrupted:
-            # The body has lost its source, and has logged why. Only the connection's end can tell the client that.
+            # The body can't get the rest of its bytes, and has logged why. Only the connection's end tells the client.
             return False
-        except OSError:  # normally the client has left, which is no failure of the app
+        except OSError:  # normally the client has left; we can't tell that from an `OSError` of the app itself
             raise
         except Exception:
             log.exception("%s %.300s failed", environ["REQUEST_METHOD"], environ["PATH_INFO"])
@@ -226,7 +226,7 @@ class Connection:
 
     def _run_app(self, environ: dict[str, Any], writer: "ResponseWriter") -> None:
         self._latest_environ = environ
-        environ[CLIENT_LEFT] = partial(has_left, self.client_socket)
+        environ[CLIENT_LEFT] = partial(has_left, self.client_socket)  # the app calls this while it makes a client wait
 
         # The app returns either a `Body`, which sends itself, or WSGI's usual iterable of chunks.
         body: Any = self.app(environ, writer.start_response)
@@ -261,7 +261,10 @@ class ResponseWriter:
     _unwritten_bytes: int | None = field(default=None, init=False)
 
     def start_response(self, status: str, headers: list[tuple[str, str]]) -> None:
-        """Take the status and the headers from the app (PEP 3333). Raises `ValueError` if they are not valid HTTP."""
+        """Take the status and the headers from the app. Raises `ValueError` if they are not valid HTTP.
+
+        This is the part of WSGI's `start_response` that our apps use: it takes no `exc_info`, and returns no `write`.
+        """
         # We write the field `Connection` ourselves, so the app's would appear twice.
         if _CLOSE_HEADER in headers:
             self.ends_connection = True
@@ -289,7 +292,7 @@ class ResponseWriter:
 
         # With MSG_MORE, the kernel holds the head back for up to 0.2 s, and sends it together with the body's first
         # bytes (send(2)). The client then wakes up once instead of twice.
-        flags = MSG_MORE if self._owes_body_bytes else 0
+        flags = MSG_MORE if self._differs_from_content_length else 0
         send_all(self.client_socket, self._take_head(), flags)
 
     def write(self, chunk: bytes) -> None:
@@ -308,12 +311,12 @@ class ResponseWriter:
         self.send_head()
 
         # If the body had another length than announced, the client can't tell where the next response begins.
-        if self._owes_body_bytes:
+        if self._differs_from_content_length:
             self.ends_connection = True
 
     @property
-    def _owes_body_bytes(self) -> bool:
-        """Whether the bytes written so far differ from the number that the client expects."""
+    def _differs_from_content_length(self) -> bool:
+        """Whether fewer or more bytes have been written than `Content-Length` says. False for HEAD."""
         return self.request_method != "HEAD" and bool(self._unwritten_bytes)
 
     def _take_head(self) -> bytes:

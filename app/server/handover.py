@@ -5,9 +5,6 @@ still has the node's ports, so the new one could not start its node. It has to w
 
 A lock would be the obvious way, but any local user could take it, and so block a reload for ever. Instead, we watch the
 pids that the master had in its table of workers when it forked us.
-
-For example, with gunicorn's default `--graceful-timeout` of 30 s, we wait for 40 s, and then kill the old worker. If it
-still exists after 50 s, we give up.
 """
 
 import logging
@@ -24,8 +21,10 @@ from gunicorn.workers.ggevent import GeventWorker
 
 from app.server.worker import StartError
 
-#: An old worker is killed this long after `--graceful-timeout`. It then has the same time again to disappear.
+#: An old worker is killed this long after `--graceful-timeout`.
 _KILL_DELAY_S = 10.0
+#: If it still exists this long after the first SIGKILL was due, we give up.
+_KILL_TIMEOUT_S = 10.0
 #: How often we look whether the old worker has ended. Clients wait meanwhile, so it is short.
 _POLL_INTERVAL_S = 0.1
 #: How often we repeat SIGKILL and its warning.
@@ -40,6 +39,8 @@ def wait_for_old_workers(worker: GeventWorker, master: Arbiter) -> None:
     `master` is this process's copy from the time of the fork. Exits if this worker turns out not to be needed.
     """
     kill_at = time.monotonic() + worker.cfg.graceful_timeout + _KILL_DELAY_S
+    give_up_at = kill_at + _KILL_TIMEOUT_S
+
     old_pids = _still_running(master.WORKERS)
     if old_pids:
         worker.log.info("Waiting until the other worker has ended: only one can run the node")
@@ -48,15 +49,15 @@ def wait_for_old_workers(worker: GeventWorker, master: Arbiter) -> None:
         if not worker.alive:  # the master has told this worker to stop too
             sys.exit(0)
 
-        overdue_s = time.monotonic() - kill_at
-        is_overdue = overdue_s > 0
+        now = time.monotonic()
+        is_overdue = now > kill_at
 
         # SIGTTIN adds a second worker, and the first is meant to stay, so we must not kill it. We exit instead. The
         # master then starts another spare worker, which waits here again.
         if is_overdue and master.num_workers > 1:
             sys.exit(0)
 
-        if overdue_s > _KILL_DELAY_S:
+        if now > give_up_at:
             raise StartError(f"the old worker (pid {old_pids[0]}) does not end, even when it is killed: check the disk")
         if is_overdue:
             _kill_old_worker(old_pids[0])

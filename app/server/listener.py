@@ -4,18 +4,26 @@ An ordinary server stops accepting when it is full, and new clients then wait in
 containerd may wait for a response for minutes, so anybody who fills the port could stall the node's pulls. We therefore
 accept every connection at once, and then serve it or refuse it. To make room, we *evict* (close) an older connection.
 
-A connection is *anonymous* unless the app has admitted its latest request, which normally takes a credential. A new
-connection has to pass two limits:
+A connection is *anonymous* unless the app has admitted its latest request, which normally takes a credential. It is
+*new* until the head of its first request has been parsed. Each connection that we accept has to pass two limits.
 
-1. **Anonymous connections of one client.** A client that has reached this limit must show a request that the app would
-   admit, or its new connection is closed. We can't simply refuse the client's address, because an attacker may share it
-   with containerd: on a hostPort, the portmap plugin gives containerd and all pods of the node the same address.
-2. **All connections of the port.** If the port is full, we evict a connection that is idle or anonymous. If there is
-   none, the client with the most connections may have to give one up. Otherwise the new connection is *turned away*:
-   its request gets a 503, so containerd goes on to its next host.
+**1. Anonymous connections of one client.** A client that has reached this limit must show a request that the app would
+admit, or we close its connection. We can't simply refuse the client's address, because an attacker may share it with
+containerd: behind a Kubernetes hostPort, the CNI plugin portmap gives containerd and all local pods the same address.
+
+**2. All connections of the port.** If the port is full, we evict the oldest connection that this table allows. A client
+is *heavy* if it has more connections of any kind than the first limit allows anonymous ones.
+
+| Connection | May be evicted |
+| --- | --- |
+| idle between two requests, or busy but anonymous | for any client |
+| new | for its own client, and for one that is not heavy |
+| any other | as a last resort, if its client is heavy, has the most, and two or more above the newcomer's client |
+
+If there is none, the newcomer is *turned away*, normally with a 503, so containerd goes on to its next host.
 
 For example, a port has room for 1,000 connections, and client A keeps them all busy with admitted requests. A's next
-connection is turned away. Each new connection of client B evicts one of A's, until both have 500.
+connection is turned away. Each further connection of client B evicts one of A's, until both have 500.
 """
 
 import json
@@ -75,6 +83,7 @@ class Listener:
     settings: GunicornConfig
     _: KW_ONLY
     max_connections: int
+    #: The first limit. It is also the number of connections above which a client is heavy.
     max_anonymous_per_client: int = 64
     #: Returns whether `app` would admit a request. It gets the request's first bytes, and the `base_environ`.
     would_admit: Callable[[bytes, Mapping[str, Any]], bool]
@@ -132,10 +141,10 @@ class Listener:
         for listening_socket in self._listening_sockets:
             listening_socket.close()
 
-    # -- new connections --
+    # -- accepting connections --
 
     def _accept_forever(self, listening_socket: socket) -> None:
-        """Give each new connection a greenlet. gevent's own server would log a traceback for each failed `accept`."""
+        """Give each connection a greenlet. gevent's own server would log a traceback for each failed `accept`."""
         has_warned = False
         while True:
             # We wait for a client first. Without a free file descriptor, `accept` fails even if nobody is waiting, and
@@ -156,34 +165,41 @@ class Listener:
             gevent.sleep(0)  # lets other greenlets run, even during a flood of connections
 
     def _handle_connection(self, client_socket: socket, address: SocketAddress) -> None:
-        """Apply the two limits to a new connection, and then serve it, turn it away or close it."""
-        host = address[0]
-        client_id = _client_id_of(host)
-
+        """Apply the two limits to a connection that we have just accepted."""
+        client_id = _client_id_of(address[0])
         if self._is_at_anonymous_limit(client_id):
-            first_bytes = _peek_first_bytes(client_socket)
+            self._screen_first_request(client_socket, address, client_id)
+        else:
+            self._serve_or_turn_away(client_socket, address, client_id)
 
-            # containerd may try TLS first, and can't show a credential in that attempt. It needs our response to go on.
-            if first_bytes.startswith(TLS_HANDSHAKE):
-                decline_tls(client_socket)
-                close_gracefully(client_socket)
-                return
+    def _screen_first_request(self, client_socket: socket, address: SocketAddress, client_id: _ClientId) -> None:
+        """Close a connection that exceeds the first limit, unless the app would admit its request."""
+        first_bytes = _peek_first_bytes(client_socket)
 
-            if not first_bytes or not self.would_admit(first_bytes, base_environ(address, client_socket.getsockname())):
-                self.record_refusal("connections", host)
-                client_socket.close()
-                return
+        # containerd may try TLS first, and can't show a credential in that attempt. It needs our response to go on.
+        if first_bytes.startswith(TLS_HANDSHAKE):
+            decline_tls(client_socket)
+            close_gracefully(client_socket)
+            return
 
-            # Some requests are let in without a credential, such as the kubelet's probes. So this connection replaces
-            # an anonymous one of the same client, or the client could open any number of them. We spare those whose
-            # first request is still on its way.
-            anonymous = self._anonymous_connections_of(client_id)
-            self._evict_oldest([connection for connection in anonymous if not connection.is_new])
+        if not first_bytes or not self.would_admit(first_bytes, base_environ(address, client_socket.getsockname())):
+            self.record_refusal("connections", address[0])
+            client_socket.close()
+            return
 
+        # Some requests, such as the kubelet's probes, pass without a credential, so their connections stay anonymous.
+        # To keep those from piling up, this one replaces an older one. New connections are spared, so a client that has
+        # only those does exceed its limit.
+        anonymous = self._anonymous_connections_of(client_id)
+        self._evict_oldest([connection for connection in anonymous if not connection.is_new])
+        self._serve_or_turn_away(client_socket, address, client_id)
+
+    def _serve_or_turn_away(self, client_socket: socket, address: SocketAddress, client_id: _ClientId) -> None:
+        """Apply the second limit: serve the connection if the port has room for it, or if we can make some."""
         if len(self._served) >= self.max_connections:
             evictable = self._connections_evictable_for(client_id)
             if not evictable:
-                self.record_refusal("connections", host)
+                self.record_refusal("connections", address[0])
                 self._turn_away(client_socket, address, client_id)
                 return
             self._evict_oldest(evictable)
@@ -237,24 +253,27 @@ class Listener:
         return len(self._anonymous_connections_of(client_id)) >= self.max_anonymous_per_client
 
     def _connections_evictable_for(self, client_id: _ClientId) -> list[Connection]:
-        """Return the connections of the full port of which one may make room for a new connection of this client."""
+        """Return the connections that the full port may evict for this client, by the table at the top of the file."""
         connection_counts = Counter(self._served.values())
         own_count = connection_counts[client_id]
 
-        # A connection looks idle until its first request has arrived. A client with very many connections must not
-        # evict such a connection of another client, or its flood could close each one before it is served.
+        # A new connection looks idle, but its request is on the way. If a heavy client could evict those of others, its
+        # flood would close each one before it is served.
         evictable = self._idle_or_anonymous_connections()
-        if own_count > self.max_anonymous_per_client:
+        if self._is_heavy(own_count):
             evictable = [each for each in evictable if not each.is_new or self._served[each] == client_id]
         if evictable:
             return evictable
 
-        # We would have to break off a running response. We do that only to a client that has very many connections,
-        # and more than the newcomer will have. If A has 500 and B has 499, an eviction would only swap their places.
-        [(largest_client, largest_count)] = connection_counts.most_common(1)
-        if largest_count > self.max_anonymous_per_client and largest_count > own_count + 1:
-            return [connection for connection, owner in self._served.items() if owner == largest_client]
+        # The last resort breaks off a running response, so it must make the shares more even. If A has 500 connections
+        # and B has 499, an eviction would only swap their places.
+        [(heaviest_client, heaviest_count)] = connection_counts.most_common(1)
+        if self._is_heavy(heaviest_count) and heaviest_count >= own_count + 2:
+            return [connection for connection, owner in self._served.items() if owner == heaviest_client]
         return []
+
+    def _is_heavy(self, connection_count: int) -> bool:
+        return connection_count > self.max_anonymous_per_client
 
     def _anonymous_connections_of(self, client_id: _ClientId) -> list[Connection]:
         return [each for each, owner in self._served.items() if owner == client_id and each.is_anonymous]
@@ -312,8 +331,8 @@ def _client_id_of(host: str) -> _ClientId:
 
 def _respond_with_503(environ: dict[str, Any], start_response: Any) -> ResponseBody:
     """The WSGI app for connections that are turned away. containerd goes to its next host, and a peer retries later."""
-    # A login gets no status at all. After an error status, containerd would put the login's URL into the pod's error,
-    # with a password that is still valid.
+    # containerd logs in at a URL that we have given it, and that contains a password (`app/registry/tickets.py`). After
+    # an error status, it would put that URL into the pod's error. So a login gets no status at all.
     if environ["PATH_INFO"].startswith(LOGIN_PATH):
         raise ConnectionAbortedError("no room for a login")
 

@@ -25,7 +25,7 @@ from app.server.worker import Service, Worker
 
 #: Besides the drain, a stopping worker gets this long to leave the cluster and stop the node. Then it is killed.
 _SHUTDOWN_TIMEOUT_S = 4
-#: The limit for open files that we ask for. Relaying one layer takes four: two sockets and both ends of a pipe.
+#: The limit for open files that we ask for. Passing a layer on from a peer takes two sockets and a pipe's two ends.
 _MAX_OPEN_FILES = 16384
 
 log = logging.getLogger(__name__)
@@ -63,8 +63,8 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn is untyped
     handle_usr2 = handle_ttin = handle_ttou = handle_hup
 
     def reap_workers(self) -> None:
-        """Collect the workers that have ended. gunicorn logs each, so the logger must know which of them had frozen."""
-        self.log.frozen_pids = [pid for pid, worker in self.WORKERS.items() if worker.watchdog.has_expired]
+        """Collect the workers that have ended. gunicorn logs each, so we tell the logger which had timed out."""
+        self.log.timed_out_pids = [pid for pid, worker in self.WORKERS.items() if worker.watchdog.has_expired]
         super().reap_workers()
 
     def halt(self, reason: str | None = None, exit_status: int = 0) -> None:
@@ -77,8 +77,8 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn is untyped
 class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn is untyped
     """Passes gunicorn's messages on to our log (`app/telemetry/log.py`), and corrects those that would mislead."""
 
-    #: The workers whose watchdog has expired.
-    frozen_pids: Collection[int] = ()
+    #: The workers whose watchdog has expired. `Master.reap_workers` sets this.
+    timed_out_pids: Collection[int] = ()
 
     def setup(self, cfg: Any) -> None:
         """Add none of gunicorn's own handlers. So there is no access log: `app/registry/record.py` logs requests."""
@@ -86,15 +86,16 @@ class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn is untyped
         self.error_log.propagate = True
 
     def info(self, msg: str, *args: Any, **kwargs: Any) -> None:
+        """Demote the message to the level debug."""
         super().debug(msg, *args, **kwargs)
 
     def debug(self, msg: str, *args: Any, **kwargs: Any) -> None:
         """Ignore the message: gunicorn logs all its settings at each start, and every invalid request."""
 
     def error(self, msg: str, *args: Any, **kwargs: Any) -> None:
-        # When a worker ends, gunicorn's arguments are its pid, and its exit code or the name of the signal.
+        # We recognize the message about a worker's end by its arguments: the pid, and the exit code or signal's name.
         has_failed_to_start = bool(args) and args[-1] == Arbiter.WORKER_BOOT_ERROR
-        was_killed_by_watchdog = args[1:] == ("SIGKILL",) and args[0] in self.frozen_pids
+        was_killed_by_watchdog = args[1:] == ("SIGKILL",) and args[0] in self.timed_out_pids
 
         if has_failed_to_start:
             # The worker has logged the reason, and a second error would add nothing.
@@ -146,7 +147,7 @@ def _before_fork(_master: Arbiter, worker: Worker) -> None:
     worker.watchdog = Watchdog()
 
     # The worker shares our memory until it writes to it. Its first garbage collection would write to every page with
-    # objects, and so copy them all. Frozen objects are not collected.
+    # objects, and so copy them all. `gc.freeze` hides the existing objects from the collector.
     gc.freeze()
 
 

@@ -40,7 +40,7 @@ _KNOWN_FIELDS = (
     "if-none-match",
     "if-range",
     "range",
-    "rykte-forwarded-by",
+    "rykte-forwarded-by",  # only mirrors send these two; see app/access/access.py
     "rykte-placed",
     "traceparent",
     "user-agent",

@@ -11,7 +11,7 @@ thread, which runs gevent's hub, shows a sign of life:
 - It has used CPU time since the last look. Even an idle worker does, because it wakes up once a second.
 - Or it is waiting for the CPU or the disk. Killing it would not help then, since a new worker would be no faster.
 
-A main thread that stays stuck in one of these two ways is left to the master.
+So a main thread that spins in a loop, or waits for the disk for ever, is left to the master.
 """
 
 import ctypes
@@ -29,7 +29,6 @@ from gevent.monkey import get_original
 
 #: A worker without a sign of life for this long is killed. So this is about how long a frozen mirror can delay a pull.
 WATCHDOG_TIMEOUT_S = 5
-#: How often the native thread looks for a sign of life.
 _CHECK_INTERVAL_S = 0.5
 #: This clock does not count the time in which the machine is suspended.
 _CLOCK = time.CLOCK_MONOTONIC

@@ -10,6 +10,15 @@ delay a pull that it could have taken to the registry. So this worker owns the p
 5. It leaves the cluster, lets the running responses finish, closes the ports, and stops the node.
 
 Unless the master is stopping too, it then starts a new worker.
+
+After SIGTERM, step 5 has this schedule. `rykte serve` gives `DRAIN_TIMEOUT_S` to both the node and the master.
+
+| Time | Event | Set by |
+| --- | --- | --- |
+| 0 s | The node leaves the cluster, and then the drain begins | |
+| 30 s after leaving | Responses that still run are cut off, and the node stops | `Service.drain_s` |
+| 32.5 s | The same, if leaving was slow | `STOP_RESERVE_S` |
+| 34 s | The master kills the worker | gunicorn's `graceful_timeout`, see `master.py` |
 """
 
 import errno
@@ -38,8 +47,7 @@ from app.source import WsgiApp
 #: How long running requests may continue after SIGTERM. Those that take longer are cut off, and their clients continue
 #: elsewhere. A pod's grace period and systemd's timeout must be 5 s longer.
 DRAIN_TIMEOUT_S = 30.0
-#: The master kills a stopping worker after gunicorn's `graceful_timeout`. The drain ends this much earlier, so that
-#: there is time left to stop the node.
+#: The drain ends at least this long before the master would kill the worker, so that there is time to stop the node.
 STOP_RESERVE_S = 1.5
 _HEARTBEAT_INTERVAL_S = 1.0
 
@@ -80,7 +88,7 @@ class Service(Protocol):
         """Join the cluster, and return when the node can serve. The metrics port is open. Raises `StartError`."""
 
     def not_alive(self) -> str | None:
-        """Return why the worker has to be restarted, or None. Called every few seconds after `start`."""
+        """Return why the worker has to be restarted, or None. Called again and again after `start`."""
 
     def leave(self) -> None:
         """Tell the other nodes that this one is leaving, but continue to serve."""
@@ -112,15 +120,14 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
         """Do nothing, since `run` builds the node."""
 
     def run(self) -> None:
-        """Build the node, and run it until its end."""
-        # gunicorn regards a worker as booted by now. If a worker fails before that, the master gives up instead of
-        # restarting it for ever, and we want that until the registry port is open.
+        # Until the registry port is open, a failure must end the master too, or it would restart us for ever. The
+        # master does that only for a worker that has not `booted`, and gunicorn has set this flag already.
         self.booted = False
         memory.share_one_arena()
         try:
             # Imports create many objects and hardly any garbage. Garbage collection took a tenth of the start.
             gc.disable()
-            service = self.app.wsgi()  # imports and builds the node
+            service: Service = self.app.wsgi()  # despite its name, this calls the `load` of `master.serve`
             gc.enable()
 
             self._run_service(service)
@@ -131,17 +138,18 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
             gc.unfreeze()  # otherwise the frozen objects outlive the modules that their destructors need
 
     def _run_service(self, service: Service) -> None:
+        # The cleanup runs backwards: the watchdog ends, the ports close, the node stops, and then the heartbeats end.
         with ExitStack() as cleanup:
             heartbeats = gevent.spawn(self._send_heartbeats)
             cleanup.callback(heartbeats.kill)
             cleanup.callback(service.stop)
 
-            metrics_port = bind_metrics_port(service, self.cfg)
-            cleanup.callback(metrics_port.close)
-            registry_port = bind_registry_port(service, self.cfg)
-            cleanup.callback(registry_port.close)
+            metrics_listener = bind_metrics_port(service, self.cfg)
+            cleanup.callback(metrics_listener.close)
+            registry_listener = bind_registry_port(service, self.cfg)
+            cleanup.callback(registry_listener.close)
 
-            metrics_port.open()
+            metrics_listener.open()
             if self._stop_requested.is_set():
                 return
             service.start()
@@ -153,13 +161,13 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
             # Starting and stopping the node may be slow, so the watchdog runs only while clients can wait for us.
             if self.watchdog is not None:
                 cleanup.enter_context(self.watchdog.watching())
-            registry_port.open()
+            registry_listener.open()
             self.booted = True
             addresses = host_port(*service.registry_addr), host_port(*service.metrics_addr)
             log.info("serving on %s, metrics on %s", *addresses)
 
             self._wait_for_stop_or_restart(service)
-            self._leave_and_drain(service, registry_port)
+            self._leave_and_drain(service, registry_listener)
 
     def _wait_for_stop_or_restart(self, service: Service) -> None:
         while not self._stop_requested.wait(self.check_interval_s):
@@ -170,15 +178,15 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
                 log.error("starting the node again: %s", restart_reason)
                 return
 
-    def _leave_and_drain(self, service: Service, registry_port: Listener) -> None:
+    def _leave_and_drain(self, service: Service, registry_listener: Listener) -> None:
         deadline = time.monotonic() + self.cfg.graceful_timeout - STOP_RESERVE_S
 
         # We leave first, so that peers stop choosing this node before its port refuses them.
         service.leave()
 
-        log.info("draining: %d requests are still running", registry_port.running_requests)
+        log.info("draining: %d requests are still running", registry_listener.running_requests)
         available_s = deadline - time.monotonic()
-        registry_port.drain(timeout_s=max(0.0, min(service.drain_s, available_s)))
+        registry_listener.drain(timeout_s=max(0.0, min(service.drain_s, available_s)))
 
     def _send_heartbeats(self) -> None:
         """Keep telling the master that this worker runs, and stop the worker if the master is gone."""
@@ -242,8 +250,8 @@ def _explaining_bind_errors(flag: str, address: Address) -> Iterator[None]:
         elif error.errno == errno.EADDRNOTAVAIL:
             fix = "choose an address that this machine has, see `ip address`"
         else:
-            name_in_chart = flag.removeprefix("--").removesuffix("-addr")
+            name_in_helm_chart = flag.removeprefix("--").removesuffix("-addr")
             fix = f"end what uses it (`ss -ltnp 'sport = :{port}'` shows it) or choose another"
-            fix += f" (chart: ports.{name_in_chart})"
+            fix += f" (chart: ports.{name_in_helm_chart})"
         reason = f"can't listen on TCP port {port}: {error.strerror or error}"
         raise StartError(f"{flag} {host_port(*address)}: {reason}; {fix}") from error
