@@ -4,7 +4,7 @@ A mirror gets images from its *peers*, the other mirrors of the cluster. Any of 
 without a trace, or not one of ours at all, and a pull is waiting meanwhile. A general HTTP client would hide what we
 need to tell these cases apart, and would copy each layer through Python. So this package has a small client of its own,
 in which every wait has a limit, and every failure has a reason. Whom to ask, and when to give up, is left to the
-callers, mainly `app/fetch` and `app/herd`.
+callers: mainly `app/fetch`, and `app/herd`, through which nodes share a download that is still running.
 
 **One request.** A caller asks `PeerHealth` for the best peer, and calls `Peers.get`. That signs the request, sends it
 on a pooled connection, checks the response's head, and records the outcome. The caller then reads the body from a

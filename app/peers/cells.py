@@ -6,8 +6,8 @@ dead, and would all move on to the same next mirror. So in a large cluster, a no
 nodes of each cell ask beyond it. Case: `test_thousands_of_nodes`.
 
 A cell lies within one zone, and a hash of the node's name chooses it. For example, a zone of 1,000 nodes has four cells
-of about 250. Nodes need not agree about the cells. One that knows other members may just ask another mirror, which then
-lets a few more nodes ask beyond their cell.
+of about 250. Nodes need not agree about the cells. If two of them know different members and so disagree, the only cost
+is that a few more nodes ask beyond their cell.
 """
 
 from collections.abc import Sequence
@@ -32,7 +32,8 @@ def cell_of(own: Member, members: Sequence[Member]) -> list[Member]:
     # We round the number of cells up to a power of two. So it changes only when the zone has doubled, and each cell is
     # then split in halves. Otherwise, nearly all nodes would move to another cell whenever one is added.
     needed_cells = ceil(len(zone_members) / MAX_CELL_NODES)
-    cell_count = 2 ** (needed_cells - 1).bit_length()
+    exponent = (needed_cells - 1).bit_length()  # 2 for three or four cells, 3 for five to eight
+    cell_count = 2**exponent
 
     own_cell = _cell_number(own, cell_count)
     return [member for member in zone_members if _cell_number(member, cell_count) == own_cell]

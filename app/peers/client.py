@@ -32,7 +32,7 @@ from app.peers.pool import ConnectionPool
 from app.peers.tags import registry_port
 from gossip.membership import Member
 
-#: We don't blame a peer for missing a shorter time limit than this. On a busy machine, a healthy one does that too.
+#: We don't blame a connected peer for missing a shorter limit than this. On a busy machine, a healthy one does so too.
 _MIN_FAIR_TIMEOUT_S = 1.0
 #: If we notice a timeout this much too late, this process itself must have been paused.
 _MIN_OWN_PAUSE_S = 0.2
@@ -45,7 +45,8 @@ _MAX_REMEMBERED_PROOFS = 4096
 
 
 class _TimeLimits(NamedTuple):
-    #: For the whole way to the response's head, including a new connection.
+    #: For one attempt, up to the response's head and including a new connection. The demand for a proof, and an attempt
+    #: that we repeat after a pause of our own, each get this time anew.
     head_s: float
     connect_s: float
 
@@ -53,8 +54,7 @@ class _TimeLimits(NamedTuple):
 class _SignedRequest(NamedTuple):
     peer: str
     address: Address
-    #: The request as it goes on the wire.
-    message: bytes
+    wire_bytes: bytes
     #: The value of its field `Authorization`, which the response's proof must cover. Empty if the cluster has no key.
     signature: str
 
@@ -85,12 +85,12 @@ class Peers:
     doubts_members: bool
     #: We record the outcome of requests here.
     health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
-    #: A dead node delays a request by this time. A somewhat longer timeout would not help, since the kernel repeats a
-    #: lost packet only after 1 s. A shorter one would exclude nodes on other continents.
+    #: A dead node delays a request by this time. No timeout below 1 s survives a lost packet, since the kernel repeats
+    #: that only after 1 s. A shorter time would exclude nodes on other continents.
     connect_timeout_s: float = 0.3
     #: How long an idle connection may be used again. This is short, because on an old connection, a request to a
     #: crashed machine waits longer than `connect_timeout_s`. It must also be below the peer's own
-    #: `Connection.idle_timeout_s`, so that a request seldom meets a closed connection.
+    #: `idle_timeout_s` (`app/server/connection.py`), so that a request seldom meets a closed connection.
     max_idle_s: float = 4.0
     max_idle_connections: int = 256
 
@@ -102,7 +102,7 @@ class Peers:
     def head(
         self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, connect_s: float | None = None
     ) -> ResponseHead:
-        """Send a HEAD request, and wait `timeout_s` for the response. `connect_s` replaces `connect_timeout_s`."""
+        """Send a HEAD request. `timeout_s` limits each attempt, and `connect_s` replaces `connect_timeout_s`."""
         limits = _TimeLimits(timeout_s, connect_s or self.connect_timeout_s)
         stream = self._request("HEAD", member, path, headers, limits)
         stream.close()
@@ -120,7 +120,7 @@ class Peers:
 
         The peer may get the message twice, because we repeat it after some failures.
         """
-        deadline = time.monotonic() + timeout_s
+        body_deadline = time.monotonic() + timeout_s
         limits = _TimeLimits(timeout_s, self.connect_timeout_s)
         headers = {"Content-Type": "application/octet-stream", CONTENT_DIGEST: content_digest(body)}
 
@@ -130,7 +130,7 @@ class Peers:
             if stream.length > limit:
                 problem = f"answered {path} with {stream.length} bytes, the limit is {limit}"
                 raise PeerError("protocol", member.name, problem)
-            response_body = stream.read(limit, deadline)
+            response_body = stream.read(limit, body_deadline)
 
         # The proof covers this field, and only through it the body.
         if stream.head.headers.get(CONTENT_DIGEST.lower()) != content_digest(response_body):
@@ -202,10 +202,10 @@ class Peers:
         if signature:
             all_headers["Authorization"] = signature
         try:
-            message = write_request(method, host, path, all_headers, body)
+            wire_bytes = write_request(method, host, path, all_headers, body)
         except MessageError as error:
             raise PeerError("protocol", member.name, f"the request is not valid: {error}") from error
-        return _SignedRequest(member.name, address, message, signature)
+        return _SignedRequest(member.name, address, wire_bytes, signature)
 
     def _demand_proof(self, member: Member, limits: _TimeLimits) -> None:
         """Send a request that reveals nothing, and raise `PeerError` unless the response has a proof."""
@@ -236,12 +236,12 @@ class Peers:
 
     def _send_despite_own_pause(self, request: _SignedRequest, limits: _TimeLimits) -> _RawResponse:
         """Send a request, and send it once more if it has timed out while this process was paused."""
-        deadline = time.monotonic() + limits.head_s
+        timeout_due_at = time.monotonic() + limits.head_s
         try:
             return self._send_on_any_connection(request, limits)
         except PeerError as error:
             # If a limit of 1 s has fired only after 3 s, we were not running, and the peer may have had no chance.
-            was_paused = error.reason == "timeout" and time.monotonic() >= deadline + _MIN_OWN_PAUSE_S
+            was_paused = error.reason == "timeout" and time.monotonic() >= timeout_due_at + _MIN_OWN_PAUSE_S
             if not was_paused:
                 raise
         return self._send_on_any_connection(request, limits)
@@ -253,7 +253,7 @@ class Peers:
         pooled = self.pool.take(request.peer)
         if pooled is not None:
             try:
-                head, body_start = pooled.request(request.message, deadline)
+                head, body_start = pooled.request(request.wire_bytes, deadline)
                 return _RawResponse(pooled, head, body_start)
             except PeerError as error:
                 # The peer may have closed the idle connection just as we used it. That is no failure, so we go on.
@@ -262,7 +262,7 @@ class Peers:
 
         time_left_s = max(_MIN_CONNECT_TIMEOUT_S, deadline - time.monotonic())
         connection = PeerConnection(request.peer, request.address, timeout_s=min(limits.connect_s, time_left_s))
-        head, body_start = connection.request(request.message, deadline)
+        head, body_start = connection.request(request.wire_bytes, deadline)
         return _RawResponse(connection, head, body_start)
 
 
@@ -271,7 +271,8 @@ def _counts_against_peer(error: PeerError, method: str, limits: _TimeLimits) -> 
     if error.reason == "timeout":
         return isinstance(error, NoConnection) or limits.head_s >= _MIN_FAIR_TIMEOUT_S
 
-    # A starting mirror joins the gossip before it opens its port. So we send it messages that it can't accept yet.
+    # A starting mirror joins the gossip before it opens its port, so a POST may come too early. That is not the peer's
+    # fault, and we excuse all other errors of a POST with it.
     return method != "POST"
 
 

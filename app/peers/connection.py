@@ -57,13 +57,13 @@ class PeerConnection:
                 self.socket.close()
                 raise
 
-    def request(self, message: bytes, deadline: float) -> ParsedHead:
+    def request(self, wire_bytes: bytes, deadline: float) -> ParsedHead:
         """Send a request, and wait for the response's head until `deadline` (monotonic). Raises `PeerError`."""
         try:
             with _translating_errors(self.peer):
                 self.set_low_watermark(1)  # the previous body may have raised it
                 self._set_deadline(deadline)
-                send_all(self.socket, message)
+                send_all(self.socket, wire_bytes)
                 return self._receive_head(deadline)
         except BaseException:
             # We close the connection even if this greenlet is killed, or the next request would get this response.
@@ -108,7 +108,7 @@ class PeerConnection:
         return False  # the peer has closed the connection, or has sent bytes that nobody asked for
 
     def close(self) -> None:
-        """Close the connection. Idempotent."""
+        """Idempotent."""
         self.socket.close()
 
 
@@ -139,7 +139,10 @@ class PeerStream:
         return self.length - self.remaining
 
     def read_into(self, buffer: memoryview) -> int | None:
-        """Copy the next bytes of the body into `buffer`. Return their number, or None if none have arrived yet."""
+        """Copy the next bytes of the body into `buffer`. Return their number, or None if none have arrived yet.
+
+        The buffer must have room, and the body must have bytes left. Otherwise, the connection seems to have closed.
+        """
         if self.buffered:
             count = min(len(buffer), len(self.buffered))
             buffer[:count] = self.buffered[:count]
@@ -177,8 +180,8 @@ class PeerStream:
 
     def wait_readable(self, timeout_s: float, max_bytes: int = _BATCH_BYTES) -> None:
         """Wait until it is worth reading up to `max_bytes`. This may return before any has arrived, so use a loop."""
-        # The body's first byte wakes us at once. After that, we wait for the next multiple of `_BATCH_BYTES`. If
-        # 300 KiB of a long body have arrived, that takes another 724 KiB.
+        # The body's first byte wakes us at once. After that, we wait for the next multiple of `_BATCH_BYTES`, where
+        # containerd has enough for its next write. If 300 KiB of a long body have arrived, that takes another 724 KiB.
         if self.received:
             rest_of_batch = _BATCH_BYTES - self.received % _BATCH_BYTES
             self.connection.set_low_watermark(min(max_bytes, self.remaining, rest_of_batch))

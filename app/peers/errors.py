@@ -4,7 +4,7 @@ from typing import Literal
 
 #: Callers decide by the reason what to do next. It also appears in the log, and as the label `reason` of metrics.
 Reason = Literal[
-    "refused",  # The peer's port can't be reached, or the peer has responded with an error status.
+    "refused",  # The peer's port can't be reached. Or, with `Declined`, the peer has sent an error status.
     "denied",  # The peer does not accept this node's key, or can't prove that it has a key of the cluster.
     "closed",  # The connection has ended too early.
     "stalled",  # The body arrives too slowly.
@@ -32,4 +32,4 @@ class Declined(PeerError):
 
 
 class NoConnection(PeerError):
-    """We can't connect to the peer."""
+    """We can't connect to the peer. The reason says how that has failed, and `__cause__` is the socket's error."""

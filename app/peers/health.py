@@ -2,26 +2,26 @@
 
 A pull needs many layers. If each of them had to find out anew that a peer is frozen, each would lose seconds. But we
 can't simply ban a peer that has failed, because it may be the only one that has the image. So a failure starts a
-*back-off*, during which the peer is in one of two bad states:
+*back-off*, during which other peers are preferred. It lasts 2 s, and doubles up to 60 s each time that the peer fails
+again after it. `Peers` and `app/fetch` record these events:
 
-| `PeerState` | The peer | Callers ask it |
+| Event | The peer is then | Until |
 | --- | --- | --- |
-| `HEALTHY` | is in no back-off | first |
-| `FAILING` | has missed a time limit, broken off, or sent an invalid response | last |
-| `UNRESPONSIVE` | accepts no connections, or has kept us waiting for too long | only if the registry can't deliver |
+| Any failure | `FAILING` | its back-off ends |
+| A request gets no response | not `is_responding` | it responds, or normally its back-off ends |
+| Two connects fail in turn, or its machine is dead | `UNRESPONSIVE` | it responds, or its back-off ends |
+| We have waited 20 s in all, in vain | `UNRESPONSIVE` | a back-off of 60 s ends |
 
-A peer that keeps failing gets back-offs of 2, 4, 8, 16, 32 and then 60 s. It gets a fresh start when it sends a part of
-a body, or has not failed for a long time. A response head is not enough for that: it fits into one packet, and so may
-arrive over a link that loses all large packets.
+A *delivery*, which is `PROOF_BYTES` of a body, ends all of these at once. A response head does not: it fits into one
+packet, and so may arrive over a link that loses all large packets. Shortly after a delivery, a peer is at worst
+`FAILING`, because on a full link, TCP pauses some connections for seconds while others run.
 
-Three further things are recorded for each peer, apart from its state:
+This file only reports, and its callers decide:
 
-- It is *delivering* while any of its bodies keeps growing. It is then at worst `FAILING`, because on a full link, TCP
-  pauses some connections for seconds while others run.
-- It is *on probation* if it may have sent wrong bytes. `app/fetch` then verifies even its large bodies.
-- It is *excluded* for a digest if it has certainly sent wrong bytes of that content. Asking again would not help.
-
-`Peers` records here how each request ends, and `app/fetch` how each body goes.
+- To download, they ask peers in the order of `rank`, and use `state` and `unresponsive_s` to give one up.
+- For a probe or a message, they skip a peer unless it `is_responding`.
+- A peer is *on probation* if it may have sent wrong bytes. They then hash its layers, instead of just passing them on.
+- A peer is *excluded* for a digest if it has certainly sent wrong bytes of that content. They don't ask it again.
 """
 
 from collections import Counter
@@ -44,16 +44,14 @@ _MAX_BACK_OFF_S = 60.0
 #: If a peer has not failed for this long after its back-off, its next failure counts as the first.
 _FAILURES_TTL_S = _MAX_BACK_OFF_S
 
-#: A peer is unresponsive once we have waited for it this long in all, without getting a body. A request also drops its
-#: last holder after this time, although the pull's deadline usually ends the request much earlier.
+#: A peer is unresponsive once we have waited for it this long in all, without a delivery. `app/fetch` uses the same
+#: time for giving up the last holder of a layer.
 #: Case: `test_the_only_holder_stays_silent`.
 UNRESPONSIVE_TIMEOUT_S = 20.0
 
-#: This much of a body shows that the peer can deliver, since it takes more than one packet.
+#: This much of a body counts as a delivery, since it takes more than one packet.
 PROOF_BYTES = 16 * 1024
-#: A peer counts as delivering for this long after each `PROOF_BYTES`, so 66 kbit/s keep it from becoming unresponsive.
-#: A request asks for twice that rate: `app/fetch` drops even an only holder after `UNRESPONSIVE_TIMEOUT_S` if it sends
-#: less than `PROOF_BYTES` in each second, for example 10 kB.
+#: A peer counts as delivering for this long after each delivery. So 8 KiB a second keep it from being `UNRESPONSIVE`.
 _DELIVERING_TTL_S = 2.0
 
 #: How long a probation or an exclusion lasts.
@@ -74,40 +72,41 @@ _MAX_EXCLUSIONS = 4_096
 
 
 class PeerState(Enum):
+    #: It is in no back-off, and is asked first.
     HEALTHY = auto()
+    #: It has missed a time limit, broken off, or sent an invalid response, and is asked last.
     FAILING = auto()
+    #: It seems to be gone, and is asked only if the registry can't deliver.
     UNRESPONSIVE = auto()
 
 
 @dataclass(slots=True)
 class _Failures:
-    """What has gone wrong with a peer since its last fresh start."""
+    """What has gone wrong with a peer since its last delivery, or its last long time without a failure."""
 
     back_off_s: float = 0.0
     back_off_until: float = -inf
 
-    #: How long we have waited for the peer in vain, in all.
-    awaited_s: float = 0.0
-    #: When the latest of those waits ended.
+    #: The sum of all waits that have ended in a failure.
+    waited_in_vain_s: float = 0.0
     last_wait_ended_at: float = -inf
 
     # Any response of the peer resets the remaining three fields.
     has_unanswered_request: bool = False
-    #: When a connection to the peer first failed. Infinite if none has.
-    first_connect_failed_at: float = inf
+    first_connect_failed_at: float | None = None
     #: Whether we are sure that the peer can't be connected to.
     is_unreachable: bool = False
 
     @property
     def has_waited_too_long(self) -> bool:
-        return self.awaited_s >= UNRESPONSIVE_TIMEOUT_S
+        return self.waited_in_vain_s >= UNRESPONSIVE_TIMEOUT_S
 
-    def add_wait(self, awaited_s: float, now: float) -> None:
+    def add_wait(self, wait_s: float, now: float) -> None:
         """Count a wait that has just ended in vain."""
         # We count no moment twice. If three layers have waited during the same second, that is one second, not three.
         not_yet_counted_s = now - self.last_wait_ended_at
-        self.awaited_s += min(awaited_s, not_yet_counted_s)
-        if awaited_s:
+        self.waited_in_vain_s += min(wait_s, not_yet_counted_s)
+        if wait_s:
             self.last_wait_ended_at = now
 
     def restart_back_off(self, now: float) -> None:
@@ -201,8 +200,11 @@ class PeerHealth:
     def unresponsive_s(self, name: str) -> float:
         """Return how long we have waited for the peer in vain, or have been unable to connect, whichever is longer."""
         failures = self._record_of(name).failures
+        if failures.first_connect_failed_at is None:
+            return failures.waited_in_vain_s
+
         unconnected_s = self._clock() - failures.first_connect_failed_at
-        return max(failures.awaited_s, unconnected_s)
+        return max(failures.waited_in_vain_s, unconnected_s)
 
     def is_delivering(self, name: str) -> bool:
         return self._clock() < self._record_of(name).delivering_until
@@ -245,13 +247,16 @@ class PeerHealth:
         # The peer is reachable. Its back-off goes on, since a head does not show that bodies get through.
         failures = record.failures
         failures.has_unanswered_request = False
-        failures.first_connect_failed_at = inf
+        failures.first_connect_failed_at = None
         failures.is_unreachable = False
 
     def record_no_response(
         self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False
     ) -> None:
-        """Record a request that got no response. `is_refused` means that the peer's port is closed or unreachable."""
+        """Record a request that got no response.
+
+        `is_refused` means that the peer's port is closed or unreachable, or that it has declined to give a proof.
+        """
         self.record_failure(name, awaited_s=self._clock() - asked_at)
         record = self._ensure_record(name)
         failures = record.failures
@@ -264,9 +269,10 @@ class PeerHealth:
         # One lost packet can make a connection fail. So the peer is unreachable only if a second request fails to
         # connect, and has begun after the first one had failed.
         if not is_connected:
-            if asked_at >= failures.first_connect_failed_at:
+            if failures.first_connect_failed_at is None:
+                failures.first_connect_failed_at = self._clock()
+            elif asked_at >= failures.first_connect_failed_at:
                 failures.is_unreachable = True
-            failures.first_connect_failed_at = min(failures.first_connect_failed_at, self._clock())
 
     def record_failure(self, name: str, awaited_s: float = 0.0) -> None:
         """Record a failure of any kind, before which we have waited `awaited_s` in vain. It starts a back-off."""
@@ -279,13 +285,14 @@ class PeerHealth:
         record.failures.restart_back_off(now)
 
     def record_timeout(self, name: str) -> None:
-        """Record that a request has dropped the peer after `UNRESPONSIVE_TIMEOUT_S`."""
+        """Record that the download of a blob has given up on the peer after `UNRESPONSIVE_TIMEOUT_S`."""
         self.record_failure(name)
 
-        # The request may have spent a part of that time on other peers, but this one is charged with all of it.
+        # The download may have spent a part of that time on other peers. We charge this one with all of it, so that it
+        # is `UNRESPONSIVE` now, and the next layer does not wait for it just as long.
         failures = self._ensure_record(name).failures
-        failures.awaited_s = max(failures.awaited_s, UNRESPONSIVE_TIMEOUT_S)
-        failures.restart_back_off(self._clock())
+        failures.waited_in_vain_s = max(failures.waited_in_vain_s, UNRESPONSIVE_TIMEOUT_S)
+        failures.restart_back_off(self._clock())  # now with the longest back-off
 
     def record_death(self, name: str) -> None:
         """Record that the peer's machine has accepted none of several connections in a row; see `liveness.py`."""
@@ -310,7 +317,7 @@ class PeerHealth:
             del self._bodies_in_flight[name]
 
     def record_delivery(self, name: str) -> None:
-        """Record that a body of the peer has grown by another `PROOF_BYTES`. That gives the peer a fresh start."""
+        """Record that a body has grown by another `PROOF_BYTES`, and forget the peer's failures."""
         record = self._ensure_record(name)
         record.delivering_until = self._clock() + _DELIVERING_TTL_S
         if record.failures.back_off_s:  # this runs for nearly every read, and mostly there is nothing to reset

@@ -31,8 +31,6 @@ _UNUSED_CHECK_TTL_S = _CONNECT_TIMEOUT_S
 
 @dataclass(slots=True)
 class _MachineCheck:
-    """The running check of one peer's machine."""
-
     last_polled_at: float
     misses: int = 0
     has_answered: bool = False
@@ -79,13 +77,16 @@ class LivenessChecker:
             del self._checks[member.name]
 
     def _try_to_connect(self, member: Member, check: _MachineCheck) -> None:
+        if self._does_machine_answer(member):
+            check.has_answered = True
+
+    def _does_machine_answer(self, member: Member) -> bool:
         try:
             self._connect(member, _CONNECT_TIMEOUT_S)
         except NoConnection as error:
             # A refusal is an answer too, since it comes from the machine. A mirror that is shutting down has closed its
             # port, but still finishes its bodies.
-            if not isinstance(error.__cause__, ConnectionRefusedError):
-                return
+            return isinstance(error.__cause__, ConnectionRefusedError)
         except PeerError:
-            pass  # we could not even try, because the member has no valid port, so we don't declare it dead
-        check.has_answered = True
+            return True  # we could not even try, because the member has no valid port, so we don't declare it dead
+        return True

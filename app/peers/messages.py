@@ -12,19 +12,18 @@ from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
-#: The size limit of one encoded message.
 MAX_BYTES = 4096
 
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
-#: Gets a message's name, its body and the sender's address, and returns the body of the response. The address is only
+#: `handle(message_name, body, sender_address)` returns the body of the response. The sender's address is only
 #: good for limits and for the log. It does not identify a member, since some networks masquerade it.
 MessageHandler: TypeAlias = Callable[[str, bytes, str], bytes]
 
 
 class BadMessage(ValueError):
-    """A message is invalid. The text says what is wrong with it."""
+    """A message is too long, is no JSON, or does not fit the expected class."""
 
 
 class PeerMessage(msgspec.Struct, frozen=True, tag=True):

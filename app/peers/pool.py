@@ -12,7 +12,7 @@ class ConnectionPool:
     """The idle connections to all peers. A connection that carries a request is not in the pool."""
 
     max_idle_s: float
-    #: Above this number, the connection that has been idle the longest is closed.
+    #: Above this number, the connection that has been idle the longest is closed. Must be at least 1.
     max_connections: int
     #: Those that have been idle the longest come first.
     idle: list[PeerConnection] = field(default_factory=list, init=False)

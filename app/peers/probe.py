@@ -1,4 +1,4 @@
-"""Builds the requests that ask a peer for a blob or manifest, and interprets the heads of its responses. No I/O.
+"""Builds the requests that ask a peer for a blob or manifest, and interprets the heads of its responses. Pure.
 
 Mirrors ask each other with the same requests that containerd sends to a registry. There are two situations:
 
@@ -44,7 +44,7 @@ class Miss:
 
 @dataclass(frozen=True, slots=True)
 class Full:
-    """The peer has too many connections or uploads, and may serve the content later."""
+    """The peer is busy: it has too many connections or uploads, and may serve the content later."""
 
 
 @dataclass(frozen=True, slots=True)

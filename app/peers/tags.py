@@ -15,13 +15,13 @@ PROTOCOL_VERSION = "2"
 #: All gossip tags that this program can set.
 TAG_NAMES = frozenset(
     {
-        "node",  # see `node_name`
+        "node",  # the node's configured name
         "v",  # the `PROTOCOL_VERSION`
-        "http",  # see `registry_port`
-        "start",  # a random text that is new at each start of the mirror
-        "since",  # see `started_at_ms`
-        "herd",  # see `sharing_since`
-        "zone",  # see `zone`
+        "http",  # the port that serves images
+        "start",  # a random text that is new at each start, by which `app/directory` notices a restart
+        "since",  # when the mirror has started
+        "herd",  # since when it shares its running downloads (`app/herd`)
+        "zone",  # the node's zone
     }
 )
 
@@ -30,7 +30,7 @@ _MAX_TIMESTAMP_DIGITS = 15
 
 
 def node_name(member: Member) -> str:
-    """Return the node's configured name, or the gossip name if there is none, as for a plain Serf agent."""
+    """Return the node's configured name, or the gossip name if there is none, as for a member that is no mirror."""
     return member.tags.get("node", member.name)
 
 
@@ -69,10 +69,16 @@ def latest_starts(members: Iterable[Member], own: Member) -> list[Member]:
 
     Each start of a mirror is a new member, and the gossip remembers the old ones for some time. So a node that has
     restarted twice would be listed three times, twice as gone. A node that is down now is listed by its last start.
+
+    For example, of these starts of one node, only the third remains:
+
+    1. at 10.0.0.1, ended. The second has the same address, and replaces it.
+    2. at 10.0.0.1, ended. It is dropped because it has ended, and its node has a later start.
+    3. at 10.0.0.2, running.
     """
 
-    # A running member counts as later than one that has ended, whatever their times say. If the node's clock was set
-    # back, it would otherwise seem older than its predecessor.
+    # A member that `takes_part` (it is alive or suspect) counts as later than one that has ended, whatever their times
+    # say. If the node's clock was set back, it would otherwise seem older than its predecessor.
     def recency(member: Member) -> tuple[bool, bool, int]:
         return member.name == own.name, member.state.takes_part, started_at_ms(member) or 0
 
@@ -83,7 +89,7 @@ def latest_starts(members: Iterable[Member], own: Member) -> list[Member]:
     latest_by_address = {}
     for member in oldest_first:
         address = (member.host, registry_port(member) or member.name)
-        latest_by_address[address] = member
+        latest_by_address[address] = member  # overwrites an older one
     remaining = list(latest_by_address.values())
 
     # A pod may come back with another address. So a member that has ended stays only if it is its node's latest.
