@@ -2,10 +2,19 @@
 
 A mirror serves all its clients from one thread, and a layer can have gigabytes. Sent in the obvious way, one layer
 would keep that thread from answering small requests, and a crowd of peers could fill the node's link. So bodies are
-sent in slices that take turns, and what goes to peers has a limit.
+sent in slices that take turns, and large uploads to peers can be given a limit.
 
-**One body.** `app/registry` opens the body through `Uploads`, which may refuse a peer. The body's sender (in
-`app/local`, `app/fetch` or `app/herd`) then writes it to the client's socket, slice by slice.
+**One body.** `app/registry`, which serves the request, opens the body through `Uploads`, and that may refuse a peer.
+The body then sends itself. The loop of a relayed body (`app/fetch/bodies/spliced.py`) is in essence:
+
+    scheduler.running_bodies += 1
+    while bytes_are_left:
+        count = splice(peer_fd, pipe.entrance, slice_bytes)  # the more bodies run, the smaller the slices
+        pipe.drain(client, count)
+        scheduler.wait_for_turn()
+    scheduler.running_bodies -= 1
+
+A body from this node's store (`app/local/body.py`) does the same with sendfile(2).
 
 1. `uploads.py` decides whether a peer may have a body now, and `pacing.py` limits the speed of those that run.
 2. `scheduler.py` says whose slice comes next.
@@ -15,7 +24,8 @@ sent in slices that take turns, and what goes to peers has a limit.
 
 | Term | Meaning |
 | --- | --- |
-| body | The payload of one response. A `Body` (`app/source.py`) writes itself to the client's socket |
+| content | A whole layer or manifest |
+| body | The payload of one response: some content, or a range of it. A `Body` (`app/source.py`) sends itself |
 | peer | The mirror of another node |
 | upload | A body that goes to a peer, unless the content is small |
 | relayed | A relayed body comes from a peer, and we pass it on while it arrives |

@@ -1,8 +1,9 @@
-"""Limits the rate of all uploads together (`--upload-rate`), by giving each socket an equal share.
+"""Limits the rate of the large uploads together (`--upload-rate`), by giving each socket an equal share.
 
 The bytes of a body move inside the kernel, so we let the kernel *pace* the sockets too: it spaces out their packets to
 keep a given rate. For example, with a limit of 10 MB/s, a single upload gets all of it. When a second one begins, both
-get 5 MB/s, until one of them ends.
+get 5 MB/s, until one of them ends. A socket keeps its share even while it has nothing to send, so the sum may stay
+below the limit. There is no token bucket, and so no setting for a burst.
 """
 
 from collections.abc import Iterator

@@ -1,12 +1,14 @@
 """Lets large bodies take turns, slice by slice, so that small requests don't wait for them.
 
-gevent's event loop, the hub, polls its sockets, and then runs all greenlets whose sockets are ready. With eight bodies,
-it would send eight slices before it polls again, which takes some 2 ms. A HEAD request that we pass on to a peer needs
-four polls, and would wait that long at each. So we let only one body go on between two polls, and queue the others.
+gevent's hub polls its sockets, and then runs all greenlets whose sockets are ready. With eight bodies, it would send
+eight slices before it polls again, which takes some 2 ms. A small request would lose that time whenever it waits for a
+socket, and one that we pass on to a peer waits several times. So we let only one body go on between two polls, and
+queue the others.
 
-A body's *turn* may last several slices, with a poll after each. That saves CPU time, because its client need not be
-woken for each slice: with eight files, turns of one slice take 1.4 times the CPU time of turns of four. A body that we
-relay from a peer gains nothing from a longer turn, since one slice uses up all that the peer has sent so far.
+A body's *turn* may last several slices. With two bodies and turns of four, the order is A A A A B B B B, with a poll
+after each slice. A client then gets its slices in a row, and need not be woken for each: with eight files, turns of one
+slice take 1.4 times the CPU time. A body that we relay from a peer gains nothing from a longer turn, since one slice
+uses up all that the peer has sent so far.
 """
 
 from collections import deque
@@ -24,37 +26,36 @@ _LOWEST_PRIORITY = -2  # libev's EV_MINPRI
 
 
 class FairScheduler:
-    """The queue of the bodies that wait for their next slice. Use it from one hub only."""
+    """What all running bodies share: the queue for the next slice, their count, and the disk. Use it from one hub."""
 
     def __init__(self) -> None:
-        #: The number of bodies that are being sent. The senders update it, and choose the size of their slices by it.
+        #: The bodies count themselves here. The more of them run, the smaller they make their slices.
         self.running_bodies = 0
-        #: A sender holds this while a thread reads its next slice from the disk.
+        #: A body holds this while a thread reads its next slice from the disk.
         self.disk_readers = BoundedSemaphore(_MAX_DISK_READERS)
 
-        #: A gevent `Waiter` for each body that waits.
-        self._waiters: deque[Any] = deque()
+        self._waiters: deque[Waiter[None]] = deque()
         #: The hub counts its polls as *iterations*. This is the one in which we last let a body go on.
         self._last_used_iteration = -1
         #: Calls `_wake_next_body` after the next poll. None once the queue has been emptied.
         self._timer: Any = None
 
     def wait_for_turn(self, sent_slices: int = 0) -> None:
-        """Block until the calling body may send its next slice.
+        """Block until the calling body may send its next slice. Call this between any two slices.
 
-        `sent_slices` is how many it has sent so far. A body that leaves this out has turns of one slice.
+        `sent_slices` is how many it has sent so far. A body that leaves this out ends its turn with each slice.
         """
+        # If nobody waits, and no body has gone on since the last poll, this one need not wait.
         loop = gevent.get_hub().loop
         if not self._waiters and self._last_used_iteration != loop.iteration:
             self._last_used_iteration = loop.iteration
             return
 
-        # In the middle of its turn, a body waits only for the next poll. At the end, it lets all others go first.
-        waiter: Any = Waiter()
+        waiter: Waiter[None] = Waiter()
         if sent_slices % SLICES_PER_TURN == 0:
-            self._waiters.append(waiter)
+            self._waiters.append(waiter)  # its turn is over, so all others go first
         else:
-            self._waiters.appendleft(waiter)
+            self._waiters.appendleft(waiter)  # its turn goes on, so it waits only for the next poll
 
         # We use a timer, because timers run only after a poll, whereas callbacks can run for 5 ms without one. It has
         # the lowest priority, so that the sockets which that poll has found ready are served first.
@@ -72,12 +73,12 @@ class FairScheduler:
         """Let the first body in the queue send its slice. Runs in the hub."""
         # We deal with the timer first, because the body runs during `switch`, and may call `wait_for_turn` again.
         self._timer.stop()
-        if len(self._waiters) > 1:
+        if len(self._waiters) > 1:  # some will still wait after we have woken the first
             self._timer.start(self._wake_next_body)
         else:
             self._timer.close()
             self._timer = None
 
-        if self._waiters:
+        if self._waiters:  # empty if the waiting greenlets have been killed
             self._last_used_iteration = gevent.get_hub().loop.iteration
             self._waiters.popleft().switch(None)

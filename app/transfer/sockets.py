@@ -1,7 +1,6 @@
-"""Socket operations for which the plain calls of Python or gevent are too slow, or do the wrong thing.
+"""Opens and closes sockets, and moves bytes to them with as little CPU time as possible.
 
-The file has three parts: opening and closing connections, sending, and splice(2), which relays a body from one socket
-to another without copying it into this process. `client` is always the socket of a connection.
+`client` is always the socket of a connection, usually one that we have accepted from containerd or a peer.
 """
 
 import _socket  # the interpreter's own module, since `socket` is gevent's in this process
@@ -18,8 +17,8 @@ from gevent.socket import wait_write
 
 from app.net.address import Address
 
-#: A body is sent in slices of this size, and other requests run between two of them. Measured with eight streams:
-#: slices of 512 KiB cost two thirds more CPU time, and with 1 MiB, small requests wait 4 ms at p99.
+#: The usual size of a slice. Other requests run between two slices, and with eight streams they wait 4 ms at p99. We
+#: accept that, because slices of half this size cost two thirds more CPU time (measured).
 SLICE_BYTES = 1024 * 1024
 
 #: Before we close a connection, we discard what the client still sends, but only within these limits.
@@ -72,7 +71,8 @@ def close_gracefully(client: socket.socket) -> None:
 def shut_down(client: socket.socket, how: int = socket.SHUT_RDWR) -> None:
     """End a connection that another greenlet may be using, but leave it to that greenlet to close the socket.
 
-    The greenlet then reads the end of the stream, or gets EPIPE. After gevent's own `shutdown`, it would get EBADF.
+    That greenlet then reads the end of the stream, or gets EPIPE. We bypass gevent, because its own `shutdown` would
+    give that greenlet EBADF instead.
     """
     is_closed = client.fileno() < 0
     if not is_closed:
@@ -106,7 +106,10 @@ def _without_gevent(client: socket.socket) -> Iterator[_socket.socket]:
 
 
 def send_all(client: socket.socket, data: bytes | memoryview, flags: int = 0) -> None:
-    """Like `sendall`, but takes half the CPU time if one call sends everything, which is usual. Raises `OSError`."""
+    """Like `sendall`, but takes half the CPU time if one call sends everything, which is usual. Raises `OSError`.
+
+    `flags` apply only to that first call.
+    """
     sent = client.send(data, flags)
     if sent < len(data):
         client.sendall(memoryview(data)[sent:])
@@ -142,7 +145,7 @@ def splice(source_fd: int, target_fd: int, limit: int) -> int:
 
 
 class Pipe:
-    """The pipe that splice needs between two sockets.
+    """The pipe through which splice(2) relays a body between two sockets, without copying it into this process.
 
     For each slice, splice from the source's socket into `entrance`, and then `drain` those bytes to the client. The
     pipe must be empty before the source changes.

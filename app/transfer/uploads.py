@@ -4,8 +4,8 @@ When many nodes pull a new image, they all ask the first few nodes that have it.
 download would crawl. A peer that we refuse looks for another source, and asks us again if it finds none. We refuse for
 two reasons:
 
-- **The node is busy:** it is sending several bodies, so its link is probably full. This applies only to peers that can
-  ask a *coordinator*, the node that knows who else has the content or is just downloading it (`app/herd`).
+- **The node is busy:** it is sending several bodies, so its link is probably full. We refuse only a peer that can ask a
+  *coordinator*, the node that knows who else has the content (`app/herd`), and that has not yet run out of sources.
 - **No slot is free.** With `--upload-rate`, the uploads share that rate (`pacing.py`), and too many would each be so
   slow that the peers give up on them. So there is a fixed number of *slots*, for example five at 5 MB/s.
 
@@ -13,7 +13,7 @@ Which rules apply depends on the size of the content. Clients on this node are n
 
 | Size | Counts as running | Refused if the node is busy | Needs a slot, and is paced |
 | --- | --- | --- | --- |
-| up to `SMALL_BYTES` | no | no | no |
+| up to `SMALL_BYTES` (1 MiB) | no | no | no |
 | up to `MAX_BYTES_WITHOUT_SLOT` | yes | yes | no |
 | larger | yes | yes | yes |
 """
@@ -29,12 +29,13 @@ from app.source import DOWNLOAD_SLOTS, SMALL_BYTES, Body
 from app.telemetry.metrics import Metrics
 from app.transfer.pacing import UploadPacer
 
-#: Content up to this size needs no slot. A peer would soon stop waiting for one, since the registry sends it quickly.
+#: Content up to this size needs no slot. The upstream registry sends it so quickly that the peer would soon go there
+#: instead of waiting for us.
 MAX_BYTES_WITHOUT_SLOT = 4 * 1024 * 1024
-#: There is one slot for each such part of the upload rate. That keeps each upload well above the 128 KiB per second
-#: below which the peer regards it as too slow.
+#: There is one slot for each 1 MB/s of `--upload-rate`, and at least one. So unless that rate is very low, each upload
+#: stays well above the 128 KiB per second below which the peer regards it as too slow.
 SLOT_BYTES_PER_S = 1_000_000
-#: A node can be busy from this many uploads on. It is the number of layers that one peer's containerd pulls at once.
+#: With fewer uploads, a node is never busy. It is the number of layers that one peer's containerd pulls at once (3).
 MIN_UPLOADS_WHEN_BUSY = DOWNLOAD_SLOTS
 
 
@@ -42,10 +43,10 @@ class SharedDownloads(Protocol):
     """What we need to know about downloads that nodes share while they run. `app/herd/herd.py` implements it."""
 
     def can_share(self, node_name: str, /) -> bool:
-        """Return whether this peer takes part, and so can ask a coordinator for another source."""
+        """Return whether this peer shares downloads too, and so can ask a coordinator for another source."""
 
     def count_caught_up_children(self) -> int:
-        """Return how many peers copy a layer that we are still downloading, and have all that we have of it so far."""
+        """Return how many uploads have sent all that we have of a layer so far, and wait for our own download."""
 
 
 class NoSlot(Exception):
@@ -60,7 +61,7 @@ class Uploads:
     #: The rate of all paced uploads together. With 0, there is no limit on the rate, nor on the number of slots.
     bytes_per_s: int
     shared_downloads: SharedDownloads
-    #: How long a request waits for a free slot before it is refused. This must be well below the second after which
+    #: How long a request waits for a free slot before it is refused. This must be well below 1 s, after which
     #: the peer would regard this node as slow.
     slot_timeout_s: float = 0.25
     #: The number of uploads that are open, with or without a slot.
@@ -79,8 +80,8 @@ class Uploads:
     def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, is_forced: bool = False) -> Body:
         """Open a body for content of `size` bytes, unless we refuse the peer. Raises `NoSlot`. May wait briefly.
 
-        `peer` is the name of the asking node, or None for a client on this node. A request `is_forced` if the peer has
-        no better source. It is then accepted by a busy node, but may still need a slot.
+        `peer` is the name of the asking node, or None for a client on this node. A peer marks its request as forced if
+        it has no better source. A busy node accepts such a request, but it may still need a slot.
         """
         # Sending small content costs less than refusing it.
         if peer is None or size <= SMALL_BYTES:
@@ -111,11 +112,12 @@ class Uploads:
         if self.running < MIN_UPLOADS_WHEN_BUSY:
             return False
 
-        # If all uploads are only waiting for our own download, then that is the bottleneck, and our link has room.
-        return self.running > self.shared_downloads.count_caught_up_children()
+        # An upload that waits for our own download does not fill our link. So at least one must be really sending.
+        waiting_uploads = self.shared_downloads.count_caught_up_children()
+        return self.running > waiting_uploads
 
     def _acquire_slot(self) -> None:
-        """Wait for a free slot and take it, or raise `NoSlot`. Requests get their slots in the order of arrival."""
+        """Wait for a free slot and take it, or raise `NoSlot`."""
         if not self._free_slots.acquire(timeout=self.slot_timeout_s):
             self.metrics.uploads_refused.inc()
             raise NoSlot
