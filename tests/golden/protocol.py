@@ -102,7 +102,7 @@ def _http() -> Examples:
         yield f"header {header}", True
     for prefix in sorted(set(re.findall(r'"(/_rykte/[\w/]+)"', source))):
         yield f"path {prefix}", True
-    names = re.findall(r'(?:PREFIX}/|Collector\(\s*")(\w+)"', source)
+    names = re.findall(r'(?:PREFIX}/|Collector\(\s*name=")(\w+)"', source)
     for name in sorted({*names, *antientropy.KINDS}):
         yield f"end of a path /{name}", True
     yield "request for a tag", request_path(Kind.MANIFEST, _TAG)
