@@ -82,7 +82,7 @@ class Peers:
     node_name: str
     access: Access
     #: Whether members may lack the key, because the gossip is not encrypted. Each must then give a proof beforehand.
-    doubts_members: bool
+    demands_proof: bool
     #: We record the outcome of requests here.
     health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
     #: A dead node delays a request by this time. No timeout below 1 s survives a lost packet, since the kernel repeats
@@ -161,7 +161,7 @@ class Peers:
 
         asked_at = time.monotonic()
         try:
-            if self.doubts_members and asked_at >= self._proof_valid_until.get(request.address, -inf):
+            if self.demands_proof and asked_at >= self._proof_valid_until.get(request.address, -inf):
                 self._demand_proof(member, limits)
             response = self._send_despite_own_pause(request, limits)
         except PeerError as error:

@@ -12,7 +12,7 @@ again after it. `Peers` and `app/fetch` record these events:
 | Two connects fail in turn, or its machine is dead | `UNRESPONSIVE` | it responds, or its back-off ends |
 | We have waited 20 s in all, in vain | `UNRESPONSIVE` | a back-off of 60 s ends |
 
-A *delivery*, which is `PROOF_BYTES` of a body, ends all of these at once. A response head does not: it fits into one
+A *delivery*, which is `DELIVERY_BYTES` of a body, ends all of these at once. A response head does not: it fits into one
 packet, and so may arrive over a link that loses all large packets. Shortly after a delivery, a peer is at worst
 `FAILING`, because on a full link, TCP pauses some connections for seconds while others run.
 
@@ -50,7 +50,7 @@ _FAILURES_TTL_S = _MAX_BACK_OFF_S
 UNRESPONSIVE_TIMEOUT_S = 20.0
 
 #: This much of a body counts as a delivery, since it takes more than one packet.
-PROOF_BYTES = 16 * 1024
+DELIVERY_BYTES = 16 * 1024
 #: A peer counts as delivering for this long after each delivery. So 8 KiB a second keep it from being `UNRESPONSIVE`.
 _DELIVERING_TTL_S = 2.0
 
@@ -317,7 +317,7 @@ class PeerHealth:
             del self._bodies_in_flight[name]
 
     def record_delivery(self, name: str) -> None:
-        """Record that a body has grown by another `PROOF_BYTES`, and forget the peer's failures."""
+        """Record that a body has grown by another `DELIVERY_BYTES`, and forget the peer's failures."""
         record = self._ensure_record(name)
         record.delivering_until = self._clock() + _DELIVERING_TTL_S
         if record.failures.back_off_s:  # this runs for nearly every read, and mostly there is nothing to reset

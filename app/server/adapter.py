@@ -230,7 +230,7 @@ def _supervise_node(service: Service, worker: GeventWorker, registry_listener: L
     """Stop the worker if the node needs a restart. Once the worker stops for any reason, leave the cluster."""
     # gunicorn clears `alive` on a signal, and its loop then ends. If we clear it, the master starts a new worker.
     while worker.alive:
-        restart_reason = service.not_alive()
+        restart_reason = service.why_not_alive()
         if restart_reason is None:
             gevent.sleep(_POLL_INTERVAL_S)
         else:

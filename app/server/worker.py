@@ -87,7 +87,7 @@ class Service(Protocol):
     def start(self) -> None:
         """Join the cluster, and return when the node can serve. The metrics port is open. Raises `StartError`."""
 
-    def not_alive(self) -> str | None:
+    def why_not_alive(self) -> str | None:
         """Return why the worker has to be restarted, or None. Called again and again after `start`."""
 
     def leave(self) -> None:
@@ -173,7 +173,7 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
         while not self._stop_requested.wait(self.check_interval_s):
             memory.trim()
 
-            restart_reason = service.not_alive()
+            restart_reason = service.why_not_alive()
             if restart_reason is not None:
                 log.error("starting the node again: %s", restart_reason)
                 return

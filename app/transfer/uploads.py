@@ -49,7 +49,7 @@ class SharedDownloads(Protocol):
         """Return how many uploads have sent all that we have of a layer so far, and wait for our own download."""
 
 
-class NoSlot(Exception):
+class UploadRefused(Exception):
     """The peer is refused for now, because the node is busy or no slot is free."""
 
 
@@ -78,7 +78,7 @@ class Uploads:
         self.metrics.uploads_running.set_function(lambda: self.running)
 
     def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, is_forced: bool = False) -> Body:
-        """Open a body for content of `size` bytes, unless we refuse the peer. Raises `NoSlot`. May wait briefly.
+        """Open a body for content of `size` bytes, unless we refuse the peer. Raises `UploadRefused`. May wait briefly.
 
         `peer` is the name of the asking node, or None for a client on this node. A peer marks its request as forced if
         it has no better source. A busy node accepts such a request, but it may still need a slot.
@@ -88,7 +88,7 @@ class Uploads:
             return open_body()
 
         if self._is_busy() and not is_forced and self.shared_downloads.can_share(peer):
-            raise NoSlot
+            raise UploadRefused
 
         needs_slot = size > MAX_BYTES_WITHOUT_SLOT
         if needs_slot:
@@ -117,10 +117,10 @@ class Uploads:
         return self.running > waiting_uploads
 
     def _acquire_slot(self) -> None:
-        """Wait for a free slot and take it, or raise `NoSlot`."""
+        """Wait for a free slot and take it, or raise `UploadRefused`."""
         if not self._free_slots.acquire(timeout=self.slot_timeout_s):
             self.metrics.uploads_refused.inc()
-            raise NoSlot
+            raise UploadRefused
 
 
 @dataclass(eq=False, slots=True)

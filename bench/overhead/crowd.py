@@ -126,7 +126,7 @@ class Crowd:
         self._registry_port = free_port("", self._gossip_port + 1)
         self._udp = _bind_loopback(socket.SOCK_DGRAM, self._gossip_port)
         self.puppets = list(_make_puppets(size, held, (self._gossip_port, self._registry_port), self._rng))
-        self.peers = Peers(self.puppets[0].node, Access(self._keys, time.time), doubts_members=False)
+        self.peers = Peers(self.puppets[0].node, Access(self._keys, time.time), demands_proof=False)
         #: Makes the responses to other requests than those of the directory, by their path. Gets the request's body.
         self.handlers: dict[str, Callable[[Puppet, bytes], bytes]] = {}
         self._by_name = {puppet.name: puppet for puppet in self.puppets}

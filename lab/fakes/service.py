@@ -98,7 +98,7 @@ class FakeService:
             raise RuntimeError(self.crash)
         self._ready = True
 
-    def not_alive(self) -> str | None:
+    def why_not_alive(self) -> str | None:
         return self.sick
 
     def leave(self) -> None:

@@ -133,7 +133,7 @@ class Reports:
         return StateReport(
             version=__version__,
             started_at=self._started_at,
-            not_ready=self._node.health.not_ready(),
+            not_ready=self._node.health.why_not_ready(),
             traffic=Traffic.sum(hour.traffic for hour in self.traffic.update_hours()),
             samples=self._samples_of_all_runs(),
             outages=self._node.registries_in("down"),

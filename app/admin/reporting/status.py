@@ -42,7 +42,7 @@ _MAX_OVER_BUDGET_NAMES = 3
 class Readiness(Protocol):
     """What the status asks `NodeHealth` in `app/node/health.py`."""
 
-    def not_ready(self) -> str | None: ...
+    def why_not_ready(self) -> str | None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +65,7 @@ class NodeStatus:
 
     def status(self) -> Status:
         config = self.config
-        not_ready_reason = self.health.not_ready()
+        not_ready_reason = self.health.why_not_ready()
         diagnosis = self.diagnosis()
 
         # With a stock Serf agent, only that agent knows the gossip's address and keys.

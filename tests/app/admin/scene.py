@@ -54,7 +54,7 @@ class Scene:
             store=store or self.store,
             membership=self.node,
             directory=self.directory,  # type: ignore[arg-type]
-            health=SimpleNamespace(not_ready=lambda: reason),
+            health=SimpleNamespace(why_not_ready=lambda: reason),
             keys=SimpleNamespace(count=lambda: keys),
             verifier=SimpleNamespace(round_progress=(3, 7)),
             metrics=self.metrics,

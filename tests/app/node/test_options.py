@@ -84,7 +84,7 @@ def joined(scene: Scene, options: Options) -> str:
     node = scene.start(options)
     if "{other}" in options.values():
         wait(lambda: len(node.membership.members()) > 1)
-    wait(lambda: node.not_ready() is None)
+    wait(lambda: node.why_not_ready() is None)
     return "".join(each["node"] for each in api(node, "members")["members"] if each["node"] != "node")
 
 
@@ -92,9 +92,9 @@ def waits_for_routes(scene: Scene, options: Options) -> bool:
     """Return whether the node gets ready only when the file `routes.json` exists."""
     (scene.folder / "routes.json").touch()
     node = scene.start(options)
-    wait(lambda: node.not_ready() is None)
+    wait(lambda: node.why_not_ready() is None)
     (scene.folder / "routes.json").unlink()
-    return "hosts.toml is not written" in (node.not_ready() or "")
+    return "hosts.toml is not written" in (node.why_not_ready() or "")
 
 
 def agent_used(scene: Scene, options: Options) -> str:

@@ -27,7 +27,7 @@ SHORT = 0.05
 @pytest.fixture
 def peers() -> Iterator[Peers]:
     """A client that keeps connections for as long as a test runs."""
-    client = Peers("node-x", Access((), float), connect_timeout_s=LONG, max_idle_s=LONG, doubts_members=False)
+    client = Peers("node-x", Access((), float), connect_timeout_s=LONG, max_idle_s=LONG, demands_proof=False)
     yield client
     client.close()
 
@@ -96,7 +96,7 @@ def test_head_request(peers: Peers) -> None:
 
 def test_response_without_a_proof() -> None:
     """A successful response is refused if it has no proof."""
-    client = Peers("node-x", Access([b"key"], lambda: 1000.0), doubts_members=False)
+    client = Peers("node-x", Access([b"key"], lambda: 1000.0), demands_proof=False)
     response = b"HTTP/1.1 200 X\r\nContent-Length: 2\r\n\r\n"
     with FakePeer(fake_peers.raw(response)) as peer, pytest.raises(PeerError, match="can't prove") as caught:
         client.head(peer.member, "/", {}, LONG)
@@ -108,7 +108,7 @@ def test_response_without_a_proof() -> None:
 @pytest.mark.parametrize("status", [200, 404, 503])
 def test_a_stranger_is_told_nothing(status: int) -> None:
     """If members may lack the key, one that does not prove it gets no path and no body."""
-    client = Peers("node-x", Access([b"key"], lambda: 1000.0), doubts_members=True, connect_timeout_s=LONG)
+    client = Peers("node-x", Access([b"key"], lambda: 1000.0), demands_proof=True, connect_timeout_s=LONG)
     with FakePeer(fake_peers.status(status)) as peer:
         with pytest.raises(PeerError, match="prove"):
             client.post(peer.member, "/message", b"secret", 0, LONG)
@@ -120,7 +120,7 @@ def test_a_stranger_is_told_nothing(status: int) -> None:
 
 def test_one_proof_is_enough(peers: Peers) -> None:
     """A member that has passed the test gets the next requests at once, on the same connection."""
-    peers.doubts_members = True
+    peers.demands_proof = True
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         assert read_body(peers, peer.member) == read_body(peers, peer.member) == CONTENT
     assert ([each.method for each in peer.requests], peer.connections) == (["HEAD", "GET", "GET"], 1)
@@ -128,7 +128,7 @@ def test_one_proof_is_enough(peers: Peers) -> None:
 
 def test_busy_peer_needs_no_proof() -> None:
     """An error response needs no proof, since a peer with too many connections sends it before any access check."""
-    client = Peers("node-x", Access([b"key"], lambda: 1000.0), doubts_members=False)
+    client = Peers("node-x", Access([b"key"], lambda: 1000.0), demands_proof=False)
     with FakePeer(fake_peers.status(503)) as peer:
         assert client.head(peer.member, "/", {}, LONG).status == 503
     client.close()
@@ -236,7 +236,7 @@ def test_timeout_of_the_connection() -> None:
             filler.setblocking(False)
             filler.connect_ex(full.getsockname())
         member = replace(fake_peers.dead_member(), host="127.0.0.1", tags={"http": str(full.getsockname()[1])})
-        client = Peers("node-x", Access((), float), connect_timeout_s=SHORT, doubts_members=False)
+        client = Peers("node-x", Access((), float), connect_timeout_s=SHORT, demands_proof=False)
         with pytest.raises(PeerError) as caught:
             client.head(member, "/", {}, LONG)
         for filler in fillers:
@@ -347,7 +347,7 @@ def test_member_leaves(peers: Peers) -> None:
 
 def test_idle_connections_are_closed() -> None:
     """After the idle time, the next request closes a connection, also if it goes to another peer."""
-    client = Peers("node-x", Access((), float), max_idle_s=0.02, doubts_members=False)
+    client = Peers("node-x", Access((), float), max_idle_s=0.02, demands_proof=False)
     with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (first, second):
         client.head(first.member, "/", {}, LONG)
         gevent.sleep(0.03)
@@ -358,7 +358,7 @@ def test_idle_connections_are_closed() -> None:
 
 def test_old_connection_is_not_used() -> None:
     """After the idle time, a request gets a new connection, although the peer has kept the old one open."""
-    client = Peers("node-x", Access((), float), max_idle_s=0.02, doubts_members=False)
+    client = Peers("node-x", Access((), float), max_idle_s=0.02, demands_proof=False)
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         client.head(peer.member, "/", {}, LONG)
         gevent.sleep(0.03)
@@ -370,7 +370,7 @@ def test_old_connection_is_not_used() -> None:
 @pytest.mark.parametrize(("limits", "kept"), [({"max_idle_connections": 2}, 2), ({}, 3)])
 def test_idle_connections_are_limited(limits: dict[str, int], kept: int) -> None:
     """Above the limit, the connection that has been idle for the longest time is closed."""
-    client = Peers("node-x", Access((), float), max_idle_s=LONG, **limits, doubts_members=False)
+    client = Peers("node-x", Access((), float), max_idle_s=LONG, **limits, demands_proof=False)
     with fake_peers.fake_peers(fake_peers.good(b""), fake_peers.good(b"")) as (first, second):
         streams = [client.get(each.member, "/", {}, LONG) for each in (first, first, second)]
         for stream in streams:
@@ -395,7 +395,7 @@ def test_latest_connection_is_used_first(peers: Peers) -> None:
 
 def test_no_connections_after_close() -> None:
     """After `close`, the connection of a request is not kept."""
-    client = Peers("node-x", Access((), float), doubts_members=False)
+    client = Peers("node-x", Access((), float), demands_proof=False)
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         client.close()
         client.head(peer.member, "/", {}, LONG)

@@ -14,7 +14,7 @@ from app.oci.key import Digest
 from app.source import SMALL_BYTES, Body, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
-from app.transfer.uploads import MAX_BYTES_WITHOUT_SLOT, MIN_UPLOADS_WHEN_BUSY, SLOT_BYTES_PER_S, NoSlot, Uploads
+from app.transfer.uploads import MAX_BYTES_WITHOUT_SLOT, MIN_UPLOADS_WHEN_BUSY, SLOT_BYTES_PER_S, UploadRefused, Uploads
 from lab.fakes.permissive import make_uploads
 from lab.fakes.store import MemoryBlob
 from tests.app.registry.test_views import Registry
@@ -40,7 +40,7 @@ def uploads(slots: float = 0, **more: Any) -> Uploads:
 
 
 def start(given: Uploads, content: bytes, times: int = 1) -> list[Body]:
-    """Start this number of bodies. Raises `NoSlot`."""
+    """Start this number of bodies. Raises `UploadRefused`."""
     return [given.open(lambda: body(content), len(content), peer=PEER) for _ in range(times)]
 
 
@@ -59,7 +59,7 @@ def test_slots() -> None:
     """Only as many bodies run as there are slots. A slot can be used again when its body is closed."""
     given = uploads(slots=2, slot_timeout_s=0.0)
     first, _ = start(given, LARGE, 2)
-    with pytest.raises(NoSlot):
+    with pytest.raises(UploadRefused):
         start(given, LARGE)
     first.close()
     start(given, LARGE)
@@ -76,7 +76,7 @@ def test_slot_is_taken_before_opening() -> None:
     def respond() -> bool:
         try:
             given.open(open_slowly, len(LARGE), peer=PEER)
-        except NoSlot:
+        except UploadRefused:
             return False
         return True
 
@@ -133,11 +133,11 @@ def test_small_content_needs_no_slot() -> None:
     start(given, bytes(SMALL_BYTES), 5)
     assert given.running == 1
     first, _ = start(given, bytes(MAX_BYTES_WITHOUT_SLOT), 2)
-    with pytest.raises(NoSlot):
+    with pytest.raises(UploadRefused):
         start(given, bytes(SMALL_BYTES + 1))
     first.close()
     assert given.running == 2
-    with pytest.raises(NoSlot):
+    with pytest.raises(UploadRefused):
         start(given, LARGE)
 
 
@@ -146,7 +146,7 @@ def test_a_rate_limits_the_slots(rate: float, most: int) -> None:
     """If the upload rate is limited, there are fewer slots, so that each body is fast enough for other mirrors."""
     given = uploads(rate, slot_timeout_s=0.0)
     start(given, LARGE, most)
-    with pytest.raises(NoSlot):
+    with pytest.raises(UploadRefused):
         start(given, LARGE)
 
 
