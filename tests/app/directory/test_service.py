@@ -123,9 +123,9 @@ def test_a_new_key_wakes_the_timer(lab: Lab) -> None:
     """A new key is sent within a millisecond, because it wakes the timer."""
     a, b = lab.started("a"), lab.started("b")
     until(lambda: a.synchronised and b.synchronised)
-    until(lambda: not a.service._task._awake.is_set())
+    until(lambda: not a.service._task._wake_requested.is_set())
     a.service.announce(KEY)
-    assert a.service._task._awake.is_set()
+    assert a.service._task._wake_requested.is_set()
 
 
 def test_members_from_before_the_start_are_known(lab: Lab) -> None:
