@@ -30,14 +30,8 @@ from lightkube.resources.core_v1 import Event, Node, Pod
 from lightkube.types import PatchType
 
 from app.config import values
-from app.kubernetes.api import (
-    ASYNC_CLIENT_ERRORS,
-    KubernetesApi,
-    KubernetesError,
-    api_server_url,
-    http_status_of,
-    summary_of,
-)
+from app.kubernetes.api import KubernetesApi, KubernetesError, api_server_url
+from app.kubernetes.async_api import ASYNC_CLIENT_ERRORS, async_client, http_status_of, summary_of
 from app.kubernetes.taints import (
     MAX_FAILED_PULLS,
     NOT_READY_TIMEOUT_S,
@@ -187,7 +181,7 @@ class TaintRemover:
         """Make one attempt. If it fails, the node is due again after a pause."""
         self.taints.record_attempt(node, time.time())
         try:
-            async with self.api.async_client() as client:
+            async with async_client(self.api) as client:
                 await client.patch(Node, node.name, self.taints.removal_patch(node), patch_type=PatchType.JSON)
         except ASYNC_CLIENT_ERRORS as error:
             # Losing the race against another replica is normal. But an admission policy also refuses with 422. We can
@@ -205,7 +199,7 @@ class TaintRemover:
 
     async def _send_warning_event(self, node: TaintedNode, reason: RemovalReason) -> None:
         try:
-            async with self.api.async_client() as client:
+            async with async_client(self.api) as client:
                 await client.create(self._warning_event(node, reason))
         except ASYNC_CLIENT_ERRORS as error:
             log.warning("can't write the Event", node=node.name, reason=summary_of(error))

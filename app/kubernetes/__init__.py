@@ -7,9 +7,9 @@ that use it only if an option needs them.
 
 Read the files in this order:
 
-1. `api.py` makes all connections, and turns a failure into an error that tells the operator what to do.
+1. `api.py` sends blocking requests, and turns a failure into an error that tells the operator what to do.
 2. `zone.py` is a small user of it. It polls the Node for its zone, and announces that to the other mirrors.
-3. `watch.py` follows all objects of one kind, for `rykte untaint`.
+3. `watch.py` follows all objects of one kind for `rykte untaint`, with the asyncio client of `async_api.py`.
 4. `taints.py` decides from these objects when a new node loses its start-up taint. It does no I/O.
 
 **Terms.**

@@ -1,14 +1,13 @@
-"""Makes all connections from a pod to the Kubernetes API server, with the library lightkube.
+"""Sends blocking requests from a pod to the Kubernetes API server, with the library lightkube.
 
-`KubernetesApi` has two kinds of clients. Its plain methods, such as `get`, block the calling greenlet for one request.
-They raise a `KubernetesError` whose text tells the operator what to do, such as the RBAC rule that is missing. For
-`rykte untaint`, which runs on asyncio and needs watches, `async_client` returns lightkube's own client.
+A method such as `KubernetesApi.get` blocks the calling greenlet for one request. It raises a `KubernetesError` whose
+text tells the operator what to do, such as the RBAC rule that is missing. For asyncio, see `async_api.py`.
 
 Import this module only where it is needed, since lightkube takes several MB (docs/decisions/0001-dependencies.md).
 """
 
 import ssl
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -19,7 +18,7 @@ from typing import Any
 import gevent
 import httpx2
 import msgspec
-from lightkube import ApiError, AsyncClient, Client, KubeConfig
+from lightkube import ApiError, Client, KubeConfig
 from lightkube.config.models import Cluster, User
 from lightkube.core.resource import api_info
 from lightkube.generic_resource import create_global_resource, create_namespaced_resource
@@ -31,8 +30,6 @@ from app.net.http_client import describe_root_cause
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 #: Time limit for a whole request.
 _REQUEST_TIMEOUT_S = 5.0
-#: Time limit for each step of an `async_client`, such as connecting. Watches may be silent for longer.
-_STEP_TIMEOUT_S = 10.0
 #: `select` returns no more objects than this.
 _MAX_LISTED = 200
 #: An error quotes this much of the API server's message.
@@ -93,7 +90,7 @@ class Resource:
 
 @dataclass
 class KubernetesApi:
-    """Sends requests to the API server. The plain methods raise `KubernetesError`, and block for up to `timeout_s`.
+    """Sends requests to the API server. Each blocks for up to `timeout_s`, and may raise `KubernetesError`.
 
     Each request gets a new client, because the kubelet replaces the token and the CA certificate. A client that we kept
     would never read a new certificate, and would send an outdated token for as long as the API server tolerates it.
@@ -132,21 +129,11 @@ class KubernetesApi:
         with suppress(_NotFound), self._client_for("delete", resource) as client:
             client.delete(resource.kind, resource.name)
 
-    def async_client(self, on_success: Callable[[], None] = lambda: None) -> AsyncClient:
-        """Return a client for one list, watch or change. It raises `ASYNC_CLIENT_ERRORS`. The caller closes it.
-
-        `on_success` is called for each response with a status of success. Without it, the caller could not tell a watch
-        that has no changes to report from one that the API server has never accepted.
-        """
-        config = self._read_config(namespace=None)
-        transport = _SuccessReportingTransport(self._read_tls_context(), on_success)
-        return AsyncClient(config, timeout=httpx2.Timeout(_STEP_TIMEOUT_S), trust_env=False, transport=transport)
-
     @contextmanager
     def _client_for(self, verb: str, resource: Resource) -> Iterator[Client]:
         """Yield a client for one request, and translate its errors. `verb` is the RBAC verb that the request needs."""
-        config = self._read_config(resource.namespace)
-        transport = httpx2.HTTPTransport(verify=self._read_tls_context())
+        config = self.read_config(resource.namespace)
+        transport = httpx2.HTTPTransport(verify=self.read_tls_context())
         server = f"the API server at {self.server}"
 
         # The client's own timeout applies to each piece of a response, so alone it would not end a slow one.
@@ -167,13 +154,13 @@ class KubernetesApi:
     def _ca_file(self) -> Path:
         return self.account.absolute() / "ca.crt"
 
-    def _read_config(self, namespace: str | None) -> KubeConfig:
+    def read_config(self, namespace: str | None) -> KubeConfig:
         """Return lightkube's configuration, with the current token."""
         user = User(token=read_account_file("token", self.account))
         cluster = Cluster(server=self.server, certificate_auth=str(self._ca_file))
         return KubeConfig.from_one(cluster=cluster, user=user, namespace=namespace)
 
-    def _read_tls_context(self) -> ssl.SSLContext:
+    def read_tls_context(self) -> ssl.SSLContext:
         """Return TLS settings that trust the current CA certificate."""
         try:
             context = ssl.create_default_context(cafile=self._ca_file)
@@ -185,20 +172,6 @@ class KubernetesApi:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context
-
-
-class _SuccessReportingTransport(httpx2.AsyncHTTPTransport):
-    """Calls `on_success` as soon as the headers of a successful response arrive, which lightkube does not show."""
-
-    def __init__(self, tls_context: ssl.SSLContext, on_success: Callable[[], None]) -> None:
-        super().__init__(verify=tls_context)
-        self._on_success = on_success
-
-    async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
-        response = await super().handle_async_request(request)
-        if response.is_success:
-            self._on_success()
-        return response
 
 
 def _translate_refusal(error: ApiError, verb: str, resource: Resource) -> KubernetesError:
@@ -217,23 +190,6 @@ def _translate_refusal(error: ApiError, verb: str, resource: Resource) -> Kubern
             return Conflict(problem)
         case _:
             return KubernetesError(problem)
-
-
-# -- the errors of an `async_client` --
-
-#: What a request with such a client may raise. Only the creation of the client raises our own `KubernetesError`.
-ASYNC_CLIENT_ERRORS = (httpx2.HTTPError, OSError, KubernetesError)
-
-
-def http_status_of(error: Exception) -> int | None:
-    """Return the HTTP status in an `ApiError`, or None for any other error."""
-    return error.status.code if isinstance(error, ApiError) else None
-
-
-def summary_of(error: Exception) -> str:
-    """Return one line for the log: the first of the error's text, or its class if it has no text."""
-    first_line = str(error).partition("\n")[0]
-    return first_line or type(error).__name__
 
 
 # -- what Kubernetes gives each pod --

@@ -16,7 +16,8 @@ from typing import Any
 
 import structlog
 
-from app.kubernetes.api import ASYNC_CLIENT_ERRORS, KubernetesApi, KubernetesError, http_status_of, summary_of
+from app.kubernetes.api import KubernetesApi, KubernetesError
+from app.kubernetes.async_api import ASYNC_CLIENT_ERRORS, async_client, http_status_of, summary_of
 from app.kubernetes.taints import Document
 
 log = structlog.get_logger()
@@ -84,7 +85,7 @@ class ObjectWatch:
     async def _list_objects(self) -> str:
         """Report all objects, and those that have vanished. Return the list's resource version."""
         vanished_names = set(self._known_names)
-        async with self.api.async_client() as client:
+        async with async_client(self.api) as client:
             listing = client.list(self.kind, chunk_size=_PAGE_SIZE, **self.filters)
             async for listed_object in listing:
                 vanished_names.discard(listed_object.metadata.name)
@@ -101,7 +102,10 @@ class ObjectWatch:
         """Report the changes after this resource version for `renew_interval_s`. Return the last version."""
         accepted = asyncio.Event()
         try:
-            async with self.api.async_client(on_success=accepted.set) as client, asyncio.timeout(self.renew_interval_s):
+            async with (
+                async_client(self.api, on_success=accepted.set) as client,
+                asyncio.timeout(self.renew_interval_s),
+            ):
                 async for change, changed_object in client.watch(self.kind, resource_version=version, **self.filters):
                     version = changed_object.metadata.resourceVersion
                     if change == "DELETED":
