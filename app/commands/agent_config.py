@@ -1,7 +1,7 @@
 """`rykte agent-config`: gives a Serf agent the key that encrypts the cluster's gossip.
 
 Mirrors find each other by gossip. They normally run that protocol themselves, but can leave it to HashiCorp's Serf
-agent, which reads its key from a JSON file.
+agent, which reads its key from a JSON file. Serf reveals that key to all members, so it gets only a derived one.
 """
 
 import json

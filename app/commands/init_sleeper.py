@@ -26,24 +26,26 @@ _CONNECT_TIMEOUT_S = 1.0
 
 
 @click.command()
-@click.option("--program", required=True, type=Path, metavar="FILE", help="Where to copy the program that sleeps.")
+@click.option(
+    "--program", "target_path", required=True, type=Path, metavar="FILE", help="Where to copy the program that sleeps."
+)
 @click.option("--host", metavar="NAME", help="A Service that leads only to this node's ready mirror.")
 @click.option("--port", default=7951, type=click.IntRange(1, 65535), metavar="PORT", help="The port of this Service.")
-def init_sleeper(program: Path, host: str | None, port: int) -> None:
+def init_sleeper(target_path: Path, host: str | None, port: int) -> None:
     """Copy a program that sleeps for the pod's other containers. With --host, wait until the mirror is ready."""
     source_path = shutil.which(_SLEEP_PROGRAM) or _SLEEP_PROGRAM  # if it is missing, the copy reports that
     try:
-        shutil.copy(source_path, program)
+        shutil.copy(source_path, target_path)
     except OSError as error:
-        raise click.ClickException(f"{_SLEEP_PROGRAM} can't be copied to {program}: {error}") from error
+        raise click.ClickException(f"{_SLEEP_PROGRAM} can't be copied to {target_path}: {error}") from error
 
-    # The Service leads to the mirror only while that is ready, so a connection is all the proof that we need.
     if host:
         outcome = wait_for_mirror(partial(_connect_and_close, host, port))
         click.echo(outcome)
 
 
 def _connect_and_close(host: str, port: int) -> None:
+    """Probe the mirror. A connection is proof enough, since the Service leads to the mirror only while it is ready."""
     socket.create_connection((host, port), timeout=_CONNECT_TIMEOUT_S).close()
 
 

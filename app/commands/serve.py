@@ -1,8 +1,10 @@
 """`rykte serve`: reads the options, and runs the mirror under gunicorn.
 
 This process becomes gunicorn's *master*, which starts a second process, the *worker*, and replaces it if it dies. The
-worker builds the `Node`, which is the mirror itself. To save memory, the master must not import what only the node
-needs, such as Flask, grpc and structlog. That is why some imports are inside the functions.
+worker builds the mirror itself, an object of the class `Node`.
+
+Each process imports a large module only where it first needs it. So the master saves the memory of Flask, grpc and
+structlog, and neither `--help` nor an error in the settings waits for gunicorn and gevent.
 """
 
 import logging
@@ -48,15 +50,15 @@ def serve(context: click.Context, /, **arguments: Any) -> None:
         _print_mistakes(error)
         context.exit(2)
 
-    # We import these only now, because `--help` and errors in the settings should not wait for gunicorn and gevent.
     from app.server.master import serve as run_master
     from app.server.worker import DRAIN_TIMEOUT_S
     from app.telemetry.log import adopt_logging
 
-    adopt_logging(config.log_level)
+    adopt_logging(config.log_level)  # sets up only the standard `logging`, without structlog
     _warn_of_unknown_variables()
 
     # If the machine has the advertised address now, a later worker must not go on advertising it after it is lost.
+    # An address that the machine does not have at the start is not checked.
     build_node = partial(_build_node, option_texts, must_own_address=is_own_address(config.advertise_addr))
     run_master(DRAIN_TIMEOUT_S, build_node)
 
@@ -91,6 +93,7 @@ def _build_node(option_texts: Given, *, must_own_address: bool) -> "Node":
     """Import and build the node. Raises `StartError`.
 
     The worker calls this after gevent has patched the standard library, and before any thread starts.
+    With `must_own_address`, an interface of this machine must have the address that the mirror advertises to its peers.
     """
     from app.server.worker import StartError
     from app.telemetry.log import configure
@@ -103,7 +106,7 @@ def _build_node(option_texts: Given, *, must_own_address: bool) -> "Node":
     if must_own_address and not is_own_address(config.advertise_addr):
         raise StartError(f"--advertise-addr {config.advertise_addr} is not an address of this machine now: change it")
 
-    configure(config.log_level)
+    configure(config.log_level)  # sets up structlog, too
     from app.node.node import Node
 
     return Node(config)

@@ -1,7 +1,7 @@
 """`rykte token`: prints the password that a mirror demands from its clients.
 
-The password is derived from the cluster's key file. containerd finds it in its hosts.toml, but a person who uses
-another client needs this command.
+The password, also called the *token*, comes from an *HTTP key*, which is derived from a key in the cluster's key file.
+containerd finds the password in its hosts.toml, but a person who uses another client needs this command.
 """
 
 from pathlib import Path

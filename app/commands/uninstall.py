@@ -3,11 +3,12 @@
 Deleting the mirrors leaves them in each node's hosts.toml files, so containerd would go on asking them. Helm can't run
 a command on every node, and so the chart has two hooks that run after the deletion:
 
-1. The *cleaner* is a DaemonSet whose init container runs `restore`. So its pod is ready only once its node is cleaned.
-2. A Job runs `wait`, which ends when all these pods are ready. Helm then deletes the cleaner.
+1. The *cleaner* is a DaemonSet whose init container runs `restore`. So its pod is ready only after `restore` has run.
+2. A Job runs `wait`, which ends when all these pods are ready. Helm then deletes the cleaner. The chart's value
+   `uninstall.timeout` limits the wait, and must be shorter than Helm's own timeout.
 
 Some tools apply hooks together with all other objects, as `helm template | kubectl apply` does. That would undo the
-installation, so `restore` and `wait` do nothing while the mirrors' own DaemonSet exists.
+installation, so while the mirrors' own DaemonSet exists, `restore` changes no file, and `wait` does not wait.
 """
 
 import os
@@ -57,17 +58,17 @@ def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
 
 @uninstall.command()
 @_mirrors_option
-@click.option("--daemonset", required=True, metavar="NAME", help="The DaemonSet whose pods clean the nodes.")
+@click.option("--daemonset", "cleaner", required=True, metavar="NAME", help="The DaemonSet whose pods clean the nodes.")
 @click.option("--timeout", default="4m", metavar="DURATION", help="When to give up.")
 @click.option("--test-pod", metavar="NAME", help="Also delete this pod, which `helm test` has left.")
-def wait(mirrors: str, daemonset: str, timeout: str, test_pod: str | None) -> None:
+def wait(mirrors: str, cleaner: str, timeout: str, test_pod: str | None) -> None:
     """Wait until the pods of a DaemonSet are ready on all nodes; fail and name the nodes that are not."""
     try:
         api = KubernetesApi(api_server_url(os.environ))
         namespace = read_account_file("namespace")
         if test_pod:
             delete_test_pod(api, namespace, test_pod)
-        wait_until_cleaned(api, namespace, mirrors_name=mirrors, cleaner_name=daemonset, timeout_s=seconds(timeout))
+        wait_until_cleaned(api, namespace, mirrors_name=mirrors, cleaner_name=cleaner, timeout_s=seconds(timeout))
     except ValueError as error:  # from `seconds`
         raise click.UsageError(f"--timeout {timeout!r} {error}") from error
     except KubernetesError as error:
@@ -135,7 +136,7 @@ class _CleanerProgress(NamedTuple):
 
 
 def _read_progress(api: KubernetesApi, namespace: str, cleaner_name: str) -> _CleanerProgress:
-    """Return how far the cleaner has come. Raises `KubernetesError`."""
+    """Read the status of the cleaner's DaemonSet. Raises `KubernetesError`."""
     daemonset = api.get(Resource("daemonsets", cleaner_name, namespace)) or {}
     status = daemonset.get("status", {})
 
@@ -153,10 +154,10 @@ def _read_progress(api: KubernetesApi, namespace: str, cleaner_name: str) -> _Cl
 def _describe_pending_nodes(api: KubernetesApi, namespace: str, cleaner_name: str) -> str:
     """Return a text with the nodes on which the cleaner's pod is Pending.
 
-    A pod leaves that phase only after its init container has run. So it has cleaned its node even if it is not ready.
+    We don't go by readiness: a pod in a later phase has run `restore`, even if it is not ready.
     """
     try:
-        pending_pods = api.select(Resource("pods", name="", namespace=namespace), {"status.phase": "Pending"})
+        pending_pods = api.select("pods", namespace, {"status.phase": "Pending"})
     except KubernetesError as error:
         return f"the nodes that are left are unknown: {error}"
 

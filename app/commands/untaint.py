@@ -1,12 +1,18 @@
 """`rykte untaint`: removes the start-up taint of new nodes (the chart's value `startupTaint`).
 
-The taint keeps workloads off a new node until its mirror is ready, so that they get their images from other nodes. The
-mirror does not remove the taint itself: one that can't start would block its node, and each node would need the right
-to change all others. So this command runs in a Deployment.
+The taint keeps workloads off a new node until its mirror is ready, so that they get their images from other nodes.
+This command runs in a Deployment, and not in the mirror: a mirror that can't start would block its node, and each
+mirror would need the RBAC permission to change all Nodes.
 
-It watches the Nodes, the mirrors' Pods, and the Events about failures in their namespace. From these, `StartupTaints`
-decides which taints are due, and we send a patch for each. If a node loses its taint without a ready mirror, we tell
-the operator by an Event.
+We watch the Nodes, the mirrors' Pods, and the Events about failures in their namespace. From these, `StartupTaints`
+decides which taints are *due* for removal, and we send a patch for each. A taint is due as soon as one of these holds:
+
+1. The mirror's pod on the node is ready.
+2. The kubelet has failed `MAX_FAILED_PULLS` times to pull the mirror's image.
+3. The node has been Ready for `--timeout` seconds.
+4. We have seen the node as not Ready for `NOT_READY_TIMEOUT_S`.
+
+The time limit of 3 or 4 is the node's *deadline*. In all cases but the first, we warn the operator by an Event.
 
 Several replicas run at once, without a leader, and each tries to do all the work. That is safe because the API server
 refuses a patch that another replica has already applied.
@@ -45,13 +51,13 @@ from app.telemetry.log import configure
 
 log = structlog.get_logger()
 
-#: How often the watch of the Nodes is renewed. On a dead connection, we would miss a new node for this long.
+#: How often we close the watch of the Nodes and open a new one. A dead connection hides a new node for this long.
 _NODE_RENEW_INTERVAL_S = 60.0
-#: The same for the Pods and their Events. It is longer because a late report blocks no node beyond its deadline. Also,
-#: these objects seldom change, so a renewal often finds its resource version expired, and needs a new list.
+#: The same for the Pods and their Events. It can be longer, since a node loses its taint at its deadline without them.
+#: Also, they seldom change, so a renewal often finds its resource version expired, and must list them all again.
 _POD_RENEW_INTERVAL_S = 300.0
-#: Without a watch for this long, the command ends. It would otherwise look healthy while new nodes keep their taint.
-#: The restart of an API server takes less.
+#: If a watch does not work for this long, the command ends. It would otherwise look healthy while new nodes keep their
+#: taint. The time is long enough to outlast a restart of the API server.
 _WATCH_TIMEOUT_S = 180.0
 #: How often we look for deadlines that have passed. An update of an object wakes us at once.
 _DEADLINE_POLL_INTERVAL_S = 0.5
@@ -61,7 +67,7 @@ _OUTDATED_PATCH_STATUSES = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatu
 
 
 @click.command()
-@click.option("--key", required=True, type=values.taint_key, metavar="KEY", help="The key of the taint.")
+@click.option("--key", "taint_key", required=True, type=values.taint_key, metavar="KEY", help="The key of the taint.")
 @click.option("--namespace", required=True, metavar="NAME", help="The namespace of the mirrors' pods.")
 @click.option("--label", "labels", required=True, multiple=True, metavar="NAME=VALUE", help="A label of these pods.")
 @click.option(
@@ -77,7 +83,7 @@ _OUTDATED_PATCH_STATUSES = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatu
     metavar="PORT",
     help="For a readiness probe: open this TCP port once the nodes and the pods are listed.",
 )
-def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int, ready_port: int | None) -> None:
+def untaint(taint_key: str, namespace: str, labels: tuple[str, ...], timeout: int, ready_port: int | None) -> None:
     """Remove a taint from each node when its mirror is ready, or after a timeout. Runs until it is terminated."""
     configure("info")
 
@@ -88,7 +94,7 @@ def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int, rea
 
     try:
         api = KubernetesApi(api_server_url(os.environ))
-        remover = TaintRemover(api, StartupTaints(key, ready_timeout_s=timeout))
+        remover = TaintRemover(api, StartupTaints(taint_key, ready_timeout_s=timeout))
         with suppress(asyncio.CancelledError):  # SIGTERM
             asyncio.run(remover.run(namespace, pod_labels, ready_port))
     except* KubernetesError as errors:
@@ -106,7 +112,7 @@ class TaintRemover:
     _cluster_changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
     async def run(self, namespace: str, pod_labels: dict[str, str], ready_port: int | None) -> None:
-        """Run until SIGTERM. An unexpected error ends the process, so that Kubernetes starts it again."""
+        """Run until SIGTERM. A watch that gives up, or any unexpected error, ends the process for a restart."""
         this_task = asyncio.current_task()
         assert this_task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, this_task.cancel)
@@ -120,12 +126,10 @@ class TaintRemover:
             if ready_port is not None:
                 tasks.create_task(_serve_readiness_probe(ready_port, node_watch, pod_watch))
 
-            # Before we know the pods, a node past its deadline could get a warning Event although its mirror is ready.
-            # But if their list fails, we go on, so that the nodes still lose their taints at their deadlines.
-            await pod_watch.first_list_ended.wait()
+            # We wait for the first attempt to list the pods, or a node past its deadline could get a warning Event
+            # although its mirror is ready. If that attempt fails, we go by the deadlines, until the watch gives up.
+            await pod_watch.list_attempted.wait()
             await self._keep_removing_taints()
-
-    # -- watching --
 
     def _pod_watch(self, namespace: str, pod_labels: dict[str, str]) -> ObjectWatch:
         return ObjectWatch(
@@ -150,7 +154,7 @@ class TaintRemover:
         )
 
     def _event_watch(self, namespace: str) -> ObjectWatch:
-        """Return the watch of the Events among which the kubelet reports failed pulls."""
+        """Return the watch of the Events with the reason `Failed`, which include failed pulls."""
         return ObjectWatch(
             self.api,
             Event,
@@ -161,14 +165,12 @@ class TaintRemover:
             updated=self._cluster_changed,
         )
 
-    # -- removing --
-
     async def _keep_removing_taints(self) -> None:
         while True:
             self._cluster_changed.clear()
             removals = self.taints.due_removals(time.time())
             if removals:
-                # Each replica chooses at random, so they share the work when a whole pool is tainted at once.
+                # Each replica chooses at random, so they share the work when many nodes join at once.
                 batch_size = min(len(removals), _MAX_PARALLEL_PATCHES)
                 batch = random.SystemRandom().sample(removals, batch_size)
                 await asyncio.gather(*(self._remove_taint(node, reason) for node, reason in batch))
@@ -179,13 +181,13 @@ class TaintRemover:
 
     async def _remove_taint(self, node: TaintedNode, reason: RemovalReason) -> None:
         """Make one attempt. If it fails, the node is due again after a pause."""
-        self.taints.record_attempt(node, time.time())
+        self.taints.record_attempt(node, time.time())  # counts `node.attempts` up
         try:
             async with async_client(self.api) as client:
                 await client.patch(Node, node.name, self.taints.removal_patch(node), patch_type=PatchType.JSON)
         except ASYNC_CLIENT_ERRORS as error:
-            # Losing the race against another replica is normal. But an admission policy also refuses with 422. We can
-            # tell the two apart because only the policy does so again: after a lost race, the node's taint is gone.
+            # The first such refusal probably means that another replica was faster, which is normal. But then the taint
+            # is gone, and we don't try again. A second refusal is real, such as the 422 of an admission policy.
             may_have_lost_race = http_status_of(error) in _OUTDATED_PATCH_STATUSES and node.attempts == 1
             if not may_have_lost_race:
                 log.warning("can't remove the start-up taint", node=node.name, reason=summary_of(error))
@@ -208,7 +210,7 @@ class TaintRemover:
         """Return the Event for a node that has lost its taint without a ready mirror."""
         if reason is RemovalReason.PULL_FAILED:
             cause = f"{MAX_FAILED_PULLS} pulls of the mirror's image have failed"
-        elif node.is_ready:
+        elif node.is_ready:  # the node has reached one of the two kinds of deadline
             cause = f"the node has been Ready for at least {self.taints.ready_timeout_s:g} s"
         else:
             cause = f"the node did not get Ready within {NOT_READY_TIMEOUT_S:g} s"
@@ -237,7 +239,7 @@ async def _serve_readiness_probe(port: int, *watches: ObjectWatch) -> None:
     If we were ready earlier, an upgrade could replace a working replica with one that can't see the cluster.
     """
     for watch in watches:
-        await watch.listed.wait()
+        await watch.list_succeeded.wait()
 
     server = await asyncio.start_server(lambda _reader, writer: writer.close(), port=port)
     async with server:

@@ -1,9 +1,8 @@
 """Talks to the Kubernetes API server from inside a pod.
 
-A mirror shares images without the API server, and also runs outside of Kubernetes. So this package serves only a few
-features: the Lease through which new mirrors find the cluster (`app/bootstrap`), the node's zone, the doctor, and the
-helper commands of the Helm chart (`app/commands`). Its client library takes several MB, so a mirror imports the modules
-that use it only if an option needs them.
+Rykte's mirror shares images without the API server, and also runs outside of Kubernetes. So this package serves few
+features: the Lease through which new mirrors find the cluster (`app/bootstrap`), the node's zone, the checks of
+`rykte doctor`, and the helper commands of the Helm chart (`app/commands`).
 
 Read the files in this order:
 

@@ -30,14 +30,13 @@ from app.net.http_client import describe_root_cause
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 #: Time limit for a whole request.
 _REQUEST_TIMEOUT_S = 5.0
-#: `select` returns no more objects than this.
 _MAX_LISTED = 200
 #: An error quotes this much of the API server's message.
 _MAX_REASON_CHARACTERS = 500
 #: lightkube's generic classes, which keep an object as a dict. Its typed classes would damage an object that we write
 #: back: they drop the fields that they don't know, and they omit the microseconds of a Lease's time if those are 0,
-#: which the API server refuses.
-_KINDS: Mapping[str, Any] = {
+#: which the API server refuses. For objects that we only read, they are fine.
+_CLASSES_BY_PLURAL: Mapping[str, Any] = {
     "daemonsets": create_namespaced_resource("apps", "v1", "DaemonSet", "daemonsets"),
     "leases": create_namespaced_resource("coordination.k8s.io", "v1", "Lease", "leases"),
     "nodes": create_global_resource("", "v1", "Node", "nodes"),
@@ -60,23 +59,22 @@ class _NotFound(KubernetesError):
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """Names a Kubernetes object, such as `Resource("secrets", "rykte", "default")`."""
+    """Names one Kubernetes object (and not a kind of them), such as `Resource("secrets", "rykte", "default")`."""
 
-    #: The kind of object, as in URLs and RBAC rules. It must be in `_KINDS`.
+    #: The kind of object, as in URLs and RBAC rules. It must be in `_CLASSES_BY_PLURAL`.
     plural: str
     name: str
     #: None for an object that belongs to the whole cluster, such as a Node.
     namespace: str | None = None
 
     @property
-    def kind(self) -> Any:
-        """Lightkube's class for this object."""
-        return _KINDS[self.plural]
+    def object_class(self) -> Any:
+        return _CLASSES_BY_PLURAL[self.plural]
 
     def describe_rbac_rule(self, verb: str) -> str:
         """Return the RBAC rule that allows this verb, with the kind of role that it belongs in."""
         role = "ClusterRole" if self.namespace is None else f"Role in the namespace {self.namespace}"
-        group = api_info(self.kind).resource.group
+        group = api_info(self.object_class).resource.group
 
         # `create` and `list` requests have no name in their path, so a rule with `resourceNames` would refuse them.
         names = "" if verb in ("create", "list") else f"resourceNames: [{self.name}], "
@@ -104,30 +102,33 @@ class KubernetesApi:
 
     def get(self, resource: Resource) -> dict[str, Any] | None:
         """Return the object, or None if there is none."""
-        with suppress(_NotFound), self._client_for("get", resource) as client:
-            return dict(client.get(resource.kind, resource.name))
-        return None
+        try:
+            with self._client_for("get", resource) as client:
+                return dict(client.get(resource.object_class, resource.name))
+        except _NotFound:
+            return None
 
-    def select(self, resource: Resource, fields: dict[str, Any]) -> list[dict[str, Any]]:
-        """Return the first objects of this kind and namespace whose fields have these values. The name is ignored."""
+    def select(self, plural: str, namespace: str, fields: dict[str, Any]) -> list[dict[str, Any]]:
+        """Return up to `_MAX_LISTED` objects of this kind and namespace whose fields have these values."""
+        resource = Resource(plural, name="", namespace=namespace)
         with self._client_for("list", resource) as client:
-            matches = client.list(resource.kind, fields=fields, chunk_size=_MAX_LISTED)
+            matches = client.list(resource.object_class, fields=fields, chunk_size=_MAX_LISTED)
             return list(islice(matches, _MAX_LISTED))
 
     def create(self, resource: Resource, document: Mapping[str, Any]) -> dict[str, Any]:
         """Create the object, and return it as it was stored. Raises `Conflict` if it exists."""
         with self._client_for("create", resource) as client:
-            return dict(client.create(resource.kind(document)))
+            return dict(client.create(resource.object_class(document)))
 
     def replace(self, resource: Resource, document: Mapping[str, Any]) -> dict[str, Any]:
         """Write an object that was read and changed, and return it as it was stored. Raises `Conflict`."""
         with self._client_for("update", resource) as client:
-            return dict(client.replace(resource.kind(document), resource.name))
+            return dict(client.replace(resource.object_class(document), resource.name))
 
     def delete(self, resource: Resource) -> None:
         """Delete the object if it exists, without waiting until it is gone."""
         with suppress(_NotFound), self._client_for("delete", resource) as client:
-            client.delete(resource.kind, resource.name)
+            client.delete(resource.object_class, resource.name)
 
     @contextmanager
     def _client_for(self, verb: str, resource: Resource) -> Iterator[Client]:
@@ -136,12 +137,13 @@ class KubernetesApi:
         transport = httpx2.HTTPTransport(verify=self.read_tls_context())
         server = f"the API server at {self.server}"
 
-        # The client's own timeout applies to each piece of a response, so alone it would not end a slow one.
-        step_timeout = httpx2.Timeout(self.timeout_s)
+        # The client's own timeout applies to each read or write, so alone it would not end a response that trickles in.
+        # gevent's timeout covers the whole request: it raises our error inside the caller's `with` block.
+        io_timeout = httpx2.Timeout(self.timeout_s)
         deadline = gevent.Timeout(self.timeout_s, KubernetesError(f"{server} did not respond in {self.timeout_s:g} s"))
         try:
             # We don't trust the pod's environment, since a proxy that it names is meant for other servers.
-            with deadline, Client(config, timeout=step_timeout, trust_env=False, transport=transport) as client:
+            with deadline, Client(config, timeout=io_timeout, trust_env=False, transport=transport) as client:
                 yield client
         except ApiError as error:
             raise _translate_refusal(error, verb, resource) from error

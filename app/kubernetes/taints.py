@@ -1,4 +1,4 @@
-"""Decides when a node loses its start-up taint. Pure; `rykte untaint` watches the cluster and sends the requests.
+"""Decides when a node loses its start-up taint. `rykte untaint` does the I/O: the watches and the patches.
 
 If a new node's pods start before its mirror, they pull their images from the registry instead of from other nodes. So
 the operator may give new nodes a taint, which keeps those pods away until we remove it. But a broken mirror must not
@@ -6,7 +6,8 @@ block its node for ever. The taint is therefore *due* for removal at the first o
 
 - The mirror's pod on the node is ready.
 - The kubelet has failed `MAX_FAILED_PULLS` times to pull the mirror's image.
-- The node reaches its deadline: it has been Ready for `ready_timeout_s`, or not Ready for `NOT_READY_TIMEOUT_S`.
+- The node reaches its deadline: it has been Ready for `ready_timeout_s`, or this process has seen it as not Ready for
+  `NOT_READY_TIMEOUT_S`. Only the first of these waits survives a restart of the process.
 
 We keep only the tainted nodes, and a few fields of the mirrors' pods and failed pulls. So 5,000 nodes take a few MB.
 Points in time are Unix times, because we compare them with the timestamps of Kubernetes.
@@ -22,8 +23,8 @@ from typing import Any, NamedTuple
 #: A Node, a Pod or an Event, in the JSON of the API server.
 Document = Mapping[str, Any]
 
-#: The chart allows only taints whose key ends like this. So the doctor recognises our taint without the chart's values,
-#: which a rollback may have changed.
+#: The chart allows only taints whose key ends like this. So `rykte doctor` recognises our taint without the chart's
+#: values, which a rollback may have changed.
 KEY_SUFFIX = "/rykte"
 #: How long a Ready node waits for its mirror by default.
 READY_TIMEOUT_S = 60
@@ -33,7 +34,7 @@ NOT_READY_TIMEOUT_S = 300.0
 #: A node stops waiting when the mirror's image could not be pulled this often. One failure is common while a node's
 #: network starts, and the kubelet repeats the pull after 10 s. Its later pauses are longer.
 MAX_FAILED_PULLS = 2
-#: The pause between two attempts to remove one node's taint. It doubles with each attempt.
+#: The pause between two attempts to remove one node's taint. It doubles with each attempt, until the node changes.
 _MIN_RETRY_DELAY_S = 1.0
 _MAX_RETRY_DELAY_S = 30.0
 #: Limits the exponent of that doubling, which would overflow a float for a node whose patches keep failing.
@@ -50,7 +51,7 @@ class RemovalReason(Enum):
 
 @dataclass(slots=True)
 class TaintedNode:
-    """A node that had our taint in the API server's last report of it. Each report makes a new `TaintedNode`."""
+    """A node that has our taint. Each update of the Node makes a new `TaintedNode`, whose `attempts` begin at 0."""
 
     name: str
     uid: str
@@ -84,9 +85,7 @@ class StartupTaints:
     """Knows the tainted nodes, the mirrors' pods and their failed pulls, and says which taints are due."""
 
     def __init__(self, key: str, ready_timeout_s: float) -> None:
-        #: The key of our taint.
         self.key = key
-        #: How long a Ready node waits for its mirror.
         self.ready_timeout_s = ready_timeout_s
         # Each of these is indexed by the name of the Kubernetes object.
         self._nodes: dict[str, TaintedNode] = {}
@@ -113,7 +112,7 @@ class StartupTaints:
         else:
             deadline = _ready_since(node, ready_condition, now) + self.ready_timeout_s
 
-        # A further report must not put the deadline off. The wait begins again only if the node's readiness has
+        # A further update must not put the deadline off. The wait begins again only if the node's readiness has
         # changed, or if this is a new node with an old name.
         if previous is not None and previous.uid == uid and previous.is_ready == is_ready:
             deadline = min(deadline, previous.deadline)
@@ -136,7 +135,7 @@ class StartupTaints:
     def update_event(self, event: Document) -> None:
         """Remember an Event if it is about a failed pull.
 
-        We can't count failed pulls by the pod's status, which looks the same after each failure, and lags by one.
+        We can't count failed pulls by the pod's status, which looks the same after each, and lags by one failure.
         """
         if event.get("message", "").startswith(_FAILED_PULL_PREFIX):
             failed_pull = _FailedPullEvent(pod_uid=event["involvedObject"].get("uid"), failures=event.get("count", 1))
@@ -210,9 +209,10 @@ def _true_ready_condition(document: Document) -> Document | None:
 def _ready_since(node: Document, ready_condition: Document, now: float) -> float:
     """Return when a node got Ready.
 
-    We use the time that the node has reported, so that a restart of this process does not begin the wait again. But the
+    We use the time in the node's status, so that a restart of this process does not begin the wait again. But the
     node's clock may be wrong, so we keep that time between the node's creation and now.
     """
-    timestamps = [node["metadata"]["creationTimestamp"], ready_condition.get("lastTransitionTime")]
-    reported_at = max(datetime.fromisoformat(timestamp).timestamp() for timestamp in timestamps if timestamp)
-    return min(reported_at, now)
+    created_at = datetime.fromisoformat(node["metadata"]["creationTimestamp"]).timestamp()
+    transition_time = ready_condition.get("lastTransitionTime")
+    ready_at = datetime.fromisoformat(transition_time).timestamp() if transition_time else created_at
+    return min(max(created_at, ready_at), now)

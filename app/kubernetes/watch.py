@@ -34,8 +34,8 @@ class ObjectWatch:
     """Reports all objects of one kind, and then each change."""
 
     api: KubernetesApi
-    #: lightkube's class for the objects, such as `Node`.
-    kind: Any
+    #: One of lightkube's typed classes, such as `Node`.
+    object_class: Any
     #: lightkube's arguments that select the objects: `namespace`, `labels` and `fields`. Empty for all objects.
     filters: dict[str, Any]
     #: How long one watch runs before we replace it.
@@ -44,19 +44,19 @@ class ObjectWatch:
     on_update: Callable[[Document], None]
     #: Gets the name of each object that is gone.
     on_delete: Callable[[str], None]
-    #: We set this after each call of `on_update`. The owner clears it.
+    #: We set this after each call of `on_update`, to wake whoever acts on the objects and then clears it.
     updated: asyncio.Event
 
-    #: Set when the first list has ended, even if it has failed.
-    first_list_ended: asyncio.Event = field(default_factory=asyncio.Event, init=False)
-    #: Set once a list has succeeded.
-    listed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    #: Set once a list has succeeded or failed, for a caller that can also work without the objects.
+    list_attempted: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    #: Set once a list has succeeded, for a readiness probe.
+    list_succeeded: asyncio.Event = field(default_factory=asyncio.Event, init=False)
     _known_names: set[str] = field(default_factory=set, init=False)
-    #: When the last watch ended that the API server had accepted. Before the first, when we were created.
+    #: The end of the last watch that worked. Before the first, when we were created.
     _last_watched_at: float = field(default_factory=time.monotonic, init=False)
 
     async def run(self, *, give_up_after_s: float) -> None:
-        """Run until cancelled. Raises `KubernetesError` if a request fails after `give_up_after_s` without a watch."""
+        """Run until cancelled. Once no watch has worked for `give_up_after_s`, a failure raises `KubernetesError`."""
         delay_s = _MIN_RELIST_DELAY_S
         while True:
             try:
@@ -66,8 +66,8 @@ class ObjectWatch:
                     delay_s = _MIN_RELIST_DELAY_S
             except ASYNC_CLIENT_ERRORS as error:
                 self._log_or_give_up(error, give_up_after_s)
+                self.list_attempted.set()  # it may be the first list that has failed
 
-            self.first_list_ended.set()
             await asyncio.sleep(delay_s)
             delay_s = min(2 * delay_s, _MAX_RELIST_DELAY_S)
 
@@ -75,49 +75,52 @@ class ObjectWatch:
         # Only a watch counts as success here. A Role may allow lists and forbid watches.
         unwatched_s = time.monotonic() - self._last_watched_at
         if unwatched_s >= give_up_after_s:
-            problem = f"no watch of {self.kind.__name__}s at {self.api.server} for {unwatched_s:.0f} s"
+            problem = f"no watch of {self.object_class.__name__}s at {self.api.server} for {unwatched_s:.0f} s"
             raise KubernetesError(f"{problem}: {summary_of(error)}") from error
 
         # The API server forgets old resource versions, and then responds with "Gone". That is normal.
         if http_status_of(error) != HTTPStatus.GONE:
-            log.warning("can't watch the cluster", kind=self.kind.__name__, reason=summary_of(error))
+            log.warning("can't watch the cluster", kind=self.object_class.__name__, reason=summary_of(error))
 
     async def _list_objects(self) -> str:
         """Report all objects, and those that have vanished. Return the list's resource version."""
         vanished_names = set(self._known_names)
         async with async_client(self.api) as client:
-            listing = client.list(self.kind, chunk_size=_PAGE_SIZE, **self.filters)
+            listing = client.list(self.object_class, chunk_size=_PAGE_SIZE, **self.filters)
             async for listed_object in listing:
                 vanished_names.discard(listed_object.metadata.name)
                 self._report_update(listed_object)
         for name in vanished_names:
             self._report_deletion(name)
 
-        self.first_list_ended.set()
-        self.listed.set()
-        log.info("watching the cluster", kind=self.kind.__name__, objects=len(self._known_names))
+        self.list_attempted.set()
+        self.list_succeeded.set()
+        log.info("watching the cluster", kind=self.object_class.__name__, objects=len(self._known_names))
         return listing.resourceVersion
 
     async def _watch_changes(self, version: str) -> str:
         """Report the changes after this resource version for `renew_interval_s`. Return the last version."""
+        # lightkube's watch never returns, so we end it by a timeout. It has worked if the API server has accepted it,
+        # by sending the headers of a successful response.
         accepted = asyncio.Event()
         try:
             async with (
                 async_client(self.api, on_success=accepted.set) as client,
                 asyncio.timeout(self.renew_interval_s),
             ):
-                async for change, changed_object in client.watch(self.kind, resource_version=version, **self.filters):
+                async for change, changed_object in client.watch(
+                    self.object_class, resource_version=version, **self.filters
+                ):
                     version = changed_object.metadata.resourceVersion
                     if change == "DELETED":
                         self._report_deletion(changed_object.metadata.name)
                     else:
                         self._report_update(changed_object)
         except TimeoutError as error:
-            # Our own timeout is the normal end of a watch, unless the API server has not even sent its headers.
             if not accepted.is_set():
                 raise KubernetesError(f"the API server did not respond in {self.renew_interval_s:g} s") from error
         finally:
-            if accepted.is_set():
+            if accepted.is_set():  # even if it has ended in an error
                 self._last_watched_at = time.monotonic()
         return version
 

@@ -21,10 +21,9 @@ from gossip.membership import Membership
 
 log = structlog.get_logger()
 
-#: The time between two polls. It doubles with each poll, whatever the result.
-_MIN_POLL_INTERVAL_S = 1.0
+#: The time between two polls. Each poll first doubles it, whatever the result, so the pauses are 2 s, 4 s, and so on.
+_INITIAL_POLL_INTERVAL_S = 1.0
 _MAX_POLL_INTERVAL_S = 60.0
-#: Source: Kubernetes, "Well-Known Labels, Annotations and Taints".
 _ZONE_LABEL = "topology.kubernetes.io/zone"
 
 
@@ -37,7 +36,7 @@ class ZoneWatcher:
         self._announce_tags = announce_tags
         self._announced_tags: Mapping[str, str] = {}
         self._logged_problem = ""
-        self._interval_s = _MIN_POLL_INTERVAL_S
+        self._interval_s = _INITIAL_POLL_INTERVAL_S
         self._task = BackgroundTask("zone", self.poll, retry_s=_MAX_POLL_INTERVAL_S)
 
     def start(self) -> None:
@@ -47,7 +46,10 @@ class ZoneWatcher:
         self._task.stop()
 
     def poll(self) -> float:
-        """Update the zone, and return the seconds until the next poll. A problem that repeats is logged only once."""
+        """Update the zone, and return the seconds until the next poll.
+
+        A problem is logged only if it differs from the last logged one, even if polls have succeeded in between.
+        """
         try:
             self.update_zone()
         except KubernetesError as error:
@@ -79,9 +81,9 @@ def zone_watcher(config: Config, membership: Membership) -> ZoneWatcher:
 
 
 def add_gossip_tags(membership: Membership, new_tags: Mapping[str, str]) -> None:
-    """Add or replace some of this mirror's gossip tags."""
-    # `set_tags` replaces all of Rykte's tags, so we repeat the present ones. If the gossip runs in a separate Serf
-    # agent, the operator may have given it further tags, which it keeps by itself.
+    """Add or replace some of this mirror's gossip tags. A failure is only logged, so the caller won't try again."""
+    # `set_tags` replaces all of Rykte's tags, so we repeat the present ones. But if a separate program, the Serf agent,
+    # does the gossip, `local().tags` also has the agent's own tags. It keeps those by itself, so we filter them out.
     own_tags = {name: value for name, value in membership.local().tags.items() if name in TAG_NAMES}
     try:
         membership.set_tags({**own_tags, **new_tags})

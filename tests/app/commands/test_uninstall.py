@@ -51,8 +51,8 @@ class Api:
         assert resource == Resource("daemonsets", "clean", "mirrors")
         return given(self._answers.pop(0) if len(self._answers) > 1 else self._answers[0])
 
-    def select(self, resource: Resource, fields: dict[str, str]) -> list[dict[str, Any]]:
-        assert resource == Resource("pods", "", "mirrors")
+    def select(self, plural: str, namespace: str, fields: dict[str, str]) -> list[dict[str, Any]]:
+        assert (plural, namespace) == ("pods", "mirrors")
         assert fields == {"status.phase": "Pending"}
         return given(self._pods)
 
