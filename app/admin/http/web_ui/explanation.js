@@ -31,7 +31,7 @@ function summaryCard(explanation) {
   const digestSuffix = digest ? html` · <code>${shortenDigest(digest)}</code>` : nothing;
   const sentences = describeExplanation(explanation);
   return html`
-    <article class="card story">
+    <article class="card summary-card">
       <header>
         <div>
           <h1>${imageName(image)}</h1>
@@ -71,7 +71,7 @@ function layerSourcesBar(parts) {
 function obstaclesSection({ node, obstacles }) {
   if (!obstacles.length) return nothing;
   const items = obstacles.map((finding) => {
-    const details = html`<ul class="places"><li>${withInlineCode(finding.what)}</li></ul>`;
+    const details = html`<ul class="occurrences"><li>${withInlineCode(finding.what)}</li></ul>`;
     return findingItem(finding, details);
   });
   return html`
@@ -90,10 +90,10 @@ function partsSection({ parts }) {
       <div class="card">
         <table>
           <thead><tr>
-            <th class="w-l">Part</th>
-            <th class="w-l">Source</th>
-            <th class="from-medium">Peers that have it</th>
-            <th class="figure w-s">Size</th>
+            <th class="width-l">Part</th>
+            <th class="width-l">Source</th>
+            <th class="medium-up">Peers that have it</th>
+            <th class="numeric width-s">Size</th>
           </tr></thead>
           <tbody>${parts.map(partRow)}</tbody>
         </table>
@@ -107,8 +107,8 @@ function partRow(part) {
     <tr>
       <td>${partName(part)}</td>
       <td>${colourKey(part.source, SOURCE_NAMES[part.source])}</td>
-      <td class="from-medium cut">${formatNames(part.holders, { total: part.copies }) || dash}</td>
-      <td class="figure">${formatBytes(part.size)}</td>
+      <td class="medium-up ellipsis">${formatNames(part.holders, { total: part.copies }) || dash}</td>
+      <td class="numeric">${formatBytes(part.size)}</td>
     </tr>
   `;
 }

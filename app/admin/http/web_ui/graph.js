@@ -46,7 +46,7 @@ export function supplyGraph(pulls, deadNodes) {
   return html`
     <div class="graph ${isCrowded ? "crowded" : ""}" role="img" aria-label=${label}>
       ${pulls.length > 1 ? html`<small>Who copies from whom, by each node's main source</small>` : nothing}
-      <div .style="height:${heightPx}px;--steps:${labelsAcross}">
+      <div .style="height:${heightPx}px;--labels-across:${labelsAcross}">
         <svg viewBox="0 0 100 100" preserveAspectRatio="none">${edgePaths}</svg>
         ${pointMarkers}
       </div>
@@ -80,7 +80,7 @@ function edgePath(edge, graph) {
   const curve = `M${start.x} ${start.y}C${controlPoints} ${end.x} ${end.y}`;
 
   const classes = [];
-  if (edge.from === REGISTRY) classes.push("to-registry");
+  if (edge.from === REGISTRY) classes.push("from-registry");
   if (edge.isActive) classes.push("live");
   if (edge.isInTree) classes.push("tree");
   return svg`<path class=${classes.join(" ")} data-from=${edge.from} data-node=${edge.to} d=${curve}/>`;
@@ -110,10 +110,10 @@ function pointMarker(point, graph, deadNodes) {
 }
 
 function pointClasses({ name, pull }) {
-  if (name === REGISTRY) return "origin";
-  if (!pull) return "holder";
+  if (name === REGISTRY) return "registry";
+  if (!pull) return "only-supplies";
   const isMostlyFromRegistry = pull.received > 0 && shareFromPeers(pull) < 0.5;
-  return isMostlyFromRegistry ? `${pull.state} downloads` : pull.state;
+  return isMostlyFromRegistry ? `${pull.state} mostly-from-registry` : pull.state;
 }
 
 function pointLabel(point, graph) {

@@ -64,11 +64,11 @@ function imageTable({ images, total }, route) {
       <table>
         <thead><tr>
           <th>Image</th>
-          <th class="w-m">Copies</th>
-          <th class="from-medium w-l">Nodes</th>
-          <th class="from-wide w-m">Zones</th>
-          <th class="from-wide w-m">Platform</th>
-          <th class="figure from-medium w-s">Size</th>
+          <th class="width-m">Copies</th>
+          <th class="medium-up width-l">Nodes</th>
+          <th class="wide-up width-m">Zones</th>
+          <th class="wide-up width-m">Platform</th>
+          <th class="numeric medium-up width-s">Size</th>
         </tr></thead>
         <tbody>${repeat(images, imageKey, imageRow)}</tbody>
       </table>
@@ -84,8 +84,8 @@ function imageRow(image) {
       ${copiesCell(image)}
       ${nodesCell(image)}
       ${zonesCell(image)}
-      <td class="from-wide cut muted">${image.platforms.join(", ")}</td>
-      <td class="figure from-medium">${formatBytes(image.size)}</td>
+      <td class="wide-up ellipsis muted">${image.platforms.join(", ")}</td>
+      <td class="numeric medium-up">${formatBytes(image.size)}</td>
     </tr>
   `;
 }
@@ -123,10 +123,10 @@ function nodesCell({ nodes, copies }) {
   const shortNames = nodes.map((node) => shortenNodeName(node));
   const text = formatNames(shortNames, { total: copies, maxShown: copies > 2 ? 1 : 2 });
   const tooltip = formatNames(nodes, { total: copies, maxShown: 8 });
-  return html`<td class="from-medium cut" title=${tooltip}>${text || dash}</td>`;
+  return html`<td class="medium-up ellipsis" title=${tooltip}>${text || dash}</td>`;
 }
 
 function zonesCell({ zones }) {
   const text = zones.length > 1 ? formatCount(zones.length, "zone") : zones[0];
-  return html`<td class="from-wide cut" title=${zones.join(", ")}>${text || dash}</td>`;
+  return html`<td class="wide-up ellipsis" title=${zones.join(", ")}>${text || dash}</td>`;
 }

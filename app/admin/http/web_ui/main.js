@@ -171,7 +171,7 @@ function truncationNote(leftOutEntries) {
   if (!leftOutEntries) return nothing;
   const entries = formatCount(leftOutEntries, "entry", "entries");
   const text = `This leaves out ${entries}, because the response would be too large.`;
-  return html`<p class="note gap">${icon("notice")}<strong>${text}</strong></p>`;
+  return html`<p class="note missing-data">${icon("notice")}<strong>${text}</strong></p>`;
 }
 
 function offlineAlert() {

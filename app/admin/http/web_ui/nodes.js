@@ -79,7 +79,7 @@ function faultList(nodes) {
   const maxShown = nodes.length > 1 ? MAX_OCCURRENCES : Infinity;
   const faultItem = (fault) => findingItem(fault, occurrenceList(occurrencesByName.get(fault.name), maxShown));
   return html`
-    <h2 class="hidden">What the doctor has found</h2>
+    <h2 class="visually-hidden">What the doctor has found</h2>
     <ul class="card findings">${repeat(worstFirst, (fault) => fault.name, faultItem)}</ul>
   `;
 }
@@ -92,7 +92,7 @@ function occurrenceList(occurrences, maxShown) {
     const searchUrl = `#/nodes?q=${encodeURIComponent(occurrences[0].finding.name)}`;
     items.push(html`<li><a href=${searchUrl}>and ${formatNumber(hiddenCount)} more</a></li>`);
   }
-  return html`<ul class="places">${items}</ul>`;
+  return html`<ul class="occurrences">${items}</ul>`;
 }
 
 /** A node may find a fault of other nodes, which `about` then names. */
@@ -111,12 +111,12 @@ function nodeTable(nodes, nodeList, route) {
       <table>
         <thead><tr>
           <th>Node</th>
-          <th class="w-m">State</th>
-          <th class="from-wide w-l">Address and zone</th>
-          <th class="from-wide w-version">Version</th>
-          <th class="figure from-medium w-m">${colourKey("peers", "From peers")}</th>
-          <th class="figure from-medium w-m">${colourKey("registry", "From registries")}</th>
-          <th class="figure from-medium w-s">To peers</th>
+          <th class="width-m">State</th>
+          <th class="wide-up width-l">Address and zone</th>
+          <th class="wide-up width-version">Version</th>
+          <th class="numeric medium-up width-m">${colourKey("peers", "From peers")}</th>
+          <th class="numeric medium-up width-m">${colourKey("registry", "From registries")}</th>
+          <th class="numeric medium-up width-s">To peers</th>
         </tr></thead>
         <tbody>${rows}</tbody>
       </table>
@@ -141,11 +141,11 @@ function nodeRow(node, nodeList) {
         ${problemLine(node)}
       </td>
       <td><span class="status ${tone}">${icon(tone)}${label}</span></td>
-      <td class="from-wide cut">${node.host}${zone}</td>
-      <td class="from-wide version">${node.version ?? dash} ${uptime(node, nodeList.now_at)}</td>
-      <td class="figure from-medium">${traffic ? formatBytes(traffic.from_peers) : dash}</td>
-      <td class="figure from-medium">${traffic ? formatBytes(traffic.from_registries) : dash}</td>
-      <td class="figure from-medium">${traffic ? formatBytes(traffic.to_peers) : dash}</td>
+      <td class="wide-up ellipsis">${node.host}${zone}</td>
+      <td class="wide-up version">${node.version ?? dash} ${uptime(node, nodeList.now_at)}</td>
+      <td class="numeric medium-up">${traffic ? formatBytes(traffic.from_peers) : dash}</td>
+      <td class="numeric medium-up">${traffic ? formatBytes(traffic.from_registries) : dash}</td>
+      <td class="numeric medium-up">${traffic ? formatBytes(traffic.to_peers) : dash}</td>
     </tr>
   `;
 }

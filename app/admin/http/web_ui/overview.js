@@ -25,7 +25,7 @@ export const overviewView = {
     const deadNodeInfos = nodeList.nodes.filter((node) => DEAD_STATES.includes(node.state));
     const deadNodes = new Set(deadNodeInfos.map((node) => node.node));
     return html`
-      <h1 class="hidden">Overview</h1>
+      <h1 class="visually-hidden">Overview</h1>
       <div role="status">${outageBanner(nodeList.outages)}</div>
       <div class="card summary">${savingsPanel(nodeList)}${trafficChart(nodeList)}${healthPanel(nodeList)}</div>
       ${rolloutSections(pullList, { maxRollouts: MAX_ROLLOUTS, tableFooter: showAllFooter, deadNodes })}

@@ -52,7 +52,7 @@ export const pullView = {
 
 function summaryCard(pull, heading) {
   return html`
-    <article class="card story">
+    <article class="card summary-card">
       <header>
         <div>
           ${heading}
@@ -115,12 +115,12 @@ function partsSection(parts) {
       <div class="card">
         <table>
           <thead><tr>
-            <th class="w-l">Part</th>
-            <th class="from-medium w-l">Progress</th>
+            <th class="width-l">Part</th>
+            <th class="medium-up width-l">Progress</th>
             <th>Source</th>
-            <th class="figure w-s">Size</th>
-            <th class="figure from-wide w-s">Wait</th>
-            <th class="figure from-medium w-m">Speed</th>
+            <th class="numeric width-s">Size</th>
+            <th class="numeric wide-up width-s">Wait</th>
+            <th class="numeric medium-up width-m">Speed</th>
           </tr></thead>
           <tbody>${parts.map(partRow)}</tbody>
         </table>
@@ -134,11 +134,11 @@ function partRow(part) {
   return html`
     <tr>
       <td>${partName(part)}</td>
-      <td class="from-medium">${partsBar([part], formatProgress(part))}</td>
+      <td class="medium-up">${partsBar([part], formatProgress(part))}</td>
       <td><span class="sources">${sourceLabels(part)}</span>${fallbackReason(part)}</td>
-      <td class="figure">${part.size ? formatBytes(part.size) : dash}</td>
-      <td class="figure from-wide">${part.wait_s === null ? dash : formatDuration(part.wait_s)}</td>
-      <td class="figure from-medium">${showsSpeed ? formatRate(part.bytes_per_s) : dash}</td>
+      <td class="numeric">${part.size ? formatBytes(part.size) : dash}</td>
+      <td class="numeric wide-up">${part.wait_s === null ? dash : formatDuration(part.wait_s)}</td>
+      <td class="numeric medium-up">${showsSpeed ? formatRate(part.bytes_per_s) : dash}</td>
     </tr>
   `;
 }

@@ -83,7 +83,7 @@ export function noManifestCard(pulls, heading) {
   const nodes = pulls.length > 1 ? formatNames(nodeNames, { maxShown: 5 }) : nodeLink(pulls[0].node);
   const problems = unique(pulls.map((pull) => pull.problem));
   return html`
-    <article class="card story">
+    <article class="card summary-card">
       <header>
         <div>
           ${heading}

@@ -27,7 +27,7 @@ export const pullsView = {
   render({ pullList }, route) {
     const tableFooter = (totalRows) => showMoreFooter(route, totalRows);
     return html`
-      <h1 class="hidden">Pulls</h1>
+      <h1 class="visually-hidden">Pulls</h1>
       ${rolloutSections(pullList, { maxRollouts: rowLimit(route), tableFooter })}
     `;
   },
@@ -113,11 +113,11 @@ function finishedSection(rollouts, nowAt, footer) {
         <table>
           <thead><tr>
             <th>Image</th>
-            <th class="from-medium w-l">Pulled by</th>
-            <th class="w-l">From peers</th>
-            <th class="figure from-medium w-m">Downloaded</th>
-            <th class="figure from-medium w-m">Time</th>
-            <th class="figure from-wide w-m">Ended</th>
+            <th class="medium-up width-l">Pulled by</th>
+            <th class="width-l">From peers</th>
+            <th class="numeric medium-up width-m">Downloaded</th>
+            <th class="numeric medium-up width-m">Time</th>
+            <th class="numeric wide-up width-m">Ended</th>
           </tr></thead>
           <tbody>${repeat(rollouts, (rollout) => rollout.id, (rollout) => finishedRow(rollout, nowAt))}</tbody>
         </table>
@@ -134,11 +134,11 @@ function finishedRow(rollout, nowAt) {
   return html`
     <tr>
       <td class="main"><a href=${rolloutUrl(rollout)}>${imageName(rollout.image)}</a> ${failureSummary(rollout)}</td>
-      <td class="from-medium cut">${pulledBy}</td>
+      <td class="medium-up ellipsis">${pulledBy}</td>
       <td><span class="share">${sourceBar(from_peers, from_registry)}${percentFromPeers}</span></td>
-      <td class="figure from-medium">${formatBytes(from_peers + from_registry)}</td>
-      <td class="figure from-medium">${rolloutDuration(rollout)}</td>
-      <td class="figure muted from-wide">${formatRoughDuration(nowAt - rollout.endedAt)} ago</td>
+      <td class="numeric medium-up">${formatBytes(from_peers + from_registry)}</td>
+      <td class="numeric medium-up">${rolloutDuration(rollout)}</td>
+      <td class="numeric muted wide-up">${formatRoughDuration(nowAt - rollout.endedAt)} ago</td>
     </tr>
   `;
 }

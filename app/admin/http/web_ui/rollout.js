@@ -36,7 +36,7 @@ export const rolloutView = {
   render({ rolloutInfo }) {
     const rollout = summarizeRollout(rolloutInfo.pulls);
     return html`
-      <div class="heading">${backLink("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${sourceLegend}</div>
+      <div class="heading">${backLink("pulls", "Pulls")}<h1 class="visually-hidden">Rollout</h1>${sourceLegend}</div>
       ${rolloutCard(rollout, { maxRows: Infinity, outcome: outcomeBox(rolloutInfo) })}
       ${rolloutWaterfall(rollout)}
     `;
@@ -162,7 +162,7 @@ function stateMark(pull) {
     case "done":
       return checkMark("done");
     case "failed":
-      return html`<span class="error">${icon("error")}<span class="hidden">failed</span></span>`;
+      return html`<span class="error">${icon("error")}<span class="visually-hidden">failed</span></span>`;
   }
 }
 

@@ -18,7 +18,7 @@ const STEP_NAMES = {
   peers: "From peers",
   registry: "From the registry",
   unpacking: "Unpacking",
-  broken: "Failover",
+  "failover-mark": "Failover",
 };
 const STEP_KINDS = Object.keys(STEP_NAMES);
 const MAX_ROLLOUT_ROWS = 60;
@@ -94,7 +94,7 @@ function segmentStep(pull, { source, peers, bytes, began_s, ended_s }) {
 }
 
 function failoverStep(pull, { node, at_s, reason }) {
-  return makeStep(pull, { kind: "broken", fromS: at_s, toS: at_s, text: `${node} was given up (${reason})` });
+  return makeStep(pull, { kind: "failover-mark", fromS: at_s, toS: at_s, text: `${node} was given up (${reason})` });
 }
 
 /** Puts all layers of a pull into one row, with one wait for the whole pull instead of one for each layer. */
@@ -142,9 +142,9 @@ function waterfallRow({ label, steps }, axis) {
   const durationS = maxOf(steps, (step) => step.endedAt) - minOf(steps, (step) => step.beganAt);
   return html`
     <li>
-      <span class="cut">${label}</span>
+      <span class="ellipsis">${label}</span>
       <span class="track" role="img" aria-label=${description}>${steps.map((step) => stepBar(step, axis))}</span>
-      <span class="figure muted">${formatDuration(durationS)}</span>
+      <span class="numeric muted">${formatDuration(durationS)}</span>
     </li>
   `;
 }

@@ -36,7 +36,7 @@ export function icon(name) {
 
 /** A green tick. Screen readers say `meaning` instead. */
 export function checkMark(meaning) {
-  return html`<span class="good">${icon("check")}<span class="hidden">${meaning}</span></span>`;
+  return html`<span class="good">${icon("check")}<span class="visually-hidden">${meaning}</span></span>`;
 }
 
 /** Stands for a value that is missing. */
@@ -191,7 +191,7 @@ export function missingReportsNote(list, whatMayBeMissing) {
   const silent = list.unknown_nodes - pending - leftOut;
   const silentLink = html`<a href="#/nodes?unhealthy=true">${formatCount(silent, "node has", "nodes have")}</a>`;
   return html`
-    <p class="note gap">${icon("notice")}<span>
+    <p class="note missing-data">${icon("notice")}<span>
       <strong>This leaves out ${formatCount(list.unknown_nodes, "node")}, so ${whatMayBeMissing} may be
         missing.</strong>
       ${pending ? `${formatCount(pending, "report has", "reports have")} not arrived yet.` : nothing}
