@@ -3,6 +3,8 @@
 // To respond for the whole cluster, that mirror asks its peers, so an open browser tab costs CPU time on many nodes.
 // We therefore request only what the current view shows, send nothing while the tab is hidden, and give a slow mirror
 // longer pauses. The `Poller` has one `Feed` for each resource of the view.
+//
+// There is no login. The mirror serves the web UI only to clients on its node, so a browser comes by a port forwarding.
 
 /** A response that takes longer counts as a lost connection. `explain` asks peers, which takes some seconds. */
 const REQUEST_TIMEOUT_MS = 20_000;
@@ -14,14 +16,14 @@ export const PEER_WAIT_S = 1;
 /**
  * @typedef {object} ApiResource A response that a view shows.
  * @property {string} url
- * @property {number} intervalS The time between two requests. `Infinity` means that one response is enough.
+ * @property {number} intervalS The least time from one request's start to the next. `Infinity` means to ask only once.
  * @property {string} subject What the response is about. If the URL changes but the subject stays, as while the
  *   operator types a search, the old response stays visible until the new one arrives.
  */
 
 /**
- * @typedef {{ body: object, leftOutEntries: number } | { error: string }} ApiResult The mirror's response or refusal.
- *   `leftOutEntries` counts the entries that it has dropped from lists, because the body would be too large.
+ * @typedef {{ body: object, droppedEntries: number } | { error: string }} ApiResult The mirror's response or refusal.
+ *   `droppedEntries` counts the entries that it has dropped from lists, because the body would be too large.
  */
 
 /** @returns {ApiResource} The resource at `api/v1/PATH`. Parameters that are empty or false are not sent. */
@@ -41,7 +43,7 @@ export class Poller {
   mirrorNode = null;
   /** The Unix time of the last response. */
   respondedAt = null;
-  /** @type {Map<string, Feed>} By the names that views give their resources. Those of earlier views are idle. */
+  /** @type {Map<string, Feed>} By the names that views give their resources. Views that use one name share its feed. */
   #feeds = new Map();
   #onChange;
 
@@ -66,12 +68,12 @@ export class Poller {
   }
 
   /**
-   * Returns `{ responses, leftOutEntries }`, with the latest body of each resource under its name.
+   * Returns `{ responses, droppedEntries }`, with the latest body of each resource under its name.
    * Returns `{}` while a resource has no result yet, and otherwise `{ error }` if the mirror has refused one.
    */
   latest() {
     const responses = {};
-    let leftOutEntries = 0;
+    let droppedEntries = 0;
     let error;
     for (const [name, { resource, result }] of this.#feeds) {
       if (!resource) continue;
@@ -80,10 +82,10 @@ export class Poller {
         error ??= result.error;
       } else {
         responses[name] = result.body;
-        leftOutEntries += result.leftOutEntries;
+        droppedEntries += result.droppedEntries;
       }
     }
-    return error ? { error } : { responses, leftOutEntries };
+    return error ? { error } : { responses, droppedEntries };
   }
 
   #recordResult(result) {
@@ -97,19 +99,25 @@ export class Poller {
   }
 }
 
-/** Polls one resource, with at most one request at a time. */
+/**
+ * Polls one resource, with at most one request at a time.
+ *
+ * The resource may change during a request. If the operator searches for "re" and types on to "red", the response for
+ * "re" is still shown, since it has the same subject. If the operator opens another pull, the response about the first
+ * is dropped. In both cases, the request for the new URL follows at once.
+ */
 class Feed {
   /** @type {?ApiResource} Null while the feed is idle. */
   resource = null;
   /** @type {?ApiResult} The latest one. It stays while we are offline, so that the view can go on showing it. */
   result = null;
-  /** Whether the last request got no response. */
+  /** Whether the last request got no response, or one that is not JSON. */
   isOffline = false;
   #isRequesting = false;
   #timer;
   #onResult;
 
-  /** Calls `onResult` after each request, with null if there was no response. */
+  /** Calls `onResult` after each request, with null if we are offline. */
   constructor(onResult) {
     this.#onResult = onResult;
   }
@@ -138,9 +146,9 @@ class Feed {
     const result = await fetchResult(requested.url);
     this.#isRequesting = false;
 
-    // `watch` may have changed the resource meanwhile. A response about another subject must not be shown.
     this.isOffline = !result;
-    if (result && requested.subject === this.resource?.subject) this.result = result;
+    const isStillWanted = requested.subject === this.resource?.subject; // `watch` may have been called meanwhile
+    if (result && isStillWanted) this.result = result;
 
     const pauseMs = this.#pauseMs(requested, performance.now() - beganMs);
     if (pauseMs < Infinity) this.#timer = setTimeout(() => this.#poll(), pauseMs);
@@ -165,7 +173,7 @@ async function fetchResult(url) {
     const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     const body = await response.json();
     if (!response.ok) return { error: body.error ?? `The status is ${response.status}.` };
-    return { body, leftOutEntries: Number(response.headers.get("Rykte-Left-Out")) };
+    return { body, droppedEntries: Number(response.headers.get("Rykte-Left-Out")) };
   } catch {
     return null;
   }

@@ -47,6 +47,7 @@ function summaryCard(explanation) {
   `;
 }
 
+/** A node may keep quiet about an image that it has, for example because of `--registry-filter`. `hidden` says why. */
 function describeExplanation({ summary, resolver, resolver_text, hidden: whyHoldersAreHidden }) {
   const sentences = [];
   if (summary) sentences.push(summary);

@@ -1,6 +1,6 @@
 // Turns numbers and names into short texts.
 //
-// Thresholds such as 999.5 are where rounding would reach the next step: 999,600 bytes are "1.0 MB", not "1000 kB".
+// Thresholds such as 999.5 keep rounding from reaching the next step: 999,600 bytes are "1.0 MB", not "1000 kB".
 
 const BYTE_UNITS = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
 const NUMBER_FORMAT = new Intl.NumberFormat("en");
@@ -76,7 +76,7 @@ export function shortenNodeName(name, maxLength = 24) {
   const host = isIpAddress ? name : name.split(".")[0] || name;
   if (host.length <= maxLength) return host;
 
-  // The cut may have split a word. Drop all up to the first hyphen, provided that three characters remain.
+  // The first word after the cut may be a fragment, so we always drop it, provided that three characters remain.
   const tail = host.slice(-maxLength);
   return `…${tail.replace(/^[^-]*-(?=...)/, "")}`;
 }

@@ -1,8 +1,9 @@
 // Draws who copies from whom in a rollout. The bytes flow from left to right.
 //
-// graph_layout.js gives each point a column and a row, and defines `Point` and `Edge`. Here, these become percent of
-// the graph's box, so that it fits any width. The lines are paths in an SVG that is stretched over the box. The points
-// are HTML elements on top of it, which keep their shape.
+// A `Point` is a node or the registry, and an `Edge` is a line from a supplier to a node. graph_layout.js arranges them
+// in trees, and gives each point a column and a row. Here, these become percent of the graph's box, so that it fits any
+// width. The lines are paths in an SVG that is stretched over the box. The points are HTML elements on top of it, which
+// keep their shape.
 
 import { formatCount, shortenNodeName } from "./format.js";
 import { layOutGraph } from "./graph_layout.js";
@@ -13,15 +14,25 @@ import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing, svg } from "./vendor/lit-html/lit-html.js";
 import { icon } from "./widgets.js";
 
-/** The graph's height: up to `MAX_ROOMY_POINTS` get `ROOMY_POINT_PX` each, and many points get `DENSE_POINT_PX`. */
-const MAX_ROOMY_POINTS = 8;
-const ROOMY_POINT_PX = 32;
-const DENSE_POINT_PX = 19;
+// The graph's height. See `graphHeightPx`.
+const SMALL_GRAPH_POINT_PX = 32;
+const MAX_SMALL_GRAPH_PX = 256;
+const LARGE_GRAPH_POINT_PX = 19;
 const MAX_HEIGHT_PX = 444;
 /** The height that a name needs, by its side of the point. A name that has less room is not shown. */
 const LABEL_HEIGHT_PX = { left: 13, right: 13, above: 24, below: 24 };
-/** In a deeper tree, the columns are narrow. So the names are above and below the lines in turn. */
-const MAX_SHALLOW_DEPTH = 6;
+/** In a tree with more levels, the columns are narrow. So the names are above and below the lines in turn. */
+const MAX_LEVELS_WITH_LABELS_ABOVE = 6;
+
+/**
+ * @typedef {object} Graph The result of `layOutGraph`, and what follows from it for the drawing.
+ * @property {Map<string, Point>} points By name.
+ * @property {Edge[]} edges
+ * @property {number} rowCount
+ * @property {number} lastColumn
+ * @property {number} rowHeightPx
+ * @property {boolean} alternatesLabels Whether the names are above and below the lines in turn.
+ */
 
 /**
  * @param {PullInfo[]} pulls One for each node.
@@ -30,7 +41,12 @@ const MAX_SHALLOW_DEPTH = 6;
 export function supplyGraph(pulls, deadNodes) {
   const layout = layOutGraph(pulls);
   const heightPx = graphHeightPx(layout.points.size);
-  const graph = { ...layout, rowHeightPx: heightPx / layout.rowCount, isDeep: layout.lastColumn > MAX_SHALLOW_DEPTH };
+  /** @type {Graph} */
+  const graph = {
+    ...layout,
+    rowHeightPx: heightPx / layout.rowCount,
+    alternatesLabels: layout.lastColumn > MAX_LEVELS_WITH_LABELS_ABOVE,
+  };
 
   // The tree changes during a rollout. With a stable order and key, each line and point keeps its element, and the
   // style sheet's transitions move it to its new place.
@@ -41,8 +57,10 @@ export function supplyGraph(pulls, deadNodes) {
 
   const fromRegistryCount = edges.filter((edge) => edge.from === REGISTRY).length;
   const label = `Who copies from whom: ${fromRegistryCount} of ${formatCount(pulls.length, "node")} from the registry`;
+
+  // The style sheet shrinks the points of a crowded graph, and divides the width among the names that are side by side.
   const isCrowded = graph.rowHeightPx < LABEL_HEIGHT_PX.right;
-  const labelsAcross = graph.isDeep ? graph.lastColumn / 2 : graph.lastColumn; // limits the width of each
+  const labelsAcross = graph.alternatesLabels ? graph.lastColumn / 2 : graph.lastColumn;
   return html`
     <div class="graph ${isCrowded ? "crowded" : ""}" role="img" aria-label=${label}>
       ${pulls.length > 1 ? html`<small>Who copies from whom, by each node's main source</small>` : nothing}
@@ -54,11 +72,14 @@ export function supplyGraph(pulls, deadNodes) {
   `;
 }
 
-/** The height does not depend on the tree's shape, or the page would jump whenever a node changes its parent. */
+/**
+ * The height grows fast up to 8 points, stays at 256 px up to 13, and then grows slowly to its maximum.
+ * It does not depend on the tree's shape, or the page would jump whenever a node changes its parent.
+ */
 function graphHeightPx(pointCount) {
-  const roomyPx = Math.min(pointCount, MAX_ROOMY_POINTS) * ROOMY_POINT_PX;
-  const densePx = pointCount * DENSE_POINT_PX;
-  return Math.min(MAX_HEIGHT_PX, Math.max(roomyPx, densePx));
+  const smallGraphPx = Math.min(pointCount * SMALL_GRAPH_POINT_PX, MAX_SMALL_GRAPH_PX);
+  const largeGraphPx = Math.min(pointCount * LARGE_GRAPH_POINT_PX, MAX_HEIGHT_PX);
+  return Math.max(smallGraphPx, largeGraphPx);
 }
 
 /** Returns the centre of a point, in percent of the graph's width and height. */
@@ -69,7 +90,9 @@ function positionOf(point, graph) {
 // -- lines --
 
 /** The line from a node's parent keeps its key when the parent changes. */
-const edgeKey = (edge) => (edge.isInTree ? edge.to : `${edge.to} <${edge.from}`);
+function edgeKey({ from, to, isInTree }) {
+  return isInTree ? `parent of ${to}` : `${from} to ${to}`;
+}
 
 /** An S-shaped curve, which is horizontal at both ends. */
 function edgePath(edge, graph) {
@@ -81,7 +104,7 @@ function edgePath(edge, graph) {
 
   const classes = [];
   if (edge.from === REGISTRY) classes.push("from-registry");
-  if (edge.isActive) classes.push("live");
+  if (edge.isActive) classes.push("live"); // its dashes move
   if (edge.isInTree) classes.push("tree");
   return svg`<path class=${classes.join(" ")} data-from=${edge.from} data-node=${edge.to} d=${curve}/>`;
 }
@@ -109,6 +132,7 @@ function pointMarker(point, graph, deadNodes) {
   `;
 }
 
+/** Returns the CSS classes that give a point its shape and colour. */
 function pointClasses({ name, pull }) {
   if (name === REGISTRY) return "registry";
   if (!pull) return "only-supplies";
@@ -130,7 +154,7 @@ function pointLabel(point, graph) {
 function labelSide(point, graph) {
   if (point.column === 0) return "left";
   if (!point.children.length) return "right";
-  if (graph.isDeep && point.column % 2 === 0) return "below";
+  if (graph.alternatesLabels && point.column % 2 === 0) return "below";
   return "above";
 }
 

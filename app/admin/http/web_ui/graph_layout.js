@@ -42,7 +42,7 @@ export function layOutGraph(pulls) {
     if (isInTree || deservesExtraEdge(supply, pullsByNode)) edges.push({ ...supply, isInTree });
   }
 
-  // A supplier that is nobody's parent may be left without any line.
+  // A root without children may be left without any line, and is then not drawn. All other points have a tree's line.
   const connectedNames = new Set(edges.flatMap((edge) => [edge.from, edge.to]));
   for (const name of points.keys()) {
     if (!connectedNames.has(name)) points.delete(name);
@@ -86,13 +86,17 @@ function growTrees(supplies, pullsByNode) {
     }
 
     // No tree can grow. But a node may supply others although we know no way from a root to it, so it becomes a root.
+    // For example, if a and b copy only from each other, the one that sends more becomes the root.
     const fromNewRoot = supplies.find(({ from }) => !points.has(from));
     if (!fromNewRoot) return { points, treeSupplies };
     addPoint(fromNewRoot.from, 0);
   }
 }
 
-/** Returns whether to draw a supply outside the trees: a large one from the registry, or to the only pulling node. */
+/**
+ * Returns whether to draw a supply that is not in a tree. Further lines would hide the trees, so it must be large, and
+ * either come from the registry or go to the only pulling node.
+ */
 function deservesExtraEdge(supply, pullsByNode) {
   const isLarge = supply.bytes > pullsByNode.get(supply.to).size * MIN_EXTRA_EDGE_SHARE;
   const isOnlyPull = pullsByNode.size === 1;

@@ -1,8 +1,8 @@
 // The view `#/images`: the cluster's images, and how many nodes have each.
 //
-// A *copy* is a node that has all parts of an image. If only one node has, that is the *last copy*. The mirror does the
-// searching and limits the rows, so the URL's parameters go into the request. An `image` is an `ImageInfo` of the API
-// (app/admin/documents.py).
+// A *copy* is a node that has all parts of an image. An image's only copy is its *last copy*. A node with only some
+// parts is *incomplete*. The mirror does the searching and limits the rows, so the URL's parameters go into the
+// request. An `image` is an `ImageInfo` of the API.
 
 import { clusterResource } from "./api.js";
 import { formatBytes, formatCount, formatNames, formatNumber, shortenDigest, shortenNodeName } from "./format.js";
@@ -118,10 +118,11 @@ function copiesCell({ copies, incomplete }) {
   `;
 }
 
-/** The API names only the first few `nodes`. The cell shows "a, b" or "a and 2 more", and its tooltip has the rest. */
+/** The API names only the first few `nodes`. The tooltip shows more of them than the cell. */
 function nodesCell({ nodes, copies }) {
   const shortNames = nodes.map((node) => shortenNodeName(node));
-  const text = formatNames(shortNames, { total: copies, maxShown: copies > 2 ? 1 : 2 });
+  const maxShown = copies <= 2 ? 2 : 1; // the cell has room for "a, b", or for "a and 2 more"
+  const text = formatNames(shortNames, { total: copies, maxShown });
   const tooltip = formatNames(nodes, { total: copies, maxShown: 8 });
   return html`<td class="medium-up ellipsis" title=${tooltip}>${text || dash}</td>`;
 }

@@ -28,7 +28,9 @@
 //   rollout   The pulls of one image at about the same time, usually on many nodes
 //   supplier  A node, or the registry, from which a pull gets layers
 //   failover  A node gives up the peer from which it was getting a part
-//   finding   A fault that the doctor, a mirror's self-test, has found
+//   fallback  A node gets a part from the registry instead of from peers
+//   report    What a peer tells our mirror about its own node
+//   finding   A fault as one node's self-test, the doctor, has found it
 //
 // Types such as `PullInfo` are the API's responses, with fields in snake_case. app/admin/documents.py describes them.
 // Sizes are in bytes, durations in seconds, and points in time are Unix times.
@@ -161,15 +163,15 @@ function tabLinks() {
 }
 
 function viewContent() {
-  const { responses, leftOutEntries, error } = poller.latest();
+  const { responses, droppedEntries, error } = poller.latest();
   if (error) return messageCard("The mirror can't show this", error);
   if (!responses) return html`<h1 class="loading">Loading…</h1>`;
-  return html`${truncationNote(leftOutEntries)}${route.view.render(responses, route)}`;
+  return html`${truncationNote(droppedEntries)}${route.view.render(responses, route)}`;
 }
 
-function truncationNote(leftOutEntries) {
-  if (!leftOutEntries) return nothing;
-  const entries = formatCount(leftOutEntries, "entry", "entries");
+function truncationNote(droppedEntries) {
+  if (!droppedEntries) return nothing;
+  const entries = formatCount(droppedEntries, "entry", "entries");
   const text = `This leaves out ${entries}, because the response would be too large.`;
   return html`<p class="note missing-data">${icon("notice")}<strong>${text}</strong></p>`;
 }

@@ -13,7 +13,7 @@ import {
   showMoreFooter, withInlineCode,
 } from "./widgets.js";
 
-/** The values of `NodeState` that a mirror reports, the worst first. `tone` names both a CSS class and an icon. */
+/** The values of `NodeState` that a mirror reports, the worst first. `tone` selects the icon and its colour. */
 export const NODE_STATES = {
   failed: { label: "Failed", tone: "error" },
   unreachable: { label: "Unreachable", tone: "error" },
@@ -72,6 +72,7 @@ function faultList(nodes) {
   const occurrences = nodes.flatMap((node) => node.findings.map((finding) => ({ nodeName: node.node, finding })));
   if (!occurrences.length) return nothing;
 
+  // The first finding of each name stands for its fault, and gives it its severity, meaning and fix.
   const occurrencesByName = groupBy(occurrences, ({ finding }) => finding.name);
   const faults = [...occurrencesByName.values()].map((group) => group[0].finding);
   const worstFirst = sorted(faults, (a, b) => SEVERITY_ORDER.indexOf(a.severity) - SEVERITY_ORDER.indexOf(b.severity));

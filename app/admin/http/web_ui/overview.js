@@ -152,7 +152,6 @@ function registriesLine(outages) {
   return statusLine("notice", `Down, or a wrong name: ${formatNames(neverWorked.map((outage) => outage.registry))}`);
 }
 
-/** `tone` names both a CSS class and an icon. */
 function statusLine(tone, content) {
   return html`<li><span class=${tone}>${icon(tone)}</span><span>${content}</span></li>`;
 }

@@ -1,7 +1,7 @@
 // The view `#/pulls/ID`: one node's pull of an image. It has a summary, a timeline, and a table of the image's parts,
 // which are its manifest, config and layers.
 //
-// A `pull` is a `PullInfo` of the API, and a `part` one of its `PartInfo`s (app/admin/documents.py).
+// A `pull` is a `PullInfo` of the API, and a `part` one of its `PartInfo`s.
 
 import { PEER_WAIT_S, apiResource } from "./api.js";
 import {

@@ -1,7 +1,7 @@
 // Computes what the views show of pulls: their times, their rollouts, and who supplies them. It does not touch the DOM.
 //
-// A `pull` is a `PullInfo` of the API (app/admin/documents.py): one download of an image by one node. It has three
-// phases, of which `began_at` marks the second:
+// A `pull` is a `PullInfo` of the API: one download of an image by one node. It has three phases, of which `began_at`
+// marks the second. `took_s` is the time of all three, or null if the mirror has not seen all of the pull.
 //
 //     startOf(pull)       began_at                                 endOf(pull)
 //          |-- resolving_s --|------ seconds ------|-- unpacking_s --|
@@ -14,7 +14,7 @@ export const REGISTRY = "";
 
 /**
  * @typedef {object} Rollout The pulls of one image at about the same time. A node that tries again after a failure has
- *   several *attempts* in it. The lists have only each node's latest one, but times and bytes cover all.
+ *   several *attempts* in it. `pulls` has only each node's latest one, but the times and bytes cover all.
  * @property {string} id That of the first attempt.
  * @property {string} image
  * @property {number} attemptCount
@@ -32,7 +32,7 @@ export const REGISTRY = "";
  * @typedef {object} Supply The layers that one node gets from one supplier.
  * @property {string} from The supplier: a node's name, or `REGISTRY`.
  * @property {string} to The node that pulls.
- * @property {number} bytes Those that have arrived, and those that this supplier has yet to send of running layers.
+ * @property {number} bytes What it has sent so far, plus the rest of the layers that it is sending now.
  * @property {boolean} isActive Whether the supplier is sending a layer now.
  */
 
@@ -76,18 +76,18 @@ function suppliesOfLayer(layer, pull) {
   const bytesPerPeer = layer.from_peers / layer.peers.length;
   const supplies = layer.peers.map((peer) => ({ from: peer, bytes: bytesPerPeer, isActive: false }));
 
-  // The missing bytes of a running layer count for its present supplier, so that the suppliers' order rarely changes
-  // while the bytes arrive. Of the peers, the present one is the last in the list.
+  // The missing bytes count for the current supplier, so that the suppliers' order rarely changes while they arrive.
   const isRunning = layer.state === "running" && pull.state === "running";
   const missingBytes = Math.max(0, layer.size - layer.received);
-  if (isRunning && layer.source === "peers" && layer.peers.length) {
-    supplies.push({ from: layer.peers.at(-1), bytes: missingBytes, isActive: true });
+  const isPeerSending = isRunning && layer.source === "peers" && layer.peers.length > 0;
+  if (isPeerSending) {
+    const currentPeer = layer.peers.at(-1);
+    supplies.push({ from: currentPeer, bytes: missingBytes, isActive: true });
   }
-  if (isRunning && layer.source === "registry") {
-    supplies.push({ from: REGISTRY, bytes: layer.from_registry + missingBytes, isActive: true });
-  } else {
-    supplies.push({ from: REGISTRY, bytes: layer.from_registry, isActive: false });
-  }
+
+  const isRegistrySending = isRunning && layer.source === "registry";
+  const registryBytes = layer.from_registry + (isRegistrySending ? missingBytes : 0);
+  supplies.push({ from: REGISTRY, bytes: registryBytes, isActive: isRegistrySending });
   return supplies;
 }
 

@@ -1,5 +1,5 @@
 // The templates that several views of pulls use. A `pull` is a `PullInfo` of the API, and a `part` one of its
-// `PartInfo`s (app/admin/documents.py). A `rollout` is a `Rollout` of pull_model.js.
+// `PartInfo`s. A `rollout` is a `Rollout` of pull_model.js.
 
 import {
   capitalize, formatBytes, formatCount, formatDuration, formatNames, formatTimeOfDay, shortenNodeName,
@@ -11,7 +11,7 @@ import { colourKey, dash, icon, nodeLink, partsBar } from "./widgets.js";
 
 /** The length of a node's name where room is scarce, as in the graph. */
 export const SHORT_NAME_LENGTH = 13;
-/** At most this many hosts of hosts.toml are named beside the registry, as in the API's sentences. */
+/** At most this many hosts of hosts.toml are named beside the registry, as with `MAX_OTHER_HOSTS` on the server. */
 const MAX_OTHER_HOSTS = 4;
 
 export const pullUrl = (pull) => `#/pulls/${encodeURIComponent(pull.id)}`;
@@ -47,7 +47,6 @@ export function partName(part) {
   return html`<span class="kind">${capitalize(part.kind)}</span> <code class="digest">${hexDigits.slice(0, 12)}</code>`;
 }
 
-/** Says how often a node has given up a peer, if it has. */
 export function failoverBadge(count) {
   if (!count) return nothing;
   return html`<span class="failover">${icon("failover")}${formatCount(count, "failover")}</span>`;

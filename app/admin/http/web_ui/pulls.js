@@ -44,24 +44,27 @@ export const pullsView = {
  */
 export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes }) {
   const rollouts = rolloutsOf(pullList);
-  const finished = rollouts.filter((rollout) => !rollout.running.length);
-  const latestFinished = sorted(finished, (a, b) => b.endedAt - a.endedAt);
+  const finishedNewestFirst = sorted(rollouts.filter(isFinished), (a, b) => b.endedAt - a.endedAt);
 
   // The cards show what is running or has just ended. In a quiet cluster, the latest rollout keeps its card.
-  const current = rollouts.filter((rollout) => isCurrent(rollout, pullList.now_at));
-  const cardRollouts = current.length ? current.slice(0, maxRollouts) : latestFinished.slice(0, 1);
+  let cardRollouts = rollouts.filter((rollout) => isCurrent(rollout, pullList.now_at)).slice(0, maxRollouts);
+  if (!cardRollouts.length) cardRollouts = finishedNewestFirst.slice(0, 1);
 
-  const tableRollouts = latestFinished.slice(0, maxRollouts);
+  const footer = tableFooter(finishedNewestFirst.length);
   const isTruncated = pullList.finished.length >= MAX_PULLS;
   return html`
     ${cardSection(cardRollouts, pullList, deadNodes)}
-    ${finishedSection(tableRollouts, pullList.now_at, tableFooter(finished.length))}
+    ${finishedSection(finishedNewestFirst.slice(0, maxRollouts), pullList.now_at, footer)}
     ${isTruncated ? html`<p class="note">Only the latest ${MAX_PULLS} finished pulls are counted.</p>` : nothing}
   `;
 }
 
+function isFinished(rollout) {
+  return rollout.running.length === 0;
+}
+
 function isCurrent(rollout, nowAt) {
-  return rollout.running.length > 0 || rollout.endedAt > nowAt - CARD_TTL_S;
+  return !isFinished(rollout) || rollout.endedAt > nowAt - CARD_TTL_S;
 }
 
 // -- the cards --
@@ -143,13 +146,13 @@ function finishedRow(rollout, nowAt) {
   `;
 }
 
-/** Says how many nodes have failed, and why the first of them got no manifest, if that was its problem. */
+/** Says how many nodes have failed. If the first of them got no manifest, it also says why. */
 function failureSummary({ pulls, failed }) {
   if (!failed.length) return nothing;
   const failedCount = pulls.length > 1 ? formatNumber(failed.length) : "";
-  const { problem } = failed[0];
+  const { problem: whyNoManifest } = failed[0];
   return html`
     <span class="tag error">${failedCount} failed</span>
-    ${problem ? html`<small>${capitalize(problem)}</small>` : nothing}
+    ${whyNoManifest ? html`<small>${capitalize(whyNoManifest)}</small>` : nothing}
   `;
 }

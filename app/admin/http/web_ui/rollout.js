@@ -1,4 +1,4 @@
-// The card of a rollout, which is the pulls of one image on several nodes, and the view `#/rollouts/ID` around it.
+// The card of a rollout, which is the pulls of one image on one or more nodes, and the view `#/rollouts/ID` around it.
 //
 // The card has a header with the totals. Below it are the graph of who copies from whom, and a row with a progress bar
 // for each node. The more nodes there are, the less each row shows. pull_model.js defines `Rollout`.

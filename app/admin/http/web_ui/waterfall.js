@@ -1,7 +1,7 @@
 // Draws where the time of a pull or a rollout went, like the network panel of a browser.
 //
-// Each row has *steps*, which are bars on a common time axis. A later step of a row is drawn over the earlier ones. So
-// the row of a download begins with one long "wait" step, which stays visible wherever nothing else happened:
+// Each row has bars on a common time axis. A later bar of a row is drawn over the earlier ones. So the row of a
+// download begins with one long "wait" bar, which stays visible wherever nothing else happened:
 //
 //     Layer 4f4fb700ef54    ░░░████████|░░▓▓▓▓▓▓      ░ waiting   █ from peers   | failover   ▓ from the registry
 
@@ -12,38 +12,38 @@ import { partName, pullUrl } from "./pull_widgets.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { colourKey } from "./widgets.js";
 
-/** The kinds of steps, which are CSS classes, with their names in the legend. Later kinds cover earlier ones. */
-const STEP_NAMES = {
+/** The kinds of bars, which are CSS classes, with their names in the legend. `wholePullBars` draws in this order. */
+const BAR_NAMES = {
   wait: "Waiting",
   peers: "From peers",
   registry: "From the registry",
   unpacking: "Unpacking",
   "failover-mark": "Failover",
 };
-const STEP_KINDS = Object.keys(STEP_NAMES);
+const BAR_KINDS = Object.keys(BAR_NAMES);
 const MAX_ROLLOUT_ROWS = 60;
 
-/** @typedef {{ kind: string, beganAt: number, endedAt: number, text: string }} Step Its times are Unix times. */
-/** @typedef {{ label: string | TemplateResult, steps: Step[] }} Row */
+/** @typedef {{ kind: string, beganAt: number, endedAt: number, text: string }} Bar Its times are Unix times. */
+/** @typedef {{ label: string | TemplateResult, bars: Bar[] }} Row */
 
-/** @param {PullInfo} pull Gets a row for its tag, for each part that was requested, and for the unpacking. */
+/** Draws a row for the pull's tag, for each part that was requested, and for the unpacking. */
 export function pullWaterfall(pull) {
   const rows = [
-    { label: "Tag", steps: tagSteps(pull) },
-    ...pull.parts.map((part) => ({ label: partName(part), steps: partSteps(pull, part) })),
-    { label: "Unpacking", steps: unpackingSteps(pull) },
+    { label: "Tag", bars: tagBars(pull) },
+    ...pull.parts.map((part) => ({ label: partName(part), bars: partBars(pull, part) })),
+    { label: "Unpacking", bars: unpackingBars(pull) },
   ];
-  const rowsWithSteps = rows.filter((row) => row.steps.length);
-  return waterfallSection(rowsWithSteps, { beganAt: startOf(pull), endedAt: endOf(pull) });
+  const rowsWithBars = rows.filter((row) => row.bars.length);
+  return waterfallSection(rowsWithBars, { beganAt: startOf(pull), endedAt: endOf(pull) });
 }
 
-/** @param {Rollout} rollout Gets a row for each node, the slowest first. */
+/** Draws a row for each node of a `Rollout`, the slowest first. */
 export function rolloutWaterfall({ pulls }) {
   const durationOf = (pull) => endOf(pull) - startOf(pull);
   const slowestPulls = sorted(pulls, (a, b) => durationOf(b) - durationOf(a)).slice(0, MAX_ROLLOUT_ROWS);
   const rows = slowestPulls.map((pull) => ({
     label: html`<a href=${pullUrl(pull)}>${shortenNodeName(pull.node)}</a>`,
-    steps: wholePullSteps(pull),
+    bars: wholePullBars(pull),
   }));
 
   let note = "the slowest first";
@@ -51,66 +51,66 @@ export function rolloutWaterfall({ pulls }) {
   return waterfallSection(rows, { beganAt: minOf(pulls, startOf), endedAt: maxOf(pulls, endOf) }, note);
 }
 
-// -- from a pull to its steps --
+// -- from a pull to its bars --
 
-/** @returns {Step} The API counts `fromS` and `toS` from the start of the pull's download. */
-function makeStep(pull, { kind, fromS, toS, text = STEP_NAMES[kind] }) {
+/** @returns {Bar} Turns the API's times, which are seconds since the download began, into Unix times. */
+function makeBar(pull, { kind, fromS, toS, text = BAR_NAMES[kind] }) {
   return { kind, beganAt: pull.began_at + fromS, endedAt: pull.began_at + toS, text };
 }
 
-/** The tag is resolved before the download, so this step begins at a negative time. */
-function tagSteps(pull) {
+/** The tag is resolved before the download, so this bar begins at a negative time. */
+function tagBars(pull) {
   if (!pull.resolving_s) return [];
   const times = { fromS: -pull.resolving_s, toS: 0 };
   if (pull.resolver === "registry") {
-    return [makeStep(pull, { kind: "registry", ...times, text: "The registry resolves the tag" })];
+    return [makeBar(pull, { kind: "registry", ...times, text: "The registry resolves the tag" })];
   }
-  return [makeStep(pull, { kind: "peers", ...times, text: "The cluster resolves the tag" })];
+  return [makeBar(pull, { kind: "peers", ...times, text: "The cluster resolves the tag" })];
 }
 
-function unpackingSteps(pull) {
+function unpackingBars(pull) {
   if (!pull.unpacking_s) return [];
-  return [makeStep(pull, { kind: "unpacking", fromS: pull.seconds, toS: pull.seconds + pull.unpacking_s })];
+  return [makeBar(pull, { kind: "unpacking", fromS: pull.seconds, toS: pull.seconds + pull.unpacking_s })];
 }
 
-function partSteps(pull, part) {
+function partBars(pull, part) {
   if (part.requested_s === null || part.state === "present") return [];
 
-  // A *segment* is a stretch of bytes from one source. A complete part ends with its last one, and any other part lasts
-  // as long as the pull.
+  // The API's `segments` are stretches of bytes from one source each. A complete part ends with its last one, and any
+  // other part lasts as long as the pull.
   const lastByteS = part.segments.at(-1)?.ended_s;
   const endedS = part.state === "complete" && lastByteS ? lastByteS : pull.seconds;
   return [
-    makeStep(pull, { kind: "wait", fromS: part.requested_s, toS: endedS }),
-    ...part.segments.map((segment) => segmentStep(pull, segment)),
-    ...part.latest_failovers.map((failover) => failoverStep(pull, failover)),
+    makeBar(pull, { kind: "wait", fromS: part.requested_s, toS: endedS }),
+    ...part.segments.map((segment) => segmentBar(pull, segment)),
+    ...part.latest_failovers.map((failover) => failoverBar(pull, failover)),
   ];
 }
 
-function segmentStep(pull, { source, peers, bytes, began_s, ended_s }) {
+function segmentBar(pull, { source, peers, bytes, began_s, ended_s }) {
   const peerNames = peers.join(", ") || "peers";
   const sender = source === "registry" ? "the registry" : peerNames;
-  return makeStep(pull, { kind: source, fromS: began_s, toS: ended_s, text: `${formatBytes(bytes)} from ${sender}` });
+  return makeBar(pull, { kind: source, fromS: began_s, toS: ended_s, text: `${formatBytes(bytes)} from ${sender}` });
 }
 
-function failoverStep(pull, { node, at_s, reason }) {
-  return makeStep(pull, { kind: "failover-mark", fromS: at_s, toS: at_s, text: `${node} was given up (${reason})` });
+function failoverBar(pull, { node, at_s, reason }) {
+  return makeBar(pull, { kind: "failover-mark", fromS: at_s, toS: at_s, text: `${node} was given up (${reason})` });
 }
 
 /** Puts all layers of a pull into one row, with one wait for the whole pull instead of one for each layer. */
-function wholePullSteps(pull) {
-  const layerSteps = layersOf(pull).flatMap((layer) => partSteps(pull, layer));
-  const steps = [
-    makeStep(pull, { kind: "wait", fromS: -pull.resolving_s, toS: pull.seconds }),
-    ...layerSteps.filter((step) => step.kind !== "wait"),
-    ...unpackingSteps(pull),
+function wholePullBars(pull) {
+  const layerBars = layersOf(pull).flatMap((layer) => partBars(pull, layer));
+  const bars = [
+    makeBar(pull, { kind: "wait", fromS: -pull.resolving_s, toS: pull.seconds }),
+    ...layerBars.filter((bar) => bar.kind !== "wait"),
+    ...unpackingBars(pull),
   ];
 
-  // Layers arrive in parallel, so their steps overlap. Unsorted, one layer's bytes could hide another's failover.
-  return sorted(steps, (a, b) => STEP_KINDS.indexOf(a.kind) - STEP_KINDS.indexOf(b.kind));
+  // Layers arrive in parallel, so their bars overlap. Unsorted, one layer's bytes could hide another's failover.
+  return sorted(bars, (a, b) => BAR_KINDS.indexOf(a.kind) - BAR_KINDS.indexOf(b.kind));
 }
 
-// -- from steps to the chart --
+// -- from bars to the chart --
 
 /**
  * @param {Row[]} rows
@@ -119,15 +119,15 @@ function wholePullSteps(pull) {
 function waterfallSection(rows, axis, note = "") {
   if (!rows.length) return nothing;
 
-  const allSteps = rows.flatMap((row) => row.steps);
-  const usedKinds = STEP_KINDS.filter((kind) => allSteps.some((step) => step.kind === kind));
+  const allBars = rows.flatMap((row) => row.bars);
+  const usedKinds = BAR_KINDS.filter((kind) => allBars.some((bar) => bar.kind === kind));
   const axisS = axis.endedAt - axis.beganAt;
   const ticks = ["0", formatDuration(axisS / 2), formatDuration(axisS)].map((text) => html`<span>${text}</span>`);
   return html`
     <section aria-labelledby="timeline">
       <div class="heading">
         <h2 id="timeline">Timeline</h2><span class="muted">${note}</span>
-        <p class="legend">${usedKinds.map((kind) => colourKey(kind, STEP_NAMES[kind]))}</p>
+        <p class="legend">${usedKinds.map((kind) => colourKey(kind, BAR_NAMES[kind]))}</p>
       </div>
       <ul class="card waterfall">
         ${rows.map((row) => waterfallRow(row, axis))}
@@ -137,24 +137,24 @@ function waterfallSection(rows, axis, note = "") {
   `;
 }
 
-function waterfallRow({ label, steps }, axis) {
-  const description = steps.map((step) => step.text).join(", ");
-  const durationS = maxOf(steps, (step) => step.endedAt) - minOf(steps, (step) => step.beganAt);
+function waterfallRow({ label, bars }, axis) {
+  const description = bars.map((bar) => bar.text).join(", ");
+  const durationS = maxOf(bars, (bar) => bar.endedAt) - minOf(bars, (bar) => bar.beganAt);
   return html`
     <li>
       <span class="ellipsis">${label}</span>
-      <span class="track" role="img" aria-label=${description}>${steps.map((step) => stepBar(step, axis))}</span>
+      <span class="track" role="img" aria-label=${description}>${bars.map((bar) => drawBar(bar, axis))}</span>
       <span class="numeric muted">${formatDuration(durationS)}</span>
     </li>
   `;
 }
 
-function stepBar(step, axis) {
-  const durationS = step.endedAt - step.beganAt;
-  const tooltip = durationS > 0 ? `${step.text}: ${formatDuration(durationS)}` : step.text;
-  const left = percentOfAxis(step.beganAt - axis.beganAt, axis);
+function drawBar(bar, axis) {
+  const durationS = bar.endedAt - bar.beganAt;
+  const tooltip = durationS > 0 ? `${bar.text}: ${formatDuration(durationS)}` : bar.text;
+  const left = percentOfAxis(bar.beganAt - axis.beganAt, axis);
   const width = percentOfAxis(durationS, axis);
-  return html`<i class=${step.kind} title=${tooltip} .style="left:${left}%;width:${width}%"></i>`;
+  return html`<i class=${bar.kind} title=${tooltip} .style="left:${left}%;width:${width}%"></i>`;
 }
 
 function percentOfAxis(seconds, axis) {

@@ -3,6 +3,13 @@
 // Bytes have the same colour everywhere. It comes from a CSS class for their source: "peers", "registry", or "local"
 // for what a node had already. The Content-Security-Policy forbids the attribute `style`, so templates set sizes
 // through the element's property, which lit-html writes as `.style=`.
+//
+// The cells of all tables use these classes of style.css:
+//
+//   medium-up, wide-up           The column is shown only on screens of at least 720 px, or 1100 px
+//   width-s, width-m, width-l    The column's width. A column without one takes the rest
+//   numeric                      Aligned to the right
+//   ellipsis                     A long text is cut off instead of wrapped
 
 import { formatBytes, formatCount, formatNumber, shortenDigest } from "./format.js";
 import { sumOf } from "./lists.js";
@@ -30,6 +37,7 @@ const ICON_PATHS = {
 
 // -- icons, texts and links --
 
+/** The icons that name a *tone*, such as "good" or "error", have a CSS class of the same name for their colour. */
 export function icon(name) {
   return html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICON_PATHS[name]}/></svg>`;
 }
@@ -42,7 +50,7 @@ export function checkMark(meaning) {
 /** Stands for a value that is missing. */
 export const dash = html`<span class="muted">–</span>`;
 
-/** A text behind a small square in the colour of this CSS class. */
+/** A small square in the colour of this CSS class, followed by a text. */
 export const colourKey = (cssClass, text) => html`<span class="key"><i class=${cssClass}></i>${text}</span>`;
 
 /** A value with its label, for a `<dl>`. */
@@ -112,7 +120,7 @@ export function partsBar(parts, label) {
 function barSegment(part, totalSize) {
   const size = Math.max(part.size, part.received, 1); // `part.size` is 0 while it is unknown
 
-  // `received` includes the bytes that containerd had before the pull. Of a part that is "present", it had all.
+  // `received` includes the bytes that containerd had before the pull. A "present" part was complete already.
   const bytesWithoutSource = Math.max(0, part.received - part.from_peers - part.from_registry);
   const localBytes = part.state === "present" ? size : bytesWithoutSource;
 
@@ -121,7 +129,8 @@ function barSegment(part, totalSize) {
     barFill("peers", part.from_peers / size),
     barFill("registry", part.from_registry / size),
   ];
-  return html`<span class=${part.state} .style="flex-grow:${(1000 * size) / totalSize}">${fills}</span>`;
+  const widthPerMille = (1000 * size) / totalSize;
+  return html`<span class=${part.state} .style="flex-grow:${widthPerMille}">${fills}</span>`;
 }
 
 /** Fills a share of a bar, from 0 to 1, in the colour of this source. */
@@ -132,7 +141,6 @@ function barFill(source, share) {
 
 // -- controls for long lists. They keep their state in the URL, and a new filter resets the parameter `rows` --
 
-/** Returns what the operator has typed into the `searchField`. */
 export const searchText = (route) => (route.params.get("q") ?? "").trim();
 
 /** A field for the URL's parameter `q`, which it changes at each keystroke. */
@@ -187,6 +195,7 @@ export function showMoreFooter(route, totalRows) {
 export function missingReportsNote(list, whatMayBeMissing) {
   if (!list.unknown_nodes) return nothing;
 
+  // `unknown_nodes` counts the nodes without a report, and `unknown_states` counts them by the reason.
   const { pending = 0, left_out: leftOut = 0 } = list.unknown_states;
   const silent = list.unknown_nodes - pending - leftOut;
   const silentLink = html`<a href="#/nodes?unhealthy=true">${formatCount(silent, "node has", "nodes have")}</a>`;
@@ -208,7 +217,7 @@ export function missingReportsNote(list, whatMayBeMissing) {
  * @param {TemplateResult} details Says where it was found, and what exactly.
  */
 export function findingItem({ name, severity, meaning, fix }, details) {
-  const tone = ["warning", "notice"].includes(severity) ? severity : "error"; // names both a CSS class and an icon
+  const tone = ["warning", "notice"].includes(severity) ? severity : "error";
   return html`
     <li class="finding">
       <span class=${tone}>${icon(tone)}</span>
