@@ -163,7 +163,7 @@ def _describe_pending_nodes(api: KubernetesApi, namespace: str, cleaner_name: st
 
     node_names = {_target_node(pod) for pod in pending_pods if _belongs_to_daemonset(pod, cleaner_name)}
     if not node_names:
-        return "every pod has run"
+        return "no unfinished pod was found: see the DaemonSet's events"
     return f"not cleaned: {', '.join(sorted(node_names))}"
 
 

@@ -109,6 +109,12 @@ def test_timeout_names_the_nodes():
     assert api.now == 30
 
 
+def test_timeout_without_pods():
+    """If the cleaner's pods were never created, as under a quota, the error does not claim that they have run."""
+    with pytest.raises(click.ClickException, match="0 of 3 nodes cleaned after 30 s; no unfinished pod was found"):
+        Api(daemonset(0, 3)).run()
+
+
 def test_missing_rights():
     """If the pods can't be listed, the error has the reason instead of the names of the nodes that are not clean."""
     api = Api(daemonset(0, 2), pods=KubernetesError("the API server answers 403: its Role is missing"))
