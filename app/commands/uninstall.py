@@ -25,8 +25,9 @@ from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, api_ser
 
 _POLL_INTERVAL_S = 1.0
 _TIMEOUT_ADVICE = (
-    "containerd on the other nodes still asks the mirror first, gets no connection, and then asks the registry."
-    " To clean such a node, run `rykte mirror remove` in a pod on it: see docs/how-to/upgrade.md#restore-one-node"
+    "containerd on a node that is not cleaned still asks the mirror first, gets no connection, and then asks the"
+    " registry. To clean such a node, run `rykte mirror remove` in a pod on it: see"
+    " docs/how-to/upgrade.md#restore-one-node"
 )
 
 

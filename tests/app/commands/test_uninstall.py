@@ -115,6 +115,12 @@ def test_timeout_without_pods():
         Api(daemonset(0, 3)).run()
 
 
+def test_advice_is_about_the_nodes_that_are_left():
+    """It is on the nodes that are not cleaned that containerd still asks the mirror."""
+    with pytest.raises(click.ClickException, match=r"n2\. containerd on a node that is not cleaned still asks"):
+        Api(daemonset(1, 2), pods=[pod("n2")]).run()
+
+
 def test_missing_rights():
     """If the pods can't be listed, the error has the reason instead of the names of the nodes that are not clean."""
     api = Api(daemonset(0, 2), pods=KubernetesError("the API server answers 403: its Role is missing"))
