@@ -106,7 +106,7 @@ def wait_until_cleaned(
 ) -> None:
     """Wait until the cleaner's pods are ready on all nodes, and print each change on the way.
 
-    Raises `click.ClickException` after `timeout_s`, with the nodes whose pods are still pending.
+    Raises `click.ClickException` after `timeout_s`, with the nodes whose pods have yet to clean them.
     """
     deadline = clock() + timeout_s
     printed_text = ""
@@ -153,16 +153,17 @@ def _read_progress(api: KubernetesApi, namespace: str, cleaner_name: str) -> _Cl
 
 
 def _describe_pending_nodes(api: KubernetesApi, namespace: str, cleaner_name: str) -> str:
-    """Return a text with the nodes on which the cleaner's pod is Pending.
+    """Return a text with the nodes on which the cleaner's pod has yet to finish `restore`.
 
-    We don't go by readiness: a pod in a later phase has run `restore`, even if it is not ready.
+    Such a pod is Pending. We don't go by readiness: a pod in a later phase has run `restore`, even if it is not ready.
     """
     try:
         pending_pods = api.select("pods", namespace, {"status.phase": "Pending"})
     except KubernetesError as error:
         return f"the nodes that are left are unknown: {error}"
 
-    node_names = {_target_node(pod) for pod in pending_pods if _belongs_to_daemonset(pod, cleaner_name)}
+    cleaner_pods = [pod for pod in pending_pods if _belongs_to_daemonset(pod, cleaner_name)]
+    node_names = {_target_node(pod) for pod in cleaner_pods if not _has_run_init_containers(pod)}
     if not node_names:
         return "no unfinished pod was found: see the DaemonSet's events"
     return f"not cleaned: {', '.join(sorted(node_names))}"
@@ -171,6 +172,14 @@ def _describe_pending_nodes(api: KubernetesApi, namespace: str, cleaner_name: st
 def _belongs_to_daemonset(pod: Mapping[str, Any], daemonset_name: str) -> bool:
     owners = pod["metadata"].get("ownerReferences", ())
     return any(owner["kind"] == "DaemonSet" and owner["name"] == daemonset_name for owner in owners)
+
+
+def _has_run_init_containers(pod: Mapping[str, Any]) -> bool:
+    """Return whether they have all succeeded. The pod then stays Pending until its main container has started."""
+    statuses = pod.get("status", {}).get("initContainerStatuses")
+    if not statuses:
+        return False
+    return all(status["state"].get("terminated", {}).get("exitCode") == 0 for status in statuses)
 
 
 def _target_node(pod: Mapping[str, Any]) -> str:

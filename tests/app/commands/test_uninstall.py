@@ -121,6 +121,24 @@ def test_advice_is_about_the_nodes_that_are_left():
         Api(daemonset(1, 2), pods=[pod("n2")]).run()
 
 
+@pytest.mark.parametrize(
+    ("init_states", "left"),
+    [
+        ([{"terminated": {"exitCode": 0}}], "n3"),
+        ([{"terminated": {"exitCode": 1}}], "n2, n3"),
+        ([{"running": {}}], "n2, n3"),
+        ([{"terminated": {"exitCode": 0}}, {"waiting": {}}], "n2, n3"),
+    ],
+    ids=["succeeded", "failed", "running", "only an injected one succeeded"],
+)
+def test_pending_pod_that_has_cleaned(init_states, left):
+    """A pod whose init containers have succeeded has cleaned its node, even if it is still Pending."""
+    status = {"initContainerStatuses": [{"state": state} for state in init_states]}
+    api = Api(daemonset(1, 3), pods=[{**pod("n2"), "status": status}, pod("n3")])
+    with pytest.raises(click.ClickException, match=rf"not cleaned: {left}\."):
+        api.run()
+
+
 def test_missing_rights():
     """If the pods can't be listed, the error has the reason instead of the names of the nodes that are not clean."""
     api = Api(daemonset(0, 2), pods=KubernetesError("the API server answers 403: its Role is missing"))
