@@ -43,8 +43,12 @@ class _SuccessReportingTransport(httpx2.AsyncHTTPTransport):
 
 
 def http_status_of(error: Exception) -> int | None:
-    """Return the HTTP status in an `ApiError`, or None for any other error."""
-    return error.status.code if isinstance(error, ApiError) else None
+    """Return the status with which the API server has refused a request, or None for any other error."""
+    if isinstance(error, ApiError):  # it has no `response` if it arrives inside a running watch
+        return error.status.code
+    if isinstance(error, httpx2.HTTPStatusError):  # lightkube makes no `ApiError` for a watch that is refused at once
+        return error.response.status_code
+    return None
 
 
 def summary_of(error: Exception) -> str:

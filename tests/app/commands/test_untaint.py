@@ -34,7 +34,8 @@ asyncio.run(remover.run("rykte", {"a": "b"}, None))
 class OneNode:
     """An API server that lists one tainted node, and refuses all watches."""
 
-    def __init__(self) -> None:
+    def __init__(self, refusal_status: int = 403) -> None:
+        self.refusal_status = refusal_status
         self.patched = Event()
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
@@ -43,7 +44,7 @@ class OneNode:
         if environ["REQUEST_METHOD"] == "PATCH":
             self.patched.set()
         if environ["REQUEST_METHOD"] != "GET" or "watch" in environ["QUERY_STRING"]:
-            status = 403
+            status = self.refusal_status
             document = {"kind": "Status", "code": status, "message": "only lists are allowed"}
         start_response(f"{status} X", [("Content-Type", "application/json"), ("Connection", "close")])
         return [json.dumps(document).encode()]
@@ -86,3 +87,15 @@ def test_no_watch(tmp_path: Path, missing: str, reason: str) -> None:
             output, _ = process.communicate(timeout=60)
     assert process.returncode == 1
     assert any("no watch of" in line and reason in line for line in output.splitlines()), output
+
+
+def test_an_expired_version_is_no_warning(tmp_path: Path) -> None:
+    """If a watch is refused with the HTTP status 410, the remover lists the objects again without a warning."""
+    write_account(tmp_path)
+    with serving(OneNode(refusal_status=410), tmp_path) as api, remover(api, watch_timeout_s=600) as process:
+        lists = 0
+        while lists <= 3:  # there are three kinds of objects, so the fourth list follows a refused watch
+            line = process.stdout.readline()
+            assert line
+            assert "can't watch the cluster" not in line
+            lists += "watching the cluster" in line
