@@ -54,7 +54,7 @@ class _LazyCommandGroup(click.Group):
         if name in _LINUX_ONLY_COMMANDS and sys.platform != "linux":
             raise click.UsageError(f"`rykte {name}` runs only on Linux: run it on a node")
 
-        # For example, `pre-pull` is the function `pre_pull` in `app/plugin/pre_pull.py`.
+        # For example, `pre-pull` is the function `pre_pull` of the package `app.plugin.pre_pull`.
         package = "app.plugin" if name in _CLUSTER_COMMANDS else "app.commands"
         python_name = name.replace("-", "_")
         module = import_module(f"{package}.{python_name}")

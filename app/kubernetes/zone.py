@@ -27,7 +27,7 @@ _MAX_POLL_INTERVAL_S = 60.0
 _ZONE_LABEL = "topology.kubernetes.io/zone"
 
 
-class ZoneWatcher:
+class ZonePoller:
     """Polls a Node in the background, and passes each new zone to `announce_tags`, as `{"zone": …}`."""
 
     def __init__(self, api: KubernetesApi, node: Resource, announce_tags: Callable[[Mapping[str, str]], None]) -> None:
@@ -74,10 +74,10 @@ class ZoneWatcher:
             self._announced_tags = tags
 
 
-def zone_watcher(config: Config, membership: Membership) -> ZoneWatcher:
-    """Return the watcher for this mirror's node. Raises `KubernetesError` outside of a pod."""
+def zone_poller(config: Config, membership: Membership) -> ZonePoller:
+    """Return the poller for this mirror's node. Raises `KubernetesError` outside of a pod."""
     api = KubernetesApi(api_server_url(os.environ))
-    return ZoneWatcher(api, Resource("nodes", config.node_name), partial(add_gossip_tags, membership))
+    return ZonePoller(api, Resource("nodes", config.node_name), partial(add_gossip_tags, membership))
 
 
 def add_gossip_tags(membership: Membership, new_tags: Mapping[str, str]) -> None:

@@ -19,7 +19,7 @@ from app.bootstrap.election import Election
 from app.bootstrap.lease import LeaseBootstrapper
 from app.bootstrap.loop import Bootstrap
 from app.kubernetes.api import ACCOUNT, Conflict, KubernetesApi, KubernetesError, Resource
-from app.kubernetes.zone import ZoneWatcher
+from app.kubernetes.zone import ZonePoller
 from lab.fakes.kubernetes import lease_path
 from lab.loopback.engines import PORT, fresh_host, make_engine, wait
 from tests.contracts.membership import Recorder
@@ -241,7 +241,7 @@ def test_node_labels(server: ApiServer) -> None:
     )
     server.admin("POST", "/api/v1/nodes", {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}})
     found = dict[str, str]()
-    follower = ZoneWatcher(KubernetesApi(server.url, account), Resource("nodes", "n1"), found.update)
+    follower = ZonePoller(KubernetesApi(server.url, account), Resource("nodes", "n1"), found.update)
     wait(lambda: follower.poll() > 0 and found == {"zone": "a"})
     follower.stop()
 

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from app.config.config import Config
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from app.kubernetes.zone import ZoneWatcher, add_gossip_tags, zone_tag, zone_watcher
+from app.kubernetes.zone import ZonePoller, add_gossip_tags, zone_poller, zone_tag
 from lab.fakes.kubernetes import FakeKubernetes, write_account
 from lab.fakes.membership import FakeCluster
 from tests.contracts.membership import Recorder
@@ -32,8 +32,8 @@ class _World:
         self.api = KubernetesApi(f"http://127.0.0.1:{self.server.server_port}", folder)
         self.labels: list[Mapping[str, str]] = []
 
-    def follower(self, name: str = "n1") -> ZoneWatcher:
-        return ZoneWatcher(self.api, Resource("nodes", name), self.labels.append)
+    def follower(self, name: str = "n1") -> ZonePoller:
+        return ZonePoller(self.api, Resource("nodes", name), self.labels.append)
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def test_labels_beside_large_tags(world: _World) -> None:
     membership = FakeCluster().node("n1", {"node": "x" * 600})
     membership.start(Recorder())
     with capture_logs() as logs:
-        ZoneWatcher(world.api, Resource("nodes", "n1"), partial(add_gossip_tags, membership)).update_zone()
+        ZonePoller(world.api, Resource("nodes", "n1"), partial(add_gossip_tags, membership)).update_zone()
     assert [each["event"] for each in logs] == ["the node's zone can't be announced"]
     membership.stop()
 
@@ -100,7 +100,7 @@ def test_outside_of_a_pod_the_options_are_refused(monkeypatch: pytest.MonkeyPatc
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     config = Config.from_options(_GIVEN)
     with pytest.raises(KubernetesError, match="is this a pod"):
-        zone_watcher(config, FakeCluster().node("n1"))
+        zone_poller(config, FakeCluster().node("n1"))
 
 
 @pytest.mark.parametrize(
