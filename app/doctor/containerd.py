@@ -26,8 +26,9 @@ from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE
+from app.hosts.check_file import RegistryHeaders
 from app.hosts.lookup import read_routes
-from app.hosts.routes import RegistryHeaders, Routes
+from app.hosts.routes import Routes
 from app.oci.key import InvalidName, parse_registry
 
 #: What a finding calls the origin of the settings that containerd has reported itself.

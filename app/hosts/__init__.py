@@ -7,7 +7,7 @@ blocks is what would be there without Rykte** (docs/decisions/0021-blocks.md).
 
 **One run of `rykte mirror add`** (`app/commands/mirror.py`). Read the files in this order:
 
-1. `files.py` chooses the directories, and takes each of them through the next steps.
+1. `selection.py` chooses the directories, and `files.py` takes each of them through the next steps.
 2. `originals.py` finds the settings that the registry would have without Rykte.
 3. `plan.py` says what the new file must mean: first the mirrors (`mirrors.py`), and then those settings. `layouts.py`
    adds the entry by which the mirror learns that the registry has failed. `dotted.py` has the rare forms of a host.
@@ -15,8 +15,9 @@ blocks is what would be there without Rykte** (docs/decisions/0021-blocks.md).
    else we need in order to restore the file, such as its mode.
 5. `registry_directory.py` puts the file in place, or restores the original, which `strip.py` gets back from our file.
 
-`watch.py` repeats the command when other programs change the files. `routes.py` and `checks.py` prepare for the checks
-by which the mirror finds out whether a registry is down, and `exchange.py` passes data between command and mirror.
+`watch.py` repeats the command when other programs change the files. `routes.py`, `check_file.py` and `checks.py`
+prepare for *checks*, by which the mirror finds out whether a registry is down. `exchange.py` passes data between
+command and mirror.
 
 containerd's own rules are in `registries.py` (which directory it reads) and `schema.py` (what a file means).
 `lookup.py` and `certs_directory.py` read the directories, and `atomic.py` and `lock.py` make it safe to change them.
@@ -33,6 +34,7 @@ containerd's own rules are in `registries.py` (which directory it reads) and `sc
 | server | The host that containerd tries last: `server` at the top of the file, or else the registry itself |
 | entry | A host that is our mirror. The *plain* entry comes before the other hosts, and the *last* entry after them |
 | original | The hosts.toml that a directory would have without Rykte. It may be a link, or missing |
+| boot file | A hosts.toml from a node's boot script, which names the mirrors of other nodes |
 | learned | Said of a registry that the mirror has seen the node use, and has listed for us |
 | strict | Said of a registry whose tags the mirror must not resolve (`--strict-registry`) |
 | air gap | With `--no-upstream`, containerd may ask only the mirrors |

@@ -1,11 +1,12 @@
-"""Writes the directories with which containerd checks whether one host is down. `routes.py` explains their content."""
+"""Writes the directories with which containerd checks whether one host is down. `check_file.py` explains them."""
 
 from pathlib import Path
 
 from app.hosts.atomic import FileSnapshot, FileSystem
+from app.hosts.check_file import CHECKS_DIRECTORY, CONTROL_REGISTRY, DEAD_END, RegistryHeaders
 from app.hosts.lookup import HOSTS_FILE, read_hosts_files
 from app.hosts.registries import DEFAULT
-from app.hosts.routes import CHECKS_DIRECTORY, CONTROL_REGISTRY, DEAD_END, RegistryHeaders, parse_route
+from app.hosts.routes import parse_route
 
 # Only root may read these files, because they have the credentials of the operator's hosts.
 _DIRECTORY_MODE = 0o700

@@ -42,8 +42,9 @@ def insert_blocks(settings: bytes, original: FileSnapshot | None, *, is_restrict
     note = BlockNote.describe(original, is_restricted=is_restricted, requested_name=requested_name)
     comments = note.to_comment() if original else ADVICE_IN_NEW_FILE + note.to_comment()
 
-    # A block must begin on a line of its own. So a last line without a newline gets one, but keeps it only if a block
-    # follows. The note tells `strip.py` to take it away again.
+    # A block must begin on a line of its own. So if the text ends in `a = 1` without a newline, we add one. If our
+    # last block follows that line, the newline stays, and the note tells `strip.py` to take it away. If all blocks
+    # stand above that line, we take it away here.
     whole_lines = text + b"\n" if note.lacked_newline else text
     for content in _possible_forms(whole_lines, settings, comments):
         if note.lacked_newline and not content.endswith(END_MARKER):

@@ -38,7 +38,8 @@ def locked(path: Path, timeout_s: float = 60.0) -> Iterator[None]:
                     path.unlink(missing_ok=True)
                 return
         finally:
-            fcntl.flock(fd, fcntl.LOCK_UN)  # with gevent's patch, `close` takes effect only later
+            # `close` alone is not enough in a process that gevent has patched, where it takes effect only later.
+            fcntl.flock(fd, fcntl.LOCK_UN)
             os.close(fd)
 
         if time.monotonic() >= deadline:

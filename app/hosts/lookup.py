@@ -5,8 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from app.hosts.atomic import FileSystem
+from app.hosts.check_file import NO_HEADERS, RegistryHeaders
 from app.hosts.registries import DEFAULT, Registry
-from app.hosts.routes import NO_HEADERS, RegistryHeaders, Route, parse_route
+from app.hosts.routes import Route, parse_route
 
 HOSTS_FILE = "hosts.toml"
 

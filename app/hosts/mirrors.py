@@ -41,8 +41,8 @@ class Mirrors:
     header: Mapping[str, str] = field(default_factory=dict)
     #: Options of hosts.toml for single mirrors, by URL. Each replaces our default of the same name.
     options: Mapping[str, HostOptions] = field(default_factory=dict)
-    #: Whether containerd's own configuration file proves that its version is 2.x. Only this may decide what the
-    #: operator's files mean.
+    #: Whether containerd's own configuration file proves that its version is 2.x. The versions read some of the
+    #: operator's files differently, and for those we rely on this proof, since `containerd` may be only the default.
     is_surely_2: bool = False
     #: The beginnings of the image names that `--strict-registry` has given, such as `a.test/` or `a.test/team/`.
     strict_prefixes: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""The *note*: a comment in our first block that records what a hosts.toml's text can't show. Pure.
+"""The *note*: a comment in our first block that records what a hosts.toml's text can't show. Reads no files.
 
 We keep no backup of the operator's file, yet we change more than its text. A file with the mirror's token gets another
 mode and owner, and a link gives way to a regular file. To undo that, we note what was there:
@@ -105,7 +105,7 @@ class BlockNote:
             return b""
         return b"# rykte: note: %b\n" % " ".join(words).encode(errors="replace")
 
-    def apply_to(self, current: FileSnapshot) -> FileSnapshot | None:
+    def apply_if_trusted(self, current: FileSnapshot) -> FileSnapshot | None:
         """Return this note's file with the noted mode, owner and link, or None if they are missing or not trusted."""
         may_others_write = current.uid != os.geteuid() or current.mode & (stat.S_IWGRP | stat.S_IWOTH)
         is_invalid_link = self.link is not None and "\0" in self.link

@@ -101,7 +101,9 @@ class OriginalsFinder:
             shared.toml          the operator's settings
         """
         path = start
-        must_exist = start.parent  # a directory needs no hosts.toml, but a link needs its target
+
+        # At first only the directory must exist, since it needs no hosts.toml. After a link, the link's target must.
+        must_exist = start.parent
         for _ in range(_MAX_LINKS):
             if not must_exist.exists():
                 break
@@ -120,7 +122,8 @@ class OriginalsFinder:
         own_file = Path(os.path.realpath(directory.path)) / HOSTS_FILE
         others_targets = {os.path.realpath(link.target) for link in self._links if link.directory != directory.path}
 
-        # If our file is still a link itself, `realpath` has followed the others' links through it, to its target.
+        # Say that b.test/hosts.toml is a link to our a.test/hosts.toml. The first test finds that. But if ours is still
+        # a link to shared.toml, `realpath` has led b.test on to shared.toml, which the second test finds.
         return str(own_file) in others_targets or os.path.realpath(own_file) in others_targets
 
     def _find_links(self) -> list[_HostsLink]:

@@ -22,7 +22,7 @@ _NAME_WITH_PORT_IN_UNDERSCORES = re.compile(r"^(.+)_([0-9]+)_$", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Registry:
-    """A registry to be mirrored."""
+    """A registry, or `_default`, which stands for all that have no directory of their own."""
 
     #: Its host and port as image names write them, or `_default`.
     host: str

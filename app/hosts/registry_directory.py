@@ -112,8 +112,8 @@ class RegistryDirectory:
 
     def _find_original(self) -> FileSnapshot | None:
         stripped = strip_blocks(self.current) if self.current else None
-        has_text_beside_blocks = stripped != self.current
-        if stripped and has_text_beside_blocks and self._is_made_by_us and self._was_appended_to_default(stripped):
+        has_blocks = stripped != self.current
+        if stripped and has_blocks and self._is_made_by_us and self._was_appended_to_default(stripped):
             return None
         return stripped
 
@@ -162,7 +162,7 @@ class RegistryDirectory:
         return self._report(HostsOutcome.REMOVED, message)
 
     def _free_path_aside(self) -> Path:
-        # The operator may well repeat a copy that had no effect, and the earlier one must not be overwritten.
+        # Strays may land here again, and those that were moved aside earlier must not be overwritten.
         short_name = self.path.name[:_MAX_MOVED_NAME_LENGTH]
         number = 1
         while True:

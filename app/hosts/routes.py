@@ -1,64 +1,41 @@
-"""Says where containerd goes after the mirror, and lets a check of the registry go there too. Pure.
+"""Reads from a hosts.toml its *route*: the hosts that containerd asks apart from the mirror. Pure.
 
-Before the mirror resolves a tag in the registry's place, it has containerd *check* whether the registry is really down
-(`app/upstream/check.py`). But containerd reports only one error for all hosts of a hosts.toml, and one of them is the
-mirror itself. So a check asks each host separately. For that, each host gets a directory of its own, which containerd
-reads in place of its `config_path`:
+The mirror resolves a tag only if all hosts that normally do so are down. To find that out, it has containerd *check*
+each of them, with a file that names only this host (`check_file.py`). The route tells it which hosts these are.
 
-    .rykte-checks/LABEL/_default/hosts.toml       the host with all its options and headers, and no mirror
-    .rykte-checks/LABEL/127.0.0.1:0/hosts.toml    shows that containerd reads this directory; see `CONTROL_REGISTRY`
+For example, in the directory `a.test`:
 
-The first file looks like this. Its `server` is there only to fail at once; see `DEAD_END`.
+    [host."http://127.0.0.1:7950"]            the mirror, which is left out
+    [host."https://cache.test"]               `Route.hosts[0]`
+    [host."https://a.test"]                   `Route.hosts[1]`
+    [host."http://127.0.0.1:7950/last/v2"]    `Route.last_address`
 
-    server = "http://127.0.0.1:0/rykte-check"
-    [host."https://cache.test/v2"]
-    ca = "../../../a.test/ca.crt"
-    override_path = true
-
-The label is a hash of that file, so a directory never has outdated settings. `parse_route` turns one hosts.toml into
-two results: these files, which `checks.py` writes, and a `Route`, which tells the mirror which of them to use.
+The fourth host is the mirror's *last entry*: a request there shows that the hosts before it have failed. After all
+hosts, containerd asks the file's *server*. Here that is a.test by default, which is in the route already.
 
 Source: containerd's docs/hosts.md.
 """
 
-import hashlib
 import posixpath
 import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-import tomli_w
-
+from app.hosts.check_file import NO_HEADERS, RegistryHeaders, check_file_text, label_of, with_headers
 from app.hosts.mirrors import has_token
 from app.hosts.registries import DEFAULT, Registry
 from app.hosts.schema import (
-    PATH_OPTIONS,
     WRITTEN_BY_RYKTE,
     HostOptions,
-    connection_options,
     find_mistakes,
-    rebase_paths,
     resolves_tags,
     server_options,
 )
 from app.oci.entry import Entry
 from app.oci.key import api_host, is_local_registry
-
-CHECKS_DIRECTORY = ".rykte-checks"
-#: If containerd ignored a check's directory, it would ask other hosts than we think. To find that out, the mirror has
-#: it pull from this made-up registry, as the control of an experiment. No process can listen on port 0, so the pull
-#: fails at once, and its error names `DEAD_END` only if containerd has read the directory.
-CONTROL_REGISTRY = "127.0.0.1:0"
-#: The `server` of a check's files. containerd repeats requests to the host that it asks last, which would triple a
-#: check's time if that were the real one.
-DEAD_END = f"http://{CONTROL_REGISTRY}/rykte-check"
-
-#: The `registry.headers` of containerd's configuration: the values of each header field, which all hosts get.
-RegistryHeaders: TypeAlias = Mapping[str, Sequence[str]]
-NO_HEADERS: RegistryHeaders = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +68,8 @@ class Route:
 
     @property
     def secret_address(self) -> str | None:
-        """Where the mirror may ask for a pull secret: only on loopback, since containerd sends it without TLS."""
+        """The address at which the mirror may respond 401, to make containerd send the pod's pull secret."""
+        # containerd sends the secret without TLS, so it must not leave the node.
         if self.last_address and is_local_registry(self.last_address):
             return self.last_address
         return None
@@ -99,11 +77,11 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """All that a check must know of a node's settings."""
+    """The routes of all hosts.toml files of a node."""
 
     certs_dir: str = ""  # as containerd sees it
     by_directory: Mapping[str, Route] = field(default_factory=dict)
-    #: Whether the hosts' files include the `RegistryHeaders`. A gateway may respond 502 to a check without them.
+    #: Whether the files for checks have the `RegistryHeaders`. A gateway may respond 502 to a check without them.
     knows_headers: bool = False
 
     def of(self, registry: str) -> Route:
@@ -117,6 +95,9 @@ class Routes:
         """Return the hosts that containerd may ask apart from the mirror and the registry itself, such as a cache."""
         own_names = registry.removesuffix(":443"), api_host(registry)
         return [name for name in self.of(registry).host_names if name not in own_names]
+
+
+# -- From a hosts.toml to its route ----------------------------------------------
 
 
 class ParsedRoute(NamedTuple):
@@ -135,8 +116,8 @@ class _HostTable(NamedTuple):
 class _Upstream(NamedTuple):
     """A host or server that is not a mirror."""
 
-    #: Its URL up to `/v2`, or "" if it is the registry itself, and the directory does not tell us that URL.
-    api_url: str
+    #: Its URL up to `/v2`. None stands for the registry itself where we don't know its URL, as in `_default`.
+    api_url: str | None
     options: HostOptions
     follows_last_entry: bool
 
@@ -158,15 +139,17 @@ def _build_route(directory: str, tables: Sequence[_HostTable], headers: Registry
     upstreams = _find_upstreams(tables, registry_api_url)
     resolvers = [upstream for upstream in upstreams if resolves_tags(upstream.options)]
 
+    # A check's file leaves out the options that don't matter, so equal files mean that two hosts are asked alike.
+    text_for_bare_registry = check_file_text(registry_api_url, options={}, directory=directory)
     check_files: dict[str, str] = {}
     hosts: list[UpstreamHost] = []
     for resolver in resolvers:
-        text = _check_file(resolver.api_url, _with_headers(resolver.options, headers), directory)
-        label = hashlib.sha256(text.encode()).hexdigest()[:32]
+        text = check_file_text(resolver.api_url, with_headers(resolver.options, headers), directory)
+        label = label_of(text)
         check_files[label] = text
 
-        # The server and our copy of it give the same file, and need only one check. It takes the later place.
-        host = UpstreamHost(label, is_plain=text == _check_file(registry_api_url, {}, directory))
+        # Two hosts with the same file need only one check, as a.test above. It takes the later place.
+        host = UpstreamHost(label, is_plain=text == text_for_bare_registry)
         if host in hosts:
             hosts.remove(host)
         hosts.append(host)
@@ -188,7 +171,8 @@ def _build_route(directory: str, tables: Sequence[_HostTable], headers: Registry
     return ParsedRoute(route, check_files)
 
 
-def _find_upstreams(tables: Sequence[_HostTable], registry_api_url: str) -> list[_Upstream]:
+def _find_upstreams(tables: Sequence[_HostTable], registry_api_url: str | None) -> list[_Upstream]:
+    """Return the tables that are no mirror, in containerd's order."""
     mirror_addresses = _find_mirror_addresses(tables)
     upstreams = []
     follows_last_entry = False
@@ -206,6 +190,7 @@ def _find_mirror_addresses(tables: Sequence[_HostTable]) -> set[str]:
     """Return the addresses of the hosts that are Rykte, on this node or on another."""
     addresses = set()
     for url, options in tables:
+        # Only Rykte gets our token, or has a URL with a suffix such as /last/v2.
         entry, address = Entry.of_url(url)
         if has_token(options) or entry is not Entry.PLAIN:
             addresses.add(address)
@@ -227,42 +212,11 @@ def _find_last_address(tables: Sequence[_HostTable]) -> str | None:
     return None
 
 
-def _check_file(api_url: str, options: HostOptions, directory: str) -> str:
-    """Return a hosts.toml with only this host."""
-    # It gets no `dial_timeout`, or a slow connection would count as an outage. `api_url` is complete already.
-    kept = connection_options(options) | {"override_path": True}
-    for name in kept.keys() & PATH_OPTIONS:
-        kept[name] = rebase_paths(kept[name], f"../../{directory}")
-    kept = dict(sorted(kept.items()))  # so that the same options give the same label
-
-    # If we don't know the registry's URL, containerd has to find it, as it does for a file without `server`.
-    if not api_url:
-        return tomli_w.dumps({**kept, "host": {}})
-    return tomli_w.dumps({"server": DEAD_END, "host": {api_url: kept}})
-
-
-def _with_headers(options: HostOptions, headers: RegistryHeaders) -> HostOptions:
-    """Return a host's options with these header fields too. Their values come before the host's own, as in a pull.
-
-    A check could pass them to containerd with its request instead. But containerd would not send those to the
-    registry's token service, as it does in a pull. If a gateway there demanded them, each check would fail, and the
-    mirror would see an outage. It would then resolve tags in the registry's place, and so give a private image to a pod
-    that has no secret for it.
-    """
-    merged = dict(options.get("header", {}))
-    for name, values in headers.items():
-        own_values = merged.get(name, [])
-        if isinstance(own_values, str):
-            own_values = [own_values]
-        merged[name] = [*values, *own_values]
-    return {**options, "header": merged}
-
-
-def _registry_api_url(directory: str) -> str:
-    """Return the URL that containerd asks by default, or "" for `_default` and for a registry on localhost."""
+def _registry_api_url(directory: str) -> str | None:
+    """Return the URL that containerd asks by default, or None for `_default` and for a registry on localhost."""
     registry = Registry.of_directory(directory)
     if registry is None or is_local_registry(registry.host):
-        return ""
+        return None
     return f"https://{api_host(registry.host)}/v2"
 
 

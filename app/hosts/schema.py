@@ -164,9 +164,9 @@ def settings_of(content: bytes) -> dict[str, Any]:
 
 
 def hosts_with_tables(content: bytes) -> set[str]:
-    """Return the hosts that have a line `[host."URL"]`, as opposed to only dotted keys or an inline table.
+    """Return the hosts that have a line such as `[host."URL"]` or `[host."URL".header]`.
 
-    TOML makes no difference between these forms, but containerd does.
+    The others have only dotted keys or an inline table. TOML makes no difference between these, but containerd does.
     """
     urls: set[str] = set()
     for header in re.findall(TABLE_HEADER, content, re.MULTILINE):

@@ -1,11 +1,22 @@
-"""Takes our blocks out of a hosts.toml, which gives the file that would be there without Rykte. Pure.
+"""Takes our blocks out of a hosts.toml, which gives the file that would be there without Rykte. Reads no files.
 
-Usually, it is enough to delete the lines from each BEGIN marker to its END marker, and to uncomment those that we have
-commented out (`blocks.py` shows the format). But people and programs edit the file while our blocks are in it. Their
-settings must not get lost, and the mirror's token must not stay. The second half of this file deals with such edits.
+A *block* is the lines from `# BEGIN rykte` to `# END rykte` (`blocks.py`). One of them may be a *note* of what the
+original was, such as its mode (`note.py`). Usually, we delete the blocks, and uncomment the lines that we have prefixed
+with `#rykte#`. But people and programs edit the file while our blocks are in it, and the mirror's token must still go:
+
+| The edit | What we do |
+| --- | --- |
+| Text outside of the blocks | It stays |
+| Keys in a block, just before its first table | They stay (`_foreign_keys_in`) |
+| Anything else in a block | It goes with the block |
+| A marker is lost | We find our tables by their options (`_without_our_tables`) |
+| Text is added to a file that has replaced a link | The same, and the link does not come back |
+
+The last two cases can lose a table that the operator has appended; `_without_our_tables` says when.
 """
 
 import re
+from collections.abc import Iterable
 from dataclasses import replace
 from urllib.parse import unquote_to_bytes
 
@@ -27,31 +38,36 @@ _ANY_COMMENT = re.compile(rb"(?m)^[ \t]*#.*\n?")
 
 def strip_blocks(current: FileSnapshot) -> FileSnapshot | None:
     """Return the file or link that would be in place of this file without Rykte, or None if there would be none."""
-    text = operators_text(current.content)
-    if text == current.content:
+    text_outside_blocks = operators_text(current.content)
+    if text_outside_blocks == current.content:
         return current
 
     note = read_note(current.content)
-    if note.link is not None:
-        # The link comes back, unless we don't trust the note, or somebody has added text to the file in its place.
-        link = note.apply_to(current)
-        if link and not text:
-            return link
-        # The file then stays a file. It keeps the settings that we have copied from the link's target into our block.
-        text = _without_our_tables(current.content)
+    if note.link is None:
+        return _restored_file(current, note, text=text_outside_blocks)
 
-    # If nothing is left, we have created the file.
+    # Our file has replaced a link. That comes back if we trust the note, and nobody has added text to the file.
+    trusted_link = note.apply_if_trusted(current)
+    if trusted_link and not text_outside_blocks:
+        return trusted_link
+
+    # Otherwise a file must do the link's job. Our block has the settings of the link's target, so it can't go whole.
+    # If it has none of them, as with `--no-upstream`, this leaves neither a file nor the link.
+    return _restored_file(current, note, text=_without_our_tables(current.content))
+
+
+def _restored_file(current: FileSnapshot, note: BlockNote, *, text: bytes) -> FileSnapshot | None:
+    """Return the regular file with this text that takes the place of `current`, or None if there should be none."""
+    # Without text, there is no file to restore, unless the operator had an empty one.
     if not text and not note.was_empty:
         return None
-    return replace(_with_old_access(current, note), content=text)
 
-
-def _with_old_access(current: FileSnapshot, note: BlockNote) -> FileSnapshot:
-    """Return the file with the original's mode and owner, unless the operator has chosen others since we wrote it."""
-    noted = note.apply_to(current)
-    if noted and not noted.link and restrict_access(noted) == current:
-        return noted
-    return current
+    # The original's mode and owner come back if the file still has those that we gave it. Otherwise the operator has
+    # chosen new ones since.
+    original = note.apply_if_trusted(current)
+    if original and not original.link and restrict_access(original) == current:
+        return replace(original, content=text)
+    return replace(current, content=text)
 
 
 def read_note(content: bytes) -> BlockNote:
@@ -68,7 +84,8 @@ def operators_text(content: bytes) -> bytes:
 
     text = COMMENTED_OUT_LINE.sub(_uncomment, text)
 
-    # We have added a newline to a last line that had none. It must stay if the operator has appended further lines.
+    # If the original ended in `a = 1` without a newline, we have added one before our last block. It goes again, unless
+    # the operator has appended lines after that block.
     if read_note(content).lacked_newline and content.endswith(END_MARKER):
         text = text.removesuffix(b"\n")
     return text
@@ -97,7 +114,7 @@ def _foreign_keys_in(block: bytes) -> bytes:
     before_first_table, *_ = split_sections(block)
     keys = _ANY_COMMENT.split(before_first_table)[-1]
 
-    # Our own keys stand there too if the header of our first table was deleted.
+    # If somebody has deleted the line `[host.…]`, these are the options of our own table, which may have the token.
     if WRITTEN_BY_RYKTE.encode() in keys or b"Bearer rykte_" in keys:
         return b""
     return keys
@@ -121,15 +138,10 @@ def _without_our_tables(text: bytes) -> bytes:
         [host."https://cache.test"]
     """
     sections = split_sections(text)
+    our_urls = _find_our_hosts(sections)
 
-    # One host can have several sections, such as `[host."URL"]` and `[host."URL".header]`.
-    our_urls = set()
-    for section in sections:
-        for url, options in settings_of(section).get("host", {}).items():
-            if WRITTEN_BY_RYKTE in options or has_token(options):
-                our_urls.add(url)
-
-    # In a file that we have created, and in the commented form, we have written all settings.
+    # We have written all settings of a file whose top says so, or whose original lines we have commented out. We can't
+    # tell a table that was appended later from those, so it goes too.
     is_all_ours = WRITTEN_BY_RYKTE in settings_of(sections[0]) or COMMENTED_OUT_LINE.search(text)
 
     # The comments in our sections stay, because they may be the operator's, or lines that we have commented out.
@@ -141,3 +153,13 @@ def _without_our_tables(text: bytes) -> bytes:
         else:
             kept += section
     return OUR_COMMENT.sub(b"", kept)
+
+
+def _find_our_hosts(sections: Iterable[bytes]) -> set[str]:
+    """Return the URLs of our hosts. Each can have several sections, as `[host."URL"]` and `[host."URL".header]`."""
+    urls = set()
+    for section in sections:
+        for url, options in settings_of(section).get("host", {}).items():
+            if WRITTEN_BY_RYKTE in options or has_token(options):
+                urls.add(url)
+    return urls

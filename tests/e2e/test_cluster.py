@@ -20,8 +20,8 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
+from app.hosts.check_file import CHECKS_DIRECTORY
 from app.hosts.registry_directory import MADE_BY_RYKTE
-from app.hosts.routes import CHECKS_DIRECTORY
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from lab.built_image import build_image
 from lab.docs.blocks import shell_blocks

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from app.access.access import CLOCK_TOLERANCE_S, containerd_token, http_key
-from app.hosts.routes import CHECKS_DIRECTORY
+from app.hosts.check_file import CHECKS_DIRECTORY
 from lab.nodes import clock_behind
 from lab.nodes.containerd import Release
 from lab.nodes.image import MEBIBYTE, Image

@@ -7,11 +7,12 @@ import pytest
 
 from app.access.access import containerd_token
 from app.doctor.containerd import find_routes, read_registry_headers
+from app.hosts.check_file import CHECKS_DIRECTORY, DEAD_END, RegistryHeaders
 from app.hosts.files import HostsFiles
 from app.hosts.lookup import read_routes
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
-from app.hosts.routes import CHECKS_DIRECTORY, DEAD_END, RegistryHeaders, Route, Routes, parse_route
+from app.hosts.routes import Route, Routes, parse_route
 
 OURS = "http://127.0.0.1:7950"
 TOKEN = containerd_token(b"key")
