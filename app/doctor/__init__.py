@@ -13,9 +13,10 @@ files in this order:
 2. `inspection.py` goes through the topics once. It uses these files:
    - `node.py` for what the node reports about itself, with `throttling.py` for its CPU limit.
    - `testpull.py` to learn whether containerd asks the mirror at all.
-   - `containerd.py` and `config_path.py` for containerd's configuration, or `docker.py` for that of Docker.
-   - `hosts.py`, `hosts_tags.py` and `hosts_upkeep.py` for the hosts.toml files. Begin with `hosts_file.py`, which reads
-     them, and `hosts_mirrors.py`, which finds the mirrors among their hosts.
+   - `containerd.py` for containerd's version, and `docker.py` for Docker's configuration.
+   - `containerd_files.py`, `containerd_settings.py` and `config_path.py` for containerd's configuration.
+   - `hosts.py`, `hosts_strict.py`, `hosts_last_entry.py` and `hosts_upkeep.py` for the hosts.toml files. Begin with
+     `hosts_file.py`, which reads them, and `hosts_mirrors.py`, which finds the mirrors among their hosts.
    - `peers.py` for the other mirrors. `network.py` sends the requests to them, and to the hosts of a hosts.toml.
 3. `node_doctor.py` decides when a running node is inspected, confirms new faults, and logs them. `wiring.py` connects
    it with the other parts of the node.

@@ -14,14 +14,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from app.doctor.containerd import (
-    INVALID_VALUE_ERRORS,
-    RUNNING_CONFIGURATION,
-    ContainerdSettings,
-    ContainerdVersion,
-    UnreadableConfig,
-    read_with_imports,
-)
+from app.doctor.containerd import ContainerdVersion
+from app.doctor.containerd_files import INVALID_VALUE_ERRORS, UnreadableConfig, read_with_imports
+from app.doctor.containerd_settings import RUNNING_CONFIGURATION, ContainerdSettings
 from app.doctor.diagnosis import Finding
 from app.hosts.registries import DEFAULT_CONFIG_PATH
 

@@ -50,6 +50,10 @@ class MirrorFinder:
         # report that the file lacks a mirror.
         return confirmed_mirrors or presumed_mirrors
 
+    def find_resolving_mirrors(self, file: InspectedFile) -> list[str]:
+        """Return the file's mirrors that containerd asks for tags, and not only for digests."""
+        return [mirror for mirror in self.find_mirrors(file) if mirror in file.resolving_hosts]
+
     def identify_host(self, file: InspectedFile, host: str) -> Identity | FailedRequest:
         """Return who responds at one of the file's hosts, if it gets the credential that the file has for it."""
         credential = file.credentials[host]

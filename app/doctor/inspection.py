@@ -31,14 +31,9 @@ from app.config.config import DEFAULT_CERTS_DIR
 from app.content.containerd.api import NotServed
 from app.content.values import StoreError
 from app.doctor.config_path import judge_config_path, overriding_drop_in
-from app.doctor.containerd import (
-    UNKNOWN_VERSION,
-    Containerd,
-    ContainerdSettings,
-    ContainerdVersion,
-    UnreadableConfig,
-    parse_version,
-)
+from app.doctor.containerd import UNKNOWN_VERSION, Containerd, ContainerdVersion, parse_version
+from app.doctor.containerd_files import UnreadableConfig
+from app.doctor.containerd_settings import ContainerdSettings
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic, join_names
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsInspection

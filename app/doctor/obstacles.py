@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from app.access.access import Access
 from app.config.config import Config
-from app.doctor.containerd import find_certs_dir
+from app.doctor.containerd_settings import find_certs_dir
 from app.doctor.diagnosis import Diagnosis, Finding, Topic
 from app.doctor.hosts import HostsInspection
 from app.doctor.hosts_file import read_hosts_files

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from app.content.containerd.api import ContainerdApi
-from app.doctor.containerd import find_routes
+from app.doctor.containerd_files import find_routes
 from app.oci.key import parse_image_name
 from app.upstream.check import RegistryChecker
 from app.upstream.result import UNKNOWN, WORKS

@@ -6,13 +6,9 @@ import pytest
 
 from app.config.config import Config
 from app.doctor.config_path import judge_config_path, overriding_drop_in
-from app.doctor.containerd import (
-    ContainerdSettings,
-    ContainerdVersion,
-    UnreadableConfig,
-    find_certs_dir,
-    read_configuration,
-)
+from app.doctor.containerd import ContainerdVersion
+from app.doctor.containerd_files import UnreadableConfig, read_configuration
+from app.doctor.containerd_settings import ContainerdSettings, find_certs_dir
 
 
 def test_imported_files(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from app.access.access import containerd_token
-from app.doctor.containerd import find_routes, read_registry_headers
+from app.doctor.containerd_files import find_routes, read_registry_headers
 from app.hosts.check_file import CHECKS_DIRECTORY, DEAD_END, RegistryHeaders
 from app.hosts.files import HostsFiles
 from app.hosts.lookup import read_routes

@@ -1,11 +1,14 @@
-"""Finds the hosts.toml files that let the wrong party resolve a tag, which means turning it into a digest.
+"""Finds the hosts.toml files that bypass a strict registry, or that keep containerd from reaching it.
 
-For an ordinary registry, the mirror resolves tags while the registry is down. It learns of the failure from its *last
-entry*: a second place in the file, behind the registry, which containerd reaches only if the registry has failed.
-Without that entry, pulls by tag fail in an outage although peers have the image.
+A *strict* registry (`--strict-registry`) must approve each pull. So only the registry itself may *resolve* its tags,
+which means turning them into digests. The hosts.toml, which lists the hosts that containerd asks for the registry's
+images, can break that in three ways:
 
-A *strict* registry (`--strict-registry`) must approve each pull, so only the registry itself may resolve its tags. Its
-file must lead containerd to the registry, and let it ask the mirror only for digests.
+| The file | Fault |
+| --- | --- |
+| lets containerd ask the mirror for tags, and not only for digests | `strict-tags-exposed` |
+| leads to a strict registry, but belongs to an ordinary one | `registry-behind-other-name` |
+| has the mirror as its `server`, in place of the registry | `registry-cut-off` |
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -15,9 +18,7 @@ from pathlib import Path
 from app.doctor.diagnosis import Finding, join_names
 from app.doctor.hosts_file import InspectedFile, read_file_for, url_authority
 from app.doctor.hosts_mirrors import MirrorFinder
-from app.hosts.exchange import is_learnable
 from app.hosts.registries import DEFAULT, Registry
-from app.oci.entry import Entry
 from app.oci.key import canonical_host
 
 #: What `--strict-registry '*'` becomes, both as a prefix of image names and as a host.
@@ -25,7 +26,7 @@ _ALL_REGISTRIES = ""
 
 
 @dataclass(frozen=True, slots=True)
-class TagsInspection:
+class StrictInspection:
     certs_dir: Path
     finder: MirrorFinder
     #: The beginnings of strict images' names, such as `reg.test/` for a whole registry, or `reg.test/team/`.
@@ -35,7 +36,6 @@ class TagsInspection:
         """Yield the faults of the `files` in `certs_dir`, on a node that has images of these `registries`."""
         yield from self._judge_strict_tags(registries)
         yield from self._judge_strict_proxies(files)
-        yield from self._judge_last_entries(registries)
 
     def find_cut_off_strict_registries(self, registries: Collection[str]) -> list[str]:
         """Return the strict registries that containerd never asks, because a mirror is their `server`."""
@@ -61,7 +61,7 @@ class TagsInspection:
         affected = []
         for registry in sorted(filter(self._is_wholly_strict, registries)):
             file = read_file_for(self.certs_dir, registry)
-            affected += [f"{registry} ({file.path})"] * len(self._find_resolving_mirrors(file))
+            affected += [f"{registry} ({file.path})"] * len(self.finder.find_resolving_mirrors(file))
 
         if affected:
             yield Finding("strict-tags-exposed", ", ".join(affected))
@@ -89,37 +89,6 @@ class TagsInspection:
 
         if affected:
             yield Finding("registry-behind-other-name", join_names(affected))
-
-    def _judge_last_entries(self, registries: Collection[str]) -> Iterator[Finding]:
-        """Yield the registries whose failures the mirror does not notice, so that it can't resolve their tags."""
-        affected = []
-        # `is_learnable` leaves out the registries whose tags the mirror never resolves, such as those on `localhost`.
-        for registry in sorted(filter(is_learnable, registries)):
-            file = read_file_for(self.certs_dir, registry)
-            if self._needs_last_entry(file) and Entry.LAST not in file.entries:
-                affected.append(f"{registry} ({file.path})")
-
-        # The fault's name says that the file names the mirror only once. It does not refer to `Entry.SINGLE`.
-        if affected:
-            yield Finding("hosts-single-entry", ", ".join(affected))
-
-    def _needs_last_entry(self, file: InspectedFile) -> bool:
-        resolving_mirrors = self._find_resolving_mirrors(file)
-        if not resolving_mirrors:
-            return False
-
-        # If containerd asks only mirrors, there is no failure of the registry to notice.
-        if file.is_air_gap or file.server in resolving_mirrors:
-            return False
-
-        # Bottlerocket sorts the hosts by name, so no entry can stay behind the registry. Its files name the mirror as
-        # `…/single/v2` instead, which is enough if they have just one other host.
-        has_substitute = Entry.SINGLE in file.entries and file.route.has_one_host
-        return not has_substitute
-
-    def _find_resolving_mirrors(self, file: InspectedFile) -> list[str]:
-        """Return the file's mirrors that containerd asks for tags, and not only for digests."""
-        return [mirror for mirror in self.finder.find_mirrors(file) if mirror in file.resolving_hosts]
 
     def _is_wholly_strict(self, registry: str) -> bool:
         return _ALL_REGISTRIES in self.strict_prefixes or f"{canonical_host(registry)}/" in self.strict_prefixes

@@ -1,0 +1,187 @@
+"""Finds out the settings with which containerd pulls images. The node and `rykte mirror add` need some of them too.
+
+No single source has the settings that a running containerd uses:
+
+- containerd 1.x reports them in the status of its CRI plugin.
+- containerd 2 leaves the registry settings out of that status. From 2.4 on, its plugins *export* two of them.
+- All else must come from the configuration file and the files that it imports. A pod may not see these, and containerd
+  may not have been restarted since they were changed.
+
+`ContainerdSettings` has a constructor for each source. Their rules are in docs/cri/config.md of containerd 1.x and 2.x.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Self
+
+from app.config.config import DEFAULT_CERTS_DIR, Config
+from app.config.values import seconds
+from app.doctor.containerd_files import (
+    INVALID_VALUE_ERRORS,
+    ContainerdConfigFile,
+    UnreadableConfig,
+    cri_tables,
+    merge_files,
+    read_with_imports,
+)
+from app.doctor.diagnosis import Finding
+from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE
+
+#: What a finding calls the origin of the settings that containerd has reported itself.
+RUNNING_CONFIGURATION = "containerd's running configuration"
+#: containerd's default for `max_concurrent_downloads`.
+_DEFAULT_CONCURRENT_DOWNLOADS = 3
+#: While a node waits for a layer that another node downloads, containerd may get no byte for a little more than three
+#: minutes. The timeouts that add up to this are in `app.herd.settings`.
+_MIN_PROGRESS_TIMEOUT_S = 240.0
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerdSettings:
+    """The settings that decide whether containerd asks a mirror, how long it waits, and whether it keeps layers."""
+
+    #: Where the settings come from, for the text of a finding.
+    origin: str
+    #: The directories with hosts.toml files, separated by colons. "" means that containerd reads no such files. None
+    #: means that the configuration names no directory, so that the default of containerd's version applies.
+    config_path: str | None = None
+    #: Whether containerd itself has reported `config_path`, even if `origin` names a file.
+    is_config_path_reported: bool = False
+    #: `discard_unpacked_layers`. None unless containerd has reported it, since it ignores this setting in some files.
+    discards_layers: bool | None = None
+    #: Whether the file makes the CRI plugin pull images with its own code, instead of containerd's transfer service.
+    pulls_locally: bool = False
+    #: `image_pull_progress_timeout` as it is written, such as `5m0s`. Empty if it is not set.
+    progress_timeout: str = ""
+
+    @classmethod
+    def from_status(cls, status: Mapping[str, Any]) -> Self | None:
+        """Return the settings in the CRI plugin's status, or None if it lacks them, as in containerd 2."""
+        registry_section = status.get("registry")
+        containerd_section = status.get("containerd")
+        if not registry_section or not containerd_section:
+            return None
+
+        return cls(
+            origin=RUNNING_CONFIGURATION,
+            config_path=registry_section.get("configPath") or "",
+            is_config_path_reported=True,
+            discards_layers=bool(containerd_section.get("discardUnpackedLayers")),
+            progress_timeout=str(status.get("imagePullProgressTimeout", "")),
+        )
+
+    @classmethod
+    def from_exports(cls, exports: Mapping[str, str], main_file: Path) -> Self:
+        """Return the settings that containerd's plugins export, and those of the file for the rest.
+
+        Raises `UnreadableConfig` if neither has settings.
+        """
+        if "RegistryConfigPath" not in exports:
+            return cls.from_file(main_file)
+
+        try:
+            settings = cls.from_file(main_file)
+        except UnreadableConfig:
+            settings = cls(origin=RUNNING_CONFIGURATION)
+        return replace(
+            settings,
+            config_path=exports["RegistryConfigPath"],
+            is_config_path_reported=True,
+            discards_layers=exports.get("DiscardUnpackedLayers") == "true",
+        )
+
+    @classmethod
+    def from_file(cls, main_file: Path) -> Self:
+        """Return the settings in a configuration file and its imports. Raises `UnreadableConfig`."""
+        try:
+            files = read_with_imports(main_file)
+            tables = cri_tables(merge_files(files))
+            return cls(
+                origin=str(main_file),
+                config_path=_effective_config_path(files, tables),
+                progress_timeout=_progress_timeout(tables),
+                pulls_locally=any(_selects_local_pulls(table) for table in tables),
+            )
+        except INVALID_VALUE_ERRORS as error:
+            raise UnreadableConfig(f"{main_file} is not a valid configuration of containerd: {error}") from error
+
+    @property
+    def certs_dir(self) -> Path | None:
+        """The first directory of `config_path`, if that is set."""
+        for directory in (self.config_path or "").split(":"):
+            if directory:
+                return Path(directory)
+        return None
+
+    def judge_progress_timeout(self) -> Iterator[Finding]:
+        """Yield a finding if containerd would cancel a pull that waits for the download of another node."""
+        try:
+            timeout_s = seconds(self.progress_timeout)
+        except ValueError:
+            return
+
+        # 0 means that there is no limit.
+        if 0 < timeout_s < _MIN_PROGRESS_TIMEOUT_S:
+            what = f"image_pull_progress_timeout is {self.progress_timeout} in {self.origin}"
+            yield Finding("progress-timeout-short", what)
+
+
+def find_certs_dir(config: Config) -> Path:
+    """Return the directory of the hosts.toml files: `--certs-dir`, Docker's, or what containerd's file says now."""
+    if config.certs_dir is not None:
+        return config.certs_dir
+    if config.containerd_namespace == DOCKER_NAMESPACE:
+        return DOCKER_CERTS_DIR
+
+    try:
+        settings = ContainerdSettings.from_file(config.containerd_config)
+    except UnreadableConfig:
+        return DEFAULT_CERTS_DIR
+    return settings.certs_dir or DEFAULT_CERTS_DIR
+
+
+def _effective_config_path(
+    files: Sequence[ContainerdConfigFile], merged_tables: Sequence[Mapping[str, Any]]
+) -> str | None:
+    # The last file wins, even if it has an older name for the plugin. The merged tables don't show which that was.
+    config_paths = [file.config_path for file in files if file.config_path is not None]
+    has_inline_mirrors = any(table.get("registry", {}).get("mirrors") for table in merged_tables)
+    if config_paths and config_paths[-1]:
+        return config_paths[-1]
+
+    # An empty value counts as a missing one, so the default applies. But with `registry.mirrors`, the older way to name
+    # mirrors, containerd does not use its default directories.
+    if has_inline_mirrors:
+        return ""
+    return None
+
+
+def _progress_timeout(tables: Sequence[Mapping[str, Any]]) -> str:
+    for table in tables:
+        timeout = str(table.get("image_pull_progress_timeout", ""))
+        if timeout:
+            return timeout
+    return ""
+
+
+def _selects_local_pulls(table: Mapping[str, Any]) -> bool:
+    """Return whether the CRI plugin's table has a setting that the transfer service lacks.
+
+    containerd 2.1 and later then pull with the CRI plugin's own code. Source: their `CheckLocalImagePullConfigs`.
+    """
+    # The older format has some of these settings in a table `containerd`. That is ignored if it has no runtimes.
+    # Source: `migrateConfig`.
+    settings = table
+    older_table = table.get("containerd", {})
+    if "runtimes" in older_table:
+        settings = {**older_table, **table}
+
+    flags = ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")
+    registry_tables = ("mirrors", "configs", "auths")
+    return (
+        any(settings.get(name) for name in flags)
+        or any(settings.get("registry", {}).get(name) for name in registry_tables)
+        or settings.get("disable_snapshot_annotations") is False
+        or settings.get("max_concurrent_downloads", _DEFAULT_CONCURRENT_DOWNLOADS) != _DEFAULT_CONCURRENT_DOWNLOADS
+    )
