@@ -1,4 +1,4 @@
-"""Reads containerd's configuration files, which don't tell their settings at a glance.
+"""Reads containerd's configuration files, for the doctor, the node and `rykte mirror add`.
 
 The main file can import others, whose values override its own. And the table of the CRI plugin, which pulls images for
 the kubelet, has had three names. These two files set the same option, and the second one wins:
@@ -50,7 +50,8 @@ class ContainerdConfigFile:
 
     @property
     def config_path(self) -> str | None:
-        """The file's `config_path`, or None if it has none. If it has several, the first that is not empty counts."""
+        """The file's `config_path`, or None if it has none."""
+        # A file can have the plugin's table under several names. Then the first value that is not empty counts.
         config_path = None
         for table in cri_tables(self.document):
             registry_table = table.get("registry", {})

@@ -2,8 +2,9 @@
 
 No single source has the settings that a running containerd uses:
 
-- containerd 1.x reports them in the status of its CRI plugin.
-- containerd 2 leaves the registry settings out of that status. From 2.4 on, its plugins *export* two of them.
+- containerd 1.x reports them in the status of its CRI plugin, the part that pulls images for the kubelet.
+- containerd 2 leaves the registry settings out of that status. From 2.4 on, two of the settings are among the
+  *exports*, the key-value pairs that each plugin publishes about itself.
 - All else must come from the configuration file and the files that it imports. A pod may not see these, and containerd
   may not have been restarted since they were changed.
 
@@ -43,14 +44,17 @@ class ContainerdSettings:
 
     #: Where the settings come from, for the text of a finding.
     origin: str
-    #: The directories with hosts.toml files, separated by colons. "" means that containerd reads no such files. None
-    #: means that the configuration names no directory, so that the default of containerd's version applies.
+    #: The directories with hosts.toml files, separated by colons. Two values are special:
+    #: - "": containerd reads no such files.
+    #: - None: the files name no directory, so the default of containerd's version applies.
     config_path: str | None = None
     #: Whether containerd itself has reported `config_path`, even if `origin` names a file.
     is_config_path_reported: bool = False
-    #: `discard_unpacked_layers`. None unless containerd has reported it, since it ignores this setting in some files.
+    #: `discard_unpacked_layers`. We trust only containerd's own report, since it ignores the setting in some files.
+    #: None if there is no report.
     discards_layers: bool | None = None
-    #: Whether the file makes the CRI plugin pull images with its own code, instead of containerd's transfer service.
+    #: Whether the file makes the CRI plugin pull images with its own code, instead of leaving that to containerd's
+    #: *transfer service*. The two treat `config_path` differently.
     pulls_locally: bool = False
     #: `image_pull_progress_timeout` as it is written, such as `5m0s`. Empty if it is not set.
     progress_timeout: str = ""
@@ -144,14 +148,21 @@ def find_certs_dir(config: Config) -> Path:
 def _effective_config_path(
     files: Sequence[ContainerdConfigFile], merged_tables: Sequence[Mapping[str, Any]]
 ) -> str | None:
-    # The last file wins, even if it has an older name for the plugin. The merged tables don't show which that was.
+    """Return the value for `ContainerdSettings.config_path`.
+
+    | `config_path` in the files | `registry.mirrors` | Result |
+    | --- | --- | --- |
+    | `"/certs.d"` | any | `"/certs.d"` |
+    | missing or `""` | missing | None |
+    | missing or `""` | set | `""` |
+    """
+    # The last file wins, even if it has an older name for the plugin. The merged tables don't show which file that was.
     config_paths = [file.config_path for file in files if file.config_path is not None]
-    has_inline_mirrors = any(table.get("registry", {}).get("mirrors") for table in merged_tables)
     if config_paths and config_paths[-1]:
         return config_paths[-1]
 
-    # An empty value counts as a missing one, so the default applies. But with `registry.mirrors`, the older way to name
-    # mirrors, containerd does not use its default directories.
+    # `registry.mirrors` is the older way to name mirrors. With it, containerd does not use its default directories.
+    has_inline_mirrors = any(table.get("registry", {}).get("mirrors") for table in merged_tables)
     if has_inline_mirrors:
         return ""
     return None
@@ -170,8 +181,8 @@ def _selects_local_pulls(table: Mapping[str, Any]) -> bool:
 
     containerd 2.1 and later then pull with the CRI plugin's own code. Source: their `CheckLocalImagePullConfigs`.
     """
-    # The older format has some of these settings in a table `containerd`. That is ignored if it has no runtimes.
-    # Source: `migrateConfig`.
+    # The older format has some of these settings in a subtable `containerd`. containerd 2 takes them from there only
+    # if the subtable also has `runtimes`. Source: its `migrateConfig`.
     settings = table
     older_table = table.get("containerd", {})
     if "runtimes" in older_table:

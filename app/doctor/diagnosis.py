@@ -17,7 +17,7 @@ _MAX_NAME_CHARACTERS = 200
 class Severity(StrEnum):
     #: The mirror, or a part of it, does not work.
     ERROR = "error"
-    #: The mirror works, but worse than it could.
+    #: The mirror runs, but helps less than it could, or some images can't be pulled.
     WARNING = "warning"
     #: The operator should know this, but it does not make `rykte doctor` fail.
     NOTICE = "notice"

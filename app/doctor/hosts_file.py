@@ -42,7 +42,6 @@ class InspectedFile:
     #: The mistake that makes containerd ignore the file.
     mistake: str | None = None
 
-    #: The parsed TOML.
     document: Mapping[str, Any] = field(default_factory=dict)
     #: The URLs of the hosts, in the order in which containerd asks them.
     hosts: Sequence[str] = ()
@@ -60,9 +59,9 @@ class InspectedFile:
     ipv6_table_host: str | None = None
 
     #: Whether the file has lines of `mirror add`, which begin with `# BEGIN rykte`.
-    is_edited_by_us: bool = False
+    is_edited_by_mirror_add: bool = False
     #: Whether that command has also created the file. It then puts the option `written_by_rykte` at the top.
-    is_created_by_us: bool = False
+    is_created_by_mirror_add: bool = False
 
     @property
     def directory_name(self) -> str:
@@ -82,7 +81,7 @@ class InspectedFile:
     @property
     def is_air_gap(self) -> bool:
         """Whether `mirror add --no-upstream` has written the file."""
-        if not self.is_edited_by_us or Entry.LAST in self.entries:
+        if not self.is_edited_by_mirror_add or Entry.LAST in self.entries:
             return False
 
         # We recognize that by a server that repeats one of the hosts with all its options. The options of the server
@@ -148,8 +147,8 @@ def read_hosts_file(path: Path) -> InspectedFile:
         server=document.get("server"),
         route=route,
         ipv6_table_host=ipv6_match[1] if ipv6_match else None,
-        is_edited_by_us=BEGIN_MARKER in text,
-        is_created_by_us=WRITTEN_BY_RYKTE in document,
+        is_edited_by_mirror_add=BEGIN_MARKER in text,
+        is_created_by_mirror_add=WRITTEN_BY_RYKTE in document,
     )
 
 

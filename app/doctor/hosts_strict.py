@@ -21,7 +21,7 @@ from app.doctor.hosts_mirrors import MirrorFinder
 from app.hosts.registries import DEFAULT, Registry
 from app.oci.key import canonical_host
 
-#: What `--strict-registry '*'` becomes, both as a prefix of image names and as a host.
+#: `--strict-registry '*'` makes all registries strict. It becomes the empty prefix, whose host is empty too.
 _ALL_REGISTRIES = ""
 
 
@@ -39,29 +39,37 @@ class StrictInspection:
 
     def find_cut_off_strict_registries(self, registries: Collection[str]) -> list[str]:
         """Return the strict registries that containerd never asks, because a mirror is their `server`."""
-        # The node can't pull from such a registry, so `registries` may lack it, and we begin with the option's values.
-        # For `*` we look at `_default`, the file of all registries without a directory.
-        strict_registries = {DEFAULT if host == _ALL_REGISTRIES else host for host in self._strict_hosts}
-        # The option names no ports. `reg.test` also makes `reg.test:5000` strict, which may have a different file.
-        strict_registries |= {registry for registry in registries if canonical_host(registry) in self._strict_hosts}
-
         affected = []
-        for registry in sorted(strict_registries):
+        for registry in sorted(self._list_strict_registries(registries)):
             file = read_file_for(self.certs_dir, registry)
             if file.server in self.finder.find_mirrors(file):
                 label = "all" if registry == DEFAULT else registry
                 affected.append(f"{label} ({file.path})")
         return affected
 
+    def _list_strict_registries(self, registries: Collection[str]) -> set[str]:
+        """Return the registries that the option names, and the strict ones among `registries`."""
+        # A node has no images of a registry that it can't reach, so `registries` alone would not do.
+        named = self._strict_hosts - {_ALL_REGISTRIES}
+
+        # We can't list all registries, but `_default` has the file for those without a directory of their own.
+        if _ALL_REGISTRIES in self._strict_hosts:
+            named.add(DEFAULT)
+
+        # The option names no ports. `reg.test` also makes `reg.test:5000` strict, which may have a different file.
+        in_use = {registry for registry in registries if canonical_host(registry) in self._strict_hosts}
+        return named | in_use
+
     def _judge_strict_tags(self, registries: Collection[str]) -> Iterator[Finding]:
-        """Yield the registries that are strict as a whole, once for each mirror that containerd asks for their tags.
+        """Yield the registries that are strict as a whole, but for whose tags containerd asks a mirror.
 
         The mirror declines these requests. But while it is stopped, any process can take its port and resolve the tags.
         """
         affected = []
         for registry in sorted(filter(self._is_wholly_strict, registries)):
             file = read_file_for(self.certs_dir, registry)
-            affected += [f"{registry} ({file.path})"] * len(self.finder.find_resolving_mirrors(file))
+            for _mirror in self.finder.find_resolving_mirrors(file):
+                affected.append(f"{registry} ({file.path})")
 
         if affected:
             yield Finding("strict-tags-exposed", ", ".join(affected))

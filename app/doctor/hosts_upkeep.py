@@ -1,18 +1,22 @@
-"""Finds the hosts.toml files that `rykte mirror add` could not edit (`hosts-left`), or should write again.
+"""Finds out whether the work of `rykte mirror add` is complete and up to date.
 
-That command must not change how containerd reaches a registry. But what it creates can *hide* the operator's settings,
-so that containerd no longer reads them. Here, containerd's `config_path` is `certs.d:more.d`:
+containerd looks up a registry's settings in the directories of its `config_path`, here `certs.d:more.d`. It takes the
+first match: the registry's own subdirectory, or else `_default`. `mirror add` inserts the mirror into each hosts.toml
+of the first directory, and creates the files that are missing. But a new file can *hide* settings of the operator:
 
-    certs.d/                   the `certs_dir`, to which the command writes
+    certs.d/                   the `certs_dir`
         a.test/ca.crt
         a.test/hosts.toml      hides ca.crt: beside a hosts.toml, only the certificates that it names count
-        _default/hosts.toml    hides more.d/b.test: containerd stops at the first directory with a match
-    more.d/                    a *later* directory
+        _default/hosts.toml    hides more.d/b.test, because it matches b.test first
+    more.d/                    one of the `later_dirs`
         b.test/hosts.toml
 
-So the command names `ca.crt` in its file, and copies the settings of `b.test` to `certs.d`. What the operator adds
-afterwards stays hidden until the command runs again (`hosts-outdated`). And if the command can't tell what a registry's
-settings are, it leaves them untouched, so that this registry gets no mirror.
+So the command names `ca.crt` in its file, and copies the settings of `b.test` to `certs.d`. Two faults remain:
+
+- `hosts-left`: the command can't tell what a registry's settings are. It has left them untouched, so that registry has
+  no mirror.
+- `hosts-outdated`: the operator has added or removed a certificate, or added a directory, since the command ran. It
+  must run again.
 """
 
 import os
@@ -41,15 +45,13 @@ def judge_upkeep(
     """Yield the faults among the `files` of `certs_dir`, and in the `later_dirs`."""
     mirrored_registries = node.mirrored_registries if node else ()
 
-    # If the operator has created a file, it is not our fault that it hides something. And in an air gap containerd asks
-    # no registry, so the registry's settings don't matter.
     for file in files:
-        if not file.is_edited_by_us:
+        if not file.is_edited_by_mirror_add:
             yield from _judge_unedited_file(file, mirrored_registries)
-        elif file.is_created_by_us and not file.is_air_gap:
+        elif _can_be_outdated(file):
             yield from _judge_created_file(file, later_dirs)
 
-    # With a `_default` in `certs_dir`, containerd never gets to the later directories.
+    # A `_default` matches each registry, so with one in `certs_dir`, containerd never gets to the later directories.
     if (certs_dir / DEFAULT).exists():
         return
 
@@ -58,6 +60,9 @@ def judge_upkeep(
             yield Finding("hosts-left", f"{later_dir} is in containerd's config_path, and is not mounted")
         for directory in sorted(later_dir.glob("*")):
             yield from _judge_unedited_file(read_hosts_file(directory / HOSTS_FILE), mirrored_registries)
+
+
+# -- Files without the mirror: `hosts-left` --
 
 
 def _judge_unedited_file(file: InspectedFile, mirrored_registries: Collection[str]) -> Iterator[Finding]:
@@ -72,14 +77,14 @@ def _judge_unedited_file(file: InspectedFile, mirrored_registries: Collection[st
         yield Finding("hosts-left", f"{link} is a link to {link.readlink()}, which can't be seen here")
         return
 
-    # Some files mean different things to different versions of containerd.
+    # Some files mean different things to different versions of containerd, so no edit is right for all of them.
     reason = find_ambiguity(file.document, registry)
     if reason is not None:
         yield Finding("hosts-left", f"{file.path}: {reason}")
 
 
 def _registry_needing_a_mirror(file: InspectedFile, mirrored_registries: Collection[str]) -> Registry | None:
-    """Return the file's registry, or None if it has none, or if `--mirrored-registry` leaves that out."""
+    """Return the file's registry, unless the directory's name is no registry, or `--mirrored-registry` omits it."""
     if file.is_default:
         return Registry(DEFAULT, server=None)
 
@@ -91,6 +96,18 @@ def _registry_needing_a_mirror(file: InspectedFile, mirrored_registries: Collect
     return registry
 
 
+# -- Files that `mirror add` has created: `hosts-outdated` --
+
+
+def _can_be_outdated(file: InspectedFile) -> bool:
+    # A file of the operator hid the same things before `mirror add` edited it.
+    if not file.is_created_by_mirror_add:
+        return False
+
+    # In an air gap, containerd asks only the mirror, so the settings for the registry don't matter.
+    return not file.is_air_gap
+
+
 def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iterator[Finding]:
     """Yield what has changed around a file since `mirror add` has created it."""
     directory = file.path.parent
@@ -98,7 +115,8 @@ def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iter
         present_options = certificate_options(certificate_files(directory))
         yield from _judge_certificates(file, present_names=_certificate_names(present_options))
 
-        # A `_default` with certificates is the operator's own directory, so it is not we who hide the later ones.
+        # `mirror add` creates no certificates. If `_default` has some, the directory is the operator's, and would hide
+        # the later ones even without the hosts.toml.
         if file.is_default and not present_options:
             for hidden in _find_hidden_directories(file, later_dirs):
                 yield Finding("hosts-outdated", f"{directory} hides {hidden}", hosts_files=(file.path,))
@@ -119,7 +137,7 @@ def _judge_certificates(file: InspectedFile, present_names: set[str]) -> Iterato
 
 
 def _find_hidden_directories(default_file: InspectedFile, later_dirs: Sequence[Path]) -> Iterator[Path]:
-    """Yield the registries' directories in `later_dirs` that our `_default` hides."""
+    """Yield the registries' directories in `later_dirs` that containerd would use without `default_file`."""
     certs_dir = default_file.path.parent.parent
     for later_dir in later_dirs:
         if not later_dir.is_dir():
@@ -127,10 +145,14 @@ def _find_hidden_directories(default_file: InspectedFile, later_dirs: Sequence[P
 
         for directory in sorted(later_dir.iterdir()):
             registry = Registry.of_directory(directory.name)
-            if registry is not None and directory.is_dir() and hosts_file(certs_dir, registry) == default_file.path:
+            if registry is None or not directory.is_dir():
+                continue
+
+            # If `mirror add` has copied the directory to `certs_dir`, containerd uses that copy, and not `_default`.
+            if hosts_file(certs_dir, registry) == default_file.path:
                 yield directory
 
-        # The operator's own `_default` hides the remaining directories anyway.
+        # containerd would stop at this `_default` of the operator, so `default_file` hides nothing behind it.
         if (later_dir / DEFAULT).exists():
             return
 

@@ -2,8 +2,9 @@
 
 A single inspection is not reliable. On a busy node any of its requests can time out once, and a peer that has just
 started gossips some seconds before it opens its registry port. If we reported that, `helm test` would fail by chance.
-So we *confirm* a new error or warning: after a pause we inspect again, and report only the later result. A finding ends
-without confirmation, as soon as a diagnosis lacks it, even if its topic could not be inspected.
+So we *confirm* a new error or warning: after a pause we inspect again, and report only the later result. If new faults
+keep appearing, a time limit ends the repetitions, and the newest ones are reported unconfirmed. A finding ends without
+confirmation, as soon as a diagnosis lacks it, even if its topic could not be inspected.
 
 The node diagnoses itself soon after its start, and then at long intervals. While it has a serious fault, the intervals
 are short, so that the log and the metrics soon show when the fault is over. Clients such as `rykte doctor` can also

@@ -31,7 +31,10 @@ class PullObstacles:
     access: Access
 
     def of(self, registry: str) -> Diagnosis:
-        """Return the known errors that affect this registry, or, if there are none, the faults of its file."""
+        """Return the known errors that affect this registry, or else what `judge_registries` finds in its file.
+
+        That finds a missing mirror and a registry that is cut off. It does not report an invalid file.
+        """
         errors = [finding for finding in self.doctor.diagnosis.findings if _can_affect_pulls(finding, registry)]
         if errors or self.config.store != "containerd":
             return Diagnosis.of(errors)
@@ -52,6 +55,7 @@ def _can_affect_pulls(finding: Finding, registry: str) -> bool:
     if not finding.hosts_files:
         return True
 
-    # A broken `quay.io/hosts.toml` does not affect `docker.io`. A broken `_default` does, unless that has a directory.
+    # A broken `quay.io/hosts.toml` does not affect `docker.io`. A broken `_default` does, unless `docker.io` has a
+    # directory of its own.
     certs_dir = finding.hosts_files[0].parent.parent
     return hosts_file(certs_dir, Registry(registry, server=None)) in finding.hosts_files

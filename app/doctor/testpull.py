@@ -36,7 +36,8 @@ class MirrorAsked(Enum):
     #: So the way to the mirror works, whatever we can or can't see in containerd's files.
     YES = auto()
     NO = auto()
-    #: There was no test pull, because the mirror or containerd does not run, or containerd has no CRI plugin.
+    #: There was no test pull. For example, the mirror, containerd or Docker does not respond, containerd's version
+    #: can't be parsed, or containerd has no CRI plugin.
     UNKNOWN = auto()
 
 
@@ -78,8 +79,8 @@ def pull_test_image(
             mirror_asked = MirrorAsked.NO if attempt_number > 0 else MirrorAsked.UNKNOWN
             return TestPullOutcome(mirror_asked, (skipped,), lacks_cri_plugin=True)
         except NotFound:
-            # The registry can't have sent a 404. If our mirror has not either, containerd has taken another program for
-            # a mirror.
+            # The test registry has no address, so it can't have sent a 404. If our mirror has not either, containerd
+            # has taken another program for a mirror.
             cause = 'something else has responded "not found"'
         except StoreError as error:
             cause = _root_cause(error, digest)
