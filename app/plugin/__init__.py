@@ -26,7 +26,7 @@ Each other command also has a module or folder of its name: `images`, `explain` 
 | report | What one mirror tells another about itself. A document about the cluster is made from the reports |
 | gossip | The protocol (Serf's) by which the mirrors learn of each other, and notice when one fails |
 | member | One run of a mirror in the gossip. Its name is new at each start, unlike that of its node |
-| finding | A known fault that the doctor has found on a node. Its severity is error, warning or notice |
+| finding | One occurrence of a known fault, found by the doctor on a node. Its severity is error, warning or notice |
 | part | A manifest, config or layer of an image |
 | rollout | The pulls of one image by several nodes at about the same time |
 | installation | One Helm release of Rykte, named `namespace/release` |

@@ -56,7 +56,7 @@ class InvalidArgument(ApiError):
 
 
 class ApiClient:
-    """Sends requests to one mirror. The methods raise `ApiError`.
+    """Sends requests to one mirror. The methods raise `ApiError`, and those that list nodes also `KubectlError`.
 
     `address` is a URL or `host:port`. Without it, `find_tunnel` may return a way into a Kubernetes cluster. If it
     returns None, we ask the mirror of this machine.

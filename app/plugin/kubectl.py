@@ -46,7 +46,8 @@ class Kubectl:
         """Return what kubectl prints. Its stderr stays ours, so the user sees its errors and a login's questions."""
         process = subprocess.run(self.command(*arguments), stdout=subprocess.PIPE, text=True, check=False)  # noqa: S603
 
-        # `kubectl auth can-i` also exits with an error code if its answer is "no".
+        # `kubectl auth can-i` also exits with an error code if its answer is "no". We don't check the command, so any
+        # output that begins with these letters passes.
         if process.returncode and not process.stdout.startswith("no"):
             raise KubectlError("kubectl has failed, see above. Check --context, or give a mirror's address by --api")
         return process.stdout

@@ -244,7 +244,8 @@ def release_patch(daemon_set: Spec, *, named_nodes: Collection[str], released_no
     metadata = daemon_set["metadata"]
     annotations = {
         _RELEASED_ANNOTATION: str(len(released_nodes)),
-        # This makes the patch a change even if it releases no further node.
+        # This makes the patch a change even if it releases no further node. A change makes the controller retry
+        # refused pods at once.
         "rykte/patched-from": metadata["resourceVersion"],
     }
     # With the UID, the patch fails if another run has replaced our DaemonSet by one of the same name.

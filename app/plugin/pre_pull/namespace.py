@@ -17,13 +17,13 @@ import click
 from app.plugin.kubectl import KubectlError, kubectl_command
 from app.plugin.pre_pull.daemon_set import Spec
 
-#: How kubectl reports that the API server has refused a request.
+#: How kubectl reports an error of the API server: a refusal, but also a timeout or an internal error.
 _REFUSAL_TEXT = re.compile(r"^(Error from server|The .* is invalid)", re.MULTILINE)
 _KUBECTL_TIMEOUT_S = 120.0
 
 
 class ApiServerRefusal(KubectlError):
-    """kubectl works, and the API server has refused the request."""
+    """kubectl works, and the API server has refused the request, or has failed at it."""
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,8 @@ infer it from several signs:
 - A container has its image when the kubelet has created it, or has tried to.
 - A container's status is the same before and during a pull. Only the event `Pulling` shows that the pull has begun.
 - The status does not count failed pulls, so we count how often it changes to an error. For example, `ErrImagePull`,
-  `ImagePullBackOff`, `ErrImagePull` are two failures, however many polls have seen each of them.
+  `ImagePullBackOff`, `ErrImagePull` are two failures, however many polls have seen each of them. We miss a failure
+  that no poll sees.
 """
 
 import re
@@ -18,7 +19,8 @@ from typing import NamedTuple
 
 from app.plugin.pre_pull.daemon_set import OWN_CONTAINER_NAME, Spec
 
-#: A node has failed after this many failed pulls of an image. In an outage, it can take the third attempt to get one.
+#: A node has failed when we have seen this many failed pulls of an image. In an outage, it can take the third attempt
+#: to get one.
 _MAX_FAILED_PULLS = 3
 #: The kubelet's reasons for a failed pull that another attempt may overcome, and for one that it can't.
 _RETRIED_PULL_ERRORS = ("ErrImagePull", "ImageInspectError", "RegistryUnavailable", "SignatureValidationFailed")

@@ -1,37 +1,40 @@
 """Follows all nodes of a pre-pull from poll to poll, and decides when the run ends. It does no I/O.
 
-Waiting until each pod has its images is not enough, for two reasons.
+A pre-pull is a DaemonSet whose pods make the kubelets pull images. Waiting until each pod has its images is not enough.
+Some nodes never get there, because they are full or unreachable, so we *skip* a node that stays blocked. And a quota
+may not have room for all pods at once. So when a node's status is *final* (done, failed or skipped), we *release* the
+node: we take it out of the DaemonSet, which deletes its pod. Kubernetes then no longer tells us about that node, so we
+remember its status here.
 
-Some nodes never get there, because they are full or lost, and a pipeline should not wait half an hour for them. So we
-skip a node that stays blocked. A node that is only late gets until the timeout.
+With three nodes, and a quota that has room for one pod, the polls may see this:
 
-And our pods count against the namespace's quota. If that has room for two more pods and the workload has ten nodes, the
-API server refuses the other eight. So when a node's status is final (done, failed or skipped), we *release* the node:
-we take it out of the DaemonSet, its pod is deleted, and the next node gets the place. Kubernetes then no longer tells
-us about that node, so we remember its status here.
+| Pods | The DaemonSet wants | Released | Final statuses | Then |
+| --- | --- | --- | --- | --- |
+| a is pulling | 3 pods | 0 | | we wait |
+| a is done | 3 pods | 0 | a | we release a |
+| b is done | 2 pods | 1 | a, b | we release b |
+| c is done | 1 pod | 2 | a, b, c | the run is complete |
 
 | A run ends when | Decided in |
 | --- | --- |
 | All nodes have the images | `PrePullState.is_complete` |
 | No node matches | `_end_reason` |
 | A node has failed, and none has the images | `_end_reason` |
-| Each node has a final status, or further pods stay refused | `_is_worth_waiting` |
+| Each node has a final status, or the missing pods stay refused | `_sum_up` |
 | The DaemonSet is gone, or a quota refuses another workload's pod | `record_poll` |
 | The API server refuses the DaemonSet, or `--timeout` is over | `run.py` |
-
-The exit code does not depend on the row. It is 1 if the last state `has_pull_error`. Otherwise, nodes that lack the
-images give only a warning, unless the user has asked for `--require-all`.
 """
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
-from app.plugin.pre_pull.daemon_set import NAME_PREFIX, Spec, count_released_nodes, node_of_pod, release_patch
+from app.plugin.pre_pull.daemon_set import Spec, count_released_nodes, node_of_pod, release_patch
 from app.plugin.pre_pull.pod_status import PodObserver, PullStatus, Stage
+from app.plugin.pre_pull.quota import QuotaObserver
 
 #: The events that tell what the objects' status does not: that a pod was refused, has no sandbox, or has begun to pull.
 EVENT_REASONS = ("FailedCreate", "FailedCreatePodSandBox", "Pulling")
-#: We give up on a blocked node, or on refused pods, only after this time. A node or a quota may be full for a moment.
+#: We skip a blocked node only after this time, since a node may be full for a moment.
 _BLOCKED_TIMEOUT_S = 30.0
 
 _NO_POD_YET = PullStatus(Stage.WAITING, "it has no pod yet")
@@ -80,7 +83,7 @@ class PrePullState:
 
 
 class PrePullProgress:
-    """The memory of one run.
+    """Turns the polls of one run into its `PrePullState`.
 
     `named_nodes` are the nodes that the DaemonSet was built for, and empty if it chooses them by labels.
     `old_event_versions` has the `resourceVersion` of each `FailedCreate` event from before the run.
@@ -88,15 +91,13 @@ class PrePullProgress:
 
     def __init__(self, named_nodes: Collection[str], old_event_versions: Collection[str]) -> None:
         self._named_nodes = named_nodes
-        self._old_event_versions = old_event_versions
+        self._quota_observer = QuotaObserver(old_event_versions)
         self._pod_observer = PodObserver()
         self._state = PrePullState()
         #: The nodes that the DaemonSet wants a pod on, plus the released ones.
         self._expected_count: int | None = None
         self._final_statuses: dict[str, PullStatus] = {}
         self._blocked_since: dict[str, float] = {}
-        #: Since when further pods have been refused although none of ours was at work.
-        self._stalled_since: float | None = None
 
     def record_poll(
         self, daemon_set: Spec | None, pods: Sequence[Spec], events: Sequence[Spec], now: float
@@ -106,27 +107,25 @@ class PrePullProgress:
             return self._aborted_state("the DaemonSet was deleted, or another run replaced it")
 
         self._update_expected_count(daemon_set)
-
         events_by_uid = _group_by_object(events)
-        observed = {}
-        for pod in pods:
-            pod_events = events_by_uid.get(pod["metadata"]["uid"], [])
-            observed[node_of_pod(pod)] = self._pod_observer.observe_pod(pod, pod_events)
-        for node, status in observed.items():
+
+        pod_statuses = self._observe_pods(pods, events_by_uid)
+        for node, status in pod_statuses.items():
             if node not in self._final_statuses:
                 self._record_node_status(node, status, now)
+        unfinished = {node: status for node, status in pod_statuses.items() if node not in self._final_statuses}
 
         if self._expected_count is not None:
             # Of `EVENT_REASONS`, a DaemonSet has only `FailedCreate`.
             refusals = events_by_uid.get(daemon_set["metadata"]["uid"], [])
             pod_refusal = refusals[0]["message"] if refusals else ""
-            statuses = observed | self._final_statuses
-            self._time_stall(statuses, pod_refusal, now)
-            self._state = self._sum_up(statuses, self._expected_count, pod_refusal, now)
+            self._quota_observer.record_poll(
+                now, are_pods_refused=bool(pod_refusal), has_unfinished_pod=bool(unfinished)
+            )
+            self._state = self._sum_up(unfinished, self._expected_count, pod_refusal, now)
 
-        # Our DaemonSet takes each free place of a quota within a second, while another workload's controller backs off.
-        # Its pods would have to wait for all of ours, so we abort the run.
-        starved_workload = self._find_starved_workload(events)
+        # A pre-pull only saves time, so it must not keep another workload from its pods.
+        starved_workload = self._quota_observer.find_starved_workload(events)
         if starved_workload and not self._state.is_complete:
             return self._aborted_state(f"stopped, because a quota has refused a pod of {starved_workload}")
         return self._state
@@ -136,22 +135,34 @@ class PrePullProgress:
         has_nodes_to_release = count_released_nodes(daemon_set) != len(self._final_statuses)
 
         # While pods are refused, we patch at each poll, because any change makes the controller try again at once. Its
-        # own back-off soon reaches minutes, and the next node would not get a place that has become free.
+        # own back-off soon reaches minutes, and the next node would not get the room that has become free.
         if has_nodes_to_release or self._state.pod_refusal:
             return release_patch(daemon_set, named_nodes=self._named_nodes, released_nodes=self._final_statuses)
         return None
 
     def _update_expected_count(self, daemon_set: Spec) -> None:
+        # Right after a patch, the controller's count still includes the nodes that the patch has released, so we would
+        # count them twice. We accept such an outdated count only if we have none yet.
         status = daemon_set["status"]
-
-        # Until the controller has seen our latest patch, its status still includes the nodes that we have just
-        # released, and we would count them twice. But while we have no count to show, even an outdated one will do.
-        is_status_current = status.get("observedGeneration") == daemon_set["metadata"]["generation"]
+        has_seen_latest_patch = status.get("observedGeneration") == daemon_set["metadata"]["generation"]
         is_first_count = self._expected_count is None and status.get("desiredNumberScheduled")
-        if is_status_current or is_first_count:
-            self._expected_count = status["desiredNumberScheduled"] + count_released_nodes(daemon_set)
+        if not has_seen_latest_patch and not is_first_count:
+            return
+
+        # We ask the DaemonSet how many nodes are released. `_final_statuses` may have more: the patch can have failed,
+        # and with `--keep` there is none.
+        self._expected_count = status["desiredNumberScheduled"] + count_released_nodes(daemon_set)
+
+    def _observe_pods(self, pods: Sequence[Spec], events_by_uid: dict[str, list[Spec]]) -> dict[str, PullStatus]:
+        """Return the status of each node that has a pod."""
+        statuses = {}
+        for pod in pods:
+            pod_events = events_by_uid.get(pod["metadata"]["uid"], [])
+            statuses[node_of_pod(pod)] = self._pod_observer.observe_pod(pod, pod_events)
+        return statuses
 
     def _record_node_status(self, node: str, status: PullStatus, now: float) -> None:
+        """Make the node's status final if it is done, has failed, or has been blocked for too long."""
         if status.stage in (Stage.DONE, Stage.FAILED):
             self._final_statuses[node] = status
         elif status.stage is Stage.PULLING:
@@ -162,58 +173,28 @@ class PrePullProgress:
             if now - blocked_since > _BLOCKED_TIMEOUT_S:
                 self._final_statuses[node] = PullStatus(Stage.SKIPPED, status.reason)
 
-    def _time_stall(self, statuses: dict[str, PullStatus], pod_refusal: str, now: float) -> None:
-        # A refusal does no harm while one of our pods is at work, since that pod will free its place.
-        is_stalled = bool(pod_refusal) and not self._has_unfinished_pod(statuses)
-        if not is_stalled:
-            self._stalled_since = None
-        elif self._stalled_since is None:
-            self._stalled_since = now
-
-    def _has_unfinished_pod(self, statuses: dict[str, PullStatus]) -> bool:
-        return any(node not in self._final_statuses for node in statuses)
-
     def _sum_up(
-        self, statuses: dict[str, PullStatus], expected_count: int, pod_refusal: str, now: float
+        self, unfinished: dict[str, PullStatus], expected_count: int, pod_refusal: str, now: float
     ) -> PrePullState:
-        """Return the state after a poll. `statuses` has each node that has a pod or a final status."""
+        """Return the state after a poll. `unfinished` has the nodes with a pod, but without a final status."""
+        statuses = unfinished | self._final_statuses
         are_pods_missing = len(statuses) < expected_count
 
         # If the controller has made all the pods that it wants, a named node without one will not get any.
-        without_pod = _NO_POD_YET if are_pods_missing else _GETS_NO_POD
-        all_statuses = dict.fromkeys(self._named_nodes, without_pod) | statuses
-        lacking = {node: status for node, status in sorted(all_statuses.items()) if status.stage is not Stage.DONE}
+        for node in self._named_nodes:
+            statuses.setdefault(node, _NO_POD_YET if are_pods_missing else _GETS_NO_POD)
 
+        lacking_nodes = {node: status for node, status in sorted(statuses.items()) if status.stage is not Stage.DONE}
         state = PrePullState(
-            node_count=max(expected_count, len(all_statuses)),
-            done_count=len(all_statuses) - len(lacking),
-            lacking_nodes=lacking,
+            node_count=max(expected_count, len(statuses)),
+            done_count=len(statuses) - len(lacking_nodes),
+            lacking_nodes=lacking_nodes,
             pod_refusal=pod_refusal if are_pods_missing else "",
         )
-        is_worth_waiting = self._is_worth_waiting(statuses, now, are_pods_missing=are_pods_missing)
+
+        may_get_further_pods = are_pods_missing and not self._quota_observer.has_stalled_too_long(now)
+        is_worth_waiting = bool(unfinished) or may_get_further_pods
         return replace(state, end_reason=_end_reason(state, is_worth_waiting=is_worth_waiting))
-
-    def _is_worth_waiting(self, statuses: dict[str, PullStatus], now: float, *, are_pods_missing: bool) -> bool:
-        """Return whether a further node may still get the images."""
-        if self._has_unfinished_pod(statuses):
-            return True
-        if not are_pods_missing:
-            return False
-
-        # The missing pods may still come, unless they have been refused for too long.
-        return self._stalled_since is None or now - self._stalled_since <= _BLOCKED_TIMEOUT_S
-
-    def _find_starved_workload(self, events: Sequence[Spec]) -> str:
-        """Return a workload whose pod a quota has refused during this run, or "". Pre-pulls don't count.
-
-        That includes a workload that was refused before the run, as soon as it is refused again.
-        """
-        for event in events:
-            workload = event["involvedObject"]
-            is_new = event["metadata"]["resourceVersion"] not in self._old_event_versions
-            if is_new and "exceeded quota" in event["message"] and not workload["name"].startswith(NAME_PREFIX):
-                return f"{workload['kind'].lower()}/{workload['name']}"
-        return ""
 
     def _aborted_state(self, reason: str) -> PrePullState:
         return replace(self._state, end_reason=reason, must_delete=True)
@@ -226,8 +207,8 @@ def _end_reason(state: PrePullState, *, is_worth_waiting: bool) -> str:
     if state.is_complete:
         return ""
 
-    # Under a quota, the nodes take turns, and a wrong name must not go through all of them. So one failed node ends the
-    # run, unless another node has shown that the names are right.
+    # Under a quota, the nodes take turns, and a wrong image name would fail on each in turn. So one failed node ends
+    # the run, unless another node has shown that the names are right.
     may_have_wrong_name = state.has_failed_node and not state.done_count
     if may_have_wrong_name or not is_worth_waiting:
         return "some nodes did not get the images, for the reasons above"

@@ -79,7 +79,7 @@ class PrePullRun:
         return str(self.manifest["metadata"]["name"])
 
     def _prepare_namespace(self) -> PrePullProgress:
-        """Delete what an earlier run has left, and return the memory for ours."""
+        """Delete what an earlier run has left, and return what will follow the progress of ours."""
         # If the quota has refused a pod before our run, that is not our doing, so we will ignore these events.
         old_events = self.client.list_events("FailedCreate")
         old_event_versions = {event["metadata"]["resourceVersion"] for event in old_events}

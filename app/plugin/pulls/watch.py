@@ -47,7 +47,10 @@ def watch_as_json(send_request: _SendRequest) -> PullsDocument:
 
 
 def watch_in_pipe(send_request: _SendRequest, view: PullsView, terminal: Terminal) -> PullsDocument:
-    """Print each document below the one before. A list repeats its running pulls, but has each finished pull once."""
+    """Print each document below the one before.
+
+    A list repeats its running pulls, but leaves out the finished pulls that the previous poll had too.
+    """
     printed_ids: set[str] = set()
     is_first_list = True
     for document in _poll_documents(send_request):
