@@ -19,8 +19,8 @@ import structlog
 
 from app.access.access import Access, Denied, response_proof
 from app.access.headers import FORWARDED_BY, PROOF, wsgi_key
-from app.source import ADMITTED, ResponseBody, WsgiApp
 from app.telemetry.metrics import Metrics
+from app.wsgi_contract import ADMITTED, ResponseBody, WsgiApp
 
 log = structlog.get_logger()
 

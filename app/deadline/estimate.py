@@ -23,7 +23,7 @@ from typing import NamedTuple
 from app.deadline import settings
 from app.deadline.messages import RateReport
 from app.limited_dict import LimitedDict
-from app.source import PIECE_BYTES
+from app.limits import PIECE_BYTES
 
 #: A node remains a witness for this long after its download. Canaries go one after another, so enough of them rarely
 #: download at once. If only running downloads counted, the expected rate of a registry that has slowed down would stay

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from app.deadline import settings
+from app.limits import DOWNLOAD_SLOTS, PIECE_BYTES
 from app.pulls.record import Origin, Pull
-from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 
 @dataclass(slots=True)

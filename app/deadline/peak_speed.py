@@ -9,7 +9,7 @@ from math import inf
 from app.deadline import settings
 from app.deadline.samples import SpeedSample
 from app.limited_dict import LimitedDict
-from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
+from app.limits import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: Each speed is the average over at least this time.
 _MEASUREMENT_INTERVAL_S = 1.0

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from app.limited_dict import LimitedDict
+from app.limits import DOWNLOAD_SLOTS, PIECE_BYTES
 from app.pulls.record import FallbackReason, Origin, Part, Pull
 from app.pulls.settings import MAX_RUNNING_PULLS
 from app.pulls.table import Pulls
-from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 
 @dataclass(eq=False, slots=True)

@@ -1,6 +1,6 @@
 """The main limits of this package's rules. Users choose only `--max-slowdown`."""
 
-from app.source import PIECE_BYTES
+from app.limits import PIECE_BYTES
 
 # -- when a pull is late (`lag.py`) --
 

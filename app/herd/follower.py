@@ -30,10 +30,10 @@ from app.herd import settings
 from app.herd.download import ReportedDownload
 from app.herd.roots import Roots
 from app.herd.step_down import StepDown
+from app.limits import SMALL_BYTES
 from app.oci.key import Digest
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
-from app.source import SMALL_BYTES
 
 
 class _FileEnd(Enum):

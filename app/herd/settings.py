@@ -1,10 +1,10 @@
 """The timing and the shapes of shared downloads. Durations are in seconds. Nodes with different values work together.
 
 A chain *forks* when a node gets a second child. A *piece* is what containerd writes at once, and a *small* blob has at
-most `SMALL_BYTES`. Both are a mebibyte; see `app/source.py`.
+most `SMALL_BYTES`. Both are a mebibyte; see `app/limits.py`.
 """
 
-from app.source import PIECE_BYTES
+from app.limits import PIECE_BYTES
 
 # -- what containerd does --
 

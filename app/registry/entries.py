@@ -7,7 +7,7 @@ from typing import Any
 from app.access.layer import AccessLayer
 from app.oci.entry import Entry
 from app.registry.tickets import Tickets
-from app.source import ENTRY, ResponseBody
+from app.wsgi_contract import ENTRY, ResponseBody
 
 
 @dataclass(frozen=True, slots=True)

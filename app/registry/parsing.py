@@ -16,7 +16,8 @@ from app.registry.containerd import (
     embeds_containerd,
 )
 from app.registry.oci import parse_path
-from app.source import CLIENT_LEFT, ENTRY, Client, Query
+from app.source import Client, Query
+from app.wsgi_contract import CLIENT_LEFT, ENTRY
 
 #: The WSGI environment of a request (PEP 3333).
 Environ: TypeAlias = Mapping[str, Any]

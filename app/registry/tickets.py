@@ -54,7 +54,8 @@ from app.access.layer import AccessLayer
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
 from app.registry.parsing import Environ
-from app.source import LOGIN_PATH, Query
+from app.source import Query
+from app.wsgi_contract import LOGIN_PATH
 
 #: Time between two redirects of a waiting request. Go follows ten redirects, which must cover the longest decision
 #: (`MAX_WAIT_S` in app/upstream/decision.py).

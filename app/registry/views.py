@@ -23,8 +23,8 @@ from app.registry.content import ContentHandler
 from app.registry.doctor import DOCTOR_PATH, LARGE_RESPONSE_PARAMETER
 from app.registry.oci import API_VERSION, OciError, OciFault, OciResponse
 from app.registry.parsing import PEER_NAME_HEADER
-from app.source import ResponseBody, WsgiApp
 from app.telemetry.metrics import Metrics
+from app.wsgi_contract import ResponseBody, WsgiApp
 
 _KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _FAULT_BY_STATUS = {404: OciFault.NO_ENDPOINT, 405: OciFault.READ_ONLY}

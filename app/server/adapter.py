@@ -42,8 +42,9 @@ from app.server.listener import Listener
 from app.server.master import raise_file_limit
 from app.server.watchdog import Watchdog
 from app.server.worker import STOP_RESERVE_S, Service, StartError, bind_metrics_port, bind_registry_port
-from app.source import CLIENT_LEFT, Body, Interrupted, WsgiApp
+from app.source import Body, Interrupted
 from app.transfer.sockets import has_left
+from app.wsgi_contract import CLIENT_LEFT, WsgiApp
 
 #: gunicorn's own loop looks just as often whether the worker has been told to stop.
 _POLL_INTERVAL_S = 1.0

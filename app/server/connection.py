@@ -29,8 +29,9 @@ from gunicorn.http import errors, wsgi
 from gunicorn.http.parser import RequestParser
 
 from app.server.plain_head import SocketAddress, base_environ, parse_plain_head
-from app.source import ADMITTED, CLIENT_LEFT, Interrupted, WsgiApp
+from app.source import Interrupted
 from app.transfer.sockets import close_gracefully, has_left, send_all
+from app.wsgi_contract import ADMITTED, CLIENT_LEFT, WsgiApp
 
 #: The settings that gunicorn's parser needs in its `Config`.
 PARSER_SETTINGS: dict[str, Any] = {

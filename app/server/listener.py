@@ -43,8 +43,8 @@ from gunicorn.config import Config as GunicornConfig
 from app.net.address import client_address
 from app.server.connection import TLS_HANDSHAKE, Connection, decline_tls
 from app.server.plain_head import SocketAddress, base_environ
-from app.source import LOGIN_PATH, ResponseBody, WsgiApp
 from app.transfer.sockets import bind, close_gracefully, shut_down
+from app.wsgi_contract import LOGIN_PATH, ResponseBody, WsgiApp
 
 #: What the limits count as one client: an IPv4 address, or an IPv6 network. See `_client_id_of`.
 _ClientId: TypeAlias = str

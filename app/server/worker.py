@@ -42,7 +42,7 @@ from app.server import memory
 from app.server.listener import Listener
 from app.server.plain_head import parse_known_fields
 from app.server.watchdog import Watchdog
-from app.source import WsgiApp
+from app.wsgi_contract import WsgiApp
 
 #: How long running requests may continue after SIGTERM. Those that take longer are cut off, and their clients continue
 #: elsewhere. A pod's grace period and systemd's timeout must be 5 s longer.

@@ -25,7 +25,8 @@ from typing import Protocol
 from gevent.lock import DummySemaphore, Semaphore
 from gevent.socket import socket
 
-from app.source import DOWNLOAD_SLOTS, SMALL_BYTES, Body
+from app.limits import DOWNLOAD_SLOTS, SMALL_BYTES
+from app.source import Body
 from app.telemetry.metrics import Metrics
 from app.transfer.pacing import UploadPacer
 

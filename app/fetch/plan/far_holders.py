@@ -12,9 +12,9 @@ The rule covers only `Searched.holders`. If a search finds none, a peer whose pr
 from dataclasses import dataclass, field
 
 from app.fetch.plan.steps import ContentRequest, FetchContext, RemoteSource
+from app.limits import SMALL_BYTES
 from app.peers.health import PeerHealth, PeerState
 from app.peers.tags import zone
-from app.source import SMALL_BYTES
 from gossip.membership import Member
 
 

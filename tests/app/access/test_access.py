@@ -11,8 +11,8 @@ from werkzeug.test import create_environ
 from app.access.access import CLOCK_TOLERANCE_S, Access, containerd_token, http_key, password
 from app.access.headers import CONTENT_DIGEST, LOAD, PROOF, TAG_AGE, content_digest
 from app.access.layer import AccessLayer
-from app.source import ADMITTED
 from app.telemetry.metrics import Metrics, total
+from app.wsgi_contract import ADMITTED
 
 KEY, NEXT, REMOVED = (http_key(line) for line in (b"MTExMTExMTExMTExMTExMQ==", b"MjIyMjIyMjIyMjIyMjIyMg==", b"MzMz"))
 NOW = 1_000_000.0

@@ -3,7 +3,7 @@
 import pytest
 
 from app.deadline.samples import SpeedSamples
-from app.source import PIECE_BYTES
+from app.limits import PIECE_BYTES
 from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene
 
 FIRST, SECOND, _ = IMAGE.layers

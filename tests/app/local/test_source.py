@@ -11,13 +11,14 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.content.values import Blob, Descriptor, Image, StoreUnavailable
+from app.limits import MAX_VERIFY_FIRST_BYTES
 from app.local.body import TAIL_BYTES, LocalBody
 from app.local.hashing import STEP_BYTES, Verdict, Verification
 from app.local.source import LocalSource
 from app.local.verifier import Verifier
 from app.oci.key import Digest, Key
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
-from app.source import MAX_VERIFY_FIRST_BYTES, Interrupted, Kind, Query, SourceGone, Span
+from app.source import Interrupted, Kind, Query, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
 from lab.fakes.permissive import make_admission, make_local_source

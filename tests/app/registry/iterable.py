@@ -7,7 +7,8 @@ from typing import Any
 import gevent
 from gevent.socket import socket, socketpair
 
-from app.source import Body, Interrupted, WsgiApp
+from app.source import Body, Interrupted
+from app.wsgi_contract import WsgiApp
 
 
 class IterableBody:

@@ -22,11 +22,12 @@ from app.registry.doctor import DOCTOR_PATH
 from app.registry.record import RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
-from app.source import Body, Content, Interrupted, Query, SourceGone, Span, WsgiApp
+from app.source import Body, Content, Interrupted, Query, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.lazy_caches import LazyCacheRule
 from app.upstream.rule import TagRule
+from app.wsgi_contract import WsgiApp
 from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_exclusions, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule

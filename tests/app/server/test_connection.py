@@ -10,7 +10,8 @@ from gevent import socket
 from gunicorn.config import Config as GunicornConfig
 
 from app.server.connection import PARSER_SETTINGS, Connection
-from app.source import CLIENT_LEFT, Interrupted, WsgiApp
+from app.source import Interrupted
+from app.wsgi_contract import CLIENT_LEFT, WsgiApp
 from tests.http_client import Client
 
 StartResponse = Callable[..., Any]

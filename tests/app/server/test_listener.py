@@ -11,7 +11,7 @@ from gevent import socket
 from gevent.event import Event
 
 from app.server.listener import Listener, _client_id_of
-from app.source import ADMITTED, LOGIN_PATH, WsgiApp
+from app.wsgi_contract import ADMITTED, LOGIN_PATH, WsgiApp
 from tests.app.server.test_connection import settings
 from tests.http_client import Client
 

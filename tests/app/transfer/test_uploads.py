@@ -9,9 +9,10 @@ import gevent
 import pytest
 from gevent import socket
 
+from app.limits import SMALL_BYTES
 from app.local.body import LocalBody
 from app.oci.key import Digest
-from app.source import SMALL_BYTES, Body, SourceGone, Span
+from app.source import Body, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
 from app.transfer.uploads import MAX_BYTES_WITHOUT_SLOT, MIN_UPLOADS_WHEN_BUSY, SLOT_BYTES_PER_S, UploadRefused, Uploads

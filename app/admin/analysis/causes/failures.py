@@ -8,7 +8,7 @@ from app.admin.analysis.causes.busy_mirror import was_starved
 from app.admin.analysis.causes.timeline import MIN_MEASURABLE_S, SHORT_PULL_S
 from app.admin.documents import Cause, CauseKind, PartInfo, PullInfo
 from app.admin.units import size
-from app.source import DOWNLOAD_SLOTS
+from app.limits import DOWNLOAD_SLOTS
 
 
 def explain_failure(pull: PullInfo) -> Cause | None:

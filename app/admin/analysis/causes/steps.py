@@ -52,7 +52,7 @@ from app.admin.analysis.causes.timeline import (
 from app.admin.documents import Cause, CauseKind, PartInfo, SegmentInfo
 from app.admin.units import duration
 from app.doctor.diagnosis import join_names
-from app.source import DOWNLOAD_SLOTS
+from app.limits import DOWNLOAD_SLOTS
 
 #: The second longest step is explained too if it took this share of the longest.
 _MIN_SECOND_STEP_SHARE = 0.5

@@ -13,7 +13,7 @@ from math import inf
 from typing import Literal, NamedTuple
 
 from app.admin.documents import PartInfo, PullInfo, SegmentInfo
-from app.source import PIECE_BYTES
+from app.limits import PIECE_BYTES
 
 #: Shorter gaps and transfers are ignored, since they may only show how often the mirror polls.
 MIN_MEASURABLE_S = 1.0

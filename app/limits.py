@@ -1,0 +1,15 @@
+"""The limits that several packages must agree on: two of containerd's, and two of our own."""
+
+_MIB = 1024 * 1024
+
+#: containerd downloads this many blobs at a time: for each pull, and from version 2.1 on for all pulls together.
+DOWNLOAD_SLOTS = 3
+#: containerd writes a blob to its file in pieces of this size, so the file may show that much less than has arrived.
+PIECE_BYTES = 1 * _MIB
+
+#: A source verifies content up to this size (manifests, configs, many layers) against its digest before it sends the
+#: first byte. For larger content, that would keep the client waiting.
+MAX_VERIFY_FIRST_BYTES = 4 * _MIB
+#: Content up to this size needs hardly any bandwidth, so a node sends it to many peers at once. Larger content counts
+#: against the node's upload limit, and may be passed on while the node is still downloading it.
+SMALL_BYTES = 1 * _MIB
