@@ -70,7 +70,7 @@ def _create_swim_engine(config: Config, keys: KeyFile, rng: Random, notify: Noti
         rng=Random(rng.getrandbits(64)),  # noqa: S311 - delays and orders, no secrets
         notify=notify,
         bind=config.gossip_addr,
-        keyring=lambda: keys.keyring,  # the key file is read only when the node starts
+        keyring=lambda: keys.keyring,  # a function, because the key file is not loaded yet
     )
 
 

@@ -36,7 +36,7 @@ class Tracker:
     def __post_init__(self) -> None:
         #: Sent for each blob that the store has at the start or gets later, even if it is not advertised.
         self.blob_arrived: Signal[[Digest]] = Signal()
-        #: Sent when the repositories or tags of a blob may have changed.
+        #: Sent when a blob's names, which are its repositories and tags, may have changed.
         self.blob_renamed: Signal[[Digest]] = Signal()
         #: Sent when an image name is new or was updated.
         self.image_named: Signal[[Key, Image]] = Signal()
@@ -67,6 +67,7 @@ class Tracker:
         self._update_advertisement(digest)
 
     def on_tagged(self, name: str, image: Image | None) -> None:
+        """Pass on a new or updated image name. A removed one has no `image`. `on_renamed` does the advertising."""
         key = parse_image_name(name)
         if image is not None:
             self.image_named.send(key, image)
@@ -75,21 +76,21 @@ class Tracker:
 
     def _update_advertisement(self, digest: Digest) -> None:
         """Advertise a digest and the tags that point to it, or withdraw them, as the store's present state demands."""
-        # `_may_advertise` can let other greenlets run. They may remove the digest, so look for it again afterwards.
-        contents = self.store.contents
-        should_advertise = digest in contents and self._may_advertise(digest) and digest in contents
+        should_advertise = digest in self.store.contents and self._may_advertise(digest)
+        if digest not in self.store.contents:  # another greenlet may have removed it while `_may_advertise` waited
+            should_advertise = False
 
         was_advertised = digest in self._advertised_tags
+        if should_advertise and not was_advertised:
+            self._add_reference(digest.fingerprint)
+        elif was_advertised and not should_advertise:
+            self._remove_reference(digest.fingerprint)
+
         old_tags = set(self._advertised_tags.pop(digest, ()))
         new_tags: set[Key] = set()
-
-        # Add before removing, so that a digest which stays advertised is not withdrawn in between.
         if should_advertise:
             new_tags = self._admitted_tags(digest)
             self._advertised_tags[digest] = tuple(new_tags)
-            self._add_reference(digest.fingerprint)
-        if was_advertised:
-            self._remove_reference(digest.fingerprint)
 
         for tag in new_tags - old_tags:
             self._advertise_tag(tag, digest)
@@ -102,12 +103,13 @@ class Tracker:
         if not admission.is_restricted and not admission.strict:
             return True
 
-        # If some repositories are excluded, the blob must be known to belong to another one.
+        # If some repositories are excluded, the blob must be known to belong to one that is not.
         repositories = self.store.inventory.repositories(digest)
         if not admission.admits_any(repositories):
             return False
 
-        # Of a strict registry we share the layers, but no manifests. A blob of unknown origin may be from there too.
+        # A *strict* registry must approve each pull, so we share its layers, but no manifests. A blob of unknown origin
+        # may be from such a registry too.
         may_be_strict = bool(admission.strict) and (not repositories or admission.is_any_strict(repositories))
         if not may_be_strict:
             return True
@@ -125,12 +127,12 @@ class Tracker:
         tags = self.store.inventory.tags(digest)
         return {tag for tag in tags if self.admission.exclusion_reason(tag, is_manifest=True) is None}
 
-    # -- telling the directory --
+    # -- telling the directory, which holds this node's filter and sends its changes to the peers --
 
     def _advertise_tag(self, tag: Key, digest: Digest) -> None:
-        # The directory does not gossip a fingerprint that many nodes have already, and leaves it to its slow periodic
-        # repair. But a tag with a new digest is news, however many nodes have the tag: an outage that begins before
-        # the repair would miss this node. So the directory must count the holders of the pair instead.
+        # The directory gossips a new fingerprint at once only if few nodes have it. Otherwise peers learn of it from a
+        # slow periodic comparison. A tag that has moved to a new digest can't wait for that: if the registry failed
+        # meanwhile, peers would not ask this node for the tag. So the directory shall count who has the pair.
         # Case: `test_a_moved_tag_among_many_holders`.
         pair_fingerprint = tag.fingerprint_with(digest)
         self._add_reference(tag.fingerprint, count_holders_of=pair_fingerprint)
