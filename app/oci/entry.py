@@ -34,11 +34,11 @@ class Entry(Enum):
 
     #: Comes before the registry, and serves content. Other mirrors, and clients such as skopeo, use this path too.
     PLAIN = ""
-    #: Follows all other hosts, so a request that arrives here has failed at the registry. It resolves names. It rarely
-    #: searches for content, because `PLAIN` has usually done that already (see `app/upstream/lazy_caches.py`).
+    #: Follows all other hosts, so a request that arrives here has failed at the registry. It is there to resolve tags:
+    #: `PLAIN` has usually searched for the content already (but see `app/upstream/lazy_caches.py`).
     LAST = "/last"
     #: Takes the place of `PLAIN` on a node that can't have a last entry, so the mirror knows that none follows.
-    #: That is the case on Bottlerocket, which sorts the hosts by name.
+    #: That is the case on Bottlerocket, which sorts the hosts by name, so that we can't choose their order.
     SINGLE = "/single"
 
     @classmethod
@@ -51,7 +51,7 @@ class Entry(Enum):
 
     @classmethod
     def of_url(cls, url: str) -> EntryUrl:
-        """Undo `url`: `http://127.0.0.1:5000/last/v2` gives `LAST` and `http://127.0.0.1:5000`.
+        """Invert `Entry.url`: `http://127.0.0.1:5000/last/v2` gives `LAST` and `http://127.0.0.1:5000`.
 
         Any other URL gives `PLAIN` and stays as it is, since a plain entry looks like the host of any registry.
         """

@@ -1,6 +1,7 @@
 """The names of content: digests, tags, and the `Key` that joins one of them with a registry and a repository.
 
-Text from outside is parsed here once, or refused with `InvalidName`. The grammar is that of the OCI distribution spec
+Text from outside is parsed here once, or refused with `InvalidName`: a request by `Key.parse`, a name in containerd by
+`parse_image_name`, and what a person has typed by `parse_typed_name`. The grammar is that of the OCI distribution spec
 for repositories and tags, and that of the OCI image spec for digests.
 
 One registry can have several names. A `Key` keeps the spelling that it was given, because containerd picks its
@@ -21,7 +22,7 @@ from functools import cached_property, lru_cache
 from ipaddress import IPv6Address
 from typing import Self
 
-#: To test whether containerd asks the mirror, the doctor lets it pull from this registry, which does not exist.
+#: To test whether containerd asks the mirror, `rykte doctor` lets it pull from this registry, which does not exist.
 DOCTOR_REGISTRY = "rykte.invalid"
 #: The algorithms that containerd accepts (opencontainers/go-digest), and how many hex digits each digest has.
 ALGORITHMS = {"sha256": 64, "sha384": 96, "sha512": 128}
@@ -37,11 +38,10 @@ _IPV6_HOST = r"\[(?P<ipv6>[0-9a-fA-F:.]+)\]"
 _REGISTRY = re.compile(rf"(?:{_HOST_NAME}|{_IPV6_HOST})(?::(?P<port>[0-9]{{1,5}}))?", re.ASCII)
 _PORT_SUFFIX = re.compile(r":[0-9]+\Z", re.ASCII)
 
-#: Names and addresses of this machine. On Linux, they include the short form `127.1`, `0.0.0.0` and `[::]`.
-_LOCAL_REGISTRY = re.compile(
-    r"(?:localhost|127(?:\.[0-9]+){1,3}|0(?:\.0){3}|\[::(?:ffff:127\.[0-9.]+)?1?\])(?::[0-9]+)?",
-    re.ASCII | re.IGNORECASE,
-)
+#: Addresses of this machine. On Linux, they include the short form `127.1`, `0.0.0.0` and `[::]`.
+_LOCAL_IPV4 = r"127(?:\.[0-9]+){1,3}|0(?:\.0){3}"
+_LOCAL_IPV6 = r"\[::(?:ffff:127\.[0-9.]+)?1?\]"  # `[::]`, `[::1]` or `[::ffff:127.0.0.1]`
+_LOCAL_REGISTRY = re.compile(rf"(?:localhost|{_LOCAL_IPV4}|{_LOCAL_IPV6})(?::[0-9]+)?", re.ASCII | re.IGNORECASE)
 
 #: Limits a registry and a repository, each by itself.
 _MAX_NAME_CHARS = 255
@@ -54,7 +54,7 @@ _DOCKER_HUB_ALIASES = {"index.docker.io", "registry.docker.io", "registry-1.dock
 
 
 class InvalidName(ValueError):
-    """The text is not a valid digest, tag, repository or registry. `kind` says what it should be."""
+    """The text is not a valid name. `kind` says what it should be, such as `digest` or `registry`."""
 
     def __init__(self, kind: str, text: str) -> None:
         if len(text) > _MAX_QUOTED_CHARS:
@@ -82,7 +82,6 @@ class Digest:
 
     @classmethod
     def parse_or_none(cls, text: str) -> Self | None:
-        """Return the digest, or None if the text is not valid."""
         try:
             return cls.parse(text)
         except InvalidName:
@@ -90,7 +89,6 @@ class Digest:
 
     @classmethod
     def of(cls, content: bytes | bytearray, algorithm: str = "sha256") -> Self:
-        """Hash the content."""
         return cls(algorithm, hashlib.new(algorithm, content).hexdigest())
 
     def __str__(self) -> str:
@@ -240,7 +238,8 @@ def parse_image_name(text: str) -> Key:
     else:
         repository = name
         tag = ""
-    if not slash or not (has_tag or has_digest) or "/" in tag:
+    has_colon_in_path = "/" in tag  # as in `reg.test/a:b/c`
+    if not slash or not (has_tag or has_digest) or has_colon_in_path:
         raise InvalidName("image name (registry/repository:tag)", text)
 
     # A name may have both, as in `repo:tag@digest`. The tag then has no effect.

@@ -1,4 +1,4 @@
-"""The media types of manifests in the OCI image spec and in Docker's schema 2, which have the same structure."""
+"""The media types of manifests in the OCI image spec and in Docker's two schemas."""
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -6,7 +6,7 @@ OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 OCI_ARTIFACT = "application/vnd.oci.artifact.manifest.v1+json"
 DOCKER_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
 DOCKER_MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
-#: Docker's schema 1 has another structure. containerd 1.x still converts it.
+#: Unlike schema 2, Docker's schema 1 has another structure than OCI's. containerd 1.x still converts it.
 DOCKER_SCHEMA1 = "application/vnd.docker.distribution.manifest.v1+prettyjws"
 
 INDEX_TYPES = frozenset({OCI_INDEX, DOCKER_LIST})

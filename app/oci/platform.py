@@ -1,7 +1,7 @@
 """Names the platform of this machine and those of an image, in the short form `linux/amd64`.
 
 The names follow the OCI image spec (image-index.md). A variant, as in `arm64/v8`, is left out: Rykte runs on amd64 and
-arm64 only, whose variants make no difference.
+arm64 only, and does not tell their variants apart.
 """
 
 import os
