@@ -5,8 +5,8 @@ same format, because both are first turned into an *event*: a dictionary with `t
 `event`, and any further fields.
 
 Several threads and processes write to the same descriptor. A lock can't keep their lines apart, because gevent's locks
-can't be shared by threads that each have an event loop. So each line is written by a single system call, which a pipe
-does not mix with others up to 4 KiB. A slow reader makes the writer wait, as with any log on stderr.
+can't be shared by threads that each have an event loop. So we hand each line to a single system call. A pipe keeps
+a write of up to 4 KiB in one piece; a longer line can be mixed with others.
 """
 
 import json
@@ -25,7 +25,7 @@ Renderer = Callable[[Mapping[str, Any]], str]
 STDERR_FD = 2
 #: At level info, these libraries write messages that only help to debug them. So they log only from warning on.
 _NOISY_LOGGERS = ("httpx2", "httpcore2", "grpc", "asyncio")
-#: An event is merged into this, so that it has these fields, and has them first.
+#: Each line has these fields, and has them first.
 _LEADING_FIELDS = {"time": "", "level": "", "event": ""}
 
 #: `json.dumps` with these arguments would create an encoder for each line.
@@ -112,7 +112,6 @@ class _LineHandler(logging.Handler):
 
 
 def event_of(record: logging.LogRecord) -> dict[str, Any]:
-    """Convert a `logging` record to an event."""
     try:
         message = record.getMessage()
     except (TypeError, ValueError, KeyError):  # the arguments don't fit the format, so show both as they are
@@ -139,7 +138,7 @@ def iso_time(at: float) -> str:
 
 
 def json_line(event: Mapping[str, Any]) -> str:
-    """Return a JSON object that begins with time, level and event. Values of other types than JSON's become strings."""
+    """Return a JSON object that begins with time, level and event. Objects that JSON lacks become strings."""
     line = _JSON_ENCODER.encode({**_LEADING_FIELDS, **event})
     return line.replace("\u2028", "\\u2028")  # JSON allows this separator, but some readers would end the line there
 
@@ -152,7 +151,7 @@ def console_line(event: Mapping[str, Any]) -> str:
     message = str(fields.pop("event"))
     exception = str(fields.pop("exception", ""))
 
-    # A line break or an escape sequence in the message must not reach the terminal.
+    # Escape the message's line breaks and ASCII control characters. A traceback is printed as it is.
     if not message.isprintable():
         message = json.dumps(message, ensure_ascii=False)
 

@@ -8,8 +8,9 @@ A few describe a state that another component keeps anyway, such as the members 
 a function instead, which is called at each scrape.
 
 Prometheus's `increase()` misses the step from "no time series" to 1, so an alert would overlook the first error. That
-is why a declaration lists the values of each label, and why we create the time series at 0 in advance. With one label,
-that happens by itself. With several, many combinations are impossible, so the code names the ones to create.
+is why a declaration lists the values of each label, and why we create the time series at 0 in advance. For a single
+label, `_counter` and its siblings do that. With several, a call of `_create_series` names the possible combinations.
+The lists are not enforced: any other value makes a new time series, so a caller must never pass unlimited ones.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -28,12 +29,11 @@ _RESOLVE_BUCKETS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.04, 0.06, 0.1, 0.
 _LATENCY_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300)
 _PULL_BUCKETS = (0.25, 0.5, 1, 2.5, 5, 10, 20, 40, 60, 120, 300, 600, 1800)
 
-# The values of labels. Their number must be limited, since each one is a time series.
-#: The values are not known in advance. The caller must limit how many there are.
-_ANY_VALUE = ()
+#: For a label whose values are not known in advance, so that no time series can be created for them.
+_UNKNOWN_VALUES = ()
 _REQUEST_KINDS = ("manifest", "tag", "blob")
-#: Where complete content comes from: this node's store, or another node.
-_COMPLETE_SOURCES = ("local", "peer")
+#: Where content that is no longer being downloaded comes from: this node's store, or another node.
+_LOCAL_OR_PEER = ("local", "peer")
 #: `growing` is a blob that this node is still downloading, and already passes on to a peer.
 _ALL_SOURCES = ("local", "growing", "peer")
 _LATENCY_ENDS = ("first_byte", "last_byte")
@@ -43,7 +43,7 @@ _ACCESS_REASONS = ("no_credential", "wrong_credential", "clock", "address", "con
 
 #: The usual combinations of a request's `kind`, `outcome` and `source`. Only blobs can be growing.
 _USUAL_REQUEST_LABELS = (
-    *product(_REQUEST_KINDS, ["hit"], _COMPLETE_SOURCES),
+    *product(_REQUEST_KINDS, ["hit"], _LOCAL_OR_PEER),
     *product(_REQUEST_KINDS, ["miss"], ["local"]),
     *product(_REQUEST_KINDS, ["miss", "bypass", "refused"], ["none"]),
     *product(["blob"], ["refused"], _ALL_SOURCES),
@@ -69,11 +69,10 @@ class Metrics:
         #: The library's list of metrics, which `/metrics` serves. It has nothing to do with a container registry.
         self.registry = CollectorRegistry()
 
-        #: Each body that is being sent has a function here, which adds its new bytes to the counters. We call these
+        #: Whoever sends a body keeps a function here meanwhile, which adds the new bytes to the counters. We call these
         #: only when somebody reads the counters, so a long transfer shows up early without being slowed down.
         self.progress_callbacks: set[Callable[[], None]] = set()
-        # Collectors run in the order of their registration, so this must come before the counters are declared.
-        self.at_scrape(self._count_running_transfers)
+        self.at_scrape(self._count_running_transfers)  # must come before the counters are declared
 
         self._declare_requests()
         self._declare_pulls()
@@ -94,11 +93,10 @@ class Metrics:
 
     def create_request_series(self, registry: str) -> None:
         """Create the usual time series of `mirror_requests` for a container registry, at 0."""
-        for kind, outcome, source in _USUAL_REQUEST_LABELS:
-            self.mirror_requests.labels(registry, kind, outcome, source)
+        _create_series(self.mirror_requests, [(registry, *labels) for labels in _USUAL_REQUEST_LABELS])
 
     def at_scrape(self, call: Callable[[], None]) -> None:
-        """Call this function at each scrape."""
+        """Have `call` run at each scrape, before the metrics that are registered later are read."""
 
         def collect() -> Iterable[Metric]:
             call()
@@ -117,7 +115,7 @@ class Metrics:
         self.mirror_requests = self._counter(
             "mirror_requests",
             "Requests for content, by result and by the source of the content.",
-            registry=_ANY_VALUE,
+            registry=_UNKNOWN_VALUES,
             kind=_REQUEST_KINDS,
             outcome=("hit", "miss", "bypass", "refused"),
             source=(*_ALL_SOURCES, "none"),
@@ -131,13 +129,12 @@ class Metrics:
             until=_LATENCY_ENDS,
         )
         for kind, _outcome, source in _USUAL_REQUEST_LABELS:
-            for until in _LATENCY_ENDS:
-                self.request_latency.labels(kind, source, until)
+            _create_series(self.request_latency, product([kind], [source], _LATENCY_ENDS))
 
         self.requests_inflight = self._gauge("requests_inflight", "Responses that are being sent.")
         self.sent_bytes = self._counter("sent_bytes", "Body bytes sent.", source=_ALL_SOURCES, to=("client", "peer"))
-        for source, to in (("local", "client"), ("local", "peer"), ("growing", "peer"), ("peer", "client")):
-            self.sent_bytes.labels(source, to)
+        possible_routes = [("local", "client"), ("local", "peer"), ("growing", "peer"), ("peer", "client")]
+        _create_series(self.sent_bytes, possible_routes)
 
         self.uploads_running = self._gauge("uploads_running", "Bodies over 1 MiB being sent to other mirrors.")
         self.uploads_refused = self._counter("uploads_refused", "Requests refused because of the upload limit.")
@@ -156,6 +153,7 @@ class Metrics:
             outcome=("hit", "miss"),
         )
 
+        # A pull *falls back* to the registry if its peers are too slow.
         self.pulls = self._counter(
             "pulls",
             "Pulls of this node's containerd, by outcome and by whether they fell back at their deadline. A pull that"
@@ -163,8 +161,7 @@ class Metrics:
             outcome=("done", "failed"),
             fell_back=("yes", "no"),
         )
-        for outcome, fell_back in product(("done", "failed"), ("yes", "no")):
-            self.pulls.labels(outcome, fell_back)
+        _create_series(self.pulls, product(("done", "failed"), ("yes", "no")))
 
         self.pull_duration = self._histogram(
             "pull_duration_seconds",
@@ -182,6 +179,7 @@ class Metrics:
 
     def _declare_cooperation_with_peers(self) -> None:
         # A herd is the nodes that pull the same new image at once. One downloads it, and the others copy from a parent.
+        # A coordinator assigns the parents. `upstream` means that this node was left to download from the registry.
         self.herd_wait = self._histogram(
             "herd_wait_seconds",
             "Time until another node shared its download of new content, or until the registry was chosen.",
@@ -192,6 +190,7 @@ class Metrics:
             "herd_depth", "Number of nodes through which a shared download reaches this node.", (1, 2, 4, 8, 16, 32)
         )
 
+        # `full` is a peer that is at its upload limit.
         self.probes = self._counter(
             "probes", "HEAD requests for content to peers.", result=("hit", "miss", "full", "error")
         )
@@ -213,10 +212,10 @@ class Metrics:
         self.verification_failures = self._counter(
             "verification_failures",
             "Blobs and manifests whose bytes did not match their digest.",
-            source=_COMPLETE_SOURCES,
+            source=_LOCAL_OR_PEER,
         )
         self.verified_bytes = self._counter(
-            "verified_bytes", "Bytes that were hashed to verify them.", source=_COMPLETE_SOURCES
+            "verified_bytes", "Bytes that were hashed to verify them.", source=_LOCAL_OR_PEER
         )
         self.read_errors = self._counter("read_errors", "Read errors of this node's disk.")
         self.unverified_blobs = self._gauge(
@@ -259,7 +258,7 @@ class Metrics:
 
         # The values of `name` are the names in app/doctor/faults.toml.
         self.doctor_findings = self._gauge(
-            "doctor_findings", "1 for each fault that the doctor found last.", name=_ANY_VALUE
+            "doctor_findings", "1 for each fault that the doctor found last.", name=_UNKNOWN_VALUES
         )
 
     # -- metrics that are computed at each scrape, from what the given function returns --
@@ -278,7 +277,7 @@ class Metrics:
             help_text = "1 while a registry that is known to have worked fails or hangs, even if only behind its login."
             family = GaugeMetricFamily("rykte_registry_down", help_text, labels=["registry"])
             for registry, state in get_state_by_registry().items():
-                # An `unreachable` registry is not known to have ever worked, and any pod can invent such a name.
+                # An `unreachable` registry is not known to have ever worked, and any pod can name one in its image.
                 if state != "unreachable":
                     family.add_metric([registry], state == "down")
             yield family
@@ -308,8 +307,6 @@ class Metrics:
     def register_filter_statistics(
         self, get_fills_and_ages: Callable[[], tuple[Sequence[float], Sequence[float]]]
     ) -> None:
-        """The function returns two lists, each with a value for every peer's filter."""
-
         def collect() -> Iterable[Metric]:
             fill_ratios, ages_s = get_fills_and_ages()
             yield _mean_and_max(
@@ -354,11 +351,15 @@ def total(metric: Counter | Gauge, **labels: str) -> float:
 
 def _create_series_of_single_label(metric: Counter | Gauge | Histogram, labels: Mapping[str, Sequence[str]]) -> None:
     """If the metric has exactly one label, create a time series at 0 for each of its values."""
-    if len(labels) != 1:
-        return
-    (values,) = labels.values()
-    for value in values:
-        metric.labels(value)
+    if len(labels) == 1:
+        (values,) = labels.values()
+        _create_series(metric, [(value,) for value in values])
+
+
+def _create_series(metric: Counter | Gauge | Histogram, combinations: Iterable[Sequence[str]]) -> None:
+    """Create a time series at 0 for each combination of label values. The library does that at the first lookup."""
+    for values in combinations:
+        metric.labels(*values)
 
 
 def _cache_label_lookups(metric: Counter | Histogram) -> None:
