@@ -19,15 +19,15 @@ _DISCARD_PORT = 9
 
 
 def default_route_address(
-    open_socket: Callable[..., socket.socket] = socket.socket, *, like: str | None = None
+    open_socket: Callable[..., socket.socket] = socket.socket, *, same_family_as: str | None = None
 ) -> str | None:
     """Return this machine's source address on the default route, or None if there is no such route.
 
-    IPv4 is preferred. If `like` is an address, only its family is tried.
+    IPv4 is preferred. If `same_family_as` is an address, only its family is tried.
     """
     for destination in (_REMOTE_IPV4, _REMOTE_IPV6):
         family = _address_family(destination)
-        if like is not None and _address_family(like) != family:
+        if same_family_as is not None and _address_family(same_family_as) != family:
             continue
 
         # The machine may have no route of this family, or no IPv6 at all.
@@ -45,11 +45,11 @@ def is_own_address(address: str, open_socket: Callable[..., socket.socket] = soc
     try:
         with open_socket(family, socket.SOCK_DGRAM) as udp:
             if family == socket.AF_INET:
-                # If the address is not ours, either this call or `connect` fails.
+                # If the address is not ours, this fails, or with that sysctl the `connect` below does.
                 udp.bind((address, 0))
             else:
-                # With IPv6, both calls could succeed, so we let the kernel choose the source. For packets to one of
-                # its own addresses, it chooses that same address.
+                # With IPv6, even `connect` could succeed, so we let the kernel choose the source. For packets to one
+                # of its own addresses, it chooses that same address.
                 udp.bind(("::", 0))
             source = _connect_and_get_source(udp, address)
     except OSError as error:

@@ -1,8 +1,7 @@
 """Finds options that are valid one by one, but don't work together.
 
 Without these checks, a node would fail later with a less helpful error, or run without ever reaching another node.
-Each check skips invalid options, whose mistakes are already recorded. The simple case that one option depends on
-another is not here: `Option` declares it with `only_with` or `needed_by`. Pure.
+The simple case that one option depends on another is not here: `Option` declares it with `only_with` or `needed_by`.
 """
 
 from collections.abc import Iterator, Sequence

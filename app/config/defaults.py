@@ -1,10 +1,10 @@
 """Fills in the defaults that an option can't declare, because they depend on this machine or on other options.
 
-For example, take a machine whose default route uses 10.0.0.7, and a user who gives only `--bootstrap-peers seed`. The
-node then advertises 10.0.0.7. That is IPv4, so the default gossip address `:7946` becomes `0.0.0.0:7946`. The peer
+For example, take a machine whose default route uses 10.0.0.7, and a user who gives no address but the peer `seed`.
+The node then advertises 10.0.0.7. That is IPv4, so the default gossip address `:7946` becomes `0.0.0.0:7946`. The peer
 gets the same port, and becomes `seed:7946`.
 
-An invalid option has no value in the draft. We skip what depends on it, since its mistake is already recorded. Pure.
+The module does no I/O itself: the caller passes the functions that ask the machine.
 """
 
 from collections.abc import Callable
@@ -54,11 +54,10 @@ def _fill_in_advertised_address(draft: ConfigDraft, route_address: Callable[[], 
         draft.values["advertise_addr"] = address
         return
 
-    # The option now counts as invalid, so that the later steps skip it.
-    del draft.values["advertise_addr"]
-    draft.mistakes.append(
+    draft.reject(
+        "advertise_addr",
         "--advertise-addr is not given, and this machine has no default route to take it from:"
-        " give the address at which the other nodes reach this one, or 127.0.0.1 for a trial on one machine"
+        " give the address at which the other nodes reach this one, or 127.0.0.1 for a trial on one machine",
     )
 
 

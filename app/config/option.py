@@ -5,8 +5,7 @@ An option is a field of a dataclass (see `Config` in `config.py`):
     min_free_disk: int = Option("--min-free-disk PERCENT", whole_number(0, 100), default="15").help("…")
 
 The user can now write `--min-free-disk 20`, or set `RYKTE_MIN_FREE_DISK=20`. `options_of` collects such declarations,
-and `read_options` parses the user's texts. It goes on after an invalid text, so that the user sees all mistakes at
-once. Pure.
+and `read_options` parses the user's texts.
 """
 
 import dataclasses
@@ -25,7 +24,7 @@ _T = TypeVar("_T")
 Given = Mapping[str, str | Sequence[str] | None]
 
 _VARIABLE_PREFIX = "RYKTE_"
-#: Fields of these types need not name their parser.
+#: Fields of these types get this parser, whatever their declaration says.
 _PARSER_BY_TYPE: Mapping[object, Callable[[str], Any]] = {bool: boolean, Path: path, Path | None: path}
 #: Kubernetes gives each pod variables for every Service of its namespace. Those for a Service named `rykte` look like
 #: ours: `RYKTE_SERVICE_HOST`, `RYKTE_PORT`, `RYKTE_PORT_5000_TCP_ADDR`.
@@ -115,18 +114,28 @@ class Option:
 
 
 class ConfigDraft(NamedTuple):
-    """A configuration that is still being completed and checked."""
+    """A configuration that is still being completed and checked. An option is in one of three states:
 
-    #: The values by field name. An invalid option has no entry.
+    - set: `values` has its value
+    - unset: `values` has None, because the option was left out and has no default so far
+    - invalid: `values` has no entry. Its mistake is recorded, so the later steps skip what depends on it
+    """
+
+    #: By the names of the fields.
     values: dict[str, Any]
     mistakes: list[str]
 
     def is_valid(self, field_name: str) -> bool:
+        """Return whether the option is set or unset."""
         return field_name in self.values
 
     def is_unset(self, field_name: str) -> bool:
-        """Return whether the option was left out and has no default so far. An invalid option is not unset."""
         return self.is_valid(field_name) and self.values[field_name] is None
+
+    def reject(self, field_name: str, mistake: str) -> None:
+        """Make the option invalid."""
+        del self.values[field_name]
+        self.mistakes.append(mistake)
 
 
 def options_of(config_class: type) -> dict[str, Option]:
@@ -194,7 +203,8 @@ def parse_all(
 ) -> list[_T]:
     """Return the values of the valid arguments of a flag, and append a line to `mistakes` for each invalid one.
 
-    `source` is put into that line after the argument, to tell the user where it came from.
+    `source` is put into that line after the argument, to tell the user where it came from. Other commands
+    use this function too, for arguments that click has converted already.
     """
     values = []
     for argument in given:
@@ -206,24 +216,24 @@ def parse_all(
 
 
 def _check_condition(option: Option, options: Mapping[str, Option], draft: ConfigDraft) -> Iterator[str]:
-    """Yield a mistake if the option is missing despite `needed_by`, or is given although its condition is false."""
+    """Yield a mistake if the option is missing despite `needed_by`, or is changed although its condition is false."""
     condition = option.only_with or option.needed_by
     if not condition:
         return
 
-    # In the condition `--store layout`, the controlling option is `--store`. If it or our option is invalid, that
-    # mistake is already recorded.
+    # In the condition `--store layout`, the controlling option is `--store`.
     controlling_flag, _, required_text = condition.partition(" ")
     controlling = options[controlling_flag]
     if not draft.is_valid(option.field_name) or not draft.is_valid(controlling.field_name):
         return
 
     value = draft.values[option.field_name]
+    is_changed = bool(value) and value != option.default_value  # 0, false and an empty text don't count
     condition_holds = draft.values[controlling.field_name] == controlling.parse(required_text)
     if condition_holds:
         if option.needed_by and not value:
             yield f"{condition} needs {option.usage}"
-    elif value and value != option.default_value:
+    elif is_changed:
         yield f"{option.flag} has no effect without {condition}: give both, or leave it out"
 
 

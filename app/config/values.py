@@ -1,4 +1,4 @@
-"""Parsers for the texts of options. Each is named after what it returns. Pure.
+"""Parsers for the texts of options. Each is named after what it returns. No I/O.
 
 A parser takes a text and returns its value, or raises `ValueError` with what is wrong and what to write instead. The
 message has no subject, because the caller puts the flag and the text in front of it:

@@ -47,7 +47,7 @@ def test_address_of_the_default_route(routes: dict[int, str], like: str | None, 
         assert kind == socket.SOCK_DGRAM
         return cast(socket.socket, cast(Any, _Probe(family, routes)))
 
-    assert default_route_address(open_socket, like=like) == expected
+    assert default_route_address(open_socket, same_family_as=like) == expected
 
 
 @pytest.mark.parametrize(
