@@ -42,7 +42,8 @@ class BackgroundTask:
     - infinity: only when somebody calls `wake`
     - None: never again
 
-    If the function raises an exception, that is logged, and the next call follows after `retry_s`.
+    If the function raises an `Exception`, that is logged, and the next call follows after `retry_s`. Any other
+    `BaseException`, such as `gevent.Timeout`, ends the task.
     """
 
     def __init__(self, name: str, run: Callable[[], float | None], *, retry_s: float) -> None:
@@ -63,7 +64,7 @@ class BackgroundTask:
             self._greenlet = None
 
     def wake(self) -> None:
-        """Make the next call now. If a call is running, the next one follows right after it. Never blocks."""
+        """End the pause before the next call. If a call is running, the next one follows at once. Never blocks."""
         self._wake_requested.set()
 
     def _repeat(self, pause_s: float | None) -> None:
@@ -84,4 +85,4 @@ class BackgroundTask:
         elif pause_s > 0:
             self._wake_requested.wait(pause_s)
         else:
-            gevent.sleep(0)  # otherwise a task that always has more to do would never let other greenlets run
+            gevent.sleep(0)  # the shortest pause: without any, a task that always has more to do would never yield

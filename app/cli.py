@@ -4,7 +4,7 @@ Each subcommand has a module of its own, which is imported only when that subcom
 which `rykte serve` becomes, would keep the libraries of all commands in memory, and `rykte mirror add` would wait for
 Flask to load. For the same reason, the lines of `rykte --help` stand here and not in those modules.
 
-The exit code is 0 for success, 1 for a failure, and 2 for invalid arguments. The commands in `app/plugin` have more.
+The exit code is 0 for success, 1 for a failure, and 2 for invalid arguments. `app/plugin/outcome.py` has more.
 """
 
 import sys
@@ -15,8 +15,8 @@ import click
 
 from app import __version__
 
-#: The name of the kubectl plugin.
-PLUGIN = "kubectl rykte"
+#: The program's name when kubectl runs it.
+PLUGIN_NAME = "kubectl rykte"
 #: The commands that ask running mirrors, with their lines in `--help`. Their modules are in `app/plugin`.
 _CLUSTER_COMMANDS = {
     "status": "Show whether the nodes are healthy, and how much traffic they save.",
@@ -64,7 +64,7 @@ class _LazyCommandGroup(click.Group):
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
             formatter.write_dl(list(_CLUSTER_COMMANDS.items()))
-        if context.info_name != PLUGIN:
+        if context.info_name != PLUGIN_NAME:
             with formatter.section("Commands to set up a node"):
                 formatter.write_dl(list(_NODE_COMMANDS.items()))
 
@@ -91,7 +91,7 @@ def cli(**kubectl_options: str | None) -> None:
     context.default_map = dict.fromkeys(_CLUSTER_COMMANDS, given_options)
 
     # As a kubectl plugin, a command must ask the cluster even if this machine has a mirror. It reads that from `obj`.
-    is_kubectl_plugin = context.info_name == PLUGIN
+    is_kubectl_plugin = context.info_name == PLUGIN_NAME
     context.obj = is_kubectl_plugin
 
 
@@ -102,4 +102,4 @@ def main(name: str = "rykte") -> NoReturn:
 
 def plugin() -> NoReturn:
     """Run as `kubectl-rykte`, which kubectl finds in the PATH."""
-    main(PLUGIN)
+    main(PLUGIN_NAME)

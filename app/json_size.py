@@ -4,7 +4,8 @@ A limit on its bytes is not enough: in a list of empty objects, each `{},` has t
 decoded. So callers also limit the number of values.
 """
 
-#: A decoded value takes up to 250 bytes. For comparison, a node's list of 5,000 images has 35,000 values.
+#: The largest decoded values take 250 bytes each, so this allows for 25 MB. For comparison, a node's list of 5,000
+#: images has 35,000 values.
 MAX_VALUES = 100_000
 
 

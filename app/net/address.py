@@ -1,4 +1,4 @@
-"""Formats and parses network addresses, for IPv4 and IPv6 alike."""
+"""Formats and normalizes network addresses, for IPv4 and IPv6 alike."""
 
 from ipaddress import IPv4Address, IPv6Address, ip_address
 

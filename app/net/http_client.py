@@ -1,4 +1,4 @@
-"""Reads the responses and errors of HTTP requests that go through a library, as those of Rykte's commands do.
+"""Reads the responses and errors of HTTP requests that Rykte's commands make with a library such as `requests`.
 
 A wrong port can lead to any program, so neither the size of a response nor the text of an error can be trusted.
 Requests between mirrors don't come here: they have a client of their own, in `app/peers`.
@@ -15,7 +15,7 @@ _MAX_REASON_CHARS = 300
 
 
 class NoResponse(Exception):
-    """There was no usable response. The text says why, and continues a sentence that begins with the server's name."""
+    """There was no usable response. The text says why, and is printed after the server's name: `responds with …`."""
 
 
 def iter_limited_body(response: "requests.Response", limit: int) -> Iterator[bytes]:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from app import __version__
 from app.admin.documents import DiagnosisInfo, SkippedTopic
 from app.admin.reporting.new_nodes import Arrival
-from app.cli import PLUGIN, cli
+from app.cli import PLUGIN_NAME, cli
 from app.plugin.kubernetes_objects import KubernetesNode, Pod
 from app.plugin.tunnel import Tunnel
 from lab.fakes.admin import FakeFleet, held_image
@@ -81,7 +81,7 @@ def _node(number: int, taints: str = "", age_s: float = 3600, ready: str = "True
 
 
 def _plugin(*arguments: str) -> Result:
-    return CliRunner().invoke(cli, arguments, prog_name=PLUGIN, catch_exceptions=False)
+    return CliRunner().invoke(cli, arguments, prog_name=PLUGIN_NAME, catch_exceptions=False)
 
 
 @pytest.fixture
