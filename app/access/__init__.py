@@ -15,12 +15,13 @@ signature, lets the app respond, and adds a proof to the response. The first mir
 
 | Term | Meaning |
 | --- | --- |
-| mirror | The Rykte process of a node. A *peer* is the mirror of another node |
+| registry port | The mirror's own HTTP port, at which clients and peers ask for content |
+| mirror | The process that serves a node's images. A *peer* is the mirror of another node |
 | client | A program that pulls from a mirror: usually the containerd of the same node, or a tool such as skopeo |
-| cluster key | One line of the key file. An *HTTP key* and a *gossip key* are derived from it |
+| cluster key | One line of the key file. It yields an *HTTP key*, and a *gossip key* for the membership protocol |
 | token | A client's credential, which is the same on all nodes |
-| login token | The credential of one containerd for the rest of one pull, after it has logged in at the mirror |
-| ticket | Ties such a login to the request that has asked for it (`app/registry/tickets.py`) |
+| login token | The credential of one containerd for some hours, after it has logged in at the mirror |
+| ticket | A random ID that the mirror issues when it demands such a login (`app/registry/tickets.py`) |
 | signature | A mirror's credential for one request |
 | proof | The counterpart of a signature in the response |
 """

@@ -7,8 +7,7 @@ import hashlib
 
 #: The node name of the mirror that sends the request. A request with this header is never forwarded.
 FORWARDED_BY = "Rykte-Forwarded-By"
-#: The coordinator of a shared download has assigned the sender to this node, which may therefore also serve a blob that
-#: it is still downloading.
+#: The sender was told to copy a blob from this node while that is still downloading it (`app/herd`).
 ASSIGNED_CHILD = "Rykte-Placed"
 #: The sender has no better source, so even a busy node should send the content (`app/transfer/uploads.py`).
 FORCE = "Rykte-Force"
@@ -24,7 +23,7 @@ PROOF = "Rykte-Proof"
 
 # -- in both --
 
-#: The hash of a message's body (RFC 9530). Signatures and proofs cover only headers, and so the body by this one.
+#: The hash of a message's body (RFC 9530). Signatures and proofs cover the body through this header.
 CONTENT_DIGEST = "Content-Digest"
 
 

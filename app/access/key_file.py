@@ -1,8 +1,10 @@
 """Reads the key file (`--key-file`), and reloads it while the node runs, so that keys rotate without a restart.
 
-The file has one key per line, in base64. Blank lines and `#` comments are ignored. The first key signs and encrypts,
-and all are accepted. The keys are never used directly: each one gives an HTTP key and a gossip key, and neither of
-these reveals the other.
+The file has one key per line, in base64. Blank lines and `#` comments are ignored. Each key yields an HTTP key and a
+gossip key, neither of which reveals the other. Those of the first line sign and encrypt, and all are accepted.
+
+So an operator adds the new key last, then moves it to the top, renews the token in hosts.toml, and removes the old key.
+Each step must have reached all nodes before the next (docs/how-to/change-key.md).
 
 We poll the file instead of watching it. Kubernetes updates a mounted Secret by changing a symbolic link in the file's
 path, which is hard to watch, and reading a hundred bytes takes only microseconds.
@@ -23,21 +25,17 @@ from gossip.wire.keyring import MAX_KEYS, ClusterKey, Keyring
 
 log = structlog.get_logger()
 
-#: The time between two reads of the file.
 KEY_FILE_INTERVAL_S = 2.0
 #: Enough for sixteen keys with comments. A larger file is not a key file.
 MAX_KEY_FILE_BYTES = 16 * 1024
 
 
 class KeyFileError(Exception):
-    """The file can't be used. The text names it, the line and the fix, and shows no key."""
+    """The file can't be used. The message gives the path and what is wrong, and never shows a key."""
 
 
 def parse_keys(text: str) -> tuple[ClusterKey, ...]:
-    """Return the keys of a key file's text in order, at least one.
-
-    Raises `ValueError`, which names the line and the fix, and shows no key.
-    """
+    """Return the keys of a key file's text in order, at least one. Raises `ValueError`, which shows no key."""
     keys: list[ClusterKey] = []
     for number, line in enumerate(text.splitlines(), 1):
         key_text = line.partition("#")[0].strip()
@@ -61,7 +59,7 @@ def read_http_keys(path: Path) -> tuple[bytes, ...]:
 
 
 def read_gossip_keys(path: Path) -> tuple[ClusterKey, ...]:
-    """Return the gossip keys of a key file. Raises `KeyFileError`."""
+    """Like `read_http_keys`, for the gossip."""
     return _gossip_keys(_read_cluster_keys(path))
 
 
@@ -76,7 +74,7 @@ class KeyFile:
 
     def __post_init__(self) -> None:
         self._keys: tuple[ClusterKey, ...] = ()
-        #: Why the last read has failed, or "". The doctor reports it. The text shows no key.
+        #: Why the last read has failed, or "". `rykte doctor` reports it.
         self.problem = ""
         self._reload_task = BackgroundTask("key file", self.reload, retry_s=KEY_FILE_INTERVAL_S)
 
@@ -93,7 +91,7 @@ class KeyFile:
         log.info("read the key file", path=str(self.path), keys=len(self._keys), encrypts_gossip=self.encrypts_gossip)
         _warn_if_world_readable(self.path)
 
-    def count(self) -> int:
+    def gossip_key_count(self) -> int:
         """Return the number of keys that the gossip uses. 0 without encryption."""
         return 0 if self.keyring is None else len(self.keyring.keys)
 

@@ -67,7 +67,7 @@ class AccessLayer:
         return self._pass_to_app(environ, _adding_proof(start_response, key, environ["HTTP_AUTHORIZATION"]))
 
     def admits(self, environ: Mapping[str, Any]) -> bool:
-        """Return whether this request would be passed on. Nothing is counted or logged."""
+        """Tell the server whether this request would be passed on. Nothing is counted or logged."""
         if self.is_open or self._has_client_credential(environ):
             return True
         try:
@@ -76,19 +76,19 @@ class AccessLayer:
             return False
         return True
 
-    def login_token(self, client: str, ticket_id: str) -> str:
-        """Return the token for a client that has logged in at this node from the address `client`."""
-        return self.access.login_token(self.node_name, client, ticket_id)
+    def login_token(self, client_ip: str, ticket_id: str) -> str:
+        """Return the token for a client that has logged in at this node from this address."""
+        return self.access.login_token(self.node_name, client_ip, ticket_id)
 
-    def record_refusal(self, reason: str, client: str) -> None:
+    def record_refusal(self, reason: str, client_ip: str) -> None:
         """Count a refusal by this layer or by the server, and log it unless another one was logged just now.
 
-        `reason` is a value of the metric's label, and `client` an address.
+        The server refuses, for example, malformed requests. `reason` is a value of the metric's label.
         """
         self.metrics.access_refused.labels(reason).inc()
         self._unlogged_refusals += 1
         if self.clock() >= self._next_log_at:
-            log.warning("refused clients", reason=reason, client=client, refused=self._unlogged_refusals)
+            log.warning("refused clients", reason=reason, client=client_ip, refused=self._unlogged_refusals)
             self._next_log_at = self.clock() + _LOG_INTERVAL_S
             self._unlogged_refusals = 0
 
@@ -99,14 +99,14 @@ class AccessLayer:
         return self.access.has_login_token(authorization, self.node_name, environ.get("REMOTE_ADDR", ""))
 
     def _pass_to_app(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
-        environ[ADMITTED] = True
+        environ[ADMITTED] = True  # so the server knows that this connection is no stranger's
         return self.app(environ, start_response)
 
 
 def _challenge_headers(environ: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return the header of a 401 that asks a client for its password, or none if the client may be containerd."""
-    # containerd would respond to the challenge with the pod's pull secret. Its `User-Agent` can be configured, but it
-    # also sends the parameter `ns` in each request to a mirror.
+    # containerd would respond with the pod's pull secret, which is no password of ours, and so would give it away for
+    # nothing. Its `User-Agent` can be configured, but it also sends the parameter `ns` in each request to a mirror.
     parameters = environ.get("QUERY_STRING", "").split("&")
     has_ns = any(parameter.startswith("ns=") for parameter in parameters)
     if has_ns or environ.get("HTTP_USER_AGENT", "").startswith("containerd/"):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from app.access.access import password
+from app.access.access import client_token
 from app.access.key_file import KeyFileError, read_http_keys
 from app.commands.serve import serve_option
 
@@ -26,4 +26,4 @@ def token(key_file: Path) -> None:
         raise click.ClickException(str(error)) from error
 
     current_key = http_keys[0]  # the file has further keys while the cluster changes its key
-    click.echo(password(current_key))
+    click.echo(client_token(current_key))

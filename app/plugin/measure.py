@@ -19,7 +19,7 @@ import click
 import requests
 
 from app import __version__
-from app.access.access import Access, containerd_token
+from app.access.access import Access, bearer_header
 from app.access.headers import FORWARDED_BY
 from app.access.key_file import KeyFileError, read_http_keys
 from app.content.values import Descriptor
@@ -190,7 +190,7 @@ class _ImageClient:
     def _containerd_credential(self) -> dict[str, str]:
         if not self.access_keys:
             return {}
-        return {"Authorization": containerd_token(self.access_keys[0])}
+        return {"Authorization": bearer_header(self.access_keys[0])}
 
     def _peer_credential(self, path: str) -> dict[str, str]:
         signature = Access(self.access_keys, time.time).sign("GET", urlsplit(self.url).netloc, path, {})

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import requests
 
-from app.access.access import containerd_token
+from app.access.access import bearer_header
 from app.access.key_file import read_http_keys
 from app.net.address import host_port
 
@@ -64,7 +64,7 @@ class LoopbackNode:
     @property
     def token(self) -> str:
         """The `Authorization` header that the node's containerd would send. Empty for an open node."""
-        return "" if self.key_file is None else containerd_token(read_http_keys(self.key_file)[0])
+        return "" if self.key_file is None else bearer_header(read_http_keys(self.key_file)[0])
 
     def command(self, seed: "LoopbackNode | None") -> list[str]:
         """Return the command line. `seed` is the node to join, or None for a single node."""

@@ -10,7 +10,7 @@ from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
-from app.access.access import containerd_token
+from app.access.access import bearer_header
 from app.access.key_file import read_http_keys
 from app.cli import cli
 from app.config.config import OPTIONS
@@ -73,7 +73,7 @@ class Rykte:
     @property
     def token(self) -> str:
         """The `Authorization` header of the node's containerd, made from the first key in the file."""
-        return containerd_token(read_http_keys(self.key_file)[0])
+        return bearer_header(read_http_keys(self.key_file)[0])
 
     def add_to_containerd(self, registry: str = f"http://{NAME}") -> None:
         """Write the node's hosts.toml: the mirror first, then the registry itself."""

@@ -11,7 +11,7 @@ from click import Context
 from click.testing import CliRunner, Result
 
 from app import __version__
-from app.access.access import containerd_token, http_key
+from app.access.access import bearer_header, http_key
 from app.access.key_file import parse_keys
 from app.cli import cli
 from app.config.config import OPTIONS
@@ -326,7 +326,7 @@ def test_mirror_add_with_a_key_file(tmp_path: Path) -> None:
     add += ["--mirror", "http://127.0.0.1:1", "--mirror", "https://cache.test"]
     assert _run(*add).exit_code == 0
     hosts = tomllib.loads((certs / "a.test" / "hosts.toml").read_text())["host"]
-    token = containerd_token(http_key(lines[0].encode()))
+    token = bearer_header(http_key(lines[0].encode()))
     assert hosts["http://127.0.0.1:1"]["header"] == {"Authorization": token}
     assert "header" not in hosts["https://cache.test"]
     keys.write_text("c2VjcmV0")

@@ -16,7 +16,7 @@ from typing import Any
 import msgpack
 import msgspec
 
-from app.access.access import Access, containerd_token, http_key, password
+from app.access.access import Access, bearer_header, client_token, http_key
 from app.access.headers import CONTENT_DIGEST
 from app.access.key_file import parse_keys
 from app.access.layer import AccessLayer
@@ -83,7 +83,7 @@ _HTTP_KEY = http_key(b"MTExMTExMTExMTExMTExMQ==")
 _ACCESS = Access([_HTTP_KEY], lambda: 1000.0)
 _PEER = ("GET", "10.0.0.1:7950", "/v2/a/manifests/1", "ns=docker.io", "sha-256=:AA==:")
 _SIGNED = (*_PEER, _ACCESS.sign(*_PEER[:2], f"{_PEER[2]}?{_PEER[3]}", {CONTENT_DIGEST: _PEER[4]}))
-_TOKENS = (containerd_token(_HTTP_KEY), "Basic " + b64encode(f"me:{password(_HTTP_KEY)}".encode()).decode())
+_TOKENS = (bearer_header(_HTTP_KEY), "Basic " + b64encode(f"me:{client_token(_HTTP_KEY)}".encode()).decode())
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,7 +271,7 @@ def gate(data: bytes) -> None:
     environ |= {"SERVER_NAME": "10.0.0.1", "SERVER_PORT": "7950", "REMOTE_ADDR": "10.0.0.2"}
     heads: list[tuple[str, list[tuple[str, str]]]] = []
     body = _GATE(environ, lambda status, headers, _exc_info=None: heads.append((status, headers)))
-    is_valid = parts == _SIGNED or authorization == containerd_token(_HTTP_KEY) or _has_password(authorization)
+    is_valid = parts == _SIGNED or authorization == bearer_header(_HTTP_KEY) or _has_password(authorization)
     assert list(body) == ([b"secret"] if is_valid else [])
     is_like_containerd = any(each.startswith("ns=") for each in query.split("&"))
     challenge = [] if is_like_containerd else [("WWW-Authenticate", 'Basic realm="rykte"')]
@@ -281,7 +281,7 @@ def gate(data: bytes) -> None:
 def _has_password(authorization: str) -> bool:
     with suppress(ValueError):
         login = b64decode(authorization[6:], validate=True)
-        return authorization[:6].lower() == "basic " and login.split(b":", 1)[1:] == [password(_HTTP_KEY).encode()]
+        return authorization[:6].lower() == "basic " and login.split(b":", 1)[1:] == [client_token(_HTTP_KEY).encode()]
     return False
 
 

@@ -67,7 +67,7 @@ def _credentials() -> Examples:
         (key,) = read_http_keys(key_file)
         yield "gossip key", read_gossip_keys(key_file)[0].secret.hex()
     yield "HTTP key", key.hex()
-    yield "token", access.containerd_token(key)
+    yield "token", access.bearer_header(key)
 
     signer = access.Access([key], lambda: _NOW)
     body_hash = content_digest(b"body")

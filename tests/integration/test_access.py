@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from app.access.access import CLOCK_TOLERANCE_S, Access, containerd_token, http_key
+from app.access.access import CLOCK_TOLERANCE_S, Access, bearer_header, http_key
 from app.access.key_file import read_http_keys
 from app.commands.keygen import new_key
 from app.directory.antientropy import KINDS
@@ -150,7 +150,7 @@ class Cluster:
 
     @property
     def token(self) -> str:
-        return containerd_token(read_http_keys(self.keys)[0])
+        return bearer_header(read_http_keys(self.keys)[0])
 
     def is_tag_resolved(self) -> bool:
         """Return whether `third` gets the tag's digest from the others, maybe too late. It must be right."""
@@ -197,7 +197,7 @@ def test_wrong_credentials(cluster: Cluster) -> None:
     def signed(path: str = LAYER, host: str = host, sent_at: float = now) -> str:
         return Access([key], lambda: sent_at).sign("GET", host, path, {})
 
-    foreign = containerd_token(http_key(new_key().encode()))
+    foreign = bearer_header(http_key(new_key().encode()))
     late = signed(sent_at=now - CLOCK_TOLERANCE_S - 60)
     for wrong in (foreign, f"Bearer {line}", f"Bearer {key.hex()}", "Basic dTpw", signed(TAG), late):
         assert_refused(from_pod(cluster, cluster.holder, "GET", LAYER, Authorization=wrong, Host=host))
@@ -330,7 +330,7 @@ def test_an_upgrade_from_open_nodes(net: Net) -> None:
 
     def pull_everywhere() -> set[int]:
         """Request the layer from each running mirror with containerd's token, and return the statuses."""
-        token = containerd_token(read_http_keys(keys)[0])
+        token = bearer_header(read_http_keys(keys)[0])
         statuses = [node.get(LAYER, token).status for node in nodes if node.process.is_running()]
         pulls.update(statuses)
         assert set(statuses) <= {200, 404}

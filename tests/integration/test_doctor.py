@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from app.access.access import CLOCK_TOLERANCE_S, containerd_token, http_key
+from app.access.access import CLOCK_TOLERANCE_S, bearer_header, http_key
 from app.hosts.check_file import CHECKS_DIRECTORY
 from lab.nodes import clock_behind
 from lab.nodes.containerd import Release
@@ -149,7 +149,7 @@ def test_as_in_the_charts_pod(node: Node):
 
 def _mirror(lab: Lab, *settings: str) -> str:
     """Return the mirror's entry of a hosts.toml, with containerd's credential."""
-    token = containerd_token(http_key(lab.key_file.read_bytes().split()[0]))
+    token = bearer_header(http_key(lab.key_file.read_bytes().split()[0]))
     host = 'host."http://127.0.0.1:7950"'
     return "\n".join((f"[{host}]", *settings, f"[{host}.header]", f'Authorization = "{token}"', ""))
 

@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from app.access.access import Access, containerd_token, http_key
+from app.access.access import Access, bearer_header, http_key
 from app.access.key_file import read_gossip_keys
 from app.commands.keygen import new_key
 from lab.nodes.containerd import Release
@@ -61,7 +61,7 @@ def statuses(hostile: Node, victim: Node, path: str, keys: Iterable[str]) -> set
         ).status
         for text in keys
         for key in (http_key(text.encode()), base64.b64decode(text))
-        for each in (containerd_token(key), Access([key], time.time).sign("HEAD", host, path, {}))
+        for each in (bearer_header(key), Access([key], time.time).sign("HEAD", host, path, {}))
     }
 
 

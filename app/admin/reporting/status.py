@@ -70,7 +70,7 @@ class NodeStatus:
 
         # With a stock Serf agent, only that agent knows the gossip's address and keys.
         addresses = {"registry": host_port(*config.registry_addr), "metrics": host_port(*config.metrics_addr)}
-        key_count = self.keys.count()
+        key_count = self.keys.gossip_key_count()
         if config.engine == "serf":
             addresses["agent"] = host_port(*config.serf_rpc_addr)
             gossip = None

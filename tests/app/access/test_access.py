@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 from werkzeug.test import create_environ
 
-from app.access.access import CLOCK_TOLERANCE_S, Access, containerd_token, http_key, password
+from app.access.access import CLOCK_TOLERANCE_S, Access, bearer_header, client_token, http_key
 from app.access.headers import CONTENT_DIGEST, LOAD, PROOF, TAG_AGE, content_digest
 from app.access.layer import AccessLayer
 from app.telemetry.metrics import Metrics, total
@@ -81,13 +81,13 @@ def signed(target: str = TARGET, host: str = HOST, *, key: bytes = KEY, at: floa
 def test_credentials_never_change() -> None:
     """The HTTP key is derived from the gossip key by HKDF-SHA256 (RFC 5869), and must never change."""
     assert KEY.hex() == "b394d764147e5ee34954c8938a0accac930a628b663e8c330dee534b8dc8b81f"
-    assert containerd_token(KEY) == "Bearer rykte_1fed1ecdefa0383a072e5e9bf7228fd60e6f12d5790110c4002ed46aebaa8852"
+    assert bearer_header(KEY) == "Bearer rykte_1fed1ecdefa0383a072e5e9bf7228fd60e6f12d5790110c4002ed46aebaa8852"
 
 
 def test_containerd_with_a_token() -> None:
     """containerd's token may be made from any key of the file. With it, a client can't pretend to be a mirror."""
     mirror = Mirror(NEXT, KEY)
-    assert mirror.ask(authorization=containerd_token(KEY), rykte_forwarded_by="x") == "200 OK"
+    assert mirror.ask(authorization=bearer_header(KEY), rykte_forwarded_by="x") == "200 OK"
     (environ,) = mirror.served
     assert environ[ADMITTED]
     assert "HTTP_RYKTE_FORWARDED_BY" not in environ
@@ -119,7 +119,7 @@ def basic(login: str, scheme: str = "Basic") -> str:
     return f"{scheme} {b64encode(login.encode()).decode()}"
 
 
-@pytest.mark.parametrize("login", [basic(f"{user}:{password(KEY)}", "basic") for user in ("rykte", "", "\xe9")])
+@pytest.mark.parametrize("login", [basic(f"{user}:{client_token(KEY)}", "basic") for user in ("rykte", "", "\xe9")])
 def test_the_token_as_a_password(login: str) -> None:
     """The token is the password of any user. With it, a client can't pretend to be a mirror."""
     mirror = Mirror(NEXT, KEY)
@@ -131,9 +131,9 @@ def test_the_token_as_a_password(login: str) -> None:
 @pytest.mark.parametrize(
     "authorization",
     [
-        containerd_token(REMOVED),
-        containerd_token(KEY).upper(),
-        containerd_token(KEY) + "," + containerd_token(KEY),
+        bearer_header(REMOVED),
+        bearer_header(KEY).upper(),
+        bearer_header(KEY) + "," + bearer_header(KEY),
         "Bearer",
         "Bearer ",
         "Bearer \xe9\xff",
@@ -141,10 +141,10 @@ def test_the_token_as_a_password(login: str) -> None:
         "Basic",
         "Basic \xe9",
         "Basic dTp",
-        f"Basic {password(KEY)}",
-        basic(password(KEY)),
-        basic(f"{password(KEY)}:"),
-        basic(f"user:{password(REMOVED)}"),
+        f"Basic {client_token(KEY)}",
+        basic(client_token(KEY)),
+        basic(f"{client_token(KEY)}:"),
+        basic(f"user:{client_token(REMOVED)}"),
         "x" * 1000,
         "Rykte",
         "Rykte 1 ",
@@ -250,7 +250,7 @@ def test_nodes_without_keys() -> None:
     access = Access((), float)
     assert access.sign("GET", HOST, TARGET, {}) == ""
     assert access.is_genuine("", 200, {})
-    assert Mirror().ask(authorization=containerd_token(b"")) == "401 Unauthorized"
+    assert Mirror().ask(authorization=bearer_header(b"")) == "401 Unauthorized"
 
 
 def test_refusals_are_logged_once_per_second() -> None:
@@ -259,9 +259,9 @@ def test_refusals_are_logged_once_per_second() -> None:
     with capture_logs() as lines:
         for _ in range(3):
             for _ in range(100):
-                mirror.ask(authorization=containerd_token(REMOVED))
+                mirror.ask(authorization=bearer_header(REMOVED))
             mirror.wait(1.0)
         mirror.ask()
     assert [line["refused"] for line in lines] == [1, 100, 100, 100]
-    assert containerd_token(REMOVED)[-20:] not in str(lines)
+    assert bearer_header(REMOVED)[-20:] not in str(lines)
     assert mirror.refused("wrong_credential") == 300

@@ -8,7 +8,7 @@ import gevent
 import pytest
 from structlog.testing import capture_logs
 
-from app.access.access import Access, containerd_token, http_key
+from app.access.access import Access, bearer_header, http_key
 from app.access.key_file import MAX_KEY_FILE_BYTES, KeyFile, KeyFileError, parse_keys, read_http_keys
 from gossip.wire.keyring import MAX_KEYS, ClusterKey
 from tests.mounted_secret import MountedSecret
@@ -42,8 +42,8 @@ def ring(keys: KeyFile) -> tuple[ClusterKey, ...]:
 
 def accepted(access: Access) -> list[ClusterKey]:
     """Return the keys whose token is accepted from containerd."""
-    tokens = {key: containerd_token(http_key(key.text().encode())) for key in (FIRST, SECOND, SHORT)}
-    return [key for key, token in tokens.items() if access.is_containerd_token(token)]
+    tokens = {key: bearer_header(http_key(key.text().encode())) for key in (FIRST, SECOND, SHORT)}
+    return [key for key, token in tokens.items() if access.has_bearer_token(token)]
 
 
 def looked(keys: KeyFile) -> list[Any]:

@@ -15,7 +15,7 @@ import tomli_w
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from app.access.access import containerd_token
+from app.access.access import bearer_header
 from app.hosts.atomic import FileSnapshot, FileSystem
 from app.hosts.blocks import BEGIN_MARKER
 from app.hosts.files import HostsFiles
@@ -26,7 +26,7 @@ from app.hosts.plan import OriginalSettings, hosts_toml
 from app.hosts.registries import Registry
 from app.hosts.strip import strip_blocks
 
-TOKEN = containerd_token(b"key")
+TOKEN = bearer_header(b"key")
 MIRRORS = Mirrors(("http://127.0.0.1:7950",), token=TOKEN, is_surely_2=True)
 AIR_GAP = replace(MIRRORS, upstream=False)
 OWN = b'# ticket 12\nserver = "https://old.test"\n\n# our cache\n[host."https://cache.test"]\n  ca = "ca.pem"\n'
@@ -55,7 +55,7 @@ _TABLES = [
     '[host]\n"http://i.test" = {}\n"http://[::3]".ca = "x"',
     '[header]\nA = "100%41"',
     '[host."http://127.0.0.1:7950"]\nca = "y"',
-    f'[host."http://10.0.0.9:7950".header]\nAuthorization = "{containerd_token(b"old")}"',
+    f'[host."http://10.0.0.9:7950".header]\nAuthorization = "{bearer_header(b"old")}"',
 ]
 
 

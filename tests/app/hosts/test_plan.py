@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.access.access import containerd_token
+from app.access.access import bearer_header
 from app.hosts.mirrors import Mirrors, parse_mirror
 from app.hosts.plan import MirrorError, OriginalSettings, hosts_toml
 from app.hosts.registries import DEFAULT, Registry, later_directories
@@ -41,7 +41,7 @@ def test_default_has_no_server() -> None:
 
 def test_the_operators_server_gets_no_token() -> None:
     """The doctor's registry has the mirror as its server, but a `server` in the operator's `_default` replaces that."""
-    token = containerd_token(b"key")
+    token = bearer_header(b"key")
     registry = Registry(DOCTOR_REGISTRY, server=_URL)
     mirrors = Mirrors((_URL,), token=token)
     assert _parsed(registry, mirrors)["header"] == {"Authorization": token}
@@ -462,9 +462,9 @@ def test_no_upstream_with_a_local_registry(registry: str) -> None:
 @pytest.mark.parametrize("header", ["Authorization = {!r}", "authorization = [{!r}]"])
 def test_the_mirrors_of_other_nodes_are_replaced(header: str) -> None:
     """A host with a token of Rykte is left out, even if the key has changed since. Hosts with other tokens stay."""
-    tokens = {"http://10.0.0.1:7950": containerd_token(b"old"), "https://cache.test": f"Bearer {'0' * 64}"}
+    tokens = {"http://10.0.0.1:7950": bearer_header(b"old"), "https://cache.test": f"Bearer {'0' * 64}"}
     content = "".join(f'[host."{url}".header]\n{header.format(token)}\n' for url, token in tokens.items())
-    mirrors = Mirrors((_URL,), token=containerd_token(b"new"))
+    mirrors = Mirrors((_URL,), token=bearer_header(b"new"))
     assert list(_parsed(mirrors=mirrors, content=content.encode())["host"]) == [
         _URL,
         "https://cache.test",
@@ -475,7 +475,7 @@ def test_the_mirrors_of_other_nodes_are_replaced(header: str) -> None:
 
 def test_both_entries_of_another_mirror_are_replaced() -> None:
     """The boot recipe names a peer twice. Only the copy of the server between these entries stays."""
-    boot = hosts_toml(_HUB, Mirrors(("http://10.0.0.1:7950",), token=containerd_token(b"old")), OriginalSettings())
+    boot = hosts_toml(_HUB, Mirrors(("http://10.0.0.1:7950",), token=bearer_header(b"old")), OriginalSettings())
     assert list(_parsed(content=boot)["host"]) == [_URL, _COPY, _LAST]
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from app.access.access import containerd_token
+from app.access.access import bearer_header
 from app.doctor.containerd_files import find_routes, read_registry_headers
 from app.hosts.check_file import CHECKS_DIRECTORY, DEAD_END, RegistryHeaders
 from app.hosts.files import HostsFiles
@@ -15,7 +15,7 @@ from app.hosts.registries import Registry
 from app.hosts.routes import Route, Routes, parse_route
 
 OURS = "http://127.0.0.1:7950"
-TOKEN = containerd_token(b"key")
+TOKEN = bearer_header(b"key")
 PLAIN = f'[host."{OURS}".header]\nAuthorization = "{TOKEN}"\n'
 LAST = f'[host."{OURS}/last/v2"]\n'
 SINGLE = f'[host."{OURS}/single/v2"]\n'

@@ -10,7 +10,7 @@ from typing import Any
 import httpx2
 import pytest
 
-from app.access.access import containerd_token, http_key
+from app.access.access import bearer_header, http_key
 from app.config.config import Config
 from app.kubernetes.api import ACCOUNT
 from app.node.node import Node
@@ -34,7 +34,7 @@ TAG = "/v2/team/app/manifests/1.0?ns=registry.example"
 MANIFEST = f"/v2/team/app/manifests/{IMAGE.digest}?ns=registry.example"
 LAYER, LARGE_LAYER = (f"/v2/team/app/blobs/{each.digest}?ns=registry.example" for each in IMAGE.layers)
 #: The credential of containerd for the file `key`.
-TOKEN = containerd_token(http_key(KEYS[0].text().encode()))
+TOKEN = bearer_header(http_key(KEYS[0].text().encode()))
 
 
 class Scene:

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from werkzeug.test import create_environ
 from werkzeug.wrappers import Response
 
-from app.access.access import LOGIN_TOKEN_TTL_S, Access, password
+from app.access.access import LOGIN_TOKEN_TTL_S, Access, client_token
 from app.access.layer import AccessLayer
 from app.content.values import PullSecret
 from app.registry.oci import OciResponse
@@ -133,7 +133,7 @@ def test_a_login_token_is_worth_little(make: Make) -> None:
         )
         return response.status_code
 
-    assert password(b"key").removeprefix("rykte_") not in token
+    assert client_token(b"key").removeprefix("rykte_") not in token
     assert [status(port), status(port, "10.0.0.9"), status(make(node_name="other"))] == [200, 401, 401]
     port.clock.now += LOGIN_TOKEN_TTL_S - 3600
     assert status(port) == 200
