@@ -8,6 +8,7 @@ The module does no I/O itself: the caller passes the functions that ask the mach
 """
 
 from collections.abc import Callable
+from typing import Protocol
 
 from app.config import values
 from app.config.option import ConfigDraft
@@ -20,7 +21,13 @@ _ALL_IPV6_INTERFACES = "::"
 WILDCARD_HOSTS = (_ALL_IPV4_INTERFACES, _ALL_IPV6_INTERFACES)
 
 
-def fill_in_defaults(draft: ConfigDraft, host_name: Callable[[], str], route_address: Callable[[], str | None]) -> None:
+class RouteAddress(Protocol):
+    """Returns this machine's address on the default route, as `addresses.default_route_address` does."""
+
+    def __call__(self, *, same_family_as: str | None = None) -> str | None: ...
+
+
+def fill_in_defaults(draft: ConfigDraft, host_name: Callable[[], str], route_address: RouteAddress) -> None:
     """Complete the draft's values. Records a mistake if the machine has no usable default for one of them."""
     if draft.is_unset("node_name"):
         _fill_in_node_name(draft, host_name())
@@ -42,14 +49,16 @@ def _fill_in_node_name(draft: ConfigDraft, host_name: str) -> None:
         )
 
 
-def _fill_in_advertised_address(draft: ConfigDraft, route_address: Callable[[], str | None]) -> None:
+def _fill_in_advertised_address(draft: ConfigDraft, route_address: RouteAddress) -> None:
     # If the gossip listens on a single address, other nodes can reach it only there.
     gossip_host, _ = draft.values["gossip_addr"]
     if gossip_host and gossip_host not in WILDCARD_HOSTS:
         draft.values["advertise_addr"] = gossip_host
         return
 
-    address = route_address()
+    # `[::]` receives only IPv6, and `0.0.0.0` only IPv4. If the machine has no route of that family, we take the other
+    # one, so that `conflicts.py` can name the mismatch.
+    address = route_address(same_family_as=gossip_host or None) or route_address()
     if address is not None:
         draft.values["advertise_addr"] = address
         return

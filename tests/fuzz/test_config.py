@@ -22,7 +22,7 @@ _ENVIRON = st.fixed_dictionaries({}, optional={each.variable: _TEXT for each in 
 def test_errors_name_the_option(given_: dict[str, str | list[str]], environ: dict[str, str]) -> None:
     """Any text gives a `Config` or a `ConfigError`, and each line of the error names an option."""
     try:
-        config = Config.from_options(given_, environ, host_name=lambda: "n", route_address=lambda: "10.0.0.1")
+        config = Config.from_options(given_, environ, host_name=lambda: "n", route_address=lambda **_: "10.0.0.1")
     except ConfigError as error:
         unnamed = [line for line in error.mistakes if not line.startswith(_FLAGS)]
         assert not unnamed and error.mistakes, unnamed  # noqa: PT017, PT018 - either outcome is right here

@@ -15,7 +15,7 @@ def _config(
     environ: Mapping[str, str] | None = None, route: str | None = "10.0.0.7", **given: str | list[str]
 ) -> Config:
     given = {"open": "true", **given}
-    return Config.from_options(given, environ, host_name=lambda: "node-7", route_address=lambda: route)
+    return Config.from_options(given, environ, host_name=lambda: "node-7", route_address=lambda **_: route)
 
 
 def _mistakes(environ: Mapping[str, str] | None = None, route: str | None = "10.0.0.7", **given: str) -> Sequence[str]:
@@ -75,6 +75,19 @@ def test_environment_variables() -> None:
 def test_gossip_host_is_advertised() -> None:
     """The host of `--gossip-addr` is advertised, whatever the default route is."""
     assert _config(gossip_addr="127.0.0.5:7946").advertise_addr == "127.0.0.5"
+
+
+@pytest.mark.parametrize(
+    ("gossip_addr", "advertised"), [("[::]:7946", "fd00::7"), ("0.0.0.0:7946", "10.0.0.7"), (":7946", "10.0.0.7")]
+)
+def test_gossip_wildcard_chooses_the_family(gossip_addr: str, advertised: str) -> None:
+    """A machine with routes of both families advertises the address at which its gossip listens."""
+
+    def route_address(*, same_family_as: str | None = None) -> str:
+        return "fd00::7" if ":" in (same_family_as or "") else "10.0.0.7"
+
+    config = Config.from_options({"open": "true", "gossip_addr": gossip_addr}, route_address=route_address)
+    assert config.advertise_addr == advertised
 
 
 def test_wildcard_address_for_ipv6() -> None:
@@ -183,7 +196,7 @@ def test_host_name_is_no_valid_node_name() -> None:
     with pytest.raises(
         ConfigError, match=r"the host name 'a b', which is the default of --node-name, .*: give --node-name"
     ):
-        Config.from_options({"open": "true"}, host_name=lambda: "a b", route_address=lambda: "10.0.0.1")
+        Config.from_options({"open": "true"}, host_name=lambda: "a b", route_address=lambda **_: "10.0.0.1")
 
 
 def test_one_mistake_causes_no_further_errors() -> None:
