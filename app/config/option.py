@@ -204,7 +204,7 @@ def parse_all(
     """Return the values of the valid arguments of a flag, and append a line to `mistakes` for each invalid one.
 
     `source` is put into that line after the argument, to tell the user where it came from. Other commands
-    use this function too, for arguments that click has converted already.
+    use this function too.
     """
     values = []
     for argument in given:
