@@ -6,7 +6,7 @@
 //
 // There is no login. The mirror serves the web UI only to clients on its node, so a browser comes by a port forwarding.
 
-/** A response that takes longer counts as a lost connection. `explain` asks peers, which takes some seconds. */
+/** A response that takes longer counts as a lost connection. It leaves time for `explain`, which waits for peers. */
 const REQUEST_TIMEOUT_MS = 20_000;
 /** The pause after a request that got no response. */
 const RETRY_DELAY_MS = 2_000;
@@ -104,7 +104,7 @@ export class Poller {
  *
  * The resource may change during a request. If the operator searches for "re" and types on to "red", the response for
  * "re" is still shown, since it has the same subject. If the operator opens another pull, the response about the first
- * is dropped. In both cases, the request for the new URL follows at once.
+ * is dropped. In both cases, the new URL is requested as soon as the old request has ended.
  */
 class Feed {
   /** @type {?ApiResource} Null while the feed is idle. */

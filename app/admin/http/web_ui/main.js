@@ -15,15 +15,16 @@
 // Read the files in this order:
 //
 // - api.js polls the mirror.
-// - nodes.js, images.js, explanation.js and overview.js (with traffic_chart.js) are simple views.
+// - nodes.js, images.js and explanation.js are simple views.
 // - pull_model.js computes what the views of pulls show: pulls.js (all), rollout.js (one image) and pull_details.js
 //   (one node). Their diagrams are in waterfall.js, and in graph.js with graph_layout.js.
+// - overview.js shows a summary of the cluster (with traffic_chart.js), and below it the rollouts of pulls.js.
 // - format.js, lists.js, widgets.js and pull_widgets.js have shared helpers.
 //
 // Terms:
 //
 //   mirror    Rykte's process on a node. The other mirrors are its peers
-//   pull      One download of an image by one node
+//   pull      One node gets one image: it resolves the tag, downloads the parts, and unpacks them
 //   part      A manifest, config or layer of an image
 //   rollout   The pulls of one image at about the same time, usually on many nodes
 //   supplier  A node, or the registry, from which a pull gets layers

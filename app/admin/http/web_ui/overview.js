@@ -38,7 +38,7 @@ function showAllFooter(totalRows) {
   return html`<p class="more"><a href="#/pulls">Show all</a></p>`;
 }
 
-/** Names every registry that is down, so that one outage can't hide another. */
+/** Names every registry that has worked and is now down, so that one outage can't hide another. */
 function outageBanner(outages) {
   // A registry that has never worked may be just a mistyped name. It only gets a line in the `healthPanel`.
   const [worst, ...others] = outages.filter((outage) => outage.has_worked);

@@ -1,7 +1,7 @@
 // Computes what the views show of pulls: their times, their rollouts, and who supplies them. It does not touch the DOM.
 //
-// A `pull` is a `PullInfo` of the API: one download of an image by one node. It has three phases, of which `began_at`
-// marks the second. `took_s` is the time of all three, or null if the mirror has not seen all of the pull.
+// A `pull` is a `PullInfo` of the API: one node gets one image. It has three phases, and `began_at` is when the
+// download starts. `took_s` is the time of all three, or null if the mirror has not seen all of the pull.
 //
 //     startOf(pull)       began_at                                 endOf(pull)
 //          |-- resolving_s --|------ seconds ------|-- unpacking_s --|

@@ -76,8 +76,8 @@ function unpackingBars(pull) {
 function partBars(pull, part) {
   if (part.requested_s === null || part.state === "present") return [];
 
-  // The API's `segments` are stretches of bytes from one source each. A complete part ends with its last one, and any
-  // other part lasts as long as the pull.
+  // The API's `segments` are stretches of bytes from one source each. A complete part ends with its last one. If that
+  // end is missing or 0, or the part is not complete, the part lasts until the pull's download ends.
   const lastByteS = part.segments.at(-1)?.ended_s;
   const endedS = part.state === "complete" && lastByteS ? lastByteS : pull.seconds;
   return [

@@ -4,10 +4,12 @@
 // for what a node had already. The Content-Security-Policy forbids the attribute `style`, so templates set sizes
 // through the element's property, which lit-html writes as `.style=`.
 //
-// The cells of all tables use these classes of style.css:
+// These classes of style.css lay out the columns of all tables:
 //
 //   medium-up, wide-up           The column is shown only on screens of at least 720 px, or 1100 px
 //   width-s, width-m, width-l    The column's width. A column without one takes the rest
+//   width-version                The width of a column of versions
+//   main                         The cell that names the row. A tag in it gets a margin
 //   numeric                      Aligned to the right
 //   ellipsis                     A long text is cut off instead of wrapped
 
@@ -172,7 +174,7 @@ export function rowLimit(route) {
   return Math.min(MAX_ROWS, Math.max(INITIAL_ROWS, requestedRows));
 }
 
-/** The footer of a list that is longer than the `rowLimit`. Its button doubles the limit. */
+/** The footer of a list that is longer than the `rowLimit`. Its button doubles the limit, up to `MAX_ROWS`. */
 export function showMoreFooter(route, totalRows) {
   const limit = rowLimit(route);
   if (totalRows <= limit) return nothing;
