@@ -20,6 +20,7 @@ Read the files in this order:
 | --- | --- |
 | claim | A message that says that a member is alive, suspect or dead |
 | incarnation | A member's counter, which orders the claims about it. The member raises it to *refute* an accusation |
+| core, driver | The protocol without I/O (`Swim`), and what gives it sockets and a clock (`SocketLoop`) |
 | stream | A TCP connection with one request and at most one reply |
 | push/pull | Two nodes exchange their whole member tables on a stream |
 | intent | Serf's announcement that a member joins or leaves on purpose |

@@ -18,7 +18,7 @@ from gevent.monkey import get_original
 from gossip.errors import Unreachable, UsageError
 from gossip.loop import SocketLoop
 from gossip.membership import Member, MembershipListener
-from gossip.reports import ReportQueue, Waiting, report
+from gossip.reports import QueueItem, ReportQueue, report
 from gossip.swim.effects import Address, Finished, Notice
 from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import Settings
@@ -56,18 +56,18 @@ class SwimEngine:
         self._settings = settings
         self._make_swim: Callable[[], Swim] = lambda: Swim(settings, local, rng, Security(keyring()))
         self._notify = notify
+        # The lock guards the state of `_swim`, `_reports` and `_ended`, which both threads use.
         self._lock = get_original("_thread", "allocate_lock")()
         self._swim: Swim | None = None  # None before the start
         self._loop: SocketLoop | None = None  # None while the engine is stopped
         self._reports = ReportQueue(settings.piggyback_topics)
         self._arrived = Event()
         self._wakeup: Any = None
-        self._ended = False
+        self._ended = False  # whether the thread has ended
         self._error: BaseException | None = None
         self._reader: Greenlet[..., Any] | None = None
         self._answers: set[AsyncResult[int]] = set()  # greenlets wait for them
         self._leaving: AsyncResult[int] | None = None
-        #: See `Engine.refused`.
         self.refused: Mapping[str, int] = {}
 
     @property
@@ -136,7 +136,10 @@ class SwimEngine:
             self._reader.kill()
 
     def _start_command(self, command: Callable[[Swim, object, float], None]) -> "AsyncResult[int]":
-        """Start a command on the protocol core. Return its future result, which is 0 if the engine stops first."""
+        """Start a command on the protocol core. Return its future result, which is 0 if the thread ends first.
+
+        The future is also the command's `token`, which comes back in `Finished`. If the thread hangs, it is never set.
+        """
         answer: AsyncResult[int] = AsyncResult()
         self._answers.add(answer)
         self._call_core(lambda swim, now: command(swim, answer, now))
@@ -160,9 +163,9 @@ class SwimEngine:
             self._ended = True
             self._wakeup.send()
 
-    def _report(self, happened: Waiting) -> None:
+    def _report(self, item: QueueItem) -> None:
         with self._lock:
-            if self._reports.put(happened):
+            if self._reports.put(item):
                 self._wakeup.send()
 
     # -- in the web hub --
@@ -176,9 +179,9 @@ class SwimEngine:
             with self._lock:  # if `_ended` is set, these are the last reports, and the thread no longer uses `_wakeup`
                 ended = self._ended
                 reports = self._reports.take()
-            for number, happened in enumerate(reports, 1):
+            for number, item in enumerate(reports, 1):
                 try:
-                    self._handle(listener, happened)
+                    self._handle(listener, item)
                 except Exception as error:  # noqa: BLE001 (if a listener raises, it misses one report)
                     self._notify(Notice("error", "membership listener failed", (("error", repr(error)),)))
                 if number % _BATCH == 0:
@@ -192,12 +195,12 @@ class SwimEngine:
         for answer in self._answers:
             answer.set(0)
 
-    def _handle(self, listener: MembershipListener, happened: Waiting) -> None:
-        match happened:
+    def _handle(self, listener: MembershipListener, item: QueueItem) -> None:
+        match item:
             case Notice():
-                self._notify(happened)
+                self._notify(item)
             case Finished(answer, result):
                 self._answers.remove(answer)
                 answer.set(result)
             case _:
-                report(listener, happened)
+                report(listener, item)

@@ -22,7 +22,7 @@ from select import EPOLLIN, EPOLLOUT
 from gevent.monkey import get_original
 
 from gossip.errors import Unreachable
-from gossip.reports import Waiting
+from gossip.reports import QueueItem
 from gossip.swim.effects import Address, CloseStream, Notice, OpenStream, SendDatagram, WriteStream
 from gossip.swim.protocol import Swim
 from gossip.swim.settings import Settings
@@ -75,7 +75,7 @@ class SocketLoop:
         settings: Settings,
         swim: Swim,
         lock: LockType,
-        report: Callable[[Waiting], None],
+        report: Callable[[QueueItem], None],
     ) -> None:
         """Bind the sockets. Raises `Unreachable` if the address can't be used; then no socket stays open.
 

@@ -112,7 +112,7 @@ class Membership(Protocol):
 
 
 class Engine(Membership, Protocol):
-    """A membership engine with figures for health checks, metrics and the doctor."""
+    """A membership engine with figures for health checks, metrics and the command `rykte doctor`."""
 
     @property
     def alive(self) -> bool:

@@ -1,6 +1,7 @@
 """Passes an engine's reports to its listener, even from a different thread."""
 
 from collections.abc import Collection
+from dataclasses import dataclass
 
 from gossip.membership import MembershipListener
 from gossip.swim.effects import Finished, MemberReport, Notice, Received, Report
@@ -9,18 +10,23 @@ from gossip.swim.effects import Finished, MemberReport, Notice, Received, Report
 #: A cluster of 1,000 nodes sends fewer than 100 payloads per second.
 LIMIT = 4096
 
-#: The items of a `ReportQueue`. None means that payloads were dropped because too many were waiting.
-Waiting = Report | Notice | Finished | None
+
+@dataclass(frozen=True, slots=True)
+class PayloadsLost:
+    """Broadcasts of other nodes may have been missed, for example because too many were waiting."""
 
 
-def report(listener: MembershipListener, happened: Report | None) -> None:
+QueueItem = Report | PayloadsLost | Notice | Finished
+
+
+def report(listener: MembershipListener, item: Report | PayloadsLost) -> None:
     """Call the method of `listener` for this report."""
-    match happened:
+    match item:
         case MemberReport(event, member):
             getattr(listener, event)(member)
         case Received(topic, payload):
             listener.received(topic, payload)
-        case None:
+        case PayloadsLost():
             listener.lost()
 
 
@@ -31,32 +37,37 @@ class ReportQueue:
     """
 
     def __init__(self, piggyback_topics: Collection[str]) -> None:
+        """`piggyback_topics` are the topics whose payloads are not urgent."""
         self._piggyback_topics = piggyback_topics
         # The latest report for each member, so there are never more reports than members.
         self._members: dict[str, MemberReport] = {}
-        self._others: list[Waiting] = []
+        self._others: list[QueueItem] = []
         self._payloads_lost = False
 
-    def put(self, happened: Waiting) -> bool:
+    def put(self, item: QueueItem) -> bool:
         """Add a report. Return whether it should wake the web hub. Payloads on `piggyback_topics` should not."""
-        match happened:
+        match item:
             case Received() | Notice() if len(self._others) >= LIMIT:
-                self._payloads_lost |= isinstance(happened, Received)
+                self._payloads_lost |= isinstance(item, Received)
             case Received(topic):
-                self._others.append(happened)
+                self._others.append(item)
                 return topic not in self._piggyback_topics
             case MemberReport(event, member):
+                # If the listener has not yet heard that the member joined, an update must not replace that report.
                 known = self._members.get(member.name)
                 if event == "updated" and known is not None and known.event == "joined":
-                    happened = MemberReport("joined", member)
-                self._members[member.name] = happened
+                    item = MemberReport("joined", member)
+                self._members[member.name] = item
             case _:
-                self._others.append(happened)
+                self._others.append(item)
         return True
 
-    def take(self) -> list[Waiting]:
+    def take(self) -> list[QueueItem]:
         """Remove and return all reports, with those about members first."""
-        taken = [*self._members.values(), *self._others, *([None] if self._payloads_lost else [])]
+        taken: list[QueueItem] = [*self._members.values(), *self._others]
+        if self._payloads_lost:
+            taken.append(PayloadsLost())
+
         self._members.clear()
         self._others.clear()
         self._payloads_lost = False

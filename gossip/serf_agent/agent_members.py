@@ -21,7 +21,7 @@ class AgentMembers:
     def __init__(self, tags: Mapping[str, str], own_tags: frozenset[str]) -> None:
         """`own_tags` names all tags that only this program sets. The agent deletes those that are not in `tags`."""
         self.name = ""
-        self._ours = own_tags | {GOODBYE_TAG}
+        self._owned_tag_names = own_tags | {GOODBYE_TAG}
         self._operator_tags: dict[str, str] = {}
         self._members: dict[str, Member] = {}
         self.set_tags(tags)
@@ -41,25 +41,25 @@ class AgentMembers:
         if local is None:
             raise Unreachable(f"the agent does not list itself ({name}) among its members")
         self.name = name
-        self._operator_tags = {name: value for name, value in local.tags.items() if name not in self._ours}
-        encode_tags(self._operator_tags | self._tags)
+        self._operator_tags = {tag: value for tag, value in local.tags.items() if tag not in self._owned_tag_names}
+        encode_tags(self._operator_tags | self._tags)  # only checks the size
         self._members.setdefault(self.name, self._corrected(local))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Replace this program's tags. Raises `UsageError` if they are too large together with the operator's tags."""
-        encode_tags(self._operator_tags | dict(tags))
-        self._ours |= set(tags)
+        encode_tags(self._operator_tags | dict(tags))  # only checks the size
+        self._owned_tag_names |= set(tags)
         self._tags = dict(tags)
         if self._members:
             self._members[self.name] = self._corrected(self.local())
 
     def tags_request(self) -> dict[str, Any]:
         """Return the body of the `tags` request that sets this program's tags."""
-        return {"Tags": self._tags, "DeleteTags": sorted(self._ours - set(self._tags))}
+        return {"Tags": self._tags, "DeleteTags": sorted(self._owned_tag_names - set(self._tags))}
 
     def goodbye_request(self) -> dict[str, Any]:
         """Return the body of the `tags` request that marks this node as left, and deletes its tags."""
-        return {"Tags": {GOODBYE_TAG: "1"}, "DeleteTags": sorted(self._ours - {GOODBYE_TAG})}
+        return {"Tags": {GOODBYE_TAG: "1"}, "DeleteTags": sorted(self._owned_tag_names - {GOODBYE_TAG})}
 
     def members(self) -> tuple[Member, ...]:
         return tuple(self._members.values())
@@ -83,7 +83,7 @@ class AgentMembers:
         self._members = {self.name: self.local()}
         for each in map(self._corrected, members):
             known = before.get(each.name)
-            # Keep unchanged objects: callers compare lists of members, and 5,000 new objects would take 4 ms.
+            # Keep unchanged objects: callers compare lists of members, which is much faster for identical objects.
             self._members[each.name] = known if known == each else each
         vanished = {
             name: replace(each, state=MemberState.FAILED)

@@ -63,10 +63,10 @@ class AgentAccess:
 class AgentConnection:
     """A connection to an agent. The constructor connects and authenticates, which blocks."""
 
-    def __init__(self, access: AgentAccess, on_record: Callable[[Fields], None]) -> None:
-        """`on_record` is called for each event and must not switch greenlets. Raises `Unreachable`."""
+    def __init__(self, access: AgentAccess, on_event: Callable[[Fields], None]) -> None:
+        """`on_event` is called for each event and must not switch greenlets. Raises `Unreachable`."""
         self._access = access
-        self._on_record = on_record
+        self._on_event = on_event
         self._rpc = AgentRpc()
         self._waiting: dict[int, AsyncResult[AgentReply]] = {}
         self._writing = RLock()
@@ -121,7 +121,7 @@ class AgentConnection:
         return self.call("join", {"Existing": existing, "Replay": False}, JOIN_TIMEOUT_S * (len(existing) + 1))
 
     def fail(self, reason: str) -> None:
-        """Close the connection because of an error. All waiting calls raise `Unreachable`."""
+        """Mark the connection as ended: all waiting calls raise `Unreachable`. The socket stays open until `close`."""
         if not self.ended.is_set():
             self.reason = reason
             self.ended.set()
@@ -130,7 +130,7 @@ class AgentConnection:
             reply.set_exception(Unreachable(self.reason))
 
     def close(self) -> None:
-        """Close the connection and wait for the reader. Idempotent. Don't call it in `on_record`."""
+        """Close the connection and wait for the reader. Idempotent. Don't call it in `on_event`."""
         self.fail("closed")
         self._reader.kill()
         self._socket.close()
@@ -155,7 +155,7 @@ class AgentConnection:
                     if reply := self._waiting.pop(received.seq, None):
                         reply.set(received)
                     elif received.body is not None:
-                        self._on_record(received.body)
+                        self._on_event(received.body)
                 if len(data) == _PIECE_BYTES:
                     gevent.sleep(0)  # there is more, such as a list of thousands of members: let others run
             reason = "it closed the connection"

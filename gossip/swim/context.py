@@ -11,7 +11,7 @@ from gossip.wire.security import Security
 
 
 class Context(NamedTuple):
-    """The objects that the parts of a protocol node share. `own` is the local node's record in `table`."""
+    """`own` is the local node's record in `table`."""
 
     settings: Settings
     own: MemberRecord

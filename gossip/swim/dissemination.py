@@ -8,7 +8,8 @@ ways:
 * In a *gossip round:* at a fixed interval, a few random members get a packet each.
 * In an *eager round:* a new user event goes to a few random members without waiting for the next gossip round.
 
-A packet may be too small for all that waits, so the queues have priorities, which the constructor lists.
+A packet may be too small for all that waits, so the queues have priorities, which the constructor lists. In a
+large cluster, a user event is *demoted* after its first few transmits: the remaining ones are only piggybacked.
 
 Source: memberlist `state.go` (`gossip`), Serf `delegate.go` (`GetBroadcasts`). Unlike them, we have eager rounds,
 pause the gossip rounds while nothing urgent is queued, speed them up while this node leaves, and don't let membership
@@ -227,7 +228,7 @@ class Dissemination(Component):
             )
         self._outbox.put(SendDatagram(to, self._security.wrap(codec.pack(messages))))
 
-        # If an event moved while the packet was being filled, the packet could get it from both queues.
+        # Demoted events move only now that the packet is complete. Otherwise it could get them from both queues.
         if self._demoted_events:
             self._move_demoted_events_to_piggyback()
 

@@ -1,10 +1,14 @@
 """The member table, and the rule that decides which of two claims about a member is right.
 
 The higher incarnation wins. Of equal incarnations, the state that comes later in this list wins: alive, suspect, dead,
-left. So the order in which claims arrive does not matter, once all suspicions have ended. In the SWIM paper (§4.2), a
-dead member never returns. Here it can return with a higher incarnation.
+left. So for a member in the table, the order in which claims arrive does not matter, once all suspicions have ended.
+`view.py` applies this rule, with two exceptions: it ignores accusations of unknown members, and it takes even an old
+claim that a forgotten member is alive.
 
-In memberlist (`state.go`), the order matters in three cases. A second suspicion or a second death with a higher
+A member that is dead or has left is *gone*. Some time later the protocol *forgets* it, and later still it is deleted.
+
+In the SWIM paper (§4.2), a dead member never returns. Here it can, with a higher incarnation. In memberlist
+(`state.go`), the order of claims matters in three more cases. A second suspicion or a second death with a higher
 incarnation does not raise the stored incarnation. And a dead member that says goodbye stays dead, while it becomes
 `left` in our table.
 """
@@ -29,7 +33,7 @@ class Liveness(NamedTuple):
     state: WireState
 
 
-#: Stands for a member that is not in the table yet: every claim about it is stronger than this.
+#: The liveness of a new record, until the first claim about the member replaces it.
 _UNKNOWN = Liveness(0, WireState.DEAD)
 
 
@@ -99,7 +103,8 @@ class MemberRecord:
     @property
     def shown_state(self) -> MemberState:
         """The state that `Swim.members` returns, and that the listener is told."""
-        return _STATES[self.liveness.state][self.leaving]
+        before_leave, after_leave = _STATES[self.liveness.state]
+        return after_leave if self.leaving else before_leave
 
     def row(self) -> bytes:
         """Return this member encoded for a push/pull. The result is cached until the member changes."""
@@ -122,7 +127,7 @@ class MemberTable:
         self._by_name: dict[str, MemberRecord] = {}
         self._next_probe_index = 0
         self.get = self._by_name.get
-        #: The members that the protocol knows, in the order in which they are probed. Don't change it.
+        #: The members that are not forgotten, in the order in which they are probed. Don't change it.
         self.ring: list[MemberRecord] = []
         #: The result of `Swim.members`. None after a change.
         self.reported: tuple[Member, ...] | None = None

@@ -11,7 +11,7 @@ from gossip.swim.context import Component, Context
 from gossip.swim.dissemination import Dissemination
 from gossip.swim.effects import Address
 from gossip.swim.members import MemberRecord
-from gossip.swim.streams import Streams
+from gossip.swim.streams import NoReply, Streams
 from gossip.swim.timers import Timer
 from gossip.swim.view import View
 from gossip.wire import codec
@@ -146,14 +146,24 @@ class Prober(Component):
             return record.state is WireState.ALIVE and record is not own and record is not target
 
         helpers = self._table.choose(self._settings.indirect_checks, helpful)
+        # Without helpers, nothing shows that the fault is the target's. That counts like one missing nack.
         probe.missing_nacks = len(helpers) or 1
-        request = IndirectPing(probe.seq_no, target.addr, target.port, target.name, True, own.addr, own.port, own.name)
+        request = IndirectPing(
+            probe.seq_no,
+            target.addr,
+            target.port,
+            target.name,
+            nack=True,
+            source_addr=own.addr,
+            source_port=own.port,
+            source_node=own.name,
+        )
         for helper in helpers:
             self._dissemination.send(helper.address, request)
         ping = codec.encode(self._make_ping(target.name, probe.seq_no))
         probe.stream = self._streams.exchange(target.address, lambda: ping, left_s, self._stream_done, now)
 
-    def _stream_done(self, reply: Message | None, _reason: str, _now: float) -> None:
+    def _stream_done(self, reply: Message | NoReply, _now: float) -> None:
         if self._probe is not None and isinstance(reply, Ack) and reply.seq_no == self._probe.seq_no:
             self._probe.stream_answered = True
 
@@ -179,6 +189,7 @@ class Prober(Component):
             self._probe = None
 
     def _set_by_stream_only(self, name: str, value: bool) -> None:
+        """Add or remove `name`. A change also drops the members that are no longer in the table."""
         if value != (name in self.by_stream_only):
             known = {each for each in self.by_stream_only if self._table.get(each) is not None}
             self.by_stream_only = frozenset(known | {name} if value else known - {name})

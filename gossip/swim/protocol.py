@@ -48,12 +48,12 @@ class Swim(Component):
         """Raises `UsageError` if the name, address or tags are invalid."""
         context = Context(settings, _own_record(local), MemberTable(rng), Timers(), Outbox(), rng, security)
         super().__init__(context)
-        #: Number of refused datagrams, messages and streams: `foreign` (another cluster) or `malformed`.
         self.refused: Mapping[str, int] = self._outbox.refused
         self._decompression = RateLimiter(settings.decompress_bytes_per_s)
         self._dissemination = Dissemination(context)
         self._view = View(context, self._dissemination)
         self._serf = Serf(context, self._view, self._dissemination)
+        # The lambda delays the lookup, since `_push_pulls` needs the streams and is created after them.
         self.streams = Streams(context, self._respond, lambda row: self._push_pulls.is_known(row))
         self.prober = Prober(context, self._dissemination, self.streams, self._view)
         self._push_pulls = PushPulls(context, self._view, self._serf, self.streams)
@@ -120,20 +120,26 @@ class Swim(Component):
         """Leave the cluster. Call it once. A `Finished` with this `token` follows within `timeout_s`, and says whether
         the other members know that this node has left.
 
-        Broadcasts a leave intent, and then the message that this node has left. Without the intent, Serf agents show
-        the node as failed (Serf `serf.go` `Leave`). Pings still get a response afterwards.
+        The steps are: gossip a leave intent, gossip the goodbye (the claim that this node has left), and emit
+        `Finished`. Without the intent, Serf agents show the node as failed (Serf `serf.go` `Leave`). Pings still get a
+        response afterwards.
         """
         self._leave_token = token
         self.prober.stop()
         self._push_pulls.stop()
         self._own.leaving = True
         self._dissemination.speed_up_for_leave(now)
+
         # The callback runs when the intent has been sent often enough, while a packet is being filled from the queues.
         # So it does not queue the goodbye itself, but sets a timer that does.
-        self._serf.announce_leave(now, partial(self._timers.at, now, self._say_goodbye))
+        schedule_goodbye = partial(self._timers.at, now, self._say_goodbye)
+        self._serf.announce_leave(now, on_done=schedule_goodbye)
+
         # If the intent has not been sent often enough after half of the time, continue anyway.
         self._timers.at(now + timeout_s / 2, self._say_goodbye)
         self._timers.at(now + timeout_s, lambda _: self._finish_leaving(others_know=False))
+
+        # A node that is alone has nobody to tell.
         if all(record.gone or record is self._own for record in self._table):
             self._say_goodbye(now)
             self._finish_leaving(others_know=True)
@@ -201,8 +207,8 @@ class Swim(Component):
     def _say_goodbye(self, now: float) -> None:
         if not self._own.gone:
             claim = self._view.leave(now)
-            on_done = partial(self._timers.at, now, lambda _: self._finish_leaving(others_know=True))
-            self._dissemination.queue_membership(claim, claim.node, now, on_done)
+            schedule_finish = partial(self._timers.at, now, lambda _: self._finish_leaving(others_know=True))
+            self._dissemination.queue_membership(claim, claim.node, now, on_done=schedule_finish)
 
     def _finish_leaving(self, *, others_know: bool) -> None:
         if self._leave_token is not None:

@@ -103,7 +103,7 @@ class Serf(Component):
                 clock.witness(time - 1)
         left = set(state.left_members)
         for name in state.left_members:  # before the joins, as Serf does
-            # The state has only the time at which the member joined. It left after that.
+            # The state has the time of the latest intent, which may be the join. One more makes the leave win over it.
             self._apply_intent(name, state.status_ltimes.get(name, 0) + 1, now, leaving=True)
         for name, ltime in state.status_ltimes.items():
             if name not in left:
@@ -121,13 +121,20 @@ class Serf(Component):
         Return whether the intent is new and should be forwarded.
         """
         record = self._table.get(name)
-        if record is None or ltime <= record.ltime or not self._clock.witness(ltime):
+        if record is None or ltime <= record.ltime:
             return False
+        if not self._clock.witness(ltime):
+            return False
+
+        # Only this node knows whether it is leaving. It corrects a false leave by a newer join intent, which comes
+        # through this method too, and passes this check.
         if record is self._own and leaving != self._own.leaving:
             if leaving:
                 self.announce_join(now)  # the intent is about an earlier process with the same name
             return False
+
         record.ltime = ltime
+        # A join intent must not turn a member that has left into a failed one.
         if leaving or not record.gone:
             record.leaving = leaving
             self._view.publish_member(record, now)

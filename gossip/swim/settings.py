@@ -34,7 +34,7 @@ class Settings:
     """The local health score stays below this (Lifeguard)."""
 
     gossip_interval_s: float = 0.2
-    """Time between gossip rounds. Ours: there are none while the queues are empty."""
+    """Time between gossip rounds. Ours: there are none while nothing urgent is queued."""
     gossip_nodes: int = 3
     """Number of members that get a packet in each gossip round."""
     gossip_to_the_dead_s: float = 30.0
@@ -42,7 +42,7 @@ class Settings:
     push/pulls any more, and may return with another address.
     """
     retransmit_mult: int = 4
-    """A message is sent this many times ceil(log10(n + 1)), where n is the number of members."""
+    """Transmits of a message = this x ceil(log10(n + 1)), where n is the number of members."""
     old_news_transmits: int = 3
     """Ours: how often this node sends news that it learned in a push/pull. It is less than usual, because other nodes
     already gossip the same news. With the usual number, all packets were full for 35 s after 500 nodes had joined at
@@ -80,7 +80,7 @@ class Settings:
     """Larger user events and queries are ignored (Serf's limit for senders)."""
 
     failed_kept_s: float = 600.0
-    """Ours (Serf: 24 h): how long a failed member is listed and contacted. Its Bloom filter is kept as long."""
+    """Ours (Serf: 24 h): how long a failed member is listed and contacted."""
     left_kept_s: float = 60.0
     """Ours (Serf: 24 h): how long a member that left is listed. If it returns, it has a new name."""
     reap_interval_s: float = 5.0
@@ -90,7 +90,7 @@ class Settings:
     by `push_pull_scale(n)`. A node skips most attempts, so that the whole cluster makes about one per delay.
     """
     reconnect_max_s: float = 30.0
-    """Maximum delay between attempts to reach a failed member."""
+    """Ours: maximum delay between attempts to reach a failed member."""
     greeters: int = 3
     """Ours: when a failed member returns, about this many nodes make a push/pull with it, because a restarted process
     may know no other members.
@@ -100,9 +100,8 @@ class Settings:
 
     urgent_transmits: int = 5
     """Ours: only this many transmits of a user event cause packets of their own. The others are piggybacked on other
-    packets, as for `piggyback_topics`. By then all but e^-5 of the members know the event. On an idle node this saves
-    half of the packets. Of 500 members, 99 % then know an event after 0.14 s instead of 0.10 s, and all of them after
-    0.5 s instead of 0.2 s.
+    packets, as for `piggyback_topics`. A lower number saves packets, and a higher one reaches the last members sooner.
+    After five transmits by each node, more than 99 % of the members know the event.
     """
     urgent_below_members: int = 100
     """Ours: in smaller clusters all transmits cause packets, since there are few packets to piggyback on."""
@@ -116,15 +115,15 @@ class Settings:
     queue_warning: int = 128
     """Longer queues are logged (Serf's `QueueDepthWarning`)."""
     member_limit: int = 16_384
-    """Maximum number of members in the table, including those that are gone. A full table takes 30 MB. Further members
-    are ignored, with a warning.
+    """Ours: maximum number of members in the table, including those that are gone. A full table takes 30 MB. Further
+    members are ignored, with a warning.
     """
     decompress_bytes_per_s: int = 256 << 10
     """Ours: compressed datagrams above this rate are refused. Each byte takes 0.6 microseconds, so a flood of them
     would delay this node's acks. In a cluster whose nodes compress, a node gets 21 kB per second on average.
     """
     relay_limit: int = 1024
-    """Maximum number of indirect pings in progress for other members. More are ignored."""
+    """Ours: maximum number of indirect pings in progress for other members. More are ignored."""
 
     def retransmit_limit(self, members: int) -> int:
         """Return the number of transmits for one message in a cluster of `members` (memberlist `retransmitLimit`)."""

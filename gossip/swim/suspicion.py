@@ -13,16 +13,20 @@ class Suspicion:
     """The suspicion of one member.
 
     It lasts `maximum_s`. Other members confirm it by reporting the same suspicion, and each of them shortens it. With
-    `confirmations` such members, it lasts `minimum_s`.
+    `needed_confirmations` such members, it lasts `minimum_s`.
     """
 
     def __init__(self, settings: Settings, members: int, accuser: str, now: float) -> None:
         """`members` is the size of the cluster. If too few of them could confirm, the suspicion lasts `minimum_s`."""
+        # This and the timeout are rounded down to three decimals, as in memberlist.
         logarithm = math.floor(max(1.0, math.log10(max(1, members))) * 1000) / 1000
         self.minimum_s = settings.suspicion_mult * logarithm * settings.probe_interval_s
         self.maximum_s = self.minimum_s * settings.suspicion_max_mult
-        confirmations = settings.suspicion_mult - 2
-        self.confirmations = confirmations if members - 2 >= confirmations else 0
+
+        wanted = settings.suspicion_mult - 2  # memberlist's rule
+        possible = members - 2  # all but the suspect and its accuser
+        self.needed_confirmations = wanted if possible >= wanted else 0
+
         self._suspected_by = [accuser]
         self._started_at = now
         self.timers: list[Timer] = []  # to cancel when the suspicion ends
@@ -30,15 +34,15 @@ class Suspicion:
     @property
     def ends_at(self) -> float:
         """When the member counts as dead. This can change to a time in the past if another member suspects it too."""
-        if self.confirmations == 0:
+        if self.needed_confirmations == 0:
             return self._started_at + self.minimum_s
-        share = math.log(len(self._suspected_by)) / math.log(self.confirmations + 1)
+        share = math.log(len(self._suspected_by)) / math.log(self.needed_confirmations + 1)
         timeout_s = self.maximum_s - (self.maximum_s - self.minimum_s) * share
         return self._started_at + max(self.minimum_s, math.floor(timeout_s * 1000) / 1000)
 
     def confirm(self, accuser: str) -> bool:
         """Record that `accuser` suspects the member too. Return True if that shortens the suspicion: then gossip it."""
-        if len(self._suspected_by) > self.confirmations or accuser in self._suspected_by:
+        if len(self._suspected_by) > self.needed_confirmations or accuser in self._suspected_by:
             return False
         self._suspected_by.append(accuser)
         return True

@@ -57,7 +57,8 @@ def decompressing(data: bytes, limit_bytes: int) -> Generator[None, None, bytes]
             raise WireError(f"compressed data grows beyond {limit_bytes} bytes")
         chunks.append(entry)
         if previous and len(table) < _MAX_ENTRIES:
-            table.append(entry if code == len(table) else previous + entry[:1])  # a copy would double the memory
+            # If the code is the one being defined, `entry` is the new row. Building it again would double the memory.
+            table.append(entry if code == len(table) else previous + entry[:1])
         previous = entry
         if len(table) >= 1 << width and width < _MAX_WIDTH:
             width += 1

@@ -70,7 +70,10 @@ SERF_VERSIONS: Versions = bytes((1, 5, 2, 2, 5, 5))
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """`node` is the name of the node that should respond; empty for any node. The ack goes to the source address."""
+    """`node` is the name of the node that should respond; empty for any node.
+
+    The ack goes to the source address if the receiver's member table confirms it, else to where the packet came from.
+    """
 
     seq_no: Uint32
     node: Text

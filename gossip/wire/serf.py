@@ -15,7 +15,7 @@ from gossip.wire.messages import MAX_META_BYTES, SerfMessage
 
 #: memberlist's `MetaMaxSize`.
 MAX_TAGS_BYTES = 512
-#: Each tag takes 200 bytes in memory, however short it is. A mirror has seven.
+#: Each tag takes 200 bytes in memory, however short it is. A node of our application sets seven.
 MAX_TAGS = 32
 _TAGS_MAGIC = b"\xff"
 _NAME_FILTER = b"\x00"

@@ -145,7 +145,7 @@ class StreamDecoder:
         self._security = security
         self._is_known = is_known
 
-        # The first byte decides about both, since it is the type of the message.
+        # These two are created when the first byte arrives, since they depend on the type of the message.
         self._reader: _StreamReader
         self._decoding: Resumable[Message] | None = None
 

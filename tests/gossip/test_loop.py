@@ -12,7 +12,7 @@ from gevent.monkey import get_original
 
 from gossip.errors import Unreachable
 from gossip.loop import SocketLoop
-from gossip.reports import Waiting
+from gossip.reports import QueueItem
 from gossip.swim.effects import Address, CloseStream, Effect, Notice, OpenStream, SendDatagram, WriteStream
 from lab.loopback.engines import FAST, PORT, fresh_host, wait
 
@@ -68,7 +68,7 @@ class Running:
     def __init__(self, **settings: float) -> None:
         self.host = fresh_host()
         self.core = Core()
-        self.reports: list[Waiting] = []
+        self.reports: list[QueueItem] = []
         lock = get_original("_thread", "allocate_lock")()
         self.loop = SocketLoop((self.host, PORT), replace(FAST, **settings), self.core, lock, self.reports.append)
         self._ended = False

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.membership import Member, MemberState
-from gossip.reports import LIMIT, ReportQueue, report
+from gossip.reports import LIMIT, PayloadsLost, ReportQueue, report
 from gossip.swim.effects import Finished, MemberReport, Notice, Received
 from tests.contracts.membership import Recorder
 
@@ -25,7 +25,7 @@ def test_payloads() -> None:
     """The listener gets payloads, and is told if some were lost."""
     recorder = Recorder()
     report(recorder, Received("topic", b"payload"))
-    report(recorder, None)
+    report(recorder, PayloadsLost())
     assert recorder.payloads == [("topic", b"payload")]
     assert recorder.told == [("lost", "")]
 
@@ -39,7 +39,7 @@ def test_payloads_beyond_the_limit_are_dropped() -> None:
     queue.put(Notice("info", "too many"))
     queue.put(MemberReport("joined", MEMBER))
     queue.put(Finished(1, True))
-    assert queue.take() == [MemberReport("joined", MEMBER), *payloads[:LIMIT], Finished(1, True), None]
+    assert queue.take() == [MemberReport("joined", MEMBER), *payloads[:LIMIT], Finished(1, True), PayloadsLost()]
     assert queue.take() == []
 
 

@@ -11,7 +11,7 @@ from gossip.swim.context import Context
 from gossip.swim.effects import CloseStream, Effect, OpenStream, Outbox, WriteStream
 from gossip.swim.members import MemberRecord, MemberTable
 from gossip.swim.settings import LAN
-from gossip.swim.streams import Streams
+from gossip.swim.streams import NoReply, Streams
 from gossip.swim.timers import Timers
 from gossip.wire.keyring import Keyring
 from gossip.wire.messages import Ack, ErrorReply, Message, Ping, PushPull, UserMessage
@@ -46,8 +46,10 @@ class Fixture:
 
     def call(self) -> int:
         """Open a stream and send a ping."""
-        done = lambda reply, reason, _now: self.ended.append((reply, reason))  # noqa: E731 - shorter than a function
-        return self.streams.exchange(PEER, lambda: PING, 2.0, done, 0.0)
+        return self.streams.exchange(PEER, lambda: PING, 2.0, self.record_outcome, 0.0)
+
+    def record_outcome(self, outcome: Message | NoReply, _now: float) -> None:
+        self.ended.append((None, outcome.reason) if isinstance(outcome, NoReply) else (outcome, ""))
 
     def effects(self) -> list[Effect]:
         return self.outbox.drain()

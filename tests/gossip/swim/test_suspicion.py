@@ -26,7 +26,7 @@ def test_bounds(settings: Settings, members: int, minimum_s: float, maximum_s: f
     """In a larger cluster, a suspicion lasts longer. In a very small one, no other member has to confirm it."""
     suspicion = Suspicion(settings, members, "a", 0.0)
     assert [suspicion.minimum_s, suspicion.maximum_s] == pytest.approx([minimum_s, maximum_s])
-    assert suspicion.confirmations == confirmations
+    assert suspicion.needed_confirmations == confirmations
 
 
 @pytest.mark.parametrize(
