@@ -1,6 +1,6 @@
 """Knows which images and blobs this node has, gives access to their bytes, and reports each change.
 
-This program, the *mirror*, keeps no cache of its own, but serves what containerd has stored. Other nodes may be waiting
+Rykte, the *mirror*, keeps no cache of its own, but serves what containerd has stored. Other nodes may be waiting
 for a new blob, so we must learn of it within milliseconds, and we should not advertise a blob that we can't deliver.
 containerd makes that hard: its events and its files can both miss changes, and it may list a blob whose file is gone.
 So a store follows several sources, and merges them into an inventory in memory. Since anybody who may start a pod can
@@ -37,7 +37,7 @@ A store runs in gevent's greenlets, on one thread. So its state needs no locks, 
 | walk | Reading an image's manifests to find its parts. The result is its *tree* |
 | weight | A bound for the memory and time that a manifest costs, in bytes. A *budget* limits a sum of weights |
 | listing | A complete list of the blobs and names, which corrects what events have missed |
-| watcher | The `StoreWatcher` that is told all changes. In the product, this is `app/node/tracker.py` |
+| watcher | The `StoreWatcher` that is told all changes. `RootWatcher` and `GrowthWatcher` instead watch files |
 | content root | The directory that contains `blobs/` |
 | ingest | containerd's word for a running download |
 | quarantine | A damaged or unreadable blob is treated as absent |

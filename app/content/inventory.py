@@ -152,7 +152,10 @@ class Inventory:
         return [entry.image for entry in self._entries.values() if self._is_served(entry)]
 
     def resolve(self, key: Key) -> Image:
-        """Return the image of a name. If several served names mean this key, the newest counts. Raises `NotFound`."""
+        """Return the image of a name. Raises `NotFound`.
+
+        If several served names mean this key, the one that was added last counts. An update does not change the order.
+        """
         entries = self._entries_by_key.get(key, {})
         for entry in reversed(entries.values()):
             if self._is_served(entry):

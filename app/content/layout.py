@@ -114,7 +114,8 @@ class LayoutStore(ContentStore):
         except StoreUnavailable as error:
             problem = str(error)
         else:
-            # This store gets no events, so no change is newer than the listing, and it may begin as late as this.
+            # This store gets no events that the listing could undo, so it may begin as late as this. A blob that was
+            # dropped as lost during the scan may come back, until it is requested or listed again.
             self.inventory.begin_listing()
             self.end_listing(contents, self._images.values(), self._invalid_names)
 

@@ -47,7 +47,7 @@ class ManifestCache:
             return None
         manifest = to_manifest(content, str(digest))
 
-        # A damaged file may be replaced, so we must not keep what we have parsed from it.
+        # A damaged file may be replaced, so it is not cached. The caller still gets the result, and may keep it.
         is_intact = Digest.of(content, digest.algorithm) == digest
         if is_intact:
             self._remember(digest, manifest)

@@ -35,7 +35,7 @@ class RuntimeView:
         return False
 
     # -- calls of containerd --------------------------------------------------
-    # In `ContainerdStore`, these switch greenlets and raise `StoreError`.
+    # In `ContainerdStore`, all but `save_confirmation` switch greenlets and raise `StoreError`.
 
     def leases(self) -> Mapping[str, float]:
         """Return the id of each temporary lease, and its Unix time of creation.
@@ -54,7 +54,7 @@ class RuntimeView:
         return set()
 
     def sandboxes(self) -> Sequence[Sandbox]:
-        """Return the pods of the node."""
+        """Return the pods of the node, also those that have ended."""
         return ()
 
     def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:  # noqa: ARG002

@@ -12,7 +12,7 @@ A subclass must:
 - supply a `ContentReader`, and extend `start` and `stop` to follow its source in the background;
 - record each single change in `inventory`, and then call `report_changes`;
 - put each full listing between `inventory.begin_listing` and this class's `end_listing`;
-- keep `listed` and `problem` up to date;
+- keep `listed` and `problem` up to date, and `files_problem` and `watch_problem` if they apply;
 - pass the tests in `tests/contracts/content_store.py`. `app/node/node.py` chooses the store.
 """
 
@@ -215,7 +215,8 @@ class ContentStore(RuntimeView):
         if not first_bytes.lstrip().startswith(b"{"):
             return ""
 
-        # The default budget is a little below the size that a manifest may have, and would refuse the largest unread.
+        # A manifest weighs at least its size. So the default budget, 4,194,304, would refuse one of the largest allowed
+        # size, 4,393,216 bytes, without reading it, and we would not learn its type.
         manifest = self.load_manifest(digest, max_weight=MAX_MANIFEST_BYTES)
         if manifest is None:
             raise NotFound(f"{digest} is not in this store any more")
@@ -227,7 +228,7 @@ class ContentStore(RuntimeView):
         Usually a verification notices a bad disk. But nobody verifies a blob whose `stat` fails, so we would go on
         advertising it.
         """
-        if not self.reader.state(digest):  # without a file, an error says nothing about the disk
+        if not self.reader.state(digest):  # None or (): without a file, an error says nothing about the disk
             return
         with closing(self.open(digest)) as blob:
             try:
@@ -281,7 +282,7 @@ class ContentStore(RuntimeView):
     # -- for subclasses -------------------------------------------------------
 
     def can_serve(self, digest: Digest, size: int) -> bool:
-        """Return whether the blob is readable with this size, and not in quarantine. Ask before you add a blob."""
+        """Return whether the blob is readable with this size, and not in quarantine."""
         if is_wrongly_empty(digest, size):
             return False
         return self.reader.holds(digest, size) and not self._is_quarantined(digest)

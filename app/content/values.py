@@ -8,8 +8,8 @@ from app.oci.key import Digest
 
 #: A registry and a repository in it, such as `("docker.io", "library/nginx")`.
 Repository: TypeAlias = tuple[str, str]
-#: A value that changes whenever a blob's file changes, so it tells whether an earlier verification still applies. It is
-#: empty for a blob that we read through containerd, since we see no file.
+#: A value that changes whenever a blob's file changes. So it tells whether an earlier *verification*, a check of the
+#: bytes against the digest, still applies. It is empty for a blob that we read through containerd, without a file.
 BlobState: TypeAlias = tuple[int, ...]
 
 
@@ -105,8 +105,7 @@ class Blob(Protocol):
     """An open blob. If it has a file, it stays readable until `close`, even if it is deleted."""
 
     @property
-    def size(self) -> int:
-        """The size in bytes."""
+    def size(self) -> int: ...
 
     @property
     def state(self) -> BlobState:
@@ -136,7 +135,11 @@ class Ingest:
 
 
 class StoreWatcher(Protocol):
-    """Receives each change of the inventory. Its methods must not block or raise."""
+    """Receives each change of the inventory. Its methods must not raise.
+
+    They should return quickly, since further changes wait for them. If one switches greenlets, the inventory may change
+    meanwhile.
+    """
 
     def on_added(self, digest: Digest) -> None:
         """The blob can be served from now on."""

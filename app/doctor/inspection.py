@@ -28,7 +28,7 @@ from pathlib import Path
 from app.access.access import Access
 from app.config import values
 from app.config.config import DEFAULT_CERTS_DIR
-from app.content.containerd.api import NotServed
+from app.content.containerd.connection import NotServed
 from app.content.values import StoreError
 from app.doctor.config_path import judge_config_path, overriding_drop_in
 from app.doctor.containerd import UNKNOWN_VERSION, Containerd, ContainerdVersion, parse_version

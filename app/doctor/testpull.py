@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from app.content.containerd.api import NotServed
+from app.content.containerd.connection import NotServed
 from app.content.values import NotFound, StoreError
 from app.doctor.diagnosis import Finding, Result, Skipped, Topic
 from app.doctor.docker import DOCKER_NAMESPACE

@@ -13,7 +13,7 @@ from app.background import in_turns
 from app.bootstrap.loop import Bootstrap
 from app.config.config import Config
 from app.config.values import NO_PATTERN
-from app.content.containerd.api import prepare_grpc
+from app.content.containerd.connection import prepare_grpc
 from app.doctor.diagnosis import Diagnosis
 from app.doctor.inspection import NodePaths, diagnose
 from app.doctor.node import InspectedNode, find_failed_nodes, peer_mirrors

@@ -20,7 +20,7 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import grpc
 
-from app.content.containerd.api import prepare_grpc
+from app.content.containerd.connection import prepare_grpc
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 
-from app.content.containerd.api import prepare_grpc
+from app.content.containerd.connection import prepare_grpc
 from app.content.values import Descriptor
 from app.oci.key import Digest
 from lab.images import TestImage

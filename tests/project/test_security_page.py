@@ -27,7 +27,8 @@ def test_each_protection_names_its_test(row: list[str]):
 
 def test_the_calls_of_containerd():
     """The page lists exactly the calls that the mirror's client of containerd has."""
-    made = set(re.findall(r'\.v1\.(\w+/\w+)"', (ROOT / "app/content/containerd/api.py").read_text()))
+    source = "".join(path.read_text() for path in ROOT.glob("app/content/containerd/*.py"))
+    made = set(re.findall(r'\.v1\.(\w+/\w+)"', source))
     section = (ROOT / "SECURITY.md").read_text().partition("## What the mirror asks")[2].partition("\n## ")[0]
     assert set(re.findall(r"`([A-Z]\w+/[A-Z]\w+)`", section)) == made
     assert f"these {len(made)} calls" in section

@@ -12,5 +12,6 @@ Read the files in this order:
 3. `root_watcher.py` sees files come and go. It passes running downloads to `downloads.py`, and complete blobs to
    `new_blobs.py`, which asks containerd for their records.
 4. `listing.py` corrects what those have missed, at the times that `schedule.py` chooses.
-5. `api.py` is the gRPC client, and `records.py` converts its responses. `containerd_pb2.py` is generated.
+5. `api.py` has our calls of containerd, `connection.py` sends them, and `records.py` converts the replies.
+   `registry_check.py` lets containerd test a registry. `containerd_pb2.py` is generated.
 """

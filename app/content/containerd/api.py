@@ -1,47 +1,44 @@
-"""A client for the parts of containerd's gRPC API that this program needs.
+"""What we ask of containerd: one method for each question or change. connection.py sends the requests.
 
-The same socket has two APIs. containerd's own knows images, blobs (*content*) and *leases*, which keep blobs from its
-garbage collector. *CRI* is the API that the kubelet uses. A plugin serves it, which may be missing.
+containerd's socket has two gRPC APIs:
 
-This is the only module that imports gRPC, and it converts gRPC's errors into `StoreError`s. Calls block their greenlet,
-not the process. Methods are called by path, so only the messages in `proto/containerd.proto` are generated, and one
-client works with containerd 1.7 to 2.x. On the wire, a message has no name, so we use any type with the same fields: a
-`StringValue` for a request with one text, or a list for a response with one image.
+- Its own knows images, blobs and leases. It calls blobs *content*, and has a *record* of each, with size and labels. A
+  *lease* keeps blobs from the garbage collector, for example during a pull.
+- *CRI* is the API that the kubelet uses. It knows pods. A plugin serves it, which may be missing.
 
-Only `link`, `adopt`, `save_confirmation`, `collect_garbage`, `try_resolve` and the pulls change something in
-containerd. Two calls do harm, so no method can make them: `Content/Update` without a field mask removes all labels, and
-with them an image's config and snapshots. `Images/Update` without a target crashes containerd.
+Each method that makes a call blocks its greenlet, and raises `StoreUnavailable` if containerd is away or refuses.
+
+The types of the messages may look wrong. On the wire, a message has no name, so we use any type with the same fields:
+a `StringValue` for a request with one text, or a list for a reply with one image.
+
+Never add one of these two requests. `Content/Update` without a field mask removes all labels of a blob, and with them
+an image's config and snapshots. `Images/Update` without a target crashes containerd. SECURITY.md lists all our calls.
 """
 
-import errno
 import json
-import secrets
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-import gevent
-import grpc
-import grpc._common
-import grpc.experimental.gevent
-from gevent import socket
-from gevent.lock import BoundedSemaphore
-from gevent.queue import Queue
-from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
-from google.protobuf.message import Message
-from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import BoolValue, StringValue
 
 from app.content.containerd import containerd_pb2 as pb
+from app.content.containerd.connection import (
+    CALL_TIMEOUT_S,
+    LONG_CALL_TIMEOUT_S,
+    SERVICE_PREFIX,
+    ContainerdConnection,
+    NotServed,
+)
 from app.content.containerd.records import (
     CONFIRMED_LABEL,
     DROPPED_LABEL,
+    EXPIRY_LABEL,
     MIRROR_LINK_LABEL,
     SNAPSHOTTER_PLUGIN,
     Links,
@@ -54,100 +51,44 @@ from app.content.containerd.records import (
     to_sandbox,
     to_seconds,
 )
+from app.content.containerd.registry_check import CHECK_LEASE_PREFIX, PULL_IMAGE, check_by_pull, check_by_transfer
 from app.content.values import ContentInfo, Image, NotFound, PullSecret, Sandbox, StoreError, StoreUnavailable
 from app.oci.key import Digest
 
-#: While gRPC waits for a stream, it wakes up at this interval, only so that Python can handle signals. By default, that
-#: wakes the process ten times a second, more often than everything else together on an idle node.
-_SIGNAL_INTERVAL_S = 30.0
-_GRPC_TIMEOUT_S = 5.0
-_GRPC_LIST_TIMEOUT_S = 60.0
-#: Each waiting call takes one of the ten threads of gevent's pool, which hashing and DNS look-ups need too.
-_MAX_PARALLEL_CALLS = 8
-_CHANNEL_OPTIONS = [
-    ("grpc.max_receive_message_length", 64 << 20),  # the list of 20,000 images is one message of more than 4 MiB
-    ("grpc.initial_reconnect_backoff_ms", 200),
-    ("grpc.min_reconnect_backoff_ms", 200),
-    ("grpc.max_reconnect_backoff_ms", 2_000),
-    ("grpc.enable_retries", 0),
-]
-_SOCKET_PROBLEMS = {
-    errno.ENOENT: "does not exist: is containerd running, is --containerd-socket right?",
-    errno.EACCES: "may not be opened: run as a user who may read and write it",
-    errno.ECONNREFUSED: "has no listener: is containerd running?",
-}
-
-_SERVICE_PREFIX = "/containerd.services."
-_PULL_IMAGE = "/runtime.v1.ImageService/PullImage"
-
-# Values of containerd's enums.
+#: A value of containerd's enum `WriteAction`.
 _WRITE_ACTION_COMMIT = 2
-_AUTH_TYPE_CREDENTIALS = 1
-_AUTH_TYPE_REFRESH = 2
-
-# The names of our own leases, for `collect_garbage` and for `try_resolve`.
 _COLLECTION_LEASE = "rykte-collect-garbage"
-_CHECK_LEASE_PREFIX = "rykte-check-"
-#: A lease with this label is temporary. Its value is the time at which containerd may delete it.
-_EXPIRY_LABEL = "containerd.io/gc.expire"
-
-#: The headers of a gRPC call.
-_Metadata = tuple[tuple[str, str], ...]
-Reply = TypeVar("Reply", bound=Message)
-
-
-class NotServed(StoreUnavailable):
-    """This containerd does not have the service, for example because its plugin is not loaded."""
-
-
-def prepare_grpc() -> None:
-    """Make gRPC wait in gevent's hub. Call it after `monkey.patch_all()` and before the first call."""
-    assert hasattr(grpc._common, "MAXIMUM_WAIT_TIMEOUT"), (
-        "this grpcio has renamed its wait interval: look at grpc/_common.py"
-    )
-    if grpc._common.MAXIMUM_WAIT_TIMEOUT != _SIGNAL_INTERVAL_S:
-        grpc.experimental.gevent.init_gevent()
-        grpc._common.MAXIMUM_WAIT_TIMEOUT = _SIGNAL_INTERVAL_S
 
 
 class ContainerdApi:
-    """A connection to one containerd, for one of its namespaces.
-
-    It connects at the first call, which must come after the process has forked, and reconnects automatically.
-    """
+    """A client for one namespace of one containerd. Make the first call only after the process has forked."""
 
     def __init__(self, socket_path: Path, namespace: str) -> None:
         self.namespace = namespace
-        self._socket_path = socket_path
-        self._metadata = (("containerd-namespace", namespace),)
-        self._call_slots = BoundedSemaphore(_MAX_PARALLEL_CALLS)
-
-    @cached_property
-    def _channel(self) -> grpc.Channel:
-        return grpc.insecure_channel(f"unix://{self._socket_path.absolute()}", options=_CHANNEL_OPTIONS)
+        self._connection = ContainerdConnection(socket_path, namespace)
 
     def close(self) -> None:
         """Close the connection. Running calls end; a later call connects again."""
-        channel = self.__dict__.pop("_channel", None)  # that is where `cached_property` keeps it
-        if channel is not None:
-            channel.close()
+        self._connection.close()
 
     # -- containerd itself ----------------------------------------------------
 
     def version(self, timeout_s: float) -> str:
         """Wait for containerd and return its version. Raises `StoreUnavailable` with the reason after `timeout_s`."""
-        self._require_socket()
-        return self._call("version.v1.Version/Version", Empty(), StringValue, timeout_s, wait_for_ready=True).value
+        self._connection.require_socket()
+        return self._connection.call(
+            "version.v1.Version/Version", Empty(), StringValue, timeout_s, wait_for_ready=True
+        ).value
 
     def started_at(self) -> float:
         """Return when containerd created its socket, in seconds since the epoch. If there is none, return infinity."""
         try:
-            return self._socket_path.stat().st_mtime
+            return self._connection.socket_path.stat().st_mtime
         except OSError:
             return inf
 
     def namespaces(self) -> list[str]:
-        reply = self._call("namespaces.v1.Namespaces/List", Empty(), pb.ListNamespacesResponse)
+        reply = self._connection.call("namespaces.v1.Namespaces/List", Empty(), pb.ListNamespacesResponse)
         return [namespace.value for namespace in reply.namespaces]
 
     def content_root(self) -> Path | None:
@@ -161,19 +102,19 @@ class ContainerdApi:
 
     def _list_plugins(self, plugin_type: str) -> Sequence[pb.Plugin]:
         request = pb.Filters(filters=[f"type=={plugin_type}"])
-        return self._call("introspection.v1.Introspection/Plugins", request, pb.PluginsResponse).plugins
+        return self._connection.call("introspection.v1.Introspection/Plugins", request, pb.PluginsResponse).plugins
 
     # -- images ---------------------------------------------------------------
 
     def images(self) -> list[Image]:
-        """Return all images with a valid target, except for the names that CRI gives to image ids (`sha256:…`)."""
-        reply = self._call("images.v1.Images/List", Empty(), pb.ListImagesResponse, _GRPC_LIST_TIMEOUT_S)
+        """Return all images with a valid target, without the second name, `sha256:…`, that CRI gives to each."""
+        reply = self._connection.call("images.v1.Images/List", Empty(), pb.ListImagesResponse, LONG_CALL_TIMEOUT_S)
         images = map(to_image, reply.images)
         return [image for image in images if image is not None and not is_image_id(image.name)]
 
     def image(self, name: str) -> Image:
         """Return one image. Raises `NotFound`, also if its target is invalid."""
-        reply = self._call("images.v1.Images/Get", StringValue(value=name), pb.ListImagesResponse)
+        reply = self._connection.call("images.v1.Images/Get", StringValue(value=name), pb.ListImagesResponse)
         image = to_image(reply.images[0])
         if image is None:
             raise NotFound(f"containerd: the target of {name} has an invalid digest")
@@ -187,31 +128,31 @@ class ContainerdApi:
         say when the subscription begins. So list all images after subscribing.
         """
         request = pb.Filters(filters=['topic~="^/images/"'])
-        subscribe = self._channel.unary_stream(
-            _SERVICE_PREFIX + "events.v1.Events/Subscribe",
+        subscribe = self._connection.channel.unary_stream(
+            SERVICE_PREFIX + "events.v1.Events/Subscribe",
             request_serializer=pb.Filters.SerializeToString,
             response_deserializer=pb.Envelope.FromString,
         )
-        call = subscribe(request, metadata=self._metadata)
+        call = subscribe(request, metadata=self._connection.metadata)
         try:
             yield self._image_names(call)
         finally:
             call.cancel()
 
     def _image_names(self, envelopes: Iterator[pb.Envelope]) -> Iterator[str]:
-        with self._translate_errors():
+        with self._connection.translate_errors():
             for envelope in envelopes:
                 name = StringValue.FromString(envelope.event.value).value
                 if envelope.namespace == self.namespace and not is_image_id(name):
                     yield name
-        raise StoreUnavailable(f"containerd at {self._socket_path} ended the event stream")
+        raise StoreUnavailable(f"containerd at {self._connection.socket_path} ended the event stream")
 
     # -- blobs ----------------------------------------------------------------
 
     def contents(self, is_wanted: Callable[[Digest], bool] = lambda _digest: True) -> dict[Digest, ContentInfo]:
         """Return the wanted blobs of the namespace, except for those with an unknown digest algorithm."""
         found = {}
-        for reply in self._call_streaming("content.v1.Content/List", Empty(), pb.ListContentResponse):
+        for reply in self._connection.call_streaming("content.v1.Content/List", Empty(), pb.ListContentResponse):
             for info in reply.info:
                 digest = Digest.parse_or_none(info.digest)
                 if digest is not None and is_wanted(digest):
@@ -223,22 +164,24 @@ class ContainerdApi:
         return to_content(self._get_blob_record(digest))
 
     def links(self, manifest: Digest) -> Links:
-        """Return what the labels of a manifest link to. Raises `NotFound`."""
+        """Return the blobs that a manifest's labels keep from the garbage collector (see `link`). Raises `NotFound`."""
         return to_links(self._get_blob_record(manifest))
 
     def _get_blob_record(self, digest: Digest) -> pb.Info:
-        return self._call("content.v1.Content/Info", StringValue(value=str(digest)), pb.ListContentResponse).info[0]
+        return self._connection.call(
+            "content.v1.Content/Info", StringValue(value=str(digest)), pb.ListContentResponse
+        ).info[0]
 
     def read(self, digest: Digest, count: int, offset: int) -> bytes:
         """Return exactly `count` bytes. The range must be within the blob. Raises `NotFound`."""
         request = pb.ReadContentRequest(digest=str(digest), offset=offset, size=count)
-        replies = self._call_streaming("content.v1.Content/Read", request, pb.ReadContentResponse)
+        replies = self._connection.call_streaming("content.v1.Content/Read", request, pb.ReadContentResponse)
         return b"".join(reply.data for reply in replies)
 
     def downloading_digests(self, pattern: str) -> set[Digest]:
-        """Return the digests of the unfinished downloads whose ref, such as `layer-DIGEST`, has this pattern."""
+        """Return the digests of the unfinished downloads whose names, such as `layer-DIGEST`, match a regex."""
         request = pb.Filters(filters=[f'ref~="{pattern}"'])
-        reply = self._call("content.v1.Content/ListStatuses", request, pb.ListStatusesResponse)
+        reply = self._connection.call("content.v1.Content/ListStatuses", request, pb.ListStatusesResponse)
         return to_digests(status.ref for status in reply.statuses)
 
     # -- changing the records of blobs ----------------------------------------
@@ -251,34 +194,40 @@ class ContainerdApi:
         drop: Collection[Digest] = (),
         forget: Collection[Digest] = (),
     ) -> None:
-        """Change the mirror's labels on a manifest (see `Links`). Raises `NotFound`.
+        """Choose the layers that stay as long as this manifest does. Raises `NotFound`.
 
-        The layers in `keep` get a link, those in `drop` a label that says so, and those in `forget` neither.
+        Each layer in `keep` gets a *link*: a label on the manifest that the garbage collector follows. Each in `drop`
+        gets a label instead that only remembers this decision across our restarts. Those in `forget` get neither.
         """
         layers = [*keep, *drop, *forget]
         if not layers:
-            return  # an empty mask would mean all labels
+            return  # a request with an empty mask would remove all labels
 
-        # containerd removes each label that is in the mask but gets no value. So the mask has both for each layer.
+        # The mask names the labels to change, and containerd removes those of them that get no value. We name both
+        # kinds of label for each layer, so that setting one removes the other.
         paths = [f"labels.{prefix}{layer.hex}" for prefix in (MIRROR_LINK_LABEL, DROPPED_LABEL) for layer in layers]
         labels = [pb.Label(key=MIRROR_LINK_LABEL + layer.hex, value=str(layer)) for layer in keep]
         labels += [pb.Label(key=DROPPED_LABEL + layer.hex, value=str(layer)) for layer in drop]
 
         info = pb.Info(digest=str(manifest), labels=labels)
         request = pb.UpdateContentRequest(info=info, update_mask=FieldMask(paths=paths))
-        self._call("content.v1.Content/Update", request, Empty)
+        self._connection.call("content.v1.Content/Update", request, Empty)
 
     def save_confirmation(self, manifest: Digest, fingerprint: int, at: float) -> None:
-        """Set an entry of the manifest's `ContentInfo.confirmations`. Raises `NotFound`."""
+        """Note in a label that the registry confirmed, at the Unix time `at`, that a tag points to this manifest.
+
+        `fingerprint` is the hash of the tag. Raises `NotFound`.
+        """
         name = f"{CONFIRMED_LABEL}{fingerprint:016x}"
         info = pb.Info(digest=str(manifest), labels=[pb.Label(key=name, value=f"{at:.3f}")])
         request = pb.UpdateContentRequest(info=info, update_mask=FieldMask(paths=[f"labels.{name}"]))
-        self._call("content.v1.Content/Update", request, Empty)
+        self._connection.call("content.v1.Content/Update", request, Empty)
 
     def adopt(self, digest: Digest, size: int) -> None:
         """Give this namespace a record of a blob whose file exists, as a pull does. It writes no byte of content.
 
-        Does nothing if containerd refuses that, as with `content_sharing_policy = "isolated"`.
+        The file may be another namespace's. Does nothing if containerd refuses, as it does with the setting
+        `content_sharing_policy = "isolated"`.
         """
         # We begin a download of the blob, and commit it at once. containerd accepts that if it already has the bytes.
         ref = f"rykte-adopt-{digest.hex}"
@@ -287,45 +236,58 @@ class ContainerdApi:
         )
         try:
             # Write expects a stream of requests. On the wire, a single request is a stream of one.
-            list(self._call_streaming("content.v1.Content/Write", request, Empty))
+            list(self._connection.call_streaming("content.v1.Content/Write", request, Empty))
         except StoreError:
+            # The download that we have begun must not stay behind.
             with suppress(NotFound):
-                self._call("content.v1.Content/Abort", StringValue(value=ref), Empty)
+                self._connection.call("content.v1.Content/Abort", StringValue(value=ref), Empty)
 
     # -- leases ---------------------------------------------------------------
 
     def leases(self) -> dict[str, float]:
-        """Return the id and the Unix time of creation of each temporary lease, such as that of a running pull."""
-        request = pb.Filters(filters=[f'labels."{_EXPIRY_LABEL}"'])
-        reply = self._call("leases.v1.Leases/List", request, pb.ListLeasesResponse)
+        """Return the id and the Unix time of creation of each temporary lease, such as that of a running pull.
 
-        # A lease from before containerd's start was left by a crash, so its pull is not running.
+        The leases of our own registry checks are left out, and so are those that a crash of containerd has left.
+        """
+        request = pb.Filters(filters=[f'labels."{EXPIRY_LABEL}"'])
+        reply = self._connection.call("leases.v1.Leases/List", request, pb.ListLeasesResponse)
+
+        created_at_by_id = {
+            lease.id: to_seconds(lease.created_at)
+            for lease in reply.leases
+            if not lease.id.startswith(CHECK_LEASE_PREFIX)
+        }
+        cutoff = self._oldest_live_lease_time()
+        return {lease: created_at for lease, created_at in created_at_by_id.items() if created_at >= cutoff}
+
+    def _oldest_live_lease_time(self) -> float:
+        """Return the time before which a lease counts as left over from a crash: usually containerd's start."""
         started_at = self.started_at()
-        # But if the clock was set back since the start, every new lease would look that old.
-        is_start_known = started_at != inf
-        was_clock_set_back = is_start_known and time.time() < started_at
 
-        leases = {}
-        for lease in reply.leases:
-            created_at = to_seconds(lease.created_at)
-            is_left_over = created_at < started_at and not was_clock_set_back
-            is_our_check = lease.id.startswith(_CHECK_LEASE_PREFIX)
-            if not is_left_over and not is_our_check:
-                leases[lease.id] = created_at
-        return leases
+        # Without a socket, containerd is not running, so all leases are left over.
+        if started_at == inf:
+            return inf
+
+        # If the clock was set back since the start, even a new lease would look older. Then none counts as left over.
+        if time.time() < started_at:
+            return -inf
+
+        return started_at
 
     def digests_of_lease(self, lease: str) -> set[Digest]:
-        """Return the digests of the blobs and downloads that a lease holds."""
-        reply = self._call("leases.v1.Leases/ListResources", StringValue(value=lease), pb.ListResourcesResponse)
+        """Return the digests of the blobs and downloads that a lease protects."""
+        reply = self._connection.call(
+            "leases.v1.Leases/ListResources", StringValue(value=lease), pb.ListResourcesResponse
+        )
         return to_digests(resource.value for resource in reply.resources)
 
     def collect_garbage(self) -> None:
         """Run containerd's garbage collector, and wait for it."""
         # Only the deletion of something can start the collector. So we create a lease, just to delete it.
         with suppress(StoreUnavailable):  # the lease exists if an earlier call was interrupted
-            self._call("leases.v1.Leases/Create", pb.Lease(id=_COLLECTION_LEASE), Empty)
+            self._connection.call("leases.v1.Leases/Create", pb.Lease(id=_COLLECTION_LEASE), Empty)
         request = pb.DeleteLeaseRequest(id=_COLLECTION_LEASE, sync=True)
-        self._call("leases.v1.Leases/Delete", request, Empty, _GRPC_LIST_TIMEOUT_S)
+        self._connection.call("leases.v1.Leases/Delete", request, Empty, LONG_CALL_TIMEOUT_S)
 
     # -- what CRI knows -------------------------------------------------------
 
@@ -334,8 +296,8 @@ class ContainerdApi:
 
         Returns an empty dictionary if containerd does not report it. Raises `NotServed` if the plugin is not loaded.
         """
-        request = BoolValue(value=True)  # ask for a verbose response
-        reply = self._call("/runtime.v1.RuntimeService/Status", request, pb.CriStatusResponse)
+        request = BoolValue(value=True)  # the field `verbose`: only then does the reply have the configuration
+        reply = self._connection.call("/runtime.v1.RuntimeService/Status", request, pb.CriStatusResponse)
         try:
             document = json.loads(reply.info.get("config", "{}"))
         except (ValueError, RecursionError):
@@ -343,17 +305,19 @@ class ContainerdApi:
         return document if isinstance(document, dict) else {}
 
     def remote_snapshotter(self) -> str | None:
-        """Return a snapshotter of the CRI plugin that may download layers itself, such as `soci` or `stargz`.
+        """Return the name of CRI's snapshotter (which unpacks layers) if it may also download them, as `stargz` does.
 
         Raises `NotServed` if the plugin is not loaded.
         """
-        reply = self._call("/runtime.v1.ImageService/ImageFsInfo", Empty(), pb.CriFilesystemsResponse)
+        reply = self._connection.call("/runtime.v1.ImageService/ImageFsInfo", Empty(), pb.CriFilesystemsResponse)
         return to_remote_snapshotter(reply, self._list_plugins(SNAPSHOTTER_PLUGIN))
 
     def sandboxes(self) -> list[Sandbox]:
         """Return the node's pods, also those that have ended. Raises `NotServed` if the CRI plugin is not loaded."""
-        pods = self._call("/runtime.v1.RuntimeService/ListPodSandbox", Empty(), pb.CriSandboxesResponse).items
-        listed = self._call("/runtime.v1.RuntimeService/ListContainers", Empty(), pb.CriContainersResponse)
+        pods = self._connection.call(
+            "/runtime.v1.RuntimeService/ListPodSandbox", Empty(), pb.CriSandboxesResponse
+        ).items
+        listed = self._connection.call("/runtime.v1.RuntimeService/ListContainers", Empty(), pb.CriContainersResponse)
 
         image_refs_by_pod: dict[str, list[str]] = {}
         for container in listed.containers:
@@ -361,209 +325,35 @@ class ContainerdApi:
         return [to_sandbox(pod, image_refs_by_pod.get(pod.id, ())) for pod in pods]
 
     # -- pulls ----------------------------------------------------------------
-    # The `try_` methods test a registry from containerd's side. Their result is containerd's error, not the image.
 
     def pull(self, name: str, timeout_s: float) -> None:
         """Pull an image as the kubelet does, over CRI."""
         request = pb.CriPullRequest(image=StringValue(value=name))
-        self._call(_PULL_IMAGE, request, Empty, timeout_s)
+        self._connection.call(PULL_IMAGE, request, Empty, timeout_s)
 
     def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:
-        """Like `pull`, but return containerd's error, or "". Raises `StoreUnavailable` if it does not try the pull.
+        """Test a registry by a pull, and return containerd's error, or "". With None for `secret`, it is anonymous.
 
-        This is how we check whether containerd can reach a registry. Without `secret`, the pull has no credential, not
-        even one of containerd's configuration.
+        Raises `StoreUnavailable` if containerd does not try the pull.
         """
-        request = pb.CriPullRequest(image=StringValue(value=name), auth=_to_auth(secret))
-        return self._call_for_error(_PULL_IMAGE, request, timeout_s, self._metadata)
+        return check_by_pull(self._connection, name, timeout_s, secret)
 
     def try_resolve(self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
-        """Let the transfer service resolve a name with the hosts.toml files in `host_dir`, and return its error.
+        """Like `try_pull`, but only resolve the name, with the hosts.toml files in `host_dir`.
 
-        A *transfer* is containerd's own kind of pull, beside that of CRI. This one is made to fail after the name is
-        resolved, so the caller must tell from the error how far it got.
-
-        Raises `StoreUnavailable` if containerd does not try it, or no longer responds afterwards.
+        This uses a *transfer*, containerd's own kind of pull. It is made to fail before its first download, so the
+        caller must tell from the error how far it got.
         """
-        if self.version(_GRPC_TIMEOUT_S).lstrip("v").startswith("1."):
+        version = self.version(CALL_TIMEOUT_S).lstrip("v")
+        if version.startswith("1."):
             raise NotServed(
                 "the transfers of containerd 1.x ignore hosts.toml, and have another HTTP client than pulls"
             )
 
-        # Our lease would create a misspelled namespace, and `rykte doctor` could then no longer report the mistake.
+        # The check creates a lease, and containerd then creates its namespace. If the operator has misspelled that, our
+        # command `rykte doctor` could no longer report the mistake.
         namespaces = self.namespaces()
         if namespaces and self.namespace not in namespaces:
             raise NotServed(f"containerd has no namespace {self.namespace}")
 
-        # We ask to unpack a platform that does not exist. The transfer then fails before its first download, so it need
-        # not wait until the downloads of other pulls leave room for it.
-        no_platform = pb.Platform(os="none", architecture="none")
-        destination = pb.ImageStore(unpacks=[pb.UnpackConfiguration(platform=no_platform, snapshotter="none")])
-        with self._temporary_lease(timeout_s) as metadata, self._auth_stream(secret, metadata, timeout_s) as stream:
-            resolver = pb.RegistryResolver(auth_stream=stream, host_dir=host_dir)
-            request = pb.TransferRequest(
-                source=_pack("types.transfer.OCIRegistry", pb.OCIRegistry(reference=name, resolver=resolver)),
-                destination=_pack("types.transfer.ImageStore", destination),
-            )
-            return self._call_for_error(_SERVICE_PREFIX + "transfer.v1.Transfer/Transfer", request, timeout_s, metadata)
-
-    @contextmanager
-    def _temporary_lease(self, timeout_s: float) -> Iterator[_Metadata]:
-        """Yield the metadata for calls under a new lease. Without one, containerd would never free a stream."""
-        name = _CHECK_LEASE_PREFIX + secrets.token_hex(8)
-        expiry = Timestamp(seconds=int(time.time() + timeout_s + _GRPC_LIST_TIMEOUT_S))  # in case the mirror is killed
-        label = pb.Label(key=_EXPIRY_LABEL, value=expiry.ToJsonString())
-        try:
-            self._call("leases.v1.Leases/Create", pb.Lease(id=name, labels=[label]), Empty)
-            yield (*self._metadata, ("containerd-lease", name))
-        finally:
-            with suppress(NotFound):
-                self._call("leases.v1.Leases/Delete", pb.DeleteLeaseRequest(id=name), Empty)
-
-    @contextmanager
-    def _auth_stream(self, secret: PullSecret | None, metadata: _Metadata, timeout_s: float) -> Iterator[str]:
-        """Yield the name of a stream on which containerd gets this secret whenever it asks, or "" if there is none."""
-        # An empty secret still gets a stream, so that containerd's error says that the pod has no credentials.
-        if secret is None:
-            yield ""
-            return
-
-        # gRPC sends what we put into this queue, until it gets None. The first message names the stream.
-        name = f"rykte-{secrets.token_hex(16)}"
-        outgoing: Queue[Packed | None] = Queue()
-        outgoing.put(_pack("services.streaming.v1.StreamInit", StringValue(value=name)))
-
-        with self._translate_errors():
-            open_stream = self._channel.stream_stream(
-                _SERVICE_PREFIX + "streaming.v1.Streaming/Stream", Packed.SerializeToString, Packed.FromString
-            )
-            stream: Any = open_stream(iter(outgoing.get, None), timeout=timeout_s + _GRPC_TIMEOUT_S, metadata=metadata)
-            try:
-                next(stream, None)  # containerd confirms that it knows the stream
-                gevent.spawn(_send_secret, secret, stream, outgoing)  # it ends with the stream
-                yield name
-            finally:
-                outgoing.put(None)
-                stream.cancel()
-
-    def _call_for_error(self, method: str, request: Message, timeout_s: float, metadata: _Metadata) -> str:
-        """Return the error of a pull or transfer, or "". Raises `StoreUnavailable` if containerd itself fails."""
-        with self._translate_errors():
-            stub = self._channel.unary_unary(
-                method, request_serializer=type(request).SerializeToString, response_deserializer=Empty.FromString
-            )
-            # A pull can wait for long. Futures share one thread, so any number of them may wait without a call slot.
-            call = stub.future(request, timeout=timeout_s, metadata=metadata)
-            try:
-                call.result()
-            except grpc.RpcError as failure:
-                # The call is its own exception. Its traceback would keep this frame, and so the secret, in a cycle.
-                failure.__traceback__ = None
-                if call.code().name in ("UNAVAILABLE", "CANCELLED", "UNIMPLEMENTED"):
-                    raise
-                return _error_text(call.code(), call.details())
-            finally:
-                call.cancel()
-        return ""
-
-    # -- calls and their errors -----------------------------------------------
-
-    def _call(
-        self,
-        method: str,
-        request: Message,
-        reply_type: type[Reply],
-        timeout_s: float = _GRPC_TIMEOUT_S,
-        *,
-        wait_for_ready: bool = False,
-    ) -> Reply:
-        """Call a method of containerd's API, or of another API if `method` has a leading slash. Raises `StoreError`."""
-        call = self._channel.unary_unary(
-            method if method.startswith("/") else _SERVICE_PREFIX + method,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=reply_type.FromString,
-        )
-        with self._call_slots, self._translate_errors():
-            return call(request, timeout=timeout_s, metadata=self._metadata, wait_for_ready=wait_for_ready)
-
-    def _call_streaming(self, method: str, request: Message, reply_type: type[Reply]) -> Iterator[Reply]:
-        call = self._channel.unary_stream(
-            _SERVICE_PREFIX + method,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=reply_type.FromString,
-        )
-        with self._call_slots, self._translate_errors():
-            yield from call(request, timeout=_GRPC_LIST_TIMEOUT_S, metadata=self._metadata)
-
-    @contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except grpc.RpcError as error:
-            if isinstance(error, grpc.Call):
-                raise self._to_store_error(error.code(), error.details()) from error
-            raise self._to_store_error(grpc.StatusCode.UNKNOWN, str(error)) from error
-        except (ValueError, grpc.FutureCancelledError) as error:  # the channel was closed during the call
-            raise StoreUnavailable(f"the connection to containerd at {self._socket_path} is closed") from error
-
-    def _to_store_error(self, code: grpc.StatusCode, details: str) -> StoreError:
-        if code is grpc.StatusCode.NOT_FOUND:
-            return NotFound(f"containerd: {details}")
-        if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
-            return StoreUnavailable(f"containerd at {self._socket_path} does not answer: {details} (is it running?)")
-
-        refusal = f"containerd at {self._socket_path} refuses, namespace {self.namespace!r}: {code.name} {details}"
-        if code is grpc.StatusCode.UNIMPLEMENTED:
-            return NotServed(refusal)
-        return StoreUnavailable(refusal)
-
-    def _require_socket(self) -> None:
-        """Raise `StoreUnavailable` with the reason if the socket can't be reached. gRPC does not report the reason."""
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(_GRPC_TIMEOUT_S)
-            try:
-                connection.connect(str(self._socket_path))
-            except OSError as error:
-                problem = _SOCKET_PROBLEMS.get(error.errno or 0, f"can't be reached: {error}")
-                raise StoreUnavailable(f"containerd's socket {self._socket_path} {problem}") from error
-
-
-def _error_text(code: grpc.StatusCode, details: str) -> str:
-    """Return the error of a failed pull. If our own timeout has ended it, that is Go's usual text for a timeout.
-
-    `app/upstream/error_texts.py` reads these texts to judge whether the registry is reachable.
-    """
-    # containerd's own timeouts have the same code, but name their cause. We keep that text, because it proves that the
-    # registry is silent, which our timeout does not.
-    names_cause = "failed to resolve" in details and "deadline exceeded" not in details
-    if code is grpc.StatusCode.DEADLINE_EXCEEDED and not names_cause:
-        return "context deadline exceeded"
-    return details
-
-
-def _to_auth(secret: PullSecret | None) -> pb.CriAuth | None:
-    """Return the credential for a pull over CRI. If a pull has none, containerd uses those of its configuration."""
-    if secret is None:
-        return pb.CriAuth()  # an anonymous pull: the empty credential keeps containerd from using its own
-    if secret.is_empty:
-        return None  # like the kubelet, for a pod without a secret
-    return pb.CriAuth(username=secret.username, password=secret.password, identity_token=secret.identity_token)
-
-
-def _pack(kind: str, message: Message) -> Packed:
-    """Wrap a message in protobuf's `Any`, under the name that containerd has for its type."""
-    return Packed(type_url=f"containerd.{kind}", value=message.SerializeToString())
-
-
-def _send_secret(secret: PullSecret, requests: Iterable[Packed], responses: "Queue[Packed | None]") -> None:
-    """Respond to each of containerd's requests on an auth stream with the secret, until the stream ends."""
-    if secret.identity_token:
-        login = pb.AuthResponse(auth_type=_AUTH_TYPE_REFRESH, secret=secret.identity_token)
-    else:
-        login = pb.AuthResponse(auth_type=_AUTH_TYPE_CREDENTIALS, username=secret.username, secret=secret.password)
-
-    try:
-        for _ in requests:
-            responses.put(_pack("types.transfer.AuthResponse", login))
-    except grpc.RpcError as end:
-        end.__traceback__ = None  # see `_call_for_error`
+        return check_by_transfer(self._connection, name, timeout_s, secret, host_dir)

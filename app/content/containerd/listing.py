@@ -59,8 +59,11 @@ class ContentLister:
         if self._root.give_up_if_stale(unreadable):
             readable = self._check_blobs(listed)
 
-        recent_downloads = self._new_blobs.update_unlisted(listed, listing_began_at=began_at)
-        store.end_listing(readable | recent_downloads, images)
+        # A blob that was just downloaded may have no record yet, but must stay.
+        self._new_blobs.on_listing(listed, began_at)
+        store.end_listing(readable | self._new_blobs.unlisted_downloads(), images)
+
+        # containerd records a download only after checking its digest, so we need not hash it again.
         self._new_blobs.mark_downloads_verified(readable)
 
         is_first_listing = not store.listed.is_set()

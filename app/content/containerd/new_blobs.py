@@ -1,22 +1,31 @@
-"""Adds new blobs to the inventory as soon as their files appear, without waiting for the next listing.
+"""Adds a new blob to the inventory, our table of servable blobs, as soon as containerd has written its file.
 
-A new file in the content root may belong to any namespace of containerd, and it does not say which repository it came
-from. containerd's *record* of the blob answers both questions, but it is late. It follows the file after 3 to 11 ms, or
-up to 40 ms during a pull (measured with containerd 1.x and 2.3), and a busy disk can delay it by seconds. The labels
-with the repository come later still. So we start a *lookup*, which asks for the record again and again, with growing
-pauses. A file that never gets a record usually belongs to another namespace, and is not served.
+Other nodes may be waiting for it. The next *listing* of all blobs (listing.py) would find it, but may be minutes away.
 
-If we have seen our namespace download the blob, we know that the file is ours, and other nodes may be waiting for it.
-Such a blob has three stages:
+**The problem.** All namespaces of containerd share one directory of files, and we serve only one namespace. A file says
+neither whose it is, nor which repository it came from. containerd's *record* of the blob says both, but it is late: 3
+to 11 ms after the file, up to 40 ms during a pull (measured with 1.x and 2.3), and seconds on a busy disk. The record's
+labels, which name the repositories, come later still.
 
-| Stage | What happens |
-| --- | --- |
-| The download ends | We add the blob at once. For a while, a listing that lacks it does not drop it |
-| We see its record | containerd has checked the digest, so we need not hash a manifest or a large blob ourselves |
-| The record has labels | We know the blob's repositories, and the lookup ends |
+**Lookups.** So we start a *lookup*: a greenlet that pauses, asks for the record, and repeats that with growing pauses.
+It ends when the record has labels, or after at most 2.7 s of pauses. What we do depends on what we know of the file:
+
+| The file is | It is added | Its lookup first asks after |
+| --- | --- | --- |
+| Of unknown origin | When it has a record. Another namespace's file gets none | 1 ms |
+| A manifest that our namespace has downloaded | At once | 4 ms |
+| A large layer that our namespace has downloaded | At once | 30 ms |
+| A small layer or config that our namespace has downloaded | At once | It gets no lookup |
+
+**Downloads.** A download is thus served before it has a record. We remember two things about it:
+
+- It is *unlisted* until a listing has it. Meanwhile, a listing must not drop it merely because its record is late.
+- If it gets a lookup, it is *unverified* until we see its record. containerd records a blob only after checking its
+  digest, so we then mark it as verified, which saves us from hashing it when a peer asks for it.
 """
 
 import time
+from collections import deque
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
@@ -34,19 +43,20 @@ from app.oci.key import Digest
 
 log = structlog.get_logger()
 
-# A lookup pauses before each request, and ends when it has no pauses left.
-#: For a blob that we can't add until it has a record.
-_RECORD_PAUSES_S = (0.001, 0.001, 0.002, 0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
-#: For a downloaded manifest. `app/local` serves it only under its repositories, so other nodes wait for its labels.
+# The pauses of a lookup, one before each request.
+#: The blob is not served until we have its record, so we ask early and often.
+_UNKNOWN_FILE_PAUSES_S = (0.001, 0.001, 0.002, 0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
+#: A manifest is served only under its repositories (`app/local`), so other nodes wait for its labels.
 MANIFEST_PAUSES_S = (0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
-#: For a downloaded layer, whose labels are not urgent. Each request takes time from others while many layers arrive.
-LABEL_PAUSES_S = (0.03, 0.1, 0.5, 2.0)
-#: If a layer's record has no labels, a lookup asks again at most this often, after its longest pauses.
+#: A layer's labels are not urgent, and each request takes time from others while many layers arrive.
+_LAYER_PAUSES_S = (0.03, 0.1, 0.5, 2.0)
+
+#: If a layer's record has no labels, a lookup asks again at most this often.
 _MAX_RETRIES_FOR_LABELS = 3
 #: How long we allow containerd to take for a record, even on a busy disk.
 _RECORD_TIMEOUT_S = 30.0
-#: A download up to this size gets no lookup, which would take more CPU time than hashing it when a peer asks for it.
-#: The event of its image tells us its repository, and the next listing its labels.
+#: For a layer or config up to this size, a lookup would take more CPU time than hashing it when a peer asks for it. The
+#: event of its image tells us its repository, and the next listing its labels.
 _MAX_BYTES_WITHOUT_LOOKUP = 1024 * 1024
 #: Maximum number of running lookups: enough for the layers of 100 images. A listing finds further blobs.
 _MAX_LOOKUPS = 2_000
@@ -55,7 +65,13 @@ _MAX_LOOKUPS = 2_000
 @dataclass(slots=True, eq=False)
 class _RecordLookup:
     digest: Digest
-    remaining_pauses_s: list[float]
+    #: One for each request that may still be sent, the shortest first.
+    remaining_pauses_s: deque[float]
+
+    def limit_requests(self, count: int) -> None:
+        """Skip the shortest pauses, so that at most `count` requests remain."""
+        while len(self.remaining_pauses_s) > count:
+            self.remaining_pauses_s.popleft()
 
 
 class NewBlobs:
@@ -71,69 +87,74 @@ class NewBlobs:
         self._lookups: dict[Digest, _RecordLookup] = {}
         #: Lookups send one request at a time, to leave containerd time for its other work.
         self._request_lock = BoundedSemaphore()
-        #: The finished downloads that will count as verified when we see their records.
-        self._to_trust: set[Digest] = set()
-        #: The finished downloads that a listing must not drop yet, each with the monotonic time of its end.
-        self._protected_since: dict[Digest, float] = {}
 
-    # -- changes of files -----------------------------------------------------
+        #: Each has the monotonic time at which it has finished.
+        self._unlisted_downloads: dict[Digest, float] = {}
+        self._unverified_downloads: set[Digest] = set()
+
+    # -- changes of files, reported by root_watcher.py ------------------------
 
     def on_download_finished(self, digest: Digest, size: int) -> None:
         """Add a blob at once, since our namespace has downloaded it. If containerd refuses it, a listing drops it."""
-        self._to_trust.discard(digest)  # an entry would be about an earlier file
+        self._unverified_downloads.discard(digest)  # an entry would be about an earlier file
         self._store.inventory.put_blob(digest, ContentInfo(size))
-        self._protected_since[digest] = time.monotonic()
+        self._unlisted_downloads[digest] = time.monotonic()
         self._store.report_changes()
 
         if self._store.has_manifest(digest):
-            self._to_trust.add(digest)
-            self.start_lookup(digest, MANIFEST_PAUSES_S)
+            pauses_s: Iterable[float] = MANIFEST_PAUSES_S
         elif size > _MAX_BYTES_WITHOUT_LOOKUP:
-            self._to_trust.add(digest)
-            self.start_lookup(digest, LABEL_PAUSES_S)
+            pauses_s = _LAYER_PAUSES_S
+        else:
+            return
+
+        self._unverified_downloads.add(digest)
+        self.start_lookup(digest, pauses_s)
 
     def on_unknown_file(self, digest: Digest) -> None:
         """Ask containerd about a file that was created or changed, but not by a download that we know."""
-        self._to_trust.discard(digest)  # containerd's check of an earlier file says nothing about this one
+        self._unverified_downloads.discard(digest)  # containerd's check of an earlier file says nothing about this one
         self.start_lookup(digest)
 
     def on_file_deleted(self, digest: Digest) -> None:
-        self._to_trust.discard(digest)
+        self._unverified_downloads.discard(digest)
         self._lookups.pop(digest, None)
         self._store.inventory.drop_blob(digest)
         self._store.report_changes()
 
-    # -- listings -------------------------------------------------------------
+    # -- listings, reported by listing.py -------------------------------------
 
-    def update_unlisted(self, listed: Container[Digest], listing_began_at: float) -> dict[Digest, ContentInfo]:
-        """Take note of a listing, and return the blobs that must stay although it lacks them.
+    def on_listing(self, listed: Container[Digest], began_at: float) -> None:
+        """Stop protecting the downloads that this listing has, and those whose records are overdue."""
+        for digest, finished_at in list(self._unlisted_downloads.items()):
+            is_overdue = finished_at <= began_at - _RECORD_TIMEOUT_S
+            if digest in listed or is_overdue:
+                del self._unlisted_downloads[digest]
 
-        These are recent downloads, whose records may only be late. If the listing dropped a small one, which has no
-        lookup, it would be missing until the next listing.
+    def unlisted_downloads(self) -> dict[Digest, ContentInfo]:
+        """Return the blobs that must stay in the inventory although the listing lacks them.
+
+        If the listing dropped a small one, which has no lookup, it would be missing until the next listing.
         """
-        overdue_at = listing_began_at - _RECORD_TIMEOUT_S
-        self._protected_since = {
-            digest: finished_at
-            for digest, finished_at in self._protected_since.items()
-            if digest not in listed and finished_at > overdue_at
-        }
         contents = self._store.contents
-        return {digest: contents[digest] for digest in self._protected_since if digest in contents}
+        return {digest: contents[digest] for digest in self._unlisted_downloads if digest in contents}
 
     def mark_downloads_verified(self, recorded: Iterable[Digest]) -> None:
-        """Trust the downloads among these blobs. containerd records a blob only after checking its digest."""
-        downloads = self._to_trust.intersection(recorded)
-        self._to_trust -= downloads
-        for digest in downloads:
-            # We take the file's state only now, because containerd changes its mode and times before it records it.
-            state = self._store.reader.state(digest)
-            if state:
-                self._store.mark_verified(digest, state)
+        """Given blobs that have records, mark the unverified downloads among them as verified."""
+        downloads = self._unverified_downloads.intersection(recorded)
+        self._unverified_downloads -= downloads
 
-    # -- lookups --------------------------------------------------------------
+        # The mark lasts while the file's metadata stay the same. We read them only now, because containerd changes the
+        # file's mode and times before it records the blob.
+        for digest in downloads:
+            file_state = self._store.reader.state(digest)
+            if file_state:  # otherwise the file is gone, or we read through containerd
+                self._store.mark_verified(digest, file_state)
+
+    # -- starting lookups -----------------------------------------------------
 
     def look_up_missing_parts(self, image: Image) -> None:
-        """Start a lookup for each known part of the image that has a file, but is not in the inventory.
+        """Start a lookup for each known blob of the image that has a file, but is not in the inventory.
 
         No file event announces content that another namespace already had, or that came before the watch began. Without
         these lookups, such content would wait for the next listing.
@@ -142,19 +163,25 @@ class NewBlobs:
             if self._store.can_serve(part.digest, part.size):
                 self.start_lookup(part.digest)
             elif part.digest == image.target.digest:
-                # containerd should have the target of its image. A listing notices if the content root has moved.
+                # An image's top manifest should have a file. A listing notices if containerd's directory has moved.
                 self._schedule.request_listing()
 
-    def start_lookup(self, digest: Digest, pauses_s: Iterable[float] = _RECORD_PAUSES_S) -> None:
+    def start_lookup(self, digest: Digest, pauses_s: Iterable[float] = _UNKNOWN_FILE_PAUSES_S) -> None:
         """Ask containerd for a blob's record in the background, and add the blob if it has one."""
         if len(self._lookups) >= _MAX_LOOKUPS:
             self._schedule.request_listing()
-        elif digest not in self._lookups:
-            lookup = self._lookups[digest] = _RecordLookup(digest, list(pauses_s))
-            self._greenlets.spawn(self._run_lookup, lookup)
+            return
+        if digest in self._lookups:
+            return
+
+        lookup = _RecordLookup(digest, deque(pauses_s))
+        self._lookups[digest] = lookup
+        self._greenlets.spawn(self._run_lookup, lookup)
 
     def cancel_lookups(self) -> None:
         self._lookups.clear()
+
+    # -- one lookup -----------------------------------------------------------
 
     def _run_lookup(self, lookup: _RecordLookup) -> None:
         try:
@@ -168,7 +195,7 @@ class NewBlobs:
     def _ask_until_labelled(self, lookup: _RecordLookup) -> None:
         """Ask after each pause, until the record has the labels with the blob's repositories."""
         while lookup.remaining_pauses_s:
-            gevent.sleep(lookup.remaining_pauses_s.pop(0))
+            gevent.sleep(lookup.remaining_pauses_s.popleft())
             record = self._request_record(lookup)
 
             # If the file was deleted while we waited, an earlier record must not bring the blob back.
@@ -178,13 +205,14 @@ class NewBlobs:
                 continue
 
             self._add_recorded_blob(lookup.digest, record)
-            if record.sources:
+            has_labels = bool(record.sources)
+            if has_labels:
                 return
 
-            # An imported blob may never get labels, so we keep only the last and longest pauses. For a manifest we keep
-            # them all, because other nodes wait for its labels.
+            # The record has no labels, and that of an imported blob may never get any. Only for a manifest, whose
+            # labels other nodes wait for, is it worth asking often.
             if not self._store.has_manifest(lookup.digest):
-                lookup.remaining_pauses_s = lookup.remaining_pauses_s[-_MAX_RETRIES_FOR_LABELS:]
+                lookup.limit_requests(_MAX_RETRIES_FOR_LABELS)
 
     def _request_record(self, lookup: _RecordLookup) -> ContentInfo | None:
         """Ask containerd once, unless the lookup is cancelled. Returns None if we get no record."""
@@ -194,8 +222,9 @@ class NewBlobs:
             try:
                 return self._api.content(lookup.digest)
             except StoreError:
-                # Even after the last request, the record may only be late. It should not wait for a regular listing.
-                if not lookup.remaining_pauses_s:
+                # The record may be even later than our last request. Then an early listing finds it.
+                was_last_request = not lookup.remaining_pauses_s
+                if was_last_request:
                     self._schedule.request_listing(within_s=_RECORD_TIMEOUT_S)
                 return None
 
@@ -214,7 +243,7 @@ class NewBlobs:
         self.mark_downloads_verified([digest])
         store.report_changes()
 
-        # If the blob is the target of an image, the inventory has only now learned the image's other parts.
+        # If the blob is an image's top manifest, its *target*, we have only now learned the image's other blobs.
         images = store.inventory.images_with_target(digest)
         if is_new and images:
             self.look_up_missing_parts(images[0])  # all images with this target have the same parts

@@ -28,13 +28,15 @@ from app.oci.key import Digest
 _SOURCE_LABEL = "containerd.io/distribution.source."
 #: The garbage collector follows every label that begins with this text. The value is the linked digest.
 _LINK_LABEL = "containerd.io/gc.ref.content."
-#: The mirror's own links. The hex digits of the layer follow.
+#: The mirror's own links, named after this program, Rykte. The hex digits of the layer follow.
 MIRROR_LINK_LABEL = _LINK_LABEL + "rykte."
 #: Like `MIRROR_LINK_LABEL`, but not a link. It lets a mirror know after a restart which layers it has dropped.
 DROPPED_LABEL = "rykte.dropped."
 #: The fingerprint of a tag follows, in hex. The value is a Unix time.
 CONFIRMED_LABEL = "rykte.confirmed."
 _CONFIRMATION = re.compile(rf"{re.escape(CONFIRMED_LABEL)}([0-9a-f]{{16}})=([0-9]{{1,12}}\.[0-9]{{3}})")
+#: A lease with this label is temporary. Its value is the time at which containerd may delete it.
+EXPIRY_LABEL = "containerd.io/gc.expire"
 
 #: An archive names its images by these annotations. An import leaves them on the target, and a pull leaves none.
 _NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
@@ -109,7 +111,7 @@ def _to_confirmations(labels: Iterable[pb.Label]) -> dict[int, float]:
 
 
 def to_links(info: pb.Info) -> Links:
-    """Convert a manifest's record."""
+    """Sort the blobs that a manifest's labels name by the kind of label."""
     by_containerd = set[Digest]()
     by_mirror = set[Digest]()
     dropped = set[Digest]()

@@ -122,7 +122,10 @@ class ContentRoot:
 
 
 def _open_root(path: Path) -> BlobFiles:
-    """Return the files below a content root. Raises `StoreUnavailable` if it can't exist, or we may not list it."""
+    """Return the files below a content root. Raises `StoreUnavailable` if it can't exist, or we may not list it.
+
+    If we may not even enter a directory above it, `Path.is_dir` can raise `PermissionError`, which is not converted.
+    """
     if not _may_exist(path):
         raise StoreUnavailable(f"there is no directory {path}")
     files = BlobFiles(path)

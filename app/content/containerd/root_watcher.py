@@ -76,8 +76,9 @@ class RootWatcher:
         """Find the changes that we have missed: those from before the watch began, or whose events were lost."""
         self.downloads.scan(_ingest_directory(files), containerd_started_at=self.api.started_at())
 
-        # The first blob of a new node creates the directory that we want to watch, so it has no event. The listing may
-        # be too early for its record or labels, and other nodes that pull the same image may be waiting for it.
+        # A node is new if a listing has found no blob. containerd creates the directory only with the first blob, so we
+        # could not watch it in time for that blob's event. The next listing may be too early for the blob's record or
+        # labels, and other nodes that pull the same image may be waiting for it.
         is_new_node = self.store.listed.is_set() and not self.store.contents
         if is_new_node:
             for digest, _size in islice(files.scan(), _MAX_FIRST_BLOBS):

@@ -27,10 +27,11 @@ import structlog
 from gevent.pool import Group
 
 from app.content.blob import BlobFiles
-from app.content.containerd.api import ContainerdApi, NotServed, prepare_grpc
+from app.content.containerd.api import ContainerdApi
+from app.content.containerd.connection import NotServed, prepare_grpc
 from app.content.containerd.downloads import Downloads
 from app.content.containerd.listing import ContentLister
-from app.content.containerd.new_blobs import LABEL_PAUSES_S, NewBlobs
+from app.content.containerd.new_blobs import NewBlobs
 from app.content.containerd.remote import RemoteContents
 from app.content.containerd.root import DEFAULT_ROOT, ContentRoot
 from app.content.containerd.root_watcher import RootWatcher
@@ -48,6 +49,8 @@ _LOOP_DELAY_S = 0.3
 #: The further pause after an unexpected error. If the error persists, its tracebacks must not fill the log. The next
 #: round of `listing` then still waits until a listing is due.
 _ERROR_DELAY_S = 10.0
+#: The pause after each failed attempt to save a confirmation. No attempt follows the last pause.
+_CONFIRMATION_PAUSES_S = (0.03, 0.1, 0.5, 2.0)
 #: containerd's name for a download, its *ref*, has this form if a pull downloads an index or a manifest.
 _MANIFEST_REF_PATTERN = "^(index|manifest)-sha[0-9]{3}:[0-9a-f]+$"
 
@@ -65,7 +68,6 @@ class ContainerdStore(ContentStore):
         self._greenlets = Group()
         self._files_loop: gevent.Greenlet[..., None] | None = None
 
-        # The last three parts get this store, since they change its inventory.
         self._schedule = ListingSchedule()
         self._downloads = Downloads(api.namespace)
         self._root = ContentRoot(api, content_path, on_choice=self._switch_reader)
@@ -188,7 +190,7 @@ class ContainerdStore(ContentStore):
     def is_unshared(self, digest: Digest) -> bool:
         return self._downloads.is_unshared(digest)
 
-    # -- calls of containerd: see `RuntimeView` -------------------------------
+    # -- calls of containerd: see `ContentStore` and `RuntimeView` ------------
 
     def look_up(self, key: Key) -> Image:
         return self._api.image(key.image_name)
@@ -219,7 +221,7 @@ class ContainerdStore(ContentStore):
 
     def _save_confirmation_with_retries(self, tag: Key, manifest: Digest, at: float) -> None:
         # The confirmation is a label of the manifest, which containerd may still be downloading.
-        for pause_s in LABEL_PAUSES_S:
+        for pause_s in _CONFIRMATION_PAUSES_S:
             with suppress(StoreError):
                 self._api.save_confirmation(manifest, tag.fingerprint, at)
                 return

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from app.content.containerd.api import NotServed
+from app.content.containerd.connection import NotServed
 from app.content.values import StoreError, StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Skipped, Topic
 from app.doctor.network import Identity

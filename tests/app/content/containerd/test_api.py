@@ -15,7 +15,8 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.wrappers_pb2 import StringValue
 
 from app.content.containerd import containerd_pb2 as pb
-from app.content.containerd.api import ContainerdApi, prepare_grpc
+from app.content.containerd.api import ContainerdApi
+from app.content.containerd.connection import prepare_grpc
 from app.content.containerd.records import is_image_id, to_content, to_image, to_links, to_remote_snapshotter
 from app.content.containerd.remote import RemoteContents
 from app.content.values import ContentInfo, Descriptor, NotFound, PullSecret, StoreUnavailable
@@ -103,7 +104,8 @@ def test_no_update_without_a_mask(api: ContainerdApi) -> None:
 
 def test_calls_that_write() -> None:
     """The client has only the writing calls that SECURITY.md lists. `Images/Update` can crash containerd."""
-    calls = re.findall(r'v1\.(\w+/\w+)"', inspect.getsource(inspect.getmodule(ContainerdApi)))
+    package = Path(inspect.getfile(ContainerdApi)).parent
+    calls = re.findall(r'v1\.(\w+/\w+)"', "".join(path.read_text() for path in package.glob("*.py")))
     reading = re.compile(r"/(Version|List\w*|Plugins|Get|Info|ImageFsInfo|Read|Subscribe|Status)$")
     writing = {each for each in calls if not reading.search(each)}
     assert writing == {
@@ -147,13 +149,11 @@ def test_leases_and_the_clock(tmp_path: Path, started_s_ago: int, alive: set[str
     for name, age_s in ("old", 200), ("new", 1):
         reply.leases.add(id=name).created_at.seconds = now - age_s
 
-    class Listing(ContainerdApi):
-        def _call(self, *_args: object) -> pb.ListLeasesResponse:
-            return reply
-
     (path := tmp_path / "containerd.sock").touch()
     os.utime(path, (now, now - started_s_ago))
-    assert Listing(path, "k8s.io").leases().keys() == alive
+    api = ContainerdApi(path, "k8s.io")
+    api._connection.call = lambda *_: reply
+    assert api.leases().keys() == alive
 
 
 def test_missing_socket(api: ContainerdApi) -> None:
@@ -192,9 +192,9 @@ def test_closed_during_a_call(tmp_path: Path) -> None:
     """If the API is closed during a call, the call raises `StoreUnavailable`."""
     prepare_grpc()
     api = ContainerdApi(tmp_path / "containerd.sock", "k8s.io")
-    channel = api._channel
+    channel = api._connection.channel
     api.close()
-    api.__dict__["_channel"] = channel
+    api._connection.channel = channel
     with pytest.raises(StoreUnavailable, match="closed"):
         api.namespaces()
 
