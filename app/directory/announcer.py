@@ -7,7 +7,7 @@ pull an image (docs/decisions/0010-directory-at-scale.md).
 So one broadcast, a *delta*, carries several keys, and a key's urgency depends on its *holders*, the peers that have it:
 
 - With fewer than `ENOUGH_HOLDERS`, the key is sent at once, unless the gossip is busy.
-- With more, it waits for `BATCH_DELAY_S`, so that it can share a delta with other keys.
+- With that many or more, it waits for `BATCH_DELAY_S`, so that it can share a delta with other keys.
 - From `SUPPRESS_HOLDERS` on, it is not broadcast at all.
 
 A token bucket also limits the number of deltas, and keys that wait too long are dropped from the queue. No key is lost
@@ -34,7 +34,7 @@ BATCH_DELAY_S = 2.0
 BUSY_DELTAS_PER_S = 20.0
 #: Size of the token bucket. A delta with keys takes one token. Each second adds one, unless the gossip is busy.
 MAX_BURST_DELTAS = 64
-#: A key is dropped after this time in the queue. That is `SYNC_INTERVAL_S`: anti-entropy spreads the key anyway.
+#: A key is dropped after this time in the queue. Comparisons spread it anyway, so keep this at `SYNC_INTERVAL_S`.
 QUEUED_KEY_TTL_S = 10.0
 #: Above this number of new keys, it costs the peers less to fetch the whole filter than to receive deltas.
 MAX_QUEUED_KEYS = 8 * MAX_DELTA_KEYS
@@ -57,7 +57,7 @@ class _QueuedKey(NamedTuple):
     fingerprint: int
     revision: int  # the filter's revision after this key was added
     queued_at: float
-    count_holders_of: int  # usually `fingerprint`; see `Announcer.add_key`
+    popularity_key: int  # usually `fingerprint`; see `Announcer.add_key`
 
 
 class Announcer:
@@ -85,11 +85,11 @@ class Announcer:
         self._rate_and_tokens_updated_at = now
 
     def add_key(
-        self, fingerprint: int, holder_count: int, cluster_size: int, now: float, count_holders_of: int | None = None
+        self, fingerprint: int, holder_count: int, cluster_size: int, now: float, popularity_key: int | None = None
     ) -> None:
         """Add a key to this node's filter, and plan its broadcast. `holder_count` peers have it already.
 
-        With `count_holders_of`, `holder_count` is that of this other key. For example, a node has one key for "I have
+        With `popularity_key`, `holder_count` is that of this other key. For example, a node has one key for "I have
         the tag app:1", and one for "my app:1 is digest D". Thousands of nodes may have the first, but it is still
         news if few have the second.
         """
@@ -112,7 +112,7 @@ class Announcer:
             self._handle_full_queue(now)
             return
 
-        queued = _QueuedKey(fingerprint, self._own.revision, now, count_holders_of or fingerprint)
+        queued = _QueuedKey(fingerprint, self._own.revision, now, popularity_key or fingerprint)
         self._queue.append(queued)
         self._plan_batch(holder_count, cluster_size, now)
 
@@ -202,7 +202,7 @@ class Announcer:
         while self._queue and len(keys) < MAX_DELTA_KEYS:
             key = self._queue.popleft()
             # The holders are counted again, since other nodes may have announced the key while it waited.
-            if count_holders(key.count_holders_of) < SUPPRESS_HOLDERS:
+            if count_holders(key.popularity_key) < SUPPRESS_HOLDERS:
                 keys.append(key)
         return keys
 

@@ -33,13 +33,13 @@ from app.directory.versions import Delta, FilterSnapshot, Origin, Version, origi
 from app.peers.tags import zone
 from gossip.membership import Member
 
-#: A filter expires if its peer has not changed or confirmed it for this long.
+#: A filter expires after this long without news: a delta, a newer copy from any node, or its owner's confirmation.
 FILTER_TTL_S = 600.0
 #: If a peer is silent for this long, we have missed its refresh. That is sent within `REFRESH_INTERVAL_S` (540 s), and
 #: takes at most 25 s to arrive. The other 15 s are a margin.
 _REFRESH_TIMEOUT_S = 580.0
-#: How long we wait for a rebuilt filter after a miss: the longest time until a rebuild, and 45 s for about four
-#: comparisons (`SYNC_INTERVAL_S`).
+#: How long we wait for a rebuilt filter after a miss. The rebuild comes within `REBUILD_INTERVAL_S`. The rest lets it
+#: reach us, and is enough for about four comparisons (`SYNC_INTERVAL_S`).
 MISS_TIMEOUT_S = REBUILD_INTERVAL_S + REBUILD_DELAY_S + 45.0
 #: Maximum number of misses whose cause is not known yet. Further ones are not counted.
 MAX_OPEN_MISSES = 4096
@@ -200,7 +200,7 @@ class Directory:
         """Let the filters without news expire. Returns the present peers whose filters will expire within seconds.
 
         The caller should ask those peers, since their refresh may only have been lost. A peer whose filter has expired
-        is not returned any more, or we would ask a crashed mirror again and again while its Serf agent still runs.
+        is not returned any more, or each call would have us ask a crashed mirror whose Serf agent still runs.
         """
         about_to_expire = []
         for origin, peer in list(self.peers.items()):

@@ -16,7 +16,8 @@ from app.directory.versions import Delta, FilterSnapshot, Origin, Version
 
 #: A rebuild waits until no key was removed for this long, because images are usually deleted in groups.
 REBUILD_DELAY_S = 5.0
-#: Removals cause at most one rebuild in this time. It is also the longest time that a removal waits for its rebuild.
+#: `rebuild_at` plans at most one rebuild in this time, and no removal waits longer. A filter that `is_too_small` is
+#: rebuilt regardless.
 REBUILD_INTERVAL_S = 60.0
 
 

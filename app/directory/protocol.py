@@ -1,12 +1,13 @@
 """One node's side of the directory protocol, which keeps a copy of every node's Bloom filter on every other node.
 
-Not every new key arrives in a broadcast, a *delta*. So a node also sends HTTP requests, for three reasons:
+A filter tells which content its owner has. A new key normally reaches the other nodes in a gossip broadcast, a *delta*.
+But deltas get lost, some keys are never broadcast, and a new node has missed them all. So a node also sends HTTP
+requests, for three reasons:
 
-| `SyncReason` | When | Requests |
-| --- | --- | --- |
-| join | The node is new | `filters` for everything, to a random peer. Again for the rest, if the response was full |
-| comparison | Every few seconds | `compare`, to a random peer. Then `filters`, if that peer has newer versions |
-| fetch | Our copy of a filter has a *gap*, such as a lost delta, or is expiring | `filters`, to the filter's owner |
+- A *join* gives a new node all filters, from a random peer. It takes several requests if they fill a response.
+- A *comparison*, every few seconds, gets a random peer's *vector*, the versions of all its filters. If some are newer
+  than ours, a second request gets those filters.
+- A *fetch* gets a filter from its owner, because our copy has a *gap*, such as a lost delta, or is expiring.
 
 `DirectoryProtocol` connects the parts: `OwnFilter` and `Announcer` for this node's keys, `Directory` for the copies of
 the peers' filters, and `SyncSchedule` for the timing of requests. It does no I/O, so that the running node
@@ -15,10 +16,12 @@ the peers' filters, and `SyncSchedule` for the timing of requests. It does no I/
 1. It passes each event to a method: a key of this node, a change of the members, a delta, a request or a response.
 2. It calls `tick` when `next_deadline` has come.
 3. After each call, it broadcasts the deltas and sends the requests that `take_effects` returns.
+
+An `Origin` is the short ID of a filter's owner, and a *fingerprint* is the hash of a key.
 """
 
 import random
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 
@@ -40,12 +43,11 @@ log = structlog.get_logger()
 
 #: How often we look for expired filters, and for the causes of peers' 404 responses.
 _SWEEP_INTERVAL_S = 5.0
-#: A fetch also asks for up to this many filters with a gap, since the peer may have them. Without the limit, thousands
-#: of members that don't respond would keep the process busy for minutes, since each request would list all of them.
-#: The limit does no harm, because each filter is also fetched from its owner.
+#: A fetch also asks for other filters with a gap, since the owner has copies of them. We list only this many: with
+#: thousands of members that don't respond, listing all in each request would keep the process busy for minutes.
 _MAX_GAPS_PER_FETCH = 64
 #: Loading this many filters takes about 2 ms. After that, the caller may let other work run.
-_FILTERS_PER_STEP = 8
+_FILTERS_BETWEEN_PAUSES = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,8 @@ class DirectoryRequest:
     """The caller sends this request to `member` by HTTP, and then calls `handle_response` or `handle_failure`."""
 
     member: Member
-    kind: str  # `COMPARE` or `FILTERS`
+    reason: SyncReason
+    kind: str  # `COMPARE` for the member's vector, or `FILTERS`
     body: bytes
 
 
@@ -69,7 +72,7 @@ class DirectoryProtocol:
         self.schedule = SyncSchedule(rng)
         self._announcer = Announcer(self.own, rng, now)
         self._metrics = metrics
-        self._protocol_version = local.tags.get("v")  # a member's gossip tags describe its mirror
+        self._protocol_version = _protocol_version_of(local)
 
         self._effects: list[Delta | DirectoryRequest] = []
         self._next_sweep_at = now + _SWEEP_INTERVAL_S
@@ -88,7 +91,7 @@ class DirectoryProtocol:
         return min(self._announcer.next_deadline(), self.schedule.next_deadline(), self._next_sweep_at)
 
     def tick(self, now: float) -> None:
-        """Do everything that is due."""
+        """Queue the deltas and requests that are due, and let old filters expire."""
         directory = self.directory
         deltas = self._announcer.take_due(directory.cluster_size, count_holders=directory.index.count, now=now)
         if directory.present:  # otherwise nobody would hear them
@@ -101,7 +104,7 @@ class DirectoryProtocol:
             self._sweep_directory(now)
 
         for origin, reason in self.schedule.take_due(directory.present, now).items():
-            self._effects.append(self._make_request(origin, reason))
+            self._effects.append(self._first_request(origin, reason))
 
     def _sweep_directory(self, now: float) -> None:
         about_to_expire = self.directory.expire_filters(now)
@@ -113,41 +116,53 @@ class DirectoryProtocol:
 
     # -- this node's keys --
 
-    def add_key(self, fingerprint: int, now: float, count_holders_of: int | None = None) -> None:
-        """Add a key to this node's filter, and tell the peers. `Announcer.add_key` explains `count_holders_of`."""
-        # A revoked key is still in the peers' copies, so adding it would tell them nothing. One more tombstone does.
+    def add_key(self, fingerprint: int, now: float, popularity_key: int | None = None) -> None:
+        """Add a key to this node's filter, and tell the peers.
+
+        The more peers have the key already, the less urgent that is. With `popularity_key`, we count the peers that
+        have that other key instead.
+        """
         if self.own.is_revoked(fingerprint):
-            self._add_tombstone(fingerprint, now)
-        self._announce_key(fingerprint, now, count_holders_of)
+            self._toggle_validity(fingerprint, now)
+        self._announce_key(fingerprint, now, popularity_key)
+
+    def withdraw_key(self, fingerprint: int, now: float) -> None:
+        """Remove a key. The peers go on finding it until our filter is rebuilt."""
+        self.own.remove(fingerprint, now)
 
     def revoke_key(self, fingerprint: int, now: float) -> None:
-        """Announce that a key is no longer valid (`tombstones.py`). The key must be valid when this is called."""
-        self._add_tombstone(fingerprint, now)
+        """Tell the peers that a key is no longer valid, without a rebuild. It must be valid when this is called."""
+        self._toggle_validity(fingerprint, now)
         self.own.mark_revoked(fingerprint)
 
-    def _add_tombstone(self, fingerprint: int, now: float) -> None:
-        tombstone = next_tombstone(fingerprint, self.own.has_tombstone)
-        self._announce_key(tombstone, now)
-        self.own.mark_as_tombstone(tombstone)
+    def _toggle_validity(self, fingerprint: int, now: float) -> None:
+        """Make a valid key invalid for the peers, or an invalid one valid again.
 
-    def _announce_key(self, fingerprint: int, now: float, count_holders_of: int | None = None) -> None:
-        holder_count = self.directory.index.count(count_holders_of or fingerprint)
-        self._announcer.add_key(fingerprint, holder_count, self.directory.cluster_size, now, count_holders_of)
+        A revoked key stays in their copies of our filter. So we add a *tombstone*, a further key that is derived from
+        it. A key is valid while it has an even number of these (`tombstones.py`).
+        """
+        tombstone = next_tombstone(fingerprint, self.own.has_tombstone)
+        self._announce_key(tombstone, now)  # it travels like any other key
+        self.own.mark_as_tombstone(tombstone)  # but the next rebuild leaves it out
+
+    def _announce_key(self, fingerprint: int, now: float, popularity_key: int | None = None) -> None:
+        holder_count = self.directory.index.count(popularity_key or fingerprint)
+        self._announcer.add_key(fingerprint, holder_count, self.directory.cluster_size, now, popularity_key)
 
     # -- members --
 
     def add_member(self, member: Member, now: float) -> None:
         """Record that a member is new or has returned, or that its state or its gossip tags have changed."""
-        is_peer = registry_port(member) is not None and member.tags.get("v") == self._protocol_version
+        is_peer = registry_port(member) is not None and _protocol_version_of(member) == self._protocol_version
         if not is_peer:
             self.remove_member(member)  # it may have been a peer until now
             return
 
         # After a mirror's restart, its old filter is invalid. The member's name does not always show the restart,
-        # because a Serf agent keeps its name. But the gossip tag `start` has another value after each start.
+        # because a separate process, a Serf agent, may gossip for the mirror and keep its name.
         origin = origin_of(member.name)
         known = self.directory.peers.get(origin)
-        has_restarted = known is not None and known.member.tags.get("start") != member.tags.get("start")
+        has_restarted = known is not None and _start_id_of(known.member) != _start_id_of(member)
         if has_restarted:
             self.remove_member(member)
 
@@ -179,7 +194,7 @@ class DirectoryProtocol:
             return
         self._metrics.directory_deltas.labels("received").inc()
 
-        # Refreshes only show that their senders still run. They must not make the cluster look busy and delay our keys.
+        # Many deltas mean that the gossip is busy, and our keys then wait. A refresh, a mere sign of life, is left out.
         if not delta.is_refresh:
             self._announcer.record_received_delta(now)
 
@@ -188,7 +203,7 @@ class DirectoryProtocol:
             return
 
         # A late delta can close a gap, and an early one reveals a gap. A failed member is not asked until it returns.
-        if not self.directory.peers[origin].replica.has_gap:
+        if not self._has_gap(origin):
             self.schedule.cancel_fetch(origin)
         elif origin in self.directory.present:
             is_new_gap = self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
@@ -221,26 +236,30 @@ class DirectoryProtocol:
 
     # -- this node's requests --
 
-    def _make_request(self, origin: Origin, reason: SyncReason) -> DirectoryRequest:
-        peer = self.directory.peers[origin]
-        if reason is SyncReason.COMPARISON:
-            body = antientropy.encode_compare(self._full_vector(), sender=self.own.origin)
-            return DirectoryRequest(peer.member, COMPARE, body)
+    def _first_request(self, origin: Origin, reason: SyncReason) -> DirectoryRequest:
+        member = self.directory.peers[origin].member
+        match reason:
+            case SyncReason.JOIN:
+                body = antientropy.encode_wanted(self._full_vector(), everything=True)
+                return DirectoryRequest(member, reason, FILTERS, body)
+            case SyncReason.COMPARISON:
+                body = antientropy.encode_compare(self._full_vector(), sender=self.own.origin)
+                return DirectoryRequest(member, reason, COMPARE, body)
+            case SyncReason.FETCH:
+                return _request_filters(member, reason, newer_than=self._versions_for_fetch(origin))
 
-        if reason is SyncReason.JOIN:
-            body = antientropy.encode_wanted(self._full_vector(), everything=True)
-            return DirectoryRequest(peer.member, FILTERS, body)
-
-        # This is a fetch.
-        known = self._versions_with_gaps(max_count=_MAX_GAPS_PER_FETCH)
-        if peer.replica.has_gap:
-            # We ask as if we had no copy. If the lost delta had no keys, our copy has the same version as the peer's
-            # filter, and the peer would send nothing.
-            known[origin] = Version()
+    def _versions_for_fetch(self, owner: Origin) -> Vector:
+        """Return the filters that a fetch asks for, each with the version that it must be newer than."""
+        newer_than = self._versions_with_gaps(max_count=_MAX_GAPS_PER_FETCH)
+        replica = self.directory.peers[owner].replica
+        if replica.has_gap:
+            # We ask as if we had no copy. If the lost delta had no keys, our copy has the same version as the owner's
+            # filter, and the owner would send nothing.
+            newer_than[owner] = Version()
         else:
             # The copy is about to expire, or has expired. A response without the filter is enough to confirm it.
-            known[origin] = peer.replica.version
-        return _request_newer_filters(peer.member, known)
+            newer_than[owner] = replica.version
+        return newer_than
 
     def _versions_with_gaps(self, max_count: int | None) -> dict[Origin, Version]:
         origins = islice(self.directory.origins_with_gaps(), max_count)
@@ -248,97 +267,100 @@ class DirectoryProtocol:
 
     # -- the responses --
 
-    def handle_response(self, member: Member, kind: str, response: bytes, now: float) -> Iterator[None]:
-        """Process the response to a `DirectoryRequest`. An invalid one counts as a failure.
+    def handle_response(self, request: DirectoryRequest, response: bytes, now: float) -> Iterator[None]:
+        """Process a response, and either queue a further request or report the end to the schedule.
 
-        Thousands of filters take long to load, so the work is done in steps, and the caller must exhaust the iterator.
-        It may pass other events to the protocol between two steps.
-
-        A `_continue_…` method below sends a further request or finishes. A `_finish_…` method tells the schedule that
-        the request has succeeded, and until then it counts as running.
+        Thousands of filters take long to load, so this generator pauses after every few. The caller must exhaust it,
+        and may pass other events to the protocol in each pause.
         """
         try:
-            if kind == COMPARE:
-                self._continue_comparison(member, antientropy.decode_comparison(response), now)
-                return
-            uncompressed_bytes = yield from self._load_filters(response, now)
-
-            # A peer has one request at most, so the schedule knows why we asked it for filters.
-            reason = self.schedule.running.get(origin_of(member.name))
-            if reason is SyncReason.JOIN:
-                self._continue_join(member, uncompressed_bytes, now)
-            elif reason is SyncReason.FETCH:
-                self._finish_fetch(member, now)
+            if request.kind == COMPARE:
+                self._handle_vector(request.member, antientropy.decode_comparison(response), now)
             else:
-                self._finish_comparison(member, differs=True, now=now)
-            self._metrics.directory_syncs.labels("repaired").inc()
+                yield from self._handle_filters(request, response, now)
         except DirectoryError as error:
-            log.info("peer's response about filters can't be used", peer=member.name, what=kind, reason=str(error))
-            self.handle_failure(member, now)
+            self._reject_response(request, str(error), now)
 
     def handle_failure(self, member: Member, now: float) -> None:
         """Record that a `DirectoryRequest` got no usable response."""
         self._metrics.directory_syncs.labels("failed").inc()
         self.schedule.record_failure(origin_of(member.name), now)
 
-    def _load_filters(self, response: bytes, now: float) -> Generator[None, None, int]:
-        """Store the filters of a response, a few in each step. Returns the response's size before compression."""
-        uncompressed_bytes = 0
-        for count, snapshot in enumerate(antientropy.decode_filters(response), start=1):
-            uncompressed_bytes += len(antientropy.encode_filter(snapshot))  # encoded only to measure it
-            is_new = self.directory.load_filter(snapshot, now)
-            if is_new and not self.directory.peers[snapshot.origin].replica.has_gap:
-                self.schedule.cancel_fetch(snapshot.origin)
-            if count % _FILTERS_PER_STEP == 0:
-                yield
-        return uncompressed_bytes
+    def _reject_response(self, request: DirectoryRequest, problem: str, now: float) -> None:
+        member = request.member
+        log.info("peer's response about filters can't be used", peer=member.name, what=request.kind, reason=problem)
+        self.handle_failure(member, now)
 
-    def _continue_comparison(self, member: Member, their_vector: Vector | None, now: float) -> None:
+    def _handle_vector(self, member: Member, their_vector: Vector | None, now: float) -> None:
         """Request the filters of which the member has newer versions. `their_vector` is None if it equals ours."""
         outdated: dict[Origin, Version] = {}
         for origin, their_version in (their_vector or {}).items():
             if origin == self.own.origin:
+                # The member may still have our filter from before a restart, with a version that hides our new keys.
                 self._announcer.overtake_epoch(their_version, now)
                 continue
-            peer = self.directory.peers.get(origin)
-            if peer is None:
+            owner = self.directory.peers.get(origin)
+            if owner is None:
                 continue
 
-            if their_version > peer.replica.version:
-                outdated[origin] = peer.replica.version
-            elif peer.is_expired and origin in self.directory.present:
-                # Say that we compare with B. Our copy of C's filter has expired and B's has not, so we were suspended
-                # or have missed C's refresh. B has no newer version to send, so only C can confirm our copy.
+            if their_version > owner.replica.version:
+                outdated[origin] = owner.replica.version
+            elif owner.is_expired and origin in self.directory.present:
+                # Our copy has expired and the member's has not, so we were suspended or have missed a refresh.
+                # The member has no newer version to send, so only the owner can confirm our copy.
                 self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
 
         if outdated:
-            self._effects.append(_request_newer_filters(member, outdated))
+            self._effects.append(_request_filters(member, SyncReason.COMPARISON, newer_than=outdated))
             return
 
         self._metrics.directory_syncs.labels("equal").inc()  # also if the member has only older versions
-        self._finish_comparison(member, differs=their_vector is not None, now=now)
+        self.schedule.record_success(origin_of(member.name), now, differs=their_vector is not None)
 
-    def _finish_comparison(self, member: Member, differs: bool, now: float) -> None:
-        self.schedule.record_success(origin_of(member.name), now, differs=differs)
+    def _handle_filters(self, request: DirectoryRequest, response: bytes, now: float) -> Iterator[None]:
+        """Load the filters of a response, with pauses. Then go on with the join, comparison or fetch."""
+        uncompressed_bytes = 0
+        for count, snapshot in enumerate(antientropy.decode_filters(response), start=1):
+            uncompressed_bytes += len(antientropy.encode_filter(snapshot))  # encoded only to measure it
+            self._load_filter(snapshot, now)
+            if count % _FILTERS_BETWEEN_PAUSES == 0:
+                yield
 
-    def _finish_fetch(self, owner: Member, now: float) -> None:
-        """Confirm our copy of the owner's filter. Raises `DirectoryError` if it still has a gap."""
-        origin = origin_of(owner.name)
-        peer = self.directory.peers.get(origin)
-        if peer is not None:  # otherwise it has left meanwhile
-            if peer.replica.has_gap:
-                raise DirectoryError("the peer did not send what is missing of its own filter")
-            # An unchanged filter is not in the response, but the owner has still shown that our copy is valid.
-            self.directory.confirm_filter(origin, now)
-        self.schedule.record_success(origin, now)
+        sender = origin_of(request.member.name)
+        match request.reason:
+            case SyncReason.JOIN:
+                self._continue_join(request.member, antientropy.is_response_full(uncompressed_bytes), now)
+            case SyncReason.COMPARISON:
+                self.schedule.record_success(sender, now, differs=True)
+            case SyncReason.FETCH:
+                if self._has_gap(sender):
+                    self._reject_response(request, "the peer did not send what is missing of its own filter", now)
+                    return
+                self._finish_fetch(sender, now)
+        self._metrics.directory_syncs.labels("repaired").inc()
 
-    def _continue_join(self, member: Member, response_bytes: int, now: float) -> None:
-        """Ask the same member for the filters that did not fit into its response, if that can help.
+    def _load_filter(self, snapshot: FilterSnapshot, now: float) -> None:
+        is_new = self.directory.load_filter(snapshot, now)
+        if is_new and not self._has_gap(snapshot.origin):
+            self.schedule.cancel_fetch(snapshot.origin)
 
-        Otherwise a new node would report ready without them, and then fetch them in thousands of small requests.
-        Case: `test_a_new_node_requests_the_rest_of_a_full_response`.
+    def _has_gap(self, origin: Origin) -> bool:
+        owner = self.directory.peers.get(origin)
+        return owner is not None and owner.replica.has_gap
+
+    def _finish_fetch(self, owner: Origin, now: float) -> None:
+        # An unchanged filter is not in the response, but the owner has still shown that our copy is valid.
+        if owner in self.directory.peers:  # otherwise it has left meanwhile
+            self.directory.confirm_filter(owner, now)
+        self.schedule.record_success(owner, now)
+
+    def _continue_join(self, member: Member, was_response_full: bool, now: float) -> None:
+        """Ask the same member for the filters that did not fit into its response, or else finish the join.
+
+        If we stopped after one response, the node would pass its readiness probe without those filters, and then fetch
+        them in thousands of small requests. Case: `test_a_new_node_requests_the_rest_of_a_full_response`.
         """
-        if not antientropy.is_response_full(response_bytes):
+        if not was_response_full:
             self._finish_join(member, now)
             return
 
@@ -351,7 +373,7 @@ class DirectoryProtocol:
             return
 
         self._last_requested_in_join = set(missing)
-        self._effects.append(_request_newer_filters(member, missing))
+        self._effects.append(_request_filters(member, SyncReason.JOIN, newer_than=missing))
 
     def _finish_join(self, member: Member, now: float) -> None:
         """Count this node as synchronised, and fetch from their owners the filters that the member did not send."""
@@ -360,6 +382,15 @@ class DirectoryProtocol:
             self.schedule.schedule_fetch(origin, self.directory.cluster_size, now)
 
 
-def _request_newer_filters(member: Member, known: Vector) -> DirectoryRequest:
-    """Return a request for those filters in `known` of which the member has a newer version."""
-    return DirectoryRequest(member, FILTERS, antientropy.encode_wanted(known, everything=False))
+def _request_filters(member: Member, reason: SyncReason, newer_than: Vector) -> DirectoryRequest:
+    """Return a request for those of the listed filters of which the member has a newer version."""
+    return DirectoryRequest(member, reason, FILTERS, antientropy.encode_wanted(newer_than, everything=False))
+
+
+def _protocol_version_of(member: Member) -> str | None:
+    return member.tags.get("v")
+
+
+def _start_id_of(member: Member) -> str | None:
+    """Return the gossip tag that has another value after each start of the member's mirror."""
+    return member.tags.get("start")

@@ -66,7 +66,7 @@ class DirectoryService:
     clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
-        #: Set when a peer has sent all filters that it has, or after `_MAX_FAILED_JOINS`.
+        #: Set when the first request for all filters has succeeded, or after `_MAX_FAILED_JOINS`.
         self.first_sync = Event()
         #: A member has left or failed, or was updated and runs no mirror.
         self.member_gone: Signal[[Member]] = Signal()
@@ -109,17 +109,17 @@ class DirectoryService:
 
     # -- this node's keys --
 
-    def announce(self, fingerprint: int, count_holders_of: int | None = None) -> None:
+    def announce(self, fingerprint: int, popularity_key: int | None = None) -> None:
         """Tell the peers that this node has a key.
 
         The more peers have the key already, the less urgent that news is (`announcer.py`).
-        With `count_holders_of`, the holders of that other key decide instead.
+        With `popularity_key`, the holders of that other key decide instead.
         """
-        self._pass_to_protocol(lambda protocol, now: protocol.add_key(fingerprint, now, count_holders_of))
+        self._pass_to_protocol(lambda protocol, now: protocol.add_key(fingerprint, now, popularity_key))
 
     def withdraw(self, fingerprint: int) -> None:
         """Remove a key that this node can no longer serve. Peers go on finding it until the filter is rebuilt."""
-        self._pass_to_protocol(lambda protocol, now: protocol.own.remove(fingerprint, now))
+        self._pass_to_protocol(lambda protocol, now: protocol.withdraw_key(fingerprint, now))
 
     def revoke(self, fingerprint: int) -> None:
         """Make an announced key invalid until it is announced again, without waiting for a rebuild (`tombstones.py`).
@@ -200,7 +200,6 @@ class DirectoryService:
             self._pass_to_protocol(lambda protocol, now: protocol.receive_delta(payload, now))
 
     def lost(self) -> None:
-        """Broadcasts were lost, and it is not known whose."""
         self._pass_to_protocol(lambda protocol, now: protocol.schedule.compare_soon(now))
         log.warning("broadcasts of other nodes may be lost; anti-entropy repairs it")
 
@@ -255,7 +254,7 @@ class DirectoryService:
         member = request.member
         try:
             response = self.peers.post(member, f"{DIRECTORY_PREFIX}/{request.kind}", request.body, MAX_RESPONSE_BYTES)
-            for _step in protocol.handle_response(member, request.kind, response, self.clock()):
+            for _step in protocol.handle_response(request, response, self.clock()):
                 let_others_run()
         except PeerError as error:
             log.debug(

@@ -37,8 +37,8 @@ MAX_REQUESTS = 4
 
 #: The intervals of rounds vary by this share at random.
 _INTERVAL_JITTER = 0.1
-#: After a round, the node rests this many times as long as the round took (up to `SYNC_INTERVAL_S`), so that rounds
-#: take a tenth of its time. If thousands of nodes pull an image at the same time, each round transfers megabytes.
+#: If thousands of nodes pull an image at the same time, each round transfers megabytes. So after a round, the node
+#: rests this many times as long as it has waited for the peer, up to `SYNC_INTERVAL_S`. `compare_soon` ends the rest.
 _REST_FACTOR = 9
 #: Requests that many nodes send for the same reason are spread over a time between these two.
 _MIN_SPREAD_S = 0.5
@@ -76,7 +76,7 @@ class SyncSchedule:
         self._rng = rng
         #: The requests that have not ended yet, by their peer.
         self.running: dict[Origin, SyncReason] = {}
-        #: Whether a peer has sent us all filters that it has.
+        #: Whether the first round has succeeded. Some filters may still be missing, and are then fetched.
         self.is_synchronised = False
         #: How many requests for all filters have failed in a row.
         self.failed_joins = 0

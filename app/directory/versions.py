@@ -86,7 +86,8 @@ MAX_DELTA_KEYS = (MAX_PAYLOAD_BYTES - len(TOPIC) - _HEADER.size) // _FINGERPRINT
 class Delta:
     """One broadcast, with at most `MAX_DELTA_KEYS` fingerprints. It can cover up to 255 revisions.
 
-    A delta without keys is a refresh, or else announces a new epoch.
+    A delta without keys announces a new epoch, or is a refresh, which is marked by revision 0. So the new epoch of a
+    filter that has never had a key counts as a refresh too.
     """
 
     origin: Origin

@@ -135,7 +135,7 @@ class Tracker:
         # meanwhile, peers would not ask this node for the tag. So the directory shall count who has the pair.
         # Case: `test_a_moved_tag_among_many_holders`.
         pair_fingerprint = tag.fingerprint_with(digest)
-        self._add_reference(tag.fingerprint, count_holders_of=pair_fingerprint)
+        self._add_reference(tag.fingerprint, popularity_key=pair_fingerprint)
         self.directory.announce(pair_fingerprint)
 
     def _withdraw_tag(self, tag: Key, digest: Digest) -> None:
@@ -144,10 +144,10 @@ class Tracker:
         self._remove_reference(tag.fingerprint)
         self.directory.revoke(tag.fingerprint_with(digest))
 
-    def _add_reference(self, fingerprint: int, count_holders_of: int | None = None) -> None:
+    def _add_reference(self, fingerprint: int, popularity_key: int | None = None) -> None:
         self._reference_counts[fingerprint] += 1
         if self._reference_counts[fingerprint] == 1:
-            self.directory.announce(fingerprint, count_holders_of)
+            self.directory.announce(fingerprint, popularity_key)
 
     def _remove_reference(self, fingerprint: int) -> None:
         self._reference_counts[fingerprint] -= 1

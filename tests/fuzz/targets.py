@@ -33,7 +33,8 @@ from app.deadline.messages import RateReport, RegistryRate
 from app.directory import DirectoryError, antientropy
 from app.directory.antientropy import KINDS
 from app.directory.bloom import Bloom
-from app.directory.protocol import DirectoryProtocol
+from app.directory.protocol import DirectoryProtocol, DirectoryRequest
+from app.directory.sync_schedule import SyncReason
 from app.directory.versions import Delta, FilterSnapshot, Version, decode_delta, encode_delta, origin_of
 from app.herd.coordinator import Coordinator
 from app.herd.messages import (
@@ -240,7 +241,8 @@ def feed(data: bytes) -> None:
                 heard.receive_delta(piece, now)
             case 1:
                 for kind in KINDS:
-                    list(heard.handle_response(peer, kind, piece, now))
+                    reason = heard.schedule.running.get(origin_of(peer.name), SyncReason.COMPARISON)
+                    list(heard.handle_response(DirectoryRequest(peer, reason, kind, b""), piece, now))
             case 2:
                 for kind in KINDS:
                     with suppress(DirectoryError):

@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from app.directory import DirectoryError, antientropy
 from app.directory.antientropy import KINDS
 from app.directory.bloom import MAX_LOG2, MIN_LOG2, Bloom
-from app.directory.protocol import DirectoryProtocol
+from app.directory.protocol import DirectoryProtocol, DirectoryRequest
+from app.directory.sync_schedule import SyncReason
 from app.directory.versions import Delta, FilterSnapshot, Version, decode_delta, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
 from lab.simulation.gossip.directory_cluster import member
@@ -130,7 +131,8 @@ def test_protocol_after_invalid_input(inputs: list[tuple[str, bytes]]) -> None:
             protocol.receive_delta(data, now)
         elif kind == "answer":
             for what in KINDS:
-                list(protocol.handle_response(PEER, what, data, now))
+                reason = protocol.schedule.running.get(origin_of(PEER.name), SyncReason.COMPARISON)
+                list(protocol.handle_response(DirectoryRequest(PEER, reason, what, b""), data, now))
         else:
             for what in KINDS:
                 returns_or_refuses(partial(answer, protocol, what, data))

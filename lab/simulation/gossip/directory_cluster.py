@@ -165,7 +165,7 @@ class DirectoryCluster:
         peer.answered_bytes += len(answer)
 
         def fetched() -> None:
-            for _ in node.protocol.handle_response(question.member, question.kind, answer, self.now):
+            for _ in node.protocol.handle_response(question, answer, self.now):
                 pass
 
         self.at(self._later(), self._input(node, fetched))

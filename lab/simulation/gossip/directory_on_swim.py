@@ -236,7 +236,7 @@ class SwimDirectory:
             answer = b"".join(peer.protocol.answer(question.kind, question.body, self._simulation.now))
             peer._serve()
             self._cluster.http_bytes += len(question.body) + len(answer)
-            for _ in self.protocol.handle_response(question.member, question.kind, answer, self._simulation.now):
+            for _ in self.protocol.handle_response(question, answer, self._simulation.now):
                 pass
             self._look()
         else:

@@ -32,7 +32,7 @@ class Told:
         """The keys of digests and tags, without those that combine the two."""
         return self.announced - self._with_digests
 
-    def announce(self, fingerprint: int, count_holders_of: int | None = None) -> None:
+    def announce(self, fingerprint: int, popularity_key: int | None = None) -> None:
         assert fingerprint not in self.announced
         if any(fingerprint ^ each in self.announced for each in self.announced):
             self._with_digests.add(fingerprint)
