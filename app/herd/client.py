@@ -61,7 +61,7 @@ class CoordinatorClient:
 
         coordinators = self._members.coordinators(message.digest, in_cell=message.in_cell)
         last_try_at = self._clock()
-        responsive = [member for member in coordinators if self._peers.health.is_responding(member)]
+        responsive = [member for member in coordinators if self._peers.health.is_worth_contacting(member)]
         for member in responsive[:MAX_COORDINATORS_TRIED]:
             # All tries share one long poll, so each gets what the last one has left over. With a new long poll for
             # each, containerd could time out before the last reply.

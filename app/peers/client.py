@@ -25,16 +25,16 @@ from app.limited_dict import LimitedDict
 from app.net.address import Address, host_port
 from app.peers.connection import PeerConnection, PeerStream
 from app.peers.errors import Declined, NoConnection, PeerError
-from app.peers.health import PeerHealth
+from app.peers.health import NoResponseCause, PeerHealth
 from app.peers.http_message import MessageError, ResponseHead, write_request
 from app.peers.liveness import LivenessChecker
 from app.peers.pool import ConnectionPool
 from app.peers.tags import registry_port
 from gossip.membership import Member
 
-#: We don't blame a connected peer for missing a shorter limit than this. On a busy machine, a healthy one does so too.
+#: A shorter timeout does not count against a connected peer, since a healthy one on a busy machine may miss it too.
 _MIN_FAIR_TIMEOUT_S = 1.0
-#: If we notice a timeout this much too late, this process itself must have been paused.
+#: If we notice a timeout this much too late, this process itself must have been kept from running.
 _MIN_OWN_PAUSE_S = 0.2
 #: A connection gets at least this long. With a timeout of 0, the socket would not wait at all.
 _MIN_CONNECT_TIMEOUT_S = 0.001
@@ -83,10 +83,10 @@ class Peers:
     access: Access
     #: Whether members may lack the key, because the gossip is not encrypted. Each must then give a proof beforehand.
     demands_proof: bool
-    #: We record the outcome of requests here.
+    #: We record here how a request went up to the response's head; see `_counts_against_peer` for the exceptions.
     health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
-    #: A dead node delays a request by this time. No timeout below 1 s survives a lost packet, since the kernel repeats
-    #: that only after 1 s. A shorter time would exclude nodes on other continents.
+    #: A dead node delays a request by this time. We accept that one lost packet fails the attempt, since the kernel
+    #: repeats it only after 1 s. A limit below this default would exclude nodes on other continents.
     connect_timeout_s: float = 0.3
     #: How long an idle connection may be used again. This is short, because on an old connection, a request to a
     #: crashed machine waits longer than `connect_timeout_s`. It must also be below the peer's own
@@ -166,9 +166,7 @@ class Peers:
             response = self._send_despite_own_pause(request, limits)
         except PeerError as error:
             if _counts_against_peer(error, method, limits):
-                is_connected = not isinstance(error, NoConnection)
-                is_refused = error.reason == "refused"
-                self.health.record_no_response(member.name, asked_at, is_connected=is_connected, is_refused=is_refused)
+                self.health.record_no_response(member.name, asked_at, _cause_of(error))
             raise
 
         # A POST may be a long poll, which the peer delays on purpose, so its duration says nothing about the peer.
@@ -214,7 +212,7 @@ class Peers:
         self.pool.release(connection, is_reusable=head.status == 200 and head.keeps_alive and not body_start)
 
         self._raise_unless_trusted(request, head)
-        if head.status != 200:  # an error is trusted without a proof, so it shows nothing
+        if head.status != 200:  # an error response needs no proof, so it shows nothing
             raise Declined(member.name, head.status, "did not prove that it has a key of this cluster")
         self._proof_valid_until[request.address] = time.monotonic() + _PROOF_TTL_S
 
@@ -235,7 +233,7 @@ class Peers:
     # -- sending --
 
     def _send_despite_own_pause(self, request: _SignedRequest, limits: _TimeLimits) -> _RawResponse:
-        """Send a request, and send it once more if it has timed out while this process was paused."""
+        """Send a request, and send it once more if we notice its timeout only well after `limits.head_s`."""
         timeout_due_at = time.monotonic() + limits.head_s
         try:
             return self._send_on_any_connection(request, limits)
@@ -272,8 +270,15 @@ def _counts_against_peer(error: PeerError, method: str, limits: _TimeLimits) -> 
         return isinstance(error, NoConnection) or limits.head_s >= _MIN_FAIR_TIMEOUT_S
 
     # A starting mirror joins the gossip before it opens its port, so a POST may come too early. That is not the peer's
-    # fault, and we excuse all other errors of a POST with it.
+    # fault. We don't tell this case from a POST's other errors, so none of them counts.
     return method != "POST"
+
+
+def _cause_of(error: PeerError) -> NoResponseCause:
+    is_refused = error.reason == "refused"  # also if the peer has `Declined` to give a proof
+    if isinstance(error, NoConnection):
+        return NoResponseCause.CONNECT_REFUSED if is_refused else NoResponseCause.CONNECT_FAILED
+    return NoResponseCause.REFUSED_AFTER_CONNECT if is_refused else NoResponseCause.NO_HEAD
 
 
 def _connect_and_close(member: Member, timeout_s: float) -> None:

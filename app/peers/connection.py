@@ -108,7 +108,6 @@ class PeerConnection:
         return False  # the peer has closed the connection, or has sent bytes that nobody asked for
 
     def close(self) -> None:
-        """Idempotent."""
         self.socket.close()
 
 
@@ -141,7 +140,7 @@ class PeerStream:
     def read_into(self, buffer: memoryview) -> int | None:
         """Copy the next bytes of the body into `buffer`. Return their number, or None if none have arrived yet.
 
-        The buffer must have room, and the body must have bytes left. Otherwise, the connection seems to have closed.
+        The buffer must have room, and the body must have bytes left. Otherwise, we raise a false "closed".
         """
         if self.buffered:
             count = min(len(buffer), len(self.buffered))

@@ -1,27 +1,26 @@
 """Remembers how each peer has behaved, so that a request asks the best one first. No I/O.
 
 A pull needs many layers. If each of them had to find out anew that a peer is frozen, each would lose seconds. But we
-can't simply ban a peer that has failed, because it may be the only one that has the image. So a failure starts a
-*back-off*, during which other peers are preferred. It lasts 2 s, and doubles up to 60 s each time that the peer fails
-again after it. `Peers` and `app/fetch` record these events:
+can't simply ban a peer that has failed, because it may be the only one that has the image. So the HTTP client and the
+downloads record here what happens, and later requests ask three separate questions.
 
-| Event | The peer is then | Until |
-| --- | --- | --- |
-| Any failure | `FAILING` | its back-off ends |
-| A request gets no response | not `is_responding` | it responds, or normally its back-off ends |
-| Two connects fail in turn, or its machine is dead | `UNRESPONSIVE` | it responds, or its back-off ends |
-| We have waited 20 s in all, in vain | `UNRESPONSIVE` | a back-off of 60 s ends |
+**Will a download from the peer work?** `state` says so, and `rank` uses it. Each failure starts a *back-off*, which
+lasts 2 s at first, and doubles up to 60 s if the peer fails again after it.
 
-A *delivery*, which is `DELIVERY_BYTES` of a body, ends all of these at once. A response head does not: it fits into one
-packet, and so may arrive over a link that loses all large packets. Shortly after a delivery, a peer is at worst
-`FAILING`, because on a full link, TCP pauses some connections for seconds while others run.
+| `PeerState` | When |
+| --- | --- |
+| `HEALTHY` | The peer is in no back-off |
+| `FAILING` | It is in a back-off |
+| `UNRESPONSIVE` | It is in a back-off, and we can't connect to it, or have waited 20 s in all for it in vain |
 
-This file only reports, and its callers decide:
+A *delivery*, which is `DELIVERY_BYTES` of a body, ends the back-off at once. A response's head (its status and headers)
+does not, because it fits into one packet, and so may arrive over a link that loses all large packets.
 
-- To download, they ask peers in the order of `rank`, and use `state` and `unresponsive_s` to give one up.
-- For a probe or a message, they skip a peer unless it `is_responding`.
-- A peer is *on probation* if it may have sent wrong bytes. They then hash its layers, instead of just passing them on.
-- A peer is *excluded* for a digest if it has certainly sent wrong bytes of that content. They don't ask it again.
+**Will a small request work**, such as a HEAD? `is_worth_contacting` says so. Here a head is evidence enough, so a peer
+whose bodies stall can be `UNRESPONSIVE` for downloads, and still be worth contacting.
+
+**Can we trust its bytes?** A peer that may have sent wrong bytes is *on probation*, so that its layers are hashed
+instead of just passed on. One that certainly has is also *excluded* for that digest.
 """
 
 from collections import Counter
@@ -39,19 +38,19 @@ from gossip.membership import Member, MemberState
 
 #: The first back-off is short, because a peer that restarts is back within seconds.
 _MIN_BACK_OFF_S = 2.0
-#: A longer back-off is not needed, because the gossip soon removes a dead peer.
+#: A peer that has recovered is avoided for at most this long after its last failure.
 _MAX_BACK_OFF_S = 60.0
 #: If a peer has not failed for this long after its back-off, its next failure counts as the first.
 _FAILURES_TTL_S = _MAX_BACK_OFF_S
 
 #: A peer is unresponsive once we have waited for it this long in all, without a delivery. `app/fetch` uses the same
-#: time for giving up the last holder of a layer.
+#: time for giving up the last peer that has a layer.
 #: Case: `test_the_only_holder_stays_silent`.
 UNRESPONSIVE_TIMEOUT_S = 20.0
 
 #: This much of a body counts as a delivery, since it takes more than one packet.
 DELIVERY_BYTES = 16 * 1024
-#: A peer counts as delivering for this long after each delivery. So 8 KiB a second keep it from being `UNRESPONSIVE`.
+#: A peer counts as delivering for this long after each delivery.
 _DELIVERING_TTL_S = 2.0
 
 #: How long a probation or an exclusion lasts.
@@ -72,17 +71,37 @@ _MAX_EXCLUSIONS = 4_096
 
 
 class PeerState(Enum):
-    #: It is in no back-off, and is asked first.
     HEALTHY = auto()
-    #: It has missed a time limit, broken off, or sent an invalid response, and is asked last.
+    #: It has recently missed a time limit, broken off, or sent an invalid response.
     FAILING = auto()
-    #: It seems to be gone, and is asked only if the registry can't deliver.
+    #: It is failing so badly that it seems to be gone.
     UNRESPONSIVE = auto()
+
+
+class NoResponseCause(Enum):
+    """Why a request got no response."""
+
+    #: The connection attempt has timed out, or has failed in another way than by a refusal.
+    CONNECT_FAILED = auto()
+    #: The peer's port is closed, or there is no route to it.
+    CONNECT_REFUSED = auto()
+    #: We were connected, but the head came too late or was not acceptable, or the connection has ended.
+    NO_HEAD = auto()
+    #: We were connected, but then lost the route, or got an error status when we asked the peer to prove who it is.
+    REFUSED_AFTER_CONNECT = auto()
+
+    @property
+    def is_connect_error(self) -> bool:
+        return self in (NoResponseCause.CONNECT_FAILED, NoResponseCause.CONNECT_REFUSED)
+
+    @property
+    def is_refusal(self) -> bool:
+        return self in (NoResponseCause.CONNECT_REFUSED, NoResponseCause.REFUSED_AFTER_CONNECT)
 
 
 @dataclass(slots=True)
 class _Failures:
-    """What has gone wrong with a peer since its last delivery, or its last long time without a failure."""
+    """A peer's current series of failures. A delivery resets it, and so does a failure after `_FAILURES_TTL_S`."""
 
     back_off_s: float = 0.0
     back_off_until: float = -inf
@@ -91,11 +110,15 @@ class _Failures:
     waited_in_vain_s: float = 0.0
     last_wait_ended_at: float = -inf
 
-    # Any response of the peer resets the remaining three fields.
-    has_unanswered_request: bool = False
+    # A response's head resets the remaining three fields.
+    has_request_without_response: bool = False
     first_connect_failed_at: float | None = None
     #: Whether we are sure that the peer can't be connected to.
     is_unreachable: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        return self.back_off_s == 0  # each failure sets it
 
     @property
     def has_waited_too_long(self) -> bool:
@@ -108,6 +131,14 @@ class _Failures:
         self.waited_in_vain_s += min(wait_s, not_yet_counted_s)
         if wait_s:
             self.last_wait_ended_at = now
+
+    def add_connect_error(self, asked_at: float, now: float) -> None:
+        # One lost packet can make a connection fail. So the peer is unreachable only if a second request fails to
+        # connect, and has begun after the first one had failed.
+        if self.first_connect_failed_at is None:
+            self.first_connect_failed_at = now
+        elif asked_at >= self.first_connect_failed_at:
+            self.is_unreachable = True
 
     def restart_back_off(self, now: float) -> None:
         if self.has_waited_too_long:
@@ -138,6 +169,7 @@ _BLANK_RECORD = _PeerRecord()
 class _PeerRank(NamedTuple):
     """The key by which peers are sorted. An earlier field counts more, and a lower value is better."""
 
+    #: We don't find it `HEALTHY`, or the gossip does not find it alive. How bad it is makes no difference.
     is_in_trouble: bool
     is_in_other_zone: bool
     bodies_to_this_node: int
@@ -183,22 +215,26 @@ class PeerHealth:
         if self._clock() >= failures.back_off_until:
             return PeerState.HEALTHY
 
+        # On a saturated link, TCP pauses some connections for seconds. A peer that delivers on others is not gone.
         seems_gone = failures.is_unreachable or failures.has_waited_too_long
         if seems_gone and not self.is_delivering(name):
             return PeerState.UNRESPONSIVE
         return PeerState.FAILING
 
-    def is_responding(self, member: Member) -> bool:
-        """Return whether the member can be expected to respond at all, even if its bodies may be slow."""
+    def is_worth_contacting(self, member: Member) -> bool:
+        """Return whether we expect at least a head from the member, whatever becomes of its bodies."""
         failures = self._record_of(member.name).failures
-        if not failures.has_unanswered_request:
+        if not failures.has_request_without_response:
             return True
 
-        # After its back-off, the member gets another chance, unless the gossip misses it too.
+        # After its back-off, the member gets another chance, unless the gossip also suspects that it is dead.
         return self._clock() >= failures.back_off_until and member.state is not MemberState.SUSPECT
 
-    def unresponsive_s(self, name: str) -> float:
-        """Return how long we have waited for the peer in vain, or have been unable to connect, whichever is longer."""
+    def outage_s(self, name: str) -> float:
+        """Return how long we have waited for the peer in vain, or have been unable to connect, whichever is longer.
+
+        The end of the back-off does not reset this time, so it can be long for a peer that is `HEALTHY` again.
+        """
         failures = self._record_of(name).failures
         if failures.first_connect_failed_at is None:
             return failures.waited_in_vain_s
@@ -226,7 +262,7 @@ class PeerHealth:
         return self._bodies_in_flight[name]
 
     def load(self, name: str) -> int:
-        """Return how many large bodies the peer is sending to all mirrors, or 0 if it has not told us recently."""
+        """Return how many large bodies the peer says that it is sending, or 0 if it has not told us recently."""
         record = self._record_of(name)
         return record.load if self._clock() < record.load_valid_until else 0
 
@@ -246,61 +282,54 @@ class PeerHealth:
 
         # The peer is reachable. Its back-off goes on, since a head does not show that bodies get through.
         failures = record.failures
-        failures.has_unanswered_request = False
+        failures.has_request_without_response = False
         failures.first_connect_failed_at = None
         failures.is_unreachable = False
 
-    def record_no_response(
-        self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False
-    ) -> None:
-        """Record a request that got no response.
-
-        `is_refused` means that the peer's port is closed or unreachable, or that it has declined to give a proof.
-        """
-        self.record_failure(name, awaited_s=self._clock() - asked_at)
-        record = self._ensure_record(name)
-        failures = record.failures
-        failures.has_unanswered_request = True
-
-        # A full link can explain a timeout, but not a refusal. So the peer's running bodies no longer excuse it.
-        if is_refused:
-            record.delivering_until = 0.0
-
-        # One lost packet can make a connection fail. So the peer is unreachable only if a second request fails to
-        # connect, and has begun after the first one had failed.
-        if not is_connected:
-            if failures.first_connect_failed_at is None:
-                failures.first_connect_failed_at = self._clock()
-            elif asked_at >= failures.first_connect_failed_at:
-                failures.is_unreachable = True
-
     def record_failure(self, name: str, awaited_s: float = 0.0) -> None:
-        """Record a failure of any kind, before which we have waited `awaited_s` in vain. It starts a back-off."""
-        record = self._ensure_record(name)
+        """Start a back-off for a failure of any kind, before which we have waited `awaited_s` in vain."""
         now = self._clock()
-        if now > record.failures.back_off_until + _FAILURES_TTL_S:
-            record.failures = _Failures()
+        failures = self._ensure_current_failures(name, now)
+        failures.add_wait(awaited_s, now)
+        failures.restart_back_off(now)
 
-        record.failures.add_wait(awaited_s, now)
-        record.failures.restart_back_off(now)
+    def record_no_response(self, name: str, asked_at: float, cause: NoResponseCause) -> None:
+        """Record a failure after which the peer is also not worth contacting."""
+        now = self._clock()
+        self.record_failure(name, awaited_s=now - asked_at)
+        record = self._ensure_record(name)
+        record.failures.has_request_without_response = True
 
-    def record_timeout(self, name: str) -> None:
-        """Record that the download of a blob has given up on the peer after `UNRESPONSIVE_TIMEOUT_S`."""
-        self.record_failure(name)
+        if cause.is_connect_error:
+            record.failures.add_connect_error(asked_at, now)
 
-        # The download may have spent a part of that time on other peers. We charge this one with all of it, so that it
-        # is `UNRESPONSIVE` now, and the next layer does not wait for it just as long.
-        failures = self._ensure_record(name).failures
-        failures.waited_in_vain_s = max(failures.waited_in_vain_s, UNRESPONSIVE_TIMEOUT_S)
-        failures.restart_back_off(self._clock())  # now with the longest back-off
+        # A saturated link can explain a timeout, but not a refusal. So recent deliveries no longer excuse the peer.
+        if cause.is_refusal:
+            record.delivering_until = 0.0
 
     def record_death(self, name: str) -> None:
         """Record that the peer's machine has accepted none of several connections in a row; see `liveness.py`."""
-        self.record_no_response(name, asked_at=self._clock(), is_connected=False)
+        self.record_no_response(name, asked_at=self._clock(), cause=NoResponseCause.CONNECT_FAILED)
         self._ensure_record(name).failures.is_unreachable = True
 
+    def record_given_up(self, name: str) -> None:
+        """Record that a download has given up on the peer after `UNRESPONSIVE_TIMEOUT_S`."""
+        now = self._clock()
+        failures = self._ensure_current_failures(name, now)
+
+        # The download may have spent a part of that time on other peers. We charge this one with all of it, so that
+        # the next layer does not wait for it just as long.
+        failures.waited_in_vain_s = max(failures.waited_in_vain_s, UNRESPONSIVE_TIMEOUT_S)
+        failures.restart_back_off(now)
+
+    def _ensure_current_failures(self, name: str, now: float) -> _Failures:
+        """Return the series to which a new failure belongs. Begin a new series if the last one is long over."""
+        record = self._ensure_record(name)
+        if now > record.failures.back_off_until + _FAILURES_TTL_S:
+            record.failures = _Failures()
+        return record.failures
+
     def record_load(self, name: str, load: int) -> None:
-        """Record how many large bodies the peer is sending, according to itself."""
         record = self._ensure_record(name)
         record.load = load
         record.load_valid_until = self._clock() + _LOAD_TTL_S
@@ -320,7 +349,7 @@ class PeerHealth:
         """Record that a body has grown by another `DELIVERY_BYTES`, and forget the peer's failures."""
         record = self._ensure_record(name)
         record.delivering_until = self._clock() + _DELIVERING_TTL_S
-        if record.failures.back_off_s:  # this runs for nearly every read, and mostly there is nothing to reset
+        if not record.failures.is_empty:  # this saves a new object for nearly every read
             record.failures = _Failures()
 
     def record_truncation(self, name: str) -> None:

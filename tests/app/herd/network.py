@@ -15,7 +15,7 @@ from app.herd.messages import (
 from app.herd.server import CoordinatorServer
 from app.oci.key import Digest
 from app.peers.errors import Declined, PeerError, Reason
-from app.peers.health import PeerHealth
+from app.peers.health import NoResponseCause, PeerHealth
 from app.peers.messages import BadMessage, PeerMessage
 from gossip.membership import Member, Membership
 from lab.fakes.membership import FakeCluster
@@ -76,7 +76,7 @@ class Client:
         self._network.sent.append((member.name, what))
         self._network.timeout_s.append(timeout_s)
         if member.name in self._network.down:
-            self.health.record_no_response(member.name, self._clock())
+            self.health.record_no_response(member.name, self._clock(), NoResponseCause.NO_HEAD)
             raise PeerError(self._network.failure, member.name, "did not answer in time")
         try:
             return self._network.nodes[member.name].server.answer(

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest
-from app.peers.health import UNRESPONSIVE_TIMEOUT_S, PeerHealth, PeerState
+from app.peers.health import UNRESPONSIVE_TIMEOUT_S, NoResponseCause, PeerHealth, PeerState
 from gossip.membership import Member, MemberState
 from lab.fakes.clock import FakeClock
 
@@ -93,7 +93,7 @@ def test_waits_add_up(health: PeerHealth, clock: FakeClock) -> None:
     assert (health.state("a"), rest_s(health, clock, "a")) == (PeerState.UNRESPONSIVE, 60)
     clock.now += 121
     health.record_failure("a", 1.0)
-    assert (health.state("a"), health.unresponsive_s("a")) == (PeerState.FAILING, 1)
+    assert (health.state("a"), health.outage_s("a")) == (PeerState.FAILING, 1)
 
 
 @pytest.mark.parametrize("is_delivering", [False, True])
@@ -103,12 +103,12 @@ def test_no_connection(health: PeerHealth, clock: FakeClock, is_delivering: bool
         health.record_delivery("a")
     for expected in PeerState.FAILING, PeerState.FAILING if is_delivering else PeerState.UNRESPONSIVE:
         asked_at, clock.now = clock.now, clock.now + 0.25
-        health.record_no_response("a", asked_at, is_connected=False)
-        health.record_no_response("a", asked_at, is_connected=False)
+        health.record_no_response("a", asked_at, NoResponseCause.CONNECT_FAILED)
+        health.record_no_response("a", asked_at, NoResponseCause.CONNECT_FAILED)
         assert health.state("a") is expected
-    assert not health.is_responding(member("a"))
+    assert not health.is_worth_contacting(member("a"))
     health.record_response("a", None)
-    assert (health.state("a"), health.is_responding(member("a"))) == (PeerState.FAILING, True)
+    assert (health.state("a"), health.is_worth_contacting(member("a"))) == (PeerState.FAILING, True)
 
 
 def test_wrong_bytes(health: PeerHealth, clock: FakeClock) -> None:
