@@ -510,7 +510,7 @@ class PullInfo(Document, frozen=True):
     digest: str | None
     state: Literal["running", "unpacking", "done", "failed"]
 
-    # ├── resolving_s ──┼──────── seconds ────────┼── unpacking_s ──┤   Together they are `took_s`.
+    # ├── resolving_s ──┼──────── seconds ────────┼── unpacking_s ──┤   `took_s` spans all three.
     #    the tag     began_at    the download
     began_at: Amount
     seconds: Amount

@@ -1,4 +1,4 @@
-"""The WSGI app of the metrics port: metrics, health checks, the JSON API and the web UI. It serves no content.
+"""The WSGI app of the metrics port: metrics, health checks, the JSON API and the web UI. It serves no images.
 
 Prometheus and the kubelet must reach this port, so every pod usually can. That has two consequences:
 

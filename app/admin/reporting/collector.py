@@ -91,7 +91,7 @@ class ReportEntry(Generic[T]):
 
     member: Member
     report: T | None = None
-    #: It means nothing if there is a report. `analysis/node_list.py` then judges the node's health.
+    #: With a report it is always `HEALTHY`, and `analysis/node_list.py` judges the node's real health.
     state: NodeState = NodeState.PENDING
     problem: str | None = None
 
@@ -141,13 +141,13 @@ class ReportMemory:
     _entries: WeakSet[ReportEntry[Any]] = field(default_factory=WeakSet, init=False)
 
     def add(self, entry: ReportEntry[Any], now: float) -> None:
-        """Count the entry's new report. If the memory is full, drop the largest reports, which may include this one."""
+        """Count the entry's new report. If the memory is nearly full, we may drop the largest, even this one."""
         self._entries.add(entry)
         self._kept_bytes += entry.memory_bytes
         if self._kept_bytes <= self.max_bytes:
             return
 
-        # The upper bound is over the limit, so we count exactly.
+        # The upper bound is over the limit, so we count exactly. Whatever exceeds `_KEPT_SHARE` is then dropped.
         kept = [each for each in self._entries if each.report is not None]
         kept.sort(key=lambda each: each.memory_bytes)
         self._kept_bytes = sum(each.memory_bytes for each in kept)

@@ -4,7 +4,8 @@ They come from two places. `Pulls` has the records of this mirror. The pulls fro
 histories of this node's earlier mirrors, which other nodes have kept and sent back (pull_history.py).
 
 A finished pull stays visible until newer ones push it out. `Pulls` keeps `MAX_FINISHED_PULLS`, a collector asks each
-peer for its share of `_MAX_LISTED_PULLS`, and `_MAX_SAVED_PULLS` survive a restart, for up to a day.
+peer for its share of `_MAX_LISTED_PULLS`, and `_MAX_SAVED_PULLS` survive a restart. Peers keep a history for a day,
+but each mirror saves the pulls of earlier ones again, so they can stay longer.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,7 +27,11 @@ _MAX_SAVED_PULLS = 20
 
 
 class OwnPulls:
-    """This node's pulls as documents. With `for_peer`, those of excluded images are left out."""
+    """This node's pulls as documents.
+
+    With `for_peer`, we leave out this mirror's pulls of images that its options exclude from sharing. The pulls of
+    earlier mirrors were filtered when they were saved, by the options of that time.
+    """
 
     def __init__(
         self,

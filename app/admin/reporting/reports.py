@@ -34,8 +34,9 @@ from app.pulls.table import Pulls
 _ARRIVAL_INTERVAL_S = 10
 #: Room for the pulls in a report to a peer. The rest of the report has much less.
 _MAX_PULLS_BYTES = MAX_REPORT_BYTES // 2
-#: Room for each finished pull that the peer asks for: about 120 layers. In a large cluster, the peer asks each node for
-#: only a few pulls. Without this limit, huge pulls on all nodes would still fill its memory.
+#: Room for about 120 layers. A report gets this much for each finished pull that the peer asks for, and once more. Its
+#: running and finished pulls share the sum. In a large cluster, the peer asks each node for only a few pulls. Without
+#: this limit, huge pulls on all nodes would still fill its memory.
 _MAX_BYTES_PER_PULL = 50_000
 #: Limits the lists of a report. No real mirror reaches it, but a forged report could stall the node that merges it.
 _LIST_LIMIT = msgspec.Meta(max_length=1000)

@@ -1,11 +1,15 @@
-"""Finds the failover that has cost a pull the most time. Pure.
+"""Finds the failover that has cost an image pull the most time. It does no I/O.
 
-In a *failover*, a mirror gives up a peer and looks for another source. To name one is to point the operator at that
-peer, but the peer is often innocent. A transfer also stalls if the peer is waiting for the same layer itself, or if the
-receiving mirror lacks CPU time. So we check each failover against the records of both nodes before we name it.
+A mirror gets each *part* of an image (such as a layer) from a peer. In a *failover*, it gives up that peer and looks
+for another source. To name a failover is to point the operator at the peer, which is often innocent: a transfer also
+stalls if the peer is waiting for the same layer itself, or if the receiving mirror lacks CPU time. Such a failover is
+*excused*, and we ignore it.
 
-A failover can also delay nodes that had none: if node-2 loses its peer, node-3 waits too while it copies from node-2.
-So for a pull without a failover, we look at its *suppliers*, the running pulls from which its bytes came.
+A failover can also delay other nodes: if node-2 loses its peer, node-3 waits too while it copies from node-2. So if our
+pull has no unexcused failover, we look at its *suppliers*, the running pulls from which its bytes came.
+
+"Our pull" is `context.pull`, the one to explain. Each pull counts its times (`…_s`) from its own beginning, so we
+compare different pulls by Unix times (`…_at`).
 """
 
 from math import inf
@@ -44,153 +48,168 @@ _OTHER_FAILOVER_TEXT = "The request from {node} to {peer} failed after {time}."
 
 class WorstFailover(NamedTuple):
     cause: Cause
-    cost_s: float  # how much time it may have cost the pull. 0 if it was another node's, since we can't tell
+    cost_s: float  # how much time it may have cost our pull; 0 for a supplier's failover, since we can't tell
 
 
-class _PartFailover(NamedTuple):
+class _Incident(NamedTuple):
+    """A failover, with the pull and the part in which it happened."""
+
+    pull: PullInfo
     part: PartInfo
     failover: Failover
-    cost_s: float
 
+    @property
+    def peer(self) -> str:
+        return self.failover.node
 
-class _SupplierFailover(NamedTuple):
-    supplier: PullInfo
-    failover: Failover
-    at_s: float  # counted from the beginning of the pull that we explain
+    @property
+    def happened_at(self) -> float:
+        return self.pull.began_at + self.failover.at_s
+
+    @property
+    def cost_s(self) -> float:
+        """How much time the failover may have cost the part. A *segment* is a stretch of it from one source."""
+        request = request_period(self.pull, self.part)
+        segments_before = [segment for segment in self.part.segments if segment.ended_s <= self.failover.at_s]
+
+        # If no byte had arrived yet, only the wait was lost.
+        if not segments_before:
+            return self.failover.at_s - request.began_s
+
+        # We don't know when the peer would have finished, so we take an upper bound: all the time after its last byte.
+        return request.ended_s - segments_before[-1].ended_s
 
 
 def worst_failover(context: PullContext) -> WorstFailover | None:
-    """Return the pull's worst failover. Without any, return the first one of a pull that it depended on, or None."""
-    pull = context.pull
-    failovers = _unexcused_failovers(context, pull)
-    if not failovers:
-        return _first_supplier_failover(context)
+    """Return our pull's worst unexcused failover, or else the first one of a supplier, or else None."""
+    incidents = _unexcused_incidents(context, context.pull)
+    if incidents:
+        return _worst_own_failover(incidents)
+    return _first_supplier_failover(context)
 
-    # The costliest failover decides which peer we name, and gives the cost.
-    costliest = max(failovers, key=lambda each: (each.cost_s, each.failover.node))
 
-    # But the text describes the first failover from that peer, since the later ones only follow from it. If several
-    # layers failed within the same tenth of a second, we take the one that lost the most time.
-    from_same_peer = [each for each in failovers if each.failover.node == costliest.failover.node]
+def _worst_own_failover(incidents: list[_Incident]) -> WorstFailover:
+    """Blame the peer of the costliest failover, but describe our first failover from it, since the others follow.
+
+    For example, node-1 dies. A small layer fails over at 2 s and loses 1 s, a large one at 3 s and loses 20 s. The
+    cost is then 20 s, and the text says that the transfer from node-1 broke off after 2 s.
+    """
+    costliest = max(incidents, key=lambda each: (each.cost_s, each.peer))
+
+    # If several layers failed within the same tenth of a second, we describe the one that lost the most time.
+    from_same_peer = [each for each in incidents if each.peer == costliest.peer]
     first = min(from_same_peer, key=lambda each: (round(each.failover.at_s, 1), -each.cost_s))
-    cause = _failover_cause(pull, first.failover, first.failover.at_s)
+
+    cause = _failover_cause(first, shown_s=first.failover.at_s)
     cause = with_evidence(cause, after=_recovery_evidence(first.part, first.failover))
     return WorstFailover(cause, costliest.cost_s)
 
 
 def _first_supplier_failover(context: PullContext) -> WorstFailover | None:
-    """Return the first failover during our download among the pulls that ours depended on, or None."""
-    pull = context.pull
-    failovers = []
+    """Return the first unexcused failover that a supplier had during our download, or None."""
+    our_pull = context.pull
+    incidents = []
     for supplier in all_suppliers(context):
-        for each in _unexcused_failovers(context, supplier):
-            at_s = supplier.began_at + each.failover.at_s - pull.began_at
-            if 0 <= at_s <= pull.seconds:
-                failovers.append(_SupplierFailover(supplier, each.failover, at_s))
-    if not failovers:
+        for incident in _unexcused_incidents(context, supplier):
+            if 0 <= incident.happened_at - our_pull.began_at <= our_pull.seconds:
+                incidents.append(incident)
+    if not incidents:
         return None
 
-    first = min(failovers, key=lambda each: (each.at_s, each.supplier.node))
-    cause = _failover_cause(first.supplier, first.failover, first.at_s)
-    cause = with_evidence(cause, after=[f"This pull depended on {printable(first.supplier.node)}."])
+    first = min(incidents, key=lambda each: (each.happened_at, each.pull.node))
+    cause = _failover_cause(first, shown_s=first.happened_at - our_pull.began_at)
+    cause = with_evidence(cause, after=[f"This pull depended on {printable(first.pull.node)}."])
     return WorstFailover(cause, cost_s=0.0)
 
 
 # -- whether the peer may be at fault --
 
 
-def _unexcused_failovers(context: PullContext, pull: PullInfo) -> list[_PartFailover]:
-    """Return the failovers that may be the peer's fault. The pull is ours, or that of a supplier."""
-    if was_starved(pull):
+def _unexcused_incidents(context: PullContext, receiving_pull: PullInfo) -> list[_Incident]:
+    """Return the failovers of our pull, or of a supplier, that may be the peer's fault."""
+    # A mirror that lacks CPU time sees every peer as slow.
+    if was_starved(receiving_pull):
         return []
 
-    failovers = []
-    for part in pull.parts:
-        for failover in part.latest_failovers:
-            if not _is_peer_excused(context, failover, part, at=pull.began_at + failover.at_s):
-                failovers.append(_PartFailover(part, failover, _cost_s(pull, part, failover)))
-    return failovers
+    incidents = []
+    for part in receiving_pull.parts:
+        incidents += [_Incident(receiving_pull, part, failover) for failover in part.latest_failovers]
+    return [incident for incident in incidents if not _is_peer_excused(context, incident)]
 
 
-def _is_peer_excused(context: PullContext, failover: Failover, part: PartInfo, at: float) -> bool:
-    """Return whether the peer's own pull explains why it was given up at the Unix time `at`."""
-    # A supplier may have given up our own node.
-    if failover.node == context.pull.node:
-        pulls_of_peer = [context.pull]
+def _is_peer_excused(context: PullContext, incident: _Incident) -> bool:
+    """Return whether the peer's own pull of the image explains why it was given up."""
+    # The peer that a supplier has given up may be our own node.
+    if incident.peer == context.pull.node:
+        peer_pulls = [context.pull]
     else:
-        pulls_of_peer = context.concurrent_pulls_by_node.get(failover.node, [])
+        peer_pulls = context.concurrent_pulls_by_node.get(incident.peer, [])
 
     # A peer can't send what it has not received yet.
-    if failover.reason in ("stalled", "closed"):
-        return any(_was_lacking(pull, part.digest, at) for pull in pulls_of_peer)
+    if incident.failover.reason in ("stalled", "closed"):
+        return any(_was_lacking(peer_pull, incident.part.digest, incident.happened_at) for peer_pull in peer_pulls)
 
-    # The peer was a root, which downloads from the registry for all nodes, and that took too long.
-    if failover.reason == "replaced":
-        return _was_root_held_up_by_registry(context, pulls_of_peer, at)
+    # The peer was chosen to download from the registry for all nodes, and was replaced because that took too long.
+    if incident.failover.reason == "replaced":
+        return _was_held_up_by_registry(context, peer_pulls, incident.happened_at)
 
     return False
 
 
-def _was_root_held_up_by_registry(context: PullContext, pulls_of_root: list[PullInfo], at: float) -> bool:
-    # Its download was running, so it could only pass on what the registry sent.
-    if any(_was_receiving_from_registry(pull, at) for pull in pulls_of_root):
+def _was_held_up_by_registry(context: PullContext, peer_pulls: list[PullInfo], failover_at: float) -> bool:
+    # The peer's download was running, so it could only pass on what the registry sent.
+    if any(_was_receiving_from_registry(peer_pull, failover_at) for peer_pull in peer_pulls):
         return True
 
-    # It was waiting for the registry. That excuses it unless the registry then sent the image at its usual speed.
-    was_waiting = any(_was_awaiting_registry(pull, at) for pull in pulls_of_root)
-    return was_waiting and not _has_registry_worked_since(context, at)
+    # The peer was waiting for the registry. If the registry then served a node well, the fault may still be the peer's.
+    if any(_was_awaiting_registry(peer_pull, failover_at) for peer_pull in peer_pulls):
+        return _has_registry_stayed_slow(context, failover_at)
+
+    return False
 
 
-def _was_lacking(pull: PullInfo, digest: str, at: float) -> bool:
-    """Return whether the pull was running at this time, and did not have the whole part yet."""
-    if pull.took_s is None:  # its mirror has missed the beginning
+def _was_lacking(peer_pull: PullInfo, digest: str, failover_at: float) -> bool:
+    """Return whether the peer's pull was running, and did not have the whole part yet."""
+    if peer_pull.took_s is None:  # its mirror has missed the beginning, so we can't tell
         return False
-    at_s = at - pull.began_at
-    return any(0 < at_s < request_period(pull, part).ended_s for part in pull.parts if part.digest == digest)
+    failover_s = failover_at - peer_pull.began_at
+    same_parts = [part for part in peer_pull.parts if part.digest == digest]
+    return any(0 < failover_s < request_period(peer_pull, part).ended_s for part in same_parts)
 
 
-def _was_receiving_from_registry(pull: PullInfo, at: float) -> bool:
-    at_s = at - pull.began_at
-    return any(segment.began_s < at_s < segment.ended_s for segment in segments_from("registry", pull))
+def _was_receiving_from_registry(peer_pull: PullInfo, failover_at: float) -> bool:
+    failover_s = failover_at - peer_pull.began_at
+    return any(segment.began_s < failover_s < segment.ended_s for segment in segments_from("registry", peer_pull))
 
 
-def _was_awaiting_registry(pull: PullInfo, at: float) -> bool:
-    """Return whether a part had fallen back to the registry before this time, and was still incomplete then."""
-    at_s = at - pull.began_at
-    for part in pull.parts:
-        had_fallen_back = part.fell_back_s is not None and part.fell_back_s < at_s
-        was_complete = is_complete(part) and request_period(pull, part).ended_s <= at_s
+def _was_awaiting_registry(peer_pull: PullInfo, failover_at: float) -> bool:
+    """Return whether the peer had turned to the registry for a part, and that part was still incomplete."""
+    failover_s = failover_at - peer_pull.began_at
+    for part in peer_pull.parts:
+        had_fallen_back = part.fell_back_s is not None and part.fell_back_s < failover_s
+        was_complete = is_complete(part) and request_period(peer_pull, part).ended_s <= failover_s
         if had_fallen_back and not was_complete:
             return True
     return False
 
 
-def _has_registry_worked_since(context: PullContext, at: float) -> bool:
-    """Return whether the registry has sent the image to any node at about its usual speed since this time."""
-    segments_by_node = context.registry_segments_during(Period(at - context.pull.began_at, inf))
+def _has_registry_stayed_slow(context: PullContext, failover_at: float) -> bool:
+    """Return whether each node that has got bytes from the registry since then got them much slower than usual."""
+    since_failover = Period(failover_at - context.pull.began_at, inf)
+    segments_by_node = context.registry_segments_during(since_failover)
     speeds = [comparable_speed(segments) for segments in segments_by_node.values()]
-    return any(not is_much_slower(speed, than=context.usual_registry_speed) for speed in speeds)
+    return all(is_much_slower(speed, than=context.usual_registry_speed) for speed in speeds)
 
 
-# -- cost and evidence --
+# -- texts --
 
 
-def _cost_s(pull: PullInfo, part: PartInfo, failover: Failover) -> float:
-    """Return how much time a failover may have cost the part."""
-    request = request_period(pull, part)
-    segments_before = [segment for segment in part.segments if segment.ended_s <= failover.at_s]
-
-    # If no byte had arrived yet, only the wait was lost. Otherwise we count all of the part's time since the last byte.
-    if not segments_before:
-        return failover.at_s - request.began_s
-    return request.ended_s - segments_before[-1].ended_s
-
-
-def _failover_cause(pull: PullInfo, failover: Failover, at_s: float) -> Cause:
-    node = printable(pull.node)
-    peer = printable(failover.node)
-    template = _FAILOVER_TEXTS.get(failover.reason, _OTHER_FAILOVER_TEXT)
-    evidence = template.format(node=node, peer=peer, time=duration(at_s))
+def _failover_cause(incident: _Incident, *, shown_s: float) -> Cause:
+    """Describe a failover. `shown_s` is its time, counted from the beginning of our pull."""
+    node = printable(incident.pull.node)
+    peer = printable(incident.peer)
+    template = _FAILOVER_TEXTS.get(incident.failover.reason, _OTHER_FAILOVER_TEXT)
+    evidence = template.format(node=node, peer=peer, time=duration(shown_s))
     return Cause(CauseKind.FAILOVER, f"{node} had to fail over from {peer}", [evidence])
 
 
