@@ -2,8 +2,9 @@
 
 containerd asks the mirror before the registry. If the mirror refuses the connection or closes it, containerd goes on to
 its next host at once. But if the mirror accepts the connection and stays silent, the pull hangs. An ordinary web server
-does just that while it starts, while it is full, and while its process is frozen. So we use only gunicorn's master and
-its parser, and have our own worker, which either serves a client or refuses it (docs/decisions/0003-one-worker.md).
+does just that while it starts, while it is full, and while its process is frozen. So we keep gunicorn's master, its
+parser and the setup of its gevent worker, but accept connections ourselves, and either serve a client or refuse it
+(docs/decisions/0003-one-worker.md).
 
 **One request.** A `Listener` accepts the connection, and checks it against the port's limits. A `Connection` then
 parses each request, calls the node's WSGI app, and writes the response. Read the files in this order:

@@ -47,7 +47,7 @@ PARSER_SETTINGS: dict[str, Any] = {
 
 #: We give up on a client that accepts no byte for this long. It equals containerd's `image_pull_progress_timeout`.
 STALL_TIMEOUT_S = 300.0
-#: If the app has not read a request's body, we wait this long for the rest of it, and then close the connection.
+#: If the app has not read a request's body, we wait this long for its rest. If that is late, the connection ends.
 _UNREAD_BODY_TIMEOUT_S = 0.1
 
 #: The first bytes of a TLS handshake (RFC 8446 §5.1).
@@ -105,7 +105,7 @@ class Connection:
 
     def __post_init__(self) -> None:
         #: When the last response ended, or else when the connection was accepted (monotonic).
-        self.idle_since = time.monotonic()
+        self.last_response_at = time.monotonic()
         self._server_address = self.client_socket.getsockname()
         self._base_environ = base_environ(self.client_address, self._server_address)
         self._latest_environ: Mapping[str, Any] = {}
@@ -130,7 +130,7 @@ class Connection:
             keeps_alive = True
             while keeps_alive:
                 keeps_alive = self._serve_next_request(parser, read_watcher)
-        except OSError as error:
+        except OSError as error:  # also our own timeouts, and an `OSError` of the app
             log.debug("client %s went away: %s", self.client_address[0], error)
         finally:
             read_watcher.close()
@@ -154,7 +154,7 @@ class Connection:
             keeps_alive = self._respond(request)
         finally:
             self.is_busy = False
-            self.idle_since = time.monotonic()
+            self.last_response_at = time.monotonic()
 
         # The server may have begun to drain during the response, so we ask `must_end` again.
         if not keeps_alive or self.must_end():
@@ -162,7 +162,7 @@ class Connection:
 
         # The next request begins behind this one's body, so we skip whatever the app has not read of that.
         try:
-            return bool(parser.finish_body(deadline=self.idle_since + _UNREAD_BODY_TIMEOUT_S))
+            return bool(parser.finish_body(deadline=self.last_response_at + _UNREAD_BODY_TIMEOUT_S))
         except errors.ParseException:
             return False
 

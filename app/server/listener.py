@@ -1,29 +1,29 @@
-"""Accepts the connections of one port, and decides which of them may stay.
+"""Accepts the connections of one port of the image mirror, and decides which of them may stay.
 
 An ordinary server stops accepting when it is full, and new clients then wait in the kernel's backlog. We can't do that:
-containerd may wait for a response for minutes, so anybody who fills the port could stall the node's pulls. We therefore
-accept every connection at once, and then serve it or refuse it. To make room, we *evict* (close) an older connection.
+containerd may wait for a response for minutes, so anybody who fills the port could stall this machine's pulls. We
+therefore accept every connection at once, and then serve it or refuse it. To make room, we *evict* (close) another.
 
-A connection is *anonymous* unless the app has admitted its latest request, which normally takes a credential. It is
-*new* until the head of its first request has been parsed. Each connection that we accept has to pass two limits.
+- A connection is *busy* while we respond to a request, and *idle* at all other times.
+- It is *new* until its first request has been parsed. So a new connection is idle too.
+- It is *anonymous* unless the app has admitted its latest request, which normally takes a credential.
 
-**1. Anonymous connections of one client.** A client that has reached this limit must show a request that the app would
-admit, or we close its connection. We can't simply refuse the client's address, because an attacker may share it with
-containerd: behind a Kubernetes hostPort, the CNI plugin portmap gives containerd and all local pods the same address.
+The connection that we have just accepted is the *arrival*. These rules apply to it, in this order:
 
-**2. All connections of the port.** If the port is full, we evict the oldest connection that this table allows. A client
-is *heavy* if it has more connections of any kind than the first limit allows anonymous ones.
+1. If its client has `max_anonymous_per_client` anonymous connections, the arrival's first bytes must satisfy
+   `would_admit`, or we close it. We can't simply refuse the address, because an attacker may share it with containerd:
+   behind a Kubernetes hostPort, the CNI plugin portmap gives containerd and all local pods the same address.
+2. An arrival that passes this check evicts one of its client's anonymous connections, unless all of them are new.
+3. If the port is full, we evict a connection that is idle or anonymous. But if the arrival's client is *heavy*, which
+   means that it has many connections of any kind, we spare the new connections of other clients.
+4. If there is no such connection, we break off a response to the client that has the most connections. That client must
+   be heavy, and have at least two more than the arrival's client.
+5. If that is not possible either, the arrival is *turned away*, normally with a 503, so containerd asks elsewhere.
 
-| Connection | May be evicted |
-| --- | --- |
-| idle between two requests, or busy but anonymous | for any client |
-| new | for its own client, and for one that is not heavy |
-| any other | as a last resort, if its client is heavy, has the most, and two or more above the newcomer's client |
-
-If there is none, the newcomer is *turned away*, normally with a 503, so containerd goes on to its next host.
+If a rule allows several connections, we evict the *stalest*: it has gone longest without finishing a response.
 
 For example, a port has room for 1,000 connections, and client A keeps them all busy with admitted requests. A's next
-connection is turned away. Each further connection of client B evicts one of A's, until both have 500.
+connection is turned away (rule 5). Each further connection of client B evicts one of A's, until both have 500 (rule 4).
 """
 
 import json
@@ -79,15 +79,14 @@ class Listener:
 
     address: SocketAddress
     app: WsgiApp
-    #: The settings for gunicorn's parser.
-    settings: GunicornConfig
+    parser_settings: GunicornConfig
     _: KW_ONLY
     max_connections: int
-    #: The first limit. It is also the number of connections above which a client is heavy.
     max_anonymous_per_client: int = 64
-    #: Returns whether `app` would admit a request. It gets the request's first bytes, and the `base_environ`.
+    #: Returns whether a connection's first bytes show a request that `app` would admit. It also gets the
+    #: `base_environ`. It sees only what has arrived so far, and may reject an unusual request that `app` would take.
     would_admit: Callable[[bytes, Mapping[str, Any]], bool]
-    #: Gets a reason and the client's address for each invalid request, and for each connection that a limit refuses.
+    #: Gets a metric's label and the client's address for each invalid request, and for each refused connection.
     record_refusal: Callable[[str, str], None]
     #: Whether each connection ends after its first response.
     serves_one_request: bool = False
@@ -96,7 +95,7 @@ class Listener:
         self._listening_sockets = _bind_with_loopback(self.address)
         self.address = self._listening_sockets[0].getsockname()
 
-        #: The connections that `app` serves. Only these count towards the two limits.
+        #: The connections that `app` serves. Only these count towards the limits.
         self._served: dict[Connection, _ClientId] = {}
         self._turned_away: dict[Connection, _ClientId] = {}
         self._is_closing = False
@@ -156,7 +155,7 @@ class Listener:
                 if not has_warned:
                     log.warning("connections not accepted: %s; ending idle ones", error)
                 has_warned = True
-                self._evict_oldest(self._idle_or_anonymous_connections())  # that frees a file descriptor
+                self._evict_stalest(self._idle_or_anonymous_connections())  # that frees a file descriptor
                 gevent.sleep(_ACCEPT_RETRY_INTERVAL_S)
                 continue
 
@@ -165,7 +164,7 @@ class Listener:
             gevent.sleep(0)  # lets other greenlets run, even during a flood of connections
 
     def _handle_connection(self, client_socket: socket, address: SocketAddress) -> None:
-        """Apply the two limits to a connection that we have just accepted."""
+        """Apply the rules at the top of this file to an arrival."""
         client_id = _client_id_of(address[0])
         if self._is_at_anonymous_limit(client_id):
             self._screen_first_request(client_socket, address, client_id)
@@ -173,7 +172,7 @@ class Listener:
             self._serve_or_turn_away(client_socket, address, client_id)
 
     def _screen_first_request(self, client_socket: socket, address: SocketAddress, client_id: _ClientId) -> None:
-        """Close a connection that exceeds the first limit, unless the app would admit its request."""
+        """Apply rules 1 and 2 to an arrival whose client is at its limit of anonymous connections."""
         first_bytes = _peek_first_bytes(client_socket)
 
         # containerd may try TLS first, and can't show a credential in that attempt. It needs our response to go on.
@@ -187,25 +186,24 @@ class Listener:
             client_socket.close()
             return
 
-        # Some requests, such as the kubelet's probes, pass without a credential, so their connections stay anonymous.
-        # To keep those from piling up, this one replaces an older one. New connections are spared, so a client that has
-        # only those does exceed its limit.
+        # The arrival may stay anonymous, since the kubelet's probes pass without a credential. So that such connections
+        # don't pile up, each arrival replaces one. A client that has only new ones does exceed its limit.
         anonymous = self._anonymous_connections_of(client_id)
-        self._evict_oldest([connection for connection in anonymous if not connection.is_new])
+        self._evict_stalest([connection for connection in anonymous if not connection.is_new])
         self._serve_or_turn_away(client_socket, address, client_id)
 
     def _serve_or_turn_away(self, client_socket: socket, address: SocketAddress, client_id: _ClientId) -> None:
-        """Apply the second limit: serve the connection if the port has room for it, or if we can make some."""
+        """Apply rules 3 to 5: serve the arrival if the port has room for it, or if we can make some."""
         if len(self._served) >= self.max_connections:
             evictable = self._connections_evictable_for(client_id)
             if not evictable:
                 self.record_refusal("connections", address[0])
                 self._turn_away(client_socket, address, client_id)
                 return
-            self._evict_oldest(evictable)
+            self._evict_stalest(evictable)
 
         connection = Connection(
-            client_socket, address, self.app, self.settings, self._must_end_connections, self.record_refusal
+            client_socket, address, self.app, self.parser_settings, self._must_end_connections, self.record_refusal
         )
         self._serve_connection(connection, client_id, listed_in=self._served)
 
@@ -219,7 +217,7 @@ class Listener:
             client_socket,
             address,
             _respond_with_503,
-            self.settings,
+            self.parser_settings,
             must_end=lambda: True,
             record_refusal=self.record_refusal,
             idle_timeout_s=_TURNED_AWAY_TIMEOUT_S,
@@ -253,26 +251,27 @@ class Listener:
         return len(self._anonymous_connections_of(client_id)) >= self.max_anonymous_per_client
 
     def _connections_evictable_for(self, client_id: _ClientId) -> list[Connection]:
-        """Return the connections that the full port may evict for this client, by the table at the top of the file."""
+        """Return the connections that a full port may evict to make room for an arrival from this client."""
         connection_counts = Counter(self._served.values())
         own_count = connection_counts[client_id]
 
-        # A new connection looks idle, but its request is on the way. If a heavy client could evict those of others, its
-        # flood would close each one before it is served.
+        # Rule 3. A new connection is idle, but its request is on the way. If a heavy client could evict those of other
+        # clients, its flood would close each one before it is served.
         evictable = self._idle_or_anonymous_connections()
         if self._is_heavy(own_count):
             evictable = [each for each in evictable if not each.is_new or self._served[each] == client_id]
         if evictable:
             return evictable
 
-        # The last resort breaks off a running response, so it must make the shares more even. If A has 500 connections
-        # and B has 499, an eviction would only swap their places.
+        # Rule 4. It breaks off a running response, so it must make the shares more even. If A has 500 connections and
+        # B has 499, an eviction would only swap their places.
         [(heaviest_client, heaviest_count)] = connection_counts.most_common(1)
         if self._is_heavy(heaviest_count) and heaviest_count >= own_count + 2:
             return [connection for connection, owner in self._served.items() if owner == heaviest_client]
         return []
 
     def _is_heavy(self, connection_count: int) -> bool:
+        """Return whether a client has more connections in all than rule 1 allows it anonymous ones."""
         return connection_count > self.max_anonymous_per_client
 
     def _anonymous_connections_of(self, client_id: _ClientId) -> list[Connection]:
@@ -283,19 +282,19 @@ class Listener:
         # reading the response.
         return [connection for connection in self._served if not connection.is_busy or connection.is_anonymous]
 
-    def _evict_oldest(self, connections: Sequence[Connection]) -> None:
+    def _evict_stalest(self, connections: Sequence[Connection]) -> None:
         """Close the one of these connections that has gone longest without finishing a response, if there is any."""
         if not connections:
             return
-        oldest = min(connections, key=lambda connection: connection.idle_since)
-        del self._served[oldest]
-        shut_down(oldest.client_socket)  # its own greenlet notices that, and closes the socket
+        stalest = min(connections, key=lambda connection: connection.last_response_at)
+        del self._served[stalest]
+        shut_down(stalest.client_socket)  # its own greenlet notices that, and closes the socket
 
 
 def _bind_with_loopback(address: SocketAddress) -> list[socket]:
     """Bind the address. If it names one interface of the machine, also bind the same port at 127.0.0.1.
 
-    That is where containerd, our commands and `kubectl port-forward` connect.
+    That is where containerd, the `rykte` command line and `kubectl port-forward` connect.
     """
     main_socket = bind(address)
     host, port = main_socket.getsockname()[:2]
@@ -331,8 +330,8 @@ def _client_id_of(host: str) -> _ClientId:
 
 def _respond_with_503(environ: dict[str, Any], start_response: Any) -> ResponseBody:
     """The WSGI app for connections that are turned away. containerd goes to its next host, and a peer retries later."""
-    # containerd logs in at a URL that we have given it, and that contains a password (`app/registry/tickets.py`). After
-    # an error status, it would put that URL into the pod's error. So a login gets no status at all.
+    # To *log in*, containerd asks for a token at a URL that contains a password (`app/registry/tickets.py`). After an
+    # error status, it would put that URL into the pod's error. So a login gets no status at all.
     if environ["PATH_INFO"].startswith(LOGIN_PATH):
         raise ConnectionAbortedError("no room for a login")
 

@@ -11,7 +11,8 @@ thread, which runs gevent's hub, shows a sign of life:
 - It has used CPU time since the last look. Even an idle worker does, because it wakes up once a second.
 - Or it is waiting for the CPU or the disk. Killing it would not help then, since a new worker would be no faster.
 
-So a main thread that spins in a loop, or waits for the disk for ever, is left to the master.
+So a main thread that spins in a loop, or waits for the disk for ever, is left to the master. But our thread needs the
+GIL, so a single call into C that holds it for too long gets the worker killed, even if it uses CPU time.
 """
 
 import ctypes
