@@ -100,6 +100,8 @@ class Connection:
     head_timeout_s: float = 10.0
     stall_timeout_s: float = STALL_TIMEOUT_S
 
+    #: Whether we have neither parsed nor refused a request's head yet.
+    is_new: bool = field(default=True, init=False)
     #: Whether we are responding to a request.
     is_busy: bool = field(default=False, init=False)
 
@@ -109,11 +111,6 @@ class Connection:
         self._server_address = self.client_socket.getsockname()
         self._base_environ = base_environ(self.client_address, self._server_address)
         self._latest_environ: Mapping[str, Any] = {}
-
-    @property
-    def is_new(self) -> bool:
-        """Whether no request has been parsed and passed to the app yet."""
-        return not self._latest_environ
 
     @property
     def is_anonymous(self) -> bool:
@@ -146,6 +143,7 @@ class Connection:
             return False
 
         request = self._parse_or_refuse(parser, first_bytes)
+        self.is_new = False
         if request is None:
             return False
 

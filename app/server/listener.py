@@ -5,7 +5,7 @@ containerd may wait for a response for minutes, so anybody who fills the port co
 therefore accept every connection at once, and then serve it or refuse it. To make room, we *evict* (close) another.
 
 - A connection is *busy* while we respond to a request, and *idle* at all other times.
-- It is *new* until its first request has been parsed. So a new connection is idle too.
+- It is *new* until its first request has been parsed or refused. So a new connection is idle too.
 - It is *anonymous* unless the app has admitted its latest request, which normally takes a credential.
 
 The connection that we have just accepted is the *arrival*. These rules apply to it, in this order:

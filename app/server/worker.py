@@ -203,9 +203,10 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
 def bind_metrics_port(service: Service, settings: GunicornConfig) -> Listener:
     """Return the metrics port, bound but not yet open. Raises `StartError`."""
 
-    # The kubelet's probes are served even if their address has used up its connections.
+    # The kubelet's probes are served even if their address has used up its connections. The kubelet writes its short
+    # head at once, so we demand all of it. Otherwise a client could hold any number of places by never finishing one.
     def is_kubelet_probe(first_bytes: bytes, _base_environ: Mapping[str, Any]) -> bool:
-        return first_bytes.startswith((b"GET /livez ", b"GET /readyz "))
+        return first_bytes.startswith((b"GET /livez ", b"GET /readyz ")) and b"\r\n\r\n" in first_bytes
 
     with _explaining_bind_errors("--metrics-addr", service.metrics_addr):
         return Listener(

@@ -4,7 +4,7 @@ import gc
 import os
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +15,7 @@ from gevent.event import Event
 from gunicorn.arbiter import Arbiter
 from gunicorn.config import Config as GunicornConfig
 
-from app.server.worker import Worker
+from app.server.worker import Worker, bind_metrics_port
 from app.transfer.sockets import bind
 from lab.fakes.service import FakeService, blob_of
 from lab.loopback.engines import fresh_host
@@ -276,3 +276,17 @@ def test_master_has_ended() -> None:
     worker.run()
     worker.tmp.close()
     assert service.diary[-1] == "stop"
+
+
+@pytest.mark.parametrize("fake_probe", [b"GET /livez ", b"GET /livez nonsense\r\n\r\n"])
+def test_fake_probes_do_not_fill_the_metrics_port(fake_probe: bytes) -> None:
+    """A client can't exceed its limit by beginning like a probe. A real probe from its address still gets in."""
+    with closing(bind_metrics_port(make_service(), settings())) as listener, ExitStack() as clients:
+        listener.open()
+        limit = listener.max_anonymous_per_client
+        for _ in range(4 * limit):
+            clients.enter_context(Client(listener.address)).socket.sendall(fake_probe)
+            gevent.sleep(0.002)
+
+        assert len(listener._served) < 2 * limit
+        assert clients.enter_context(Client(listener.address)).get("/livez").status == 200
