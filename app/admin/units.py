@@ -4,7 +4,7 @@ _BYTES_PER_UNIT = {"PB": 10**15, "TB": 10**12, "GB": 10**9, "MB": 10**6, "kB": 1
 _SECONDS_PER_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
-def size(byte_count: float) -> str:
+def format_size(byte_count: float) -> str:
     """Return a number of bytes in its largest decimal unit: `1.2 GB`."""
     for unit, unit_bytes in _BYTES_PER_UNIT.items():
         # We change the unit a little early, or 999,960 bytes would be rounded to `1000.0 kB`.
@@ -13,12 +13,12 @@ def size(byte_count: float) -> str:
     return f"{byte_count:.0f} B"
 
 
-def rate(bytes_per_s: float | None) -> str | None:
+def format_rate(bytes_per_s: float | None) -> str | None:
     """Return a speed as `2.5 MB/s`, or None if it is 0 or unknown."""
-    return f"{size(bytes_per_s)}/s" if bytes_per_s else None
+    return f"{format_size(bytes_per_s)}/s" if bytes_per_s else None
 
 
-def span(seconds: float) -> str:
+def format_span(seconds: float) -> str:
     """Return a time span in its two largest units: `3h 12m`."""
     remaining_s = max(0, int(seconds))
     parts = []
@@ -29,10 +29,10 @@ def span(seconds: float) -> str:
     return " ".join(parts[:2]) or "0s"
 
 
-def duration(seconds: float) -> str:
-    """Like `span`, but exact enough to compare short times: `40ms`, `2.5s`."""
+def format_duration(seconds: float) -> str:
+    """Like `format_span`, but exact enough to compare short times: `40ms`, `2.5s`."""
     if seconds < 1:
         return f"{int(seconds * 1000)}ms"
     if seconds < 60:
         return f"{seconds:.1f}s"
-    return span(seconds)
+    return format_span(seconds)

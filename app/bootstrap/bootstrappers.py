@@ -33,7 +33,7 @@ _MAX_BUSY_THREADS = 5
 _NO_SUCH_HOST_ERRORS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 
 
-def lookup(host: str, port: int, *, deadline_s: float = _DNS_TIMEOUT_S) -> list[Address]:
+def look_up_host(host: str, port: int, *, deadline_s: float = _DNS_TIMEOUT_S) -> list[Address]:
     """Return the addresses of a host with the port. An IP address is returned as it is. Raises `BootstrapError`.
 
     We use the system's resolver, because it repeats a query by TCP if the response is too long for UDP. So it finds all
@@ -83,7 +83,7 @@ def _resolve_once(host: str, port: int) -> list[Address] | BootstrapError:
 class ListBootstrapper(Bootstrapper):
     """Looks up a list of members. Each call reads the list and looks up its names again, since members may move."""
 
-    def __init__(self, members: Callable[[], Iterable[Address]], *, look_up: Lookup = lookup) -> None:
+    def __init__(self, members: Callable[[], Iterable[Address]], *, look_up: Lookup = look_up_host) -> None:
         """`members` returns names or addresses with their ports. It may raise `BootstrapError`."""
         self._members = members
         self._look_up = look_up

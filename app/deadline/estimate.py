@@ -40,14 +40,14 @@ class _SampleId(NamedTuple):
 _INHERITED_SAMPLE_ID = _SampleId(node="", number=0)
 
 
-class _Sample(NamedTuple):
+class _RankedSpeed(NamedTuple):
     """Samples compare in the order of these fields, so a solid one is better than any that is not."""
 
     is_solid: bool
     speed: float
 
 
-_NO_SAMPLE = _Sample(is_solid=False, speed=0.0)
+_NO_SAMPLE = _RankedSpeed(is_solid=False, speed=0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class RateEstimate:
     def __init__(self) -> None:
         self.pulling_nodes: LimitedDict[str, _PullingNode] = LimitedDict(settings.MAX_REMEMBERED_NODES)
         #: When one of these two is full, a new entry evicts the one that was updated longest ago.
-        self._samples: LimitedDict[_SampleId, _Sample] = LimitedDict(settings.SAMPLES_TO_LOWER_RATE)
+        self._samples: LimitedDict[_SampleId, _RankedSpeed] = LimitedDict(settings.SAMPLES_TO_LOWER_RATE)
         self._witnesses: LimitedDict[str, _Witness] = LimitedDict(settings.SAMPLES_TO_LOWER_RATE)
         #: As of the last `refresh`: the shared rate or 0, and the sum of the pulling nodes' speeds.
         self.shared_rate = 0.0
@@ -84,7 +84,7 @@ class RateEstimate:
 
     def inherit_rate(self, alone_rate: float) -> None:
         """Record what an earlier aggregator has found. It counts as one solid sample."""
-        self._samples[_INHERITED_SAMPLE_ID] = _Sample(is_solid=True, speed=alone_rate)
+        self._samples[_INHERITED_SAMPLE_ID] = _RankedSpeed(is_solid=True, speed=alone_rate)
 
     def record_report(self, report: RateReport, expires_at: float) -> None:
         """Record a node and its sample. Unless it reports again, the node counts as pulling until `expires_at`."""
@@ -138,13 +138,13 @@ class RateEstimate:
         # sample counts with the total speed of all nodes: 20 MB/s for each of four nodes that get 5. But the total
         # never raises the alone rate.
         credited_speed = min(peak_total_speed, self.alone_rate)
-        self._samples[sample_id] = _Sample(report.is_solid, max(report.speed, credited_speed))
+        self._samples[sample_id] = _RankedSpeed(report.is_solid, max(report.speed, credited_speed))
 
     def _is_worth_keeping(self, report: RateReport) -> bool:
         """Return whether to keep a new sample, which may evict the best one."""
-        is_best = _Sample(report.is_solid, report.speed) > self._best_sample()
+        is_best = _RankedSpeed(report.is_solid, report.speed) > self._best_sample()
         # Any other sample must be steady and over, since a short download looks slow even at a fast registry.
         return is_best or (report.is_steady and not report.is_downloading)
 
-    def _best_sample(self) -> _Sample:
+    def _best_sample(self) -> _RankedSpeed:
         return max(self._samples.values(), default=_NO_SAMPLE)

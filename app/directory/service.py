@@ -30,7 +30,7 @@ from app.directory.versions import TOPICS, Delta, encode_delta
 from app.net.address import host_port
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.peers.tags import node_name, registry_port, zone
+from app.peers.tags import node_name_of, registry_port, zone
 from app.signals import Signal
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, Membership
@@ -181,7 +181,7 @@ class DirectoryService:
 
     def updated(self, member: Member) -> None:
         self._pass_to_protocol(lambda protocol, now: protocol.add_member(member, now))
-        log.debug("member updated", node=node_name(member), state=member.state.value)
+        log.debug("member updated", node=node_name_of(member), state=member.state.value)
         if registry_port(member) is None:
             self.member_gone.send(member)  # its mirror has stopped, but its Serf agent still runs
 
@@ -207,7 +207,7 @@ class DirectoryService:
         self.metrics.gossip_events.labels(event).inc()
         address = host_port(member.host, member.port)
         write_log = log.info if self.cluster_size <= _MAX_LOGGED_MEMBERS else log.debug
-        write_log(f"member {event}", node=node_name(member), member=member.name, address=address)
+        write_log(f"member {event}", node=node_name_of(member), member=member.name, address=address)
 
     # -- running the protocol --
 

@@ -91,7 +91,7 @@ class InspectedFile:
         return bool(host_options == server_options)
 
 
-def read_hosts_files(certs_dir: Path) -> list[InspectedFile]:
+def inspect_hosts_files(certs_dir: Path) -> list[InspectedFile]:
     """Read the hosts.toml of each directory in `certs_dir`. Raises `OSError` if we can't list that."""
     # If only `certs_dir` is missing, the node has no files. If its parent is missing too, we are probably in a pod that
     # does not mount it, and must not report that there are none. `iterdir` then raises the error.

@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from app.doctor.hosts_file import InspectedFile
-from app.doctor.network import FailedRequest, Identity, Network, attempt
+from app.doctor.network import FailedRequest, Identity, Network, try_request
 from app.net.address import Address
 
 #: A `MirrorFinder` sends no more requests than this, since each may have to wait for its timeout.
@@ -75,7 +75,7 @@ class MirrorFinder:
             return _NOT_ASKED
 
         self._request_count += 1
-        return attempt(self._network.identify, address, credential)
+        return try_request(self._network.identify, address, credential)
 
     def _is_on_this_node(self, host: str) -> bool:
         if _is_loopback(host):

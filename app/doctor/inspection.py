@@ -37,9 +37,9 @@ from app.doctor.containerd_settings import ContainerdSettings
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic, join_names
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsInspection
-from app.doctor.hosts_file import read_hosts_files
+from app.doctor.hosts_file import inspect_hosts_files
 from app.doctor.hosts_upkeep import judge_upkeep
-from app.doctor.network import FailedRequest, Network, attempt
+from app.doctor.network import FailedRequest, Network, try_request
 from app.doctor.node import InspectedNode
 from app.doctor.peers import inspect_peers, judge_peers
 from app.doctor.testpull import MirrorAsked, pull_test_image
@@ -121,7 +121,7 @@ class NodeInspection:
         # With `--engine serf`, the gossip runs in another process.
         serf_agent = node.status["addresses"].get("agent")
         if serf_agent:
-            connection = attempt(self.network.connect, values.peer(serf_agent))
+            connection = try_request(self.network.connect, values.peer(serf_agent))
             if isinstance(connection, FailedRequest):
                 yield Finding("agent-silent", f"{serf_agent}: {connection.reason}")
 
@@ -278,7 +278,7 @@ class NodeInspection:
     ) -> Iterator[Result]:
         """Inspect the files in `certs_dir`. `later_dirs` are the directories in which containerd looks after it."""
         try:
-            files = read_hosts_files(certs_dir)
+            files = inspect_hosts_files(certs_dir)
         except OSError as error:
             if mirror_asked is not MirrorAsked.YES:
                 yield Skipped(Topic.HOSTS, f"{certs_dir}: {error.strerror}")

@@ -54,7 +54,7 @@ class FailedRequest:
 
 
 class Network:
-    """Sends the doctor's requests. They raise an error if they fail, which `attempt` turns into a `FailedRequest`."""
+    """Sends the doctor's requests. A failure raises an error, which `try_request` turns into a `FailedRequest`."""
 
     def __init__(self, access: Access, timeout_s: float = 1.0) -> None:
         self._access = access
@@ -108,7 +108,7 @@ class Network:
             yield connection.getresponse()
 
 
-def attempt(request: Callable[..., T], *args: object) -> T | FailedRequest:
+def try_request(request: Callable[..., T], *args: object) -> T | FailedRequest:
     """Call a method of `Network`, and return its result or why it has failed."""
     try:
         return request(*args)

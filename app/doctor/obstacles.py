@@ -14,7 +14,7 @@ from app.config.config import Config
 from app.doctor.containerd_settings import find_certs_dir
 from app.doctor.diagnosis import Diagnosis, Finding, Topic
 from app.doctor.hosts import HostsInspection
-from app.doctor.hosts_file import read_hosts_files
+from app.doctor.hosts_file import inspect_hosts_files
 from app.doctor.network import Network
 from app.doctor.node_doctor import NodeDoctor
 from app.hosts.lookup import hosts_file
@@ -44,7 +44,7 @@ class PullObstacles:
         # A pod may not see the files, and then we can't name an obstacle.
         with suppress(OSError):
             certs_dir = find_certs_dir(self.config)
-            files = read_hosts_files(certs_dir)
+            files = inspect_hosts_files(certs_dir)
             hosts = HostsInspection(certs_dir, files, node=None, network=Network(self.access), in_pod=False)
             yield from hosts.judge_registries([registry])
 

@@ -15,7 +15,7 @@ from gevent.pool import Pool
 
 from app.access.access import CLOCK_TOLERANCE_S
 from app.doctor.diagnosis import Finding, blamed_peers, join_names
-from app.doctor.network import FailedRequest, Identity, Network, attempt
+from app.doctor.network import FailedRequest, Identity, Network, try_request
 from app.doctor.node import InspectedNode, PeerMirror
 from app.net.address import host_port
 
@@ -77,7 +77,7 @@ def _inspect_peer(network: Network, peer: PeerMirror) -> InspectedPeer:
     failures = {}
 
     identity = None
-    response = attempt(network.identify, peer.registry_address)
+    response = try_request(network.identify, peer.registry_address)
     if isinstance(response, FailedRequest):
         failures[_REGISTRY_UNREACHABLE] = f"port {registry_port}: {response.reason}"
     elif not response.is_mirror:
@@ -87,11 +87,11 @@ def _inspect_peer(network: Network, peer: PeerMirror) -> InspectedPeer:
 
     # That response was small. If the MTU is wrong, only large ones get lost.
     if identity is not None and not identity.has_refused:
-        download = attempt(network.download, peer.registry_address)
+        download = try_request(network.download, peer.registry_address)
         if isinstance(download, FailedRequest):
             failures[_DOWNLOADS_LOST] = download.reason
 
-    connection = attempt(network.connect, peer.gossip_address)
+    connection = try_request(network.connect, peer.gossip_address)
     if isinstance(connection, FailedRequest):
         failures[_GOSSIP_UNREACHABLE] = f"port {gossip_port}: {connection.reason}"
 

@@ -19,7 +19,7 @@ from app.herd.share import HerdLink, LinkServices
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.messages import MAX_BYTES
-from app.peers.tags import node_name
+from app.peers.tags import node_name_of
 from app.pulls.table import Pulls
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
@@ -122,7 +122,7 @@ class HerdService:
         """
         if not self._is_on:
             return {}
-        node_names = {member.name: node_name(member) for member in self._membership.members()}
+        node_names = {member.name: node_name_of(member) for member in self._membership.members()}
 
         def to_node_names(member_names: set[str]) -> list[str]:
             return sorted({node_names.get(name, name) for name in member_names})

@@ -11,7 +11,7 @@ from enum import Flag, auto
 from app.herd.settings import MAX_COORDINATORS
 from app.oci.key import Digest
 from app.peers.cells import cell_of
-from app.peers.tags import node_name, sharing_since, zone
+from app.peers.tags import node_name_of, sharing_since, zone
 from gossip.membership import Member, Membership
 
 
@@ -101,7 +101,7 @@ class SharingMembers:
         # A mirror joins the gossip under a new member name at each start. Keep only the member of each node that
         # started last. After a crash, the old member stays live in the gossip for a while. If it were chosen to
         # coordinate a download, the nodes would send their requests to a process that is gone.
-        last_start_by_node = {node_name(self._live[name]): (since, name) for since, name in sorted(starts)}
+        last_start_by_node = {node_name_of(self._live[name]): (since, name) for since, name in sorted(starts)}
         self._member_names = {node: name for node, (_, name) in last_start_by_node.items()}
 
         oldest_first = [self._live[name] for _, name in sorted(last_start_by_node.values())]

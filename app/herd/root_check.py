@@ -26,7 +26,7 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.peers.tags import node_name
+from app.peers.tags import node_name_of
 from gossip.membership import Member
 
 #: The values of `PeerError.reason` that a mirror causes while it restarts or pauses.
@@ -87,7 +87,7 @@ class RootChecker:
         if named_member is None:
             root_node_name = root.rpartition("-")[0]  # a member's name is that of its node, with a suffix
         else:
-            root_node_name = node_name(named_member)
+            root_node_name = node_name_of(named_member)
         newest_name = self._members.member_name(root_node_name)
         return self._members.member(newest_name) or named_member
 

@@ -53,7 +53,7 @@ class Conflict(KubernetesError):
     """Another client wrote the object at the same time. Nothing was changed."""
 
 
-class _NotFound(KubernetesError):
+class _ObjectNotFound(KubernetesError):
     """The object, or the namespace for a new one, does not exist."""
 
 
@@ -105,7 +105,7 @@ class KubernetesApi:
         try:
             with self._client_for("get", resource) as client:
                 return dict(client.get(resource.object_class, resource.name))
-        except _NotFound:
+        except _ObjectNotFound:
             return None
 
     def select(self, plural: str, namespace: str, fields: dict[str, Any]) -> list[dict[str, Any]]:
@@ -127,7 +127,7 @@ class KubernetesApi:
 
     def delete(self, resource: Resource) -> None:
         """Delete the object if it exists, without waiting until it is gone."""
-        with suppress(_NotFound), self._client_for("delete", resource) as client:
+        with suppress(_ObjectNotFound), self._client_for("delete", resource) as client:
             client.delete(resource.object_class, resource.name)
 
     @contextmanager
@@ -187,7 +187,7 @@ def _translate_refusal(error: ApiError, verb: str, resource: Resource) -> Kubern
         case HTTPStatus.FORBIDDEN:
             return KubernetesError(f"{problem}: bind the ServiceAccount to {resource.describe_rbac_rule(verb)}")
         case HTTPStatus.NOT_FOUND:
-            return _NotFound(problem)
+            return _ObjectNotFound(problem)
         case HTTPStatus.CONFLICT:
             return Conflict(problem)
         case _:

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from math import ceil
 from zlib import crc32
 
-from app.peers.tags import node_name, zone
+from app.peers.tags import node_name_of, zone
 from gossip.membership import Member
 
 #: The cells of a zone have at most this many nodes on average.
@@ -41,4 +41,4 @@ def cell_of(own: Member, members: Sequence[Member]) -> list[Member]:
 
 def _cell_number(member: Member, cell_count: int) -> int:
     # We hash the node's name, not the member's, so that a mirror returns to its cell after a restart.
-    return crc32(node_name(member).encode()) % cell_count
+    return crc32(node_name_of(member).encode()) % cell_count

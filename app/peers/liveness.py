@@ -49,10 +49,10 @@ class LivenessChecker:
         self._checks: dict[str, _MachineCheck] = {}
         self._greenlets = Group()
 
-    def poll_misses(self, member: Member) -> int:
-        """Start a check of the member's machine unless one is running, and return its misses so far. Does not block.
+    def poll_failed_connections(self, member: Member) -> int:
+        """Start a check of the member's machine unless one is running, and return its misses so far.
 
-        Call this again and again while a body is silent. The result is 0 if the machine has answered.
+        Call this again and again while a body is silent; it does not block. The result is 0 once the machine answers.
         """
         check = self._checks.get(member.name)
         if check is None:

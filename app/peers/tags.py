@@ -29,7 +29,7 @@ _MAX_PORT_DIGITS = 5
 _MAX_TIMESTAMP_DIGITS = 15
 
 
-def node_name(member: Member) -> str:
+def node_name_of(member: Member) -> str:
     """Return the node's configured name, or the gossip name if there is none, as for a member that is no mirror."""
     return member.tags.get("node", member.name)
 
@@ -94,5 +94,5 @@ def latest_starts(members: Iterable[Member], own: Member) -> list[Member]:
 
     # A pod may come back with another address. So a member that has ended stays only if it is its node's latest.
     remaining_names = {member.name for member in remaining}
-    latest_by_node = {node_name(member): member for member in oldest_first if member.name in remaining_names}
-    return [member for member in remaining if member.state.takes_part or latest_by_node[node_name(member)] is member]
+    latest_by_node = {node_name_of(member): member for member in oldest_first if member.name in remaining_names}
+    return [member for member in remaining if member.state.takes_part or latest_by_node[node_name_of(member)] is member]

@@ -17,7 +17,7 @@ import click
 import msgspec
 
 from app.admin.documents import ExplainedPart, Explanation, Status
-from app.admin.units import duration, rate, size
+from app.admin.units import format_duration, format_rate, format_size
 from app.commands.serve import serve_option
 from app.doctor.diagnosis import join_names
 from app.net.address import host_port
@@ -187,9 +187,9 @@ def _explanation_blocks(explanation: Explanation, *, cluster: bool) -> Iterator[
         yield BLANK
         yield Fields(
             [
-                ("on this node", None if cluster else size(explanation.local or 0)),
-                ("from peers", size(explanation.from_peers or 0)),
-                ("from registry", size(explanation.from_registry or 0)),
+                ("on this node", None if cluster else format_size(explanation.local or 0)),
+                ("from peers", format_size(explanation.from_peers or 0)),
+                ("from registry", format_size(explanation.from_registry or 0)),
             ]
         )
 
@@ -221,7 +221,7 @@ def _part_row(part: ExplainedPart) -> list[Cell]:
     return [
         part.kind,
         short_digest(part.digest),
-        size(part.size),
+        format_size(part.size),
         Styled(part.source, _SOURCE_STYLES.get(part.source, "")),
         f"{part.copies:,}",
         first_names(part.holders, limit=_MAX_HOLDERS_SHOWN, total=part.copies),
@@ -239,19 +239,21 @@ def _download_blocks(downloads: Sequence["Download"]) -> Iterator[Block]:
     total_bytes = sum(download.size for download in downloads)
     total_s = sum(download.seconds for download in downloads)
     mean_rate = _mean_rate(total_bytes, total_s) or "0 B/s"
-    delivered = f"{counted(len(downloads), 'blob')}, {size(total_bytes)} in {duration(total_s)} at {mean_rate}"
+    delivered = (
+        f"{counted(len(downloads), 'blob')}, {format_size(total_bytes)} in {format_duration(total_s)} at {mean_rate}"
+    )
     yield Paragraph(f"The mirror delivered {delivered}. Every digest is right.", "bold")
 
 
 def _download_row(download: "Download") -> list[Cell]:
     return [
         short_digest(download.digest),
-        size(download.size),
-        duration(download.wait_s),
-        duration(download.seconds),
+        format_size(download.size),
+        format_duration(download.wait_s),
+        format_duration(download.seconds),
         _mean_rate(download.size, download.seconds),
     ]
 
 
 def _mean_rate(byte_count: int, seconds: float) -> str | None:
-    return rate(byte_count / max(1e-6, seconds))
+    return format_rate(byte_count / max(1e-6, seconds))

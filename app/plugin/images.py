@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from app.admin.documents import ImageInfo, ImageList
-from app.admin.units import size
+from app.admin.units import format_size
 from app.plugin.api import ApiClient
 from app.plugin.options import api_options, cluster_option, json_option
 from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
@@ -111,7 +111,7 @@ def _row_names(image: ImageInfo) -> list[str]:
 
 
 def _image_cells(image: ImageInfo, name: str) -> list[Cell]:
-    return [short_name(name), short_digest(image.digest), ",".join(image.platforms), size(image.size)]
+    return [short_name(name), short_digest(image.digest), ",".join(image.platforms), format_size(image.size)]
 
 
 def _copies_cells(image: ImageInfo) -> list[Cell]:

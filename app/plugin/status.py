@@ -10,7 +10,7 @@ from typing import NamedTuple
 import click
 
 from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, Store
-from app.admin.units import size, span
+from app.admin.units import format_size, format_span
 from app.doctor.diagnosis import join_names
 from app.plugin.api import ApiClient
 from app.plugin.findings import NodeFinding, early_pull_blocks, group_by_fault, outage_blocks
@@ -117,11 +117,15 @@ def _cluster_blocks(node_list: NodeList) -> Iterator[Block]:
 
 
 def _node_row(node: NodeInfo, now_at: float) -> list[Cell]:
-    uptime = None if node.started_at is None else span(now_at - node.started_at)
+    uptime = None if node.started_at is None else format_span(now_at - node.started_at)
 
     traffic_cells: list[Cell] = [None, None, None]
     if node.traffic:
-        traffic_cells = [size(node.traffic.from_peers), size(node.traffic.from_registries), size(node.traffic.to_peers)]
+        traffic_cells = [
+            format_size(node.traffic.from_peers),
+            format_size(node.traffic.from_registries),
+            format_size(node.traffic.to_peers),
+        ]
 
     # A finding with `about` is a fault of other nodes, so it does not belong in this node's row.
     own_faults = dict.fromkeys(finding.name for finding in node.findings if not finding.about)
@@ -155,12 +159,12 @@ def _health_fields(details: Status, node_list: NodeList) -> Iterator[Field]:
     if details.findings is None:
         yield "doctor", "has not inspected the node yet"
     yield "version", details.version
-    yield "uptime", span(details.uptime_s)
+    yield "uptime", format_span(details.uptime_s)
 
 
 def _activity_fields(details: Status, now_at: float) -> Iterator[Field]:
     if details.from_peers_at:
-        yield "last from peer", f"{span(now_at - details.from_peers_at)} ago"
+        yield "last from peer", f"{format_span(now_at - details.from_peers_at)} ago"
 
     members = ", ".join(f"{count:,} {state}" for state, count in details.members.items())
     yield "members", f"{members or 'none'}: see `rykte status --cluster`"
@@ -182,7 +186,7 @@ def _store_fields(store: Store) -> Iterator[Field]:
     if store.damaged:
         yield "damaged", f"{store.damaged}, not served: see the log of the node"
     if store.kept_bytes:
-        yield "kept", f"{size(store.kept_bytes)} of layers that containerd would discard"
+        yield "kept", f"{format_size(store.kept_bytes)} of layers that containerd would discard"
     if store.dropped_layers:
         yield "dropped", f"{counted(store.dropped_layers, 'layer')}, to leave room on the disk: see `rykte doctor`"
     if store.incomplete_images:
@@ -215,20 +219,20 @@ def _styled_state(state: NodeState) -> Styled:
 
 def _traffic_fields(node_list: NodeList) -> Iterator[Field]:
     traffic = node_list.traffic
-    from_peers = size(traffic.from_peers)
+    from_peers = format_size(traffic.from_peers)
     if traffic.across_zones:
-        from_peers += f", {size(traffic.across_zones)} of it from other zones"
+        from_peers += f", {format_size(traffic.across_zones)} of it from other zones"
 
     # In a cluster without zones, no byte has a known zone, which is not worth a remark.
     has_zones = traffic.across_zones or any(node.zone for node in node_list.nodes)
     if traffic.zone_unknown and has_zones:
-        from_peers += f", {size(traffic.zone_unknown)} with an unknown zone"
+        from_peers += f", {format_size(traffic.zone_unknown)} with an unknown zone"
 
     yield "from peers", from_peers
-    yield "from registry", size(traffic.from_registries)
-    yield "to peers", size(traffic.to_peers)
+    yield "from registry", format_size(traffic.from_registries)
+    yield "to peers", format_size(traffic.to_peers)
 
-    period = f"in the last {span(node_list.now_at - node_list.since_at)}"
+    period = f"in the last {format_span(node_list.now_at - node_list.since_at)}"
     if traffic.saved_share is None:
         yield "saved", f"nothing yet: containerd has pulled nothing {period}"
     else:

@@ -115,7 +115,7 @@ class Ticket:
 
 
 @dataclass(frozen=True, slots=True)
-class _Decision:
+class _RunningDecision:
     ticket: Ticket
     greenlet: "Greenlet[..., None]"
 
@@ -124,7 +124,7 @@ class _Decision:
 class _ExpectedReturn:
     """We have sent containerd away, and wait for it to repeat its request."""
 
-    decision: _Decision
+    decision: _RunningDecision
     expiry_timer: "Greenlet[..., None]"
 
 
@@ -167,7 +167,9 @@ class Tickets:
             self._expect_return(decision)
         return response
 
-    def _begin_decision(self, query: Query, environ: Environ, decide: Callable[[Ticket], OciResponse]) -> _Decision:
+    def _begin_decision(
+        self, query: Query, environ: Environ, decide: Callable[[Ticket], OciResponse]
+    ) -> _RunningDecision:
         ticket = Ticket(
             id=secrets.token_hex(16),
             query=query,
@@ -176,9 +178,9 @@ class Tickets:
             mirror_address=environ.get("HTTP_HOST", "") if _can_log_in(query, environ) else "",
         )
         greenlet = self._greenlets.spawn(lambda: ticket.responses.put(decide(ticket)))
-        return _Decision(ticket, greenlet)
+        return _RunningDecision(ticket, greenlet)
 
-    def _resume_decision(self, query: Query, environ: Environ) -> _Decision | None:
+    def _resume_decision(self, query: Query, environ: Environ) -> _RunningDecision | None:
         """Take up the decision for which this request comes back. Return None if there is none."""
         # After a 307, the ticket's ID is in the URL. After a 401, it is in the login token.
         parameters = dict(parse_qsl(environ["QUERY_STRING"]))
@@ -193,7 +195,7 @@ class Tickets:
         expected.expiry_timer.kill()
         return expected.decision
 
-    def _expect_return(self, decision: _Decision) -> None:
+    def _expect_return(self, decision: _RunningDecision) -> None:
         ticket_id = decision.ticket.id
         expiry_timer = self._greenlets.spawn(self._end_decision_after_timeout, ticket_id)
         self._expected_returns[ticket_id] = _ExpectedReturn(decision, expiry_timer)

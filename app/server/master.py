@@ -31,7 +31,7 @@ _MAX_OPEN_FILES = 16384
 log = logging.getLogger(__name__)
 
 
-def serve(drain_timeout_s: float, load: Callable[[], Service]) -> NoReturn:
+def run_master(drain_timeout_s: float, load: Callable[[], Service]) -> NoReturn:
     """Run a node until it is told to stop, then exit. The exit code is 1 if the node could not start or run.
 
     At the end, running responses get `drain_timeout_s` seconds. `load` imports and builds the node in the worker.

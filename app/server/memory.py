@@ -18,7 +18,7 @@ def share_one_arena() -> None:
         _LIBC.mallopt(_M_ARENA_MAX, 1)
 
 
-def trim() -> None:
+def trim_heap() -> None:
     """Release the heap's free pages, including those between used ones, which `free` would keep."""
     if hasattr(_LIBC, "malloc_trim"):
         _LIBC.malloc_trim(0)

@@ -171,7 +171,7 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
 
     def _wait_for_stop_or_restart(self, service: Service) -> None:
         while not self._stop_requested.wait(self.check_interval_s):
-            memory.trim()
+            memory.trim_heap()
 
             restart_reason = service.why_not_alive()
             if restart_reason is not None:

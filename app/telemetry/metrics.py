@@ -84,11 +84,11 @@ class Metrics:
         """Return the bytes that pulls got from peers and from registries, and those that other mirrors got."""
         self._count_running_transfers()
         return ByteCounts(
-            from_peers=int(total(self.peer_bytes)),
-            from_registries=int(total(self.registry_bytes)),
-            to_peers=int(total(self.sent_bytes, to="peer")),
-            across_zones=int(total(self.cross_zone_bytes)),
-            zone_unknown=int(total(self.unknown_zone_bytes)),
+            from_peers=int(sum_series(self.peer_bytes)),
+            from_registries=int(sum_series(self.registry_bytes)),
+            to_peers=int(sum_series(self.sent_bytes, to="peer")),
+            across_zones=int(sum_series(self.cross_zone_bytes)),
+            zone_unknown=int(sum_series(self.unknown_zone_bytes)),
         )
 
     def create_request_series(self, registry: str) -> None:
@@ -343,7 +343,7 @@ class Metrics:
         self.registry.register(_FunctionCollector(collect))
 
 
-def total(metric: Counter | Gauge, **labels: str) -> float:
+def sum_series(metric: Counter | Gauge, **labels: str) -> float:
     """Return the sum of a metric's time series that have these labels."""
     samples = (sample for family in metric.collect() for sample in family.samples)
     return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from app.admin.http.openapi import document
+from app.admin.http.openapi import openapi_document
 from app.cli import cli
 from app.doctor.diagnosis import FAULTS
 from app.telemetry.metrics import Metrics
@@ -71,7 +71,7 @@ def _command(context: click.Context, common: list[tuple[str, str]]) -> Iterator[
 
 def api() -> Iterator[str]:
     """Yield the paragraphs of the page about the JSON API."""
-    openapi = document()
+    openapi = openapi_document()
     yield "# JSON API"
     yield "<!-- Made by `make reference` from the OpenAPI document of app/admin: edit there. -->"
     yield openapi["info"]["description"]

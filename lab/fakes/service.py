@@ -22,7 +22,7 @@ from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
-from app.server.master import serve
+from app.server.master import run_master
 from app.server.worker import StartError
 from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
@@ -137,7 +137,7 @@ def main(argument: str) -> None:
             wishes.get("block_s", 0.0),
         )
 
-    serve(drain_s, load)
+    run_master(drain_s, load)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import ast
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,17 @@ def test_module_docstrings():
         relative(path) for path in PRODUCT if path.stat().st_size and not ast.get_docstring(ast.parse(path.read_text()))
     ]
     assert silent == []
+
+
+def test_a_class_name_has_one_meaning():
+    """No two modules of the product define a class of the same name, not even a private one."""
+    names = Counter(
+        node.name.lstrip("_")
+        for path in PRODUCT
+        for node in ast.parse(path.read_text()).body
+        if isinstance(node, ast.ClassDef)
+    )
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_every_test_has_a_docstring():

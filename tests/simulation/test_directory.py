@@ -8,7 +8,7 @@ import pytest
 from app.directory.announcer import SUPPRESS_HOLDERS
 from app.directory.sync_schedule import FIRST_SYNC_DELAY_S
 from app.directory.tombstones import tombstone_of
-from app.telemetry.metrics import total
+from app.telemetry.metrics import sum_series
 from lab.simulation.gossip.directory_cluster import DirectoryCluster
 
 SEEDS = [1, 2, 3]
@@ -44,8 +44,8 @@ def test_all_directories_are_equal_after_changes_with_loss(seed: int) -> None:
     cluster.run(180.0)
 
     assert cluster.differences() == []
-    assert total(cluster.metrics.directory_gaps) > 0
-    assert total(cluster.metrics.directory_syncs, result="failed") > 0
+    assert sum_series(cluster.metrics.directory_gaps) > 0
+    assert sum_series(cluster.metrics.directory_syncs, result="failed") > 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -86,13 +86,13 @@ def test_a_pull_of_one_image_by_all_does_not_flood_the_gossip() -> None:
     cluster = cluster_of(60, seed=7, loss=0.0)
     cluster.run(20.0)
     image = keys(random.Random(7), 15)
-    before = total(cluster.metrics.directory_deltas, direction="sent")
+    before = sum_series(cluster.metrics.directory_deltas, direction="sent")
     for number in range(60):
         for key in image:
             cluster.at(cluster.now + number * 0.5, partial(cluster.add_key, f"node-{number}", key))
 
     cluster.run(30.0)
-    told = total(cluster.metrics.directory_deltas, direction="sent") - before
+    told = sum_series(cluster.metrics.directory_deltas, direction="sent") - before
     cluster.run(90.0)
 
     assert SUPPRESS_HOLDERS <= told <= SUPPRESS_HOLDERS + 8
@@ -143,13 +143,13 @@ def test_idle_traffic() -> None:
     cluster.add_key("node-0", 42)
     cluster.run(60.0)
     told, answered = (
-        total(cluster.metrics.directory_deltas, direction="sent"),
+        sum_series(cluster.metrics.directory_deltas, direction="sent"),
         sum(node.answered_bytes for node in cluster.nodes.values()),
     )
 
     cluster.run(600.0)
 
-    assert total(cluster.metrics.directory_deltas, direction="sent") - told <= 15
+    assert sum_series(cluster.metrics.directory_deltas, direction="sent") - told <= 15
     assert sum(node.answered_bytes for node in cluster.nodes.values()) - answered < 10 * 600 * 5
     assert all(node.protocol.directory.index.live_count() == 9 for node in cluster.nodes.values())
     assert cluster.differences() == []

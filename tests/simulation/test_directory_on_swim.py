@@ -6,7 +6,7 @@ from collections import Counter
 from functools import partial
 
 from app.directory.versions import encode_delta
-from app.telemetry.metrics import total
+from app.telemetry.metrics import sum_series
 from gossip.membership import MemberState
 from lab.simulation.gossip.directory_on_swim import SwimDirectories
 from lab.simulation.gossip.mass_pull import mass_pull
@@ -18,12 +18,12 @@ def test_a_new_key_is_known_to_all_within_a_second() -> None:
     """Without losses, thirty nodes know a new key within a second by gossip alone."""
     cluster = SwimDirectories(30, seed=1)
     assert cluster.settle()
-    gaps = total(cluster.metrics.directory_gaps)
+    gaps = sum_series(cluster.metrics.directory_gaps)
 
     cluster.nodes[7].add(KEY)
 
     assert cluster.simulation.run_until(lambda: cluster.knowing(KEY, "n7") == 29, 1.0)
-    assert total(cluster.metrics.directory_gaps) == gaps
+    assert sum_series(cluster.metrics.directory_gaps) == gaps
 
 
 def test_lost_datagrams_are_repaired() -> None:
@@ -57,12 +57,14 @@ def test_signs_of_life_reach_all_nodes() -> None:
     """A delta without changes reaches a hundred nodes within 10 s, although it is only piggybacked on other packets."""
     cluster = SwimDirectories(100, seed=4, acquainted=True)
     cluster.simulation.run(5.0)
-    before = total(cluster.metrics.directory_deltas, direction="received")
+    before = sum_series(cluster.metrics.directory_deltas, direction="received")
     told = cluster.nodes[7].protocol.own.next_refresh()
 
     cluster.nodes[7].membership.broadcast(told.topic, encode_delta(told))
 
-    assert cluster.run_until(lambda: total(cluster.metrics.directory_deltas, direction="received") - before == 99, 10.0)
+    assert cluster.run_until(
+        lambda: sum_series(cluster.metrics.directory_deltas, direction="received") - before == 99, 10.0
+    )
 
 
 def test_new_key_spreads_fast_in_a_large_cluster() -> None:

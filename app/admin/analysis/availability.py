@@ -24,7 +24,7 @@ from app.oci.platform import own_platform
 from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.probe import Hit, read_answer, request_path
-from app.peers.tags import node_name
+from app.peers.tags import node_name_of
 from app.source import Kind
 from gossip.membership import Member
 
@@ -132,7 +132,7 @@ class Availability:
             size=min(part.size, MAX_NUMBER),
             source=source,
             copies=len(holders),
-            holders=[node_name(member) for member in holders[:_MAX_PART_PROBES]],
+            holders=[node_name_of(member) for member in holders[:_MAX_PART_PROBES]],
         )
         return LocatedPart(part.digest, info)
 
@@ -183,17 +183,17 @@ class EmptyNodeAvailability(Availability):
 
     def ask_holders(self, key: Key, *, is_manifest: bool) -> list[HolderAnswer]:
         answers = super().ask_holders(key, is_manifest=is_manifest)
-        return sorted(answers, key=lambda answer: node_name(answer.member))
+        return sorted(answers, key=lambda answer: node_name_of(answer.member))
 
     def _find_source(self, blob: Key) -> _BlobSource:
         found = super()._find_source(blob)
         if found.source != "local":
             return found
         # We don't check here whether this node shares the blob.
-        return _BlobSource("peers", sorted([self._node.membership.local(), *found.holders], key=node_name))
+        return _BlobSource("peers", sorted([self._node.membership.local(), *found.holders], key=node_name_of))
 
     def _candidates(self, key: Key, *, is_manifest: bool) -> Sequence[Member]:
-        return sorted(super()._candidates(key, is_manifest=is_manifest), key=node_name)
+        return sorted(super()._candidates(key, is_manifest=is_manifest), key=node_name_of)
 
     def _own_digest(self, key: Key) -> Digest | None:
         """Return None also for an excluded key, since the other node would not get it from us."""

@@ -20,7 +20,7 @@ _DESCRIPTION = (
 
 
 @cache
-def document() -> dict[str, Any]:
+def openapi_document() -> dict[str, Any]:
     """Return the OpenAPI document."""
     # msgspec returns a reference for each of these types, and once the schemas of all types that they contain.
     response_types = [types_of(operation).response for operation in OPERATIONS.values()]

@@ -73,7 +73,7 @@ def create_admin(
     add_route("/", "index", partial(_serve_web_ui_file, "index.html"))
     add_route("/static/<path:name>", "web_ui", _serve_web_ui_file)
 
-    add_route("/api/v1/openapi.json", "openapi", lambda: _json_response(openapi.document()))
+    add_route("/api/v1/openapi.json", "openapi", lambda: _json_response(openapi.openapi_document()))
     for path, operation in OPERATIONS.items():
         flask_path = path.replace("{", "<").replace("}", ">")
         add_route(f"/api/v1/{flask_path}", path, partial(_serve_operation, api, operation))

@@ -38,7 +38,7 @@ from app.background import let_others_run
 from app.json_size import count_values
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import Count, Name, PeerMessage, parse_message
-from app.peers.tags import latest_starts, node_name, registry_port
+from app.peers.tags import latest_starts, node_name_of, registry_port
 from gossip.membership import Engine, Member, MemberState
 
 PREFIX = "/_rykte/v1/reports"
@@ -104,7 +104,7 @@ class ReportEntry(Generic[T]):
 
     @property
     def node(self) -> str:
-        return node_name(self.member)
+        return node_name_of(self.member)
 
     def keep_report(self, report: T, body: bytes) -> None:
         """Store a report that was decoded from this body."""

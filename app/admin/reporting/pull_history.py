@@ -32,7 +32,7 @@ from app.admin.reporting.bounds import fit_pulls, read_document
 from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
-from app.peers.tags import node_name, registry_port
+from app.peers.tags import node_name_of, registry_port
 from gossip.membership import Engine, Member, MemberState
 
 PREFIX = "/_rykte/v1/pull_histories"
@@ -127,18 +127,18 @@ class _NeighbourRing:
 
     def __init__(self, members: Iterable[Member]) -> None:
         mirrors = [member for member in members if member.state is MemberState.ALIVE and registry_port(member)]
-        self._mirrors = sorted(mirrors, key=lambda mirror: self._position(node_name(mirror)))
-        self._positions = [self._position(node_name(mirror)) for mirror in self._mirrors]
+        self._mirrors = sorted(mirrors, key=lambda mirror: self._position(node_name_of(mirror)))
+        self._positions = [self._position(node_name_of(mirror)) for mirror in self._mirrors]
 
     def mirrors_on(self, node: str) -> list[Member]:
-        return [mirror for mirror in self._mirrors if node_name(mirror) == node]
+        return [mirror for mirror in self._mirrors if node_name_of(mirror) == node]
 
     def neighbours_of(self, node: str) -> list[Member]:
         """Return the mirrors to try for this node's histories, the nearest first. The node need not be in the ring."""
         start = bisect(self._positions, self._position(node))
         count = min(len(self._mirrors), _MAX_TRIED_NEIGHBOURS)
         following = [self._mirrors[index % len(self._mirrors)] for index in range(start, start + count)]
-        return [mirror for mirror in following if node_name(mirror) != node]
+        return [mirror for mirror in following if node_name_of(mirror) != node]
 
     @staticmethod
     def _position(node: str) -> int:
@@ -176,7 +176,7 @@ class PullHistories:
         now = self.wall_clock()
         history = PullHistory(
             member=own_member.name,
-            node=node_name(own_member),
+            node=node_name_of(own_member),
             started_at=started_at,
             saved_at=now,
             was_pulling=is_pulling,
@@ -305,7 +305,7 @@ class PullHistories:
 
     def own_earlier_details(self) -> list[Details]:
         """Return the details of the last few runs on this node, the latest first."""
-        runs = _runs_on(node_name(self.cluster.local()), self._prune_and_list_ended())[:_MAX_READ_RUNS]
+        runs = _runs_on(node_name_of(self.cluster.local()), self._prune_and_list_ended())[:_MAX_READ_RUNS]
         self._decoded_details = {run: self._decoded_details.get(run) or _decode_details(run.history) for run in runs}
         return list(self._decoded_details.values())
 

@@ -30,8 +30,8 @@ from app.local.verifier import Verifier
 from app.net.address import host_port
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
-from app.peers.tags import latest_starts, node_name, registry_port, zone
-from app.telemetry.metrics import Metrics, total
+from app.peers.tags import latest_starts, node_name_of, registry_port, zone
+from app.telemetry.metrics import Metrics, sum_series
 from app.upstream.registries import Registries
 from gossip.membership import Engine, Member
 
@@ -87,9 +87,9 @@ class NodeStatus:
             uptime_s=round(time.monotonic() - self.started, 1),
             store=self._describe_store(),
             traffic=self.traffic(),
-            from_peers_at=total(self.metrics.last_success) or None,
+            from_peers_at=sum_series(self.metrics.last_success) or None,
             sharing={role: list(nodes) for role, nodes in self.herd.status().items()},
-            requests_running=int(total(self.metrics.requests_inflight)),
+            requests_running=int(sum_series(self.metrics.requests_inflight)),
             findings=None if diagnosis is None else len(diagnosis.findings),
             registries=dict(self.registries.summary()),
             registry_errors=dict(self.registries.errors()),
@@ -132,9 +132,9 @@ class NodeStatus:
             watch_problem=store.watch_problem,
             damaged=store.count_quarantined(),
             keeps_layers=self.config.keep_layers,
-            kept_bytes=int(total(self.metrics.kept_bytes)),
-            dropped_layers=int(total(self.metrics.dropped_layers)),
-            incomplete_images=int(total(self.metrics.incomplete_images)),
+            kept_bytes=int(sum_series(self.metrics.kept_bytes)),
+            dropped_layers=int(sum_series(self.metrics.dropped_layers)),
+            incomplete_images=int(sum_series(self.metrics.incomplete_images)),
             verified=Verified(done=verified_blobs, total=total_blobs),
             over_budget=self._names_over_budget(),
         )
@@ -173,7 +173,7 @@ class NodeStatus:
         http_port = registry_port(member)
         return GossipMember(
             name=member.name,
-            node=node_name(member),
+            node=node_name_of(member),
             host=member.host,
             port=member.port,
             http=None if http_port is None else str(http_port),

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from app.admin.units import duration, span
+from app.admin.units import format_duration, format_span
 from app.plugin.terminal import Column, Line, Styled
 from app.plugin.wording import PEERS_STYLE, REGISTRY_STYLE, first_names
 
@@ -35,9 +35,9 @@ def sources_cell(peers: Sequence[str], *, max_peers: int, with_registry: bool) -
 
 
 def duration_cell(seconds: float | None) -> str | None:
-    return None if seconds is None else duration(seconds)
+    return None if seconds is None else format_duration(seconds)
 
 
 def time_left(remaining_s: float) -> str:
     """Return the time in whole seconds. It is rounded up, so that half a second does not show as `0s`."""
-    return span(remaining_s + 0.999)
+    return format_span(remaining_s + 0.999)

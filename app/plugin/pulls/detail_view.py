@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from app.admin.analysis.causes import registry_or_other_hosts
 from app.admin.analysis.rollouts import end_of, start_of
 from app.admin.documents import Cause, PartInfo, PullInfo, RolloutInfo
-from app.admin.units import duration, rate, size
+from app.admin.units import format_duration, format_rate, format_size
 from app.plugin.pulls.cells import (
     ID_COLUMN,
     NODE_COLUMN,
@@ -61,12 +61,12 @@ def rollout_blocks(rollout: RolloutInfo) -> Iterator[Block]:
 
 
 def _pull_fields(pull: PullInfo) -> Fields:
-    received = f"{size(pull.received)} of {size(pull.size)}"
+    received = f"{format_size(pull.received)} of {format_size(pull.size)}"
     if pull.bytes_per_s:
-        received += f", at {rate(pull.bytes_per_s)}"
+        received += f", at {format_rate(pull.bytes_per_s)}"
 
     # If hosts.toml has further hosts, such as a cache, the mirror can't see which of them has sent these bytes.
-    from_registry = size(pull.from_registry)
+    from_registry = format_size(pull.from_registry)
     if pull.other_hosts:
         from_registry += f", from the {registry_or_other_hosts([pull])}"
 
@@ -77,7 +77,7 @@ def _pull_fields(pull: PullInfo) -> Fields:
             ("node", pull.node),
             ("state", Styled(_describe_state(pull), state_style(pull.state))),
             ("received", received),
-            ("peers", size(pull.from_peers)),
+            ("peers", format_size(pull.from_peers)),
             ("registry", from_registry),
         ]
     )
@@ -86,7 +86,7 @@ def _pull_fields(pull: PullInfo) -> Fields:
 def _describe_state(pull: PullInfo) -> str:
     """Return the state with its times, such as `done after 30.0s (tag 2.0s, download 18.0s, unpacking 10.0s)`."""
     if pull.state == "running":
-        text = f"running for {duration(pull.seconds)}"
+        text = f"running for {format_duration(pull.seconds)}"
         if pull.remaining_s is not None:
             text += f", {time_left(pull.remaining_s)} left"
         return text
@@ -95,8 +95,8 @@ def _describe_state(pull: PullInfo) -> str:
         return f"{pull.state}, but the mirror has seen only a part of it"
 
     seconds_by_step = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
-    breakdown = ", ".join(f"{step} {duration(seconds)}" for step, seconds in seconds_by_step.items() if seconds)
-    return f"{pull.state} after {duration(pull.took_s)} ({breakdown})"
+    breakdown = ", ".join(f"{step} {format_duration(seconds)}" for step, seconds in seconds_by_step.items() if seconds)
+    return f"{pull.state} after {format_duration(pull.took_s)} ({breakdown})"
 
 
 def _cause_blocks(cause: Cause) -> Iterator[Block]:
@@ -155,12 +155,12 @@ def _part_row(part: PartInfo, timeline: Line) -> list[Cell]:
     return [
         part.kind,
         short_digest(part.digest),
-        size(part.size) if part.size else None,
+        format_size(part.size) if part.size else None,
         state,
         sources_cell(part.peers, max_peers=_MAX_PEERS_PER_PART, with_registry=uses_registry),
         timeline,
         duration_cell(part.wait_s),
-        rate(part.bytes_per_s) if part.kind == "layer" else None,
+        format_rate(part.bytes_per_s) if part.kind == "layer" else None,
     ]
 
 
@@ -181,4 +181,11 @@ def _rollout_table(rollout: RolloutInfo) -> Table:
 
 def _rollout_row(pull: PullInfo, axis: TimeAxis) -> list[Cell]:
     timeline = axis.draw(pull_phases(pull))
-    return [pull.id, pull.node, timeline, duration_cell(pull.took_s), size(pull.from_registry), state_cell(pull.state)]
+    return [
+        pull.id,
+        pull.node,
+        timeline,
+        duration_cell(pull.took_s),
+        format_size(pull.from_registry),
+        state_cell(pull.state),
+    ]

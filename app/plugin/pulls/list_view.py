@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from app.admin.documents import PullInfo, PullList
-from app.admin.units import rate, size, span
+from app.admin.units import format_rate, format_size, format_span
 from app.plugin.pulls.cells import ID_COLUMN, NODE_COLUMN, duration_cell, sources_cell, state_cell, time_left
 from app.plugin.pulls.detail_view import pull_blocks
 from app.plugin.terminal import BLANK, Block, Cell, Column, Line, Paragraph, Styled, Table
@@ -95,8 +95,8 @@ def _running_row(pull: PullInfo) -> list[Cell]:
         short_name(pull.image),
         _progress_bar(pull),
         percent(pull.received / pull.size) if pull.size else None,
-        size(pull.size) if pull.size else None,
-        rate(pull.bytes_per_s),
+        format_size(pull.size) if pull.size else None,
+        format_rate(pull.bytes_per_s),
         _current_sources_cell(pull),
         _time_left_cell(pull),
     ]
@@ -147,11 +147,11 @@ def _finished_row(pull: PullInfo, now_at: float) -> list[Cell]:
         pull.node,
         short_name(pull.image),
         state_cell(pull.state),
-        size(pull.size),
+        format_size(pull.size),
         duration_cell(pull.took_s),
         duration_cell(pull.unpacking_s),
         _saved_share_cell(pull),
-        span(now_at - download_ended_at),
+        format_span(now_at - download_ended_at),
     ]
 
 

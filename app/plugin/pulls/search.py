@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from app.admin.analysis.rollouts import start_of
 from app.admin.documents import ImageInfo, ImageList, NodeList, PullInfo, PullList
-from app.admin.units import span
+from app.admin.units import format_span
 from app.oci.key import Digest, InvalidName, parse_typed_name
 from app.plugin.api import ApiClient, ApiError
 from app.plugin.pulls.workload_pod import point_tunnel_at_pod
@@ -102,9 +102,10 @@ def _describe_stored_images(api: ApiClient, images: Sequence[str]) -> Iterator[s
             yield f"The node has {name}."
         elif stored_at < mirror_started_at:
             has_pulled_before_mirror = True
-            yield f"The node began to download {name} {span(mirror_started_at - stored_at)} before its mirror started."
+            head_start = format_span(mirror_started_at - stored_at)
+            yield f"The node began to download {name} {head_start} before its mirror started."
         else:
-            yield f"The node began to download {name} {span(node_list.now_at - stored_at)} ago."
+            yield f"The node began to download {name} {format_span(node_list.now_at - stored_at)} ago."
 
     if has_pulled_before_mirror:
         yield "To let the pods of a new node wait for its mirror, see docs/how-to/autoscaled-clusters.md"

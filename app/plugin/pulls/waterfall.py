@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from app.admin.analysis.rollouts import end_of, start_of
 from app.admin.documents import PartInfo, PullInfo
-from app.admin.units import duration
+from app.admin.units import format_duration
 from app.plugin.terminal import Column, Line, Paragraph, Styled
 from app.plugin.wording import PEERS_STYLE, REGISTRY_STYLE
 
@@ -113,7 +113,7 @@ class TimeAxis:
     def column(self) -> Column:
         """The column, whose title has the times of both ends."""
         left_label = "0s"
-        right_label = duration(self.end_at - self.start_at)
+        right_label = format_duration(self.end_at - self.start_at)
         return Column(left_label + right_label.rjust(_AXIS_WIDTH - len(left_label)))
 
     def draw(self, phases: Iterable[Phase]) -> Line:

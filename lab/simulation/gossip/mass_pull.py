@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass
 from functools import partial
 
-from app.telemetry.metrics import total
+from app.telemetry.metrics import sum_series
 from lab.simulation.gossip.directory_on_swim import SwimDirectories
 
 PULL_S = 30.0
@@ -70,5 +70,5 @@ def mass_pull(cluster: SwimDirectories, *, same: bool, seed: int, timeout_s: flo
 def _counters(cluster: SwimDirectories) -> tuple[int, int, int, int, int]:
     network = cluster.simulation.network
     streams = sum(network.bytes_sent.values()) - network.datagram_bytes
-    deltas = int(total(cluster.metrics.directory_deltas, direction="sent"))
+    deltas = int(sum_series(cluster.metrics.directory_deltas, direction="sent"))
     return deltas, network.datagram_bytes, streams, cluster.http_bytes, cluster.failures

@@ -11,7 +11,7 @@ from werkzeug.test import create_environ
 from app.access.access import CLOCK_TOLERANCE_S, Access, bearer_header, client_token, http_key
 from app.access.headers import CONTENT_DIGEST, LOAD, PROOF, TAG_AGE, content_digest
 from app.access.layer import AccessLayer
-from app.telemetry.metrics import Metrics, total
+from app.telemetry.metrics import Metrics, sum_series
 from app.wsgi_contract import ADMITTED
 
 KEY, NEXT, REMOVED = (http_key(line) for line in (b"MTExMTExMTExMTExMTExMQ==", b"MjIyMjIyMjIyMjIyMjIyMg==", b"MzMz"))
@@ -59,7 +59,7 @@ class Mirror:
         return self.head[0]
 
     def refused(self, reason: str) -> float:
-        return total(self.metrics.access_refused, reason=reason)
+        return sum_series(self.metrics.access_refused, reason=reason)
 
     def wait(self, seconds: float) -> None:
         self._time += seconds

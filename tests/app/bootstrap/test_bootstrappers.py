@@ -9,7 +9,7 @@ from gevent import get_hub
 from gevent.event import Event
 from gevent.resolver import AbstractResolver
 
-from app.bootstrap.bootstrappers import BOOTSTRAPPERS, ListBootstrapper, Lookup, lookup
+from app.bootstrap.bootstrappers import BOOTSTRAPPERS, ListBootstrapper, Lookup, look_up_host
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.config.config import OPTIONS, Config
 from app.net.address import Address
@@ -17,7 +17,7 @@ from lab.fakes.membership import FakeCluster
 from tests.contracts.bootstrapper import BootstrapperContract, FakeLookup
 
 
-def _static(members: Sequence[Address], look_up: Lookup = lookup) -> ListBootstrapper:
+def _static(members: Sequence[Address], look_up: Lookup = look_up_host) -> ListBootstrapper:
     return ListBootstrapper(lambda: members, look_up=look_up)
 
 
@@ -117,20 +117,20 @@ def resolver() -> Iterator[_Resolver]:
 @pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", "127.0.0.1"), ("FD00::0:1", "fd00::1")])
 def test_lookup_of_an_ip_address(host: str, expected: str) -> None:
     """An IP address is returned in its shortest form, so that it equals the address of a member."""
-    assert lookup(host, 7946) == [(expected, 7946)]
+    assert look_up_host(host, 7946) == [(expected, 7946)]
 
 
 def test_all_records_are_found(resolver: _Resolver) -> None:
     """All addresses of a name are returned, each with the port."""
     resolver.outcome = ["10.0.0.1", "fd00::1"]
-    assert lookup("a.test", 7946) == [("10.0.0.1", 7946), ("fd00::1", 7946)]
+    assert look_up_host("a.test", 7946) == [("10.0.0.1", 7946), ("fd00::1", 7946)]
 
 
 @pytest.mark.parametrize("code", [socket.EAI_NONAME, socket.EAI_NODATA])
 def test_name_without_records(resolver: _Resolver, code: int) -> None:
     """A name without records has no addresses. That is no error: a Service has none before its first pod is ready."""
     resolver.outcome = socket.gaierror(code, "not known")
-    assert lookup("a.test", 7946) == []
+    assert look_up_host("a.test", 7946) == []
 
 
 @pytest.mark.parametrize(
@@ -145,18 +145,18 @@ def test_resolver_error(resolver: _Resolver, error: Exception, words: str) -> No
     """An error of the resolver is a `BootstrapError` with the name and the reason."""
     resolver.outcome = error
     with pytest.raises(BootstrapError, match=words):
-        lookup("a.test", 7946)
+        look_up_host("a.test", 7946)
 
 
 def test_lookup_timeout(resolver: _Resolver) -> None:
     """A look-up ends after a deadline."""
     resolver.outcome = None
     with pytest.raises(BootstrapError, match=r"can't look up a\.test: no answer within 0\.01 s"):
-        lookup("a.test", 7946, deadline_s=0.01)
+        look_up_host("a.test", 7946, deadline_s=0.01)
 
 
 def test_lost_query(resolver: _Resolver) -> None:
     """A look-up does not wait for a query that is lost, but sends another one."""
     resolver.outcome = ["10.0.0.1"]
     resolver.lost = 1
-    assert lookup("a.test", 7946) == [("10.0.0.1", 7946)]
+    assert look_up_host("a.test", 7946) == [("10.0.0.1", 7946)]

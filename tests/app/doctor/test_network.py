@@ -11,7 +11,7 @@ from gevent import socket
 from gevent.server import StreamServer
 
 from app.access.access import Access
-from app.doctor.network import Identity, Network, attempt
+from app.doctor.network import Identity, Network, try_request
 from app.net.address import Address, host_port
 
 _UNSIGNED = Access((), lambda: 0.0)
@@ -70,7 +70,7 @@ def test_requests_are_signed_unless_a_header_is_given() -> None:
         network.download(address)
         network.identify(address, "Bearer b")
         network.identify(address, "")
-        assert attempt(network.identify, address, "a\r\nHost: b").reason.startswith("Invalid header value")
+        assert try_request(network.identify, address, "a\r\nHost: b").reason.startswith("Invalid header value")
     signed = [access.sign("GET", host_port(*address), path, {}).encode() for path in ("/v2/", "/v2/?large")]
     sent = [[line[15:] for line in each.split(b"\r\n") if line.startswith(b"Authorization: ")] for each in asked]
     assert sent == [[signed[0]], [signed[1]], [b"Bearer b"], []]

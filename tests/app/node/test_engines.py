@@ -10,7 +10,7 @@ from app.access.access import Access
 from app.access.key_file import KeyFile
 from app.config.config import OPTIONS, Config
 from app.node.engines import ENGINES, local_node, local_tags, log_notice
-from app.peers.tags import TAG_NAMES, node_name, registry_port, zone
+from app.peers.tags import TAG_NAMES, node_name_of, registry_port, zone
 from gossip.errors import Unreachable
 from gossip.membership import Member, MemberState
 from gossip.swim.effects import Notice
@@ -90,7 +90,7 @@ def test_tags() -> None:
     """Other nodes read name, port and zone from the tags."""
     local = local_node(Config.from_options({**GIVEN, "zone": "zone-a"}), Random(1))
     seen = Member(local.name, local.host, local.port, MemberState.ALIVE, local.tags)
-    assert (node_name(seen), registry_port(seen), zone(seen)) == ("node-1", 5001, "zone-a")
+    assert (node_name_of(seen), registry_port(seen), zone(seen)) == ("node-1", 5001, "zone-a")
     assert seen.tags["v"] == "2"
 
 

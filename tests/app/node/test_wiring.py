@@ -25,7 +25,7 @@ from app.oci.key import parse_image_name
 from app.oci.platform import own_platform
 from app.peers.errors import PeerError
 from app.registry.views import DOCTOR_PATH
-from app.telemetry.metrics import total
+from app.telemetry.metrics import sum_series
 from app.transfer.uploads import MIN_UPLOADS_WHEN_BUSY
 from lab.fakes.agent import RPC_PORT
 from lab.images import build_index, write_layout
@@ -295,7 +295,7 @@ def test_member_without_the_key_gets_no_message(scene: Scene) -> None:
     node = scene.start(serf | _CLOSED, scene.other)
     with pytest.raises(PeerError):
         node.peers.head(stranger.membership.local(), LAYER, {}, TIMEOUT_S)
-    assert total(stranger.metrics.mirror_requests) == 0
+    assert sum_series(stranger.metrics.mirror_requests) == 0
 
 
 def test_request_to_a_translated_address(scene: Scene) -> None:

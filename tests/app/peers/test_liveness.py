@@ -26,11 +26,11 @@ def test_only_a_machine_can_accept_or_refuse(error: OSError | None, is_missed: b
 
     liveness = LivenessChecker(connect, FakeClock())
     try:
-        assert [liveness.poll_misses(_PEER) for _ in range(3)] == [0, 0, 0]
+        assert [liveness.poll_failed_connections(_PEER) for _ in range(3)] == [0, 0, 0]
         gevent.idle()
         assert tried == [_PEER]
         gevent.sleep(CONNECT_INTERVAL_S)
         gevent.idle()
-        assert bool(liveness.poll_misses(_PEER)) == is_missed
+        assert bool(liveness.poll_failed_connections(_PEER)) == is_missed
     finally:
         liveness.stop()

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from app.peers.tags import latest_starts, node_name, registry_port, started_at_ms, zone
+from app.peers.tags import latest_starts, node_name_of, registry_port, started_at_ms, zone
 from gossip.membership import Member, MemberState
 
 
@@ -14,8 +14,8 @@ def member(tags: Mapping[str, str]) -> Member:
 
 def test_member_without_a_node_name() -> None:
     """If a member has no tag `node`, its gossip name is used as the name of the node."""
-    assert (node_name(member({})), zone(member({}))) == ("node-1-abc123", "")
-    assert (node_name(member({"node": "node-1"})), zone(member({"zone": "a"}))) == ("node-1", "a")
+    assert (node_name_of(member({})), zone(member({}))) == ("node-1-abc123", "")
+    assert (node_name_of(member({"node": "node-1"})), zone(member({"zone": "a"}))) == ("node-1", "a")
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from app.admin.units import duration, size, span
+from app.admin.units import format_duration, format_size, format_span
 from app.oci.key import parse_typed_name
 from app.plugin.wording import percent, short_name
 
@@ -13,7 +13,7 @@ from app.plugin.wording import percent, short_name
 )
 def test_durations(seconds: float, text: str) -> None:
     """A time span has its two largest units that are not zero."""
-    assert span(seconds) == text
+    assert format_span(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -21,12 +21,12 @@ def test_durations(seconds: float, text: str) -> None:
 )
 def test_sizes(count: int, text: str) -> None:
     """A size has the largest unit that fits."""
-    assert size(count) == text
+    assert format_size(count) == text
 
 
 def test_short_times() -> None:
     """Times below a minute have fractions of a second."""
-    assert [duration(each) for each in (0.0204, 2.54, 61)] == ["20ms", "2.5s", "1m 1s"]
+    assert [format_duration(each) for each in (0.0204, 2.54, 61)] == ["20ms", "2.5s", "1m 1s"]
 
 
 def test_percentages() -> None:

@@ -4,10 +4,10 @@ Such a *starved* mirror sees every peer as slow, so its speeds and failovers say
 own state by timers that fire late, and records their delay as `PullInfo.starved_s`.
 """
 
-from app.admin.analysis.causes.evidence import printable
+from app.admin.analysis.causes.evidence import printable_name
 from app.admin.analysis.causes.timeline import MIN_MEASURABLE_S
 from app.admin.documents import Cause, CauseKind, PullInfo
-from app.admin.units import duration
+from app.admin.units import format_duration
 
 #: A mirror is starved if its timers were late by this share of a pull. The share is low, because late timers show only
 #: a part of the time that the mirror has waited for a CPU.
@@ -24,10 +24,10 @@ def explain_busy_mirror(pull: PullInfo) -> Cause | None:
     if not was_starved(pull):
         return None
 
-    node = printable(pull.node)
+    node = printable_name(pull.node)
     return Cause(
         CauseKind.BUSY_MIRROR,
         f"The mirror on {node} was too busy or stood still",
-        [f"The mirror on {node} could not run for at least {duration(pull.starved_s)}."],
+        [f"The mirror on {node} could not run for at least {format_duration(pull.starved_s)}."],
         hint=f"Check the mirror's CPU limit, and the load of {node}.",
     )

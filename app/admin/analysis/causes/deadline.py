@@ -8,12 +8,12 @@ themselves, and how the registry did afterwards.
 from msgspec.structs import replace
 
 from app.admin.analysis.causes.context import PullContext
-from app.admin.analysis.causes.evidence import EITHER_END_HINT, printable, senders_text, with_evidence
+from app.admin.analysis.causes.evidence import EITHER_END_HINT, printable_name, senders_text, with_evidence
 from app.admin.analysis.causes.registry import explain_registry_download
 from app.admin.analysis.causes.suppliers import explain_suppliers
 from app.admin.analysis.causes.timeline import MIN_CAUSE_SHARE, Period, bytes_of, segments_from
 from app.admin.documents import Cause, CauseKind, PullInfo
-from app.admin.units import duration, size
+from app.admin.units import format_duration, format_size
 
 
 def explain_deadline(context: PullContext) -> Cause | None:
@@ -24,14 +24,18 @@ def explain_deadline(context: PullContext) -> Cause | None:
         return None
 
     # Before the deadline.
-    evidence = [f"{printable(pull.node)} fell back to the registry after {duration(deadline_s)} (--max-slowdown)."]
+    evidence = [
+        f"{printable_name(pull.node)} fell back to the registry after {format_duration(deadline_s)} (--max-slowdown)."
+    ]
     suppliers_cause = explain_suppliers(context, Period(0, deadline_s))
     from_peers = [segment for segment in segments_from("peers", pull) if segment.began_s < deadline_s]
     if from_peers:
-        evidence.append(f"Until then, it had received {size(bytes_of(from_peers))} from {senders_text(from_peers)}.")
+        evidence.append(
+            f"Until then, it had received {format_size(bytes_of(from_peers))} from {senders_text(from_peers)}."
+        )
         silent_s = deadline_s - max(segment.ended_s for segment in from_peers)
         if suppliers_cause is None and silent_s > MIN_CAUSE_SHARE * deadline_s:
-            evidence.append(f"No data had arrived for the last {duration(silent_s)}.")
+            evidence.append(f"No data had arrived for the last {format_duration(silent_s)}.")
     else:
         evidence.append("Until then, it had received nothing from its peers.")
     if suppliers_cause:

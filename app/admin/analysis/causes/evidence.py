@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from app.admin.analysis.causes.timeline import bytes_of, speed_of
 from app.admin.documents import MAX_OTHER_HOSTS, Cause, PartInfo, PullInfo, SegmentInfo
-from app.admin.units import rate, size
+from app.admin.units import format_rate, format_size
 from app.doctor.diagnosis import join_names
 
 #: The hint for a slow transfer between two nodes if the records don't show which of them is at fault.
@@ -29,8 +29,8 @@ def fallback_evidence(part: PartInfo) -> list[str]:
 
 def amount_text(segments: Sequence[SegmentInfo]) -> str:
     """Return the bytes of the segments, and their speed if they have one: `8.0 MB at 2.0 MB/s`."""
-    size_text = size(bytes_of(segments))
-    speed_text = rate(speed_of(segments))
+    size_text = format_size(bytes_of(segments))
+    speed_text = format_rate(speed_of(segments))
     return f"{size_text} at {speed_text}" if speed_text else size_text
 
 
@@ -52,9 +52,9 @@ def registry_or_other_hosts(pulls: Iterable[PullInfo]) -> str:
     """
     hosts = [host for pull in pulls for host in pull.other_hosts]
     named_hosts = list(dict.fromkeys(hosts))[:MAX_OTHER_HOSTS]
-    return " or ".join(["registry", *map(printable, named_hosts)])
+    return " or ".join(["registry", *map(printable_name, named_hosts)])
 
 
-def printable(name: str) -> str:
+def printable_name(name: str) -> str:
     """Return a name that may come from another machine without control characters, and cut if it is too long."""
     return join_names([name])

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from app.admin.analysis.causes.busy_mirror import was_starved
 from app.admin.analysis.causes.context import PullContext
-from app.admin.analysis.causes.evidence import printable, senders_text, with_evidence
+from app.admin.analysis.causes.evidence import printable_name, senders_text, with_evidence
 from app.admin.analysis.causes.suppliers import all_suppliers
 from app.admin.analysis.causes.timeline import (
     MIN_MEASURABLE_S,
@@ -31,7 +31,7 @@ from app.admin.analysis.causes.timeline import (
     segments_from,
 )
 from app.admin.documents import Cause, CauseKind, Failover, PartInfo, PullInfo
-from app.admin.units import duration, size
+from app.admin.units import format_duration, format_size
 
 #: The evidence for a failover, by its reason.
 _FAILOVER_TEXTS = {
@@ -118,7 +118,7 @@ def _first_supplier_failover(context: PullContext) -> WorstFailover | None:
 
     first = min(incidents, key=lambda each: (each.happened_at, each.pull.node))
     cause = _failover_cause(first, shown_s=first.happened_at - our_pull.began_at)
-    cause = with_evidence(cause, after=[f"This pull depended on {printable(first.pull.node)}."])
+    cause = with_evidence(cause, after=[f"This pull depended on {printable_name(first.pull.node)}."])
     return WorstFailover(cause, cost_s=0.0)
 
 
@@ -206,10 +206,10 @@ def _has_registry_stayed_slow(context: PullContext, failover_at: float) -> bool:
 
 def _failover_cause(incident: _Incident, *, shown_s: float) -> Cause:
     """Describe a failover. `shown_s` is its time, counted from the beginning of our pull."""
-    node = printable(incident.pull.node)
-    peer = printable(incident.peer)
+    node = printable_name(incident.pull.node)
+    peer = printable_name(incident.peer)
     template = _FAILOVER_TEXTS.get(incident.failover.reason, _OTHER_FAILOVER_TEXT)
-    evidence = template.format(node=node, peer=peer, time=duration(shown_s))
+    evidence = template.format(node=node, peer=peer, time=format_duration(shown_s))
     return Cause(CauseKind.FAILOVER, f"{node} had to fail over from {peer}", [evidence])
 
 
@@ -221,9 +221,10 @@ def _recovery_evidence(part: PartInfo, failover: Failover) -> list[str]:
 
     # We name no speed. The mirror sees the first bytes after a pause in one piece, so the speed would be too high.
     rest_s = rest[-1].ended_s - failover.at_s
-    evidence = [f"Then {senders_text(rest)} sent {size(bytes_of(rest))} of that {part.kind} in {duration(rest_s)}."]
+    rest_size = format_size(bytes_of(rest))
+    evidence = [f"Then {senders_text(rest)} sent {rest_size} of that {part.kind} in {format_duration(rest_s)}."]
 
     pause_s = rest_s - receiving_s(rest)
     if pause_s >= MIN_MEASURABLE_S:
-        evidence.append(f"For {duration(pause_s)} of that time, no data arrived.")
+        evidence.append(f"For {format_duration(pause_s)} of that time, no data arrived.")
     return evidence

@@ -7,7 +7,7 @@ has got. So the evidence says where the pull stopped. The hint lists possible re
 from app.admin.analysis.causes.busy_mirror import was_starved
 from app.admin.analysis.causes.timeline import MIN_MEASURABLE_S, SHORT_PULL_S
 from app.admin.documents import Cause, CauseKind, PartInfo, PullInfo
-from app.admin.units import size
+from app.admin.units import format_size
 from app.limits import DOWNLOAD_SLOTS
 
 
@@ -42,7 +42,7 @@ def explain_failure(pull: PullInfo) -> Cause | None:
 def explain_unknown_failure(pull: PullInfo) -> Cause:
     """Return how far a failed pull has got, for when `explain_failure` finds no step."""
     return _failure_cause(
-        f"containerd stopped at {size(pull.received)} of {size(pull.size)}.",
+        f"containerd stopped at {format_size(pull.received)} of {format_size(pull.size)}.",
         hint="Possible reasons are a broken transfer, a timeout, a restart or a full disk.",
     )
 

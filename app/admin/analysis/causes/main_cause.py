@@ -19,7 +19,7 @@ from app.admin.analysis.causes.slow_node import explain_slow_node
 from app.admin.analysis.causes.steps import explain_longest_step
 from app.admin.analysis.causes.timeline import MIN_CAUSE_SHARE, SHORT_PULL_S, registry_of
 from app.admin.documents import Cause, CauseKind, PullInfo
-from app.admin.units import span
+from app.admin.units import format_span
 
 #: Why the cluster has resolved a tag that may have moved in the registry, by `PullInfo.resolver`.
 _RESOLVER_TEXTS = {
@@ -102,4 +102,4 @@ def _old_tag_evidence(pull: PullInfo) -> list[str]:
     reason = _RESOLVER_TEXTS[pull.resolver].format(registry=registry_of(pull))
     if pull.digest_age_s is None:
         return [reason, "No node knew when the registry had last confirmed the digest."]
-    return [reason, f"The registry had last confirmed the digest {span(pull.digest_age_s)} earlier."]
+    return [reason, f"The registry had last confirmed the digest {format_span(pull.digest_age_s)} earlier."]

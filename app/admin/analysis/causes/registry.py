@@ -11,7 +11,7 @@ We say that the registry has become slower only if neither is the case.
 from collections.abc import Sequence
 
 from app.admin.analysis.causes.context import PullContext
-from app.admin.analysis.causes.evidence import amount_text, printable, registry_or_other_hosts
+from app.admin.analysis.causes.evidence import amount_text, printable_name, registry_or_other_hosts
 from app.admin.analysis.causes.timeline import (
     MAX_SLOW_SHARE,
     MIN_MEASURABLE_S,
@@ -29,7 +29,7 @@ from app.admin.analysis.causes.timeline import (
     stalled_s,
 )
 from app.admin.documents import Cause, CauseKind, SegmentInfo
-from app.admin.units import duration, rate
+from app.admin.units import format_duration, format_rate
 from app.doctor.diagnosis import join_names
 
 #: A smaller layer has too few chunks to gain much from containerd's parallel download.
@@ -52,12 +52,14 @@ def explain_registry_download(context: PullContext, segments: Sequence[SegmentIn
 
     stall_s = stalled_s(segments)
     if stall_s:
-        evidence.append(f"That download stalled for {duration(stall_s)}.")
+        evidence.append(f"That download stalled for {format_duration(stall_s)}.")
 
     # The registry has served another node well, so the problem is on the way to these nodes.
     faster = _well_served_node(context, segments)
     if faster:
-        evidence.append(f"Meanwhile, the {sender} sent {rate(faster.bytes_per_s)} to {printable(faster.node)}.")
+        evidence.append(
+            f"Meanwhile, the {sender} sent {format_rate(faster.bytes_per_s)} to {printable_name(faster.node)}."
+        )
         network_hint = f"Check the network between the {sender} and {join_names(receivers)}."
         return Cause(CauseKind.REGISTRY, headline, evidence, network_hint)
 
@@ -68,7 +70,7 @@ def explain_registry_download(context: PullContext, segments: Sequence[SegmentIn
         total_speed = speed_during(period, [segment for sent in segments_by_node.values() for segment in sent])
         if is_much_slower(total_speed, than=context.usual_registry_speed):
             return _slow_registry_cause(context, segments, sender, evidence)
-        evidence.append(f"Meanwhile, it sent {rate(total_speed)} to {len(segments_by_node)} nodes together.")
+        evidence.append(f"Meanwhile, it sent {format_rate(total_speed)} to {len(segments_by_node)} nodes together.")
 
     return Cause(CauseKind.REGISTRY, headline, evidence, _large_layer_hint(segments))
 
@@ -76,7 +78,7 @@ def explain_registry_download(context: PullContext, segments: Sequence[SegmentIn
 def _slow_registry_cause(
     context: PullContext, segments: Sequence[SegmentInfo], sender: str, evidence: Sequence[str]
 ) -> Cause:
-    evidence = [*evidence, f"In earlier pulls, the {sender} sent {rate(context.usual_registry_speed)}."]
+    evidence = [*evidence, f"In earlier pulls, the {sender} sent {format_rate(context.usual_registry_speed)}."]
 
     # Large downloads of other images may have filled the uplink. We can't tell whether they share it, so we only name
     # them.

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from app.admin.analysis.causes.context import PullContext
-from app.admin.analysis.causes.evidence import amount_text, printable, senders_text
+from app.admin.analysis.causes.evidence import amount_text, printable_name, senders_text
 from app.admin.analysis.causes.suppliers import main_suppliers
 from app.admin.analysis.causes.timeline import (
     MIN_MEASURABLE_S,
@@ -26,7 +26,7 @@ from app.admin.analysis.causes.timeline import (
     stalled_s,
 )
 from app.admin.documents import Cause, CauseKind, PullInfo, SegmentInfo
-from app.admin.units import rate
+from app.admin.units import format_rate
 
 
 def explain_slow_node(context: PullContext) -> Cause | None:
@@ -54,11 +54,11 @@ def explain_slow_node(context: PullContext) -> Cause | None:
         if not is_much_slower(own_speed, than=best_speed):
             return None
 
-    node = printable(pull.node)
+    node = printable_name(pull.node)
     fastest = max(NodeSpeed(comparable_speed(segments_of(other)), other.node) for other in compared_pulls)
     evidence = [
         f"{node} received {amount_text(segments)} from {senders_text(segments)}.",
-        f"{printable(fastest.node)} received the same image at {rate(fastest.bytes_per_s)}.",
+        f"{printable_name(fastest.node)} received the same image at {format_rate(fastest.bytes_per_s)}.",
     ]
     hint = f"Check the network and the load of {node}."
     return Cause(CauseKind.SLOW_NODE, f"All senders were slow for {node}", evidence, hint)

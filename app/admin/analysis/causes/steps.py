@@ -26,7 +26,7 @@ from app.admin.analysis.causes.evidence import (
     EITHER_END_HINT,
     amount_text,
     fallback_evidence,
-    printable,
+    printable_name,
     senders_text,
     with_evidence,
 )
@@ -50,7 +50,7 @@ from app.admin.analysis.causes.timeline import (
     stalled_s,
 )
 from app.admin.documents import Cause, CauseKind, PartInfo, SegmentInfo
-from app.admin.units import duration
+from app.admin.units import format_duration
 from app.doctor.diagnosis import join_names
 from app.limits import DOWNLOAD_SLOTS
 
@@ -82,11 +82,11 @@ def explain_longest_step(context: PullContext) -> Cause:
     ]
     longest, second, *_ = sorted(steps, key=lambda step: step.seconds, reverse=True)
 
-    total = duration(pull.took_s or 0)
-    cause = longest.explain(context, f"{duration(longest.seconds)} of {total}")
+    total = format_duration(pull.took_s or 0)
+    cause = longest.explain(context, f"{format_duration(longest.seconds)} of {total}")
     if second.seconds < max(MIN_MEASURABLE_S, _MIN_SECOND_STEP_SHARE * longest.seconds):
         return cause
-    second_cause = second.explain(context, f"{duration(second.seconds)} of {total}")
+    second_cause = second.explain(context, f"{format_duration(second.seconds)} of {total}")
     return with_evidence(cause, after=second_cause.evidence)
 
 
@@ -133,12 +133,12 @@ def _explain_busy_slots(context: PullContext, period: Period) -> Cause | None:
         return None
 
     images = list(set(image_in_each_slot))
-    evidence = [f"Meanwhile, {printable(pull.node)} was downloading {join_names(images)}."]
+    evidence = [f"Meanwhile, {printable_name(pull.node)} was downloading {join_names(images)}."]
     return Cause(CauseKind.DOWNLOAD_SLOTS, "Other pulls were using all of containerd's download slots", evidence)
 
 
 def _explain_unread(context: PullContext, time: str) -> Cause:
-    node = printable(context.pull.node)
+    node = printable_name(context.pull.node)
     return Cause(
         CauseKind.CONTAINERD,
         f"containerd on {node} stopped reading",
@@ -166,7 +166,9 @@ def _explain_waiting(context: PullContext, time: str) -> Cause:
     # did not cause that pause, so we don't name it.
     if _is_longest_wait_after_registry(part):
         evidence = ["The longest wait began when containerd's download from the registry stopped."]
-        return replace(with_evidence(cause, after=evidence), hint=f"See containerd's log on {printable(pull.node)}.")
+        return replace(
+            with_evidence(cause, after=evidence), hint=f"See containerd's log on {printable_name(pull.node)}."
+        )
 
     if part.source == "registry":
         evidence = [f"The longest wait was for a {part.kind} that fell back to the registry.", *fallback_evidence(part)]
@@ -216,7 +218,7 @@ def _explain_peers(context: PullContext, time: str) -> Cause:
         segments = segments_from("peers", pull)
     senders = senders_text(segments)
     took = f"The download from peers took {time}."
-    evidence = [took, f"{printable(pull.node)} received {amount_text(segments)} from {senders}."]
+    evidence = [took, f"{printable_name(pull.node)} received {amount_text(segments)} from {senders}."]
 
     # If the peers were still downloading the image, the cause is what held them up.
     suppliers_cause = explain_suppliers(context, period_of(segments))
@@ -229,7 +231,7 @@ def _explain_peers(context: PullContext, time: str) -> Cause:
         return Cause(
             CauseKind.PEERS,
             "The download from peers stalled",
-            [took, f"The download from {senders} stood still for {duration(stall_s)}."],
+            [took, f"The download from {senders} stood still for {format_duration(stall_s)}."],
             hint="containerd may have restarted or retried, or either end or the network may have stalled.",
         )
 
@@ -260,5 +262,5 @@ def _slow_sender_evidence(segments: Sequence[SegmentInfo]) -> list[str]:
     other_segments = [segment for segment in segments if segment.peers != [main_sender]]
     speed = speed_of(sent_alone)
     if speed and is_much_slower(speed, than=comparable_speed(other_segments)):
-        return [f"The slowest sender was {printable(main_sender)}, with {amount_text(sent_alone)}."]
+        return [f"The slowest sender was {printable_name(main_sender)}, with {amount_text(sent_alone)}."]
     return []

@@ -14,7 +14,7 @@ from app.background import let_others_run
 from app.json_size import MAX_VALUES
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import BadMessage
-from app.peers.tags import node_name
+from app.peers.tags import node_name_of
 from gossip.membership import Member, MemberState
 from lab.fakes.admin import fake_mirror
 from lab.fakes.clock import FakeClock
@@ -51,7 +51,7 @@ class Crowd:
         self.clock.now += after_s
         self.responses.clear()
         collected = self.collector.collect(wait_s)
-        return {node_name(each.member): each.report.number if each.report else each.state for each in collected}
+        return {node_name_of(each.member): each.report.number if each.report else each.state for each in collected}
 
     def _collector(self, node: str) -> Collector[Count]:
         def make(_most: int, for_peer: bool) -> Count:
@@ -72,7 +72,7 @@ class Crowd:
     def _post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
         self.waiting += 1
         self.gate.wait()
-        node = node_name(member)
+        node = node_name_of(member)
         response = self.faults.get(node) or self._collector(node).answer(body)
         if isinstance(response, PeerError):
             raise response
