@@ -50,7 +50,7 @@ def serve(context: click.Context, /, **arguments: Any) -> None:
         _print_mistakes(error)
         context.exit(2)
 
-    from app.server.master import run_master as run_master
+    from app.server.master import run_master
     from app.server.worker import DRAIN_TIMEOUT_S
     from app.telemetry.log import adopt_logging
 

@@ -60,7 +60,7 @@ def test_remover_finds_the_mirrors(render):
     objects = render(AUTOSCALED)
     (container,) = only(objects, "Deployment", "-untaint")["spec"]["template"]["spec"]["containers"]
     given = untaint.make_context("untaint", container["args"]).params
-    assert (given["key"], given["namespace"], given["timeout"]) == (KEY, "mirrors", 60)
+    assert (given["taint_key"], given["namespace"], given["timeout"]) == (KEY, "mirrors", 60)
     assert container["readinessProbe"]["tcpSocket"] == {"port": given["ready_port"]}
     selector = only(objects, "DaemonSet")["spec"]["selector"]["matchLabels"]
     assert dict(each.split("=") for each in given["labels"]) == selector

@@ -55,7 +55,7 @@ class Scene:
             membership=self.node,
             directory=self.directory,  # type: ignore[arg-type]
             health=SimpleNamespace(why_not_ready=lambda: reason),
-            keys=SimpleNamespace(count=lambda: keys),
+            keys=SimpleNamespace(gossip_key_count=lambda: keys),
             verifier=SimpleNamespace(round_progress=(3, 7)),
             metrics=self.metrics,
             diagnosis=lambda: self.diagnosis,

@@ -110,7 +110,7 @@ def test_slow_head_without_patches() -> None:
 
     server = StreamServer(("127.0.0.1", 0), trickle)
     server.start()
-    ask = "network.attempt(network.Network(Access((), float), 0.2).identify, ('127.0.0.1', int(sys.argv[1])))"
+    ask = "network.try_request(network.Network(Access((), float), 0.2).identify, ('127.0.0.1', int(sys.argv[1])))"
     program = f"import sys; from app.access.access import Access; from app.doctor import network; print({ask}.reason)"
     try:
         done = subprocess.run(

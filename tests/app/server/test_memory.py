@@ -20,7 +20,7 @@ thread = threading.Thread(target=load)
 thread.start()
 thread.join()
 loaded = resident_kb()
-memory.trim()
+memory.trim_heap()
 print(loaded - before, resident_kb() - before)
 """
 
