@@ -87,7 +87,8 @@ class ThrottlingHistory:
             readings.popleft()
 
         # Each cgroup is compared with itself. If a parent stays at 100 s while ours goes from 0 to 50 s, the largest
-        # total does not grow. And a sum would count twice the time in which both are throttled.
+        # total does not grow. And a sum would count twice the time in which both are throttled. A cgroup into which
+        # the process was moved has no earlier reading, so all of its time counts.
         oldest_s = readings[0].totals_s
-        growths_s = [totals_s[cgroup] - oldest_s[cgroup] for cgroup in totals_s if cgroup in oldest_s]
+        growths_s = [total_s - oldest_s.get(cgroup, 0.0) for cgroup, total_s in totals_s.items()]
         return max(growths_s, default=0.0)

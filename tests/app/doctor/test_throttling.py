@@ -58,3 +58,10 @@ def test_old_throttling_of_a_parent(tmp_path: Path) -> None:
     assert recent_s(0, own_s=0, parent_s=100) == 0
     assert recent_s(600, own_s=50, parent_s=100) == pytest.approx(50)
     assert recent_s(1200, own_s=60, parent_s=110) == pytest.approx(60)
+
+
+def test_a_move_to_another_cgroup() -> None:
+    """If the process is moved into a new cgroup with a limit, the throttling there counts from zero."""
+    throttling = ThrottlingHistory()
+    assert throttling.record_reading(0, {Path("old"): 20}) == 0
+    assert throttling.record_reading(30, {Path("new"): 7}) == 7
