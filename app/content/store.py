@@ -208,11 +208,12 @@ class ContentStore(RuntimeView):
         if size > MAX_MANIFEST_BYTES:
             return ""
 
-        # Most blobs are layers, which we don't want to read completely. This misses JSON after very much white space.
+        # Most blobs are layers, which we don't want to read completely. If we see only white space, JSON may follow.
         first_bytes = self.reader.read(digest, _PEEK_BYTES)
         if first_bytes is None:
             raise NotFound(f"{digest} is not in this store any more")
-        if not first_bytes.lstrip().startswith(b"{"):
+        first_character = first_bytes.lstrip()[:1]
+        if first_character not in (b"{", b""):
             return ""
 
         # A manifest weighs at least its size. So the default budget, 4,194,304, would refuse one of the largest allowed

@@ -118,6 +118,13 @@ def test_media_types_are_read_once(store: ContentStore, reader: CountingContents
     assert reader.read_bytes == first
 
 
+def test_a_manifest_that_begins_with_white_space(store: ContentStore, reader: CountingContents) -> None:
+    """However much white space precedes its JSON, a manifest is not taken for a layer, which anyone may request."""
+    blob = TestBlob(b" \t\r\n" * 1000 + build_image().manifest.content, "")
+    _put(store, reader, blob)
+    assert store.stat(blob.digest).media_type == OCI_MANIFEST
+
+
 def test_large_content_is_not_read_for_its_type(store: ContentStore, reader: CountingContents) -> None:
     """Content that is too large for a manifest is not read to find its media type."""
     blob = TestBlob(b"{" + b" " * MAX_MANIFEST_BYTES, "")
