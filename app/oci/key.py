@@ -37,6 +37,7 @@ _HOST_NAME = rf"{_DNS_LABEL}(?:\.{_DNS_LABEL})*"  # also matches an IPv4 address
 _IPV6_HOST = r"\[(?P<ipv6>[0-9a-fA-F:.]+)\]"
 _REGISTRY = re.compile(rf"(?:{_HOST_NAME}|{_IPV6_HOST})(?::(?P<port>[0-9]{{1,5}}))?", re.ASCII)
 _PORT_SUFFIX = re.compile(r":[0-9]+\Z", re.ASCII)
+_PORT_WITH_ZEROS = re.compile(r":0+([0-9]+)\Z", re.ASCII)
 
 #: Addresses of this machine. On Linux, they include the short form `127.1`, `0.0.0.0` and `[::]`.
 _LOCAL_IPV4 = r"127(?:\.[0-9]+){1,3}|0(?:\.0){3}"
@@ -170,7 +171,8 @@ class Key:
 
 def canonical_registry(registry: str) -> str:
     """Return one name for a registry that has several: in lower case, without port 443, `docker.io` for Docker Hub."""
-    name = registry.lower().removesuffix(":443")
+    # containerd connects to port 443 for `:0443` too, so a pod could evade a filter by such zeros.
+    name = _PORT_WITH_ZEROS.sub(r":\1", registry.lower()).removesuffix(":443")
     return _DOCKER_HUB if name in _DOCKER_HUB_ALIASES else name
 
 

@@ -66,6 +66,8 @@ def test_filters(expression: str, tag: str | None, admitted: bool) -> None:
         ("^docker.io/team", "registry-1.docker.io"),
         ("^reg.test/team", "reg.test:443"),
         ("^reg.test:443/team", "reg.test:443"),
+        ("^docker.io/team", "docker.io:0443"),
+        ("^reg.test:8443/team", "reg.test:08443"),
     ],
 )
 def test_other_names_of_docker_hub(expression: str, registry: str) -> None:
