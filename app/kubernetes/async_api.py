@@ -7,14 +7,16 @@ import ssl
 from collections.abc import Callable
 
 import httpx2
+import msgspec
 from lightkube import ApiError, AsyncClient
 
 from app.kubernetes.api import KubernetesApi, KubernetesError
 
 #: Time limit for connecting, and for each read or write. Only a watch may be silent for longer.
 _IO_TIMEOUT_S = 10.0
-#: What `async_client` and its requests may raise. `HTTPError` includes lightkube's `ApiError`.
-ASYNC_CLIENT_ERRORS = (httpx2.HTTPError, OSError, KubernetesError)
+#: What `async_client` and its requests may raise. `HTTPError` includes lightkube's `ApiError`. A response that is not
+#: JSON can come from a proxy in front of the API server.
+ASYNC_CLIENT_ERRORS = (httpx2.HTTPError, OSError, msgspec.DecodeError, KubernetesError)
 
 
 def async_client(api: KubernetesApi, on_success: Callable[[], None] = lambda: None) -> AsyncClient:

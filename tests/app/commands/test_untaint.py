@@ -89,6 +89,26 @@ def test_no_watch(tmp_path: Path, missing: str, reason: str) -> None:
     assert any("no watch of" in line and reason in line for line in output.splitlines()), output
 
 
+@pytest.mark.parametrize("status", ["200 OK", "502 Bad Gateway"])
+@pytest.mark.parametrize("media_type", ["text/html", "application/json"])
+def test_response_of_another_program(tmp_path: Path, status: str, media_type: str) -> None:
+    """After a response that is not JSON, such as a load balancer's, the remover tries again."""
+    is_server_up = Event()
+    server = OneNode()
+
+    def load_balancer(environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
+        if is_server_up.is_set():
+            return server(environ, start_response)
+        start_response(status, [("Content-Type", media_type), ("Connection", "close")])
+        return [b"<html>"]
+
+    write_account(tmp_path)
+    with serving(load_balancer, tmp_path) as api, remover(api, watch_timeout_s=600) as process:
+        assert "can't watch the cluster" in process.stdout.readline()
+        is_server_up.set()
+        assert server.patched.wait(60)
+
+
 def test_an_expired_version_is_no_warning(tmp_path: Path) -> None:
     """If a watch is refused with the HTTP status 410, the remover lists the objects again without a warning."""
     write_account(tmp_path)
