@@ -421,7 +421,7 @@ def test_all_slots_wait_for_minutes(run: Run) -> None:
     """A child requests a layer that the root begins only minutes later. The request waits, and stays with the root.
 
     containerd would go to the registry after 30 s without headers. One of the child's other slots copies a large layer
-    meanwhile, so this case does not reach the rules for a pull that gets no byte at all.
+    meanwhile, unlike in the next case.
     """
     # The large layers take the root over 3 minutes.
     large_layers, small_layers = [19 * MB] * 3, [1_500_000] * 6
@@ -432,6 +432,25 @@ def test_all_slots_wait_for_minutes(run: Run) -> None:
     outcome = run(scenario)
 
     # The registry sends the image once.
+    assert outcome.copies < 1.01
+
+
+def test_a_starved_pull(run: Run) -> None:
+    """All slots of a child wait for layers that the root begins minutes later. It frees them, and copies others."""
+    # The large layers take the root over 3 minutes. The child requests the small ones first, and only those that are
+    # far ahead of their turn are requeued.
+    large_layers, small_layers = [19 * MB] * 3, [1_500_000] * 11
+    scenario = pull_from_root(
+        root=host(order=_FORWARDS),
+        children=[host(order=_BACKWARDS)],
+        layers=large_layers + small_layers,
+        uplink=0.28 * MB,
+    )
+
+    outcome = run(scenario)
+
+    # The registry sends the image once. If the child keeps its slots, it gives up after 3 minutes, and gets the small
+    # layers from the registry too. Measured without either rule: 1.04 and 1.06 copies.
     assert outcome.copies < 1.01
 
 
