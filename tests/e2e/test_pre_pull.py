@@ -61,7 +61,11 @@ def cluster() -> Iterator[Cluster]:
 def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
     yield
     assert cluster.api.items(f"{APPS}/namespaces/default/daemonsets?labelSelector={NAME_LABEL}") == []
-    eventually(lambda: not pods(cluster), 60, "the command's pods are gone")
+    try:
+        eventually(lambda: not pods(cluster), 60, "the command's pods are gone")
+    except AssertionError as failure:
+        failure.add_note(f"These are left: {json.dumps(pods(cluster), indent=2)}")
+        raise
 
 
 def pods(cluster: Cluster, selector: str = NAME_LABEL) -> list[Any]:
