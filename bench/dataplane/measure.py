@@ -32,12 +32,19 @@ def tree(pid: int) -> list[int]:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the CPU seconds that the process tree has used so far, including ended threads.
+    """Return the CPU seconds that the process tree has used so far, including ended threads and children.
 
     It reads each process's CPU clock. The ids of the clocks are calculated here as in clock_getcpuclockid(3), because
     Python has this function only for threads.
     """
-    return sum(time.clock_gettime(~each << 3 | 2) for each in tree(pid))
+    return sum(time.clock_gettime(~each << 3 | 2) + _cpu_seconds_of_ended_children(each) for each in tree(pid))
+
+
+def _cpu_seconds_of_ended_children(pid: int) -> float:
+    """Return `cutime` plus `cstime` of proc_pid_stat(5). Without them, the tree's time would fall when a child ends."""
+    fields_after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    user_ticks, system_ticks = fields_after_name[13:15]
+    return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
 
 
 def resident_megabytes(pid: int) -> float:
