@@ -17,12 +17,14 @@ from lab.simulation.pulls.scenario import (
     Image,
     Listing,
     Mishap,
+    Mistake,
     Outcome,
     Pull,
     PullResult,
     RegistryFault,
     Scenario,
     Suffering,
+    with_broken_pod,
 )
 from lab.simulation.pulls.truth import wrong_digests
 
@@ -41,6 +43,18 @@ def _judge(outcome: Outcome) -> tuple[set[MissKind], bool]:
     """Return the kinds of the misses, and whether the seed fails."""
     judgement = judge_outcome(outcome, _outcome(outcome.scenario))
     return {kind for kind, _ in judgement.misses}, bool(judgement.failures)
+
+
+def test_a_broken_pod_must_get_no_image() -> None:
+    """Its failed attempts don't count, but an image does."""
+    scenario = with_broken_pod(_HERD, host=0, mistake=Mistake.MISSING_TAG)
+    broken_pull = PullResult(scenario.broken_pulls[0], failures=["not found"])
+    outcome = replace(_outcome(scenario), broken_pulls=[broken_pull])
+    assert _judge(outcome) == (set(), False)
+
+    broken_pull.attempts.append(Attempt("app:broken", began_s=1, image="app"))
+
+    assert _judge(outcome) == (set(), True)
 
 
 @pytest.mark.parametrize(

@@ -56,6 +56,8 @@ def main(first: int, count: int, log: bool, mirrors: bool, options: tuple[tuple[
 def _print_seed(outcome: Outcome, judgement: Judgement) -> None:
     scenario = outcome.scenario
     cluster = f"{len(scenario.hosts)} hosts, {scenario.size / 1e6:.0f} MB"
+    if scenario.broken_pulls:
+        cluster += f", {len(scenario.broken_pulls)} with a broken pod"
     faults = ", ".join(scenario.troubles) or "no fault"
     figures = f"{max(outcome.seconds, default=0):.1f} s, {outcome.copies:.2f} copies"
     misses = [f"  MISSED: {text}" for _, text in judgement.misses]

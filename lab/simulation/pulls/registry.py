@@ -191,7 +191,12 @@ class Registry:
         if not is_admitted:
             client.sendall(b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic\r\nContent-Length: 0\r\n\r\n")
             return
-        if (blob := self._fetch(method, path)) is None:
+        blob = self._fetch(method, path)
+        if blob is None and path.replace("/manifests/", "/blobs/") in self._paths:
+            # Like distribution 2.8, it tries to read this layer or config as a manifest.
+            client.sendall(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n")
+            return
+        if blob is None:
             client.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % (b"200 OK" if path == "/v2/" else b"404 No"))
             return
         if "/blobs/" in path and LOOP.sockets[client.fileno()].peer.machine.is_refused:

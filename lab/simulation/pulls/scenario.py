@@ -247,6 +247,8 @@ class Scenario:
     has_tiny_samples: bool = False
     #: From this time on, the registry is an empty lazy cache: it has a blob only after a request for its manifest.
     lazy_from_s: float = inf
+    #: The pulls of pods that can never start. They have no limits of their own, and must not harm the `pulls`.
+    broken_pulls: Sequence[Pull] = ()
 
     def image_of(self, pull: Pull) -> Image:
         (image,) = (each for each in self.images if each.name == pull.image)
@@ -410,6 +412,8 @@ class Outcome:
     sufferings: list[Suffering] = field(default_factory=list)
     #: By the number of the host, if the scenario `is_watched`.
     listings: dict[int, Listing] = field(default_factory=dict)
+    #: The results of `Scenario.broken_pulls`.
+    broken_pulls: list[PullResult] = field(default_factory=list)
 
     @property
     def copies(self) -> float:
@@ -422,8 +426,48 @@ class Outcome:
         return sorted(each.seconds for each in self.pulls)
 
 
+class Mistake(Enum):
+    """Why a pod can never start. The last two need a registry with a login."""
+
+    MISSING_REPOSITORY = "its repository does not exist"
+    MISSING_TAG = "its tag does not exist, in the repository of a pull that works"
+    WRONG_SECRET = "its secret is wrong"
+    WRONG_SECRET_BY_DIGEST = "its secret is wrong, and it names a digest"
+
+    @property
+    def is_wrong_secret(self) -> bool:
+        return self in (Mistake.WRONG_SECRET, Mistake.WRONG_SECRET_BY_DIGEST)
+
+
+def with_broken_pod(scenario: Scenario, host: int, mistake: Mistake, at_s: float = 0.5) -> Scenario:
+    """Add a pod to this host that fails at each attempt, from `at_s` until the run ends."""
+    image = Image(f"broken{len(scenario.broken_pulls)}", layers=[2_000], tags=["broken"])
+    if mistake is Mistake.MISSING_TAG:
+        image = replace(image, pushed_to=scenario.image_of(scenario.pulls[-1]).repository)
+    if not mistake.is_wrong_secret:
+        image = replace(image, pushed_at_s=inf)
+
+    secret = Secret.WRONG if mistake.is_wrong_secret else Secret.RIGHT
+    pull = Pull(host, image.name, at_s, by_tag=mistake is not Mistake.WRONG_SECRET_BY_DIGEST, secret=secret)
+    return replace(scenario, images=[*scenario.images, image], broken_pulls=[*scenario.broken_pulls, pull])
+
+
 def scenario_of(seed: int) -> Scenario:
-    """Return the cluster, the images and the faults that a seed chooses. Some seeds have no fault.
+    """Return the cluster, the images and the faults that a seed chooses. Half of the seeds have broken pods too."""
+    scenario = _without_broken_pods(seed)
+    rng = Random(f"broken pods {seed}")
+    if rng.random() < 0.5:
+        return scenario
+
+    mistakes = [each for each in Mistake if scenario.needs_login or not each.is_wrong_secret]
+    hosts = range(len(scenario.hosts))
+    for host in rng.sample(hosts, rng.randint(1, len(hosts))):
+        scenario = with_broken_pod(scenario, host, rng.choice(mistakes), at_s=round(rng.uniform(0, 3), 3))
+    return scenario
+
+
+def _without_broken_pods(seed: int) -> Scenario:
+    """Return the pulls of a seed that must work, with their cluster and their faults. Some seeds have no fault.
 
     Three in eleven have tags that move before an outage. Of the others, a quarter have busy hosts, and one in eight of
     those with a login has an outage behind it. One seed in 28 has crawling holders, and one in five tiny cells.

@@ -42,6 +42,10 @@ def wrong_digests(outcome: Outcome) -> Iterator[str]:
     That is the registry's image, and if a tag moves while it is resolved, both images are right. Where the cluster may
     resolve the tag, it is the image with the latest confirmation among the holders that can respond.
     """
+    for result in outcome.broken_pulls:
+        if any(attempt.image for attempt in result.attempts):
+            yield f"wrong image: the broken {result.pull} has got an image"
+
     for result in outcome.pulls:
         host = result.pull.host
         for attempt in filter(lambda each: each.image, result.attempts):
@@ -246,7 +250,8 @@ def _found(listing: Listing, name: str, state: str) -> list[dict[str, Any]]:
 
 
 def _attempts(outcome: Outcome, host: int) -> list[Attempt]:
-    return [attempt for result in outcome.pulls if result.pull.host == host for attempt in result.attempts]
+    results = (*outcome.pulls, *outcome.broken_pulls)
+    return [attempt for result in results if result.pull.host == host for attempt in result.attempts]
 
 
 def _describe(attempt: Attempt) -> str:
