@@ -8,16 +8,23 @@ tag as a stale one for a while, for which the registry is asked first.
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf
+from typing import NamedTuple
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
+from app.pulls.record import Pull
 
-#: For this long after the cluster has resolved a tag, downloads from its repository count as part of that pull.
+#: For this long after the cluster has resolved a tag, a pull of the tag or its digest counts as the result.
 _RESOLUTION_TTL_S = 60.0
 #: For this long after a part was missing, the tag's image counts as incomplete.
 _INCOMPLETE_TTL_S = 600.0
-#: Maximum size of each table. The oldest records are forgotten first.
+#: Maximum number of tags in each table. The oldest records are forgotten first.
 _MAX_TAGS = 4096
+
+
+class _ResolvedTag(NamedTuple):
+    tag: Key
+    at: float
 
 
 class ClusterResolutions:
@@ -25,30 +32,35 @@ class ClusterResolutions:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        # By registry and repository: the tag that the cluster has resolved last, and when.
-        self._latest_by_repository: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MAX_TAGS)
-        # By the image's name with its digest: when the cluster last resolved a tag to it.
-        self._resolved_at: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
+        # Each resolution under both names of its image: that with the tag, and that with the digest.
+        self._latest: LimitedDict[str, _ResolvedTag] = LimitedDict(2 * _MAX_TAGS)
         # By tag: when a part of its image was last missing.
         self._incomplete_at: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
 
     def record_resolution(self, tag: Key, digest: Digest) -> None:
-        self._latest_by_repository[tag.registry, tag.repository] = tag, self._clock()
-        self._resolved_at[replace(tag, reference=digest)] = self._clock()
+        for name in tag, replace(tag, reference=digest):
+            self._latest[name.image_name] = _ResolvedTag(tag, self._clock())
 
-    def record_missing_part(self, part: Key) -> None:
-        """Record that the mirror has declined a download. If it belongs to a resolved tag, that image is incomplete."""
-        latest = self._latest_by_repository.get((part.registry, part.repository))
-        if latest is None:
-            return
+    def record_missing_part(self, pull: Pull) -> None:
+        """Record that the mirror has declined a download of this pull. If it is a resolved tag's, that is incomplete.
 
-        tag, resolved_at = latest
-        if self._clock() - resolved_at < _RESOLUTION_TTL_S:
-            self._incomplete_at[tag] = self._clock()
+        Other pulls from the repository don't count. Otherwise a pod with a new image would send the immutable tags of
+        other pods to the registry. Case: `test_a_part_of_another_image_is_missing`.
+        """
+        # Neither name is always known. The tag is a guess, and containerd requests no index that it has already.
+        names = [pull.name]
+        if pull.target is not None:
+            names.append(replace(pull.key, reference=pull.target).image_name)
+
+        for name in names:
+            resolution = self._latest.get(name)
+            if resolution is not None and self._clock() - resolution.at < _RESOLUTION_TTL_S:
+                self._incomplete_at[resolution.tag] = self._clock()
 
     def is_incomplete(self, tag: Key) -> bool:
         return self._clock() - self._incomplete_at.get(tag, -inf) < _INCOMPLETE_TTL_S
 
     def has_resolved_since(self, tag: Key, digest: Digest, since: float) -> bool:
         """Return whether the cluster has resolved any tag of this tag's repository to the digest since that time."""
-        return since <= self._resolved_at.get(replace(tag, reference=digest), -inf)
+        resolution = self._latest.get(replace(tag, reference=digest).image_name)
+        return resolution is not None and since <= resolution.at

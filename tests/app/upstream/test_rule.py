@@ -351,6 +351,18 @@ def test_an_immutable_tag_that_leads_nowhere(make: Make) -> None:
     assert bench.attempt() == "immutable"
 
 
+def test_a_part_of_another_image_is_missing(make: Make) -> None:
+    """A pod that pulls a new image from the same repository does not send an immutable tag to the registry."""
+    bench = make("nginx:main")
+    assert bench.attempt() == "immutable"
+    bench.download(OLD)
+
+    assert bench.begin(UNHELD) == "registry"
+    bench.rule.record_decline(bench.download(NEW))
+
+    assert bench.attempt() == "immutable"
+
+
 @pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
 def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
     """An unauthenticated client can't make containerd send requests for a name that no node has."""
