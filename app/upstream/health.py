@@ -20,9 +20,8 @@ Of the questions below, only the first and the last look at the streaks of pull 
 | Question                   | Holds if                                           | Consequence                        |
 | -------------------------- | -------------------------------------------------- | ---------------------------------- |
 | `has_outage`               | a streak with this secret has lasted long enough   | the cluster resolves the tag       |
-| `is_failing`               | there is a streak, however short                   | a slow pull may stay with peers    |
-| `is_suspect`               | failing, and the last pull was left unresolved     | required for the next two          |
-| `is_failing_for_real_name` | failing, and not only for random names             | check a request at `Entry.SINGLE`  |
+| `is_suspect`               | any streak, and the last pull was left unresolved  | required for the next two          |
+| `is_failing_for_real_name` | any streak, and not only for random names          | check a request at `Entry.SINGLE`  |
 | `has_slow_outage`          | there is an outage, and its checks take long       | check before containerd asks       |
 | `drops_packets`            | there is a slow outage, without any connection     | make a request's first check short |
 | `outage_report`            | an outage is registry-wide, or behind the login    | the status says "down"             |
@@ -193,12 +192,8 @@ class RegistryHealth:
 
     # -- questions --
 
-    def is_failing(self, name: Key, now: float) -> bool:
-        """Return whether checks without a secret have a streak, for this name or for the whole registry."""
-        return bool(self._live_streaks(name, ANONYMOUS, now))
-
     def is_failing_for_real_name(self, name: Key, now: float) -> bool:
-        """Like `is_failing`, but the check must have asked for the name of a pull, and not for a random one."""
+        """Return whether checks without a secret have a streak, and asked for a pull's name, not for a random one."""
         return any(not streak.last_report.is_for_random_name for streak in self._live_streaks(name, ANONYMOUS, now))
 
     def is_suspect(self, name: Key, now: float) -> bool:
@@ -207,7 +202,7 @@ class RegistryHealth:
         Checks without a secret are not enough, since they can fail for ever while real pulls would work.
         """
         is_latest_pull_unresolved = self.unresolved_at > self.pulled_at and now - self.unresolved_at < ATTEMPT_TTL_S
-        return is_latest_pull_unresolved and self.is_failing(name, now)
+        return is_latest_pull_unresolved and bool(self._live_streaks(name, ANONYMOUS, now))
 
     def has_outage(self, name: Key | None, secret_id: str, now: float) -> bool:
         """Return whether the checks with this secret show an outage. `name` may be `WHOLE_REGISTRY`."""

@@ -43,8 +43,8 @@ class CheckResult(Enum):
 
     @property
     def rules_out_fallback(self) -> bool:
-        """Whether a pull whose peers are slow would gain nothing by switching to this registry (`app/deadline`)."""
-        return self.is_failure or self in (CheckResult.LACKS, CheckResult.LIMITS, CheckResult.UNTRUSTED)
+        """Whether no pull secret would get an image from this registry, so a slow pull stays with its peers."""
+        return self.is_failure or self in (CheckResult.LIMITS, CheckResult.UNTRUSTED)
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,14 +39,15 @@ def herd(
 
 
 # 12: replicas of a moved tag wait for a slot, with stale tags. 37 and 38: many pulls wait, with a login.
-# 26: the holders crawl.
+# 26: the holders crawl. 54: so do they, and most hosts have a broken pod.
 # 374: a holder sends several wrong layers. 770676068: slow disks, and each node wants other layers first.
 # 513177259: the retries of two images begin with a blob that both have. 600001410: the root's disk is slow.
 # 622310804: a lone node joins two that are leaving, and one has old news of the other.
 # 959577329: a root lacks only a base layer, which the root of another image downloads.
 # 212129925, 600004628: roots of several images wait for each other with some of their download slots.
 @pytest.mark.parametrize(
-    "seed", [*range(24), 26, 37, 38, 374, 770676068, 513177259, 600001410, 622310804, 959577329, 212129925, 600004628]
+    "seed",
+    [*range(24), 26, 37, 38, 54, 374, 770676068, 513177259, 600001410, 622310804, 959577329, 212129925, 600004628],
 )
 def test_seed(simulator: Simulator, seed: int) -> None:
     """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults.

@@ -1,0 +1,118 @@
+"""Real mirrors and a slow holder: only a pull's own evidence and a proved outage keep it from the registry."""
+
+from dataclasses import replace
+
+import pytest
+
+from lab.simulation.pulls import Run, Simulator, registry
+from lab.simulation.pulls.scenario import (
+    MB,
+    NEW,
+    OLD,
+    STALLS_BODY,
+    Fault,
+    Host,
+    Image,
+    Mishap,
+    Mistake,
+    Pull,
+    RegistryFault,
+    Scenario,
+    promised_s,
+    with_broken_pod,
+)
+from tests.simulation.outcomes import pull_of
+
+HOLDER, CLIENT = range(2)
+#: The holder has the image by this time, and the client begins.
+AT_S = 30.0
+#: The registry needs 2.4 s for this image, and the slow holder 48 s.
+IMAGE = Image("app", layers=[2 * MB] * 12)
+PROMISED_S = promised_s(without_s=2.4)
+
+both_releases = pytest.mark.parametrize("release", [OLD, NEW])
+
+
+def with_slow_holder(client: Host, *, by_tag: bool, clients: int = 1) -> Scenario:
+    """Return a scenario in which clients pull a private image that only one slow host has."""
+    pulls = [Pull(CLIENT + number, "app", AT_S, by_tag) for number in range(clients)]
+    return Scenario(
+        hosts=[Host(link=50 * MB), *[client] * clients],
+        images=[IMAGE],
+        pulls=[Pull(HOLDER, "app"), *pulls],
+        faults=[Fault(Mishap.CRAWL, at_s=AT_S - 1, for_s=300, host=HOLDER)],
+        uplink=10 * MB,
+        needs_login=True,
+    )
+
+
+@both_releases
+@pytest.mark.parametrize("by_tag", [True, False], ids=["by tag", "by digest"])
+@pytest.mark.parametrize("mistake", list(Mistake), ids=lambda mistake: mistake.name)
+def test_a_broken_pod_leaves_others_their_deadline(run: Run, release: str, by_tag: bool, mistake: Mistake) -> None:
+    """The broken pod fails before the pull, and again just after the pull has begun."""
+    scenario = with_slow_holder(Host(release), by_tag=by_tag)
+
+    outcome = run(with_broken_pod(scenario, CLIENT, mistake, at_s=AT_S - 19.5))
+
+    (broken_pull,) = outcome.broken_pulls
+    assert len(broken_pull.failures) >= 3
+    assert pull_of(outcome, CLIENT).seconds < PROMISED_S
+
+
+@both_releases
+def test_a_broken_repository_leaves_others_their_deadline(run: Run, release: str) -> None:
+    """Another pod's repository has given server errors for so long that they look like an outage."""
+    scenario = with_slow_holder(Host(release), by_tag=False)
+    scenario = with_broken_pod(scenario, CLIENT, Mistake.MISSING_REPOSITORY)
+    server_errors = RegistryFault(500, at_s=0, for_s=300, path="/broken")
+
+    outcome = run(replace(scenario, registry_faults=[server_errors]))
+
+    assert any("n1 warning: registry is down" in line for line in outcome.log)
+    assert pull_of(outcome, CLIENT).seconds < PROMISED_S
+
+
+def test_a_registry_that_hides_the_repository(run: Run) -> None:
+    """Checks have no secret and get a 404, but the registry has resolved the pull's tag."""
+    client = Host(check_error=f"{registry.NAME}/app: not found")
+
+    outcome = run(with_slow_holder(client, by_tag=True))
+
+    assert pull_of(outcome, CLIENT).seconds < PROMISED_S
+
+
+def test_a_mirror_starts_during_the_pull(run: Run) -> None:
+    """The new mirror has not seen the manifest. It must not check a layer instead, for which the registry gives 500."""
+    scenario = replace(with_slow_holder(Host(), by_tag=True), needs_login=False)
+    # containerd gets the manifest without a mirror, and the new mirror meets the holder while the config is late.
+    absence = Fault(Mishap.CRASH, at_s=AT_S - 1, for_s=1.5, host=CLIENT)
+    late_config = RegistryFault(STALLS_BODY, at_s=AT_S - 1, for_s=11, path="/blobs/")
+
+    outcome = run(replace(scenario, faults=[*scenario.faults, absence], registry_faults=[late_config]))
+
+    assert not any("registry is down" in line for line in outcome.log)
+    assert any("n1 info: pull fell back to the registry" in line for line in outcome.log)
+    assert pull_of(outcome, CLIENT).seconds < late_config.for_s + PROMISED_S
+
+
+@pytest.mark.parametrize(
+    ("release", "status"),
+    [
+        pytest.param(OLD, 503, id="down, 1.7"),
+        pytest.param(NEW, 503, id="down, 2.4"),
+        pytest.param(NEW, None, id="silent, 2.4"),
+        pytest.param(NEW, 404, id="image lost, 2.4"),
+    ],
+)
+def test_no_pull_by_digest_leaves_for_a_registry_that_just_failed(
+    simulator: Simulator, release: str, status: int | None
+) -> None:
+    """No outage is proved yet, so each of the late pulls has only its own check."""
+    scenario = with_slow_holder(Host(release), by_tag=False, clients=6)
+    failure = RegistryFault(status, at_s=AT_S + 1, for_s=1000)
+
+    outcome = simulator.run(replace(scenario, registry_faults=[failure], needs_login=False))
+
+    assert outcome.errors == []
+    assert [failure for each in outcome.pulls for failure in each.failures] == []
