@@ -186,12 +186,16 @@ class View(Component):
         if record is None or claim.incarnation < record.incarnation:
             return
 
-        was_alive = record.state is WireState.ALIVE
+        # A higher incarnation shows that the member has refuted the running suspicion, although we missed that. Unlike
+        # in memberlist, that suspicion ends. Its timers would declare the new incarnation dead before it can refute.
+        if claim.incarnation > record.incarnation:
+            self._end_suspicion(claim.node)
+
         claimed = Liveness(claim.incarnation, WireState.SUSPECT)
         self._set_liveness(record, stronger(record.liveness, claimed), now)
         suspicion = self._suspicions.get(claim.node)
         if suspicion is None:
-            if was_alive:
+            if record.state is WireState.SUSPECT:  # otherwise it is dead or has left
                 self._begin_suspicion(record, claim, now)
             return
 

@@ -201,6 +201,33 @@ def test_refuted_suspicion() -> None:
     assert core.state("m1") is MemberState.ALIVE
 
 
+@pytest.mark.parametrize("accusers", [["m2"], ["m2", "m3", "m4"]], ids=["unconfirmed", "confirmed"])
+@pytest.mark.parametrize("way", ["gossip", "push/pull"])
+def test_a_newer_incarnation_gets_a_suspicion_of_its_own(accusers: list[str], way: str) -> None:
+    """If this node has missed a refutation, the old suspicion's time and accusers don't count against the member."""
+    core = Core(QUIET, *FIVE)
+    core.hear(*(Suspect(1, "m1", accuser) for accuser in accusers))
+    core.after(3)
+
+    if way == "gossip":
+        core.hear(Suspect(2, "m1", "m5"))
+    else:
+        core.push_pull([entry("m1", WireState.DEAD, incarnation=2)])
+
+    core.after(23.9)  # a suspicion that nobody confirms lasts 6 x 4 s
+    assert core.state("m1") is MemberState.SUSPECT
+    assert Dead(2, "m1", ME) in told(core.after(1))
+
+
+def test_the_same_accuser_is_heard_about_a_newer_incarnation() -> None:
+    """An accusation of a newer incarnation is passed on, so that the member hears it and can refute it."""
+    core = Core(QUIET, *FIVE)
+    core.hear(Suspect(1, "m1", "m2"))
+    core.after(3)
+
+    assert Suspect(2, "m1", "m2") in told_on(core, Suspect(2, "m1", "m2"))
+
+
 def test_suspect_is_told_directly() -> None:
     """A suspicion that lasts is sent directly to the suspect, because this node may have missed the refutation."""
     core = Core(QUIET, *FIVE)
