@@ -4,7 +4,7 @@ CONTRIBUTING.md describes how to add one. If it names only members that have sta
 `Bootstrap.lists_running_members` for it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from app.net.address import Address
@@ -17,8 +17,12 @@ class BootstrapError(Exception):
 class Bootstrapper(Protocol):
     """Finds addresses of members. Subclass it: most bootstrappers need no `start` and `stop`."""
 
-    def start(self) -> None:
-        """Begin background work, if there is any. The membership is already running."""
+    def start(self, report_address: Callable[[Address], None]) -> None:  # noqa: ARG002
+        """Begin background work, if there is any. The membership is already running.
+
+        If that work finds an address, it calls `report_address`, which never blocks. Unless the address belongs to a
+        known member, `addresses` is then called at once instead of after the usual pause.
+        """
         return
 
     def stop(self) -> None:

@@ -6,6 +6,9 @@ nodes read it when they search for members. A node that is alone counts itself a
 node of a cluster gets the Lease. There is only one holder, so if a cluster has split, the part without it finds an
 unknown address in the Lease, and joins that.
 
+A new node may also take the Lease of a running cluster, just after its holder has stopped. It then takes itself for the
+first node, and is ready although it is alone. So the candidates report the holder after each poll, and join it at once.
+
 `election.py` decides who may write the Lease. This file sends the requests.
 """
 
@@ -37,6 +40,7 @@ from app.kubernetes.api import (
 )
 from app.net.address import Address
 from app.peers.tags import registry_port
+from app.signals import Signal
 from gossip.membership import Member, Membership
 
 log = structlog.get_logger()
@@ -63,8 +67,10 @@ class LeaseBootstrapper(Bootstrapper):
     def __post_init__(self) -> None:
         self._poll_lock = BoundedSemaphore()  # `addresses` and the background task poll from different greenlets
         self._task = BackgroundTask("lease", self._poll_in_background, retry_s=self.poll_interval_s)
+        self._holder_seen: Signal[[Address]] = Signal()
 
-    def start(self) -> None:
+    def start(self, report_address: Callable[[Address], None]) -> None:
+        self._holder_seen.connect(report_address)
         self._task.start(after_s=self.poll_interval_s)
 
     def stop(self) -> None:
@@ -96,9 +102,10 @@ class LeaseBootstrapper(Bootstrapper):
 
     def _poll_in_background(self) -> float:
         """Poll if this node has to. Returns the seconds until the next call."""
-        with suppress(KubernetesError, ForeignLease):  # the next round of the search reports a lasting error
+        with suppress(BootstrapError):  # the next round of the search reports a lasting error
             if self.election.is_holder or self.is_candidate():
-                self.poll_lease()
+                for holder_address in self.addresses():
+                    self._holder_seen.send(holder_address)
         return self.poll_interval_s
 
     def _read_and_update_lease(self) -> None:

@@ -85,7 +85,7 @@ class Bootstrap:
 
     def start(self) -> None:
         self._started_at = self.clock()
-        self.bootstrapper.start()
+        self.bootstrapper.start(report_address=self._wake_if_unknown)
         self._task.start()
 
     def stop(self) -> None:
@@ -96,6 +96,14 @@ class Bootstrap:
     def wake(self) -> None:
         """Search now if the node is alone. Call this when a member has left or failed. Never blocks."""
         if self._is_alone():
+            self._task.wake()
+
+    def _wake_if_unknown(self, address: Address) -> None:
+        """Search now if the address belongs neither to this node nor to another member."""
+        # The node at that address may be ready and alone, and the next regular round may be 75 s away.
+        # Case: `test_a_holder_outside_of_the_cluster_is_joined_at_once`.
+        local = self.membership.local()
+        if address != (local.host, local.port) and address not in self._addresses_of_others():
             self._task.wake()
 
     # -- readiness --
@@ -173,7 +181,7 @@ class Bootstrap:
         """
         found = self.bootstrapper.addresses()
         local = self.membership.local()
-        known = {(member.host, member.port) for member in self._other_members()}
+        known = self._addresses_of_others()
 
         tried: list[Address] = []
         for group in self._schedule.address_groups(found, known, own=(local.host, local.port)):
@@ -190,7 +198,7 @@ class Bootstrap:
         """Raise `BootstrapError` unless this node, which has reached nobody, may count as the first of its cluster.
 
         If the bootstrapper lists running members, it must name this node and no other. That is no proof: a new node
-        may take the Lease of a running cluster while it is free. It is then alone until a round of the others finds it.
+        may take the Lease of a running cluster while it is free. It is then alone until the others next poll the Lease.
         """
         if not self.lists_running_members:
             return
@@ -202,6 +210,9 @@ class Bootstrap:
 
     def _is_alone(self) -> bool:
         return next(self._other_members(), None) is None
+
+    def _addresses_of_others(self) -> set[Address]:
+        return {(member.host, member.port) for member in self._other_members()}
 
     def _other_members(self) -> Iterator[Member]:
         own_name = self.membership.local().name

@@ -10,7 +10,7 @@ nobody must not flood the name server. So the pause depends on the node's situat
 | knows other members | `PAUSE_IN_CLUSTER_S` |
 
 A node is *settled* once it has known another member, or counts as the first one. A failed round does not settle it.
-This file does no I/O; `loop.py` runs the rounds.
+This file does no I/O. `loop.py` runs the rounds, and ends a pause early if it learns of a reason to search.
 """
 
 import random

@@ -1,17 +1,20 @@
 """The bootstrapper for `--bootstrap lease`, with an API server in memory."""
 
+import random
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
 import gevent
 import pytest
+from gevent.event import Event
 from gevent.pywsgi import WSGIServer
 from structlog.testing import capture_logs
 
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.bootstrap.election import Election
 from app.bootstrap.lease import MAX_CANDIDATES, LeaseBootstrapper, is_among_candidates, lease_bootstrapper
+from app.bootstrap.loop import Bootstrap
 from app.config.config import Config
 from app.kubernetes.api import KubernetesApi, Resource
 from app.net.address import Address
@@ -19,6 +22,7 @@ from gossip.membership import Member, MemberState
 from lab.fakes.kubernetes import FakeKubernetes, lease_path, write_account
 from lab.fakes.membership import FakeCluster
 from tests.contracts.bootstrapper import BootstrapperContract
+from tests.contracts.membership import Recorder
 
 _PLACE = Resource("leases", "rykte", "mirrors")
 _PATH = lease_path("mirrors", "rykte")
@@ -132,7 +136,7 @@ def test_lease_is_renewed_until_stop(world: _World) -> None:
     world.fake.verbs = set()
     node = world.node(1, poll_interval_s=0.001)
     with capture_logs() as lines:
-        node.start()
+        node.start(report_address=lambda _address: None)
         while world.fake.asked.get("GET", 0) < 3:
             gevent.sleep(0.01)
         world.fake.verbs = {"get", "create", "update"}
@@ -141,6 +145,40 @@ def test_lease_is_renewed_until_stop(world: _World) -> None:
         node.stop()
         node.stop()
     assert [line["event"] for line in lines] == ["holding the lease", "lease released"]
+
+
+@pytest.mark.filterwarnings("ignore:unclosed <socket object:ResourceWarning")  # as above
+@pytest.mark.parametrize("new_number", [1, 3], ids=["the holder restarts", "a new node"])
+@pytest.mark.parametrize("cluster_size", [1, 3], ids=["one node remains", "three remain"])
+def test_a_holder_outside_of_the_cluster_is_joined_at_once(world: _World, new_number: int, cluster_size: int) -> None:
+    """If a node that is alone takes the free Lease of a running cluster, a candidate joins it after its next poll."""
+    network = FakeCluster()
+    gossip = {
+        number: network.node(f"n{number}", host=f"10.0.0.{number}") for number in (1, 2, 4, 5)[: cluster_size + 1]
+    }
+    for each in gossip.values():
+        each.start(Recorder())
+        each.join([gossip[1].address])
+    holder = world.node(1)
+    holder.poll_lease()
+    candidate = world.node(2, poll_interval_s=0.001, is_candidate=False)
+    search = Bootstrap(gossip[2], candidate, random.Random(1), clock=lambda: world.now)
+    search.start()
+    search.wait_until_ready(timeout_s=10, first_sync=Event())  # its next regular round is a minute away
+
+    gossip[1].leave(timeout_s=1)
+    gossip[1].stop()
+    holder.stop()
+    newcomer = network.node("new", host=f"10.0.0.{new_number}")
+    newcomer.start(Recorder())
+    world.node(new_number).poll_lease()
+    candidate.is_candidate = lambda: True  # only now, so that it loses the race for the Lease
+
+    polls_before = world.fake.asked["GET"]
+    while len(newcomer.members()) == 1 and world.fake.asked["GET"] < polls_before + 20:
+        gevent.sleep(0.001)
+    search.stop()
+    assert len(newcomer.members()) == cluster_size + 1
 
 
 def test_holder_stops(world: _World) -> None:
@@ -180,7 +218,7 @@ def test_stop_without_the_api_server(world: _World, verbs: set[str]) -> None:
 def test_other_nodes_send_no_requests(world: _World) -> None:
     """A node that does not stand for election sends no requests in the background."""
     node = world.node(1, is_candidate=False, poll_interval_s=0.001)
-    node.start()
+    node.start(report_address=lambda _address: None)
     for _ in range(20):
         gevent.sleep(0.002)
     assert world.fake.asked == {}
