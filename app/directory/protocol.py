@@ -124,7 +124,8 @@ class DirectoryProtocol:
         """
         if self.own.is_revoked(fingerprint):
             self._toggle_validity(fingerprint, now)
-        self._announce_key(fingerprint, now, popularity_key)
+        holder_count = self.directory.index.count(popularity_key or fingerprint)
+        self._announcer.add_key(fingerprint, holder_count, self.directory.cluster_size, now, popularity_key)
 
     def withdraw_key(self, fingerprint: int, now: float) -> None:
         """Remove a key. The peers go on finding it until our filter is rebuilt."""
@@ -142,12 +143,7 @@ class DirectoryProtocol:
         it. A key is valid while it has an even number of these (`tombstones.py`).
         """
         tombstone = next_tombstone(fingerprint, self.own.has_tombstone)
-        self._announce_key(tombstone, now)  # it travels like any other key
-        self.own.mark_as_tombstone(tombstone)  # but the next rebuild leaves it out
-
-    def _announce_key(self, fingerprint: int, now: float, popularity_key: int | None = None) -> None:
-        holder_count = self.directory.index.count(popularity_key or fingerprint)
-        self._announcer.add_key(fingerprint, holder_count, self.directory.cluster_size, now, popularity_key)
+        self._announcer.add_tombstone(tombstone, self.directory.cluster_size, now)
 
     # -- members --
 
@@ -196,7 +192,7 @@ class DirectoryProtocol:
 
         # Many deltas mean that the gossip is busy, and our keys then wait. A refresh, a mere sign of life, is left out.
         if not delta.is_refresh:
-            self._announcer.record_received_delta(now)
+            self._announcer.record_received_delta(delta, now)
 
         is_new = self.directory.apply_delta(delta, now)
         if not is_new:

@@ -15,8 +15,8 @@ tag moves back, the tombstone gets a tombstone too. A key is thus *valid* if its
 
 The next rebuild leaves out all tombstones and revoked keys. Case: `test_a_tag_that_moves_twice_in_a_minute`.
 
-A tombstone is announced like any key (`announcer.py`). So if many peers have revoked the same key, ours is not
-broadcast, and the key seems valid for this node until anti-entropy has spread the filter.
+A tombstone is broadcast unless many peers have just broadcast the same one, as in a rollout (`announcer.py`). The key
+then seems valid for this node until anti-entropy has spread the filter.
 """
 
 from collections.abc import Callable

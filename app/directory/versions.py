@@ -10,8 +10,8 @@ whether a copy is up to date without comparing its bits, so the origin maintains
 A delta *covers* the revisions above `since`, up to and including `revision`: it has all of their keys. So a copy that
 was complete up to `since` is afterwards complete up to `revision`.
 
-For example, an origin adds four keys, and does not broadcast the second, because many nodes have it. The delta has the
-other three keys, with `since=2` and `revision=4`. A receiver finds these keys at once, but its copy stays at revision 0
+For example, an origin does not broadcast its first two keys, because many nodes have them. Its next delta has two
+further keys, with `since=2` and `revision=4`. A receiver finds these keys at once, but its copy stays at revision 0
 until it gets the whole filter. `replica.py` has the receiver's rules.
 """
 

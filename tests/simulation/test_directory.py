@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 
 from app.directory.announcer import SUPPRESS_HOLDERS
+from app.directory.directory import Directory
 from app.directory.sync_schedule import FIRST_SYNC_DELAY_S
-from app.directory.tombstones import tombstone_of
+from app.directory.tombstones import find_peers_with_valid_key, tombstone_of
 from app.telemetry.metrics import sum_series
 from lab.simulation.gossip.directory_cluster import DirectoryCluster
 
@@ -16,6 +17,10 @@ SEEDS = [1, 2, 3]
 
 def keys(rng: random.Random, count: int) -> list[int]:
     return [rng.getrandbits(64) for _ in range(count)]
+
+
+def candidate_names(directory: Directory, fingerprint: int) -> set[str]:
+    return {member.name for member in directory.candidates(fingerprint)}
 
 
 def cluster_of(size: int, seed: int, loss: float) -> DirectoryCluster:
@@ -97,6 +102,66 @@ def test_a_pull_of_one_image_by_all_does_not_flood_the_gossip() -> None:
 
     assert SUPPRESS_HOLDERS <= told <= SUPPRESS_HOLDERS + 8
     assert cluster.differences() == []
+
+
+@pytest.mark.parametrize("earlier_moves", [0, 2], ids=["the first tombstone", "after a move back"])
+def test_a_late_tombstone_is_broadcast(earlier_moves: int) -> None:
+    """A tombstone without any other key, as for a deleted tag, spreads at once although all peers have it already."""
+    cluster = cluster_of(SUPPRESS_HOLDERS + 2, seed=8, loss=0.0)
+    (key,) = keys(random.Random(8), 1)
+    for name in cluster.nodes:
+        cluster.add_key(name, key)
+        for change in (cluster.revoke_key, cluster.add_key)[:earlier_moves]:
+            change(name, key)
+    late, *others = cluster.nodes
+    for name in others:
+        cluster.revoke_key(name, key)
+    cluster.run(60.0)
+
+    cluster.revoke_key(late, key)
+    cluster.run(0.2)
+
+    for name in others:
+        directory = cluster.nodes[name].protocol.directory
+        assert find_peers_with_valid_key(key, partial(candidate_names, directory)) == {}
+
+
+def test_a_new_digest_takes_its_tombstone_along() -> None:
+    """If a tag moves twice within seconds, the first node with the latest digest no longer seems to have the oldest."""
+    cluster = cluster_of(SUPPRESS_HOLDERS + 2, seed=8, loss=0.0)
+    old_pair, new_pair = keys(random.Random(8), 2)
+    for name in cluster.nodes:
+        cluster.add_key(name, old_pair)
+    cluster.run(20.0)
+    late, *others = cluster.nodes
+    for name in others:
+        cluster.revoke_key(name, old_pair)
+    cluster.run(3.0)
+
+    cluster.revoke_key(late, old_pair)
+    cluster.add_key(late, new_pair)
+    cluster.run(0.2)
+
+    for name in others:
+        directory = cluster.nodes[name].protocol.directory
+        assert find_peers_with_valid_key(old_pair, partial(candidate_names, directory)) == {}
+
+
+def test_a_moved_tag_needs_few_broadcasts() -> None:
+    """If a tag moves on all nodes within seconds, only the first ones broadcast their tombstone."""
+    cluster = cluster_of(60, seed=7, loss=0.0)
+    (key,) = keys(random.Random(7), 1)
+    for name in cluster.nodes:
+        cluster.add_key(name, key)
+    cluster.run(20.0)
+    before = sum_series(cluster.metrics.directory_deltas, direction="sent")
+
+    for number, name in enumerate(cluster.nodes):
+        cluster.at(cluster.now + number * 0.1, partial(cluster.revoke_key, name, key))
+    cluster.run(20.0)
+
+    told = sum_series(cluster.metrics.directory_deltas, direction="sent") - before
+    assert SUPPRESS_HOLDERS <= told <= SUPPRESS_HOLDERS + 8
 
 
 def test_a_revoked_key_needs_no_new_filter() -> None:

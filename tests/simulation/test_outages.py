@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from app.directory.announcer import SUPPRESS_HOLDERS
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.moved_tag import MovedTag
 from lab.simulation.pulls.scenario import (
@@ -425,6 +426,36 @@ def test_a_tag_that_moves_twice_in_a_minute(simulator: Simulator) -> None:
     ]
 
     assert images_in_outage(simulator, starts_s) == ["c"]
+
+
+@pytest.mark.parametrize("last_is_copy_of", ["", "b"], ids=["to a new image", "to the image of the others"])
+def test_a_tag_moves_on_after_a_rollback(simulator: Simulator, last_is_copy_of: str) -> None:
+    """The only host that knows of the latest move is asked, although many have had its tombstone for a minute."""
+    clients = range(4)
+    holder = 4
+    movers = range(5, 5 + SUPPRESS_HOLDERS)
+    first = Image("a", [1000], pushed_to="app")
+    images = [
+        first,
+        replace(first, name="b", pushed_at_s=10),
+        replace(first, name="a again", copy_of="a", pushed_at_s=14),
+        replace(first, name="last", copy_of=last_is_copy_of, pushed_at_s=16),
+    ]
+    starts_s = [
+        *((host, 1 + host / 10) for host in (*clients, holder, *movers)),  # All hosts get "a".
+        *((host, 10 + host / 20) for host in movers),  # These get "b", and broadcast the tombstone for "a".
+        *((host, 15) for host in clients),  # These keep "a", which is now later than "b".
+        (holder, 70),  # Only this host gets the last image, and has the same tombstone.
+        *((host, 71) for host in clients),  # The registry is down.
+    ]
+    pulls = [Pull(host, "a", at_s, by_tag=True, max_failures=1) for host, at_s in starts_s]
+    outage = RegistryFault(503, 71, FOREVER_S)
+
+    outcome = simulator.run(Scenario([Host(NEW)] * movers.stop, images, pulls, registry_faults=[outage]))
+
+    assert not outcome.errors
+    expected = last_is_copy_of or "last"
+    assert [each.attempts[-1].image for each in outcome.pulls[-len(clients) :]] == [expected] * len(clients)
 
 
 def test_the_only_holder_of_the_winner_keeps_it(simulator: Simulator) -> None:

@@ -61,8 +61,9 @@ class Speaker:
         return antientropy.answer_filters(body, vector, lambda _origin: self.own.snapshot())
 
     def received(self, topic: str, payload: bytes) -> None:
-        self._announcer.record_received_delta(self._simulation.now)
-        self._holders.update(decode_delta(payload).keys)
+        delta = decode_delta(payload)
+        self._announcer.record_received_delta(delta, self._simulation.now)
+        self._holders.update(delta.keys)
 
     def failed(self, member: Member) -> None:
         self._cluster.failures += 1

@@ -1,7 +1,8 @@
 """How changes of this node's filter are announced: by deltas, or by a new epoch."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -14,6 +15,7 @@ from app.directory.announcer import (
     MAX_BURST_DELTAS,
     MAX_QUEUED_KEYS,
     QUEUED_KEY_TTL_S,
+    RECENT_DELTA_TTL_S,
     REFRESH_INTERVAL_S,
     SUPPRESS_HOLDERS,
     Announcer,
@@ -23,6 +25,8 @@ from app.directory.own_filter import REBUILD_DELAY_S, OwnFilter
 from app.directory.versions import MAX_DELTA_KEYS, Delta, Version
 
 ORIGIN = b"\0" * 8
+PEERS_DELTA = Delta(b"\1" * 8, epoch=7, sequence=1, revision=1, since=0, keys=(2**40,))
+TOMBSTONE = 2**50
 
 
 def test_every_broadcast_delays_the_refresh() -> None:
@@ -51,6 +55,11 @@ class Bench:
     def add(self, keys: range, now: float, holders: int = 0) -> None:
         for key in keys:
             self.announcer.add_key(key, holders, self.members, now)
+
+    def hear_tombstone(self, senders: Iterable[int], now: float) -> None:
+        for sender in senders:
+            delta = replace(PEERS_DELTA, origin=sender.to_bytes(8), keys=(TOMBSTONE,))
+            self.announcer.record_received_delta(delta, now)
 
     def due(self, now: float, suppressed: Callable[[int], bool] = lambda _: False) -> list[Delta]:
         return self.announcer.take_due(self.members, lambda key: SUPPRESS_HOLDERS * suppressed(key), now)
@@ -85,7 +94,7 @@ def test_new_keys_wait_while_the_cluster_is_busy() -> None:
     """While the others send 20 or more deltas per second, even keys without other holders wait for `BATCH_DELAY_S`."""
     bench = Bench(members=100)
     for _ in range(30):
-        bench.announcer.record_received_delta(5.0)
+        bench.announcer.record_received_delta(PEERS_DELTA, 5.0)
     bench.add(range(1), now=5.1)
     assert bench.announcer.next_deadline() == 5.1 + BATCH_DELAY_S
     bench.due(5.1 + BATCH_DELAY_S)
@@ -103,11 +112,53 @@ def test_many_keys_fill_several_deltas() -> None:
     assert [(delta.since, delta.revision) for delta in told] == list(pairwise(revisions))
 
 
-def test_a_suppressed_key_is_not_covered() -> None:
-    """If a delta leaves out a key that many nodes have, it has the earlier keys, but covers only later revisions."""
+def test_a_rare_key_takes_common_ones_along() -> None:
+    """A delta that is sent for one rare key also has the queued keys that many nodes have."""
     bench = Bench()
     bench.add(range(11, 15), now=1.0)
-    assert bench.due(1.001, lambda key: key == 12) == [Delta(ORIGIN, 100, 1, 4, 2, (11, 13, 14))]
+    assert bench.due(1.001, lambda key: key != 12) == [Delta(ORIGIN, 100, 1, 4, 0, (11, 12, 13, 14))]
+
+
+def test_a_suppressed_key_is_not_covered() -> None:
+    """The next delta does not cover the revisions of keys that were not broadcast."""
+    bench = Bench()
+    bench.add(range(11, 13), now=1.0)
+    bench.due(1.001, lambda _: True)
+
+    bench.add(range(13, 15), now=2.0)
+
+    assert bench.due(2.001) == [Delta(ORIGIN, 100, 1, 4, 2, (13, 14))]
+
+
+@pytest.mark.parametrize(
+    ("senders", "age_s", "is_sent"),
+    [
+        pytest.param(range(SUPPRESS_HOLDERS), 1.0, False, id="a rollout"),
+        pytest.param(range(SUPPRESS_HOLDERS - 1), 1.0, True, id="too few peers"),
+        pytest.param([1] * SUPPRESS_HOLDERS, 1.0, True, id="one peer repeats it"),
+        pytest.param(range(SUPPRESS_HOLDERS), RECENT_DELTA_TTL_S, True, id="an earlier rollout"),
+    ],
+)
+def test_only_recent_senders_suppress_a_tombstone(senders: Iterable[int], age_s: float, is_sent: bool) -> None:
+    """However many filters have a tombstone, it is broadcast unless many peers have just done that."""
+    bench = Bench()
+    bench.hear_tombstone(senders, now=20.0 - age_s)
+
+    bench.announcer.add_tombstone(TOMBSTONE, bench.members, now=20.0)
+
+    assert bool(bench.due(20.0 + BATCH_DELAY_S, lambda _: True)) == is_sent
+
+
+@pytest.mark.parametrize("other_keys", [0, MAX_DELTA_KEYS], ids=["alone", "behind a full delta"])
+def test_a_tombstone_needs_no_rare_key_in_its_delta(other_keys: int) -> None:
+    """A tombstone of an earlier rollout is sent at once, also if the new digest's key has gone in another delta."""
+    bench = Bench()
+    bench.hear_tombstone(range(SUPPRESS_HOLDERS), now=1.0)
+    bench.add(range(other_keys), now=60.0)
+
+    bench.announcer.add_tombstone(TOMBSTONE, bench.members, now=60.0)
+
+    assert bench.due(60.0, lambda key: key == TOMBSTONE)[-1].keys == (TOMBSTONE,)
 
 
 def test_there_is_no_delta_for_suppressed_keys_alone() -> None:
@@ -134,14 +185,36 @@ def test_a_node_sends_only_the_burst_while_the_cluster_is_busy() -> None:
     """While the others send many deltas, this node sends only a few. Anti-entropy spreads the remaining keys."""
     bench, sent, now = Bench(members=1000), 0, 1.0
     for _ in range(40):
-        bench.announcer.record_received_delta(now)
+        bench.announcer.record_received_delta(PEERS_DELTA, now)
     for key in range(1000):
         for _ in range(10):
-            bench.announcer.record_received_delta(now)
+            bench.announcer.record_received_delta(PEERS_DELTA, now)
         bench.add(range(key, key + 1), now)
         sent += sum(bool(told.keys) for told in bench.due(now))
         now += 0.2
     assert sent == MAX_BURST_DELTAS
+
+
+def test_a_key_that_found_the_queue_full_is_not_covered() -> None:
+    """If a key is missing between two keys of a delta, the delta covers only the revisions after it."""
+    bench = Bench()
+    for key in range(MAX_BURST_DELTAS):  # without tokens, keys stay in the queue
+        bench.add(range(key, key + 1), now=key / 100)
+        bench.due(key / 100)
+    bench.add(range(1000, 1001 + MAX_QUEUED_KEYS), now=1.0)
+    bench.due(1.0)  # this begins an epoch, so the next full queue does not
+    bench.add(range(2000, 2001), now=1.0)
+    bench.add(range(3000, 3000 + MAX_QUEUED_KEYS), now=5.0)  # the last one finds the queue full
+    for second in range(5, 12):  # a busy gossip adds no further tokens
+        for _ in range(100):
+            bench.announcer.record_received_delta(PEERS_DELTA, second)
+    bench.due(11.0)  # this drops the key 2000, and sends some of the others
+
+    bench.add(range(4000, 4001), now=11.0)
+    last = bench.due(14.9)[-1]
+
+    assert last.keys[-2:] == (3000 + MAX_QUEUED_KEYS - 2, 4000)
+    assert (last.since, last.revision) == (bench.own.revision - 1, bench.own.revision)
 
 
 def test_keys_that_waited_too_long_are_dropped() -> None:
@@ -154,14 +227,16 @@ def test_keys_that_waited_too_long_are_dropped() -> None:
 
 @given(st.lists(st.booleans(), min_size=1, max_size=200))
 def test_deltas_contain_what_they_cover(suppressed: list[bool]) -> None:
-    """A delta contains the key of each revision that it covers."""
+    """A delta contains the key of each revision that it covers. Each rare key is sent once, and each delta has one."""
     bench = Bench()
     bench.add(range(1, len(suppressed) + 1), now=0.0)
     told = bench.due(0.001, lambda key: suppressed[key - 1])
     for delta in told:
         assert set(range(delta.since + 1, delta.revision + 1)) <= set(delta.keys)
         assert delta.since < delta.revision
-    assert [key for delta in told for key in delta.keys] == [i + 1 for i, s in enumerate(suppressed) if not s]
+        assert not all(suppressed[key - 1] for key in delta.keys)
+    rare_keys = [key for delta in told for key in delta.keys if not suppressed[key - 1]]
+    assert rare_keys == [i + 1 for i, s in enumerate(suppressed) if not s]
 
 
 def test_new_keys_are_sent_at_once() -> None:
