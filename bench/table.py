@@ -52,6 +52,7 @@ BENCHMARKS = {
     ),
     "gossip": Benchmark("bench.gossip.cluster", "how fast gossip spreads changes, and finds failures", "--nodes 10"),
     "directory": Benchmark("bench.gossip.directory", "lookups and updates of the directory", "10"),
+    "deltas": Benchmark("bench.gossip.rollout", "the broadcasts of a rollout on thousands of nodes", "--nodes 50 30"),
     "engines": Benchmark(
         "bench.gossip.engines", "our gossip engine beside Serf", "--seconds 2 --changes 2 --simulated 10"
     ),

@@ -1,0 +1,128 @@
+"""Counts the deltas that thousands of nodes broadcast when all of them pull one image.
+
+Method: each node is the product's `Announcer` on a virtual clock, with seed 1. It begins at a random time, and gets 15
+layers within 6 s, and then the tag. A *moved* tag also gives it a tombstone for the old digest.
+
+The real gossip protocol is too slow to simulate for so many nodes. So a broadcast reaches a tenth of the nodes every
+20 ms, which is about as fast as `bench.gossip.cluster` measures, and none is lost. There is no anti-entropy. The bytes
+are those of the deltas' payloads, each counted once; the gossip delivers each of them to a node about 16 times.
+
+Usage: python -m bench.gossip.rollout [--nodes N] [SECONDS ...]
+"""
+
+import argparse
+import heapq
+import random
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from math import inf
+
+from app.directory.announcer import Announcer
+from app.directory.own_filter import OwnFilter
+from app.directory.tombstones import tombstone_of
+from app.directory.versions import Delta, encode_delta, origin_of
+
+_LAYERS = 15
+_ONE_PULL_S = 6.0
+#: The nodes of a group receive a broadcast at the same time.
+_GROUPS = 10
+_GROUP_DELAY_S = 0.02
+
+
+def main() -> None:
+    """Run the rollouts and print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("durations", metavar="SECONDS", type=float, nargs="*", default=[30.0, 300.0])
+    parser.add_argument("--nodes", type=int, default=5000)
+    options = parser.parse_args()
+
+    print("rollout s  tag    deltas  payload kB")
+    for duration_s in options.durations:
+        for tag in ("new", "moved"):
+            deltas = _Rollout(options.nodes).run(duration_s, has_tag_moved=tag == "moved")
+            payload_bytes = sum(len(encode_delta(delta)) for delta in deltas)
+            print(f"{duration_s:9.0f}  {tag:5} {len(deltas):7} {payload_bytes / 1e3:11.1f}", flush=True)
+
+
+class _Node:
+    def __init__(self, number: int, holder_counts: Counter[int], rng: random.Random) -> None:
+        own = OwnFilter(origin_of(f"n{number}"), first_epoch=1)
+        self.announcer = Announcer(own, rng, now=0.0)
+        self.holder_counts = holder_counts  # shared with the other nodes of its group
+        self.tick_at = inf
+
+
+class _Rollout:
+    """A cluster in which all nodes pull one image."""
+
+    def __init__(self, size: int) -> None:
+        self._rng = random.Random(1)
+        self._holder_counts: list[Counter[int]] = [Counter() for _ in range(_GROUPS)]
+        self._nodes = [_Node(number, self._holder_counts[number % _GROUPS], self._rng) for number in range(size)]
+        self._deltas: list[Delta] = []
+
+        self._now = 0.0
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._event_numbers = count()
+
+    def run(self, duration_s: float, *, has_tag_moved: bool) -> list[Delta]:
+        """Let all nodes pull within this time. Returns their deltas, without refreshes."""
+        layers = [self._rng.getrandbits(64) for _ in range(_LAYERS)]
+        tag, new_pair, old_pair = (self._rng.getrandbits(64) for _ in range(3))
+        for node in self._nodes:
+            begins_at = self._rng.uniform(0.0, duration_s - _ONE_PULL_S)
+            for number, layer in enumerate(layers):
+                self._schedule(begins_at + _ONE_PULL_S * number / _LAYERS, partial(self._add_key, node, layer))
+
+            ends_at = begins_at + _ONE_PULL_S
+            self._schedule(ends_at, partial(self._add_key, node, new_pair))
+            if has_tag_moved:
+                self._schedule(ends_at, partial(self._revoke_key, node, old_pair))
+            else:
+                self._schedule(ends_at, partial(self._add_key, node, tag))
+
+        last_batch_at = duration_s + 10.0
+        while self._events and self._events[0][0] <= last_batch_at:
+            self._now, _, action = heapq.heappop(self._events)
+            action()
+        return self._deltas
+
+    def _schedule(self, at: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self._events, (at, next(self._event_numbers), action))
+
+    def _add_key(self, node: _Node, key: int) -> None:
+        node.announcer.add_key(key, node.holder_counts[key], len(self._nodes), self._now)
+        self._plan_tick(node)
+
+    def _revoke_key(self, node: _Node, key: int) -> None:
+        node.announcer.add_tombstone(tombstone_of(key), len(self._nodes), self._now)
+        self._plan_tick(node)
+
+    def _plan_tick(self, node: _Node) -> None:
+        deadline = node.announcer.next_deadline()
+        if deadline < node.tick_at:
+            node.tick_at = deadline
+            self._schedule(deadline, partial(self._tick, node))
+
+    def _tick(self, node: _Node) -> None:
+        node.tick_at = inf
+        for delta in node.announcer.take_due(len(self._nodes), node.holder_counts.__getitem__, self._now):
+            if not delta.is_refresh:
+                self._broadcast(delta)
+        self._plan_tick(node)
+
+    def _broadcast(self, delta: Delta) -> None:
+        self._deltas.append(delta)
+        for turn, group in enumerate(self._rng.sample(range(_GROUPS), _GROUPS), 1):
+            self._schedule(self._now + turn * _GROUP_DELAY_S, partial(self._deliver, delta, group))
+
+    def _deliver(self, delta: Delta, group: int) -> None:
+        self._holder_counts[group].update(delta.keys)
+        for node in self._nodes[group::_GROUPS]:
+            node.announcer.record_received_delta(delta, self._now)
+
+
+if __name__ == "__main__":
+    main()
