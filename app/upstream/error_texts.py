@@ -10,13 +10,15 @@ those of containerd 1.7 to 2.4, and of Go's HTTP client. `tests/integration/test
 """
 
 import re
+from http import HTTPStatus
 from http.client import responses
 
-from app.upstream.result import DIAL_TIMEOUT_ERROR, NO_TLS_ERRORS, CheckReport, CheckResult
+from app.content.values import PullSecret
+from app.upstream.plain_words import plain_words
+from app.upstream.result import CheckReport, CheckResult
 
 #: The error of a check that our own time limit has ended. It does not say which step has taken the time.
 OWN_TIMEOUT = "context deadline exceeded"
-_EXPIRED_ERROR = "x509: certificate has expired"
 
 #: The errors of the steps that follow when the registry has given a digest: the unpacker and the image verifiers.
 _ERROR_AFTER_DIGEST = re.compile(
@@ -58,6 +60,7 @@ _BROKEN_CONNECTION = (
     r"(proxyconnect tcp: |net/http: HTTP/1.x transport connection broken: )?"
     r"((read|write) tcp \S+ (read|write): (connection (reset by peer|timed out)|broken pipe)|(unexpected )?EOF)$"
 )
+_DIAL_TIMEOUT = rf"({_DIAL} \S+|{_LOOKUP}) i/o timeout$"
 _X509 = r"(tls: failed to verify certificate: )?"
 
 #: Patterns for the start of the cause; the first match counts. Apart from the 5xx status, those of failures spell out
@@ -67,11 +70,11 @@ _RESULT_BY_CAUSE = {
     rf"{_STATUS}5\d\d\b": CheckResult.FAILS,
     r"rejecting \d+ byte manifest": CheckResult.WORKS,  # the check has named a large layer
     r"\S+: not found$": CheckResult.LACKS,
-    rf"({_DIAL} \S+|{_LOOKUP}) i/o timeout$": CheckResult.SILENT,
+    _DIAL_TIMEOUT: CheckResult.SILENT,
     r"(net/http|http2): timeout awaiting response headers$": CheckResult.SILENT,
     # The pattern requires "is after", because Go uses the same first words for a certificate that is not valid yet.
     # Such an error points to a wrong clock, and would otherwise count as an outage.
-    rf"{_X509}{_EXPIRED_ERROR} or is not yet valid: current time \S+ is after \S+$": CheckResult.EXPIRED,
+    rf"{_X509}x509: certificate has expired or is not yet valid: current time \S+ is after \S+$": CheckResult.EXPIRED,
     rf"{_X509}x509: ": CheckResult.UNTRUSTED,
     rf"({_DIAL} \S+|{_LOOKUP}) {_NO_WAY}$": CheckResult.UNREACHABLE,
     _BROKEN_CONNECTION: CheckResult.UNREACHABLE,
@@ -82,35 +85,13 @@ _RESULT_BY_CAUSE = {
     # Go reports a proxy's refusal to connect with only the reason phrase.
     r"(Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
 }
+#: containerd's words for a denial without a status. It may use both, and the first says more.
+_DENIAL_WORDS = ("no basic auth credentials", "pull access denied")
 #: If no cause above matches, a denial counts anywhere in the text. If it were missed, `--stale-tags` would give an
 #: image to a denied secret.
-_DENIAL = re.compile(r" 40[13]\b|pull access denied|no basic auth credentials")
-
-#: The words for `CheckReport.error` if there is no status. The first one that containerd's text contains is taken.
-_REPORTED_PHRASES = (
-    "destination policy",
-    "x509: certificate signed by unknown authority",
-    "x509: certificate has expired or is not yet valid",
-    *NO_TLS_ERRORS,
-    "no basic auth credentials",
-    "pull access denied",
-    "TLS handshake timeout",
-    "timeout awaiting response headers",
-    DIAL_TIMEOUT_ERROR,
-    "no such host",
-    "server misbehaving",
-    "connection refused",
-    "connection reset by peer",
-    "no route to host",
-    "network is unreachable",
-    # These need their system call, since words such as "invalid argument" also end errors of other kinds.
-    *(f"connect: {each}" for each in (*_NO_WAY_ERRORS, *_CONNECT_ERRORS)),
-    "unexpected EOF",
-    # Go reports the status of a proxy without its number.
-    *(responses[status] for status in (407, 500, 502, 503, 504)),
-)
-#: The error of these results if no status or phrase says more.
-_DEFAULT_ERRORS = {CheckResult.UNTRUSTED: "x509: certificate not accepted", CheckResult.SILENT: "timeout"}
+_DENIAL = re.compile("|".join([r" 40[13]\b", *_DENIAL_WORDS]))
+#: Go's words when it expects TLS, and the host speaks something else.
+_NO_TLS_ERRORS = ("server gave HTTP response to HTTPS client", "first record does not look like a TLS handshake")
 
 
 def read_result(text: str) -> CheckResult:
@@ -133,22 +114,39 @@ def read_result(text: str) -> CheckResult:
     return CheckResult.ERRS if steps else CheckResult.UNKNOWN
 
 
-def make_report(result: CheckResult, text: str) -> CheckReport:
-    """Return the report for this result, with standard words in place of containerd's error `text`."""
-    if result is CheckResult.EXPIRED:
-        return CheckReport(result, _EXPIRED_ERROR)
+def make_report(result: CheckResult, text: str, secret: PullSecret | None) -> CheckReport:
+    """Return the report for this result, with the cause in containerd's error `text`. `secret` is the check's."""
     if result in (CheckResult.WORKS, CheckResult.LACKS, CheckResult.UNKNOWN):
         return CheckReport(result)
+    if text == OWN_TIMEOUT:
+        return CheckReport(result, "timeout")
+
+    steps = _RESOLVE_STEPS.match(text)
+    cause = text[steps.end() :] if steps else text
 
     # Take only the number of a status, since the registry chooses the words behind it.
-    if status_match := re.search(r": ([45][0-9][0-9])(?: |$)", text):
-        status = int(status_match[1])
-        return CheckReport(result, f"{status} {responses.get(status, '')}".rstrip())
+    _, _, behind_status = cause.partition("status")
+    if status_match := re.search(r": ([1-9][0-9][0-9])(?: |$)", behind_status):
+        return CheckReport(result, _describe_status(int(status_match[1])))
 
-    for phrase in _REPORTED_PHRASES:
-        if phrase in text:
-            return CheckReport(result, phrase)
-    return CheckReport(result, _DEFAULT_ERRORS.get(result, ""))
+    # containerd goes on to say that the repository "does not exist", which is only its guess.
+    for words in _DENIAL_WORDS:
+        if words in cause:
+            return CheckReport(result, words)
+
+    return CheckReport(
+        result,
+        plain_words(cause, secret),
+        lacks_tls=cause.endswith(_NO_TLS_ERRORS),
+        accepts_no_connection=bool(re.match(_DIAL_TIMEOUT, cause)),
+    )
+
+
+def _describe_status(status: int) -> str:
+    # This 404 is not about the image, but comes from a token service, for example. "Not Found" would mislead.
+    if status == HTTPStatus.NOT_FOUND:
+        return "status 404"
+    return f"{status} {responses.get(status, '')}".rstrip()
 
 
 def may_deny_secret(text: str) -> bool:

@@ -4,11 +4,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-#: Go's words when it gives up connecting to a host.
-DIAL_TIMEOUT_ERROR = "i/o timeout"
-#: Go's words when it expects TLS, and the host speaks something else.
-NO_TLS_ERRORS = ("server gave HTTP response to HTTPS client", "first record does not look like a TLS handshake")
-
 
 class CheckResult(Enum):
     """What happened in a check; read each as "the registry ...". The names appear in the debug log."""
@@ -52,14 +47,18 @@ class CheckReport:
     """The result of a check, with its details."""
 
     result: CheckResult
-    #: The error in standard words, such as `502 Bad Gateway`, and never in words that the registry has chosen. Empty
-    #: for the registry's own 404, and if we have no words for it.
+    #: The cause for people to read: a status such as `502 Bad Gateway`, or the `plain_words` of containerd's error.
+    #: Empty for the registry's own 404. Nothing may be decided by this text, since it can lack any word.
     error: str = ""
     #: Whether this is the report of a host that `may_serve_others`, while another host's check has failed.
     has_failing_host: bool = False
     #: Whether the check had to ask for a random name instead of the pull's own; see `check.py`. It matters only for
     #: failures, and is not set for `RESPONDS`.
     is_for_random_name: bool = field(default=False, compare=False)
+    #: Whether containerd has expected TLS, and the host speaks something else.
+    lacks_tls: bool = False
+    #: Whether containerd has given up connecting to the host. After any other timeout, it may only be busy.
+    accepts_no_connection: bool = False
 
     @property
     def is_host_usable(self) -> bool:
@@ -67,12 +66,7 @@ class CheckReport:
 
         k3s writes such a host: it adds an `https://` URL behind each registry that has no TLS.
         """
-        return self.result is not CheckResult.UNTRUSTED and self.error not in NO_TLS_ERRORS
-
-    @property
-    def accepts_no_connection(self) -> bool:
-        """Whether containerd has given up connecting to the host. After any other timeout, it may only be busy."""
-        return self.error == DIAL_TIMEOUT_ERROR
+        return self.result is not CheckResult.UNTRUSTED and not self.lacks_tls
 
     @property
     def may_serve_others(self) -> bool:

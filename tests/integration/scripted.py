@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any, Self
 
 import gevent
+from gevent import GreenletExit
 from gevent.event import Event
 from gevent.pywsgi import WSGIHandler, WSGIServer
 
@@ -40,6 +41,8 @@ IDENTITY_TOKEN = "identity"
 MEMBER, GUEST = "Bearer member", "Bearer guest"
 #: In place of a fault's status: the registry never responds.
 HANG = 0
+#: The same for a connection that it closes without a response, and for a response that is no HTTP.
+CLOSE, GARBAGE = 1, 2
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 _PORTS = count(6000)
 
@@ -157,6 +160,11 @@ class ScriptedRegistry:
         reply = self._reply(request)
         if reply.status == HANG:
             Event().wait()
+        if reply.status in (CLOSE, GARBAGE):
+            if reply.status == GARBAGE:  # it repeats the password, which must not get into an error
+                environ["socket"].sendall(f"HTTP/1.1 200 OK\r\n {LOGIN.partition(':')[2]} not found\r\n\r\n".encode())
+            environ["socket"].shutdown(socket.SHUT_RDWR)
+            raise GreenletExit
         length = "Content-Length", str(len(reply.body))
         start_response(f"{reply.status} {responses[reply.status]}", [*reply.headers.items(), length])
         return [] if request.method == "HEAD" else [reply.body]
@@ -204,7 +212,7 @@ class _TlsHandler(WSGIHandler):
     def get_environ(self) -> dict[str, Any]:
         is_tls = isinstance(self.socket, ssl.SSLSocket)
         tls = f"{self.socket.cipher()}, client certificate {self.socket.getpeercert()}" if is_tls else ""
-        return super().get_environ() | {"tls": tls}
+        return super().get_environ() | {"tls": tls, "socket": self.socket}
 
 
 class _QuietServer(WSGIServer):

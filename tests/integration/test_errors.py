@@ -14,6 +14,8 @@ from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from lab.nodes.waiting import eventually
 from tests.integration.scripted import (
+    CLOSE,
+    GARBAGE,
     HOST,
     TRUSTED,
     UNTRUSTED,
@@ -74,6 +76,27 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
             errors = at_once(lambda case, at=at: attempt(at, *case).message, list(cases))
             pairs = zip(cases.values(), errors, strict=True)
             assert [error for cause, error in pairs if not re.search(cause, error) or "maybe" in error] == []
+
+
+@pytest.mark.parametrize("repository", ["public", "basic"])
+@pytest.mark.parametrize(
+    ("fault", "cause"), [(CLOSE, "EOF"), (GARBAGE, "malformed MIME header")], ids=["closed", "garbage"]
+)
+def test_errors_without_a_status(shared_lab: Lab, repository: str, fault: int, cause: str) -> None:
+    """The pod reads any cause, also behind a login. The mirror passes on neither the password nor "not found"."""
+    _, node, bare = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        name, _ = registry.push(repository)
+        registry.faults = {"/manifests/": fault}
+
+        without, error = (attempt(at, name).message for at in (bare, node))
+
+    assert cause in without
+    assert cause in error
+    if repository == "basic":  # only there has the registry received the password
+        _, _, own_words = error.partition("rykte:")
+        assert LOGIN.partition(":")[2] not in own_words
+        assert "not found" not in own_words
 
 
 def test_errors_of_a_digest(shared_lab: Lab) -> None:

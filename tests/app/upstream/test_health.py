@@ -156,9 +156,10 @@ def test_an_outage_behind_the_login_is_reported() -> None:
     assert (health.outage_report(16), health.has_outage(TAG, "a", 16)) == (None, False)
 
 
-@pytest.mark.parametrize(("error", "others_hang"), [("timeout", False), ("i/o timeout", True)])
-def test_a_random_name_that_hangs(error: str, others_hang: bool) -> None:
+@pytest.mark.parametrize("accepts_no_connection", [False, True])
+def test_a_random_name_that_hangs(accepts_no_connection: bool) -> None:
     """A cache may hang only for tags that it lacks. Other pulls skip it only if it accepts no connections."""
     health = failing()
-    health.record_check(TAG, ANONYMOUS, CheckReport(SILENT, error, is_for_random_name=True), 0, 60)
-    assert (health.has_slow_outage(TAG, 60), health.has_slow_outage(OTHER, 60)) == (True, others_hang)
+    report = CheckReport(SILENT, is_for_random_name=True, accepts_no_connection=accepts_no_connection)
+    health.record_check(TAG, ANONYMOUS, report, 0, 60)
+    assert (health.has_slow_outage(TAG, 60), health.has_slow_outage(OTHER, 60)) == (True, accepts_no_connection)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from app.content.values import PullSecret
 from app.upstream.error_texts import OWN_TIMEOUT, make_report, may_deny_secret, read_result
 from app.upstream.result import UNKNOWN, WORKS, CheckReport, CheckResult, combine_hosts
 
@@ -9,6 +10,7 @@ _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.
 _LOOKUP = "dial tcp: lookup a.test on [::1]:53"
 _STATUS = "unexpected status from HEAD request to https://a.test/v2/app/manifests/v1"
 _STARTS = ["failed to resolve image", 'failed to pull and unpack image "x": failed to resolve reference "x"']
+_DENIED = "pull access denied, repository does not exist or may require authorization"
 _DATES = "x509: certificate has expired or is not yet valid: current time 2026-06-01T00:00:00Z"
 
 
@@ -56,17 +58,22 @@ def test_errors(error: str, result: CheckResult) -> None:
         ("unexpected status: 522 ", "522"),
         ("unexpected status: 403 Forbidden - Server message: upstream: 502 Bad Gateway", "403 Forbidden"),
         ("Proxy Authentication Required", "Proxy Authentication Required"),
-        ("net/http: TLS handshake timeout", "TLS handshake timeout"),
-        ("dial tcp 10.0.0.1:443: connect: connection refused", "connection refused"),
-        ("x509: certificate is valid for evil.test, not a.test", "x509: certificate not accepted"),
+        ("unexpected status: 304 Visit evil", "304 Not Modified"),
+        ("failed to authorize: failed to fetch anonymous token: unexpected status: 404 Not Found", "status 404"),
         ("a.test/app:v1: not found", ""),
-        ("words of a later release", ""),
+        (f"{_DENIED}: server message: insufficient_scope: authorization failed", "pull access denied"),
+        (f"{_DENIED}: authorization failed: no basic auth credentials", "no basic auth credentials"),
+        ("EOF", "EOF"),
+        ("net/http: TLS handshake timeout", "net/http: TLS handshake timeout"),
+        ("dial tcp 10.0.0.1:443: connect: connection refused", "dial tcp ... connect: connection refused"),
+        ("words of a later release", "words of a later release"),
+        ("a limit of a later release: 100 redirects", "a limit of a later release: 100 redirects"),
     ],
 )
 def test_reports(error: str, reported: str) -> None:
-    """A report has the status and its standard phrase, but never words that the registry has chosen."""
+    """A report has a status in its standard words, our short words for a denial, or else the cause's plain words."""
     text = f"{_HEAD.format('v1')}: {error}"
-    assert make_report(read_result(text), text).error == reported
+    assert make_report(read_result(text), text, None).error == reported
 
 
 @pytest.mark.parametrize(
@@ -90,7 +97,7 @@ def test_the_kernel_knows_no_way(step: str, words: str) -> None:
     """Each such errno counts towards an outage and is reported, but not if it comes from another call."""
     text = f"{_HEAD.format('v1')}: {step}: connect: {words}"
     assert read_result(text) is CheckResult.UNREACHABLE
-    assert make_report(CheckResult.UNREACHABLE, text).error.endswith(words)
+    assert make_report(CheckResult.UNREACHABLE, text, None).error.endswith(words)
     assert read_result(f"{_HEAD.format('v1')}: {step}: socket: {words}") is CheckResult.ERRS
 
 
@@ -179,7 +186,7 @@ def test_the_error_of_a_later_step(error: str, result: str) -> None:
 
 def test_our_own_timeout() -> None:
     """The time limit of a check is reported as a timeout."""
-    assert make_report(read_result(OWN_TIMEOUT), OWN_TIMEOUT) == CheckReport(CheckResult.SILENT, "timeout")
+    assert make_report(read_result(OWN_TIMEOUT), OWN_TIMEOUT, None) == CheckReport(CheckResult.SILENT, "timeout")
 
 
 @pytest.mark.parametrize(
@@ -192,7 +199,7 @@ def test_a_broken_connection_may_refuse_a_secret(error: str) -> None:
 
 def _report(error: str) -> CheckReport:
     text = f"{_HEAD.format('v1')}: {error}"
-    return make_report(read_result(text), text)
+    return make_report(read_result(text), text, None)
 
 
 @pytest.mark.parametrize(
@@ -235,7 +242,26 @@ def test_a_refusal_beside_a_failing_host(other: str, is_failing: bool) -> None:
 
 def test_a_busy_cache_before_a_blocked_registry() -> None:
     """If one host accepts connections and hangs, dropped packets to another don't earn later pulls a short check."""
-    busy = make_report(CheckResult.SILENT, "net/http: timeout awaiting response headers")
-    blocked = make_report(CheckResult.SILENT, "dial tcp 192.0.2.1:443: i/o timeout")
+    busy = _report("net/http: timeout awaiting response headers")
+    blocked = _report("dial tcp 192.0.2.1:443: i/o timeout")
     assert combine_hosts([blocked, blocked]).accepts_no_connection
     assert not combine_hosts([busy, blocked]).accepts_no_connection
+
+
+@pytest.mark.parametrize(
+    ("error", "accepts_no_connection", "is_host_usable"),
+    [
+        ("dial tcp 192.0.2.1:443: i/o timeout", True, True),
+        (f"{_LOOKUP}: read udp [::1]:4->[::1]:53: i/o timeout", True, True),
+        ("read tcp 10.0.0.2:1->10.0.0.1:443: i/o timeout", False, True),
+        ("http: server gave HTTP response to HTTPS client", False, False),
+        ("unexpected status: 502 upstream: server gave HTTP response to HTTPS client", False, True),
+    ],
+)
+def test_the_shown_words_decide_nothing(error: str, accepts_no_connection: bool, is_host_usable: bool) -> None:
+    """What a report says about its host holds even if a tenant's password hides all words of the cause."""
+    text = f"{_HEAD.format('v1')}: {error}"
+
+    report = make_report(read_result(text), text, PullSecret("id", "user", password=error))
+
+    assert (report.accepts_no_connection, report.is_host_usable) == (accepts_no_connection, is_host_usable)
