@@ -128,6 +128,11 @@ class GrowingFile:
         return self.is_private or closed_for_s > _RENAME_TIMEOUT_S
 
     @property
+    def is_closed_by_writer(self) -> bool:
+        """Whether containerd has closed the file, and has not written to it since."""
+        return self.writer_closed_at < inf
+
+    @property
     def is_private(self) -> bool:
         """Whether other nodes must not wait for this download, although containerd continues it."""
         return self.watch_id in self._watcher.private_watches

@@ -97,7 +97,7 @@ class DownloadFollower:
         return None
 
     def _follow_file(self, ingest: Ingest, download: ReportedDownload) -> _FileEnd:
-        # A node that was too slow as the image's root must not become a parent either.
+        # A node that has handed over as the image's root must not become a parent either.
         pull = self._roots.pull_of(ingest.digest, download.registry)
         if self._roots.is_handed_over(pull):
             return _FileEnd.GIVEN_UP
@@ -117,6 +117,11 @@ class DownloadFollower:
                 is_deleted = os.fstat(open_file.fileno()).st_nlink == 0
                 if not is_deleted or stored_size(self._store, ingest.digest) is not None:
                     return _FileEnd.MAYBE_COMPLETE
+
+            # If containerd has closed a file with all bytes and not stored it, the bytes were probably wrong.
+            is_whole = os.fstat(open_file.fileno()).st_size == ingest.total
+            if is_whole and watch.is_closed_by_writer:
+                self._step_down.stop_sharing_if_to_blame(ingest.digest, download)
         return _FileEnd.GIVEN_UP
 
     def _report_until_given_up(self, ingest: Ingest, download: ReportedDownload, watch: GrowingFile) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from app.background import BackgroundTask
 from app.content.growth import GrowthWatcher
 from app.content.store import ContentStore
+from app.directory.service import DirectoryService
 from app.herd.client import CoordinatorClient
 from app.herd.members import SharingMembers
 from app.herd.messages import PREFIX
@@ -39,6 +40,7 @@ class HerdService:
         clock: Callable[[], float],
         metrics: Metrics,
         *,
+        directory: DirectoryService,
         is_on: bool,
     ) -> None:
         self._is_on = is_on
@@ -51,7 +53,9 @@ class HerdService:
         # The reporter needs the client, which needs the server, which needs the reporter. The lambda breaks that cycle.
         server = CoordinatorServer(self._members, peers, lambda query: self._reporter.answer_root_query(query), clock)
         client = CoordinatorClient(self._members, peers, server, clock)
-        self._reporter: Reporter = Reporter(store, pulls, self._roots, self._growth, self._members, client, clock)
+        self._reporter: Reporter = Reporter(
+            store, pulls, self._roots, self._growth, self._members, directory, client, clock
+        )
         self._link_services = LinkServices(
             self._members, client, pulls, self._roots, paces, self._reporter, clock, metrics
         )

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from app.content.growth import GrowthWatcher
 from app.content.store import ContentStore
 from app.content.values import Ingest
+from app.directory.service import DirectoryService
 from app.herd import settings
 from app.herd.client import CoordinatorClient
 from app.herd.download import ReportedDownload
@@ -50,6 +51,7 @@ class Reporter:
     _roots: Roots
     _growth: GrowthWatcher
     _members: SharingMembers
+    _directory: DirectoryService
     _client: CoordinatorClient
     _clock: Callable[[], float]
 
@@ -61,7 +63,9 @@ class Reporter:
         #: Until this time, a download that began before this process may be running, although it has not grown yet.
         self._resuming_until = 0.0
 
-        step_down = StepDown(self._store, self._roots, self._growth, self._members, self.children, self.greenlets)
+        step_down = StepDown(
+            self._store, self._roots, self._growth, self._members, self._directory, self.children, self.greenlets
+        )
         self._follower = DownloadFollower(
             self._store, self._pulls, self._roots, self._growth, step_down, self._send_report, self._clock
         )

@@ -119,6 +119,28 @@ def test_a_download_from_before_a_power_cut(herd: Lab) -> None:
     resumed.outcome()
 
 
+def test_the_downloading_node_gets_wrong_bytes(herd: Lab) -> None:
+    """After its first attempt, the other nodes no longer copy from it, although it begins its retry before them."""
+    name, (bad, *others) = f"herd/{herd.release.label}-wrong", herd.nodes.values()
+    image = Image.of(name, *_LAYERS[:2])
+    herd.upstream.push(image, name, "v1")
+    herd.upstream.namespace.slow_down(_UPLINK_MEGABIT_PER_S // 4)  # the layers take 5 s
+    downloads = bad.containerd.content / "ingest"
+
+    # The config is smaller than this offset, and so stays right.
+    with herd.upstream.refusing(bad.namespace, 3 * MEBIBYTE, "/blobs/", kind="flip"):
+        assert "unexpected commit digest" in bad.try_pull(f"{name}:v1", timeout_s=240).message
+        eventually(lambda: b"did not store its download" in bad.rykte.process.log.read_bytes(), 20, "the node warns")
+        retry = bad.start_pull(f"{name}:v1", timeout_s=240)
+        eventually(lambda: any(each.stat().st_size > MEBIBYTE for each in downloads.glob("*/data")), 60, "it has begun")
+        pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
+        errors = [pull.outcome().message for pull in pulls]
+        bad.finish_pull(retry)
+
+    assert errors == ["", ""]
+    assert all(node.has_whole(image) for node in others)
+
+
 def test_the_downloading_node_fails(herd: Lab) -> None:
     """If the downloading node's containerd is killed, no other pull fails. Before, the status shows who copies."""
     (root, *others), uplink = herd.nodes.values(), herd.upstream.namespace

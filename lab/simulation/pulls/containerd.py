@@ -118,7 +118,7 @@ def _write(path: Path, text: str) -> None:
 class Writer:
     """The file of a download. It continues the file that a cancelled pull has left."""
 
-    def __init__(self, directory: Path, blob: Blob) -> None:
+    def __init__(self, directory: Path, blob: Blob, *, writes_wrong_bytes: bool) -> None:
         self.blob, self.path = blob, directory / "data"
         if not directory.exists():
             directory.mkdir()
@@ -128,16 +128,21 @@ class Writer:
         self.received = self._written = os.fstat(self._file).st_size
         self.early_ends = 0
         self._tail = b""
+        self._writes_wrong_bytes = writes_wrong_bytes
 
-    def add(self, pieces: list[memoryview]) -> None:
+    def add(self, pieces: list[memoryview], *, is_damaged: bool) -> None:
+        """Write the next bytes. With `is_damaged`, the last byte of a layer is wrong."""
         blob = self.blob
         for piece in pieces:
             self._tail += piece[max(0, blob.zeros - self.received) :]
             self.received += len(piece)
         if self.received == blob.size:
+            if is_damaged and blob.ref.startswith("layer-"):
+                self._tail = self._tail[:-1] + b"?"
+            if self._tail == blob.tail or self._writes_wrong_bytes:
+                os.pwrite(self._file, self._tail, blob.zeros)
             if self._tail != blob.tail:
                 raise PullFailed(f"{blob.digest} has wrong bytes")
-            os.pwrite(self._file, blob.tail, blob.zeros)
         elif (size := min(self.received, blob.zeros) // _PIECE_BYTES * _PIECE_BYTES) > self._written:
             os.ftruncate(self._file, size)
             self._written = size
@@ -189,6 +194,8 @@ class Containerd:
         self._lease_ids = count()
         self.checks = 0
         self.checks_with_secret = 0
+        #: Each layer from one of these addresses arrives with a wrong byte.
+        self.damaged_sources: set[tuple[str, int]] = set()
         self._fsyncs = Slots()
         self._unpacked: set[str] = set()
         self._flushed_at = 0.0  # when the disk will have written all that is in the page cache
@@ -420,7 +427,8 @@ class Containerd:
             if not file.exists():
                 leased.append(blob.ref)
                 self.ingests[blob.ref] = None
-                with closing(Writer(self.root / "ingest" / file.name, blob)) as writer:
+                directory = self.root / "ingest" / file.name
+                with closing(Writer(directory, blob, writes_wrong_bytes=self.host.writes_wrong_bytes)) as writer:
                     while writer.received < blob.size:
                         self._download(job, writer)
                     if self.host.waits_for_fsync:
@@ -471,7 +479,7 @@ class Containerd:
             for _ in _read(response.connection, skipped):
                 pass
             for pieces in _read(response.connection, stop - start, start):
-                writer.add(pieces)
+                writer.add(pieces, is_damaged=response.address in self.damaged_sources)
                 self._wait_for_disk(sum(map(len, pieces)))
                 writer.early_ends = 0
                 job.attempt.has_layer_bytes |= blob.ref.startswith("layer-")

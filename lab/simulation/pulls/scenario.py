@@ -85,6 +85,9 @@ class Host:
     #: After a failed attempt, containerd deletes the blobs that no image and no running pull has, as a real one does.
     #: Otherwise the model keeps them, and a retry requests no manifest.
     deletes_unused_blobs: bool = False
+    #: containerd writes all of a blob before it rejects wrong bytes, as a real one does, so children copy them too.
+    #: Otherwise the model leaves out the last piece.
+    writes_wrong_bytes: bool = False
     #: Another namespace has the same blobs, so their files stay when the images are removed.
     shares_blobs: bool = False
     #: The size of a disk that has only the blobs. With 0, the mirror measures the real disk.
@@ -170,6 +173,8 @@ class Mishap(Enum):
     BLOCK = "the machine can't reach the registry"
     REFUSE = "the registry refuses to send blobs to the machine"
     LIE = "the mirror sends wrong bytes"
+    GARBLE = "the registry's layers reach the machine with a wrong byte"
+    DAMAGE = "all layers reach containerd with a wrong byte, as with bad memory"
     SLOW = "the link has a tenth of its speed"
     CRAWL = "the link has a hundredth of its speed"
     QUEUE = "a full queue makes each round trip take more than a second"
@@ -180,7 +185,16 @@ class Mishap(Enum):
 
 
 #: The seeds don't draw these for a rollout.
-_NOT_DRAWN = Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE, Mishap.DISCARD, Mishap.QUEUE, Mishap.CRAWL
+_NOT_DRAWN = (
+    Mishap.REFUSE,
+    Mishap.LIE,
+    Mishap.GARBLE,
+    Mishap.DAMAGE,
+    Mishap.REMOVE,
+    Mishap.DISCARD,
+    Mishap.QUEUE,
+    Mishap.CRAWL,
+)
 
 
 @dataclass(frozen=True)

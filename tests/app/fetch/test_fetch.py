@@ -25,7 +25,9 @@ def sharing(*behaviours: Behaviour) -> Iterator[RelayBench]:
     """Yield a bench that shares downloads. No member coordinates them, unless the test gives it the tag `herd`."""
     with relay(*behaviours) as bench:
         parts = bench.peers, bench.directory.membership, bench.store, bench.pulls
-        bench.source.herd = HerdService(*parts, PullPaces(), bench.clock, bench.metrics, is_on=True)
+        bench.source.herd = HerdService(
+            *parts, PullPaces(), bench.clock, bench.metrics, directory=bench.directory, is_on=True
+        )
         try:
             yield bench
         finally:
