@@ -63,7 +63,7 @@ def _fragments(text: str) -> set[str]:
 
     Case and punctuation don't count. So we also find a secret that is cut off, or has become a header's name.
     """
-    fragments = set()
+    fragments: set[str] = set()
     for word in re.sub(r"[^a-z0-9\s]", "", text.lower()).split():
         last_start = max(0, len(word) - _FRAGMENT_LENGTH)
         fragments.update(word[start : start + _FRAGMENT_LENGTH] for start in range(last_start + 1))
