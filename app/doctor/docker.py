@@ -7,7 +7,6 @@ for the test pull.
 Source: the Docker Engine API (`/info`, `/images/create`), and `daemon/hosts.go` of Moby 28.
 """
 
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -17,14 +16,12 @@ from urllib.parse import urlencode
 
 import gevent
 import msgspec
-import tomli_w
 from gevent import socket
 
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import Finding, join_names
-from app.hosts.lookup import hosts_file
-from app.hosts.registries import Registry
-from app.hosts.schema import WRITTEN_BY_RYKTE
+from app.doctor.hosts_file import InspectedFile, read_file_for, url_authority
+from app.hosts.schema import WRITTEN_BY_RYKTE, connection_options, server_options
 
 #: The namespace of containerd in which Docker keeps its images.
 DOCKER_NAMESPACE = "moby"
@@ -90,31 +87,48 @@ def _find_ignored_settings(config: _RegistryConfig, certs_dir: Path) -> list[str
 
     indexes = config.index_configs or {}
     for registry, index in indexes.items():
-        # An insecure registry has no TLS, or a certificate that the host does not trust. A hosts.toml allows for that
-        # by an http URL, by `skip_verify`, or by a line that sets `ca`.
-        equivalents = [f"http://{registry}", "skip_verify", "\nca = "]
-        if not index.secure and _is_overridden(certs_dir, registry, equivalents):
+        file = read_file_for(certs_dir, registry)
+        if not index.secure and _names_our_mirror(file) and not _allows_insecure_registry(file, registry):
             ignored_settings.append(f"{registry} in insecure-registries")
 
+    hub_file = read_file_for(certs_dir, "docker.io")
     for url in config.mirrors or ():
-        if _is_overridden(certs_dir, "docker.io", equivalents=[url.rstrip("/")]):
+        if _names_our_mirror(hub_file) and not _names_address(hub_file, url):
             ignored_settings.append(f"{url} in registry-mirrors")
 
     return ignored_settings
 
 
-def _is_overridden(certs_dir: Path, registry: str, equivalents: Sequence[str]) -> bool:
-    """Return whether the registry's hosts.toml names our mirror, and contains none of the texts in `equivalents`."""
-    try:
-        document = tomllib.loads(hosts_file(certs_dir, Registry(registry, server=None)).read_text())
-    except (OSError, ValueError, RecursionError):
-        return False
+def _names_our_mirror(file: InspectedFile) -> bool:
+    tables = [file.document, *file.document.get("host", {}).values()]
+    return any(table.get(WRITTEN_BY_RYKTE) for table in tables)
 
-    # The settings may be at the top or in any host's table, and a URL may be a value or a table's name. So we search
-    # the text. Writing it anew drops the operator's comments and indents, so that each option follows a newline.
-    text = "\n" + tomli_w.dumps(document)
-    names_our_mirror = WRITTEN_BY_RYKTE in text
-    return names_our_mirror and not any(replacement in text for replacement in equivalents)
+
+def _allows_insecure_registry(file: InspectedFile, registry: str) -> bool:
+    """Return whether Docker can reach a registry that has no TLS, or a certificate that the host does not trust."""
+    # The options of a cache don't apply to the registry. The server counts under any name, since it takes the
+    # registry's place.
+    ways_to_registry = [(file.server or registry, server_options(file.document))]
+    for url, options in file.document.get("host", {}).items():
+        if url_authority(url).removesuffix(":443") == registry.removesuffix(":443"):
+            ways_to_registry.append((url, options))
+
+    for url, options in ways_to_registry:
+        turned_on = connection_options(options)
+        if url.startswith("http://") or turned_on.get("skip_verify") or turned_on.get("ca"):
+            return True
+    return False
+
+
+def _names_address(file: InspectedFile, url: str) -> bool:
+    """Return whether this URL is a host or the server of the file, in any of its usual spellings."""
+    named_urls = [*file.hosts, file.server or ""]
+    return _plain_address(url) in map(_plain_address, named_urls)
+
+
+def _plain_address(url: str) -> str:
+    """Leave out what containerd adds by default: `https://a.test/v2/` becomes `a.test`."""
+    return url.removeprefix("https://").rstrip("/").removesuffix("/v2")
 
 
 @dataclass(frozen=True, slots=True)
