@@ -55,7 +55,7 @@ def insert_blocks(settings: bytes, original: FileSnapshot | None, *, is_restrict
         is_reversible = operators_text(content) == text
         if is_reversible and meaning_of(content) == meaning_of(settings):
             return content
-    raise MirrorError("a hosts.toml is left as it is, because its settings can't be repeated: simplify them")
+    raise MirrorError("its settings can't be repeated: simplify them")
 
 
 def _possible_forms(text: bytes, settings: bytes, comments: bytes) -> Iterator[bytes]:

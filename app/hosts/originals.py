@@ -113,8 +113,8 @@ class OriginalsFinder:
             path = Path(os.path.realpath(path.parent / file.link))
             must_exist = path
         raise MirrorError(
-            f"{start} is left as it is, because a link leads to {os.path.realpath(must_exist)}, which can't be seen"
-            " here: replace the link by a copy"
+            f"a link leads from {start} to {os.path.realpath(must_exist)}, which can't be seen here:"
+            " replace the link by a copy"
         )
 
     def _is_shared(self, directory: RegistryDirectory) -> bool:

@@ -232,7 +232,7 @@ def test_mirror_add_with_an_invalid_file(tmp_path: Path) -> None:
         0,
         [f"written {tmp_path}/_default", f"kept {tmp_path}/docker.io"],
     )
-    assert f"note: {tmp_path}/docker.io/hosts.toml is left as it is" in result.stderr
+    assert f"note: {tmp_path}/docker.io/hosts.toml gets no mirror: " in result.stderr
 
 
 def test_mirror_add_with_a_second_mirror(tmp_path: Path) -> None:

@@ -327,7 +327,7 @@ def test_unusable_file(content: bytes) -> None:
 @pytest.mark.parametrize("content", _BROKEN)
 def test_invalid_default(content: bytes) -> None:
     """If the file in `_default` is invalid for us, no registry's file hides it: containerd may be able to read it."""
-    with pytest.raises(MirrorError, match="left as it is"):
+    with pytest.raises(MirrorError, match="p is invalid"):
         _parsed(path="p", content=content, copied_from=DEFAULT)
 
 
