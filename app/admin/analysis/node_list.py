@@ -172,7 +172,9 @@ def _diagnosis_of(entry: ReportEntry[DiagnosisInfo]) -> DiagnosisInfo:
         return entry.report
 
     # A node that does not respond has a fault. In the other cases, we only don't know how it is.
-    reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
+    reason = entry.problem or (
+        "its response has not arrived yet: raise the --timeout of `rykte doctor`, or the parameter `wait` of the API"
+    )
     if entry.state in (NodeState.FAILED, NodeState.UNREACHABLE):
         return DiagnosisInfo(findings=[FindingInfo.of(Finding("node-unreachable", reason))], skipped=[])
     return DiagnosisInfo(findings=[], skipped=[SkippedTopic(Topic.NODE, reason)])

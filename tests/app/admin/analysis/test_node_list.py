@@ -4,8 +4,11 @@ import time
 
 from msgspec.structs import replace
 
-from app.admin.documents import FindingInfo, Sample, Traffic
+from app.admin.analysis.node_list import list_diagnoses
+from app.admin.documents import DiagnosisInfo, FindingInfo, Sample, Traffic
+from app.admin.reporting.collector import ReportEntry
 from app.doctor.diagnosis import Finding
+from gossip.membership import Member, MemberState
 from tests.app.admin.fleet import FleetOf, change, get
 
 
@@ -75,3 +78,14 @@ def test_a_node_that_blames_all_others(fleet_of: FleetOf) -> None:
     nodes = get(fleet, "nodes", scope="cluster")["nodes"]
     assert len(nodes) == 30
     assert sum(len(each["findings"]) for each in nodes if each["node"] != "node-1") == 100
+
+
+def test_advice_for_a_late_diagnosis() -> None:
+    """Both the API's clients and `rykte doctor` show this text, so it names what each of them can change."""
+    late_entry: ReportEntry[DiagnosisInfo] = ReportEntry(Member("late", "10.0.0.1", 7946, MemberState.ALIVE, {}))
+
+    (diagnosis,) = list_diagnoses([late_entry]).nodes
+
+    (skipped,) = diagnosis.skipped
+    assert "--timeout of `rykte doctor`" in skipped.reason
+    assert "`wait` of the API" in skipped.reason
