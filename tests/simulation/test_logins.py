@@ -184,3 +184,45 @@ def test_a_hang_behind_the_login_with_an_old_containerd(simulator: Simulator) ->
     outcome = run(simulator, Host(OLD), [POD], hang, looks_s=[AT_S + 105, AT_S + 490, AT_S + 510])
     assert images(outcome) == [["new"]]
     assert states(outcome) == ["down", "down", "up"]
+
+
+#: These tests fail if a request's check is short in a hang. The model's check without a secret needs one response, so
+#: 3 s would catch only a limit below today's `SHORT_CHECK_TIMEOUT_S`. A real login with a token needs three responses.
+slow_responses = pytest.mark.parametrize("response_s", [3, 7])
+
+
+@slow_responses
+def test_a_tenants_hanging_repository(simulator: Simulator, response_s: float) -> None:
+    """While one repository of a slow registry hangs, others give their new image, and only to pods with a secret."""
+    # Both pods come after the hang has been proved. They come together, since any response of the registry ends it.
+    tenant = Pull(host=1, image="tenant", at_s=AT_S, by_tag=True, max_failures=1)
+    without_secret = replace(POD, at_s=AT_S + 50, secret=Secret.NONE, max_failures=1)
+    neighbour = replace(POD, at_s=AT_S + 50)
+    hang = RegistryFault(status=None, at_s=AT_S - 1, for_s=FOREVER_S, path="/tenant/")
+
+    outcome = run(
+        simulator,
+        Host(NEW),
+        [tenant, without_secret, neighbour],
+        hang,
+        images=[*IMAGES, Image("tenant", layers=[1000])],
+        first_byte_s=response_s,
+    )
+
+    assert any("registry is down" in line for line in outcome.log)
+    assert images(outcome) == [[""], [""], ["new"]]
+
+
+@slow_responses
+def test_a_hang_ends_and_the_registry_is_slow(simulator: Simulator, response_s: float) -> None:
+    """Each pod that starts after a proved hang gets the new image, although the registry is still slow."""
+    hang = RegistryFault(status=None, at_s=AT_S - 1, for_s=101)
+    ends_at_s = hang.at_s + hang.for_s
+    later_pods = [replace(POD, at_s=ends_at_s + 1 + 5 * number) for number in range(8)]
+
+    outcome = run(simulator, Host(NEW), [POD, *later_pods], hang, first_byte_s=response_s, looks_s=[ends_at_s - 1])
+
+    assert states(outcome) == ["down"]
+    during_hang, *after_hang = images(outcome)
+    assert during_hang == ["old"]
+    assert after_hang == [["new"]] * len(later_pods)
