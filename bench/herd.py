@@ -43,6 +43,7 @@ from lab.nodes.node import Node
 from lab.nodes.rykte import PYTHON
 from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
+from lab.process_stat import ProcessStat
 
 _MB = 1_000_000
 _LIMIT_S = 900.0
@@ -367,15 +368,15 @@ def machine_ticks() -> tuple[int, int]:
 
 def _cpu_of(session: int) -> float:
     """Return the CPU seconds of the living processes of a session."""
-    ticks = 0
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+    cpu_s = 0.0
+    for directory in Path("/proc").glob("[0-9]*"):
         try:
-            fields = stat.read_text().rpartition(")")[2].split()
+            stat = ProcessStat.read(int(directory.name))
         except OSError:
             continue
-        if int(fields[3]) == session:
-            ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+        if stat.session == session:
+            cpu_s += stat.own_cpu_s
+    return cpu_s
 
 
 def main() -> None:

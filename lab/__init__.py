@@ -19,6 +19,7 @@ What they need:
   profiles/     the containerd settings of EKS, AKS, GKE and other distributions
   images.py     builds small images in memory; `built_image.py` builds Rykte's own image
   constants.py  changes a constant of the product, and fails if that was renamed
+  process_stat.py  reads the CPU times of a process
   browser.py    drives Chromium
   docs/         builds the docs site, generates the reference pages, and reads the pages' commands for the tests
 

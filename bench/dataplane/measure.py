@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from lab.process_stat import ProcessStat
+
 Results = dict[str, Any]
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -37,14 +39,8 @@ def cpu_seconds(pid: int) -> float:
     It reads each process's CPU clock. The ids of the clocks are calculated here as in clock_getcpuclockid(3), because
     Python has this function only for threads.
     """
-    return sum(time.clock_gettime(~each << 3 | 2) + _cpu_seconds_of_ended_children(each) for each in tree(pid))
-
-
-def _cpu_seconds_of_ended_children(pid: int) -> float:
-    """Return `cutime` plus `cstime` of proc_pid_stat(5). Without them, the tree's time would fall when a child ends."""
-    fields_after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    user_ticks, system_ticks = fields_after_name[13:15]
-    return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
+    # Without the ended children, the tree's time would fall when a child ends.
+    return sum(time.clock_gettime(~each << 3 | 2) + ProcessStat.read(each).ended_children_cpu_s for each in tree(pid))
 
 
 def resident_megabytes(pid: int) -> float:

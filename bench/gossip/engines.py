@@ -32,8 +32,9 @@ from bench.dataplane.measure import resident_megabytes
 from gossip.membership import Member, MemberState
 from gossip.swim.settings import LAN, Settings
 from lab.images import build_image, write_layout
-from lab.loopback.mirrors import LoopbackNode, cpu_seconds, wait_for
+from lab.loopback.mirrors import LoopbackNode, wait_for
 from lab.loopback.serf_agent import SerfAgent
+from lab.process_stat import own_cpu_seconds
 from lab.simulation.gossip.acquainted import acquaint
 from lab.simulation.gossip.simulate import Simulation
 
@@ -85,10 +86,10 @@ class Cluster:
         kinds = {"mirror": [node.processes() for node in self.nodes]}
         if self.agents:
             kinds["agent"] = [(agent.pid,) for agent in self.agents]
-        before = {kind: [cpu_seconds(*pids) for pids in nodes] for kind, nodes in kinds.items()}
+        before = {kind: [own_cpu_seconds(*pids) for pids in nodes] for kind, nodes in kinds.items()}
         time.sleep(seconds)
         for kind, nodes in kinds.items():
-            used_s = [cpu_seconds(*pids) - old for pids, old in zip(nodes, before[kind], strict=True)]
+            used_s = [own_cpu_seconds(*pids) - old for pids, old in zip(nodes, before[kind], strict=True)]
             rate = statistics.median(used_s) * 60 / seconds
             resident = statistics.median(sum(map(resident_megabytes, pids)) for pids in nodes)
             yield f"{kind:<9} idle     {rate:.2f} CPU-s/min, {resident:.0f} MB resident"

@@ -23,8 +23,9 @@ from pathlib import Path
 from bench.dataplane.measure import resident_megabytes
 from bench.overhead.crowd import Crowd
 from lab.images import TestImage, build_image, write_layout
-from lab.loopback.mirrors import LoopbackNode, cpu_seconds, wait_for
+from lab.loopback.mirrors import LoopbackNode, wait_for
 from lab.loopback.serf_agent import SerfAgent
+from lab.process_stat import own_cpu_seconds
 
 _IMAGE_EVERY_S = 600.0
 _SETTLE_S = 20.0
@@ -44,7 +45,7 @@ def rates(
     """
     master, worker = node.processes()
     agents = [agent.pid] if agent is not None else []
-    before, of_master, of_agent = thread_seconds(worker), cpu_seconds(master), cpu_seconds(*agents)
+    before, of_master, of_agent = thread_seconds(worker), own_cpu_seconds(master), own_cpu_seconds(*agents)
     time.sleep(seconds / 2)
     if images is not None:
         write_layout(node.layout, images)
@@ -52,10 +53,10 @@ def rates(
     used = {tid: now - before.get(tid, 0.0) for tid, now in thread_seconds(worker).items()}
     web = used.pop(worker)
     gossip = max(used.values()) if agent is None else 0.0
-    others = sum(used.values()) - gossip + cpu_seconds(master) - of_master
+    others = sum(used.values()) - gossip + own_cpu_seconds(master) - of_master
     parts = {"web hub": web, "gossip": gossip, "others": others, "process": web + gossip + others}
     if agent is not None:
-        parts["agent"] = cpu_seconds(agent.pid) - of_agent
+        parts["agent"] = own_cpu_seconds(agent.pid) - of_agent
     return {part: value * 60 / seconds for part, value in parts.items()}
 
 

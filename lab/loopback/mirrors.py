@@ -141,12 +141,6 @@ class LoopbackNode:
         self.process = None
 
 
-def cpu_seconds(*pids: int) -> float:
-    """Return the CPU seconds (user and system) that these processes have used so far."""
-    fields = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
-    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
-
-
 def free_port(host: str, wanted: int) -> int:
     """Return the first port from `wanted` on that is free for TCP and UDP on `host`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
