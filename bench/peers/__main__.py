@@ -48,6 +48,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--spegel", type=Path, metavar="PATH", help="Spegel 0.7 or 0.8; without it, none runs")
     files = ", ".join(dragonfly.FILES)
     parser.add_argument("--dragonfly", type=Path, metavar="PATH", help=f"a directory with Dragonfly's {files}")
+    parser.add_argument("--only-rykte", action="store_true", help="the other candidates keep their saved results")
     parser.add_argument("--runs", type=int, default=3, help="how often each candidate runs each case (default: 3)")
     parser.add_argument("--scale", type=int, default=1, help="divide the sizes of the random layers by this number")
     parser.add_argument("--draw", action="store_true", help="only write the table and plot from the saved results")
@@ -60,6 +61,8 @@ def _options() -> argparse.Namespace:
     for name in dragonfly.FILES if options.dragonfly else ():
         if not (options.dragonfly / name).is_file():
             parser.error(f"{options.dragonfly} has no file {name}; set --dragonfly to a directory with {files}")
+    if options.only_rykte and (options.spegel or options.dragonfly):
+        parser.error("--only-rykte runs no other candidate; leave out --spegel and --dragonfly")
     if min(options.runs, options.scale) < 1:
         parser.error("--runs and --scale must be at least 1")
     return options
@@ -70,15 +73,21 @@ def _measure(options: argparse.Namespace, results: dict[str, Any], directory: Pa
     candidates = [NoMirror(), Cache()]
     candidates += [Spegel(options.spegel)] if options.spegel else []
     candidates += [dragonfly.Dragonfly(options.dragonfly)] if options.dragonfly else []
-    candidates += [Rykte()]
+    candidates = [Rykte()] if options.only_rykte else [*candidates, Rykte()]
     release = RELEASES["containerd-2.4"]
     containerd = release.check()
     contents = {name: _content(name, options.scale, directory) for name in CASES if name in (options.cases or CASES)}
+    busy_shares = {}
     for name, content in contents.items():
-        results[name] = {"title": CASES[name].title, "image": _describe(content), "figures": CASES[name].figures}
         able = [each for each in candidates if CASES[name].suits(each)]
-        results[name] |= {"conditions": _conditions(containerd, able), "busy": []}
-        results[name]["runs"] = {each.name: [] for each in able}
+        sample = {"conditions": _conditions(containerd, able), "busy": []}
+        busy_shares[name] = sample["busy"]
+        if options.only_rykte:
+            results[name]["rykte_alone"] = sample
+        else:
+            results[name] = {"title": CASES[name].title, "image": _describe(content), "figures": CASES[name].figures}
+            results[name] |= sample | {"runs": {}}
+        results[name]["runs"] |= {each.name: [] for each in able}
     began = time.monotonic()
     for turn in range(options.runs):
         first = turn % len(candidates)
@@ -90,7 +99,7 @@ def _measure(options: argparse.Namespace, results: dict[str, Any], directory: Pa
                 results[name]["runs"][candidate.name].append(figures)
                 print(f"{time.monotonic() - began:5.0f} s  {name:17}{candidate.name:15}{figures}", flush=True)
         for name in contents:
-            results[name]["busy"].append(busy)
+            busy_shares[name].append(busy)
         if options.save:
             _save(results)
 

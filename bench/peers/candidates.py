@@ -7,6 +7,7 @@ from pathlib import Path
 
 from app import __version__
 from bench.peers.front import SECURE_NAME
+from bench.peers.watches import wait_for_quiet_watches
 from lab.nodes.command import run
 from lab.nodes.http import ask
 from lab.nodes.lab import Lab
@@ -18,8 +19,6 @@ from lab.nodes.waiting import eventually
 
 NODES = ("n1", "n2", "n3", "n4")
 _PORT = 5000
-#: The time in which all nodes have learned a new registry, although they share two cores.
-_LEARNING_S = 8.0
 #: Requests for a slice of a blob that is on its way wait for that download. Without slices, they would wait for the
 #: whole blob, and chunks would gain nothing. A tag is kept for a second, and during an outage.
 _NGINX = """\
@@ -174,8 +173,7 @@ class Rykte(NoMirror):
                 eventually((node.containerd.certs / registry / "hosts.toml").exists, 30, "hosts.toml is written")
 
     def settle(self) -> None:
-        # Within 4 s, `watch-hosts` learns of the registry, and starts a short process that writes the files again.
-        time.sleep(_LEARNING_S)
+        wait_for_quiet_watches([node.rykte.watch_hosts.pid for node in self.nodes])
 
     def processes_on(self, host: Node) -> list[Process]:
         return [host.rykte.process, host.rykte.watch_hosts]

@@ -1,7 +1,8 @@
 """Turns the results into the table of the comparison, with the conditions of the measurements. Pure.
 
 The results have a record for each case. It has the `title`, the `image`, the names of the `figures` to show, the
-`conditions`, the share of the CPUs that was `busy` in the pauses of each run, and the `runs` of each candidate.
+`conditions`, the share of the CPUs that was `busy` in the pauses of each run, and the `runs` of each candidate. If
+Rykte's runs were repeated without the others, `rykte_alone` has their `conditions` and `busy`.
 """
 
 from collections import Counter
@@ -57,7 +58,12 @@ def with_table(page: str, results: Mapping[str, Record]) -> str:
     rows = [["Case", "Figure", *names], ["---"] * (2 + len(names))]
     conditions: dict[str, list[str]] = {}
     for case, record in results.items():
-        conditions.setdefault(f"{sample(record)}. {record['conditions']}", []).append(f"`{case}`")
+        note = f"{sample(record)}. {record['conditions']}"
+        if later := record.get("rykte_alone"):
+            note += (
+                f" Rykte's figures are from a later measurement of Rykte alone: {sample(later)}. {later['conditions']}"
+            )
+        conditions.setdefault(note, []).append(f"`{case}`")
         for index, figure in enumerate(record["figures"] or [""]):
             cells = [_cell(record["runs"].get(name), figure, with_remarks=not index) for name in names]
             title = f"`{case}`: {record['title']} ({record['image']})"
