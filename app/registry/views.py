@@ -40,7 +40,8 @@ log = structlog.get_logger()
 class FastLayer:
     """Handles GET and HEAD of content by digest, and leaves all other requests to `app`.
 
-    Flask's routing, its request and response objects and its metrics cost twice as much as the rest of such a request.
+    Hundreds of nodes may probe one holder at once, and each waits only a second. With Flask's routing, objects and
+    metrics in each request, the holder misses that time more often (decision 6 in docs/decisions).
     """
 
     content: ContentHandler
