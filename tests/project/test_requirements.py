@@ -5,6 +5,8 @@ import re
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
 LOCKS = sorted(each.name for each in (ROOT / "requirements").iterdir())
@@ -49,6 +51,21 @@ def test_every_pin_has_a_hash(lock):
 def test_run_covers_setup_cfg():
     """run.txt pins each run-time requirement of setup.cfg."""
     assert names(metadata()["options"]["install_requires"]) - pins("run.txt").keys() == set()
+
+
+def test_pins_are_within_the_bounds_of_setup_cfg():
+    """Otherwise the image would have a version that `pip install rykte` refuses."""
+    requirements = map(Requirement, metadata()["options"]["install_requires"].strip().splitlines())
+    pinned = pins("run.txt")
+
+    outside = [
+        f"{requirement.name}=={version}"
+        for requirement in requirements
+        for version in pinned[canonicalize_name(requirement.name)]
+        if version not in requirement.specifier
+    ]
+
+    assert outside == []
 
 
 def test_test_covers_setup_cfg():
