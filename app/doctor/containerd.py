@@ -16,9 +16,14 @@ class ContainerdVersion(NamedTuple):
     def is_known(self) -> bool:
         return self != UNKNOWN_VERSION
 
+    def __str__(self) -> str:
+        return f"{self.major}.{self.minor}"
+
 
 #: Stands for a containerd that does not respond, or whose version can't be parsed. It compares as older than any other.
 UNKNOWN_VERSION = ContainerdVersion(0, 0)
+#: The newest series that our tests run with. A test compares it with the releases in `lab/nodes/containerd.py`.
+NEWEST_TESTED_SERIES = ContainerdVersion(2, 4)
 
 
 def parse_version(text: str) -> ContainerdVersion:

@@ -31,7 +31,7 @@ from app.config.config import DEFAULT_CERTS_DIR
 from app.content.containerd.connection import NotServed
 from app.content.values import StoreError
 from app.doctor.config_path import judge_config_path, overriding_drop_in
-from app.doctor.containerd import UNKNOWN_VERSION, Containerd, ContainerdVersion, parse_version
+from app.doctor.containerd import NEWEST_TESTED_SERIES, UNKNOWN_VERSION, Containerd, ContainerdVersion, parse_version
 from app.doctor.containerd_files import UnreadableConfig
 from app.doctor.containerd_settings import ContainerdSettings
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic, join_names
@@ -140,6 +140,7 @@ class NodeInspection:
             version = UNKNOWN_VERSION
             yield _judge_connection_error(error, self.paths.containerd_socket)
         else:
+            yield from _judge_series(version)
             yield from self._inspect_kubelet_runtime()
             yield from self._inspect_snapshotter()
             if self.node is not None:
@@ -309,6 +310,13 @@ class NodeInspection:
         problem = self.try_registry_check(version.major)
         if problem and self._find_namespace_fault() is None:
             yield Finding(OUTAGES_UNNOTICED, problem)
+
+
+def _judge_series(version: ContainerdVersion) -> Iterator[Finding]:
+    # We depend on behaviour that containerd does not document, and the test pull covers little of it.
+    if version > NEWEST_TESTED_SERIES:
+        what = f"this node has containerd {version}, and Rykte was tested with versions up to {NEWEST_TESTED_SERIES}"
+        yield Finding("containerd-untested", what)
 
 
 def _judge_connection_error(error: StoreError, socket: Path) -> Finding:

@@ -6,9 +6,15 @@ import pytest
 
 from app.config.config import Config
 from app.doctor.config_path import judge_config_path, overriding_drop_in
-from app.doctor.containerd import ContainerdVersion
+from app.doctor.containerd import NEWEST_TESTED_SERIES, ContainerdVersion, parse_version
 from app.doctor.containerd_files import UnreadableConfig, read_configuration
 from app.doctor.containerd_settings import ContainerdSettings, find_certs_dir
+from lab.nodes.containerd import RELEASES
+
+
+def test_the_newest_tested_series_is_that_of_the_lab() -> None:
+    """Otherwise the doctor would call a tested containerd untested, or say nothing about an untested one."""
+    assert max(map(parse_version, RELEASES)) == NEWEST_TESTED_SERIES
 
 
 def test_imported_files(tmp_path: Path) -> None:
