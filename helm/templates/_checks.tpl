@@ -62,6 +62,13 @@
     {{- fail (printf "%s.repository %s must be only the image's name, without https://, tag or digest: set %s.tag or %s.digest" $name $repository $name $name) -}}
   {{- end -}}
 {{- end -}}
+{{- range $name := list "commonLabels" "podLabels" -}}
+  {{- range $label := list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" "helm.sh/chart" -}}
+    {{- if hasKey (get $v $name | default dict) $label -}}
+      {{- fail (printf "%s can't set %s, because the chart and `kubectl rykte` find the mirrors' pods by that label: use another key" $name $label) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
 {{- if not (hasSuffix "/rykte" $v.startupTaint.key) -}}
   {{- fail (printf "startupTaint.key %s must end in /rykte, because the doctor and the alerts find a blocked node by that: write a key such as readiness.k8s.io/rykte" $v.startupTaint.key) -}}
 {{- end -}}

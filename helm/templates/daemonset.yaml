@@ -25,7 +25,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "rykte.labels" (list . "mirror") | nindent 8 }}
+        {{- include "rykte.labels" (list . "mirror") | fromYaml | merge (dict) ($v.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
         {{- $noInjection := include "rykte.noInjection" . | fromYaml }}
         {{- merge (dict) $v.podAnnotations $noInjection (dict "kubectl.kubernetes.io/default-container" "mirror") | toYaml | nindent 8 }}

@@ -59,6 +59,7 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
             "grafanaDashboard.annotations": {"a": "b"},
             "commonLabels": {"team": "x"},
             "podAnnotations": {"a": "b"},
+            "podLabels": {"tier": "node"},
             "daemonSetAnnotations": {"a": "b"},
             "imagePullSecrets": [{"name": "s"}],
             "image.digest": f"sha256:{'0' * 64}",
