@@ -31,7 +31,21 @@ CommandFunction: TypeAlias = Callable[..., None]
 cluster_option = click.option(
     "--cluster", is_flag=True, help="Show all nodes. That is the default with a kubeconfig, unless --node is given."
 )
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+
+
+def json_option(command: CommandFunction) -> CommandFunction:
+    """Add `--json`, and kubectl's `-o json`, which means the same. The command gets `as_json`."""
+
+    @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+    @click.option("--output", "-o", metavar="json", help="The same as --json, as in kubectl.")
+    @wraps(command)
+    def run_with_format(as_json: bool, output: str | None, **own_arguments: Any) -> None:
+        # kubectl also takes `-o=json`, for which click leaves the `=` in the value.
+        if output not in (None, "json", "=json"):
+            raise click.UsageError(f"the output format {output!r} is not supported: give -o json, or no -o for text")
+        command(as_json=as_json or output is not None, **own_arguments)
+
+    return run_with_format
 
 
 def api_options(default_timeout_s: float = 10.0) -> Callable[[CommandFunction], CommandFunction]:

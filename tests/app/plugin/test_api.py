@@ -124,6 +124,30 @@ def test_the_same_conventions(api: str, command: str) -> None:
     assert (result.exit_code, "node" in json.loads(result.stdout)) == (0, True)
 
 
+_JSON_COMMANDS = ["status", "pulls", "images", "explain redis:7", "doctor", "version"]
+
+
+@pytest.mark.parametrize("option", ["-o json", "-ojson", "-o=json", "--output json", "--output=json", "--json -o json"])
+@pytest.mark.parametrize("command", _JSON_COMMANDS)
+def test_json_as_in_kubectl(api: str, command: str, option: str) -> None:
+    """Each of kubectl's spellings gives the same document as `--json`."""
+    expected = json.loads(run(api, *command.split(), "--json").stdout)
+
+    result = run(api, *command.split(), *option.split())
+
+    assert (result.exit_code, json.loads(result.stdout).keys()) == (0, expected.keys())
+
+
+@pytest.mark.parametrize("output", ["yaml", "wide", "jsonpath={.node}", ""])
+@pytest.mark.parametrize("command", _JSON_COMMANDS)
+def test_other_output_formats_are_refused(command: str, output: str) -> None:
+    """The error names the format that works, and comes before any request."""
+    result = run("127.0.0.1:1", *command.split(), "-o", output)
+
+    assert result.exit_code == 2
+    assert f"the output format {output!r} is not supported: give -o json" in result.stderr
+
+
 def test_the_node_waits_less_long_than_the_command(node: NodeApi) -> None:
     """The node has to answer before `--timeout`, even if its peers are silent."""
     for seconds in ("1", "600"):
