@@ -15,7 +15,8 @@ print the result. It also runs on systems other than Linux, and the mirror never
 6. `outcome.py` prints JSON, or has `terminal.py` lay out the blocks, and sets the exit code.
 
 Each other command also has a module or folder of its name: `images`, `explain` (with `measure.py`), `pulls`, `doctor`,
-`ui` and `version`. `pre_pull` stands apart, because it talks only to Kubernetes.
+`ui` and `version`. `pre_pull` stands apart, because it talks only to Kubernetes. It and `pulls` read names such as
+`deploy/web` with `workloads.py`.
 
 **Terms.**
 

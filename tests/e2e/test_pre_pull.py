@@ -259,3 +259,29 @@ def test_nodes_that_take_no_pod(cluster: Cluster) -> None:
     assert re.search("1 of 3 nodes\n  - lost: skipped .*not ready.*\n  - n2: skipped .*Insufficient cpu", said)
     assert cluster.nodes["n1"].has_blob(layer.digest)
     assert cluster.pod_runs("filler")
+
+
+def test_the_pulls_of_a_deployment(cluster: Cluster) -> None:
+    """`pulls` takes the same name as `pre-pull`, and shows the pod that lacks its image, with the kubelet's error."""
+    pulls = "kubectl", "rykte", "pulls", "deployment/web", "--namespace=default"
+    (old_pod,) = pods(cluster, "app=web")
+    old_image = old_pod["spec"]["containers"][0]["image"]
+
+    def output() -> str:
+        return str(cluster.start(*pulls, stderr=STDOUT).communicate()[0])
+
+    cluster.run("kubectl", "set", "image", "deployment/web", f"main={MISSING}")
+    try:
+        eventually(lambda: "after an error" in output(), 60, "the command shows the kubelet's error")
+        said = output()
+        (new_pod,) = (pod for pod in pods(cluster, "app=web") if pod["spec"]["containers"][0]["image"] == MISSING)
+    finally:
+        cluster.run("kubectl", "rollout", "undo", "deployment/web")
+        eventually(lambda: len(pods(cluster, "app=web")) == 1, 60, "only the old pod is left")
+
+    print(said)
+    assert "deployment/web has 2 pods." in said
+    assert f"{new_pod['metadata']['name']} on {new_pod['spec']['nodeName']}" in said
+    assert f"{MISSING}: not found" in said
+    assert old_pod["metadata"]["name"] not in said
+    assert old_image in said

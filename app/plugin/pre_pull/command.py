@@ -1,6 +1,5 @@
 """The arguments of `kubectl rykte pre-pull`, the nodes that they choose, and the command's exit code."""
 
-import re
 from collections.abc import Sequence
 from itertools import zip_longest
 from math import inf
@@ -10,13 +9,12 @@ import click
 
 from app.config.values import seconds
 from app.plugin.pre_pull.daemon_set import Spec, build_daemon_set, parse_overrides
-from app.plugin.pre_pull.label_selectors import selector_text, spec_for_selector
+from app.plugin.pre_pull.label_selectors import spec_for_selector
 from app.plugin.pre_pull.namespace import NamespaceClient
 from app.plugin.pre_pull.progress import PrePullState
 from app.plugin.pre_pull.run import PrePullRun
+from app.plugin.workloads import parse_object_name, selector_text
 
-#: A workload as kubectl takes it, such as `deploy/web` or `daemonset.apps/agent`.
-_WORKLOAD = re.compile(r"(deploy(ments?)?|daemonsets?|ds|statefulsets?|sts)(\.apps)?/[a-z0-9.-]+", re.IGNORECASE)
 _DRY_RUN_MODES = ("client", "server")
 
 
@@ -137,7 +135,8 @@ def pre_pull(
 
 def _split_names(names: Sequence[str]) -> tuple[str, list[str]]:
     """Return the workload, or "" if the first name is none, and the images without duplicates."""
-    if _WORKLOAD.fullmatch(names[0]):
+    target = parse_object_name(names[0])
+    if target and not target.is_pod and not target.namespace:
         workload, *images = names
     else:
         workload = ""

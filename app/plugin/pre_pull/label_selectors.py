@@ -1,4 +1,4 @@
-"""Converts label selectors between kubectl's text, such as `pool=gpu,zone in (a,b)`, and Kubernetes' objects."""
+"""Converts a label selector from kubectl's text, such as `pool=gpu,zone in (a,b)`, into a node affinity."""
 
 import re
 
@@ -13,13 +13,6 @@ _EXISTENCE = re.compile(rf"(?P<negation>!?)(?P<key>{_KEY})")
 _EQUALITY = re.compile(rf"(?P<key>{_KEY})\s*(?P<operator>==?|!=)\s*(?P<values>[\w.-]*)")
 #: `zone in (a,b)` or `zone notin (a,b)`
 _MEMBERSHIP = re.compile(rf"(?P<key>{_KEY})\s+(?P<operator>in|notin)\s*\((?P<values>[\w.,\s-]*)\)")
-
-_TEXT_BY_OPERATOR = {
-    "In": "{key} in ({values})",
-    "NotIn": "{key} notin ({values})",
-    "Exists": "{key}",
-    "DoesNotExist": "!{key}",
-}
 
 
 def spec_for_selector(selector: str) -> Spec:
@@ -48,13 +41,3 @@ def _parse_requirement(text: str) -> Spec:
         return {"key": comparison["key"], "operator": operator, "values": values}
 
     raise ValueError(f"{text!r} is no label selector: write one such as pool=gpu, or 'zone in (a,b)'")
-
-
-def selector_text(selector: Spec) -> str:
-    """Return a workload's `spec.selector` as kubectl takes it."""
-    requirements = [f"{key}={value}" for key, value in selector.get("matchLabels", {}).items()]
-    for expression in selector.get("matchExpressions", ()):
-        template = _TEXT_BY_OPERATOR[expression["operator"]]
-        values = ",".join(expression.get("values", ()))
-        requirements.append(template.format(key=expression["key"], values=values))
-    return ",".join(requirements)

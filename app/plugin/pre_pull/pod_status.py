@@ -18,13 +18,11 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from app.plugin.pre_pull.daemon_set import OWN_CONTAINER_NAME, Spec
+from app.plugin.workloads import PERMANENT_PULL_ERRORS, RETRIED_PULL_ERRORS
 
 #: A node has failed when we have seen this many failed pulls of an image. In an outage, it can take the third attempt
 #: to get one.
 _MAX_FAILED_PULLS = 3
-#: The kubelet's reasons for a failed pull that another attempt may overcome, and for one that it can't.
-_RETRIED_PULL_ERRORS = ("ErrImagePull", "ImageInspectError", "RegistryUnavailable", "SignatureValidationFailed")
-_PERMANENT_PULL_ERRORS = ("InvalidImageName", "ErrImageNeverPull")
 
 
 class Stage(StrEnum):
@@ -108,13 +106,13 @@ class PodObserver:
         # The kubelet creates a container after the pull. So `CreateContainerError` and its like prove the image too.
         if container.get("imageID") or reason.startswith("CreateContainer"):
             return PullStatus(Stage.DONE)
-        if reason in _PERMANENT_PULL_ERRORS:
+        if reason in PERMANENT_PULL_ERRORS:
             return PullStatus(Stage.FAILED, message)
 
         # We count the attempts, and not the time, because the status keeps an old error while the next one downloads.
         # A failure that no poll sees before it turns into `ImagePullBackOff` is not counted.
         attempts = self._attempts[pod_name, container["name"]]
-        if reason in _RETRIED_PULL_ERRORS and reason != attempts.latest_waiting_reason:
+        if reason in RETRIED_PULL_ERRORS and reason != attempts.latest_waiting_reason:
             attempts.failures += 1
             attempts.latest_error = message
         attempts.latest_waiting_reason = reason

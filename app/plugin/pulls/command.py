@@ -30,7 +30,7 @@ class _PullsRequest(NamedTuple):
 
 
 @click.command(epilog=EXIT_CODES_HELP)
-@click.argument("subject", metavar="[ID|IMAGE|pod/NAME]", required=False)
+@click.argument("subject", metavar="[ID|IMAGE|TYPE/NAME]", required=False)
 @click.option("--watch", "-w", is_flag=True, help="Keep the view up to date, until Ctrl-C or the end of the pull ID.")
 @click.option(
     "--rollout", is_flag=True, help="Show the rollout that the pull ID belongs to, or the latest one of IMAGE."
@@ -45,8 +45,13 @@ def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bo
 
     With IMAGE, such as `shop/web` or `redis:7`, show the pulls of that image on all nodes, or on --node.
 
-    With pod/NAME, show why that pod's containers wait, and the pulls of its images on its node. -n is then the pod's
-    namespace. If you need -n for the mirrors, write pod/NAMESPACE/NAME.
+    With pod/NAME, show why that pod's containers wait, and the pulls of its images on its node.
+
+    With deployment/NAME, daemonset/NAME or statefulset/NAME, show which of its pods wait for an image, with the
+    kubelet's error, and the pulls of their images on all nodes, or on --node.
+
+    With TYPE/NAME, -n is the namespace of that pod or workload. If you need -n for the mirrors, write
+    TYPE/NAMESPACE/NAME.
     """
     if rollout:
         if watch or not subject:

@@ -1,4 +1,4 @@
-"""Finds the pulls of an image, for `rykte pulls IMAGE` and `rykte pulls pod/NAME`.
+"""Finds the pulls of an image, for `rykte pulls IMAGE` and `rykte pulls TYPE/NAME`.
 
 People type `web` or `shop/web:1.9`, while a pull has the full name `registry.example/shop/web:1.9`. We fetch all pulls
 that the mirrors remember, and match the names here.
@@ -18,9 +18,10 @@ from app.admin.documents import ImageInfo, ImageList, NodeList, PullInfo, PullLi
 from app.admin.units import format_span
 from app.oci.key import Digest, InvalidName, parse_typed_name
 from app.plugin.api import ApiClient, ApiError
-from app.plugin.pulls.workload_pod import point_tunnel_at_pod
+from app.plugin.pulls.workload_pod import inspect_pods
 from app.plugin.terminal import printable
 from app.plugin.wording import counted, short_name
+from app.plugin.workloads import parse_object_name
 
 #: The highest limit that the API allows.
 _MAX_PULLS_SEARCHED = 100_000
@@ -31,11 +32,10 @@ _UNLISTED_PULLS_HINT = (
 
 
 def prepare_search(api: ApiClient, subject: str) -> list[str]:
-    """Return the names to search for, given an image or `pod/NAME`. For a pod, also point `api` at its node."""
-    kind, _, pod = subject.partition("/")
-    is_pod = kind in ("pod", "pods", "po") and pod != ""
+    """Return the names to search for, given an image, a pod or a workload. For a pod, also point `api` at its node."""
+    object_name = parse_object_name(subject)
     try:
-        if not is_pod:
+        if object_name is None:
             parse_typed_name(subject)  # only to validate it: the full name would no longer match other registries
             return [subject]
 
@@ -43,7 +43,8 @@ def prepare_search(api: ApiClient, subject: str) -> list[str]:
             raise click.UsageError(
                 f"{subject} needs a kubeconfig: use `kubectl rykte` without --api, or give the image"
             )
-        return [parse_typed_name(image).image_name for image in point_tunnel_at_pod(api.tunnel, pod)]
+        full_names = [parse_typed_name(image).image_name for image in inspect_pods(api.tunnel, object_name)]
+        return list(dict.fromkeys(full_names))
     except InvalidName as error:
         raise click.UsageError(str(error)) from error
 
@@ -90,7 +91,7 @@ def _describe_stored_images(api: ApiClient, images: Sequence[str]) -> Iterator[s
     mirror_started_at = node_list.nodes[0].started_at or 0
 
     has_pulled_before_mirror = False
-    for image in dict.fromkeys(images):
+    for image in images:
         name = short_name(image)
         matches = [stored for stored in stored_images if _is_stored_image(stored, image)]
         if not matches:

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from app.plugin.pre_pull.daemon_set import NAME_LABEL, Spec, build_daemon_set, parse_overrides
-from app.plugin.pre_pull.label_selectors import selector_text, spec_for_selector
+from app.plugin.pre_pull.label_selectors import spec_for_selector
+from app.plugin.workloads import selector_text
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 

@@ -20,6 +20,7 @@ from app.plugin.kubernetes_objects import KubernetesNode, Pod
 from app.plugin.tunnel import Tunnel
 from lab.fakes.admin import FakeFleet, held_image
 from tests.app.plugin.node_api import NodeApi, run, words
+from tests.app.plugin.test_workload_status import RUNNING, waiting, web_pod
 from tests.project.test_requirements import metadata, names
 
 #: Reads what the cluster has from the files beside it. A pod with a file `NAME.error` can't be reached.
@@ -152,6 +153,49 @@ def test_the_message_of_a_pod(kubectl: FakeKubectl, image: str) -> None:
     said = _plugin("pulls", "pod/web").stderr
     assert said.startswith("The pod's status says: 500, try later?]0;title?\n")
     assert said.count("status says") == 1
+
+
+def _write_deployment(kubectl: FakeKubectl, *pods: dict[str, object]) -> None:
+    template = {"spec": {"containers": [{"image": "registry.example/shop/web:2.0"}]}}
+    kubectl.write(
+        "deployment", json.dumps({"spec": {"selector": {"matchLabels": {"app": "web"}}, "template": template}})
+    )
+    kubectl.write("pod", json.dumps({"items": pods}))
+
+
+@pytest.mark.parametrize("arguments", ["deployment/web -n shop", "deploy.apps/shop/web -n mirrors"])
+def test_the_pulls_of_a_workload(kubectl: FakeKubectl, arguments: str) -> None:
+    """The waiting pods go to stderr, without control characters. The pulls are those of old and new pods' images."""
+    failing = web_pod("web-b", waiting("ErrImagePull", "denied\x1b[2J"))
+    _write_deployment(kubectl, web_pod("web-a", RUNNING, image="registry.example/shop/web:1.9"), failing)
+
+    result = _plugin("pulls", *arguments.split(), "-o", "json")
+
+    assert result.exit_code == 0
+    assert "  web-b on n1\n    ErrImagePull: denied?[2J\n" in result.stderr
+    assert [pull["image"] for pull in json.loads(result.stdout)["finished"]] == ["registry.example/shop/web:1.9"] * 3
+    assert kubectl.calls("get pod --namespace=shop --selector=app=web ")
+    assert not kubectl.calls("get pods --namespace=shop ")
+
+
+def test_a_workload_without_pods(kubectl: FakeKubectl) -> None:
+    """The command searches for the images of its template."""
+    _write_deployment(kubectl)
+
+    said = _plugin("pulls", "deployment/web").stderr
+
+    assert said.startswith("deployment/web has 0 pods.\n")
+    assert "no recent pull of registry.example/shop/web:2.0 is known in the cluster" in said
+
+
+def test_a_missing_workload(kubectl: FakeKubectl) -> None:
+    """The error names the kind and the namespace."""
+    kubectl.write("statefulset")
+
+    result = _plugin("pulls", "sts/db", "-n", "shop")
+
+    assert result.exit_code == 3
+    assert "the namespace shop has no statefulset 'db'" in result.stderr
 
 
 def test_without_the_right_to_search_everywhere(kubectl: FakeKubectl) -> None:

@@ -1,0 +1,66 @@
+"""Kubernetes' words for pods and workloads, so that `pulls` and `pre-pull` understand the same ones. It does no I/O.
+
+A *workload* is a Deployment, a DaemonSet or a StatefulSet. `deploy/web` could also be the name of an image, but we take
+it for a workload. To mean the image, the user adds its tag or its registry.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+#: The kubelet's reasons for a failed pull that another attempt may overcome, and for one that it can't.
+RETRIED_PULL_ERRORS = ("ErrImagePull", "ImageInspectError", "RegistryUnavailable", "SignatureValidationFailed")
+PERMANENT_PULL_ERRORS = ("InvalidImageName", "ErrImageNeverPull")
+
+_SPELLINGS_BY_KIND = {
+    "deployment": re.compile(r"deploy(ments?)?(\.apps)?"),
+    "daemonset": re.compile(r"(daemonsets?|ds)(\.apps)?"),
+    "statefulset": re.compile(r"(statefulsets?|sts)(\.apps)?"),
+    "pod": re.compile(r"pods?|po"),
+}
+_OBJECT_NAME = re.compile(r"(?P<type>[a-z.]+)/((?P<namespace>[a-z0-9-]+)/)?(?P<name>[a-z0-9.-]+)", re.IGNORECASE)
+_TEXT_BY_OPERATOR = {
+    "In": "{key} in ({values})",
+    "NotIn": "{key} notin ({values})",
+    "Exists": "{key}",
+    "DoesNotExist": "!{key}",
+}
+
+
+class ObjectName(NamedTuple):
+    """A pod or a workload that the user has named."""
+
+    #: In lower case and in the singular, such as `daemonset`.
+    kind: str
+    #: Empty unless the user has written `TYPE/NAMESPACE/NAME`.
+    namespace: str
+    name: str
+
+    @property
+    def is_pod(self) -> bool:
+        return self.kind == "pod"
+
+    def __str__(self) -> str:
+        return f"{self.kind}/{self.name}"
+
+
+def parse_object_name(text: str) -> ObjectName | None:
+    """Parse a name such as `deploy/web`, `daemonset.apps/agent` or `pod/shop/web`. Return None for any other text."""
+    parts = _OBJECT_NAME.fullmatch(text)
+    if parts is None:
+        return None
+
+    for kind, spellings in _SPELLINGS_BY_KIND.items():
+        if spellings.fullmatch(parts["type"].lower()):
+            return ObjectName(kind, parts["namespace"] or "", parts["name"])
+    return None
+
+
+def selector_text(selector: Mapping[str, Any]) -> str:
+    """Return a workload's `spec.selector` as kubectl takes it."""
+    requirements = [f"{key}={value}" for key, value in selector.get("matchLabels", {}).items()]
+    for expression in selector.get("matchExpressions", ()):
+        template = _TEXT_BY_OPERATOR[expression["operator"]]
+        values = ",".join(expression.get("values", ()))
+        requirements.append(template.format(key=expression["key"], values=values))
+    return ",".join(requirements)

@@ -1,0 +1,110 @@
+"""Which pods of a workload wait for an image."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from app.plugin.pulls.workload_status import describe_waiting_pods, is_current_pod_of, list_pod_images
+from app.plugin.workloads import ObjectName
+
+WEB = ObjectName("deployment", "shop", "web")
+RUNNING = {"state": {"running": {}}, "ready": True}
+
+
+def waiting(reason: str, message: str = "") -> dict[str, Any]:
+    return {"state": {"waiting": {"reason": reason, "message": message}}, "ready": False}
+
+
+def web_pod(name: str, *statuses: dict[str, Any], init: Sequence[object] = (), image: str = "web") -> dict[str, Any]:
+    """Return a pod of the Deployment `web` on the node n1, with these statuses of its containers."""
+    owner = {"kind": "ReplicaSet", "name": "web-7d4b9"}
+    return {
+        "metadata": {"name": name, "labels": {"pod-template-hash": "7d4b9"}, "ownerReferences": [owner]},
+        "spec": {"nodeName": "n1", "containers": [{"image": image}]},
+        "status": {"phase": "Pending", "containerStatuses": statuses, "initContainerStatuses": init},
+    }
+
+
+def test_pods_are_grouped_by_why_they_wait() -> None:
+    """An error is shown once for all pods that have it, and a pod that runs is only counted."""
+    pods = [
+        web_pod("a", RUNNING),
+        web_pod("b", waiting("ErrImagePull", "denied")),
+        web_pod("c", RUNNING, waiting("ImagePullBackOff", "not found")),
+        web_pod("d", waiting("PodInitializing"), init=[waiting("ImagePullBackOff", "not found")]),
+        web_pod("e", waiting("ContainerCreating")),
+        web_pod("f") | {"spec": {}},
+    ]
+
+    assert list(describe_waiting_pods(WEB, pods)) == [
+        "deployment/web has 6 pods.",
+        "Waiting for an image after an error (3):",
+        "  c on n1, d on n1",
+        "    ImagePullBackOff: not found",
+        "  b on n1",
+        "    ErrImagePull: denied",
+        "Starting, and perhaps waiting for an image (1):",
+        "  e on n1",
+        "Without a node, and so not pulling yet (1):",
+        "  f",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("pod", "may_wait"),
+    [
+        pytest.param(web_pod("a"), True, id="the kubelet has not seen it"),
+        pytest.param(web_pod("a", waiting("PodInitializing"), init=[waiting("PodInitializing")]), True, id="init next"),
+        pytest.param(web_pod("a", waiting("PodInitializing"), init=[RUNNING]), True, id="its sidecar is ready"),
+        pytest.param(
+            web_pod("a", waiting("PodInitializing"), init=[RUNNING | {"ready": False}]), False, id="init runs"
+        ),
+        pytest.param(web_pod("a", waiting("CrashLoopBackOff")), False, id="it crashes"),
+        pytest.param(web_pod("a", waiting("CreateContainerConfigError")), False, id="it lacks a Secret"),
+    ],
+)
+def test_only_a_container_whose_turn_it_is_may_wait_for_its_image(pod: dict[str, Any], may_wait: bool) -> None:
+    """A pod that waits for something else is not blamed on its image."""
+    text = " ".join(describe_waiting_pods(WEB, [pod]))
+
+    assert ("perhaps waiting" in text, "No pod waits" in text) == (may_wait, not may_wait)
+
+
+def test_thousands_of_errors_fit_on_a_screen() -> None:
+    """Each node may have an error with its own address."""
+    pods = [web_pod(f"p{number}", waiting("ErrImagePull", f"from {number}")) for number in range(5000)]
+
+    lines = list(describe_waiting_pods(WEB, pods))
+
+    assert len(lines) < 24
+    assert lines[-1] == "  and 4,995 other errors: see `kubectl get pods`"
+
+
+@pytest.mark.parametrize(
+    ("kind", "metadata", "is_current"),
+    [
+        pytest.param("deployment", {}, True, id="its own"),
+        pytest.param("deployment", {"deletionTimestamp": "noon"}, False, id="terminating"),
+        pytest.param("deployment", {"ownerReferences": []}, False, id="a bare pod"),
+        pytest.param(
+            "deployment", {"ownerReferences": [{"kind": "ReplicaSet", "name": "web-canary-7d4b9"}]}, False, id="canary"
+        ),
+        pytest.param("daemonset", {"ownerReferences": [{"kind": "DaemonSet", "name": "web"}]}, True, id="DaemonSet"),
+        pytest.param("statefulset", {"ownerReferences": [{"kind": "Job", "name": "web"}]}, False, id="a Job's"),
+    ],
+)
+def test_a_selected_pod_may_not_count(kind: str, metadata: dict[str, Any], is_current: bool) -> None:
+    """It must belong to the workload, and not be on its way out."""
+    pod = web_pod("a")
+    pod["metadata"] |= metadata
+
+    assert is_current_pod_of(WEB._replace(kind=kind), pod) == is_current
+
+
+def test_the_images_of_a_pod() -> None:
+    """Init containers and image volumes are pulled too."""
+    volumes = [{"image": {"reference": "model"}}, {"emptyDir": {}}]
+    spec = {"initContainers": [{"image": "init"}], "containers": [{"image": "web"}], "volumes": volumes}
+
+    assert list_pod_images(spec) == ["init", "web", "model"]
