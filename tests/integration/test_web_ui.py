@@ -281,6 +281,28 @@ def test_the_search_finds_an_image(page: Page) -> None:
     page.wait_for("docker.io/library/redis:8", "h1")
 
 
+def test_the_search_finds_a_pull(page: Page) -> None:
+    """Typing leaves only the pulls of that image. The field keeps the focus when nothing is found."""
+    fleet = fake_cluster()
+    mirror = fleet.mirrors[2]
+    mirror.state = replace(mirror.state, finished=[fake_pull(mirror.name, "zoo.example/library/redis:7", 1)])
+    page.serve(fleet)
+    page.open("pulls", "shop/web:1.9")
+
+    page.browser.driver.find_element("css selector", "input").send_keys("redis")
+    page.wait_for("redis:7", "section[aria-labelledby=finished] tbody tr:only-child")
+    assert not page.browser.shows("shop/web")
+    assert page.browser.shows("No such pull is running")
+    assert page.browser.driver.current_url.endswith("/#/pulls?q=redis")
+
+    page.browser.driver.switch_to.active_element.send_keys(":8")
+    page.wait_for("No recent pull of such an image")
+    assert page.barriers() == []
+
+    page.browser.driver.switch_to.active_element.send_keys(Keys.BACKSPACE)
+    page.wait_for("redis:7")
+
+
 def test_views_say_what_they_leave_out(page: Page) -> None:
     """The images and the pulls count the nodes whose reports are missing, by the reason."""
     fleet = fake_cluster(4, images=3)

@@ -11,11 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from app.admin.analysis.name_search import NameSearch
 from app.admin.documents import ImageInfo, ImageList
 from app.admin.reporting.collector import ReportEntry, count_missing_reports
 from app.admin.reporting.own_images import HeldImage, ImagesReport
 from app.background import in_turns
-from app.oci.key import InvalidName, parse_typed_name
+from app.oci.key import InvalidName, Key, parse_typed_name
 from app.peers.tags import zone
 
 #: Maximum number of nodes that the list names for each image.
@@ -45,12 +46,8 @@ def list_images(
     `search` is a part of a name or digest, or a name as people type it. With `only_last_copies`, the list has only the
     images that exactly one node has completely.
     """
-    # People type `docker.io/redis:7`, which is no part of the name `docker.io/library/redis:7`.
-    search_texts = {search.strip().lower()}
-    with suppress(InvalidName):
-        search_texts.add(parse_typed_name(search.strip()).image_name.lower())
-
-    matching = [copies for copies in in_turns(_group_copies_by_image(entries)) if _matches(copies, search_texts)]
+    name_search = NameSearch(search)
+    matching = [copies for copies in in_turns(_group_copies_by_image(entries)) if _matches(copies, name_search)]
     last_copies = [copies for copies in in_turns(matching) if len(_complete_holders(copies)) == 1]
     chosen = last_copies if only_last_copies else matching
 
@@ -69,6 +66,22 @@ def list_images(
     )
 
 
+def find_longer_names(entries: Sequence[ReportEntry[ImagesReport]], short_name: str) -> list[Key]:
+    """Return the images whose names end in `short_name`, as `registry.example/shop/web:2.0` does in `shop/web:2.0`."""
+    names: set[str] = set()
+    for entry in in_turns(entries, size=20):
+        if entry.report is not None:
+            names.update(
+                name for image in entry.report.images for name in image.names if name.endswith(f"/{short_name}")
+            )
+
+    keys = []
+    for name in in_turns(names):
+        with suppress(InvalidName):  # a peer can report any text
+            keys.append(parse_typed_name(name))
+    return keys
+
+
 def _group_copies_by_image(entries: Sequence[ReportEntry[ImagesReport]]) -> list[list[_ImageCopy]]:
     copies_by_digests: defaultdict[tuple[str, str], list[_ImageCopy]] = defaultdict(list)
     for entry in in_turns(entries, size=20):
@@ -83,9 +96,8 @@ def _group_copies_by_image(entries: Sequence[ReportEntry[ImagesReport]]) -> list
     return list(copies_by_digests.values())
 
 
-def _matches(copies: list[_ImageCopy], search_texts: set[str]) -> bool:
-    digest = copies[0].image.digest
-    return any(text in name.lower() for name in (digest, *_all_names(copies)) for text in search_texts)
+def _matches(copies: list[_ImageCopy], name_search: NameSearch) -> bool:
+    return name_search.matches_any([copies[0].image.digest, *_all_names(copies)])
 
 
 def _all_names(copies: list[_ImageCopy]) -> set[str]:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from app.admin.analysis.causes import cause_of, explain_failure
 from app.admin.analysis.ended_runs import ended_runs, incomplete_nodes
+from app.admin.analysis.name_search import NameSearch
 from app.admin.analysis.rollouts import describe_rollout, group_rollouts, rollout_of, start_of
 from app.admin.documents import PullInfo, PullList, RolloutInfo
 from app.admin.reporting.collector import ReportEntry, count_missing_reports
@@ -20,14 +21,24 @@ from app.doctor.diagnosis import join_names
 _MAX_FAILURE_REASONS = 8
 
 
-def list_pulls(entries: Sequence[ReportEntry[StateReport]], now: float, limit: int) -> PullList:
-    """Return up to `limit` running pulls and as many finished ones, each with the id of its rollout."""
-    pulls = _all_pulls(entries)
-    running = sorted((pull for pull in pulls if not pull.is_over), key=lambda pull: pull.began_at)
-    finished = sorted((pull for pull in pulls if pull.is_over), key=_download_ended_at, reverse=True)
+def list_pulls(entries: Sequence[ReportEntry[StateReport]], now: float, limit: int, search: str = "") -> PullList:
+    """Return up to `limit` running pulls and as many finished ones, each with the id of its rollout.
 
+    `search` is the text of a `NameSearch` for their images.
+    """
     # We group the pulls beyond the limit too. Otherwise the list could split what `find_rollout` finds as one rollout.
+    pulls = _all_pulls(entries)
     rollout_ids = _rollout_ids(pulls)
+
+    # A search finds whole rollouts. A mirror that has missed the tag names only the repository, so a search for the tag
+    # would otherwise show the rollout without that node.
+    name_search = NameSearch(search)
+    matching = [pull for pull in pulls if name_search.matches_any([pull.image, pull.digest or ""])]
+    found_rollouts = {rollout_ids[pull.node, pull.id] for pull in matching}
+    found = [pull for pull in pulls if rollout_ids[pull.node, pull.id] in found_rollouts]
+
+    running = sorted((pull for pull in found if not pull.is_over), key=lambda pull: pull.began_at)
+    finished = sorted((pull for pull in found if pull.is_over), key=_download_ended_at, reverse=True)
     missing = count_missing_reports(entries)
     return PullList(
         node=entries[0].node,

@@ -19,7 +19,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from app.admin.analysis.explain import Explainer, is_bare_digest
-from app.admin.analysis.image_list import list_images
+from app.admin.analysis.image_list import find_longer_names, list_images
 from app.admin.analysis.node_list import list_diagnoses, list_nodes, list_outages
 from app.admin.analysis.pull_list import find_pull, find_rollout, list_pulls, recent_failures
 from app.admin.documents import (
@@ -39,8 +39,9 @@ from app.admin.reporting.collector import Collector, ReportEntry, ReportMemory, 
 from app.admin.reporting.own_images import ImagesReport
 from app.admin.reporting.reports import Reports, StateReport
 from app.admin.reporting.status import NodeStatus
+from app.doctor.diagnosis import join_names
 from app.doctor.node_doctor import NodeDoctor
-from app.oci.key import InvalidName, parse_typed_name
+from app.oci.key import InvalidName, Key, Tag, parse_typed_name, split_registry
 from app.peers.client import Peers
 from app.peers.messages import BadMessage
 from app.upstream.health import ATTEMPT_TTL_S
@@ -57,6 +58,7 @@ _DIAGNOSIS_TIMEOUT_S = 23.0
 
 _Wait = Annotated[float, Meta(ge=0, le=30, description="Seconds to wait for the reports of other nodes.")]
 _Limit = Annotated[int, Meta(ge=0, le=100_000, description="Maximum number of entries in a list.")]
+_Search = Annotated[str, Meta(max_length=500, description="A part of a name or digest, or a name like `redis:7`.")]
 
 
 class Refusal(Exception):
@@ -77,6 +79,7 @@ class Scope(Parameters, frozen=True, kw_only=True):
 
 
 class PullSearch(Scope, frozen=True, kw_only=True):
+    q: _Search = ""
     limit: _Limit = 200
 
 
@@ -86,7 +89,7 @@ class OnePull(Parameters, frozen=True, kw_only=True):
 
 
 class ImageSearch(Scope, frozen=True, kw_only=True):
-    q: Annotated[str, Meta(max_length=500, description="A part of a name or digest, or a name like `redis:7`.")] = ""
+    q: _Search = ""
     last_copies: Annotated[bool, Meta(description="Only the images that exactly one node has completely.")] = False
     limit: _Limit = 10_000
 
@@ -170,7 +173,7 @@ class Api:
     def pulls(self, params: PullSearch) -> PullList:
         """The running pulls, and the latest finished ones."""
         with self._collect(self._state_collector, params) as entries:
-            return list_pulls(entries, self.wall_clock(), params.limit)
+            return list_pulls(entries, self.wall_clock(), params.limit, search=params.q)
 
     def pull(self, params: OnePull) -> PullInfo:
         """One pull of any node."""
@@ -189,7 +192,7 @@ class Api:
         """What would happen if this node pulled an image now; with the scope `cluster`, a node that lacks it."""
         self._refuse_unless_started()
         try:
-            image = parse_typed_name(params.image).image_name
+            key = parse_typed_name(params.image)
         except InvalidName as error:
             raise Refusal(400, str(error)) from error
 
@@ -205,8 +208,11 @@ class Api:
         explanation = explainer.explain(params.image)
 
         # The kubelet repeats a failed pull within `ATTEMPT_TTL_S`, so no pod still waits because of an older failure.
-        failures = recent_failures(entries, image, since_at=self.wall_clock() - ATTEMPT_TTL_S)
-        return replace(explanation, summary=" ".join([*failures, explanation.summary]))
+        failures = recent_failures(entries, key.image_name, since_at=self.wall_clock() - ATTEMPT_TTL_S)
+        sentences = [*failures, explanation.summary]
+        if not any(holder.confirmed for holder in explanation.holders):
+            sentences += self._suggest_full_names(params, key)
+        return replace(explanation, summary=" ".join(sentences))
 
     # -- for the rest of the node --
 
@@ -236,6 +242,27 @@ class Api:
             collector.stop()
 
     # -- helpers of the operations --
+
+    def _suggest_full_names(self, params: OneImage, key: Key) -> list[str]:
+        """Return sentences about the images that the user may have meant by a tag without a registry, if any."""
+        typed_registry, short_name = split_registry(params.image, default="")
+        if typed_registry or not isinstance(key.reference, Tag):
+            return []
+
+        repository = short_name.partition(":")[0]
+        with self._collect(self._images_collector, Scope(scope="cluster", wait=params.wait)) as entries:
+            found = find_longer_names(entries, f"{repository}:{key.reference}")
+
+        # The reports also have names that are not shared: our own has all, and those of peers have filtered tags.
+        admission = self.node.config.admission()
+        shared = [other for other in found if admission.exclusion_reason(other, is_manifest=True) is None]
+        names = {other.image_name for other in shared} - {key.image_name}
+        if not names:
+            return []
+        return [
+            f"The name {params.image} means {key.image_name}, but the cluster has {join_names(sorted(names))}.",
+            "To explain such an image, give its full name.",
+        ]
 
     def _find_by_pull_id(
         self, find: Callable[[Sequence[ReportEntry[StateReport]], str], T | None], params: OnePull

@@ -12,26 +12,45 @@ import { rolloutDuration, rolloutUrl, sourceLegend } from "./pull_widgets.js";
 import { rolloutCard } from "./rollout.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { icon, imageName, messageCard, missingReportsNote, rowLimit, showMoreFooter, sourceBar } from "./widgets.js";
+import {
+  icon, imageName, messageCard, missingReportsNote, rowLimit, searchField, searchText, showMoreFooter, sourceBar,
+} from "./widgets.js";
 
 /** A rollout keeps its card for this long after its end. */
 const CARD_TTL_S = 8;
 /** We ask for this many running pulls, and as many finished ones. */
 const MAX_PULLS = 200;
 
-export const pullListResource = clusterResource("pulls", { limit: MAX_PULLS }, { intervalS: 1 });
+/** The mirror does the searching, so that it also finds pulls that are older than the latest `MAX_PULLS`. */
+const searchPulls = (text) => clusterResource("pulls", { q: text, limit: MAX_PULLS }, { intervalS: 1 });
+
+export const pullListResource = searchPulls("");
 
 export const pullsView = {
   title: "Pulls",
-  resources: () => ({ pullList: pullListResource }),
-  render({ pullList }, route) {
+  // The overview calls its list `pullList`. With the same name, it would at first show the result of our search.
+  resources: (route) => ({ foundPulls: searchPulls(searchText(route)) }),
+  render({ foundPulls }, route) {
     const tableFooter = (totalRows) => showMoreFooter(route, totalRows);
+    const isSearch = searchText(route) !== "";
+    const hasFoundNothing = isSearch && !foundPulls.running.length && !foundPulls.finished.length;
     return html`
-      <h1 class="visually-hidden">Pulls</h1>
-      ${rolloutSections(pullList, { maxRollouts: rowLimit(route), tableFooter })}
+      <div class="heading">
+        <h1>Pulls</h1>
+        <div class="tools">${searchField(route, "Search by image")}</div>
+      </div>
+      ${hasFoundNothing
+        ? noMatchMessage(foundPulls)
+        : rolloutSections(foundPulls, { maxRollouts: rowLimit(route), tableFooter, isSearch })}
     `;
   },
 };
+
+function noMatchMessage(pullList) {
+  const advice = html`The mirrors keep only their latest pulls.
+    <a href="#/images">Images</a> shows what the nodes have.`;
+  return html`${missingReportsNote(pullList, "pulls")}${messageCard("No recent pull of such an image", advice)}`;
+}
 
 /**
  * The cards, and below them the table.
@@ -41,8 +60,9 @@ export const pullsView = {
  * @param {number} options.maxRollouts Limits the cards, and also the table's rows.
  * @param {(totalRows: number) => TemplateResult} options.tableFooter Offers the rows beyond that limit, if any.
  * @param {Set<string>} [options.deadNodes] The names of the nodes that don't respond.
+ * @param {boolean} [options.isSearch] Whether the list has only the pulls that a search has found.
  */
-export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes }) {
+export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes, isSearch }) {
   const rollouts = rolloutsOf(pullList);
   const finishedNewestFirst = sorted(rollouts.filter(isFinished), (a, b) => b.endedAt - a.endedAt);
 
@@ -53,7 +73,7 @@ export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes 
   const footer = tableFooter(finishedNewestFirst.length);
   const isTruncated = pullList.finished.length >= MAX_PULLS;
   return html`
-    ${cardSection(cardRollouts, pullList, deadNodes)}
+    ${cardSection(cardRollouts, pullList, { deadNodes, isSearch })}
     ${finishedSection(finishedNewestFirst.slice(0, maxRollouts), pullList.now_at, footer)}
     ${isTruncated ? html`<p class="note">Only the latest ${MAX_PULLS} finished pulls are counted.</p>` : nothing}
   `;
@@ -69,13 +89,12 @@ function isCurrent(rollout, nowAt) {
 
 // -- the cards --
 
-function cardSection(rollouts, pullList, deadNodes) {
+function cardSection(rollouts, pullList, { deadNodes, isSearch }) {
   const runningCount = pullList.running_total;
   const hasCards = rollouts.length > 0;
 
-  let heading = "Pulls";
-  if (runningCount) heading = "Pulling now";
-  else if (hasCards) heading = "Latest pull";
+  const heading = runningCount ? "Pulling now" : "Latest pull";
+  const idleText = isSearch ? "No such pull is running" : "No pull is running";
 
   const cards = repeat(rollouts, (rollout) => rollout.id, (rollout) => rolloutCard(rollout, { deadNodes }));
   const shownRunningCount = sumOf(rollouts, (rollout) => rollout.running.length);
@@ -83,7 +102,7 @@ function cardSection(rollouts, pullList, deadNodes) {
     <section aria-labelledby="running">
       <div class="heading">
         <h2 id="running">${heading}</h2>
-        <span class="muted">${runningCount ? formatCount(runningCount, "pull") : "No pull is running"}</span>
+        <span class="muted">${runningCount ? formatCount(runningCount, "pull") : idleText}</span>
         ${hasCards ? sourceLegend : nothing}
       </div>
       ${missingReportsNote(pullList, "pulls")}
