@@ -14,6 +14,7 @@ parses each request, calls the node's WSGI app, and writes the response. Read th
 3. `listener.py` owns one port, and decides which connections may stay.
 4. `connection.py` serves the requests of one connection. `plain_head.py` parses the most common ones quickly.
 5. `watchdog.py` kills a frozen worker, and `memory.py` keeps the worker's heap small.
+6. `losses.py` counts the workers that have ended, and `stacks.py` logs where a worker has crashed or hung.
 
 That is our command `rykte serve`. The master imports most of these files, so they log with `logging`: structlog would
 cost that process 7 MB.

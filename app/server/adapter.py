@@ -40,6 +40,7 @@ from app.server.connection import PARSER_SETTINGS, STALL_TIMEOUT_S
 from app.server.handover import wait_for_old_workers
 from app.server.listener import Listener
 from app.server.master import raise_file_limit
+from app.server.stacks import StackLog, print_stacks_at_crash
 from app.server.watchdog import Watchdog
 from app.server.worker import STOP_RESERVE_S, Service, StartError, bind_metrics_port, bind_registry_port
 from app.source import Body, Interrupted
@@ -94,11 +95,14 @@ class Adapter:
     def _run_with_node(self, worker: GeventWorker, master: Arbiter, original_run: Callable[[], None]) -> None:
         """Start the node, serve requests until the worker is told to stop, and stop the node."""
         raise_file_limit()
+        print_stacks_at_crash()
+        stack_log = StackLog()  # not for SIGUSR1, with which gunicorn's users have it reopen their log files
         with ExitStack() as cleanup:
             try:
                 wait_for_old_workers(worker, master)
                 service = self._load()
                 cleanup.callback(service.stop)
+                stack_log.start()
                 registry_listener = _start_node(service, worker, cleanup)
             except StartError as error:
                 _abort_start(str(error))
@@ -108,7 +112,7 @@ class Adapter:
             # cluster before that, so another greenlet waits for the stop to begin.
             supervisor = gevent.spawn(_supervise_node, service, worker, registry_listener)
             try:
-                with Watchdog().watching():
+                with Watchdog().watching(stack_log):
                     original_run()
             finally:
                 worker.alive = False  # if `original_run` has failed, nothing else tells the supervisor to end
