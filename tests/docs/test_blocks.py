@@ -54,3 +54,10 @@ def test_a_page_that_has_changed(page: str, heading: str, placeholders: dict[str
     """A missing heading or placeholder is an error, so that no test passes without running its commands."""
     with pytest.raises(LookupError):
         shell_blocks(page, heading, placeholders)
+
+
+def test_issue_template_asks_for_what_troubleshoot_names() -> None:
+    """The template for bug reports has the same commands as the page."""
+    documented = shell_blocks("docs/how-to/troubleshoot.md", "Report a bug")
+
+    assert shell_blocks(".github/ISSUE_TEMPLATE/bug.md", "Files") == documented

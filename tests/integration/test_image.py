@@ -1,6 +1,7 @@
 """Checks the content of the image, and runs it with real containerds as the chart does."""
 
 import re
+import shlex
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -10,6 +11,7 @@ from uuid import uuid4
 import pytest
 
 from lab.built_image import NAME, PYTHON_VERSION, ROOT, SUITE, BuiltImage, build_image
+from lab.docs.blocks import shell_blocks
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE
 from lab.nodes.lab import Lab
@@ -57,15 +59,21 @@ class _Container:
         self._containerd = node.containerd
         self._user = user
         self._log = directory / "log"
+        self._name = ""
         self._running: subprocess.Popen[bytes] | None = None
 
     def start(self, *command: str, options: Sequence[str] = ()) -> None:
         """Start the container with `ctr`, which forwards signals, and exits with the container's exit code."""
         words = ["--rm", "--read-only", "--net-host", "--user", self._user, *_WITHOUT_CAPABILITIES, "--seccomp"]
-        words += ["--snapshotter", self._containerd.snapshotter, *options, NAME, f"c{uuid4().hex[:8]}", *command]
+        self._name = f"c{uuid4().hex[:8]}"
+        words += ["--snapshotter", self._containerd.snapshotter, *options, NAME, self._name, *command]
         ctr = self._containerd.ctr_command("run", *words)
         with self._log.open("wb") as log:
             self._running = subprocess.Popen(ctr, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def execute(self, *command: str) -> None:
+        """Run another command in the running container, like `kubectl exec`."""
+        self._containerd.ctr("tasks", "exec", "--exec-id", uuid4().hex[:8], self._name, *command)
 
     def terminate(self) -> None:
         """Send SIGTERM without waiting."""
@@ -121,8 +129,15 @@ def _status(node: Node, port: int, path: str) -> int:
         return 0
 
 
+def _documented_command_for_stacks() -> list[str]:
+    """Return the command that Troubleshoot has users run in the mirror's container."""
+    for_kubernetes, _for_hosts = shell_blocks("docs/how-to/troubleshoot.md", "Report a bug")
+    (line,) = [line for line in for_kubernetes.splitlines() if " exec " in line]
+    return shlex.split(line.partition(" -- ")[2])
+
+
 def test_serves(node: Node, container: _Container, tmp_path: Path) -> None:
-    """`rykte serve` ignores an injected agent, serves content from a read-only container, and ends with exit code 0."""
+    """`rykte serve` ignores an injected agent, serves and logs stacks in a read-only container, and exits with 0."""
     containerd = node.containerd
     variables = {
         "RYKTE_NODE_NAME": "n1",
@@ -140,6 +155,8 @@ def test_serves(node: Node, container: _Container, tmp_path: Path) -> None:
     assert _status(node, REGISTRY_PORT, "/v2/") == 200
     manifest = "/v2/rykte/manifests/built?ns=registry.test"
     eventually(lambda: _status(node, REGISTRY_PORT, manifest) == 200, 30, "it has listed containerd's content")
+    container.execute(*_documented_command_for_stacks())
+    eventually(lambda: "_send_heartbeats" in container.log(), 30, "it has logged its stacks")
     container.terminate()
     assert container.exit_code() == 0, container.log()
     assert "Traceback" not in container.log()
