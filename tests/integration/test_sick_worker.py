@@ -48,7 +48,18 @@ class Mirror:
         reader, writer = os.pipe()
         self._cleanup.callback(os.close, reader)
         self._cleanup.callback(os.close, writer)
+        self.node.options = ("--log-level", "warning")
         self.start(writer)
+
+        # The doctor soon reports the open mirror. If that line met a full log, it would block the hub.
+        received = bytearray()
+
+        def has_read_the_finding() -> bool:
+            received.extend(os.read(reader, 65536))
+            return b"doctor: found" in received
+
+        os.set_blocking(reader, False)
+        eventually(has_read_the_finding, TIMEOUT_S, "the doctor has logged its finding")
 
         # A descriptor of our own, because the mirror's must go on blocking.
         filler = os.open(f"/proc/self/fd/{writer}", os.O_WRONLY | os.O_NONBLOCK)
