@@ -295,8 +295,21 @@ class NodeState(StrEnum):
     HEALTHY = "healthy"
 
 
+class ContainerRestarts(Document, frozen=True):
+    """How often a container of a mirror's pod has restarted, and how it ended last, in the words of Kubernetes."""
+
+    container: str
+    count: Count
+    last_end_reason: str | None = None
+    last_exit_code: int | None = None
+    last_end_at: Amount | None = None
+
+
 class NodeInfo(Document, frozen=True):
-    """One node. `problem` explains a state that its findings don't. Without a report, most fields are empty."""
+    """One node. `problem` explains a state that its findings don't. Without a report, most fields are empty.
+
+    Only `kubectl rykte status` fills `restarts`, with the containers that have restarted or crashed.
+    """
 
     node: str
     host: str
@@ -308,6 +321,7 @@ class NodeInfo(Document, frozen=True):
     traffic: Traffic | None = None
     pulling: Count = 0
     findings: list[FindingInfo] = []
+    restarts: list[ContainerRestarts] = []
 
 
 class Outage(Document, frozen=True):

@@ -11,6 +11,7 @@ print the result. It also runs on systems other than Linux, and the mirror never
 2. `api.py` sends the request, and turns each failure into a message that says what to do.
 3. `tunnel.py` forwards a local port to a mirror's pod, which `discovery.py` has found. Both use `kubectl.py`.
 4. `node_states.py` corrects the mirrors' list of nodes by the pods and Nodes of `kubernetes_objects.py`.
+   `container_faults.py` says why a pod fails.
 5. The command describes its output as blocks, with phrases from `wording.py` and `findings.py`.
 6. `outcome.py` prints JSON, or has `terminal.py` lay out the blocks, and sets the exit code.
 

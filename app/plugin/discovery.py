@@ -29,8 +29,8 @@ _TURN_ON_PATCH = '{"spec": {"template": {"spec": {"nodeName": null}}}}'
 
 
 class FoundMirrors(NamedTuple):
-    #: The running pods that we may ask, in the order in which to try them. There is at least one.
-    candidates: list[Pod]
+    #: The pods on the chosen node, or on all nodes if the user has chosen none. There is at least one.
+    matching_pods: list[Pod]
     #: All pods of their installation: on all nodes, and in any state.
     installation_pods: list[Pod]
 
@@ -48,7 +48,7 @@ _CONTEXT_NAMESPACE = _SearchScope("the context's namespace", [])
 def find_mirrors(kubectl: Kubectl, *, namespace: str | None, node: str | None) -> FoundMirrors:
     """Return the mirrors of the first scope that has any. `namespace` and `node` narrow the search.
 
-    Raises `KubectlError` if there is no running mirror to ask.
+    Raises `KubectlError` if there is none.
     """
     problem = "you may not look for the mirrors: you need `list` on `pods` in their namespace (-n)"
     for scope in _scopes_to_search(namespace):
@@ -61,7 +61,7 @@ def find_mirrors(kubectl: Kubectl, *, namespace: str | None, node: str | None) -
         if matching_pods:
             installation = _choose_installation(matching_pods, labelled_pods)
             installation_pods = [pod for pod in mirror_pods if pod.installation == installation]
-            return FoundMirrors(_choose_candidates(matching_pods), installation_pods)
+            return FoundMirrors(matching_pods, installation_pods)
 
         _raise_if_turned_off(kubectl, scope)
         on_node = f" on the node {node!r}" if node else ""
@@ -101,8 +101,11 @@ def _choose_installation(matching_pods: Sequence[Pod], labelled_pods: Sequence[P
     return installation
 
 
-def _choose_candidates(pods: Sequence[Pod]) -> list[Pod]:
-    """Return the running pods in random order, but the ready ones first. Warns of nodes without a ready pod."""
+def choose_candidates(pods: Sequence[Pod]) -> list[Pod]:
+    """Return the running pods in the order in which to ask them. Raises `KubectlError` if none runs.
+
+    Warns of nodes without a ready pod.
+    """
     running_pods = [pod for pod in pods if pod.running_since]
     if not running_pods:
         example = pods[0]
@@ -113,9 +116,14 @@ def _choose_candidates(pods: Sequence[Pod]) -> list[Pod]:
     if unready_nodes:
         click.echo(f"warning: the mirror's pod is not ready on {join_names(list(unready_nodes))}", err=True)
 
-    # A mirror that is not ready stays a candidate, because it can still tell us why.
+    # A mirror that is not ready stays a candidate, because it can still tell us why. One that has crashed may
+    # still count as ready while it is down again, so the others come first.
     SystemRandom().shuffle(running_pods)
-    return sorted(running_pods, key=lambda pod: not pod.is_ready)
+    return sorted(running_pods, key=lambda pod: (not pod.is_ready, _has_crashed_container(pod)))
+
+
+def _has_crashed_container(pod: Pod) -> bool:
+    return any(container.has_crashed for container in pod.containers)
 
 
 def _raise_if_turned_off(kubectl: Kubectl, scope: _SearchScope) -> None:

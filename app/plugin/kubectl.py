@@ -66,10 +66,12 @@ class Kubectl:
     def list_objects(self, kind: str, paths: Mapping[str, str], flags: Sequence[str] = ()) -> list[dict[str, str]]:
         """Return some fields of each object. `paths` has the name and the JSONPath of each field.
 
+        A path that begins with a brace is a whole template, such as one with a `range`.
+
         kubectl prints a line for each object, with commas between the fields. So choose only fields in which Kubernetes
         allows no comma and no line break.
         """
-        line_template = ",".join("{" + path + "}" for path in paths.values())
+        line_template = ",".join(path if path.startswith("{") else "{" + path + "}" for path in paths.values())
         template = "{range .items[*]}" + line_template + r'{"\n"}{end}'
         output = self.run("get", kind, *flags, f"--output=jsonpath={template}")
 

@@ -5,19 +5,20 @@ It has two views: a table of all nodes, and the details of one. Both have the tr
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import click
+import msgspec
 
 from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, Store
 from app.admin.units import format_size, format_span
 from app.doctor.diagnosis import join_names
-from app.plugin.api import ApiClient
+from app.plugin.api import ApiClient, ApiError
 from app.plugin.findings import NodeFinding, early_pull_blocks, group_by_fault, outage_blocks
 from app.plugin.options import api_options, cluster_option, json_option
 from app.plugin.outcome import EXIT_CODES_HELP, ExitCode, print_and_exit
 from app.plugin.terminal import BLANK, Block, Cell, Column, Field, Fields, Paragraph, Styled, Table
-from app.plugin.wording import counted, explain_missing_reports, percent
+from app.plugin.wording import NO_MIRROR_RESPONDED, counted, describe_restarts, explain_missing_reports, percent
 
 
 class _StateRating(NamedTuple):
@@ -48,9 +49,11 @@ _SHARING_LABELS = {
     "waits_for": "waits for",
     "awaited_by": "awaited by",
 }
+_RESTARTS_COLUMN = Column("RESTARTS", "name")
 _NODE_COLUMNS = (
     Column("NODE", "name"),
     Column("STATE"),
+    _RESTARTS_COLUMN,
     Column("ADDRESS", drop_rank=2),
     Column("ZONE", drop_rank=4),
     Column("VERSION", drop_rank=1),
@@ -71,16 +74,34 @@ def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
 
     With --cluster, show one line for each node, the worst first. The bytes are those of the last day, also from
     before a restart of the mirrors. With a kubeconfig, a node whose mirror does not run is listed too, and so is one
-    that the start-up taint blocks.
+    that the start-up taint blocks. You also see the restarts of containers, even if no mirror responds.
     """
-    if cluster or api.targets_whole_cluster:
-        node_list = api.list_all_nodes()
-        print_and_exit(node_list, _cluster_blocks(node_list), _exit_code(node_list), as_json=as_json)
-    else:
-        node_list = api.list_own_node()
-        details = api.get("/api/v1/status", Status)
-        code = _exit_code(node_list) if details.ready else ExitCode.FAULT
-        print_and_exit(details, _node_blocks(details, node_list), code, as_json=as_json)
+    try:
+        if cluster or api.targets_whole_cluster:
+            _show_cluster(api, as_json=as_json)
+        else:
+            _show_node(api, as_json=as_json)
+    except ApiError as error:
+        node_list = api.list_nodes_after_failure(error, cluster=cluster)
+        code = ExitCode.of(has_fault=_exit_code(node_list) is ExitCode.FAULT, is_incomplete=True)
+        print_and_exit(node_list, _blocks_without_mirror(node_list), code, as_json=as_json)
+
+
+def _show_cluster(api: ApiClient, *, as_json: bool) -> NoReturn:
+    node_list = api.list_all_nodes()
+    print_and_exit(node_list, _cluster_blocks(node_list), _exit_code(node_list), as_json=as_json)
+
+
+def _show_node(api: ApiClient, *, as_json: bool) -> NoReturn:
+    node_list = api.list_own_node()
+    details = api.get("/api/v1/status", Status)
+    code = _exit_code(node_list) if details.ready else ExitCode.FAULT
+
+    # What Kubernetes says about the node is only in the list.
+    document = msgspec.to_builtins(details)
+    if api.tunnel:
+        document["nodes"] = node_list.nodes
+    print_and_exit(document, _node_blocks(details, node_list), code, as_json=as_json)
 
 
 def _exit_code(node_list: NodeList) -> ExitCode:
@@ -92,7 +113,10 @@ def _exit_code(node_list: NodeList) -> ExitCode:
 
 
 def _cluster_blocks(node_list: NodeList) -> Iterator[Block]:
-    yield Table(_NODE_COLUMNS, [_node_row(node, node_list.now_at) for node in node_list.nodes])
+    table = Table(_NODE_COLUMNS, [_node_row(node, node_list.now_at) for node in node_list.nodes])
+    if not any(node.restarts for node in node_list.nodes):
+        table = table.without_column(_RESTARTS_COLUMN)
+    yield table
     yield BLANK
 
     node_counts = Counter(node.state for node in node_list.nodes)
@@ -127,10 +151,38 @@ def _node_row(node: NodeInfo, now_at: float) -> list[Cell]:
             format_size(node.traffic.to_peers),
         ]
 
+    first_cells: list[Cell] = [node.node, _styled_state(node.state), _summarize_restarts(node, now_at)]
+    return [*first_cells, node.host, node.zone, node.version, uptime, *traffic_cells, _name_own_faults(node)]
+
+
+def _name_own_faults(node: NodeInfo) -> str:
     # A finding with `about` is a fault of other nodes, so it does not belong in this node's row.
-    own_faults = dict.fromkeys(finding.name for finding in node.findings if not finding.about)
-    state = _styled_state(node.state)
-    return [node.node, state, node.host, node.zone, node.version, uptime, *traffic_cells, ",".join(own_faults)]
+    return ",".join(dict.fromkeys(finding.name for finding in node.findings if not finding.about))
+
+
+def _summarize_restarts(node: NodeInfo, now_at: float) -> str:
+    """Return the restarts of all containers, and the latest end, as in `3 (OOMKilled 20s ago)`."""
+    if not node.restarts:
+        return ""
+
+    total = sum(restarts.count for restarts in node.restarts)
+    latest = max(node.restarts, key=lambda restarts: restarts.last_end_at or 0)
+    if latest.last_end_at is None:
+        return str(total)
+    return f"{total} ({latest.last_end_reason} {format_span(max(0, now_at - latest.last_end_at))} ago)"
+
+
+def _blocks_without_mirror(node_list: NodeList) -> Iterator[Block]:
+    """Yield the view of a list that is made only from the pods. It has no traffic, since only mirrors count that."""
+    columns = (Column("NODE", "name"), Column("STATE"), _RESTARTS_COLUMN, Column("FINDINGS", "name", drop_rank=1))
+    rows: list[list[Cell]] = [
+        [node.node, _styled_state(node.state), _summarize_restarts(node, node_list.now_at), _name_own_faults(node)]
+        for node in node_list.nodes
+    ]
+    yield Table(columns, rows)
+    yield BLANK
+    yield Paragraph(NO_MIRROR_RESPONDED, "yellow")
+    yield from _problem_blocks(node_list, doctor_hint="`rykte doctor` names the fixes.")
 
 
 # -- One node --
@@ -154,6 +206,8 @@ def _health_fields(details: Status, node_list: NodeList) -> Iterator[Field]:
     yield "node", details.node
     for node in node_list.nodes:
         yield "state", _styled_state(node.state)
+        for restarts in node.restarts:
+            yield "container", f"{restarts.container} has {describe_restarts(restarts, node_list.now_at)}"
     if not details.ready:
         yield "ready", Styled(f"no: {details.reason or 'no reason given'}", "bold red")
     if details.findings is None:

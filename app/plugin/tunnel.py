@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from app.plugin.discovery import FoundMirrors, find_mirrors
+from app.plugin.discovery import FoundMirrors, choose_candidates, find_mirrors
 from app.plugin.kubectl import Kubectl, KubectlError
 from app.plugin.kubernetes_objects import Pod
 from app.plugin.terminal import printable
@@ -44,7 +44,7 @@ class Tunnel:
     timeout_s: float
     #: 0 lets kubectl choose a free port, which we then keep.
     local_port: int = 0
-    #: After `open`: the pods of that mirror's installation, on all nodes.
+    #: After `open`, even if that has reached no mirror: the pods of the installation, on all nodes.
     mirror_pods: list[Pod] = field(default_factory=list, init=False)
     _process: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
     _cleanup: ExitStack = field(default_factory=ExitStack, init=False)
@@ -62,7 +62,7 @@ class Tunnel:
 
     def exec_command(self) -> str:
         """Return the beginning of a shell command that runs `rykte` in a mirror's pod. Raises `KubectlError`."""
-        pod = self._find_mirrors().candidates[0]
+        pod = choose_candidates(self._find_mirrors().matching_pods)[0]
         command = self.kubectl.command_to_copy("exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror")
         return f"{command} -- rykte"
 
@@ -74,7 +74,7 @@ class Tunnel:
         self.mirror_pods = mirrors.installation_pods
 
         # The failures of the earlier pods are warnings. That of the last one is the command's error.
-        *earlier_pods, last_pod = mirrors.candidates[:_MAX_PODS_TRIED]
+        *earlier_pods, last_pod = choose_candidates(mirrors.matching_pods)[:_MAX_PODS_TRIED]
         for pod in earlier_pods:
             try:
                 self._forward_to(pod)

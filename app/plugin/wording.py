@@ -3,7 +3,8 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from app.admin.documents import ImageList, NodeState, PullList
+from app.admin.documents import ContainerRestarts, ImageList, NodeState, PullList
+from app.admin.units import format_span
 from app.plugin.terminal import Block, Bullet, Paragraph
 
 #: All commands colour bytes by where they came from.
@@ -19,6 +20,8 @@ _MISSING_REPORT_REASONS = {
     NodeState.PENDING: "no report has arrived yet. Try again, or give a longer --timeout.",
     NodeState.LEFT_OUT: "the mirror has no room for more reports. You can still ask each node by --node or --api.",
 }
+#: `status` and `doctor` say this if they have only the pods to go by.
+NO_MIRROR_RESPONDED = "Without a response from a mirror, this is only what Kubernetes says about the pods."
 
 
 def percent(share: float) -> str:
@@ -60,6 +63,16 @@ def missing_reports_warning(document: ImageList | PullList) -> Iterator[Block]:
     yield Paragraph(f"This leaves out {counted(document.unknown_nodes, 'node')}.", "yellow")
     for state, node_count in sorted(document.unknown_states.items()):
         yield Bullet(explain_missing_reports(state, node_count))
+
+
+def describe_restarts(restarts: ContainerRestarts, now_at: float) -> str:
+    """Return a phrase such as `3 restarts, last end 20s ago: OOMKilled, exit code 137`."""
+    count = counted(restarts.count, "restart")
+    if restarts.last_exit_code is None:
+        return count
+
+    when = f" {format_span(max(0, now_at - restarts.last_end_at))} ago" if restarts.last_end_at else ""
+    return f"{count}, last end{when}: {restarts.last_end_reason}, exit code {restarts.last_exit_code}"
 
 
 def explain_missing_reports(state: NodeState, node_count: int) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from app.admin.documents import DiagnosisInfo, NodeState, Outage
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, join_names
 from app.plugin.api import ApiError
+from app.plugin.container_faults import CONTAINER_FAULTS
 from app.plugin.findings import NodeFinding, advice_blocks, finding_blocks, group_by_fault, outage_blocks
 from app.plugin.outcome import ExitCode
 from app.plugin.terminal import Block, Paragraph
@@ -103,4 +104,8 @@ def _merge_outages(diagnoses: Sequence[DiagnosisInfo]) -> list[Outage]:
 
 
 def _is_from_kubernetes(diagnosis: DiagnosisInfo) -> bool:
-    return any(finding.name in FAULTS_BY_KUBERNETES_STATE.values() for finding in diagnosis.findings)
+    # A mirror's own diagnosis can have findings about its containers too, but it names the mirror as a member.
+    if diagnosis.member or not diagnosis.findings:
+        return False
+    kubernetes_faults = {*FAULTS_BY_KUBERNETES_STATE.values(), *CONTAINER_FAULTS}
+    return all(finding.name in kubernetes_faults for finding in diagnosis.findings)

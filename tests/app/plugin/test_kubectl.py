@@ -16,6 +16,8 @@ from app import __version__
 from app.admin.documents import DiagnosisInfo, SkippedTopic
 from app.admin.reporting.new_nodes import Arrival
 from app.cli import PLUGIN_NAME, cli
+from app.doctor.diagnosis import FAULTS
+from app.plugin.container_faults import CONTAINER_FAULTS
 from app.plugin.kubernetes_objects import KubernetesNode, Pod
 from app.plugin.tunnel import Tunnel
 from lab.fakes.admin import FakeFleet, held_image
@@ -62,19 +64,31 @@ def _ago(seconds: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - seconds))
 
 
+def _end(reason: str, exit_code: int, age_s: float = 10) -> str:
+    return f"{reason}/{exit_code}/{_ago(age_s)}"
+
+
+def _container(name: str = "mirror", restarts: int = 0, *, waits: str = "", ended: str = "", last: str = "") -> str:
+    """Return kubectl's word for a container. It runs, unless it `waits` or has `ended`. `_end` makes the ends."""
+    running_since = "" if waits or ended else _ago(5)
+    return f"{name}/{restarts}/{running_since}/{waits}/{ended or '//'}/{last or '//'} "
+
+
 def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", **changed: str) -> str:
     """Return kubectl's line for a pod that has been ready for an hour, but for the `changed` fields of `Pod`."""
     node, born = f"node-{number}", _ago(3600)
     usual = namespace, f"pod-{number}", node, chart, "rykte", "Directory", "7951", born, "True", "", born, node
-    return ",".join(Pod(*usual, "Running", "", "", "Completed", "")._replace(**changed))
+    return ",".join(Pod(*usual, "Running", "", "", "", _container(), "mirror/40Mi watch-hosts/")._replace(**changed))
 
 
 def _waiting(number: int, age_s: float, **changed: str) -> str:
     """Return the line for a pod whose init container has not run yet."""
     fields = {"running_since": "", "ready": "False", "phase": "Pending", "created_at": _ago(age_s)}
-    return _pod(
-        number, **fields | {"init_reasons": "PodInitializing", "container_reasons": "PodInitializing"} | changed
-    )
+    statuses = {
+        "init_statuses": _container("agent-config", waits="PodInitializing"),
+        "container_statuses": _container(waits="PodInitializing"),
+    }
+    return _pod(number, **fields | statuses | changed)
 
 
 def _node(number: int, taints: str = "", age_s: float = 3600, ready: str = "True") -> str:
@@ -220,11 +234,6 @@ def test_a_ready_mirror_that_can_be_reached_is_used(kubectl: FakeKubectl) -> Non
     ("file", "lines", "wanted"),
     [
         ("pods", [], "the cluster has no mirror"),
-        (
-            "pods",
-            [_waiting(0, 5, init_reasons="Error")],
-            "(Init:Error): `kubectl -n mirrors describe pod pod-0` shows why",
-        ),
         ("pods", [_pod(0), _pod(0, "b")], "more than once (b/rykte, mirrors/rykte): give -n"),
         ("may-list", ["nowhere"], "you need `list` on `pods`"),
         ("pod-0.error", ['error: pods "pod-0" is forbidden'], "you need `create` on `pods/portforward`"),
@@ -352,12 +361,15 @@ def test_turned_off(kubectl: FakeKubectl) -> None:
 @pytest.mark.parametrize("command", ["status", "doctor"])
 def test_hosts_toml_can_not_be_written(kubectl: FakeKubectl, command: str) -> None:
     """A container that fails beside a running mirror is a fault at once."""
-    kubectl.write("pods", _pod(0), _pod(1, ready="False", created_at=_ago(5), container_reasons="CrashLoopBackOff"))
+    statuses = _container() + _container("watch-hosts", 1, waits="CrashLoopBackOff", last=_end("Error", 1))
+    kubectl.write("pods", _pod(0), _pod(1, ready="False", created_at=_ago(5), container_statuses=statuses))
     result = _plugin(command)
-    assert (result.exit_code, "pod is CrashLoopBackOff. See" in result.stdout) == (1, True)
+    assert (result.exit_code, "error: container-crashed: node-1" in words(result)) == (1, True)
+    assert "the container watch-hosts of the pod mirrors/pod-1" in result.stdout
+    assert "CrashLoopBackOff" in result.stdout
 
 
-_NOT_SCHEDULED = {"bound_node": "", "scheduling_reason": "Unschedulable", "init_reasons": "", "container_reasons": ""}
+_NOT_SCHEDULED = {"bound_node": "", "scheduling_reason": "Unschedulable", "init_statuses": "", "container_statuses": ""}
 
 
 @pytest.mark.parametrize(
@@ -366,8 +378,8 @@ _NOT_SCHEDULED = {"bound_node": "", "scheduling_reason": "Unschedulable", "init_
         (5, {}, "starting", "PodInitializing"),
         (5, _NOT_SCHEDULED, "starting", "Unschedulable"),
         (5, {"running_since": "now"}, "starting", "Running, not ready"),
-        (5, {"init_reasons": "Completed ImagePullBackOff"}, "missing", "Init:ImagePullBackOff"),
-        (5, {"init_reasons": "Completed", "container_reasons": "CrashLoopBackOff"}, "missing", "CrashLoopBackOff"),
+        (5, {"init_statuses": _container("own", waits="CreateContainerError")}, "missing", "Init:CreateContainerError"),
+        (5, {"container_statuses": _container(waits="RunContainerError")}, "missing", "RunContainerError"),
         (5, {"phase": "Failed", "reason": "Evicted"}, "missing", "Evicted"),
         (900, {}, "missing", "PodInitializing"),
         (900, _NOT_SCHEDULED, "missing", "Unschedulable"),
@@ -389,6 +401,189 @@ def test_a_node_without_a_mirror(
     assert words(checked)[-1] == "3 nodes inspected"
 
 
+_IMAGE, _MEMORY, _CRASH = "container-image-unavailable", "container-out-of-memory", "container-crashed"
+_CONFIGURED = _container("agent-config", ended=_end("Completed", 0))
+#: The init containers and the other containers of a pod that is not ready, its fault, and a detail of that.
+_FAILING_PODS = {
+    "no image": ("", _container(waits="ErrImagePull"), _IMAGE, "mirror of the pod mirrors/pod-7 waits with ErrImage"),
+    "no image after a crash": ("", _container(waits="ImagePullBackOff", last=_end("Error", 1)), _IMAGE, "BackOff"),
+    "no image for the agent": (
+        _CONFIGURED + _container("serf", waits="InvalidImageName"),
+        "",
+        _IMAGE,
+        "container serf",
+    ),
+    "first end": ("", _container(ended=_end("OOMKilled", 137)), _MEMORY, "Its memory limit is 40Mi."),
+    "the master has given up": ("", _container(ended=_end("OOMKilled", 1)), _MEMORY, "OOMKilled, exit code 1."),
+    "the later end counts": ("", _container(ended=_end("Error", 2), last=_end("OOMKilled", 137)), _CRASH, "code 2."),
+    "a long back-off": (
+        "",
+        _container(restarts=9, waits="CrashLoopBackOff", last=_end("OOMKilled", 137, age_s=250)),
+        _MEMORY,
+        "has 9 restarts, last end",
+    ),
+    "keeps ending with 0": ("", _container(waits="CrashLoopBackOff", last=_end("Completed", 0)), _CRASH, "code 0."),
+    "an end without a time": ("", _container(ended="StartError/128/null"), _CRASH, "last end: StartError"),
+    "an init container": (_container("agent-config", ended=_end("Error", 1)), "", _CRASH, "container agent-config"),
+    "no limit": ("", _container("watch-hosts", ended=_end("OOMKilled", 137)), _MEMORY, "It has no memory limit."),
+}
+
+
+@pytest.mark.parametrize("case", _FAILING_PODS)
+@pytest.mark.parametrize("other_pods", [[0], []], ids=["another mirror responds", "no mirror runs"])
+def test_a_new_pod_that_fails(kubectl: FakeKubectl, case: str, other_pods: list[int]) -> None:
+    """A pod whose container fails is never `starting`, and the doctor names only the fix for its cause."""
+    init_statuses, statuses, fault, detail = _FAILING_PODS[case]
+    failing = _waiting(7, 20, init_statuses=init_statuses, container_statuses=statuses)
+    kubectl.write("pods", *map(_pod, other_pods), failing)
+
+    listed, checked = _plugin("status"), _plugin("doctor")
+
+    assert (listed.exit_code, checked.exit_code) == (1, 1)
+    assert "missing: node-7" in words(listed)
+    for result in (listed, checked):
+        assert f"error: {fault}: node-7" in words(result)
+        assert detail in result.stdout
+    assert [line for line in checked.stdout.splitlines() if "Fix:" in line] == [f"  Fix: {FAULTS[fault].fix}"]
+    assert words(checked)[-1].startswith("3 nodes inspected" if other_pods else "Without a response from a mirror")
+
+
+@pytest.mark.parametrize(
+    ("reason", "exit_code", "state", "code"), [("Error", 139, "missing", 1), ("Unknown", 255, "starting", 0)]
+)
+def test_a_new_pod_that_runs_again(kubectl: FakeKubectl, reason: str, exit_code: int, state: str, code: int) -> None:
+    """Between two crashes, a pod runs and is not ready, like one that starts. After a reboot, it does start."""
+    statuses = _container(restarts=1, last=_end(reason, exit_code))
+    kubectl.write("pods", _pod(0), _pod(7, ready="False", created_at=_ago(20), container_statuses=statuses))
+
+    listed, checked = _plugin("status"), _plugin("doctor")
+
+    assert (listed.exit_code, checked.exit_code) == (code, code)
+    assert f"{state}: node-7" in words(listed)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor", "status --node=node-0", "doctor --node=node-0"])
+@pytest.mark.parametrize(
+    ("restarts", "reason", "exit_code", "age_s", "finding", "code"),
+    [
+        pytest.param(3, "OOMKilled", 137, 600, f"warning: {_MEMORY}", 1, id="several crashes"),
+        pytest.param(2, "Error", 1, 10, f"notice: {_CRASH}", 0, id="few crashes"),
+        pytest.param(9, "Error", 1, 4000, "", 0, id="crashes long ago"),
+        pytest.param(9, "Unknown", 255, 10, "", 0, id="power failure"),
+        pytest.param(9, "ContainerStatusUnknown", 137, 10, "", 0, id="container lost"),
+        pytest.param(9, "Completed", 0, 10, "", 0, id="shutdown"),
+        pytest.param(9, "Error", 143, 10, "", 0, id="shutdown without a handler"),
+        pytest.param(9, "OOMKilled", 0, 10, "", 0, id="shutdown after a lost worker"),
+    ],
+)
+def test_the_restarts_of_a_mirror_that_serves(
+    kubectl: FakeKubectl, command: str, restarts: int, reason: str, exit_code: int, age_s: int, finding: str, code: int
+) -> None:
+    """Only several restarts with a recent crash are a fault, and a reboot is no crash. `status` shows any restart."""
+    kubectl.write("nodes", _node(0, age_s=86400))
+    kubectl.write(
+        "pods", _pod(0, container_statuses=_container("mirror", restarts, last=_end(reason, exit_code, age_s)))
+    )
+
+    result = _plugin(*command.split())
+
+    found = [line for line in words(result) if any(f": {fault}: " in line for fault in CONTAINER_FAULTS)]
+    assert [": ".join(line.split(": ")[:2]) for line in found] == ([finding] if finding else [])
+    assert result.exit_code == code
+    if command == "status":
+        assert f" {restarts} ({reason} " in result.stdout
+    if command == "status --node=node-0":
+        assert f"mirror has {restarts} restarts, last end " in result.stdout
+    if command == "doctor":
+        assert words(result)[-1].startswith("3 nodes inspected")
+
+
+def test_a_container_that_a_shutdown_has_killed(kubectl: FakeKubectl) -> None:
+    """An end from before the node became Ready is no crash, whatever its exit code is."""
+    kubectl.write("nodes", _node(0, age_s=30))
+    kubectl.write("pods", _pod(0, init_statuses=_container("serf", 3, last=_end("Error", 137, age_s=90))))
+
+    result = _plugin("doctor")
+
+    assert (result.exit_code, _CRASH in result.stdout) == (0, False)
+
+
+@pytest.mark.parametrize(
+    "fields", [{"deleted_at": "2001-09-09T01:46:40Z"}, {"reason": "Evicted"}], ids=["deleted", "evicted"]
+)
+def test_a_pod_that_kubernetes_ends(kubectl: FakeKubectl, fields: dict[str, str]) -> None:
+    """The kill of its containers is no crash."""
+    kubectl.write("pods", _pod(0), _waiting(7, 900, container_statuses=_container(ended=_end("Error", 137)), **fields))
+
+    result = _plugin("doctor")
+
+    assert ("node-7" in result.stdout, _CRASH in result.stdout) == (True, False)
+
+
+@pytest.mark.parametrize("command", ["status", "status --node=node-0"])
+@pytest.mark.parametrize("responds", [True, False])
+def test_restarts_as_json(kubectl: FakeKubectl, command: str, responds: bool) -> None:
+    """Each container that has restarted is listed with its last end, whether or not a mirror responds."""
+    statuses = _container("mirror", 4, last="OOMKilled/137/2001-09-09T01:46:40Z") + _container("watch-hosts")
+    kubectl.write("pods", _pod(0, ready=str(responds), container_statuses=statuses))
+    if not responds:
+        kubectl.write("address", "127.0.0.1:1")
+
+    nodes = json.loads(_plugin(*command.split(), "--json").stdout)["nodes"]
+
+    (restarts,) = [node["restarts"] for node in nodes if node["node"] == "node-0"]
+    assert restarts == [
+        {"container": "mirror", "count": 4, "last_end_reason": "OOMKilled", "last_exit_code": 137, "last_end_at": 1e9}
+    ]
+
+
+@pytest.mark.parametrize("command", ["status", "doctor", "status --node=node-0", "doctor --node=node-0"])
+@pytest.mark.parametrize(("file", "line"), [("address", "127.0.0.1:1"), ("pod-0.error", "error: lost connection")])
+def test_a_running_mirror_that_does_not_respond(kubectl: FakeKubectl, command: str, file: str, line: str) -> None:
+    """The commands report from the pods. With `--node`, they leave out the other nodes."""
+    crashing = _pod(0, ready="False", container_statuses=_container("mirror", 1, last=_end("OOMKilled", 1)))
+    kubectl.write("pods", crashing, _waiting(1, 900))
+    kubectl.write(file, line)
+
+    result = _plugin(*command.split())
+
+    assert result.exit_code == 1
+    assert f"error: {_MEMORY}: node-0" in words(result)
+    assert ("node-1" in result.stdout) == ("--node" not in command)
+    assert "does not see it" not in result.stdout
+    assert json.loads(_plugin(*command.split(), "--json").stdout)["nodes"][0]["findings"][0]["name"] == _MEMORY
+
+
+@pytest.mark.parametrize(("command", "wanted"), [("status", "starting: node-0"), ("doctor", "in-transition: node-0")])
+def test_all_mirrors_are_starting(kubectl: FakeKubectl, command: str, wanted: str) -> None:
+    """That is no fault, but neither is all well."""
+    kubectl.write("pods", _waiting(0, 5))
+
+    result = _plugin(command)
+
+    assert (result.exit_code, wanted in result.stdout) == (3, True)
+
+
+def test_another_command_without_a_running_mirror(kubectl: FakeKubectl) -> None:
+    """The error has the status of a pod."""
+    kubectl.write("pods", _waiting(0, 5, init_statuses=_container("agent-config", ended=_end("Error", 1))))
+
+    result = _plugin("ui")
+
+    assert (result.exit_code, result.stdout) == (3, "")
+    assert "(Init:Error): `kubectl -n mirrors describe pod pod-0` shows why" in result.stderr
+
+
+def test_a_mirror_that_has_crashed_is_asked_last(kubectl: FakeKubectl) -> None:
+    """It may count as ready while it is down again."""
+    crashed = _container("mirror", 1, last=_end("Error", 1))
+    kubectl.write("pods", *(_pod(number, container_statuses=crashed) for number in range(1, 100)), _pod(0))
+
+    _plugin("version")
+
+    assert [call.split()[3] for call in kubectl.calls("port-forward")] == ["pod-0"]
+
+
 @pytest.mark.parametrize(("overdue_s", "state", "code"), [(-30, "stopping", 0), (900, "missing", 1)])
 def test_a_terminating_pod(kubectl: FakeKubectl, overdue_s: int, state: str, code: int) -> None:
     """A pod that is being deleted is no fault, unless it stays for long, as on a dead node."""
@@ -400,7 +595,8 @@ def test_a_terminating_pod(kubectl: FakeKubectl, overdue_s: int, state: str, cod
 @pytest.mark.parametrize(("reason", "code"), [("PodInitializing", 0), ("ImagePullBackOff", 1)])
 def test_a_surge_update(kubectl: FakeKubectl, reason: str, code: int) -> None:
     """The new pod decides, although the old mirror still responds. The node is listed once."""
-    kubectl.write("pods", _pod(0), _waiting(1, 5, name="new", init_reasons=reason), _pod(1))
+    new_pod = _waiting(1, 5, name="new", init_statuses=_container("agent-config", waits=reason))
+    kubectl.write("pods", _pod(0), new_pod, _pod(1))
     result = _plugin("status", "--json")
     assert (result.exit_code, len(json.loads(result.stdout)["nodes"])) == (code, 3)
 

@@ -1,0 +1,99 @@
+"""Finds out why the containers of a mirror's pod fail. It does no I/O.
+
+A mirror that can't start can't report that, and one that the kubelet has restarted has forgotten it. But the pod's
+status says how often each container has restarted, and how it ended last. We tell three causes apart, since each has
+its own fix: the node can't get the image, the memory has run out, or the container has crashed.
+
+The pod's status keeps the last end for ever, so the severity depends on what the container has done since:
+
+| The container | Severity |
+| --- | --- |
+| does not run, or has just crashed and its pod is not ready | error |
+| runs, but has restarted several times, and crashed within the last hour | warning |
+| runs, and has crashed within the last hour | notice |
+"""
+
+from msgspec.structs import replace
+
+from app.admin.documents import ContainerRestarts, FindingInfo
+from app.doctor.diagnosis import Finding, Severity
+from app.plugin.kubernetes_objects import Container, Pod
+from app.plugin.wording import describe_restarts
+
+_IMAGE_FAULT = "container-image-unavailable"
+_MEMORY_FAULT = "container-out-of-memory"
+_CRASH_FAULT = "container-crashed"
+CONTAINER_FAULTS = (_IMAGE_FAULT, _MEMORY_FAULT, _CRASH_FAULT)
+
+#: For this long, a crash explains why a pod is not ready. It is as long as a new pod may take to start.
+_RECOVERY_TIMEOUT_S = 180
+#: A crash is reported for this long, like the mirror's own finding `mirror-restarts`.
+_CRASH_TTL_S = 3600
+#: Fewer restarts don't fail the commands, or a single mishap would hold up an upgrade for an hour.
+_MIN_RESTARTS_FOR_WARNING = 3
+
+
+def find_container_faults(pod: Pod, now_at: float, *, node_ready_at: float) -> list[FindingInfo]:
+    """Return a finding for each container that fails. `node_ready_at` is when the node last became Ready, or 0."""
+    # Kubernetes kills the containers of a pod that it deletes or evicts, and that looks like a crash.
+    if pod.deleted_at or pod.reason:
+        return []
+
+    findings = []
+    for container in pod.containers:
+        subject = f"the container {container.name} of the pod {pod.namespace}/{pod.name}"
+        if container.waits_for_image:
+            findings.append(FindingInfo.of(Finding(_IMAGE_FAULT, f"{subject} waits with {container.reason}")))
+            continue
+
+        severity = _rate_crash(container, pod, now_at, node_ready_at)
+        if severity:
+            finding = _describe_crash(container, subject, now_at)
+            findings.append(replace(FindingInfo.of(finding), severity=severity))
+    return findings
+
+
+def list_restarts(pod: Pod) -> list[ContainerRestarts]:
+    """Return the containers that have restarted or crashed, for whatever reason and however long ago."""
+    return [_restarts_of(container) for container in pod.containers if container.restarts or container.has_crashed]
+
+
+def _rate_crash(container: Container, pod: Pod, now_at: float, node_ready_at: float) -> Severity | None:
+    """Return the severity of the container's last end, or None if that is not worth a finding."""
+    if container.last_end is None or not container.has_crashed:
+        return None
+    if not container.is_running:
+        return Severity.ERROR
+
+    # Between two crashes, a container runs for a moment, and its pod would look like one that starts.
+    age_s = now_at - container.last_end.at
+    if not pod.is_ready and age_s < _RECOVERY_TIMEOUT_S:
+        return Severity.ERROR
+
+    # A node that shuts down can kill its containers while containerd still records their exit codes.
+    if age_s > _CRASH_TTL_S or container.last_end.at < node_ready_at:
+        return None
+    if container.restarts >= _MIN_RESTARTS_FOR_WARNING:
+        return Severity.WARNING
+    return Severity.NOTICE
+
+
+def _describe_crash(container: Container, subject: str, now_at: float) -> Finding:
+    restarts = _restarts_of(container)
+    what = f"{subject} has {describe_restarts(restarts, now_at)}."
+
+    # We name the limit for any crash, since containerd does not always learn that the kernel ended a process for it.
+    if container.memory_limit:
+        what += f" Its memory limit is {container.memory_limit}."
+    else:
+        what += " It has no memory limit."
+    if container.reason == "CrashLoopBackOff":
+        what += " The kubelet waits before it tries again (CrashLoopBackOff)."
+    return Finding(_MEMORY_FAULT if restarts.last_end_reason == "OOMKilled" else _CRASH_FAULT, what)
+
+
+def _restarts_of(container: Container) -> ContainerRestarts:
+    end = container.last_end
+    if end is None:  # the kubelet has removed the container that ended, and with it the record
+        return ContainerRestarts(container.name, container.restarts)
+    return ContainerRestarts(container.name, container.restarts, end.reason, end.exit_code, end.at or None)
