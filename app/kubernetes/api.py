@@ -115,6 +115,15 @@ class KubernetesApi:
             matches = client.list(resource.object_class, fields=fields, chunk_size=_MAX_LISTED)
             return list(islice(matches, _MAX_LISTED))
 
+    def iterate(self, plural: str, namespace: str, labels: dict[str, Any]) -> Iterator[dict[str, Any]]:
+        """Yield all objects of this kind and namespace that have these labels. It holds `_MAX_LISTED` at a time.
+
+        The timeout covers the whole iteration, so the caller must not block between the objects.
+        """
+        resource = Resource(plural, name="", namespace=namespace)
+        with self._client_for("list", resource) as client:
+            yield from client.list(resource.object_class, labels=labels, chunk_size=_MAX_LISTED)
+
     def create(self, resource: Resource, document: Mapping[str, Any]) -> dict[str, Any]:
         """Create the object, and return it as it was stored. Raises `Conflict` if it exists."""
         with self._client_for("create", resource) as client:

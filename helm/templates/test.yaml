@@ -8,13 +8,14 @@ metadata:
   {{- include "rykte.metadata" (list . "test" "-test") | nindent 2 }}
 automountServiceAccountToken: false
 ---
-# The DaemonSet says how many nodes the doctor has to inspect.
+# The DaemonSet says how many nodes the doctor has to inspect. Its pods say on which node a silent mirror is.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   {{- include "rykte.metadata" (list . "test" "-test") | nindent 2 }}
 rules:
   - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ include "rykte.name" . }}], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -132,7 +132,8 @@ def test_test_pod(render):
     assert pod["spec"]["automountServiceAccountToken"] is True
     assert pod["spec"]["serviceAccountName"] == only(objects, "RoleBinding", "-test")["subjects"][0]["name"]
     assert only(objects, "Role", "-test")["rules"] == [
-        {"apiGroups": ["apps"], "resources": ["daemonsets"], "resourceNames": ["rykte"], "verbs": ["get"]}
+        {"apiGroups": ["apps"], "resources": ["daemonsets"], "resourceNames": ["rykte"], "verbs": ["get"]},
+        {"apiGroups": [""], "resources": ["pods"], "verbs": ["list"]},
     ]
 
 

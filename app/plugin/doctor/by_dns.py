@@ -9,11 +9,9 @@ then pass without having seen the others. So with `--daemonset`, we ask Kubernet
 repeat the lookup until that many have responded.
 """
 
-import os
 import socket
-import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,9 +27,10 @@ from app.access.key_file import KeyFileError, read_http_keys
 from app.admin.documents import DiagnosisInfo
 from app.config.config import OPTIONS
 from app.config.values import peer as parse_host_and_port
-from app.doctor.diagnosis import Diagnosis, Finding, Topic
+from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, join_names
 from app.net.address import Address, host_port
 from app.plugin.api import ApiClient, ApiError, is_listening
+from app.plugin.doctor.daemon_set import DaemonSetReader
 from app.plugin.doctor.report import cluster_findings, cluster_report, exit_code, unreachable_diagnosis
 from app.plugin.outcome import ExitCode, print_and_exit
 from app.plugin.terminal import Paragraph
@@ -117,45 +116,32 @@ def diagnose_once(mirrors: MirrorsByDns, *, as_json: bool) -> NoReturn:
     _report_and_exit(mirrors.diagnose(), expected_count=0, as_json=as_json)
 
 
-def diagnose_daemon_set(mirrors: MirrorsByDns, count_nodes: Callable[[], int], *, as_json: bool) -> NoReturn:
+def diagnose_daemon_set(mirrors: MirrorsByDns, daemon_set: DaemonSetReader, *, as_json: bool) -> NoReturn:
     """Wait until all nodes have a mirror that has started, or until the timeout. Then report, and end the command."""
     deadline = time.monotonic() + mirrors.timeout_s
     while True:
         is_last_attempt = time.monotonic() > deadline
         try:
             diagnoses = mirrors.diagnose()
-            expected_count = count_nodes()
+            expected_count = daemon_set.count_nodes()
         except ApiError:
             if is_last_attempt:
                 raise
         else:
             have_all_responded = _count_responding_nodes(diagnoses) >= expected_count
             have_all_started = all(_has_started(diagnosis) for diagnosis in diagnoses)
-            if is_last_attempt or (have_all_responded and have_all_started):
+            if have_all_responded and have_all_started:
                 _report_and_exit(diagnoses, expected_count=expected_count, as_json=as_json)
+            if is_last_attempt:
+                _report_with_node_names_and_exit(diagnoses, daemon_set, expected_count=expected_count, as_json=as_json)
         time.sleep(min(_RETRY_INTERVAL_S, mirrors.timeout_s))
 
 
-def count_daemon_set_nodes(name: str) -> int:
-    """Return the number of nodes that should have a mirror. This works only in a pod. Raises `ApiError`."""
-    if sys.platform != "linux":
-        raise click.UsageError("--daemonset works only in a pod: leave it out")
-    # We import this only now, since it needs lightkube, which is installed only on Linux.
-    from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, api_server_url, read_account_file
-
-    try:
-        kubernetes = KubernetesApi(api_server_url(os.environ))
-        daemon_set = kubernetes.get(Resource("daemonsets", name, read_account_file("namespace")))
-    except KubernetesError as error:
-        raise ApiError(f"the number of nodes is unknown: {error}") from error
-
-    if daemon_set is None:
-        raise ApiError(f"this pod's namespace has no DaemonSet {name!r}: is the chart installed?")
-    return int(daemon_set.get("status", {}).get("desiredNumberScheduled", 0))
-
-
-def _report_and_exit(diagnoses: Sequence[DiagnosisInfo], *, expected_count: int, as_json: bool) -> NoReturn:
+def _report_and_exit(
+    diagnoses: Sequence[DiagnosisInfo], *, expected_count: int, silent_nodes: Sequence[str] = (), as_json: bool
+) -> NoReturn:
     """Print the report. It is a fault if fewer than `expected_count` nodes have responded."""
+    diagnoses = [_excuse_past_restarts(diagnosis) for diagnosis in diagnoses]
     responding_count = _count_responding_nodes(diagnoses)
     if responding_count >= expected_count:
         code = exit_code(diagnoses)
@@ -164,9 +150,40 @@ def _report_and_exit(diagnoses: Sequence[DiagnosisInfo], *, expected_count: int,
         # The error takes the place of the report's last line, which might call the mirrors healthy.
         code = ExitCode.FAULT
         counts = f"the DaemonSet has {counted(expected_count, 'node')}, but only {responding_count:,} responded"
-        error = Paragraph(f"error: {counts}: `kubectl rykte status` names those without a mirror", "bold red")
-        blocks = [*cluster_findings(diagnoses), error]
+        if silent_nodes:
+            advice = f"`kubectl rykte doctor` shows the state of the pods on {join_names(silent_nodes)}"
+        else:
+            advice = "`kubectl rykte status` names those without a mirror"
+        blocks = [*cluster_findings(diagnoses), Paragraph(f"error: {counts}: {advice}", "bold red")]
     print_and_exit({"healthy": code is ExitCode.OK, "nodes": diagnoses}, blocks, code, as_json=as_json)
+
+
+def _excuse_past_restarts(diagnosis: DiagnosisInfo) -> DiagnosisInfo:
+    """Make a notice of the warning that the mirror has restarted. It has just responded, so it runs now.
+
+    The warning lasts for an hour. Tools such as Flux roll a release back if its test fails.
+    """
+    findings = [
+        replace(finding, severity=Severity.NOTICE) if finding.name == "mirror-restarts" else finding
+        for finding in diagnosis.findings
+    ]
+    return replace(diagnosis, findings=findings)
+
+
+def _report_with_node_names_and_exit(
+    diagnoses: Sequence[DiagnosisInfo], daemon_set: DaemonSetReader, *, expected_count: int, as_json: bool
+) -> NoReturn:
+    """Like `_report_and_exit`, but name the nodes of silent mirrors. DNS has given us only their pods' addresses."""
+    try:
+        addresses_by_node = daemon_set.list_pod_addresses()
+    except ApiError as error:
+        click.echo(f"warning: {error.message}", err=True)
+        addresses_by_node = {}
+
+    nodes_by_address = {address: node for node, addresses in addresses_by_node.items() for address in addresses}
+    named = [replace(each, node=nodes_by_address.get(str(each.node), each.node)) for each in diagnoses]
+    silent_nodes = addresses_by_node.keys() - {diagnosis.node for diagnosis in diagnoses if diagnosis.member}
+    _report_and_exit(named, expected_count=expected_count, silent_nodes=list(silent_nodes), as_json=as_json)
 
 
 def _count_responding_nodes(diagnoses: Sequence[DiagnosisInfo]) -> int:

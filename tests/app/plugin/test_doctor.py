@@ -9,11 +9,15 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from gevent.pywsgi import WSGIServer
 
 from app.cli import cli
 from app.doctor.diagnosis import FAULTS
+from app.kubernetes.api import KubernetesApi
 from app.plugin.doctor import by_dns
+from app.plugin.doctor.daemon_set import DaemonSetReader
 from app.registry.doctor import DOCTOR_PATH
+from lab.fakes.kubernetes import FakeKubernetes, write_account
 from tests.app.plugin.node_api import NodeApi
 
 
@@ -117,9 +121,93 @@ def test_every_diagnoses_itself(cluster: list[NodeApi]) -> None:
     assert [node.asked for node in cluster] == [[(DOCTOR_PATH, "")]] * 3
 
 
+_DAEMON_SET = "/apis/apps/v1/namespaces/mirrors/daemonsets/rykte"
+
+
+@pytest.fixture
+def kubernetes() -> FakeKubernetes:
+    """An API server with the mirrors' DaemonSet, which has three nodes."""
+    fake = FakeKubernetes()
+    selector = {"matchLabels": {"app": "rykte"}}
+    fake.objects[_DAEMON_SET] = {"spec": {"selector": selector}, "status": {"desiredNumberScheduled": 3}}
+    return fake
+
+
+@pytest.fixture
+def daemon_set(kubernetes: FakeKubernetes, tmp_path: Path) -> Iterator[DaemonSetReader]:
+    """The real client, connected to the fake API server."""
+    server = WSGIServer(("127.0.0.1", 0), kubernetes.wsgi, log=None)
+    server.start()
+    write_account(tmp_path)
+    yield DaemonSetReader(KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path), "mirrors", "rykte")
+    server.stop()
+
+
+def _run_helm_test(cluster: list[NodeApi], daemon_set: DaemonSetReader) -> object:
+    """Run the doctor as `helm test` does, and return its exit code."""
+    with pytest.raises(SystemExit) as ended:
+        by_dns.diagnose_daemon_set(by_dns.MirrorsByDns(f"mirrors.test:{cluster[0].port}", 2), daemon_set, as_json=False)
+    return ended.value.code
+
+
+def test_helm_test_names_silent_nodes(
+    cluster: list[NodeApi], kubernetes: FakeKubernetes, daemon_set: DaemonSetReader, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A silent mirror is named by its node, and so is one whose pod has no address yet."""
+    cluster[0].answers(_seen("n1"))
+    for node in cluster[1:]:
+        node.answers(b"", "404 Not Found")
+    kubernetes.objects[_DAEMON_SET]["status"]["desiredNumberScheduled"] = 4
+    for name, addresses in {"n1": ["127.0.0.1"], "n2": ["127.0.0.2"], "n3": ["fd00::3", "127.0.0.3"], "n4": []}.items():
+        pod = {"spec": {"nodeName": name}, "status": {"podIPs": [{"ip": address} for address in addresses]}}
+        kubernetes.objects[f"/api/v1/namespaces/mirrors/pods/{name}"] = pod
+
+    code = _run_helm_test(cluster, daemon_set)
+
+    first, *_, last = capsys.readouterr().out.splitlines()
+    assert (code, first) == (1, "error: node-unreachable: n2, n3")
+    assert last.endswith("only 1 responded: `kubectl rykte doctor` shows the state of the pods on n2, n3, n4")
+
+
+def test_helm_test_without_the_list_of_pods(
+    cluster: list[NodeApi], daemon_set: DaemonSetReader, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """If the pods can't be listed, the report has the addresses of the silent mirrors."""
+    for node in cluster:
+        node.answers(b"", "404 Not Found")
+
+    code = _run_helm_test(cluster, daemon_set)
+
+    output = capsys.readouterr()
+    assert (code, output.out.splitlines()[0]) == (1, "error: node-unreachable: 127.0.0.1, 127.0.0.2, 127.0.0.3")
+    assert "warning: the names of silent nodes are unknown" in output.err
+
+
+@pytest.mark.parametrize(
+    ("name", "severity", "code"), [("mirror-restarts", "notice", 0), ("cpu-throttled", "warning", 1)]
+)
+def test_past_restarts_do_not_fail_helm_test(
+    cluster: list[NodeApi],
+    daemon_set: DaemonSetReader,
+    capsys: pytest.CaptureFixture[str],
+    name: str,
+    severity: str,
+    code: int,
+) -> None:
+    """The restarts of a mirror that responds are only a notice, unlike other warnings."""
+    cluster[0].answers(_seen("n1", (name, "detail")))
+    cluster[1].answers(_seen("n2"))
+    cluster[2].answers(_seen("n3"))
+
+    assert _run_helm_test(cluster, daemon_set) == code
+    assert capsys.readouterr().out.startswith(f"{severity}: {name}: n1\n")
+
+
 @pytest.mark.parametrize(("names", "wanted", "code"), [("abc", 3, 0), ("abc", 4, 1), ("abb", 3, 1)])
 def test_all_nodes_of_the_daemonset(
     cluster: list[NodeApi],
+    kubernetes: FakeKubernetes,
+    daemon_set: DaemonSetReader,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     names: str,
@@ -135,12 +223,10 @@ def test_all_nodes_of_the_daemonset(
         return resolve(host, *args, **more)[: next(counts, 3) if host == "mirrors.test" else None]
 
     monkeypatch.setattr(socket, "getaddrinfo", cached)
-    with pytest.raises(SystemExit) as ended:
-        by_dns.diagnose_daemon_set(
-            by_dns.MirrorsByDns(f"mirrors.test:{cluster[0].port}", 2), lambda: wanted, as_json=False
-        )
+    kubernetes.objects[_DAEMON_SET]["status"]["desiredNumberScheduled"] = wanted
+    exit_code = _run_helm_test(cluster, daemon_set)
     said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes inspected"
-    assert (ended.value.code, said in capsys.readouterr().out) == (code, True)
+    assert (exit_code, said in capsys.readouterr().out) == (code, True)
     assert [len(node.asked) for node in cluster] == [1] * 3
 
 
