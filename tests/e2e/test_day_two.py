@@ -30,6 +30,8 @@ pytestmark = pytest.mark.timeout(900)  # the first test also waits for the clust
 
 AT_ONCE = {"updateStrategy__maxUnavailable": "100%"}
 OTHER_TAINT = {"key": "gpu", "effect": "NoSchedule"}
+#: A memory limit that is enough for the master, but not for its worker.
+TINY = "40Mi"
 FREE_PORT = 8000
 PORT_IN_NODE_PORT_RANGE = 30020
 
@@ -189,6 +191,35 @@ def test_a_remover_without_rights_is_not_rolled_out(cluster: Cluster, mirrors: R
     status = json.loads(mirrors.kubectl("get", "deployment/rykte-untaint", "--output=json"))["status"]
     assert (status["replicas"], status["updatedReplicas"], status["readyReplicas"]) == (3, 1, 2)
     assert "nodes is forbidden" in mirrors.kubectl("logs", "--selector=app.kubernetes.io/component=untaint")
+
+
+def test_a_mirror_with_too_little_memory(cluster: Cluster, mirrors: Release) -> None:
+    """The pod shows a crash, the commands and `helm test` name its node, and pulls go on."""
+    # With `OnDelete`, only the pod that we delete gets the new limit.
+    values = f"--set=updateStrategy.type=OnDelete,resources.requests.memory={TINY},resources.limits.memory={TINY}"
+    cluster.helm("upgrade", "rykte", str(CHART), f"--namespace={NAMESPACE}", "--reuse-values", values)
+    puller = Puller(cluster.nodes["n2"].socket, [push_data(cluster, "starved")[0]])
+    try:
+        mirrors.kubectl("delete", "pod", mirrors.pod("n2").name)
+        last_ends = partial(mirrors.kubectl, "get", "pods", "--output=jsonpath={..lastState.terminated.reason}")
+        eventually(lambda: "OOMKilled" in last_ends(), 120, "the pod shows a crash")
+        puller.wait_for_pulls(2)
+        outcomes = puller.finish()
+    finally:
+        puller.kill()
+    assert [each for each in outcomes if not each.ok] == []
+
+    for command in ("doctor", "status", "doctor --node=n2", "status --node=n2"):
+        print(said := cluster.paste(f"kubectl rykte {command} || echo exit code $?"))
+        assert "error: container-out-of-memory: " in said
+        assert "--node" in command or "error: container-out-of-memory: n2" in said
+        assert f"Its memory limit is {TINY}." in said
+        assert "exit code 1" in said.splitlines()
+    with pytest.raises(CommandFailed, match="\nerror: node-unreachable: n2\n") as failure:
+        mirrors.test()
+    print(failure.value)
+
+    mirrors.upgrade()
 
 
 def test_a_mistake_in_hosts_toml(cluster: Cluster, mirrors: Release) -> None:
