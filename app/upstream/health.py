@@ -42,7 +42,7 @@ ATTEMPT_TTL_S = 360.0
 #: Failures are an outage when they have lasted this long. A request waits for that proof, so this must stay well below
 #: `MAX_WAIT_S` of `decision.py`.
 MIN_OUTAGE_S = 10.0
-#: Our own time limit of a check, for containerd before 2.3, which waits for a response for ever. It must be far longer
+#: Our own time limit of a check, for containerd before 2.3, which may never end its wait. It must be far longer
 #: than a slow pull that works: each dead address of the registry or its token service costs such a pull 15 s.
 CHECK_TIMEOUT_S = 100.0
 #: The time limit of a *short* check, which is used where a long wait would gain nothing. For example, each pull would

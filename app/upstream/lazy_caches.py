@@ -38,7 +38,7 @@ class LazyCacheRule:
         if attempt is None or query.entry is Entry.LAST:
             return False
 
-        # A registry that is down would only delay the pull. If it hangs, containerd before 2.3 would wait for ever.
+        # A registry that is down would only delay the pull. If it hangs, containerd before 2.3 may wait for ever.
         if self.registries.is_down(query.key):
             return False
 

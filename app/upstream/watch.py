@@ -1,7 +1,7 @@
 """Watches the pulls that ask the registry for a digest, to learn whether the registry works.
 
 If a pull gets its digest, the watcher records a success. If it has none after `CHECK_DELAY_S`, the watcher starts a
-check, since containerd does not always report a failure: before 2.3 it waits for a registry for ever, and some
+check, since containerd does not always report a failure: before 2.3 it may wait for a registry for ever, and some
 hosts.toml files have no entry behind the registry.
 
 The mirror does not see the registry's response. It has to go by the pull's later requests, and by its *lease*, which
