@@ -79,7 +79,7 @@ class InspectedFile:
         return Entry.LAST in self.entries and self.route.last_address is None
 
     @property
-    def is_air_gap(self) -> bool:
+    def omits_upstream(self) -> bool:
         """Whether `mirror add --no-upstream` has written the file."""
         if not self.is_edited_by_mirror_add or Entry.LAST in self.entries:
             return False

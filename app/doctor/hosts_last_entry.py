@@ -43,7 +43,7 @@ def _needs_last_entry(file: InspectedFile, finder: MirrorFinder) -> bool:
         return False
 
     # If the mirror stands in for the registry as the file's `server`, there is no failure of the registry to notice.
-    if file.is_air_gap or file.server in resolving_mirrors:
+    if file.omits_upstream or file.server in resolving_mirrors:
         return False
 
     # The operating system Bottlerocket sorts the hosts by name, so no entry can stay behind the registry. Its files

@@ -105,7 +105,7 @@ def _can_be_outdated(file: InspectedFile) -> bool:
         return False
 
     # In an air gap, containerd asks only the mirror, so the settings for the registry don't matter.
-    return not file.is_air_gap
+    return not file.omits_upstream
 
 
 def _judge_created_file(file: InspectedFile, later_dirs: Sequence[Path]) -> Iterator[Finding]:

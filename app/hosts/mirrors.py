@@ -76,8 +76,8 @@ class Mirrors:
             return replace(self, resolve_tags=False)
         return self
 
-    def is_air_gap(self, registry: Registry) -> bool:
-        """Return whether only the mirrors are asked. localhost is exempt, since they don't resolve its tags."""
+    def omits_upstream(self, registry: Registry) -> bool:
+        """Return whether only the mirrors are asked. A registry that is named on localhost is always asked."""
         return not self.upstream and not is_local_registry(registry.host)
 
     @property
