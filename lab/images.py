@@ -91,10 +91,11 @@ def build_image(
     layers: Iterable[bytes] = (b"layer",),
     platform: str = "linux/amd64",
     config: Mapping[str, Any] = MappingProxyType({}),
+    created: object = None,
 ) -> TestImage:
     """Build an image with one manifest and these layers. `tar_layer` makes layers that can be unpacked.
 
-    `config` is the part of the image's config that says how to run it.
+    `config` is the part of the image's config that says how to run it, and `created` its date, if it has one.
     """
     blobs = tuple(TestBlob(layer, OCI_LAYER) for layer in layers)
     os_name, _, architecture = platform.partition("/")
@@ -105,6 +106,7 @@ def build_image(
                 "os": os_name,
                 "config": dict(config),
                 "rootfs": {"type": "layers", "diff_ids": [str(Digest.of(_unpacked(b.content))) for b in blobs]},
+                **({} if created is None else {"created": created}),
             }
         ),
         OCI_CONFIG,

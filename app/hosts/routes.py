@@ -65,6 +65,8 @@ class Route:
     last_address: str | None = None
     #: The `host:port` of each host but the mirror, in containerd's order, and without a URL's password or path.
     host_names: tuple[str, ...] = ()
+    #: Whether the file is valid, and no host but the mirror resolves tags (`air_gaps.py`).
+    is_air_gap: bool = False
 
     @property
     def secret_address(self) -> str | None:
@@ -167,6 +169,7 @@ def _build_route(directory: str, tables: Sequence[_HostTable], headers: Registry
         has_one_host=len(hosts) == 1 and len(set(api_urls)) == 1,
         last_address=last_address,
         host_names=tuple(dict.fromkeys(host_names)),
+        is_air_gap=not hosts,
     )
     return ParsedRoute(route, check_files)
 

@@ -24,6 +24,8 @@ from typing import Self
 
 #: To test whether containerd asks the mirror, `rykte doctor` lets it pull from this registry, which does not exist.
 DOCTOR_REGISTRY = "rykte.invalid"
+#: podman and buildah put this before the name of each build. It usually stands for no registry at all.
+PODMAN_REGISTRY = "localhost"
 #: The algorithms that containerd accepts (opencontainers/go-digest), and how many hex digits each digest has.
 ALGORITHMS = {"sha256": 64, "sha384": 96, "sha512": 128}
 

@@ -8,6 +8,9 @@ in containerd. There it survives a restart of the mirror, and is deleted with th
 
 The time of a confirmation comes from the first of three places that has one: our memory, the store, or a guess from the
 manifest's download. The guess is for images that were pulled before the mirror was installed, or while it was away.
+
+An air gap has no registry to confirm anything. There, the time at which an image first came to the cluster takes that
+place, and decides between images whose own dates don't (`app/fetch/search/builds.py`).
 """
 
 from collections.abc import Callable
@@ -15,6 +18,7 @@ from dataclasses import dataclass, field
 
 from app.content.store import ContentStore
 from app.content.values import Image
+from app.hosts.air_gaps import AirGaps
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key, has_repository
 
@@ -33,6 +37,7 @@ class Confirmations:
 
     store: ContentStore
     clock: Callable[[], float]  # wall clock in seconds
+    air_gaps: AirGaps
     _in_memory: LimitedDict[tuple[Key, Digest], float] = field(
         default_factory=lambda: LimitedDict(_MAX_KEPT), init=False
     )
@@ -42,6 +47,12 @@ class Confirmations:
     def age_s(self, tag: Key, image: Image) -> float | None:
         """Return how long ago the registry confirmed that the tag means this image. None if that is unknown."""
         confirmed_at = self._confirmed_at(tag, image)
+
+        # A node that has pulled the tag from peers has recorded their time, so that its copy does not look newer.
+        if confirmed_at == _NEVER and self.air_gaps.has(tag.registry):
+            manifest = self.store.contents.get(image.target.digest)
+            confirmed_at = manifest.committed_at if manifest and manifest.committed_at else _NEVER
+
         age_s = self.clock() - confirmed_at
         if confirmed_at == _NEVER:
             return None

@@ -20,7 +20,6 @@ from app.content.values import Descriptor, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
 from app.fetch.search.finder import HolderFinder
 from app.oci.key import Digest, Key, Tag
-from app.oci.platform import own_platform
 from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.probe import Hit, read_answer, request_path
@@ -110,9 +109,9 @@ class Availability:
                     return to_manifest(content)
         return None
 
-    def locate_parts(self, image: Key, digest: Digest) -> list[LocatedPart] | None:
-        """Return the config and the layers for this node's platform, or None if no node delivers their manifest."""
-        found = next(manifests_for(digest, own_platform(), partial(self.read_manifest, image)), None)
+    def locate_parts(self, image: Key, digest: Digest, platform: str) -> list[LocatedPart] | None:
+        """Return the config and the layers for this platform, or None if no node delivers their manifest."""
+        found = next(manifests_for(digest, platform, partial(self.read_manifest, image)), None)
         if found is None:
             return None
         _, manifest = found

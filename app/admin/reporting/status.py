@@ -26,6 +26,7 @@ from app.directory.directory import MissCause
 from app.directory.service import DirectoryService
 from app.doctor.diagnosis import Diagnosis
 from app.herd.herd import HerdService
+from app.hosts.air_gaps import AirGaps
 from app.local.verifier import Verifier
 from app.net.address import host_port
 from app.oci.admission import Admission
@@ -58,6 +59,7 @@ class NodeStatus:
     verifier: Verifier
     keys: KeyFile
     registries: Registries
+    air_gaps: AirGaps
     herd: HerdService
     #: Returns the doctor's latest diagnosis. It is a function, because the doctor needs this object and is built later.
     diagnosis: Callable[[], Diagnosis | None]

@@ -12,6 +12,7 @@ from app.doctor.diagnosis import Diagnosis
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
 from lab.fakes.membership import FakeCluster
+from lab.fakes.permissive import make_air_gaps
 from lab.fakes.store import FakeStore
 from tests.contracts.membership import Recorder
 
@@ -60,5 +61,6 @@ class Scene:
             metrics=self.metrics,
             diagnosis=lambda: self.diagnosis,
             registries=SimpleNamespace(summary=lambda: self.registries, errors=dict),
+            air_gaps=make_air_gaps(),
             herd=SimpleNamespace(status=lambda: {"parents": ["node-2"], "children": []}),
         )

@@ -111,7 +111,7 @@ def test_reason_names_the_option(admission: Admission, option: str | None) -> No
 @pytest.mark.parametrize(
     ("registry", "answered"),
     [
-        ("localhost", False),
+        ("localhost", True),  # podman's name for builds, which `TagRule` resolves only in an air gap
         ("localhost:5000", False),
         ("127.0.0.1:32000", False),
         ("[::1]:5000", False),

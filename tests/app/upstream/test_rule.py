@@ -43,8 +43,8 @@ class Pod:
 class Bench:
     """The tag rule of a node that has had `OLD` under the tag for long, with no confirmation."""
 
-    def __init__(self, immutable: str = NO_TAG, stale: str = NO_TAG, **more: Any) -> None:
-        self.upstream, self.store = FakeUpstream(), FakeStore()
+    def __init__(self, immutable: str = NO_TAG, stale: str = NO_TAG, is_air_gap: bool = False, **more: Any) -> None:
+        self.upstream, self.store = FakeUpstream(is_air_gap=is_air_gap), FakeStore()
         self.clock = self.upstream.clock
         self.store.put_image(NAME, OLD)
         self.store.inventory.put_blob(
@@ -349,6 +349,28 @@ def test_an_immutable_tag_that_leads_nowhere(make: Make) -> None:
     assert [bench.attempt(), bench.attempt(UNHELD)] == ["stale", "immutable"]
     bench.wait(600)
     assert bench.attempt() == "immutable"
+
+
+def test_an_incomplete_image_in_an_air_gap(make: Make) -> None:
+    """The holder may only have been away for a moment, and no registry could resolve the tag instead."""
+    bench = make(".", is_air_gap=True)
+    assert bench.attempt() == "immutable"
+
+    bench.rule.record_decline(bench.download(OLD))
+
+    assert bench.attempt() == "immutable"
+
+
+@pytest.mark.parametrize(("is_air_gap", "choice"), [(True, "immutable"), (False, "registry")])
+def test_the_cluster_resolves_a_tag_of_podman_only_in_an_air_gap(make: Make, is_air_gap: bool, choice: str) -> None:
+    """Elsewhere, `localhost` may be a real registry on each node. Not even its outage changes that."""
+    bench = make(".", is_air_gap=is_air_gap)
+    tag = parse_image_name("localhost/app:1")
+    bench.store.put_image(tag.image_name, NEW)
+    bench.upstream.go_down(tag)
+
+    assert bench.attempt(tag) == choice
+    assert bench.rule.predict(tag, has_holder=True).cluster_resolves is is_air_gap
 
 
 def test_a_part_of_another_image_is_missing(make: Make) -> None:

@@ -1,0 +1,182 @@
+"""Decides what a tag means in an air gap: the newest build that runs on this node.
+
+Where there is a registry, the digest that it has confirmed last wins (`tag_comparison.py`). An air gap has only
+imports, and their order is no guide. A node that is set up again imports last month's archive, and k3s ships an archive
+per architecture, all with the same tags. So we read each image that some node has for the tag, and compare:
+
+1. Its platform. An image for this node beats one that only also runs here, and both beat any other.
+2. Its date, which is `created` in its config. That is the same on all nodes, however the image got its tag there.
+3. Its *arrival*: when it came to the cluster, as its holders say (`app/upstream/confirmations.py`).
+
+For example, an amd64 node finds Monday's build, which was imported again today, Tuesday's build, and Wednesday's build
+for arm64. It takes Tuesday's. The price of this rule is that a rollback needs a tag of its own.
+
+We read the images here, and don't let their holders describe them, since a holder may have only another platform of an
+index.
+"""
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import cache, partial
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+import structlog
+
+from app.content.store import ContentStore
+from app.content.values import StoreError
+from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
+from app.fetch import settings
+from app.fetch.search.finder import HolderFinder
+from app.fetch.search.tag_comparison import TagComparison
+from app.oci.key import Digest, Key
+from app.oci.platform import ANY_PLATFORM, platform_name, runnable_platforms
+from app.peers.errors import PeerError
+from app.peers.probe import request_path
+from app.source import Kind, Query
+from gossip.membership import Member
+
+log = structlog.get_logger()
+
+#: Reproducible builds claim to be from 1970 or 1980. A date before this one says nothing.
+_EARLIEST_BUILD_AT = datetime(2001, 1, 1, tzinfo=UTC).timestamp()
+
+
+class BuildUnknown(Exception):
+    """A node may have a part of one of the images, but has not delivered it. Any choice could be an old image."""
+
+
+class Build(NamedTuple):
+    """What an image is for this node."""
+
+    #: The best of `runnable_platforms` that it has, or None if it does not run here.
+    platform: str | None
+    #: The Unix time in its config, or None if that is unknown.
+    built_at: float | None = None
+
+
+class _ImageConfig(msgspec.Struct):
+    """What we need of an image's config (OCI image spec, config.md). Artifacts have none of these fields."""
+
+    os: str | None = None
+    architecture: str | None = None
+    created: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BuildChooser:
+    """Reads the images of a tag from this node and its peers, and chooses one. Its methods switch greenlets."""
+
+    store: ContentStore
+    finder: HolderFinder
+    wall_clock: Callable[[], float]
+
+    def choose_leader(self, tag: Key, comparison: TagComparison) -> Build:
+        """Make the newest build the leader of a finished comparison, and return it. Raises `BuildUnknown`."""
+        try:
+            builds = {digest: self._read_build(tag, digest) for digest in comparison.digests}
+        except BuildUnknown:
+            if comparison.has_conflict:
+                raise
+            return Build(runnable_platforms()[0])  # there is no choice, so containerd may as well try this one
+
+        def rank(digest: Digest) -> tuple[int, float, float]:
+            age_s = comparison.age_s_of(digest, self.finder.clock())
+            arrived_at = None if age_s is None else self.wall_clock() - age_s
+            return rank_build(builds[digest], arrived_at, now=self.wall_clock())
+
+        newest = max(builds, key=rank)
+        comparison.set_leader(newest)
+        return builds[newest]
+
+    def _read_build(self, tag: Key, target: Digest) -> Build:
+        """Return what the image with this index or manifest is for this node. Raises `BuildUnknown`."""
+        read_manifest = cache(partial(self._read_manifest, tag))
+        top = read_manifest(target)
+        if top is None:
+            raise BuildUnknown(f"no node has delivered {target}")
+
+        # An index may list a platform that nobody has imported. We then find no manifest, and the image lacks it.
+        for platform in runnable_platforms():
+            for _, manifest in manifests_for(target, platform, read_manifest):
+                config = self._read_config(tag, manifest)
+
+                # containerd believes an index. So does a config that names no platform run anywhere.
+                is_listed = top.is_index and platform in top.platforms
+                if is_listed or platform_name(config.os, config.architecture) in (platform, ANY_PLATFORM):
+                    return Build(platform, _parse_date(config.created))
+        return Build(platform=None)
+
+    def _read_manifest(self, tag: Key, digest: Digest) -> Manifest | None:
+        content = self._read_document(Kind.MANIFEST, tag, digest)
+        return None if content is None else to_manifest(content)
+
+    def _read_config(self, tag: Key, manifest: Manifest) -> _ImageConfig:
+        """Return a manifest's config. A missing or invalid one counts as empty, and containerd will report it."""
+        descriptor = manifest.children[0]
+        if descriptor.size <= MAX_MANIFEST_BYTES:
+            with suppress(ValueError, RecursionError, msgspec.DecodeError):
+                return msgspec.json.decode(
+                    self._read_document(Kind.BLOB, tag, descriptor.digest) or b"", type=_ImageConfig
+                )
+        return _ImageConfig()
+
+    def _read_document(self, kind: Kind, tag: Key, digest: Digest) -> bytes | None:
+        """Return a manifest or config of the tag's repository, or None if no node has it. Raises `BuildUnknown`."""
+        if digest in self.store.contents:
+            with suppress(StoreError):
+                content = self.store.reader.read(digest, MAX_MANIFEST_BYTES)
+                if _has_digest(content, digest):
+                    return content
+
+        query = Query(kind, replace(tag, reference=digest))
+        searched, _ = self.finder.search_holders(query)
+
+        # A holder that was slow or busy gets a second chance, since a new import often has only one.
+        candidates = [*searched.holders, *(member for member, _ in searched.failed_probes)]
+        if not candidates:
+            return None
+        for member in candidates[: settings.MAX_BUILD_READS]:
+            content = self._download(query, member)
+            if _has_digest(content, digest):
+                return content
+        raise BuildUnknown(f"a node may have {digest}, but has not delivered it")
+
+    def _download(self, query: Query, member: Member) -> bytes | None:
+        """Return the body of the member's response, whatever its status. None if there is no response."""
+        timeout_s = settings.COMPARISON_TIMEOUT_S
+        try:
+            with closing(self.finder.peers.get(member, request_path(query.kind, query.key), {}, timeout_s)) as stream:
+                return stream.read(MAX_MANIFEST_BYTES, self.finder.clock() + timeout_s)
+        except PeerError as error:
+            log.debug("peer has not delivered a part of a build", key=str(query.key), reason=str(error))
+            return None
+
+
+def rank_build(build: Build, arrived_at: float | None, now: float) -> tuple[int, float, float]:
+    """Return a key by which the image that should win is the largest. Times are Unix times."""
+    worst_first = [None, *reversed(runnable_platforms())]
+    platform_rank = worst_first.index(build.platform)
+
+    # No image is younger than its arrival. Otherwise a date in the future would keep the tag from all later builds.
+    latest_possible_at = now if arrived_at is None else arrived_at
+    arrival_rank = -inf if arrived_at is None else arrived_at
+    if build.built_at is None:
+        return platform_rank, arrival_rank, arrival_rank
+    return platform_rank, min(build.built_at, latest_possible_at), arrival_rank
+
+
+def _parse_date(text: str | None) -> float | None:
+    """Return a config's `created` (RFC 3339) as a Unix time, or None if it is missing, invalid or says nothing."""
+    try:
+        built_at = datetime.fromisoformat(text or "").timestamp()
+    except (ValueError, OverflowError):
+        return None
+    return built_at if built_at >= _EARLIEST_BUILD_AT else None
+
+
+def _has_digest(content: bytes | None, digest: Digest) -> bool:
+    return content is not None and Digest.of(content, digest.algorithm) == digest
