@@ -515,6 +515,8 @@ class PullInfo(Document, frozen=True):
     - `problem` says why containerd received no manifest for its platform. Such a pull has failed, and has no layers.
     - `other_hosts` are the further hosts of the registry's hosts.toml, such as a cache. The mirror can't see which host
       containerd has used, so they may have sent the bytes of `from_registry`. Empty if there are no such bytes.
+    - `is_air_gap`: no registry was asked. `other_hosts` are then always the caches that containerd asks by digest, and
+      `registry` stands for them in all names and values. Without a cache, a part that no node delivers has no `source`.
     - `parts` is also empty for the largest pulls of a report or pull history that would be too large.
     """
 
@@ -551,6 +553,19 @@ class PullInfo(Document, frozen=True):
     starved_s: Amount = 0
     rollout: str | msgspec.UnsetType = msgspec.UNSET
     other_hosts: Annotated[list[str], msgspec.Meta(max_length=MAX_OTHER_HOSTS)] = []
+    is_air_gap: bool = False
+
+    @property
+    def has_fallback(self) -> bool:
+        """Whether anything but peers can send a part. In an air gap without a cache, nothing does."""
+        return not self.is_air_gap or bool(self.other_hosts or self.from_registry)
+
+    @property
+    def fallback_name(self) -> str:
+        """The noun for what containerd asks after the mirror. No text may say "registry" in an air gap."""
+        if not self.is_air_gap:
+            return "registry"
+        return "cache" if self.other_hosts else "other source"  # such as an import during the pull
 
     @property
     def is_over(self) -> bool:
@@ -633,17 +648,23 @@ class Holder(Document, frozen=True):
     confirmed: bool
 
 
+PartSource: TypeAlias = Literal["local", "peers", "registry", "cache", "missing"]
+
+
 class ExplainedPart(Document, frozen=True):
     """Where the config or a layer would come from. `copies` counts the peers that say they have it.
 
     `holders` names up to eight of them. If `source` is `peers`, the first has confirmed that. `digest` is cut after
     12 digits, since a whole one would give access to a private layer.
+
+    In an air gap, `source` is never `registry`. A part that no node delivers is `missing`, or else `cache` if
+    containerd would ask one for it. Whether that cache has it is unknown.
     """
 
     digest: str
     kind: Literal["config", "layer"]
     size: int
-    source: Literal["local", "peers", "registry"]
+    source: PartSource
     copies: int  # for a part that this node lacks, it counts only from the first peer on that has confirmed it
     holders: list[str]  # with the scope `cluster` they are sorted by name, so an unconfirmed one may precede this node
 
@@ -658,6 +679,8 @@ class Explanation(Document, frozen=True):
     - `holders` have the tag or digest. `hidden` says why nodes would not tell that they have it.
     - `parts` and the three sums are null if no node gives the manifest.
     - `obstacles` are the faults that keep this node's containerd from its mirror.
+    - `is_air_gap`: no registry would be asked. `problem` then says why the image can't be pulled, and what to do.
+      `summary` has these sentences too. It is null if the pull can work, if only through a cache.
     """
 
     node: str
@@ -673,3 +696,5 @@ class Explanation(Document, frozen=True):
     from_peers: int | None
     from_registry: int | None
     obstacles: list[FindingInfo]
+    is_air_gap: bool = False
+    problem: str | None = None

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import click
 import msgspec
 
-from app.admin.documents import ExplainedPart, Explanation, Status
+from app.admin.documents import ExplainedPart, Explanation, PartSource, Status
 from app.admin.units import format_duration, format_rate, format_size
 from app.commands.serve import serve_option
 from app.doctor.diagnosis import join_names
@@ -48,7 +48,7 @@ _DOWNLOAD_COLUMNS = (
     Column("TOOK", "number"),
     Column("RATE", "number"),
 )
-_SOURCE_STYLES = {"peers": PEERS_STYLE, "registry": REGISTRY_STYLE}
+_SOURCE_STYLES = {"peers": PEERS_STYLE, "registry": REGISTRY_STYLE, "cache": REGISTRY_STYLE, "missing": "bold red"}
 _MAX_HOLDERS_SHOWN = 3
 
 
@@ -81,6 +81,7 @@ def explain(
 
     IMAGE may be short: `redis:7` means docker.io/library/redis:7. It may also be a digest.
     With --cluster, the answer is for a node that has nothing of the image.
+    In an air gap, the exit code is 1 if the image can't be pulled.
     """
     is_bare_digest = image.partition(":")[0] in ALGORITHMS
     if measure and is_bare_digest:
@@ -154,7 +155,7 @@ def _explain_and_measure(api: ApiClient, image: str, measurement: _Measurement, 
 
     # We ask by digest, because the mirror leaves most tags to the registry. And we skip the parts that no node has.
     pinned_image = replace(measurement.image, reference=digest)
-    unavailable = [part.digest for part in explanation.parts if part.source == "registry"]
+    unavailable = [part.digest for part in explanation.parts if part.source not in ("local", "peers")]
     address = measurement.mirror_address or _ask_registry_address(api)
     downloads = replace(measurement, image=pinned_image).download_from(address, skipped_digests=unavailable)
 
@@ -163,8 +164,9 @@ def _explain_and_measure(api: ApiClient, image: str, measurement: _Measurement, 
 
 
 def _exit_code(explanation: Explanation) -> ExitCode:
-    # An image that has to come from its registry is no fault. A containerd that can't use its mirror is one.
-    return ExitCode.of(has_fault=bool(explanation.obstacles))
+    # An image that has to come from its registry is no fault. A containerd that can't use its mirror is one, and
+    # so is an image that can't be pulled in an air gap.
+    return ExitCode.of(has_fault=bool(explanation.obstacles or explanation.problem))
 
 
 def _ask_registry_address(api: ApiClient) -> str:
@@ -189,18 +191,27 @@ def _explanation_blocks(explanation: Explanation, *, cluster: bool) -> Iterator[
             [
                 ("on this node", None if cluster else format_size(explanation.local or 0)),
                 ("from peers", format_size(explanation.from_peers or 0)),
-                ("from registry", format_size(explanation.from_registry or 0)),
+                ("from registry", None if explanation.is_air_gap else format_size(explanation.from_registry or 0)),
+                ("from cache", _size_from("cache", explanation.parts)),
+                ("missing", _size_from("missing", explanation.parts)),
             ]
         )
 
     needs_registry = explanation.parts is None or explanation.from_registry or explanation.obstacles
-    colour = REGISTRY_STYLE if needs_registry else PEERS_STYLE
+    is_incomplete = explanation.problem or _size_from("cache", explanation.parts or ())
+    colour = REGISTRY_STYLE if needs_registry or is_incomplete else PEERS_STYLE
     yield BLANK
     yield Paragraph(explanation.summary, f"bold {colour}")
 
     if explanation.obstacles:
         yield BLANK
         yield from finding_blocks(explanation.obstacles)
+
+
+def _size_from(source: PartSource, parts: Sequence[ExplainedPart]) -> str | None:
+    """Return the size of the parts with this source, or None if there are none."""
+    sizes = [part.size for part in parts if part.source == source]
+    return format_size(sum(sizes)) if sizes else None
 
 
 def _image_fields(explanation: Explanation, *, cluster: bool) -> Iterator[Field]:

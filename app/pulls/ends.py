@@ -31,6 +31,7 @@ from dataclasses import dataclass
 
 from app.content.store import ContentStore
 from app.oci.key import Digest
+from app.oci.platform import own_platform
 from app.pulls.counter import ByteCounter
 from app.pulls.leases import Leases
 from app.pulls.manifests import Manifests
@@ -149,13 +150,25 @@ class PullEnds:
 
     def diagnose_failure(self, pull: Pull) -> str | None:
         """Return why a pull has failed before its layers, or None if the cause is unknown. May load its manifest."""
+        if pull.awaits_manifest and pull.is_air_gap:
+            return _missing_manifest_problem(pull)
         if pull.awaits_manifest:
             return "fell back to the registry, but no manifest has arrived: the registry may hang or limit the rate"
 
         self.manifests.load_children(pull)
         if self.manifests.lacks_platform(pull):
-            return "resolved to an index, of which containerd took no image: it may lack this platform"
+            problem = "resolved to an index, of which containerd took no image: it may lack this platform"
+            return f"{problem}; if so, import the image for {own_platform()}" if pull.is_air_gap else problem
         return None
+
+
+def _missing_manifest_problem(pull: Pull) -> str:
+    """Return the `problem` of a pull in an air gap whose manifest no node has delivered."""
+    for_platform = f" for {own_platform()}" if pull.index else ""
+    problem = f"got no manifest{for_platform} from any node"
+    if pull.caches:
+        problem += f", and the cache {' or '.join(pull.caches)} failed too or lacked it"
+    return f"{problem}; import the image{for_platform} on a node (an air gap has no registry)"
 
 
 def is_quiet(pull: Pull, now: float) -> bool:

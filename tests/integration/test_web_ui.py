@@ -24,6 +24,7 @@ from lab.images import TestImage, build_image, write_layout
 from lab.loopback.engines import fresh_host
 from lab.loopback.mirrors import LoopbackNode
 from lab.nodes.waiting import eventually
+from tests.app.pulls import air_gap
 from tests.http_client import Client
 
 IMAGE = "registry.example/shop/web:2.0"
@@ -253,6 +254,25 @@ def test_an_attempt_without_a_manifest(page: Page) -> None:
     page.open("pulls", "Fell back to the registry, but no manifest has arrived")
     page.open(f"pulls/{failed.id}", f"The pull {problem}.")
     assert page.browser.texts("article .facts") == []
+
+
+@pytest.mark.parametrize("caches", [(), (air_gap.CACHE,)])
+def test_pulls_in_an_air_gap(page: Page, caches: tuple[str, ...]) -> None:
+    """No view of a pull names a registry as a source, not even in a legend or a tooltip."""
+    fleet = fake_cluster(nodes=2)
+    second_attempt = air_gap.cached_layer() if caches else air_gap.from_peers()
+    pulls = [replace(air_gap.lost_layer(caches), id="0000000a"), replace(second_attempt, id="0000000b")]
+    for mirror, pull in zip(fleet.mirrors, pulls, strict=True):
+        mirror.state = replace(mirror.state, finished=[replace(pull, image="r.test/app:1")])
+    page.serve(fleet)
+
+    views = {"pulls/0000000a": "Import the image", "rollouts/0000000a": "did not get", "pulls/0000000b": "Done on"}
+    for path, text in views.items():
+        page.open(path, text)
+        tooltips = page.browser.run("return [...document.querySelectorAll('main [title]')].map(each => each.title)")
+        shown = " ".join([*page.browser.texts("main"), *tooltips]).lower()
+        assert "registry" not in shown.replace("an air gap has no registry", "")
+        assert ("cache" in shown) == bool(caches)
 
 
 def test_a_pull_that_is_not_unpacked(page: Page) -> None:

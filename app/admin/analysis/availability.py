@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 
 from gevent.pool import Pool
 
-from app.admin.documents import MAX_NUMBER, ExplainedPart, cut_digests
+from app.admin.documents import MAX_NUMBER, ExplainedPart, PartSource, cut_digests
 from app.admin.reporting.status import NodeStatus
 from app.content.values import Descriptor, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
@@ -53,7 +53,7 @@ class LocatedPart(NamedTuple):
 
 
 class _BlobSource(NamedTuple):
-    source: Literal["local", "peers", "registry"]
+    source: PartSource
     holders: Sequence[Member]  # they say that they have the blob, but most were not asked
 
 
@@ -140,7 +140,13 @@ class Availability:
         if blob.reference in self._store.contents:
             return _BlobSource("local", candidates)
         holders = self._skip_to_first_holder(candidates, blob)
-        return _BlobSource("peers" if holders else "registry", holders)
+        if holders:
+            return _BlobSource("peers", holders)
+
+        air_gaps = self._node.air_gaps
+        if not air_gaps.has(blob.registry):
+            return _BlobSource("registry", ())
+        return _BlobSource("cache" if air_gaps.caches_of(blob.registry) else "missing", ())
 
     def _skip_to_first_holder(self, candidates: Sequence[Member], key: Key) -> Sequence[Member]:
         """Return the candidates from the first one on that confirms the blob. Empty if none that we ask does."""

@@ -111,7 +111,11 @@ def describe_rollout(
 
     sender = registry_or_other_hosts(rollout)
     sentences = []
-    if incomplete:
+    if not any(pull.has_fallback for pull in rollout):
+        sentences.append("This is an air gap, so only peers send the image.")
+        if incomplete:
+            sentences.append(f"The records of {join_names(incomplete)} have a gap.")
+    elif incomplete:
         nodes = join_names(incomplete)
         sentences.append(f"The {sender} sent at least {copies:.1f} copies: the records of {nodes} have a gap.")
     elif any(pull.state != "failed" for pull in rollout):

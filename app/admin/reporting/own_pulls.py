@@ -103,7 +103,7 @@ class OwnPulls:
 
         # The mirror sees these bytes arrive, but not who sends them. If hosts.toml has a cache, naming only the
         # registry would send the operator to look for a slow download in the wrong place.
-        if pull.from_registry:
+        if pull.from_registry and not pull.is_air_gap:
             pull = replace(pull, other_hosts=self._routes().other_hosts(record.registry)[:MAX_OTHER_HOSTS])
 
         if record.state.is_over:

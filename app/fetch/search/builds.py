@@ -77,7 +77,7 @@ class BuildChooser:
     def choose_leader(self, tag: Key, comparison: TagComparison) -> Build:
         """Make the newest build the leader of a finished comparison, and return it. Raises `BuildUnknown`."""
         try:
-            builds = {digest: self._read_build(tag, digest) for digest in comparison.digests}
+            builds = {digest: self.read_build(tag, digest) for digest in comparison.digests}
         except BuildUnknown:
             if comparison.has_conflict:
                 raise
@@ -92,7 +92,7 @@ class BuildChooser:
         comparison.set_leader(newest)
         return builds[newest]
 
-    def _read_build(self, tag: Key, target: Digest) -> Build:
+    def read_build(self, tag: Key, target: Digest) -> Build:
         """Return what the image with this index or manifest is for this node. Raises `BuildUnknown`."""
         read_manifest = cache(partial(self._read_manifest, tag))
         top = read_manifest(target)

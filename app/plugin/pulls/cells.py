@@ -21,16 +21,16 @@ def state_cell(state: str) -> Styled:
     return Styled(state, state_style(state))
 
 
-def sources_cell(peers: Sequence[str], *, max_peers: int, with_registry: bool) -> Line:
-    """Return who sends the bytes, such as `n2,n3,+4,registry`, with peers and registry in their colours."""
+def sources_cell(peers: Sequence[str], *, max_peers: int, fallback_name: str | None) -> Line:
+    """Return who sends the bytes, such as `n2,n3,+4,registry`, in their colours. `fallback_name` ends the list."""
     unique_peers = list(dict.fromkeys(peers))
     peer_names = first_names(unique_peers, limit=max_peers)
 
     line = [Styled(peer_names, PEERS_STYLE)]
-    if peer_names and with_registry:
+    if peer_names and fallback_name:
         line.append(Styled(","))
-    if with_registry:
-        line.append(Styled("registry", REGISTRY_STYLE))
+    if fallback_name:
+        line.append(Styled(fallback_name, REGISTRY_STYLE))
     return line
 
 

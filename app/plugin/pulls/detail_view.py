@@ -7,7 +7,7 @@ pull, each row is a part of the image. For a rollout, each row is a pull.
 from collections import Counter
 from collections.abc import Iterator
 
-from app.admin.analysis.causes import registry_or_other_hosts
+from app.admin.analysis.causes import fallback_name_of, registry_or_other_hosts
 from app.admin.analysis.rollouts import end_of, start_of
 from app.admin.documents import Cause, PartInfo, PullInfo, RolloutInfo
 from app.admin.units import format_duration, format_rate, format_size
@@ -78,7 +78,7 @@ def _pull_fields(pull: PullInfo) -> Fields:
             ("state", Styled(_describe_state(pull), state_style(pull.state))),
             ("received", received),
             ("peers", format_size(pull.from_peers)),
-            ("registry", from_registry),
+            (pull.fallback_name, from_registry if pull.has_fallback else None),
         ]
     )
 
@@ -111,9 +111,10 @@ def _cause_blocks(cause: Cause) -> Iterator[Block]:
 def _fallback_blocks(pull: PullInfo) -> Iterator[Block]:
     """Yield each reason for which layers came from the registry, with their number."""
     layer_counts = Counter(part.fallback_text for part in pull.parts if part.kind == "layer" and part.fallback_text)
+    outcome = f"fell back to the {pull.fallback_name}" if pull.has_fallback else "could not come from peers"
     for reason, count in layer_counts.items():
         yield BLANK
-        yield Paragraph(f"{counted(count, 'layer')} fell back to the registry: {reason}.", REGISTRY_STYLE)
+        yield Paragraph(f"{counted(count, 'layer')} {outcome}: {reason}.", REGISTRY_STYLE)
 
 
 def _parts_table(pull: PullInfo) -> Table:
@@ -134,7 +135,7 @@ def _parts_table(pull: PullInfo) -> Table:
     if tag.has_duration:
         rows.append(_phase_row("tag", tag, axis))
     for part in pull.parts:
-        rows.append(_part_row(part, timeline=axis.draw(part_phases(pull, part))))
+        rows.append(_part_row(pull, part, timeline=axis.draw(part_phases(pull, part))))
     unpacking = unpacking_phase(pull)
     if unpacking.has_duration:
         rows.append(_phase_row("unpacking", unpacking, axis))
@@ -146,18 +147,19 @@ def _phase_row(name: str, phase: Phase, axis: TimeAxis) -> list[Cell]:
     return [name, None, None, None, None, axis.draw([phase]), None, None]
 
 
-def _part_row(part: PartInfo, timeline: Line) -> list[Cell]:
+def _part_row(pull: PullInfo, part: PartInfo, timeline: Line) -> list[Cell]:
     state = state_cell(part.state)
     if part.state == "running" and part.size:
         state = Styled(percent(part.received / part.size), state.style)
 
     uses_registry = bool(part.from_registry) or part.source == "registry"
+    fallback_name = pull.fallback_name if uses_registry else None
     return [
         part.kind,
         short_digest(part.digest),
         format_size(part.size) if part.size else None,
         state,
-        sources_cell(part.peers, max_peers=_MAX_PEERS_PER_PART, with_registry=uses_registry),
+        sources_cell(part.peers, max_peers=_MAX_PEERS_PER_PART, fallback_name=fallback_name),
         timeline,
         duration_cell(part.wait_s),
         format_rate(part.bytes_per_s) if part.kind == "layer" else None,
@@ -168,15 +170,19 @@ def _rollout_table(rollout: RolloutInfo) -> Table:
     first_start = min(start_of(pull) for pull in rollout.pulls)
     last_end = max(end_of(pull) for pull in rollout.pulls)
     axis = TimeAxis(first_start, last_end)
+    fallback_column = Column(fallback_name_of(rollout.pulls).upper(), "number")
     columns = (
         ID_COLUMN,
         NODE_COLUMN,
         axis.column,
         Column("TOOK", "number"),
-        Column("REGISTRY", "number"),
+        fallback_column,
         Column("STATE", drop_rank=1),
     )
-    return Table(columns, [_rollout_row(pull, axis) for pull in rollout.pulls])
+    table = Table(columns, [_rollout_row(pull, axis) for pull in rollout.pulls])
+    if any(pull.has_fallback for pull in rollout.pulls):
+        return table
+    return table.without_column(fallback_column)
 
 
 def _rollout_row(pull: PullInfo, axis: TimeAxis) -> list[Cell]:

@@ -128,7 +128,7 @@ def _current_sources_cell(pull: PullInfo) -> Line:
             peers.append(latest_sender)
 
     uses_registry = any(part.source == "registry" for part in running_parts)
-    return sources_cell(peers, max_peers=1, with_registry=uses_registry)
+    return sources_cell(peers, max_peers=1, fallback_name=pull.fallback_name if uses_registry else None)
 
 
 def _time_left_cell(pull: PullInfo) -> Cell:

@@ -9,12 +9,13 @@ started. So for one node, the error also says what containerd knows about the im
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 import click
 from msgspec.structs import replace
 
 from app.admin.analysis.rollouts import start_of
-from app.admin.documents import ImageInfo, ImageList, NodeList, PullInfo, PullList
+from app.admin.documents import Explanation, ImageInfo, ImageList, NodeList, PullInfo, PullList
 from app.admin.units import format_span
 from app.oci.key import Digest, InvalidName, parse_typed_name
 from app.plugin.api import ApiClient, ApiError
@@ -71,7 +72,8 @@ def search_pulls_or_fail(api: ApiClient, images: Sequence[str], *, cluster: bool
     else:
         where = f"on {printable(found.node)}"
         why = printable(" ".join(_describe_stored_images(api, images)))
-    raise ApiError(f"no recent pull of {', '.join(images)} is known {where}. {why} {_UNLISTED_PULLS_HINT}")
+    reasons = [*_air_gap_problems(api, images, cluster=cluster), why, _UNLISTED_PULLS_HINT]
+    raise ApiError(f"no recent pull of {', '.join(images)} is known {where}. {' '.join(reasons)}")
 
 
 def find_latest_pull_id(api: ApiClient, images: Sequence[str], *, cluster: bool) -> str:
@@ -82,6 +84,16 @@ def find_latest_pull_id(api: ApiClient, images: Sequence[str], *, cluster: bool)
         unknown_nodes = counted(found.unknown_nodes, "node")
         raise ApiError(f"no recent pull of {', '.join(images)} is known, but this leaves out {unknown_nodes}.")
     return max(candidates, key=start_of).id
+
+
+def _air_gap_problems(api: ApiClient, images: Sequence[str], *, cluster: bool) -> Iterator[str]:
+    """Yield why images can't be pulled in an air gap. A pull whose tag no node has never gets into the list."""
+    # Without a tag or digest, the user means any of the repository, and not `latest`.
+    for image in filter(_TAG_OR_DIGEST_SUFFIX.search, images):
+        with suppress(ApiError):  # the user's question has its answer without this
+            explanation = api.collect("/api/v1/explain", Explanation, cluster=cluster, image=image)
+            if explanation.problem:
+                yield printable(f"{explanation.image} can't be pulled now. {explanation.problem}")
 
 
 def _describe_stored_images(api: ApiClient, images: Sequence[str]) -> Iterator[str]:

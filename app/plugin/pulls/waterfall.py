@@ -12,12 +12,13 @@ Phases may overlap, and a later one in a list covers those before it. So a part 
 end, and its downloads are drawn on top of that.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from math import ceil
 from typing import Literal, NamedTuple, TypeAlias
 
+from app.admin.analysis.causes import fallback_name_of
 from app.admin.analysis.rollouts import end_of, start_of
 from app.admin.documents import PartInfo, PullInfo
 from app.admin.units import format_duration
@@ -93,13 +94,16 @@ def pull_phases(pull: PullInfo) -> list[Phase]:
     return sorted(phases, key=lambda phase: _DRAWING_ORDER.index(phase.kind))
 
 
-def legend(pulls: Iterable[PullInfo]) -> Paragraph:
-    kinds = list(_SYMBOLS)
+def legend(pulls: Sequence[PullInfo]) -> Paragraph:
+    names: dict[_PhaseKind, str] = {kind: kind for kind in _SYMBOLS}
+    names["registry"] = fallback_name_of(pulls)
+    if not any(pull.has_fallback for pull in pulls):
+        del names["registry"]
 
     # "x failover" below the picture would look like a result, so we leave it out if there was none.
     if not any(part.latest_failovers for pull in pulls for part in pull.parts):
-        kinds.remove("failover")
-    return Paragraph("   ".join(f"{_SYMBOLS[kind].text} {kind}" for kind in kinds), "dim")
+        del names["failover"]
+    return Paragraph("   ".join(f"{_SYMBOLS[kind].text} {name}" for kind, name in names.items()), "dim")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
 from lab.fakes.peers import REGISTRY, REPOSITORY
-from lab.fakes.permissive import make_admission
+from lab.fakes.permissive import make_admission, make_air_gaps
 from lab.fakes.store import FakeStore
 from lab.images import TestImage
 
@@ -24,7 +24,9 @@ class Pulling:
         self.store = FakeStore()
         self.clock = FakeClock()
         self.metrics = Metrics()
-        self.pulls = Pulls(self.store, self.clock, self.metrics, admission or make_admission(), Random(1))
+        self.pulls = Pulls(
+            self.store, self.clock, self.metrics, admission or make_admission(), make_air_gaps(), Random(1)
+        )
         self.paces = PullPaces()
         self.roots = Roots(self.pulls, self.paces, self.clock)
 

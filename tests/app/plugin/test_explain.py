@@ -106,3 +106,19 @@ def test_invalid_arguments(arguments: list[str], text: str) -> None:
     """Invalid arguments lead to exit code 2, and the error names the fix."""
     result = run("127.0.0.1:1", "explain", *arguments)
     assert (result.exit_code, text in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("source", "problem", "sum_line", "exit_code"),
+    [("missing", "Import it.", "missing 500.0 kB", 1), ("cache", None, "from cache 500.0 kB", 0)],
+)
+def test_an_air_gap(node: NodeApi, source: str, problem: str | None, sum_line: str, exit_code: int) -> None:
+    """No bytes are said to come from a registry, and an image that can't be pulled is a fault."""
+    parts = [_PARTS[0], replace(_PARTS[1], source=source)]
+    node.answers(replace(_TOLD, resolver="cluster", parts=parts, from_registry=0, is_air_gap=True, problem=problem))
+
+    result = run(node.url, "explain", "redis:7")
+
+    assert result.exit_code == exit_code
+    assert sum_line in words(result)
+    assert "registry" not in result.stdout

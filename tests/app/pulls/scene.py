@@ -3,6 +3,7 @@
 from random import Random
 
 from app.content.values import Image, Ingest
+from app.hosts.air_gaps import AirGaps
 from app.oci.key import Digest, Key, Tag
 from app.pulls.record import Pull
 from app.pulls.resolve import ResolveRequest
@@ -10,7 +11,7 @@ from app.pulls.table import Pulls
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
-from lab.fakes.permissive import make_admission
+from lab.fakes.permissive import make_admission, make_air_gaps
 from lab.fakes.store import FakeStore
 from lab.images import TestBlob, TestImage, build_image
 
@@ -30,10 +31,11 @@ def wide_image(number: int, layers: int = 999) -> TestImage:
 
 
 class PullScene:
-    def __init__(self, store: FakeStore | None = None) -> None:
+    def __init__(self, store: FakeStore | None = None, air_gaps: AirGaps | None = None) -> None:
         self.store, self.clock, self.metrics = store or FakeStore(), FakeClock(), Metrics()
         admission = make_admission(strict=("private.test/",))
-        self.pulls = Pulls(self.store, self.clock, self.metrics, admission, Random(1), self.clock)
+        air_gaps = air_gaps or make_air_gaps()
+        self.pulls = Pulls(self.store, self.clock, self.metrics, admission, air_gaps, Random(1), self.clock)
 
     def record_request(self, request: Query) -> None:
         self.pulls.record_request(request)

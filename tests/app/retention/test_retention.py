@@ -20,7 +20,7 @@ from app.retention.retention import LayerRetention
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
-from lab.fakes.permissive import make_admission
+from lab.fakes.permissive import make_admission, make_air_gaps
 from lab.fakes.store import FakeStore
 from lab.images import TestImage, build_image, build_index
 
@@ -104,7 +104,7 @@ class Scene:
         self.restart(make_admission())
 
     def restart(self, admission: Admission, *, is_on: bool = True) -> None:
-        self.pulls = Pulls(self.store, self.clock, Metrics(), make_admission(), Random(1), self.clock)
+        self.pulls = Pulls(self.store, self.clock, Metrics(), make_admission(), make_air_gaps(), Random(1), self.clock)
         self.retention = LayerRetention(
             *(self.api, self.store, self.pulls, admission, self.clock),
             is_on=is_on,

@@ -19,15 +19,15 @@ They share `context.py` (the other pulls), `timeline.py` (times and speeds) and 
 | Term | Meaning |
 | --- | --- |
 | segment | A stretch of time in which a part came from peers, or from the registry |
-| fallback | The mirror declines a part, so containerd downloads it from the registry |
+| fallback | The mirror declines a part, so containerd asks the registry. In an air gap, it asks a cache or nobody |
 | failover | The mirror gives up one peer, and looks for another source |
 | root | The node that downloads a part from the registry for all others |
 | supplier | A pull on another node that this pull depends on, because it is still downloading the image |
 | download slot | containerd downloads only `DOWNLOAD_SLOTS` parts at once. From version 2.1 on, its pulls share these |
 """
 
-from app.admin.analysis.causes.evidence import registry_or_other_hosts
+from app.admin.analysis.causes.evidence import fallback_name_of, registry_or_other_hosts
 from app.admin.analysis.causes.failures import explain_failure
 from app.admin.analysis.causes.main_cause import cause_of
 
-__all__ = ["cause_of", "explain_failure", "registry_or_other_hosts"]
+__all__ = ["cause_of", "explain_failure", "fallback_name_of", "registry_or_other_hosts"]

@@ -24,15 +24,13 @@ def explain_deadline(context: PullContext) -> Cause | None:
         return None
 
     # Before the deadline.
-    evidence = [
-        f"{printable_name(pull.node)} fell back to the registry after {format_duration(deadline_s)} (--max-slowdown)."
-    ]
+    fell_back = f"fell back to the {pull.fallback_name}"
+    evidence = [f"{printable_name(pull.node)} {fell_back} after {format_duration(deadline_s)} (--max-slowdown)."]
     suppliers_cause = explain_suppliers(context, Period(0, deadline_s))
     from_peers = [segment for segment in segments_from("peers", pull) if segment.began_s < deadline_s]
     if from_peers:
-        evidence.append(
-            f"Until then, it had received {format_size(bytes_of(from_peers))} from {senders_text(from_peers)}."
-        )
+        senders = senders_text(pull, from_peers)
+        evidence.append(f"Until then, it had received {format_size(bytes_of(from_peers))} from {senders}.")
         silent_s = deadline_s - max(segment.ended_s for segment in from_peers)
         if suppliers_cause is None and silent_s > MIN_CAUSE_SHARE * deadline_s:
             evidence.append(f"No data had arrived for the last {format_duration(silent_s)}.")
@@ -44,7 +42,7 @@ def explain_deadline(context: PullContext) -> Cause | None:
     # After the deadline.
     from_registry = [segment for segment in segments_from("registry", pull) if segment.ended_s >= deadline_s]
     registry_cause = explain_registry_download(context, from_registry, receivers=[pull.node])
-    cause = Cause(CauseKind.DEADLINE, "The pull reached its deadline and fell back to the registry", evidence)
+    cause = Cause(CauseKind.DEADLINE, f"The pull reached its deadline and {fell_back}", evidence)
     cause = with_evidence(cause, after=registry_cause.evidence)
 
     if suppliers_cause is None:

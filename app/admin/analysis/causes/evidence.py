@@ -34,25 +34,36 @@ def amount_text(segments: Sequence[SegmentInfo]) -> str:
     return f"{size_text} at {speed_text}" if speed_text else size_text
 
 
-def senders_text(segments: Iterable[SegmentInfo]) -> str:
-    """Return who has sent the segments: `node-2, node-3, the registry`."""
+def senders_text(pull: PullInfo, segments: Iterable[SegmentInfo]) -> str:
+    """Return who has sent these segments of the pull's image: `node-2, node-3, the registry`."""
     senders = set()
     for segment in segments:
         if segment.source == "peers":
             senders.update(segment.peers)
         else:
-            senders.add("the registry")
+            senders.add(f"the {pull.fallback_name}")
     return join_names(list(senders)) or "a peer"
 
 
-def registry_or_other_hosts(pulls: Iterable[PullInfo]) -> str:
+def registry_or_other_hosts(pulls: Sequence[PullInfo]) -> str:
     """Return who may have sent the bytes that these pulls count as the registry's: `registry or cache.example`.
 
     hosts.toml can name further hosts, such as a cache, and the mirror can't see which of them containerd has used.
+    In an air gap, only those can have sent them: `cache cache.example`.
     """
     hosts = [host for pull in pulls for host in pull.other_hosts]
-    named_hosts = list(dict.fromkeys(hosts))[:MAX_OTHER_HOSTS]
-    return " or ".join(["registry", *map(printable_name, named_hosts)])
+    named_hosts = [printable_name(host) for host in dict.fromkeys(hosts)][:MAX_OTHER_HOSTS]
+    name = fallback_name_of(pulls)
+    if name == "cache":
+        return f"cache {' or '.join(named_hosts)}"
+    return " or ".join([name, *named_hosts])
+
+
+def fallback_name_of(pulls: Sequence[PullInfo]) -> str:
+    """Return `PullInfo.fallback_name` for several pulls. It is `registry` unless all of them are in an air gap."""
+    if not pulls or not all(pull.is_air_gap for pull in pulls):
+        return "registry"
+    return max(pulls, key=lambda pull: len(pull.other_hosts)).fallback_name
 
 
 def printable_name(name: str) -> str:

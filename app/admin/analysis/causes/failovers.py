@@ -39,7 +39,7 @@ _FAILOVER_TEXTS = {
     "corrupt": "{node} received wrong bytes from {peer} after {time}.",
     "denied": "{node} and {peer} could not authenticate each other after {time}.",
     "refused": "{node} could not connect to {peer} after {time}.",
-    "replaced": "After {time}, {node} stopped waiting for the download from the registry to {peer}.",
+    "replaced": "After {time}, {node} stopped waiting for the download from the {fallback} to {peer}.",
     "stalled": "The transfer from {peer} to {node} stalled after {time}.",
     "timeout": "{node} received no response from {peer} after {time}.",
 }
@@ -101,7 +101,7 @@ def _worst_own_failover(incidents: list[_Incident]) -> WorstFailover:
     first = min(from_same_peer, key=lambda each: (round(each.failover.at_s, 1), -each.cost_s))
 
     cause = _failover_cause(first, shown_s=first.failover.at_s)
-    cause = with_evidence(cause, after=_recovery_evidence(first.part, first.failover))
+    cause = with_evidence(cause, after=_recovery_evidence(first.pull, first.part, first.failover))
     return WorstFailover(cause, costliest.cost_s)
 
 
@@ -209,11 +209,15 @@ def _failover_cause(incident: _Incident, *, shown_s: float) -> Cause:
     node = printable_name(incident.pull.node)
     peer = printable_name(incident.peer)
     template = _FAILOVER_TEXTS.get(incident.failover.reason, _OTHER_FAILOVER_TEXT)
-    evidence = template.format(node=node, peer=peer, time=format_duration(shown_s))
+    if incident.failover.reason == "replaced" and not incident.pull.has_fallback:  # the peer had nobody to ask
+        template = "After {time}, {node} stopped waiting for {peer}."
+    evidence = template.format(
+        node=node, peer=peer, time=format_duration(shown_s), fallback=incident.pull.fallback_name
+    )
     return Cause(CauseKind.FAILOVER, f"{node} had to fail over from {peer}", [evidence])
 
 
-def _recovery_evidence(part: PartInfo, failover: Failover) -> list[str]:
+def _recovery_evidence(pull: PullInfo, part: PartInfo, failover: Failover) -> list[str]:
     """Return evidence of who has sent the rest of the part after a failover."""
     rest = [segment for segment in part.segments if segment.ended_s > failover.at_s]
     if not rest:
@@ -222,7 +226,7 @@ def _recovery_evidence(part: PartInfo, failover: Failover) -> list[str]:
     # We name no speed. The mirror sees the first bytes after a pause in one piece, so the speed would be too high.
     rest_s = rest[-1].ended_s - failover.at_s
     rest_size = format_size(bytes_of(rest))
-    evidence = [f"Then {senders_text(rest)} sent {rest_size} of that {part.kind} in {format_duration(rest_s)}."]
+    evidence = [f"Then {senders_text(pull, rest)} sent {rest_size} of that {part.kind} in {format_duration(rest_s)}."]
 
     pause_s = rest_s - receiving_s(rest)
     if pause_s >= MIN_MEASURABLE_S:

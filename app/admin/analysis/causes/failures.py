@@ -5,6 +5,7 @@ has got. So the evidence says where the pull stopped. The hint lists possible re
 """
 
 from app.admin.analysis.causes.busy_mirror import was_starved
+from app.admin.analysis.causes.evidence import printable_name, registry_or_other_hosts
 from app.admin.analysis.causes.timeline import MIN_MEASURABLE_S, SHORT_PULL_S
 from app.admin.documents import Cause, CauseKind, PartInfo, PullInfo
 from app.admin.units import format_size
@@ -19,15 +20,23 @@ def explain_failure(pull: PullInfo) -> Cause | None:
             hint="The node's disk may lack space or inodes, or a layer may be invalid.",
         )
 
+    # containerd cancels the other downloads when one fails, so their state must not hide the part that is missing.
+    if pull.is_air_gap:
+        undelivered = _explain_undelivered_blob(pull)
+        if undelivered:
+            return undelivered
+
     # The other cases conclude from what the mirror did not see, and a mirror without CPU time may have missed it.
     if was_starved(pull):
         return None
 
     # containerd 1.7 at once deletes an index that lacks its platform, so the mirror can't read it to be sure.
     if pull.parts and all(part.kind == "manifest" and part.state == "complete" for part in pull.parts):
+        hint = "The image may lack this node's platform."
+        if pull.is_air_gap:
+            hint += " If so, import it for that platform."
         return _failure_cause(
-            "containerd received an index or manifest, but the mirror saw no request for a layer.",
-            hint="The image may lack this node's platform.",
+            "containerd received an index or manifest, but the mirror saw no request for a layer.", hint=hint
         )
 
     if any(part.state == "failed" and _has_all_bytes(part) for part in pull.parts):
@@ -36,7 +45,7 @@ def explain_failure(pull: PullInfo) -> Cause | None:
             hint="The bytes may be wrong, or the node's disk may be full.",
         )
 
-    return _explain_unsent_blob(pull)
+    return None if pull.is_air_gap else _explain_unsent_blob(pull)
 
 
 def explain_unknown_failure(pull: PullInfo) -> Cause:
@@ -45,6 +54,32 @@ def explain_unknown_failure(pull: PullInfo) -> Cause:
         f"containerd stopped at {format_size(pull.received)} of {format_size(pull.size)}.",
         hint="Possible reasons are a broken transfer, a timeout, a restart or a full disk.",
     )
+
+
+def _explain_undelivered_blob(pull: PullInfo) -> Cause | None:
+    """Return a cause if the mirror has declined a blob in an air gap, and no cache has sent a byte of it."""
+    failed_blobs = [part for part in pull.parts if part.kind != "manifest" and part.state == "failed"]
+    declined_blobs = [blob for blob in failed_blobs if blob.fell_back_s is not None and not blob.from_registry]
+    if not declined_blobs:
+        return None
+
+    # A request that containerd has cancelled is recorded as declined too, so we prefer a blob that nobody has offered.
+    blob = max(declined_blobs, key=_has_no_holder)
+    evidence = f"No node delivered the {blob.kind} {printable_name(blob.digest)}"
+    evidence += f": {blob.fallback_text}." if blob.fallback_text else "."
+    if _has_no_holder(blob):
+        hint = "Import the image on a node (an air gap has no registry)."
+    else:
+        hint = "Check the nodes that have the image, or import it on this node (an air gap has no registry)."
+
+    if pull.other_hosts:
+        evidence += f" containerd then asks the {registry_or_other_hosts([pull])}, but the mirror saw no byte from it."
+        hint += " The cache may have failed too, or lack the blob (see containerd's debug log)."
+    return _failure_cause(evidence, hint=hint)
+
+
+def _has_no_holder(part: PartInfo) -> bool:
+    return part.fallback_reason in ("no_holder", "first") and not part.from_peers
 
 
 def _explain_unsent_blob(pull: PullInfo) -> Cause | None:

@@ -28,7 +28,7 @@ from app.admin.analysis.causes.timeline import (
     speed_of,
     stalled_s,
 )
-from app.admin.documents import Cause, CauseKind, SegmentInfo
+from app.admin.documents import Cause, CauseKind, PullInfo, SegmentInfo
 from app.admin.units import format_duration, format_rate
 from app.doctor.diagnosis import join_names
 
@@ -42,8 +42,8 @@ def explain_registry_download(context: PullContext, segments: Sequence[SegmentIn
     The cause's kind is `SLOW_REGISTRY` if the registry was slower than in earlier pulls, and otherwise `REGISTRY`.
     """
     pulls = [context.pull, *context.concurrent_pulls()]
-    sender = registry_or_other_hosts(pull for pull in pulls if pull.node in receivers)
-    headline = "The download from the registry took the most time"
+    sender = registry_or_other_hosts([pull for pull in pulls if pull.node in receivers])
+    headline = f"The download from the {context.pull.fallback_name} took the most time"
     evidence = [f"The {sender} sent {amount_text(segments)} to {join_names(receivers)}."]
 
     # The speed of a small or short download shows only the round trips, and how often the mirror polls.
@@ -72,7 +72,7 @@ def explain_registry_download(context: PullContext, segments: Sequence[SegmentIn
             return _slow_registry_cause(context, segments, sender, evidence)
         evidence.append(f"Meanwhile, it sent {format_rate(total_speed)} to {len(segments_by_node)} nodes together.")
 
-    return Cause(CauseKind.REGISTRY, headline, evidence, _large_layer_hint(segments))
+    return Cause(CauseKind.REGISTRY, headline, evidence, _large_layer_hint(context.pull, segments))
 
 
 def _slow_registry_cause(
@@ -84,13 +84,14 @@ def _slow_registry_cause(
     # them.
     competing_images = _competing_images(context, min_bytes=bytes_of(segments) / 2)
     if competing_images:
-        evidence.append(f"Meanwhile, nodes also downloaded {join_names(competing_images)} from a registry.")
+        source = "outside the cluster" if context.pull.is_air_gap else "a registry"
+        evidence.append(f"Meanwhile, nodes also downloaded {join_names(competing_images)} from {source}.")
 
     hint = f"Check the {sender}, and the network between it and the nodes."
-    large_layer_hint = _large_layer_hint(segments)
+    large_layer_hint = _large_layer_hint(context.pull, segments)
     if large_layer_hint:
         hint += f" {large_layer_hint}"
-    headline = "The download from the registry was slower than in earlier pulls"
+    headline = f"The download from the {context.pull.fallback_name} was slower than in earlier pulls"
     return Cause(CauseKind.SLOW_REGISTRY, headline, evidence, hint)
 
 
@@ -124,7 +125,7 @@ def _competing_images(context: PullContext, min_bytes: float) -> list[str]:
     return list(images)
 
 
-def _large_layer_hint(segments: Sequence[SegmentInfo]) -> str | None:
+def _large_layer_hint(pull: PullInfo, segments: Sequence[SegmentInfo]) -> str | None:
     """Return a hint if one large layer was the only download from the registry for at least half of the time."""
     largest = max(segments, key=lambda segment: segment.bytes)
     total_s = receiving_s(segments)
@@ -134,6 +135,6 @@ def _large_layer_hint(segments: Sequence[SegmentInfo]) -> str | None:
 
     # The mirror sees neither the registry's limits nor containerd's connections, so the hint only names a possibility.
     return (
-        "One layer took most of the download. If the registry limits each connection, parallel chunks may help:"
-        " see docs/how-to/large-images.md#download-a-large-layer-in-chunks"
+        f"One layer took most of the download. If the {pull.fallback_name} limits each connection, parallel chunks may"
+        " help: see docs/how-to/large-images.md#download-a-large-layer-in-chunks"
     )

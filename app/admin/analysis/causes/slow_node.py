@@ -33,7 +33,7 @@ def explain_slow_node(context: PullContext) -> Cause | None:
     """Return a cause if the pull had several senders, and was much slower with each than another node was."""
     pull = context.pull
     segments = layer_segments(pull)
-    transfers = _transfers_by_sender(segments)
+    transfers = _transfers_by_sender(pull, segments)
     if len(transfers) < 2:
         return None
 
@@ -57,20 +57,20 @@ def explain_slow_node(context: PullContext) -> Cause | None:
     node = printable_name(pull.node)
     fastest = max(NodeSpeed(comparable_speed(segments_of(other)), other.node) for other in compared_pulls)
     evidence = [
-        f"{node} received {amount_text(segments)} from {senders_text(segments)}.",
+        f"{node} received {amount_text(segments)} from {senders_text(pull, segments)}.",
         f"{printable_name(fastest.node)} received the same image at {format_rate(fastest.bytes_per_s)}.",
     ]
     hint = f"Check the network and the load of {node}."
     return Cause(CauseKind.SLOW_NODE, f"All senders were slow for {node}", evidence, hint)
 
 
-def _transfers_by_sender(segments: Sequence[SegmentInfo]) -> list[list[SegmentInfo]]:
+def _transfers_by_sender(pull: PullInfo, segments: Sequence[SegmentInfo]) -> list[list[SegmentInfo]]:
     """Return the segments of each sender that has sent for long enough to be judged. The registry is a sender too."""
     segments_by_sender: defaultdict[str, list[SegmentInfo]] = defaultdict(list)
     for segment in segments:
         has_one_sender = segment.source == "registry" or len(segment.peers) == 1
         if has_one_sender:
-            segments_by_sender[senders_text([segment])].append(segment)
+            segments_by_sender[senders_text(pull, [segment])].append(segment)
     return [transfer for transfer in segments_by_sender.values() if receiving_s(transfer) >= MIN_MEASURABLE_S]
 
 

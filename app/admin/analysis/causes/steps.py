@@ -165,15 +165,16 @@ def _explain_waiting(context: PullContext, time: str) -> Cause:
     # containerd's own download has stopped, for example because it restarted. The peer that sent the rest afterwards
     # did not cause that pause, so we don't name it.
     if _is_longest_wait_after_registry(part):
-        evidence = ["The longest wait began when containerd's download from the registry stopped."]
+        evidence = [f"The longest wait began when containerd's download from the {pull.fallback_name} stopped."]
         return replace(
             with_evidence(cause, after=evidence), hint=f"See containerd's log on {printable_name(pull.node)}."
         )
 
     if part.source == "registry":
-        evidence = [f"The longest wait was for a {part.kind} that fell back to the registry.", *fallback_evidence(part)]
+        longest_wait = f"The longest wait was for a {part.kind} that fell back to the {pull.fallback_name}."
+        evidence = [longest_wait, *fallback_evidence(part)]
     elif part.segments:
-        evidence = [f"The longest wait was for a {part.kind} from {senders_text(part.segments)}."]
+        evidence = [f"The longest wait was for a {part.kind} from {senders_text(pull, part.segments)}."]
     else:
         evidence = [f"The longest wait was for a {part.kind}."]
     cause = with_evidence(cause, after=evidence)
@@ -205,7 +206,7 @@ def _explain_registry(context: PullContext, time: str) -> Cause:
     pull = context.pull
     cause = explain_registry_download(context, segments_from("registry", pull), receivers=[pull.node])
     largest_part = max(pull.parts, key=lambda part: part.from_registry)
-    took = f"The download from the registry took {time}."
+    took = f"The download from the {pull.fallback_name} took {time}."
     return with_evidence(cause, before=[took], after=fallback_evidence(largest_part))
 
 
@@ -216,7 +217,7 @@ def _explain_peers(context: PullContext, time: str) -> Cause:
     segments = [segment for segment in layer_segments(pull) if segment.source == "peers"]
     if not segments:
         segments = segments_from("peers", pull)
-    senders = senders_text(segments)
+    senders = senders_text(pull, segments)
     took = f"The download from peers took {time}."
     evidence = [took, f"{printable_name(pull.node)} received {amount_text(segments)} from {senders}."]
 

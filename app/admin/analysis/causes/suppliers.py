@@ -41,26 +41,28 @@ def explain_suppliers(context: PullContext, period: Period) -> Cause | None:
     inflow_by_node = _inflow_by_node(context, suppliers, period)
     inflow = [segment for segments in inflow_by_node.values() for segment in segments]
     if not inflow:
-        return _explain_missing_inflow(suppliers)
+        return _explain_missing_inflow(context.pull, suppliers)
 
     entry_nodes = list(inflow_by_node)  # where the image entered the chain
     if any(segment.source == "peers" for segment in inflow):
-        evidence = f"{join_names(entry_nodes)} received {amount_text(inflow)} from {senders_text(inflow)}."
+        evidence = (
+            f"{join_names(entry_nodes)} received {amount_text(inflow)} from {senders_text(context.pull, inflow)}."
+        )
         return _waited_for_peers(evidence)
 
     # All inflow came from the registry, which gets the headline only if it was slower than usual.
     download = explain_registry_download(context, inflow, receivers=entry_nodes)
     if download.kind is CauseKind.SLOW_REGISTRY:
         return download
-    headline = "The pull waited for a shared download from the registry"
+    headline = f"The pull waited for a shared download from the {context.pull.fallback_name}"
     return replace(download, kind=CauseKind.SHARED_DOWNLOAD, headline=headline)
 
 
-def _explain_missing_inflow(suppliers: list[PullInfo]) -> Cause:
+def _explain_missing_inflow(pull: PullInfo, suppliers: list[PullInfo]) -> Cause:
     """Name the roots, since the other suppliers were waiting for their download. Without any, name all suppliers."""
     roots = {supplier.node for supplier in suppliers if _digests_as_root(supplier)}
-    if roots:
-        return _waited_for_peers(f"Meanwhile, the registry sent no layer to {join_names(list(roots))}.")
+    if roots and pull.has_fallback:
+        return _waited_for_peers(f"Meanwhile, the {pull.fallback_name} sent no layer to {join_names(list(roots))}.")
     supplier_nodes = {supplier.node for supplier in suppliers}
     return _waited_for_peers(f"Meanwhile, no layer arrived on {join_names(list(supplier_nodes))}.")
 

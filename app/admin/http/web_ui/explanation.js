@@ -5,6 +5,7 @@
 
 import { clusterResource } from "./api.js";
 import { capitalize, formatBytes, formatCount, formatNames, shortenDigest } from "./format.js";
+import { sumOf } from "./lists.js";
 import { partName } from "./pull_widgets.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import {
@@ -12,7 +13,7 @@ import {
 } from "./widgets.js";
 
 const MAX_SHOWN_HOLDERS = 100;
-const SOURCE_NAMES = { peers: "Peers", registry: "Registry" };
+const SOURCE_NAMES = { peers: "Peers", registry: "Registry", cache: "Cache" };
 
 export const explanationView = {
   title: "Image",
@@ -27,7 +28,7 @@ export const explanationView = {
 };
 
 function summaryCard(explanation) {
-  const { image, digest, parts, from_peers, from_registry } = explanation;
+  const { image, digest, parts } = explanation;
   const digestSuffix = digest ? html` · <code>${shortenDigest(digest)}</code>` : nothing;
   const sentences = describeExplanation(explanation);
   return html`
@@ -37,7 +38,7 @@ function summaryCard(explanation) {
           <h1>${imageName(image)}</h1>
           <p class="muted">If a new node pulled it now${digestSuffix}</p>
         </div>
-        ${parts ? html`<dl class="facts">${sourceFacts(from_peers ?? 0, from_registry ?? 0)}</dl>` : nothing}
+        ${parts ? html`<dl class="facts">${explainedSourceFacts(explanation)}</dl>` : nothing}
       </header>
       <div class="body">
         ${parts ? layerSourcesBar(parts) : nothing}
@@ -45,6 +46,13 @@ function summaryCard(explanation) {
       </div>
     </article>
   `;
+}
+
+/** In an air gap, the parts that no node delivers are missing, or left to a cache. */
+function explainedSourceFacts({ parts, from_peers, from_registry, is_air_gap }) {
+  if (!is_air_gap) return sourceFacts(from_peers ?? 0, from_registry ?? 0, "registry");
+  const undelivered = parts.filter((part) => part.source === "cache" || part.source === "missing");
+  return sourceFacts(from_peers ?? 0, sumOf(undelivered, (part) => part.size), undelivered[0]?.source);
 }
 
 /** A node may keep quiet about an image that it has, for example because of `--registry-filter`. `hidden` says why. */
@@ -61,9 +69,9 @@ function layerSourcesBar(parts) {
   const layers = parts.filter((part) => part.kind === "layer");
   const pulledLayers = layers.map(({ size, source }) => ({
     size,
-    received: size,
+    received: source === "missing" ? 0 : size,
     from_peers: source === "peers" ? size : 0,
-    from_registry: source === "registry" ? size : 0,
+    from_registry: source === "registry" || source === "cache" ? size : 0,
   }));
   return partsBar(pulledLayers, "The layers by source");
 }
@@ -107,11 +115,16 @@ function partRow(part) {
   return html`
     <tr>
       <td>${partName(part)}</td>
-      <td>${colourKey(part.source, SOURCE_NAMES[part.source])}</td>
+      <td>${sourceLabel(part)}</td>
       <td class="medium-up ellipsis">${formatNames(part.holders, { total: part.copies }) || dash}</td>
       <td class="numeric">${formatBytes(part.size)}</td>
     </tr>
   `;
+}
+
+function sourceLabel({ source }) {
+  if (source === "missing") return html`<span class="tag error">Missing</span>`;
+  return colourKey(source === "cache" ? "registry" : source, SOURCE_NAMES[source]);
 }
 
 /** A *holder* is a node that says that it has the image. */

@@ -13,10 +13,10 @@
 // The graph must fit any width, so we give all positions in percent of its box. The edges are paths in an SVG that is
 // stretched over the box. That would distort circles and text, so the points are HTML elements on top of it.
 
-import { formatCount, shortenNodeName } from "./format.js";
+import { capitalize, formatCount, shortenNodeName } from "./format.js";
 import { layOutGraph } from "./graph_layout.js";
 import { sorted } from "./lists.js";
-import { REGISTRY, progressOf, shareFromPeers } from "./pull_model.js";
+import { REGISTRY, fallbackNameOf, progressOf, shareFromPeers } from "./pull_model.js";
 import { SHORT_NAME_LENGTH } from "./pull_widgets.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing, svg } from "./vendor/lit-html/lit-html.js";
@@ -42,7 +42,8 @@ const MAX_DEPTH_WITH_LABELS_ABOVE = 6;
  * @param {Set<string>} deadNodes The names of the nodes that don't respond.
  */
 export function supplyGraph(pulls, deadNodes) {
-  const graph = layOutGraph(pulls); // { points, edges, rowCount, lastColumn }
+  const fallbackName = fallbackNameOf(pulls);
+  const graph = { ...layOutGraph(pulls), fallbackName }; // and { points, edges, rowCount, lastColumn }
 
   // The trees change during a rollout. With a stable order and key, each edge and point keeps its element, and so
   // glides to its new place by a CSS transition.
@@ -53,7 +54,8 @@ export function supplyGraph(pulls, deadNodes) {
 
   const fromRegistryCount = edges.filter((edge) => edge.from === REGISTRY).length;
   const pullingNodes = formatCount(pulls.length, "node");
-  const altText = `Who copies from whom: ${fromRegistryCount} of ${pullingNodes} from the registry`;
+  const sources = fallbackName ? `${fromRegistryCount} of ${pullingNodes} from the ${fallbackName}` : "only peers send";
+  const altText = `Who copies from whom: ${sources}`;
 
   // A crowded graph has rows that are too low even for the leaves' labels. It is drawn with smaller points.
   const isCrowded = rowHeightPx(graph) < SIDE_LABEL_HEIGHT_PX;
@@ -130,7 +132,7 @@ function pointMarker(point, graph, deadNodes) {
 
   return html`
     <span class="point ${pointClasses(point)} ${isDead ? "dead" : ""}" .style="left:${x}%;top:${y}%;--done:${progress}"
-      data-node=${point.name} title=${isRegistry ? "Registry" : point.name}
+      data-node=${point.name} title=${isRegistry ? capitalize(graph.fallbackName) : point.name}
       @pointerenter=${highlightSupplyPath} @pointerleave=${clearHighlight}>
       ${symbol}
       ${pointLabel(point, graph)}
@@ -158,7 +160,7 @@ function pointLabel(point, graph) {
   const isRegistry = point.name === REGISTRY;
   if (subtreeHeightPx < neededHeightPx && !isRegistry) return nothing;
 
-  const text = isRegistry ? "Registry" : shortenNodeName(point.name, SHORT_NAME_LENGTH);
+  const text = isRegistry ? capitalize(graph.fallbackName) : shortenNodeName(point.name, SHORT_NAME_LENGTH);
   return html`<span class="node ${side}"><bdi>${text}</bdi></span>`;
 }
 

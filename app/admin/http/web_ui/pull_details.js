@@ -9,7 +9,7 @@ import {
   formatTimeOfDay,
 } from "./format.js";
 import { groupBy, unique } from "./lists.js";
-import { countFailovers, layersOf, shareFromPeers } from "./pull_model.js";
+import { countFailovers, fallbackNameOf, layersOf, shareFromPeers } from "./pull_model.js";
 import {
   causeBox, failoverBadge, formatProgress, noManifestCard, otherHostsNote, partName, pullProgressBar, sourceLegend,
 } from "./pull_widgets.js";
@@ -40,10 +40,10 @@ export const pullView = {
     }
 
     return html`
-      <div class="heading">${backLink("pulls", "Pulls")}${sourceLegend}</div>
+      <div class="heading">${backLink("pulls", "Pulls")}${sourceLegend([pull])}</div>
       ${summaryCard(pull, heading)}
       ${pullWaterfall(pull)}
-      ${partsSection(pull.parts)}
+      ${partsSection(pull)}
     `;
   },
 };
@@ -64,7 +64,7 @@ function summaryCard(pull, heading) {
           ${otherHostsNote([pull])}
         </div>
         <dl class="facts">
-          ${sourceFacts(pull.from_peers, pull.from_registry)}
+          ${sourceFacts(pull.from_peers, pull.from_registry, fallbackNameOf([pull]))}
           ${fact("Speed", formatRate(pull.bytes_per_s))}
           ${fact("Time", pull.took_s === null ? dash : formatDuration(pull.took_s))}
           ${pull.remaining_s === null ? nothing : fact("Time left", formatRoughDuration(pull.remaining_s))}
@@ -89,9 +89,11 @@ function describePull(pull) {
   const presentLayers = layersOf(pull).filter((layer) => layer.state === "present");
   if (presentLayers.length) sentences.push(`${formatCount(presentLayers.length, "layer")} on the node already.`);
 
+  const fallbackName = fallbackNameOf([pull]);
+  const outcome = fallbackName ? `fell back to the ${fallbackName}` : "could not come from peers";
   const fallbackLayers = layersOf(pull).filter((layer) => layer.fallback_text);
   for (const [reason, layers] of groupBy(fallbackLayers, (layer) => layer.fallback_text)) {
-    sentences.push(`${formatCount(layers.length, "layer")} fell back to the registry: ${reason}.`);
+    sentences.push(`${formatCount(layers.length, "layer")} ${outcome}: ${reason}.`);
   }
 
   const failovers = countFailovers(pull);
@@ -108,7 +110,8 @@ function describePeers(pull) {
 
 // -- the parts --
 
-function partsSection(parts) {
+function partsSection(pull) {
+  const fallbackName = fallbackNameOf([pull]);
   return html`
     <section aria-labelledby="parts">
       <div class="heading"><h2 id="parts">Parts</h2><span class="muted">in the order of the image</span></div>
@@ -122,20 +125,20 @@ function partsSection(parts) {
             <th class="numeric wide-up width-s">Wait</th>
             <th class="numeric medium-up width-m">Speed</th>
           </tr></thead>
-          <tbody>${parts.map(partRow)}</tbody>
+          <tbody>${pull.parts.map((part) => partRow(part, fallbackName))}</tbody>
         </table>
       </div>
     </section>
   `;
 }
 
-function partRow(part) {
+function partRow(part, fallbackName) {
   const showsSpeed = part.kind === "layer" && part.bytes_per_s > 0;
   return html`
     <tr>
       <td>${partName(part)}</td>
       <td class="medium-up">${partsBar([part], formatProgress(part))}</td>
-      <td><span class="sources">${sourceLabels(part)}</span>${fallbackReason(part)}</td>
+      <td><span class="sources">${sourceLabels(part, fallbackName)}</span>${fallbackReason(part)}</td>
       <td class="numeric">${part.size ? formatBytes(part.size) : dash}</td>
       <td class="numeric wide-up">${part.wait_s === null ? dash : formatDuration(part.wait_s)}</td>
       <td class="numeric medium-up">${showsSpeed ? formatRate(part.bytes_per_s) : dash}</td>
@@ -144,10 +147,11 @@ function partRow(part) {
 }
 
 /** A part can have several labels, for example if a peer began to send it, and the registry sent the rest. */
-function sourceLabels(part) {
+function sourceLabels(part, fallbackName) {
   const labels = [];
   if (part.from_peers) labels.push(colourKey("peers", part.peers.join(", ") || "Peers"));
-  if (part.from_registry || part.source === "registry") labels.push(colourKey("registry", "Registry"));
+  const usesFallback = part.from_registry || part.source === "registry";
+  if (usesFallback && fallbackName) labels.push(colourKey("registry", capitalize(fallbackName)));
   if (part.state === "present") labels.push(colourKey("local", "Already there"));
   if (part.state === "waiting") labels.push(html`<span class="muted">Waiting</span>`);
   if (part.state === "failed") labels.push(html`<span class="tag error">incomplete</span>`);

@@ -91,6 +91,16 @@ function suppliesOfLayer(layer, pull) {
   return supplies;
 }
 
+/**
+ * Returns the noun for what containerd asks after the mirror, as `PullInfo.fallback_name` does on the server. In an air
+ * gap that is never the registry, and null if there is no cache either.
+ */
+export function fallbackNameOf(pulls) {
+  if (!pulls.every((pull) => pull.is_air_gap)) return "registry";
+  if (pulls.some((pull) => pull.other_hosts.length)) return "cache";
+  return pulls.some((pull) => pull.from_registry) ? "other source" : null;
+}
+
 // -- rollouts --
 
 /**

@@ -5,7 +5,7 @@ import {
   capitalize, formatBytes, formatCount, formatDuration, formatNames, formatTimeOfDay, shortenNodeName,
 } from "./format.js";
 import { unique } from "./lists.js";
-import { layersOf } from "./pull_model.js";
+import { fallbackNameOf, layersOf } from "./pull_model.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { colourKey, dash, icon, nodeLink, partsBar } from "./widgets.js";
 
@@ -28,13 +28,16 @@ export function rolloutDuration(rollout) {
   return isKnown ? formatDuration(rollout.endedAt - rollout.beganAt) : dash;
 }
 
-export const sourceLegend = html`
-  <p class="legend">${[
-    colourKey("peers", "From peers"),
-    colourKey("registry", "From the registry"),
-    colourKey("local", "Already there"),
-  ]}</p>
-`;
+export function sourceLegend(pulls) {
+  const fallbackName = fallbackNameOf(pulls);
+  return html`
+    <p class="legend">${[
+      colourKey("peers", "From peers"),
+      fallbackName ? colourKey("registry", `From the ${fallbackName}`) : nothing,
+      colourKey("local", "Already there"),
+    ]}</p>
+  `;
+}
 
 /** Returns a text such as "12.0 MB of 300 MB", for a pull or a part. */
 export const formatProgress = ({ received, size }) => `${formatBytes(received)} of ${formatBytes(size)}`;
@@ -59,6 +62,9 @@ export function failoverBadge(count) {
 export function otherHostsNote(pulls) {
   const hosts = unique(pulls.flatMap((pull) => pull.other_hosts)).slice(0, MAX_OTHER_HOSTS);
   if (!hosts.length) return nothing;
+  if (fallbackNameOf(pulls) === "cache") {
+    return html`<p class="muted">If no node delivers a part, containerd asks the cache ${hosts.join(" or ")}.</p>`;
+  }
   return html`
     <p class="muted">The registry's bytes may have come from ${hosts.join(" or ")}, which hosts.toml also names.</p>
   `;

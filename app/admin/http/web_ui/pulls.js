@@ -103,7 +103,7 @@ function cardSection(rollouts, pullList, { deadNodes, isSearch }) {
       <div class="heading">
         <h2 id="running">${heading}</h2>
         <span class="muted">${runningCount ? formatCount(runningCount, "pull") : idleText}</span>
-        ${hasCards ? sourceLegend : nothing}
+        ${hasCards ? sourceLegend(rollouts.flatMap((rollout) => rollout.pulls)) : nothing}
       </div>
       ${missingReportsNote(pullList, "pulls")}
       ${hasCards ? cards : noPullsMessage()}

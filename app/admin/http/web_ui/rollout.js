@@ -10,7 +10,9 @@ import {
 } from "./format.js";
 import { clearHighlight, highlightSupplyPath, supplyGraph } from "./graph.js";
 import { maxOf } from "./lists.js";
-import { REGISTRY, countFailovers, layersOf, progressOf, summarizeRollout, suppliesOf } from "./pull_model.js";
+import {
+  REGISTRY, countFailovers, fallbackNameOf, layersOf, progressOf, summarizeRollout, suppliesOf,
+} from "./pull_model.js";
 import {
   SHORT_NAME_LENGTH, causeBox, failoverBadge, noManifestCard, otherHostsNote, pullProgressBar, pullUrl, rolloutDuration,
   rolloutUrl, sourceLegend,
@@ -36,7 +38,9 @@ export const rolloutView = {
   render({ rolloutInfo }) {
     const rollout = summarizeRollout(rolloutInfo.pulls);
     return html`
-      <div class="heading">${backLink("pulls", "Pulls")}<h1 class="visually-hidden">Rollout</h1>${sourceLegend}</div>
+      <div class="heading">
+        ${backLink("pulls", "Pulls")}<h1 class="visually-hidden">Rollout</h1>${sourceLegend(rollout.pulls)}
+      </div>
       ${rolloutCard(rollout, { maxRows: Infinity, outcome: outcomeBox(rolloutInfo) })}
       ${rolloutWaterfall(rollout)}
     `;
@@ -68,7 +72,7 @@ export function rolloutCard(rollout, { maxRows = MAX_ROWS_IN_LIST, deadNodes = n
         <div>${heading}${subheading(rollout)}${otherHostsNote(pulls)}</div>
         <dl class="facts">
           ${nodesDoneFact(rollout)}
-          ${sourceFacts(rollout.from_peers, rollout.from_registry)}
+          ${sourceFacts(rollout.from_peers, rollout.from_registry, fallbackNameOf(pulls))}
           ${timeFact(rollout)}
         </dl>
       </header>
@@ -173,11 +177,11 @@ function describeSuppliers(pull) {
 
   const activeSupplies = supplies.filter((supply) => supply.isActive);
   const shownSupplies = activeSupplies.length ? activeSupplies : supplies;
-  return `from ${formatNames(shownSupplies.map(supplierName), { maxShown: 2 })}`;
+  return `from ${formatNames(shownSupplies.map((supply) => supplierName(pull, supply)), { maxShown: 2 })}`;
 }
 
-function supplierName({ from }) {
-  return from === REGISTRY ? "the registry" : shortenNodeName(from, SHORT_NAME_LENGTH);
+function supplierName(pull, { from }) {
+  return from === REGISTRY ? `the ${fallbackNameOf([pull])}` : shortenNodeName(from, SHORT_NAME_LENGTH);
 }
 
 /** Returns a text such as "25.0 MB/s · 8 s left". */

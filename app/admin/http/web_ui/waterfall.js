@@ -7,7 +7,7 @@
 
 import { formatBytes, formatCount, formatDuration, shortenNodeName } from "./format.js";
 import { maxOf, minOf, sorted } from "./lists.js";
-import { endOf, layersOf, startOf } from "./pull_model.js";
+import { endOf, fallbackNameOf, layersOf, startOf } from "./pull_model.js";
 import { partName, pullUrl } from "./pull_widgets.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { colourKey } from "./widgets.js";
@@ -34,7 +34,7 @@ export function pullWaterfall(pull) {
     { label: "Unpacking", bars: unpackingBars(pull) },
   ];
   const rowsWithBars = rows.filter((row) => row.bars.length);
-  return waterfallSection(rowsWithBars, { beganAt: startOf(pull), endedAt: endOf(pull) });
+  return waterfallSection([pull], rowsWithBars, { beganAt: startOf(pull), endedAt: endOf(pull) });
 }
 
 /** Draws a row for each node of a `Rollout`, the slowest first. */
@@ -48,7 +48,7 @@ export function rolloutWaterfall({ pulls }) {
 
   let note = "the slowest first";
   if (rows.length < pulls.length) note = `the slowest ${rows.length} of ${formatCount(pulls.length, "node")}`;
-  return waterfallSection(rows, { beganAt: minOf(pulls, startOf), endedAt: maxOf(pulls, endOf) }, note);
+  return waterfallSection(pulls, rows, { beganAt: minOf(pulls, startOf), endedAt: maxOf(pulls, endOf) }, note);
 }
 
 // -- from a pull to its bars --
@@ -89,7 +89,7 @@ function partBars(pull, part) {
 
 function segmentBar(pull, { source, peers, bytes, began_s, ended_s }) {
   const peerNames = peers.join(", ") || "peers";
-  const sender = source === "registry" ? "the registry" : peerNames;
+  const sender = source === "registry" ? `the ${fallbackNameOf([pull])}` : peerNames;
   return makeBar(pull, { kind: source, fromS: began_s, toS: ended_s, text: `${formatBytes(bytes)} from ${sender}` });
 }
 
@@ -113,21 +113,23 @@ function wholePullBars(pull) {
 // -- from bars to the chart --
 
 /**
+ * @param {PullInfo[]} pulls
  * @param {Row[]} rows
  * @param {{ beganAt: number, endedAt: number }} axis
  */
-function waterfallSection(rows, axis, note = "") {
+function waterfallSection(pulls, rows, axis, note = "") {
   if (!rows.length) return nothing;
 
   const allBars = rows.flatMap((row) => row.bars);
   const usedKinds = BAR_KINDS.filter((kind) => allBars.some((bar) => bar.kind === kind));
+  const barNames = { ...BAR_NAMES, registry: `From the ${fallbackNameOf(pulls)}` };
   const axisS = axis.endedAt - axis.beganAt;
   const ticks = ["0", formatDuration(axisS / 2), formatDuration(axisS)].map((text) => html`<span>${text}</span>`);
   return html`
     <section aria-labelledby="timeline">
       <div class="heading">
         <h2 id="timeline">Timeline</h2><span class="muted">${note}</span>
-        <p class="legend">${usedKinds.map((kind) => colourKey(kind, BAR_NAMES[kind]))}</p>
+        <p class="legend">${usedKinds.map((kind) => colourKey(kind, barNames[kind]))}</p>
       </div>
       <ul class="card waterfall">
         ${rows.map((row) => waterfallRow(row, axis))}

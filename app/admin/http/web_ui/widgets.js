@@ -13,7 +13,7 @@
 //   numeric                      Aligned to the right
 //   ellipsis                     A long text is cut off instead of wrapped
 
-import { formatBytes, formatCount, formatNumber, shortenDigest } from "./format.js";
+import { capitalize, formatBytes, formatCount, formatNumber, shortenDigest } from "./format.js";
 import { sumOf } from "./lists.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
@@ -58,11 +58,11 @@ export const colourKey = (cssClass, text) => html`<span class="key"><i class=${c
 /** A value with its label, for a `<dl>`. */
 export const fact = (label, value) => html`<div><dt>${label}</dt><dd>${value}</dd></div>`;
 
-/** The two facts that say how many bytes come from peers, and how many from the registry. */
-export function sourceFacts(bytesFromPeers, bytesFromRegistry) {
+/** The facts that say how many bytes come from peers, and how many don't. Without `restName`, only the first. */
+export function sourceFacts(bytesFromPeers, restBytes, restName) {
   return html`
     ${fact(colourKey("peers", "Peers"), formatBytes(bytesFromPeers))}
-    ${fact(colourKey("registry", "Registry"), formatBytes(bytesFromRegistry))}
+    ${restName ? fact(colourKey("registry", capitalize(restName)), formatBytes(restBytes)) : nothing}
   `;
 }
 
