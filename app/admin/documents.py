@@ -673,7 +673,7 @@ class Explanation(Document, frozen=True):
     """What would happen if this node pulled an image now. `summary` says it in a sentence or two.
 
     - With the scope `cluster`, it is about a node that has nothing of the image. Only `obstacles` are then of `node`.
-    - `summary` begins with the failed pulls of the image, on any node.
+    - `summary` begins with the failed pulls of the image, on any node, unless there is a `problem`.
     - `image` is the full name. `digest` is the one that the cluster would choose; the registry may know a newer one.
     - `resolver` says who resolves the tag, and `resolver_text` why. It is null for a name with a digest.
     - `holders` have the tag or digest. `hidden` says why nodes would not tell that they have it.

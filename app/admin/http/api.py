@@ -209,7 +209,9 @@ class Api:
 
         # The kubelet repeats a failed pull within `ATTEMPT_TTL_S`, so no pod still waits because of an older failure.
         failures = recent_failures(entries, key.image_name, since_at=self.wall_clock() - ATTEMPT_TTL_S)
-        sentences = [*failures, explanation.summary]
+
+        # If the image can't be pulled at all, the failures would only repeat the reason and its fix.
+        sentences = [explanation.summary] if explanation.problem else [*failures, explanation.summary]
         if not any(holder.confirmed for holder in explanation.holders):
             sentences += self._suggest_full_names(params, key)
         return replace(explanation, summary=" ".join(sentences))

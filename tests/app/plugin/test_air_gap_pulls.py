@@ -1,5 +1,7 @@
 """What `rykte pulls` says in an air gap, from the real records of pulls."""
 
+import dataclasses
+import time
 from itertools import repeat
 
 import pytest
@@ -8,6 +10,9 @@ from msgspec.structs import replace
 from app.admin.analysis.causes import cause_of
 from app.admin.analysis.rollouts import describe_rollout
 from app.admin.documents import Explanation, PullInfo, PullList
+from app.hosts.registries import DEFAULT
+from lab.fakes.admin import FakeFleet
+from lab.fakes.permissive import make_air_gaps
 from tests.app.plugin.node_api import NodeApi, run, words
 from tests.app.pulls.air_gap import CACHE, FAILURES, cached_layer, from_peers, lost_layer, running_at_cache
 
@@ -68,3 +73,17 @@ def test_a_tag_that_never_got_a_digest(node: NodeApi) -> None:
 
     assert f"r.test/app:2 can't be pulled now. {problem}" in run(node.url, "pulls", "r.test/app:2").stderr
     assert problem not in run(node.url, "pulls", "r.test/app").stderr
+
+
+def test_explain_does_not_repeat_a_failed_pull(fleet: FakeFleet, api: str) -> None:
+    """The reason why the image can't be pulled now takes the place of the failures that it has caused."""
+    failed = replace(lost_layer(()), image="r.test/app:1", began_at=time.time())
+    fleet.mirrors[0].state = replace(fleet.mirrors[0].state, finished=[failed])
+    explainer = fleet.api.explainer
+    assert "The last pull on" in run(api, "explain", failed.image).stdout
+
+    explainer.node = dataclasses.replace(explainer.node, air_gaps=make_air_gaps(DEFAULT))
+    result = run(api, "explain", failed.image)
+
+    assert result.exit_code == 1
+    assert "The last pull on" not in result.stdout
