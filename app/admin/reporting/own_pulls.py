@@ -19,6 +19,7 @@ from app.admin.reporting.progress import describe
 from app.admin.reporting.pull_history import PullHistories
 from app.admin.reporting.status import NodeStatus
 from app.hosts.routes import Routes
+from app.oci.key import parse_image_name
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
 
@@ -78,11 +79,11 @@ class OwnPulls:
     def _running_records(self, *, for_peer: bool) -> list[Pull]:
         # A request for an image that does not exist creates an empty record, which would look like a pull.
         records = [pull for pull in self._pulls.running if pull.received or pull.missing or pull.waiting_requests]
-        return [pull for pull in records if self._node.may_name(pull.key, to_peer=for_peer)]
+        return [pull for pull in records if self._may_show(pull, for_peer=for_peer)]
 
     def _all_finished(self, *, for_peer: bool) -> Iterator[PullInfo]:
         for record in reversed(self._pulls.finished):
-            if self._node.may_name(record.key, to_peer=for_peer):
+            if self._may_show(record, for_peer=for_peer):
                 yield self._describe(record)
 
         # Each mirror saves the pulls of those before it too, so the same pull can be in several histories.
@@ -92,6 +93,12 @@ class OwnPulls:
                 if pull.id not in seen_ids:
                     seen_ids.add(pull.id)
                     yield pull
+
+    def _may_show(self, record: Pull, *, for_peer: bool) -> bool:
+        # A pull's key has only a digest, but its document shows the name, whose tag a filter may exclude.
+        has_full_name = record.name != record.key.repository_name
+        name = parse_image_name(record.name) if has_full_name else record.key
+        return self._node.may_name(record.key, to_peer=for_peer) and self._node.may_name(name, to_peer=for_peer)
 
     def _describe(self, record: Pull) -> PullInfo:
         if record in self._final_documents:

@@ -114,7 +114,7 @@ class NodeStatus:
 
         Peers must not learn of the images that `--mirrored-registry` or `--registry-filter` keep out of the cluster.
         """
-        return not to_peer or self._admission.admits_repository(key.registry, key.repository)
+        return not to_peer or self._admission.admits_name(key)
 
     @cached_property
     def _admission(self) -> Admission:

@@ -116,6 +116,32 @@ def test_peers_learn_nothing_about_excluded_images() -> None:
         bench.pulling.wait(5)
 
 
+@pytest.mark.parametrize(("tag", "is_named"), [("1-secret", False), ("1-public", True)])
+def test_peers_learn_no_name_that_is_excluded_by_its_tag(tag: str, is_named: bool) -> None:
+    """A filter that matches only the tag keeps this name out of the reports to peers, but no other tag."""
+    bench = Bench(registry_filter=":.*-secret$")
+    bench.pull()
+    bench.pulling.name(IMAGE, Key(REGISTRY, "app", Tag(tag)))
+    bench.store.put_image(f"{REGISTRY}/app:{tag}", IMAGE)
+    bench.pulling.wait(5)
+
+    for report in (bench.reports.state_report, bench.reports.images_report):
+        assert tag in repr(report(5, False))
+        assert (tag in repr(report(5, True))) == is_named
+
+
+def test_a_pull_that_is_known_only_by_its_repository() -> None:
+    """A mirror that starts during a pull sees only requests for layers, and still reports the pull."""
+    bench = Bench()
+    bench.pulling.request(IMAGE.layers[0])
+    bench.pulling.commit(IMAGE.layers[0])
+    bench.pulling.wait(600)
+
+    report = bench.reports.state_report(5, True)
+
+    assert [pull.image for pull in (*report.running, *report.finished)] == [f"{REGISTRY}/app"]
+
+
 @pytest.mark.parametrize(("max_finished", "max_bytes"), [(250, MAX_REPORT_BYTES), (1, 110_000)])
 def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
     """The largest pulls lose their parts, so that a peer accepts the report. In a large cluster, it is smaller."""
