@@ -611,6 +611,7 @@ class ImageInfo(Document, frozen=True):
     `copies` counts the nodes that have all its parts. `nodes` names the first eight of them, and `zones` has the zones
     of all. `incomplete` counts the nodes that have the image without some layers. `size` is that of the download.
     `stored_at` is when the first of these nodes stored the manifest, with which a pull begins; null if that is unknown.
+    `lost`: its config or one of its layers is on no node whose mirror runs, not even as a part of another image.
     """
 
     names: list[str]
@@ -622,10 +623,14 @@ class ImageInfo(Document, frozen=True):
     nodes: list[str]
     zones: list[str]
     stored_at: float | None = None
+    lost: bool = False
 
 
 class ImageList(Document, frozen=True):
     """The images by name, up to `limit`. `total` counts all that match, and `last_copies` those of them with one copy.
+
+    Of those without a copy, `lost` counts the lost ones, and `incomplete` the others, whose parts may be spread over
+    several nodes.
 
     `unknown_nodes` counts the nodes whose report is missing, and `unknown_states` counts them by their state, which is
     the reason. They may have further images and copies.
@@ -637,6 +642,8 @@ class ImageList(Document, frozen=True):
     last_copies: int
     unknown_nodes: int
     unknown_states: dict[NodeState, int] = {}
+    lost: int = 0
+    incomplete: int = 0
 
 
 class Holder(Document, frozen=True):

@@ -39,7 +39,7 @@ class ProblemSource(Protocol):
 
     @property
     def problem(self) -> str:
-        """What is wrong now, or "". Peers can see this text, so it must hold no secret."""
+        """What is wrong now, or "". Peers can see this text, so it must hold no secret. May switch greenlets."""
 
 
 def build_node_doctor(

@@ -34,7 +34,9 @@ _MAX_NAMES_IN_CELL = 3
 @click.command(epilog=EXIT_CODES_HELP)
 @click.argument("name", required=False)
 @cluster_option
-@click.option("--last-copies", is_flag=True, help="Show only images that one node alone has. Implies --cluster.")
+@click.option(
+    "--last-copies", is_flag=True, help="Show only images that at most one node has completely. Implies --cluster."
+)
 @json_option
 @api_options()
 def images(api: ApiClient, as_json: bool, cluster: bool, last_copies: bool, name: str | None) -> None:
@@ -57,14 +59,19 @@ def _image_list_blocks(image_list: ImageList, name: str | None, *, cluster: bool
         yield _cluster_table(image_list.images) if cluster else _node_table(image_list.images)
         yield BLANK
 
-    yield Paragraph(_summary_sentence(image_list, name, cluster=cluster, last_copies=last_copies))
+    # Above a warning about lost images, "0 images would be lost" would read like a denial.
+    has_only_images_without_copy = last_copies and image_list.total and not image_list.last_copies
+    if not has_only_images_without_copy:
+        yield Paragraph(_summary_sentence(image_list, name, cluster=cluster, last_copies=last_copies))
+    if cluster:
+        yield from _warnings_about_images_without_copy(image_list)
     if image_list.total > len(image_list.images):
         yield Paragraph(f"Only the first {len(image_list.images):,} are shown: give a part of a name.", "yellow")
     yield from missing_reports_warning(image_list)
 
 
 def _summary_sentence(image_list: ImageList, name: str | None, *, cluster: bool, last_copies: bool) -> str:
-    matches = counted(image_list.total, "image")
+    matches = counted(image_list.last_copies if last_copies else image_list.total, "image")
     if name:
         matches += f" with {name!r}"
     if not cluster:
@@ -83,6 +90,21 @@ def _summary_sentence(image_list: ImageList, name: str | None, *, cluster: bool,
     if image_list.last_copies:
         return f"{matches} {where}. {image_list.last_copies:,} {at_risk}: see --last-copies."
     return f"{matches} {where}."
+
+
+def _warnings_about_images_without_copy(image_list: ImageList) -> Iterator[Paragraph]:
+    if image_list.lost:
+        verb = "is" if image_list.lost == 1 else "are"
+        yield Paragraph(
+            f"{counted(image_list.lost, 'image')} {verb} lost: no node offers some layer, so other nodes need a"
+            " registry or a new import. `rykte explain IMAGE` shows the layer.",
+            "bold red",
+        )
+    if image_list.incomplete:
+        verb = "has" if image_list.incomplete == 1 else "have"
+        yield Paragraph(
+            f"{counted(image_list.incomplete, 'image')} {verb} no complete copy, and may depend on one node.", "yellow"
+        )
 
 
 def _node_table(listed_images: Sequence[ImageInfo]) -> Table:
@@ -116,7 +138,7 @@ def _image_cells(image: ImageInfo, name: str) -> list[Cell]:
 
 def _copies_cells(image: ImageInfo) -> list[Cell]:
     return [
-        Styled(f"{image.copies:,}", _STYLES_BY_COPIES.get(image.copies, "")),
+        Styled("lost" if image.lost else f"{image.copies:,}", _STYLES_BY_COPIES.get(image.copies, "")),
         f"{image.incomplete:,}" if image.incomplete else None,
         first_names(image.zones, limit=_MAX_NAMES_IN_CELL),
         first_names(image.nodes, limit=_MAX_NAMES_IN_CELL, total=image.copies),

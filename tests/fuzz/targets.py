@@ -369,7 +369,7 @@ def report(data: bytes) -> None:
     collected: list[ReportEntry[Any]] = [ReportEntry(each, told) for each in members]
     responses: list[Document]
     if isinstance(told, own_images.ImagesReport):
-        responses = [image_list.list_images(collected, search="", only_last_copies=False, limit=10)]
+        responses = [image_list.list_images(collected, lambda _blob: True, search="", only_last_copies=False, limit=10)]
     else:
         responses = [
             node_list.list_nodes(collected, 1000.0, is_cluster=True),

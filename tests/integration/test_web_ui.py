@@ -285,6 +285,17 @@ def test_a_pull_that_is_not_unpacked(page: Page) -> None:
     page.open(f"pulls/{pull.id}", f"Unpacking on {pull.node}")
 
 
+def test_a_lost_image(page: Page) -> None:
+    """An image of which a layer is on no node is among the last copies, as lost."""
+    fleet = fake_cluster()
+    fleet.mirrors[1].images.append(replace(held_image(IMAGE), is_complete=False, missing=(str(Digest.of(b"base")),)))
+    page.serve(fleet)
+
+    page.open("images?last_copies", "Last copies 1")
+
+    page.wait_for("Lost a layer is missing", "tbody tr:only-child")
+
+
 def test_the_search_finds_an_image(page: Page) -> None:
     """Typing finds an image beyond the first rows, and the URL keeps the search. Enter explains the typed name."""
     fleet = fake_cluster(images=150)

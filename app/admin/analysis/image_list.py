@@ -6,9 +6,10 @@ node with amd64. So two nodes have the same image only if they also have the sam
 """
 
 import heapq
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from typing import NamedTuple
 
 from app.admin.analysis.name_search import NameSearch
@@ -16,7 +17,7 @@ from app.admin.documents import ImageInfo, ImageList
 from app.admin.reporting.collector import ReportEntry, count_missing_reports
 from app.admin.reporting.own_images import HeldImage, ImagesReport
 from app.background import in_turns
-from app.oci.key import InvalidName, Key, parse_typed_name
+from app.oci.key import Digest, InvalidName, Key, parse_image_name, parse_typed_name
 from app.peers.tags import zone
 
 #: Maximum number of nodes that the list names for each image.
@@ -38,21 +39,35 @@ class _ImageCopy(NamedTuple):
     image: HeldImage
 
 
+class _Risk(Enum):
+    """Why `--last-copies` lists an image."""
+
+    LAST_COPY = auto()  # exactly one node has all its parts
+    INCOMPLETE = auto()  # no node has all, but we know of no part that is on no node
+    LOST = auto()  # some part is on no node
+
+
 def list_images(
-    entries: Sequence[ReportEntry[ImagesReport]], *, search: str, only_last_copies: bool, limit: int
+    entries: Sequence[ReportEntry[ImagesReport]],
+    is_on_no_node: Callable[[Key], bool],
+    *,
+    search: str,
+    only_last_copies: bool,
+    limit: int,
 ) -> ImageList:
     """Return the first `limit` images by name that match the search.
 
     `search` is a part of a name or digest, or a name as people type it. With `only_last_copies`, the list has only the
-    images that exactly one node has completely.
+    images that at most one node has completely. `is_on_no_node` looks for a blob in the whole cluster.
     """
     name_search = NameSearch(search)
     matching = [copies for copies in in_turns(_group_copies_by_image(entries)) if _matches(copies, name_search)]
-    last_copies = [copies for copies in in_turns(matching) if len(_complete_holders(copies)) == 1]
-    chosen = last_copies if only_last_copies else matching
+    judged = [(copies, _find_risk(copies, is_on_no_node)) for copies in in_turns(matching)]
+    risk_counts = Counter(risk for _, risk in judged)
+    chosen = [(copies, risk) for copies, risk in judged if risk is not None or not only_last_copies]
 
     # We keep only the documents that are shown. If each node has images of its own, all of them would fill the memory.
-    images = map(_describe_image, in_turns(chosen))
+    images = (_describe_image(copies, risk) for copies, risk in in_turns(chosen))
     shown = heapq.nsmallest(limit, images, key=lambda image: (image.names, image.digest, image.platforms))
 
     missing = count_missing_reports(entries)
@@ -60,7 +75,9 @@ def list_images(
         node=entries[0].node,
         images=shown,
         total=len(chosen),
-        last_copies=len(last_copies),
+        last_copies=risk_counts[_Risk.LAST_COPY],
+        lost=risk_counts[_Risk.LOST],
+        incomplete=risk_counts[_Risk.INCOMPLETE],
         unknown_nodes=missing.total(),
         unknown_states=dict(missing),
     )
@@ -108,7 +125,34 @@ def _complete_holders(copies: list[_ImageCopy]) -> list[_ImageHolder]:
     return [copy.holder for copy in copies if copy.image.is_complete]
 
 
-def _describe_image(copies: list[_ImageCopy]) -> ImageInfo:
+def _find_risk(copies: list[_ImageCopy], is_on_no_node: Callable[[Key], bool]) -> _Risk | None:
+    complete_count = len(_complete_holders(copies))
+    if complete_count:
+        return _Risk.LAST_COPY if complete_count == 1 else None
+
+    # These nodes have an index without a manifest for their platform, so they have nothing to lose.
+    if not copies[0].image.manifest:
+        return None
+
+    is_lost = any(is_on_no_node(part) for part in in_turns(_parts_that_no_copy_has(copies)))
+    return _Risk.LOST if is_lost else _Risk.INCOMPLETE
+
+
+def _parts_that_no_copy_has(copies: list[_ImageCopy]) -> list[Key]:
+    """Return the parts that are missing in each copy whose node tells us. Other images may still have them."""
+    images = [copy.image for copy in copies if copy.image.missing]
+    if not images:
+        return []
+    digests = set(images[0].missing).intersection(*(image.missing for image in images))
+
+    try:
+        name = parse_image_name(min(images[0].names, default=""))
+        return [Key(name.registry, name.repository, Digest.parse(digest)) for digest in sorted(digests)]
+    except InvalidName:  # a peer can report any text
+        return []
+
+
+def _describe_image(copies: list[_ImageCopy], risk: _Risk | None) -> ImageInfo:
     complete_holders = _complete_holders(copies)
     known_sizes = [copy.image.size for copy in copies if copy.image.size]
     known_times = [copy.image.stored_at for copy in copies if copy.image.stored_at is not None]
@@ -122,4 +166,5 @@ def _describe_image(copies: list[_ImageCopy]) -> ImageInfo:
         nodes=sorted(holder.node for holder in complete_holders)[:_MAX_NAMED_NODES],
         zones=sorted({holder.zone for holder in complete_holders if holder.zone}),
         stored_at=min(known_times, default=None),
+        lost=risk is _Risk.LOST,
     )

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from app.admin.analysis.explain import Explainer, is_bare_digest
 from app.admin.analysis.image_list import find_longer_names, list_images
+from app.admin.analysis.lost_images import BlobSearch
 from app.admin.analysis.node_list import list_diagnoses, list_nodes, list_outages
 from app.admin.analysis.pull_list import find_pull, find_rollout, list_pulls, recent_failures
 from app.admin.documents import (
@@ -90,7 +91,7 @@ class OnePull(Parameters, frozen=True, kw_only=True):
 
 class ImageSearch(Scope, frozen=True, kw_only=True):
     q: _Search = ""
-    last_copies: Annotated[bool, Meta(description="Only the images that exactly one node has completely.")] = False
+    last_copies: Annotated[bool, Meta(description="Only the images that at most one node has completely.")] = False
     limit: _Limit = 10_000
 
 
@@ -186,7 +187,10 @@ class Api:
     def images(self, params: ImageSearch) -> ImageList:
         """The images, with the number of their copies."""
         with self._collect(self._images_collector, params) as entries:
-            return list_images(entries, search=params.q, only_last_copies=params.last_copies, limit=params.limit)
+            blobs = BlobSearch(self.node, self.peers)
+            return list_images(
+                entries, blobs.is_on_no_node, search=params.q, only_last_copies=params.last_copies, limit=params.limit
+            )
 
     def explain(self, params: OneImage) -> Explanation:
         """What would happen if this node pulled an image now; with the scope `cluster`, a node that lacks it."""

@@ -19,7 +19,7 @@ from app.background import in_turns
 from app.content.values import Descriptor, StoreError
 from app.content.walk import manifests_for
 from app.oci.key import Digest, Key, Tag, parse_image_name
-from app.oci.platform import own_platform
+from app.oci.platform import own_platform, runnable_platforms
 
 #: Room for the list of images in a report to a peer. The rest of the report is only the platform.
 _MAX_IMAGES_BYTES = MAX_REPORT_BYTES - 1024
@@ -40,6 +40,8 @@ class HeldImage(Document, frozen=True):
     is_complete: bool
     #: When containerd stored the manifest, or None if that is unknown.
     stored_at: Amount | None = None
+    #: The digests of the parts that the node lacks. Empty if peers must not learn them, or if the report has no room.
+    missing: tuple[str, ...] = ()
 
 
 class ImagesReport(Document, frozen=True):
@@ -71,27 +73,30 @@ class OwnImages:
         for digest, keys in in_turns(keys_by_image.items(), size=20):
             allowed_keys = [key for key in keys if self._node.may_name(key, to_peer=for_peer)]
             if allowed_keys:
-                images.append(self._describe_image(digest, _names_to_show(allowed_keys)))
+                images.append(self._describe_image(digest, allowed_keys))
 
         if for_peer:
-            images = fit_list(images, _MAX_IMAGES_BYTES, shorten=_keep_shortest_names)
+            images = fit_list(images, _MAX_IMAGES_BYTES, shorten=_shorten)
         return ImagesReport(own_platform(), images)
 
-    def _describe_image(self, digest: Digest, names: list[str]) -> HeldImage:
-        manifest = self._load_manifest(digest)
+    def _describe_image(self, digest: Digest, keys: Sequence[Key]) -> HeldImage:
+        names = _names_to_show(keys)
+        manifest = self._load_manifest(digest) or self._load_fallback_manifest(digest, keys)
         if manifest is None:
             return HeldImage(names, str(digest), manifest="", size=0, is_complete=False)
 
         contents = self._store.contents
         stored_manifest = contents.get(manifest.digest)
         part_sizes = {part.digest: part.size for part in manifest.parts}  # a layer that is listed twice counts once
+        missing = tuple(str(part) for part in part_sizes if part not in contents)
         return HeldImage(
             names=names,
             digest=str(digest),
             manifest=str(manifest.digest),
             size=min(sum(part_sizes.values()), MAX_NUMBER),
-            is_complete=stored_manifest is not None and all(part in contents for part in part_sizes),
+            is_complete=stored_manifest is not None and not missing,
             stored_at=None if stored_manifest is None else stored_manifest.committed_at,
+            missing=missing if any(map(self._node.may_name_parts, keys)) else (),
         )
 
     def _load_manifest(self, image: Digest) -> _PlatformManifest | None:
@@ -104,6 +109,15 @@ class OwnImages:
                     self._manifests[image] = _PlatformManifest(digest, manifest.children)
         return self._manifests.get(image)
 
+    def _load_fallback_manifest(self, image: Digest, keys: Sequence[Key]) -> _PlatformManifest | None:
+        """Return the manifest of a platform that only also runs here, such as 386. Only an air gap accepts that."""
+        if any(self._node.air_gaps.has(key.registry) for key in keys):
+            with suppress(StoreError):
+                for platform in runnable_platforms()[1:]:
+                    for digest, manifest in manifests_for(image, platform, self._store.read_manifest):
+                        return _PlatformManifest(digest, manifest.children)
+        return None
+
 
 def _names_to_show(keys: Sequence[Key]) -> list[str]:
     # containerd stores each tagged image under its digest too. That name would only repeat the digest.
@@ -111,5 +125,5 @@ def _names_to_show(keys: Sequence[Key]) -> list[str]:
     return sorted({key.image_name for key in tags or keys})
 
 
-def _keep_shortest_names(image: HeldImage) -> HeldImage:
-    return replace(image, names=sorted(image.names, key=len)[:_MIN_NAMES])
+def _shorten(image: HeldImage) -> HeldImage:
+    return replace(image, names=sorted(image.names, key=len)[:_MIN_NAMES], missing=())

@@ -116,6 +116,11 @@ class NodeStatus:
         """
         return not to_peer or self._admission.admits_name(key)
 
+    def may_name_parts(self, image: Key) -> bool:
+        """Return whether we may tell peers the digests of this image's layers, with which they could download them."""
+        is_strict = self._admission.is_any_strict([(image.registry, image.repository)])
+        return not is_strict and self.may_name(image, to_peer=True)
+
     @cached_property
     def _admission(self) -> Admission:
         return self.config.admission()

@@ -79,3 +79,22 @@ def test_incomplete_list(node: NodeApi) -> None:
         " --api.",
         "- 3 nodes are pending: no report has arrived yet. Try again, or give a longer --timeout.",
     ]
+
+
+def test_lost_image(api: str, fleet: FakeFleet) -> None:
+    """An image of which a layer is on no node is listed as lost, and no sentence says that none would be lost."""
+    for mirror in fleet.mirrors[:2]:
+        mirror.images[-1] = replace(_WEB, is_complete=False, missing=(f"sha256:{'1' * 64}",))
+
+    _, row, _, *sentences = _lines(api, "--last-copies")
+
+    assert row.startswith("registry.example/web:1 linux/amd64 50.0 MB lost 2")
+    assert " ".join(sentences).startswith("1 image is lost: no node offers some layer")
+    assert "1 image is lost" in " ".join(_lines(api, "--cluster"))
+
+
+def test_image_without_a_complete_copy(api: str, fleet: FakeFleet) -> None:
+    """If its parts may be spread over several nodes, it is listed, but not called lost."""
+    fleet.mirrors[1].images[-1] = replace(_WEB, is_complete=False)
+
+    assert _lines(api, "--last-copies")[-1] == "1 image has no complete copy, and may depend on one node."

@@ -1,8 +1,8 @@
 // The view `#/images`: the cluster's images, and how many nodes have each.
 //
 // A *copy* is a node that has all parts of an image. An image's only copy is its *last copy*. A node with only some
-// parts is *incomplete*. The mirror does the searching and limits the rows, so the URL's parameters go into the
-// request. An `image` is an `ImageInfo` of the API.
+// parts is *incomplete*, and an image is *lost* if some part is on no node. The mirror does the searching and limits
+// the rows, so the URL's parameters go into the request. An `image` is an `ImageInfo` of the API.
 
 import { clusterResource } from "./api.js";
 import { formatBytes, formatCount, formatNames, formatNumber, shortenDigest, shortenNodeName } from "./format.js";
@@ -21,12 +21,13 @@ export const imagesView = {
   },
   render({ imageList }, route) {
     const countText = formatNumber(imageList.total) + (searchText(route) ? " found" : "");
+    const atRiskCount = imageList.last_copies + imageList.incomplete + imageList.lost; // the rows of the filter
     return html`
       <div class="heading">
         <h1>Images</h1><span class="muted" role="status">${countText}</span>
         <div class="tools">
           ${searchField(route, "Search, or press Enter to explain", () => openExplanation(searchText(route)))}
-          ${filterButton(route, "last_copies", html`Last copies <b>${formatNumber(imageList.last_copies)}</b>`)}
+          ${filterButton(route, "last_copies", html`Last copies <b>${formatNumber(atRiskCount)}</b>`)}
         </div>
       </div>
       ${missingReportsNote(imageList, "images and copies")}
@@ -101,19 +102,24 @@ function namesCell({ names, digest }) {
   `;
 }
 
-function copiesCell({ copies, incomplete }) {
+function copiesCell({ copies, incomplete, lost }) {
   let text = formatNumber(copies);
   if (copies === 0) text = "None";
   if (copies === 1) text = "Last copy";
+  if (lost) text = "Lost";
+
+  let style = copies < 2 ? "warning" : "";
+  if (lost) style = "error";
+  const note = lost ? "a layer is missing" : `${formatNumber(incomplete)} incomplete`;
 
   // Three small bars light up for the first three copies, like the bars of a signal's strength.
   const bars = [1, 2, 3].map((level) => html`<i class=${copies >= level ? "on" : ""}></i>`);
   return html`
     <td>
-      <span class="copies ${copies < 2 ? "warning" : ""}">
+      <span class="copies ${style}">
         <span class="pips" aria-hidden="true">${bars}</span>${text}
       </span>
-      ${incomplete ? html`<small>${formatNumber(incomplete)} incomplete</small>` : nothing}
+      ${incomplete ? html`<small>${note}</small>` : nothing}
     </td>
   `;
 }

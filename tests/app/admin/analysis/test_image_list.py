@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from app.oci.key import Digest
 from lab.fakes.admin import FakeFleet, held_image
+from lab.images import build_image
 from tests.app.admin.fleet import WEB, FleetOf, get
 
 
@@ -36,3 +38,44 @@ def test_copies(with_images: FakeFleet) -> None:
 def test_search(with_images: FakeFleet, text: str, found: int) -> None:
     """The search takes a part of a name or digest, or a name as people type it."""
     assert get(with_images, "images", scope="cluster", q=text)["total"] == found
+
+
+_BASE, _TOP = (str(Digest.of(content)) for content in (b"base", b"top"))
+
+
+@pytest.mark.parametrize(
+    ("missing_by_node", "is_lost"),
+    [
+        pytest.param([(_BASE,), (_BASE, _TOP)], True, id="both lack a layer"),
+        pytest.param([(_BASE,), (_TOP,)], False, id="each has what the other lacks"),
+        pytest.param([(), ()], False, id="older mirrors don't say what they lack"),
+        pytest.param([("?",), ("?",)], False, id="forged"),
+    ],
+)
+def test_an_image_without_a_copy(fleet_of: FleetOf, missing_by_node: list[tuple[str, ...]], is_lost: bool) -> None:
+    """It is among the last copies, and is lost if some part is on no node."""
+    fleet = fleet_of(3)
+    for mirror, missing in zip(fleet.mirrors[1:], missing_by_node, strict=True):
+        mirror.images = [replace(held_image(WEB), is_complete=False, missing=missing)]
+
+    listed = get(fleet, "images", scope="cluster", last_copies="true")
+
+    assert [(image["names"], image["lost"]) for image in listed["images"]] == [([WEB], is_lost)]
+    assert (listed["last_copies"], listed["lost"], listed["incomplete"]) == (0, is_lost, not is_lost)
+
+
+def test_a_layer_of_another_image_is_not_lost(fleet_of: FleetOf) -> None:
+    """A node serves a layer that it has, whichever image it belongs to."""
+    fleet = fleet_of(2)
+    fleet.store.put_image("quay.io/tool:1", build_image([b"base"]))
+    fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, missing=(_BASE,))]
+
+    assert get(fleet, "images", scope="cluster")["lost"] == 0
+
+
+def test_an_index_for_other_platforms_is_not_at_risk(fleet_of: FleetOf) -> None:
+    """Its node has no manifest for its own platform, and so no copy."""
+    fleet = fleet_of(2)
+    fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, manifest="")]
+
+    assert get(fleet, "images", scope="cluster", last_copies="true")["images"] == []

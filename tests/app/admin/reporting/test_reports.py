@@ -104,6 +104,21 @@ def test_images() -> None:
     assert not bench.reports.images_report(0, True).images[0].is_complete
 
 
+@pytest.mark.parametrize(
+    ("options", "are_named"),
+    [({}, True), ({"strict_registry": "docker.io"}, False), ({"registry_filter": "nginx"}, False)],
+)
+def test_missing_parts_are_named_only_for_shared_images(options: dict[str, str], are_named: bool) -> None:
+    """The list of images asks peers for these digests, so even the node's own report must leave out the others."""
+    bench, image = Bench(**options), build_image([b"one", b"two"])
+    bench.store.put_image(NAME, image)
+    bench.store.drop_blob(image.layers[1].digest)
+
+    (held,) = bench.reports.images_report(0, False).images
+
+    assert held.missing == ((str(image.layers[1].digest),) if are_named else ())
+
+
 def test_peers_learn_nothing_about_excluded_images() -> None:
     """Images and pulls that a filter keeps out of the cluster are reported only to the node's own API."""
     bench = Bench(registry_filter=f"^{REGISTRY}/")
