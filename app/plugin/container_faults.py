@@ -13,6 +13,8 @@ The pod's status keeps the last end for ever, so the severity depends on what th
 | runs, and has crashed within the last hour | notice |
 """
 
+from datetime import datetime
+
 from msgspec.structs import replace
 
 from app.admin.documents import ContainerRestarts, FindingInfo
@@ -62,16 +64,25 @@ def _rate_crash(container: Container, pod: Pod, now_at: float, node_ready_at: fl
     """Return the severity of the container's last end, or None if that is not worth a finding."""
     if container.last_end is None or not container.has_crashed:
         return None
+    if container.reason == "CrashLoopBackOff":
+        return Severity.ERROR
+
+    # A node that shuts down stops its containers while containerd still records their exit codes, and a Serf agent
+    # then exits with 1. But if the pod had only just been created, its node was more likely new than rebooting.
+    ended_at = container.last_end.at
+    pod_age_at_end_s = ended_at - datetime.fromisoformat(pod.created_at).timestamp()
+    if ended_at < node_ready_at and pod_age_at_end_s > _RECOVERY_TIMEOUT_S:
+        return None
     if not container.is_running:
         return Severity.ERROR
 
     # Between two crashes, a container runs for a moment, and its pod would look like one that starts.
-    age_s = now_at - container.last_end.at
+    age_s = now_at - ended_at
     if not pod.is_ready and age_s < _RECOVERY_TIMEOUT_S:
         return Severity.ERROR
 
-    # A node that shuts down can kill its containers while containerd still records their exit codes.
-    if age_s > _CRASH_TTL_S or container.last_end.at < node_ready_at:
+    # A container that failed only while its node was not Ready needs no fix.
+    if age_s > _CRASH_TTL_S or ended_at < node_ready_at:
         return None
     if container.restarts >= _MIN_RESTARTS_FOR_WARNING:
         return Severity.WARNING

@@ -509,6 +509,29 @@ def test_a_container_that_a_shutdown_has_killed(kubectl: FakeKubectl) -> None:
 
 
 @pytest.mark.parametrize(
+    ("pod_age_s", "agent", "is_crash"),
+    [
+        pytest.param(3600, {"last": "end"}, False, id="runs again after a reboot"),
+        pytest.param(3600, {"ended": "end"}, False, id="not restarted yet after a reboot"),
+        pytest.param(3600, {"last": "end", "waits": "CrashLoopBackOff"}, True, id="keeps crashing"),
+        pytest.param(100, {"last": "end"}, True, id="a new pod on a new node"),
+    ],
+)
+def test_an_unready_pod_on_a_node_that_has_just_become_ready(
+    kubectl: FakeKubectl, pod_age_s: int, agent: dict[str, str], is_crash: bool
+) -> None:
+    """A Serf agent exits with 1 on SIGTERM, so a reboot leaves the same end as a crash."""
+    state = {key: _end("Error", 1, age_s=90) if value == "end" else value for key, value in agent.items()}
+    status = _container("serf", 1, **state)
+    kubectl.write("nodes", _node(0), _node(7, age_s=10))
+    kubectl.write("pods", _pod(0), _pod(7, ready="False", created_at=_ago(pod_age_s), init_statuses=status))
+
+    result = _plugin("doctor")
+
+    assert (_CRASH in result.stdout) == is_crash
+
+
+@pytest.mark.parametrize(
     "fields", [{"deleted_at": "2001-09-09T01:46:40Z"}, {"reason": "Evicted"}], ids=["deleted", "evicted"]
 )
 def test_a_pod_that_kubernetes_ends(kubectl: FakeKubectl, fields: dict[str, str]) -> None:
