@@ -69,7 +69,7 @@ class Kubectl:
         A path that begins with a brace is a whole template, such as one with a `range`.
 
         kubectl prints a line for each object, with commas between the fields. So choose only fields in which Kubernetes
-        allows no comma and no line break.
+        allows no line break. Only the last field may contain commas.
         """
         line_template = ",".join(path if path.startswith("{") else "{" + path + "}" for path in paths.values())
         template = "{range .items[*]}" + line_template + r'{"\n"}{end}'

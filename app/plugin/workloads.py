@@ -56,6 +56,13 @@ def parse_object_name(text: str) -> ObjectName | None:
     return None
 
 
+def is_pull_error(waiting_reason: str) -> bool:
+    """Return whether a container that waits for this reason has failed to get its image."""
+    # A reason is usually one word. But if the kubelet can't parse a pull secret, it gives the text of that error.
+    is_error_text = " " in waiting_reason
+    return is_error_text or waiting_reason in (*RETRIED_PULL_ERRORS, *PERMANENT_PULL_ERRORS, "ImagePullBackOff")
+
+
 def selector_text(selector: Mapping[str, Any]) -> str:
     """Return a workload's `spec.selector` as kubectl takes it."""
     requirements = [f"{key}={value}" for key, value in selector.get("matchLabels", {}).items()]

@@ -10,12 +10,11 @@ from typing import Any, TypeAlias
 
 from app.doctor.diagnosis import join_names
 from app.plugin.wording import counted
-from app.plugin.workloads import PERMANENT_PULL_ERRORS, RETRIED_PULL_ERRORS, ObjectName
+from app.plugin.workloads import ObjectName, is_pull_error
 
 #: An object of Kubernetes, or a part of one, as kubectl prints it in JSON.
 _Json: TypeAlias = dict[str, Any]
 
-_PULL_ERRORS = (*RETRIED_PULL_ERRORS, *PERMANENT_PULL_ERRORS, "ImagePullBackOff")
 _STARTING_REASONS = ("ContainerCreating", "PodInitializing")
 #: An error may have a node's address in it, so each of thousands of pods may have its own.
 _MAX_ERRORS_SHOWN = 5
@@ -83,8 +82,10 @@ def _pull_errors(pod: _Json) -> set[str]:
     errors = set()
     for container in (*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())):
         waiting = container["state"].get("waiting", {})
-        if waiting.get("reason") in _PULL_ERRORS:
-            errors.add(f"{waiting['reason']}: {waiting.get('message', 'the kubelet gives no message')}")
+        reason = waiting.get("reason", "")
+        message = waiting.get("message", "the kubelet gives no message")
+        if is_pull_error(reason):
+            errors.add(message if message == reason else f"{reason}: {message}")
     return errors
 
 

@@ -22,7 +22,7 @@ from app.plugin.kubernetes_objects import KubernetesNode, Pod
 from app.plugin.tunnel import Tunnel
 from lab.fakes.admin import FakeFleet, held_image
 from tests.app.plugin.node_api import NodeApi, run, words
-from tests.app.plugin.test_workload_status import RUNNING, waiting, web_pod
+from tests.app.plugin.test_workload_status import MALFORMED_SECRET, RUNNING, waiting, web_pod
 from tests.project.test_requirements import metadata, names
 
 #: Reads what the cluster has from the files beside it. A pod with a file `NAME.error` can't be reached.
@@ -69,16 +69,27 @@ def _end(reason: str, exit_code: int, age_s: float = 10) -> str:
 
 
 def _container(name: str = "mirror", restarts: int = 0, *, waits: str = "", ended: str = "", last: str = "") -> str:
-    """Return kubectl's word for a container. It runs, unless it `waits` or has `ended`. `_end` makes the ends."""
+    """Return kubectl's entry for a container. It runs, unless it `waits` or has `ended`. `_end` makes the ends."""
     running_since = "" if waits or ended else _ago(5)
-    return f"{name}/{restarts}/{running_since}/{waits}/{ended or '//'}/{last or '//'} "
+    return f"{name}/{restarts}/{running_since}/{ended or '//'}/{last or '//'}/{waits}\t"
 
 
 def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", **changed: str) -> str:
-    """Return kubectl's line for a pod that has been ready for an hour, but for the `changed` fields of `Pod`."""
+    """Return kubectl's line for a pod that has been ready for an hour, but for the `changed` fields of `Pod`.
+
+    Give its statuses in two parts, as `init_statuses` and `container_statuses`.
+    """
+    init_statuses = changed.pop("init_statuses", "")
+    init_names = " ".join(entry.partition("/")[0] for entry in init_statuses.split("\t"))
+    containers = (
+        init_names,
+        "mirror/40Mi\twatch-hosts/\t",
+        init_statuses + changed.pop("container_statuses", _container()),
+    )
+
     node, born = f"node-{number}", _ago(3600)
     usual = namespace, f"pod-{number}", node, chart, "rykte", "Directory", "7951", born, "True", "", born, node
-    return ",".join(Pod(*usual, "Running", "", "", "", _container(), "mirror/40Mi watch-hosts/")._replace(**changed))
+    return ",".join(Pod(*usual, "Running", "", "", *containers)._replace(**changed))
 
 
 def _waiting(number: int, age_s: float, **changed: str) -> str:
@@ -413,6 +424,8 @@ _FAILING_PODS = {
         _IMAGE,
         "container serf",
     ),
+    "a malformed pull secret": ("", _container(waits=MALFORMED_SECRET), _IMAGE, f"waits with {MALFORMED_SECRET}"),
+    "any text as the reason": (_container("serf", waits="a/b, c"), _container(waits="PodInitializing"), _IMAGE, "b, c"),
     "first end": ("", _container(ended=_end("OOMKilled", 137)), _MEMORY, "Its memory limit is 40Mi."),
     "the master has given up": ("", _container(ended=_end("OOMKilled", 1)), _MEMORY, "OOMKilled, exit code 1."),
     "the later end counts": ("", _container(ended=_end("Error", 2), last=_end("OOMKilled", 137)), _CRASH, "code 2."),

@@ -10,6 +10,8 @@ from app.plugin.workloads import ObjectName
 
 WEB = ObjectName("deployment", "shop", "web")
 RUNNING = {"state": {"running": {}}, "ready": True}
+#: The kubelet gives this text as the reason, where it usually gives one word.
+MALFORMED_SECRET = "unable to parse auth field, must be formatted as base64(username:password)"
 
 
 def waiting(reason: str, message: str = "") -> dict[str, Any]:
@@ -69,6 +71,13 @@ def test_only_a_container_whose_turn_it_is_may_wait_for_its_image(pod: dict[str,
     text = " ".join(describe_waiting_pods(WEB, [pod]))
 
     assert ("perhaps waiting" in text, "No pod waits" in text) == (may_wait, not may_wait)
+
+
+def test_a_malformed_pull_secret() -> None:
+    """The pod waits for its image, although the reason is none of the usual ones."""
+    lines = list(describe_waiting_pods(WEB, [web_pod("a", waiting(MALFORMED_SECRET, MALFORMED_SECRET))]))
+
+    assert lines[1:] == ["Waiting for an image after an error (1):", "  a on n1", f"    {MALFORMED_SECRET}"]
 
 
 def test_thousands_of_errors_fit_on_a_screen() -> None:
