@@ -23,9 +23,10 @@ from app.plugin.kubernetes_objects import Container, Pod
 from app.plugin.wording import describe_restarts
 
 _IMAGE_FAULT = "container-image-unavailable"
+_LOCKOUT_FAULT = "node-locked-out"
 _MEMORY_FAULT = "container-out-of-memory"
 _CRASH_FAULT = "container-crashed"
-CONTAINER_FAULTS = (_IMAGE_FAULT, _MEMORY_FAULT, _CRASH_FAULT)
+CONTAINER_FAULTS = (_IMAGE_FAULT, _LOCKOUT_FAULT, _MEMORY_FAULT, _CRASH_FAULT)
 
 #: For this long, a crash explains why a pod is not ready. It is as long as a new pod may take to start.
 _RECOVERY_TIMEOUT_S = 180
@@ -41,11 +42,16 @@ def find_container_faults(pod: Pod, now_at: float, *, node_ready_at: float) -> l
     if pod.deleted_at or pod.reason:
         return []
 
+    # In an air gap, the usual fix would send the operator to a registry that does not exist. A mirror that runs can
+    # still fetch the image of another container, so its node is not locked out.
+    is_locked_out = pod.needs_own_mirror == "true" and not pod.running_since
+    image_fault = _LOCKOUT_FAULT if is_locked_out else _IMAGE_FAULT
+
     findings = []
     for container in pod.containers:
         subject = f"the container {container.name} of the pod {pod.namespace}/{pod.name}"
         if container.waits_for_image:
-            findings.append(FindingInfo.of(Finding(_IMAGE_FAULT, f"{subject} waits with {container.reason}")))
+            findings.append(FindingInfo.of(Finding(image_fault, f"{subject} waits with {container.reason}")))
             continue
 
         severity = _rate_crash(container, pod, now_at, node_ready_at)

@@ -26,6 +26,9 @@ spec:
     metadata:
       labels:
         {{- include "rykte.labels" (list . "mirror") | fromYaml | merge (dict) ($v.podLabels | default dict) | toYaml | nindent 8 }}
+        {{- if include "rykte.needsOwnMirror" . }}
+        rykte/needs-own-mirror: "true"
+        {{- end }}
       annotations:
         {{- $noInjection := include "rykte.noInjection" . | fromYaml }}
         {{- merge (dict) $v.podAnnotations $noInjection (dict "kubectl.kubernetes.io/default-container" "mirror") | toYaml | nindent 8 }}

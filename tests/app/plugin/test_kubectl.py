@@ -461,6 +461,40 @@ def test_a_new_pod_that_fails(kubectl: FakeKubectl, case: str, other_pods: list[
     assert words(checked)[-1].startswith("3 nodes inspected" if other_pods else "Without a response from a mirror")
 
 
+@pytest.mark.parametrize("other_pods", [[0], []], ids=["another mirror responds", "no mirror runs"])
+def test_a_node_that_is_locked_out(kubectl: FakeKubectl, other_pods: list[int]) -> None:
+    """In an air gap, the fix for a pod without its image is the rollback, and neither a registry nor the uninstall."""
+    statuses = _container(waits="ImagePullBackOff") + _container("watch-hosts", waits="ErrImagePull")
+    locked_out = _waiting(7, 20, init_statuses="", container_statuses=statuses, needs_own_mirror="true")
+    kubectl.write("pods", *map(_pod, other_pods), locked_out)
+
+    checked = _plugin("doctor")
+
+    assert checked.exit_code == 1
+    assert "error: node-locked-out: node-7" in words(checked)
+    (fix,) = (line for line in checked.stdout.splitlines() if "Fix:" in line)
+    assert "helm rollback" in fix
+    assert "Don't uninstall" in fix
+
+
+@pytest.mark.parametrize(
+    ("running_since", "statuses", "fault"),
+    [
+        pytest.param(_ago(10), _container() + _container("sidecar", waits="ErrImagePull"), _IMAGE, id="mirror runs"),
+        pytest.param("", _container(ended=_end("Error", 1)), _CRASH, id="it has its image"),
+    ],
+)
+def test_other_faults_in_an_air_gap(kubectl: FakeKubectl, running_since: str, statuses: str, fault: str) -> None:
+    """A node is called locked out only if the lack of an image keeps its mirror from running."""
+    fields = {"running_since": running_since, "container_statuses": statuses, "needs_own_mirror": "true"}
+    kubectl.write("pods", _pod(0), _waiting(7, 20, init_statuses="", **fields))
+
+    checked = _plugin("doctor")
+
+    assert f"error: {fault}: node-7" in words(checked)
+    assert "node-locked-out" not in checked.stdout
+
+
 @pytest.mark.parametrize(
     ("reason", "exit_code", "state", "code"), [("Error", 139, "missing", 1), ("Unknown", 255, "starting", 0)]
 )
