@@ -241,6 +241,16 @@ def test_notes_on_who_decides(notes):
 
 
 @pytest.mark.helm
+def test_notes_in_an_air_gap(notes):
+    """Only in an air gap, the notes have the pre-pull for the next upgrade, and the way back without it."""
+    in_air_gap = notes({"containerd.hosts.upstream": False, "fullnameOverride": "p2p"})
+
+    assert "kubectl rykte pre-pull daemonset/p2p -n mirrors NEW_IMAGE --require-all" in in_air_gap
+    assert "helm rollback rykte -n mirrors" in in_air_gap
+    assert "--require-all" not in notes()
+
+
+@pytest.mark.helm
 def test_notes_without_the_policy(notes):
     """Without the policy, the notes say what to check. They name `DenyServiceExternalIPs` only where it helps."""
     assert "WARNING" not in notes()
