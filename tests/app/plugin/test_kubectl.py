@@ -84,6 +84,7 @@ def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", **
     containers = (
         init_names,
         "mirror/40Mi\twatch-hosts/\t",
+        "",  # needs_own_mirror
         init_statuses + changed.pop("container_statuses", _container()),
     )
 
