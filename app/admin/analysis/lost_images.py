@@ -16,15 +16,14 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-import msgspec
-
 from app.admin.reporting.status import NodeStatus
 from app.background import in_turns
+from app.content.image_config import parse_image_config
 from app.content.values import StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for
 from app.doctor.diagnosis import join_names
 from app.oci.key import Digest, Key, Tag, parse_image_name
-from app.oci.platform import ANY_PLATFORM, platform_name, runnable_platforms
+from app.oci.platform import ANY_PLATFORM, runnable_platforms
 from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.probe import Miss, read_answer, request_path
@@ -86,11 +85,6 @@ class BlobSearch:
         return isinstance(read_answer(blob, head), Miss)
 
 
-class _ConfigPlatform(msgspec.Struct):
-    os: str | None = None
-    architecture: str | None = None
-
-
 @dataclass(frozen=True, slots=True)
 class OwnLostImages:
     """Tells the doctor which of this node's images are lost in an air gap, where no registry can replace a layer."""
@@ -139,8 +133,4 @@ class OwnLostImages:
     def _is_foreign(self, manifest: Manifest) -> bool:
         """Return whether the config names another platform. An image without an index names it nowhere else."""
         content = self.node.store.reader.read(manifest.children[0].digest, MAX_MANIFEST_BYTES)
-        try:
-            config = msgspec.json.decode(content or b"", type=_ConfigPlatform)
-        except (ValueError, RecursionError, msgspec.DecodeError):
-            return False
-        return platform_name(config.os, config.architecture) not in (ANY_PLATFORM, *runnable_platforms())
+        return parse_image_config(content).platform not in (ANY_PLATFORM, *runnable_platforms())

@@ -15,17 +15,16 @@ We read the images here, and don't let their holders describe them, since a hold
 index.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from functools import cache, partial
 from math import inf
 from typing import NamedTuple
 
-import msgspec
 import structlog
 
+from app.content.image_config import ImageConfig, parse_image_config
 from app.content.store import ContentStore
 from app.content.values import StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
@@ -33,16 +32,13 @@ from app.fetch import settings
 from app.fetch.search.finder import HolderFinder
 from app.fetch.search.tag_comparison import TagComparison
 from app.oci.key import Digest, Key
-from app.oci.platform import ANY_PLATFORM, platform_name, runnable_platforms
+from app.oci.platform import ANY_PLATFORM, runnable_platforms
 from app.peers.errors import PeerError
 from app.peers.probe import request_path
 from app.source import Kind, Query
 from gossip.membership import Member
 
 log = structlog.get_logger()
-
-#: Reproducible builds claim to be from 1970 or 1980. A date before this one says nothing.
-_EARLIEST_BUILD_AT = datetime(2001, 1, 1, tzinfo=UTC).timestamp()
 
 
 class BuildUnknown(Exception):
@@ -56,14 +52,8 @@ class Build(NamedTuple):
     platform: str | None
     #: The Unix time in its config, or None if that is unknown.
     built_at: float | None = None
-
-
-class _ImageConfig(msgspec.Struct):
-    """What we need of an image's config (OCI image spec, config.md). Artifacts have none of these fields."""
-
-    os: str | None = None
-    architecture: str | None = None
-    created: str | None = None
+    #: Its config and then its layers, if they are known.
+    parts: Sequence[Digest] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,11 +76,29 @@ class BuildChooser:
         def rank(digest: Digest) -> tuple[int, float, float]:
             age_s = comparison.age_s_of(digest, self.finder.clock())
             arrived_at = None if age_s is None else self.wall_clock() - age_s
-            return rank_build(builds[digest], arrived_at, now=self.wall_clock())
+            return _rank_build(builds[digest], arrived_at, now=self.wall_clock())
 
-        newest = max(builds, key=rank)
-        comparison.set_leader(newest)
-        return builds[newest]
+        newest_first = sorted(builds, key=rank, reverse=True)
+        winner = newest_first[0]
+
+        # One build can have several digests, for example from `docker save` and from an OCI archive. They have the same
+        # config, so any will do. An incomplete one would fail each pull, however often the other is imported again.
+        config = builds[winner].parts[:1]
+        same_build = [digest for digest in newest_first if config and builds[digest].parts[:1] == config]
+        if len(same_build) > 1:
+            winner = next((digest for digest in same_build if self._is_complete(tag, builds[digest])), winner)
+
+        comparison.set_leader(winner)
+        return builds[winner]
+
+    def _is_complete(self, tag: Key, build: Build) -> bool:
+        """Return whether this node or some peer has each part. Stops asking at the first one that is missing."""
+        for digest in build.parts:
+            if digest not in self.store.contents:
+                _, hit = self.finder.search_holders(Query(Kind.BLOB, replace(tag, reference=digest)))
+                if hit is None:
+                    return False
+        return True
 
     def read_build(self, tag: Key, target: Digest) -> Build:
         """Return what the image with this index or manifest is for this node. Raises `BuildUnknown`."""
@@ -106,23 +114,19 @@ class BuildChooser:
 
                 # containerd believes an index. So does a config that names no platform run anywhere.
                 is_listed = top.is_index and platform in top.platforms
-                if is_listed or platform_name(config.os, config.architecture) in (platform, ANY_PLATFORM):
-                    return Build(platform, _parse_date(config.created))
+                if is_listed or config.platform in (platform, ANY_PLATFORM):
+                    return Build(platform, config.built_at, [part.digest for part in manifest.children])
         return Build(platform=None)
 
     def _read_manifest(self, tag: Key, digest: Digest) -> Manifest | None:
         content = self._read_document(Kind.MANIFEST, tag, digest)
         return None if content is None else to_manifest(content)
 
-    def _read_config(self, tag: Key, manifest: Manifest) -> _ImageConfig:
-        """Return a manifest's config. A missing or invalid one counts as empty, and containerd will report it."""
+    def _read_config(self, tag: Key, manifest: Manifest) -> ImageConfig:
         descriptor = manifest.children[0]
-        if descriptor.size <= MAX_MANIFEST_BYTES:
-            with suppress(ValueError, RecursionError, msgspec.DecodeError):
-                return msgspec.json.decode(
-                    self._read_document(Kind.BLOB, tag, descriptor.digest) or b"", type=_ImageConfig
-                )
-        return _ImageConfig()
+        if descriptor.size > MAX_MANIFEST_BYTES:
+            return ImageConfig()
+        return parse_image_config(self._read_document(Kind.BLOB, tag, descriptor.digest))
 
     def _read_document(self, kind: Kind, tag: Key, digest: Digest) -> bytes | None:
         """Return a manifest or config of the tag's repository, or None if no node has it. Raises `BuildUnknown`."""
@@ -156,7 +160,7 @@ class BuildChooser:
             return None
 
 
-def rank_build(build: Build, arrived_at: float | None, now: float) -> tuple[int, float, float]:
+def _rank_build(build: Build, arrived_at: float | None, now: float) -> tuple[int, float, float]:
     """Return a key by which the image that should win is the largest. Times are Unix times."""
     worst_first = [None, *reversed(runnable_platforms())]
     platform_rank = worst_first.index(build.platform)
@@ -167,15 +171,6 @@ def rank_build(build: Build, arrived_at: float | None, now: float) -> tuple[int,
     if build.built_at is None:
         return platform_rank, arrival_rank, arrival_rank
     return platform_rank, min(build.built_at, latest_possible_at), arrival_rank
-
-
-def _parse_date(text: str | None) -> float | None:
-    """Return a config's `created` (RFC 3339) as a Unix time, or None if it is missing, invalid or says nothing."""
-    try:
-        built_at = datetime.fromisoformat(text or "").timestamp()
-    except (ValueError, OverflowError):
-        return None
-    return built_at if built_at >= _EARLIEST_BUILD_AT else None
 
 
 def _has_digest(content: bytes | None, digest: Digest) -> bool:

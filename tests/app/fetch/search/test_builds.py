@@ -15,7 +15,7 @@ from app.oci.key import parse_image_name
 from app.oci.platform import runnable_platforms
 from app.peers.probe import Hit
 from lab.fakes.peers import FakePeer, Request, good, status
-from lab.images import TestBlob, TestImage, build_image, build_index
+from lab.images import TestBlob, TestImage, build_image, build_index, build_manifest
 from tests.app.fetch.clients import relay
 
 TAG = parse_image_name("a.test/app:stable")
@@ -101,6 +101,8 @@ def test_the_newest_build_for_this_platform_wins(winner: Held, loser: Held) -> N
         pytest.param(image(YESTERDAY, FOREIGN), None, id="foreign"),
         pytest.param(index(YESTERDAY, FOREIGN, ALSO_RUNS), ALSO_RUNS, id="also runs"),
         pytest.param(image(YESTERDAY, platform=""), OWN, id="an artifact without a platform"),
+        pytest.param(image(YESTERDAY, "wasip1/wasm"), OWN, id="WebAssembly"),
+        pytest.param(image(YESTERDAY, "unknown/unknown"), OWN, id="data for an image volume"),
         pytest.param(build_index({OWN: image(YESTERDAY, FOREIGN)}), OWN, id="the index overrules the config"),
     ],
 )
@@ -121,12 +123,34 @@ def test_an_index_lacks_a_platform_that_nobody_has_imported() -> None:
     assert chosen is older
 
 
+def test_a_complete_copy_of_the_same_build_wins() -> None:
+    """The later archive has the same config, but layers in another form, and no node has one of these any more."""
+    complete = image(YESTERDAY)
+    other_layer = TestBlob(b"the layer without compression", complete.layers[0].media_type)
+    manifest = build_manifest(complete.config, [other_layer])
+    blobs = {blob.digest: blob for blob in (manifest, complete.config, other_layer)}
+    incomplete = TestImage(manifest, (manifest,), complete.configs, (other_layer,), blobs)
+
+    chosen, _ = choose([Held(incomplete, 5), Held(complete, 3600)], missing=[other_layer])
+
+    assert chosen is complete
+
+
+def test_an_incomplete_build_still_beats_an_older_one() -> None:
+    """The pull then fails, and says what to import. That is better than an old image, even of the same date."""
+    newer = image(YESTERDAY, content="b")
+
+    chosen, _ = choose([Held(newer, 5), Held(image(YESTERDAY), 3600)], missing=newer.layers)
+
+    assert chosen is newer
+
+
 @pytest.mark.parametrize("created", ["", "yesterday", "0001-01-01T00:00:00Z", "99999-01-01T00:00:00Z", 7, [], None])
 def test_an_invalid_date_is_no_date(created: object) -> None:
     """The image may come from anybody."""
     _, build = choose([Held(image(created))])
 
-    assert build == Build(OWN, built_at=None)
+    assert (build.platform, build.built_at) == (OWN, None)
 
 
 @pytest.mark.parametrize("part", ["top", "manifest", "config"])
