@@ -21,6 +21,7 @@ import requests
 from app import __version__
 from app.oci.key import Digest
 from lab.built_image import open_layer
+from lab.docs.blocks import shell_blocks
 from lab.images import write_layout
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.images import pause_image
@@ -195,14 +196,27 @@ def trial(cluster: Cluster) -> Iterator[Cluster]:
 
 
 def test_the_helm_commands_of_the_pages(trial: Cluster, files: Path, source_url: str, tmp_path: Path) -> None:
-    """Without a checkout, a dry run of each Helm command of the switched pages gives the released image."""
+    """Without a checkout, a dry run of each Helm command of the pages gives the released image, but in an air gap."""
     for name in ("values.yaml", "rykte.yaml"):  # the pages tell the reader to write these
         (tmp_path / name).touch()
     commands = {each.partition(" | kubectl")[0] for each in HELM_COMMAND.findall(published_pages(source_url))}
     assert any("gossip.existingSecret" in each for each in commands), "the runbook that locks out a node is missing"
-    for command in sorted(commands):
+    (in_air_gap,) = (each for each in commands if "air-gap.yaml" in each)
+    for command in sorted(commands - {in_air_gap}):
         dry_run = command.replace(" rykte ", " rykte --plain-http --dry-run=server ", 1)
         assert (files / "image.txt").read_text().strip() in trial.paste(dry_run, directory=tmp_path), command
+
+
+def test_the_released_chart_in_an_air_gap(cluster: Cluster, files: Path, tmp_path: Path) -> None:
+    """With the page's values, the pods name the imported image. With the release's digest, no node would find it."""
+    (chart,) = files.glob("rykte-*.tgz")
+    (block,) = shell_blocks("docs/how-to/air-gap.md", "Install", {"TAG": __version__, "CHART": str(chart)})
+    write_values, _, _ = block.partition("kubectl ")
+    (install,) = HELM_COMMAND.findall(block)
+
+    manifests = cluster.paste(write_values + install.replace("install", "template", 1), directory=tmp_path)
+
+    assert set(re.findall(r'image: "(.*)"', manifests)) == {f"site.example/rykte:{__version__}"}
 
 
 @pytest.fixture(scope="module")
