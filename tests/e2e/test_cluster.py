@@ -21,6 +21,7 @@ import yaml
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
 from app.hosts.check_file import CHECKS_DIRECTORY
+from app.hosts.files import LOCK_FILE
 from app.hosts.registry_directory import MADE_BY_RYKTE
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from lab.built_image import build_image
@@ -88,11 +89,20 @@ def mirrors(cluster: Cluster, certs_before: object) -> Release:
 
 
 def files(folder: Path) -> dict[str, tuple[int, bytes]]:
-    """Return all files below the directory, with mode and content."""
-    return {
-        str(path.relative_to(folder)): (path.stat().st_mode, path.read_bytes() if path.is_file() else b"")
-        for path in sorted(folder.rglob("*"))
-    }
+    """Return all files below the directory, with mode and content.
+
+    While `watch-hosts` runs its command, a lock file comes and goes. So this waits for its end, and fails if it stays.
+    """
+
+    def read_unless_locked() -> list[dict[str, tuple[int, bytes]]]:
+        found = {
+            str(path.relative_to(folder)): (path.stat().st_mode, path.read_bytes() if path.is_file() else b"")
+            for path in sorted(folder.rglob("*"))
+        }
+        return [] if LOCK_FILE in found else [found]  # in a list, since an empty directory is a result too
+
+    (snapshot,) = eventually(read_unless_locked, 10, f"no command is changing {folder}")
+    return snapshot
 
 
 @contextmanager

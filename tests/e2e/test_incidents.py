@@ -114,7 +114,7 @@ ROWS = {
     "No incident: the tag has moved": [Incident("moved")],
 }
 #: The clusters' containerd can't show this row. tests/simulation/test_outages.py has the hang with an older one.
-OTHER_ROWS = {"The registry hangs, with an older containerd": ["hangs", "hangs", "starts"]}
+OTHER_ROWS = {"The registry hangs, with an older containerd": ["hangs for 5 min or more"] * 2 + ["starts"]}
 #: The table's other words for an outcome. All tags have moved, so a pod that "starts" always has the old image.
 SYNONYMS = {"refused": "fails", "refused (conditions)": "fails", "old image": "starts"}
 
