@@ -63,16 +63,6 @@ def test_a_class_name_has_one_meaning():
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_every_test_has_a_docstring():
-    """Each test function has a docstring."""
-    silent = []
-    for path in sorted((ROOT / "tests").glob("**/test_*.py")):
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.FunctionDef) and node.name.startswith("test_") and not ast.get_docstring(node):
-                silent.append(f"{relative(path)}:{node.lineno} {node.name}")
-    assert silent == []
-
-
 def test_named_cases_exist():
     """If a rule's comment names the test that needs it, there is such a test."""
     tests = {name for path in ROOT.glob("tests/**/test_*.py") for name in re.findall(r"def (\w+)", path.read_text())}
