@@ -1,6 +1,5 @@
 """The lock files pin the requirements of setup.cfg with hashes, and name no package index."""
 
-import configparser
 import re
 from pathlib import Path
 
@@ -8,29 +7,10 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.requirements import metadata, names, pins
+
 ROOT = Path(__file__).parents[2]
 LOCKS = sorted(each.name for each in (ROOT / "requirements").iterdir())
-_PIN = re.compile(r"^([a-z0-9-]+)(?:\[[^\]]*\])?==([^\s;\\]+)", re.MULTILINE)
-
-
-def pins(lock: str) -> dict[str, set[str]]:
-    """Return the pinned versions of each package. A package can have several, for different platforms."""
-    found: dict[str, set[str]] = {}
-    for name, version in _PIN.findall((ROOT / "requirements" / lock).read_text()):
-        found.setdefault(name, set()).add(version)
-    return found
-
-
-def names(requirements: str) -> set[str]:
-    """Return the normalised names in a list of setup.cfg."""
-    words = (re.match(r"[A-Za-z0-9._-]+", line) for line in requirements.splitlines())
-    return {re.sub(r"[-_.]+", "-", word[0]).lower() for word in words if word}
-
-
-def metadata() -> configparser.ConfigParser:
-    parser = configparser.ConfigParser()
-    parser.read(ROOT / "setup.cfg")
-    return parser
 
 
 @pytest.mark.parametrize("lock", LOCKS)

@@ -34,7 +34,7 @@ from lab.nodes.upstream import NAME as HOST
 from lab.nodes.waiting import eventually
 from release.build import ARCHITECTURES, ROOT, prepare_chart
 from release.pages import switched, users_pages
-from tests.project.test_requirements import metadata, names, pins
+from tests.requirements import metadata, names, pins
 
 pytestmark = pytest.mark.timeout(3600)  # the first build downloads and compiles all layers
 

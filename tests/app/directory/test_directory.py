@@ -8,7 +8,7 @@ from app.directory.directory import FILTER_TTL_S, MAX_OPEN_MISSES, MISS_TIMEOUT_
 from app.directory.versions import Delta, FilterSnapshot, Version, hash_vector, origin_of
 from gossip.membership import Member, MemberState
 from lab.simulation.gossip.directory_cluster import member
-from tests.fuzz.test_growth import growth
+from tests.memory import growth
 
 A, B = member("a"), member("b")
 

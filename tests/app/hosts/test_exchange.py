@@ -24,7 +24,8 @@ from app.hosts.files import LOCK_FILE, HostsFiles
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 from app.hosts.routes import Routes
-from tests.app.hosts.test_routes import CACHE, OURS, write_hosts
+from tests.app.hosts.certs_dir import write_hosts
+from tests.app.hosts.test_routes import CACHE, OURS
 
 WRAPPED = [OURS, "https://a.test", f"{OURS}/last/v2"]
 WITH_CACHE = [OURS, "http://c", *WRAPPED[1:]]

@@ -13,6 +13,7 @@ from app.hosts.lookup import read_routes
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 from app.hosts.routes import Route, Routes, parse_route
+from tests.app.hosts.certs_dir import write_hosts
 
 OURS = "http://127.0.0.1:7950"
 TOKEN = bearer_header(b"key")
@@ -22,11 +23,6 @@ SINGLE = f'[host."{OURS}/single/v2"]\n'
 COPY = '[host."https://a.test"]\ndial_timeout = "1s"\n'
 CACHE = '[host."http://c"]\n'
 PULLS = 'capabilities = ["pull"]\n'
-
-
-def write_hosts(certs: Path, name: str, text: str) -> None:
-    (certs / name).mkdir(parents=True, exist_ok=True)
-    (certs / name / "hosts.toml").write_text(text)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from lab.images import build_image, write_layout
 from lab.loopback.engines import fresh_host
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.scenario import Outcome, Scenario
-from tests.app.server.test_connection import settings
+from tests.app.server.parser_config import parser_config
 from tests.gossip.wire.encryption import KEYS
 from tests.http_client import Answer, Client
 
@@ -82,7 +82,7 @@ class Scene:
 
     def start(self, options: Options, host: str = "") -> Node:
         node = self.build(options, host)
-        ports = bind_metrics_port(node, settings()), bind_registry_port(node, settings())
+        ports = bind_metrics_port(node, parser_config()), bind_registry_port(node, parser_config())
         for port in ports:
             self.cleanup.callback(port.close)
         node.start()

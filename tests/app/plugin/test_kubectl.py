@@ -23,7 +23,7 @@ from app.plugin.tunnel import Tunnel
 from lab.fakes.admin import FakeFleet, held_image
 from tests.app.plugin.node_api import NodeApi, run, words
 from tests.app.plugin.test_workload_status import MALFORMED_SECRET, RUNNING, waiting, web_pod
-from tests.project.test_requirements import metadata, names
+from tests.requirements import metadata, names
 
 #: Reads what the cluster has from the files beside it. A pod with a file `NAME.error` can't be reached.
 #: A file `KIND.next` replaces `KIND` when that has been read.

@@ -7,11 +7,11 @@ from typing import Any
 import gevent
 import pytest
 from gevent import socket
-from gunicorn.config import Config as GunicornConfig
 
-from app.server.connection import PARSER_SETTINGS, Connection
+from app.server.connection import Connection
 from app.source import Interrupted
 from app.wsgi_contract import CLIENT_LEFT, WsgiApp
+from tests.app.server.parser_config import parser_config
 from tests.http_client import Client
 
 StartResponse = Callable[..., Any]
@@ -55,13 +55,6 @@ def path_only(environ: Environ, start_response: StartResponse) -> Iterable[bytes
     return answer(start_response, [text], len(text))  # type: ignore[no-any-return]
 
 
-def settings() -> GunicornConfig:
-    config = GunicornConfig()
-    for name, value in PARSER_SETTINGS.items():
-        config.set(name, value)
-    return config
-
-
 @contextmanager
 def serving(app: WsgiApp, *, last: bool = False, **timeouts: float) -> Iterator[Client]:
     """Yield a client whose connection `app` serves. At the end, wait until the connection is closed."""
@@ -72,7 +65,7 @@ def serving(app: WsgiApp, *, last: bool = False, **timeouts: float) -> Iterator[
         ours,
         address,
         app,
-        settings=settings(),
+        settings=parser_config(),
         must_end=lambda: last,
         record_refusal=lambda _reason, _client: None,
         **timeouts,

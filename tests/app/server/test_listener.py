@@ -12,7 +12,7 @@ from gevent.event import Event
 
 from app.server.listener import Listener, _client_id_of
 from app.wsgi_contract import ADMITTED, LOGIN_PATH, WsgiApp
-from tests.app.server.test_connection import settings
+from tests.app.server.parser_config import parser_config
 from tests.http_client import Client
 
 
@@ -27,7 +27,7 @@ def listening(
     listener = Listener(
         ("127.0.0.1", 0),
         app,
-        settings(),
+        parser_config(),
         max_connections=max_connections,
         would_admit=lambda head, _environ: b"Authorization: valid" in head,
         record_refusal=record_refusal,
@@ -324,7 +324,7 @@ def test_clients_are_refused_until_the_port_is_open() -> None:
         "would_admit": lambda _head, _environ: True,
         "record_refusal": lambda _reason, _client: None,
     }
-    listener = Listener(("127.0.0.1", 0), hello, settings(), max_connections=1, **limits)
+    listener = Listener(("127.0.0.1", 0), hello, parser_config(), max_connections=1, **limits)
     with pytest.raises(ConnectionRefusedError):
         Client(listener.address)
     listener.open()
@@ -339,7 +339,7 @@ def test_port_is_in_use() -> None:
         Listener(
             listener.address[:2],
             hello,
-            settings(),
+            parser_config(),
             max_connections=1,
             would_admit=lambda _head, _environ: True,
             record_refusal=lambda _reason, _client: None,

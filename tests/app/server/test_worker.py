@@ -19,7 +19,7 @@ from app.server.worker import Worker, bind_metrics_port
 from app.transfer.sockets import bind
 from lab.fakes.service import FakeService, blob_of
 from lab.loopback.engines import fresh_host
-from tests.app.server.test_connection import settings
+from tests.app.server.parser_config import parser_config
 from tests.http_client import Answer, Client
 
 #: Larger than the buffers of a connection, so that the body keeps running if the client does not read.
@@ -72,7 +72,7 @@ def running(service: FakeService, settings: GunicornConfig | None = None) -> Ite
 
 def make_worker(service: FakeService, config: GunicornConfig | None = None, *, parent: int | None = None) -> Worker:
     application = SimpleNamespace(wsgi=lambda: service)
-    return Worker(1, parent or os.getppid(), [], application, 15, config or settings(), None)
+    return Worker(1, parent or os.getppid(), [], application, 15, config or parser_config(), None)
 
 
 def answering(connect: Callable[[], Client]) -> Client:
@@ -281,7 +281,7 @@ def test_master_has_ended() -> None:
 @pytest.mark.parametrize("fake_probe", [b"GET /livez ", b"GET /livez nonsense\r\n\r\n"])
 def test_fake_probes_do_not_fill_the_metrics_port(fake_probe: bytes) -> None:
     """A client can't exceed its limit by beginning like a probe. A real probe from its address still gets in."""
-    with closing(bind_metrics_port(make_service(), settings())) as listener, ExitStack() as clients:
+    with closing(bind_metrics_port(make_service(), parser_config())) as listener, ExitStack() as clients:
         listener.open()
         limit = listener.max_anonymous_per_client
         for _ in range(4 * limit):

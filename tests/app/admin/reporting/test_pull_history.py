@@ -11,7 +11,7 @@ from app.peers.messages import BadMessage
 from gossip.membership import Member
 from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull
 from lab.fakes.clock import FakeClock
-from tests.fuzz.test_growth import growth
+from tests.memory import growth
 
 _NOON = 1000 * HOUR_S
 
