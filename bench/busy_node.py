@@ -36,7 +36,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node, PullFailed
 from lab.nodes.process import Process
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 #: A pull should take at most this many times as long as without a mirror.
 _TARGET = 1.5
@@ -157,7 +157,7 @@ def _measure(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millicores: i
     for holder in holders:
         holder.pull(reference, _PULL_TIMEOUT_S)
         for node in pullers:
-            eventually(partial(_knows, node, holder, image), 15, f"{node.name} knows the holder")
+            wait_until(f"{node.name} knows the holder", partial(_knows, node, holder, image), timeout_s=15)
     time.sleep(_SETTLE_S)
     sent = sent_bytes(lab, image)
     with _mirrors(lab, are_used=millicores is not None), busy.working(millicores or _chart_request()):

@@ -42,8 +42,8 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import PYTHON
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
 from lab.process_stat import ProcessStat
+from lab.waiting import wait_until
 
 _MB = 1_000_000
 _LIMIT_S = 900.0
@@ -219,7 +219,7 @@ def pull_all(lab: Lab, case: Case) -> Result:
         if case.uplink and not case.was_unlimited:
             lab.upstream.namespace.slow_down(case.uplink)
         lab.nodes[_IDLE].pull(names[number])
-        eventually(partial(_knows_idle, nodes[0], images[names[number]]), 10, "the image is known")
+        wait_until("the image is known", partial(_knows_idle, nodes[0], images[names[number]]))
     if case.unpacked:
         unpack_and_discard(lab, nodes[0], Image(images[names[0]].layers[: case.unpacked]))
     if case.warm:
@@ -254,7 +254,7 @@ def pull_all(lab: Lab, case: Case) -> Result:
             time.sleep(max(0.0, began + 4 - time.time()))
             root = next((node for node in nodes if _is_root(node, images[names[0]])), nodes[0])
             if case.has_cells:
-                root = eventually(partial(_gate, nodes, images[names[0]]), 10, "a gate has children")
+                root = wait_until("a gate has children", partial(_gate, nodes, images[names[0]]))
             case.fail([root, *(node for node in lab.nodes.values() if node is not root)], pulls[root])
             lost = root if case.is_lost else None
         wanted = [(number, image) for number, image in wanted if nodes[number] is not lost]

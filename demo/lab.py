@@ -19,7 +19,7 @@ from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node, PullFailed
 from lab.nodes.port_forward import forwarded
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 #: The layers of each image, in MB.
 LAYERS = (28, 9, 41, 3, 17, 12)
@@ -71,7 +71,7 @@ def fail_over(lab: Lab, name: str) -> Node:
             (part["peers"][-1] for part in parts if part["size"] > part["received"] > 10e6 and part["peers"]), ""
         )
 
-    holder = lab.nodes[eventually(sender, 60, "a peer sends a large layer")]
+    holder = lab.nodes[wait_until("a peer sends a large layer", sender, timeout_s=60)]
     holder.rykte.kill()
     say(f"kill     the mirror of {holder.name} dies in the middle of a layer")
     finish([call])

@@ -8,7 +8,7 @@ from pathlib import Path
 from demo.lab import cluster, finish, roll_out
 from demo.loopback import say
 from lab.browser import Browser
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 #: The picture is this wide, in CSS pixels. It has more pixels than that, so that it is sharp.
 WIDTH, SCALE = 1200, 1.5
@@ -39,7 +39,7 @@ def main(arguments: list[str]) -> None:
         finish(roll_out(lab, "shop/checkout:1.8", nodes, (19, 8, 12)))
         browser.driver.get(url)
         calls = roll_out(lab, "shop/web:2.4", nodes)
-        eventually(partial(is_half_done, browser, len(nodes)), 60, "the rollout is half done")
+        wait_until("the rollout is half done", partial(is_half_done, browser, len(nodes)), timeout_s=60)
         take(browser, given.to / "page-rollout.png", ".rollout")
         finish(calls)
 

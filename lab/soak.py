@@ -38,7 +38,7 @@ from lab.nodes.node import Node
 from lab.nodes.port_forward import forwarded
 from lab.nodes.rykte import COMMAND, METRICS_PORT, REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 STEADY = ("n1", "n2")
 NODES = (*STEADY, "n3", "n4", "n5")
@@ -112,7 +112,7 @@ class Operator:
 
     def uninstall(self) -> list[str]:
         """Wait until all files name the mirror, and run `mirror remove`. Return what is wrong afterwards."""
-        eventually(self._is_mirrored, 90, f"all hosts.toml files of {self._node.name} name the mirror")
+        wait_until(f"all hosts.toml files of {self._node.name} name the mirror", self._is_mirrored, timeout_s=90)
         command.run(str(COMMAND), "mirror", "remove", f"--certs-dir={self._certs}")
         self._node.rykte.watch_hosts.stop()
         ours, control = _tree(self._certs), _tree(self._control)
@@ -362,7 +362,7 @@ def watching(node: Node) -> Iterator[None]:
         images.driver.get(f"{url}#/images")
         yield
         for browser in (overview, images):
-            eventually(partial(browser.shows, "Live", "header"), 30, "the web UI is still connected")
+            wait_until("the web UI is still connected", partial(browser.shows, "Live", "header"), timeout_s=30)
 
 
 def soak(release: Release, minutes: float, seed: int, *, with_web_ui: bool = False) -> bool:

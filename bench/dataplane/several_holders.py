@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 _LAYER_BYTES = 96 * MEBIBYTE
 _ROWS = ((200,), (200, 200), (200, 200, 200), (50, 200, 200))
@@ -47,7 +47,7 @@ def pull(lab: Lab, rates: Sequence[int], number: int) -> float:
     for holder in holders:
         holder.pull(f"{repository}:v1")
     names = {holder.name for holder in holders}
-    eventually(lambda: names <= puller.rykte.holders(image.layers[0].digest), 10, f"{names} are known")
+    wait_until(f"{names} are known", lambda: names <= puller.rykte.holders(image.layers[0].digest))
     for holder, rate in zip(holders, rates, strict=True):
         holder.namespace.slow_down(rate)
     seconds = puller.pull(f"{repository}:v1")

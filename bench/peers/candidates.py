@@ -15,7 +15,7 @@ from lab.nodes.network import Namespace
 from lab.nodes.node import Node
 from lab.nodes.process import Process
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 NODES = ("n1", "n2", "n3", "n4")
 _PORT = 5000
@@ -170,7 +170,9 @@ class Rykte(NoMirror):
         self.lab.start_mirrors(*NODES)
         for node in self.nodes:
             for registry in NAME, SECURE_NAME:
-                eventually((node.containerd.certs / registry / "hosts.toml").exists, 30, "hosts.toml is written")
+                wait_until(
+                    "hosts.toml is written", (node.containerd.certs / registry / "hosts.toml").exists, timeout_s=30
+                )
 
     def settle(self) -> None:
         wait_for_quiet_watches([node.rykte.watch_hosts.pid for node in self.nodes])

@@ -12,7 +12,7 @@ from lab.nodes.command import run
 from lab.nodes.lab import Lab
 from lab.nodes.process import Process
 from lab.nodes.upstream import PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 SECURE_NAME = "secure.test"
 _STORAGE_NAME = "storage.test"
@@ -80,7 +80,7 @@ def secure_front(lab: Lab) -> Iterator[None]:
     nginx = Process(["nginx", "-c", config], lab.upstream.namespace, hosts, home / "nginx.log")
     nginx.start()
     try:
-        eventually(partial(lab.upstream.listens, 443), 10, "the registry's front listens")
+        wait_until("the registry's front listens", partial(lab.upstream.listens, 443))
         yield
     finally:
         nginx.kill()

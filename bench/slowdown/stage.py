@@ -17,7 +17,7 @@ from lab.nodes.herd import sent_bytes
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 _MB = 1_000_000
 _POLL_S = 0.02
@@ -76,7 +76,7 @@ class Stage:
             node.rykte.stop()
             lab.start_mirrors(node.name)
         for node in self._nodes if holders else ():
-            eventually(partial(self._knows, node, holders), 15, f"{node.name} knows the holders")
+            wait_until(f"{node.name} knows the holders", partial(self._knows, node, holders), timeout_s=15)
 
     def play(self, limits_s: Mapping[int, float]) -> Run:
         """Run the pulls and the events. The pull of each node is ended after its time in `limits_s`."""

@@ -10,7 +10,7 @@ from lab.nodes import clock_behind
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.node import Node
 from lab.nodes.rykte import PYTHON
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 _NEAR_THE_END = LAYER_BYTES - 64 * 1024
 _GOSSIP_PORT, _REGISTRY_PORT = 7946, 7950
@@ -177,7 +177,7 @@ def _clock_behind(scene: Scene) -> Outcome:
     scene.wait_until_known(holder)
     scene.break_disk(holder, MIDDLE, "wrong")
     outcome = scene.pull()
-    eventually(lambda: holder.rykte.api("status")["store"]["damaged"] == 1, 10, f"{holder.name} finds the damage")
+    wait_until_equal(f"{holder.name} finds the damage", lambda: holder.rykte.api("status")["store"]["damaged"], 1)
     holder.rykte.process.stop()  # the next row needs the right clock
     return outcome
 
@@ -238,7 +238,7 @@ def _suspected(scene: Scene) -> Outcome:
     holder = scene.holders[0]
     for protocol in ("udp", "tcp"):
         holder.namespace.swallow(protocol, _GOSSIP_PORT)
-    eventually(lambda: _state(scene, holder) == "suspect", 20, f"{holder.name} is suspected")
+    wait_until_equal(f"{holder.name} is suspected", lambda: _state(scene, holder), "suspect", timeout_s=20)
     return scene.pull()
 
 
@@ -270,9 +270,9 @@ def _sharing(name: str, happens: Callable[[Node, Call], None], *, from_upstream:
     def act(scene: Scene) -> Outcome:
         first = scene.lab.nodes[HOLDERS[0]]
         download = first.start_pull(scene.reference, PULL_TIMEOUT_S)
-        eventually(lambda: first.has_file(scene.image.config.digest), 20, f"{first.name} has begun")
+        wait_until(f"{first.name} has begun", lambda: first.has_file(scene.image.config.digest), timeout_s=20)
         pull = scene.start_pull()
-        eventually(partial(_shares, first), 20, f"{first.name} sends what it has")
+        wait_until(f"{first.name} sends what it has", partial(_shares, first), timeout_s=20)
         happens(first, download)
         return pull.outcome()
 

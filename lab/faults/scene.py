@@ -11,7 +11,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.interception import Fault
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 HOLDERS, PULLER = ("n1", "n2"), "n3"
 #: Large enough for the relay's method for large bodies, and for a fault in the middle.
@@ -80,7 +80,7 @@ class Scene:
         names = {holder.name for holder in holders}
         for digest in self.image.digests:
             knows = partial(self._knows, digest, names)
-            eventually(knows, 15, f"{self.puller.name} knows that {sorted(names)} hold {digest}")
+            wait_until(f"{self.puller.name} knows that {sorted(names)} hold {digest}", knows, timeout_s=15)
 
     def _knows(self, digest: str, names: set[str]) -> bool:
         return names <= self.puller.rykte.holders(digest)
@@ -145,7 +145,7 @@ class Scene:
         token = self._tokens / f"pause-{_ONE_FOR_ALL}"
         reached = token.with_suffix(".reached")
         call = self.start_pull()
-        eventually(reached.exists, 20, f"{value} bytes of the layer have left a holder")
+        wait_until(f"{value} bytes of the layer have left a holder", reached.exists, timeout_s=20)
         act(self._owner(token))
         token.with_suffix(".go").touch()
         return call.outcome()

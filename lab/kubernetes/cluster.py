@@ -30,8 +30,8 @@ from lab.nodes.process import Process, inside
 from lab.nodes.runname import RunName
 from lab.nodes.upstream import NAME as REGISTRY
 from lab.nodes.upstream import Upstream
-from lab.nodes.waiting import eventually
 from lab.programs import cache, program
+from lab.waiting import wait_until
 
 _SUBNET = "10.77.0"
 _OPERATOR, _UPSTREAM, _SYSTEM = f"{_SUBNET}.240", f"{_SUBNET}.250", f"{_SUBNET}.251"
@@ -215,7 +215,7 @@ class Cluster:
         self._dns.start()
         self.upstream.process.start()
         self.system.start()
-        eventually(self.upstream.answers, 20, "the upstream registry answers")
+        wait_until("the upstream registry answers", self.upstream.answers, timeout_s=20)
         self._push(self.system, SANDBOX_IMAGE, pause_image())
         if not self._first_names:
             return
@@ -223,9 +223,11 @@ class Cluster:
         self._start_control_plane(first)
         self.join(*(node.name for node in others))
         for name in self.nodes:
-            eventually(partial(self.node_is_ready, name), 90, f"{name} is ready")
+            wait_until(f"{name} is ready", partial(self.node_is_ready, name), timeout_s=90)
         self.run("kubectl", "--namespace=kube-system", "rollout", "status", "deployment/coredns")
-        eventually(partial(self.api.get, f"{CORE}/namespaces/default/serviceaccounts/default"), 30, "pods can start")
+        wait_until(
+            "pods can start", partial(self.api.get, f"{CORE}/namespaces/default/serviceaccounts/default"), timeout_s=30
+        )
 
     def _start_control_plane(self, node: Node) -> None:
         for name, image in kubeadm.images(node):

@@ -14,8 +14,8 @@ from lab.nodes.containerd import LTS
 from lab.nodes.cri import Call
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process
-from lab.nodes.waiting import eventually
 from lab.programs import program
+from lab.waiting import wait_until
 
 _MACHINE = Path(__file__).with_name("machine.py")
 _PROGRAMS = {
@@ -74,14 +74,14 @@ class Node:
             assert self._process.is_running(), f"{self.name} can't boot: {self.logs()}"
             return self.socket.exists() and bool(self._run_ctr("version"))
 
-        eventually(has_booted, 60, f"the containerd of {self.name} runs")
+        wait_until(f"the containerd of {self.name} runs", has_booted, timeout_s=60)
 
     def cut_power(self) -> None:
         """Stop everything at once, without a notice to anybody. Connections are not refused, but time out."""
         first = Path(f"/proc/{self._first_pid()}/root")
         self.namespace.cut()
         self._process.kill()
-        eventually(lambda: not first.exists(), 30, f"{self.name} is off")
+        wait_until(f"{self.name} is off", lambda: not first.exists(), timeout_s=30)
 
     def run(self, *words: str, timeout_s: float = 120.0) -> str:
         """Run a command on the node and return its output. Raises `CommandFailed`."""
@@ -110,7 +110,7 @@ class Node:
         try:
             # The kubelet collects when it starts, and after that only every five minutes.
             self.run("systemctl", "restart", "kubelet")
-            eventually(until, 30, f"the kubelet of {self.name} has deleted unused images")
+            wait_until(f"the kubelet of {self.name} has deleted unused images", until, timeout_s=30)
         finally:
             file.unlink()
             self.run("systemctl", "restart", "kubelet")

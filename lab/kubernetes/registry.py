@@ -7,7 +7,7 @@ from lab.nodes.command import run
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process
 from lab.nodes.upstream import Upstream
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 #: The registry has two names, so that a test can keep a node from pulling only Rykte's image.
 SYSTEM, VENDOR = "system.test", "vendor.test"
@@ -47,5 +47,5 @@ class SystemRegistry(Upstream):
     def start(self) -> None:
         self.process.start()
         self._secure.start()
-        eventually(self.answers, 20, "the system's registry answers")
-        eventually(partial(self.listens, TLS_PORT), 20, "the system's registry listens for HTTPS")
+        wait_until("the system's registry answers", self.answers, timeout_s=20)
+        wait_until("the system's registry listens for HTTPS", partial(self.listens, TLS_PORT), timeout_s=20)

@@ -21,7 +21,7 @@ from lab.kubernetes.helm import CHART
 from lab.kubernetes.registry import VENDOR
 from lab.nodes.command import CommandFailed, run
 from lab.nodes.upstream import NAME as REGISTRY
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 NAMESPACE, NAME = "rykte", "rykte"
 REPOSITORY, TAG = "rykte/rykte", __version__
@@ -105,7 +105,7 @@ class Release:
         files = [f"--values={file}" for file in self._files]
         self._cluster.helm("upgrade", "--install", *_arguments(self._values), *files)
         if not self._is_off:
-            eventually(self.stands, 120, "all mirrors are ready and know each other")
+            wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
 
     def create_namespace(self) -> None:
         """Create the release's namespace, unless it exists."""
@@ -119,9 +119,11 @@ class Release:
         started = time.monotonic()
         self._cluster.paste(block)
         self._is_off = True
-        eventually(lambda: all(map(self._is_bypassed, self._cluster.nodes)), 60, "containerd reaches no mirror")
+        wait_until(
+            "containerd reaches no mirror", lambda: all(map(self._is_bypassed, self._cluster.nodes)), timeout_s=60
+        )
         print(f"containerd reaches no mirror after {time.monotonic() - started:.1f} s")
-        eventually(lambda: not self.pods(), 60, "all mirrors are gone")
+        wait_until("all mirrors are gone", lambda: not self.pods(), timeout_s=60)
         print(f"all mirrors are gone after {time.monotonic() - started:.1f} s")
 
     def turn_on(self) -> None:
@@ -129,7 +131,7 @@ class Release:
         (block,) = shell_blocks(_TURN_IT_OFF, "Turn it on again")
         self._cluster.paste(block)
         self._is_off = False
-        eventually(self.stands, 120, "all mirrors are ready and know each other")
+        wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
 
     def _is_bypassed(self, name: str) -> bool:
         """Return whether the node's hosts.toml names no mirror that takes connections. Raises `TimeoutError`."""
@@ -160,7 +162,7 @@ class Release:
         template = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": str(time.time())}}}
         path = f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}"
         self._cluster.api.patch(path, {"spec": {"template": template}})
-        eventually(self.stands, 120, "all mirrors are ready and know each other")
+        wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
 
     @contextmanager
     def away_from(self, node: str) -> Iterator[None]:
@@ -173,7 +175,7 @@ class Release:
         away = {"updateStrategy": {"type": "OnDelete"}, "template": {"spec": {"affinity": affinity}}}
         self._cluster.api.patch(path, {"spec": away})
         try:
-            eventually(lambda: all(pod.node != node for pod in self.pods()), 60, f"{node} has no mirror")
+            wait_until(f"{node} has no mirror", lambda: all(pod.node != node for pod in self.pods()), timeout_s=60)
             yield
         finally:
             affinity = before["template"]["spec"]["affinity"]
@@ -186,7 +188,7 @@ class Release:
         """Call `install`, unless the release comes from an earlier such call. Wait until it is ready."""
         if not _FOR_TESTS.keys() <= self._values.keys():
             self.install()
-        eventually(self.stands, 120, "all mirrors are ready and know each other")
+        wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
 
     def notes(self) -> str:
         """Return the release's NOTES.txt."""

@@ -12,8 +12,8 @@ from lab.nodes import cri
 from lab.nodes.command import run
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process, inside
-from lab.nodes.waiting import eventually
 from lab.programs import directory
+from lab.waiting import wait_until
 
 CHUNK_BYTES = 1 << 20
 
@@ -217,7 +217,7 @@ class Containerd:
         """Keep a download open, such as `layer-DIGEST`, as a pull from a slow registry does. Other pulls must wait."""
         with Popen(self.ctr_command("content", "ingest", ref), stdin=PIPE) as writer:
             try:
-                eventually(lambda: ref in self.ctr("content", "active"), 10, f"{ref} is locked")
+                wait_until(f"{ref} is locked", lambda: ref in self.ctr("content", "active"))
                 yield
             finally:
                 writer.kill()

@@ -8,8 +8,8 @@ from lab.nodes.command import CommandFailed, run
 from lab.nodes.containerd import Containerd
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process
-from lab.nodes.waiting import eventually
 from lab.programs import program
+from lab.waiting import wait_until
 
 # The daemon has fixed paths in /etc and /run. Only it sees these mounts. The overlay hides the lab's /etc/hosts.
 _ENTER = """set -e
@@ -43,7 +43,7 @@ class Docker:
         """Start containerd, and start the daemon anew with these further settings. Does not wait for the daemon."""
         self.process.stop()
         self._containerd.process.start()
-        eventually(self._containerd.socket.exists, 20, "containerd listens")
+        wait_until("containerd listens", self._containerd.socket.exists, timeout_s=20)
         usual = {
             "features": {"containerd-snapshotter": True},
             "storage-driver": self._containerd.snapshotter,

@@ -4,7 +4,7 @@ from lab.nodes.cri import Call
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 
 def pull_everywhere(lab: Lab, *images: Image, timeout_s: float = 240) -> dict[Node, list[Call]]:
@@ -23,7 +23,9 @@ def unpack_and_discard(lab: Lab, node: Node, base: Image) -> None:
     lab.upstream.push(base, repository, "v1")
     node.pull(f"{repository}:v1")
     node.containerd.ctr("content", "delete", *(layer.digest for layer in base.layers))
-    eventually(lambda: not any(node.has_file(layer.digest) for layer in base.layers), 30, "the layers are deleted")
+    wait_until(
+        "the layers are deleted", lambda: not any(node.has_file(layer.digest) for layer in base.layers), timeout_s=30
+    )
 
 
 def sent_bytes(lab: Lab, image: Image) -> int:

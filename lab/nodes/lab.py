@@ -20,7 +20,7 @@ from lab.nodes.node import Node
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import Rykte
 from lab.nodes.upstream import NAME, Upstream
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 _SUBNET = "10.77.0"
 _DIRECT_HOSTS = f"""\
@@ -116,7 +116,7 @@ class Lab:
     def start_upstream(self) -> None:
         """Start the registry and wait until it responds. Does nothing if it runs."""
         self.upstream.process.start()
-        eventually(self.upstream.answers, 10, "the upstream registry answers")
+        wait_until("the upstream registry answers", self.upstream.answers)
 
     def start_containerds(self, *names: str) -> None:
         """Start the containerds of these nodes (default: all) and wait until they respond."""
@@ -124,7 +124,7 @@ class Lab:
         for node in nodes:
             node.containerd.process.start()
         for node in nodes:
-            eventually(node.containerd.answers, 20, f"containerd of {node.name} answers")
+            wait_until(f"containerd of {node.name} answers", node.containerd.answers, timeout_s=20)
 
     def without_mirrors(self, *names: str) -> None:
         """Make the containerds of these nodes (default: all) use the registry directly."""
@@ -143,9 +143,9 @@ class Lab:
                 rykte.start()
         running = {node.name: node for node in self.nodes.values() if node.rykte.process.is_running()}
         for node in running.values():
-            eventually(node.rykte.is_ready, 20, f"rykte of {node.name} is ready")
+            wait_until(f"rykte of {node.name} is ready", node.rykte.is_ready, timeout_s=20)
             sees_all = partial(_sees, node, set(running))
-            eventually(sees_all, 30, f"{node.name} sees {sorted(running)} alive")
+            wait_until(f"{node.name} sees {sorted(running)} alive", sees_all, timeout_s=30)
 
     def heal(self) -> None:
         """Repair all links, and start the registry and all containerds."""

@@ -17,7 +17,7 @@ from lab.nodes.upstream import NAME
 class PullFailed(AssertionError):
     """containerd could not pull an image. The text has its status and message.
 
-    It is an `AssertionError`, so that `eventually` does not repeat the pull.
+    It is an `AssertionError`, so that `wait_until` does not repeat the pull.
     """
 
 

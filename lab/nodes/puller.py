@@ -19,7 +19,7 @@ from types import FrameType
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from lab.nodes.cri import Call, Outcome
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 
 class Puller:
@@ -30,7 +30,7 @@ class Puller:
         self._output = Path(name)
         self._process = subprocess.Popen([sys.executable, __file__, str(socket), *images], stdout=descriptor)
         os.close(descriptor)
-        eventually(self._output.read_text, 60, "puller.py has started")
+        wait_until("puller.py has started", self._output.read_text, timeout_s=60)
 
     def outcomes(self) -> list[Outcome]:
         """Return the results of the pulls so far."""
@@ -39,7 +39,7 @@ class Puller:
     def wait_for_pulls(self, count: int) -> None:
         """Wait until this many further pulls have ended."""
         wanted = len(self.outcomes()) + count
-        eventually(lambda: len(self.outcomes()) >= wanted, 60, f"{count} further pulls have ended")
+        wait_until(f"{count} further pulls have ended", lambda: len(self.outcomes()) >= wanted, timeout_s=60)
 
     def finish(self) -> list[Outcome]:
         """Stop the program after the current pull. Return the results of all pulls."""

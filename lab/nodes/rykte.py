@@ -20,7 +20,7 @@ from lab.nodes.http import Answer, ask
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process, inside
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 REGISTRY_PORT = 7950
 METRICS_PORT = 7951
@@ -102,7 +102,7 @@ class Rykte:
         """Start the agent, if there is one, and the mirror. Does nothing if both run."""
         if self.agent is not None:
             self.agent.start(self.key_file)
-            eventually(self.agent.answers, 20, "the agent answers")
+            wait_until("the agent answers", self.agent.answers, timeout_s=20)
         self.process.command = [*self._command, "--key-file", str(self.key_file), *self.options]
         if self.gunicorn_flags is not None:
             pairs = zip(self.process.command[2::2], self.process.command[3::2], strict=True)

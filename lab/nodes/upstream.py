@@ -24,7 +24,7 @@ from lab.nodes.http import ask
 from lab.nodes.image import MANIFEST_TYPE, Document, Image, Layer, StoredBlob
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 NAME = "registry.test:5000"
 PORT = 5000
@@ -99,14 +99,14 @@ class Upstream:
         self.process.stop()
         config.write_text(f"{before}auth:\n  htpasswd:\n    realm: test\n    path: {passwords}\n")
         self.process.start()
-        eventually(self.listens, 10, "the registry listens")
+        wait_until("the registry listens", self.listens)
         try:
             yield
         finally:
             self.process.stop()
             config.write_text(before)
             self.process.start()
-            eventually(self.answers, 10, "the upstream registry answers")
+            wait_until("the upstream registry answers", self.answers)
 
     @contextmanager
     def refusing(self, client: Namespace, status: int, path: str, kind: str = "status") -> Iterator[None]:
@@ -119,7 +119,7 @@ class Upstream:
         fault = {"kind": kind, "value": status, "method": "GET", "path": path, "token": str(token)}
         self._plan.write_text(json.dumps([fault]))
         self._refusing.start()
-        eventually(partial(self.listens, _REFUSING_PORT), 10, "the refusing proxy listens")
+        wait_until("the refusing proxy listens", partial(self.listens, _REFUSING_PORT))
         self.namespace.redirect(PORT, _REFUSING_PORT, client.address)
         try:
             yield
@@ -133,7 +133,7 @@ class Upstream:
         self._delay.command[2:] = [str(round_trip_ms)]
         self._delay.start()
         queues = Path(f"/proc/{self._delay.pid}/net/netfilter/nfnetlink_queue")
-        eventually(queues.read_text, 10, "the packets are delayed")
+        wait_until("the packets are delayed", queues.read_text)
         self.namespace.queue_packets()
         try:
             yield

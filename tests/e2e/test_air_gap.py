@@ -21,7 +21,7 @@ from lab.kubernetes.helm import CHART
 from lab.kubernetes.images import data_image, pause_image
 from lab.kubernetes.node import Node
 from lab.kubernetes.release import Release
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.e2e.test_cluster import assert_nothing_is_left, files, wait_for_pull_error
 from tests.e2e.test_day_two import error_of
 
@@ -94,14 +94,14 @@ def wait_for_tag(mirrors: Release, node: str, name: str, image: TestImage) -> No
             raise LookupError(explanation)  # for the report of a failure
         return True
 
-    eventually(would_choose_image, 30, f"{node} would choose {image.digest} for {name}")
+    wait_until(f"{node} would choose {image.digest} for {name}", would_choose_image, timeout_s=30)
 
 
 def digest_of_new_pod(cluster: Cluster, node: str, image: str) -> str:
     """Start a pod with the pull policy `Always`, delete it again, and return the digest that it ran."""
     cluster.run_pod("workload", node, image, container={"imagePullPolicy": "Always"})
     try:
-        eventually(partial(cluster.pod_runs, "workload"), 30, f"{image} runs on {node}")
+        wait_until(f"{image} runs on {node}", partial(cluster.pod_runs, "workload"), timeout_s=30)
         (status,) = cluster.api.get(f"{CORE}/namespaces/default/pods/workload")["status"]["containerStatuses"]
     finally:
         cluster.run("kubectl", "delete", "pod/workload")
@@ -146,7 +146,7 @@ def mirrors(cluster: Cluster, built: BuiltImage, certs_before: object) -> Releas
     cluster.paste(install, directory=cluster.directory)
 
     release = Release(cluster, built, is_pushed=True)
-    eventually(release.stands, 120, "all mirrors know each other")
+    wait_until("all mirrors know each other", release.stands, timeout_s=120)
     return release
 
 
@@ -178,7 +178,7 @@ def test_a_copy_is_completed(cluster: Cluster, mirrors: Release, old_build: Test
     node = cluster.nodes[PULLER]
     (layer,) = old_build.layers
     node.run("ctr", "--namespace=k8s.io", "content", "delete", str(layer.digest))
-    eventually(lambda: not node.has_blob(layer.digest), 30, "containerd has deleted the layer")
+    wait_until("containerd has deleted the layer", lambda: not node.has_blob(layer.digest), timeout_s=30)
 
     paste_on(node, complete)
 
@@ -218,7 +218,7 @@ def test_the_kubelet_spares_a_pinned_image(cluster: Cluster, mirrors: Release, n
         digest_of_new_pod(cluster, IMPORTER, name)
 
     # The kubelet removes ended containers only every minute, and keeps their images until then.
-    eventually(lambda: not node.has_containers("workload"), 60, "no container uses the images")
+    wait_until("no container uses the images", lambda: not node.has_containers("workload"), timeout_s=60)
 
     def image_names() -> set[str]:
         return set(node.run("ctr", "--namespace=k8s.io", "images", "list", "--quiet").split())
@@ -243,22 +243,24 @@ def test_an_upgrade_without_the_pre_pull(cluster: Cluster, mirrors: Release, bui
         return report
 
     cluster.paste(upgrade)
-    print(report := eventually(diagnosis_of_lockout, 60, "the doctor finds the locked-out node"))
+    print(report := wait_until("the doctor finds the locked-out node", diagnosis_of_lockout, timeout_s=60))
     assert "helm rollback" in report
 
     cluster.paste(roll_back)
-    eventually(mirrors.stands, 120, "all mirrors are back")
+    wait_until("all mirrors are back", mirrors.stands, timeout_s=120)
 
 
 def test_an_upgrade_with_the_pre_pull(cluster: Cluster, mirrors: Release) -> None:
     """After the pre-pull, each node runs the new image, which only one of them has imported."""
     pre_pull, upgrade = upgrade_commands()
     new_image = f"{RYKTE}:{NEW_VERSION}"
-    eventually(partial(mirrors.knows, PULLER, new_image), 60, "the restarted mirrors have exchanged their filters")
+    wait_until(
+        "the restarted mirrors have exchanged their filters", partial(mirrors.knows, PULLER, new_image), timeout_s=60
+    )
 
     cluster.paste(pre_pull + upgrade)
 
-    eventually(mirrors.stands, 120, "all mirrors are upgraded")
+    wait_until("all mirrors are upgraded", mirrors.stands, timeout_s=120)
     selector = "--selector=app.kubernetes.io/component=mirror"
     images = mirrors.kubectl("get", "pods", selector, "--output=jsonpath={.items[*].spec.containers[*].image}")
     assert set(images.split()) == {new_image}

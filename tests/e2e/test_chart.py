@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from lab.kubernetes.helm import CHART, NEEDED, rendered
-from lab.nodes.waiting import eventually
 from lab.programs import program
+from lab.waiting import wait_until
 from tests.chart.matrix import CLUSTER_WIDE, FOREIGN, GKE, MATRIX, PRE_PULL, REQUIRED
 from tests.e2e.api_server import ApiServer
 
@@ -103,7 +103,7 @@ def helm_running(server: ApiServer, *words: str) -> Iterator[None]:
 def admitted_pod(server: ApiServer, component: str) -> dict[str, Any]:
     """Wait until this component has a pod, and return it."""
     path = f"{MANAGED}/pods?labelSelector=app.kubernetes.io/component={component}"
-    return eventually(lambda: server.admin("GET", path)["items"][0], 30, f"a pod of {component} is admitted")
+    return wait_until(f"a pod of {component} is admitted", lambda: server.admin("GET", path)["items"][0], timeout_s=30)
 
 
 def finish_pod(server: ApiServer, component: str) -> None:
@@ -118,7 +118,12 @@ def assert_critical_on_the_real_node(server: ApiServer, daemon_set: str, compone
     assert pod["priorityClassName"] == "system-node-critical"
     assert pod["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0]["matchFields"][0]["values"] == ["real"]
     path = f"/apis/apps/v1/namespaces/managed/daemonsets/{daemon_set}"
-    assert eventually(lambda: server.admin("GET", path)["status"]["desiredNumberScheduled"], 30, "it has a status") == 1
+    assert (
+        wait_until(
+            "it has a status", lambda: server.admin("GET", path)["status"]["desiredNumberScheduled"], timeout_s=30
+        )
+        == 1
+    )
 
 
 def test_a_managed_cluster(server: ApiServer) -> None:

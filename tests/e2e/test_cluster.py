@@ -46,8 +46,8 @@ from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from lab.nodes.upstream import NAME as REGISTRY
 from lab.nodes.upstream import PORT as UPSTREAM_PORT
-from lab.nodes.waiting import eventually
 from lab.programs import program
+from lab.waiting import wait_until, wait_until_equal
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
@@ -101,7 +101,7 @@ def files(folder: Path) -> dict[str, tuple[int, bytes]]:
         }
         return [] if LOCK_FILE in found else [found]  # in a list, since an empty directory is a result too
 
-    (snapshot,) = eventually(read_unless_locked, 10, f"no command is changing {folder}")
+    (snapshot,) = wait_until(f"no command is changing {folder}", read_unless_locked)
     return snapshot
 
 
@@ -136,7 +136,7 @@ def without_mirror(node: Node) -> Iterator[None]:
                 shutil.rmtree(file.parent)
             else:
                 file.write_bytes(content)
-        eventually(lambda: all(path.exists() for path in expected), 90, "watch-hosts has run")
+        wait_until("watch-hosts has run", lambda: all(path.exists() for path in expected), timeout_s=90)
 
 
 def pushed(cluster: Cluster, name: str, size: int = 6 * MEBIBYTE) -> str:
@@ -165,7 +165,7 @@ def wait_for_pull_error(cluster: Cluster, pod: str, cause: str) -> None:
             raise LookupError(events)  # for the report of a failure
         return True
 
-    eventually(is_shown, 30, f"the events of the pod {pod} say: {cause}")
+    wait_until(f"the events of the pod {pod} say: {cause}", is_shown, timeout_s=30)
 
 
 def create_pull_secret(cluster: Cluster, name: str, registry: str) -> None:
@@ -186,12 +186,12 @@ def start_from_the_first_nodes_copy(cluster: Cluster, name: str) -> None:
     """Start a pod with a new image on n1, then one on each other node while the registry is blocked."""
     image = pushed(cluster, name)
     cluster.run_pod(f"{name}-n1", "n1", image)
-    eventually(partial(cluster.pod_runs, f"{name}-n1"), 60, "the pod on n1 runs")
+    wait_until("the pod on n1 runs", partial(cluster.pod_runs, f"{name}-n1"), timeout_s=60)
     with upstream_blocked(cluster, refusing=NODES):
         for node in ("n2", "n3"):
             cluster.run_pod(f"{name}-{node}", node, image)
         for node in ("n2", "n3"):
-            eventually(partial(cluster.pod_runs, f"{name}-{node}"), 60, f"the pod on {node} runs")
+            wait_until(f"the pod on {node} runs", partial(cluster.pod_runs, f"{name}-{node}"), timeout_s=60)
 
 
 def all_are_healthy(cluster: Cluster, mirrors: Release) -> None:
@@ -217,14 +217,14 @@ def assert_nothing_is_left(cluster: Cluster, certs_before: object) -> None:
     """The files in certs.d are as before the install, with their modes. No Secret and no pod is left."""
     assert {name: files(node.certs) for name, node in cluster.nodes.items()} == certs_before
     assert not cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/secrets")
-    eventually(lambda: not cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/pods"), 60, "all pods are gone")
+    wait_until("all pods are gone", lambda: not cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/pods"), timeout_s=60)
 
 
 def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release) -> None:
     """After the start page's install, each node has a closed mirror that knows the others, and containerd uses it."""
     *_build, install = shell_blocks(START_PAGE, "Install", OWN_IMAGE)
     cluster.paste(install)
-    eventually(mirrors.stands, 120, "all mirrors know each other")
+    wait_until("all mirrors know each other", mirrors.stands, timeout_s=120)
     assert {pod.node for pod in mirrors.pods()} == set(NODES)
     for pod in mirrors.pods():
         assert ask(cluster.operator, REGISTRY_PORT, "GET", "/v2/", host=pod.address).status == 401
@@ -249,7 +249,7 @@ def test_the_checks_of_the_start_page(cluster: Cluster, mirrors: Release) -> Non
         """The mirror polls containerd, so it can see the end of a pull after the pod has started."""
         return any(each["image"].endswith("/test/web:1") for each in mirrors.ask("n2", "pulls")["finished"])
 
-    eventually(has_finished, 10, "the mirror of n2 has seen the end of the pull")
+    wait_until("the mirror of n2 has seen the end of the pull", has_finished)
     said = cluster.paste(command + rest)
     assert re.search(r" n2 +\S+/test/web:1 +done .* 100% ", said), said
 
@@ -299,7 +299,9 @@ def test_pre_pull(cluster: Cluster, mirrors: Release) -> None:
     new, (unused, unused_layer) = cluster.nodes["n3"], push_data(cluster, "unused")
     with mirrors.away_from("n3"):
         mirrors.kubectl("label", "node", "n3", "pool=gpu")
-        eventually(lambda: any(new.pod_logs.glob("*-pull-model-*/wait-for-mirror/*.log")), 60, "the pod on n3 starts")
+        wait_until(
+            "the pod on n3 starts", lambda: any(new.pod_logs.glob("*-pull-model-*/wait-for-mirror/*.log")), timeout_s=60
+        )
     mirrors.kubectl(*wait)
     assert pre_pull_nodes(mirrors, name) == list(NODES)
 
@@ -309,7 +311,7 @@ def test_pre_pull(cluster: Cluster, mirrors: Release) -> None:
     assert new.has_blob(layer.digest)
 
     mirrors.install_plain()
-    eventually(lambda: not new.has_containers("rykte-pull-model"), 60, "the pod's containers are gone")
+    wait_until("the pod's containers are gone", lambda: not new.has_containers("rykte-pull-model"), timeout_s=60)
     new.collect_images(until=lambda: not new.has_blob(layer.digest))
 
 
@@ -317,7 +319,9 @@ def test_a_missing_image_holds_back_no_other(cluster: Cluster, mirrors: Release)
     """If the first image of an entry does not exist, all nodes still get the second. `rollout status` keeps waiting."""
     image, layer = push_data(cluster, "second")
     mirrors.install_plain(prePull=[{"images": [f"{REGISTRY}/test/missing:1", image]}])
-    eventually(lambda: all(node.has_blob(layer.digest) for node in cluster.nodes.values()), 60, "all have the image")
+    wait_until(
+        "all have the image", lambda: all(node.has_blob(layer.digest) for node in cluster.nodes.values()), timeout_s=60
+    )
     with pytest.raises(CommandFailed, match=r"timed out|deadline exceeded"):
         mirrors.kubectl("rollout", "status", "daemonset/rykte-pull-missing", "--timeout=1s")
 
@@ -362,21 +366,25 @@ def test_an_outage_behind_a_login(cluster: Cluster, mirrors: Release) -> None:
     secrets = [{"name": "private"}]
     with registry.serving(cluster.system):
         cluster.run_pod("holder", "n1", image, imagePullSecrets=secrets)
-        eventually(partial(cluster.pod_runs, "holder"), 60, "the pod on n1 runs")
-        eventually(partial(mirrors.knows, "n2", image), 30, "n2 knows who has the image")
+        wait_until("the pod on n1 runs", partial(cluster.pod_runs, "holder"), timeout_s=60)
+        wait_until("n2 knows who has the image", partial(mirrors.knows, "n2", image), timeout_s=30)
         # n2 has never used this registry, which would cost its pod one more attempt.
         assert not cluster.nodes["n2"].pull(image).outcome().ok
-        eventually((cluster.nodes["n2"].certs / PRIVATE / "hosts.toml").exists, 30, "watch-hosts has written its file")
+        wait_until(
+            "watch-hosts has written its file",
+            (cluster.nodes["n2"].certs / PRIVATE / "hosts.toml").exists,
+            timeout_s=30,
+        )
 
         registry.is_down = True
         started = time.monotonic()
         cluster.run_pod("entitled", "n2", image, imagePullSecrets=secrets)
-        eventually(partial(cluster.pod_runs, "entitled"), 60, "the pod with the secret runs")
+        wait_until("the pod with the secret runs", partial(cluster.pod_runs, "entitled"), timeout_s=60)
         print(f"the pod with the secret runs after {time.monotonic() - started:.1f} s")
         # The mirror of n2 has just proven the outage, but that proof must not count for a pod without the secret.
         cluster.run_pod("stranger", "n2", image, container={"imagePullPolicy": "Always"})
         wait_for_pull_error(cluster, "stranger", "no basic auth credentials")
-        eventually(partial(cluster.pod_lacks_image, "stranger"), 30, "the pod without the secret waits")
+        wait_until("the pod without the secret waits", partial(cluster.pod_lacks_image, "stranger"), timeout_s=30)
         assert "Failed to pull image" not in cluster.run("kubectl", "describe", "pod", "entitled")
 
         for command, wanted in {
@@ -394,8 +402,10 @@ def test_an_outage_behind_a_login(cluster: Cluster, mirrors: Release) -> None:
 
         registry.is_down = False
         cluster.run_pod("after", "n2", image, imagePullSecrets=secrets, container={"imagePullPolicy": "Always"})
-        eventually(partial(cluster.pod_runs, "after"), 60, "a pull works again")
-        eventually(lambda: mirrors.ask("n2", "status")["registries"][PRIVATE] == "up", 30, "the outage has ended")
+        wait_until("a pull works again", partial(cluster.pod_runs, "after"), timeout_s=60)
+        wait_until_equal(
+            "the outage has ended", lambda: mirrors.ask("n2", "status")["registries"][PRIVATE], "up", timeout_s=30
+        )
         cluster.run("kubectl", "delete", "pod", "after", "--wait=false")
 
 
@@ -407,13 +417,13 @@ def test_the_runbook_starts_pods_without_the_registry(cluster: Cluster, mirrors:
     (switch,) = shell_blocks("docs/how-to/runbooks.md", "Start pods without the registry")
     with cluster.upstream.login_needed():
         cluster.paste(switch)
-        eventually(partial(mirrors.knows, "n2", image), 30, "n2 knows who has the image")
+        wait_until("n2 knows who has the image", partial(mirrors.knows, "n2", image), timeout_s=30)
         cluster.run_pod("switched", "n2", image)
-        eventually(partial(cluster.pod_runs, "switched"), 60, "the pod runs")
+        wait_until("the pod runs", partial(cluster.pod_runs, "switched"), timeout_s=60)
 
         cluster.helm("rollback", "rykte", f"--namespace={NAMESPACE}")
         mirrors.kubectl("rollout", "status", "daemonset/rykte")
-        eventually(partial(mirrors.knows, "n3", image), 30, "n3 knows who has the image")
+        wait_until("n3 knows who has the image", partial(mirrors.knows, "n3", image), timeout_s=30)
         cluster.run_pod("rolled-back", "n3", image)
         wait_for_pull_error(cluster, "rolled-back", "no basic auth credentials")
         cluster.run("kubectl", "delete", "pods", "switched", "rolled-back", "--wait=false")
@@ -426,7 +436,7 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
     cluster.run_pod("impostor", "n2", pushed(cluster, "impostor"), volumes=[{"name": "containerd-run", "emptyDir": {}}])
     labels = "app.kubernetes.io/component=mirror", "helm.sh/chart=rykte-0.1.0"
     cluster.run("kubectl", "label", "--namespace=default", "pod/impostor", *labels)
-    eventually(partial(cluster.pod_runs, "impostor"), 60, "the tenant's pod runs")
+    wait_until("the tenant's pod runs", partial(cluster.pod_runs, "impostor"), timeout_s=60)
     for words, wanted in {
         "kubectl rykte status": r"(n[123] +healthy .*\n){3}",
         f"kubectl rykte -n {NAMESPACE} status --node n2": r"^node +n2\n",
@@ -464,7 +474,11 @@ def test_a_pre_pulled_image_runs_no_code(cluster: Cluster, mirrors: Release) -> 
     image = cluster.push(usurping_image(spec["containers"][0]["command"][0]), "test/usurper")
     mirrors.install_plain(prePull=[{"images": [image], "nodeSelector": {"kubernetes.io/hostname": "n1"}}])
     query = ("get", "pods", "--selector=rykte/pre-pull=usurper", "--output=jsonpath={..containerStatuses}")
-    eventually(lambda: re.search(r"/sleep-[0-9a-f-]{36}.*no such file", mirrors.kubectl(*query)), 60, "it can't start")
+    wait_until(
+        "it can't start",
+        lambda: re.search(r"/sleep-[0-9a-f-]{36}.*no such file", mirrors.kubectl(*query)),
+        timeout_s=60,
+    )
 
 
 def test_an_image_volume_is_served_too(cluster: Cluster, mirrors: Release) -> None:
@@ -473,12 +487,12 @@ def test_an_image_volume_is_served_too(cluster: Cluster, mirrors: Release) -> No
     content, program = pushed(cluster, "content"), pushed(cluster, "reader")
     pull(cluster.nodes["n1"], content)
     pull(cluster.nodes["n2"], program)
-    eventually(lambda: mirrors.knows("n2", content), 60, "n2 knows that n1 has the image")
+    wait_until("n2 knows that n1 has the image", lambda: mirrors.knows("n2", content), timeout_s=60)
     with upstream_blocked(cluster, refusing=NODES):
         mount = {"volumeMounts": [{"name": "content", "mountPath": "/content"}]}
         volume = {"name": "content", "image": {"reference": content}}
         cluster.run_pod("reader", "n2", program, container=mount, volumes=[volume])
-        eventually(partial(cluster.pod_runs, "reader"), 60, "the pod with the volume runs")
+        wait_until("the pod with the volume runs", partial(cluster.pod_runs, "reader"), timeout_s=60)
 
 
 def test_doctor_on_a_healthy_node(cluster: Cluster, mirrors: Release) -> None:
@@ -500,11 +514,11 @@ def test_containerd_restarts_below_the_mirror(cluster: Cluster, mirrors: Release
     node, containers = cluster.nodes["n1"], {pod.container for pod in mirrors.pods()}
     image = pushed(cluster, "after-the-restart")
     node.crash_containerd()
-    eventually(lambda: node.pull(image).outcome().ok, 60, "containerd of n1 pulls again")
-    eventually(lambda: mirrors.knows("n2", image), 60, "n2 knows that n1 has the image")
+    wait_until("containerd of n1 pulls again", lambda: node.pull(image).outcome().ok, timeout_s=60)
+    wait_until("n2 knows that n1 has the image", lambda: mirrors.knows("n2", image), timeout_s=60)
     with upstream_blocked(cluster, refusing=NODES):
         pull(cluster.nodes["n2"], image)
-    eventually(mirrors.stands, 60, "all mirrors are ready")
+    wait_until("all mirrors are ready", mirrors.stands, timeout_s=60)
     assert {pod.container for pod in mirrors.pods()} == containers
 
 
@@ -518,11 +532,11 @@ def test_power_failure(cluster: Cluster, mirrors: Release) -> None:
     address = mirrors.pod("n3").address
     lost.cut_power()
     pull(cluster.nodes["n1"], elsewhere)  # from the registry
-    eventually(lambda: set(mirrors.alive("n1")) == {"n1", "n2"}, 60, "n1 finds n3 dead")
+    wait_until_equal("n1 finds n3 dead", lambda: set(mirrors.alive("n1")), {"n1", "n2"}, timeout_s=60)
     lost.start()
-    eventually(mirrors.stands, 120, "n3's mirror is a member again")
+    wait_until("n3's mirror is a member again", mirrors.stands, timeout_s=120)
     assert mirrors.pod("n3").address != address
-    eventually(lambda: mirrors.knows("n2", image), 60, "n2 knows that n3 has the image")
+    wait_until("n2 knows that n3 has the image", lambda: mirrors.knows("n2", image), timeout_s=60)
     with upstream_blocked(cluster, refusing=NODES):
         pull(cluster.nodes["n2"], image)
 
@@ -542,7 +556,9 @@ class Pulling:
         for node in NODES:
             for other, images in self._kept.items():
                 if other != node:
-                    eventually(partial(mirrors.knows, node, images[-1]), 60, f"{node} knows the images of {other}")
+                    wait_until(
+                        f"{node} knows the images of {other}", partial(mirrors.knows, node, images[-1]), timeout_s=60
+                    )
 
     @contextmanager
     def going_on(self) -> Iterator[dict[str, list[Outcome]]]:
@@ -581,7 +597,7 @@ def test_the_key_is_changed_during_pulls(cluster: Cluster, mirrors: Release) -> 
         cluster.api.patch(path, {"data": {"keys": base64.b64encode("\n".join(keys).encode()).decode()}})
         for node in NODES:
             read = partial(_keys_read, mirrors, node, times)
-            eventually(read, 100, f"{node} has read {len(keys)} keys")
+            wait_until(f"{node} has read {len(keys)} keys", read, timeout_s=100)
 
     with Pulling(cluster, "key").going_on() as ends:
         change([old, new], 1)
@@ -620,7 +636,7 @@ def test_a_node_is_locked_out(cluster: Cluster, mirrors: Release) -> None:
         return before.isdisjoint(pod.name for pod in mirrors.pods()) and set(mirrors.alive("n1")) == {"n1", "n2"}
 
     cluster.helm("upgrade", "rykte", str(CHART), f"--namespace={NAMESPACE}", "--reset-then-reuse-values", *values)
-    eventually(is_done, 120, "the other nodes have restarted, and know each other")
+    wait_until("the other nodes have restarted, and know each other", is_done, timeout_s=120)
     assert may_read("n1")
     mirrors.install(updateStrategy__maxUnavailable="100%")
     mirrors.kubectl("delete", "secret/keys-2")
@@ -634,13 +650,13 @@ def test_a_pod_needs_the_secret_of_a_private_image_on_its_node(cluster: Cluster,
     create_pull_secret(cluster, "login", REGISTRY)
     with cluster.upstream.login_needed():
         cluster.run_pod("with-secret", "n1", image, imagePullSecrets=[{"name": "login"}])
-        eventually(partial(cluster.pod_runs, "with-secret"), 60, "the pod with the secret runs")
+        wait_until("the pod with the secret runs", partial(cluster.pod_runs, "with-secret"), timeout_s=60)
         for name, reference, cause in (
             ("by-tag", image, "no basic auth credentials"),  # containerd does not ask the mirror
             ("by-digest", f"{image.rpartition(':')[0]}@{content.target.digest}", "the cause is unknown .maybe login"),
         ):
             cluster.run_pod(name, "n1", reference)
-            eventually(partial(cluster.pod_lacks_image, name), 60, f"the pod {name} can't pull its image")
+            wait_until(f"the pod {name} can't pull its image", partial(cluster.pod_lacks_image, name), timeout_s=60)
             wait_for_pull_error(cluster, name, cause)
     mirrors.install()
 
@@ -740,9 +756,9 @@ def test_the_rendered_chart(cluster: Cluster, mirrors: Release, certs_before: ob
     # The API server refuses the pod of `helm test` before its account exists, so it comes only with the upgrade.
     backwards = "\n---\n".join(reversed(mirrors.rendered("--skip-tests").split("\n---\n")))
     mirrors.kubectl("apply", "--filename=-", text=backwards)
-    eventually(mirrors.stands, 120, "all mirrors are ready and know each other")
+    wait_until("all mirrors are ready and know each other", mirrors.stands, timeout_s=120)
     for node in cluster.nodes.values():
-        eventually((node.certs / VENDOR).exists, 30, "the registries of the node's images have their files")
+        wait_until("the registries of the node's images have their files", (node.certs / VENDOR).exists, timeout_s=30)
     all_are_healthy(cluster, mirrors)
     first, written = key(), {name: files(node.certs) for name, node in cluster.nodes.items()}
     assert written != certs_before

@@ -30,7 +30,7 @@ from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME as REGISTRY
 from lab.nodes.upstream import PORT as UPSTREAM_PORT
 from lab.nodes.upstream import Upstream
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
@@ -94,13 +94,13 @@ def push_and_hold(cluster: Cluster, mirrors: Release, name: str) -> tuple[str, T
     """Like `push`, and let n2 pull the image."""
     image, layer = push(cluster, name)
     assert cluster.nodes["n2"].pull(image).outcome().ok
-    eventually(partial(mirrors.knows, "n1", image), 60, "n1 knows that n2 has the image")
+    wait_until("n1 knows that n2 has the image", partial(mirrors.knows, "n1", image), timeout_s=60)
     return image, layer
 
 
 def wait_for_pods(cluster: Cluster, *names: str) -> None:
     for name in names:
-        eventually(partial(cluster.pod_runs, name), 120, f"the pod {name} runs")
+        wait_until(f"the pod {name} runs", partial(cluster.pod_runs, name), timeout_s=120)
 
 
 def is_tainted(cluster: Cluster, node: str) -> bool:
@@ -196,7 +196,7 @@ def test_a_taint_that_returns(cluster: Cluster, mirrors: Release) -> None:
         container = remover["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
         with cluster.nodes[remover["spec"]["nodeName"]].frozen(container):
             cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}:NoSchedule")
-            eventually(lambda: not is_tainted(cluster, "n2"), 30, "n2 has no taint")
+            wait_until("n2 has no taint", lambda: not is_tainted(cluster, "n2"), timeout_s=30)
     assert "n2" not in timed_out_nodes(cluster)
 
 
@@ -220,7 +220,7 @@ def test_a_node_whose_mirror_does_not_start(cluster: Cluster, mirrors: Release) 
         return ""
 
     for command in ("status", "doctor"):
-        said = eventually(partial(failure, command), 60, f"{command} names the pod's reason")
+        said = wait_until(f"{command} names the pod's reason", partial(failure, command), timeout_s=60)
         assert re.search(r"exit 1: .*stuck", said, re.DOTALL), said
     # This keeps the test's own pod away. It has Rykte's image too, and would fail without a report.
     cluster.run("kubectl", "taint", "node", "stuck", "reserved:NoExecute")
@@ -234,7 +234,7 @@ def test_a_node_whose_mirror_does_not_start(cluster: Cluster, mirrors: Release) 
 
     hosts.write_text(usual)
     mirrors.kubectl("delete", "pods", "--field-selector=spec.nodeName=stuck")  # ends the kubelet's back-off
-    eventually(partial(mirrors.alive, "stuck"), 120, "the node's mirror runs")
+    wait_until("the node's mirror runs", partial(mirrors.alive, "stuck"), timeout_s=120)
     with pytest.raises(CommandFailed, match=r"began to download \S*test/early:1 .* before its mirror started"):
         cluster.run("kubectl", "rykte", "pulls", "pod/early", "--namespace=default")
 
@@ -264,7 +264,7 @@ def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirr
         cluster.run_pod("seeded", "seeded", image)
         cluster.join("seeded", taints=[TAINT])
         wait_for_pods(cluster, "seeded")
-        eventually(partial(mirrors.alive, "seeded"), 120, "the node's mirror runs")
+        wait_until("the node's mirror runs", partial(mirrors.alive, "seeded"), timeout_s=120)
         # The script's lines are still in the files, but as comments.
         settings = str([tomllib.loads(file.read_text()) for file in node.certs.glob("*/hosts.toml")])
         assert not any(seed in settings for seed in seeds)
@@ -284,4 +284,4 @@ def test_turned_off_with_the_taint(cluster: Cluster, mirrors: Release) -> None:
     with pytest.raises(CommandFailed, match="Rykte is turned off") as failure:
         cluster.run("kubectl", "rykte", "status")
     cluster.paste(str(failure.value).partition("To turn it on, run: ")[2])
-    eventually(mirrors.stands, 120, "the plugin's command has turned the mirrors on")
+    wait_until("the plugin's command has turned the mirrors on", mirrors.stands, timeout_s=120)

@@ -23,7 +23,7 @@ from lab.nodes.command import CommandFailed
 from lab.nodes.http import ask
 from lab.nodes.puller import Puller
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.e2e.test_cluster import files, push_data, upstream_blocked
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
@@ -94,7 +94,7 @@ def test_after_an_outage(cluster: Cluster, mirrors: Release) -> None:
         return [pod["status"]["containerStatuses"][0]["imageID"].partition("@")[2] for pod in living]
 
     cluster.run_pod("holder", "n1", image)
-    eventually(partial(mirrors.knows, "n2", image), 60, "n2 knows who has the image")
+    wait_until("n2 knows who has the image", partial(mirrors.knows, "n2", image), timeout_s=60)
     cluster.push(new, "test/moved")
     deployment = json.loads(
         cluster.run("kubectl", "create", "deployment", "app", f"--image={image}", "--dry-run=client", "--output=json")
@@ -106,7 +106,7 @@ def test_after_an_outage(cluster: Cluster, mirrors: Release) -> None:
         cluster.run("kubectl", "create", "--filename=-", text=json.dumps(deployment))
         cluster.run("kubectl", "rollout", "status", "deployment/app")
     cluster.run_pod("latecomer", "n3", image)
-    eventually(partial(cluster.pod_runs, "latecomer"), 60, "n3 has the new image")
+    wait_until("n3 has the new image", partial(cluster.pod_runs, "latecomer"), timeout_s=60)
     paste(restart)
     assert running_digests() == [str(old.digest)]
 
@@ -124,7 +124,7 @@ def test_a_scale_down(cluster: Cluster, mirrors: Release) -> None:
     cluster.run("kubectl", "drain", "n3", "--ignore-daemonsets")
     cluster.delete("n3")
     assert [error_of(cluster, "rykte", command) for command in ("status", "doctor")] == ["", ""]
-    eventually(mirrors.stands, 60, "the gossip has lost n3")
+    wait_until("the gossip has lost n3", mirrors.stands, timeout_s=60)
     assert "n3" in {each["node"] for each in mirrors.ask("n1", "members")["members"] if each["state"] == "failed"}
     assert [error_of(cluster, "rykte", command) for command in ("status", "doctor")] == ["", ""]
     mirrors.test()
@@ -137,7 +137,7 @@ def test_a_tenant_cannot_take_a_nodes_port(cluster: Cluster, mirrors: Release) -
     cluster.run("kubectl", "label", "pod/tenant", "app=tenant")
     apply_service(cluster, "external", FREE_PORT, externalIPs=[first.address])
     request = partial(ask, second, method="GET", path="/", host=first.address)
-    eventually(lambda: request(FREE_PORT).status == 200, 60, "the tenant has a port of the node")
+    wait_until_equal("the tenant has a port of the node", lambda: request(FREE_PORT).status, 200, timeout_s=60)
     apply_service(cluster, "internal", REGISTRY_PORT)
 
     for name in ("new", "external", "internal"):
@@ -202,7 +202,7 @@ def test_a_mirror_with_too_little_memory(cluster: Cluster, mirrors: Release) -> 
     try:
         mirrors.kubectl("delete", "pod", mirrors.pod("n2").name)
         last_ends = partial(mirrors.kubectl, "get", "pods", "--output=jsonpath={..lastState.terminated.reason}")
-        eventually(lambda: "OOMKilled" in last_ends(), 120, "the pod shows a crash")
+        wait_until("the pod shows a crash", lambda: "OOMKilled" in last_ends(), timeout_s=120)
         puller.wait_for_pulls(2)
         outcomes = puller.finish()
     finally:
@@ -227,8 +227,12 @@ def test_a_mistake_in_hosts_toml(cluster: Cluster, mirrors: Release) -> None:
     wrong = 'containerd.hosts.additionalMirrors=["https://cache.test {typo}"]'
     cluster.helm("upgrade", "rykte", str(CHART), f"--namespace={NAMESPACE}", "--reuse-values", f"--set-json={wrong}")
     waits = partial(error_of, cluster, "rykte", "status", "--node=n1")
-    eventually(lambda: "hosts.toml is not written" in waits(), 90, "the new mirror runs, and says what it waits for")
-    eventually(lambda: "CrashLoopBackOff" in error_of(cluster, "rykte", "doctor"), 60, "the doctor names the crash")
+    wait_until(
+        "the new mirror runs, and says what it waits for", lambda: "hosts.toml is not written" in waits(), timeout_s=90
+    )
+    wait_until(
+        "the doctor names the crash", lambda: "CrashLoopBackOff" in error_of(cluster, "rykte", "doctor"), timeout_s=60
+    )
     assert "typo" in mirrors.kubectl("get", "pods", "--output=jsonpath={..terminated.message}")
     assert not any(pod.is_ready for pod in mirrors.pods())
 
@@ -236,10 +240,10 @@ def test_a_mistake_in_hosts_toml(cluster: Cluster, mirrors: Release) -> None:
 def test_a_rollback_that_deletes_the_remover(cluster: Cluster, mirrors: Release) -> None:
     """A node that keeps the start-up taint fails `status` and the doctor. The old revision's hostPort is protected."""
     cluster.helm("rollback", "rykte", "1", f"--namespace={NAMESPACE}")
-    eventually(mirrors.stands, 120, "all mirrors are ready and know each other")
+    wait_until("all mirrors are ready and know each other", mirrors.stands, timeout_s=120)
     assert error_of(cluster, "rykte", "doctor") == ""
     cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}:NoSchedule")
-    eventually(lambda: "blocked: n2" in error_of(cluster, "rykte", "status"), 90, "status fails")
+    wait_until("status fails", lambda: "blocked: n2" in error_of(cluster, "rykte", "status"), timeout_s=90)
     print(said := error_of(cluster, "rykte", "doctor"))
     assert "error: node-blocked: n2" in said
     cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}-")
@@ -301,12 +305,12 @@ def test_the_namespace_is_deleted(cluster: Cluster, mirrors: Release, certs_befo
     """With the default values, no hook is needed to leave certs.d as it was, and no pull fails meanwhile."""
     mirrors.install_plain(**AT_ONCE)
     for node in cluster.nodes.values():
-        eventually((node.certs / VENDOR).exists, 30, "the registries of the node's images have their files")
+        wait_until("the registries of the node's images have their files", (node.certs / VENDOR).exists, timeout_s=30)
 
     puller = Puller(cluster.nodes["n2"].socket, [push_data(cluster, "meanwhile")[0]])
     try:
         cluster.run("kubectl", "delete", "namespace", NAMESPACE, "--wait=false")
-        eventually(lambda: not mirrors.pods(), 60, "all mirrors are gone")
+        wait_until("all mirrors are gone", lambda: not mirrors.pods(), timeout_s=60)
         puller.wait_for_pulls(2)
         outcomes = puller.finish()
     finally:

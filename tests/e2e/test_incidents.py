@@ -39,7 +39,7 @@ from lab.nodes.command import run
 from lab.nodes.cri import Call
 from lab.nodes.network import Namespace
 from lab.nodes.upstream import LOGIN
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.scripted import GUEST, HANG, MEMBER, basic
 
 pytestmark = pytest.mark.timeout(900)  # includes the cluster, the image and the install
@@ -253,10 +253,12 @@ def prepare_nodes(cluster: Cluster, mirrors: Release, registries: list[IncidentR
     images = [f"{registry.name}/{repository}:1" for registry in registries for repository in COLUMNS.values()]
     for image in images:
         pull(holder, image)
-    eventually(partial(mirrors.knows, node.name, images[-1]), 60, "n2 knows the last of the images of n1")
+    wait_until("n2 knows the last of the images of n1", partial(mirrors.knows, node.name, images[-1]), timeout_s=60)
     for registry in registries:
         if not registry.is_local:
-            eventually((node.certs / registry.name / "hosts.toml").exists, 60, f"n2 has a file for {registry.name}")
+            wait_until(
+                f"n2 has a file for {registry.name}", (node.certs / registry.name / "hosts.toml").exists, timeout_s=60
+            )
 
 
 def create_pods(cluster: Cluster, registry: IncidentRegistry) -> None:
@@ -278,7 +280,7 @@ def create_pods(cluster: Cluster, registry: IncidentRegistry) -> None:
     for pod, image in pods.items():
         cluster.run_pod(pod, "n2", image, **spec)
     for pod in pods:
-        eventually(partial(read_events, cluster, pod, "Pulling"), 60, f"the kubelet pulls the image of {pod}")
+        wait_until(f"the kubelet pulls the image of {pod}", partial(read_events, cluster, pod, "Pulling"), timeout_s=60)
 
 
 def read_events(cluster: Cluster, pod: str, reason: str) -> list[dict[str, Any]]:
@@ -369,5 +371,5 @@ def test_pods_do_what_the_table_says(cluster: Cluster, registries: list[Incident
         name = registry.incident.name
         for repository in COLUMNS.values():
             outcome = partial(read_outcome, cluster, registry, repository)
-            found[name].append(eventually(outcome, 90, f"the pod {name}-{repository} runs, or keeps failing"))
+            found[name].append(wait_until(f"the pod {name}-{repository} runs, or keeps failing", outcome, timeout_s=90))
     assert found == promised

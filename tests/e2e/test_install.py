@@ -13,7 +13,7 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.release import Release
 from lab.nodes import leftovers
 from lab.nodes.containerd import LTS
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.e2e.test_cluster import assert_nothing_is_left, files, pushed, upstream_blocked
 
 NODES = ("n1", "n2")
@@ -39,10 +39,10 @@ def test_from_install_to_uninstall(cluster: Cluster) -> None:
 
     image = pushed(cluster, "workload")
     cluster.run_pod("first", "n1", image)
-    eventually(partial(cluster.pod_runs, "first"), 60, "the pod on n1 runs")
+    wait_until("the pod on n1 runs", partial(cluster.pod_runs, "first"), timeout_s=60)
     with upstream_blocked(cluster, refusing=NODES):
         cluster.run_pod("second", "n2", image)
-        eventually(partial(cluster.pod_runs, "second"), 60, "the pod on n2 runs without the registry")
+        wait_until("the pod on n2 runs without the registry", partial(cluster.pod_runs, "second"), timeout_s=60)
     assert mirrors.bytes_from_peers("n2") > 0
 
     pods_before = {pod.name for pod in mirrors.pods()}

@@ -17,7 +17,7 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import Settings
 from lab.kubernetes.kubeadm import KUBELET
 from lab.nodes.command import run
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 
 @contextmanager
@@ -63,5 +63,7 @@ def test_the_kubelet_acts_first() -> None:
             (node.root / "etc/kubelet.json").write_text(json.dumps(settings))
             output = "--property=StandardOutput=append:/var/log/kubelet.log"
             node.run("systemd-run", output, "kubelet", "--config=/etc/kubelet.json")
-            eventually(lambda: b"over the high threshold" in log.read_bytes(), 30, "the kubelet collects images")
+            wait_until(
+                "the kubelet collects images", lambda: b"over the high threshold" in log.read_bytes(), timeout_s=30
+            )
         assert shortage_bytes(Disk(size, shutil.disk_usage(disk).free), reserve) < 0

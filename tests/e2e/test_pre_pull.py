@@ -20,7 +20,7 @@ from lab.kubernetes.images import pause_image, usurping_image
 from lab.kubernetes.release import IMAGE, Release
 from lab.nodes.command import CommandFailed
 from lab.nodes.upstream import NAME as REGISTRY
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.e2e.test_cluster import create_pull_secret, push_data, pushed, upstream_blocked
 from tests.integration.scripted import at_once
 
@@ -62,7 +62,7 @@ def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
     yield
     assert cluster.api.items(f"{APPS}/namespaces/default/daemonsets?labelSelector={NAME_LABEL}") == []
     try:
-        eventually(lambda: not pods(cluster), 60, "the command's pods are gone")
+        wait_until("the command's pods are gone", lambda: not pods(cluster), timeout_s=60)
     except AssertionError as failure:
         failure.add_note(f"These are left: {json.dumps(pods(cluster), indent=2)}")
         raise
@@ -114,7 +114,7 @@ def quota(cluster: Cluster, limit: str) -> Iterator[None]:
     cluster.run("kubectl", "create", "quota", "few", f"--hard={limit}")
     try:
         path = f"{CORE}/namespaces/default/resourcequotas/few"
-        eventually(lambda: cluster.api.get(path)["status"].get("used"), 30, "the quota counts")
+        wait_until("the quota counts", lambda: cluster.api.get(path)["status"].get("used"), timeout_s=30)
         yield
     finally:
         cluster.run("kubectl", "delete", "quota/few")
@@ -202,8 +202,10 @@ def test_pods_that_stay(cluster: Cluster) -> None:
     pre_pull(cluster, "ds/agent", push_data(cluster, "kept-too")[0], f"--sleeper-image={IMAGE}", "--keep")
     cluster.run("kubectl", "rollout", "status", name)
     pre_pull(cluster, "ds/agent", cluster.push(usurping_image("/dev/rykte/sleep-$(POD_UID)"), "test/usurper"), "--keep")
-    eventually(
-        lambda: re.search(r"/sleep-[0-9a-f-]{36}\S+ no such file", json.dumps(pods(cluster))), 60, "it can't start"
+    wait_until(
+        "it can't start",
+        lambda: re.search(r"/sleep-[0-9a-f-]{36}\S+ no such file", json.dumps(pods(cluster))),
+        timeout_s=60,
     )
     cluster.run("kubectl", "delete", name)
 
@@ -222,14 +224,14 @@ def test_a_real_pod_needs_the_quota(cluster: Cluster, words: tuple[str, ...]) ->
     """The pre-pull stops although its own pull still hangs, and the Deployment gets its pod."""
     with quota(cluster, "pods=4"), silent_registry(cluster):
         running = cluster.start(*command(cluster, "deployment/web", *words, MISSING), stderr=STDOUT)
-        eventually(lambda: pods(cluster), 60, "the pre-pull fills the quota")
+        wait_until("the pre-pull fills the quota", lambda: pods(cluster), timeout_s=60)
         cluster.run("kubectl", "scale", "deployment/web", "--replicas=2")
         began_at = time.monotonic()
-        eventually(lambda: len(pods(cluster, "app=web")) == 2, 120, "the real pod is created")
+        wait_until_equal("the real pod is created", lambda: len(pods(cluster, "app=web")), 2, timeout_s=120)
         print(f"the real pod was created after {time.monotonic() - began_at:.1f} s")
         said = running.communicate()[0]
     cluster.run("kubectl", "scale", "deployment/web", "--replicas=1")
-    eventually(lambda: len(pods(cluster, "app=web")) == 1, 60, "the second pod is gone")
+    wait_until_equal("the second pod is gone", lambda: len(pods(cluster, "app=web")), 1, timeout_s=60)
     assert (running.returncode, "a quota has refused a pod of replicaset/web" in said) == (0, True)
 
 
@@ -254,7 +256,7 @@ def test_nodes_that_take_no_pod(cluster: Cluster) -> None:
     (used,) = re.findall(r"^  cpu +(\d+)m \(", cluster.run("kubectl", "describe", "node/n2"), re.MULTILINE)
     filler = {"securityContext": RESTRICTED, "resources": {"requests": {"cpu": f"{cores * 1000 - int(used)}m"}}}
     cluster.run_pod("filler", "n2", pushed(cluster, "filler", 1), container=filler)
-    eventually(partial(cluster.pod_runs, "filler"), 60, "n2 is full")
+    wait_until("n2 is full", partial(cluster.pod_runs, "filler"), timeout_s=60)
     said = warning(cluster, "deployment/web", "--all-nodes", image)
     assert re.search("1 of 3 nodes\n  - lost: skipped .*not ready.*\n  - n2: skipped .*Insufficient cpu", said)
     assert cluster.nodes["n1"].has_blob(layer.digest)
@@ -272,12 +274,12 @@ def test_the_pulls_of_a_deployment(cluster: Cluster) -> None:
 
     cluster.run("kubectl", "set", "image", "deployment/web", f"main={MISSING}")
     try:
-        eventually(lambda: "after an error" in output(), 60, "the command shows the kubelet's error")
+        wait_until("the command shows the kubelet's error", lambda: "after an error" in output(), timeout_s=60)
         said = output()
         (new_pod,) = (pod for pod in pods(cluster, "app=web") if pod["spec"]["containers"][0]["image"] == MISSING)
     finally:
         cluster.run("kubectl", "rollout", "undo", "deployment/web")
-        eventually(lambda: len(pods(cluster, "app=web")) == 1, 60, "only the old pod is left")
+        wait_until_equal("only the old pod is left", lambda: len(pods(cluster, "app=web")), 1, timeout_s=60)
 
     print(said)
     assert "deployment/web has 2 pods." in said

@@ -18,7 +18,7 @@ from app.commands.keygen import new_key
 from app.hosts.exchange import ROUTES_FILE, save_registries
 from lab.kubernetes.helm import rendered
 from lab.nodes.rykte import COMMAND
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 USER = 1000
 
@@ -71,10 +71,12 @@ def test_a_signal_while_python_starts(pods: dict[str, Any], tmp_path: Path) -> N
     config = tmp_path / "config.toml"
     os.mkfifo(config)
     with watch_hosts(pods, tmp_path) as process:
-        pipe = eventually(lambda: os.open(config, os.O_WRONLY | os.O_NONBLOCK), 30, "the command opens the pipe")
+        pipe = wait_until(
+            "the command opens the pipe", lambda: os.open(config, os.O_WRONLY | os.O_NONBLOCK), timeout_s=30
+        )
         try:
             signal_process_1(process, signal.SIGTERM)
-            eventually(lambda: process.poll() is not None, 10, "the container has ended")
+            wait_until("the container has ended", lambda: process.poll() is not None)
         finally:
             os.close(pipe)
     assert not (tmp_path / "certs.d").exists()
@@ -93,7 +95,7 @@ def test_files_of_another_user(pods: dict[str, Any], tmp_path: Path, end: signal
     before = tree(certs)
 
     with watch_hosts(pods, tmp_path) as process:
-        eventually((tmp_path / ROUTES_FILE).exists, 30, "the watch has written all files")
+        wait_until("the watch has written all files", (tmp_path / ROUTES_FILE).exists, timeout_s=30)
         assert "127.0.0.1" in file.read_text()
         assert "cache.test" in (certs / "used.test/hosts.toml").read_text()
         signal_process_1(process, end)

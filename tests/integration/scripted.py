@@ -28,7 +28,7 @@ from lab.nodes.image import MANIFEST_TYPE, Document, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN, NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 HOST = NAME.partition(":")[0]
 #: The name of the certificate that all nodes trust like a public one, and of one that they don't.
@@ -270,7 +270,7 @@ def hold(holder: Node, name: str, image: Image, *others: Node) -> None:
         is_confirmed = any(each["node"] == holder.name and each["confirmed"] for each in holders)
         return is_confirmed and all(holder.name in node.rykte.holders(digest) for digest in image.digests)
 
-    eventually(lambda: all(map(is_served, others)), 20, f"{holder.name} serves {name}")
+    wait_until(f"{holder.name} serves {name}", lambda: all(map(is_served, others)), timeout_s=20)
 
 
 def start_pod(node: Node, name: str, logins: Sequence[str], timeout_s: float = 90) -> Outcome:

@@ -23,7 +23,7 @@ from lab.nodes.network import Namespace, Switch
 from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration import impostor
 
 NAME = "registry.example/app:1"
@@ -107,7 +107,7 @@ class Net:
             self.machines.append(machine)
             machine.process.start()
         for machine in machines:
-            eventually(machine.is_ready, 60, f"{machine.name} is ready")
+            wait_until(f"{machine.name} is ready", machine.is_ready, timeout_s=60)
 
     def keys(self, name: str, *lines: str) -> Path:
         """Write a key file with these keys, or with a new one."""
@@ -145,8 +145,12 @@ class Cluster:
         )
         self.pod = net.plug_in("pod")
         net.start(self.holder, self.victim, self.third)
-        eventually(lambda: self.third.holders(NAME) == {"holder", "victim"}, 60, "third knows who has the image")
-        eventually(lambda: len(self.third.holders(str(IMAGE.layers[0].digest))) == 2, 60, "and who has the layer")
+        wait_until_equal(
+            "third knows who has the image", lambda: self.third.holders(NAME), {"holder", "victim"}, timeout_s=60
+        )
+        wait_until_equal(
+            "and who has the layer", lambda: len(self.third.holders(str(IMAGE.layers[0].digest))), 2, timeout_s=60
+        )
 
     @property
     def token(self) -> str:
@@ -214,20 +218,20 @@ def test_attacker_at_a_mirrors_address(cluster: Cluster) -> None:
     attacker = Process(command, namespace, cluster.net.hosts, cluster.net.directory / "impostor.log")
     try:
         attacker.start()
-        eventually(lambda: _listens(namespace, _IMPOSTOR_PORT), 30, "the attacker listens")
+        wait_until("the attacker listens", lambda: _listens(namespace, _IMPOSTOR_PORT), timeout_s=30)
         namespace.redirect(REGISTRY_PORT, _IMPOSTOR_PORT)
 
         def heads() -> list[tuple[str, str, dict[str, str]]]:
             cluster.is_tag_resolved()
             return [line for line in map(json.loads, notes.read_text().splitlines()) if line[0] == "HEAD"]
 
-        eventually(lambda: len(heads()) > 10, 60, "the attacker was asked for the tag")
-        eventually(cluster.is_tag_resolved, 10, "the tag is resolved in spite of the attacker")
+        wait_until("the attacker was asked for the tag", lambda: len(heads()) > 10, timeout_s=60)
+        wait_until("the tag is resolved in spite of the attacker", cluster.is_tag_resolved)
         method, path, headers = heads()[-1]
         for machine in (cluster.holder, cluster.third):
             for host in (headers["Host"], f"{machine.namespace.address}:{REGISTRY_PORT}"):
                 assert_refused(from_pod(cluster, machine, method, path, **{**headers, "Host": host}))
-        eventually(lambda: "can't prove that it has a key" in cluster.third.log(), 10, "the attacker is reported")
+        wait_until("the attacker is reported", lambda: "can't prove that it has a key" in cluster.third.log())
         assert impostor.IMAGE.digest.hex not in cluster.third.log()
     finally:
         attacker.stop()
@@ -247,11 +251,11 @@ def test_a_member_without_the_key(cluster: Cluster, has_key: bool) -> None:
     agent = Agent(name, stranger.layout, stranger.namespace, cluster.net.hosts)
     try:
         agent.start(cluster.keys)
-        eventually(agent.answers, 20, "the agent answers")
+        wait_until("the agent answers", agent.answers, timeout_s=20)
         cluster.net.start(stranger)
         everybody = {"holder", "victim", "third", name}
         for machine in (stranger, cluster.third, cluster.holder):
-            eventually(lambda machine=machine: machine.members() >= everybody, 60, f"{machine.name} sees all")
+            wait_until(f"{machine.name} sees all", lambda machine=machine: machine.members() >= everybody, timeout_s=60)
         token = cluster.token
 
         def was_asked() -> bool:
@@ -261,10 +265,12 @@ def test_a_member_without_the_key(cluster: Cluster, has_key: bool) -> None:
             has_tried = "HTTP 401" in stranger.log() and _refused(stranger if has_key else cluster.third) > 0
             return has_tried and is_resolved
 
-        eventually(was_asked, 60, "the nodes have tried to exchange filters")
+        wait_until("the nodes have tried to exchange filters", was_asked, timeout_s=60)
         assert stranger.holders(NAME) <= {name}
         assert _metric(stranger, "rykte_directory_filters") == 0
-        eventually(lambda: _metric(cluster.third, "rykte_directory_filters") == 2, 30, "third has only two filters")
+        wait_until_equal(
+            "third has only two filters", lambda: _metric(cluster.third, "rykte_directory_filters"), 2, timeout_s=30
+        )
     finally:
         stranger.process.stop()
         agent.process.stop()
@@ -282,7 +288,7 @@ def test_a_stranger_cannot_join(net: Net) -> None:
             assert member.members() <= {"member"}
             return _metric(member, 'rykte_gossip_refused_total{reason="foreign"}') > 0
 
-        eventually(is_refused, 60, "the stranger has tried to join")
+        wait_until("the stranger has tried to join", is_refused, timeout_s=60)
     finally:
         for machine in (member, stranger):
             machine.process.stop()
@@ -336,16 +342,16 @@ def test_an_upgrade_from_open_nodes(net: Net) -> None:
         assert set(statuses) <= {200, 404}
         return set(statuses)
 
-    eventually(lambda: pull_everywhere() == {200}, 60, "all old nodes serve the image")
+    wait_until_equal("all old nodes serve the image", lambda: pull_everywhere(), {200}, timeout_s=60)
     for node in (nodes[3], *nodes[:3]):
         node.process.stop()
         pull_everywhere()
         options = [word for word in node.process.command[3:] if word != "--open"]
         node.process.command = [sys.executable, "-m", "app", *options]
         node.process.start()
-        eventually(node.is_ready, 60, f"{node.name} is ready again")
+        wait_until(f"{node.name} is ready again", node.is_ready, timeout_s=60)
         pull_everywhere()
-    eventually(lambda: pull_everywhere() == {200}, 60, "all new nodes serve the image")
+    wait_until_equal("all new nodes serve the image", lambda: pull_everywhere(), {200}, timeout_s=60)
     print(f"pulls during the upgrade: {pulls[200]} from mirrors, {pulls[404]} from the registry")
     assert pulls[404] > 0
     assert nodes[0].get(LAYER).status == 401

@@ -14,7 +14,7 @@ from lab.nodes.network import Switch
 from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import COMMAND, METRICS_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 STAYS, OLD, NEW = "10.77.0.1", "10.77.0.2", "10.77.0.3"
 
@@ -62,10 +62,10 @@ def switch() -> Iterator[Switch]:
 def test_a_new_address_is_announced(switch: Switch, tmp_path: Path) -> None:
     """If a machine gets a new address, the master starts a new worker, and the other node sees only the new address."""
     stays, moves = Machine(switch, "stays", STAYS, tmp_path), Machine(switch, "moves", OLD, tmp_path)
-    eventually(lambda: stays.alive() == {"stays": STAYS, "moves": OLD}, 30, "they know each other")
+    wait_until("they know each other", lambda: stays.alive() == {"stays": STAYS, "moves": OLD}, timeout_s=30)
     moves.loses(OLD)
     moves.gets(NEW)
-    eventually(lambda: stays.alive() == {"stays": STAYS, "moves": NEW}, 60, "the new address is known")
+    wait_until("the new address is known", lambda: stays.alive() == {"stays": STAYS, "moves": NEW}, timeout_s=60)
     assert moves.process.is_running()
     assert f"has lost the address {OLD}" in moves.process.tail()
 
@@ -73,19 +73,21 @@ def test_a_new_address_is_announced(switch: Switch, tmp_path: Path) -> None:
 def test_address_is_lost_and_comes_back(switch: Switch, tmp_path: Path) -> None:
     """If a node loses its address and gets it back, it stays the same member and does not restart."""
     stays, moves = Machine(switch, "stays", STAYS, tmp_path), Machine(switch, "moves", OLD, tmp_path)
-    eventually(lambda: moves.alive() == stays.alive() == {"stays": STAYS, "moves": OLD}, 30, "they know each other")
+    wait_until(
+        "they know each other", lambda: moves.alive() == stays.alive() == {"stays": STAYS, "moves": OLD}, timeout_s=30
+    )
     moves.loses(OLD)
-    eventually(lambda: stays.alive() == {"stays": STAYS}, 60, "the node is found dead")
+    wait_until("the node is found dead", lambda: stays.alive() == {"stays": STAYS}, timeout_s=60)
     moves.gets(OLD)
-    eventually(lambda: stays.alive() == {"stays": STAYS, "moves": OLD}, 90, "the node is back")
+    wait_until("the node is back", lambda: stays.alive() == {"stays": STAYS, "moves": OLD}, timeout_s=90)
     assert moves.process.tail(10_000).count("serving on") == 1
 
 
 def test_advertise_addr_is_outdated(switch: Switch, tmp_path: Path) -> None:
     """If the old address was set by `--advertise-addr`, the process ends, and its last log line names the option."""
     moves = Machine(switch, "moves", OLD, tmp_path, "--advertise-addr", OLD)
-    eventually(lambda: moves.alive() == {"moves": OLD}, 30, "the node has started")
+    wait_until("the node has started", lambda: moves.alive() == {"moves": OLD}, timeout_s=30)
     moves.loses(OLD)
     moves.gets(NEW)
-    eventually(lambda: not moves.process.is_running(), 60, "the process has ended")
+    wait_until("the process has ended", lambda: not moves.process.is_running(), timeout_s=60)
     assert f"--advertise-addr {OLD} is not an address of this machine now" in moves.process.tail()

@@ -12,7 +12,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 LAST_YEAR, THIS_YEAR = "2025-01-01T00:00:00Z", "2026-01-01T00:00:00Z"
 #: containerd asks this cache for digests after the mirror. Nobody listens there.
@@ -50,7 +50,9 @@ def wait_until_known(lab: Lab, holder: Node, *references: str) -> None:
         return holder.name in lab.nodes["empty"].rykte.holders(reference)
 
     for reference in references:
-        eventually(partial(is_known, reference), 20, f"the empty node knows that {holder.name} has {reference}")
+        wait_until(
+            f"the empty node knows that {holder.name} has {reference}", partial(is_known, reference), timeout_s=20
+        )
 
 
 def pull(node: Node, name: str) -> Outcome:

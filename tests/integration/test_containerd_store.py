@@ -15,7 +15,7 @@ from app.oci.key import Digest, Key
 from app.telemetry.metrics import Metrics
 from lab.images import build_image, tar_layer, write_archive
 from lab.nodes.containerd import Release
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.contracts.content_store import NAME, TIMEOUT_S, ContentStoreSuite, RecordingWatcher
 from tests.integration.containerd import LocalContainerd
 
@@ -91,7 +91,7 @@ def _listings(metrics: Metrics) -> float:
 def test_first_blob_of_a_fresh_node(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     """The first blob on a new node is found at once, although its directory did not exist before."""
     _start(harness, watcher)
-    eventually(lambda: _listings(harness.metrics) >= 2, TIMEOUT_S, "the listings after the start are done")
+    wait_until("the listings after the start are done", lambda: _listings(harness.metrics) >= 2, timeout_s=TIMEOUT_S)
     digest = harness.put_blob(b"first")
     watcher.wait(lambda: digest in watcher.digests())
 
@@ -103,7 +103,7 @@ def test_restart(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     _start(harness, watcher)
     told = list(watcher.told)
     harness.containerd.stop()
-    eventually(lambda: not _healthy(harness.store), TIMEOUT_S, "the problem is told")
+    wait_until("the problem is told", lambda: not _healthy(harness.store), timeout_s=TIMEOUT_S)
     assert str(harness.containerd.socket) in str(harness.store.problem)
     assert harness.store.stat(image.digest) == image.target
     blob = harness.store.open(image.digest)
@@ -112,7 +112,7 @@ def test_restart(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     assert harness.store.resolve(Key.parse("registry.test:5000", "team/app", "before")).target == image.target
 
     harness.containerd.start()
-    eventually(lambda: _healthy(harness.store), TIMEOUT_S, "the store has recovered")
+    wait_until("the store has recovered", lambda: _healthy(harness.store), timeout_s=TIMEOUT_S)
     assert watcher.told == told, "nothing was withdrawn meanwhile"
     after = build_image([b"after"])
     harness.containerd.put_image(NAMESPACE, f"{NAME}:after", after)
@@ -137,7 +137,7 @@ def test_no_containerd(release: Release, tmp_path: Path, watcher: RecordingWatch
     store = ContainerdStore(ContainerdApi(containerd.socket, NAMESPACE), metrics=Metrics())
     try:
         store.start(watcher)
-        eventually(lambda: "does not exist" in str(store.problem), TIMEOUT_S, "the missing socket is told")
+        wait_until("the missing socket is told", lambda: "does not exist" in str(store.problem), timeout_s=TIMEOUT_S)
         assert not store.listed.is_set()
         containerd.start()
         assert store.listed.wait(TIMEOUT_S)
@@ -179,7 +179,7 @@ def test_source_labels(harness: ContainerdHarness, watcher: RecordingWatcher) ->
     # the labels of a small download would only come with the next listing
     digest = harness.containerd.put_blob(NAMESPACE, b"labelled" * 200_000, label)
     watcher.wait(lambda: digest in watcher.digests())
-    eventually(lambda: harness.store.inventory.repositories(digest), TIMEOUT_S, "the label is read")
+    wait_until("the label is read", lambda: harness.store.inventory.repositories(digest), timeout_s=TIMEOUT_S)
     assert harness.store.inventory.repositories(digest) == {
         ("registry.test", "team/app"),
         ("registry.test", "team/other"),
@@ -207,7 +207,7 @@ def test_other_namespace(
     foreign, shared = build_image([b"foreign"]), build_image([b"shared"])
     harness.containerd.put_image("other", f"{NAME}:shared", shared)
     _start(harness, watcher)
-    eventually(lambda: _listings(harness.metrics) >= 2, TIMEOUT_S, "the listings after the start are done")
+    wait_until("the listings after the start are done", lambda: _listings(harness.metrics) >= 2, timeout_s=TIMEOUT_S)
     harness.containerd.put_image("other", f"{NAME}:foreign", foreign)
     harness.containerd.put_image(NAMESPACE, f"{NAME}:shared", shared)
     watcher.wait(lambda: watcher.tags().keys() == {f"{NAME}:shared"} and watcher.digests() == shared.blobs.keys())
@@ -238,7 +238,7 @@ def test_ingest(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     digest, foreign = Digest.of(b"wanted"), Digest.of(b"wanted elsewhere")
     harness.containerd.begin_ingest(NAMESPACE, f"layer-{digest}", 1000, b"x" * 400)
     harness.containerd.begin_ingest("other", f"layer-{foreign}", 1000, b"x" * 400)
-    found = eventually(lambda: harness.store.ingest(digest), TIMEOUT_S, "the download is found")
+    found = wait_until("the download is found", lambda: harness.store.ingest(digest), timeout_s=TIMEOUT_S)
     assert found is not None
     assert (found.digest, found.offset, found.total) == (digest, 400, 1000)
     assert Path(found.path).read_bytes() == b"x" * 400

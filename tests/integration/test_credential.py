@@ -18,7 +18,7 @@ from lab.nodes.process import Process
 from lab.nodes.puller import Puller
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN, NAME, PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_doctor import wait_for_faults
 from tests.integration.test_tags import requests_during, wait_until_known
 
@@ -47,7 +47,7 @@ class Recorder:
     def __enter__(self) -> "Recorder":
         self._process.log.unlink(missing_ok=True)
         self._process.start()
-        eventually(self._listens, 10, f"the recorder at port {self._port} listens")
+        wait_until(f"the recorder at port {self._port} listens", self._listens)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -88,7 +88,7 @@ def test_a_pull_works_with_every_credential(lab: Lab, credential: str, tmp_path:
     before = served(second)
     if credential == "right":
         lab.pull_from_peers(second, f"{repository}@{image.digest}")
-        eventually(lambda: served(second) - before >= 5, 10, "the hits are counted")
+        wait_until("the hits are counted", lambda: served(second) - before >= 5)
     else:
         asked = requests_during(lab, lambda: second.pull(f"{repository}:v1"))
         assert served(second) == before
@@ -130,10 +130,9 @@ def change_keys(lab: Lab, *keys: str, at: Sequence[Node] = ()) -> None:
     before = {node: node.rykte.process.log.read_text().count(read) for node in nodes}
     lab.key_file.write_text("\n".join(keys))
     for node in nodes:
-        eventually(
-            lambda node=node: node.rykte.process.log.read_text().count(read) > before[node],
-            10,
+        wait_until(
             f"{node.name} has read the keys",
+            lambda node=node: node.rykte.process.log.read_text().count(read) > before[node],
         )
 
 

@@ -16,7 +16,7 @@ from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.process import Process
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.chart.dashboard import expressions
 
 PORT = 9099
@@ -73,7 +73,7 @@ def prometheus(shared_lab: Lab, tmp_path: Path) -> Iterator[Prometheus]:
     prometheus = Prometheus(shared_lab, tmp_path, Path("/etc/hosts"))
     prometheus.process.start()
     try:
-        eventually(prometheus.has_scraped, 30, f"Prometheus has scraped all: {prometheus.process.tail()}")
+        wait_until(f"Prometheus has scraped all: {prometheus.process.tail()}", prometheus.has_scraped, timeout_s=30)
         yield prometheus
     finally:
         prometheus.process.stop()
@@ -102,14 +102,14 @@ def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, 
             raise LookupError(wrong)
         return True
 
-    eventually(all_are_true, 30, "the panels show the true values")
+    wait_until("the panels show the true values", all_are_true, timeout_s=30)
     # All series began at 0, so `increase` sees the very first requests.
     pulled = f'sum(increase(rykte_mirror_requests_total{{source="peer"}}[1h])) >= {second_hand(shared_lab)}'
-    eventually(lambda: prometheus.values(pulled), 10, "the pulls are scraped")
+    wait_until("the pulls are scraped", lambda: prometheus.values(pulled))
     # Nodes that pull together may get each part from a running download. Then no search has found a holder yet.
     second.containerd.ctr("content", "remove", layer := image.layers[0].digest)
     found = partial(second.rykte.sample, "rykte_resolve_duration_seconds_count", outcome="hit")
-    eventually(lambda: second.rykte.registry("HEAD", f"team/app/blobs/{layer}") and found(), 10, "n2 finds a holder")
+    wait_until("n2 finds a holder", lambda: second.rykte.registry("HEAD", f"team/app/blobs/{layer}") and found())
     third.rykte.stop()
     without_data = expressions("1h", "1h")
 
@@ -121,25 +121,25 @@ def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, 
             raise LookupError(list(without_data))
         return True
 
-    eventually(all_have_data, 20, "all panels have data")
+    wait_until("all panels have data", all_have_data, timeout_s=20)
 
     def names() -> set[str]:
         states = prometheus.api(f"query?query={quote(expressions('1h', '1h')['Nodes by name A'])}")["result"]
         return {each["metric"]["node"] for each in states}
 
-    eventually(lambda: names() == {"n1", "n2", "n3"}, 20, "the panel names all nodes")
+    wait_until_equal("the panel names all nodes", lambda: names(), {"n1", "n2", "n3"}, timeout_s=20)
 
     def down() -> set[str]:
         labels = [alert["labels"] for alert in prometheus.api("alerts")["alerts"]]
         return {each.get("node", "") for each in labels if each["alertname"] == "RykteMirrorDown"}
 
-    eventually(lambda: down() == {"n3"}, 20, "the alert for n3 is pending")
+    wait_until_equal("the alert for n3 is pending", lambda: down(), {"n3"}, timeout_s=20)
     assert (prometheus.total("Mirrors A"), prometheus.total("Mirrors down A")) == (2, 1)
 
     def rules() -> list[Any]:
         return [rule for group in prometheus.api("rules")["groups"] for rule in group["rules"]]
 
-    eventually(lambda: all(rule["health"] != "unknown" for rule in rules()), 20, "all alerts were evaluated")
+    wait_until("all alerts were evaluated", lambda: all(rule["health"] != "unknown" for rule in rules()), timeout_s=20)
     assert [rule["name"] for rule in rules() if rule["health"] != "ok"] == []
     assert len(rules()) == _ALERTS.read_text().count("- alert:")
     # no alert is firing, because node n3 has only just left and the two others are healthy
@@ -165,11 +165,11 @@ def test_unused_mirror_raises_an_alert(shared_lab: Lab, prometheus: Prometheus):
             ("RykteNotAsked", f"{node.namespace.address}:7951", "mirror-not-asked"),
             ("RykteDoctorFinding", f"{node.namespace.address}:7951", "hosts-missing"),
         }
-        eventually(lambda: wanted <= alerts(), 60, "the alerts are pending")
+        wait_until("the alerts are pending", lambda: wanted <= alerts(), timeout_s=60)
         (found,) = (
             query for title, query in expressions("1m", "5m").items() if title.startswith("Nodes with a finding")
         )
-        eventually(lambda: prometheus.values(found) == [1], 10, "the dashboard shows the node")
+        wait_until_equal("the dashboard shows the node", lambda: prometheus.values(found), [1])
     finally:
         for file, content in files.items():
             file.write_bytes(content)

@@ -11,7 +11,7 @@ from lab.nodes.herd import sent_bytes
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_tags import wait_until_known
 
 
@@ -40,7 +40,9 @@ def test_the_registry_takes_over(lab: Lab) -> None:
     before = sent_bytes(lab, image), node.rykte.sample("rykte_registry_bytes_total")
     node.pull("late:v1")
     assert node.has_whole(image)
-    eventually(lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes"), 30, "it is counted")
+    wait_until(
+        "it is counted", lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes"), timeout_s=30
+    )
     counted = node.rykte.sample("rykte_registry_bytes_total") - before[1]
     assert counted == pytest.approx(sent_bytes(lab, image) - before[0], rel=0.02)
     assert counted > 10 * MEBIBYTE

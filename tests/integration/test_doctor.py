@@ -18,7 +18,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 #: Root without capabilities, as in a pod that drops all of them.
 _WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-all")
@@ -61,7 +61,7 @@ def wait_for_faults(diagnose: Callable[[], Any], *checks: str) -> Any:
             raise LookupError(f"found {found}")
         return found
 
-    return eventually(report, 60, f"the doctor finds {checks or 'nothing'}")
+    return wait_until(f"the doctor finds {checks or 'nothing'}", report, timeout_s=60)
 
 
 def _command(node: Node, *options: str | Path, before: Sequence[str | Path] = ()) -> Any:
@@ -91,9 +91,9 @@ def _restart(lab: Lab, node: Node, config: str) -> None:
     """Restart containerd with this configuration, and wait until the mirror uses it again."""
     node.containerd.config.write_text(config)
     node.containerd.process.stop()
-    eventually(lambda: node.rykte.api("status")["store"]["problem"], 10, "the mirror has lost containerd")
+    wait_until("the mirror has lost containerd", lambda: node.rykte.api("status")["store"]["problem"])
     lab.start_containerds(node.name)
-    eventually(lambda: not node.rykte.api("status")["store"]["problem"], 10, "the mirror has reconnected")
+    wait_until("the mirror has reconnected", lambda: not node.rykte.api("status")["store"]["problem"])
 
 
 @contextmanager
@@ -164,7 +164,9 @@ def test_the_mirror_is_second(lab: Lab, node: Node):
     """The doctor reports a hosts.toml in which the mirror is not the first host."""
     with _hosts(node, f'[host."http://127.0.0.9:1"]\n{_mirror(lab)}'):
         two = {"mirror-not-first", "mirror-not-asked"}
-        eventually(lambda: two & faults_of(node.rykte.diagnose()) == {"mirror-not-first"}, 60, "the order is reported")
+        wait_until_equal(
+            "the order is reported", lambda: two & faults_of(node.rykte.diagnose()), {"mirror-not-first"}, timeout_s=60
+        )
 
 
 @pytest.mark.parametrize(("host", "responds"), [(NAME, True), ("127.0.0.9:1", False)])
@@ -178,7 +180,7 @@ def test_another_server_in_the_mirrors_place(lab: Lab, node: Node, host: str, re
         return ["something else has responded" in each for each in said] == [responds]
 
     with _hosts(node, written.replace(f"127.0.0.1:{REGISTRY_PORT}", host)):
-        eventually(is_reported, 60, "the doctor says how the test pull ended")
+        wait_until("the doctor says how the test pull ended", is_reported, timeout_s=60)
 
 
 def test_registry_without_the_mirror(lab: Lab, node: Node):
@@ -268,7 +270,7 @@ def test_config_path_is_not_set(lab: Lab, node: Node):
         return "mirror-not-asked" in found and not found.isdisjoint(("config-path-unset", "config-path-list"))
 
     with _setting(lab, node, "config_path =", "# config_path ="):
-        eventually(is_found, 60, "the doctor reports `config_path`")
+        wait_until("the doctor reports `config_path`", is_found, timeout_s=60)
 
 
 def test_config_path_is_a_list(lab: Lab, node: Node):
@@ -339,9 +341,11 @@ def test_a_node_diagnoses_itself_when_another_host_asks(lab: Lab):
         return faults_of(report)
 
     # the node reuses the result of a recent check
-    eventually(lambda: ask() == set(), 30, "the node finds nothing")
+    wait_until("the node finds nothing", lambda: ask() == set(), timeout_s=30)
     with _hosts(node, None):
-        eventually(lambda: ask() == {"hosts-missing", "mirror-not-asked"}, 30, "the node finds the faults")
+        wait_until_equal(
+            "the node finds the faults", lambda: ask(), {"hosts-missing", "mirror-not-asked"}, timeout_s=30
+        )
 
 
 def test_fault_at_the_start(lab: Lab):
@@ -350,8 +354,10 @@ def test_fault_at_the_start(lab: Lab):
     with _hosts(node, None):
         node.rykte.stop()
         node.rykte.start()
-        eventually(lambda: node.rykte.is_ready(), 20, "the mirror is ready")
-        eventually(lambda: node.rykte.sample("rykte_doctor_findings", name="hosts-missing") == 1, 40, "it is counted")
+        wait_until("the mirror is ready", lambda: node.rykte.is_ready(), timeout_s=20)
+        wait_until_equal(
+            "it is counted", lambda: node.rykte.sample("rykte_doctor_findings", name="hosts-missing"), 1, timeout_s=40
+        )
         assert node.rykte.api("status")["findings"] >= 2
         assert "rykte mirror add" in node.rykte.process.tail(400)
 
@@ -362,7 +368,7 @@ def test_a_wrong_namespace(node: Node):
     try:
         node.rykte.process.command += ["--containerd-namespace", "k8s-io"]
         node.rykte.process.start()
-        eventually(node.rykte.alive_members, 20, "the mirror responds")
+        wait_until("the mirror responds", node.rykte.alive_members, timeout_s=20)
         wait_for_faults(node.rykte.diagnose, "namespace-missing")
     finally:
         node.rykte.stop()
@@ -375,7 +381,7 @@ def test_no_inotify_instance_is_left(node: Node):
     node.rykte.stop()
     try:
         node.rykte.process.start("unshare", "--map-root-user", "sh", "-ec", script, "sh")
-        eventually(node.rykte.alive_members, 20, "the mirror responds")
+        wait_until("the mirror responds", node.rykte.alive_members, timeout_s=20)
         (finding,) = wait_for_faults(node.rykte.diagnose, "content-unwatched")["findings"]
         assert "fs.inotify.max_user_instances" in finding["what"]
     finally:
@@ -388,7 +394,7 @@ def test_a_clock_that_is_too_far_behind(lab: Lab):
     node.rykte.stop()
     try:
         node.rykte.process.start(str(PYTHON), "-P", clock_behind.__file__, str(CLOCK_TOLERANCE_S + 100))
-        eventually(node.rykte.alive_members, 20, "the mirror responds")
+        wait_until("the mirror responds", node.rykte.alive_members, timeout_s=20)
         wait_for_faults(node.rykte.diagnose, "clock-differs")
     finally:
         node.rykte.stop()

@@ -12,11 +12,11 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 #: An agent finds a dead member after about 6 s, and reports members up to 3 s late.
 _SEEN_S = 30
-#: `eventually` waits three times as long for a returning node. That is less than the 33 s for which a cluster ignores a
+#: `wait_until` waits three times as long for a returning node. That is less than the 33 s for which a cluster ignores a
 #: known name with a new address (docs/how-to/serf.md).
 _AT_ONCE_S = 10
 
@@ -51,10 +51,10 @@ def wait_until_all_know(lab: Lab, holder: Node, name: str, image: Image, *, has_
     tags = [f"{NAME}/team/{name}:v1"] if has_tag else []
     for node in lab.nodes.values():
         for reference in (*image.digests, *tags):
-            eventually(
-                lambda node=node, reference=reference: holder.name in node.rykte.holders(reference),
-                _SEEN_S,
+            wait_until(
                 f"{node.name} knows that {holder.name} has {reference}",
+                lambda node=node, reference=reference: holder.name in node.rykte.holders(reference),
+                timeout_s=_SEEN_S,
             )
 
 
@@ -106,19 +106,19 @@ def test_killed_node_returns_with_another_address(lab: Lab) -> None:
     again.rykte.add_to_containerd()
     again.rykte.start()
     for node in (first, second):
-        eventually(
-            lambda node=node: again.namespace.address in node.rykte.alive_hosts().get("n3", ()),
-            _AT_ONCE_S,
+        wait_until(
             f"{node.name} sees n3 at its new address",
+            lambda node=node: again.namespace.address in node.rykte.alive_hosts().get("n3", ()),
+            timeout_s=_AT_ONCE_S,
         )
     wait_until_all_know(lab, first, "killed", image)
     pull_without_upstream(lab, again, "killed", image)
     wait_until_all_know(lab, again, "killed", image, has_tag=False)
     for node in (first, second):
-        eventually(
-            lambda node=node: node.rykte.alive_hosts()["n3"] == {again.namespace.address},
-            _SEEN_S,
+        wait_until(
             f"{node.name} has found dead what was n3 before",
+            lambda node=node: node.rykte.alive_hosts()["n3"] == {again.namespace.address},
+            timeout_s=_SEEN_S,
         )
 
 

@@ -12,7 +12,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.scripted import (
     CLOSE,
     GARBAGE,
@@ -208,7 +208,7 @@ def test_an_index_without_the_platform(shared_lab: Lab, release: Release) -> Non
     with ScriptedRegistry(shared_lab) as registry:
         name, _ = registry.push("private", only_for="s390x")
         assert not attempt(node, name).ok
-        ((state, problem),) = eventually(lambda: listed(node, name), 30, "the pull is listed")
+        ((state, problem),) = wait_until("the pull is listed", lambda: listed(node, name), timeout_s=30)
     assert state == "failed"
     assert "platform" in str(problem) or release.config_version() == 2
     (pull_id,) = (each["id"] for each in node.rykte.api("pulls?limit=100")["finished"] if each["image"] == name)

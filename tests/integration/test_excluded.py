@@ -14,7 +14,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_credential import Recorder
 from tests.integration.test_tags import start_anew, wait_until_known
 
@@ -66,7 +66,11 @@ def test_an_excluded_registry(lab: Lab) -> None:
         lab.upstream.namespace.slow_down(8)
         pull = victim.start_pull("team/secret:v1", timeout_s=240)
         ingests = victim.containerd.blob(image.digest).parents[2] / "ingest"
-        eventually(lambda: any(each.stat().st_size > MEBIBYTE for each in ingests.glob("*/data")), 30, "a layer grows")
+        wait_until(
+            "a layer grows",
+            lambda: any(each.stat().st_size > MEBIBYTE for each in ingests.glob("*/data")),
+            timeout_s=30,
+        )
         lab.upstream.namespace.slow_down(1)
         assert served(lab, digests) == []
         victim.rykte.stop()
@@ -78,7 +82,7 @@ def test_an_excluded_registry(lab: Lab) -> None:
         assert pull.outcome().ok
         assert served(lab, digests) == []
         assert victim.rykte.sample("rykte_advertised_keys") == 0
-        eventually(lambda: "/directory/" in recorder.heads, 30, "the recorder gets the requests of the node")
+        wait_until("the recorder gets the requests of the node", lambda: "/directory/" in recorder.heads, timeout_s=30)
         assert [word for word in recorder.heads.split() if "sha256:" in word or "/herd/" in word] == []
 
 

@@ -23,7 +23,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import GUNICORN, REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_tags import requests_during, wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-2")
@@ -110,13 +110,13 @@ def test_reload_and_stop(lab: Lab) -> None:
     first, second = lab.nodes.values()
     before = members(second, "n1", "alive")
     os.kill(first.rykte.process.pid, signal.SIGHUP)
-    eventually(lambda: members(second, "n1", "left") & before, 20, "the old worker has left")
-    after = eventually(lambda: members(second, "n1", "alive") - before, 60, "the new worker has joined")
-    eventually(first.rykte.is_ready, 20, "the new worker is ready")
+    wait_until("the old worker has left", lambda: members(second, "n1", "left") & before, timeout_s=20)
+    after = wait_until("the new worker has joined", lambda: members(second, "n1", "alive") - before, timeout_s=60)
+    wait_until("the new worker is ready", first.rykte.is_ready, timeout_s=20)
     assert_pulls_from_peer(lab, first, second, "reloaded")
     first.rykte.process.terminate()
-    eventually(lambda: members(second, "n1", "left") & after, 20, "the new worker has left")
-    eventually(lambda: not first.rykte.process.is_running(), 40, "gunicorn has ended")
+    wait_until("the new worker has left", lambda: members(second, "n1", "left") & after, timeout_s=20)
+    wait_until("gunicorn has ended", lambda: not first.rykte.process.is_running(), timeout_s=40)
     assert "Traceback" not in first.rykte.process.log.read_text()
 
 

@@ -13,7 +13,7 @@ from lab.nodes.herd import pull_everywhere, unpack_and_discard
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 #: Large enough that all nodes start to pull before the registry has sent them.
 _LAYERS = (8 * MEBIBYTE, 8 * MEBIBYTE, 5 * MEBIBYTE, 100)
@@ -52,9 +52,9 @@ def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
     herd.upstream.push(image, name, "v1")
     uplink.slow_down(_UPLINK_MEGABIT_PER_S // 20)  # the last layer would take more than a minute
     pulls = [root.start_pull(f"{name}:v1", timeout_s=240)]
-    eventually(lambda: root.has_file(image.config.digest), 20, "the root has begun")
+    wait_until("the root has begun", lambda: root.has_file(image.config.digest), timeout_s=20)
     pulls.append(other.start_pull(f"{name}:v1", timeout_s=240))
-    eventually(lambda: other.has_file(base), 40, "the skipped layer has arrived")
+    wait_until("the skipped layer has arrived", lambda: other.has_file(base), timeout_s=40)
     assert not root.has_file(top)
     uplink.full_speed()
     assert [pull.outcome().message for pull in pulls] == ["", ""]
@@ -100,7 +100,7 @@ def test_a_download_from_before_a_power_cut(herd: Lab) -> None:
     def half_written() -> list[Path]:
         return [each for each in files.glob("*/data") if each.stat().st_size >= 2 * MEBIBYTE]
 
-    (data,) = eventually(half_written, 60, "a part is written")
+    (data,) = wait_until("a part is written", half_written, timeout_s=60)
     damaged.containerd.process.kill()
     damaged.rykte.kill()
     lost.outcome()
@@ -110,9 +110,11 @@ def test_a_download_from_before_a_power_cut(herd: Lab) -> None:
     herd.start_containerds()
     herd.start_mirrors()
     written, resumed = data.stat().st_size, damaged.start_pull(f"{name}:v1", timeout_s=240)
-    eventually(lambda: data.stat().st_size > written, 60, "the download continues")
+    wait_until("the download continues", lambda: data.stat().st_size > written, timeout_s=60)
     pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
-    eventually(lambda: all(node.has_file(image.config.digest) for node in others), 60, "the others have begun")
+    wait_until(
+        "the others have begun", lambda: all(node.has_file(image.config.digest) for node in others), timeout_s=60
+    )
     uplink.slow_down(_UPLINK_MEGABIT_PER_S)
     assert [pull.outcome().message for pull in pulls] == ["", ""]
     assert all(node.has_whole(image) for node in others)
@@ -130,9 +132,15 @@ def test_the_downloading_node_gets_wrong_bytes(herd: Lab) -> None:
     # The config is smaller than this offset, and so stays right.
     with herd.upstream.refusing(bad.namespace, 3 * MEBIBYTE, "/blobs/", kind="flip"):
         assert "unexpected commit digest" in bad.try_pull(f"{name}:v1", timeout_s=240).message
-        eventually(lambda: b"did not store its download" in bad.rykte.process.log.read_bytes(), 20, "the node warns")
+        wait_until(
+            "the node warns", lambda: b"did not store its download" in bad.rykte.process.log.read_bytes(), timeout_s=20
+        )
         retry = bad.start_pull(f"{name}:v1", timeout_s=240)
-        eventually(lambda: any(each.stat().st_size > MEBIBYTE for each in downloads.glob("*/data")), 60, "it has begun")
+        wait_until(
+            "it has begun",
+            lambda: any(each.stat().st_size > MEBIBYTE for each in downloads.glob("*/data")),
+            timeout_s=60,
+        )
         pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
         errors = [pull.outcome().message for pull in pulls]
         bad.finish_pull(retry)
@@ -153,11 +161,11 @@ def test_the_downloading_node_fails(herd: Lab) -> None:
     herd.upstream.push(image, name, "v1")
     uplink.slow_down(2)  # the first pieces of the layers need about 13 s
     lost = root.start_pull(f"{name}:v1", timeout_s=240)
-    eventually(lambda: root.has_file(image.config.digest), 20, "the root has begun")
+    wait_until("the root has begun", lambda: root.has_file(image.config.digest), timeout_s=20)
     pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
-    eventually(lambda: shown("waits_for") and shown("awaited_by"), 15, "the status shows who waits")
+    wait_until("the status shows who waits", lambda: shown("waits_for") and shown("awaited_by"), timeout_s=15)
     uplink.slow_down(8)  # the layers would take 22 s
-    eventually(lambda: shown("parents") and shown("children"), 20, "the status shows who copies")
+    wait_until("the status shows who copies", lambda: shown("parents") and shown("children"), timeout_s=20)
     root.containerd.process.kill()
     lost.outcome()
     uplink.slow_down(_UPLINK_MEGABIT_PER_S)

@@ -20,7 +20,7 @@ from lab.nodes.network import Namespace, Switch
 from lab.nodes.process import Process, inside
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 OLD, NEW, PUBLIC = "10.77.0.1", "10.77.0.2", "10.77.0.102"
 GOSSIP_PORT = 7946
@@ -97,17 +97,17 @@ def test_mirror_joins_when_the_network_works(hosts: tuple[Host, Host]) -> None:
     old, new = hosts
     with _name_server(old.namespace):
         old.start()
-        eventually(lambda: old.readiness() == "ok\n", 60, "the first node is ready")
+        wait_until_equal("the first node is ready", lambda: old.readiness(), "ok\n", timeout_s=60)
         old.namespace.swallow("udp", 53)
         new.start()
-        eventually(lambda: "can't look up peers" in new.readiness(), 60, "the new node reports DNS")
+        wait_until("the new node reports DNS", lambda: "can't look up peers" in new.readiness(), timeout_s=60)
         old.namespace.redirect(GOSSIP_PORT, 9)
         run("ip", "netns", "exec", old.namespace.name, "iptables", "--flush", "INPUT")  # DNS works now
-        eventually(lambda: f"{OLD}:{GOSSIP_PORT}" in new.readiness(), 60, "the new node names the port")
+        wait_until("the new node names the port", lambda: f"{OLD}:{GOSSIP_PORT}" in new.readiness(), timeout_s=60)
         old.namespace.forget_rules()
-        eventually(lambda: new.readiness() == "ok\n", 60, "the new node is ready")
+        wait_until_equal("the new node is ready", lambda: new.readiness(), "ok\n", timeout_s=60)
         # The node is ready as soon as it knows a member, but it logs that only at the end of its round.
-        eventually(lambda: "cluster joined" in new.mirror.log.read_text(), 10, "the new node logs that it has joined")
+        wait_until("the new node logs that it has joined", lambda: "cluster joined" in new.mirror.log.read_text())
 
 
 def test_mirror_listens_only_on_loopback_and_its_address(hosts: tuple[Host, Host]) -> None:
@@ -115,7 +115,7 @@ def test_mirror_listens_only_on_loopback_and_its_address(hosts: tuple[Host, Host
     _, new = hosts
     run("ip", "-n", new.namespace.name, "address", "add", f"{PUBLIC}/24", "dev", "eth0")
     new.start()
-    eventually(lambda: "serving on" in new.mirror.log.read_text(), 60, "the mirror serves")
+    wait_until("the mirror serves", lambda: "serving on" in new.mirror.log.read_text(), timeout_s=60)
     listed = subprocess.check_output(["ip", "netns", "exec", new.namespace.name, "ss", "-Hlnt"], text=True)
     assert {line.split()[3] for line in listed.splitlines()} == {
         *(f"{host}:{port}" for host in ("127.0.0.1", NEW) for port in (REGISTRY_PORT, METRICS_PORT)),
@@ -135,7 +135,7 @@ def test_taken_port(hosts: tuple[Host, Host], host: str, port: int, value: str) 
         other = socket.create_server((host, port))
     with other:
         new.start()
-        eventually(lambda: not new.mirror.is_running(), 60, "the mirror ends")
+        wait_until("the mirror ends", lambda: not new.mirror.is_running(), timeout_s=60)
         words = ["doctor", "--json", f"--nodes={NEW}:{REGISTRY_PORT}", f"--gossip-port={GOSSIP_PORT}"]
         command = [*inside(old.namespace, old.hosts), sys.executable, "-m", "app", *words]
         (node,) = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)["nodes"]

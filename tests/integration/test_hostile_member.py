@@ -14,7 +14,7 @@ from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.process import Process
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration import hostile_member
 
 _PORT = 5999
@@ -50,7 +50,11 @@ def announce(lab: Lab, images: dict[str, Image]) -> None:
         lab.upstream.push(image, name, "v1")
         lab.nodes["n1"].pull(f"{name}:v1")
     digests = [digest for image in images.values() for digest in image.digests]
-    eventually(lambda: all("n1" in lab.nodes["n2"].rykte.holders(each) for each in digests), 60, "n2 knows the holder")
+    wait_until(
+        "n2 knows the holder",
+        lambda: all("n1" in lab.nodes["n2"].rykte.holders(each) for each in digests),
+        timeout_s=60,
+    )
 
 
 def lie(lab: Lab, responses: dict[str, tuple[str, bytes]]) -> None:
@@ -62,7 +66,7 @@ def lie(lab: Lab, responses: dict[str, tuple[str, bytes]]) -> None:
         plan[pattern] = media_type, str(file)
     (lab.directory / "lies.json").write_text(json.dumps(plan))
     namespace = lab.nodes["n1"].namespace
-    eventually(lambda: namespace.connect(_PORT).close() is None, 60, "the hostile program listens")
+    wait_until("the hostile program listens", lambda: namespace.connect(_PORT).close() is None, timeout_s=60)
     namespace.redirect(REGISTRY_PORT, _PORT)
     time.sleep(Peers.max_idle_s + 0.5)  # until n2 no longer uses its connections to the real mirror
 
@@ -91,7 +95,7 @@ def test_a_member_cannot_change_an_image_that_is_pulled_by_digest(shared_lab: La
         victim.pull(f"{name}@{image.digest}")
         assert not victim.has_file(_FOREIGN.layers[0].digest), name
         assert victim.has_whole(image), name
-        eventually(lambda image=image: f"manifests/{image.digest}" in liar.tail(1000), 10, "the member was asked")
+        wait_until("the member was asked", lambda image=image: f"manifests/{image.digest}" in liar.tail(1000))
     # The member's responses count as genuine, so only the verification has stopped the others.
     downloaded = [each.path for each in shared_lab.upstream.requests()[earlier:] if each.method == "GET"]
     assert not any(images["truth"].digest in path for path in downloaded)

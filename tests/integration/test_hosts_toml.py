@@ -13,7 +13,7 @@ from app.hosts.mirrors import Mirrors, parse_mirror
 from app.hosts.registries import Registry
 from lab.nodes.containerd import Release
 from lab.nodes.rykte import COMMAND
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.containerd import LocalContainerd
 
 _PULL_S = 30.0
@@ -215,10 +215,14 @@ def test_a_directory_that_is_added_later_gets_the_mirror(
             assert watching.stdout.readline() == f"unchanged {tmp_path}/_default\n"
             # wait for the end of the first run, because a change during it would be noticed only after a minute
             children = Path(f"/proc/{watching.pid}/task/{watching.pid}/children")
-            eventually(lambda: not children.read_text(), 10, "the first run has ended")
+            wait_until("the first run has ended", lambda: not children.read_text())
             file.parent.mkdir()
             file.write_text(f'server = "{hosts.url("registry")}"\n[host."{hosts.url("cache")}"]\n')
-            eventually(lambda: hosts.url("mirror") in file.read_text(), 80, "the mirror is in the new directory's file")
+            wait_until(
+                "the mirror is in the new directory's file",
+                lambda: hosts.url("mirror") in file.read_text(),
+                timeout_s=80,
+            )
         finally:
             watching.terminate()
         assert watching.wait(10) == 0

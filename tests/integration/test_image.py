@@ -17,7 +17,7 @@ from lab.nodes.image import MEBIBYTE
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 pytestmark = pytest.mark.timeout(900)  # for the first build on a busy machine
 
@@ -150,13 +150,17 @@ def test_serves(node: Node, container: _Container, tmp_path: Path) -> None:
     environment = [word for each in variables.items() for word in ("--env", "=".join(each))]
     mounts = (*_mount(containerd.socket.parent, "/run/containerd", "ro"), *_mount(containerd.content, "/content", "ro"))
     container.start("rykte", "serve", options=(*environment, *mounts, *_with_agent(tmp_path)))
-    eventually(lambda: _status(node, METRICS_PORT, "/readyz") == 200, 30, f"it is ready; its log: {container.log()}")
+    wait_until_equal(
+        f"it is ready; its log: {container.log()}", lambda: _status(node, METRICS_PORT, "/readyz"), 200, timeout_s=30
+    )
     assert _status(node, METRICS_PORT, "/livez") == 200
     assert _status(node, REGISTRY_PORT, "/v2/") == 200
     manifest = "/v2/rykte/manifests/built?ns=registry.test"
-    eventually(lambda: _status(node, REGISTRY_PORT, manifest) == 200, 30, "it has listed containerd's content")
+    wait_until_equal(
+        "it has listed containerd's content", lambda: _status(node, REGISTRY_PORT, manifest), 200, timeout_s=30
+    )
     container.execute(*_documented_command_for_stacks())
-    eventually(lambda: "_send_heartbeats" in container.log(), 30, "it has logged its stacks")
+    wait_until("it has logged its stacks", lambda: "_send_heartbeats" in container.log(), timeout_s=30)
     container.terminate()
     assert container.exit_code() == 0, container.log()
     assert "Traceback" not in container.log()
@@ -181,7 +185,9 @@ def test_the_watcher_ignores_an_agent(node: Node, tmp_path: Path) -> None:
     options = *_mount(certs, "/certs", "rw"), *_with_agent(tmp_path)
     with closing(_Container(node, "0:0", tmp_path)) as container:
         container.start("rykte", "mirror", "add", *words, options=options)
-        eventually(lambda: "/certs/docker.io" in container.log() or "agent" in container.log(), 30, "it has run")
+        wait_until(
+            "it has run", lambda: "/certs/docker.io" in container.log() or "agent" in container.log(), timeout_s=30
+        )
         container.terminate()
         assert container.exit_code() == 0, container.log()
     assert (certs / "docker.io/hosts.toml").exists()

@@ -19,7 +19,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 
 @pytest.fixture
@@ -37,10 +37,10 @@ def pulled(lab: Lab, seed: str) -> tuple[Image, str, Path]:
     lab.upstream.push(image, repository, "v1")
     node.pull(f"{repository}:v1")
     wait_until_told(lab, node, image, held=True)
-    eventually(
-        lambda: all(node.name in each.rykte.holders(f"{NAME}/{repository}:v1") for each in lab.nodes.values()),
-        30,
+    wait_until(
         "all know the tag",
+        lambda: all(node.name in each.rykte.holders(f"{NAME}/{repository}:v1") for each in lab.nodes.values()),
+        timeout_s=30,
     )
     return image, f"{repository}:v1", node.containerd.blob(image.layers[1].digest)
 
@@ -49,10 +49,10 @@ def wait_until_told(lab: Lab, node: Node, image: Image, *, held: bool) -> None:
     """Wait until all other mirrors see `node` as a holder of the large layer, or until none does."""
     others = [other for other in lab.nodes.values() if other is not node]
     digest = image.layers[1].digest
-    eventually(
-        lambda: all((node.name in other.rykte.holders(digest)) is held for other in others),
-        90,
+    wait_until(
         f"the others know that {node.name} {'has' if held else 'has not'} {digest}",
+        lambda: all((node.name in other.rykte.holders(digest)) is held for other in others),
+        timeout_s=90,
     )
 
 
@@ -84,7 +84,7 @@ def trusted(lab: Lab, seed: str) -> tuple[Image, str, Path]:
         hashed = node.rykte.sample("rykte_verified_bytes_total", source="local") - before
         return (image, name, path) if hashed < image.layers[1].size else None
 
-    found = eventually(served_without_hashing, 30, "a layer is not hashed again")
+    found = wait_until("a layer is not hashed again", served_without_hashing, timeout_s=30)
     assert found is not None
     return found
 
@@ -95,7 +95,7 @@ def pull_and_notice(lab: Lab, image: Image, name: str) -> None:
     second.pull(name)
     assert second.has_whole(image)
     second.remove(name)
-    eventually(lambda: damaged(first) == 1, 40, "the mirror knows of the damage")
+    wait_until_equal("the mirror knows of the damage", lambda: damaged(first), 1, timeout_s=40)
 
 
 def test_downloaded_content_is_not_hashed_again(lab: Lab):
@@ -147,12 +147,12 @@ def test_a_byte_changes_without_a_trace(lab: Lab):
         assert "unexpected commit digest" in outcome.message
         return True
 
-    eventually(has_failed_or_is_noticed, 40, "the second node has asked for the layer")
-    eventually(lambda: damaged(first) > before, 30, "the holder knows of the damage")
+    wait_until("the second node has asked for the layer", has_failed_or_is_noticed, timeout_s=40)
+    wait_until("the holder knows of the damage", lambda: damaged(first) > before, timeout_s=30)
     third.pull(name)
     assert third.has_whole(image)
     first.remove(name)
-    eventually(lambda: damaged(first) == before, 30, "the layer is deleted")
+    wait_until("the layer is deleted", lambda: damaged(first) == before, timeout_s=30)
 
 
 def test_a_layer_that_is_damaged_before_the_mirror_starts(lab: Lab):

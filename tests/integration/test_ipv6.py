@@ -9,7 +9,7 @@ import requests
 from gossip.wire.keyring import ClusterKey
 from lab.images import build_image, write_layout
 from lab.loopback.mirrors import LoopbackNode
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.gossip.wire.encryption import SECRETS
 
 NAME = "registry.example/team/app:1.0"
@@ -37,10 +37,12 @@ def test_two_nodes(tmp_path: Path, closed: bool) -> None:
             node = make_node(number, tmp_path, keys if closed else None)
             node.start(nodes[0] if nodes else None)
             nodes.append(node)
-            eventually(node.is_ready, 20, f"{node.name} is ready")
+            wait_until(f"{node.name} is ready", node.is_ready, timeout_s=20)
         for node in nodes:
-            eventually(lambda node=node: node.nodes_alive() == {"node-1", "node-2"}, 20, f"{node.name} has both")
-        eventually(lambda: nodes[1].knows_holders(NAME), 20, "the second knows who holds the image")
+            wait_until(
+                f"{node.name} has both", lambda node=node: node.nodes_alive() == {"node-1", "node-2"}, timeout_s=20
+            )
+        wait_until("the second knows who holds the image", lambda: nodes[1].knows_holders(NAME), timeout_s=20)
         url = f"{nodes[1].registry}/v2/team/app/manifests/1.0?ns=registry.example"
         headers = {"Authorization": nodes[1].token}
         assert requests.get(url, headers=headers, timeout=10).content == IMAGE.manifest.content
@@ -49,7 +51,7 @@ def test_two_nodes(tmp_path: Path, closed: bool) -> None:
             write_layout(sender.layout, {f"registry.example/{sender.name}:1": build_image([sender.name.encode()])})
             # changes of a filter are sent by datagrams only
             arrived = partial(receiver.sample, 'rykte_directory_deltas_total{direction="received"}')
-            eventually(arrived, 20, f"{receiver.name} has got a datagram of {sender.name}")
+            wait_until(f"{receiver.name} has got a datagram of {sender.name}", arrived, timeout_s=20)
         assert [node.sample("rykte_gossip_refused_total") for node in nodes] == [0, 0]
     finally:
         for node in nodes:

@@ -17,7 +17,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.test_doctor import wait_for_faults
 from tests.integration.test_tags import wait_until_known
 
@@ -68,11 +68,13 @@ def _files(node: Node, image: Image) -> list[bool]:
 
 
 def _wait_for_status(node: Node, **wanted: int) -> None:
-    eventually(lambda: wanted.items() <= node.rykte.api("status")["store"].items(), 10, f"the status has {wanted}")
+    wait_until(f"the status has {wanted}", lambda: wanted.items() <= node.rykte.api("status")["store"].items())
 
 
 def _wait_for_faults(node: Node, *checks: str) -> None:
-    eventually(lambda: tuple(each["name"] for each in node.rykte.diagnose()["findings"]) == checks, 30, str(checks))
+    wait_until(
+        str(checks), lambda: tuple(each["name"] for each in node.rykte.diagnose()["findings"]) == checks, timeout_s=30
+    )
 
 
 def test_pull_from_a_node_that_discards(lab: Lab):
@@ -84,7 +86,7 @@ def test_pull_from_a_node_that_discards(lab: Lab):
     _wait_for_status(n1, kept_bytes=size, incomplete_images=0)
     _pull_from(lab, n1, n2, "kept", image)
     n1.remove("kept:v1")
-    eventually(lambda: not any(_files(n1, image)), 10, "no blob is left")
+    wait_until("no blob is left", lambda: not any(_files(n1, image)))
     _wait_for_status(n1, kept_bytes=0)
 
     lab.upstream.process.stop()
@@ -134,14 +136,14 @@ def test_small_disk(lab: Lab):
     assert node.has_whole(first)
     _pull(node, "b")
     assert _files(node, first) == [True, True, False]
-    eventually(lambda: _files(node, second) == [True, True, False], 10, "the new layer is dropped too")
+    wait_until_equal("the new layer is dropped too", lambda: _files(node, second), [True, True, False])
     node.remove("b:v1")
 
     third = _push(lab, "c", Image.of("c", 10 * MEBIBYTE))
     _pull(node, "c")
     assert node.has_whole(third)
     (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 10 * MEBIBYTE))
-    eventually(lambda: _files(node, third) == [True, True, False], 10, "the layer makes way for the file")
+    wait_until_equal("the layer makes way for the file", lambda: _files(node, third), [True, True, False])
     (disk / "filler").unlink()
     _wait_for_status(node, kept_bytes=0, dropped_layers=2)
     _wait_for_faults(node, "layers-dropped")
@@ -156,10 +158,10 @@ def test_cancelled_pull(lab: Lab):
     image = _push(lab, "cancelled")
     with lab.upstream.refusing(node.namespace, 60, image.layers[-1].digest, kind="wait"):
         pull = node.start_pull("cancelled:v1")
-        eventually(lambda: node.rykte.api("status")["store"]["kept_bytes"], 10, "a layer is kept")
+        wait_until("a layer is kept", lambda: node.rykte.api("status")["store"]["kept_bytes"])
         pull.cancel()
         assert not pull.outcome().ok
-    eventually(lambda: node.collect_garbage() or not any(_files(node, image)), 10, "no blob is left")
+    wait_until("no blob is left", lambda: node.collect_garbage() or not any(_files(node, image)))
 
 
 def test_mirror_starts_during_a_pull(lab: Lab):
@@ -169,9 +171,9 @@ def test_mirror_starts_during_a_pull(lab: Lab):
     node.rykte.stop()
     with lab.upstream.refusing(node.namespace, 60, image.layers[-1].digest, kind="wait"):
         pull = node.start_pull("running:v1")
-        eventually(lambda: node.has_file(image.layers[0].digest), 10, "the first layer is there")
+        wait_until("the first layer is there", lambda: node.has_file(image.layers[0].digest))
         lab.start_mirrors()
-        eventually(lambda: node.rykte.api("status")["store"]["kept_bytes"], 10, "it is kept")
+        wait_until("it is kept", lambda: node.rykte.api("status")["store"]["kept_bytes"])
     node.finish_pull(pull)  # it may have failed, since the registry has closed the connection
     _pull(node, "running")
     assert node.has_whole(image)
@@ -227,7 +229,7 @@ def test_turned_off(lab: Lab):
     node.rykte.options = ("--keep-layers", "false")
     try:
         lab.start_mirrors()
-        eventually(lambda: _files(node, before) == [True, True, False, False, False], 10, "only the layers are deleted")
+        wait_until_equal("only the layers are deleted", lambda: _files(node, before), [True, True, False, False, False])
         _pull(node, "after")
         assert _files(node, after) == [True, True, False, False, False]
         _wait_for_status(node, kept_bytes=0, incomplete_images=2)

@@ -15,7 +15,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.runname import RunName
 from lab.nodes.upstream import PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 # A process with a lab. It prints a line when the lab runs, and then waits. It handles SIGINT itself, because a shell
 # ignores it for background processes.
@@ -112,7 +112,9 @@ def test_remove(lab: Lab):
     node.remove("harness/remove:v1")
     with pytest.raises(RuntimeError, match="no image"):
         node.points_to("harness/remove:v1")
-    eventually(lambda: not any(map(node.has_file, image.digests)), 30, "garbage collection has taken all files")
+    wait_until(
+        "garbage collection has taken all files", lambda: not any(map(node.has_file, image.digests)), timeout_s=30
+    )
 
 
 def test_upstream_stopped(lab: Lab):
@@ -146,7 +148,7 @@ def test_slow_link(lab: Lab):
     try:
         call = lab.nodes["n1"].start_pull("harness/slow:v1")
         first = lab.upstream.namespace.sent_bytes()
-        eventually(lambda: lab.upstream.namespace.sent_bytes() > first + MEBIBYTE, 10, "the layer is on its way")
+        wait_until("the layer is on its way", lambda: lab.upstream.namespace.sent_bytes() > first + MEBIBYTE)
         assert not lab.nodes["n1"].has_file(image.layers[0].digest)
         assert not call.is_done()
         lab.upstream.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
@@ -190,7 +192,7 @@ def test_killed(owner: subprocess.Popen[str]):
     name = run_of(owner)
     owner.kill()
     owner.wait()
-    eventually(lambda: leftovers.processes_of(name) == [], 10, "the programs of the killed run are gone")
+    wait_until_equal("the programs of the killed run are gone", lambda: leftovers.processes_of(name), [])
     leftovers.sweep()  # does nothing if another lab has just cleaned up
     assert leftovers.remains(name) == {}
 

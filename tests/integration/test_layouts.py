@@ -24,7 +24,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration import impostor
 
 #: The registry with TLS, and the same registry at a port at which it also demands a client certificate.
@@ -133,7 +133,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
             )
             stack.callback(registry.kill)
             registry.start()
-            eventually(partial(lab.upstream.listens, port), 30, "the registry listens")
+            wait_until("the registry listens", partial(lab.upstream.listens, port), timeout_s=30)
         lab.start_containerds()
         yield lab
 
@@ -162,7 +162,9 @@ class Scene:
         process = Process([sys.executable, *arguments], self.node.namespace, self._lab.directory / "hosts", self._log)
         stack.callback(process.kill)
         process.start()
-        eventually(lambda: not self.node.namespace.connect(REGISTRY_PORT).close(), 30, "the mirror's port is open")
+        wait_until(
+            "the mirror's port is open", lambda: not self.node.namespace.connect(REGISTRY_PORT).close(), timeout_s=30
+        )
 
     def clear(self) -> None:
         for directory in (self.certs, self.certs.with_name("later.d"), self._unseen):

@@ -10,7 +10,7 @@ from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.scripted import ScriptedRegistry, attempt, chart_lab, hold, install, listed
 
 
@@ -32,8 +32,8 @@ def hold_without_layers(lab: Lab, name: str, image: Image) -> None:
 def fail_first_attempt(node: Node, name: str, image: Image) -> None:
     """Let an attempt fail, and wait for what happens during the kubelet's back-off."""
     assert "missing blob" in attempt(node, name).message
-    eventually(lambda: listed(node, name), 30, "the failed pull is listed")
-    eventually(lambda: not node.has_file(image.digest), 30, "containerd has deleted the manifest")
+    wait_until("the failed pull is listed", lambda: listed(node, name), timeout_s=30)
+    wait_until("containerd has deleted the manifest", lambda: not node.has_file(image.digest), timeout_s=30)
 
 
 @pytest.mark.parametrize("by_tag", [False, True])

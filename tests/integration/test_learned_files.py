@@ -10,7 +10,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.scripted import HOST, UNTRUSTED, ScriptedRegistry, at_once, attempt, chart_lab, move_tag
 
 #: The kubelet's pause after the first failed attempt of a pull.
@@ -37,7 +37,7 @@ def test_from_install_to_uninstall(lab: Lab) -> None:
     routes = node.rykte.watch_hosts.log.with_name("exchange") / "routes.json"
 
     def wait_for_file(registry: ScriptedRegistry) -> None:
-        eventually(lambda: registry.name in routes.read_text(), 30, f"{registry.name} has its file")
+        wait_until(f"{registry.name} has its file", lambda: registry.name in routes.read_text(), timeout_s=30)
 
     with ScriptedRegistry(lab) as used, ScriptedRegistry(lab) as new:
         assert attempt(node, used.push("earlier")[0]).ok
@@ -58,7 +58,7 @@ def test_from_install_to_uninstall(lab: Lab) -> None:
 
     (certs / "_default/hosts.toml").write_text('header.X-Team = "web"\n[host]\n')
     learned = certs / used.name / "hosts.toml"
-    eventually(lambda: "X-Team" in learned.read_text(), 90, "the learned file follows _default")
+    wait_until("the learned file follows _default", lambda: "X-Team" in learned.read_text(), timeout_s=90)
     node.rykte.watch_hosts.stop()
     assert (certs / "_default/hosts.toml").read_text() == 'header.X-Team = "web"\n[host]\n'
     assert [str(path.relative_to(certs)) for path in certs.rglob("*")] == ["_default", "_default/hosts.toml"]
@@ -91,7 +91,9 @@ def test_a_registry_that_has_never_worked(lab: Lab) -> None:
         assert directories(node) == {"_default"}
 
         assert attempt(node, f"{registry.name}/private:main").ok
-        eventually(lambda: directories(node) == {"_default", registry.name}, 30, "only the mended one has a file")
+        wait_until(
+            "only the mended one has a file", lambda: directories(node) == {"_default", registry.name}, timeout_s=30
+        )
 
 
 def test_a_watch_that_ends(lab: Lab) -> None:
@@ -103,12 +105,12 @@ def test_a_watch_that_ends(lab: Lab) -> None:
     node.rykte.start_watch_hosts("--strict-registry", "strict.test")
     lab.start_mirrors(node.name)
     expected = {"_default", "strict.test", used.name}
-    eventually(lambda: directories(node) == expected, 30, "all registries have their files")
+    wait_until("all registries have their files", lambda: directories(node) == expected, timeout_s=30)
     watch.kill()
     assert directories(node) == expected
 
     watch.log.unlink()
     watch.start()
-    eventually(lambda: f"certs.d/{used.name}" in watch.tail(), 30, "the next watch has run")
+    wait_until("the next watch has run", lambda: f"certs.d/{used.name}" in watch.tail(), timeout_s=30)
     watch.stop(timeout_s=60)
     assert directories(node) == set()

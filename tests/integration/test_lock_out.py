@@ -20,7 +20,7 @@ from lab.nodes.node import Node
 from lab.nodes.process import inside
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.test_credential import change_keys
 from tests.integration.test_tags import push, wait_until_served
 
@@ -76,7 +76,7 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     hostile.pull("team/planted:main")
     layer, stolen_token = f"/v2/team/app/blobs/{image.layers[0].digest}?ns={NAME}", hostile.rykte.token
     old, new, own = cluster.key_file.read_text().strip(), new_key(), new_key()
-    eventually(lambda: second.rykte.registry("HEAD", PLANTED).status == 200, 10, "a member can resolve a tag")
+    wait_until_equal("a member can resolve a tag", lambda: second.rykte.registry("HEAD", PLANTED).status, 200)
     wait_until_served(second, first, "team/app:main", *image.digests)
     assert 200 in statuses(hostile, first, layer, [old])
 
@@ -105,7 +105,9 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
 
     assert first.rykte.agent is not None or first.rykte.api("status")["gossip"]["keys"] == 1
     assert serf(cluster, "join", first.namespace.address).returncode != 0
-    eventually(lambda: second.rykte.alive_members() == {"n1", "n2"}, 30, "only the honest nodes are members")
+    wait_until_equal(
+        "only the honest nodes are members", lambda: second.rykte.alive_members(), {"n1", "n2"}, timeout_s=30
+    )
     wait_until_served(second, first, "team/app:main", *image.digests)
     cluster.pull_from_peers(second, f"team/app@{image.digest}")
 
@@ -114,8 +116,10 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     hostile.rykte.agent.start(cluster.key_file)  # as if an agent had told it the new gossip key
     known.add(read_gossip_keys(cluster.key_file)[0].text())
     refusals = second.rykte.process.log.read_text().count("can't prove")
-    eventually(hostile.rykte.agent.answers, 20, "the agent answers")
+    wait_until("the agent answers", hostile.rykte.agent.answers, timeout_s=20)
     hostile.rykte.process.start()
-    eventually(lambda: second.rykte.process.log.read_text().count("can't prove") > refusals, 30, "it is asked again")
+    wait_until(
+        "it is asked again", lambda: second.rykte.process.log.read_text().count("can't prove") > refusals, timeout_s=30
+    )
     assert statuses(hostile, first, layer, known) == {401}
     assert second.rykte.registry("HEAD", PLANTED).status == 404

@@ -8,7 +8,7 @@ from lab.images import TestImage, build_image, tar_layer, write_archive
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 _WEB = "shop/web:1"
 
@@ -41,24 +41,24 @@ def test_a_base_layer_from_another_archive(shared_lab: Lab, tmp_path: Path) -> N
         node.rykte.options = ("--immutable-tags", ".")
         node.rykte.start_watch_hosts("--no-upstream")
     shared_lab.start_mirrors()
-    eventually(lambda: runner.rykte.holders(f"{NAME}/{_WEB}"), 10, "the runner knows the image")
+    wait_until("the runner knows the image", lambda: runner.rykte.holders(f"{NAME}/{_WEB}"))
     runner.pull(_WEB)
     assert not runner.has_file(base_digest)
     assert (_warnings(runner), _lost_names(late)) == ([], [])
 
     importer.remove(_WEB)
     importer.collect_garbage()
-    eventually(partial(_warnings, runner), 10, "the doctor warns")
+    wait_until("the doctor warns", partial(_warnings, runner))
     assert _warnings(runner) == [f"no node offers some layer of {NAME}/{_WEB}"]
-    eventually(lambda: _lost_names(late) == [f"{NAME}/{_WEB}"], 10, "the image is listed as lost")
+    wait_until("the image is listed as lost", lambda: _lost_names(late) == [f"{NAME}/{_WEB}"])
 
     # The finding's fix makes the runner a holder, which alone can serve the image.
     _import(importer, _WEB, web, tmp_path)
-    eventually(lambda: not _warnings(runner), 10, "the warning ends")
+    wait_until("the warning ends", lambda: not _warnings(runner))
     runner.containerd.ctr("content", "fetch", "--hosts-dir", str(runner.containerd.certs), f"{NAME}/{_WEB}")
     importer.remove(_WEB)
     for node in (importer, runner):
         node.collect_garbage()
     assert runner.has_intact(base_digest)
-    eventually(lambda: late.rykte.registry("HEAD", f"shop/web/blobs/{base_digest}").status == 200, 10, "it is found")
+    wait_until_equal("it is found", lambda: late.rykte.registry("HEAD", f"shop/web/blobs/{base_digest}").status, 200)
     late.pull(_WEB)

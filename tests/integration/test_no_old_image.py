@@ -15,7 +15,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.scripted import (
     GUEST,
     HOST,
@@ -82,7 +82,7 @@ def test_checks_that_always_fail(shared_lab: Lab) -> None:
             registry.login_faults[GUEST] = 503
             attempt(node, name, "")
             is_down = lambda: node.rykte.api("status")["registries"].get(registry.name) == "down"  # noqa: E731
-            eventually(is_down, 60, "the checks prove an outage")
+            wait_until("the checks prove an outage", is_down, timeout_s=60)
             assert words[attempt(node, name).image_id] == "new", case
 
     at_once(play, list(product(("private", f"private-{STALE}"), (True, False))))

@@ -15,7 +15,7 @@ from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
 from lab.images import TestBlob, build_image, build_index, build_manifest, write_archive
 from lab.nodes.containerd import Release
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.contracts.content_store import TIMEOUT_S, RecordingWatcher
 from tests.integration.containerd import LocalContainerd, encode
 
@@ -110,7 +110,7 @@ def test_odd_images(release: Release, tmp_path: Path, when: str) -> None:
         if when == "before the store":
             store.start(watcher)
         watcher.wait(lambda: watcher.tags() == oddities.served and watcher.digests() == oddities.content)
-        eventually(lambda: store.problem is None, TIMEOUT_S, "the store has no problem")
+        wait_until("the store has no problem", lambda: store.problem is None, timeout_s=TIMEOUT_S)
         assert {found.name: found.target.digest for found in store.inventory.images()} == oddities.served
         for name, digest in oddities.served.items():
             assert store.resolve(parse_image_name(name)).target.digest == digest

@@ -10,7 +10,7 @@ from app.cli import cli
 from lab.images import build_image, tar_layer
 from lab.nodes.process import inside
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_access import Machine, Net, net
 
 __all__ = ["net"]
@@ -34,7 +34,9 @@ class Mirrors:
         )
         net.start(self.holder, self.other)
         for reference in (FIXED, *(blob for name in (FIXED, MOVING) for blob in IMAGES[name].blobs)):
-            eventually(lambda each=reference: self.other.holders(str(each)), 60, f"other knows who has {reference}")
+            wait_until(
+                f"other knows who has {reference}", lambda each=reference: self.other.holders(str(each)), timeout_s=60
+            )
         self.password = CliRunner().invoke(cli, ["token", "--key-file", str(keys)]).stdout.strip()
 
     def run(self, machine: Machine, *command: str | Path) -> subprocess.CompletedProcess[str]:

@@ -15,7 +15,7 @@ from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN, NAME, PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.front_door import HOLD
 from tests.integration.test_tags import behind_front_door, wait_until_served
 
@@ -73,7 +73,9 @@ def assert_replicas_get(lab: Lab, reference: str, new: Image, slow_reference: st
     with behind_front_door(lab) as set_plan:
         set_plan({layer.digest: HOLD for layer in slow.layers})
         calls = [node.start_pull(slow_reference, login=LOGIN)]
-        eventually(lambda: "layer-" in node.containerd.ctr("content", "active"), 20, "the layers are requested")
+        wait_until(
+            "the layers are requested", lambda: "layer-" in node.containerd.ctr("content", "active"), timeout_s=20
+        )
         # The second replica begins when the first one has waited long enough to pass for an earlier attempt.
         for pause_s in (MIN_RETRY_DELAY_S + 1, 1):
             calls.append(node.start_pull(reference, login=LOGIN))
@@ -83,7 +85,7 @@ def assert_replicas_get(lab: Lab, reference: str, new: Image, slow_reference: st
         images = [call.outcome().image_id for call in calls]
     assert has_waited, "the first replica must wait, or the test shows nothing"
     assert images == [slow.config.digest, new.config.digest, new.config.digest]
-    eventually(lambda: not node.rykte.api("pulls")["running"], 20, "no pull is listed as running")
+    wait_until("no pull is listed as running", lambda: not node.rykte.api("pulls")["running"], timeout_s=20)
     assert (failed_meanwhile, listed_as_failed()) == ([], [])
     assert node.rykte.sample("rykte_pulls_total", outcome="failed") == counted
 
@@ -135,7 +137,9 @@ def busy(lab: Lab, nodes: Sequence[Node]) -> Iterator[None]:
     with ThreadPoolExecutor(max_workers=64) as pool:
         starter = pool.submit(keep_starting)
         try:
-            eventually(lambda: all(node.rykte.api("pulls")["running"] for node in nodes), 20, "the nodes are busy")
+            wait_until(
+                "the nodes are busy", lambda: all(node.rykte.api("pulls")["running"] for node in nodes), timeout_s=20
+            )
             yield
         finally:
             has_ended.set()

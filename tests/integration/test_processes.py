@@ -12,7 +12,7 @@ from lab.loopback.client import pull
 from lab.loopback.engines import fresh_host
 from lab.loopback.mirrors import LoopbackNode
 from lab.loopback.serf_agent import SerfAgent
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 IMAGE = "registry.test/team/app:1.0"
 GOSSIP_PORT = 7946
@@ -41,7 +41,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
             for node in nodes:
                 node.start(None if node is nodes[0] else nodes[0])
             for node in nodes:
-                eventually(node.is_ready, 20, f"{node.name} is ready")
+                wait_until(f"{node.name} is ready", node.is_ready, timeout_s=20)
             agent.ask("join", f"{nodes[0].host}:{nodes[0].gossip_port}")
             yield Cluster(agent, nodes)
         finally:
@@ -53,13 +53,13 @@ def test_one_cluster_with_a_stock_agent(cluster: Cluster):
     """The nodes and the agent see each other. A pull between nodes works. The agent lists a stopped node as `left`."""
     names = {node.name for node in cluster.nodes}
     everybody = dict.fromkeys({*names, "agent"}, "alive")
-    eventually(lambda: cluster.statuses() == everybody, 20, "the agent sees all nodes alive")
+    wait_until("the agent sees all nodes alive", lambda: cluster.statuses() == everybody, timeout_s=20)
     for node in cluster.nodes:
-        eventually(partial(sees, node, {*names, "agent"}), 20, f"{node.name} sees the agent")
-    eventually(partial(cluster.nodes[1].knows_holders, IMAGE), 10, "node-2 knows who has the image")
+        wait_until(f"{node.name} sees the agent", partial(sees, node, {*names, "agent"}), timeout_s=20)
+    wait_until("node-2 knows who has the image", partial(cluster.nodes[1].knows_holders, IMAGE))
     assert sum(content.size for content in pull(cluster.nodes[1].registry, IMAGE)) > 7000
     cluster.nodes[2].stop()
-    eventually(lambda: cluster.statuses()["node-3"] == "left", 10, "the agent shows node-3 as left")
+    wait_until_equal("the agent shows node-3 as left", lambda: cluster.statuses()["node-3"], "left")
     assert cluster.statuses() == {**everybody, "node-3": "left"}
 
 

@@ -15,7 +15,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME, Request
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.test_tags import wait_until_served
 
 
@@ -59,7 +59,7 @@ def test_peers_serve_while_upstream_is_stopped(lab: Lab):
     assert second.has_whole(image)
     assert third.has_whole(image)
     assert second.points_to("team/peers:v1") == image.digest
-    eventually(lambda: served_by_peers(second) > 0 and served_by_peers(third) > 0, 10, "the hits are counted")
+    wait_until("the hits are counted", lambda: served_by_peers(second) > 0 and served_by_peers(third) > 0)
 
 
 def test_peers_serve_ctr(lab: Lab):
@@ -81,17 +81,17 @@ def head(node: Node, repository: str, image: Image, reference: str) -> int:
 
 def wait_until_collected(node: Node, repository: str, image: Image, digest: str) -> None:
     """Wait until containerd's garbage collection has deleted the file. Then the mirror must not serve it."""
-    eventually(lambda: not node.has_file(digest), 30, f"garbage collection has taken {digest}")
-    eventually(lambda: head(node, repository, image, digest) == 404, 2, f"{digest} is not served any more")
+    wait_until(f"garbage collection has taken {digest}", lambda: not node.has_file(digest), timeout_s=30)
+    wait_until_equal(f"{digest} is not served any more", lambda: head(node, repository, image, digest), 404)
 
 
 def wait_until_told(lab: Lab, node: Node, reference: str, timeout_s: float, *, held: bool) -> None:
     """Wait until all other mirrors see `node` as a holder, or until none does."""
     others = [other for other in lab.nodes.values() if other is not node]
-    eventually(
-        lambda: all((node.name in other.rykte.holders(reference)) is held for other in others),
-        timeout_s,
+    wait_until(
         f"all other mirrors know that {node.name} {'has' if held else 'has not'} {reference}",
+        lambda: all((node.name in other.rykte.holders(reference)) is held for other in others),
+        timeout_s=timeout_s,
     )
 
 
@@ -111,7 +111,7 @@ def test_removed_image(lab: Lab):
         wait_until_told(lab, node, reference, 10, held=True)
     assert {head(node, "team/removed", image, reference) for reference in ("v1", *image.digests)} == {200}
     node.remove("team/removed:v1")
-    eventually(lambda: head(node, "team/removed", image, "v1") == 404, 2, "the tag is not served any more")
+    wait_until_equal("the tag is not served any more", lambda: head(node, "team/removed", image, "v1"), 404)
     for digest in image.digests:
         wait_until_collected(node, "team/removed", image, digest)
     for reference in (tag, *image.digests):
@@ -177,13 +177,13 @@ def test_serving_mirror_lost_mid_layer(lab: Lab, fault: Callable[[Node], None]):
 
     def pull() -> None:
         call = puller.start_pull(f"{repository}@{image.digest}", timeout_s=90)
-        lost = eventually(serving, 20, "a holder is serving the layer")
+        lost = wait_until("a holder is serving the layer", serving, timeout_s=20)
         (other,) = (holder for holder in holders if holder is not lost)
         assert not call.is_done()
         fault(lost)
         assert lost.namespace.sent_bytes() - before[lost] < size
         # Only now speed up the other holder. Otherwise it could send the rest before the lost one is missed.
-        eventually(lambda: failovers() > former, 20, "the lost holder is missed")
+        wait_until("the lost holder is missed", lambda: failovers() > former, timeout_s=20)
         other.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
         outcome = call.outcome()
         assert outcome.ok, outcome

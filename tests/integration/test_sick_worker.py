@@ -19,7 +19,7 @@ from lab.images import write_layout
 from lab.loopback import sick
 from lab.loopback.engines import fresh_host
 from lab.loopback.mirrors import LoopbackNode
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 Fault = Callable[[], None]
 TIMEOUT_S = 20
@@ -59,7 +59,7 @@ class Mirror:
             return b"doctor: found" in received
 
         os.set_blocking(reader, False)
-        eventually(has_read_the_finding, TIMEOUT_S, "the doctor has logged its finding")
+        wait_until("the doctor has logged its finding", has_read_the_finding, timeout_s=TIMEOUT_S)
 
         # A descriptor of our own, because the mirror's must go on blocking.
         filler = os.open(f"/proc/self/fd/{writer}", os.O_WRONLY | os.O_NONBLOCK)
@@ -90,7 +90,7 @@ class Mirror:
         def responds() -> bool:
             return requests.get(f"{self.node.registry}/v2/", timeout=2).ok
 
-        eventually(responds, TIMEOUT_S, "the mirror serves")
+        wait_until("the mirror serves", responds, timeout_s=TIMEOUT_S)
 
     @property
     def log(self) -> str:
@@ -128,7 +128,7 @@ def is_dead(pid: int) -> bool:
 
 
 def wait_until_dead(pid: int) -> None:
-    eventually(lambda: is_dead(pid), TIMEOUT_S, "the worker has ended")
+    wait_until("the worker has ended", lambda: is_dead(pid), timeout_s=TIMEOUT_S)
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def test_stall_is_logged_once(mirror: Mirror, fault: Fault) -> None:
 
     worker = mirror.plant(fault)
 
-    eventually(lambda: mirror.events(fault.__name__), TIMEOUT_S, "the stall is logged")
+    wait_until("the stall is logged", lambda: mirror.events(fault.__name__), timeout_s=TIMEOUT_S)
     mirror.wait_until_serving()
     assert len(mirror.events(fault.__name__)) == 1
     assert not is_dead(worker)
@@ -167,7 +167,7 @@ def test_stall_with_the_gil_blames_no_code(mirror: Mirror) -> None:
 
     mirror.plant(sick.stall_with_gil)
 
-    (event,) = eventually(lambda: mirror.events("the event loop"), TIMEOUT_S, "the stall is logged")
+    (event,) = wait_until("the stall is logged", lambda: mirror.events("the event loop"), timeout_s=TIMEOUT_S)
     assert "may not show the cause" in event
 
 
@@ -175,12 +175,12 @@ def test_sigusr1_logs_all_stacks_but_no_value(mirror: Mirror) -> None:
     """SIGUSR1 to the master logs threads, and greenlets from before and after `gc.freeze`. Equal stacks are counted."""
     mirror.start()
     worker = mirror.plant(sick.spawn_greenlets)
-    eventually(lambda: "greenlets are waiting" in mirror.log, TIMEOUT_S, "the greenlets have started")
+    wait_until("the greenlets have started", lambda: "greenlets are waiting" in mirror.log, timeout_s=TIMEOUT_S)
 
     mirror.master.send_signal(signal.SIGUSR1)
 
     for place in ("gossip.loop", "_send_heartbeats", "_wait_for_stop_or_restart"):
-        eventually(partial(mirror.events, place), TIMEOUT_S, f"a stack has {place}")
+        wait_until(f"a stack has {place}", partial(mirror.events, place), timeout_s=TIMEOUT_S)
     (waiting,) = mirror.events("wait_with_secret")
     assert f"({sick.WAITING_GREENLETS} times)" in waiting
     assert sick.SECRET not in mirror.log
@@ -231,7 +231,7 @@ def test_gunicorn_has_process_metrics_and_stacks(mirror: Mirror) -> None:
         assert mirror.node.sample(f"process_{name}") > 0
 
     mirror.plant(sick.stall_in_sleep)
-    eventually(lambda: mirror.events("stall_in_sleep"), TIMEOUT_S, "the stall is logged")
+    wait_until("the stall is logged", lambda: mirror.events("stall_in_sleep"), timeout_s=TIMEOUT_S)
     wait_until_dead(mirror.plant(sick.crash))
 
     assert " in crash\n" in mirror.log

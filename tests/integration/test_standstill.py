@@ -18,7 +18,7 @@ from lab.kubernetes.cgroups import delegate
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 
 pytestmark = pytest.mark.containerd("containerd-2")
 
@@ -74,7 +74,7 @@ def test_pulls_pass_a_frozen_mirror(lab: Lab):
         os.kill(master, signal.SIGCONT)
     for node, worker in workers.items():
         assert node.has_whole(image)
-        eventually(node.rykte.is_ready, 30, "a new worker serves")
+        wait_until("a new worker serves", node.rykte.is_ready, timeout_s=30)
         log = node.rykte.process.tail(100_000)
         assert f"(pid {worker}) was killed because it stood still" in log
         assert "out of memory" not in log
@@ -90,7 +90,7 @@ def test_the_doctor_reports_a_cpu_limit(lab: Lab):
 
     assert not is_reported()
     with limited(lab, node, "cpu", {"cpu.cfs_quota_us": ("2000", "-1"), "cpu.max": ("2000", "max")}):
-        eventually(is_reported, 60, "the doctor reports the limit")
+        wait_until("the doctor reports the limit", is_reported, timeout_s=60)
     assert worker_of(node) == worker
 
 
@@ -120,7 +120,7 @@ def evict(path: Path, *, but_the_end: bool) -> None:
             return not cached_pages(file.fileno())
 
         os.fsync(file.fileno())
-        eventually(is_evicted, 10, "the file has left the page cache")  # pages that are in use stay there
+        wait_until("the file has left the page cache", is_evicted)  # pages that are in use stay there
         if but_the_end:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
             os.pread(file.fileno(), 1, path.stat().st_size - 1)
@@ -147,7 +147,7 @@ def test_a_slow_disk(lab: Lab, in_hub: bool):
         disk_of(layer),
     )
     # Not GET: the kernel can keep the pages that sendfile has used, even after the connection has ended.
-    eventually(lambda: node.rykte.registry("HEAD", path).status == 200, 20, "the layer is verified")
+    wait_until_equal("the layer is verified", lambda: node.rykte.registry("HEAD", path).status, 200, timeout_s=20)
     evict(layer, but_the_end=in_hub)  # the mirror checks only the last byte of a slice
     limits = {
         "blkio.throttle.read_bps_device": (f"{disk} 8192", f"{disk} 0"),
@@ -156,10 +156,10 @@ def test_a_slow_disk(lab: Lab, in_hub: bool):
     with ThreadPoolExecutor(1) as pool:
         with limited(lab, node, "blkio", limits):
             answer = pool.submit(node.rykte.registry, "GET", path)
-            eventually(lambda: waiting_threads(worker), 20, "the worker waits for the disk")
+            wait_until("the worker waits for the disk", lambda: waiting_threads(worker), timeout_s=20)
             if in_hub:
                 time.sleep(WATCHDOG_TIMEOUT_S + 2)
-                eventually(lambda: worker in waiting_threads(worker), 10, "the hub still waits for the disk")
+                wait_until("the hub still waits for the disk", lambda: worker in waiting_threads(worker))
             else:
                 assert node.rykte.registry("HEAD", path).status == 200
             assert not answer.done()

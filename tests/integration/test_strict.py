@@ -11,7 +11,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import Rykte
 from lab.nodes.upstream import LOGIN, NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_tags import (
     behind_front_door,
     push,
@@ -142,7 +142,7 @@ def test_a_manifest_during_its_pull(shared_lab: Lab, nodes: Sequence[Node]) -> N
     try:
         call = nodes[0].start_pull(f"{PUBLIC}:pulled")
         served = partial(_is_served, rykte, f"{PUBLIC}/manifests/{image.digest}")
-        eventually(served, 10, "the manifest is served")
+        wait_until("the manifest is served", served)
         assert not _is_served(rykte, f"team/another/manifests/{image.digest}")
         assert not call.is_done()
     finally:

@@ -21,7 +21,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process
 from lab.nodes.upstream import LOGIN, NAME, PORT, Request
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration import front_door
 
 IMMUTABLE = "team/immutable"
@@ -71,7 +71,7 @@ def wait_until_known(at: Node, holder: Node, *references: str) -> None:
     """Wait until one node's mirror sees the other node as a holder."""
     for reference in references:
         known = partial(_is_known, at, holder, reference)
-        eventually(known, 10, f"{at.name} knows that {holder.name} has {reference}")
+        wait_until(f"{at.name} knows that {holder.name} has {reference}", known)
 
 
 def _is_known(at: Node, holder: Node, reference: str) -> bool:
@@ -88,7 +88,7 @@ def wait_until_served(at: Node, holder: Node, reference: str, *digests: str) -> 
         holders = at.rykte.api(f"explain?image={NAME}/{reference}")["holders"]
         return any(each["node"] == holder.name and each["confirmed"] for each in holders)
 
-    eventually(is_confirmed, 20, f"{holder.name} confirms {reference} to {at.name}")
+    wait_until(f"{holder.name} confirms {reference} to {at.name}", is_confirmed, timeout_s=20)
     wait_until_known(at, holder, *digests)
 
 
@@ -140,7 +140,7 @@ def behind_front_door(lab: Lab) -> Iterator[Callable[[Mapping[str, int | None]],
     server = Process(command, namespace, lab.directory / "hosts", lab.directory / "front-door.log")
     server.start()
     try:
-        eventually(partial(lab.upstream.listens, PORT + 1), 20, "the front door listens")
+        wait_until("the front door listens", partial(lab.upstream.listens, PORT + 1), timeout_s=20)
         namespace.redirect(PORT, PORT + 1)
         yield set_plan
     finally:
@@ -264,7 +264,7 @@ def test_a_pull_keeps_an_import(shared_lab: Lab, nodes: Sequence[Node], platform
     reference = f"{IMMUTABLE}:{platform}"
     pulled = push_for_two_platforms(shared_lab, IMMUTABLE, platform, platform)
     peer.pull_by_ctr(reference, "--platform", f"linux/{platform}")
-    eventually(partial(_has_confirmation, peer, str(pulled.digest)), 10, "the peer has saved the confirmation")
+    wait_until("the peer has saved the confirmation", partial(_has_confirmation, peer, str(pulled.digest)))
     imported = build_image([tar_layer({"data": reference.encode()})])
     importer.containerd.import_as_k3s(f"{NAME}/{reference}", imported)
     for at, holder in (importer, peer), (newcomer, peer), (newcomer, importer):
@@ -301,7 +301,7 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
             assert node.try_pull(f"team/{name}:latest").ok is works
             assert node.has_whole(images[name]) is works
         assert in_outage.outcome().image_id == images["token"].config.digest, in_outage.outcome()
-    eventually(lambda: puller.rykte.sample("rykte_outage_tags_total") > 0, 10, "the tag is counted")
+    wait_until("the tag is counted", lambda: puller.rykte.sample("rykte_outage_tags_total") > 0)
     lenient.rykte.stop()
 
 
@@ -328,7 +328,7 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
     nodes[3].containerd.ctr("images", "tag", f"{NAME}/team/differs:older", f"{NAME}/{reference}")
     for node in first, second:
         is_saved = partial(_has_confirmation, node, node.points_to(reference))
-        eventually(is_saved, 10, f"{node.name} has saved the confirmation")
+        wait_until(f"{node.name} has saved the confirmation", is_saved)
     start_anew(shared_lab, list(shared_lab.nodes))
     for holder in first, second, nodes[3]:
         wait_until_served(third, holder, reference)
@@ -360,7 +360,7 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> No
     ref = f"{part}-{old.digest if part == 'manifest' else old.layers[1].digest}"
     with tenant.containerd.locking(ref):
         delayed = tenant.start_pull(reference, 180)
-        eventually(lambda: for_tag(shared_lab.upstream.requests(), repository), 10, "the tag is resolved")
+        wait_until("the tag is resolved", lambda: for_tag(shared_lab.upstream.requests(), repository))
         time.sleep(CHECK_DELAY_S + 1)
         new = push(shared_lab, repository, "new")
         holder.pull(reference)
@@ -369,7 +369,7 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> No
             assert not tenant.try_pull(reference).ok
     assert delayed.outcome().ok
     for node, image in (tenant, old), (holder, new):
-        eventually(partial(_has_confirmation, node, image.digest), 10, f"{node.name} has saved the confirmation")
+        wait_until(f"{node.name} has saved the confirmation", partial(_has_confirmation, node, image.digest))
         wait_until_served(third, node, reference, *image.digests)
     with refusing(shared_lab):
         third.pull(reference)

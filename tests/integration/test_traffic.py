@@ -17,7 +17,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import METRICS_PORT
 from lab.nodes.upstream import NAME, PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.test_tags import wait_until_served
 
 #: The links also carry headers, gossip and the doctor's checks.
@@ -68,7 +68,7 @@ def logged(node: Node, name: str, mebibytes: int) -> dict[str, Any]:
         reasons = ",".join(sorted({each["fallback_reasons"] for each in lines if "fallback_reasons" in each}))
         return {key: value for each in lines for key, value in each.items()} | sums | {"fallback_reasons": reasons}
 
-    return eventually(line, 20, f"{node.name} has logged the pull of {name}")
+    return wait_until(f"{node.name} has logged the pull of {name}", line, timeout_s=20)
 
 
 def fail_over(lab: Lab) -> None:
@@ -78,7 +78,7 @@ def fail_over(lab: Lab) -> None:
     lab.start_mirrors(*(each.name for each in holders))
     for each in interceptions:
         each.start()
-        eventually(each.listens, 10, "the interceptor listens")
+        wait_until("the interceptor listens", each.listens)
     lab.start_mirrors(puller.name)  # only now, or it would have connections that are not intercepted
     image = push(lab, "failover", 10, 6)
     for holder in holders:
@@ -109,7 +109,7 @@ def of_all_nodes(ask_for_nodes: Callable[[], Any]) -> Any:
         document = ask_for_nodes()
         return sum(each["traffic"] is not None for each in document["nodes"]) == 3 and document["traffic"]
 
-    return eventually(traffic, 20, "all nodes have reported")
+    return wait_until("all nodes have reported", traffic, timeout_s=20)
 
 
 def on_links(lab: Lab) -> int:
@@ -148,7 +148,9 @@ def test_bytes_by_source(shared_lab: Lab) -> None:
     shared = [logged(node, "shared", 20) for node in lab.nodes.values()]
 
     wait_until_known(third, "app", first, second)
-    eventually(lambda: third.rykte.api("status")["registries"].get(NAME) == "up", 20, "n3 has reached the registry")
+    wait_until_equal(
+        "n3 has reached the registry", lambda: third.rykte.api("status")["registries"].get(NAME), "up", timeout_s=20
+    )
     lab.upstream.process.stop()
     third.pull("app:v1")
 
@@ -182,12 +184,12 @@ def test_cancelled_and_unseen_pulls(shared_lab: Lab) -> None:
         layer = push(lab, name, mebibytes).layers[0].digest
         uplink.slow_down(8)
         call = node.start_pull(f"{name}:v1", timeout_s=240)
-        eventually(lambda: downloaded(node, layer) >= MEBIBYTE, 30, "a MiB")
+        wait_until("a MiB", lambda: downloaded(node, layer) >= MEBIBYTE, timeout_s=30)
         uplink.slow_down(1)
         return call
 
     call = begin("cancelled", 64)
-    eventually(lambda: counted(lab)["from_registries"] >= MEBIBYTE, 10, "the counter moves before the layer's end")
+    wait_until("the counter moves before the layer's end", lambda: counted(lab)["from_registries"] >= MEBIBYTE)
     call.cancel()
     line = logged(node, "cancelled", 1)
     assert line["outcome"] == "failed"
@@ -214,7 +216,7 @@ def test_a_cache_is_named_as_a_possible_sender(shared_lab: Lab) -> None:
     push(shared_lab, "cached", 2)
     node.pull("cached:v1")
 
-    eventually(lambda: other.rykte.api("pulls?scope=cluster")["finished"], 30, "the pull is listed")
+    wait_until("the pull is listed", lambda: other.rykte.api("pulls?scope=cluster")["finished"], timeout_s=30)
     _, rollout = other.rykte.run("pulls", "cached", "--rollout")
     assert [pull["other_hosts"] for pull in rollout["pulls"]] == [[cache]]
     assert rollout["summary"].startswith(f"The registry or {cache} sent ")

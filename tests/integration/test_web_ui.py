@@ -23,7 +23,7 @@ from lab.fakes.admin import MB, FakeFleet, fake_cluster, fake_mirror, fake_pull,
 from lab.images import TestImage, build_image, write_layout
 from lab.loopback.engines import fresh_host
 from lab.loopback.mirrors import LoopbackNode
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.app.pulls import air_gap
 from tests.http_client import Client
 
@@ -69,7 +69,7 @@ class Page:
             return self.browser.shows(text, selector)
 
         try:
-            eventually(is_shown, _WAIT_S, f"{selector} shows {text!r}")
+            wait_until(f"{selector} shows {text!r}", is_shown, timeout_s=_WAIT_S)
         except AssertionError as error:
             raise AssertionError(f"{error}; the web UI shows {self.browser.texts('body')}") from None
 
@@ -140,8 +140,8 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     for node, seed in ((holder, None), (puller, holder)):
         page.servers.callback(node.stop)
         node.start(seed)
-        eventually(node.is_ready, _WAIT_S, f"{node.name} is ready")
-    eventually(partial(puller.knows_holders, IMAGE), _WAIT_S, "the puller knows the holder")
+        wait_until(f"{node.name} is ready", node.is_ready, timeout_s=_WAIT_S)
+    wait_until("the puller knows the holder", partial(puller.knows_holders, IMAGE), timeout_s=_WAIT_S)
     page.origin = puller.metrics
     page.open(f"images/{quote(IMAGE, safe='')}", "Nodes that have it")
     assert page.barriers() == []
@@ -159,15 +159,17 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     client = page.servers.enter_context(Client((puller.host, puller.registry_port)))
     begin_pull(client, image)
     layer = client.read(2 * MB)
-    eventually(partial(shows_between, 1, 45), _WAIT_S, "the pull has begun")
+    wait_until("the pull has begun", partial(shows_between, 1, 45), timeout_s=_WAIT_S)
     page.wait_for("from node-1", ".row")
     assert 0 < filled() < 46
     layer += client.read(53 * MB)
-    eventually(partial(shows_between, 50, 99), _WAIT_S, "the pull is more than half done")
+    wait_until("the pull is more than half done", partial(shows_between, 50, 99), timeout_s=_WAIT_S)
     assert 49 < filled() < 100
     page.browser.run("[...document.querySelectorAll('.row')].at(-1).click()")
     page.wait_for("Running on node-2")
-    eventually(partial(has_stopped_for_long, puller), _WAIT_S, "the client's stops outweigh the rest of the pull")
+    wait_until(
+        "the client's stops outweigh the rest of the pull", partial(has_stopped_for_long, puller), timeout_s=_WAIT_S
+    )
     layer += client.read(len(image.layers[0].content) - len(layer))
     assert Digest.of(layer) == image.layers[0].digest
     page.wait_for("Done on node-2")

@@ -16,7 +16,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.scripted import (
     GUEST,
     IDENTITY_TOKEN,
@@ -110,7 +110,7 @@ def registries(shared_lab: Lab, release: Release) -> dict[str, ScriptedRegistry]
     lab.start_mirrors()
     for node in lab.nodes.values():
         routes = node.rykte.watch_hosts.log.with_name("exchange") / "routes.json"
-        eventually(routes.exists, 30, f"{node.name} has its files")
+        wait_until(f"{node.name} has its files", routes.exists, timeout_s=30)
     return found
 
 
@@ -160,7 +160,9 @@ def record(
     name, _ = registry.push(repository)
     name = name.replace(registry.name, settings.name or registry.name)
     assert attempt(node, name, login).ok, name
-    eventually(partial(holds, node, name), 20, f"the mirror knows {name}")  # it checks only for a tag that a node has
+    wait_until(
+        f"the mirror knows {name}", partial(holds, node, name), timeout_s=20
+    )  # it checks only for a tag that a node has
     registry.received.clear()
     registry.single_faults[f"/{repository}/manifests/main"] = 503
     assert attempt(node, name, login).ok, name

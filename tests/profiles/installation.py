@@ -28,8 +28,8 @@ from lab.nodes.node import Node
 from lab.nodes.process import Process, inside
 from lab.nodes.rykte import COMMAND, PYTHON
 from lab.nodes.upstream import PASSWORDS
-from lab.nodes.waiting import eventually
 from lab.profiles.profile import PROFILES
+from lab.waiting import wait_until
 from tests.chart.conftest import only
 
 #: A registry that needs no settings, and one with a login and a CA of its own. Both have the lab's images.
@@ -91,7 +91,7 @@ class Installation(Lab):
         config.write_text(yaml.dump(usual | settings | {"http": http}))
         self.registries[name] = Process(["docker-registry", "serve", config], self.upstream.namespace, self._hosts, log)
         self.registries[name].start()
-        eventually(partial(self.upstream.listens, int(port or 443)), 10, f"{name} listens")
+        wait_until(f"{name} listens", partial(self.upstream.listens, int(port or 443)))
         return certificate.read_text()
 
     def _move_containerd(self, node: Node) -> None:

@@ -20,8 +20,8 @@ from lab.nodes.cri import Call
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
-from lab.nodes.waiting import eventually
 from lab.profiles.profile import PROFILES
+from lab.waiting import wait_until
 from tests.profiles.installation import COMPANY, PUBLIC, Installation, environment
 
 #: The kubelet's pause after the first failed attempt of a pull.
@@ -60,7 +60,7 @@ def test_story(cluster: Installation) -> None:
     assert_helm_test(cluster, limits - {_DROPPED})
     if _DROPPED in limits:
         fill_the_disk(cluster, first)
-        eventually(lambda: first.rykte.api("status")["store"]["dropped_layers"], 20, "layers are dropped")
+        wait_until("layers are dropped", lambda: first.rykte.api("status")["store"]["dropped_layers"], timeout_s=20)
         time.sleep(MAX_DIAGNOSIS_AGE_S)  # until then, the node repeats its last diagnosis
         assert_helm_test(cluster, limits)
 
@@ -89,7 +89,7 @@ def share_a_download(cluster: Installation, first: Node, second: Node) -> None:
     calls = []
     for node in (first, second):
         calls.append(start_pull(node, f"{PUBLIC}/shared:v1"))
-        eventually(partial(is_downloading, node), 20, f"{node.name} has begun the layer")
+        wait_until(f"{node.name} has begun the layer", partial(is_downloading, node), timeout_s=20)
     uplink.full_speed()
     assert [call.outcome().message for call in calls] == ["", ""]
     assert first.has_whole(image)
@@ -116,7 +116,7 @@ def start_many_pods(cluster: Installation, holder: Node, node: Node) -> None:
         outcomes = list(kubelet.map(lambda name: start_pull(node, name).outcome(), pods))
     assert [each.image_id for each in outcomes] == [expected[name].config.digest for name in pods], outcomes
 
-    eventually(lambda: not node.rykte.api("pulls")["running"], 20, "no pull is listed as running")
+    wait_until("no pull is listed as running", lambda: not node.rykte.api("pulls")["running"], timeout_s=20)
     listed = [each for each in node.rykte.api("pulls")["finished"] if "/busy/" in each["image"]]
     assert {each["state"] for each in listed} == {"done"}
     assert {each["digest"] for each in listed} == {image.digest for image in images.values()}
@@ -157,7 +157,9 @@ def survive_an_outage(cluster: Installation, holder: Node, node: Node, held: dic
     with ThreadPoolExecutor() as kubelet:
         list(kubelet.map(partial(pull, node), pushed, pushed.values()))
     cluster.upstream.namespace.mend()
-    eventually(lambda: "down" not in node.rykte.api("status")["registries"].values(), 40, "the outage has ended")
+    wait_until(
+        "the outage has ended", lambda: "down" not in node.rykte.api("status")["registries"].values(), timeout_s=40
+    )
 
 
 def fill_the_disk(cluster: Installation, node: Node) -> None:
@@ -203,7 +205,7 @@ def hold(holder: Node, other: Node, name: str, image: Image) -> None:
     holder.collect_garbage()
     assert holder.has_whole(image)
     references = (name, *image.digests)
-    eventually(lambda: all(holder.name in other.rykte.holders(each) for each in references), 10, f"{name} is known")
+    wait_until(f"{name} is known", lambda: all(holder.name in other.rykte.holders(each) for each in references))
 
 
 def is_downloading(node: Node) -> bool:

@@ -31,7 +31,7 @@ from lab.nodes.command import CommandFailed, run
 from lab.nodes.puller import Puller
 from lab.nodes.upstream import LOGIN
 from lab.nodes.upstream import NAME as HOST
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from release.build import ARCHITECTURES, ROOT, prepare_chart
 from release.pages import switched, users_pages
 from tests.requirements import metadata, names, pins
@@ -125,7 +125,7 @@ def test_wheel(files: Path, tmp_path: Path) -> None:
     command = node.command(None)
     node.process = subprocess.Popen([rykte, *command[command.index("serve") :]], cwd=tmp_path)
     try:
-        eventually(node.is_ready, 60, "the mirror is ready")
+        wait_until("the mirror is ready", node.is_ready, timeout_s=60)
         assert requests.get(f"{node.registry}/v2/", timeout=60).headers["Rykte-Version"] == __version__
         assert requests.get(f"{node.metrics}/", timeout=60).content == (WEB_UI / "index.html").read_bytes()
         for file in (each for each in WEB_UI.rglob("*") if each.suffix in (".js", ".css", ".svg", ".woff2")):
@@ -228,7 +228,9 @@ def installed(cluster: Cluster) -> Cluster:
 
 
 def wait_for_rollout(cluster: Cluster) -> None:
-    eventually(partial(cluster.run, "kubectl", NAMESPACE, "rollout", "status", "daemonset/rykte"), 200, "the rollout")
+    wait_until(
+        "the rollout", partial(cluster.run, "kubectl", NAMESPACE, "rollout", "status", "daemonset/rykte"), timeout_s=200
+    )
 
 
 def test_helm_install(installed: Cluster, files: Path) -> None:
@@ -236,7 +238,7 @@ def test_helm_install(installed: Cluster, files: Path) -> None:
     images = installed.run("kubectl", NAMESPACE, "get", "pods", "--output=jsonpath={.items[*].spec..image}")
     assert set(images.split()) == {(files / "image.txt").read_text().strip()}
     # on a busy machine, the doctor can find a fault for a moment
-    eventually(partial(installed.helm, "test", "rykte", NAMESPACE), 100, "helm test passes")
+    wait_until("helm test passes", partial(installed.helm, "test", "rykte", NAMESPACE), timeout_s=100)
 
 
 def publish_next_release(cluster: Cluster, directory: Path) -> str:
@@ -278,7 +280,7 @@ def test_helm_upgrade(installed: Cluster, tmp_path: Path) -> None:
     def get_images() -> set[str]:
         return set(installed.run(*get_mirrors, "--output=jsonpath={.items[*].spec..image}").split())
 
-    eventually(lambda: get_images() == {image}, 30, f"all mirrors have the image {image}")
+    wait_until(f"all mirrors have the image {image}", lambda: get_images() == {image}, timeout_s=30)
     pods = map(Pod.of, json.loads(installed.run(*get_mirrors, "--output=json"))["items"])
     script = "import os; print(os.environ['RELEASE'])"
     running = {pod.node: installed.nodes[pod.node].execute(pod.container, "python3", "-c", script) for pod in pods}

@@ -13,7 +13,7 @@ from lab.loopback.client import pull
 from lab.loopback.engines import PORT, fresh_host
 from lab.loopback.mirrors import LoopbackNode
 from lab.loopback.serf_agent import SerfAgent
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 #: An agent reports members up to 3 s late, and finds a dead one after about 5 s.
 SEEN_S = 20
@@ -40,15 +40,19 @@ class Mixed:
         for node in self.nodes:
             node.start(None if node is self.nodes[0] else self.nodes[0])
         for node in self.nodes:
-            eventually(node.is_ready, SEEN_S, f"{node.name} is ready")
+            wait_until(f"{node.name} is ready", node.is_ready, timeout_s=SEEN_S)
 
     def all_know_all(self) -> None:
         """Wait until each node sees all nodes alive and knows a holder of every image."""
         names = {node.name for node in self.nodes}
         for node in self.nodes:
-            eventually(partial(self._sees, node, names), SEEN_S, f"{node.name} sees everybody alive")
+            wait_until(f"{node.name} sees everybody alive", partial(self._sees, node, names), timeout_s=SEEN_S)
             for number in (1, 2, 3):
-                eventually(partial(node.knows_holders, name_of(number)), SEEN_S, f"{node.name} knows who has {number}")
+                wait_until(
+                    f"{node.name} knows who has {number}",
+                    partial(node.knows_holders, name_of(number)),
+                    timeout_s=SEEN_S,
+                )
 
     def pull_all(self) -> None:
         """Pull every image from every node. The client checks the digests."""
@@ -83,13 +87,15 @@ def test_one_cluster_of_both_engines(mixed: Mixed) -> None:
     for number, node in enumerate(mixed.nodes, 1):
         write_layout(node.layout, {name_of(number): mixed.images[number - 1], f"registry.test/late-{number}:1": late})
         for other in mixed.nodes:
-            eventually(partial(other.knows_holders, f"registry.test/late-{number}:1"), SEEN_S, f"late of {node.name}")
+            wait_until(
+                f"late of {node.name}", partial(other.knows_holders, f"registry.test/late-{number}:1"), timeout_s=SEEN_S
+            )
     first, _, third = mixed.nodes
     third.stop()
-    eventually(lambda: not first.knows_holders(name_of(3)), SEEN_S, "node-3 is not a holder any more")
+    wait_until("node-3 is not a holder any more", lambda: not first.knows_holders(name_of(3)), timeout_s=SEEN_S)
     assert mixed.agent.members()["agent"] == ("alive", {"bye": "1"})
     third.start(first)
-    eventually(third.is_ready, SEEN_S, "node-3 is ready again")
+    wait_until("node-3 is ready again", third.is_ready, timeout_s=SEEN_S)
     mixed.all_know_all()
 
 
@@ -98,12 +104,12 @@ def test_the_agent_is_killed_and_restarted(mixed: Mixed) -> None:
     mixed.all_know_all()
     first, _, third = mixed.nodes
     mixed.agent.kill()
-    eventually(lambda: "agent lost" in third.log.read_text(), SEEN_S, "the loss is logged")
+    wait_until("the loss is logged", lambda: "agent lost" in third.log.read_text(), timeout_s=SEEN_S)
     assert sum(content.size for content in pull(third.registry, name_of(3))) > 10_000
     assert sum(content.size for content in pull(third.registry, name_of(1))) > 10_000
-    eventually(lambda: third.name not in first.nodes_alive(), SEEN_S, "the others find the agent failed")
+    wait_until("the others find the agent failed", lambda: third.name not in first.nodes_alive(), timeout_s=SEEN_S)
     mixed.agent.start()
-    eventually(lambda: "agent is back" in third.log.read_text(), SEEN_S, "the return is logged")
+    wait_until("the return is logged", lambda: "agent is back" in third.log.read_text(), timeout_s=SEEN_S)
     mixed.all_know_all()
     mixed.pull_all()
     assert mixed.agent.members()["agent"][1]["node"] == third.name
@@ -118,6 +124,10 @@ def test_a_mirror_that_crashes_beside_its_agent(mixed: Mixed) -> None:
     third.stop()
     write_layout(third.layout, {"registry.test/other:1": build_image(layers=[b"other" * 500])})
     third.start(first)
-    eventually(third.is_ready, SEEN_S, "node-3 is ready again")
-    eventually(partial(first.knows_holders, "registry.test/other:1"), SEEN_S, "node-1 knows the new content")
-    eventually(partial(mixed._sees, first, {node.name for node in mixed.nodes}), SEEN_S, "node-1 sees all nodes alive")
+    wait_until("node-3 is ready again", third.is_ready, timeout_s=SEEN_S)
+    wait_until("node-1 knows the new content", partial(first.knows_holders, "registry.test/other:1"), timeout_s=SEEN_S)
+    wait_until(
+        "node-1 sees all nodes alive",
+        partial(mixed._sees, first, {node.name for node in mixed.nodes}),
+        timeout_s=SEEN_S,
+    )

@@ -18,7 +18,7 @@ from lab.nodes.network import Namespace, Switch
 from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.stress.attack import ATTACKS
 
 #: The second layer is larger than the buffers of a connection, so that a client that reads nothing keeps the mirror
@@ -98,7 +98,7 @@ def scene(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     try:
         scene = Scene(tmp_path_factory.mktemp("scene"), Switch.create(name), is_open=request.param == "open")
         scene.mirror.start()
-        eventually(scene.is_ready, 30, "the mirror is ready")
+        wait_until("the mirror is ready", scene.is_ready, timeout_s=30)
         yield scene
         scene.mirror.stop()
     finally:

@@ -16,7 +16,7 @@ from lab.nodes.http import ask
 from lab.nodes.network import Namespace, Switch
 from lab.nodes.process import Process
 from lab.nodes.runname import RunName
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.gossip.wire.encryption import SECRETS
 
 IMAGE = build_image([b"one", b"two"])
@@ -94,8 +94,8 @@ def test_flood(tmp_path: Path, namespace: Namespace, sealed: bool) -> None:
         for node in nodes:
             node.process.start()
         for node in nodes:
-            eventually(node.is_ready, 30, f"{node.gossip_host} is ready")
-            eventually(node.sees_all, 30, f"{node.gossip_host} sees all three")
+            wait_until(f"{node.gossip_host} is ready", node.is_ready, timeout_s=30)
+            wait_until(f"{node.gossip_host} sees all three", node.sees_all, timeout_s=30)
         flood.start()
         while flood.is_running():
             assert victim.manifest() == IMAGE.manifest.content
@@ -106,9 +106,9 @@ def test_flood(tmp_path: Path, namespace: Namespace, sealed: bool) -> None:
             time.sleep(0.1)
         assert "packets in" in flood.tail()
         for node in nodes:
-            eventually(node.sees_all, 30, f"{node.gossip_host} sees all three again")
+            wait_until(f"{node.gossip_host} sees all three again", node.sees_all, timeout_s=30)
         # on a busy machine the kernel drops most packets
-        eventually(lambda: victim.refused() > PACKETS_PER_S / 10, 10, "the refused packets are counted")
+        wait_until("the refused packets are counted", lambda: victim.refused() > PACKETS_PER_S / 10)
         assert not any("gossip engine failed" in node.process.tail(10_000) for node in nodes)
     finally:
         for process in (flood, *(node.process for node in nodes)):

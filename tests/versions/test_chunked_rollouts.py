@@ -11,7 +11,7 @@ from lab.nodes.herd import pull_everywhere
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_tags import wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-2.4")
@@ -100,7 +100,9 @@ def test_the_root_dies(shared_lab: Lab, is_silent: bool) -> None:
     upstream = shared_lab.upstream
     with upstream.slow_connections(CONNECTION_MBIT):
         calls = pull_everywhere(shared_lab, image)
-        eventually(lambda: any(it.namespace.sent_bytes() > 30 * MEBIBYTE for it in calls), 60, "the layer is shared")
+        wait_until(
+            "the layer is shared", lambda: any(it.namespace.sent_bytes() > 30 * MEBIBYTE for it in calls), timeout_s=60
+        )
         address = next(each.client for each in upstream.requests() if image.layers[0].digest in each.path)
         root = next(node for node in calls if node.namespace.address == address)
         if is_silent:

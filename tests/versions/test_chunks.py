@@ -11,7 +11,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import Request
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_tags import wait_until_known, wait_until_served
 
 pytestmark = pytest.mark.containerd("containerd-2.4-chunks")
@@ -75,7 +75,9 @@ def test_the_only_holder_is_lost(lab: Lab):
     holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
     seen, sent = len(lab.upstream.requests()), holder.namespace.sent_bytes()
     call = puller.start_pull("team/chunks:lost")
-    eventually(lambda: holder.namespace.sent_bytes() > sent + 4 * MEBIBYTE, 20, "the holder is serving the layer")
+    wait_until(
+        "the holder is serving the layer", lambda: holder.namespace.sent_bytes() > sent + 4 * MEBIBYTE, timeout_s=20
+    )
     holder.rykte.process.kill()
     assert call.outcome().ok
     assert puller.has_whole(image)
@@ -92,7 +94,9 @@ def test_an_interrupted_layer_while_the_registry_is_down(lab: Lab):
     lab.upstream.process.stop()
     holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
     sent, call = holder.namespace.sent_bytes(), puller.start_pull(reference)
-    eventually(lambda: holder.namespace.sent_bytes() > sent + 4 * MEBIBYTE, 20, "the holder is serving the layer")
+    wait_until(
+        "the holder is serving the layer", lambda: holder.namespace.sent_bytes() > sent + 4 * MEBIBYTE, timeout_s=20
+    )
     call.cancel()
     call.outcome()
     holder.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets

@@ -10,7 +10,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.test_tags import wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-2")
@@ -39,7 +39,7 @@ def hosts(shared_lab: Lab) -> Iterator[Hosts]:
         shared_lab.start_upstream()
         shared_lab.start_mirrors("n1", "n2")
         for docker in hosts.values():
-            eventually(docker.answers, 30, "Docker responds")
+            wait_until("Docker responds", docker.answers, timeout_s=30)
         yield hosts
     finally:
         for docker in hosts.values():
@@ -89,7 +89,7 @@ def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> Non
     finally:
         holder.namespace.full_speed()
     assert node.has_whole(image)
-    eventually(lambda: fell_back() > before, 30, "the pull is counted as a fallback")
+    wait_until("the pull is counted as a fallback", lambda: fell_back() > before, timeout_s=30)
 
 
 def test_stale_tags(shared_lab: Lab, hosts: Hosts) -> None:
@@ -99,7 +99,7 @@ def test_stale_tags(shared_lab: Lab, hosts: Hosts) -> None:
     wait_until_known(node, holder, f"{NAME}/fallback:v1")
     shared_lab.upstream.process.kill()
     try:
-        eventually(partial(pull, hosts[node], "fallback"), 20, "the cluster resolves the tag")
+        wait_until("the cluster resolves the tag", partial(pull, hosts[node], "fallback"), timeout_s=20)
     finally:
         shared_lab.start_upstream()
     assert node.has_whole(image)
@@ -110,11 +110,17 @@ def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
     node = shared_lab.nodes["n1"]
     held(shared_lab, hosts, build, "inspected", 1)  # Docker names the built image as one of Docker Hub
     node.rykte.add_to_containerd("_default")
-    eventually(lambda: found(node) == {"hosts-single-entry"}, 30, "the registry without its own file is found")
+    wait_until_equal(
+        "the registry without its own file is found", lambda: found(node), {"hosts-single-entry"}, timeout_s=30
+    )
     node.rykte.add_to_containerd("docker.io")
-    eventually(lambda: node.rykte.doctor()[0] == 0, 30, "the doctor has checked everything, and found nothing")
+    wait_until_equal(
+        "the doctor has checked everything, and found nothing", lambda: node.rykte.doctor()[0], 0, timeout_s=30
+    )
     assert node.rykte.diagnose()["findings"] == []  # no notice about outages, since the mirror has stale tags
     hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})
-    eventually(lambda: found(node) == {"docker-settings-ignored"}, 30, "the setting is found")
+    wait_until_equal("the setting is found", lambda: found(node), {"docker-settings-ignored"}, timeout_s=30)
     hosts[node].start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})
-    eventually(lambda: found(node) == {"docker-store-classic", "mirror-not-asked"}, 30, "the store is found")
+    wait_until_equal(
+        "the store is found", lambda: found(node), {"docker-store-classic", "mirror-not-asked"}, timeout_s=30
+    )

@@ -14,7 +14,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.http import ask
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 from tests.integration.test_check import Scene, tag
 
 _DEBUG_PORT = 6060
@@ -53,5 +53,5 @@ def test_checks_leave_nothing_behind(shared_lab: Lab) -> None:
     before = heap_bytes(node)
     run_checks(1000)
     assert [node.containerd.ctr(what, "list", "-q") for what in ("leases", "images", "content")] == ["", "", ""]
-    eventually(lambda: heap_bytes(node) < before + _MAX_GROWTH_BYTES, 60, "containerd has freed its memory")
+    wait_until("containerd has freed its memory", lambda: heap_bytes(node) < before + _MAX_GROWTH_BYTES, timeout_s=60)
     print(f"containerd's heap has grown by {heap_bytes(node) - before} bytes")

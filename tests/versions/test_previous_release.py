@@ -17,7 +17,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import COMMAND, PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.test_tags import push, refusing, wait_until_served
 
 #: The oldest commit that today's mirror must work with. It stands in until a release contains it.
@@ -55,7 +55,7 @@ def shared_lab(release: Release, tmp_path_factory: pytest.TempPathFactory) -> It
         run(*launcher, str(COMMAND), *words, f"--certs-dir={previous.containerd.certs}", f"--key-file={lab.key_file}")
         previous.rykte.launcher = launcher
         previous.rykte.start()
-        eventually(previous.rykte.is_ready, 60, "the previous release is compiled and ready")
+        wait_until("the previous release is compiled and ready", previous.rykte.is_ready, timeout_s=60)
         lab.start_mirrors()
         yield lab
 
@@ -70,7 +70,7 @@ def test_one_download(shared_lab: Lab, names: tuple[str, str]) -> None:
     shared_lab.upstream.namespace.slow_down(40)
     try:
         pulls = [first.start_pull(f"{repository}:v1", timeout_s=240)]
-        eventually(lambda: first.has_file(image.config.digest), 60, "the first node has begun")
+        wait_until("the first node has begun", lambda: first.has_file(image.config.digest), timeout_s=60)
         pulls.append(second.start_pull(f"{repository}:v1", timeout_s=240))
         assert [pull.outcome().message for pull in pulls] == ["", ""]
     finally:
@@ -103,4 +103,4 @@ def test_reports(shared_lab: Lab) -> None:
         lists = [node.rykte.api("nodes?scope=cluster")["nodes"] for node in shared_lab.nodes.values()]
         return [{each["node"] for each in nodes if each["version"]} for nodes in lists]
 
-    eventually(lambda: reporting() == [{"previous", "today"}] * 2, 30, "both nodes have both reports")
+    wait_until_equal("both nodes have both reports", lambda: reporting(), [{"previous", "today"}] * 2, timeout_s=30)

@@ -5,7 +5,7 @@ import pytest
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 _REPOSITORY, _BLOBS = "team/asked-twice", 144
 
@@ -20,7 +20,7 @@ def test_repeated_requests(shared_lab: Lab):
     lab.upstream.push(image, _REPOSITORY, "v1")
     for number, holder in enumerate(holders, 1):
         holder.pull(f"{_REPOSITORY}:v1")
-        eventually(lambda: knows(asker, image, set(holders[:number])), 15, f"{number} holders are known")  # noqa: B023
+        wait_until(f"{number} holders are known", lambda: knows(asker, image, set(holders[:number])), timeout_s=15)  # noqa: B023
         answers = [ask_twice(asker, layer.digest) for layer in image.layers]
         print(f"{lab.release.label}, {number} holders: {answers.count((200, 200))} of {_BLOBS} both times")
         assert answers == [(200, 200)] * _BLOBS

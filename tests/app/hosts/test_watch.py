@@ -28,7 +28,7 @@ from app.hosts.watch import (
     read_states,
     watch,
 )
-from lab.nodes.waiting import eventually
+from lab.waiting import wait_until
 
 MIRROR = "http://127.0.0.1:7950"
 THEIRS = '[host."https://cache.test"]\n'
@@ -373,7 +373,7 @@ def real_watch(certs: Path, pod: Path, *options: str) -> Iterator["subprocess.Po
     places = [f"--certs-dir={certs}", f"--exchange-dir={pod}", f"--header-file={pod / 'headers'}"]
     with subprocess.Popen([*command, *registries, *places, *options]) as process:
         try:
-            eventually((pod / ROUTES_FILE).exists, 30, "the watch has written all files")
+            wait_until("the watch has written all files", (pod / ROUTES_FILE).exists, timeout_s=30)
             yield process
         finally:
             process.kill()
