@@ -35,14 +35,10 @@ from app.oci.key import Digest, Key
 from app.oci.platform import ANY_PLATFORM, runnable_platforms
 from app.peers.errors import PeerError
 from app.peers.probe import request_path
-from app.source import Kind, Query
+from app.source import BuildUnknown, Kind, Query
 from gossip.membership import Member
 
 log = structlog.get_logger()
-
-
-class BuildUnknown(Exception):
-    """A node may have a part of one of the images, but has not delivered it. Any choice could be an old image."""
 
 
 class Build(NamedTuple):
@@ -54,6 +50,10 @@ class Build(NamedTuple):
     built_at: float | None = None
     #: Its config and then its layers, if they are known.
     parts: Sequence[Digest] = ()
+
+    @property
+    def config(self) -> Digest | None:
+        return self.parts[0] if self.parts else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +83,8 @@ class BuildChooser:
 
         # One build can have several digests, for example from `docker save` and from an OCI archive. They have the same
         # config, so any will do. An incomplete one would fail each pull, however often the other is imported again.
-        config = builds[winner].parts[:1]
-        same_build = [digest for digest in newest_first if config and builds[digest].parts[:1] == config]
+        config = builds[winner].config
+        same_build = [digest for digest in newest_first if config and builds[digest].config == config]
         if len(same_build) > 1:
             winner = next((digest for digest in same_build if self._is_complete(tag, builds[digest])), winner)
 
@@ -112,7 +112,8 @@ class BuildChooser:
             for _, manifest in manifests_for(target, platform, read_manifest):
                 config = self._read_config(tag, manifest)
 
-                # containerd believes an index. So does a config that names no platform run anywhere.
+                # containerd believes the platform that an index lists. If it lists none, the config decides, and a
+                # config without a platform runs anywhere.
                 is_listed = top.is_index and platform in top.platforms
                 if is_listed or config.platform in (platform, ANY_PLATFORM):
                     return Build(platform, config.built_at, [part.digest for part in manifest.children])
