@@ -15,14 +15,16 @@ from lab.nodes.agent import Agent
 from lab.nodes.containerd import Containerd, Release
 from lab.nodes.docker import Docker
 from lab.nodes.interception import Interception
-from lab.nodes.network import Switch
+from lab.nodes.network import Namespace, Switch
 from lab.nodes.node import Node
+from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import Rykte
-from lab.nodes.upstream import NAME, Upstream
+from lab.nodes.upstream import NAME, PORT, Upstream
 from lab.waiting import wait_until
 
 _SUBNET = "10.77.0"
+_CLOSED_PORT = 1
 _DIRECT_HOSTS = f"""\
 server = "http://{NAME}"
 
@@ -105,6 +107,13 @@ class Lab:
         node = self.nodes[name] = Node(name, namespace, containerd, rykte)
         return node
 
+    def nodes_except(self, node: Node) -> list[Node]:
+        return [other for other in self.nodes.values() if other is not node]
+
+    def new_process(self, command: Sequence[str], namespace: Namespace, *, log_name: str) -> Process:
+        """Return a further program for one of the lab's hosts. The caller starts and stops it."""
+        return Process(command, namespace, self._hosts, self.directory / log_name)
+
     def interception(self, node: Node) -> Interception:
         """Return an `Interception` for this node. The caller starts it."""
         return Interception(node, self.directory / node.name, self._hosts)
@@ -147,6 +156,19 @@ class Lab:
             sees_all = partial(_sees, node, set(running))
             wait_until(f"{node.name} sees {sorted(running)} alive", sees_all, timeout_s=30)
 
+    def restart_only_mirrors(self, names: Sequence[str], *, options: tuple[str, ...] = ()) -> list[Node]:
+        """Stop all mirrors, start only those of these nodes, and return the nodes. All get the `options` from now on.
+
+        No mirror runs in between, so the cluster forgets what it has learned about the registry.
+        """
+        for node in self.nodes.values():
+            node.rykte.process.terminate()  # so that they all shut down at the same time
+        for node in self.nodes.values():
+            node.rykte.stop()
+            node.rykte.options = options
+        self.start_mirrors(*names)
+        return [self.nodes[name] for name in names]
+
     def heal(self) -> None:
         """Repair all links, and start the registry and all containerds."""
         for node in self.nodes.values():
@@ -165,6 +187,16 @@ class Lab:
         finally:
             if was_running:
                 self.start_upstream()
+
+    @contextmanager
+    def registry_refusing_connections(self, *nodes: Node) -> Iterator[None]:
+        """Let the registry refuse new connections of these nodes (default: all). The test can still push."""
+        for node in nodes or self.nodes.values():
+            self.upstream.namespace.redirect(PORT, _CLOSED_PORT, source=node.namespace.address)
+        try:
+            yield
+        finally:
+            self.upstream.namespace.mend()
 
     def pull_from_peers(self, node: Node, reference: str) -> None:
         """Pull an image while the registry is stopped. Prefer a digest: a tag waits 10 s for proof of the outage."""

@@ -186,6 +186,14 @@ class Namespace:
             raise
         return connection
 
+    def is_listening(self, port: int, timeout_s: float = 10.0) -> bool:
+        """Return whether a program accepts connections at this port of the host's loopback."""
+        try:
+            self.connect(port, timeout_s=timeout_s).close()
+        except OSError:
+            return False
+        return True
+
     def _iptables(self, *words: str) -> None:
         self._is_broken = True
         run("ip", "netns", "exec", self.name, "iptables", "-w", *words)

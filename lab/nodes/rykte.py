@@ -22,6 +22,7 @@ from lab.nodes.process import Process, inside
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
 
+GOSSIP_PORT = 7946
 REGISTRY_PORT = 7950
 METRICS_PORT = 7951
 #: The lab's mirrors run with the image's version of Python, whichever runs the tests. `make setup` installs it.

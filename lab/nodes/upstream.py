@@ -8,7 +8,7 @@ import re
 import shutil
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -203,6 +203,12 @@ class Upstream:
                 )
                 found.append(request)
         return found
+
+    def requests_during(self, action: Callable[[], object]) -> list[Request]:
+        """Call `action`, and return the requests of other hosts that ended meanwhile."""
+        count_before = len(self.requests())
+        action()
+        return self.requests()[count_before:]
 
     def push(self, image: Image, repository: str, *tags: str) -> None:
         """Push an image. Raises `RuntimeError` if the registry refuses it."""

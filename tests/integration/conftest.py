@@ -6,8 +6,16 @@ from types import FrameType
 
 import pytest
 
+from lab.nodes import leftovers
 from lab.nodes.containerd import DEFAULT_RELEASE, RELEASES, Release
 from lab.nodes.lab import Lab
+from lab.nodes.network import Switch
+from lab.nodes.runname import RunName
+from tests.integration.machines import Network
+from tests.integration.mirror_pair import MirrorPair
+
+# The suite is no `test_` file, so pytest would not show the values in its failed assertions.
+pytest.register_assert_rewrite("tests.integration.engine_suite")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -31,9 +39,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     """With `--per-release`, deselect the tests that a run with the default release has already covered."""
     if config.getoption("--per-release", False):
-        covered = [it for it in items if "release" not in it.fixturenames or it.get_closest_marker("containerd")]
+        covered = [test for test in items if not _follows_containerd_option(test)]
         config.hook.pytest_deselected(items=covered)
-        items[:] = [it for it in items if it not in covered]
+        items[:] = [test for test in items if _follows_containerd_option(test)]
+
+
+def _follows_containerd_option(test: pytest.Function) -> bool:
+    return "release" in test.fixturenames and test.get_closest_marker("containerd") is None
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -60,12 +72,31 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
+@pytest.fixture(scope="module", params=["pod", "host"])
+def net(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Network]:
+    """A network without hosts. Its mirrors will listen as in a pod, or as with the chart's `hostNetwork`."""
+    name = RunName.own()
+    leftovers.remove(name)
+    network = Network(tmp_path_factory.mktemp("access"), Switch.create(name), in_host_network=request.param == "host")
+    try:
+        yield network
+    finally:
+        network.stop()
+        leftovers.remove(name)
+
+
+@pytest.fixture(scope="module")
+def mirror_pair(net: Network) -> MirrorPair:
+    """Two running mirrors, of which one has the images of `mirror_pair.py`."""
+    return MirrorPair(net)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Add the last lines of all logs of the lab or cluster to the report of a failed test."""
     report = yield
     for name in ("shared_lab", "cluster"):
-        logs = getattr(getattr(item, "funcargs", {}).get(name), "logs", None)
-        if report.failed and logs is not None:
-            report.sections += [(f"log of {title}", text) for title, text in logs().items()]
+        fixture = getattr(item, "funcargs", {}).get(name)
+        if report.failed and hasattr(fixture, "logs"):
+            report.sections += [(f"log of {title}", text) for title, text in fixture.logs().items()]
     return report

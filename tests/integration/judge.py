@@ -22,8 +22,8 @@ from app.hosts.files import HostsFiles
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 from app.hosts.schema import WRITTEN_BY_RYKTE
-from lab.nodes.command import run
 from lab.nodes.containerd import Release
+from tests.integration.certificates import create_certificate, server_context
 
 REGISTRY = "registry.test"
 _MIRROR = "mirror.test:7950"
@@ -142,9 +142,13 @@ class Judge:
         self._certs = home / "certs.d"
         self._requests: list[_Request] = []
         self.is_version_1 = release.config_version() == 2
-        names = {probe: [probe] for probe in _PROBES}
-        names |= {"client": ["client"], "public": [REGISTRY, "cache.test", "plain.test", "bare.test"]}
-        self._contexts = {name: self._make_context(name, hosts) for name, hosts in names.items()}
+
+        hosts_by_certificate = {probe: [probe] for probe in _PROBES}
+        hosts_by_certificate |= {"client": ["client"], "public": [REGISTRY, "cache.test", "plain.test", "bare.test"]}
+        self._contexts = {
+            name: server_context(*create_certificate(home, name, hosts=hosts))
+            for name, hosts in hosts_by_certificate.items()
+        }
         for context in self._contexts.values():
             context.verify_mode = ssl.CERT_OPTIONAL
             context.load_verify_locations(home / "client.crt")
@@ -194,15 +198,6 @@ class Judge:
         assert "failed to decode" not in done.stderr, f"containerd ignores the file: {done.stderr}"
         assert self._requests or "no resolve hosts" in done.stderr, done.stderr
         return [each for each in self._requests if "/manifests/" in each.path]
-
-    def _make_context(self, name: str, hosts: list[str]) -> ssl.SSLContext:
-        certificate, key = f"{self._home}/{name}.crt", f"{self._home}/{name}.key"
-        words = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
-        words += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{',DNS:'.join(hosts)}"]
-        run(*words, "-out", certificate, "-keyout", key)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(certificate, key)
-        return context
 
     def _serve(self, connection: socket.socket, _address: object) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -1,7 +1,12 @@
-"""A registry in the test's process, whose faults a test can script, and a lab whose nodes are set up as by the chart.
+"""A registry in the test's process, whose faults a test can script. `chart_nodes.py` has the nodes that pull from it.
 
-The mirror tracks the state of each registry by its host and port. So scenarios can run at once in one lab, if each has
-a registry of its own.
+    with ScriptedRegistry(lab) as registry:
+        name, image = registry.push("private")
+        registry.faults["/manifests/"] = 503
+        assert not try_pull(node, name).ok
+
+The mirror tracks the state of each registry by its host and port. So scenarios can run `at_once` in one lab, if each
+has a registry of its own.
 """
 
 import base64
@@ -9,8 +14,7 @@ import json
 import re
 import socket
 import ssl
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from http.client import responses
 from itertools import count
@@ -21,18 +25,16 @@ from gevent import GreenletExit
 from gevent.event import Event
 from gevent.pywsgi import WSGIHandler, WSGIServer
 
-from lab.nodes.command import run
-from lab.nodes.containerd import Release
-from lab.nodes.cri import Call, Outcome
 from lab.nodes.image import MANIFEST_TYPE, Document, Image
 from lab.nodes.lab import Lab
-from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN, NAME
-from lab.waiting import wait_until
+from tests.integration.certificates import server_context
 
 HOST = NAME.partition(":")[0]
-#: The name of the certificate that all nodes trust like a public one, and of one that they don't.
-TRUSTED, UNTRUSTED = "trusted", "untrusted"
+#: The certificate that all nodes trust as if it came from a public CA.
+TRUSTED = "trusted"
+#: A certificate that no node trusts.
+UNTRUSTED = "untrusted"
 #: The tags of repositories with this word in their name are in `--stale-tags`.
 STALE = "fallback"
 #: The token service accepts this in place of `LOGIN`.
@@ -41,8 +43,10 @@ IDENTITY_TOKEN = "identity"
 MEMBER, GUEST = "Bearer member", "Bearer guest"
 #: In place of a fault's status: the registry never responds.
 HANG = 0
-#: The same for a connection that it closes without a response, and for a response that is no HTTP.
-CLOSE, GARBAGE = 1, 2
+#: In place of a status: the registry closes the connection without a response.
+CLOSE = 1
+#: In place of a status: the response is not valid HTTP.
+GARBAGE = 2
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 _PORTS = count(6000)
 
@@ -86,7 +90,7 @@ class ScriptedRegistry:
         self.received: list[Received] = []
         #: The status for each path that matches a pattern. Outside of `/token`, the login is checked first.
         self.faults: dict[str, int] = {}
-        #: The same, but each of these is used only once.
+        #: Like `faults`, but each entry affects only one request.
         self.single_faults: dict[str, int] = {}
         #: The status for all requests with this `Authorization`, which is empty if they have none.
         self.login_faults: dict[str, int] = {}
@@ -100,10 +104,10 @@ class ScriptedRegistry:
         self._sent_manifests: list[bytes] | None = None
         self._tls = {}
         if certificate is not None:
-            context = self._tls["ssl_context"] = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(lab.directory / f"{certificate}.crt", lab.directory / f"{certificate}.key")
+            context = server_context(lab.directory / f"{certificate}.crt", lab.directory / f"{certificate}.key")
             context.verify_mode = ssl.CERT_OPTIONAL  # a client may show the certificate `UNTRUSTED`
             context.load_verify_locations(lab.directory / f"{UNTRUSTED}.crt")
+            self._tls["ssl_context"] = context
 
     def __enter__(self) -> Self:
         with self._lab.upstream.namespace.entered():
@@ -153,10 +157,18 @@ class ScriptedRegistry:
 
     def _serve(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
         headers = {name: value for name, value in environ.items() if name.startswith(("HTTP_", "CONTENT_"))}
-        head = (environ[name] for name in ("REMOTE_ADDR", "REQUEST_METHOD", "PATH_INFO", "QUERY_STRING"))
-        request = Received(*head, headers, environ["wsgi.input"].read(), environ["tls"])
+        request = Received(
+            client=environ["REMOTE_ADDR"],
+            method=environ["REQUEST_METHOD"],
+            path=environ["PATH_INFO"],
+            query=environ["QUERY_STRING"],
+            headers=headers,
+            body=environ["wsgi.input"].read(),
+            tls=environ["tls"],
+        )
         self.received.append(request)
         self.on_request(request)
+
         reply = self._reply(request)
         if reply.status == HANG:
             Event().wait()
@@ -165,27 +177,45 @@ class ScriptedRegistry:
                 environ["socket"].sendall(f"HTTP/1.1 200 OK\r\n {LOGIN.partition(':')[2]} not found\r\n\r\n".encode())
             environ["socket"].shutdown(socket.SHUT_RDWR)
             raise GreenletExit
+
         length = "Content-Length", str(len(reply.body))
         start_response(f"{reply.status} {responses[reply.status]}", [*reply.headers.items(), length])
         return [] if request.method == "HEAD" else [reply.body]
 
     def _reply(self, request: Received) -> _Reply:
-        path, given = request.path, request.headers.get("HTTP_AUTHORIZATION", "")
-        if given in self.login_faults:
-            return _Reply(self.login_faults[given])
-        if path.startswith("/token"):
-            if f"refresh_token={IDENTITY_TOKEN}".encode() in request.body:
-                return _Reply(200, body=b'{"access_token": "member"}')
-            if request.method == "POST" or given not in ("", basic(LOGIN)):
-                return _Reply(404 if request.method == "POST" else 401)
-            return self._fault(path) or _Reply(200, body=json.dumps({"token": "member" if given else "guest"}).encode())
-        if "basic" in path and given != basic(LOGIN):
-            return _Reply(401, {"WWW-Authenticate": 'Basic realm="test"'})
-        if "basic" not in path and not given.startswith(MEMBER if "private" in path else "Bearer "):
-            realm = self.realm or f"{'https' if self._tls else 'http'}://{self.name}/token/{path.split('/')[2]}"
-            error = ',error="insufficient_scope"' if given else ""
-            return _Reply(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'})
-        return self._fault(path) or self._content(request)
+        authorization = request.headers.get("HTTP_AUTHORIZATION", "")
+        if authorization in self.login_faults:
+            return _Reply(self.login_faults[authorization])
+        if request.path.startswith("/token"):
+            return self._token(request, authorization)
+        return self._challenge(request.path, authorization) or self._take_fault(request.path) or self._content(request)
+
+    def _token(self, request: Received, authorization: str) -> _Reply:
+        """Reply as the token service."""
+        if f"refresh_token={IDENTITY_TOKEN}".encode() in request.body:
+            return _Reply(200, body=b'{"access_token": "member"}')
+        if request.method == "POST":
+            return _Reply(404)  # containerd then repeats the request as a GET with the login
+        if authorization not in ("", basic(LOGIN)):
+            return _Reply(401)
+
+        token = "member" if authorization else "guest"
+        return self._take_fault(request.path) or _Reply(200, body=json.dumps({"token": token}).encode())
+
+    def _challenge(self, path: str, authorization: str) -> _Reply | None:
+        """Return the 401 that tells the client how to log in, or None if its authorization is sufficient."""
+        if "basic" in path:
+            return None if authorization == basic(LOGIN) else _Reply(401, {"WWW-Authenticate": 'Basic realm="test"'})
+
+        needed = MEMBER if "private" in path else "Bearer "
+        if authorization.startswith(needed):
+            return None
+
+        scheme = "https" if self._tls else "http"
+        repository = path.split("/")[2]
+        realm = self.realm or f"{scheme}://{self.name}/token/{repository}"
+        error = ',error="insufficient_scope"' if authorization else ""
+        return _Reply(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'})
 
     def _content(self, request: Received) -> _Reply:
         reply = self._contents.get(request.path, _Reply(404))
@@ -200,7 +230,8 @@ class ScriptedRegistry:
             self._sent_manifests.append(reply.body)
         return reply
 
-    def _fault(self, path: str) -> _Reply | None:
+    def _take_fault(self, path: str) -> _Reply | None:
+        """Return the scripted reply for this path, if there is one. This uses up a single fault."""
         for pattern, status in (self.faults | self.single_faults).items():
             if re.search(pattern, path):
                 self.single_faults.pop(pattern, None)
@@ -223,77 +254,6 @@ class _QuietServer(WSGIServer):
             super().wrap_socket_and_handle(client_socket, address)
         except OSError:
             client_socket.close()  # containerd has refused the certificate
-
-
-@contextmanager
-def chart_lab(release: Release, names: Sequence[str]) -> Iterator[Lab]:
-    """Yield a lab in which nothing runs yet. The node `bare` will get no mirror."""
-    with Lab(release, names) as lab:
-        for name in TRUSTED, UNTRUSTED:
-            words = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
-            words += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{HOST}"]
-            run(*words, "-out", f"{lab.directory}/{name}.crt", "-keyout", f"{lab.directory}/{name}.key")
-        for node in lab.nodes.values():
-            node.containerd.process.command[:0] = ["env", f"SSL_CERT_FILE={lab.directory}/{TRUSTED}.crt"]
-            node.rykte.options = "--stale-tags", STALE
-        yield lab
-
-
-def install(lab: Lab) -> None:
-    """Start the containerds, and the mirrors with a `_default`."""
-    names = [name for name in lab.nodes if name != "bare"]
-    lab.start_containerds()
-    for name in names:
-        lab.nodes[name].rykte.add_to_containerd("_default")
-    lab.start_mirrors(*names)
-
-
-def configure_registries(node: Node, release: Release, table: str, settings: str) -> None:
-    """Add a table below `registry` to containerd's configuration, from its next start on."""
-    plugin = "io.containerd.grpc.v1.cri" if release.config_version() == 2 else "io.containerd.cri.v1.images"
-    with node.containerd.config.open("a") as config:
-        config.write(f'\n[plugins."{plugin}".registry.{table}]\n{settings}\n')
-
-
-def attempt(node: Node, name: str, login: str = LOGIN, timeout_s: float = 60) -> Outcome:
-    """Pull an image by its full name."""
-    return node.finish_pull(Call(node.containerd.socket, "PullImage", name, timeout_s, login))
-
-
-def hold(holder: Node, name: str, image: Image, *others: Node) -> None:
-    """Pull an image, and wait until the holder would give it to the other nodes."""
-    outcome = attempt(holder, name)
-    assert outcome.image_id == image.config.digest, outcome
-
-    def is_served(node: Node) -> bool:
-        holders = node.rykte.api(f"explain?image={name}")["holders"]
-        is_confirmed = any(each["node"] == holder.name and each["confirmed"] for each in holders)
-        return is_confirmed and all(holder.name in node.rykte.holders(digest) for digest in image.digests)
-
-    wait_until(f"{holder.name} serves {name}", lambda: all(map(is_served, others)), timeout_s=20)
-
-
-def start_pod(node: Node, name: str, logins: Sequence[str], timeout_s: float = 90) -> Outcome:
-    """Make one attempt as the kubelet does: try the pod's secrets in turn, until a pull works."""
-    for login in logins:
-        outcome = attempt(node, name, login, timeout_s)
-        if outcome.ok:
-            break
-    return outcome
-
-
-def move_tag(registry: ScriptedRegistry, repository: str, holder: Node, node: Node) -> tuple[str, dict[str, str]]:
-    """Give the holder a tag's old image, and the registry a new one. Return the name, and a word for each image id."""
-    name, old = registry.push(repository, "old")
-    hold(holder, name, old, node)
-    _, new = registry.push(repository, "new")
-    return name, {old.config.digest: "old", new.config.digest: "new", "": "error"}
-
-
-def listed(node: Node, name: str) -> list[tuple[str, str | None]]:
-    """Return the state and the problem of each finished pull of this name that the node lists."""
-    pulls = node.rykte.api("pulls?limit=100")["finished"]
-    return [(each["state"], each["problem"]) for each in pulls if (each["node"], each["image"]) == (node.name, name)]
 
 
 def at_once(function: Callable[[Any], Any], items: Sequence[Any]) -> list[Any]:

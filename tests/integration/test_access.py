@@ -4,9 +4,7 @@ import json
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
 from itertools import product
-from pathlib import Path
 
 import pytest
 
@@ -14,17 +12,15 @@ from app.access.access import CLOCK_TOLERANCE_S, Access, bearer_header, http_key
 from app.access.key_file import read_http_keys
 from app.commands.keygen import new_key
 from app.directory.antientropy import KINDS
-from lab.images import TestImage, build_image, write_layout
-from lab.loopback.mirrors import LoopbackNode
-from lab.nodes import leftovers
+from lab.images import build_image
 from lab.nodes.agent import Agent
 from lab.nodes.http import Answer, ask
-from lab.nodes.network import Namespace, Switch
+from lab.nodes.network import Namespace
 from lab.nodes.process import Process
-from lab.nodes.runname import RunName
-from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
+from lab.nodes.rykte import REGISTRY_PORT
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration import impostor
+from tests.integration.machines import Machine, Network
 
 NAME = "registry.example/app:1"
 IMAGE, OTHER = build_image([b"right"]), build_image([b"of the stranger"])
@@ -33,110 +29,10 @@ DIRECTORY = [f"/_rykte/v1/directory/{what}" for what in KINDS]
 _IMPOSTOR_PORT = 5999
 
 
-class Machine:
-    """A host with a layout store, and a mirror that is not started yet."""
-
-    def __init__(
-        self,
-        net: "Net",
-        name: str,
-        images: dict[str, TestImage],
-        *options: str,
-        keys: Path | None,
-        program: Sequence[str] = (),
-    ) -> None:
-        """`program` replaces `python -m app`."""
-        self.name = name
-        self.namespace: Namespace = net.plug_in(name)
-        self.layout = net.directory / name
-        write_layout(self.layout, images)
-        host = self.namespace.address if net.in_host_network else ""
-        node = LoopbackNode(name, host, REGISTRY_PORT, METRICS_PORT, 7946, self.layout, self.layout, key_file=keys)
-        command = node.command(None)
-        words = [*(program or command[:3]), *command[3:], "--advertise-addr", self.namespace.address]
-        words += ["--bootstrap", "static", "--bootstrap-peers", "10.77.0.1,10.77.0.2"]
-        words += ["--log-level", "debug", *options]
-        self.process = Process(words, self.namespace, net.hosts, net.directory / f"{name}.log")
-
-    def get(self, path: str, authorization: str = "", method: str = "GET") -> Answer:
-        """Send a request from this host to its mirror."""
-        headers = {"Authorization": authorization} if authorization else {}
-        return ask(self.namespace, REGISTRY_PORT, method, path, headers=headers)
-
-    def admin(self, path: str) -> Answer:
-        return ask(self.namespace, METRICS_PORT, "GET", path)
-
-    def is_ready(self) -> bool:
-        try:
-            return self.admin("/readyz").status == 200
-        except OSError:
-            return False
-
-    def members(self) -> set[str]:
-        """Return the nodes that the mirror sees alive."""
-        rows = json.loads(self.admin("/api/v1/members").body)["members"]
-        return {row["node"] for row in rows if row["state"] == "alive"}
-
-    def holders(self, name: str) -> set[str]:
-        """Return the nodes that have this image according to the mirror."""
-        return {row["node"] for row in json.loads(self.admin(f"/api/v1/explain?image={name}").body)["holders"]}
-
-    def log(self) -> str:
-        return self.process.log.read_text()
-
-
-class Net:
-    """A network switch with its hosts. `in_host_network`: the mirrors listen as with the chart's `hostNetwork`."""
-
-    def __init__(self, directory: Path, switch: Switch, *, in_host_network: bool = False) -> None:
-        self.in_host_network = in_host_network
-        self.directory = directory
-        self.hosts = directory / "hosts"
-        self.hosts.write_text("127.0.0.1 localhost\n")
-        self.machines: list[Machine] = []
-        self._switch = switch
-        self._count = 0
-
-    def plug_in(self, name: str) -> Namespace:
-        self._count += 1
-        return self._switch.plug_in(name, f"10.77.0.{self._count}")
-
-    def start(self, *machines: Machine) -> None:
-        """Start these machines and wait until they are ready."""
-        for machine in machines:
-            self.machines.append(machine)
-            machine.process.start()
-        for machine in machines:
-            wait_until(f"{machine.name} is ready", machine.is_ready, timeout_s=60)
-
-    def keys(self, name: str, *lines: str) -> Path:
-        """Write a key file with these keys, or with a new one."""
-        path = self.directory / name
-        path.touch(mode=0o600)
-        path.write_text("".join(f"{line}\n" for line in lines or (new_key(),)))
-        return path
-
-    def stop(self) -> None:
-        for machine in reversed(self.machines):
-            machine.process.stop()
-
-
-@pytest.fixture(scope="module", params=["pod", "host"])
-def net(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Net]:
-    name = RunName.own()
-    leftovers.remove(name)
-    net = Net(tmp_path_factory.mktemp("access"), Switch.create(name), in_host_network=request.param == "host")
-    try:
-        yield net
-    finally:
-        net.stop()
-        leftovers.remove(name)
-
-
 class Cluster:
     """`holder` and `victim` have the image, `third` has nothing. `pod` is a host without a mirror."""
 
-    def __init__(self, net: Net) -> None:
+    def __init__(self, net: Network) -> None:
         self.net = net
         self.keys = net.keys("keys")
         self.holder, self.victim, self.third = (
@@ -164,7 +60,7 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def cluster(net: Net) -> Cluster:
+def cluster(net: Network) -> Cluster:
     return Cluster(net)
 
 
@@ -276,7 +172,7 @@ def test_a_member_without_the_key(cluster: Cluster, has_key: bool) -> None:
         agent.process.stop()
 
 
-def test_a_stranger_cannot_join(net: Net) -> None:
+def test_a_stranger_cannot_join(net: Network) -> None:
     """The key file encrypts the gossip. A mirror without the key is refused, and becomes no member."""
     member = Machine(net, "member", {}, "--bootstrap-peers", "127.0.0.1", keys=net.keys("keys of the member"))
     stranger = Machine(net, "outsider", {}, "--bootstrap-peers", member.namespace.address, keys=None)
@@ -314,7 +210,7 @@ def test_secrets_are_not_shown(cluster: Cluster) -> None:
     assert [secret for secret in secrets if secret in said] == []
 
 
-def test_an_upgrade_from_open_nodes(net: Net) -> None:
+def test_an_upgrade_from_open_nodes(net: Network) -> None:
     """Nodes without credentials are upgraded one by one, and no pull fails in the meantime.
 
     Upgraded and not yet upgraded mirrors don't send requests to each other. If a mirror responds with 404, containerd

@@ -1,18 +1,17 @@
 """Real containerds without any registry: imported images reach all nodes, and errors say what to import."""
 
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
 
 from lab.images import TestImage, build_image, build_index, tar_layer, write_archive
 from lab.nodes.containerd import Release
 from lab.nodes.cri import Call, Outcome
+from lab.nodes.holders import wait_until_known
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from lab.waiting import wait_until
 
 LAST_YEAR, THIS_YEAR = "2025-01-01T00:00:00Z", "2026-01-01T00:00:00Z"
 #: containerd asks this cache for digests after the mirror. Nobody listens there.
@@ -42,17 +41,7 @@ def import_image(lab: Lab, node: Node, name: str, image: TestImage) -> None:
     archive.write_bytes(write_archive({name: image}))
     local = () if lab.release.label.startswith("containerd-1") else ("--local",)  # the transfer service skips platforms
     node.containerd.ctr("images", "import", *local, "--all-platforms", "--no-unpack", str(archive))
-    wait_until_known(lab, node, name, *map(str, image.blobs))
-
-
-def wait_until_known(lab: Lab, holder: Node, *references: str) -> None:
-    def is_known(reference: str) -> bool:
-        return holder.name in lab.nodes["empty"].rykte.holders(reference)
-
-    for reference in references:
-        wait_until(
-            f"the empty node knows that {holder.name} has {reference}", partial(is_known, reference), timeout_s=20
-        )
+    wait_until_known(name, *map(str, image.blobs), holder=node, at=lab.nodes["empty"], timeout_s=20)
 
 
 def pull(node: Node, name: str) -> Outcome:

@@ -1,26 +1,24 @@
 """containerd's credential for the mirror: which host gets it, what happens without it, and how its key is changed."""
 
 import base64
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from app.commands.keygen import new_key
-from lab.nodes import interceptor
+from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
-from lab.nodes.network import Namespace
 from lab.nodes.node import Node
-from lab.nodes.process import Process
 from lab.nodes.puller import Puller
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN, NAME, PORT
 from lab.waiting import wait_until
-from tests.integration.test_doctor import wait_for_faults
-from tests.integration.test_tags import requests_during, wait_until_known
+from tests.integration.doctor_reports import wait_for_faults
+from tests.integration.key_changes import change_keys
+from tests.integration.request_recorder import RequestRecorder
 
 _RECORDER_PORT, _CACHE_PORT = 5999, 5998
 
@@ -33,36 +31,6 @@ def lab(shared_lab: Lab) -> Iterator[Lab]:
     yield shared_lab
     for name in ("n1", "n2"):
         shared_lab.nodes[name].rykte.add_to_containerd()
-
-
-class Recorder:
-    """Forwards connections from one port to another one on the same host, and records the heads of all requests."""
-
-    def __init__(self, lab: Lab, namespace: Namespace, port: int, to_port: int) -> None:
-        command = [sys.executable, interceptor.__file__, str(port), str(to_port), lab.directory / "no-faults.json"]
-        log = lab.directory / f"{namespace.name}-{port}.log"
-        self._process = Process(command, namespace, lab.directory / "hosts", log)
-        self._namespace, self._port = namespace, port
-
-    def __enter__(self) -> "Recorder":
-        self._process.log.unlink(missing_ok=True)
-        self._process.start()
-        wait_until(f"the recorder at port {self._port} listens", self._listens)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._process.kill()
-
-    @property
-    def heads(self) -> str:
-        return self._process.log.read_text()
-
-    def _listens(self) -> bool:
-        try:
-            self._namespace.connect(self._port).close()
-        except OSError:
-            return False
-        return True
 
 
 def served(node: Node) -> float:
@@ -84,13 +52,13 @@ def test_a_pull_works_with_every_credential(lab: Lab, credential: str, tmp_path:
         stranger.write_text(new_key())
         options = ["--key-file", stranger] if credential == "wrong" else []
         second.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", *options)
-    wait_until_known(second, first, *image.digests, f"{NAME}/{repository}:v1")
+    wait_until_known(*image.digests, f"{NAME}/{repository}:v1", holder=first, at=second)
     before = served(second)
     if credential == "right":
         lab.pull_from_peers(second, f"{repository}@{image.digest}")
         wait_until("the hits are counted", lambda: served(second) - before >= 5)
     else:
-        asked = requests_during(lab, lambda: second.pull(f"{repository}:v1"))
+        asked = lab.upstream.requests_during(lambda: second.pull(f"{repository}:v1"))
         assert served(second) == before
         paths = {request.path.rpartition("/")[2].partition("?")[0] for request in asked}
         assert {layer.digest for layer in image.layers} <= paths
@@ -106,9 +74,9 @@ def test_each_host_gets_only_its_own_credential(lab: Lab, has_credential: bool):
     upstream.push(image, repository, "v1")
     token, secret = node.rykte.token, base64.b64encode(LOGIN.encode()).decode()
     with upstream.login_needed(), ExitStack() as stack:
-        mirror = stack.enter_context(Recorder(lab, node.namespace, _RECORDER_PORT, REGISTRY_PORT))
-        cache = stack.enter_context(Recorder(lab, upstream.namespace, _CACHE_PORT, PORT))
-        registry = stack.enter_context(Recorder(lab, upstream.namespace, _RECORDER_PORT, PORT))
+        mirror = stack.enter_context(RequestRecorder(lab, node.namespace, _RECORDER_PORT, REGISTRY_PORT))
+        cache = stack.enter_context(RequestRecorder(lab, upstream.namespace, _CACHE_PORT, PORT))
+        registry = stack.enter_context(RequestRecorder(lab, upstream.namespace, _RECORDER_PORT, PORT))
         upstream.namespace.redirect(PORT, _RECORDER_PORT)
         stack.callback(upstream.namespace.mend)
         hosts = [f"http://127.0.0.1:{_RECORDER_PORT}", f"http://{upstream.namespace.address}:{_CACHE_PORT}"]
@@ -121,19 +89,6 @@ def test_each_host_gets_only_its_own_credential(lab: Lab, has_credential: bool):
         assert image.layers[0].digest in cache.heads
         assert secret in registry.heads
         assert token not in cache.heads + registry.heads
-
-
-def change_keys(lab: Lab, *keys: str, at: Sequence[Node] = ()) -> None:
-    """Write the key file, and wait until the mirrors of these nodes (default: all that run) have read it."""
-    read = "the keys have changed"
-    nodes = at or [node for node in lab.nodes.values() if node.rykte.process.is_running()]
-    before = {node: node.rykte.process.log.read_text().count(read) for node in nodes}
-    lab.key_file.write_text("\n".join(keys))
-    for node in nodes:
-        wait_until(
-            f"{node.name} has read the keys",
-            lambda node=node: node.rykte.process.log.read_text().count(read) > before[node],
-        )
 
 
 def exchange_key(lab: Lab, before_the_end: Callable[[], object]) -> None:
@@ -186,6 +141,6 @@ def test_the_doctor_reports_the_credential_of_a_removed_key(lab: Lab):
     findings = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")["findings"]
     (refused,) = (each for each in findings if each["name"] == "credential-refused")
     assert "another key" in refused["what"]
-    assert requests_during(lab, lambda: node.pull("team/removed-key:v1")) != []
+    assert lab.upstream.requests_during(lambda: node.pull("team/removed-key:v1")) != []
     node.rykte.add_to_containerd()
     wait_for_faults(node.rykte.diagnose)

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from lab.nodes.herd import sent_bytes
+from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
-from tests.integration.test_tags import wait_until_known
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def held_by_a_slow_node(lab: Lab, name: str, *mebibytes: int, megabit_per_s: int
     image, holder = Image.of(name, *(size * MEBIBYTE for size in mebibytes)), lab.nodes["n1"]
     lab.upstream.push(image, name, "v1")
     holder.pull(f"{name}:v1")
-    wait_until_known(lab.nodes["n2"], holder, f"{NAME}/{name}:v1", *image.digests)
+    wait_until_known(f"{NAME}/{name}:v1", *image.digests, holder=holder, at=lab.nodes["n2"])
     holder.namespace.slow_down(megabit_per_s)
     return image
 
@@ -65,6 +65,6 @@ def test_the_registry_is_down(lab: Lab) -> None:
     lab.upstream.process.kill()
     node.rykte.stop()  # it would trust its last check for some seconds
     lab.start_mirrors("n2")
-    wait_until_known(node, lab.nodes["n1"], *image.digests)
+    wait_until_known(*image.digests, holder=lab.nodes["n1"], at=node)
     lab.pull_from_peers(node, f"outage@{image.digest}")
     assert node.has_whole(image)

@@ -2,7 +2,7 @@
 
 import os
 import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from lab.nodes.node import Node
 from lab.nodes.rykte import PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
+from tests.integration.doctor_reports import faults_of, wait_for_faults
 
 #: Root without capabilities, as in a pod that drops all of them.
 _WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-all")
@@ -42,26 +43,6 @@ def lab(shared_lab: Lab) -> Lab:
 @pytest.fixture
 def node(lab: Lab) -> Node:
     return lab.nodes["n1"]
-
-
-def faults_of(report: Any) -> set[str]:
-    """Return the names of the faults, and the topics that could not be checked."""
-    return {each["name"] for each in report["findings"]} | {each["topic"] for each in report["skipped"]}
-
-
-def wait_for_faults(diagnose: Callable[[], Any], *checks: str) -> Any:
-    """Wait until `diagnose` finds exactly these faults, and return its report.
-
-    On a busy machine, a response can come too late for a check, which then finds another fault.
-    """
-
-    def report() -> Any:
-        found = diagnose()
-        if faults_of(found) != set(checks):
-            raise LookupError(f"found {found}")
-        return found
-
-    return wait_until(f"the doctor finds {checks or 'nothing'}", report, timeout_s=60)
 
 
 def _command(node: Node, *options: str | Path, before: Sequence[str | Path] = ()) -> Any:

@@ -13,20 +13,8 @@ from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.scripted import (
-    CLOSE,
-    GARBAGE,
-    HOST,
-    TRUSTED,
-    UNTRUSTED,
-    ScriptedRegistry,
-    at_once,
-    attempt,
-    chart_lab,
-    hold,
-    install,
-    listed,
-)
+from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, pull_and_share, try_pull
+from tests.integration.scripted import CLOSE, GARBAGE, HOST, TRUSTED, UNTRUSTED, ScriptedRegistry, at_once
 
 WRONG = "puller:wrong"
 
@@ -35,7 +23,7 @@ WRONG = "puller:wrong"
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Two nodes with mirrors, and one without."""
     with chart_lab(release, ("holder", "node", "bare")) as lab:
-        install(lab)
+        install_mirrors(lab)
         yield lab
 
 
@@ -47,7 +35,7 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
             stack.enter_context(ScriptedRegistry(shared_lab, each)) for each in (TRUSTED, UNTRUSTED, None)
         )
         held = dict(map(registry.push, ("private", "basic", "400", "403", "404", "429", "token-429")))
-        at_once(lambda name: hold(holder, name, held[name], node), list(held))
+        at_once(lambda name: pull_and_share(holder, name, held[name], with_node=node), list(held))
         for status in 400, 403, 404, 429, 500, 502, 503:
             registry.faults |= {f"^/v2/{status}/": status, f"^/token/token-{status}": status}
         cases = {
@@ -73,7 +61,7 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
         for name, _ in cases:
             node.rykte.add_to_containerd(name.partition("/")[0])
         for at in bare, node:
-            errors = at_once(lambda case, at=at: attempt(at, *case).message, list(cases))
+            errors = at_once(lambda case, at=at: try_pull(at, *case).message, list(cases))
             pairs = zip(cases.values(), errors, strict=True)
             assert [error for cause, error in pairs if not re.search(cause, error) or "maybe" in error] == []
 
@@ -89,7 +77,7 @@ def test_errors_without_a_status(shared_lab: Lab, repository: str, fault: int, c
         name, _ = registry.push(repository)
         registry.faults = {"/manifests/": fault}
 
-        without, error = (attempt(at, name).message for at in (bare, node))
+        without, error = (try_pull(at, name).message for at in (bare, node))
 
     assert cause in without
     assert cause in error
@@ -117,7 +105,7 @@ def test_errors_of_a_digest(shared_lab: Lab) -> None:
         }
         node.rykte.add_to_containerd(f"{HOST}:1")
         for at in bare, node:
-            errors = at_once(lambda case, at=at: attempt(at, *case).message, list(cases))
+            errors = at_once(lambda case, at=at: try_pull(at, *case).message, list(cases))
             pairs = zip(cases.values(), errors, strict=True)
             assert [error for cause, error in pairs if cause not in error or "maybe" in error] == []
 
@@ -130,8 +118,8 @@ def test_errors_in_downloads(shared_lab: Lab) -> None:
             name, image = registry.push(f"private-{part}-{status}")
             digest = {"manifest": image.digest, "config": image.config.digest, "layer": image.layers[0].digest}[part]
             registry.faults[digest] = status
-            assert re.search(f"{status} [A-Z]|not found", attempt(bare, name).message)
-            error = attempt(node, name).message
+            assert re.search(f"{status} [A-Z]|not found", try_pull(bare, name).message)
+            error = try_pull(node, name).message
             assert f"rykte: fell back to {registry.name}" in error
             assert "not found" not in error
 
@@ -141,12 +129,12 @@ def test_containerd_is_never_redirected(shared_lab: Lab) -> None:
     holder, node, _ = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         held, image = registry.push("private")
-        hold(holder, held, image, node)
-        assert not attempt(node, held, WRONG).ok
+        pull_and_share(holder, held, image, with_node=node)
+        assert not try_pull(node, held, WRONG).ok
         name, image = registry.push("public")
         for failing in "/main", image.digest, image.layers[0].digest:
             registry.faults = {failing: 503}
-            assert [attempt(node, name).ok for _ in range(2)] == [False, False]
+            assert [try_pull(node, name).ok for _ in range(2)] == [False, False]
     assert [each for each in registry.received if "HTTP_REFERER" in each.headers] == []
 
 
@@ -156,7 +144,7 @@ def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str) -> None:
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         name, image = registry.push(repository)
-        assert {attempt(each, name).image_id for each in (bare, node)} == {image.config.digest}
+        assert {try_pull(each, name).image_id for each in (bare, node)} == {image.config.digest}
     counts = []
     for at in bare, node:
         own = [each for each in registry.received if each.client == at.namespace.address]
@@ -192,11 +180,11 @@ def test_secrets_stay_secret(shared_lab: Lab, settings: str, is_shared: bool, en
         name, image = registry.push("basic")
         for failing in "/main", image.digest, image.digest, image.layers[0].digest, image.layers[0].digest:
             registry.faults = {failing: 403}
-            assert not attempt(node, name).ok
+            assert not try_pull(node, name).ok
         registry.faults = {}
-        assert attempt(node, name).image_id == image.config.digest
+        assert try_pull(node, name).image_id == image.config.digest
     with ScriptedRegistry(shared_lab, None, registry.port) as impostor:
-        assert not attempt(node, f"{registry.name}/basic:other").ok
+        assert not try_pull(node, f"{registry.name}/basic:other").ok
     token = node.rykte.token.removeprefix("Bearer ")
     assert [each for each in registry.received if token in str(each)] == []
     assert impostor.received == []
@@ -207,8 +195,8 @@ def test_an_index_without_the_platform(shared_lab: Lab, release: Release) -> Non
     node = shared_lab.nodes["node"]
     with ScriptedRegistry(shared_lab) as registry:
         name, _ = registry.push("private", only_for="s390x")
-        assert not attempt(node, name).ok
-        ((state, problem),) = wait_until("the pull is listed", lambda: listed(node, name), timeout_s=30)
+        assert not try_pull(node, name).ok
+        ((state, problem),) = wait_until("the pull is listed", lambda: finished_pulls(node, name), timeout_s=30)
     assert state == "failed"
     assert "platform" in str(problem) or release.config_version() == 2
     (pull_id,) = (each["id"] for each in node.rykte.api("pulls?limit=100")["finished"] if each["image"] == name)
@@ -223,6 +211,6 @@ def test_packets_to_the_mirror_are_dropped(shared_lab: Lab) -> None:
     try:
         with ScriptedRegistry(shared_lab) as registry:
             name, image = registry.push("private")
-            assert attempt(node, name).image_id == image.config.digest
+            assert try_pull(node, name).image_id == image.config.digest
     finally:
         node.namespace.mend()

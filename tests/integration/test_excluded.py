@@ -9,14 +9,14 @@ from app.access.access import Access
 from app.access.headers import ASSIGNED_CHILD
 from app.access.key_file import read_http_keys
 from lab.nodes.herd import pull_everywhere
+from lab.nodes.holders import wait_until_known
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
-from tests.integration.test_credential import Recorder
-from tests.integration.test_tags import start_anew, wait_until_known
+from tests.integration.request_recorder import RequestRecorder
 
 _RECORDER_PORT = 5999
 
@@ -52,7 +52,7 @@ def test_an_excluded_registry(lab: Lab) -> None:
 
     This is also true during a download, and if the mirror restarts in the middle of it.
     """
-    victim, member = start_anew(lab, ("n1", "n2"), "--registry-filter", r"^registry\.test[:/]")
+    victim, member = lab.restart_only_mirrors(("n1", "n2"), options=("--registry-filter", r"^registry\.test[:/]"))
     member.rykte.stop()
     member.rykte.options = ()
     lab.start_mirrors("n2")
@@ -60,8 +60,8 @@ def test_an_excluded_registry(lab: Lab) -> None:
     digests = list(image.digests)
     lab.upstream.push(image, "team/secret", "v1")
     member.pull("team/secret:v1")
-    wait_until_known(victim, member, *digests)  # so a search would go to the member
-    with Recorder(lab, member.namespace, _RECORDER_PORT, REGISTRY_PORT) as recorder:
+    wait_until_known(*digests, holder=member, at=victim)  # so a search would go to the member
+    with RequestRecorder(lab, member.namespace, _RECORDER_PORT, REGISTRY_PORT) as recorder:
         member.namespace.redirect(REGISTRY_PORT, _RECORDER_PORT)
         lab.upstream.namespace.slow_down(8)
         pull = victim.start_pull("team/secret:v1", timeout_s=240)
@@ -88,7 +88,7 @@ def test_an_excluded_registry(lab: Lab) -> None:
 
 def test_other_images_are_still_shared(lab: Lab) -> None:
     """Images that no filter excludes are shared, also while containerd has not yet recorded their repository."""
-    nodes = start_anew(lab, tuple(lab.nodes), "--registry-filter", r"^secret\.test[:/]")
+    nodes = lab.restart_only_mirrors(tuple(lab.nodes), options=("--registry-filter", r"^secret\.test[:/]"))
     image = Image.of("admitted", 8 * MEBIBYTE, 8 * MEBIBYTE, 100)
     lab.upstream.namespace.slow_down(50)
     assert all(pull.outcome().ok for pulls in pull_everywhere(lab, image).values() for pull in pulls)

@@ -16,6 +16,7 @@ import pytest
 
 from lab.loopback.engines import fresh_host
 from lab.nodes.containerd import Release
+from lab.nodes.holders import wait_until_known
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.interception import Fault
@@ -24,7 +25,6 @@ from lab.nodes.node import Node
 from lab.nodes.rykte import GUNICORN, REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
-from tests.integration.test_tags import requests_during, wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-2")
 
@@ -54,7 +54,7 @@ def held_by(lab: Lab, holder: Node, other: Node, name: str) -> Image:
     image = Image.of(name, 1000, 6 * MEBIBYTE)
     lab.upstream.push(image, f"team/{name}", "v1")
     holder.pull(f"team/{name}:v1")
-    wait_until_known(other, holder, f"{NAME}/team/{name}:v1", *image.digests)
+    wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=holder, at=other)
     return image
 
 
@@ -93,11 +93,11 @@ def test_a_body_that_breaks_off(lab: Lab, tmp_path: Path) -> None:
         first.rykte.stop()  # its open connections would bypass the interceptor
         lab.start_mirrors()
         for name, image in images.items():
-            wait_until_known(first, second, f"{NAME}/team/{name}:v1", *image.digests)
+            wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=second, at=first)
         interception.spoil([Fault("end", tmp_path / name, MEBIBYTE // 2, path=layer) for name, layer in layers.items()])
         with pytest.raises(IncompleteRead):
             first.rykte.registry("GET", f"team/raw/blobs/{layers['raw']}")
-        asked = requests_during(lab, lambda: first.pull("team/pulled:v1"))
+        asked = lab.upstream.requests_during(lambda: first.pull("team/pulled:v1"))
     finally:
         interception.stop()
     assert first.has_whole(images["pulled"])

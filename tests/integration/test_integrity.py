@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.nodes.holders import wait_until_forgotten, wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -36,24 +37,13 @@ def pulled(lab: Lab, seed: str) -> tuple[Image, str, Path]:
     repository = f"team/{seed}"
     lab.upstream.push(image, repository, "v1")
     node.pull(f"{repository}:v1")
-    wait_until_told(lab, node, image, held=True)
+    wait_until_known(image.layers[1].digest, holder=node, at=lab.nodes_except(node), timeout_s=90)
     wait_until(
         "all know the tag",
         lambda: all(node.name in each.rykte.holders(f"{NAME}/{repository}:v1") for each in lab.nodes.values()),
         timeout_s=30,
     )
     return image, f"{repository}:v1", node.containerd.blob(image.layers[1].digest)
-
-
-def wait_until_told(lab: Lab, node: Node, image: Image, *, held: bool) -> None:
-    """Wait until all other mirrors see `node` as a holder of the large layer, or until none does."""
-    others = [other for other in lab.nodes.values() if other is not node]
-    digest = image.layers[1].digest
-    wait_until(
-        f"the others know that {node.name} {'has' if held else 'has not'} {digest}",
-        lambda: all((node.name in other.rykte.holders(digest)) is held for other in others),
-        timeout_s=90,
-    )
 
 
 def write_end(path: Path, content: bytes) -> None:
@@ -119,9 +109,9 @@ def test_wrong_bytes_in_a_layer(lab: Lab):
     pull_and_notice(lab, image, name)
     assert first.rykte.sample("rykte_verification_failures_total", source="local") == 1
     assert "content is damaged" in first.rykte.process.tail(1000)
-    wait_until_told(lab, first, image, held=False)
+    wait_until_forgotten(image.layers[1].digest, holder=first, at=lab.nodes_except(first), timeout_s=90)
     write_end(path, right)
-    wait_until_told(lab, first, image, held=True)
+    wait_until_known(image.layers[1].digest, holder=first, at=lab.nodes_except(first), timeout_s=90)
     assert damaged(first) == 0
     lab.pull_from_peers(third, f"{name}@{image.digest}")
     assert third.has_whole(image)

@@ -12,14 +12,14 @@ from app.doctor.containerd import parse_version
 from app.oci.key import Digest
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
+from lab.nodes.holders import wait_until_known
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
-from tests.integration.test_doctor import wait_for_faults
-from tests.integration.test_tags import wait_until_known
+from tests.integration.doctor_reports import wait_for_faults
 
 _CONTAINERD_METRICS_PORT = 1338
 
@@ -57,7 +57,7 @@ def _pull(node: Node, name: str) -> None:
 
 def _pull_from(lab: Lab, holder: Node, node: Node, name: str, image: Image) -> None:
     """Like `_pull`, but by digest and without the registry."""
-    wait_until_known(node, holder, *image.digests)
+    wait_until_known(*image.digests, holder=holder, at=node)
     lab.pull_from_peers(node, f"{name}@{image.digest}")
     node.collect_garbage()
 
@@ -209,7 +209,7 @@ def test_node_that_does_not_discard(lab: Lab):
     for name in ("plain-1", "plain-2"):
         image = _push(lab, name)
         node.pull(f"{name}:v1")
-        wait_until_known(lab.nodes["n1"], node, *image.digests)
+        wait_until_known(*image.digests, holder=node, at=lab.nodes["n1"])
     metrics = ask(node.namespace, _CONTAINERD_METRICS_PORT, "GET", "/v1/metrics").body.decode()
     counters = re.findall(
         r'^grpc_server_started_total{grpc_method="(\w+)",grpc_service="containerd.* [1-9]', metrics, re.M

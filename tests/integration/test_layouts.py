@@ -138,7 +138,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-class Scene:
+class NodeFiles:
     """A node whose files can be laid out, with a program that can listen at the mirror's port."""
 
     def __init__(self, lab: Lab, node: Node) -> None:
@@ -212,55 +212,55 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def scenes(shared_lab: Lab) -> Iterator[Mapping[str, Scene]]:
+def scenes(shared_lab: Lab) -> Iterator[Mapping[str, NodeFiles]]:
     """The nodes, with a web server as their mirror: it logs each request, and responds with 404."""
     with ExitStack() as stack:
-        found = {name: Scene(shared_lab, node) for name, node in shared_lab.nodes.items() if name != "attacked"}
-        for scene in found.values():
-            scene.listen(stack, "-m", "http.server", "--directory", scene.certs, str(REGISTRY_PORT))
+        found = {name: NodeFiles(shared_lab, node) for name, node in shared_lab.nodes.items() if name != "attacked"}
+        for node_files in found.values():
+            node_files.listen(stack, "-m", "http.server", "--directory", node_files.certs, str(REGISTRY_PORT))
         yield found
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_pulls_work_as_before(scenes: Mapping[str, Scene], release: Release, name: str) -> None:
+def test_pulls_work_as_before(scenes: Mapping[str, NodeFiles], release: Release, name: str) -> None:
     """A pull that works without the mirror also works with it, whether the files or `mirror add` came first.
 
     Files that can't get the mirror are reported by `mirror add` and by the doctor. `mirror remove` restores all files.
     """
-    layout, scene = LAYOUTS[name], scenes["two" if name.startswith("later") else "one"]
+    layout, node_files = LAYOUTS[name], scenes["two" if name.startswith("later") else "one"]
     major = release.config_version() - 1
-    scene.clear()
-    scene.lay_out(layout)
-    original = scene.files()
-    before, _ = scene.pull(layout.registry)
+    node_files.clear()
+    node_files.lay_out(layout)
+    original = node_files.files()
+    before, _ = node_files.pull(layout.registry)
     assert before.ok == (major in layout.works), before.message
 
     def add_and_pull(registry: str) -> None:
-        notes = scene.mirror("add", f"--registry={registry}")
-        after, was_asked = scene.pull(layout.registry)
+        notes = node_files.mirror("add", f"--registry={registry}")
+        after, was_asked = node_files.pull(layout.registry)
         assert after.ok or not before.ok, f"{registry}: {after.message}"
         assert ("note: " in notes) == (major in layout.left) == (not was_asked), f"{registry}: {notes}"
 
     for registry in ("_default", "_default", layout.registry):  # the second run reads the backups
         add_and_pull(registry)
     if major in layout.left:
-        assert scene.findings() & {"hosts-left", "hosts-broken"}
-    scene.mirror("remove")
-    assert scene.files() == original
+        assert node_files.findings() & {"hosts-left", "hosts-broken"}
+    node_files.mirror("remove")
+    assert node_files.files() == original
     for registry in ("_default", layout.registry):
-        scene.clear()
-        scene.mirror("add", f"--registry={registry}")
-        scene.lay_out(layout)
+        node_files.clear()
+        node_files.mirror("add", f"--registry={registry}")
+        node_files.lay_out(layout)
         add_and_pull(registry)
 
 
 def test_an_impostor_can_not_resolve_private_tags(shared_lab: Lab, tmp_path: Path) -> None:
     """A process that takes the port of a stopped mirror can resolve the tags of a registry, unless it is private."""
-    scene, notes = Scene(shared_lab, shared_lab.nodes["attacked"]), tmp_path / "notes"
-    scene.clear()
-    scene.lay_out(Layout({"_default/ca.crt": CA}))
+    node_files, notes = NodeFiles(shared_lab, shared_lab.nodes["attacked"]), tmp_path / "notes"
+    node_files.clear()
+    node_files.lay_out(Layout({"_default/ca.crt": CA}))
     with ExitStack() as stack:
-        scene.listen(stack, "-m", "tests.integration.impostor", str(REGISTRY_PORT), notes)
+        node_files.listen(stack, "-m", "tests.integration.impostor", str(REGISTRY_PORT), notes)
         for tag, words in {
             "private": ["--registry=_default", f"--strict-registry={TLS}"],
             "all": ["--registry=_default", "--strict-registry=*"],
@@ -268,8 +268,8 @@ def test_an_impostor_can_not_resolve_private_tags(shared_lab: Lab, tmp_path: Pat
             "public": ["--registry=_default", "--strict-registry=other.test"],
         }.items():
             shared_lab.upstream.push(image := Image.of(tag, 1000), "app", tag)
-            scene.mirror("add", *words)
-            scene.pull(TLS, tag)  # may fail, because the impostor sends its manifest for all content
+            node_files.mirror("add", *words)
+            node_files.pull(TLS, tag)  # may fail, because the impostor sends its manifest for all content
             digest = impostor.IMAGE.manifest.digest if tag == "public" else image.digest
             assert f"/manifests/{digest}?" in notes.read_text(), "containerd requests what the tag was resolved to"
             assert (f"/manifests/{tag}?" in notes.read_text()) == (tag == "public")

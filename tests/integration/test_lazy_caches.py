@@ -11,19 +11,20 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.scripted import ScriptedRegistry, attempt, chart_lab, hold, install, listed
+from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, pull_and_share, try_pull
+from tests.integration.scripted import ScriptedRegistry
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
-        install(lab)
+        install_mirrors(lab)
         yield lab
 
 
 def hold_without_layers(lab: Lab, name: str, image: Image) -> None:
     holder, node = lab.nodes.values()
-    hold(holder, name, image, node)
+    pull_and_share(holder, name, image, with_node=node)
     holder.containerd.ctr("content", "delete", *(layer.digest for layer in image.layers))
     holder.collect_garbage()
     assert not any(holder.has_file(layer.digest) for layer in image.layers)
@@ -31,8 +32,8 @@ def hold_without_layers(lab: Lab, name: str, image: Image) -> None:
 
 def fail_first_attempt(node: Node, name: str, image: Image) -> None:
     """Let an attempt fail, and wait for what happens during the kubelet's back-off."""
-    assert "missing blob" in attempt(node, name).message
-    wait_until("the failed pull is listed", lambda: listed(node, name), timeout_s=30)
+    assert "missing blob" in try_pull(node, name).message
+    wait_until("the failed pull is listed", lambda: finished_pulls(node, name), timeout_s=30)
     wait_until("containerd has deleted the manifest", lambda: not node.has_file(image.digest), timeout_s=30)
 
 
@@ -48,7 +49,7 @@ def test_the_second_attempt_works(shared_lab: Lab, by_tag: bool, has_index: bool
         registry.become_lazy()
 
         fail_first_attempt(node, name, image)
-        assert attempt(node, name).image_id == image.config.digest
+        assert try_pull(node, name).image_id == image.config.digest
 
 
 def test_a_registry_that_limits_manifests(shared_lab: Lab) -> None:
@@ -63,7 +64,7 @@ def test_a_registry_that_limits_manifests(shared_lab: Lab) -> None:
 
         registry.faults = {"/manifests/": 429}
         registry.received.clear()
-        assert attempt(node, name).image_id == image.config.digest
+        assert try_pull(node, name).image_id == image.config.digest
     assert any(request.path.endswith(f"/manifests/{image.digest}") for request in registry.received)
 
 
@@ -80,9 +81,9 @@ def test_a_registry_that_fails(shared_lab: Lab, status: int) -> None:
 
         registry.faults = {}
         holder.containerd.ctr("content", "fetch", "--user", LOGIN, "--skip-verify", tag)
-        hold(holder, tag, image, node)
+        pull_and_share(holder, tag, image, with_node=node)
 
         registry.faults = {"^/v2/": status}
         registry.received.clear()
-        assert attempt(node, name).image_id == image.config.digest
+        assert try_pull(node, name).image_id == image.config.digest
     assert registry.received == []

@@ -11,7 +11,8 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.scripted import HOST, UNTRUSTED, ScriptedRegistry, at_once, attempt, chart_lab, move_tag
+from tests.integration.chart_nodes import chart_lab, move_tag, try_pull
+from tests.integration.scripted import HOST, UNTRUSTED, ScriptedRegistry, at_once
 
 #: The kubelet's pause after the first failed attempt of a pull.
 _BACK_OFF_S = 10
@@ -40,7 +41,7 @@ def test_from_install_to_uninstall(lab: Lab) -> None:
         wait_until(f"{registry.name} has its file", lambda: registry.name in routes.read_text(), timeout_s=30)
 
     with ScriptedRegistry(lab) as used, ScriptedRegistry(lab) as new:
-        assert attempt(node, used.push("earlier")[0]).ok
+        assert try_pull(node, used.push("earlier")[0]).ok
         for each in holder, node:
             each.rykte.start_watch_hosts()
         lab.start_mirrors()
@@ -49,9 +50,9 @@ def test_from_install_to_uninstall(lab: Lab) -> None:
         def play(registry: ScriptedRegistry) -> list[str]:
             name, words = move_tag(registry, "private", holder, node)
             registry.faults["/manifests/"] = 503
-            first = attempt(node, name)
+            first = try_pull(node, name)
             wait_for_file(registry)
-            return [words[first.image_id], words[attempt(node, name).image_id]]
+            return [words[first.image_id], words[try_pull(node, name).image_id]]
 
         assert at_once(play, [used, new]) == [["old", "old"], ["error", "old"]]
     assert "hosts-single-entry" not in {each["name"] for each in node.rykte.diagnose()["findings"]}
@@ -71,9 +72,9 @@ def test_a_registry_that_has_never_worked(lab: Lab) -> None:
     lab.start_mirrors(node.name)
 
     def second_error(case: tuple[str, str]) -> str:
-        assert not attempt(node, *case).ok
+        assert not try_pull(node, *case).ok
         time.sleep(_BACK_OFF_S)
-        return attempt(node, *case).message
+        return try_pull(node, *case).message
 
     with ScriptedRegistry(lab) as registry, ScriptedRegistry(lab, UNTRUSTED) as untrusted:
         # containerd 2 shows the mirror's hint in place of a token service's error. No check here has the pod's secret.
@@ -90,7 +91,7 @@ def test_a_registry_that_has_never_worked(lab: Lab) -> None:
         assert [error for cause, error in pairs if not re.search(cause, error)] == []
         assert directories(node) == {"_default"}
 
-        assert attempt(node, f"{registry.name}/private:main").ok
+        assert try_pull(node, f"{registry.name}/private:main").ok
         wait_until(
             "only the mended one has a file", lambda: directories(node) == {"_default", registry.name}, timeout_s=30
         )
@@ -101,7 +102,7 @@ def test_a_watch_that_ends(lab: Lab) -> None:
     node = lab.nodes["node"]
     watch = node.rykte.watch_hosts
     with ScriptedRegistry(lab) as used:
-        assert attempt(node, used.push("app")[0]).ok
+        assert try_pull(node, used.push("app")[0]).ok
     node.rykte.start_watch_hosts("--strict-registry", "strict.test")
     lab.start_mirrors(node.name)
     expected = {"_default", "strict.test", used.name}

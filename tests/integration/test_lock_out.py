@@ -14,6 +14,7 @@ from app.access.access import Access, bearer_header, http_key
 from app.access.key_file import read_gossip_keys
 from app.commands.keygen import new_key
 from lab.nodes.containerd import Release
+from lab.nodes.holders import wait_until_served
 from lab.nodes.http import ask
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -21,8 +22,8 @@ from lab.nodes.process import inside
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
-from tests.integration.test_credential import change_keys
-from tests.integration.test_tags import push, wait_until_served
+from tests.integration.key_changes import change_keys
+from tests.integration.pushes import push_image
 
 PLANTED = "team/planted/manifests/main"
 
@@ -70,14 +71,14 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     neither join, nor read, nor resolve a tag. Even the new gossip key then gives it nothing at the registry port.
     """
     first, second, hostile = cluster.nodes.values()
-    image = push(cluster, "team/app", "app")
-    push(cluster, "team/planted", "planted")
+    image = push_image(cluster, "team/app", "app")
+    push_image(cluster, "team/planted", "planted")
     first.pull("team/app:main")
     hostile.pull("team/planted:main")
     layer, stolen_token = f"/v2/team/app/blobs/{image.layers[0].digest}?ns={NAME}", hostile.rykte.token
     old, new, own = cluster.key_file.read_text().strip(), new_key(), new_key()
     wait_until_equal("a member can resolve a tag", lambda: second.rykte.registry("HEAD", PLANTED).status, 200)
-    wait_until_served(second, first, "team/app:main", *image.digests)
+    wait_until_served("team/app:main", *image.digests, holder=first, at=second)
     assert 200 in statuses(hostile, first, layer, [old])
 
     with closing(HTTPConnection(first.namespace.address)) as kept_open:
@@ -108,7 +109,7 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     wait_until_equal(
         "only the honest nodes are members", lambda: second.rykte.alive_members(), {"n1", "n2"}, timeout_s=30
     )
-    wait_until_served(second, first, "team/app:main", *image.digests)
+    wait_until_served("team/app:main", *image.digests, holder=first, at=second)
     cluster.pull_from_peers(second, f"team/app@{image.digest}")
 
     hostile.rykte.stop()

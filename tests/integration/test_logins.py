@@ -13,10 +13,19 @@ import pytest
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
+from lab.nodes.holders import wait_until_known
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
+from tests.integration.chart_nodes import (
+    chart_lab,
+    configure_registries,
+    install_mirrors,
+    move_tag,
+    start_pod,
+    try_pull,
+)
 from tests.integration.scripted import (
     GUEST,
     HOST,
@@ -28,15 +37,8 @@ from tests.integration.scripted import (
     Received,
     ScriptedRegistry,
     at_once,
-    attempt,
     basic,
-    chart_lab,
-    configure_registries,
-    install,
-    move_tag,
-    start_pod,
 )
-from tests.integration.test_tags import wait_until_known
 
 WRONG = "puller:revoked-password"
 _TOKEN_FALLBACK, _BASIC_FALLBACK = f"private-{STALE}", f"basic-{STALE}"
@@ -56,7 +58,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
         login = 'username = "{}"\npassword = "{}"'.format(*LOGIN.split(":"))
         configure_registries(lab.nodes["node"], release, f'configs."{HOST}:{_NODE_LOGIN_PORT}".auth', login)
-        install(lab)
+        install_mirrors(lab)
         yield lab
 
 
@@ -156,12 +158,16 @@ def test_the_limits_of_a_proof(shared_lab: Lab) -> None:
     with ScriptedRegistry(shared_lab) as registry:
         name, words = move_tag(registry, "private", holder, node)
         registry.login_faults[MEMBER] = 503
-        assert [words[attempt(node, name, login).image_id] for login in (LOGIN, WRONG, "")] == ["old", "error", "error"]
+        assert [words[try_pull(node, name, login).image_id] for login in (LOGIN, WRONG, "")] == [
+            "old",
+            "error",
+            "error",
+        ]
         assert node.rykte.api("status")["registries"][registry.name] == "down"
         # No request arrives in this pause, so for all that the mirror knows, the registry has worked meanwhile.
         time.sleep(MIN_OUTAGE_S)
         gevent.spawn_later(3, registry.login_faults.clear)
-        assert words[attempt(node, name).image_id] == "new"
+        assert words[try_pull(node, name).image_id] == "new"
 
 
 # -- what a login at the mirror is good for -------------------------------------
@@ -178,12 +184,12 @@ def test_a_pods_error_opens_no_login(shared_lab: Lab, release: Release, login: s
         registry.on_request = lambda request: "/rykte-check-" in request.path and registry.login_faults.clear()
         node.namespace.reset_local(" /login/")
         try:
-            error = attempt(node, name, login).message
+            error = try_pull(node, name, login).message
         finally:
             node.namespace.mend()
         shown = error if release.config_version() == 2 else node.containerd.process.log.read_text()
         thief.realm = re.findall(r"http://[^\"]*/login/\w+", shown)[-1]
-        refusal = attempt(node, thief.push("public")[0], login).message
+        refusal = try_pull(node, thief.push("public")[0], login).message
     assert "401" in refusal
     assert "rykte" not in str([each.headers.get("HTTP_AUTHORIZATION") for each in thief.received])
 
@@ -206,11 +212,11 @@ def test_a_restart_after_a_login(shared_lab: Lab, release: Release) -> None:
                 if len(requests) == expected_requests:
                     node.rykte.stop()
                     shared_lab.start_mirrors(node.name)
-                    wait_until_known(node, holder, *image.digests)
+                    wait_until_known(*image.digests, holder=holder, at=node)
 
         registry.on_request = restart
         with sniffing(node, LOGIN) as interfaces:
-            assert words[attempt(node, name).image_id] == "old"
+            assert words[try_pull(node, name).image_id] == "old"
     assert (interfaces, len(requests)) == ({"lo"}, expected_requests)
 
 
@@ -242,10 +248,10 @@ def test_a_healthy_pull_shows_no_secret(shared_lab: Lab, repository: str) -> Non
     with ScriptedRegistry(shared_lab) as registry:
         name, words = move_tag(registry, repository, holder, node)
         with sniffing(node, LOGIN) as while_healthy:
-            assert words[attempt(node, name).image_id] == "new"
+            assert words[try_pull(node, name).image_id] == "new"
         registry.single_faults |= _ONE_503
         with sniffing(node, LOGIN) as after_a_failure:
-            assert words[attempt(node, name).image_id] == "new"
+            assert words[try_pull(node, name).image_id] == "new"
     assert (while_healthy, after_a_failure) == (set(), {"lo"})
 
 
@@ -286,9 +292,9 @@ def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, path: S
         with sniffing(node, WRONG) as at_the_node, sniffing(holder, WRONG) as at_the_peer:
             with registry:
                 name, _ = move_tag(registry, "basic", holder, node)
-                assert not attempt(node, name, WRONG).ok
+                assert not try_pull(node, name, WRONG).ok
             with ScriptedRegistry(shared_lab, None, registry.port) as impostor:
-                assert not attempt(node, name, WRONG).ok
+                assert not try_pull(node, name, WRONG).ok
     finally:
         node.rykte.add_to_containerd("_default")
     has_check = release.config_version() > 2 or "/cache" not in path.hosts

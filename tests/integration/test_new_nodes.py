@@ -9,11 +9,12 @@ from app.hosts.files import HostsFiles
 from lab.docs.blocks import shell_blocks
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
+from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
-from tests.integration.test_tags import push, wait_until_known, wait_until_served
+from tests.integration.pushes import push_image
 
 _GUIDE = "docs/how-to/autoscaled-clusters.md"
 
@@ -44,10 +45,10 @@ def boot(node: Node, first: Node, second: Node) -> None:
 def test_a_blank_node_in_an_outage(shared_lab: Lab) -> None:
     """Its first attempt works through other nodes' mirrors. Its own mirror then replaces them, also after a reboot."""
     first, second, blank = shared_lab.nodes.values()
-    images = {name: push(shared_lab, f"team/{name}", "1", "v1") for name in ("rykte", "web")}
+    images = {name: push_image(shared_lab, f"team/{name}", "1", "v1") for name in ("rykte", "web")}
     for name, image in images.items():
         second.pull(f"team/{name}:v1")
-        wait_until_served(first, second, f"team/{name}:v1", *image.digests)
+        wait_until_served(f"team/{name}:v1", *image.digests, holder=second, at=first)
     file, own = blank.containerd.certs / NAME / "hosts.toml", f"http://127.0.0.1:{REGISTRY_PORT}"
     with shared_lab.without_upstream():
         boot(blank, first, second)
@@ -61,7 +62,7 @@ def test_a_blank_node_in_an_outage(shared_lab: Lab) -> None:
             blank.rykte.add_to_containerd()
             assert list(tomllib.loads(file.read_text())["host"]) == [own, f"http://{NAME}", f"{own}/last/v2"]
         shared_lab.start_mirrors("n3")
-        wait_until_known(blank, second, *images["web"].digests)
+        wait_until_known(*images["web"].digests, holder=second, at=blank)
         blank.pull(f"team/web@{images['web'].digest}")
         assert blank.has_whole(images["web"])
         assert "mirror-elsewhere" not in {each["name"] for each in blank.rykte.diagnose()["findings"]}

@@ -10,27 +10,20 @@ import pytest
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
-from lab.nodes.image import Image
 from lab.nodes.lab import Lab
-from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.scripted import (
-    GUEST,
-    HOST,
-    MEMBER,
-    STALE,
-    ScriptedRegistry,
-    at_once,
-    attempt,
+from tests.integration.chart_nodes import (
     chart_lab,
-    hold,
-    install,
-    listed,
+    finished_pulls,
+    install_mirrors,
     move_tag,
+    pull_and_share,
+    pull_and_share_blobs,
+    try_pull,
 )
-from tests.integration.test_tags import wait_until_known
+from tests.integration.scripted import GUEST, HOST, MEMBER, STALE, ScriptedRegistry, at_once
 
 #: A public repository gives every check a digest, and a private one only a check with the right secret.
 REPOSITORIES = "public", "private", f"public-{STALE}", f"private-{STALE}"
@@ -52,7 +45,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
                 directory = node.containerd.certs / name
                 directory.mkdir()
                 (directory / "hosts.toml").write_text(f'server = "{server}"\n[host."{server}"]\n')
-        install(lab)
+        install_mirrors(lab)
         yield lab
 
 
@@ -80,10 +73,10 @@ def test_checks_that_always_fail(shared_lab: Lab) -> None:
                 shutil.rmtree(node.containerd.certs / registry.name)
             name, words = move_tag(registry, repository, holder, node)
             registry.login_faults[GUEST] = 503
-            attempt(node, name, "")
+            try_pull(node, name, "")
             is_down = lambda: node.rykte.api("status")["registries"].get(registry.name) == "down"  # noqa: E731
             wait_until("the checks prove an outage", is_down, timeout_s=60)
-            assert words[attempt(node, name).image_id] == "new", case
+            assert words[try_pull(node, name).image_id] == "new", case
 
     at_once(play, list(product(("private", f"private-{STALE}"), (True, False))))
 
@@ -101,13 +94,13 @@ def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
             _, image = registry.push(repository)
             if own == HOST:  # as `watch-hosts` would. For Docker Hub, each check would wait for a name server
                 node.rykte.add_to_containerd(spelling)
-            hold_layers(holder, f"{own}/{repository}:main", image, node)
+            pull_and_share_blobs(holder, f"{own}/{repository}:main", image, with_node=node)
             for pause_s in 0, MIN_OUTAGE_S + 2:
                 time.sleep(pause_s)
                 for reference in f"@{image.digest}", ":main":
-                    assert not attempt(node, f"{spelling}/{repository}{reference}", "").ok, spelling
+                    assert not try_pull(node, f"{spelling}/{repository}{reference}", "").ok, spelling
             assert not node.has_file(image.digest)
-            assert attempt(node, f"{own}/{repository}@{image.digest}").image_id == image.config.digest
+            assert try_pull(node, f"{own}/{repository}@{image.digest}").image_id == image.config.digest
 
         at_once(play, range(len(cases)))
 
@@ -123,13 +116,13 @@ def test_a_strict_registry_sees_each_pull(shared_lab: Lab) -> None:
             spelling, is_by_tag = cases[number]
             repository = f"{_STRICT}/seen-{number}"
             own_name, image = registry.push(repository)
-            hold_layers(holder, own_name, image, node)
+            pull_and_share_blobs(holder, own_name, image, with_node=node)
             name = f"{spelling}/{repository}" + (":main" if is_by_tag else f"@{image.digest}")
 
             def pull() -> tuple[bool, set[tuple[str, str]]]:
                 """Return whether the pull works, and the method and kind of its requests to the registry."""
                 before = len(registry.received)
-                is_ok = attempt(node, name).ok
+                is_ok = try_pull(node, name).ok
                 requests = (each for each in registry.received[before:] if f"/v2/{repository}/" in each.path)
                 return is_ok, {(each.method, each.path.split("/")[-2]) for each in requests}
 
@@ -149,38 +142,32 @@ def test_a_strict_registry_sees_each_pull(shared_lab: Lab) -> None:
 
         # Without the option, the mirror's own address does lead past the registry.
         name, image = registry.push("private-lenient")
-        hold(holder, name, image, node)
+        pull_and_share(holder, name, image, with_node=node)
         registry.faults["/manifests/"] = 412
-        assert attempt(node, f"{behind_mirror}/private-lenient@{image.digest}").image_id == image.config.digest
-
-
-def hold_layers(holder: Node, name: str, image: Image, node: Node) -> None:
-    """Pull a strict registry's image, and wait until the other node knows who has its config and layers."""
-    assert attempt(holder, name).image_id == image.config.digest
-    wait_until_known(node, holder, *(digest for digest in image.digests if digest != image.digest))
+        assert try_pull(node, f"{behind_mirror}/private-lenient@{image.digest}").image_id == image.config.digest
 
 
 def several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
     """Three pods start one after another. The kubelet tries their secrets in turn, and only the last one is right."""
     holder, node = lab.nodes.values()
-    hold(holder, *registry.push(repository, "old"), node)
+    pull_and_share(holder, *registry.push(repository, "old"), with_node=node)
     for number, pause_s in enumerate((0, _PAUSE_S, _PAUSE_S)):
         time.sleep(pause_s)
         name, new = registry.push(repository, f"new-{number}")
-        images = [attempt(node, name, login).image_id for login in ("team-a:other", "team-b:expired", LOGIN)]
+        images = [try_pull(node, name, login).image_id for login in ("team-a:other", "team-b:expired", LOGIN)]
         assert images == ["", "", new.config.digest], name
-    assert {state for state, _ in listed(node, name)} == {"done"}, name
+    assert {state for state, _ in finished_pulls(node, name)} == {"done"}, name
 
 
 def a_single_503(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
     """The registry fails one request of each pull. containerd then repeats it at its last host."""
     holder, node = lab.nodes.values()
-    hold(holder, *registry.push(repository, "old"), node)
+    pull_and_share(holder, *registry.push(repository, "old"), with_node=node)
     for number, pause_s in enumerate((0, _PAUSE_S)):
         time.sleep(pause_s)
         name, new = registry.push(repository, f"new-{number}")
         registry.single_faults["/manifests/main"] = 503
-        assert attempt(node, name).image_id == new.config.digest, name
+        assert try_pull(node, name).image_id == new.config.digest, name
         assert not registry.single_faults
 
 
@@ -188,12 +175,12 @@ def a_closed_port(lab: Lab, registry: ScriptedRegistry, repository: str) -> None
     """A tenant without a secret names a port at which the registry's host refuses connections, as in an outage."""
     holder, node = lab.nodes.values()
     name, image = registry.push(repository)
-    hold_layers(holder, name, image, node)
+    pull_and_share_blobs(holder, name, image, with_node=node)
     node.rykte.add_to_containerd(f"{HOST}:1")  # as `watch-hosts` would
     for pause_s in 0, MIN_OUTAGE_S + 2:
         time.sleep(pause_s)
         for reference in f"@{image.digest}", ":main":
-            assert not attempt(node, f"{HOST}:1/{repository}{reference}", "").ok
+            assert not try_pull(node, f"{HOST}:1/{repository}{reference}", "").ok
     assert not node.has_file(image.digest)
 
 
@@ -201,8 +188,8 @@ def an_outage_behind_the_login(lab: Lab, registry: ScriptedRegistry, repository:
     """The registry responds 503 to a right secret, which may be its way to block an image."""
     holder, node = lab.nodes.values()
     name, image = registry.push(repository)
-    hold_layers(holder, name, image, node)
+    pull_and_share_blobs(holder, name, image, with_node=node)
     registry.login_faults[MEMBER] = 503
     for pause_s in 0, MIN_OUTAGE_S + 2:
         time.sleep(pause_s)
-        assert not attempt(node, name).ok
+        assert not try_pull(node, name).ok

@@ -11,13 +11,13 @@ import pytest
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from lab.nodes.containerd import Release
 from lab.nodes.cri import Call, Outcome
+from lab.nodes.holders import wait_until_served
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN, NAME, PORT
 from lab.waiting import wait_until
-from tests.integration.front_door import HOLD
-from tests.integration.test_tags import behind_front_door, wait_until_served
+from tests.integration.front_door import HOLD, behind_front_door
 
 #: The lab's registry under a second name, so that it can work while the first one is down.
 _OTHER_PORT = PORT + 2
@@ -51,7 +51,7 @@ def hold(lab: Lab, repository: str, *nodes: Node) -> Image:
     lab.upstream.push(image, repository, "prod")
     holder.pull(f"{repository}:prod")
     for node in nodes:
-        wait_until_served(node, holder, f"{repository}:prod", *image.digests)
+        wait_until_served(f"{repository}:prod", *image.digests, holder=holder, at=node)
     return image
 
 

@@ -11,12 +11,12 @@ import pytest
 from lab.built_image import PYTHON_VERSION
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
+from lab.nodes.holders import wait_until_forgotten, wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME, Request
 from lab.waiting import wait_until, wait_until_equal
-from tests.integration.test_tags import wait_until_served
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +52,7 @@ def test_peers_serve_while_upstream_is_stopped(lab: Lab):
     lab.upstream.push(image, "team/peers", "v1")
     first, second, third = lab.nodes["n1"], lab.nodes["n2"], lab.nodes["n3"]
     first.pull("team/peers:v1")
-    wait_until_shared(lab, first, "team/peers:v1", image)
+    wait_until_served("team/peers:v1", *image.digests, holder=first, at=lab.nodes_except(first))
     lab.upstream.process.stop()
     calls = [second.start_pull("team/peers:v1"), third.start_pull(f"team/peers@{image.digest}")]
     assert [outcome for call in calls if not (outcome := call.outcome()).ok] == []
@@ -67,7 +67,7 @@ def test_peers_serve_ctr(lab: Lab):
     image = Image.of("ctr", 1000, MEBIBYTE)
     lab.upstream.push(image, "team/ctr", "v1")
     lab.nodes["n3"].pull("team/ctr:v1")
-    wait_until_shared(lab, lab.nodes["n3"], "team/ctr:v1", image)
+    wait_until_served("team/ctr:v1", *image.digests, holder=lab.nodes["n3"], at=lab.nodes_except(lab.nodes["n3"]))
     lab.upstream.process.stop()
     lab.nodes["n1"].pull_by_ctr(f"team/ctr@{image.digest}")
     assert lab.nodes["n1"].has_whole(image)
@@ -85,37 +85,20 @@ def wait_until_collected(node: Node, repository: str, image: Image, digest: str)
     wait_until_equal(f"{digest} is not served any more", lambda: head(node, repository, image, digest), 404)
 
 
-def wait_until_told(lab: Lab, node: Node, reference: str, timeout_s: float, *, held: bool) -> None:
-    """Wait until all other mirrors see `node` as a holder, or until none does."""
-    others = [other for other in lab.nodes.values() if other is not node]
-    wait_until(
-        f"all other mirrors know that {node.name} {'has' if held else 'has not'} {reference}",
-        lambda: all((node.name in other.rykte.holders(reference)) is held for other in others),
-        timeout_s=timeout_s,
-    )
-
-
-def wait_until_shared(lab: Lab, node: Node, reference: str, image: Image) -> None:
-    """Wait until all other mirrors can get the whole image from `node`."""
-    for other in lab.nodes.values():
-        if other is not node:
-            wait_until_served(other, node, reference, *image.digests)
-
-
 def test_removed_image(lab: Lab):
     """After an image is removed, its node stops serving it, and all other nodes know this within 90 s."""
     image, node, tag = Image.of("removed", 1000, MEBIBYTE), lab.nodes["n1"], f"{NAME}/team/removed:v1"
     lab.upstream.push(image, "team/removed", "v1")
     node.pull("team/removed:v1")
     for reference in (tag, *image.digests):
-        wait_until_told(lab, node, reference, 10, held=True)
+        wait_until_known(reference, holder=node, at=lab.nodes_except(node))
     assert {head(node, "team/removed", image, reference) for reference in ("v1", *image.digests)} == {200}
     node.remove("team/removed:v1")
     wait_until_equal("the tag is not served any more", lambda: head(node, "team/removed", image, "v1"), 404)
     for digest in image.digests:
         wait_until_collected(node, "team/removed", image, digest)
     for reference in (tag, *image.digests):
-        wait_until_told(lab, node, reference, 90, held=False)
+        wait_until_forgotten(reference, holder=node, at=lab.nodes_except(node), timeout_s=90)
 
 
 def test_nobody_has_it(lab: Lab):
@@ -161,7 +144,7 @@ def test_serving_mirror_lost_mid_layer(lab: Lab, fault: Callable[[Node], None]):
     for holder in holders:
         holder.pull(f"{repository}:v1")
     for holder in holders:
-        wait_until_shared(lab, holder, f"{repository}:v1", image)
+        wait_until_served(f"{repository}:v1", *image.digests, holder=holder, at=lab.nodes_except(holder))
     for holder in holders:
         holder.namespace.slow_down(megabit_per_s=20)  # together, they need 13 s for the layer
     before = {holder: holder.namespace.sent_bytes() for holder in holders}
@@ -204,8 +187,8 @@ def test_containerd_restarted(lab: Lab):
     lab.start_containerds("n1")
     node.pull("team/restart:new")
     lab.upstream.process.stop()
-    wait_until_shared(lab, node, "team/restart:old", old)
-    wait_until_shared(lab, node, "team/restart:new", new)
+    wait_until_served("team/restart:old", *old.digests, holder=node, at=lab.nodes_except(node))
+    wait_until_served("team/restart:new", *new.digests, holder=node, at=lab.nodes_except(node))
     lab.nodes["n2"].pull(f"team/restart@{new.digest}")
     lab.nodes["n3"].pull(f"team/restart@{old.digest}")
     assert lab.nodes["n2"].has_whole(new)
@@ -223,7 +206,7 @@ def test_new_layer_is_found_during_the_pull(lab: Lab):
     with lab.upstream.refusing(node.namespace, 600, second, kind="wait"):
         call = node.start_pull("team/landing:v1")
         try:
-            wait_until_told(lab, node, first, 10, held=True)
+            wait_until_known(first, holder=node, at=lab.nodes_except(node))
             assert not node.has_file(second)
         finally:
             call.cancel()
@@ -239,11 +222,11 @@ def test_late_joiner(lab: Lab):
     joiner = lab.add_node("n4")
     lab.start_containerds("n4")
     lab.start_mirrors("n4")
-    wait_until_shared(lab, lab.nodes["n1"], "team/late:v1", image)
+    wait_until_served("team/late:v1", *image.digests, holder=lab.nodes["n1"], at=lab.nodes_except(lab.nodes["n1"]))
     lab.pull_from_peers(joiner, f"team/late@{image.digest}")
     assert joiner.has_whole(image)
     joiner.pull("team/late:own")
-    wait_until_shared(lab, joiner, "team/late:own", own)
+    wait_until_served("team/late:own", *own.digests, holder=joiner, at=lab.nodes_except(joiner))
     lab.upstream.process.stop()
     lab.nodes["n2"].pull(f"team/late@{own.digest}")
     assert lab.nodes["n2"].has_whole(own)

@@ -6,20 +6,15 @@ from functools import partial
 import pytest
 
 from lab.nodes.containerd import Release
+from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import Rykte
 from lab.nodes.upstream import LOGIN, NAME
 from lab.waiting import wait_until
-from tests.integration.test_tags import (
-    behind_front_door,
-    push,
-    push_for_two_platforms,
-    requests_during,
-    wait_until_known,
-    wait_until_served,
-)
+from tests.integration.front_door import behind_front_door
+from tests.integration.pushes import push_for_two_platforms, push_image
 
 STRICT = "team/private"  # the front door demands a login for this name
 PUBLIC = "team/public"
@@ -57,13 +52,13 @@ def all_fail(nodes: Sequence[Node], names: Sequence[str], logins: Sequence[str])
 
 def test_the_right_secret(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """With the right secret, manifests come from the registry, and the config and layers from a peer."""
-    image = push(shared_lab, STRICT, "right", "right")
+    image = push_image(shared_lab, STRICT, "right", "right")
     blobs = [digest for digest in image.digests if digest != image.digest]
     with shared_lab.upstream.login_needed():
         nodes[0].pull(f"{STRICT}:right", login=LOGIN)
         for node, name in zip(nodes[1:], names_of(image, "right"), strict=False):
-            wait_until_known(node, nodes[0], *blobs)
-            asked = requests_during(shared_lab, lambda node=node, name=name: node.pull(name, login=LOGIN))
+            wait_until_known(*blobs, holder=nodes[0], at=node)
+            asked = shared_lab.upstream.requests_during(lambda node=node, name=name: node.pull(name, login=LOGIN))
             assert node.has_whole(image)
             assert [request for request in asked if "/manifests/" in request.path]
             assert not [request for request in asked if any(digest in request.path for digest in blobs)]
@@ -71,20 +66,23 @@ def test_the_right_secret(shared_lab: Lab, nodes: Sequence[Node]) -> None:
 
 def test_a_wrong_secret_or_none(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """With a wrong secret or none, the pull fails, also on the node that has the image."""
-    image = push(shared_lab, STRICT, "wrong", "wrong")
+    image = push_image(shared_lab, STRICT, "wrong", "wrong")
     with shared_lab.upstream.login_needed():
         nodes[0].pull(f"{STRICT}:wrong", login=LOGIN)
-        wait_until_known(nodes[1], nodes[0], image.layers[0].digest)
+        wait_until_known(image.layers[0].digest, holder=nodes[0], at=nodes[1])
         assert all_fail(nodes[:2], names_of(image, "wrong"), LOGINS)
 
 
 def test_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """While the registry is down, private images can't be pulled. Public images can, but only under their own name."""
-    private, public = push(shared_lab, STRICT, "outage", "outage"), push(shared_lab, PUBLIC, "outage", "outage")
+    private, public = (
+        push_image(shared_lab, STRICT, "outage", "outage"),
+        push_image(shared_lab, PUBLIC, "outage", "outage"),
+    )
     for name in (f"{STRICT}:outage", f"{PUBLIC}:outage"):
         nodes[0].pull(name)
     for node in nodes[1:]:
-        wait_until_served(node, nodes[0], f"{PUBLIC}:outage", *public.digests, private.layers[0].digest)
+        wait_until_served(f"{PUBLIC}:outage", *public.digests, private.layers[0].digest, holder=nodes[0], at=node)
     shared_lab.upstream.process.stop()
     assert all_fail(nodes[:2], names_of(private, "outage"), (LOGIN, *LOGINS))
     assert all_fail(nodes[:2], [f"team/another@{public.digest}"], [""])
@@ -102,7 +100,7 @@ def test_a_rollout(shared_lab: Lab, nodes: Sequence[Node]) -> None:
         calls = [node.start_pull(name) for node, name in zip(nodes, names, strict=True)]
         assert all(call.outcome().ok for call in calls)
 
-    downloads = [each.path for each in requests_during(shared_lab, roll_out) if each.method == "GET"]
+    downloads = [each.path for each in shared_lab.upstream.requests_during(roll_out) if each.method == "GET"]
     counts = [
         sum(digest in path for path in downloads) for digest in (image.digest, *(it.digest for it in image.layers))
     ]
@@ -121,7 +119,7 @@ def test_a_blocked_image(shared_lab: Lab, nodes: Sequence[Node]) -> None:
         for name, held in (names[0], image), (blocked_names[0], blocked):
             holder.pull(name, login=LOGIN)
             for node in first, second:
-                wait_until_known(node, holder, str(held.config.digest))
+                wait_until_known(str(held.config.digest), holder=holder, at=node)
         set_plan(block)
         assert all_fail([holder, first], names, LOGINS)
         assert all_fail([first, second], blocked_names, [LOGIN])

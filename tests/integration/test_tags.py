@@ -1,11 +1,9 @@
 """The tag rule with real containerds: the registry resolves tags, and pulls work while it is down."""
 
-import json
 import re
-import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -13,16 +11,16 @@ import pytest
 from app.content.containerd.api import ContainerdApi
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from app.upstream.watch import CHECK_DELAY_S
-from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
+from lab.images import build_image, tar_layer
 from lab.nodes.command import CommandFailed
 from lab.nodes.containerd import Release
-from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.process import Process
-from lab.nodes.upstream import LOGIN, NAME, PORT, Request
+from lab.nodes.upstream import LOGIN, NAME, Request
 from lab.waiting import wait_until
-from tests.integration import front_door
+from tests.integration.front_door import behind_front_door
+from tests.integration.pushes import push_for_two_platforms, push_image
 
 IMMUTABLE = "team/immutable"
 
@@ -51,101 +49,9 @@ def nodes(shared_lab: Lab) -> Sequence[Node]:
     return tuple(shared_lab.nodes.values())
 
 
-def push(lab: Lab, repository: str, seed: str, tag: str = "main") -> Image:
-    image = Image.of(f"{repository}-{seed}", 1000, MEBIBYTE)
-    lab.upstream.push(image, repository, tag)
-    return image
-
-
-def push_for_two_platforms(lab: Lab, repository: str, seed: str, tag: str = "main") -> TestImage:
-    platforms = ("linux/amd64", "linux/arm64")
-    layers = [tar_layer({"data": f"{repository} {seed} {name}".encode()}) for name in platforms]
-    image = build_index({name: build_image([layer], name) for name, layer in zip(platforms, layers, strict=True)})
-    layout = lab.directory / f"{repository}-{seed}".replace("/", "-")
-    write_layout(layout, {tag: image})
-    lab.upstream.push_layout(layout, repository, tag)
-    return image
-
-
-def wait_until_known(at: Node, holder: Node, *references: str) -> None:
-    """Wait until one node's mirror sees the other node as a holder."""
-    for reference in references:
-        known = partial(_is_known, at, holder, reference)
-        wait_until(f"{at.name} knows that {holder.name} has {reference}", known)
-
-
-def _is_known(at: Node, holder: Node, reference: str) -> bool:
-    return holder.name in at.rykte.holders(reference)
-
-
-def wait_until_served(at: Node, holder: Node, reference: str, *digests: str) -> None:
-    """Wait until the holder confirms `repository:tag`, and is known to have these digests.
-
-    A busy node can advertise a tag before it has noticed the config. Until then, it does not resolve the tag.
-    """
-
-    def is_confirmed() -> bool:
-        holders = at.rykte.api(f"explain?image={NAME}/{reference}")["holders"]
-        return any(each["node"] == holder.name and each["confirmed"] for each in holders)
-
-    wait_until(f"{holder.name} confirms {reference} to {at.name}", is_confirmed, timeout_s=20)
-    wait_until_known(at, holder, *digests)
-
-
-def requests_during(lab: Lab, act: Callable[[], object]) -> list[Request]:
-    """Return the requests that reached the registry while `act` ran."""
-    before = len(lab.upstream.requests())
-    act()
-    return lab.upstream.requests()[before:]
-
-
 def for_tag(requests: Sequence[Request], repository: str) -> list[str]:
     """Return the methods of the requests for the tag `main`."""
     return [request.method for request in requests if request.path == f"/v2/{repository}/manifests/main"]
-
-
-def start_anew(lab: Lab, names: Sequence[str], *options: str) -> Sequence[Node]:
-    """Stop all mirrors, and start those of the nodes `names`. They know nothing about the registry then."""
-    for node in lab.nodes.values():
-        node.rykte.process.terminate()
-    for node in lab.nodes.values():
-        node.rykte.stop()
-        node.rykte.options = options
-    lab.start_mirrors(*names)
-    return [lab.nodes[name] for name in names]
-
-
-@contextmanager
-def refusing(lab: Lab, *nodes: Node) -> Iterator[None]:
-    """Make the registry refuse the connections of these nodes (default: all). Tests can still push."""
-    for node in nodes or lab.nodes.values():
-        lab.upstream.namespace.redirect(PORT, 1, node.namespace.address)
-    try:
-        yield
-    finally:
-        lab.upstream.namespace.mend()
-
-
-@contextmanager
-def behind_front_door(lab: Lab) -> Iterator[Callable[[Mapping[str, int | None]], object]]:
-    """Put `front_door.py` before the registry. Yield a function that sets its plan."""
-    namespace, plan = lab.upstream.namespace, lab.directory / "front-door.json"
-
-    def set_plan(faults: Mapping[str, int | None]) -> None:
-        plan.with_suffix(".new").write_text(json.dumps(faults))
-        plan.with_suffix(".new").replace(plan)
-
-    set_plan({})
-    command = [sys.executable, "-m", front_door.__name__, str(PORT + 1), str(PORT), str(plan)]
-    server = Process(command, namespace, lab.directory / "hosts", lab.directory / "front-door.log")
-    server.start()
-    try:
-        wait_until("the front door listens", partial(lab.upstream.listens, PORT + 1), timeout_s=20)
-        namespace.redirect(PORT, PORT + 1)
-        yield set_plan
-    finally:
-        namespace.mend()
-        server.stop()
 
 
 # -- the registry is up ---------------------------------------------------------
@@ -153,19 +59,19 @@ def behind_front_door(lab: Lab) -> Iterator[Callable[[Mapping[str, int | None]],
 
 def test_a_tag_that_moves(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """If a tag moves, all nodes get the new image. Only one of them downloads the layers from the registry."""
-    old = push(shared_lab, "team/moves", "old")
+    old = push_image(shared_lab, "team/moves", "old")
     for node in nodes[:2]:
         node.pull("team/moves:main")
         assert node.points_to("team/moves:main") == old.digest
-    new = push(shared_lab, "team/moves", "new")
+    new = push_image(shared_lab, "team/moves", "new")
 
     def pull_everywhere() -> None:
         nodes[0].pull("team/moves:main")
         for node in nodes[1:]:
-            wait_until_known(node, nodes[0], *new.digests)
+            wait_until_known(*new.digests, holder=nodes[0], at=node)
             node.pull("team/moves:main")
 
-    asked = requests_during(shared_lab, pull_everywhere)
+    asked = shared_lab.upstream.requests_during(pull_everywhere)
     assert {node.points_to("team/moves:main") for node in nodes} == {new.digest}
     assert for_tag(asked, "team/moves") == ["HEAD"] * len(nodes)
     assert len([request for request in asked if new.layers[1].digest in request.path]) == 1
@@ -181,7 +87,7 @@ def test_an_image_that_the_registry_has_deleted(shared_lab: Lab, nodes: Sequence
     nodes[1].pull_by_ctr("team/deleted:main", "--platform", "linux/arm64")
     new = push_for_two_platforms(shared_lab, "team/deleted", "new")
     shared_lab.upstream.forget("team/deleted", old.blobs)
-    wait_until_known(nodes[2], nodes[1], f"{NAME}/team/deleted:main")
+    wait_until_known(f"{NAME}/team/deleted:main", holder=nodes[1], at=nodes[2])
     for node in nodes[1:3]:
         node.pull("team/deleted:main")
         assert node.points_to("team/deleted:main") == str(new.digest)
@@ -189,10 +95,10 @@ def test_an_image_that_the_registry_has_deleted(shared_lab: Lab, nodes: Sequence
 
 def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """The registry refuses wrong and missing credentials. Layers come from a peer."""
-    image = push(shared_lab, "team/private", "1")
+    image = push_image(shared_lab, "team/private", "1")
     with shared_lab.upstream.login_needed():
         nodes[0].pull("team/private:main", login=LOGIN)
-        wait_until_served(nodes[1], nodes[0], "team/private:main", *image.digests)
+        wait_until_served("team/private:main", *image.digests, holder=nodes[0], at=nodes[1])
         unknown = f"team/private@sha256:{'1' * 64}"
         assert not nodes[1].try_pull(unknown).ok
         for logins in ("", "puller:wrong"), ("puller:wrong", ""):
@@ -202,7 +108,7 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
         for name in "team/private:main", unknown:
             assert re.search("no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message)
         assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
-        asked = requests_during(shared_lab, lambda: nodes[1].pull("team/private:main", login=LOGIN))
+        asked = shared_lab.upstream.requests_during(lambda: nodes[1].pull("team/private:main", login=LOGIN))
         assert for_tag(asked, "team/private")
         assert not [request for request in asked if image.layers[1].digest in request.path]
 
@@ -210,7 +116,7 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
 def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """From the first attempt on, an error has the words by which programs retry, and "not found" only after a 404."""
     words = {"login": "502 Bad Gateway", "manifest": "Too Many Requests", "layer": "Service Unavailable"}
-    images = {name: push(shared_lab, f"team/error-{name}", "1") for name in words}
+    images = {name: push_image(shared_lab, f"team/error-{name}", "1") for name in words}
     with behind_front_door(shared_lab) as set_plan:
         set_plan({"^/token.*error-login": 502, images["manifest"].digest: 429, images["layer"].layers[1].digest: 503})
         calls = {name: nodes[3].start_pull(f"team/error-{name}:main") for name in words}
@@ -227,20 +133,20 @@ def test_immutable_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     platform fails at most once.
     """
     first, second, *_ = nodes
-    image = push(shared_lab, IMMUTABLE, "1")
+    image = push_image(shared_lab, IMMUTABLE, "1")
 
     def pull_everywhere() -> None:
         first.pull(f"{IMMUTABLE}:main")
         for node in nodes[1:]:
-            wait_until_served(node, first, f"{IMMUTABLE}:main", *image.digests)
+            wait_until_served(f"{IMMUTABLE}:main", *image.digests, holder=first, at=node)
             node.pull(f"{IMMUTABLE}:main")
 
-    assert for_tag(requests_during(shared_lab, pull_everywhere), IMMUTABLE) == ["HEAD"]
+    assert for_tag(shared_lab.upstream.requests_during(pull_everywhere), IMMUTABLE) == ["HEAD"]
     old = push_for_two_platforms(shared_lab, IMMUTABLE, "old", "platforms")
     first.pull(f"{IMMUTABLE}:platforms")
     new = push_for_two_platforms(shared_lab, IMMUTABLE, "new", "platforms")
     shared_lab.upstream.forget(IMMUTABLE, old.blobs)
-    wait_until_served(second, first, f"{IMMUTABLE}:platforms")
+    wait_until_served(f"{IMMUTABLE}:platforms", holder=first, at=second)
     with pytest.raises(CommandFailed):
         second.pull_by_ctr(f"{IMMUTABLE}:platforms", "--platform", "linux/arm64")
     second.pull_by_ctr(f"{IMMUTABLE}:platforms", "--platform", "linux/arm64")
@@ -268,7 +174,7 @@ def test_a_pull_keeps_an_import(shared_lab: Lab, nodes: Sequence[Node], platform
     imported = build_image([tar_layer({"data": reference.encode()})])
     importer.containerd.import_as_k3s(f"{NAME}/{reference}", imported)
     for at, holder in (importer, peer), (newcomer, peer), (newcomer, importer):
-        wait_until_served(at, holder, reference)
+        wait_until_served(reference, holder=holder, at=at)
     for _ in range(2):  # the first pull removes containerd's mark of an import
         assert explain_and_pull(importer, reference) == str(imported.digest)
     assert importer.rykte.api(f"explain?image={NAME}/{reference}&scope=cluster")["digest"] == str(pulled.digest)
@@ -285,12 +191,12 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
     lenient.rykte.options = "--stale-tags", ".", "--strict-registry", f"{NAME.partition(':')[0]}/team/secret"
     shared_lab.start_mirrors("n3")
     lenient.rykte.options = ()
-    images = {name: push(shared_lab, f"team/{name}", "1", "latest") for name in ("token", "limited", "secret")}
+    images = {name: push_image(shared_lab, f"team/{name}", "1", "latest") for name in ("token", "limited", "secret")}
     with behind_front_door(shared_lab) as set_plan:
         for name, image in images.items():
             holder.pull(f"team/{name}:latest")
             for node in (puller, lenient) if name != "secret" else ():
-                wait_until_served(node, holder, f"team/{name}:latest", *image.digests)
+                wait_until_served(f"team/{name}:latest", *image.digests, holder=holder, at=node)
         set_plan({"^/token.*team%2Ftoken": 503, "/manifests/": 429})
         in_outage = puller.start_pull("team/token:latest")
         attempts = [(puller, "limited", False), (lenient, "limited", True), (lenient, "secret", False)]
@@ -312,12 +218,12 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
     """
     first, second, third, _ = nodes
     reference, archive = "team/differs:main", str(shared_lab.directory / "old.tar")
-    old = push(shared_lab, "team/differs", "old")
+    old = push_image(shared_lab, "team/differs", "old")
     first.pull(reference)
     # Without this option, ctr 2 streams the archive through containerd, and the import has met one that ended early.
     local = ["--local"] if "--local" in first.containerd.ctr("images", "export", "--help") else []
     first.containerd.ctr("images", "export", *local, archive, f"{NAME}/{reference}")
-    new = push(shared_lab, "team/differs", "new")
+    new = push_image(shared_lab, "team/differs", "new")
     second.pull(reference)
     third.pull(f"team/differs@{new.digest}")
     second.containerd.ctr("content", "remove", new.layers[1].digest)
@@ -329,14 +235,14 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
     for node in first, second:
         is_saved = partial(_has_confirmation, node, node.points_to(reference))
         wait_until(f"{node.name} has saved the confirmation", is_saved)
-    start_anew(shared_lab, list(shared_lab.nodes))
+    shared_lab.restart_only_mirrors(list(shared_lab.nodes))
     for holder in first, second, nodes[3]:
-        wait_until_served(third, holder, reference)
-    with refusing(shared_lab):
+        wait_until_served(reference, holder=holder, at=third)
+    with shared_lab.registry_refusing_connections():
         assert explain_and_pull(third, reference) == new.digest
         assert third.rykte.api("status")["registries"] == {NAME: "down"}
         assert third.rykte.api("doctor")["outages"] == [NAME]
-        newest = push(shared_lab, "team/differs", "newest")
+        newest = push_image(shared_lab, "team/differs", "newest")
     third.pull(reference)
     assert third.points_to(reference) == newest.digest
 
@@ -356,13 +262,13 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> No
     """A tenant delays a pull until the tag has moved, and ends it in a refused attempt. The new image still wins."""
     tenant, holder, third, _ = nodes
     repository, reference = f"team/delayed-{part}", f"team/delayed-{part}:main"
-    old = push(shared_lab, repository, "old")
+    old = push_image(shared_lab, repository, "old")
     ref = f"{part}-{old.digest if part == 'manifest' else old.layers[1].digest}"
     with tenant.containerd.locking(ref):
         delayed = tenant.start_pull(reference, 180)
         wait_until("the tag is resolved", lambda: for_tag(shared_lab.upstream.requests(), repository))
         time.sleep(CHECK_DELAY_S + 1)
-        new = push(shared_lab, repository, "new")
+        new = push_image(shared_lab, repository, "new")
         holder.pull(reference)
         with behind_front_door(shared_lab) as set_plan:
             set_plan({"/manifests/main": 429})
@@ -370,8 +276,8 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> No
     assert delayed.outcome().ok
     for node, image in (tenant, old), (holder, new):
         wait_until(f"{node.name} has saved the confirmation", partial(_has_confirmation, node, image.digest))
-        wait_until_served(third, node, reference, *image.digests)
-    with refusing(shared_lab):
+        wait_until_served(reference, *image.digests, holder=node, at=third)
+    with shared_lab.registry_refusing_connections():
         third.pull(reference)
     assert third.points_to(reference) == new.digest
 
@@ -384,11 +290,11 @@ def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node])
     """A member has its own image under a tag, and can't reach the registry. That changes nothing for other nodes."""
     hostile, victim, *_ = nodes
     reference = "team/private-target:main"
-    foreign = push(shared_lab, "team/private-target", "foreign")
+    foreign = push_image(shared_lab, "team/private-target", "foreign")
     hostile.pull(reference)
-    real = push(shared_lab, "team/private-target", "real")
-    wait_until_known(victim, hostile, f"{NAME}/{reference}")
-    with refusing(shared_lab, hostile), behind_front_door(shared_lab):
+    real = push_image(shared_lab, "team/private-target", "real")
+    wait_until_known(f"{NAME}/{reference}", holder=hostile, at=victim)
+    with shared_lab.registry_refusing_connections(hostile), behind_front_door(shared_lab):
         assert not victim.try_pull(reference, login="puller:wrong").ok
         assert hostile.try_pull(reference).image_id == foreign.config.digest
         assert not victim.try_pull(reference, login="puller:wrong").ok

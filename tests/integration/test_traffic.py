@@ -10,6 +10,7 @@ import pytest
 from lab.nodes.containerd import DEFAULT_RELEASE, Release
 from lab.nodes.cri import Call
 from lab.nodes.herd import pull_everywhere
+from lab.nodes.holders import wait_until_served
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.interception import Fault
@@ -18,7 +19,6 @@ from lab.nodes.node import Node
 from lab.nodes.rykte import METRICS_PORT
 from lab.nodes.upstream import NAME, PORT
 from lab.waiting import wait_until, wait_until_equal
-from tests.integration.test_tags import wait_until_served
 
 #: The links also carry headers, gossip and the doctor's checks.
 _CLOSE = 0.02
@@ -47,10 +47,10 @@ def push(lab: Lab, name: str, *mebibytes: int) -> Image:
     return image
 
 
-def wait_until_known(node: Node, name: str, *holders: Node) -> None:
+def wait_until_tag_is_served(node: Node, name: str, *holders: Node) -> None:
     """Wait only for the tag. To confirm a layer, its holders would send a part of it."""
     for holder in holders:
-        wait_until_served(node, holder, f"{name}:v1")
+        wait_until_served(f"{name}:v1", holder=holder, at=node)
 
 
 def logged(node: Node, name: str, mebibytes: int) -> dict[str, Any]:
@@ -83,7 +83,7 @@ def fail_over(lab: Lab) -> None:
     image = push(lab, "failover", 10, 6)
     for holder in holders:
         holder.pull("failover:v1")
-    wait_until_known(puller, "failover", *holders)
+    wait_until_tag_is_served(puller, "failover", *holders)
     for each in interceptions:
         token, ends = lab.directory / f"{each.node.name}.token", zip(image.layers, (6 * MEBIBYTE, 900_000), strict=True)
         each.spoil([Fault("end", token, after, path=layer.digest) for layer, after in ends])
@@ -139,7 +139,7 @@ def test_bytes_by_source(shared_lab: Lab) -> None:
 
     push(lab, "app", 32, 8)
     first.pull("app:v1")
-    wait_until_known(second, "app", first)
+    wait_until_tag_is_served(second, "app", first)
     second.pull("app:v1")
 
     lab.upstream.namespace.slow_down(200)
@@ -147,7 +147,7 @@ def test_bytes_by_source(shared_lab: Lab) -> None:
         assert [pull.outcome().message for pull in pulls] == [""]
     shared = [logged(node, "shared", 20) for node in lab.nodes.values()]
 
-    wait_until_known(third, "app", first, second)
+    wait_until_tag_is_served(third, "app", first, second)
     wait_until_equal(
         "n3 has reached the registry", lambda: third.rykte.api("status")["registries"].get(NAME), "up", timeout_s=20
     )

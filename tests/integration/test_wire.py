@@ -17,18 +17,8 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.scripted import (
-    GUEST,
-    IDENTITY_TOKEN,
-    TRUSTED,
-    UNTRUSTED,
-    Received,
-    ScriptedRegistry,
-    at_once,
-    attempt,
-    chart_lab,
-    configure_registries,
-)
+from tests.integration.chart_nodes import chart_lab, configure_registries, try_pull
+from tests.integration.scripted import GUEST, IDENTITY_TOKEN, TRUSTED, UNTRUSTED, Received, ScriptedRegistry, at_once
 
 
 class Difference(Enum):
@@ -159,13 +149,13 @@ def record(
     repository = f"{repository}-{node.name}"
     name, _ = registry.push(repository)
     name = name.replace(registry.name, settings.name or registry.name)
-    assert attempt(node, name, login).ok, name
+    assert try_pull(node, name, login).ok, name
     wait_until(
         f"the mirror knows {name}", partial(holds, node, name), timeout_s=20
     )  # it checks only for a tag that a node has
     registry.received.clear()
     registry.single_faults[f"/{repository}/manifests/main"] = 503
-    assert attempt(node, name, login).ok, name
+    assert try_pull(node, name, login).ok, name
     # The first request with the final login has got the 503, and the last one is the pull's repetition.
     requests = [each for each in registry.received if f"/{repository}" in each.path]
     final = [each for each in requests if each.method == "HEAD"][-1]

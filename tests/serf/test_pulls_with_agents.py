@@ -1,4 +1,4 @@
-"""Runs the tests of `tests/integration/test_engines.py` with Serf agents, and with both engines in one cluster."""
+"""Runs the tests of `tests/integration/engine_suite.py` with Serf agents, and with both engines in one cluster."""
 
 from collections.abc import Iterator
 
@@ -6,21 +6,7 @@ import pytest
 
 from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.lab import Lab
-from tests.integration.test_engines import (
-    lab,
-    test_gossip_restarted,
-    test_killed_node_returns_with_another_address,
-    test_late_joiner,
-    test_pull_from_peers,
-)
-
-__all__ = [
-    "lab",
-    "test_gossip_restarted",
-    "test_killed_node_returns_with_another_address",
-    "test_late_joiner",
-    "test_pull_from_peers",
-]
+from tests.integration.engine_suite import EngineSuite
 
 
 @pytest.fixture(scope="module", params=[("serf",), ("swim", "serf")], ids=["serf", "mixed"])
@@ -28,3 +14,7 @@ def shared_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab of three nodes with these engines, which is not started yet."""
     with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3"), request.param) as created:
         yield created
+
+
+class TestSerfAgents(EngineSuite):
+    pass

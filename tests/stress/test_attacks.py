@@ -32,7 +32,7 @@ PAUSE_S = 0.05
 _PROMPT_S = 0.25
 
 
-class Scene:
+class AttackedMirror:
     """A mirror, and a pod on another address of its network.
 
     The closed mirror listens only on loopback and the node's address, as with the chart's `hostNetwork`. The open one
@@ -92,60 +92,62 @@ class Scene:
 
 
 @pytest.fixture(scope="module", params=["closed", "open"])
-def scene(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+def attacked(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedMirror]:
     name = RunName.own()
     leftovers.remove(name)
     try:
-        scene = Scene(tmp_path_factory.mktemp("scene"), Switch.create(name), is_open=request.param == "open")
-        scene.mirror.start()
-        wait_until("the mirror is ready", scene.is_ready, timeout_s=30)
-        yield scene
-        scene.mirror.stop()
+        attacked = AttackedMirror(
+            tmp_path_factory.mktemp("attacked"), Switch.create(name), is_open=request.param == "open"
+        )
+        attacked.mirror.start()
+        wait_until("the mirror is ready", attacked.is_ready, timeout_s=30)
+        yield attacked
+        attacked.mirror.stop()
     finally:
         leftovers.remove(name)
 
 
 @pytest.mark.parametrize("kind", ATTACKS)
-def test_flood_from_a_pod(scene: Scene, kind: str) -> None:
+def test_flood_from_a_pod(attacked: AttackedMirror, kind: str) -> None:
     """During a flood, all requests of the local containerd and all health checks succeed."""
-    _flood(scene, scene.pod, scene.node.address, kind)
+    _flood(attacked, attacked.pod, attacked.node.address, kind)
 
 
-@pytest.mark.parametrize("scene", ["closed"], indirect=True)
+@pytest.mark.parametrize("attacked", ["closed"], indirect=True)
 @pytest.mark.parametrize(
     ("kind", "host"),
     [("silent", "127.0.0.1"), ("unread", "127.0.0.1"), ("metrics", "10.77.0.1"), ("unread_metrics", "10.77.0.1")],
 )
-def test_flood_from_the_nodes_address(scene: Scene, kind: str, host: str) -> None:
+def test_flood_from_the_nodes_address(attacked: AttackedMirror, kind: str, host: str) -> None:
     """A flood from the node's own address, as with address translation, blocks neither containerd nor the kubelet."""
-    _flood(scene, scene.node, host, kind)
+    _flood(attacked, attacked.node, host, kind)
 
 
-def _flood(scene: Scene, client: Namespace, host: str, kind: str) -> None:
+def _flood(attacked: AttackedMirror, client: Namespace, host: str, kind: str) -> None:
     words = [sys.executable, "-m", "tests.stress.attack", kind, host, LARGE, str(ATTACK_S)]
-    attack = Process(words, client, scene.hosts, scene.folder / f"{kind}.log")
+    attack = Process(words, client, attacked.hosts, attacked.folder / f"{kind}.log")
     attack.start("nice", "-n", "19")  # other tests run at the same time
     try:
         while attack.is_running():
-            assert scene.registry("GET", SMALL) == 200
-            assert scene.registry("HEAD", LARGE) == 200
-            assert scene.health("/livez") == 200
+            assert attacked.registry("GET", SMALL) == 200
+            assert attacked.registry("HEAD", LARGE) == 200
+            assert attacked.health("/livez") == 200
             time.sleep(PAUSE_S)
         assert "attack finished" in attack.tail()
     finally:
         attack.stop()
 
 
-def test_api_serves_only_the_node(scene: Scene) -> None:
+def test_api_serves_only_the_node(attacked: AttackedMirror) -> None:
     """Clients at other addresses can read the metrics, but not the API. The response says where the API can be used."""
 
     def ask_from(client: Namespace, path: str) -> tuple[int, bytes]:
-        answer = ask(client, METRICS_PORT, "GET", path, host=scene.node.address)
+        answer = ask(client, METRICS_PORT, "GET", path, host=attacked.node.address)
         return answer.status, answer.body
 
-    assert ask_from(scene.node, "/api/v1/status")[0] == 200
-    assert ask_from(scene.pod, "/metrics")[0] == 200
+    assert ask_from(attacked.node, "/api/v1/status")[0] == 200
+    assert ask_from(attacked.pod, "/metrics")[0] == 200
     for path in ("/api/v1/status", "/api/v1/explain?image=registry.example/app:1"):
-        status, body = ask_from(scene.pod, path)
+        status, body = ask_from(attacked.pod, path)
         assert status == 403
         assert b"kubectl rykte" in body

@@ -1,6 +1,8 @@
 """Provides the fixtures and reports of `tests/integration`."""
 
 from tests.integration.conftest import (
+    mirror_pair,
+    net,
     pytest_configure,
     pytest_generate_tests,
     pytest_runtest_makereport,
@@ -9,6 +11,8 @@ from tests.integration.conftest import (
 )
 
 __all__ = [
+    "mirror_pair",
+    "net",
     "pytest_configure",
     "pytest_generate_tests",
     "pytest_runtest_makereport",

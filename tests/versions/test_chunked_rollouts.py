@@ -8,11 +8,11 @@ import pytest
 
 from lab.nodes.containerd import ADVISED_CHUNKS, ADVISED_CRI_CHUNKS, Release
 from lab.nodes.herd import pull_everywhere
+from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.waiting import wait_until
-from tests.integration.test_tags import wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-2.4")
 
@@ -89,7 +89,7 @@ def test_nodes_that_discard_layers(release: Release) -> None:
 
         for node in first_nodes:
             node.collect_garbage()
-        wait_until_known(later, first_nodes[0], *image.digests)
+        wait_until_known(*image.digests, holder=first_nodes[0], at=later)
         lab.pull_from_peers(later, f"discarded@{image.digest}")
 
 
@@ -122,7 +122,7 @@ def test_an_outage(shared_lab: Lab) -> None:
     shared_lab.upstream.push(image, "held", "v1")
     holder.pull("held:v1")
     for node in others:
-        wait_until_known(node, holder, *image.digests)
+        wait_until_known(*image.digests, holder=holder, at=node)
     shared_lab.upstream.process.stop()
     calls = [node.start_pull("held:v1", timeout_s=120) for node in others]
     outcomes = [call.outcome() for call in calls]

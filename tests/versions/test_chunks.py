@@ -7,12 +7,12 @@ for `bytes=0-`, with the whole layer. containerd then uses a single stream, whic
 import pytest
 
 from lab.nodes.containerd import CHUNK_BYTES
+from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import Request
 from lab.waiting import wait_until
-from tests.integration.test_tags import wait_until_known, wait_until_served
 
 pytestmark = pytest.mark.containerd("containerd-2.4-chunks")
 
@@ -54,7 +54,7 @@ def test_a_peer_serves_in_one_stream(lab: Lab):
     lab.upstream.push(image, "team/chunks", "peer")
     first, second = lab.nodes["n1"], lab.nodes["n2"]
     first.pull("team/chunks:peer")
-    wait_until_served(second, first, "team/chunks:peer", *image.digests)
+    wait_until_served("team/chunks:peer", *image.digests, holder=first, at=second)
     lab.upstream.process.stop()
     before = chunks_refused(second)
     second.pull(f"team/chunks@{image.digest}")
@@ -71,7 +71,7 @@ def test_the_only_holder_is_lost(lab: Lab):
     puller.rykte.options = ("--max-slowdown", "off")  # or else the registry would take over before the holder stops
     lab.start_mirrors(puller.name)
     holder.pull("team/chunks:lost")
-    wait_until_known(puller, holder, *image.digests)
+    wait_until_known(*image.digests, holder=holder, at=puller)
     holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
     seen, sent = len(lab.upstream.requests()), holder.namespace.sent_bytes()
     call = puller.start_pull("team/chunks:lost")
@@ -90,7 +90,7 @@ def test_an_interrupted_layer_while_the_registry_is_down(lab: Lab):
     lab.upstream.push(image, "team/chunks", "down")
     holder, puller, reference = lab.nodes["n1"], lab.nodes["n2"], f"team/chunks@{image.digest}"
     holder.pull(reference)
-    wait_until_known(puller, holder, *image.digests)
+    wait_until_known(*image.digests, holder=holder, at=puller)
     lab.upstream.process.stop()
     holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
     sent, call = holder.namespace.sent_bytes(), puller.start_pull(reference)

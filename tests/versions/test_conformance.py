@@ -4,19 +4,17 @@ import re
 from pathlib import Path
 
 from lab.programs import program
-from tests.integration.test_other_clients import FIXED, IMAGES, MIRROR, Mirrors, mirrors, net
-
-__all__ = ["mirrors", "net"]
+from tests.integration.mirror_pair import FIXED, IMAGES, MIRROR, MirrorPair
 
 
-def test_pull_conformance(mirrors: Mirrors, tmp_path: Path) -> None:
+def test_pull_conformance(mirror_pair: MirrorPair, tmp_path: Path) -> None:
     """All tests of the read-only mode pass. A mirror lists neither tags nor referrers, which are not part of a pull."""
     image, (repository, _, tag) = IMAGES[FIXED], FIXED.partition(":")
     settings = {
         "REGISTRY": MIRROR,
         "TLS": "disabled",
         "USERNAME": "conformance",
-        "PASSWORD": mirrors.password,
+        "PASSWORD": mirror_pair.password,
         "REPO1": repository,
         "RO_DATA_TAGS": tag,
         "RO_DATA_MANIFESTS": image.digest,
@@ -29,7 +27,7 @@ def test_pull_conformance(mirrors: Mirrors, tmp_path: Path) -> None:
     }
     variables = (f"OCI_{name}={value}" for name, value in settings.items())
     # The exit code says nothing: without pushes, the suite crashes after it has printed its results.
-    report = mirrors.run(mirrors.other, "env", *variables, program("conformance")).stdout
+    report = mirror_pair.run(mirror_pair.other, "env", *variables, program("conformance")).stdout
     print(report)
     assert "OCI Conformance Result: Pass" in report
     for api in ("Blob get", "Blob head", "Manifest get by digest", "Manifest get by tag", "Manifest head by tag"):

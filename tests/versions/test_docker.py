@@ -6,12 +6,12 @@ from functools import partial
 import pytest
 
 from lab.nodes.docker import Docker
+from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
-from tests.integration.test_tags import wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-2")
 
@@ -52,7 +52,7 @@ def held(lab: Lab, hosts: Hosts, use: Use, name: str, mebibytes: int = 5) -> Ima
     image = Image.of(name, mebibytes * MEBIBYTE, 1000)
     lab.upstream.push(image, name, "v1")
     use(docker, name)
-    wait_until_known(other, holder, *image.digests)
+    wait_until_known(*image.digests, holder=holder, at=other)
     return image
 
 
@@ -96,7 +96,7 @@ def test_stale_tags(shared_lab: Lab, hosts: Hosts) -> None:
     """Without CRI, a repeated pull gets a stale tag from the peer while the registry is down."""
     holder, node = hosts
     image = held(shared_lab, hosts, pull, "fallback", 1)
-    wait_until_known(node, holder, f"{NAME}/fallback:v1")
+    wait_until_known(f"{NAME}/fallback:v1", holder=holder, at=node)
     shared_lab.upstream.process.kill()
     try:
         wait_until("the cluster resolves the tag", partial(pull, hosts[node], "fallback"), timeout_s=20)

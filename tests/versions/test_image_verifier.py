@@ -14,7 +14,8 @@ from app.upstream.check import RegistryChecker
 from app.upstream.result import UNKNOWN, WORKS
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
-from tests.integration.scripted import STALE, ScriptedRegistry, at_once, attempt, chart_lab, hold, install, listed
+from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, pull_and_share, try_pull
+from tests.integration.scripted import STALE, ScriptedRegistry, at_once
 
 #: Its arguments are `-name NAME -digest DIGEST`. It takes so long to refuse an image that the mirror checks the
 #: registry meanwhile, and its reason sounds like an outage.
@@ -35,7 +36,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         verifier.write_text(_VERIFIER.format(signed=lab.directory / "signed"))
         verifier.chmod(0o755)
         config.write_text(config.read_text() + _SETTINGS.format(verifier.parent))
-        install(lab)
+        install_mirrors(lab)
         yield lab
 
 
@@ -49,16 +50,16 @@ def test_a_tag_moves_to_an_unsigned_image(shared_lab: Lab) -> None:
         with ScriptedRegistry(shared_lab) as registry:
             olds = dict(registry.push(each, "old") for each in (repository, f"{repository}-web"))
             for name, old in olds.items():
-                hold(holder, name, old, node)
+                pull_and_share(holder, name, old, with_node=node)
             (name, _), (web_name, web) = (registry.push(each, "new") for each in (repository, f"{repository}-web"))
             with (shared_lab.directory / "signed").open("a") as signed:
                 signed.writelines(f"{image.digest}\n" for image in (*olds.values(), web))
             for pause_s in _BACK_OFFS_S:
                 time.sleep(pause_s)
-                assert "no signatures found" in attempt(node, name).message, repository
-            assert attempt(node, web_name).image_id == web.config.digest, repository
+                assert "no signatures found" in try_pull(node, name).message, repository
+            assert try_pull(node, web_name).image_id == web.config.digest, repository
             assert node.rykte.api("status")["registries"].get(registry.name) != "down", repository
-        assert not listed(node, name), repository
+        assert not finished_pulls(node, name), repository
 
     at_once(play, ["public", "private", f"private-{STALE}"])
 

@@ -15,7 +15,7 @@ from lab.nodes.http import ask
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.waiting import wait_until
-from tests.integration.test_check import Scene, tag
+from tests.integration.checked_node import CheckedNode, tag_key
 
 _DEBUG_PORT = 6060
 #: If containerd kept the stream of each check's secret, a thousand would take 4.4 MB.
@@ -44,8 +44,10 @@ def test_checks_leave_nothing_behind(shared_lab: Lab) -> None:
 
     def run_checks(count: int) -> None:
         with ExitStack() as ending:
-            check = partial(Scene(shared_lab, ending).check, timeout_s=60, secret=PullSecret("id", "user", "word"))
-            reports = Pool(20).map(check, [tag("token-200"), tag("basic")] * (count // 2))
+            check = partial(
+                CheckedNode(shared_lab, ending).check, timeout_s=60, secret=PullSecret("id", "user", "word")
+            )
+            reports = Pool(20).map(check, [tag_key("token-200"), tag_key("basic")] * (count // 2))
         assert {each.result for each in reports[::2]} <= {CheckResult.WORKS, CheckResult.RESPONDS}
         assert {each.result for each in reports[1::2]} == {CheckResult.DENIES}
 

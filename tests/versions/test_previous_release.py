@@ -13,12 +13,13 @@ import pytest
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 from lab.nodes.herd import sent_times
+from lab.nodes.holders import wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import COMMAND, PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
-from tests.integration.test_tags import push, refusing, wait_until_served
+from tests.integration.pushes import push_image
 
 #: The oldest commit that today's mirror must work with. It stands in until a release contains it.
 _FIRST_COMPATIBLE = "a14acdd0b572ca9d368c88a125961a0352b2f36e"
@@ -85,12 +86,12 @@ def test_the_latest_image_in_an_outage(shared_lab: Lab, names: tuple[str, str]) 
     holder, node = (shared_lab.nodes[name] for name in names)
     repository = f"team/outage-{holder.name}"
     reference = f"{repository}:main"
-    push(shared_lab, repository, "old")
+    push_image(shared_lab, repository, "old")
     node.pull(reference)
-    new = push(shared_lab, repository, "new")
+    new = push_image(shared_lab, repository, "new")
     holder.pull(reference)
-    wait_until_served(node, holder, reference, *new.digests)
-    with refusing(shared_lab):
+    wait_until_served(reference, *new.digests, holder=holder, at=node)
+    with shared_lab.registry_refusing_connections():
         node.pull(reference)
     assert node.points_to(reference) == new.digest
     assert node.has_whole(new)

@@ -10,20 +10,15 @@ from lab.nodes.command import run
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import LOGIN
-from tests.integration.scripted import (
-    HANG,
-    HOST,
-    MEMBER,
-    STALE,
-    ScriptedRegistry,
-    at_once,
-    attempt,
+from tests.integration.chart_nodes import (
     chart_lab,
-    install,
+    install_mirrors,
     move_tag,
+    pull_and_share_blobs,
     start_pod,
+    try_pull,
 )
-from tests.integration.test_no_old_image import hold_layers
+from tests.integration.scripted import HANG, HOST, MEMBER, STALE, ScriptedRegistry, at_once
 
 #: A second address of the registry's machine, at which all packets are dropped.
 _DEAD = "10.77.0.251"
@@ -52,7 +47,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
             lab.nodes[node].containerd.process.command[:0] = mount
         for each in lab.nodes.values():
             each.rykte.options = *each.rykte.options, f"--strict-registry={HOST}/{_STRICT}"
-        install(lab)
+        install_mirrors(lab)
         yield lab
 
 
@@ -142,10 +137,10 @@ def a_long_sync(lab: Lab, registry: ScriptedRegistry) -> None:
 def a_long_sync_of_a_strict_repository(lab: Lab, registry: ScriptedRegistry) -> None:
     """With the value that tags.md recommends, the pull fails instead, and a retry after the sync gets the new image."""
     node = lab.nodes["usual"]
-    hold_layers(lab.nodes["holder"], *registry.push(_STRICT, "old"), node)
+    pull_and_share_blobs(lab.nodes["holder"], *registry.push(_STRICT, "old"), with_node=node)
     name, new = registry.push(_STRICT, "new")
     registry.faults["/manifests/main"] = HANG
     # The short check for the pod's error can't tell one hanging tag from a slow verifier, so only the hint is left.
-    assert "proxy or timeout" in attempt(node, name, "", _PULL_TIMEOUT_S).message
+    assert "proxy or timeout" in try_pull(node, name, "", _PULL_TIMEOUT_S).message
     registry.faults.clear()
-    assert attempt(node, name, "").image_id == new.config.digest
+    assert try_pull(node, name, "").image_id == new.config.digest

@@ -1,0 +1,75 @@
+"""Waits until mirrors have learned which node has some content.
+
+A *holder* is a node that has a blob, a manifest or a tag. Its mirror tells the others by gossip, which takes a moment.
+A test that pulls too early gets the image from the registry, and not from the holder:
+
+    first.pull("team/app:v1")
+    wait_until_served("team/app:v1", *image.digests, holder=first, at=second)
+    second.pull("team/app:v1")
+
+In each function, `at` is the node whose mirror is asked, or several nodes.
+"""
+
+from collections.abc import Iterable
+from functools import partial
+
+from lab.nodes.node import Node
+from lab.nodes.upstream import NAME
+from lab.waiting import DEFAULT_TIMEOUT_S, wait_until
+
+_CONFIRMATION_TIMEOUT_S = 20
+
+
+def wait_until_known(
+    *references: str, holder: Node, at: Node | Iterable[Node], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> None:
+    """Wait until the mirrors list the holder for each reference, which is a digest or an image's full name."""
+    nodes = _as_list(at)
+    for reference in references:
+        wait_until(
+            f"each of these mirrors lists {holder.name} as a holder of {reference}",
+            partial(_holders_by_mirror, nodes, reference),
+            satisfies=lambda by_mirror: all(holder.name in holders for holders in by_mirror.values()),
+            timeout_s=timeout_s,
+        )
+
+
+def wait_until_forgotten(
+    reference: str, *, holder: Node, at: Node | Iterable[Node], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> None:
+    """Wait until none of the mirrors lists the holder for this digest or full name."""
+    wait_until(
+        f"none of these mirrors lists {holder.name} as a holder of {reference}",
+        partial(_holders_by_mirror, _as_list(at), reference),
+        satisfies=lambda by_mirror: all(holder.name not in holders for holders in by_mirror.values()),
+        timeout_s=timeout_s,
+    )
+
+
+def wait_until_served(tag: str, *digests: str, holder: Node, at: Node | Iterable[Node], registry: str = NAME) -> None:
+    """Wait until the holder confirms `repository:tag` when the mirrors ask it, and is known to have the digests.
+
+    To be known as a tag's holder is not enough: a busy node can advertise a tag before it has noticed the image's
+    config, and does not resolve the tag until then.
+    """
+    name = f"{registry}/{tag}"
+    for node in _as_list(at):
+        wait_until(
+            f"{holder.name} confirms {name} to {node.name}",
+            partial(_explained_holders, node, name),
+            satisfies=lambda holders: any(each["node"] == holder.name and each["confirmed"] for each in holders),
+            timeout_s=_CONFIRMATION_TIMEOUT_S,
+        )
+        wait_until_known(*digests, holder=holder, at=node)
+
+
+def _as_list(nodes: Node | Iterable[Node]) -> list[Node]:
+    return [nodes] if isinstance(nodes, Node) else list(nodes)
+
+
+def _holders_by_mirror(nodes: list[Node], reference: str) -> dict[str, set[str]]:
+    return {node.name: node.rykte.holders(reference) for node in nodes}
+
+
+def _explained_holders(node: Node, name: str) -> list[dict[str, object]]:
+    return list(node.rykte.api(f"explain?image={name}")["holders"])

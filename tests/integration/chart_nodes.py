@@ -1,0 +1,102 @@
+"""Nodes that are set up as the chart does it, and their pulls from a `ScriptedRegistry`.
+
+With the chart, one hosts.toml in the directory `_default` leads containerd to the mirror for all registries. Since each
+scripted registry has a port of its own, the functions here take an image's full name, such as
+`registry.test:6000/team/app:main`.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from lab.nodes.containerd import Release
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.holders import wait_until_known, wait_until_served
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import LOGIN
+from tests.integration.certificates import create_certificate
+from tests.integration.scripted import HOST, STALE, TRUSTED, UNTRUSTED, ScriptedRegistry
+
+#: A node with this name gets no mirror, so it shows what containerd does without Rykte.
+_NODE_WITHOUT_MIRROR = "bare"
+
+
+@contextmanager
+def chart_lab(release: Release, names: Sequence[str]) -> Iterator[Lab]:
+    """Yield a lab in which nothing runs yet. Its containerds will trust the certificate `TRUSTED`."""
+    with Lab(release, names) as lab:
+        trusted, _ = create_certificate(lab.directory, TRUSTED, hosts=[HOST])
+        create_certificate(lab.directory, UNTRUSTED, hosts=[HOST])
+        for node in lab.nodes.values():
+            containerd = node.containerd.process
+            containerd.command = ["env", f"SSL_CERT_FILE={trusted}", *containerd.command]
+            node.rykte.options = ("--stale-tags", STALE)
+        yield lab
+
+
+def install_mirrors(lab: Lab) -> None:
+    """Start the containerds. On each node but `bare`, also write the hosts.toml of `_default`, and start the mirror."""
+    names = [name for name in lab.nodes if name != _NODE_WITHOUT_MIRROR]
+    lab.start_containerds()
+    for name in names:
+        lab.nodes[name].rykte.add_to_containerd("_default")
+    lab.start_mirrors(*names)
+
+
+def configure_registries(node: Node, release: Release, table: str, settings: str) -> None:
+    """Add a table below `registry` to containerd's configuration, from its next start on."""
+    plugin = "io.containerd.grpc.v1.cri" if release.config_version() == 2 else "io.containerd.cri.v1.images"
+    with node.containerd.config.open("a") as config:
+        config.write(f'\n[plugins."{plugin}".registry.{table}]\n{settings}\n')
+
+
+def try_pull(node: Node, name: str, login: str = LOGIN, timeout_s: float = 60) -> Outcome:
+    """Pull an image, by default with the right secret. Return the outcome, also if the pull fails."""
+    return node.finish_pull(Call(node.containerd.socket, "PullImage", name, timeout_s, login))
+
+
+def start_pod(node: Node, name: str, logins: Sequence[str], timeout_s: float = 90) -> Outcome:
+    """Make one attempt as the kubelet does: try the pod's secrets in turn, until a pull works."""
+    for login in logins:
+        outcome = try_pull(node, name, login, timeout_s)
+        if outcome.ok:
+            break
+    return outcome
+
+
+def pull_and_share(holder: Node, name: str, image: Image, *, with_node: Node) -> None:
+    """Let the holder pull an image, and wait until it would serve the tag and all content to the other node."""
+    _pull_expected_image(holder, name, image)
+    registry, _, tag = name.partition("/")
+    wait_until_served(tag, holder=holder, at=with_node, registry=registry)
+    wait_until_known(*image.digests, holder=holder, at=with_node, timeout_s=20)
+
+
+def pull_and_share_blobs(holder: Node, name: str, image: Image, *, with_node: Node) -> None:
+    """Let the holder pull a strict registry's image. Wait until the other node knows who has its config and layers."""
+    _pull_expected_image(holder, name, image)
+    blobs = [digest for digest in image.digests if digest != image.manifest.digest]
+    wait_until_known(*blobs, holder=holder, at=with_node)
+
+
+def _pull_expected_image(node: Node, name: str, image: Image) -> None:
+    outcome = try_pull(node, name)
+    assert outcome.image_id == image.config.digest, outcome
+
+
+def move_tag(registry: ScriptedRegistry, repository: str, holder: Node, node: Node) -> tuple[str, dict[str, str]]:
+    """Let the holder share a tag's old image with `node`, and then push a new image under this tag.
+
+    Return the tag's full name, and a table that turns the `image_id` of a pull into `old`, `new` or `error`.
+    """
+    name, old = registry.push(repository, "old")
+    pull_and_share(holder, name, old, with_node=node)
+    _, new = registry.push(repository, "new")
+    return name, {old.config.digest: "old", new.config.digest: "new", "": "error"}
+
+
+def finished_pulls(node: Node, name: str) -> list[tuple[str, str | None]]:
+    """Return the state and the problem of each of the node's finished pulls of this image, as its mirror lists them."""
+    pulls = node.rykte.api("pulls?limit=100")["finished"]
+    return [(pull["state"], pull["problem"]) for pull in pulls if pull["node"] == node.name and pull["image"] == name]
