@@ -34,7 +34,7 @@ def main(arguments: list[str]) -> None:
     given = parser.parse_args(arguments)
     with cluster(given.nodes, 17951) as (lab, url), Browser() as browser:
         nodes = list(lab.nodes.values())
-        browser.look(WIDTH, 1200, scale=SCALE)
+        browser.set_viewport(WIDTH, 1200, scale=SCALE)
         finish(roll_out(lab, "library/redis:7.4", nodes[::2], (29, 3, 14)))
         finish(roll_out(lab, "shop/checkout:1.8", nodes, (19, 8, 12)))
         browser.driver.get(url)

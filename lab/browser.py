@@ -2,14 +2,14 @@
 
 import base64
 import json
-import os
-from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
 from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
-_AXE = Path(os.environ.get("RYKTE_CACHE") or Path.home() / ".cache/rykte", "programs/axe-core/axe.min.js")
+from lab.programs import cache
+
+_AXE = cache() / "programs/axe-core/axe.min.js"
 _OPTIONS = (
     "--headless",
     "--no-sandbox",  # Chromium's sandbox refuses root
@@ -23,7 +23,7 @@ _OPTIONS = (
     "--proxy-server=127.0.0.1:1",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*",
 )
-#: Only ends commands that hang.
+#: The time limit of a script. It is generous, because it only has to end a script that hangs.
 _TIMEOUT_S = 300
 
 
@@ -33,13 +33,15 @@ class Browser:
     def __init__(self, *, animations: bool = False) -> None:
         options = ChromeOptions()
         options.binary_location = "/usr/bin/chromium"
-        for option in (*_OPTIONS, *(() if animations else ("--force-prefers-reduced-motion",))):
+        for option in _OPTIONS:
             options.add_argument(option)
+        if not animations:
+            options.add_argument("--force-prefers-reduced-motion")
         options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
         # With the path of the driver, Selenium downloads nothing.
         self.driver = Chrome(options, ChromeService("/usr/bin/chromedriver"), keep_alive=False)
         self.driver.set_script_timeout(_TIMEOUT_S)
-        self.look(1280, 800)
+        self.set_viewport(width=1280, height=800)
 
     def __enter__(self) -> Self:
         return self
@@ -49,7 +51,7 @@ class Browser:
     ) -> None:
         self.driver.quit()
 
-    def look(self, width: int, height: int, scheme: str = "light", scale: float = 1) -> None:
+    def set_viewport(self, width: int, height: int, scheme: str = "light", scale: float = 1) -> None:
         """Set the size of the window, and the colour scheme: `light` or `dark`."""
         size = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": False}
         self._command("Emulation.setDeviceMetricsOverride", size)
@@ -71,7 +73,7 @@ class Browser:
         """Return a PNG of the window. The options are those of the DevTools command `Page.captureScreenshot`."""
         return base64.b64decode(self._command("Page.captureScreenshot", options)["data"])
 
-    def complaints(self) -> list[str]:
+    def console_errors(self) -> list[str]:
         """Return the console's errors and warnings since the last call."""
         return [entry["message"] for entry in self._log("browser") if entry["level"] in ("SEVERE", "WARNING")]
 
@@ -80,7 +82,7 @@ class Browser:
         events = (json.loads(entry["message"])["message"] for entry in self._log("performance"))
         return [each["params"]["request"]["url"] for each in events if each["method"] == "Network.requestWillBeSent"]
 
-    def barriers(self) -> list[str]:
+    def accessibility_violations(self) -> list[str]:
         """Return what axe-core finds serious or critical in the page's accessibility."""
         if not self.run("return 'axe' in window"):
             self.run(_AXE.read_text())

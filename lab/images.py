@@ -69,6 +69,7 @@ class TestImage:
 
     @property
     def target(self) -> Descriptor:
+        """The descriptor of `top`, which containerd calls the target of the image's name."""
         return self.top.descriptor
 
     @property
@@ -78,13 +79,7 @@ class TestImage:
 
 def tar_layer(files: Mapping[str, bytes]) -> bytes:
     """Return a gzipped tar of these files, which containerd can unpack."""
-    plain = io.BytesIO()
-    with tarfile.open(fileobj=plain, mode="w") as archive:
-        for name, content in files.items():
-            entry = tarfile.TarInfo(name)
-            entry.size = len(content)
-            archive.addfile(entry, io.BytesIO(content))
-    return gzip.compress(plain.getvalue(), 1, mtime=0)
+    return gzip.compress(_tar(files), compresslevel=1, mtime=0)
 
 
 def build_image(
@@ -99,7 +94,7 @@ def build_image(
     """
     blobs = tuple(TestBlob(layer, OCI_LAYER) for layer in layers)
     os_name, _, architecture = platform.partition("/")
-    description = TestBlob(
+    config_blob = TestBlob(
         _json(
             {
                 "architecture": architecture,
@@ -111,8 +106,14 @@ def build_image(
         ),
         OCI_CONFIG,
     )
-    manifest = build_manifest(description, blobs)
-    return TestImage(manifest, (manifest,), (description,), blobs, _by_digest(manifest, description, *blobs))
+    manifest = build_manifest(config_blob, blobs)
+    return TestImage(
+        top=manifest,
+        manifests=(manifest,),
+        configs=(config_blob,),
+        layers=blobs,
+        blobs=_by_digest(manifest, config_blob, *blobs),
+    )
 
 
 def build_manifest(config: TestBlob, layers: Iterable[TestBlob], **more: Any) -> TestBlob:
@@ -136,11 +137,11 @@ def build_index(images: Mapping[str, TestImage]) -> TestImage:
     index = TestBlob(_json({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests}), OCI_INDEX)
     blobs = {digest: blob for image in images.values() for digest, blob in image.blobs.items()}
     return TestImage(
-        index,
-        tuple(m for image in images.values() for m in image.manifests),
-        tuple(c for image in images.values() for c in image.configs),
-        tuple(layer for image in images.values() for layer in image.layers),
-        {index.digest: index, **blobs},
+        top=index,
+        manifests=tuple(manifest for image in images.values() for manifest in image.manifests),
+        configs=tuple(config for image in images.values() for config in image.configs),
+        layers=tuple(layer for image in images.values() for layer in image.layers),
+        blobs={index.digest: index, **blobs},
     )
 
 
@@ -191,13 +192,22 @@ def write_archive(images: Mapping[str, TestImage]) -> bytes:
         for name, image in images.items()
     ]
     files["index.json"] = _json({"schemaVersion": 2, "manifests": entries})
-    plain = io.BytesIO()
-    with tarfile.open(fileobj=plain, mode="w") as archive:
+    return _tar(files)
+
+
+def parsing(contents: Mapping[Digest, bytes]) -> ReadManifest:
+    """Return a function that reads manifests from these blobs."""
+    return lambda digest: to_manifest(contents[digest]) if digest in contents else None
+
+
+def _tar(files: Mapping[str, bytes]) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
         for name, content in files.items():
             entry = tarfile.TarInfo(name)
             entry.size = len(content)
             archive.addfile(entry, io.BytesIO(content))
-    return plain.getvalue()
+    return buffer.getvalue()
 
 
 def _unpacked(layer: bytes) -> bytes:
@@ -210,8 +220,3 @@ def _by_digest(*blobs: TestBlob) -> dict[Digest, TestBlob]:
 
 def _json(document: Mapping[str, Any]) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
-
-
-def parsing(contents: Mapping[Digest, bytes]) -> ReadManifest:
-    """Return a function that reads manifests from these blobs."""
-    return lambda digest: to_manifest(contents[digest]) if digest in contents else None

@@ -1,73 +1,87 @@
-"""Runs the rows of the fault matrix, checks their results, and prints the table."""
+"""Runs the rows of the fault matrix, judges their results, and formats the table."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Literal
 
 from lab.faults.rows import Row
-from lab.faults.scene import Scene
+from lab.faults.trial import Trial
 from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import Request
 
 _HEADINGS = f"{'fault':30} {'containerd':16} {'outcome':9} {'seconds':>8} {'upstream kB':>12}  verdict"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """The result of a row. `seconds` includes a second attempt.
-
-    `outcome` is `pulled`, `failed`, or `error` if the row itself did not work.
-    """
+    """What happened in one row with one release of containerd."""
 
     row: Row
-    containerd: str
-    outcome: str
-    message: str = ""
+    release_label: str
+    #: `error` means that the row itself raised an exception, for example while it set up its nodes.
+    outcome: Literal["pulled", "failed", "error"]
+    error_message: str = ""
+    #: The duration of the pull, with its retry if the row allows one.
     seconds: float = 0.0
-    upstream_bytes: int = 0
-    whole: bool = False
+    bytes_from_registry: int = 0
+    is_image_intact: bool = False
 
     @property
     def problem(self) -> str | None:
-        """Return why this result is not allowed, or None if it is."""
+        """Why the row does not allow this result, or None if it does."""
         if self.outcome != "pulled":
-            return self.message
-        if not self.whole:
+            return self.error_message
+        if not self.is_image_intact:
             return "containerd has other bytes"
-        if self.upstream_bytes and not self.row.from_upstream:
-            return f"{self.upstream_bytes} bytes came from upstream"
+        if self.bytes_from_registry and not self.row.may_use_registry:
+            return f"{self.bytes_from_registry} bytes came from upstream"
         return None
 
     @property
-    def delay(self) -> str | None:
-        """Return a text if the pull took too long. This matters only on an idle machine."""
+    def slowness(self) -> str | None:
+        """A message if the pull took too long. It is no `problem`, because it means nothing on a busy machine."""
         return f"the pull took longer than {self.row.limit_s} s" if self.seconds > self.row.limit_s else None
 
-    def line(self) -> str:
-        """Return the line of the table."""
-        kilobytes = self.upstream_bytes / 1000
-        told = f"{self.row.name:30} {self.containerd:16} {self.outcome:9} {self.seconds:8.2f} {kilobytes:12.1f}"
-        return f"{told}  {self.problem or self.delay or 'ok'}"
+    def format_line(self) -> str:
+        kilobytes = self.bytes_from_registry / 1000
+        verdict = self.problem or self.slowness or "ok"
+        labels = f"{self.row.name:30} {self.release_label:16} {self.outcome:9}"
+        return f"{labels} {self.seconds:8.2f} {kilobytes:12.1f}  {verdict}"
 
 
-def run(lab: Lab, row: Row, *, has_upstream: bool = True) -> Result:
-    """Run one row of the fault matrix with three nodes. Raises an error if its `Scene` can't be prepared."""
-    scene = Scene(lab, row.name, row.holders, row.layers, retry=row.retry)
+def run_row(lab: Lab, row: Row, *, with_registry: bool = True) -> Result:
+    """Run one row in a lab of three nodes. Unless `with_registry`, the registry is stopped during the pull."""
+    trial = Trial(lab, row.name, holder_count=row.holders, layer_sizes=row.layer_sizes, may_retry=row.may_retry)
     try:
-        scene.prepare(row.options, row.registry_megabit_per_s if has_upstream else None)
-        before = len(lab.upstream.requests())
-        if not has_upstream:
-            scene.stop_upstream()
-        outcome = row.act(scene)
-        lab.start_upstream()
-        # the registry logs a size for HEAD too, although it sends no body
-        asked = [request for request in lab.upstream.requests()[before:] if request.method != "HEAD"]
-        sent = sum(request.sent_bytes for request in asked if request.client == scene.puller.namespace.address)
-        told = "pulled" if outcome.ok else "failed"
-        whole = outcome.ok and scene.puller.has_whole(scene.image)
-        return Result(row, lab.release.label, told, outcome.message, outcome.seconds, sent, whole)
+        trial.prepare(row.puller_options, row.registry_megabit_per_s if with_registry else None)
+        requests_before = len(lab.upstream.requests())
+        if not with_registry:
+            trial.stop_upstream()
+
+        pull = row.action(trial)
+
+        lab.start_upstream()  # also if the action has stopped it
+        new_requests = lab.upstream.requests()[requests_before:]
+        return Result(
+            row=row,
+            release_label=lab.release.label,
+            outcome="pulled" if pull.ok else "failed",
+            error_message=pull.message,
+            seconds=pull.seconds,
+            bytes_from_registry=_bytes_sent_to(trial.puller, new_requests),
+            is_image_intact=pull.ok and trial.puller.has_whole(trial.image),
+        )
     finally:
-        scene.clear()
+        trial.clean_up()
 
 
-def table(results: Iterable[Result]) -> str:
+def _bytes_sent_to(node: Node, requests: Iterable[Request]) -> int:
+    # The registry logs a size for HEAD too, although it sends no body.
+    with_body = [request for request in requests if request.method != "HEAD"]
+    return sum(request.sent_bytes for request in with_body if request.client == node.namespace.address)
+
+
+def format_table(results: Iterable[Result]) -> str:
     """Return all lines of the table with their headings."""
-    return "\n".join([_HEADINGS, *(result.line() for result in results)])
+    return "\n".join([_HEADINGS, *(result.format_line() for result in results)])

@@ -2,6 +2,8 @@
 
   lab.py           the whole lab: nodes, registry, start and clean-up
   node.py          one node: pull and remove images, send requests to its mirror
+  holders.py       waits until the mirrors know which node has some content
+  herd.py          pulls on all nodes at once
   network.py       namespaces, and links that can be limited and cut
   process.py       a program in a namespace, and everything that it has started
   containerd.py, upstream.py, rykte.py    the three programs

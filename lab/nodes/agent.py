@@ -25,10 +25,6 @@ class Agent:
         cli.main(["agent-config", "--key-file", str(key_file), str(self._config)], standalone_mode=False)
         self.process.start()
 
-    def answers(self) -> bool:
+    def is_listening(self) -> bool:
         """Return whether the agent's RPC port is open."""
-        try:
-            self._namespace.connect(RPC_PORT, timeout_s=1).close()
-        except OSError:
-            return False
-        return True
+        return self._namespace.is_listening(RPC_PORT, timeout_s=1)

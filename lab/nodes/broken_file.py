@@ -14,11 +14,18 @@ import os
 import struct
 import sys
 
-_HEADER = struct.Struct("<IIQQIIII")  # length, opcode, unique, node, uid, gid, pid, padding
-_READ = struct.Struct("<QQI")  # handle, offset, size
-_GETATTR, _OPEN, _READ_FILE, _RELEASE, _FLUSH, _INIT = 3, 14, 15, 18, 25, 26
+_REQUEST_HEADER = struct.Struct("<IIQQIIII")  # length, opcode, unique, node, uid, gid, pid, padding
+_REPLY_HEADER = struct.Struct("<IiQ")  # length, negative error number, unique
+_READ_ARGUMENTS = struct.Struct("<QQI")  # handle, offset, size
+# The opcodes of the kernel's requests.
+_GETATTR = 3
+_OPEN = 14
+_READ = 15
+_RELEASE = 18
+_FLUSH = 25
+_INIT = 26
 _NO_REPLY = (2, 42)  # FORGET, BATCH_FORGET
-_MINOR = 31
+_PROTOCOL_MINOR = 31
 _MAX_WRITE = 1 << 17
 
 
@@ -45,24 +52,26 @@ class BrokenFile:
                 if error.errno == errno.ENODEV:
                     return
                 raise
-            _, opcode, unique, *_ = _HEADER.unpack_from(message)
+            _, opcode, unique, *_ = _REQUEST_HEADER.unpack_from(message)
             if opcode in _NO_REPLY:
                 continue
-            status, answer = self._answer(opcode, message[_HEADER.size :])
-            os.write(self._device, struct.pack("<IiQ", 16 + len(answer), -status, unique) + answer)
+            status, answer = self._answer(opcode, message[_REQUEST_HEADER.size :])
+            os.write(self._device, _REPLY_HEADER.pack(_REPLY_HEADER.size + len(answer), -status, unique) + answer)
 
     def _answer(self, opcode: int, body: bytes) -> tuple[int, bytes]:
         """Return the error number, or 0 and the body of the reply."""
         if opcode == _INIT:
-            return 0, struct.pack("<IIIIHHIIHH8I", 7, _MINOR, 0, 0, 0, 0, _MAX_WRITE, 0, 0, 0, *[0] * 8)
+            return 0, struct.pack(
+                "<IIIIHHIIHH8I", 7, _PROTOCOL_MINOR, 0, 0, 0, 0, _MAX_WRITE, 0, 0, 0, *[0] * 8
+            )  # fuse_init_out
         if opcode == _GETATTR:
-            return 0, struct.pack("<QII", 0, 0, 0) + self._attributes()
+            return 0, struct.pack("<QII", 0, 0, 0) + self._attributes()  # fuse_attr_out
         if opcode == _OPEN:
-            return 0, bytes(16)
+            return 0, bytes(16)  # fuse_open_out, without a handle or flags
         if opcode in (_RELEASE, _FLUSH):
             return 0, b""
-        if opcode == _READ_FILE:
-            _, offset, size = _READ.unpack_from(body)
+        if opcode == _READ:
+            _, offset, size = _READ_ARGUMENTS.unpack_from(body)
             content = os.pread(self._file, size, offset)
             if offset + size <= self._good_bytes:
                 return 0, content
@@ -70,15 +79,17 @@ class BrokenFile:
         return errno.ENOSYS, b""
 
     def _attributes(self) -> bytes:
+        """Return the original file's `fuse_attr`."""
         status = os.fstat(self._file)
         times = [int(status.st_atime), int(status.st_mtime), int(status.st_ctime), 0, 0, 0]
-        rest = [status.st_mode, 1, 0, 0, 0, 4096, 0]
+        rest = [status.st_mode, 1, 0, 0, 0, 4096, 0]  # mode, nlink, uid, gid, rdev, blksize, flags
         return struct.pack("<6Q10I", 1, status.st_size, status.st_blocks, *times, *rest)
 
 
 def main() -> None:
     """Run until killed."""
-    broken = BrokenFile(sys.argv[1], int(sys.argv[2]), readable=sys.argv[3] == "wrong")
+    path, good_bytes, how = sys.argv[1:]
+    broken = BrokenFile(path, int(good_bytes), readable=how == "wrong")
     print("ready", flush=True)
     broken.serve()
 

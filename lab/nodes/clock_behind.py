@@ -12,14 +12,15 @@ import time
 
 def main() -> None:
     """Run SCRIPT as the main program, with `time.time` behind by SECONDS."""
-    right, behind_s = time.time, float(sys.argv[1])
+    real_time = time.time
+    behind_s = float(sys.argv[1])
 
-    def behind() -> float:
+    def wrong_time() -> float:
         # gRPC passes deadlines to its C library, which uses the real clock
-        asked_by = str(sys._getframe(1).f_globals.get("__name__"))
-        return right() if asked_by.startswith("grpc") else right() - behind_s
+        calling_module = str(sys._getframe(1).f_globals.get("__name__"))
+        return real_time() if calling_module.startswith("grpc") else real_time() - behind_s
 
-    time.time = behind
+    time.time = wrong_time
     sys.argv = sys.argv[2:]
     runpy.run_path(sys.argv[0], run_name="__main__")
 

@@ -45,6 +45,7 @@ class Release:
         return self.binary.with_name("ctr")
 
     def config_version(self) -> int:
+        """Return the version of config.toml's format: 2 for containerd 1.x, and 3 for later releases."""
         return 2 if self.check().startswith(("1.", "v1.")) else 3
 
 
@@ -57,8 +58,8 @@ LTS = "containerd-2.3"
 #: The release that the tests use unless they are told otherwise. Plain `make test` and `make demo` set the variable to
 #: Debian's build, so that they need no Go.
 DEFAULT_RELEASE = _release(LTS, "containerd-2")
-if _own := os.environ.get("RYKTE_TEST_CONTAINERD2"):
-    DEFAULT_RELEASE = Release("containerd-2", Path(_own))
+if _chosen_binary := os.environ.get("RYKTE_TEST_CONTAINERD2"):
+    DEFAULT_RELEASE = Release("containerd-2", Path(_chosen_binary))
 #: All releases that `lab/setup/programs.sh` can get, by label.
 RELEASES = {
     release.label: release
@@ -87,7 +88,7 @@ state = "{home}/state"
   path = "{home}/opt"
 """
 
-_CRI_2 = """
+_CRI_IN_CONFIG_VERSION_2 = """
 [plugins."io.containerd.grpc.v1.cri".containerd]
   snapshotter = "{snapshotter}"
 
@@ -95,7 +96,7 @@ _CRI_2 = """
   config_path = "{certs}"
 """
 
-_CRI_3 = """
+_CRI_IN_CONFIG_VERSION_3 = """
 [plugins."io.containerd.nri.v1.nri"]
   disable = true
 
@@ -126,7 +127,7 @@ ADVISED_CRI_CHUNKS = f"""\
 """
 
 
-class Home:
+class ContainerdHome:
     """The directory of one containerd: configuration, root, state, socket and log."""
 
     def __init__(self, release: Release, path: Path) -> None:
@@ -157,15 +158,22 @@ class Containerd:
     def __init__(self, release: Release, home: Path, namespace: Namespace, hosts: Path) -> None:
         self._namespace = namespace
         self._hosts = hosts
-        self._home = Home(release, home)
-        self.socket, self.content, self.config = self._home.socket, self._home.content, self._home.config
-        self.root, self.certs = home / "root", home / "certs.d"
+        self._home = ContainerdHome(release, home)
+        self.socket = self._home.socket
+        self.content = self._home.content
+        self.config = self._home.config
+        self.root = home / "root"
+        #: The directory of the hosts.toml files, which containerd calls `config_path`.
+        self.certs = home / "certs.d"
         self.certs.mkdir()
+
         version = release.config_version()
         self.snapshotter = snapshotter_for(home)
-        cri = (_CRI_2 if version == 2 else _CRI_3).format(certs=self.certs, snapshotter=self.snapshotter)
-        cri += _CHUNKS if release.in_chunks else ""
-        command = [*self._home.command(version, plugins=cri), "--log-level", "info"]
+        template = _CRI_IN_CONFIG_VERSION_2 if version == 2 else _CRI_IN_CONFIG_VERSION_3
+        plugins = template.format(certs=self.certs, snapshotter=self.snapshotter)
+        if release.in_chunks:
+            plugins += _CHUNKS
+        command = [*self._home.command(version, plugins=plugins), "--log-level", "info"]
         self.process = Process(command, namespace, hosts, self._home.log)
 
     def discard_layers(self) -> None:
@@ -205,6 +213,7 @@ class Containerd:
         # k3s does not use the transfer service, which is the default of ctr 2.
         local = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
         self.ctr("images", "import", *local, "--all-platforms", "--no-unpack", str(archive))
+
         registry, _, repository = name.rpartition(":")[0].partition("/")
         self.ctr("images", "label", name, "io.cattle.k3s.pinned=pinned", "io.cri-containerd.pinned=pinned")
         self.ctr("images", "tag", name, f"{registry}/{repository}@{image.digest}")
@@ -217,7 +226,11 @@ class Containerd:
         """Keep a download open, such as `layer-DIGEST`, as a pull from a slow registry does. Other pulls must wait."""
         with Popen(self.ctr_command("content", "ingest", ref), stdin=PIPE) as writer:
             try:
-                wait_until(f"{ref} is locked", lambda: ref in self.ctr("content", "active"))
+                wait_until(
+                    f"{ref} is among the active downloads",
+                    lambda: self.ctr("content", "active"),
+                    satisfies=lambda downloads: ref in downloads,
+                )
                 yield
             finally:
                 writer.kill()

@@ -39,11 +39,11 @@ class Outcome:
 
 
 class Call:
-    """A call in the background. Several can run at the same time."""
+    """A call of the CRI's image service, such as `PullImage`. It starts at once, and runs in the background."""
 
     def __init__(self, socket: Path, method: str, image: str, timeout_s: float, login: str = "") -> None:
         """`login` is USER:PASSWORD for the registry, or an identity token."""
-        self._told = f"{method} {image}"
+        self._description = f"{method} {image}"
         self._timeout_s = timeout_s
         self._outcomes: list[Outcome] = []
         self._channel = _channel(str(socket))
@@ -61,7 +61,7 @@ class Call:
         """Wait for the result. The deadline of the call limits this."""
         self._thread.join(self._timeout_s + 20)
         if not self._outcomes:
-            raise RuntimeError(f"{self._told}: no outcome after {self._timeout_s:g} s")
+            raise RuntimeError(f"{self._description}: no outcome after {self._timeout_s:g} s")
         return self._outcomes[0]
 
     def _run(self, method: str, image: str, login: str) -> None:
@@ -71,15 +71,24 @@ class Call:
 
 def _request(method: str, image: str, login: str) -> tuple[str, bytes]:
     """Return the gRPC path of the method, and the encoded request."""
-    user, colon, password = login.partition(":")
-    credential = _field(1, user.encode()) + _field(2, password.encode()) if colon else _field(5, login.encode())
-    message = _field(1, _field(1, image.encode())) + (_field(2, credential) if login else b"")
+    image_spec = _field(1, image.encode())
+    message = _field(1, image_spec)
+    if login:
+        message += _field(2, _auth_config(login))
     return f"/runtime.v1.ImageService/{method}", message
+
+
+def _auth_config(login: str) -> bytes:
+    user, colon, password = login.partition(":")
+    if colon:
+        return _field(1, user.encode()) + _field(2, password.encode())
+    return _field(5, login.encode())  # an identity token
 
 
 def _field(number: int, payload: bytes) -> bytes:
     """Return a length-delimited field of a Protobuf message."""
-    length, varint = len(payload), bytearray()
+    length = len(payload)
+    varint = bytearray()
     while length >= 0x80:
         varint.append(length & 0x7F | 0x80)
         length >>= 7
@@ -92,7 +101,7 @@ def answers(socket: Path) -> bool:
     if not socket.exists():
         return False
     with _channel(str(socket)) as channel:
-        return _call(channel, "/runtime.v1.ImageService/ListImages", b"", 1.0).ok
+        return _call(channel, "/runtime.v1.ImageService/ListImages", request=b"", timeout_s=1.0).ok
 
 
 def record_pod(socket: Path) -> None:
@@ -127,5 +136,7 @@ def _call(channel: grpc.Channel, path: str, request: bytes, timeout_s: float) ->
         response = call(request, timeout=timeout_s)
     except grpc.RpcError as problem:
         return Outcome(problem.code().name, problem.details() or "", time.monotonic() - started)
-    found = re.search(rb"sha256:[0-9a-f]{64}", response)
-    return Outcome("OK", "", time.monotonic() - started, found[0].decode() if found else "")
+
+    digest = re.search(rb"sha256:[0-9a-f]{64}", response)
+    image_id = digest[0].decode() if digest else ""
+    return Outcome(status="OK", message="", seconds=time.monotonic() - started, image_id=image_id)

@@ -12,7 +12,7 @@ from lab.programs import program
 from lab.waiting import wait_until
 
 # The daemon has fixed paths in /etc and /run. Only it sees these mounts. The overlay hides the lab's /etc/hosts.
-_ENTER = """set -e
+_MOUNT_AND_RUN = """set -e
 mount -t tmpfs none /run
 mkdir -p /run/etc/docker /run/work
 cp /etc/hosts /run/etc/
@@ -21,7 +21,7 @@ mount -t overlay none -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
 shift
 exec "$@"
 """
-_NO_CRI = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images", "io.containerd.cri.v1.runtime"]
+_CRI_PLUGINS = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images", "io.containerd.cri.v1.runtime"]
 
 
 class Docker:
@@ -29,22 +29,28 @@ class Docker:
 
     def __init__(self, containerd: Containerd, namespace: Namespace, hosts: Path) -> None:
         self._containerd = containerd
-        self._home = home = containerd.config.parent / "docker"
+        home = containerd.config.parent / "docker"
+        self._home = home
         self.socket = home / "docker.sock"
         binaries = program("docker").parent
         home.mkdir()
         (home / "cli-plugins").symlink_to(binaries.resolve().parent / "libexec/docker/cli-plugins")
-        containerd.config.write_text(f"disabled_plugins = {json.dumps(_NO_CRI)}\n{containerd.config.read_text()}")
+
+        containerd.config.write_text(f"disabled_plugins = {json.dumps(_CRI_PLUGINS)}\n{containerd.config.read_text()}")
+
         path = f"PATH={binaries}:{os.environ['PATH']}"
         daemon = ["env", path, binaries.resolve().parent / "sbin/dockerd", "--config-file", home / "daemon.json"]
-        self.process = Process(["sh", "-c", _ENTER, "sh", containerd.certs, *daemon], namespace, hosts, home / "log")
+        self.process = Process(
+            ["sh", "-c", _MOUNT_AND_RUN, "sh", containerd.certs, *daemon], namespace, hosts, home / "log"
+        )
 
     def start(self, **settings: object) -> None:
         """Start containerd, and start the daemon anew with these further settings. Does not wait for the daemon."""
         self.process.stop()
         self._containerd.process.start()
         wait_until("containerd listens", self._containerd.socket.exists, timeout_s=20)
-        usual = {
+
+        default_settings = {
             "features": {"containerd-snapshotter": True},
             "storage-driver": self._containerd.snapshotter,
             "containerd": str(self._containerd.socket),
@@ -54,7 +60,7 @@ class Docker:
             "userland-proxy": False,
             **dict.fromkeys(("iptables", "ip6tables", "ip-forward"), False),
         }
-        (self._home / "daemon.json").write_text(json.dumps(usual | settings))
+        (self._home / "daemon.json").write_text(json.dumps(default_settings | settings))
         self.process.start()
 
     def answers(self) -> bool:

@@ -1,20 +1,26 @@
-"""Pulls of new images on all nodes of a lab at once."""
+"""Starts a *herd*, in which all nodes pull the same new images at once, and measures what that costs the registry."""
+
+from collections import Counter
 
 from lab.nodes.cri import Call
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.waiting import wait_until
+from lab.waiting import wait_until_equal
 
 
 def pull_everywhere(lab: Lab, *images: Image, timeout_s: float = 240) -> dict[Node, list[Call]]:
-    """Start to pull all images on all nodes."""
+    """Push the images, and start to pull all of them on all nodes. The first layer's seed names a repository."""
+    references = []
     for image in images:
-        lab.upstream.push(image, image.layers[0].seed, "v1")
-    return {
-        node: [node.start_pull(f"{image.layers[0].seed}:v1", timeout_s) for image in images]
-        for node in lab.nodes.values()
-    }
+        repository = image.layers[0].seed
+        lab.upstream.push(image, repository, "v1")
+        references.append(f"{repository}:v1")
+
+    pulls = {}
+    for node in lab.nodes.values():
+        pulls[node] = [node.start_pull(reference, timeout_s) for reference in references]
+    return pulls
 
 
 def unpack_and_discard(lab: Lab, node: Node, base: Image) -> None:
@@ -23,25 +29,31 @@ def unpack_and_discard(lab: Lab, node: Node, base: Image) -> None:
     lab.upstream.push(base, repository, "v1")
     node.pull(f"{repository}:v1")
     node.containerd.ctr("content", "delete", *(layer.digest for layer in base.layers))
-    wait_until(
-        "the layers are deleted", lambda: not any(node.has_file(layer.digest) for layer in base.layers), timeout_s=30
+    wait_until_equal(
+        f"the layers that {node.name} still has",
+        lambda: [layer.digest for layer in base.layers if node.has_file(layer.digest)],
+        [],
+        timeout_s=30,
     )
 
 
 def sent_bytes(lab: Lab, image: Image) -> int:
     """Return how many bytes of the image's layers the registry has sent."""
     digests = [layer.digest for layer in image.layers]
-    return sum(request.sent_bytes for request in lab.upstream.requests() if any(d in request.path for d in digests))
+    return sum(
+        request.sent_bytes for request in lab.upstream.requests() if any(digest in request.path for digest in digests)
+    )
 
 
-def sent_times(lab: Lab, image: Image) -> dict[str, int]:
-    """Return how often the registry sent each large layer completely."""
-    sent = {layer.digest: 0 for layer in image.layers if layer.size > MEBIBYTE}
+def download_counts(lab: Lab, image: Image) -> dict[str, int]:
+    """Return how many times the registry has sent each layer of more than 1 MiB, by digest.
+
+    A layer can arrive in several ranges, so this divides the bytes by the layer's size, and rounds.
+    """
+    bytes_by_digest: Counter[str] = Counter()
     for request in lab.upstream.requests():
         digest = request.path.rpartition("/")[2].partition("?")[0]
-        if digest in sent:
-            sent[digest] += request.sent_bytes
-    return {
-        digest: round(sent[digest] / next(each.size for each in image.layers if each.digest == digest))
-        for digest in sent
-    }
+        bytes_by_digest[digest] += request.sent_bytes
+
+    large_layers = [layer for layer in image.layers if layer.size > MEBIBYTE]
+    return {layer.digest: round(bytes_by_digest[layer.digest] / layer.size) for layer in large_layers}

@@ -13,11 +13,16 @@ MEBIBYTE = 1 << 20
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
+#: A USTAR header can't hold a size of 8 GiB or more.
+_USTAR_SIZE_LIMIT = 8 << 30
 
 
 @dataclass(frozen=True)
 class Layer:
-    """An uncompressed tar with one file of `file_size` bytes, which can't be compressed."""
+    """An uncompressed tar with one file of `file_size` bytes.
+
+    A tar has a header block, the file's bytes, zeros up to the end of their last block, and two blocks of zeros.
+    """
 
     seed: str
     file_size: int
@@ -26,14 +31,17 @@ class Layer:
         """Yield the bytes, which are the same each time."""
         entry = tarfile.TarInfo(f"data/{self.seed}")
         entry.size = self.file_size
-        # a USTAR header can't hold a size of 8 GiB or more
-        yield entry.tobuf(tarfile.USTAR_FORMAT if self.file_size < 8 << 30 else tarfile.GNU_FORMAT)
-        # all chunks have the same random bytes, except the first eight, which contain the chunk's position
-        content = memoryview(random.Random(self.seed).randbytes(min(MEBIBYTE, self.file_size)))
-        for start in range(0, self.file_size, MEBIBYTE):
-            number = start.to_bytes(8, "big")
-            yield b"".join((number, content[8:]))[: self.file_size - start]
-        yield bytes(-self.file_size % tarfile.BLOCKSIZE + 2 * tarfile.BLOCKSIZE)
+        yield entry.tobuf(tarfile.USTAR_FORMAT if self.file_size < _USTAR_SIZE_LIMIT else tarfile.GNU_FORMAT)
+
+        # Random bytes are slow to generate, so the file repeats one random MiB, which is more than gzip's window. Each
+        # repetition starts with its offset, so that bytes from a wrong offset change the digest.
+        random_bytes = memoryview(random.Random(self.seed).randbytes(min(MEBIBYTE, self.file_size)))
+        for offset in range(0, self.file_size, MEBIBYTE):
+            stamp = offset.to_bytes(8, "big")
+            chunk = b"".join((stamp, random_bytes[len(stamp) :]))
+            yield chunk[: self.file_size - offset]
+
+        yield bytes(self._trailer_size)
 
     @cached_property
     def digest(self) -> str:
@@ -44,13 +52,17 @@ class Layer:
 
     @property
     def size(self) -> int:
-        padded = -(-self.file_size // tarfile.BLOCKSIZE) * tarfile.BLOCKSIZE
-        return padded + 3 * tarfile.BLOCKSIZE
+        return tarfile.BLOCKSIZE + self.file_size + self._trailer_size
+
+    @property
+    def _trailer_size(self) -> int:
+        padding = -self.file_size % tarfile.BLOCKSIZE
+        return padding + 2 * tarfile.BLOCKSIZE
 
 
 @dataclass(frozen=True)
 class Document:
-    """A small JSON document."""
+    """A manifest, an index or a config."""
 
     content: bytes
 
@@ -86,6 +98,10 @@ class StoredBlob:
                 yield chunk
 
 
+#: What can be pushed to a registry. Each has a `digest`, a `size` and `chunks`.
+Content = Layer | Document | StoredBlob
+
+
 @dataclass(frozen=True)
 class Image:
     """An OCI image for one platform."""
@@ -94,7 +110,7 @@ class Image:
 
     @classmethod
     def of(cls, seed: str, *layer_sizes: int) -> "Image":
-        """Create an image. Images with different seeds share no content."""
+        """Return an image with a file of each size in a layer. Images with different seeds share no content."""
         return cls(tuple(Layer(f"{seed}-{number}", size) for number, size in enumerate(layer_sizes)))
 
     @cached_property

@@ -38,7 +38,7 @@ class Interception:
         self.plan = home / "faults.json"
         words = [sys.executable, interceptor.__file__, str(_PORT), str(REGISTRY_PORT), self.plan]
         self._process = Process(words, node.namespace, hosts, home / "interceptor.log")
-        self._broken: subprocess.Popen[bytes] | None = None
+        self._broken_file: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         """Start the interceptor without a fault."""
@@ -59,20 +59,21 @@ class Interception:
 
     def break_file(self, file: Path, good_bytes: int, how: str = "unreadable") -> None:
         """Make a file `unreadable` or `wrong` after this many bytes. Affects the mirror if it opens the file later."""
+        # The broken file is mounted only in the mirror's mount namespace, so containerd still sees the good one.
         words = ["nsenter", f"--mount=/proc/{self.node.rykte.process.pid}/ns/mnt"]
         words += ["setpriv", "--pdeathsig", "KILL"]
         words += [sys.executable, broken_file.__file__, str(file), str(good_bytes), how]
-        self._broken = subprocess.Popen(words, stdout=subprocess.PIPE)
-        assert self._broken.stdout is not None
-        if self._broken.stdout.readline() != b"ready\n":
+        self._broken_file = subprocess.Popen(words, stdout=subprocess.PIPE)
+        assert self._broken_file.stdout is not None
+        if self._broken_file.stdout.readline() != b"ready\n":
             raise RuntimeError(f"{file} can't be broken: is /dev/fuse there?")
 
     def stop(self) -> None:
         """Stop the interceptor. Idempotent. After `break_file`, it stops the mirror too: only that repairs the file."""
         self._process.kill()
         self.node.namespace.mend()
-        if self._broken is not None:
+        if self._broken_file is not None:
             self.node.rykte.process.stop()
-            self._broken.kill()
-            self._broken.wait()
-            self._broken = None
+            self._broken_file.kill()
+            self._broken_file.wait()
+            self._broken_file = None

@@ -1,16 +1,33 @@
-"""A proxy in front of a node's mirror that breaks responses to other nodes.
+"""A proxy in front of a node's mirror, or of the registry, that breaks responses to other nodes.
 
   python interceptor.py LISTEN_PORT MIRROR_PORT PLAN
 
 `PLAN` is a JSON file with a list of faults. It is read for each request, and the first fault that matches is used.
 Without the file, all responses pass unchanged. The heads of all requests are written to stdout. The fields of a fault:
 
-  kind    one of `KINDS` below
-  method  `GET` or `HEAD`
-  path    text that the path contains
-  value   `status`: the status code. `wait`: the pause in seconds. `length`: the number to add to Content-Length.
-          Kinds in `_IN_BODY`: how many bytes of the body are sent before the fault.
-  token   a file that several interceptors share: only the one that creates it uses the fault
+  method  matches requests with this method
+  path    matches requests whose path contains this text
+  token   a file that several interceptors can share: only the interceptor that creates it uses the fault
+  kind    what goes wrong, see below
+  value   a number, whose meaning depends on the kind
+
+These kinds take effect after `value` bytes of the body:
+
+  reset    resets the connection
+  end      closes the connection
+  stall    sends nothing more
+  trickle  sends one byte per second
+  pause    creates the file `TOKEN.reached`, and goes on when the test has created `TOKEN.go`
+  flip     inverts one byte
+
+The other kinds:
+
+  range    ignores the request's `Range`
+  wait     forwards the request after `value` seconds
+  status   responds with the status `value` and no body
+  length   adds `value` to `Content-Length`
+  digest   sends a wrong `Docker-Content-Digest`
+  longer   sends further bytes after the body
 
 The mirror sees the address of the other node, not that of the proxy. `network.py` adds the routes for this.
 
@@ -31,31 +48,32 @@ from typing import Any
 
 #: The address at which the interceptor reaches the mirror. It can be any loopback address that nothing else uses.
 MIRROR_HOST = "127.0.0.9"
-_PIECE = 64 * 1024
+_PIECE_BYTES = 64 * 1024
 _POLL_S = 0.02
 
 Fault = dict[str, Any]
-_NONE: Fault = {"kind": "none", "value": 0}
+_NO_FAULT: Fault = {"kind": "none", "value": 0}
 
 
-class Spoiler:
+class FaultChooser:
     """Chooses the fault for each response from the file `PLAN`."""
 
     def __init__(self, plan: Path) -> None:
         self._plan = plan
-        self._owned: set[str] = set()
+        self._own_tokens: set[str] = set()
 
     def fault_for(self, method: str, path: str) -> Fault:
-        """Return the fault for the response to this request, or `_NONE`."""
+        """Return the fault for the response to this request, or `_NO_FAULT`."""
         try:
             faults: list[Fault] = json.loads(self._plan.read_text())
         except FileNotFoundError:
-            return _NONE
-        fitting = (fault for fault in faults if method == fault["method"] and fault["path"] in path)
-        return next((fault for fault in fitting if self._takes(fault["token"])), _NONE)
+            return _NO_FAULT
+        matching = (fault for fault in faults if method == fault["method"] and fault["path"] in path)
+        return next((fault for fault in matching if self._try_to_claim(fault["token"])), _NO_FAULT)
 
-    def _takes(self, token: str) -> bool:
-        if token in self._owned:
+    def _try_to_claim(self, token: str) -> bool:
+        """Create the token if no other interceptor has done so. Return whether it is ours."""
+        if token in self._own_tokens:
             return True
         try:
             descriptor = os.open(token, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
@@ -63,16 +81,16 @@ class Spoiler:
             return False
         os.write(descriptor, str(self._plan).encode())
         os.close(descriptor)
-        self._owned.add(token)
+        self._own_tokens.add(token)
         return True
 
 
-class Conversation:
+class ProxiedConnection:
     """Forwards another node's requests to the mirror: receives them on one connection, and sends them on a second."""
 
-    def __init__(self, client: socket.socket, address: str, mirror_port: int, spoiler: Spoiler) -> None:
+    def __init__(self, client: socket.socket, address: str, mirror_port: int, chooser: FaultChooser) -> None:
         self._client = client
-        self._spoiler = spoiler
+        self._chooser = chooser
         self._mirror = socket.socket()
         self._mirror.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)  # allows the other node's address
         self._mirror.bind((address, 0))
@@ -90,37 +108,42 @@ class Conversation:
     def _exchange(self, head: bytes) -> None:
         print(head.decode("latin-1"), flush=True)
         method, path = head.decode("latin-1").split(" ", 2)[:2]
-        fault = self._spoiler.fault_for(method, path)
-        name = fault["kind"]
-        if name == "range":
-            head = _without(head, b"range")
-        if name == "wait":
+        fault = self._chooser.fault_for(method, path)
+        kind = fault["kind"]
+        if kind == "range":
+            head = _without_header(head, b"range")
+        if kind == "wait":
             time.sleep(fault["value"])
-        if name == "status":
+        if kind == "status":
             self._client.sendall(f"HTTP/1.1 {fault['value']} Spoilt\r\nContent-Length: 0\r\n\r\n".encode())
             return
-        self._mirror.sendall(head)
-        for piece in _body(self._client, _length(head)):
-            self._mirror.sendall(piece)
-        answer = _read_head(self._mirror)
-        if not answer:
-            raise ConnectionAbortedError
-        length = 0 if method == "HEAD" else _length(answer)
-        self._client.sendall(_spoilt_head(answer, fault))
-        self._send(_body(self._mirror, length), fault)
 
-    def _send(self, body: Iterator[bytes], fault: Fault) -> None:
-        name, after, sent = fault["kind"], fault["value"], 0
+        self._mirror.sendall(head)
+        for piece in _read_body(self._client, _content_length(head)):
+            self._mirror.sendall(piece)
+
+        response_head = _read_head(self._mirror)
+        if not response_head:
+            raise ConnectionAbortedError
+        length = 0 if method == "HEAD" else _content_length(response_head)
+        self._client.sendall(_spoilt_head(response_head, fault))
+        self._send_body(_read_body(self._mirror, length), fault)
+
+    def _send_body(self, body: Iterator[bytes], fault: Fault) -> None:
+        kind = fault["kind"]
+        offset = 0
         for piece in body:
-            if name in _IN_BODY and sent <= after < sent + len(piece):
-                at = after - sent
-                self._client.sendall(piece[:at])
-                piece = _IN_BODY[name](self._client, piece[at:], fault)
-                sent += at
+            good_bytes = fault["value"] - offset
+            offset += len(piece)
+            if kind in _BODY_FAULTS and 0 <= good_bytes < len(piece):
+                self._client.sendall(piece[:good_bytes])
+                piece = _BODY_FAULTS[kind](self._client, piece[good_bytes:], fault)
             self._client.sendall(piece)
-            sent += len(piece)
-        if name == "longer":
+        if kind == "longer":
             self._client.sendall(bytes(1000))
+
+
+# Each of the following faults gets the rest of the current piece of the body, and returns what is still to be sent.
 
 
 def _reset(client: socket.socket, rest: bytes, fault: Fault) -> bytes:
@@ -158,27 +181,27 @@ def _flip(client: socket.socket, rest: bytes, fault: Fault) -> bytes:
     return bytes([rest[0] ^ 0xFF]) + rest[1:]
 
 
-_IN_BODY = {"reset": _reset, "end": _end, "stall": _stall, "trickle": _trickle, "pause": _pause, "flip": _flip}
-KINDS = (*_IN_BODY, "range", "wait", "status", "length", "digest", "longer")
+_BODY_FAULTS = {"reset": _reset, "end": _end, "stall": _stall, "trickle": _trickle, "pause": _pause, "flip": _flip}
+KINDS = (*_BODY_FAULTS, "range", "wait", "status", "length", "digest", "longer")
 
 
 def _spoilt_head(head: bytes, fault: Fault) -> bytes:
     if fault["kind"] == "length":
-        length = _length(head)
+        length = _content_length(head)
+        # The first letter is left out, since it may be in either case.
         return head.replace(b"ontent-Length: %d\r" % length, b"ontent-Length: %d\r" % (length + fault["value"]))
     if fault["kind"] == "digest":
-        return (
-            _without(head, b"docker-content-digest")[:-2] + b"Docker-Content-Digest: sha256:" + b"0" * 64 + b"\r\n\r\n"
-        )
+        other_lines = _without_header(head, b"docker-content-digest").removesuffix(b"\r\n")
+        return other_lines + b"Docker-Content-Digest: sha256:" + b"0" * 64 + b"\r\n\r\n"
     return head
 
 
-def _without(head: bytes, name: bytes) -> bytes:
+def _without_header(head: bytes, name: bytes) -> bytes:
     lines = [line for line in head.split(b"\r\n") if not line.lower().startswith(name + b":")]
     return b"\r\n".join(lines)
 
 
-def _length(head: bytes) -> int:
+def _content_length(head: bytes) -> int:
     for line in head.split(b"\r\n"):
         if line.lower().startswith(b"content-length:"):
             return int(line.partition(b":")[2])
@@ -196,9 +219,9 @@ def _read_head(source: socket.socket) -> bytes:
     return head
 
 
-def _body(source: socket.socket, length: int) -> Iterator[bytes]:
+def _read_body(source: socket.socket, length: int) -> Iterator[bytes]:
     while length:
-        piece = source.recv(min(_PIECE, length))
+        piece = source.recv(min(_PIECE_BYTES, length))
         if not piece:
             raise ConnectionAbortedError
         length -= len(piece)
@@ -208,12 +231,12 @@ def _body(source: socket.socket, length: int) -> Iterator[bytes]:
 def main() -> None:
     """Run until killed."""
     listen_port, mirror_port, plan = int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])
-    spoiler = Spoiler(plan)
+    chooser = FaultChooser(plan)
     with socket.create_server(("", listen_port), backlog=64) as listener:
         while True:
             client, (address, _) = listener.accept()
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            threading.Thread(target=Conversation(client, address, mirror_port, spoiler).run, daemon=True).start()
+            threading.Thread(target=ProxiedConnection(client, address, mirror_port, chooser).run, daemon=True).start()
 
 
 if __name__ == "__main__":

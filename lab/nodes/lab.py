@@ -1,9 +1,15 @@
-"""The whole lab: a registry and nodes on one network switch, which start and stop together."""
+"""The whole lab: a registry and nodes on one network switch, which start and stop together.
+
+with Lab(DEFAULT_RELEASE, ("n1", "n2")) as lab:
+    lab.heal()  # starts the registry and the containerds
+    lab.start_mirrors()
+    lab.upstream.push(Image.of("app", 1000), "team/app", "v1")
+    lab.nodes["n1"].pull("team/app:v1")
+"""
 
 import atexit
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from itertools import count
 from types import TracebackType
 from typing import Self
@@ -21,10 +27,18 @@ from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import Rykte
 from lab.nodes.upstream import NAME, PORT, Upstream
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 
 _SUBNET = "10.77.0"
+_REGISTRY_ADDRESS = f"{_SUBNET}.250"
 _CLOSED_PORT = 1
+#: The hosts have no DNS server. The doctor's test registry gets an address at which nobody listens.
+_ETC_HOSTS = f"""\
+127.0.0.1 localhost
+{_REGISTRY_ADDRESS} {NAME.partition(":")[0]}
+127.0.0.2 {DOCTOR_REGISTRY}
+"""
+#: A hosts.toml without a mirror.
 _DIRECT_HOSTS = f"""\
 server = "http://{NAME}"
 
@@ -34,10 +48,9 @@ server = "http://{NAME}"
 
 
 class Lab:
-    """The lab; use it as a context manager. At its end, or at the latest when the process exits, nothing is left on the
-    machine.
+    """A registry and nodes, in which nothing runs at first. A process can have only one lab at a time.
 
-    A process can have only one lab at a time.
+    Use it as a context manager. At its end, or at the latest when the process exits, nothing is left on the machine.
     """
 
     def __init__(
@@ -60,20 +73,21 @@ class Lab:
         leftovers.sweep()
         leftovers.remove(self.name)  # from an earlier lab of this process that could not be closed
         atexit.register(self.close)
+
         self.directory = leftovers.directory_of(self.name)
         self.directory.mkdir()
         self._hosts = self.directory / "hosts"
+        self._hosts.write_text(_ETC_HOSTS)
         #: The keys of all mirrors, which serve only clients with a credential.
         self.key_file = self.directory / "keys"
         self.key_file.touch(mode=0o600)
         self.key_file.write_text(f"{new_key()}\n")
-        # the hosts have no DNS server, so the doctor's test registry gets an address here, at which nobody listens
-        names = f"127.0.0.1 localhost\n{_SUBNET}.250 {NAME.partition(':')[0]}\n127.0.0.2 {DOCTOR_REGISTRY}\n"
-        self._hosts.write_text(names)
+
         self._switch = Switch.create(self.name)
         self.upstream = Upstream(
-            self.directory / "upstream", self._switch.plug_in("upstream", f"{_SUBNET}.250"), self._hosts
+            self.directory / "upstream", self._switch.plug_in("upstream", _REGISTRY_ADDRESS), self._hosts
         )
+
         self.nodes: dict[str, Node] = {}
         self._engines = engines
         self._releases = (release, *more_releases)
@@ -91,21 +105,32 @@ class Lab:
         self.close()
 
     def add_node(self, name: str) -> Node:
-        """Add a node without starting anything on it. The first three nodes are its seeds.
+        """Add a node without starting anything on it. Its mirror will join the cluster through the first three nodes.
 
         If it has the name of an existing node, it replaces that node, with another address.
         """
         number = next(self._numbers)
         label = name if name not in self.nodes else f"{name}-{number}"
-        namespace = self._switch.plug_in(label, f"{_SUBNET}.{11 + number}")
+        namespace = self._switch.plug_in(label, _node_address(number))
         home = self.directory / label
-        containerd = Containerd(self._releases[number % len(self._releases)], home, namespace, self._hosts)
-        seeds = [f"{_SUBNET}.{number}" for number in (11, 12, 13)]
-        is_serf = self._engines[number % len(self._engines)] == "serf"
-        agent = Agent(name, home, namespace, self._hosts) if is_serf else None
-        rykte = Rykte(name, home, namespace, self._hosts, containerd, seeds, agent, self._immutable_tags, self.key_file)
-        node = self.nodes[name] = Node(name, namespace, containerd, rykte)
-        return node
+
+        release = self._releases[number % len(self._releases)]
+        engine = self._engines[number % len(self._engines)]
+        containerd = Containerd(release, home, namespace, self._hosts)
+        agent = Agent(name, home, namespace, self._hosts) if engine == "serf" else None
+        rykte = Rykte(
+            name,
+            home,
+            namespace,
+            self._hosts,
+            containerd,
+            seeds=[_node_address(seed) for seed in range(3)],
+            agent=agent,
+            immutable_tags=self._immutable_tags,
+            key_file=self.key_file,
+        )
+        self.nodes[name] = Node(name, namespace, containerd, rykte)
+        return self.nodes[name]
 
     def nodes_except(self, node: Node) -> list[Node]:
         return [other for other in self.nodes.values() if other is not node]
@@ -150,11 +175,13 @@ class Lab:
                 if not rykte.watch_hosts.is_running():
                     rykte.add_to_containerd()
                 rykte.start()
+
         running = {node.name: node for node in self.nodes.values() if node.rykte.process.is_running()}
         for node in running.values():
             wait_until(f"rykte of {node.name} is ready", node.rykte.is_ready, timeout_s=20)
-            sees_all = partial(_sees, node, set(running))
-            wait_until(f"{node.name} sees {sorted(running)} alive", sees_all, timeout_s=30)
+            wait_until_equal(
+                f"the members that {node.name} sees alive", node.rykte.alive_members, set(running), timeout_s=30
+            )
 
     def restart_only_mirrors(self, names: Sequence[str], *, options: tuple[str, ...] = ()) -> list[Node]:
         """Stop all mirrors, start only those of these nodes, and return the nodes. All get the `options` from now on.
@@ -222,5 +249,5 @@ class Lab:
         leftovers.remove(self.name)
 
 
-def _sees(node: Node, names: set[str]) -> bool:
-    return node.rykte.alive_members() == names
+def _node_address(number: int) -> str:
+    return f"{_SUBNET}.{11 + number}"

@@ -13,7 +13,7 @@ from lab.nodes.command import CommandFailed, run
 from lab.nodes.runname import RunName
 
 #: How long killed processes may take to end, and their cgroups to become empty.
-_END_S = 60.0
+_REMOVAL_TIMEOUT_S = 60.0
 
 
 def directory_of(name: RunName) -> Path:
@@ -27,17 +27,19 @@ def namespaces_of(name: RunName) -> list[str]:
 
 def processes_of(name: RunName) -> list[int]:
     """Return the processes in the run's namespaces, and those with the run's directory in their command line."""
-    inside = {int(pid) for namespace in namespaces_of(name) for pid in run("ip", "netns", "pids", namespace).split()}
-    needle = str(directory_of(name)).encode()
+    process_ids = {
+        int(pid) for namespace in namespaces_of(name) for pid in run("ip", "netns", "pids", namespace).split()
+    }
+    run_directory = str(directory_of(name)).encode()
     for entry in os.scandir("/proc"):
         if not entry.name.isdigit():
             continue
         try:
-            if needle in Path(entry.path, "cmdline").read_bytes():
-                inside.add(int(entry.name))
+            if run_directory in Path(entry.path, "cmdline").read_bytes():
+                process_ids.add(int(entry.name))
         except OSError:
             continue  # the process has ended in the meantime
-    return sorted(inside - {name.pid, os.getpid()})
+    return sorted(process_ids - {name.pid, os.getpid()})
 
 
 def mounts_of(name: RunName) -> list[str]:
@@ -70,9 +72,9 @@ def remains(name: RunName) -> dict[str, list[str]]:
 
 def remove(name: RunName) -> None:
     """Remove everything of a run: processes, namespaces, cgroups, mounts and files."""
-    deadline = time.monotonic() + _END_S
+    deadline = time.monotonic() + _REMOVAL_TIMEOUT_S
     while (left := processes_of(name)) and time.monotonic() < deadline:  # a process can start another one until it ends
-        _end(left, deadline)
+        _kill_and_wait(left, deadline)
     for namespace in namespaces_of(name):
         run("ip", "netns", "delete", namespace)
     groups = cgroups_of(name)
@@ -114,7 +116,7 @@ def _thaw(group: Path) -> None:
 
 def _remove_group(group: Path) -> None:
     """Remove a cgroup. It stays busy for a moment after its last process has ended."""
-    deadline = time.monotonic() + _END_S
+    deadline = time.monotonic() + _REMOVAL_TIMEOUT_S
     while group.exists():
         try:
             group.rmdir()
@@ -124,7 +126,7 @@ def _remove_group(group: Path) -> None:
             time.sleep(0.02)
 
 
-def _end(pids: list[int], deadline: float) -> None:
+def _kill_and_wait(pids: list[int], deadline: float) -> None:
     for pid in pids:
         try:
             os.kill(pid, signal.SIGKILL)

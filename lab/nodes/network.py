@@ -1,6 +1,7 @@
-"""Network namespaces that are connected by a bridge. The bridge has its own namespace, so the host sees no interface.
+"""The lab's network: each host is a network namespace, with a link to one bridge. Tests can slow and break the links.
 
-Each run uses the addresses 10.77.0.x, which exist only inside the namespaces.
+The bridge has a namespace of its own too, so the machine sees no new interface. Each run uses the addresses 10.77.0.x,
+which exist only inside its namespaces.
 """
 
 import ctypes
@@ -22,7 +23,10 @@ CUBIC = "congctl cubic"
 _LINK_UP = ("link set eth0 up", *(f"route replace {to} dev eth0 {CUBIC}" for to in ("10.77.0.0/24", "default")))
 _LOOPBACK_UP = ("link set lo up", *(f"route replace local {to} dev lo {CUBIC}" for to in ("127.0.0.0/8", "127.0.0.1")))
 # An interceptor connects to the mirror with another host's address. These rules lead the mirror's responses back to it.
-_STAY_HERE = (f"rule add from {MIRROR_HOST} lookup 100", f"route add local default dev lo table 100 {CUBIC}")
+_ROUTES_TO_INTERCEPTOR = (
+    f"rule add from {MIRROR_HOST} lookup 100",
+    f"route add local default dev lo table 100 {CUBIC}",
+)
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -32,25 +36,27 @@ class Switch:
     def __init__(self, name: RunName) -> None:
         self.name = name
         self._namespace = f"{name}-switch"
-        self._ports = 0
+        self._port_count = 0
 
     @classmethod
     def create(cls, name: RunName) -> Self:
         switch = cls(name)
         run("ip", "netns", "add", switch._namespace)
-        _ip(switch._namespace, "link add bridge type bridge", "link set bridge up")
+        _run_ip_commands(switch._namespace, "link add bridge type bridge", "link set bridge up")
         return switch
 
     def plug_in(self, label: str, address: str) -> "Namespace":
         """Create a namespace with the interface `eth0` and this address."""
-        self._ports += 1
-        port = f"port{self._ports}"
+        self._port_count += 1
+        port = f"port{self._port_count}"
         namespace = Namespace(f"{self.name}-{label}", address, (self._namespace, port))
         run("ip", "netns", "add", namespace.name)
         link = f"link add {port} type veth peer name eth0 netns {namespace.name}"
-        _ip(self._namespace, link, f"link set {port} master bridge up")
+        _run_ip_commands(self._namespace, link, f"link set {port} master bridge up")
         # `_LINK_UP` adds a default route. Without `--advertise-addr`, Rykte uses this host's address on that route.
-        _ip(namespace.name, f"address add {address}/24 dev eth0", *_LOOPBACK_UP, *_LINK_UP, *_STAY_HERE)
+        _run_ip_commands(
+            namespace.name, f"address add {address}/24 dev eth0", *_LOOPBACK_UP, *_LINK_UP, *_ROUTES_TO_INTERCEPTOR
+        )
         return namespace
 
     def delete(self) -> None:
@@ -64,9 +70,9 @@ class Namespace:
         """`port` is the other end of its link: the switch's namespace and interface."""
         self.name = name
         self.address = address
-        self._ends = ((name, "eth0"), port)
-        self._slow: set[tuple[str, str]] = set()
-        self._is_broken = False
+        self._link_ends = ((name, "eth0"), port)
+        self._limited_ends: set[tuple[str, str]] = set()
+        self._needs_mending = False
 
     @property
     def path(self) -> Path:
@@ -81,13 +87,13 @@ class Namespace:
         """Give this host's new connections another source address and port, as some pod networks do."""
         subnet, _, number = self.address.rpartition(".")
         other = f"{subnet}.{128 + int(number)}"
-        _ip(self.name, f"address add {other}/24 dev eth0")
+        _run_ip_commands(self.name, f"address add {other}/24 dev eth0")
         self._iptables("-t", "nat", "-A", "POSTROUTING", "-o", "eth0", "-j", "SNAT", "--to", other, "--random-fully")
         try:
             yield
         finally:
             self._iptables("-t", "nat", "-F", "POSTROUTING")
-            _ip(self.name, f"address delete {other}/24 dev eth0")
+            _run_ip_commands(self.name, f"address delete {other}/24 dev eth0")
 
     def slow_down(self, megabit_per_s: int, *, both_ways: bool = False, queue_ms: int = 100) -> None:
         """Limit the rate at which this host sends. It can still receive at full speed, unless `both_ways` is set.
@@ -95,26 +101,26 @@ class Namespace:
         While the link is full, packets wait for up to `queue_ms`.
         """
         limit = ("tbf", "rate", f"{megabit_per_s}mbit", "burst", "128kb", "latency", f"{queue_ms}ms")
-        for namespace, device in self._ends if both_ways else self._ends[:1]:
+        for namespace, device in self._link_ends if both_ways else self._link_ends[:1]:
             run("tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *limit)
-            self._slow.add((namespace, device))
+            self._limited_ends.add((namespace, device))
 
     def full_speed(self) -> None:
         """Remove the limits of `slow_down`."""
-        while self._slow:
-            namespace, device = self._slow.pop()
+        while self._limited_ends:
+            namespace, device = self._limited_ends.pop()
             run("tc", "-n", namespace, "qdisc", "delete", "dev", device, "root")
 
     def cut(self) -> None:
         """Drop all packets to and from this host, as after a power failure. The others get no error."""
-        for chain in ("INPUT", "OUTPUT"):
-            self._iptables("-A", chain, "!", "-i" if chain == "INPUT" else "-o", "lo", "-j", "DROP")
+        self._iptables("-A", "INPUT", "!", "-i", "lo", "-j", "DROP")
+        self._iptables("-A", "OUTPUT", "!", "-o", "lo", "-j", "DROP")
 
-    def swallow(self, protocol: str, port: int, *more: str) -> None:
-        """Drop packets to this port. `more` restricts the rule, for example with `--syn`."""
-        self._iptables("-A", "INPUT", "!", "-i", "lo", "-p", protocol, "--dport", str(port), *more, "-j", "DROP")
+    def drop_incoming(self, protocol: str, port: int, *conditions: str) -> None:
+        """Drop other hosts' packets to this port. `conditions` are further words for iptables, such as `--syn`."""
+        self._iptables("-A", "INPUT", "!", "-i", "lo", "-p", protocol, "--dport", str(port), *conditions, "-j", "DROP")
 
-    def swallow_local(self, port: int) -> None:
+    def drop_local(self, port: int) -> None:
         """Drop the TCP packets that this host sends to its own port."""
         self._iptables("-A", "INPUT", "-i", "lo", "-p", "tcp", "--dport", str(port), "-j", "DROP")
 
@@ -123,7 +129,7 @@ class Namespace:
         match = ("-i", "lo", "-p", "tcp", "-m", "string", "--algo", "bm", "--string", text)
         self._iptables("-A", "INPUT", *match, "-j", "REJECT", "--reject-with", "tcp-reset")
 
-    def swallow_large(self, address: str) -> None:
+    def drop_large_packets_from(self, address: str) -> None:
         """Drop packets from this address that are larger than an overlay's MTU."""
         self._iptables("-A", "INPUT", "-s", address, "-m", "length", "--length", "1356:65535", "-j", "DROP")
 
@@ -138,17 +144,17 @@ class Namespace:
 
     def unplug(self) -> None:
         """Take the link down. Unlike after `cut`, the programs on this host see it."""
-        self._is_broken = True
-        _ip(self.name, "link set eth0 down")
+        self._needs_mending = True
+        _run_ip_commands(self.name, "link set eth0 down")
 
     def mend(self) -> None:
-        """Undo `cut`, each `swallow`, `reset_local`, `redirect`, `queue_packets` and `unplug`, if there was any."""
-        if self._is_broken:
+        """Undo `cut`, each `drop_…`, `reset_local`, `redirect`, `queue_packets` and `unplug`, if there was any."""
+        if self._needs_mending:
             self._iptables("-F", "INPUT")
             self._iptables("-F", "OUTPUT")
             self._iptables("-t", "nat", "-F", "PREROUTING")
-            _ip(self.name, *_LINK_UP)
-            self._is_broken = False
+            _run_ip_commands(self.name, *_LINK_UP)
+            self._needs_mending = False
 
     def forget_rules(self) -> None:
         """Delete all firewall rules, as a restart of the machine does."""
@@ -163,7 +169,10 @@ class Namespace:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Create sockets in this namespace, where they stay. No other greenlet may run in the `with` block."""
+        """Enter this namespace to create sockets, which stay in it afterwards.
+
+        This moves the whole thread, so no other greenlet may run in the `with` block.
+        """
         own = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         other = os.open(self.path, os.O_RDONLY)
         try:
@@ -195,11 +204,11 @@ class Namespace:
         return True
 
     def _iptables(self, *words: str) -> None:
-        self._is_broken = True
+        self._needs_mending = True
         run("ip", "netns", "exec", self.name, "iptables", "-w", *words)
 
 
-def _ip(namespace: str, *commands: str) -> None:
+def _run_ip_commands(namespace: str, *commands: str) -> None:
     """Run several `ip` commands in one process, because each start of a program by this large process takes 10 ms."""
     run("ip", "-n", namespace, "-batch", "-", text="\n".join(commands))
 

@@ -101,10 +101,12 @@ class Node:
         return all(map(self.has_intact, image.digests))
 
     def points_to(self, reference: str) -> str:
-        """Return the digest of this name in containerd."""
-        for line in self.containerd.ctr("images", "list", f"name=={NAME}/{reference}").splitlines()[1:]:
-            return line.split()[2]
-        raise RuntimeError(f"{self.name} has no image {reference}")
+        """Return the digest to which `repository:tag` points in the node's containerd."""
+        rows = self.containerd.ctr("images", "list", f"name=={NAME}/{reference}").splitlines()[1:]
+        if not rows:
+            raise RuntimeError(f"{self.name} has no image {reference}")
+        _name, _media_type, digest, *_ = rows[0].split()
+        return digest
 
 
 def _digest(path: Path) -> str:

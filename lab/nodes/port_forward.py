@@ -14,14 +14,12 @@ from lab.nodes.rykte import METRICS_PORT
 
 @contextmanager
 def forwarded(namespace: Namespace, port: int) -> Iterator[str]:
-    """Forward a port of 127.0.0.1 to the metrics port in the namespace. Yield the URL."""
+    """Forward `port` of 127.0.0.1, or a free one if it is taken, to the namespace's metrics port. Yield the URL."""
 
     class Forwarder(BaseRequestHandler):
         def handle(self) -> None:
             with suppress(OSError), namespace.connect(METRICS_PORT) as inner:
-                other: dict[socket.socket, socket.socket] = {inner: self.request, self.request: inner}
-                while chunk := (ready := select.select(list(other), [], [])[0][0]).recv(1 << 16):
-                    other[ready].sendall(chunk)
+                _relay(self.request, inner)
 
     class Server(ThreadingTCPServer):
         allow_reuse_address = daemon_threads = True
@@ -33,3 +31,15 @@ def forwarded(namespace: Namespace, port: int) -> Iterator[str]:
             yield f"http://127.0.0.1:{server.server_address[1]}/"
         finally:
             server.shutdown()
+
+
+def _relay(first: socket.socket, second: socket.socket) -> None:
+    """Copy bytes in both directions, until one side closes its connection."""
+    while True:
+        readable, _, _ = select.select([first, second], [], [])
+        source = readable[0]
+        chunk = source.recv(1 << 16)
+        if not chunk:
+            return
+        destination = second if source is first else first
+        destination.sendall(chunk)

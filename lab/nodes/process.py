@@ -24,36 +24,39 @@ class Process:
     """One program, which can be stopped and started again. Its log is continued."""
 
     def __init__(self, command: Sequence[str | Path], namespace: Namespace, hosts: Path, log: Path) -> None:
-        #: can be changed between two starts
+        #: A test can change this between two starts.
         self.command = [str(word) for word in command]
         self._namespace = namespace
         self._hosts = hosts
         self.log = log
-        self._running: subprocess.Popen[bytes] | None = None
+        self._popen: subprocess.Popen[bytes] | None = None
 
     @property
     def pid(self) -> int:
         """The process id. Raises `RuntimeError` before `start`, and after `stop` or `kill`."""
-        if self._running is None:
+        if self._popen is None:
             raise RuntimeError(f"{self.command[0]} is not started")
-        return self._running.pid
+        return self._popen.pid
 
     def is_running(self) -> bool:
-        return self._running is not None and self._running.poll() is None
+        return self._popen is not None and self._popen.poll() is None
 
     def pids(self) -> set[int]:
         """Return the ids of the program and of all that it has started, or none if it does not run."""
+        if not self.is_running():
+            return set()
+
         found = set()
-        for entry in Path("/proc").glob("[0-9]*") if self.is_running() else ():
+        for entry in Path("/proc").glob("[0-9]*"):
             with suppress(ProcessLookupError):
                 if os.getsid(int(entry.name)) == self.pid:
                     found.add(int(entry.name))
         return found
 
-    def start(self, *before: str) -> None:
+    def start(self, *launcher: str) -> None:
         """Start the program. Does nothing if it runs. It is killed when the process that started it ends.
 
-        `before` are the words of a command that runs the program.
+        `launcher` is a command that gets the program as its arguments, such as `nice`.
         """
         if self.is_running():
             return
@@ -61,8 +64,8 @@ class Process:
         with self.log.open("ab") as log:
             log.write(f"--- {time.strftime('%H:%M:%S')} start: {' '.join(self.command)}\n".encode())
             log.flush()
-            self._running = subprocess.Popen(
-                [*entered, *before, *self.command],
+            self._popen = subprocess.Popen(
+                [*entered, *launcher, *self.command],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -71,31 +74,31 @@ class Process:
 
     def terminate(self) -> None:
         """Send SIGTERM without waiting."""
-        if self._running is not None:
-            self._running.terminate()
+        if self._popen is not None:
+            self._popen.terminate()
 
     def stop(self, timeout_s: float = 10.0) -> None:
         """Send SIGTERM, and SIGKILL after `timeout_s`. Does nothing if the program does not run."""
-        if self._running is None:
+        if self._popen is None:
             return
-        if self._running.poll() is None:
-            self._running.terminate()
+        if self._popen.poll() is None:
+            self._popen.terminate()
         try:
-            self._running.wait(timeout_s)
+            self._popen.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            self._note(f"still there {timeout_s:g} s after SIGTERM")
+            self._append_to_log(f"still there {timeout_s:g} s after SIGTERM")
         self.kill()
 
     def kill(self) -> None:
         """Kill the program and its children at once."""
-        if self._running is None:
+        if self._popen is None:
             return
         try:
-            os.killpg(self._running.pid, signal.SIGKILL)
+            os.killpg(self._popen.pid, signal.SIGKILL)
         except ProcessLookupError:
             pass  # all of them have ended
-        self._running.wait()
-        self._running = None
+        self._popen.wait()
+        self._popen = None
 
     def tail(self, lines: int = 60) -> str:
         """Return the end of its log."""
@@ -103,6 +106,6 @@ class Process:
             return "(never started)"
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:])
 
-    def _note(self, text: str) -> None:
+    def _append_to_log(self, text: str) -> None:
         with self.log.open("a") as log:
             log.write(f"--- {time.strftime('%H:%M:%S')} {text}\n")

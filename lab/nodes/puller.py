@@ -34,12 +34,19 @@ class Puller:
 
     def outcomes(self) -> list[Outcome]:
         """Return the results of the pulls so far."""
-        return [Outcome(**json.loads(line)) for line in self._output.read_text().split("\n")[1:-1]]
+        # The first line only announces the start, and the last may be incomplete.
+        lines = self._output.read_text().split("\n")[1:-1]
+        return [Outcome(**json.loads(line)) for line in lines]
 
     def wait_for_pulls(self, count: int) -> None:
         """Wait until this many further pulls have ended."""
         wanted = len(self.outcomes()) + count
-        wait_until(f"{count} further pulls have ended", lambda: len(self.outcomes()) >= wanted, timeout_s=60)
+        wait_until(
+            f"{wanted} pulls have ended",
+            lambda: len(self.outcomes()),
+            satisfies=lambda ended: ended >= wanted,
+            timeout_s=60,
+        )
 
     def finish(self) -> list[Outcome]:
         """Stop the program after the current pull. Return the results of all pulls."""
@@ -55,7 +62,7 @@ class Puller:
         self._output.unlink(missing_ok=True)
 
 
-def _pull_on(socket: str, images: list[str]) -> None:
+def _pull_until_terminated(socket: str, images: list[str]) -> None:
     is_over = False
 
     def end(signum: int, frame: FrameType | None) -> None:
@@ -65,11 +72,12 @@ def _pull_on(socket: str, images: list[str]) -> None:
     signal.signal(signal.SIGTERM, end)
     print(flush=True)
     for image in cycle(images):
-        print(json.dumps(asdict(Call(Path(socket), "PullImage", image, 60.0).outcome())), flush=True)
-        Call(Path(socket), "RemoveImage", image, 30.0).outcome()
+        outcome = Call(Path(socket), "PullImage", image, timeout_s=60.0).outcome()
+        print(json.dumps(asdict(outcome)), flush=True)
+        Call(Path(socket), "RemoveImage", image, timeout_s=30.0).outcome()
         if is_over:
             return
 
 
 if __name__ == "__main__":
-    _pull_on(sys.argv[1], sys.argv[2:])
+    _pull_until_terminated(sys.argv[1], sys.argv[2:])

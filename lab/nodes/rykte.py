@@ -51,6 +51,7 @@ class Rykte:
         self._namespace = namespace
         self._hosts = hosts
         self._containerd = containerd
+
         command: list[str | Path] = [COMMAND, "serve", "--node-name", node, "--advertise-addr", namespace.address]
         command += ["--store", "containerd", "--containerd-socket", containerd.socket]
         command += ["--containerd-config", containerd.config, "--certs-dir", containerd.certs]
@@ -61,14 +62,16 @@ class Rykte:
         if agent is not None:
             command += ["--engine", "serf", "--serf-rpc-addr", f"127.0.0.1:{RPC_PORT}"]
         self._command = [str(word) for word in command]
-        #: additional options for the next start
+
+        #: Additional options for the next start.
         self.options: tuple[str, ...] = ()
         #: A program that runs the script `rykte` at the next start, with its arguments.
         self.launcher: tuple[str, ...] = ()
         #: If not None, the next start uses `gunicorn -k gevent wsgi:app` with these flags, instead of `rykte serve`.
         self.gunicorn_flags: tuple[str, ...] | None = None
         self.process = Process([*command, "--key-file", key_file], namespace, hosts, home / "rykte.log")
-        #: The chart's container of this name. It runs only after `start_watch_hosts`.
+        #: The chart's container `watch-hosts`, which keeps the hosts.toml files up to date.
+        #: It runs only after `start_watch_hosts`.
         self.watch_hosts = Process([], namespace, hosts, home / "watch-hosts.log")
 
     @property
@@ -93,6 +96,7 @@ class Rykte:
         exchange.mkdir(exist_ok=True)
         exchange.chmod(0o1777)  # like an emptyDir
         self._command += ["--exchange-dir", str(exchange)]
+
         words = ["mirror", "add", "--watch", "--remove-on-stop", "--replace", "--registry", "_default"]
         words += ["--mirror", f"http://127.0.0.1:{REGISTRY_PORT}"]
         paths = "--certs-dir", self._containerd.certs, "--key-file", self.key_file, "--exchange-dir", exchange
@@ -103,14 +107,20 @@ class Rykte:
         """Start the agent, if there is one, and the mirror. Does nothing if both run."""
         if self.agent is not None:
             self.agent.start(self.key_file)
-            wait_until("the agent answers", self.agent.answers, timeout_s=20)
+            wait_until("the agent listens", self.agent.is_listening, timeout_s=20)
+
         self.process.command = [*self._command, "--key-file", str(self.key_file), *self.options]
         if self.gunicorn_flags is not None:
-            pairs = zip(self.process.command[2::2], self.process.command[3::2], strict=True)
-            variables = [f"{OPTIONS[flag].variable}={value}" for flag, value in pairs]
-            home = f"XDG_RUNTIME_DIR={self.process.log.parent}"  # for gunicorn's control socket
-            self.process.command = ["env", home, *variables, *GUNICORN, *self.gunicorn_flags]
+            self.process.command = self._as_gunicorn_command(self.process.command, self.gunicorn_flags)
         self.process.start(*self.launcher)
+
+    def _as_gunicorn_command(self, serve_command: Sequence[str], gunicorn_flags: Sequence[str]) -> list[str]:
+        """Return the same mirror as a gunicorn command, which takes the mirror's options from the environment."""
+        _program, _subcommand, *options = serve_command
+        flags_and_values = zip(options[::2], options[1::2], strict=True)
+        variables = [f"{OPTIONS[flag].variable}={value}" for flag, value in flags_and_values]
+        variables.append(f"XDG_RUNTIME_DIR={self.process.log.parent}")  # for gunicorn's control socket
+        return ["env", *variables, *GUNICORN, *gunicorn_flags]
 
     def stop(self) -> None:
         """Stop the mirror, and then the agent."""
@@ -154,11 +164,11 @@ class Rykte:
         headers = {"Authorization": self.token, **(headers or {})}
         return ask(self._namespace, REGISTRY_PORT, method, f"/v2/{path}?ns={ns}", headers=headers)
 
-    def api(self, question: str, timeout_s: float = 30.0) -> Any:
-        """Return the JSON response of `/api/v1/<question>`."""
-        answer = ask(self._namespace, METRICS_PORT, "GET", f"/api/v1/{question}", timeout_s=timeout_s)
+    def api(self, endpoint: str, timeout_s: float = 30.0) -> Any:
+        """Return the JSON response of `/api/v1/<endpoint>`."""
+        answer = ask(self._namespace, METRICS_PORT, "GET", f"/api/v1/{endpoint}", timeout_s=timeout_s)
         if answer.status != 200:
-            raise RuntimeError(f"/api/v1/{question}: {answer.status} {answer.body[:300]!r}")
+            raise RuntimeError(f"/api/v1/{endpoint}: {answer.status} {answer.body[:300]!r}")
         return json.loads(answer.body)
 
     def alive_members(self) -> set[str]:
@@ -185,10 +195,12 @@ class Rykte:
         """Return the sum of a metric's samples with these labels, or 0.0 if there is none."""
         time.sleep(1)  # the mirror updates its metrics once per second
         body = ask(self._namespace, METRICS_PORT, "GET", "/metrics").body.decode()
+
+        # A line looks like: name{label="value",other="value"} 3.0
         wanted = [f'{label}="{value}"' for label, value in labels.items()]
         total = 0.0
         for line in body.splitlines():
-            head, _, value = line.rpartition(" ")
-            if head.partition("{")[0] == name and all(label in head for label in wanted):
+            series, _, value = line.rpartition(" ")
+            if series.partition("{")[0] == name and all(label in series for label in wanted):
                 total += float(value)
         return total

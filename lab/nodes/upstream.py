@@ -1,4 +1,7 @@
-"""The registry of the lab: Debian's docker-registry under the name `registry.test:5000`, and a log of its requests."""
+"""The lab's registry: Debian's docker-registry under the name `registry.test:5000`.
+
+Tests push images to it, make it slow or faulty, and read its access log to see what the nodes have downloaded.
+"""
 
 import ctypes
 import errno
@@ -21,7 +24,7 @@ from app.oci.key import Digest
 from lab.nodes import interceptor, latency
 from lab.nodes.command import run
 from lab.nodes.http import ask
-from lab.nodes.image import MANIFEST_TYPE, Document, Image, Layer, StoredBlob
+from lab.nodes.image import MANIFEST_TYPE, Content, Image, StoredBlob
 from lab.nodes.network import Namespace
 from lab.nodes.process import Process
 from lab.waiting import wait_until
@@ -30,6 +33,7 @@ NAME = "registry.test:5000"
 PORT = 5000
 _REFUSING_PORT = 5999
 _SO_MAX_PACING_RATE = 47  # socket(7)
+_UNLIMITED_RATE = -1
 _libc = ctypes.CDLL(None, use_errno=True)
 _CONFIG = """\
 version: 0.1
@@ -43,9 +47,10 @@ http:
 """
 #: The only credential that the registry accepts after `login_needed`.
 LOGIN = "puller:right"
+#: An htpasswd file with `LOGIN`.
 PASSWORDS = "puller:$2b$05$abcdefghijklmnopqrstuu8xaCxxL82bnl.UY74PMksDxIJShppPC\n"
 # The access log has Apache's combined format: address, two dashes, time, request line, status, bytes.
-_ACCESS = re.compile(
+_ACCESS_LOG_LINE = re.compile(
     r'^(?P<client>\S+) \S+ \S+ \[[^]]*\] "(?P<method>\S+) (?P<path>\S+) [^"]*" (?P<status>\d+) (?P<bytes>\d+)'
 )
 
@@ -73,8 +78,8 @@ class Upstream:
         self.process = Process(["docker-registry", "serve", config], namespace, hosts, home / "upstream.log")
         self._plan = home / "refused.json"
         words = [sys.executable, interceptor.__file__, str(_REFUSING_PORT), str(PORT), self._plan]
-        self._refusing = Process(words, namespace, hosts, home / "refused.log")
-        self._delay = Process([sys.executable, latency.__file__], namespace, hosts, home / "latency.log")
+        self._interceptor = Process(words, namespace, hosts, home / "refused.log")
+        self._latency = Process([sys.executable, latency.__file__], namespace, hosts, home / "latency.log")
 
     def answers(self) -> bool:
         try:
@@ -84,11 +89,7 @@ class Upstream:
 
     def listens(self, port: int = PORT) -> bool:
         """Return whether something listens on this port of the registry's host."""
-        try:
-            self.namespace.connect(port).close()
-        except OSError:
-            return False
-        return True
+        return self.namespace.is_listening(port)
 
     @contextmanager
     def login_needed(self) -> Iterator[None]:
@@ -112,53 +113,59 @@ class Upstream:
     def refusing(self, client: Namespace, status: int, path: str, kind: str = "status") -> Iterator[None]:
         """Respond with this status to GET requests of one host, if their path contains `path`.
 
-        With the kind `wait`, respond after `status` seconds instead.
+        Another `kind` causes another of the faults of `interceptor.py`, and `status` is then that fault's value: with
+        `wait`, the response comes after that many seconds.
         """
         token = self._plan.with_suffix(".token")
         token.unlink(missing_ok=True)
         fault = {"kind": kind, "value": status, "method": "GET", "path": path, "token": str(token)}
         self._plan.write_text(json.dumps([fault]))
-        self._refusing.start()
+        self._interceptor.start()
         wait_until("the refusing proxy listens", partial(self.listens, _REFUSING_PORT))
         self.namespace.redirect(PORT, _REFUSING_PORT, client.address)
         try:
             yield
         finally:
-            self._refusing.kill()
+            self._interceptor.kill()
             self.namespace.mend()
 
     @contextmanager
     def far_away(self, round_trip_ms: int) -> Iterator[None]:
         """Let the packets of other hosts arrive this much later."""
-        self._delay.command[2:] = [str(round_trip_ms)]
-        self._delay.start()
-        queues = Path(f"/proc/{self._delay.pid}/net/netfilter/nfnetlink_queue")
+        self._latency.command[2:] = [str(round_trip_ms)]
+        self._latency.start()
+        # This file gets a line as soon as the program has bound its queue.
+        queues = Path(f"/proc/{self._latency.pid}/net/netfilter/nfnetlink_queue")
         wait_until("the packets are delayed", queues.read_text)
         self.namespace.queue_packets()
         try:
             yield
         finally:
-            self._delay.kill()
+            self._latency.kill()
             self.namespace.mend()
 
     @contextmanager
     def slow_connections(self, megabit_per_s: int) -> Iterator[None]:
         """Limit each connection, as an object store or a long distance does. Any number of them get this speed."""
-        self._pace(megabit_per_s * 125_000)
+        self._pace(bytes_per_s=megabit_per_s * 1_000_000 // 8)
         try:
             yield
         finally:
-            self._pace(-1)
+            self._pace(_UNLIMITED_RATE)
 
     def _pace(self, bytes_per_s: int) -> None:
         """Set the pacing rate of the registry's sockets. New connections inherit that of the listener."""
         process = os.pidfd_open(self.process.pid)
         try:
             for entry in Path(f"/proc/{self.process.pid}/fd").iterdir():
-                if (copy := _libc.pidfd_getfd(process, int(entry.name), 0)) < 0:
-                    if (code := ctypes.get_errno()) != errno.EBADF:  # which means that it has just been closed
-                        raise OSError(code, f"pidfd_getfd: {os.strerror(code)} (the lab needs CAP_SYS_PTRACE)")
-                    continue
+                # A copy of another process's descriptor refers to the same socket.
+                copy = _libc.pidfd_getfd(process, int(entry.name), 0)
+                if copy < 0:
+                    code = ctypes.get_errno()
+                    if code == errno.EBADF:
+                        continue  # the registry has just closed the descriptor
+                    raise OSError(code, f"pidfd_getfd: {os.strerror(code)} (the lab needs CAP_SYS_PTRACE)")
+
                 rate = ctypes.c_int(bytes_per_s)  # the call does nothing to a file that is no socket
                 _libc.setsockopt(copy, SOL_SOCKET, _SO_MAX_PACING_RATE, ctypes.byref(rate), ctypes.sizeof(rate))
                 os.close(copy)
@@ -185,8 +192,8 @@ class Upstream:
     def delete(self, image: Image) -> None:
         """Free the disk space of an image that nobody will request again."""
         for digest in image.digests:
-            hex_ = digest.partition(":")[2]
-            shutil.rmtree(self._home / "storage/docker/registry/v2/blobs/sha256" / hex_[:2] / hex_)
+            hex_digest = digest.partition(":")[2]
+            shutil.rmtree(self._home / "storage/docker/registry/v2/blobs/sha256" / hex_digest[:2] / hex_digest)
 
     def requests(self) -> list[Request]:
         """Return all requests of other hosts since the start of the lab, in the order in which they ended."""
@@ -194,12 +201,17 @@ class Upstream:
             return []
         with suppress(OSError):  # if the registry stalls, wait until it has caught up with its log
             ask(self.namespace, PORT, "GET", "/v2/")
+
         found = []
         for line in self.process.log.read_text(errors="replace").splitlines():
-            match = _ACCESS.match(line)
+            match = _ACCESS_LOG_LINE.match(line)
             if match and not match["client"].startswith("127."):
                 request = Request(
-                    match["client"], match["method"], match["path"], int(match["status"]), int(match["bytes"])
+                    client=match["client"],
+                    method=match["method"],
+                    path=match["path"],
+                    status=int(match["status"]),
+                    sent_bytes=int(match["bytes"]),
                 )
                 found.append(request)
         return found
@@ -226,15 +238,16 @@ class Upstream:
 
     def _push_stored(self, layout: Path, descriptor: dict[str, Any], repository: str, reference: str) -> None:
         """Push a manifest after everything that it refers to."""
-        top = _stored(layout, descriptor)
+        top = _stored_blob(layout, descriptor)
         document = json.loads(top.path.read_text())
         for manifest in document.get("manifests", ()):
             self._push_stored(layout, manifest, repository, manifest["digest"])
-        for blob in (document["config"], *document["layers"]) if "layers" in document else ():
-            self._push_blob(_stored(layout, blob), repository)
+        if "layers" in document:
+            for blob in (document["config"], *document["layers"]):
+                self._push_blob(_stored_blob(layout, blob), repository)
         self._put(f"/v2/{repository}/manifests/{reference}", top, {"Content-Type": descriptor["mediaType"]})
 
-    def _push_blob(self, content: Document | Layer | StoredBlob, repository: str) -> None:
+    def _push_blob(self, content: Content, repository: str) -> None:
         answer = ask(self.namespace, PORT, "POST", f"/v2/{repository}/blobs/uploads/")
         if answer.status != 202:
             raise RuntimeError(f"upload to {repository} refused: {answer.status} {answer.body!r}")
@@ -242,12 +255,12 @@ class Upstream:
         query = f"{location.query}&digest={content.digest}".lstrip("&")
         self._put(f"{location.path}?{query}", content, {"Content-Type": "application/octet-stream"})
 
-    def _put(self, path: str, content: Document | Layer | StoredBlob, headers: dict[str, str]) -> None:
+    def _put(self, path: str, content: Content, headers: dict[str, str]) -> None:
         headers = {**headers, "Content-Length": str(content.size)}
         answer = ask(self.namespace, PORT, "PUT", path, headers=headers, body=content.chunks(), timeout_s=120)
         if answer.status != 201:
             raise RuntimeError(f"PUT {path} refused: {answer.status} {answer.body!r}")
 
 
-def _stored(layout: Path, descriptor: dict[str, Any]) -> StoredBlob:
+def _stored_blob(layout: Path, descriptor: dict[str, Any]) -> StoredBlob:
     return StoredBlob(layout / "blobs" / descriptor["digest"].replace(":", "/"))

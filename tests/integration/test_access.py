@@ -147,7 +147,7 @@ def test_a_member_without_the_key(cluster: Cluster, has_key: bool) -> None:
     agent = Agent(name, stranger.layout, stranger.namespace, cluster.net.hosts)
     try:
         agent.start(cluster.keys)
-        wait_until("the agent answers", agent.answers, timeout_s=20)
+        wait_until("the agent listens", agent.is_listening, timeout_s=20)
         cluster.net.start(stranger)
         everybody = {"holder", "victim", "third", name}
         for machine in (stranger, cluster.third, cluster.holder):

@@ -280,7 +280,7 @@ def test_containerd_hangs(node: Node):
 def test_an_mtu_that_is_too_high(lab: Lab):
     """If only small responses of a peer arrive, the doctor's fix names the MTU."""
     node = lab.nodes["n1"]
-    node.namespace.swallow_large(lab.nodes["n2"].namespace.address)
+    node.namespace.drop_large_packets_from(lab.nodes["n2"].namespace.address)
     try:
         (finding,) = wait_for_faults(node.rykte.diagnose, "peer-downloads-lost")["findings"]
     finally:
@@ -291,7 +291,7 @@ def test_an_mtu_that_is_too_high(lab: Lab):
 def test_firewall_blocks_udp(lab: Lab):
     """If a firewall blocks a node's UDP traffic, the doctors of the other nodes report that node."""
     node, other = lab.nodes["n1"], lab.nodes["n2"]
-    other.namespace.swallow("udp", 7946)
+    other.namespace.drop_incoming("udp", 7946)
     try:
         (finding,) = wait_for_faults(node.rykte.diagnose, "peer-datagrams-lost")["findings"]
         assert finding["what"].startswith("n2, of 1")

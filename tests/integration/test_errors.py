@@ -207,7 +207,7 @@ def test_an_index_without_the_platform(shared_lab: Lab, release: Release) -> Non
 def test_packets_to_the_mirror_are_dropped(shared_lab: Lab) -> None:
     """The pull works. Without a `dial_timeout` for each entry, it would run into its time limit."""
     node = shared_lab.nodes["node"]
-    node.namespace.swallow_local(REGISTRY_PORT)
+    node.namespace.drop_local(REGISTRY_PORT)
     try:
         with ScriptedRegistry(shared_lab) as registry:
             name, image = registry.push("private")

@@ -98,7 +98,7 @@ def test_mirror_joins_when_the_network_works(hosts: tuple[Host, Host]) -> None:
     with _name_server(old.namespace):
         old.start()
         wait_until_equal("the first node is ready", lambda: old.readiness(), "ok\n", timeout_s=60)
-        old.namespace.swallow("udp", 53)
+        old.namespace.drop_incoming("udp", 53)
         new.start()
         wait_until("the new node reports DNS", lambda: "can't look up peers" in new.readiness(), timeout_s=60)
         old.namespace.redirect(GOSSIP_PORT, 9)

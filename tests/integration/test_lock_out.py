@@ -117,7 +117,7 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     hostile.rykte.agent.start(cluster.key_file)  # as if an agent had told it the new gossip key
     known.add(read_gossip_keys(cluster.key_file)[0].text())
     refusals = second.rykte.process.log.read_text().count("can't prove")
-    wait_until("the agent answers", hostile.rykte.agent.answers, timeout_s=20)
+    wait_until("the agent listens", hostile.rykte.agent.is_listening, timeout_s=20)
     hostile.rykte.process.start()
     wait_until(
         "it is asked again", lambda: second.rykte.process.log.read_text().count("can't prove") > refusals, timeout_s=30

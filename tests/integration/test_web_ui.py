@@ -65,7 +65,7 @@ class Page:
 
     def wait_for(self, text: str, selector: str = "main") -> None:
         def is_shown() -> bool:
-            assert self.complaints() == []
+            assert self.console_errors() == []
             return self.browser.shows(text, selector)
 
         try:
@@ -73,16 +73,18 @@ class Page:
         except AssertionError as error:
             raise AssertionError(f"{error}; the web UI shows {self.browser.texts('body')}") from None
 
-    def complaints(self) -> list[str]:
+    def console_errors(self) -> list[str]:
         """Return the console's new errors that the test does not expect."""
-        return [each for each in self.browser.complaints() if not (self.expected_error and self.expected_error in each)]
+        return [
+            each for each in self.browser.console_errors() if not (self.expected_error and self.expected_error in each)
+        ]
 
-    def barriers(self) -> list[str]:
+    def accessibility_violations(self) -> list[str]:
         """Return what axe-core finds in the light scheme on a desktop, and in the dark one on a phone."""
         found = []
         for width, scheme in ((360, "dark"), (1280, "light")):
-            self.browser.look(width, 800, scheme)
-            found += self.browser.barriers()
+            self.browser.set_viewport(width, 800, scheme)
+            found += self.browser.accessibility_violations()
             if self.browser.run("return document.documentElement.scrollWidth") > width:
                 found.append(f"the web UI is wider than {width} pixels")
         return found
@@ -100,7 +102,7 @@ def page(browser: Browser) -> Iterator[Page]:
         opened = Page(browser, servers)
         yield opened
         browser.driver.get("about:blank")
-        complaints, requested = opened.complaints(), browser.requests()
+        complaints, requested = opened.console_errors(), browser.requests()
     assert complaints == []
     urls = [url for url in requested if urlsplit(url).scheme not in ("about", "data", "chrome")]
     assert urls
@@ -144,7 +146,7 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     wait_until("the puller knows the holder", partial(puller.knows_holders, IMAGE), timeout_s=_WAIT_S)
     page.origin = puller.metrics
     page.open(f"images/{quote(IMAGE, safe='')}", "Nodes that have it")
-    assert page.barriers() == []
+    assert page.accessibility_violations() == []
     page.open("", "No pulls yet")
 
     def shows_between(least: int, most: int) -> bool:
@@ -330,7 +332,7 @@ def test_the_search_finds_a_pull(page: Page) -> None:
 
     page.browser.driver.switch_to.active_element.send_keys(":8")
     page.wait_for("No recent pull of such an image")
-    assert page.barriers() == []
+    assert page.accessibility_violations() == []
 
     page.browser.driver.switch_to.active_element.send_keys(Keys.BACKSPACE)
     page.wait_for("redis:7")
@@ -372,7 +374,7 @@ def test_a_lost_connection_is_shown_and_repaired(page: Page) -> None:
     page.is_connected, page.expected_error = False, "status of 502"
     page.wait_for("The mirror does not respond", "[role=alert]")
     assert page.browser.shows("of 3 are healthy")
-    assert page.barriers() == []
+    assert page.accessibility_violations() == []
     fleet.mirrors[2].fail()
     page.is_connected = True
     page.wait_for("1 failed")
@@ -408,7 +410,7 @@ def test_the_uptime_is_not_cut_off(page: Page) -> None:
     page.serve(fleet)
     page.open("nodes", "up 400 days")
     for width in 1280, 1360:
-        page.browser.look(width, 800)
+        page.browser.set_viewport(width, 800)
         cut = "[...document.querySelectorAll('td')].filter((cell) => cell.scrollWidth > cell.clientWidth)"
         assert page.browser.run(f"return {cut}.map((cell) => cell.innerText)") == []
 
@@ -425,4 +427,4 @@ def test_every_view_is_accessible(page: Page) -> None:
     views = {"": "done 0 of 3", "nodes": "some-notice", "images": "app-0", story: "Timeline"}
     for path, text in (views | {story.replace("pulls", "rollouts"): "The registry sent"}).items():
         page.open(path, text)
-        assert page.barriers() == [], path
+        assert page.accessibility_violations() == [], path

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from lab.nodes.herd import pull_everywhere, sent_times
+from lab.nodes.herd import download_counts, pull_everywhere
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 
@@ -26,4 +26,4 @@ def test_long_wait_for_a_layer(shared_lab: Lab) -> None:
         assert pull.outcome().message == ""
         assert node.has_whole(image)
     # A stall may cost some layers twice. If all nodes had left, the last three would be sent three times.
-    assert sum(sent_times(shared_lab, image).values()) < 3 + 3 * 3
+    assert sum(download_counts(shared_lab, image).values()) < 3 + 3 * 3

@@ -12,7 +12,7 @@ import pytest
 
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
-from lab.nodes.herd import sent_times
+from lab.nodes.herd import download_counts
 from lab.nodes.holders import wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
@@ -77,7 +77,7 @@ def test_one_download(shared_lab: Lab, names: tuple[str, str]) -> None:
     finally:
         shared_lab.upstream.namespace.full_speed()
     assert second.has_whole(image)
-    assert sent_times(shared_lab, image) == {image.layers[0].digest: 1}
+    assert download_counts(shared_lab, image) == {image.layers[0].digest: 1}
 
 
 @in_both_directions

@@ -33,7 +33,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "usual", "two-addresses", "dead-dns", "slow-dns")) as lab:
         machine = lab.upstream.namespace
         run("ip", "-n", machine.name, "address", "add", f"{_DEAD}/24", "dev", "eth0")
-        machine.swallow("udp", 53)
+        machine.drop_incoming("udp", 53)
         for node, name, text in (
             ("two-addresses", "hosts", f"{_DEAD} {HOST}\n{(lab.directory / 'hosts').read_text()}"),
             ("dead-dns", "resolv.conf", f"nameserver {_DEAD}\nsearch .\noptions attempts:1\n"),
@@ -61,7 +61,7 @@ def test_slow_and_silent_registries(shared_lab: Lab, release: Release) -> None:
 
     def play(number: int) -> None:
         with ScriptedRegistry(shared_lab) as registry:
-            shared_lab.upstream.namespace.swallow("tcp", registry.port, "-d", _DEAD)
+            shared_lab.upstream.namespace.drop_incoming("tcp", registry.port, "-d", _DEAD)
             scenarios[number](shared_lab, registry)
 
     at_once(play, range(len(scenarios)))
@@ -105,7 +105,7 @@ def a_slow_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
 
 def dropped_packets(lab: Lab, registry: ScriptedRegistry) -> None:
     workload = Workload(lab, registry, "usual")
-    lab.upstream.namespace.swallow("tcp", registry.port)
+    lab.upstream.namespace.drop_incoming("tcp", registry.port)
     for pull in "first", "second":
         began_at = time.monotonic()
         assert workload.start(LOGIN) == "old"

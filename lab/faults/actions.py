@@ -1,0 +1,312 @@
+"""What the rows of the fault matrix do. An *action* gets a prepared `Trial`, causes a fault, and pulls the image.
+
+A function that takes a `Trial` is an action itself. The other public functions return an action for their arguments,
+or are the events that these arguments name.
+"""
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from lab.faults.trial import HOLDERS, LAYER_BYTES, MIDDLE, PULL_TIMEOUT_S, Trial
+from lab.nodes import clock_behind
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.node import Node
+from lab.nodes.rykte import GOSSIP_PORT, PYTHON, REGISTRY_PORT
+from lab.waiting import wait_until, wait_until_equal
+
+Action = Callable[[Trial], Outcome]
+
+#: Less than five minutes, since mirrors whose clocks differ by more refuse each other's requests.
+_CLOCK_BEHIND_S = 240
+#: Seconds between the starts of two pulls. The registry refuses the first one, which must not have failed yet when the
+#: second one starts.
+_HEAD_START_S = 0.1
+#: An offset that even a manifest or a config has.
+_OFFSET_IN_DOCUMENT = 20
+
+
+# -- a holder sends a bad response ----------------------------------------------
+
+
+def bad_response(kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> Action:
+    """The first holder that is asked has this fault. `lab/nodes/interceptor.py` explains `kind` and `value`."""
+
+    def action(trial: Trial) -> Outcome:
+        trial.spoil_first_asked(kind, value, method=method, path=path)
+        return trial.pull()
+
+    return action
+
+
+def wrong_byte_in_manifest(trial: Trial) -> Outcome:
+    trial.spoil_first_asked("flip", _OFFSET_IN_DOCUMENT, path=trial.image.manifest.digest)
+    return trial.pull()
+
+
+def wrong_byte_in_config(trial: Trial) -> Outcome:
+    trial.spoil_first_asked("flip", _OFFSET_IN_DOCUMENT, path=trial.image.config.digest)
+    return trial.pull()
+
+
+def wrong_byte_in_layer(trial: Trial) -> Outcome:
+    holder = trial.holders[0]
+    trial.prefer(holder)
+    trial.spoil_holder(holder, "flip", MIDDLE)
+    return trial.pull()
+
+
+def range_is_ignored(trial: Trial) -> Outcome:
+    """One holder's body ends early. The other holder is asked for the rest, but sends the whole layer."""
+    trial.spoil_first_asked_and_others("end", MIDDLE, kind_of_others="range")
+    return trial.pull()
+
+
+def holder_has_just_failed(trial: Trial) -> Outcome:
+    """The only holder has just failed a request, and works again. The puller must still use it."""
+    holder = trial.holders[0]
+    trial.spoil_holder(holder, "status", 500, method="HEAD", path="/")
+    assert trial.puller.rykte.registry("HEAD", f"faults/x/manifests/{trial.image.digest}").status == 404
+
+    trial.spoil_holder(holder, "range", path="/nothing")  # replaces the fault by one that matches no request
+    return trial.pull()
+
+
+# -- a holder, or the way to it, fails --------------------------------------------
+
+
+def while_holder_sends(event: Callable[[Node], None], *, after_bytes: int = MIDDLE) -> Action:
+    """The event happens to the holder that serves the layer, when it has sent this much."""
+    return lambda trial: trial.pull_with_interruption(event, after_bytes=after_bytes)
+
+
+def kill_mirror(node: Node) -> None:
+    node.rykte.process.kill()
+
+
+def drop_all_packets(node: Node) -> None:
+    node.namespace.cut()
+
+
+def unplug(node: Node) -> None:
+    node.namespace.unplug()
+
+
+def holder_is_killed_before(trial: Trial) -> Outcome:
+    kill_mirror(trial.holders[0])
+    return trial.pull()
+
+
+def holders_containerd_restarts(trial: Trial) -> Outcome:
+    def restart_containerd(holder: Node) -> None:
+        holder.containerd.process.kill()
+        trial.lab.start_containerds(holder.name)
+
+    return trial.pull_with_interruption(restart_containerd, after_bytes=MIDDLE)
+
+
+def holder_accepts_no_connection(trial: Trial) -> Outcome:
+    namespace = trial.holders[0].namespace
+    # Remove the redirection to the interceptor's port, since the rule below only drops packets to the registry port.
+    namespace.mend()
+    namespace.drop_incoming("tcp", REGISTRY_PORT, "--syn")
+    return trial.pull()
+
+
+def large_packets_are_lost(trial: Trial) -> Outcome:
+    """The holders respond to HEAD, but bodies don't arrive, because the MTU is too high somewhere between the nodes."""
+    for holder in trial.holders:
+        trial.puller.namespace.drop_large_packets_from(holder.namespace.address)
+    return trial.pull()
+
+
+def slow_holder(megabit_per_s: int) -> Action:
+    """The holder that the puller chooses sends at this rate."""
+
+    def action(trial: Trial) -> Outcome:
+        holder = trial.holders[0]
+        trial.prefer(holder)
+        holder.namespace.slow_down(megabit_per_s)
+        return trial.pull()
+
+    return action
+
+
+def holder_is_suspected(trial: Trial) -> Outcome:
+    """Gossip does not reach the holder, so the puller suspects that it is dead. Its registry port still works."""
+    holder = trial.holders[0]
+
+    def state_of_holder() -> str | None:
+        members = trial.puller.rykte.api("members")["members"]
+        return next((member["state"] for member in members if member["node"] == holder.name), None)
+
+    for protocol in ("udp", "tcp"):
+        holder.namespace.drop_incoming(protocol, GOSSIP_PORT)
+    wait_until_equal(f"the state of {holder.name} at the puller", state_of_holder, "suspect", timeout_s=20)
+    return trial.pull()
+
+
+# -- a holder's disk fails --------------------------------------------------------
+
+
+def damaged_layer(damage: Callable[[Path], None], *, then_restart_mirror: bool = False) -> Action:
+    """The layer's file is damaged on the holder that serves it."""
+
+    def action(trial: Trial) -> Outcome:
+        holder = trial.holders[0]
+        trial.prefer(holder)
+        file = holder.containerd.blob(trial.layer)
+        file.chmod(0o644)
+        damage(file)
+
+        if then_restart_mirror:
+            holder.rykte.process.stop()
+            trial.lab.start_mirrors(holder.name)
+            trial.wait_until_puller_knows(holder)
+        return trial.pull()
+
+    return action
+
+
+def truncate(file: Path) -> None:
+    with file.open("r+b") as opened:
+        opened.truncate(LAYER_BYTES // 2)
+
+
+def flip_a_byte(file: Path) -> None:
+    with file.open("r+b") as opened:
+        opened.seek(MIDDLE)
+        (byte,) = opened.read(1)
+        opened.seek(MIDDLE)
+        opened.write(bytes([byte ^ 0xFF]))
+
+
+def layer_is_unreadable(trial: Trial) -> Outcome:
+    holder = trial.holders[0]
+    trial.prefer(holder)
+    trial.break_disk(holder, good_bytes=MIDDLE, how="unreadable")
+    return trial.pull()
+
+
+def layer_is_deleted_while_served(trial: Trial) -> Outcome:
+    def delete_layer(holder: Node) -> None:
+        holder.containerd.blob(trial.layer).unlink()
+
+    return trial.pull_with_interruption(delete_layer, after_bytes=MIDDLE)
+
+
+def all_files_are_deleted(trial: Trial) -> Outcome:
+    """The holder's containerd still lists content whose files are deleted."""
+    holder = trial.holders[0]
+    trial.prefer(holder)
+    for file in (holder.containerd.content / "blobs").glob("*/*"):
+        file.unlink()
+    holder.containerd.process.stop()
+    trial.lab.start_containerds(holder.name)
+    return trial.pull()
+
+
+def holder_starts_with_wrong_clock(trial: Trial) -> Outcome:
+    """A power failure has damaged the holder's layer, and its mirror starts with a clock that is behind.
+
+    Some wrong bytes may be sent while they are hashed for the first time. The holder has to detect the damage.
+    """
+    holder = trial.holders[0]
+    trial.prefer(holder)
+    holder.rykte.process.stop()
+    holder.rykte.process.start(str(PYTHON), "-P", clock_behind.__file__, str(_CLOCK_BEHIND_S))
+    trial.lab.start_mirrors()
+    trial.wait_until_puller_knows(holder)
+    trial.break_disk(holder, good_bytes=MIDDLE, how="wrong")
+
+    outcome = trial.pull()
+
+    wait_until_equal(f"the damaged blobs of {holder.name}", lambda: holder.rykte.api("status")["store"]["damaged"], 1)
+    holder.rykte.process.stop()  # the next row needs the right clock
+    return outcome
+
+
+# -- something happens on the puller itself ---------------------------------------
+
+
+def own_mirror_is_killed(trial: Trial) -> Outcome:
+    return trial.pull_with_interruption(lambda _holder: kill_mirror(trial.puller), after_bytes=MIDDLE)
+
+
+def own_mirror_is_terminated(trial: Trial) -> Outcome:
+    return trial.pull_with_interruption(lambda _holder: trial.puller.rykte.process.terminate(), after_bytes=MIDDLE)
+
+
+def own_mirror_restarts(trial: Trial) -> Outcome:
+    def restart_own_mirror(_holder: Node) -> None:
+        kill_mirror(trial.puller)
+        trial.lab.start_mirrors(trial.puller.name)
+
+    return trial.pull_with_interruption(restart_own_mirror, after_bytes=MIDDLE)
+
+
+def registry_has_own_directory(trial: Trial) -> Outcome:
+    """`rykte mirror add` runs for all registries, while the image's registry has a hosts.toml of its own."""
+    trial.lab.without_mirrors(trial.puller.name)
+    trial.puller.rykte.add_to_containerd("_default")
+    return trial.pull()
+
+
+# -- the registry is down ---------------------------------------------------------
+
+
+def registry_is_down(trial: Trial) -> Outcome:
+    """The pull is by tag, which the cluster resolves when its checks have proved the outage."""
+    trial.lab.upstream.process.stop()
+    return trial.pull()
+
+
+def registry_is_down_and_holder_stalls(trial: Trial) -> Outcome:
+    """In an outage, a silent holder gets more time, but not while a good holder has the layer."""
+    trial.spoil_first_asked("stall", MIDDLE)
+    trial.stop_upstream()
+    return trial.pull()
+
+
+# -- nobody has the image: a downloader gets it from the registry, and shares it with the puller meanwhile --
+
+
+def while_downloader_shares(event: Callable[[Node, Call], None]) -> Action:
+    """`event` is called with the downloader and its pull, as soon as the puller copies from it."""
+
+    def action(trial: Trial) -> Outcome:
+        downloader = trial.lab.nodes[HOLDERS[0]]
+        download = downloader.start_pull(trial.reference, PULL_TIMEOUT_S)
+        config = trial.image.config.digest
+        wait_until(f"{downloader.name} has the config", lambda: downloader.has_file(config), timeout_s=20)
+
+        pull = trial.start_pull()
+        wait_until(
+            f"{downloader.name} shares its download with a child",
+            lambda: downloader.rykte.api("status")["sharing"],
+            satisfies=lambda sharing: sharing["children"],
+            timeout_s=20,
+        )
+
+        event(downloader, download)
+        return pull.outcome()
+
+    return action
+
+
+def restart_mirror(node: Node) -> None:
+    node.rykte.kill()
+    node.rykte.start()
+
+
+def registry_fails_downloader(kind: str, value: int, *, path: str) -> Action:
+    """The registry has this fault for the downloader's requests for `path`, but works for the puller."""
+
+    def action(trial: Trial) -> Outcome:
+        downloader = trial.lab.nodes[HOLDERS[0]]
+        with trial.lab.upstream.refusing(downloader.namespace, value, path, kind):
+            downloader.start_pull(trial.reference, PULL_TIMEOUT_S)
+            time.sleep(_HEAD_START_S)
+            return trial.pull()
+
+    return action

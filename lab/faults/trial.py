@@ -1,0 +1,167 @@
+"""Sets up one row of the fault matrix: an image on its holders, and a node that will pull it.
+
+Each holder has an interceptor in front of its mirror, which can break its responses. `lab/nodes/interceptor.py`
+lists the kinds of faults, and says what `value` means for each.
+
+The puller chooses between two holders by their responses to its *probes*, which are HEAD requests. So a row can't know
+which holder will serve a layer. It either gives the fault to the holder that is asked first, or lets one holder win
+with `prefer`.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.holders import wait_until_known
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.interception import Fault
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.waiting import wait_until
+
+HOLDERS = ("n1", "n2")
+PULLER = "n3"
+#: Large enough for the relay's method for large bodies, and for a fault in the middle.
+LAYER_BYTES = 24 * MEBIBYTE
+#: An offset in the large layer that is far from both of its ends.
+MIDDLE = 8 * MEBIBYTE
+PULL_TIMEOUT_S = 40.0
+#: In place of a holder's name: a fault belongs to the holder that first gets a matching request.
+_FIRST_ASKED = "first"
+#: Delay of a late response to a probe: later than another holder's response, but within the time limit.
+_LATE_PROBE_S = 0.3
+
+
+class Trial:
+    """One run of a row. The rows share a lab, but the puller's mirror is new, and knows nothing of earlier faults."""
+
+    def __init__(
+        self, lab: Lab, row_name: str, *, holder_count: int, layer_sizes: Sequence[int], may_retry: bool
+    ) -> None:
+        self.lab = lab
+        self.image = Image.of(row_name, *layer_sizes)
+        self._repository = f"faults/{row_name}"
+        self.reference = f"{self._repository}:v1"
+        self.holders = [lab.nodes[name] for name in HOLDERS[:holder_count]]
+        self.puller = lab.nodes[PULLER]
+        self._interceptions = {holder: lab.interception(holder) for holder in self.holders}
+        self._may_retry = may_retry
+        self._token_directory = lab.directory / f"tokens-{row_name}"
+
+    @property
+    def layer(self) -> str:
+        """The digest of the image's second layer, which faults affect by default."""
+        return self.image.layers[1].digest
+
+    def prepare(self, puller_options: tuple[str, ...], registry_megabit_per_s: int | None) -> None:
+        """Start everything. Wait until the holders have the image, and the puller's new mirror knows that."""
+        self.lab.heal()
+        self._token_directory.mkdir()
+        self.puller.rykte.process.stop()
+        self.puller.rykte.options = puller_options
+        if registry_megabit_per_s is not None:
+            self._slow_down_registry(registry_megabit_per_s)
+        self.lab.start_mirrors(*HOLDERS)
+
+        self.lab.upstream.push(self.image, self._repository, "v1")
+        for holder in self.holders:
+            holder.pull(self.reference)
+        for interception in self._interceptions.values():
+            interception.start()
+
+        self.lab.start_mirrors(PULLER)
+        for holder in self.holders:
+            self.wait_until_puller_knows(holder)
+
+    def _slow_down_registry(self, megabit_per_s: int) -> None:
+        for name in HOLDERS:  # their mirrors would still expect the speed of earlier rows
+            self.lab.nodes[name].rykte.process.stop()
+        self.lab.upstream.namespace.slow_down(megabit_per_s)
+
+        # The oldest mirror keeps the measured speed, so it must not be a holder whose link the row fills. If all its
+        # replies came too late, the deadline would assume a fast registry, and send a layer there.
+        nodes_without_image = HOLDERS[len(self.holders) :]
+        if nodes_without_image:
+            self.lab.start_mirrors(*nodes_without_image)
+
+    def clean_up(self) -> None:
+        """Stop the interceptors, and lift the registry's limit. The next trial's `prepare` repairs everything else."""
+        self.lab.upstream.namespace.full_speed()
+        for interception in self._interceptions.values():
+            interception.stop()
+
+    def wait_until_puller_knows(self, holder: Node) -> None:
+        """Wait until the puller's mirror knows that this node has the whole image."""
+        wait_until_known(*self.image.digests, holder=holder, at=self.puller, timeout_s=15)
+
+    # -- faults -----------------------------------------------------------------
+
+    def stop_upstream(self) -> None:
+        """Stop the registry, and pull by digest from now on, since a tag would wait 10 s for proof of the outage."""
+        self.lab.upstream.process.stop()
+        self.reference = f"{self._repository}@{self.image.digest}"
+
+    def spoil_first_asked(self, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
+        """Break the responses of the holder that first gets a request for `path` (default: the layer)."""
+        fault = self._fault(kind, value, owner=_FIRST_ASKED, method=method, path=path)
+        for interception in self._interceptions.values():
+            interception.spoil([fault])
+
+    def spoil_holder(self, holder: Node, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
+        """Break this holder's responses to requests for `path` (default: the layer). Replaces its earlier fault."""
+        self._interceptions[holder].spoil([self._fault(kind, value, owner=holder.name, method=method, path=path)])
+
+    def spoil_first_asked_and_others(self, kind: str, value: float, *, kind_of_others: str) -> None:
+        """Give one fault to the holder that is first asked for the layer, and another fault to the other holders."""
+        first_fault = self._fault(kind, value, owner=_FIRST_ASKED)
+        for holder, interception in self._interceptions.items():
+            interception.spoil([first_fault, self._fault(kind_of_others, 0, owner=holder.name)])
+
+    def prefer(self, holder: Node) -> None:
+        """Delay the other holders' responses to probes, so that the puller chooses this holder for all content."""
+        for other in self.holders:
+            if other is not holder:
+                self.spoil_holder(other, "wait", _LATE_PROBE_S, method="HEAD", path="/")
+
+    def break_disk(self, holder: Node, *, good_bytes: int, how: str) -> None:
+        """Make the holder's file of the layer `unreadable` or `wrong` after this many bytes."""
+        self._interceptions[holder].break_file(holder.containerd.blob(self.layer), good_bytes, how)
+
+    def _fault(self, kind: str, value: float, *, owner: str, method: str = "GET", path: str = "") -> Fault:
+        return Fault(kind, self._token(kind, owner), value, method, path or f"/blobs/{self.layer}")
+
+    def _token(self, kind: str, owner: str) -> Path:
+        """Return the file that an interceptor creates to claim a fault."""
+        return self._token_directory / f"{kind}-{owner}"
+
+    # -- pulls ------------------------------------------------------------------
+
+    def pull(self) -> Outcome:
+        """Pull the image. If that fails and the row allows a retry, pull once more, and time both pulls together."""
+        started_at = time.monotonic()
+        outcome = self.puller.try_pull(self.reference, PULL_TIMEOUT_S)
+        if outcome.ok or not self._may_retry:
+            return outcome
+
+        second_outcome = self.puller.try_pull(self.reference, PULL_TIMEOUT_S)
+        return replace(second_outcome, seconds=time.monotonic() - started_at)
+
+    def start_pull(self) -> Call:
+        return self.puller.start_pull(self.reference, PULL_TIMEOUT_S)
+
+    def pull_with_interruption(self, interrupt: Callable[[Node], None], *, after_bytes: int) -> Outcome:
+        """Pull the image. When a holder has sent this much of the layer, pause it, call `interrupt(holder)`, go on."""
+        self.spoil_first_asked("pause", after_bytes)
+        token = self._token("pause", _FIRST_ASKED)
+        pull = self.start_pull()
+        wait_until(f"a holder has sent {after_bytes} bytes", token.with_suffix(".reached").exists, timeout_s=20)
+
+        interrupt(self._holder_that_claimed(token))
+        token.with_suffix(".go").touch()
+        return pull.outcome()
+
+    def _holder_that_claimed(self, token: Path) -> Node:
+        plan = Path(token.read_text())  # an interceptor writes the path of its plan into the token
+        return next(holder for holder, interception in self._interceptions.items() if interception.plan == plan)
