@@ -10,6 +10,7 @@ import json
 import re
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +22,8 @@ from app.access.layer import AccessLayer
 from app.telemetry.metrics import Metrics
 
 
-def _respond(environ: dict[str, Any], start_response: Any) -> list[bytes]:
-    for pattern, (media_type, file) in json.loads(Path(sys.argv[3]).read_text()).items():
+def _respond(plan_file: Path, environ: dict[str, Any], start_response: Any) -> list[bytes]:
+    for pattern, (media_type, file) in json.loads(plan_file.read_text()).items():
         if re.search(pattern, f"{environ['REQUEST_METHOD']} {environ['PATH_INFO']}"):
             body = Path(file).read_bytes()
             start_response("200 OK", [("Content-Type", media_type), ("Content-Length", str(len(body)))])
@@ -33,14 +34,24 @@ def _respond(environ: dict[str, Any], start_response: Any) -> list[bytes]:
 
 def main() -> None:
     """Run until killed."""
-    access, metrics = Access(read_http_keys(Path(sys.argv[2])), time.time), Metrics()
+    port, key_file, plan_file = sys.argv[1:]
+    access = Access(read_http_keys(Path(key_file)), time.time)
+    metrics = Metrics()
 
     def app(environ: dict[str, Any], start_response: Any) -> Any:
-        return AccessLayer(access, _respond, metrics, time.monotonic, lambda: environ["HTTP_HOST"], "hostile", False)(
-            environ, start_response
+        # The product's own layer signs the responses. It accepts whichever address the other mirror has used.
+        layer = AccessLayer(
+            access,
+            partial(_respond, Path(plan_file)),
+            metrics,
+            clock=time.monotonic,
+            own_address=lambda: environ["HTTP_HOST"],
+            node_name="hostile",
+            is_open=False,
         )
+        return layer(environ, start_response)
 
-    WSGIServer(("0.0.0.0", int(sys.argv[1])), app).serve_forever()
+    WSGIServer(("0.0.0.0", int(port)), app).serve_forever()
 
 
 if __name__ == "__main__":

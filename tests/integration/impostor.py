@@ -1,8 +1,8 @@
 """An attacker at a mirror's address: responds as if it had every image, and records the requests that it gets.
 
-  python impostor.py PORT NOTES
+  python impostor.py PORT REQUEST_LOG
 
-Each request is a line of JSON in the file NOTES, with method, path and headers. The attacker has no key of the cluster.
+Each request is a line of JSON in that file: `[method, path, headers]`. The attacker has no key of the cluster.
 """
 
 import json
@@ -19,22 +19,24 @@ IMAGE = build_image([b"not what you want"])
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    notes: Path
+    request_log: Path
 
     def _answer(self) -> None:
-        with self.notes.open("a") as notes:
-            notes.write(json.dumps([self.command, self.path, dict(self.headers)]) + "\n")
+        with self.request_log.open("a") as request_log:
+            request_log.write(json.dumps([self.command, self.path, dict(self.headers)]) + "\n")
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
+
         manifest = IMAGE.manifest
         self.send_response(200)
-        for name, value in {
+        headers = {
             "Content-Length": str(len(manifest.content)),
             "Content-Type": manifest.media_type,
             "Docker-Content-Digest": str(manifest.digest),
             CONTENT_DIGEST: content_digest(manifest.content),
             TAG_AGE: "0.000",  # claims to have the newest tag
-            PROOF: "0" * 64,
-        }.items():
+            PROOF: "0" * 64,  # forged, since the real proof needs the key
+        }
+        for name, value in headers.items():
             self.send_header(name, value)
         self.end_headers()
         if self.command != "HEAD":
@@ -48,7 +50,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 def main() -> None:
     """Run until killed."""
-    _Handler.notes = Path(sys.argv[2])
+    _Handler.request_log = Path(sys.argv[2])
     ThreadingHTTPServer(("", int(sys.argv[1])), _Handler).serve_forever()
 
 

@@ -1,11 +1,10 @@
-"""Generates valid hosts.toml files, and lets a real containerd show that Rykte's blocks don't change their meaning.
+"""Lets a real containerd judge whether a hosts.toml means the same after Rykte has added its mirror.
 
+The judge resolves an image twice, without and with Rykte's entries, and compares the requests that containerd sends.
 `ctr` reads the files with containerd's own code, and needs no daemon for that. All its requests go to a proxy that
-plays each host, so registries can have real names.
+plays each host, so registries can have real names. No host has the image, so containerd asks them all, in its order.
 """
 
-import json
-import random
 import shutil
 import socket
 import ssl
@@ -14,7 +13,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from http.client import parse_headers
 from pathlib import Path
-from typing import Any
 
 from gevent.server import StreamServer
 
@@ -24,34 +22,14 @@ from app.hosts.registries import Registry
 from app.hosts.schema import WRITTEN_BY_RYKTE
 from lab.nodes.containerd import Release
 from tests.integration.certificates import create_certificate, server_context
+from tests.integration.hosts_shapes import REGISTRY, Case
 
-REGISTRY = "registry.test"
 _MIRROR = "mirror.test:7950"
-_TAG, _DIGEST = ":1", f"@sha256:{0:064}"
-#: Each host redirects to these in turn. A host with our `ca` gets to the first, and one with `skip_verify` to both.
+_TAG = ":1"
+_DIGEST = f"@sha256:{0:064}"
+#: A request does not show which certificates containerd would accept. So each host redirects it to these two in turn.
+#: With our `ca`, containerd reaches the first of them, and with `skip_verify` both.
 _PROBES = ("private.test", "unknown.test")
-_URLS = (f"https://{REGISTRY}", "https://cache.test", "http://plain.test:81", "bare.test", "https://cache.test/v2/hub")
-_OPTIONS: dict[str, list[Any]] = {
-    "capabilities": [["pull"], ["pull", "resolve"], ["Pull", "Resolve", "push"], ["resolve"], []],
-    "ca": ["ca.pem", ["ca.pem"]],
-    "client": ["client.pem", [["client.pem", "client.pem"]]],
-    "skip_verify": [True, False],
-    "override_path": [True, False],
-    "header": [{"X-One": "1"}, {"X-One": ["2", "3"], "X-Two": "# 4"}],
-}
-#: How a host is written, and how often.
-_FORMS = {"table": 12, "only a subtable": 2, "dotted": 1}
-
-
-@dataclass(frozen=True, slots=True)
-class Case:
-    """An operator's directory, without a hosts.toml if `text` is empty. `is_learned`: the registry gets a copy."""
-
-    text: str
-    directory: str = REGISTRY
-    is_learned: bool = False
-    beside: tuple[str, ...] = ()
-    needs_last_entry: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,70 +45,10 @@ class _Request:
 
     def stands_in_for(self, other: "_Request") -> bool:
         """Return whether this goes to the same place, with at least the same options."""
-        has_all = self.headers >= other.headers and self.trusted >= other.trusted
-        has_all = has_all and self.has_client_certificate >= other.has_client_certificate
-        return has_all and (self.host, self.path) == (other.host, other.path)
-
-
-def generate(seed: int, *, needs_host_table: bool) -> Case:
-    """Return a valid file. With `needs_host_table`, it is none that containerd 1.x would ignore."""
-    dice = random.Random(seed)
-    server = dice.choice([None, None, *_URLS])
-    urls = dice.sample(_URLS, dice.randint(0, 3))
-    forms = {url: dice.choices(list(_FORMS), list(_FORMS.values()))[0] for url in urls}
-    # containerd 1.x asks several inline hosts in a random order. One beside a dotted host is a known difference: we
-    # move both to the front, and containerd only the inline one.
-    if urls and "dotted" not in forms.values() and dice.random() < 0.15:
-        forms[dice.choice(urls)] = "inline"
-    top = _options(dice)
-    lines = [f'server = "{server}"'] if server else []
-    lines += _keys({name: value for name, value in top.items() if name != "header"})
-    sections = [["[header]", *_keys(top["header"])]] if "header" in top else []
-    keys = []
-    for url, form in forms.items():
-        options = top if url == server and dice.random() < 0.5 else _options(dice)  # k3s repeats them
-        if form == "dotted":
-            # containerd 2.3 crashes if `skip_verify` is not the first of these keys.
-            keys += [f'"{url}".{key}' for key in _keys({"skip_verify": False} | options)]
-        elif form == "inline":
-            keys.append(f'"{url}" = {_value(options)}')
-        elif form == "only a subtable":
-            sections.append([f'[host."{url}".header]', 'X-Only = "5"'])
-        else:
-            sections.append(_table(dice, url, options))
-    if keys or (not urls and (needs_host_table or server)):
-        sections.insert(dice.randint(0, len(sections)), ["[host]", *keys])
-    lines += [line for section in sections for line in section]
-    lines = [dice.choices(("", "  ", "\n", "# a comment\n"), (6, 2, 1, 1))[0] + line for line in lines]
-    text = "".join(line + dice.choices(("\n", " # [why]\n"), (9, 1))[0] for line in lines)
-    text = text.removesuffix(dice.choice(("", "", "\n"))).replace("\n", dice.choice(("\n", "\n", "\r\n")))
-    if dice.random() < 0.05:  # then containerd uses the certificate files
-        text, server = "", None
-    directory, is_learned = dice.choices([(REGISTRY, False), ("_default", True), ("_default", False)], (3, 3, 1))[0]
-    is_named = server or is_learned or directory == REGISTRY
-    is_plain = not keys and (server or _URLS[0]) not in urls
-    beside = dice.choice([(), (), ("ca.crt",), ("ca.crt", "client.cert")])
-    return Case(text, directory, is_learned, beside, needs_last_entry=bool(is_named and is_plain))
-
-
-def _options(dice: random.Random) -> dict[str, Any]:
-    return {name: dice.choice(values) for name, values in _OPTIONS.items() if dice.random() < 0.25}
-
-
-def _table(dice: random.Random, url: str, options: dict[str, Any]) -> list[str]:
-    name = dice.choice((f'host."{url}"', f"host.'{url}'"))
-    if "header" not in options or dice.random() < 0.3:
-        return [f"[{name}]", *_keys(options)]
-    others = {key: value for key, value in options.items() if key != "header"}
-    return [f"[{name}]", *_keys(others), f"[{name}.header]", *_keys(options["header"])]
-
-
-def _keys(table: dict[str, Any]) -> list[str]:
-    return [f"{name} = {_value(value)}" for name, value in table.items()]
-
-
-def _value(value: Any) -> str:
-    return f"{{{', '.join(_keys(value))}}}" if isinstance(value, dict) else json.dumps(value)
+        is_same_place = self.host == other.host and self.path == other.path
+        lacks_certificate = other.has_client_certificate and not self.has_client_certificate
+        has_all_options = self.headers >= other.headers and self.trusted >= other.trusted and not lacks_certificate
+        return is_same_place and has_all_options
 
 
 class Judge:
@@ -162,17 +80,21 @@ class Judge:
         """Assert that containerd asks the same hosts in the same way with our blocks, apart from our own entries."""
         self._write(case)
         before = {name: self._pull(name) for name in (_TAG, _DIGEST)}
+
         mirrors = Mirrors((f"http://{_MIRROR}",), header={"X-Mirror": "6"}, is_surely_2=not self.is_version_1)
         learned = [REGISTRY] if case.is_learned else []
         outcomes = HostsFiles(self._certs).add([Registry.parse("_default")], mirrors, learned=learned)
-        ours = (self._certs / (REGISTRY if case.is_learned else case.directory) / "hosts.toml").read_text()
+        text_with_rykte = (self._certs / (REGISTRY if case.is_learned else case.directory) / "hosts.toml").read_text()
+
         try:
             assert {each.outcome for each in outcomes} == {"written"}, outcomes
-            assert WRITTEN_BY_RYKTE in ours  # so the rest also shows that containerd ignores this key
-            for name, theirs in before.items():
-                _compare(theirs, self._pull(name), is_tag=name == _TAG, needs_last_entry=case.needs_last_entry)
+            assert WRITTEN_BY_RYKTE in text_with_rykte  # so the rest also shows that containerd ignores this key
+            for name, requests_before in before.items():
+                _assert_same_meaning(
+                    requests_before, self._pull(name), is_tag=name == _TAG, needs_last_entry=case.needs_last_entry
+                )
         except AssertionError as error:
-            error.add_note(f"{case}\n\nThe file without Rykte:\n{case.text}\n\nThe file with Rykte:\n{ours}")
+            error.add_note(f"{case}\n\nThe file without Rykte:\n{case.text}\n\nThe file with Rykte:\n{text_with_rykte}")
             raise
 
     def _write(self, case: Case) -> None:
@@ -217,8 +139,17 @@ class Judge:
         if host in _PROBES:
             self._requests[-1] = replace(self._requests[-1], trusted=self._requests[-1].trusted | {host})
         else:
-            own = frozenset(each for each in headers if each[0].startswith("X-"))
-            self._requests.append(_Request(host, path, tls is not None, own, bool(tls and tls.getpeercert())))
+            custom_headers = frozenset(each for each in headers if each[0].startswith("X-"))
+            self._requests.append(
+                _Request(
+                    host,
+                    path,
+                    is_tls=tls is not None,
+                    headers=custom_headers,
+                    has_client_certificate=bool(tls and tls.getpeercert()),
+                )
+            )
+
         status = "404 Not Found"
         if host not in (_PROBES[-1], _MIRROR) and "/blobs/" not in path:
             status = f"307 Redirect\r\nLocation: https://{_PROBES[1] if host in _PROBES else _PROBES[0]}/"
@@ -231,18 +162,33 @@ def _read_head(connection: socket.socket) -> tuple[str, str, list[tuple[str, str
         return method, target, parse_headers(file).items()
 
 
-def _compare(theirs: list[_Request], ours: list[_Request], *, is_tag: bool, needs_last_entry: bool) -> None:
-    """Assert that `ours` is the mirror and then `theirs`, perhaps with the server's copy and the last entry."""
-    difference = "\n".join(map(str, ["Without Rykte:", *theirs, "With Rykte:", *ours]))
-    assert [(each.host, each.path[:4]) for each in ours[:1]] == [(_MIRROR, "/v2/")], difference
-    rest = ours[1:]
-    last = [index for index, each in enumerate(rest) if each.host == _MIRROR and each.path.startswith("/last/")]
-    if not last:
-        assert rest == theirs, difference
+def _assert_same_meaning(
+    without_rykte: list[_Request], with_rykte: list[_Request], *, is_tag: bool, needs_last_entry: bool
+) -> None:
+    """Assert that containerd asks the mirror first, and then the same hosts as without Rykte.
+
+    Two additions are allowed: the mirror's last entry, and a copy of the server before that entry.
+    """
+    difference = "\n".join(map(str, ["Without Rykte:", *without_rykte, "With Rykte:", *with_rykte]))
+    assert with_rykte, difference
+    first, *rest = with_rykte
+    assert first.host == _MIRROR, difference
+    assert first.path.startswith("/v2/"), difference
+
+    last_entries = [index for index, each in enumerate(rest) if each.host == _MIRROR and each.path.startswith("/last/")]
+    if not last_entries:
+        assert rest == without_rykte, difference
         assert not needs_last_entry, difference
         return
-    before, after = rest[: last[0]], rest[last[0] + 1 :]
-    is_copied = len(after) == 1 and before == theirs and theirs[-1:] == after
-    assert is_copied or before + after == theirs, difference
-    if is_tag:  # otherwise the mirror would hear of an outage although a host works
-        assert all(any(each.stands_in_for(late) for each in before) for late in after), difference
+
+    before_last_entry = rest[: last_entries[0]]
+    after_last_entry = rest[last_entries[0] + 1 :]
+    is_server_copied = (
+        len(after_last_entry) == 1 and before_last_entry == without_rykte and without_rykte[-1:] == after_last_entry
+    )
+    assert is_server_copied or before_last_entry + after_last_entry == without_rykte, difference
+
+    # A request for a tag at the last entry tells the mirror of an outage, so each host must have been asked by then.
+    if is_tag:
+        for late in after_last_entry:
+            assert any(early.stands_in_for(late) for early in before_last_entry), difference

@@ -6,7 +6,8 @@ from contextlib import closing
 import pytest
 
 from lab.nodes.containerd import Release
-from tests.integration.judge import REGISTRY, Case, Judge, generate
+from tests.integration.hosts_shapes import REGISTRY, Case, generate_case
+from tests.integration.judge import Judge
 
 _CACHE = '[host."https://cache.test"]\n'
 _KNOWN = {
@@ -40,4 +41,4 @@ def test_a_known_file(judge: Judge, name: str) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_a_generated_file(judge: Judge, seed: int) -> None:
     """The same holds for a valid file of any shape."""
-    judge.check(generate(seed, needs_host_table=judge.is_version_1))
+    judge.check(generate_case(seed, needs_host_table=judge.is_version_1))

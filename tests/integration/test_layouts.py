@@ -212,7 +212,7 @@ class NodeFiles:
 
 
 @pytest.fixture(scope="module")
-def scenes(shared_lab: Lab) -> Iterator[Mapping[str, NodeFiles]]:
+def files_by_node(shared_lab: Lab) -> Iterator[Mapping[str, NodeFiles]]:
     """The nodes, with a web server as their mirror: it logs each request, and responds with 404."""
     with ExitStack() as stack:
         found = {name: NodeFiles(shared_lab, node) for name, node in shared_lab.nodes.items() if name != "attacked"}
@@ -222,12 +222,12 @@ def scenes(shared_lab: Lab) -> Iterator[Mapping[str, NodeFiles]]:
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_pulls_work_as_before(scenes: Mapping[str, NodeFiles], release: Release, name: str) -> None:
+def test_pulls_work_as_before(files_by_node: Mapping[str, NodeFiles], release: Release, name: str) -> None:
     """A pull that works without the mirror also works with it, whether the files or `mirror add` came first.
 
     Files that can't get the mirror are reported by `mirror add` and by the doctor. `mirror remove` restores all files.
     """
-    layout, node_files = LAYOUTS[name], scenes["two" if name.startswith("later") else "one"]
+    layout, node_files = LAYOUTS[name], files_by_node["two" if name.startswith("later") else "one"]
     major = release.config_version() - 1
     node_files.clear()
     node_files.lay_out(layout)

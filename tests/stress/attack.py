@@ -1,6 +1,8 @@
 """Sends requests that keep a mirror busy, without a credential: `python -m tests.stress.attack KIND HOST BLOB SECONDS`.
 
-The kinds are the functions in `ATTACKS`. `BLOB` is the path of a large blob.
+`ATTACKS` has the kinds. `BLOB` is the path of a large blob.
+
+An attack is a generator that never ends. It yields after each small step, so that `main` can stop it in time.
 """
 
 import os
@@ -19,65 +21,69 @@ from app.directory.antientropy import encode_wanted
 from app.directory.versions import Version
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
 
-_HELD = 1100
+#: An attack holds this many connections, which is more than the usual limit of 1024 descriptors.
+_HELD_CONNECTIONS = 1100
 _TIMEOUT_S = 5.0
 
 
-def unread(host: str, blob: str) -> Iterator[None]:
+def leave_layers_unread(host: str, blob: str) -> Iterator[None]:
     """Hold many connections, request a large layer on each, and read nothing."""
-    yield from _hold(host, REGISTRY_PORT, f"GET {blob} HTTP/1.1\r\nHost: {host}\r\n\r\n")
+    yield from _hold_connections(host, REGISTRY_PORT, f"GET {blob} HTTP/1.1\r\nHost: {host}\r\n\r\n")
 
 
-def unsent(host: str, _blob: str) -> Iterator[None]:
+def leave_bodies_unsent(host: str, _blob: str) -> Iterator[None]:
     """Hold many connections, announce a body on each, and send none."""
-    yield from _hold(host, REGISTRY_PORT, f"POST /v2/ HTTP/1.1\r\nHost: {host}\r\nContent-Length: 1000\r\n\r\n")
+    yield from _hold_connections(
+        host, REGISTRY_PORT, f"POST /v2/ HTTP/1.1\r\nHost: {host}\r\nContent-Length: 1000\r\n\r\n"
+    )
 
 
-def silent(host: str, _blob: str) -> Iterator[None]:
+def stay_silent(host: str, _blob: str) -> Iterator[None]:
     """Hold many connections, and send nothing."""
-    yield from _hold(host, REGISTRY_PORT, "")
+    yield from _hold_connections(host, REGISTRY_PORT, "")
 
 
-def vectors(host: str, _blob: str) -> Iterator[None]:
+def send_huge_vectors(host: str, _blob: str) -> Iterator[None]:
     """Ask for filters, and send a version vector of 131,000 members."""
-    body = _wanted()
+    body = _huge_filter_request()
     head = f"POST /_rykte/v1/directory/filters HTTP/1.1\r\nHost: {host}\r\nContent-Length: {len(body)}\r\n\r\n"
     while True:
-        yield from _repeat(host, REGISTRY_PORT, head.encode() + body)
+        yield from _repeat_request(host, REGISTRY_PORT, head.encode() + body)
 
 
-def metrics(host: str, _blob: str) -> Iterator[None]:
+def request_metrics(host: str, _blob: str) -> Iterator[None]:
     """Request the metrics repeatedly."""
     while True:
-        yield from _repeat(host, METRICS_PORT, f"GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+        yield from _repeat_request(host, METRICS_PORT, f"GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
 
 
-def unread_metrics(host: str, _blob: str) -> Iterator[None]:
+def leave_metrics_unread(host: str, _blob: str) -> Iterator[None]:
     """Hold many connections, request the metrics on each, and read nothing."""
-    yield from _hold(host, METRICS_PORT, f"GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n")
+    yield from _hold_connections(host, METRICS_PORT, f"GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n")
 
 
 #: The kinds of attack, each with the number of clients that run at the same time.
 ATTACKS: dict[str, tuple[Callable[[str, str], Iterator[None]], int]] = {
-    "unread": (unread, 1),
-    "unsent": (unsent, 1),
-    "silent": (silent, 1),
-    "vectors": (vectors, 20),
-    "metrics": (metrics, 80),
-    "unread_metrics": (unread_metrics, 1),
+    "unread": (leave_layers_unread, 1),
+    "unsent": (leave_bodies_unsent, 1),
+    "silent": (stay_silent, 1),
+    "vectors": (send_huge_vectors, 20),
+    "metrics": (request_metrics, 80),
+    "unread_metrics": (leave_metrics_unread, 1),
 }
 
 
 @cache
-def _wanted() -> bytes:
+def _huge_filter_request() -> bytes:
     return encode_wanted({os.urandom(8): Version(1, number) for number in range(131_000)}, everything=False)
 
 
-def _hold(host: str, port: int, request: str) -> Iterator[None]:
+def _hold_connections(host: str, port: int, request: str) -> Iterator[None]:
     """Open many connections and keep them open. Replace those that the server closes."""
     held: deque[socket.socket] = deque()
     while True:
-        if len(held) == _HELD:
+        # When all connections exist, check one in each step, and put it at the end of the queue if it is still open.
+        if len(held) == _HELD_CONNECTIONS:
             oldest = held.popleft()
             if not _is_closed(oldest):
                 held.append(oldest)
@@ -85,9 +91,11 @@ def _hold(host: str, port: int, request: str) -> Iterator[None]:
                 yield
                 continue
             oldest.close()
+
         connection = socket.socket()
         held.append(connection)
         connection.settimeout(_TIMEOUT_S)
+        # With a small buffer, an unread response soon blocks the server.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         with suppress(OSError):
             connection.connect((host, port))
@@ -102,7 +110,7 @@ def _is_closed(connection: socket.socket) -> bool:
     return bool(poll.poll(0))
 
 
-def _repeat(host: str, port: int, request: bytes) -> Iterator[None]:
+def _repeat_request(host: str, port: int, request: bytes) -> Iterator[None]:
     """Send the request repeatedly on one connection until the server closes it."""
     with suppress(OSError), closing(socket.create_connection((host, port), _TIMEOUT_S)) as connection:
         while True:
@@ -110,28 +118,31 @@ def _repeat(host: str, port: int, request: bytes) -> Iterator[None]:
             if not connection.recv(1 << 20):
                 return
             yield
-    yield
+    yield  # also a refused connection is a step
 
 
 def main() -> None:
     """Run the clients of one kind of attack for SECONDS."""
     kind, host, blob, seconds = sys.argv[1:]
-    setrlimit(RLIMIT_NOFILE, (min(10_000, getrlimit(RLIMIT_NOFILE)[1]),) * 2)
+    _, hard_limit = getrlimit(RLIMIT_NOFILE)
+    max_descriptors = min(10_000, hard_limit)
+    setrlimit(RLIMIT_NOFILE, (max_descriptors, max_descriptors))
+
     attack, clients = ATTACKS[kind]
-    if attack is vectors:
-        _wanted()  # takes a moment, which must not shorten the attack
+    if attack is send_huge_vectors:
+        _huge_filter_request()  # takes a moment, which must not shorten the attack
     deadline = time.monotonic() + float(seconds)
 
-    def run() -> None:
+    def attack_until_deadline() -> None:
         for _ in attack(host, blob):
             if time.monotonic() > deadline:
                 return
 
-    threads = [threading.Thread(target=run) for _ in range(clients)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join()
+    threads = [threading.Thread(target=attack_until_deadline) for _ in range(clients)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
     print("attack finished", flush=True)
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from lab.nodes.containerd import Release
-from tests.integration.judge import Judge, generate
+from tests.integration.hosts_shapes import generate_case
+from tests.integration.judge import Judge
 
 #: The presubmit has the seeds below 20. A file takes about 0.25 s.
 _SEEDS = range(20, 420)
@@ -19,4 +20,4 @@ def test_generated_files(release: Release, tmp_path: Path, first: int) -> None:
     """With our blocks, containerd asks the operator's hosts as before, and the last entry only after them."""
     with closing(Judge(release, tmp_path)) as judge:
         for seed in range(first, first + _BATCH):
-            judge.check(generate(seed, needs_host_table=judge.is_version_1))
+            judge.check(generate_case(seed, needs_host_table=judge.is_version_1))
