@@ -1,0 +1,209 @@
+"""A node with a real `LayerRetention`, on which the test plays a containerd that discards layers after unpacking.
+
+containerd's garbage collector keeps a blob only while a label of a manifest refers to it. Such a label is a *link*, and
+the labels are in the manifest's *record*. This containerd links only the config, so the mirror links the layers, which
+are then *kept*. To *drop* a layer is to remove its links, which frees its space. `retention.catch_up()` is one round of
+the background task, and returns the seconds until the next.
+"""
+
+from collections.abc import Collection
+from dataclasses import replace
+from random import Random
+from types import SimpleNamespace
+
+from gevent.event import Event
+
+from app.content.containerd.records import Links
+from app.content.values import Disk, Image, NotFound, StoreUnavailable
+from app.oci.admission import Admission
+from app.oci.key import Digest, Key, parse_image_name
+from app.pulls.table import Pulls
+from app.retention.retention import LayerRetention
+from app.source import Client, Kind, Query
+from app.telemetry.metrics import Metrics
+from lab.fakes.clock import FakeClock
+from lab.fakes.permissive import make_admission, make_air_gaps
+from lab.fakes.store import FakeStore
+from lab.images import TestImage, build_image
+
+REPOSITORY = ("registry.test", "team/app")
+IMAGE = build_image([b"one", b"three"])
+LAYERS = frozenset(layer.digest for layer in IMAGE.layers)
+#: One percent of the disk, in bytes.
+PERCENT = 10_000
+DISK_BYTES = 100 * PERCENT
+MIN_FREE_PERCENT = 25
+_MEMBER = SimpleNamespace(name="node")
+
+
+class StoreOnDisk(FakeStore):
+    """A store whose blobs take space on a disk of `DISK_BYTES`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        #: What else is on the disk. None if the disk can't be measured.
+        self.other_bytes: int | None = 0
+        #: The files to which the mirror has given a record in its namespace.
+        self.adopted: set[Digest] = set()
+
+    def adopt(self, digest: Digest, _size: int) -> None:
+        self.adopted.add(digest)
+
+    def disk(self) -> Disk | None:
+        if self.other_bytes is None:
+            return None
+        return Disk(DISK_BYTES, DISK_BYTES - self.other_bytes - self._blob_bytes())
+
+    def fill_disk(self, *, free_percent: int) -> None:
+        """Add or remove other files, until so much of the disk is free."""
+        self.other_bytes = DISK_BYTES - self._blob_bytes() - free_percent * PERCENT
+
+    def _blob_bytes(self) -> int:
+        return sum(blob.size for blob in self.contents.values())
+
+
+class FakeContainerdApi:
+    def __init__(self, store: FakeStore) -> None:
+        self._store = store
+        self.records: dict[Digest, Links] = {}
+        #: The name of each call so far.
+        self.calls: list[str] = []
+        #: The names of the calls that fail.
+        self.failing_calls: Collection[str] = ()
+        #: Calls block while this is cleared.
+        self.is_responding = Event()
+        self.is_responding.set()
+
+    def links(self, manifest: Digest) -> Links:
+        self._begin_call("links")
+        if manifest not in self.records:
+            raise NotFound(str(manifest))
+        return self.records[manifest]
+
+    def link(
+        self,
+        manifest: Digest,
+        *,
+        keep: Collection[Digest] = (),
+        drop: Collection[Digest] = (),
+        forget: Collection[Digest] = (),
+    ) -> None:
+        self._begin_call("link")
+        record = self.records[manifest]
+        changed = {*keep, *drop, *forget}
+        kept = (record.by_mirror - changed).union(keep)
+        dropped = (record.dropped - changed).union(drop)
+        self.records[manifest] = replace(record, by_mirror=kept, dropped=dropped)
+
+    def collect_garbage(self) -> None:
+        self._begin_call("collect_garbage")
+        kept = {layer for record in self.records.values() for layer in record.by_mirror}
+        dropped = {layer for record in self.records.values() for layer in record.dropped}
+        for layer in dropped - kept:
+            if layer in self._store.contents:
+                self._store.drop_blob(layer)
+
+    def _begin_call(self, name: str) -> None:
+        self.calls.append(name)
+        self.is_responding.wait()
+        if name in self.failing_calls:
+            raise StoreUnavailable("containerd refuses")
+
+
+class KeepingNode:
+    def __init__(self) -> None:
+        self.store = StoreOnDisk()
+        self.clock = FakeClock()
+        self.api = FakeContainerdApi(self.store)
+        self._other_holders: dict[int, int] = {}  # by a layer's fingerprint
+        self.start_mirror()
+
+    def start_mirror(self, admission: Admission | None = None, *, is_on: bool = True) -> None:
+        """Start or restart the mirror, which then looks at all blobs of the store."""
+        self.pulls = Pulls(self.store, self.clock, Metrics(), make_admission(), make_air_gaps(), Random(1), self.clock)
+        directory = SimpleNamespace(candidates=self._list_holders, membership=SimpleNamespace(local=lambda: _MEMBER))
+        self.retention = LayerRetention(
+            self.api,
+            self.store,
+            self.pulls,
+            admission or make_admission(),
+            self.clock,
+            is_on=is_on,
+            min_free_percent=MIN_FREE_PERCENT,
+            directory=directory,
+            metrics=Metrics(),
+        )
+        for digest in self.store.contents:
+            self.retention.queue_blob(digest)
+        self.retention.catch_up()
+
+    def set_other_holders(self, image: TestImage, count: int) -> None:
+        """Let so many other nodes have the image's layers."""
+        for layer in image.layers:
+            self._other_holders[layer.digest.fingerprint] = count
+
+    def _list_holders(self, fingerprint: int) -> list[SimpleNamespace]:
+        # All have this node's name, so that only their number counts, and not their order.
+        return [_MEMBER] * self._other_holders.get(fingerprint, 0)
+
+    # -- the steps of containerd --
+
+    def request(self, kind: Kind, digest: Digest) -> None:
+        """Request a download, and return when the mirror would respond."""
+        query = Query(kind, Key(*REPOSITORY, digest), download_start=0, client=Client(acts_like_containerd=True))
+        self.pulls.record_request(query)
+        self.retention.hold_until_linked(query)
+
+    def store_manifest(self, image: TestImage = IMAGE) -> None:
+        """Store the manifest's file, still without a record."""
+        self.retention.queue_blob(self.store.put_blob(image.top.content))
+
+    def store_layer(self, content: bytes) -> None:
+        self.pulls.record_blob(self.store.put_blob(content))
+
+    def create_record(self, image: TestImage = IMAGE, *, linked: Collection[Digest] | None = None) -> None:
+        """Give the manifest a new record, in which containerd has linked these blobs, or by default the config."""
+        by_containerd = frozenset([image.config.digest] if linked is None else linked)
+        self.api.records[image.digest] = Links(by_containerd, by_mirror=frozenset(), sources=frozenset({REPOSITORY}))
+
+    def begin_pull(self, image: TestImage = IMAGE) -> None:
+        """Make the steps of a pull up to its request for the config."""
+        self.request(Kind.MANIFEST, image.digest)
+        self.store_manifest(image)
+        self.create_record(image)
+        self.request(Kind.BLOB, image.config.digest)
+
+    def begin_retry(self, first_download: Digest) -> None:
+        """Begin an attempt for `IMAGE` that finds the manifest's file, but must create its record again."""
+        resolve = Query(Kind.MANIFEST, Key(*REPOSITORY, IMAGE.digest))
+        self.pulls.record_request(resolve)
+        self.retention.hold_until_linked(resolve)
+        self.create_record()
+        self.request(Kind.BLOB, first_download)
+
+    def pull(self, *layers: bytes, other_holders: int = 0, repository: str = "") -> TestImage:
+        """Make a whole pull of an image with these layers, by default from a repository of its own."""
+        image = build_image(list(layers))
+        self.set_other_holders(image, other_holders)
+        self.begin_pull(image)
+
+        name = f"registry.test/team/{repository or image.digest.hex}:{image.digest.hex}"
+        self.store.put_image(name, image, updated_at=self.clock.now)
+        for digest in image.blobs:
+            self.pulls.record_blob(digest)
+        self.pulls.record_image(parse_image_name(name), Image(name, image.target, self.clock.now))
+
+        self.clock.now += 10
+        self.pulls.update()
+        self.retention.catch_up()
+        return image
+
+    # -- the result --
+
+    def kept_layers(self, image: TestImage = IMAGE) -> frozenset[Digest]:
+        return self.api.records[image.digest].by_mirror
+
+    def has_layer_of(self, image: TestImage) -> bool:
+        """Return whether the only layer of this image is still on the disk."""
+        (layer,) = image.layers
+        return layer.digest in self.store.contents
