@@ -1,4 +1,4 @@
-"""A running download in a fake store. Its file grows when the test says so."""
+"""A running download of containerd: a real file that grows when the test says so, and its entry in a fake store."""
 
 from pathlib import Path
 from typing import BinaryIO
@@ -9,7 +9,7 @@ from lab.fakes.store import FakeStore
 
 
 class GrowingFile:
-    """The file of a download. `content` is its complete content."""
+    """The file of a download, which is empty at first. `content` is what it has when it is complete."""
 
     def __init__(self, store: FakeStore, directory: Path, content: bytes) -> None:
         self.content = content
@@ -17,14 +17,13 @@ class GrowingFile:
         self.path = directory / self.digest.hex
         self._store = store
         self._file: BinaryIO = self.path.open("wb", buffering=0)
-        self._written = 0
-        self._note()
+        self._written_bytes = 0
+        self._update_store()
 
-    def grow(self, count: int) -> None:
-        """Write this many more bytes."""
-        self._file.write(self.content[self._written : self._written + count])
-        self._written += count
-        self._note()
+    def grow(self, new_bytes: int) -> None:
+        self._file.write(self.content[self._written_bytes : self._written_bytes + new_bytes])
+        self._written_bytes += new_bytes
+        self._update_store()
 
     def cancel(self) -> None:
         """Close the file without completing it, as containerd does."""
@@ -38,11 +37,11 @@ class GrowingFile:
 
     def finish(self) -> None:
         """Write the remaining bytes, and move the content into the store."""
-        self.grow(len(self.content) - self._written)
+        self.grow(len(self.content) - self._written_bytes)
         self._file.close()
         del self._store.downloads[self.digest]
         self._store.put_blob(self.content)
         self.path.rename(self.path.with_suffix(".blob"))
 
-    def _note(self) -> None:
-        self._store.downloads[self.digest] = Ingest(self.digest, str(self.path), self._written, len(self.content))
+    def _update_store(self) -> None:
+        self._store.downloads[self.digest] = Ingest(self.digest, str(self.path), self._written_bytes, len(self.content))

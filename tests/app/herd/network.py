@@ -1,70 +1,102 @@
-"""Nodes that ask coordinators, on a simulated network in one process."""
+"""Nodes with real coordinators, and with real clients for them, on a fake network in one process.
+
+A node that needs a new blob asks the blob's *coordinator* where to get it. The answer is the registry, a *parent* that
+is downloading the blob already, or to ask again. Any node may be a coordinator; the digest decides which. The *root* of
+an image is the node that should download all of its blobs from the registry.
+"""
 
 import time
 from collections.abc import Callable
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from app.herd.client import CoordinatorClient
 from app.herd.members import SharingMembers
 from app.herd.messages import (
     PREFIX,
+    Advice,
     ParentRequest,
     Report,
     RootQueryReply,
-    ToCoordinator,
 )
 from app.herd.server import CoordinatorServer
 from app.oci.key import Digest
 from app.peers.errors import Declined, PeerError, Reason
 from app.peers.health import NoResponseCause, PeerHealth
-from app.peers.messages import BadMessage, PeerMessage
+from app.peers.messages import BadMessage
 from gossip.membership import Member, Membership
 from lab.fakes.membership import FakeCluster
 
 DIGEST = Digest.of(b"layer")
 MIB = 1024 * 1024
+#: Enough nodes for most tests.
 NAMES = ("a", "b", "c", "d")
 
 
-class Listener:
-    """A listener that ignores everything."""
+def parent_request(node: str, digest: Digest = DIGEST, **fields: object) -> ParentRequest:
+    """Return the request of a node that has no byte yet. By default it wants its reply at once."""
+    request = ParentRequest(digest, node, offset=0, root="", avoid=(), holder="", total=0, long_poll_ms=0)
+    return replace(request, **fields)
 
+
+def registry_report(node: str, offset: int, **fields: object) -> Report:
+    """Return the report of a node that has got `offset` bytes of 10 MiB from the registry."""
+    report = Report(DIGEST, node, offset, total=10 * MIB, upstream=True, received=0, complete=False, ended=False)
+    return replace(report, **fields)
+
+
+class NullListener:
     def __getattr__(self, _name: str) -> Callable[..., None]:
         return lambda *_: None
 
 
 class Node:
-    """A node with its coordinator. `wanted` is its response as a root."""
-
-    def __init__(self, membership: Membership, peers: "Client", clock: Callable[[], float]) -> None:
-        self.wanted = RootQueryReply(False)
+    def __init__(self, membership: Membership, peers: "FakePeers", clock: Callable[[], float]) -> None:
+        self.membership = membership
+        #: What this node says if a coordinator asks whether it will download a blob as the root.
+        self.reply_as_root = RootQueryReply(is_pulled=False)
         self.members = SharingMembers(membership, clock)
-        self.server = CoordinatorServer(self.members, peers, lambda _wants: self.wanted, clock)
-        self._client = CoordinatorClient(self.members, peers, self.server, clock)
+        self.server = CoordinatorServer(self.members, peers, lambda _query: self.reply_as_root, clock)
+        self.client = CoordinatorClient(self.members, peers, self.server, clock)
 
-    def send(self, message: ToCoordinator) -> PeerMessage | None:
-        if isinstance(message, ParentRequest):
-            return self._client.ask(message)
-        return self._client.report(message) if isinstance(message, Report) else self._client.replace_root(message)
+    @property
+    def host(self) -> str:
+        return self.membership.local().host
+
+
+class SentMessage(NamedTuple):
+    receiver: str
+    kind: str
+    timeout_s: float
 
 
 class Network:
-    """Delivers messages between the nodes. The nodes in `down` do not respond."""
-
     def __init__(self, *names: str, clock: Callable[[], float] = time.monotonic) -> None:
+        #: A message to one of these nodes fails at once, for the `failure_reason`.
         self.down: set[str] = set()
-        self.failure: Reason = "timeout"
-        self.sent: list[tuple[str, str]] = []
-        self.timeout_s: list[float] = []
-        self.cluster = cluster = FakeCluster()
-        self.members = {name: cluster.started(name, {"http": "7950", "herd": "0"}, Listener()) for name in names}
-        self.nodes = {name: Node(self.members[name], Client(self, name, clock), clock) for name in names}
+        self.failure_reason: Reason = "timeout"
+        #: The messages between nodes. A node that is its own coordinator sends none.
+        self.sent: list[SentMessage] = []
+
+        self.cluster = FakeCluster()
+        # The tag `herd` says that a member shares downloads, and when it has started.
+        memberships = {
+            name: self.cluster.started(name, {"http": "7950", "herd": "0"}, NullListener()) for name in names
+        }
+        self.nodes = {name: Node(memberships[name], FakePeers(self, name, clock), clock) for name in names}
+
+    def ask(self, node: str, **request_fields: object) -> Advice | None:
+        """Let a node ask its coordinator for a parent. None means that no coordinator has responded."""
+        return self.nodes[node].client.ask(parent_request(node, **request_fields))
 
 
-class Client:
-    """Sends requests through the network, like `Peers.post`."""
+class FakePeers:
+    """Stands in for the `Peers` of one node, and delivers its messages through the network."""
 
     def __init__(self, network: Network, sender: str, clock: Callable[[], float]) -> None:
-        self.health, self._clock = PeerHealth(clock), clock
+        self.health = PeerHealth(clock)
+        self._clock = clock
         self._network = network
         self._sender = sender
 
@@ -72,24 +104,14 @@ class Client:
         """There are no connections."""
 
     def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float) -> bytes:
-        what = path.removeprefix(f"{PREFIX}/")
-        self._network.sent.append((member.name, what))
-        self._network.timeout_s.append(timeout_s)
-        if member.name in self._network.down:
+        network = self._network
+        kind = path.removeprefix(f"{PREFIX}/")
+        network.sent.append(SentMessage(member.name, kind, timeout_s))
+
+        if member.name in network.down:
             self.health.record_no_response(member.name, self._clock(), NoResponseCause.NO_HEAD)
-            raise PeerError(self._network.failure, member.name, "did not answer in time")
+            raise PeerError(network.failure_reason, member.name, "did not answer in time")
         try:
-            return self._network.nodes[member.name].server.answer(
-                what, body, self._network.members[self._sender].local().host
-            )
+            return network.nodes[member.name].server.answer(kind, body, network.nodes[self._sender].host)
         except BadMessage as error:
             raise Declined(member.name, 400, str(error)) from error
-
-
-def ask(node: str, **changes: object) -> ParentRequest:
-    fields: dict[str, object] = {"offset": 0, "root": "", "avoid": (), "holder": "", "total": 0, "long_poll_ms": 0}
-    return ParentRequest(DIGEST, node, **(fields | changes))  # type: ignore[arg-type]
-
-
-def report(node: str, offset: int, *, ended: bool = False) -> Report:
-    return Report(DIGEST, node, offset, 10 * MIB, upstream=True, received=0, complete=False, ended=ended)

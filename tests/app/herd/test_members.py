@@ -1,48 +1,61 @@
-"""The members that share downloads, and the coordinators among them."""
+"""Tests for `SharingMembers`: the members that share downloads, and the coordinators among them.
+
+Such a member has the gossip tag `herd`, whose value is the time of its start.
+"""
 
 from app.herd.members import SharingMembers
+from app.herd.settings import MAX_COORDINATORS
 from app.oci.key import Digest
 from app.peers.cells import MAX_CELL_NODES
 from gossip.membership import Member, MemberState
 from lab.fakes.clock import FakeClock
 from lab.fakes.membership import FakeCluster
-from tests.app.herd.network import Listener, Network
+from tests.app.herd.network import Network, NullListener
 
 
-def test_members_of_large_clusters_are_not_looked_up_for_each_request() -> None:
-    """With 5,000 members, which change all the time in a rolling update, the tables are updated ten times a second."""
-    membership, clock = FakeCluster().started("a", {}, Listener()), FakeClock()
-    crowd = [Member(f"n{number}", "10.0.0.1", 7946, MemberState.ALIVE, {"herd": "0"}) for number in range(5001)]
-    membership.members = lambda: tuple(crowd)  # type: ignore[method-assign]
-    it = SharingMembers(membership, clock)
-    assert it.member_name("n5000")
-    crowd.pop()
-    assert it.member_name("n5000")
+def _member(name: str, **tags: str) -> Member:
+    return Member(name, "10.1.0.1", 7946, MemberState.ALIVE, tags)
+
+
+def test_with_5000_members_a_change_is_noticed_only_after_a_tenth_of_a_second() -> None:
+    """The members change all the time in a rolling update, and each change would rebuild the tables."""
+    clock = FakeClock()
+    all_members = [_member(f"n{number}", herd="0") for number in range(5001)]
+    membership = FakeCluster().started("a", {}, NullListener())
+    membership.members = lambda: tuple(all_members)  # type: ignore[method-assign]
+    sharing = SharingMembers(membership, clock)
+    assert sharing.member_name("n5000")
+
+    all_members.pop()
+    assert sharing.member_name("n5000")
+
     clock.now += 0.1
-    assert not it.member_name("n5000")
+    assert not sharing.member_name("n5000")
 
 
 def test_the_oldest_members_coordinate() -> None:
-    """The coordinators are the members that started first, because all nodes know them."""
-    network = Network("a")
+    """All nodes know the members that started first, whereas new ones may not know each other yet."""
+    node = Network("a").nodes["a"]  # started at 0
     for number in range(50):
-        tags = {"http": "7950", "node": f"node-{number}", "herd": str(number + 1)}
-        network.members["a"].learn(Member(f"m{number}", "10.1.0.1", 7946, MemberState.ALIVE, tags))
-    old = {"http": "7950", "node": "old"}
-    network.members["a"].learn(Member("old", "10.1.0.1", 7946, MemberState.ALIVE, old))
-    own = network.nodes["a"].members
-    first = {own.coordinators(Digest.of(str(number).encode()))[0].name for number in range(500)}
-    assert first == {"a", *(f"m{number}" for number in range(31))}
-    assert own.member_name("node-49")
-    assert not own.member_name("old")
+        node.membership.learn(_member(f"m{number}", http="7950", node=f"node-{number}", herd=str(number + 1)))
+    node.membership.learn(_member("not sharing", http="7950", node="not sharing"))
+
+    digests = [Digest.of(b"%d" % number) for number in range(500)]
+    coordinators = {node.members.coordinators(digest)[0].name for digest in digests}
+
+    assert len(coordinators) == 32
+    assert coordinators == {"a", *(f"m{number}" for number in range(MAX_COORDINATORS - 1))}
+    assert node.members.member_name("node-49")  # the youngest member shares too
+    assert not node.members.member_name("not sharing")
 
 
-def test_a_cell_has_its_own_coordinators() -> None:
-    """Only members of a cell coordinate it, so that no mirror gets the requests of the whole cluster."""
-    network = Network("a")
+def test_only_members_of_a_cell_coordinate_it() -> None:
+    """A large cluster is divided into cells, so that no mirror gets the requests of all nodes."""
+    node = Network("a").nodes["a"]
     for number in range(3 * MAX_CELL_NODES):
-        network.members["a"].learn(Member(f"m{number}", "10.1.0.1", 7946, MemberState.ALIVE, {"herd": "1"}))
-    own = network.nodes["a"].members
-    coordinators = {each.name for each in own.coordinators(Digest.of(b"layer"), in_cell=True)}
+        node.membership.learn(_member(f"m{number}", herd="1"))
+
+    coordinators = {member.name for member in node.members.coordinators(Digest.of(b"layer"), in_cell=True)}
+
     assert coordinators
-    assert coordinators <= set(own.cell)
+    assert coordinators <= set(node.members.cell)

@@ -1,4 +1,4 @@
-"""The messages between mirrors about shared downloads."""
+"""Tests for the messages between mirrors about shared downloads. A *herd* is the nodes that need one blob at once."""
 
 import json
 
@@ -24,67 +24,68 @@ from app.oci.key import Digest
 from app.peers.messages import BadMessage, PeerMessage, parse_message
 
 DIGEST = Digest.of(b"layer")
-ASK = ParentRequest(DIGEST, "n1", 1, "n2", ("n3", "n4"), "n5", 10, 2000)
-MESSAGES = [
-    ASK,
-    Report(DIGEST, "n1", 5, 10, upstream=True, received=2, complete=False, ended=True),
-    ReplaceRoot(DIGEST, "n1", "n2"),
+PARENT_REQUEST = ParentRequest(
+    DIGEST, "n1", offset=1, root="n2", avoid=("n3", "n4"), holder="n5", total=10, long_poll_ms=2000
+)
+ONE_OF_EACH_KIND = [
+    PARENT_REQUEST,
+    Report(DIGEST, "n1", offset=5, total=10, upstream=True, received=2, complete=False, ended=True),
+    ReplaceRoot(DIGEST, "n1", lost="n2"),
     RootQuery(DIGEST),
     UseRegistry(),
-    UseParent("n1", "n2", 2, may_refuse=True, max_gap_ms=300),
-    AskAgain("n1", 10),
+    UseParent("n1", root="n2", depth=2, may_refuse=True, max_gap_ms=300),
+    AskAgain(root="n1", total=10),
     RootLost("n1"),
     CurrentRoot("n1"),
     ReportReply(leave="n3", waiting=("n2",)),
     RootQueryReply(is_pulled=True, size=0),
 ]
+AnyMessage = ToCoordinator | RootQuery | Advice | CurrentRoot | ReportReply | RootQueryReply
 
 
-@pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_round_trip(message: PeerMessage) -> None:
-    """A message that is encoded and decoded is unchanged."""
-    assert (
-        parse_message(
-            message.to_json(), ToCoordinator | RootQuery | Advice | CurrentRoot | ReportReply | RootQueryReply
-        )
-        == message
-    )
+@pytest.mark.parametrize("message", ONE_OF_EACH_KIND, ids=lambda message: type(message).__name__)
+def test_a_message_is_unchanged_by_encoding_and_decoding(message: PeerMessage) -> None:
+    assert parse_message(message.to_json(), AnyMessage) == message
 
 
 @pytest.mark.parametrize(
     ("field", "value"),
     [
-        ("digest", {"algorithm": "sha256", "hex": "1"}),
-        ("digest", {"algorithm": "..", "hex": DIGEST.hex}),
-        ("digest", 1),
-        ("node", "n" * 256),
-        ("node", None),
-        ("offset", -1),
-        ("offset", 2**63),
-        ("offset", ASK.total + 1),
-        ("offset", True),
-        ("offset", 1.5),
-        ("avoid", ["n"] * (MAX_NAMES + 1)),
-        ("avoid", [1]),
-        ("avoid", "n1"),
+        pytest.param("digest", {"algorithm": "sha256", "hex": "1"}, id="short digest"),
+        pytest.param("digest", {"algorithm": "..", "hex": DIGEST.hex}, id="unknown algorithm"),
+        pytest.param("digest", 1, id="a number as the digest"),
+        pytest.param("node", "n" * 256, id="long name"),
+        pytest.param("node", None, id="no name"),
+        pytest.param("offset", -1, id="negative"),
+        pytest.param("offset", 2**63, id="huge"),
+        pytest.param("offset", PARENT_REQUEST.total + 1, id="beyond the end"),
+        pytest.param("offset", True, id="boolean"),
+        pytest.param("offset", 1.5, id="fraction"),
+        pytest.param("avoid", ["n"] * (MAX_NAMES + 1), id="too many names"),
+        pytest.param("avoid", [1], id="a number as a name"),
+        pytest.param("avoid", "n1", id="no list"),
     ],
 )
-def test_a_wrong_value(field: str, value: object) -> None:
-    """If a field has an invalid value, the error names the field."""
-    document = json.loads(ASK.to_json()) | {field: value}
+def test_the_error_names_the_field_with_an_invalid_value(field: str, value: object) -> None:
+    document = json.loads(PARENT_REQUEST.to_json()) | {field: value}
+
     with pytest.raises(BadMessage, match=field):
         parse_message(json.dumps(document).encode(), ParentRequest)
 
 
-def test_each_registry_has_its_own_herd() -> None:
-    """The herds of a digest differ by registry. Without a registry, the herd is the digest."""
-    assert len({RootQuery(DIGEST, registry=name).herd_key for name in ("a.example", "b.example", "a.example", "")}) == 3
-    assert RootQuery(DIGEST).herd_key == DIGEST
+def test_a_digest_has_one_herd_for_each_registry() -> None:
+    herd_of_a = RootQuery(DIGEST, registry="a.example").herd_key
+    herd_of_b = RootQuery(DIGEST, registry="b.example").herd_key
+    herd_without_registry = RootQuery(DIGEST).herd_key
+
+    assert len({herd_of_a, herd_of_b, herd_without_registry}) == 3
+    assert RootQuery(DIGEST, registry="a.example").herd_key == herd_of_a
+    assert herd_without_registry == DIGEST
 
 
 def test_a_cell_has_its_own_herd() -> None:
-    """A mirror that coordinates a digest both for its cell and for the cluster keeps the two herds apart."""
-    assert (
-        RootQuery(DIGEST, registry="a.example", in_cell=True).herd_key
-        != RootQuery(DIGEST, registry="a.example").herd_key
-    )
+    """One mirror may coordinate a digest both for its cell and for the whole cluster."""
+    in_cell = RootQuery(DIGEST, registry="a.example", in_cell=True)
+    in_cluster = RootQuery(DIGEST, registry="a.example")
+
+    assert in_cell.herd_key != in_cluster.herd_key
