@@ -1,111 +1,126 @@
-"""The documents of pulls in an air gap, made from real records."""
+"""Examples of what the API says about pulls in an air gap, for the tests of the kubectl plugin and of the web UI.
+
+In an air gap there is no registry. Content that no peer delivers *falls back* to a cache if the operator has named one
+in `caches`, and otherwise fails the pull. Each public function plays one pull, and returns the API's document of it.
+"""
 
 from app.admin.documents import PullInfo
 from app.admin.reporting.progress import describe
 from app.hosts.registries import DEFAULT
 from app.oci.platform import own_platform
 from app.pulls.record import FallbackReason, Origin
+from app.pulls.settings import TICK_INTERVAL_S
 from app.source import Kind
 from lab.fakes.permissive import make_air_gaps
 from lab.images import TestBlob, build_index
-from tests.app.pulls.scene import IMAGE, MB, PullScene
+from tests.app.pulls.pulling_node import IMAGE, MB, PullingNode
 
 CACHE = "cache.example"
-_FIRST, _SECOND, _LAST = IMAGE.layers
+_FIRST_LAYER, _SECOND_LAYER, _LAST_LAYER = IMAGE.layers
+#: By this time, the table has noticed that a pull is over.
+_END_IS_NOTICED_S = 10
 
 
-def _scene(caches: tuple[str, ...]) -> PullScene:
-    return PullScene(air_gaps=make_air_gaps(DEFAULT, caches=caches))
+def _node_in_air_gap(caches: tuple[str, ...]) -> PullingNode:
+    return PullingNode(air_gaps=make_air_gaps(DEFAULT, caches=caches))
 
 
-def _describe(scene: PullScene) -> PullInfo:
-    (pull,) = scene.pulls.running or scene.pulls.finished
-    return describe(pull, "n1", scene.clock.now, epoch=0, has_fallen_back=False)
+def _describe_only_pull(node: PullingNode) -> PullInfo:
+    (pull,) = node.pulls.running or node.pulls.finished
+    return describe(pull, "n1", node.clock.now, epoch=0, has_fallen_back=False)
 
 
-def _relay(scene: PullScene, blob: TestBlob, kind: Kind = Kind.BLOB) -> None:
-    scene.request(blob, kind=kind)
-    pull = scene.pulls.running[-1]
+def _get_from_peer(node: PullingNode, blob: TestBlob, kind: Kind = Kind.BLOB) -> None:
+    node.request(blob, kind=kind)
+    pull = node.pulls.running[-1]
     part = pull.parts[blob.digest]
     part.origin = Origin.PEERS
     part.record_relay("n2", len(blob.content))
-    scene.wait(0.2)
-    scene.pulls.counter.advance(pull, part, len(blob.content))
-    scene.commit(blob)
+    node.pass_time(TICK_INTERVAL_S)
+    node.pulls.counter.advance(pull, part, len(blob.content))
+    node.commit(blob)
 
 
-def _decline(scene: PullScene, blob: TestBlob, reason: FallbackReason, kind: Kind = Kind.BLOB) -> None:
-    scene.request(blob, kind=kind)
-    scene.pulls.running[-1].parts[blob.digest].record_fallback(reason, scene.clock())
+def _fall_back(node: PullingNode, blob: TestBlob, reason: FallbackReason, kind: Kind = Kind.BLOB) -> None:
+    node.request(blob, kind=kind)
+    node.pulls.running[-1].parts[blob.digest].record_fallback(reason, node.clock())
 
 
-def _until_last_layer(caches: tuple[str, ...]) -> PullScene:
-    scene = _scene(caches)
-    _relay(scene, IMAGE.manifest, Kind.MANIFEST)
-    for blob in IMAGE.config, _FIRST, _SECOND:
-        _relay(scene, blob)
-    return scene
+def _pull_all_but_the_last_layer(caches: tuple[str, ...]) -> PullingNode:
+    node = _node_in_air_gap(caches)
+    _get_from_peer(node, IMAGE.manifest, Kind.MANIFEST)
+    for blob in IMAGE.config, _FIRST_LAYER, _SECOND_LAYER:
+        _get_from_peer(node, blob)
+    return node
 
 
-def _fail(scene: PullScene) -> PullInfo:
-    scene.cancel()
-    scene.wait(10)
-    return _describe(scene)
+def _end_as_failed(node: PullingNode) -> PullInfo:
+    node.discard_pulls()
+    node.pass_time(_END_IS_NOTICED_S)
+    return _describe_only_pull(node)
 
 
-def _succeed(scene: PullScene) -> PullInfo:
-    scene.name()
-    scene.wait(10)
-    return _describe(scene)
+def _end_as_done(node: PullingNode) -> PullInfo:
+    node.store_image()
+    node.pass_time(_END_IS_NOTICED_S)
+    return _describe_only_pull(node)
 
 
 def lost_layer(caches: tuple[str, ...], *, has_holder: bool = False) -> PullInfo:
-    scene = _until_last_layer(caches)
-    _decline(scene, _LAST, FallbackReason.PEERS_FAILED if has_holder else FallbackReason.FIRST)
-    return _fail(scene)
+    """A pull that fails at its last layer. With `has_holder`, a peer has the layer but could not deliver it."""
+    node = _pull_all_but_the_last_layer(caches)
+    _fall_back(node, _LAST_LAYER, FallbackReason.PEERS_FAILED if has_holder else FallbackReason.FIRST)
+    return _end_as_failed(node)
 
 
 def lost_manifest(caches: tuple[str, ...]) -> PullInfo:
-    scene = _scene(caches)
-    _decline(scene, IMAGE.manifest, FallbackReason.NO_HOLDER, Kind.MANIFEST)
-    return _fail(scene)
+    """A pull that fails because no peer has its manifest."""
+    node = _node_in_air_gap(caches)
+    _fall_back(node, IMAGE.manifest, FallbackReason.NO_HOLDER, Kind.MANIFEST)
+    return _end_as_failed(node)
 
 
 def lost_platform(caches: tuple[str, ...]) -> PullInfo:
-    scene = _scene(caches)
-    _relay(scene, build_index({own_platform(): IMAGE}).top, Kind.MANIFEST)
-    _decline(scene, IMAGE.manifest, FallbackReason.NO_HOLDER, Kind.MANIFEST)
-    return _fail(scene)
+    """A pull that gets the index from a peer, and fails because no peer has the manifest for this platform."""
+    node = _node_in_air_gap(caches)
+    index = build_index({own_platform(): IMAGE}).top
+    _get_from_peer(node, index, Kind.MANIFEST)
+    _fall_back(node, IMAGE.manifest, FallbackReason.NO_HOLDER, Kind.MANIFEST)
+    return _end_as_failed(node)
 
 
 def from_peers() -> PullInfo:
-    scene = _until_last_layer(())
-    _relay(scene, _LAST)
-    return _succeed(scene)
+    """A successful pull that got everything from a peer."""
+    node = _pull_all_but_the_last_layer(caches=())
+    _get_from_peer(node, _LAST_LAYER)
+    return _end_as_done(node)
 
 
-def _at_cache() -> PullScene:
-    scene = _until_last_layer((CACHE,))
-    _decline(scene, _LAST, FallbackReason.FIRST)
+def _get_8_mb_of_the_last_layer_from_the_cache() -> PullingNode:
+    node = _pull_all_but_the_last_layer(caches=(CACHE,))
+    _fall_back(node, _LAST_LAYER, FallbackReason.FIRST)
     for megabytes in range(1, 9):
-        scene.grow(_LAST, megabytes * MB)
-        scene.wait(1)
-    return scene
+        node.set_progress(_LAST_LAYER, megabytes * MB)
+        node.pass_time(1)
+    return node
 
 
 def running_at_cache() -> PullInfo:
-    return _describe(_at_cache())
+    """A pull that is getting its last layer from the cache, at 1 MB/s."""
+    return _describe_only_pull(_get_8_mb_of_the_last_layer_from_the_cache())
 
 
 def cached_layer() -> PullInfo:
-    scene = _at_cache()
-    scene.commit(_LAST)
-    return _succeed(scene)
+    """A successful pull that got its last layer from the cache."""
+    node = _get_8_mb_of_the_last_layer_from_the_cache()
+    node.commit(_LAST_LAYER)
+    return _end_as_done(node)
 
 
-#: Ways to fail, each with the words for what is missing.
+_SHORT_LAYER_DIGEST = f"sha256:{_LAST_LAYER.digest.hex[:12]}"
+#: By what is missing: the function that plays the failure, and the words in which users are told about it.
 FAILURES = {
-    "layer": (lost_layer, f"No node delivered the layer {str(_LAST.digest)[:19]}"),
+    "layer": (lost_layer, f"No node delivered the layer {_SHORT_LAYER_DIGEST}"),
     "manifest": (lost_manifest, "got no manifest from any node"),
     "platform": (lost_platform, f"got no manifest for {own_platform()} from any node"),
 }

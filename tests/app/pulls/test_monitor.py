@@ -1,45 +1,52 @@
-"""The monitor counts the bytes of held requests, and records who has kept a pull waiting."""
+"""Tests for `PullMonitor`, which counts the bytes of requests that wait for peers, and records who has delayed them."""
 
 import pytest
 
 from app.pulls.monitor import PullMonitor
+from app.pulls.settings import TICK_INTERVAL_S
 from app.source import Query
-from tests.app.pulls.scene import IMAGE, MB, PullScene
+from tests.app.pulls.pulling_node import IMAGE, MB, PullingNode
 
 
-class MonitoredScene(PullScene):
-    """A pull that has requested its first layer."""
+class MonitoredNode(PullingNode):
+    """A node with a monitor, and with one `pull` that has requested its first `layer`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.monitor = PullMonitor(self.pulls, self.clock)
-        self.pull = self.begin()
+        self.pull = self.begin_pull()
         self.request(IMAGE.layers[0])
         self.layer = self.pull.parts[IMAGE.layers[0].digest]
 
     def record_request(self, request: Query) -> None:
         self.monitor.record_request(request)
 
-    def update(self) -> None:
+    def tick(self) -> None:
         self.monitor.tick()
 
 
-def test_late_ticks_are_recorded() -> None:
-    """The pull knows for how long its own mirror has stood still."""
-    scene = MonitoredScene()
-    with scene.monitor.track_wait(scene.pull, scene.layer, lambda: 0, lambda: 0):
-        scene.wait(2)
-        scene.clock.now += 3
-        scene.wait(1)
-    assert scene.pull.starved_s == pytest.approx(3)
+def test_a_pull_records_how_long_its_own_mirror_has_stood_still() -> None:
+    node = MonitoredNode()
+
+    with node.monitor.track_wait(node.pull, node.layer, position=lambda: 0, unread=lambda: 0):
+        node.pass_time(2)
+        node.clock.now += 3  # without a tick
+        node.pass_time(1)
+
+    assert node.pull.starved_s == pytest.approx(3)
 
 
-@pytest.mark.parametrize(("unread", "unread_s"), [(0, 0), (MB, 2)])
-def test_a_body_stands_still(unread: int, unread_s: float) -> None:
-    """The pause counts as containerd's only if the mirror has more bytes ready."""
-    scene = MonitoredScene()
-    with scene.monitor.track_wait(scene.pull, scene.layer, lambda: MB, lambda: unread):
-        scene.wait(2.2)
-        assert scene.layer.from_peers == MB
-    assert scene.pull.unread_s == pytest.approx(unread_s)
-    assert not scene.monitor.waits_for_containerd(scene.pull)
+@pytest.mark.parametrize(
+    ("unread_bytes", "unread_s"),
+    [pytest.param(0, 0, id="the mirror has nothing to send"), pytest.param(MB, 2, id="containerd does not read")],
+)
+def test_a_pause_counts_as_containerds_only_if_the_mirror_has_bytes_ready(unread_bytes: int, unread_s: float) -> None:
+    node = MonitoredNode()
+
+    with node.monitor.track_wait(node.pull, node.layer, position=lambda: MB, unread=lambda: unread_bytes):
+        node.pass_time(TICK_INTERVAL_S)  # this tick finds the first megabyte, and the pause begins
+        node.pass_time(2)
+        assert node.layer.from_peers == MB
+
+    assert node.pull.unread_s == pytest.approx(unread_s)
+    assert not node.monitor.waits_for_containerd(node.pull)
