@@ -1,4 +1,12 @@
-"""When failures are an outage."""
+"""Tests for `RegistryHealth`, which says when the failed checks of a registry are an outage.
+
+An *outage* is a streak of failures (5xx, no connection, or silence) that has lasted for ten seconds. Any other result,
+even a 401, ends the streak. Each name has a streak, and so has the whole registry, whose name is None here. Each pull
+secret has its own streaks. A name is *suspect* if it has a streak and the latest pull got no digest. An outage is
+*slow* if its checks hang. All times are seconds after a pull that got no digest.
+"""
+
+from collections.abc import Iterable
 
 import pytest
 from hypothesis import given
@@ -8,158 +16,233 @@ from app.oci.key import Digest, Key, parse_image_name
 from app.upstream.health import ANONYMOUS, ATTEMPT_TTL_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, RegistryHealth
 from app.upstream.result import CheckReport, CheckResult
 
-TAG, OTHER = map(parse_image_name, ("a.test/app:v1", "a.test/other:v1"))
-DIGEST = Digest.of(b"manifest")
-MANIFEST = Key("a.test", "app", DIGEST)
-FAILS, SILENT = CheckResult.FAILS, CheckResult.SILENT
+TAG = parse_image_name("a.test/app:v1")
+OTHER_TAG = parse_image_name("a.test/other:v1")
+MANIFEST = Key("a.test", "app", Digest.of(b"manifest"))
+WHOLE_REGISTRY = None
 
 
-def failing(*times: float, key: Key = TAG, secret_id: str = ANONYMOUS) -> RegistryHealth:
-    """Return a registry whose pull at 0 got no digest, and whose checks failed at these times."""
+def _check(
+    health: RegistryHealth,
+    result: CheckResult,
+    *,
+    at: float,
+    lasting_s: float = 0.0,
+    name: Key = TAG,
+    secret_id: str = ANONYMOUS,
+) -> None:
+    health.record_check(name, secret_id, CheckReport(result), began_at=at, now=at + lasting_s)
+
+
+def _after_failed_pull(
+    failed_checks_at: Iterable[float] = (), name: Key = TAG, secret_id: str = ANONYMOUS
+) -> RegistryHealth:
     health = RegistryHealth()
     health.unresolved_at = 0.0
-    for at in times:
-        health.record_check(key, secret_id, CheckReport(FAILS), at, at)
+    for at in failed_checks_at:
+        _check(health, CheckResult.FAILS, at=at, name=name, secret_id=secret_id)
     return health
 
 
+def _in_outage_at_15(name: Key = TAG, secret_id: str = ANONYMOUS) -> RegistryHealth:
+    return _after_failed_pull([5, 7, 9, 11, 13, 15], name, secret_id)
+
+
 @pytest.mark.parametrize(
-    ("times", "is_down"),
+    ("failed_checks_at", "is_outage"),
     [
-        ([5], False),
-        ([5, 7, 9, 11, 13], False),
-        ([5, 7, 9, 11, 13, 15], True),
-        ([5, 15], False),
-        ([5, 7, 9, 200], False),
+        pytest.param([5], False, id="one failure"),
+        pytest.param([5, 7, 9, 11, 13], False, id="for 8 s"),
+        pytest.param([5, 7, 9, 11, 13, 15], True, id="for 10 s"),
+        pytest.param([5, 15], False, id="two failures, 10 s apart"),
+        pytest.param([5, 7, 9, 200], False, id="another failure after a long pause"),
     ],
 )
-def test_failures_must_last(times: list[float], is_down: bool) -> None:
-    """An outage needs failures over ten seconds. Single ones with a long pause between them are none."""
-    health = failing(*times)
-    assert [health.has_outage(key, ANONYMOUS, times[-1]) for key in (TAG, OTHER, None)] == [is_down] * 3
+def test_an_outage_needs_ten_seconds_of_failures_without_a_long_pause(
+    failed_checks_at: list[float], is_outage: bool
+) -> None:
+    health = _after_failed_pull(failed_checks_at)
+
+    for name in TAG, OTHER_TAG, WHOLE_REGISTRY:
+        assert health.has_outage(name, ANONYMOUS, now=failed_checks_at[-1]) is is_outage
 
 
-@given(st.lists(st.tuples(st.floats(0, 30), st.sampled_from([TAG, OTHER]), st.sampled_from(CheckResult)), max_size=40))
-def test_no_outage_soon_after_a_verdict(checks: list[tuple[float, Key, CheckResult]]) -> None:
-    """Whatever the checks say, a tag is never down within ten seconds of a verdict on it."""
-    health, now, verdict_at = failing(), 0.0, 0.0
-    for pause_s, key, result in checks:
-        began_at = now + pause_s
-        now = began_at + (CHECK_TIMEOUT_S if result is SILENT else 0.0)
-        health.record_check(key, ANONYMOUS, CheckReport(result), began_at, now)
-        if key == TAG and not result.is_failure and result is not CheckResult.UNKNOWN:
-            verdict_at = now
-        assert not health.has_outage(TAG, ANONYMOUS, now) or now - verdict_at >= MIN_OUTAGE_S - 1e-6
+@given(
+    st.lists(st.tuples(st.floats(0, 30), st.sampled_from([TAG, OTHER_TAG]), st.sampled_from(CheckResult)), max_size=40)
+)
+def test_a_tag_has_no_outage_within_ten_seconds_of_a_response_for_it(
+    checks: list[tuple[float, Key, CheckResult]],
+) -> None:
+    health = _after_failed_pull()
+    now = 0.0
+    responded_at = 0.0
+    for pause_s, name, result in checks:
+        lasting_s = CHECK_TIMEOUT_S if result is CheckResult.SILENT else 0.0
+        _check(health, result, at=now + pause_s, lasting_s=lasting_s, name=name)
+        now = now + pause_s + lasting_s
+        if name == TAG and not result.is_failure and result is not CheckResult.UNKNOWN:
+            responded_at = now
+
+        if health.has_outage(TAG, ANONYMOUS, now):
+            assert now - responded_at >= MIN_OUTAGE_S - 1e-6
 
 
-def test_one_slow_error() -> None:
-    """An error that takes long to arrive is still a single error. Silence counts for its time."""
-    for result in (FAILS, SILENT):
-        health = failing()
-        health.record_check(TAG, ANONYMOUS, CheckReport(result), 5.0, 5.0 + CHECK_TIMEOUT_S)
-        assert health.has_outage(TAG, ANONYMOUS, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
-        assert health.has_slow_outage(TAG, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
+@pytest.mark.parametrize(("result", "is_outage"), [(CheckResult.FAILS, False), (CheckResult.SILENT, True)])
+def test_silence_counts_for_its_whole_time_but_a_late_error_is_a_single_failure(
+    result: CheckResult, is_outage: bool
+) -> None:
+    health = _after_failed_pull()
+
+    _check(health, result, at=5, lasting_s=CHECK_TIMEOUT_S)
+
+    assert health.has_outage(TAG, ANONYMOUS, now=5 + CHECK_TIMEOUT_S) is is_outage
+    assert health.has_slow_outage(TAG, now=5 + CHECK_TIMEOUT_S) is is_outage
 
 
-def test_a_check_that_says_nothing() -> None:
-    """A check that did not reach the registry neither ends nor proves an outage."""
-    health = failing(*range(5, 16, 2))
-    health.record_check(TAG, ANONYMOUS, CheckReport(CheckResult.UNKNOWN), 16, 16)
-    assert health.has_outage(TAG, ANONYMOUS, 16)
-    health = failing(5)
-    for at in range(6, 30):
-        health.record_check(TAG, ANONYMOUS, CheckReport(CheckResult.UNKNOWN), at, at)
-    assert not health.has_outage(TAG, ANONYMOUS, 30)
+def test_an_outage_of_quick_errors_is_not_slow() -> None:
+    """Such a registry keeps no pull waiting, so pulls still try it first."""
+    health = _in_outage_at_15()
 
-
-def test_a_broken_repository() -> None:
-    """If other tags get a verdict, the outage is only one of the tag that fails."""
-    health = failing(*range(5, 16, 2))
-    health.record_check(OTHER, ANONYMOUS, CheckReport(CheckResult.DENIES), 16, 16)
-    assert [health.has_outage(key, ANONYMOUS, 16) for key in (TAG, OTHER, None)] == [True, False, False]
-    assert [health.is_suspect(key, 16) for key in (TAG, OTHER)] == [True, False]
-
-
-def test_a_pull_ends_the_outage() -> None:
-    """A digest for a real pull ends the outage, and a check that began before it can't bring it back."""
-    health = failing(*range(5, 16, 2), key=OTHER)
-    health.record_pull(TAG, 17)
-    health.record_check(OTHER, ANONYMOUS, CheckReport(SILENT), 16, 31)
-    assert not health.has_outage(TAG, ANONYMOUS, 31)
-
-
-def test_a_failed_pull_is_needed() -> None:
-    """Failing checks alone make no tag suspect, and a failed pull counts only for some minutes."""
-    health = RegistryHealth()
-    for at in range(0, 20, 2):
-        health.record_check(MANIFEST, ANONYMOUS, CheckReport(FAILS), at, at)
-    assert health.has_outage(MANIFEST, ANONYMOUS, 20)
-    assert not health.is_suspect(TAG, 20)
-    health = failing(*range(5, 400, 2))
-    assert health.is_suspect(TAG, ATTEMPT_TTL_S - 1)
-    assert not health.is_suspect(TAG, ATTEMPT_TTL_S + 1)
-
-
-def test_a_long_download_does_not_end_the_outage() -> None:
-    """Its digest is older than the failed pull."""
-    health = failing(*range(5, 16, 2))
-    health.record_pull(OTHER, -1)
-    assert health.has_outage(TAG, ANONYMOUS, 16)
-
-
-def test_a_slow_pull_has_not_failed() -> None:
-    """If the digest arrives late, the pull no longer counts as failed."""
-    health = failing()
-    health.record_check(TAG, ANONYMOUS, CheckReport(SILENT), 5, 20)
-    assert health.has_slow_outage(TAG, 20)
-    health.record_pull(TAG, 0.0)
-    assert not health.has_outage(TAG, ANONYMOUS, 21)
-    health.record_check(TAG, ANONYMOUS, CheckReport(SILENT), 21, 36)
-    assert not health.is_suspect(TAG, 36)
-
-
-def test_only_a_slow_outage_hangs() -> None:
-    """A registry that fails at once keeps no pull waiting, so pulls are still redirected to it."""
-    health = failing(*range(5, 16, 2))
-    assert (health.has_outage(TAG, ANONYMOUS, 16), health.has_slow_outage(TAG, 16)) == (True, False)
-
-
-def test_a_proof_counts_for_one_secret() -> None:
-    """It covers the secret's other names, but neither another secret nor a pull without one."""
-    health = failing(*range(5, 16, 2), secret_id="a")
-    assert [health.has_outage(TAG, each, 16) for each in ("a", "b", ANONYMOUS)] == [True, False, False]
-    assert health.has_outage(OTHER, "a", 16)
-    assert not health.is_suspect(TAG, 16)
-
-
-@pytest.mark.parametrize(("pause_s", "is_down"), [(9.9, True), (10, False)])
-def test_a_proof_with_a_secret_lasts_ten_seconds(pause_s: float, is_down: bool) -> None:
-    """After a longer pause, a single error is no outage."""
-    health = failing(*range(5, 16, 2), 15 + pause_s, secret_id="a")
-    assert health.has_outage(TAG, "a", 15 + pause_s) is is_down
-
-
-@pytest.mark.parametrize(("secret_id", "is_down"), [("a", False), ("b", True), (ANONYMOUS, True)])
-def test_which_refusal_ends_a_proof(secret_id: str, is_down: bool) -> None:
-    """Only that of the same secret does, since a registry that fails behind its login still refuses others."""
-    health = failing(*range(5, 16, 2), secret_id="a")
-    health.record_check(TAG, secret_id, CheckReport(CheckResult.DENIES), 16, 16)
-    assert health.has_outage(TAG, "a", 16) is is_down
-
-
-def test_an_outage_behind_the_login_is_reported() -> None:
-    """It shows from its proof until a pull works, or none has failed for some minutes."""
-    assert failing(5, 7, secret_id="a").outage_report(7) is None
-    health = failing(*range(5, 16, 2), secret_id="a")
-    assert [health.outage_report(at + ATTEMPT_TTL_S) for at in (14, 15)] == [CheckReport(FAILS), None]
-    health.record_pull(TAG, 16)
-    assert (health.outage_report(16), health.has_outage(TAG, "a", 16)) == (None, False)
+    assert health.has_outage(TAG, ANONYMOUS, now=16)
+    assert not health.has_slow_outage(TAG, now=16)
 
 
 @pytest.mark.parametrize("accepts_no_connection", [False, True])
-def test_a_random_name_that_hangs(accepts_no_connection: bool) -> None:
-    """A cache may hang only for tags that it lacks. Other pulls skip it only if it accepts no connections."""
-    health = failing()
-    report = CheckReport(SILENT, is_for_random_name=True, accepts_no_connection=accepts_no_connection)
-    health.record_check(TAG, ANONYMOUS, report, 0, 60)
-    assert (health.has_slow_outage(TAG, 60), health.has_slow_outage(OTHER, 60)) == (True, accepts_no_connection)
+def test_a_hanging_random_name_counts_for_other_tags_only_if_the_host_accepts_no_connection(
+    accepts_no_connection: bool,
+) -> None:
+    """containerd 1.x can only check a random name, and a cache may hang just for the names that it lacks."""
+    health = _after_failed_pull()
+    report = CheckReport(CheckResult.SILENT, is_for_random_name=True, accepts_no_connection=accepts_no_connection)
+
+    health.record_check(TAG, ANONYMOUS, report, began_at=0, now=60)
+
+    assert health.has_slow_outage(TAG, now=60)
+    assert health.has_slow_outage(OTHER_TAG, now=60) is accepts_no_connection
+
+
+def test_checks_without_a_result_prove_no_outage() -> None:
+    health = _after_failed_pull(failed_checks_at=[5])
+
+    for at in range(6, 30):
+        _check(health, CheckResult.UNKNOWN, at=at)
+
+    assert not health.has_outage(TAG, ANONYMOUS, now=30)
+
+
+def test_failed_checks_make_no_tag_suspect_without_a_failed_pull() -> None:
+    health = RegistryHealth()
+
+    for at in range(0, 20, 2):
+        _check(health, CheckResult.FAILS, at=at, name=MANIFEST)
+
+    assert health.has_outage(MANIFEST, ANONYMOUS, now=20)
+    assert not health.is_suspect(TAG, now=20)
+
+
+def test_a_failed_pull_makes_a_tag_suspect_only_for_some_minutes() -> None:
+    health = _after_failed_pull(failed_checks_at=range(5, 400, 2))
+
+    assert health.is_suspect(TAG, now=ATTEMPT_TTL_S - 1)
+    assert not health.is_suspect(TAG, now=ATTEMPT_TTL_S + 1)
+
+
+# -- the end of an outage --
+
+
+def test_a_check_without_a_result_ends_no_outage() -> None:
+    health = _in_outage_at_15()
+
+    _check(health, CheckResult.UNKNOWN, at=16)
+
+    assert health.has_outage(TAG, ANONYMOUS, now=16)
+
+
+def test_a_response_for_another_tag_limits_the_outage_to_the_tag_that_fails() -> None:
+    health = _in_outage_at_15(TAG)
+
+    _check(health, CheckResult.DENIES, at=16, name=OTHER_TAG)
+
+    assert health.has_outage(TAG, ANONYMOUS, now=16)
+    assert health.is_suspect(TAG, now=16)
+    assert not health.has_outage(OTHER_TAG, ANONYMOUS, now=16)
+    assert not health.is_suspect(OTHER_TAG, now=16)
+    assert not health.has_outage(WHOLE_REGISTRY, ANONYMOUS, now=16)
+
+
+def test_a_successful_pull_ends_the_outage_and_an_earlier_check_cannot_bring_it_back() -> None:
+    health = _in_outage_at_15(OTHER_TAG)
+
+    health.record_pull(TAG, began_at=17)
+    _check(health, CheckResult.SILENT, at=16, lasting_s=15, name=OTHER_TAG)
+
+    assert not health.has_outage(TAG, ANONYMOUS, now=31)
+
+
+def test_a_successful_pull_that_began_before_the_failed_one_ends_no_outage() -> None:
+    health = _in_outage_at_15()
+
+    health.record_pull(OTHER_TAG, began_at=-1)
+
+    assert health.has_outage(TAG, ANONYMOUS, now=16)
+
+
+def test_a_pull_whose_digest_arrives_late_no_longer_counts_as_failed() -> None:
+    health = _after_failed_pull()
+    _check(health, CheckResult.SILENT, at=5, lasting_s=15)
+    assert health.has_slow_outage(TAG, now=20)
+
+    health.record_pull(TAG, began_at=0.0)
+    assert not health.has_outage(TAG, ANONYMOUS, now=21)
+
+    _check(health, CheckResult.SILENT, at=21, lasting_s=15)
+    assert not health.is_suspect(TAG, now=36)
+
+
+# -- outages behind the login: the registry fails only requests with a secret --
+
+
+def test_an_outage_with_a_secret_counts_for_all_names_but_only_for_that_secret() -> None:
+    health = _in_outage_at_15(TAG, secret_id="a")
+
+    assert health.has_outage(TAG, "a", now=16)
+    assert health.has_outage(OTHER_TAG, "a", now=16)
+    assert not health.has_outage(TAG, "b", now=16)
+    assert not health.has_outage(TAG, ANONYMOUS, now=16)
+    assert not health.is_suspect(TAG, now=16)
+
+
+@pytest.mark.parametrize(("pause_s", "is_outage"), [(9.9, True), (10, False)])
+def test_a_failure_continues_an_outage_with_a_secret_only_within_ten_seconds(pause_s: float, is_outage: bool) -> None:
+    health = _in_outage_at_15(secret_id="a")
+
+    _check(health, CheckResult.FAILS, at=15 + pause_s, secret_id="a")
+
+    assert health.has_outage(TAG, "a", now=15 + pause_s) is is_outage
+
+
+@pytest.mark.parametrize(("refused_secret", "is_outage"), [("a", False), ("b", True), (ANONYMOUS, True)])
+def test_only_a_refusal_of_the_same_secret_ends_its_outage(refused_secret: str, is_outage: bool) -> None:
+    """A registry that fails behind its login still refuses wrong secrets."""
+    health = _in_outage_at_15(secret_id="a")
+
+    _check(health, CheckResult.DENIES, at=16, secret_id=refused_secret)
+
+    assert health.has_outage(TAG, "a", now=16) is is_outage
+
+
+def test_a_short_streak_with_a_secret_is_not_reported() -> None:
+    health = _after_failed_pull(failed_checks_at=[5, 7], secret_id="a")
+
+    assert health.outage_report(now=7) is None
+
+
+def test_an_outage_with_a_secret_is_reported_for_some_minutes_or_until_a_pull_works() -> None:
+    health = _in_outage_at_15(secret_id="a")
+    assert health.outage_report(now=14 + ATTEMPT_TTL_S) == CheckReport(CheckResult.FAILS)
+    assert health.outage_report(now=15 + ATTEMPT_TTL_S) is None
+
+    health.record_pull(TAG, began_at=16)
+
+    assert health.outage_report(now=16) is None
+    assert not health.has_outage(TAG, "a", now=16)

@@ -1,4 +1,9 @@
-"""After which attempts the registry gets a manifest's request first."""
+"""Tests for when the mirror leaves a manifest to the registry although a peer has it.
+
+A *lazy cache*, such as zot, fetches an image only when it is asked for the manifest, and responds 404 for the layers
+until then. If the mirror serves the manifest and no node has a layer, every attempt fails. So after such an attempt,
+the mirror declines the manifest. If the registry then fails too, the mirror's last entry in hosts.toml serves it.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -8,16 +13,16 @@ import pytest
 from app.oci.entry import Entry
 from app.pulls.record import Origin
 from app.pulls.settings import PULL_RETRY_TIMEOUT_S
-from app.source import Client, Kind
+from app.source import Client, Kind, Query
 from app.upstream.lazy_caches import LazyCacheRule
 from lab.fakes.permissive import NoPeers
 from lab.fakes.upstream import FakeUpstream
-from tests.app.pulls.scene import IMAGE, MB, TAG, PullScene, query
+from tests.app.pulls.pulling_node import IMAGE, MB, TAG, PullingNode, query
 
 MANIFEST_REQUEST = query(Kind.MANIFEST, IMAGE.manifest.digest)
 
 
-class Scene(PullScene):
+class NodeBehindCache(PullingNode):
     def __init__(self) -> None:
         super().__init__()
         self.upstream = FakeUpstream(clock=self.clock)
@@ -26,76 +31,96 @@ class Scene(PullScene):
     def fail_attempt(
         self, *, manifest_from: Origin = Origin.PEERS, layer_from: Origin = Origin.REGISTRY, layer_bytes: int = 0
     ) -> None:
-        """Let an attempt get the manifest, the config and the start of a layer, and then fail."""
-        pull = self.begin()
+        """Let an attempt fail at its first layer. By default it fails as it would at a lazy cache."""
+        pull = self.begin_pull()
         pull.parts[IMAGE.manifest.digest].origin = manifest_from
 
         layer = IMAGE.layers[0]
         self.request(layer)
         pull.parts[layer.digest].origin = layer_from
-        self.grow(layer, layer_bytes)
-        self.wait(1)
+        self.set_progress(layer, layer_bytes)
+        self.pass_time(1)
 
-        self.cancel()
-        self.wait(10)
-
-    def asks_registry_first(self) -> bool:
-        is_declined = self.rule.needs_registry_first(MANIFEST_REQUEST)
-        at_last_entry = replace(MANIFEST_REQUEST, entry=Entry.LAST)
-        assert not self.rule.needs_registry_first(at_last_entry)
-        assert self.rule.needs_search_at_last_entry(at_last_entry) or not is_declined, (
-            "no entry would serve the manifest"
-        )
-        return is_declined
+        self.discard_pulls()
+        self.pass_time(10)
 
 
 @pytest.fixture
-def scene() -> Iterator[Scene]:
-    scene = Scene()
-    yield scene
-    scene.upstream.stop()
+def node() -> Iterator[NodeBehindCache]:
+    node = NodeBehindCache()
+    yield node
+    node.upstream.stop()
 
 
-def test_after_a_refused_layer(scene: Scene) -> None:
-    """The rule applies for as long as the kubelet may retry the attempt."""
-    assert not scene.asks_registry_first()
-    scene.fail_attempt()
-    assert scene.asks_registry_first()
-    scene.clock.now += PULL_RETRY_TIMEOUT_S
-    assert not scene.asks_registry_first()
+def _assert_manifest_is_served(node: NodeBehindCache) -> None:
+    assert not node.rule.needs_registry_first(MANIFEST_REQUEST)
+    assert not node.rule.needs_registry_first(replace(MANIFEST_REQUEST, entry=Entry.LAST))
+
+
+def _assert_manifest_is_served_only_after_the_registry(node: NodeBehindCache) -> None:
+    at_last_entry = replace(MANIFEST_REQUEST, entry=Entry.LAST)
+    assert node.rule.needs_registry_first(MANIFEST_REQUEST)
+    assert not node.rule.needs_registry_first(at_last_entry)
+    assert node.rule.needs_search_at_last_entry(at_last_entry)
+
+
+def test_after_a_refused_layer_the_registry_comes_first_for_as_long_as_the_kubelet_may_retry(
+    node: NodeBehindCache,
+) -> None:
+    _assert_manifest_is_served(node)
+
+    node.fail_attempt()
+    _assert_manifest_is_served_only_after_the_registry(node)
+
+    node.clock.now += PULL_RETRY_TIMEOUT_S
+    _assert_manifest_is_served(node)
 
 
 @pytest.mark.parametrize(
-    "attempt", [{"manifest_from": Origin.REGISTRY}, {"layer_from": Origin.PEERS}, {"layer_bytes": MB}]
+    "difference",
+    [
+        pytest.param({"manifest_from": Origin.REGISTRY}, id="the cache has seen the manifest"),
+        pytest.param({"layer_from": Origin.PEERS}, id="the cache was not asked for the layer"),
+        pytest.param({"layer_bytes": MB}, id="the cache has sent some bytes"),
+    ],
 )
-def test_other_failures(scene: Scene, attempt: dict) -> None:
-    """A lazy cache is not the cause if it has seen the manifest, was not asked for a layer, or has sent some bytes."""
-    scene.fail_attempt()
-    scene.fail_attempt(**attempt)
-    assert not scene.asks_registry_first()
+def test_the_rule_ends_if_the_latest_attempt_has_failed_for_another_reason(
+    node: NodeBehindCache, difference: dict[str, object]
+) -> None:
+    node.fail_attempt()
+
+    node.fail_attempt(**difference)
+
+    _assert_manifest_is_served(node)
 
 
-def test_an_air_gap(scene: Scene) -> None:
-    """No host would follow the mirror, so each second attempt would fail even if a peer had the layers by then."""
-    scene.upstream.is_air_gap = True
-    scene.fail_attempt()
-    assert not scene.asks_registry_first()
+def test_the_rule_does_not_apply_in_an_air_gap(node: NodeBehindCache) -> None:
+    """No host follows the mirror, so each second attempt would fail even if a peer had the layers by then."""
+    node.upstream.is_air_gap = True
+
+    node.fail_attempt()
+
+    _assert_manifest_is_served(node)
 
 
-def test_an_outage(scene: Scene) -> None:
-    """The pull does not wait for a registry that is known to be down."""
-    scene.fail_attempt()
-    scene.upstream.go_down(TAG)
-    assert not scene.asks_registry_first()
+def test_the_rule_does_not_apply_while_the_registry_is_down(node: NodeBehindCache) -> None:
+    node.fail_attempt()
+
+    node.upstream.go_down(TAG)
+
+    _assert_manifest_is_served(node)
 
 
-def test_other_requests(scene: Scene) -> None:
-    """Only containerd's download is declined, since another client may have no next host."""
-    scene.fail_attempt()
-    requests = [
-        replace(MANIFEST_REQUEST, client=Client()),
-        replace(MANIFEST_REQUEST, download_start=None, begins_pull=True),
-        query(Kind.MANIFEST, IMAGE.manifest.digest, registry="other.test"),
-        query(Kind.BLOB, IMAGE.layers[0].digest),
-    ]
-    assert not any(map(scene.rule.needs_registry_first, requests))
+@pytest.mark.parametrize(
+    "other_request",
+    [
+        pytest.param(replace(MANIFEST_REQUEST, client=Client()), id="another client, which may have no next host"),
+        pytest.param(replace(MANIFEST_REQUEST, download_start=None, begins_pull=True), id="HEAD"),
+        pytest.param(query(Kind.MANIFEST, IMAGE.manifest.digest, registry="other.test"), id="another registry"),
+        pytest.param(query(Kind.BLOB, IMAGE.layers[0].digest), id="a layer"),
+    ],
+)
+def test_only_containerds_download_of_the_manifest_is_declined(node: NodeBehindCache, other_request: Query) -> None:
+    node.fail_attempt()
+
+    assert not node.rule.needs_registry_first(other_request)

@@ -1,4 +1,8 @@
-"""Which words of containerd's error a pod may read."""
+"""Tests for which words of containerd's error a pod may read in its events.
+
+The error may quote a registry's response, and that may repeat a pull secret, a token or a signed URL. So `plain_words`
+keeps only ordinary words, and puts dots in place of the rest. It also hides "not found", at which programs give up.
+"""
 
 import json
 import re
@@ -14,17 +18,26 @@ from app.content.values import PullSecret
 from app.upstream.plain_words import plain_words
 
 #: Passwords that look like words are the hard ones.
-SECRETS = st.text(ascii_lowercase, min_size=4) | st.text(ascii_letters + ' "\\:_-', min_size=4) | st.text(min_size=4)
+ANY_SECRET = st.text(ascii_lowercase, min_size=4) | st.text(ascii_letters + ' "\\:_-', min_size=4) | st.text(min_size=4)
+
+
+def _cut_off_last_letter(secret: str) -> str:
+    is_still_recognizable = secret.isalpha() and len(secret) > 4
+    return secret[:-1] if is_still_recognizable else secret
+
+
 #: How a response may repeat a secret.
 SPELLINGS = {
     "as it is": lambda secret: secret,
     "in capitals": str.upper,
     "as a header's name": str.title,
-    "cut off": lambda secret: secret[:-1] if len(secret.split()[-1]) > 4 and secret.isalpha() else secret,
+    "cut off": _cut_off_last_letter,
     "quoted": json.dumps,
     "in a URL": lambda secret: f"https://a.test/?password={quote(secret)}",
 }
-PIECES = st.sampled_from(["not", "Not", "NOT", "found", "Found", "FOUND", " ", "\r\n", "_", "-", ":", '"', "\\", "?"])
+TRICKY_PIECES = st.sampled_from(
+    ["not", "Not", "NOT", "found", "Found", "FOUND", " ", "\r\n", "_", "-", ":", '"', "\\", "?"]
+)
 
 
 @pytest.mark.parametrize(
@@ -38,37 +51,48 @@ PIECES = st.sampled_from(["not", "Not", "NOT", "found", "Found", "FOUND", " ", "
         "Unable to connect",
     ],
 )
-def test_an_error_of_plain_words(error: str) -> None:
-    """It is shown as it is, also if the check has sent a long token."""
+def test_an_error_of_plain_words_is_shown_as_it_is_even_if_the_check_has_sent_a_long_token(error: str) -> None:
     token = b64encode(bytes(range(256)) * 6).decode()
+
     assert plain_words(error, PullSecret("id", "AWS", token)) == error
 
 
 @pytest.mark.parametrize(
     ("error", "shown"),
     [
-        ("x509: certificate is valid for a.test, b.test, not c.test", "x509: certificate is valid for ... not ..."),
-        ("certificate for 10.0.0.1 doesn't contain any IP SANs", "certificate for ... doesn't contain any IP SANs"),
-        ('malformed HTTP response "a \\" word" here', "malformed HTTP response ... here"),
-        ('a quote that is "never closed', "a quote that is ..."),
-        ("blocked https://a.test/?sig=abc by policy", "blocked ... by policy"),
-        ("bad line: Bearer dGhlIHRva2Vu", "bad line: Bearer ..."),
-        ("bad line: Bearer ghp_abcdefghijklmnopqrstuvwxyz", "bad line: Bearer ..."),
-        ("bad line: Not \r\n Found", "bad line: ..."),
-        ("https://a.test/ 10.0.0.1", ""),
+        pytest.param(
+            "x509: certificate is valid for a.test, b.test, not c.test",
+            "x509: certificate is valid for ... not ...",
+            id="host names",
+        ),
+        pytest.param(
+            "certificate for 10.0.0.1 doesn't contain any IP SANs",
+            "certificate for ... doesn't contain any IP SANs",
+            id="address",
+        ),
+        pytest.param('malformed HTTP response "a \\" word" here', "malformed HTTP response ... here", id="quote"),
+        pytest.param('a quote that is "never closed', "a quote that is ...", id="open quote"),
+        pytest.param("blocked https://a.test/?sig=abc by policy", "blocked ... by policy", id="URL"),
+        pytest.param("bad line: Bearer dGhlIHRva2Vu", "bad line: Bearer ...", id="base64"),
+        pytest.param("bad line: Bearer ghp_abcdefghijklmnopqrstuvwxyz", "bad line: Bearer ...", id="long token"),
+        pytest.param("bad line: Not \r\n Found", "bad line: ...", id="not found"),
+        pytest.param("https://a.test/ 10.0.0.1", "", id="no word is left"),
     ],
 )
-def test_gaps(error: str, shown: str) -> None:
-    """Dots replace names, addresses, quoted text, URLs, tokens and "not found"."""
-    assert plain_words(error, None) == shown
+def test_dots_replace_all_that_is_no_plain_word(error: str, shown: str) -> None:
+    assert plain_words(error, secret=None) == shown
 
 
-@given(SECRETS, st.sampled_from(list(SPELLINGS)), st.sampled_from(["username", "password", "identity_token"]))
-@example("correct horse", "as a header's name", "password")
-@example('a" bc "d', "as it is", "password")
-def test_no_secret_gets_through(text: str, spelling: str, field: str) -> None:
-    """Wherever a secret stands in an error, none of its words is shown."""
-    assume(text.strip() and (text.isascii() or spelling in ("as it is", "quoted", "in a URL")))
+@given(
+    text=ANY_SECRET,
+    spelling=st.sampled_from(list(SPELLINGS)),
+    field=st.sampled_from(["username", "password", "identity_token"]),
+)
+@example(text="correct horse", spelling="as a header's name", field="password")
+@example(text='a" bc "d', spelling="as it is", field="password")
+def test_no_word_of_a_secret_is_shown_wherever_it_stands(text: str, spelling: str, field: str) -> None:
+    assume(text.strip())
+    assume(text.isascii() or spelling in ("as it is", "quoted", "in a URL"))
     echo = SPELLINGS[spelling](text)
 
     shown = plain_words(f"{echo} {echo}: {echo}", PullSecret("id", **{field: text}))
@@ -77,23 +101,22 @@ def test_no_secret_gets_through(text: str, spelling: str, field: str) -> None:
 
 
 @given(st.text(ascii_lowercase, min_size=4), st.text(ascii_lowercase + "_-"), st.text(ascii_lowercase + "_-"))
-def test_a_secret_within_a_word(password: str, before: str, after: str) -> None:
-    """The whole word is left out."""
+def test_a_word_that_contains_a_secret_is_left_out(password: str, before: str, after: str) -> None:
     assert plain_words(f"{before}{password}{after}", PullSecret("id", "user", password)) == ""
 
 
-def test_a_login_that_looks_like_a_word() -> None:
-    """The `Authorization` header has the secret in base64, which by chance can look like a word."""
+def test_the_base64_of_a_login_is_left_out_even_if_it_looks_like_a_word() -> None:
+    """The `Authorization` header has the secret in this form."""
     login = b64encode(b"b:a").decode()  # Yjph
+
     assert plain_words(f"bad line: Basic {login}", PullSecret("id", "b", "a")) == "bad line: Basic ..."
 
 
-@given(st.lists(PIECES | st.text(max_size=30), max_size=200).map("".join))
+@given(st.lists(TRICKY_PIECES | st.text(max_size=30), max_size=200).map("".join))
 @example("not not found found")
 @example("word " * 10_000)
-def test_any_error(error: str) -> None:
-    """The result fits into a header, can't be a query or URL, and never says "not found"."""
-    shown = plain_words(error, None)
+def test_any_result_fits_into_a_header_has_no_url_and_never_says_not_found(error: str) -> None:
+    shown = plain_words(error, secret=None)
 
     assert re.fullmatch(r"[A-Za-z0-9 '_:,;./-]{0,700}", shown)
     assert "://" not in shown

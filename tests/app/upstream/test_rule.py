@@ -1,611 +1,485 @@
-"""Whether the registry or the cluster resolves a tag, and which changes of a record confirm a tag."""
+"""Tests for `TagRule`: whether the registry or the cluster resolves a tag.
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
-from itertools import count
+The cluster steps in during an *outage*, always for an *immutable* tag, and for the retry of a *stale* tag after any
+error. `resolving_node.py` explains the steps. `test_confirming_pulls.py` has the rule's other job.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
 from math import inf
 from typing import Any
 
-import gevent
 import pytest
 from structlog.testing import capture_logs
 
 from app.content.values import Image, PullSecret
 from app.oci.entry import Entry
 from app.oci.key import Key, parse_image_name
-from app.source import Client, HolderCounts, Kind, Query
+from app.source import Kind, Query
 from app.upstream.decision import MAX_WAIT_S
 from app.upstream.result import CheckResult
-from app.upstream.rule import RESOLVER_BY_ACTION
-from lab.fakes.store import FakeStore
-from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_tag_rule
-from lab.images import TestImage, build_image
-
-NAME = "docker.io/library/nginx:main"
-TAG, UNHELD = parse_image_name(NAME), parse_image_name("docker.io/library/nginx:new")
-OLD, NEW = build_image([b"one"]), build_image([b"two"])
-BY_DIGEST = replace(TAG, reference=OLD.digest)
-
-
-@dataclass
-class Pod:
-    """The `SecretSource` of a pull. An empty password stands for a pod without a secret."""
-
-    password: str
-    mirror_address: str = MIRROR_ADDRESS
-    is_asked: bool = False
-
-    def ask_for_secret(self) -> PullSecret:
-        self.is_asked = True
-        return PullSecret(f"id of {self.password}", "user", self.password)
-
-
-class Bench:
-    """The tag rule of a node that has had `OLD` under the tag for long, with no confirmation."""
-
-    def __init__(self, immutable: str = NO_TAG, stale: str = NO_TAG, is_air_gap: bool = False, **more: Any) -> None:
-        self.upstream, self.store = FakeUpstream(is_air_gap=is_air_gap), FakeStore()
-        self.clock = self.upstream.clock
-        self.store.put_image(NAME, OLD)
-        self.store.inventory.put_blob(
-            OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99)
-        )
-        self.rule = make_tag_rule(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **more)
-        self.pulls = self.rule.pulls
-        self._numbers = count()
-
-    def begin(self, tag: Key = TAG, lease: str | None = None) -> str:
-        """Request the tag before the registry. Without the id of a lease that stays, the attempt ends in `wait`."""
-        number = next(self._numbers)
-        self.store.pulls[lease or f"brief {number}"] = self.clock.now, set()
-        return self.arrive(tag, Entry.PLAIN)
-
-    def arrive(self, tag: Key = TAG, entry: Entry = Entry.LAST, pod: Pod | None = None) -> str:
-        """Request the tag at an entry, and return who resolves it."""
-        query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
-        self.pulls.record_request(query)
-        self.rule.record_request(query)
-        action, _ = self.rule.choose(query, pod)
-        if action not in RESOLVER_BY_ACTION:
-            self.rule.record_decline(query)
-        else:
-            self.rule.record_resolution(tag, action, OLD.digest, 50.0, HolderCounts())
-        return RESOLVER_BY_ACTION.get(action, "registry")
-
-    def attempt(self, tag: Key = TAG, lease: str | None = None, pod: Pod | None = None) -> str:
-        """Make an attempt that gets no digest from the registry."""
-        resolver = self.begin(tag, lease)
-        return self.arrive(tag, pod=pod) if resolver == "registry" else resolver
-
-    def wait(self, seconds: float = 10.0) -> None:
-        self.store.pulls = {name: each for name, each in self.store.pulls.items() if "brief" not in name}
-        self.pulls.poll_leases()
-        self.clock.now += seconds
-        self.pulls.poll_leases()
-        self.rule.watcher.update()
-        gevent.idle()
-
-    def begin_slow_pull(self, tag: Key, *leased: TestImage) -> None:
-        """Begin a pull whose lease stays, and wait for 10 s."""
-        self.clock.now += 1
-        self.begin(tag, lease := str(self.clock.now))
-        self.store.pulls[lease][1].update(each.digest for each in leased)
-        for each in leased:
-            self.download(each)
-        self.wait()
-
-    def download(self, image: TestImage) -> Query:
-        """Request the manifest. The latest lease lists it, unless another one does."""
-        if not any(image.digest in digests for _, digests in self.store.pulls.values()):
-            next(reversed(self.store.pulls.values()))[1].add(image.digest)
-        query = Query(
-            Kind.MANIFEST,
-            replace(TAG, reference=image.digest),
-            download_start=0,
-            client=Client(acts_like_containerd=True),
-        )
-        self.pulls.record_request(query)
-        self.rule.record_request(query)
-        self.pulls.poll_leases()
-        return query
-
-    def record(self, image: TestImage, *, is_imported: bool = False) -> float | None:
-        """Let containerd store the tag, and return the age of its confirmation."""
-        self.pulls.record_image(TAG, record := Image(NAME, image.target, self.clock.now, is_imported=is_imported))
-        self.rule.record_image(TAG, record)
-        return self.rule.confirmations.age_s(TAG, record)
-
-
-Make = Callable[..., Bench]
-
-
-@pytest.fixture
-def make() -> Iterator[Make]:
-    benches: list[Bench] = []
-    yield lambda *args, **more: benches.append(Bench(*args, **more)) or benches[-1]
-    for each in benches:
-        each.rule.watcher.stop()
-        each.upstream.stop()
-
-
-@pytest.mark.parametrize(
-    ("immutable", "choice"), [(".", "immutable"), ("nginx:m", "immutable"), ("v[0-9]", "registry")]
+from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG
+from lab.images import TestImage
+from tests.app.upstream.resolving_node import (
+    ALL_TAGS,
+    HOLDER_AGE_S,
+    NAME,
+    NEW_IMAGE,
+    OLD_IMAGE,
+    TAG,
+    UNHELD_TAG,
+    MakeNode,
+    Pod,
 )
-def test_immutable_tags(make: Make, immutable: str, choice: str) -> None:
-    """The cluster resolves immutable tags, and the registry all others, even if this node has them."""
-    bench = make(immutable)
-    assert bench.rule.predict(TAG, has_holder=True)[0] is (choice == "immutable")
-    assert bench.arrive(entry=Entry.PLAIN) == choice
-    assert bench.upstream.checked == []
+
+OTHER_NODES_MIRROR = "10.0.0.2:7950"
+
+# -- outages --
 
 
-def test_an_unwatched_pull_counts(make: Make) -> None:
-    """Its image shows that the registry is up, although the watcher does not know the pull."""
-    bench = make()
-    bench.store.pulls["lease"] = bench.clock.now, {NEW.digest}
-    bench.pulls.record_request(Query(Kind.MANIFEST, TAG, begins_pull=True))
-    bench.wait()
-    assert bench.upstream.registries.summary() == {}
-    bench.record(NEW)
-    assert bench.upstream.registries.summary() == {TAG.registry: "up"}
+def test_in_an_outage_the_cluster_resolves_the_tags_that_it_has_and_logs_that(make_node: MakeNode) -> None:
+    node = make_node()
+    node.upstream.go_down(UNHELD_TAG)
 
-
-def test_an_expired_certificate(make: Make) -> None:
-    """It is an outage like a 5xx, and has a name. An unknown CA is none."""
-    for result, route in (CheckResult.EXPIRED, "outage"), (CheckResult.UNTRUSTED, "registry"):
-        bench = make()
-        bench.upstream.go_down(UNHELD)
-        bench.upstream.result, bench.upstream.error = result, "x509"
-        assert bench.attempt() == route
-        assert bench.upstream.registries.errors() == ({"docker.io": "x509"} if route == "outage" else {})
-        report = bench.upstream.registries.last_report(BY_DIGEST)  # this name has had no check of its own
-        assert (report and report.error) == ("x509" if route == "outage" else None)
-
-
-def test_an_outage(make: Make) -> None:
-    """While the registry is down, the cluster resolves the tags that it has. That is logged."""
-    bench = make()
-    bench.upstream.go_down(UNHELD)
     with capture_logs() as lines:
-        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == ["outage", "registry"]
-    assert [line["confirmed_s_ago"] for line in lines] == [50]
+        assert node.failing_attempt(TAG) == "outage"
+        assert node.failing_attempt(UNHELD_TAG) == "registry"
+
+    (line,) = lines
+    assert line["confirmed_s_ago"] == HOLDER_AGE_S
 
 
-@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.LIMITS, CheckResult.LACKS, CheckResult.UNKNOWN])
-@pytest.mark.parametrize(("stale", "second"), [(NO_TAG, "registry"), ("nginx", "stale")])
-def test_stale_tags(make: Make, result: CheckResult, stale: str, second: str) -> None:
-    """After an attempt without a digest, the cluster resolves the next one, and only that, if the tag may fall back."""
-    bench, choices = make(stale=stale), []
-    bench.upstream.result = result
-    for _ in range(3):
-        predicted, _ = bench.rule.predict(TAG, has_holder=True)
-        choices.append(bench.attempt())
-        assert predicted is (choices[-1] == "stale")
-        bench.wait()
-    assert choices == ["registry", second, "registry"]
+def test_the_first_attempt_waits_for_the_proof_of_an_outage_unless_no_node_has_its_tag(make_node: MakeNode) -> None:
+    node = make_node()
+    node.upstream.result = CheckResult.SILENT
 
+    assert node.failing_attempt(UNHELD_TAG) == "registry"
+    assert node.upstream.checked == []
 
-@pytest.mark.parametrize(
-    ("refusal", "sign"),
-    [
-        *((CheckResult.DENIES, each) for each in ("download", "record", "none")),
-        (CheckResult.LACKS, "download"),
-        (CheckResult.LACKS, "record"),
-    ],
-)
-def test_a_stale_tag_follows_the_registry(make: Make, refusal: CheckResult, sign: str) -> None:
-    """A pod's second secret works, so the tag stays with the registry. A build or a rejected image leaves no sign."""
-    bench = make(stale=".")
-    bench.upstream.result = refusal
-    for _ in range(3):
-        assert bench.attempt(pod=Pod("wrong")) == "registry"
-        bench.wait(0.1)
-        bench.begin()
-        if sign != "none":
-            bench.download(NEW) if sign == "download" else bench.record(OLD)
-        bench.wait()
-
-
-def test_no_fallback_while_the_earlier_attempt_runs(make: Make) -> None:
-    """After a connection that was too slow for the server's copy, containerd asks the server, and may succeed."""
-    bench, choices = make(stale="."), []
-    bench.upstream.result = CheckResult.DENIES
-    bench.upstream.logins["right"] = CheckResult.WORKS
-    for lease in "first", "second":
-        choices.append(bench.attempt(lease=lease, pod=Pod("right")))
-        bench.wait()
-    assert choices == ["registry"] * 2
-
-
-def test_no_fallback_beside_a_download(make: Make) -> None:
-    """While a pull with the right secret downloads the new image, a pod with a wrong one does not get the old one."""
-    bench = make(stale=".")
-    bench.upstream.result = CheckResult.DENIES
-    bench.begin_slow_pull(TAG, NEW)
-    for _ in range(3):
-        assert bench.attempt(pod=Pod("wrong")) == "registry"
-        bench.wait()
+    assert node.failing_attempt(TAG) == "outage"
 
 
 @pytest.mark.parametrize(
-    ("password", "pause_s", "choice"),
-    [("same", 8, "stale"), ("same", 7, "registry"), ("same", 360, "registry"), ("other", 8, "registry")],
+    ("result", "resolver", "errors"),
+    [(CheckResult.EXPIRED, "outage", {"docker.io": "x509"}), (CheckResult.UNTRUSTED, "registry", {})],
+    ids=["expired", "unknown CA"],
 )
-def test_which_failure_is_an_earlier_attempt(make: Make, password: str, pause_s: float, choice: str) -> None:
-    """Neither that of a replica is one, nor an old one, nor one with another secret."""
-    bench = make(stale=".")
-    bench.upstream.result = CheckResult.LIMITS
-    bench.attempt(pod=Pod("same"))
-    bench.wait(pause_s)
-    assert bench.attempt(pod=Pod(password)) == choice
+def test_an_expired_certificate_is_an_outage_with_a_cause_but_an_unknown_ca_is_none(
+    make_node: MakeNode, result: CheckResult, resolver: str, errors: dict[str, str]
+) -> None:
+    node = make_node()
+    node.upstream.go_down(UNHELD_TAG)
+    node.upstream.result = result
+    node.upstream.error = "x509"
+
+    assert node.failing_attempt() == resolver
+
+    assert node.upstream.registries.errors() == errors
+    # A name that has had no check of its own gets the report of the outage, if there is one.
+    report = node.upstream.registries.last_report(replace(TAG, reference=OLD_IMAGE.digest))
+    assert (report.error if report else None) == errors.get("docker.io")
 
 
 @pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SINGLE, Entry.LAST])
 @pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
-def test_the_tag_is_checked_in_an_outage(make: Make, result: CheckResult, entry: Entry) -> None:
-    """Even in an outage, a tag stays with the registry unless its own check fails."""
-    bench = make()
-    bench.upstream.go_down(UNHELD)
-    bench.upstream.result = result
-    assert bench.arrive(entry=entry) == "registry"
+def test_even_in_an_outage_a_tag_stays_with_the_registry_unless_its_own_check_fails(
+    make_node: MakeNode, result: CheckResult, entry: Entry
+) -> None:
+    node = make_node()
+    node.upstream.go_down(UNHELD_TAG)
+
+    node.upstream.result = result
+
+    assert node.request_tag(entry=entry) == "registry"
 
 
-@pytest.mark.parametrize("refusal", [CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS])
-def test_an_outage_behind_the_login(make: Make, refusal: CheckResult) -> None:
-    """Only the pod whose secret gets through to the failure gets the image."""
-    bench = make()
-    bench.upstream.result = refusal
-    bench.upstream.logins["right"] = CheckResult.SILENT
-    assert [bench.attempt(pod=Pod(each)) for each in ("right", "wrong", "")] == ["outage", "registry", "registry"]
-    assert bench.upstream.registries.summary() == {"docker.io": "down"}
+@pytest.mark.parametrize(
+    ("entry", "is_only_host", "resolver"),
+    [
+        pytest.param(Entry.PLAIN, True, "registry", id="before the registry"),
+        pytest.param(Entry.SINGLE, False, "registry", id="single entry before several hosts"),
+        pytest.param(Entry.SINGLE, True, "outage", id="single entry before one host"),
+        pytest.param(Entry.LAST, False, "outage", id="after the registry"),
+    ],
+)
+def test_although_all_checks_fail_a_request_tries_the_registry_first_if_it_can_come_back(
+    make_node: MakeNode, entry: Entry, is_only_host: bool, resolver: str
+) -> None:
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.is_only_host = is_only_host
+    node.upstream.go_down(TAG)
+    node.upstream.result = CheckResult.FAILS  # so the registry no longer hangs
+    node.upstream.registries.check_for_request(TAG, was_at_registry=True)
+    assert node.upstream.registries.is_down(TAG)
+
+    assert node.request_tag(entry=entry) == resolver
+
+
+@pytest.mark.parametrize("stale", [NO_TAG, ALL_TAGS], ids=["usual tag", "stale tag"])
+def test_an_attempt_whose_check_gets_a_digest_stays_with_the_registry_after_earlier_errors(
+    make_node: MakeNode, stale: str
+) -> None:
+    node = make_node(stale=stale)
+
+    for result in CheckResult.LIMITS, CheckResult.WORKS, CheckResult.WORKS:
+        node.upstream.result = result
+        assert node.failing_attempt() == "registry"
+        node.pass_time()
+
+
+def test_a_tag_belongs_to_its_spelling(make_node: MakeNode) -> None:
+    """A host in capitals has tags of its own, and the same help in an outage."""
+    node = make_node()
+    in_capitals = replace(TAG, registry=TAG.registry.upper())
+    node.upstream.go_down(in_capitals)
+    assert node.failing_attempt(in_capitals) == "registry"
+
+    node.store.put_image(in_capitals.image_name, NEW_IMAGE)
+
+    assert node.failing_attempt(in_capitals) == "outage"
+    assert node.store.resolve(TAG).target.digest == OLD_IMAGE.digest
+    assert node.store.resolve(in_capitals).target.digest == NEW_IMAGE.digest
+
+
+# -- which pulls cause a check, or show that the registry works --
+
+
+def test_an_unwatched_pull_counts(make_node: MakeNode) -> None:
+    """A stored image shows that its registry is up, although only the table of pulls has seen the request."""
+    node = make_node()
+    node.create_lease(NEW_IMAGE, is_lasting=True)
+    node.pulls.record_request(Query(Kind.MANIFEST, TAG, begins_pull=True))
+    node.pass_time()
+    assert node.upstream.registries.summary() == {}
+
+    node.store_tag(NEW_IMAGE)
+
+    assert node.upstream.registries.summary() == {TAG.registry: "up"}
+
+
+@pytest.mark.parametrize(
+    ("is_open", "checked"), [(False, [TAG, UNHELD_TAG]), (True, [TAG])], ids=["with a token", "open"]
+)
+def test_an_open_mirror_checks_no_name_that_no_node_has(make_node: MakeNode, is_open: bool, checked: list[Key]) -> None:
+    """Any client could make containerd send requests to any host."""
+    node = make_node(is_open=is_open)
+
+    node.failing_attempt(TAG)
+    node.failing_attempt(UNHELD_TAG)
+    node.pass_time()
+
+    assert node.upstream.checked == checked
+
+
+@pytest.mark.parametrize(("image", "is_checked"), [(OLD_IMAGE, False), (NEW_IMAGE, True)], ids=["present", "missing"])
+def test_a_declined_pull_by_digest_causes_no_check_if_the_node_has_the_manifest(
+    make_node: MakeNode, image: TestImage, is_checked: bool
+) -> None:
+    """The mirror declines such a pull only for a strict registry, and no later request shows that it has worked."""
+    node = make_node()
+    query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), begins_pull=True)
+    node.create_lease(is_lasting=True)
+    node.pulls.record_request(query)
+
+    node.rule.record_decline(query)
+    node.pass_time()
+
+    assert bool(node.upstream.checked) is is_checked
+
+
+# -- pull secrets --
+
+
+@pytest.mark.parametrize("result_without_secret", [CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS])
+def test_in_an_outage_behind_the_login_only_a_pod_with_a_valid_secret_gets_the_image(
+    make_node: MakeNode, result_without_secret: CheckResult
+) -> None:
+    node = make_node()
+    node.upstream.result = result_without_secret
+    node.upstream.logins["right"] = CheckResult.SILENT
+
+    assert node.failing_attempt(pod=Pod("right")) == "outage"
+    assert node.failing_attempt(pod=Pod("wrong")) == "registry"
+    assert node.failing_attempt(pod=Pod("")) == "registry"
+    assert node.upstream.registries.summary() == {"docker.io": "down"}
 
 
 @pytest.mark.parametrize(
     ("options", "address", "entry", "tag"),
     [
-        ({"checks_with_secret": False}, MIRROR_ADDRESS, Entry.LAST, TAG),
-        ({}, "10.0.0.2:7950", Entry.LAST, TAG),
-        ({}, "", Entry.LAST, TAG),
-        ({}, MIRROR_ADDRESS, Entry.PLAIN, TAG),
-        ({}, MIRROR_ADDRESS, Entry.SINGLE, TAG),
-        ({}, MIRROR_ADDRESS, Entry.LAST, UNHELD),
+        pytest.param({"checks_with_secret": False}, MIRROR_ADDRESS, Entry.LAST, TAG, id="turned off"),
+        pytest.param({}, OTHER_NODES_MIRROR, Entry.LAST, TAG, id="not on loopback"),
+        pytest.param({}, "", Entry.LAST, TAG, id="unknown address"),
+        pytest.param({}, MIRROR_ADDRESS, Entry.PLAIN, TAG, id="before the registry"),
+        pytest.param({}, MIRROR_ADDRESS, Entry.SINGLE, TAG, id="single entry"),
+        pytest.param({}, MIRROR_ADDRESS, Entry.LAST, UNHELD_TAG, id="no node has the tag"),
     ],
 )
-def test_when_the_mirror_does_not_ask(
-    make: Make, options: dict[str, Any], address: str, entry: Entry, tag: Key
+def test_the_mirror_asks_for_no_secret_if_that_is_forbidden_unsafe_or_useless(
+    make_node: MakeNode, options: dict[str, Any], address: str, entry: Entry, tag: Key
 ) -> None:
-    """It asks for no secret that is forbidden, unsafe or useless, although the registry demands one."""
-    bench, pod = make(**options), Pod("right", address)
-    bench.upstream.result = CheckResult.DENIES
-    assert (bench.arrive(tag, entry, pod), pod.is_asked) == ("registry", False)
+    node = make_node(**options)
+    node.upstream.result = CheckResult.DENIES
+    pod = Pod("right", address)
+
+    assert node.request_tag(tag, entry, pod) == "registry"
+
+    assert not pod.was_asked
 
 
-@pytest.mark.parametrize(
-    ("password", "address", "second"),
-    [("wrong", MIRROR_ADDRESS, "registry"), ("", MIRROR_ADDRESS, "stale"), ("wrong", "", "stale")],
-)
-def test_a_stale_tag_behind_a_login(make: Make, password: str, address: str, second: str) -> None:
-    """A refused secret stays refused. A pod that the mirror can't ask counts as one without a secret."""
-    bench = make(stale=".")
-    bench.upstream.result = CheckResult.DENIES
-    for choice in "registry", second:
-        assert bench.attempt(pod=Pod(password, address)) == choice
-        bench.wait()
-
-
-def test_the_wait_is_limited(make: Make) -> None:
-    """If the time is up before the failures prove an outage, the request goes to the registry."""
+def test_a_request_goes_to_the_registry_if_its_time_is_up_before_an_outage_is_proved(make_node: MakeNode) -> None:
+    node = make_node()
+    node.upstream.result = CheckResult.DENIES
+    node.upstream.logins["right"] = CheckResult.FAILS
 
     class SlowPod(Pod):
         def ask_for_secret(self) -> PullSecret:
-            bench.clock.now += MAX_WAIT_S
+            node.clock.now += MAX_WAIT_S
             return super().ask_for_secret()
 
-    bench = make()
-    bench.upstream.result = CheckResult.DENIES
-    bench.upstream.logins["right"] = CheckResult.FAILS
-    assert (bench.attempt(pod=SlowPod("right")), bench.upstream.passwords) == ("registry", ["right"])
-
-
-@pytest.mark.parametrize(("entry", "second"), [(Entry.PLAIN, "registry"), (Entry.LAST, "stale")])
-def test_only_an_entry_behind_the_registry_shows_a_failure(make: Make, entry: Entry, second: str) -> None:
-    """A request before the registry never makes a tag fall back, however its pull ends."""
-    bench, choices = make(stale="."), []
-    bench.upstream.result = CheckResult.LIMITS
-    for _ in range(2):
-        bench.store.pulls["brief"] = bench.clock.now, set()
-        choices.append(bench.arrive(entry=entry))
-        bench.wait()
-        bench.store.pulls.clear()
-    assert choices == ["registry", second]
-
-
-def test_the_first_attempt_in_an_outage(make: Make) -> None:
-    """The request waits until the checks have proved the outage. One for a tag that no node has does not wait."""
-    bench = make()
-    bench.upstream.result = CheckResult.SILENT
-    assert (bench.attempt(UNHELD), bench.upstream.checked) == ("registry", [])
-    assert bench.attempt() == "outage"
-
-
-@pytest.mark.parametrize("stale", [NO_TAG, "."])
-def test_a_single_error(make: Make, stale: str) -> None:
-    """If the tag's own check gets a digest, the attempt goes on to the registry, whatever earlier ones have met."""
-    bench = make(stale=stale)
-    for result in CheckResult.LIMITS, CheckResult.WORKS, CheckResult.WORKS:
-        bench.upstream.result = result
-        assert bench.attempt() == "registry"
-        bench.wait()
-
-
-def test_an_immutable_tag_that_leads_nowhere(make: Make) -> None:
-    """If no node has what an immutable tag has led to, the registry is asked first for a while."""
-    bench = make(".")
-    bench.upstream.result = CheckResult.LACKS
-    assert bench.attempt() == "immutable"
-    bench.rule.record_decline(bench.download(OLD))
-    assert bench.attempt() == "registry"
-    bench.wait()
-    assert [bench.attempt(), bench.attempt(UNHELD)] == ["stale", "immutable"]
-    bench.wait(600)
-    assert bench.attempt() == "immutable"
-
-
-def test_an_incomplete_image_in_an_air_gap(make: Make) -> None:
-    """The holder may only have been away for a moment, and no registry could resolve the tag instead."""
-    bench = make(".", is_air_gap=True)
-    assert bench.attempt() == "immutable"
-
-    bench.rule.record_decline(bench.download(OLD))
-
-    assert bench.attempt() == "immutable"
-
-
-@pytest.mark.parametrize(("is_air_gap", "choice"), [(True, "immutable"), (False, "registry")])
-def test_the_cluster_resolves_a_tag_of_podman_only_in_an_air_gap(make: Make, is_air_gap: bool, choice: str) -> None:
-    """Elsewhere, `localhost` may be a real registry on each node. Not even its outage changes that."""
-    bench = make(".", is_air_gap=is_air_gap)
-    tag = parse_image_name("localhost/app:1")
-    bench.store.put_image(tag.image_name, NEW)
-    bench.upstream.go_down(tag)
-
-    assert bench.attempt(tag) == choice
-    assert bench.rule.predict(tag, has_holder=True).cluster_resolves is is_air_gap
-
-
-def test_a_part_of_another_image_is_missing(make: Make) -> None:
-    """A pod that pulls a new image from the same repository does not send an immutable tag to the registry."""
-    bench = make("nginx:main")
-    assert bench.attempt() == "immutable"
-    bench.download(OLD)
-
-    assert bench.begin(UNHELD) == "registry"
-    bench.rule.record_decline(bench.download(NEW))
-
-    assert bench.attempt() == "immutable"
-
-
-@pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
-def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
-    """An unauthenticated client can't make containerd send requests for a name that no node has."""
-    bench = make(is_open=is_open)
-    bench.attempt(TAG), bench.attempt(UNHELD)
-    bench.wait()
-    assert bench.upstream.checked == checked
-
-
-def test_a_pull_confirms_from_its_start(make: Make) -> None:
-    """The registry resolved the tag when the pull began. An import during the download confirms nothing."""
-    bench = make()
-    bench.begin(lease="own")
-    bench.download(NEW)
-    bench.wait(100)
-    assert [bench.record(OLD), bench.record(NEW)] == [None, 100]
-
-
-def test_a_pull_of_the_same_image(make: Make) -> None:
-    """containerd requests nothing if it has the image, but the pull confirms the tag. A later import does not."""
-    bench = make()
-    bench.begin()
-    bench.clock.now += 1
-    assert bench.record(OLD) == 1
-    bench.wait(100)
-    assert bench.record(OLD) == 101
-
-
-@pytest.mark.parametrize("image", [OLD, NEW])
-def test_an_import_after_a_failed_pull(make: Make, image: TestImage) -> None:
-    """An operator who imports an image after its pull has failed does not confirm the tag."""
-    bench = make()
-    bench.upstream.result = CheckResult.LACKS
-    bench.attempt()
-    bench.wait()
-    assert bench.record(image) is None
-
-
-def test_an_import_while_a_pull_waits(make: Make) -> None:
-    """An import that ends just after a pod has asked for its tag is not taken for the result of that pull."""
-    bench = make()
-    bench.begin()
-    bench.clock.now += 1
-    assert bench.record(OLD, is_imported=True) is None
-
-
-def test_the_cluster_passes_the_age_on(make: Make) -> None:
-    """A pull that the cluster resolves keeps the holder's confirmation."""
-    bench = make()
-    bench.upstream.go_down(TAG)
-    assert bench.attempt() == "outage"
-    bench.wait(5)
-    assert bench.record(OLD) == 55
-
-
-@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.WORKS])
-def test_a_change_long_after_a_failed_pull(make: Make, result: CheckResult) -> None:
-    """A wrong password or a single error does not turn a later import or label into a confirmation."""
-    bench = make()
-    bench.upstream.result = result
-    bench.attempt()
-    bench.wait()
-    assert bench.record(OLD) is None
-
-
-def test_other_tags_of_the_repository(make: Make) -> None:
-    """A pull of the same image confirms its tag, although another tag's manifest is requested at that moment."""
-    bench = make()
-    bench.begin(), bench.begin(UNHELD)
-    bench.download(NEW)
-    bench.clock.now += 1
-    assert bench.record(OLD) == 1
-
-
-def test_a_pull_that_waits_for_another_tag(make: Make) -> None:
-    """If the image is on its way under another tag, the pull requests nothing and is slow. It still confirms."""
-    bench = make()
-    bench.begin_slow_pull(UNHELD, NEW)
-    bench.begin_slow_pull(TAG, NEW)
-    bench.wait(50)
-    assert bench.record(NEW) == 60
-
-
-def test_a_pull_by_digest_at_the_same_time(make: Make) -> None:
-    """It does not keep the pull of the tag from being a confirmation."""
-    bench = make()
-    bench.begin(lease="own")
-    bench.rule.record_request(Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), begins_pull=True))
-    bench.download(NEW)
-    bench.wait()
-    assert bench.record(NEW) == 10
-
-
-def test_a_stale_tag_of_many_pods(make: Make) -> None:
-    """Each attempt that has failed is repeated by the cluster, and no further one."""
-    bench = make(stale=".")
-    bench.upstream.result = CheckResult.LIMITS
-    assert [bench.attempt() for _ in range(3)] == ["registry"] * 3
-    bench.wait()
-    for _ in range(3):
-        assert bench.attempt() == "stale"
-        assert bench.record(OLD) == 50
-    assert bench.attempt() == "registry"
-
-
-def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
-    """A host in capitals has tags of its own, and the same help in an outage."""
-    bench, other = make(), replace(TAG, registry=TAG.registry.upper())
-    bench.upstream.go_down(other)
-    assert bench.attempt(other) == "registry"
-    bench.store.put_image(other.image_name, NEW)
-    assert bench.attempt(other) == "outage"
-    assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]
+    assert node.failing_attempt(pod=SlowPod("right")) == "registry"
+    assert node.upstream.passwords == ["right"]  # the check was not repeated
 
 
 @pytest.mark.parametrize(
-    ("entry", "is_only_host", "choice"),
+    ("address", "expected_cause"), [(MIRROR_ADDRESS, "401 Unauthorized"), (OTHER_NODES_MIRROR, "")]
+)
+@pytest.mark.parametrize("tag", [TAG, UNHELD_TAG], ids=["held", "not held"])
+def test_a_refusal_is_named_as_the_cause_only_if_the_check_has_had_the_secret(
+    make_node: MakeNode, tag: Key, address: str, expected_cause: str
+) -> None:
+    node = make_node()
+    node.upstream.result = CheckResult.DENIES
+    node.upstream.error = "401 Unauthorized"
+    query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.LAST, containerd_major=2)
+
+    _action, cause = node.rule.choose(query, Pod("wrong", address))
+
+    assert cause == expected_cause
+
+
+# -- immutable tags --
+
+
+@pytest.mark.parametrize(
+    ("pattern", "resolver"), [(ALL_TAGS, "immutable"), ("nginx:m", "immutable"), ("v[0-9]", "registry")]
+)
+def test_the_cluster_resolves_a_tag_without_a_check_only_if_it_is_immutable(
+    make_node: MakeNode, pattern: str, resolver: str
+) -> None:
+    node = make_node(immutable=pattern)
+
+    assert node.rule.predict(TAG, has_holder=True).cluster_resolves is (resolver == "immutable")
+    assert node.request_tag(entry=Entry.PLAIN) == resolver
+    assert node.upstream.checked == []
+
+
+def test_an_immutable_tag_whose_image_no_node_delivers_counts_as_stale_for_some_minutes(make_node: MakeNode) -> None:
+    node = make_node(immutable=ALL_TAGS)
+    node.upstream.result = CheckResult.LACKS
+    assert node.failing_attempt() == "immutable"
+
+    node.rule.record_decline(node.request_manifest(OLD_IMAGE))
+    assert node.failing_attempt() == "registry"
+    node.pass_time()
+    assert node.failing_attempt() == "stale"
+    assert node.failing_attempt(UNHELD_TAG) == "immutable"  # other tags are not affected
+
+    node.pass_time(600)
+    assert node.failing_attempt() == "immutable"
+
+
+def test_an_incomplete_image_in_an_air_gap(make_node: MakeNode) -> None:
+    """The tag stays immutable: its holder may only have been away for a moment, and no registry could resolve it."""
+    node = make_node(immutable=ALL_TAGS, is_air_gap=True)
+    assert node.failing_attempt() == "immutable"
+
+    node.rule.record_decline(node.request_manifest(OLD_IMAGE))
+
+    assert node.failing_attempt() == "immutable"
+
+
+def test_a_part_of_another_image_is_missing(make_node: MakeNode) -> None:
+    """A pod that pulls a new image from the same repository does not send an immutable tag to the registry."""
+    node = make_node(immutable="nginx:main")
+    assert node.failing_attempt() == "immutable"
+    node.request_manifest(OLD_IMAGE)
+
+    assert node.begin_attempt(UNHELD_TAG) == "registry"
+    node.rule.record_decline(node.request_manifest(NEW_IMAGE))
+
+    assert node.failing_attempt() == "immutable"
+
+
+@pytest.mark.parametrize(("is_air_gap", "resolver"), [(True, "immutable"), (False, "registry")])
+def test_the_cluster_resolves_a_tag_of_podman_only_in_an_air_gap(
+    make_node: MakeNode, is_air_gap: bool, resolver: str
+) -> None:
+    """podman names its images `localhost/…`. Elsewhere, that may be a real registry on each node."""
+    node = make_node(immutable=ALL_TAGS, is_air_gap=is_air_gap)
+    tag = parse_image_name("localhost/app:1")
+    node.store.put_image(tag.image_name, NEW_IMAGE)
+
+    node.upstream.go_down(tag)
+
+    assert node.failing_attempt(tag) == resolver
+    assert node.rule.predict(tag, has_holder=True).cluster_resolves is is_air_gap
+
+
+@pytest.mark.parametrize(
+    ("immutable", "is_imported", "confirmed_s_ago", "import_age_s"),
     [
-        (Entry.PLAIN, True, "registry"),
-        (Entry.SINGLE, False, "registry"),
-        (Entry.SINGLE, True, "outage"),
-        (Entry.LAST, False, "outage"),
+        pytest.param(ALL_TAGS, True, 50.0, 5, id="containerd marks it as imported"),
+        pytest.param(ALL_TAGS, False, None, 5, id="it has no confirmation"),
+        pytest.param(ALL_TAGS, False, 50.0, inf, id="pulled"),
+        pytest.param(NO_TAG, True, None, inf, id="not immutable"),
     ],
 )
-def test_checks_alone_resolve_nothing(make: Make, entry: Entry, is_only_host: bool, choice: str) -> None:
-    """Although all checks fail, a request goes to the registry first, unless it comes to a lone single entry."""
-    bench = make(stale=".")
-    bench.upstream.is_only_host = is_only_host
-    bench.upstream.go_down(TAG)
-    bench.upstream.result = CheckResult.FAILS
-    bench.upstream.registries.check_for_request(TAG, was_at_registry=True)
-    assert bench.upstream.registries.is_down(TAG)
-    assert bench.arrive(entry=entry) == choice
+def test_only_an_imported_immutable_tag_has_an_import_age(
+    make_node: MakeNode, immutable: str, is_imported: bool, confirmed_s_ago: float | None, import_age_s: float
+) -> None:
+    node = make_node(immutable=immutable)
+    node.store.inventory.put_image(Image(NAME, OLD_IMAGE.target, node.clock.now - 5, is_imported=is_imported))
+    node.rule.confirmations.record_confirmation(TAG, OLD_IMAGE.digest, confirmed_s_ago)
+
+    assert node.rule.import_age_s(TAG) == import_age_s
+    assert node.rule.import_age_s(UNHELD_TAG) == inf
 
 
-@pytest.mark.parametrize(("address", "cause"), [(MIRROR_ADDRESS, "401 Unauthorized"), ("10.0.0.2:7950", "")])
-@pytest.mark.parametrize("tag", [TAG, UNHELD])
-def test_a_refusal_as_the_cause(make: Make, tag: Key, address: str, cause: str) -> None:
-    """A refusal is the cause of a failure only if the check has had the pod's secret."""
-    bench = make()
-    bench.upstream.result = CheckResult.DENIES
-    bench.upstream.error = "401 Unauthorized"
-    query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.LAST, containerd_major=2)
-    assert bench.rule.choose(query, Pod("wrong", address))[1] == cause
+# -- stale tags --
 
 
-@pytest.mark.parametrize(("image", "is_checked"), [(OLD, False), (NEW, True)])
-def test_a_pull_by_digest_that_needs_no_manifest(make: Make, image: TestImage, is_checked: bool) -> None:
-    """A pull of a manifest that the node has is declined only for a strict registry, so it causes no check."""
-    bench = make()
-    query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), begins_pull=True)
-    bench.store.pulls["own"] = bench.clock.now, set()
-    bench.pulls.record_request(query)
-    bench.rule.record_decline(query)
-    bench.wait()
-    assert bool(bench.upstream.checked) is is_checked
+@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.LIMITS, CheckResult.LACKS, CheckResult.UNKNOWN])
+@pytest.mark.parametrize(
+    ("stale", "resolvers"),
+    [
+        pytest.param(NO_TAG, ["registry", "registry", "registry"], id="usual tag"),
+        pytest.param("nginx", ["registry", "stale", "registry"], id="stale tag"),
+    ],
+)
+def test_the_cluster_resolves_only_the_attempt_after_a_failed_one_as_predicted(
+    make_node: MakeNode, result: CheckResult, stale: str, resolvers: list[str]
+) -> None:
+    node = make_node(stale=stale)
+    node.upstream.result = result
+
+    for resolver in resolvers:
+        assert node.rule.predict(TAG, has_holder=True).cluster_resolves is (resolver == "stale")
+        assert node.failing_attempt() == resolver
+        node.pass_time()
 
 
-@pytest.mark.parametrize("waits_for", ["layers", "manifest"])
-def test_a_slow_pull_keeps_its_time(make: Make, waits_for: str) -> None:
-    """The tag may have moved meanwhile. Further attempts, as with a wrong password, don't make its image the latest."""
-    bench = make()
-    bench.store.locked = {OLD.digest}
-    bench.begin_slow_pull(TAG, *[OLD] if waits_for == "layers" else [])
-    names = [parse_image_name(f"{NAME}{number}") for number in range(1100)]  # more than the tables hold
-    gevent.joinall(
-        [gevent.spawn(bench.pulls.record_request, Query(Kind.MANIFEST, it, begins_pull=True)) for it in names]
-    )
-    bench.wait(90)
-    bench.begin()
-    bench.download(OLD)
-    bench.clock.now += 1
-    assert bench.record(OLD) == 101
-    bench.store.pulls.clear()
-    bench.wait(1)
-    bench.begin()
-    assert bench.record(OLD) == 0
+def test_the_cluster_resolves_one_retry_for_each_failed_attempt_of_several_pods(make_node: MakeNode) -> None:
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.result = CheckResult.LIMITS
+    for _ in range(3):
+        assert node.failing_attempt() == "registry"
+    node.pass_time()
 
-
-def test_a_manifest_that_another_pull_brings_late(make: Make) -> None:
-    """The waiting pull never requests it. Its start counts, and not the manifest's arrival."""
-    bench = make()
-    bench.store.locked = {NEW.digest}
-    bench.begin_slow_pull(TAG)
-    bench.wait(90)
-    bench.store.put_blob(NEW.blobs[NEW.digest].content, [(TAG.registry, TAG.repository)], committed_at=bench.clock.now)
-    assert bench.record(NEW) == 100
-
-
-def test_a_slow_pull_in_an_outage(make: Make) -> None:
-    """It keeps the holder's confirmation."""
-    bench = make()
-    bench.upstream.go_down(TAG)
-    assert bench.attempt(lease="own") == "outage"
-    bench.download(OLD)
-    bench.wait()
-    assert bench.record(OLD) == 60
-
-
-@pytest.mark.parametrize(("tag", "leased"), [(TAG, [OLD]), (TAG, []), (UNHELD, [NEW])])
-def test_no_slow_pull_makes_a_new_image_look_old(make: Make, tag: Key, leased: list[TestImage]) -> None:
-    """Neither a pull of the old image does, nor one that hangs, nor one of the new image under another tag."""
-    bench = make()
-    bench.begin_slow_pull(tag, *leased)
-    bench.wait(90)
-    bench.begin(lease="own")
-    bench.download(NEW)
-    bench.store.locked = {NEW.digest}
-    bench.wait(3)
-    assert bench.record(NEW) == 3
+    for _ in range(3):
+        assert node.failing_attempt() == "stale"
+        assert node.store_tag(OLD_IMAGE) == HOLDER_AGE_S
+    assert node.failing_attempt() == "registry"
 
 
 @pytest.mark.parametrize(
-    ("immutable", "is_imported", "age_s", "expected_s"),
-    [(".", True, 50.0, 5), (".", False, None, 5), (".", False, 50.0, inf), (NO_TAG, True, None, inf)],
+    ("password", "pause_s", "resolver"),
+    [
+        pytest.param("same", 8, "stale", id="a retry"),
+        pytest.param("same", 7, "registry", id="so soon that it may be a replica"),
+        pytest.param("same", 360, "registry", id="too late for a retry"),
+        pytest.param("other", 8, "registry", id="another secret"),
+    ],
 )
-def test_the_age_of_an_import(
-    make: Make, immutable: str, is_imported: bool, age_s: float | None, expected_s: float
+def test_only_an_attempt_with_the_same_secret_after_the_pause_of_a_retry_is_resolved(
+    make_node: MakeNode, password: str, pause_s: float, resolver: str
 ) -> None:
-    """An immutable tag counts as imported if containerd marks it so, or if it has no confirmation."""
-    bench = make(immutable)
-    bench.store.inventory.put_image(Image(NAME, OLD.target, bench.clock.now - 5, is_imported=is_imported))
-    bench.rule.confirmations.record_confirmation(TAG, OLD.digest, age_s)
-    assert (bench.rule.import_age_s(TAG), bench.rule.import_age_s(UNHELD)) == (expected_s, inf)
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.result = CheckResult.LIMITS
+    node.failing_attempt(pod=Pod("same"))
+
+    node.pass_time(pause_s)
+
+    assert node.failing_attempt(pod=Pod(password)) == resolver
+
+
+@pytest.mark.parametrize(("entry", "second_resolver"), [(Entry.PLAIN, "registry"), (Entry.LAST, "stale")])
+def test_only_a_request_after_the_registry_shows_that_an_attempt_has_failed(
+    make_node: MakeNode, entry: Entry, second_resolver: str
+) -> None:
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.result = CheckResult.LIMITS
+    node.create_lease()
+    assert node.request_tag(entry=entry) == "registry"
+    node.pass_time()
+
+    node.create_lease()
+    assert node.request_tag(entry=entry) == second_resolver
+
+
+@pytest.mark.parametrize(
+    ("password", "address", "second_resolver"),
+    [
+        pytest.param("wrong", MIRROR_ADDRESS, "registry", id="a refused secret"),
+        pytest.param("", MIRROR_ADDRESS, "stale", id="no secret"),
+        pytest.param("wrong", "", "stale", id="the mirror cannot ask for the secret"),
+    ],
+)
+def test_the_retry_after_a_401_is_resolved_unless_the_secret_of_the_pod_was_refused(
+    make_node: MakeNode, password: str, address: str, second_resolver: str
+) -> None:
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.result = CheckResult.DENIES
+    assert node.failing_attempt(pod=Pod(password, address)) == "registry"
+
+    node.pass_time()
+
+    assert node.failing_attempt(pod=Pod(password, address)) == second_resolver
+
+
+@pytest.mark.parametrize(
+    ("refusal", "show_success"),
+    [
+        pytest.param(CheckResult.DENIES, lambda node: node.request_manifest(NEW_IMAGE), id="401, then a download"),
+        pytest.param(CheckResult.DENIES, lambda node: node.store_tag(OLD_IMAGE), id="401, then a stored image"),
+        pytest.param(CheckResult.DENIES, lambda _node: None, id="401, then no sign, as in a build"),
+        pytest.param(CheckResult.LACKS, lambda node: node.request_manifest(NEW_IMAGE), id="404, then a download"),
+        pytest.param(CheckResult.LACKS, lambda node: node.store_tag(OLD_IMAGE), id="404, then a stored image"),
+    ],
+)
+def test_a_stale_tag_stays_with_the_registry_if_the_second_secret_of_the_pod_works(
+    make_node: MakeNode, refusal: CheckResult, show_success: Callable[..., object]
+) -> None:
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.result = refusal
+
+    for _pod in range(3):
+        assert node.failing_attempt(pod=Pod("wrong")) == "registry"
+        node.pass_time(0.1)
+        node.begin_attempt()  # with the second secret
+        show_success(node)
+        node.pass_time()
+
+
+def test_a_stale_tag_stays_with_the_registry_while_the_earlier_attempt_runs(make_node: MakeNode) -> None:
+    """After the mirror's last entry, containerd asks the registry once more, and may succeed."""
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.result = CheckResult.DENIES
+    node.upstream.logins["right"] = CheckResult.WORKS
+    assert node.failing_attempt(is_lasting=True, pod=Pod("right")) == "registry"
+
+    node.pass_time()
+
+    assert node.failing_attempt(is_lasting=True, pod=Pod("right")) == "registry"
+
+
+def test_a_pod_with_a_wrong_secret_does_not_get_the_old_image_while_another_pod_downloads_the_new_one(
+    make_node: MakeNode,
+) -> None:
+    node = make_node(stale=ALL_TAGS)
+    node.upstream.result = CheckResult.DENIES
+    node.begin_slow_pull(TAG, NEW_IMAGE)
+
+    for _ in range(3):
+        assert node.failing_attempt(pod=Pod("wrong")) == "registry"
+        node.pass_time()

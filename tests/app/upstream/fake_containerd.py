@@ -1,0 +1,119 @@
+"""A containerd that makes the mirror's checks of a registry, and the errors that it reports for them.
+
+A *check* lets containerd ask the registry for an image, and reads the result from containerd's error. There are two
+ways. A *transfer* (containerd 2 only) asks one host of the hosts.toml for the real name, and then fails to unpack it.
+A *pull* asks all hosts for a random name in the same repository.
+"""
+
+import tomllib
+from enum import Enum
+from pathlib import Path
+
+from app.content.values import PullSecret, StoreUnavailable
+from app.hosts.check_file import CONTROL_REGISTRY, DEAD_END
+from app.hosts.files import HostsFiles
+from app.hosts.lookup import hosts_file, read_routes
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
+from app.hosts.routes import Routes
+from app.oci.key import Key, parse_image_name
+from app.upstream.check import RegistryChecker
+from app.upstream.error_texts import OWN_TIMEOUT
+from lab.fakes.upstream import MIRROR_ADDRESS
+from tests.app.hosts.certs_dir import write_hosts
+
+TAG = parse_image_name("a.test/team/app:v1")
+SECRET = PullSecret("id", "user", "swordfish")
+REGISTRY_API = "https://a.test/v2"
+CACHE_API = "http://cache/v2"
+_FAILED = "failed to resolve image"
+
+
+def _connection_refused(api: str) -> str:
+    return f'{_FAILED}: failed to do request: Head "{api}/app": dial tcp 10.0.0.1:80: connect: connection refused'
+
+
+class Reply(Enum):
+    """What has happened at a host, with containerd's error for it. Several errors quote the pod's password."""
+
+    DIGEST = "unable to initialize unpacker: no unpack platforms defined"  # even a successful check ends in an error
+    HTTP_401 = f"{_FAILED}: unexpected status: 401 {SECRET.password}"
+    HTTP_404 = f"{_FAILED}: x: not found"
+    HTTP_429 = f"{_FAILED}: unexpected status: 429 {SECRET.password}"
+    HTTP_502 = f"{_FAILED}: unexpected status: 502 {SECRET.password}"
+    TOKEN_SERVICE_502 = f"{_FAILED}: failed to authorize: unexpected status: 502 {SECRET.password}"
+    MALFORMED_HEADER = f"{_FAILED}: malformed MIME header line: {SECRET.password}"
+    NO_CONNECTION = _connection_refused(REGISTRY_API)
+    BROKEN_CONNECTION = f"{_FAILED}: EOF"
+    NO_HEADERS_IN_TIME = f"{_FAILED}: net/http: timeout awaiting response headers"
+    CHECK_TIMED_OUT = OWN_TIMEOUT
+    # These two errors are not the registry's. The dead end is the closed port with which a check's hosts.toml ends.
+    NO_CONNECTION_TO_MIRROR = _connection_refused(f"http://{MIRROR_ADDRESS}/v2")
+    NO_CONNECTION_TO_DEAD_END = _connection_refused(DEAD_END)
+
+
+class FakeContainerd:
+    """Responds as the test says, and records the checks. It also holds the `checker` under test."""
+
+    def __init__(
+        self,
+        certs_dir: Path,
+        hosts_toml: str = "[host]",
+        *,
+        major_version: int = 2,
+        mirror_address: str = MIRROR_ADDRESS,
+    ) -> None:
+        """`hosts_toml` is the operator's file for the registry of `TAG`, before `mirror add` has changed it."""
+        write_hosts(certs_dir, "a.test", hosts_toml)
+        mirrors = Mirrors((f"http://{mirror_address}",))
+        HostsFiles(certs_dir).add([Registry.parse("_default")], mirrors, with_checks=True)
+        self._major_version = major_version
+        #: What the mirror knows of containerd's files.
+        self.routes = Routes(str(certs_dir), read_routes(certs_dir), knows_headers=True)
+        self.checker = RegistryChecker(self, lambda: self.routes)
+
+        self.replies_for_tag = {REGISTRY_API: Reply.HTTP_502, CACHE_API: Reply.HTTP_502}
+        self.reply_for_random_name = Reply.HTTP_404
+        self.pulls_reach_mirror = True
+        self.has_cri = True
+
+        #: The host and the secret of each transfer of `TAG`.
+        self.transfers: list[tuple[str, PullSecret | None]] = []
+        self.pulls: list[tuple[Key, PullSecret | None]] = []
+
+    def try_resolve(self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
+        """Make a transfer, and return its error."""
+        if self._major_version < 2:
+            raise StoreUnavailable("UNIMPLEMENTED")
+        registry = name.partition("/")[0]
+        api = _first_host(registry, host_dir)
+
+        if name == TAG.image_name:
+            self.transfers.append((api, secret))
+            return self.replies_for_tag[api].value
+
+        assert secret is None, "a transfer of another name must not have the pod's secret"
+        if registry == CONTROL_REGISTRY:  # the host in this error shows the mirror whether containerd reads `host_dir`
+            return _connection_refused(api)
+        return self.reply_for_random_name.value
+
+    def try_pull(self, name: str, _timeout_s: float, secret: PullSecret | None) -> str:
+        """Make a pull, and return its error."""
+        if not self.has_cri:
+            raise StoreUnavailable("UNIMPLEMENTED")
+        key = parse_image_name(name)
+        self.pulls.append((key, secret))
+
+        # The pull's request comes to the mirror, which must tell it from that of a pod.
+        assert not self.checker.recognize_own_request(TAG, MIRROR_ADDRESS)
+        if self.pulls_reach_mirror:
+            assert self.checker.recognize_own_request(key, MIRROR_ADDRESS)
+        return self.reply_for_random_name.value
+
+
+def _first_host(registry: str, host_dir: str) -> str:
+    """Return the host that containerd asks first. Like the real one, it ignores a directory that does not exist."""
+    file = hosts_file(Path(host_dir), Registry(registry, None))
+    settings = tomllib.loads(file.read_text()) if host_dir and file.exists() else {}
+    server = settings.get("server", f"https://{registry}/v2")
+    return next(iter(settings.get("host", ())), server)

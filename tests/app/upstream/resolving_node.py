@@ -1,0 +1,157 @@
+"""A node with a real `TagRule`, on which the test plays containerd and the registry.
+
+In one *attempt* of a pull, containerd asks the mirror for the tag (`Entry.PLAIN`), then the registry, and after an
+error the mirror again (`Entry.LAST`). The mirror then *checks* the registry, and gets `upstream.result`. The steps
+return the tag's *resolver*: "registry" if the mirror declines, or else its reason: "outage", "immutable" or "stale".
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import Any
+
+import gevent
+
+from app.content.values import Image, PullSecret
+from app.oci.entry import Entry
+from app.oci.key import Key, parse_image_name
+from app.source import Client, HolderCounts, Kind, Query
+from app.upstream.rule import RESOLVER_BY_ACTION
+from lab.fakes.store import FakeStore
+from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_tag_rule
+from lab.images import TestImage, build_image
+
+NAME = "docker.io/library/nginx:main"
+TAG = parse_image_name(NAME)
+#: No node has this tag.
+UNHELD_TAG = parse_image_name("docker.io/library/nginx:new")
+#: The node has the old image under `TAG`.
+OLD_IMAGE = build_image([b"one"])
+NEW_IMAGE = build_image([b"two"])
+#: When the cluster resolves a tag, the registry has confirmed its digest so long ago.
+HOLDER_AGE_S = 50.0
+#: The kubelet's first pause between two attempts.
+RETRY_PAUSE_S = 10.0
+#: A pattern for `immutable` and `stale`.
+ALL_TAGS = "."
+
+
+@dataclass
+class Pod:
+    """Gives the mirror its pull secret on request. An empty password stands for a pod without a secret."""
+
+    password: str
+    #: The address at which containerd has reached the mirror.
+    mirror_address: str = MIRROR_ADDRESS
+    was_asked: bool = False
+
+    def ask_for_secret(self) -> PullSecret:
+        self.was_asked = True
+        return PullSecret(f"id of {self.password}", "user", self.password)
+
+
+class ResolvingNode:
+    """A node that has had `OLD_IMAGE` under `TAG` for long, with no confirmation by the registry."""
+
+    def __init__(
+        self, *, immutable: str = NO_TAG, stale: str = NO_TAG, is_air_gap: bool = False, **rule_options: Any
+    ) -> None:
+        self.upstream = FakeUpstream(is_air_gap=is_air_gap)
+        self.clock = self.upstream.clock
+        self.store = FakeStore()
+        self.store.put_image(NAME, OLD_IMAGE)
+        manifest = replace(self.store.contents[OLD_IMAGE.digest], committed_at=self.clock.now - 99)
+        self.store.inventory.put_blob(OLD_IMAGE.digest, manifest)
+
+        self.rule = make_tag_rule(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **rule_options)
+        self.pulls = self.rule.pulls
+        self._lease_numbers = count()
+        self._brief_leases: list[str] = []
+
+    def stop(self) -> None:
+        self.rule.watcher.stop()
+        self.upstream.stop()
+
+    def create_lease(self, *images: TestImage, is_lasting: bool = False) -> None:
+        """Create a pull's lease, which holds these manifests. Unless it is lasting, it ends in `pass_time`."""
+        lease = f"lease {next(self._lease_numbers)}"
+        self.store.pulls[lease] = self.clock.now, {image.digest for image in images}
+        if not is_lasting:
+            self._brief_leases.append(lease)
+
+    def end_all_leases(self) -> None:
+        self.store.pulls.clear()
+
+    def _add_to_latest_lease(self, image: TestImage) -> None:
+        _created_at, digests = list(self.store.pulls.values())[-1]
+        digests.add(image.digest)
+
+    def _record_request(self, query: Query) -> None:
+        self.pulls.record_request(query)
+        self.rule.record_request(query)
+
+    def request_tag(self, tag: Key = TAG, entry: Entry = Entry.LAST, pod: Pod | None = None) -> str:
+        """Send one request for the tag, and return its resolver."""
+        query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
+        self._record_request(query)
+
+        action, _cause = self.rule.choose(query, pod)
+        if action not in RESOLVER_BY_ACTION:
+            self.rule.record_decline(query)
+            return "registry"
+        self.rule.record_resolution(tag, action, OLD_IMAGE.digest, HOLDER_AGE_S, HolderCounts())
+        return RESOLVER_BY_ACTION[action]
+
+    def begin_attempt(self, tag: Key = TAG, *, is_lasting: bool = False) -> str:
+        """Create a lease, and request the tag before the registry. Return the resolver."""
+        self.create_lease(is_lasting=is_lasting)
+        return self.request_tag(tag, Entry.PLAIN)
+
+    def failing_attempt(self, tag: Key = TAG, *, is_lasting: bool = False, pod: Pod | None = None) -> str:
+        """Make an attempt that gets no digest from the registry, if it goes there. Return the resolver."""
+        resolver = self.begin_attempt(tag, is_lasting=is_lasting)
+        if resolver != "registry":
+            return resolver
+        return self.request_tag(tag, Entry.LAST, pod)
+
+    def begin_slow_pull(self, tag: Key, image: TestImage | None = None) -> None:
+        """Begin a lasting attempt in a second, and let it run for 10 s. With an image, it requests the manifest."""
+        self.clock.now += 1
+        self.begin_attempt(tag, is_lasting=True)
+        if image:
+            self._add_to_latest_lease(image)
+            self.request_manifest(image)
+        self.pass_time(10)
+
+    def request_manifest(self, image: TestImage) -> Query:
+        """Request the manifest by its digest. The latest lease then holds it, unless another one does."""
+        if not any(image.digest in digests for _created_at, digests in self.store.pulls.values()):
+            self._add_to_latest_lease(image)
+
+        key = replace(TAG, reference=image.digest)
+        query = Query(Kind.MANIFEST, key, download_start=0, client=Client(acts_like_containerd=True))
+        self._record_request(query)
+        self.pulls.poll_leases()
+        return query
+
+    def store_tag(self, image: TestImage, *, is_imported: bool = False) -> float | None:
+        """Let containerd store the image under `TAG`. Return the age of the tag's confirmation, if it has one."""
+        record = Image(NAME, image.target, self.clock.now, is_imported=is_imported)
+        self.pulls.record_image(TAG, record)
+        self.rule.record_image(TAG, record)
+        return self.rule.confirmations.age_s(TAG, record)
+
+    def pass_time(self, seconds: float = RETRY_PAUSE_S) -> None:
+        """End the attempts that are not lasting, advance the clock, and let the watcher make its checks."""
+        while self._brief_leases:
+            self.store.pulls.pop(self._brief_leases.pop(), None)
+        self.pulls.poll_leases()
+
+        self.clock.now += seconds
+        self.pulls.poll_leases()
+        self.rule.watcher.update()
+        gevent.idle()
+
+
+#: The type of the fixture `make_node`.
+MakeNode = Callable[..., ResolvingNode]
