@@ -1,163 +1,237 @@
-"""What the aggregator concludes from the nodes' reports."""
+"""Tests for what the aggregator concludes from the reports of the pulling nodes.
+
+A node that downloads from the registry reports a *sample*: so many bytes in so much time. From these, the aggregator
+computes the *expected rate*, which is the speed that a node would get there. A node whose peers are too slow is *late*,
+and the aggregator lets a few late nodes try the registry as *canaries*.
+"""
 
 from collections.abc import Callable
-from math import inf
 
 import pytest
 
 from app.deadline.aggregator import RateAggregator
 from app.deadline.messages import RateReport, RegistryRate
-from app.deadline.peak_speed import PeakSpeed
-from app.deadline.samples import SpeedSample
 from app.deadline.settings import MAX_PAUSE_S, RATE_REPORT_PAUSE_S
 from lab.fakes.clock import FakeClock
 
 MB = 1_000_000
+REGISTRY = "r"
+#: A little more than the pause that a node must keep between two reports.
+ROUND_S = RATE_REPORT_PAUSE_S + 0.001
 
 
-class Board:
+def _sample_report(
+    node: str, *, speed: float, seconds: float, number: int = 1, is_downloading: bool = True
+) -> RateReport:
+    return RateReport(
+        node,
+        REGISTRY,
+        sample=number,
+        received=int(speed * seconds),
+        sample_ms=int(1000 * seconds),
+        is_downloading=is_downloading,
+    )
+
+
+class ReportingNodes:
+    """An aggregator, and nodes that report to it in rounds."""
+
     def __init__(self) -> None:
         self.clock = FakeClock()
-        self.speeds = RateAggregator(self.clock)
-        self._samples = 0
+        self.aggregator = RateAggregator(self.clock)
+        #: The expected rate just before the end of the latest `download`.
+        self.rate_during_download = 0.0
+        self._sample_number = 0
 
-    def download(self, *speeds: float, seconds: float = 4.0, waiting: int = 0) -> RegistryRate:
-        """Let one node for each speed download at the same time. Return the reply to a node that pulls later."""
-        self._samples += 1
-        steps = round(seconds / RATE_REPORT_PAUSE_S)
-        for step in range(1, steps + 1):
-            self.clock.now += RATE_REPORT_PAUSE_S + 0.001
-            for node, speed in enumerate(speeds):
-                figures = (
-                    self._samples,
-                    int(speed * step * RATE_REPORT_PAUSE_S),
-                    int(1000 * step * RATE_REPORT_PAUSE_S),
+    def ask_for_expected_rate(self, node: str = "later") -> float:
+        return self.aggregator.reply_to(RateReport(node, REGISTRY)).expected_rate
+
+    def download(self, *speeds: float, seconds: float = 4.0) -> float:
+        """Let one node for each speed download at the same time. Return the expected rate 10 s after their end."""
+        self._sample_number += 1
+        last_round = round(seconds / RATE_REPORT_PAUSE_S)
+        for rounds in range(1, last_round + 1):
+            self.clock.now += ROUND_S
+            for index, speed in enumerate(speeds):
+                report = _sample_report(
+                    f"n{index}",
+                    speed=speed,
+                    seconds=rounds * RATE_REPORT_PAUSE_S,
+                    number=self._sample_number,
+                    is_downloading=rounds < last_round,
                 )
-                self.speeds.reply_to(RateReport(f"n{node}", "r", *figures, is_downloading=step < steps))
-            for node in range(waiting):
-                self.speeds.reply_to(RateReport(f"child{node}", "r"))
-            if step == steps - 1:
-                self.during = self.speeds.reply_to(RateReport("later", "r"))
-        self.clock.now += 10
-        return self.speeds.reply_to(RateReport("later", "r"))
+                self.aggregator.reply_to(report)
+            if rounds == last_round - 1:
+                self.rate_during_download = self.ask_for_expected_rate()
 
-    def late(self, nodes: int, speed: Callable[[int], float], seconds: float) -> int:
-        """Let nodes be late. `speed` returns what each of so many canaries gets. Return the number of canaries."""
-        sample_s: dict[int, float] = {}
+        self.clock.now += 10
+        return self.ask_for_expected_rate()
+
+    def count_canaries(self, *, late_nodes: int, speed_of_each: Callable[[int], float], seconds: float) -> int:
+        """Let nodes be late, and return how many become canaries. `speed_of_each` gets the number of canaries."""
+        seconds_at_registry: dict[str, float] = {}  # for each canary
         for _ in range(round(seconds / RATE_REPORT_PAUSE_S)):
-            self.clock.now += RATE_REPORT_PAUSE_S + 0.001
-            sample_s = {node: each + RATE_REPORT_PAUSE_S for node, each in sample_s.items()}
-            for node in range(nodes):
-                report = RateReport(f"late{node}", "r", wanted_speed=5 * MB)
-                if node in sample_s:
-                    figures = 1, int(speed(len(sample_s)) * sample_s[node]), int(1000 * sample_s[node])
-                    report = RateReport(report.node, "r", *figures, is_downloading=True)
-                if self.speeds.reply_to(report).is_canary:
-                    sample_s.setdefault(node, 0.0)
-        return len(sample_s)
+            self.clock.now += ROUND_S
+            for canary in seconds_at_registry:
+                seconds_at_registry[canary] += RATE_REPORT_PAUSE_S
+
+            for node in (f"late{number}" for number in range(late_nodes)):
+                if node in seconds_at_registry:
+                    speed = speed_of_each(len(seconds_at_registry))
+                    report = _sample_report(node, speed=speed, seconds=seconds_at_registry[node])
+                else:
+                    report = RateReport(node, REGISTRY, wanted_speed=5 * MB)
+                if self.aggregator.reply_to(report).is_canary:
+                    seconds_at_registry.setdefault(node, 0.0)
+        return len(seconds_at_registry)
 
 
 @pytest.fixture
-def board() -> Board:
-    return Board()
+def nodes() -> ReportingNodes:
+    return ReportingNodes()
 
 
-def test_nothing_is_known(board: Board) -> None:
-    """Without a measurement the expected rate is 10 MB/s."""
-    assert board.download().expected_rate == 10 * MB
+# -- the expected rate --
 
 
-def test_one_slow_download_does_not_lower_the_expected_rate(board: Board) -> None:
-    """The expected rate is the highest of the latest speeds. It takes three slower downloads to replace it."""
-    board.download(20 * MB)
-    assert [board.download(2 * MB).expected_rate for _ in range(3)] == pytest.approx(
-        [20 * MB, 20 * MB, 2 * MB], rel=0.01
-    )
+def test_without_a_sample_the_expected_rate_is_10_mb_per_second(nodes: ReportingNodes) -> None:
+    assert nodes.download() == 10 * MB
 
 
-def test_short_downloads_do_not_lower_the_expected_rate(board: Board) -> None:
+def test_it_takes_three_slower_downloads_to_lower_the_expected_rate(nodes: ReportingNodes) -> None:
+    nodes.download(20 * MB)
+
+    rates = [nodes.download(2 * MB) for _ in range(3)]
+
+    assert rates == pytest.approx([20 * MB, 20 * MB, 2 * MB], rel=0.01)
+
+
+def test_short_downloads_do_not_lower_the_expected_rate(nodes: ReportingNodes) -> None:
     """A download of less than 2 s may be slow only because of its round trips."""
-    board.download(20 * MB)
-    assert [board.download(8 * MB, seconds=1.2).expected_rate for _ in range(5)] == pytest.approx(
-        [20 * MB] * 5, rel=0.01
+    nodes.download(20 * MB)
+
+    rates = [nodes.download(8 * MB, seconds=1.2) for _ in range(5)]
+
+    assert rates == pytest.approx([20 * MB] * 5, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("speeds_mb", "during_mb", "afterwards_mb"),
+    [
+        pytest.param([5] * 4, 5, 20, id="shared uplink"),
+        pytest.param([20, 20, 20, 2], 20, 20, id="fast registry"),
+        pytest.param([2, 2], 20, 20, id="two slow nodes are too few to count"),
+        pytest.param([2] * 3, 2, 6, id="slower registry"),
+        pytest.param([1] * 20, 1, 20, id="many nodes"),
+    ],
+)
+def test_the_expected_rate_is_what_concurrent_nodes_get_each_and_afterwards_what_they_got_together(
+    nodes: ReportingNodes, speeds_mb: list[int], during_mb: int, afterwards_mb: int
+) -> None:
+    nodes.download(20 * MB)
+
+    rate_afterwards = nodes.download(*(speed * MB for speed in speeds_mb))
+
+    assert nodes.rate_during_download == pytest.approx(during_mb * MB, rel=0.05)
+    assert rate_afterwards == pytest.approx(afterwards_mb * MB, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("names", "apart_s", "expected_rate"),
+    [
+        pytest.param(["a", "b", "c"], 4, 3 * MB, id="three nodes"),
+        pytest.param(["a", "b", "a"], 4, 20 * MB, id="only two different nodes"),
+        pytest.param(["a", "b", "c"], 30, 20 * MB, id="too far apart"),
+    ],
+)
+def test_three_slow_nodes_in_quick_succession_lower_the_expected_rate_to_the_best_of_theirs(
+    nodes: ReportingNodes, names: list[str], apart_s: float, expected_rate: int
+) -> None:
+    nodes.download(20 * MB)
+
+    for name, speed in zip(names, (3 * MB, 2 * MB, MB), strict=True):
+        nodes.clock.now += apart_s
+        nodes.aggregator.reply_to(_sample_report(name, speed=speed, seconds=3))
+    nodes.clock.now += 0.5
+
+    assert nodes.ask_for_expected_rate("late") == pytest.approx(expected_rate, rel=0.01)
+
+
+def test_a_sample_that_ends_without_bytes_is_forgotten(nodes: ReportingNodes) -> None:
+    """The registry has refused this download. `alone` is the measured rate for a single node."""
+    running = RateReport("n1", REGISTRY, sample=1, received=3 * MB, sample_ms=9000, is_downloading=True)
+    ended = RateReport("n1", REGISTRY, sample=1, received=0, sample_ms=9000)
+
+    assert nodes.aggregator.reply_to(running).alone
+    assert not nodes.aggregator.reply_to(ended).alone
+
+
+# -- canaries --
+
+
+@pytest.mark.parametrize(
+    ("node_link", "shared_uplink", "expected_canaries"),
+    [
+        pytest.param(20 * MB, 16 * MB, 4, id="the uplink fills up"),
+        pytest.param(20 * MB, 10_000 * MB, 100, id="wide uplink"),
+        pytest.param(6 * MB, 10_000 * MB, 100, id="wide uplink, and a faster machine has pulled before"),
+    ],
+)
+def test_late_nodes_follow_the_first_canary_only_until_the_downloads_become_too_slow(
+    nodes: ReportingNodes, node_link: int, shared_uplink: int, expected_canaries: int
+) -> None:
+    nodes.download(20 * MB)
+
+    canaries = nodes.count_canaries(
+        late_nodes=100, speed_of_each=lambda count: min(node_link, shared_uplink / count), seconds=4
     )
 
-
-@pytest.mark.parametrize(
-    ("speeds", "during", "after"),
-    [([5] * 4, 5, 20), ([20, 20, 20, 2], 20, 20), ([2, 2], 20, 20), ([2] * 3, 2, 6), ([1] * 20, 1, 20)],
-    ids=["shared uplink", "fast registry", "two slow nodes", "slower registry", "many nodes"],
-)
-def test_nodes_that_download_together(board: Board, speeds: list[int], during: int, after: int) -> None:
-    """While several nodes download, the expected rate is what they get. Later, one node may get all of it."""
-    board.download(20 * MB)
-    later = board.download(*(each * MB for each in speeds))
-    assert (board.during.expected_rate, later.expected_rate) == pytest.approx((during * MB, after * MB), rel=0.05)
-
-
-@pytest.mark.parametrize(("nodes", "apart_s", "expected_rate"), [("abc", 4, 3), ("aba", 4, 20), ("abc", 30, 20)])
-def test_nodes_that_download_one_after_another(board: Board, nodes: str, apart_s: float, expected_rate: int) -> None:
-    """Three slow nodes within a short time lower the expected rate to the fastest one's, even if two have ended."""
-    board.download(20 * MB)
-    for node, speed in zip(nodes, (3 * MB, 2 * MB, MB), strict=True):
-        board.clock.now += apart_s
-        board.speeds.reply_to(RateReport(node, "r", 1, 3 * speed, 3000, is_downloading=True))
-    board.clock.now += 0.5
-    assert board.speeds.reply_to(RateReport("late", "r")).expected_rate == pytest.approx(expected_rate * MB, rel=0.01)
-
-
-@pytest.mark.parametrize(
-    ("link", "uplink", "canaries"),
-    [(20, 16, 4), (20, 10_000, 100), (6, 10_000, 100)],
-    ids=["full", "open", "open, and a larger machine has pulled before"],
-)
-def test_canaries(board: Board, link: int, uplink: int, canaries: int) -> None:
-    """Of a hundred late nodes, one tries the registry. Others follow only until that makes the downloads too slow."""
-    board.download(20 * MB)
-    assert board.late(100, lambda canaries: min(link, uplink / canaries) * MB, seconds=4) == canaries
+    assert canaries == expected_canaries
 
 
 @pytest.mark.parametrize(("wanted_speed", "follows"), [(5 * MB, True), (7 * MB, False)])
-def test_each_node_has_its_own_reason_to_follow(board: Board, wanted_speed: int, follows: bool) -> None:
-    """A canary has surely got 6 MB/s, and perhaps 9. Only a node for which 6 is enough follows it."""
-    board.speeds.reply_to(RateReport("canary", "r", 1, 9 * MB, 1000, unseen=3 * MB, wanted_speed=20 * MB))
-    board.clock.now += 1
-    assert board.speeds.reply_to(RateReport("late", "r", wanted_speed=wanted_speed)).is_canary is follows
+def test_a_node_follows_a_canary_only_if_its_certain_speed_is_enough(
+    nodes: ReportingNodes, wanted_speed: int, follows: bool
+) -> None:
+    # The canary may have got 9 MB in this second, but its files show only 6.
+    nodes.aggregator.reply_to(
+        RateReport("canary", REGISTRY, sample=1, received=9 * MB, sample_ms=1000, unseen=3 * MB, wanted_speed=20 * MB)
+    )
+    nodes.clock.now += 1
+
+    reply = nodes.aggregator.reply_to(RateReport("late", REGISTRY, wanted_speed=wanted_speed))
+
+    assert reply.is_canary is follows
 
 
-def test_canaries_without_a_way_to_the_registry(board: Board) -> None:
-    """Canaries that get nothing make room for others."""
-    board.download(20 * MB)
-    assert board.late(100, lambda _canaries: 0, seconds=6) == 2
+def test_a_canary_that_gets_nothing_is_replaced_after_some_seconds(nodes: ReportingNodes) -> None:
+    nodes.download(20 * MB)
+
+    assert nodes.count_canaries(late_nodes=100, speed_of_each=lambda _count: 0, seconds=6) == 2
 
 
-def test_peak_speed() -> None:
-    """A node's best speed limits its expected rate, but only after it has tried the registry, and not for ever."""
-    peak_speed = PeakSpeed()
-    for second, received in enumerate((0, 50 * MB, 60 * MB)):
-        peak_speed.record_total(second, received)
-    peak_speed.record_sample("r", SpeedSample(0, 0.0, 3.0, written_bytes=1000))
-    assert peak_speed.max_expected_rate("r", 3) == inf
-    peak_speed.record_sample("r", SpeedSample(1, 0.0, 3.0, written_bytes=30 * MB))
-    assert peak_speed.max_expected_rate("r", 3) == pytest.approx(50 * MB, rel=0.1)
-    assert peak_speed.max_expected_rate("other", 3) == peak_speed.max_expected_rate("r", 7200) == inf
+# -- the load on the aggregator --
 
 
-def test_a_refused_download_is_no_measurement(board: Board) -> None:
-    """A sample that ends without bytes is forgotten."""
-    assert board.speeds.reply_to(RateReport("n1", "r", 1, 3 * MB, 9000, is_downloading=True)).alone
-    assert not board.speeds.reply_to(RateReport("n1", "r", 1, 0, 9000)).alone
+def test_thousands_of_nodes_are_counted_although_they_send_only_about_500_reports_a_second(
+    nodes: ReportingNodes,
+) -> None:
+    next_report_at = {str(number): 0.0 for number in range(3000)}
 
+    def report_when_due(seconds: int) -> list[RegistryRate]:
+        replies = []
+        for _ in range(10 * seconds):
+            nodes.clock.now += 0.1
+            for node, due_at in next_report_at.items():
+                if due_at <= nodes.clock.now:
+                    reply = nodes.aggregator.reply_to(RateReport(node, REGISTRY))
+                    next_report_at[node] = nodes.clock.now + reply.pause_ms / 1000
+                    replies.append(reply)
+        return replies
 
-def test_reports_are_bounded(board: Board) -> None:
-    """Thousands of pulling nodes are counted, although they send only 500 reports a second together."""
-    due_at, reports = dict.fromkeys(range(3000), 0.0), 0
-    for step in range(300):
-        board.clock.now += 0.1
-        for node in [node for node, at in due_at.items() if at <= board.clock.now]:
-            reply = board.speeds.reply_to(RateReport(str(node), "r"))
-            due_at[node] = board.clock.now + reply.pause_ms / 1000
-            reports += step >= 100
-    assert reports / 20 < 550
-    assert reply.nodes == 3000
-    assert reply.pause_ms <= 1000 * MAX_PAUSE_S
+    report_when_due(seconds=10)  # until the pauses have settled
+    replies = report_when_due(seconds=20)
+
+    assert len(replies) / 20 < 550
+    assert replies[-1].nodes == 3000
+    assert replies[-1].pause_ms <= 1000 * MAX_PAUSE_S

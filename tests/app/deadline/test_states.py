@@ -1,4 +1,4 @@
-"""The states of the deadline."""
+"""Tests for the states of a pull's deadline. A pull whose deadline is `EXPIRED` leaves its peers for the registry."""
 
 from itertools import product
 
@@ -7,22 +7,22 @@ import pytest
 from app.deadline.states import Deadline, DeadlineEvent, DeadlineState
 
 
-def after(*events: DeadlineEvent) -> Deadline:
+def _state_after(*events: DeadlineEvent) -> DeadlineState:
     deadline = Deadline()
     for event in events:
         deadline.apply(event)
-    return deadline
+    return deadline.state
 
 
 @pytest.mark.parametrize("event", [DeadlineEvent.NOTHING_DELIVERED, DeadlineEvent.OTHER_CLIENT])
-def test_a_pull_that_would_fail_never_falls_back(event: DeadlineEvent) -> None:
-    """If the registry refuses a pull, or its client can't go there, no other events make the deadline expire."""
-    for before, *later in product(DeadlineEvent, repeat=3):
-        assert after(before, event, *later).state is not DeadlineState.EXPIRED
+def test_the_deadline_never_expires_for_a_pull_that_would_fail_at_the_registry(event: DeadlineEvent) -> None:
+    """Either the registry has refused the pull, or its client can't continue there."""
+    for earlier_event, *later_events in product(DeadlineEvent, repeat=3):
+        assert _state_after(earlier_event, event, *later_events) is not DeadlineState.EXPIRED
 
 
-def test_a_broken_connection_keeps_the_deadline() -> None:
-    """A pull that returns from the registry can fall back again."""
-    late = DeadlineEvent.FALLBACK_DUE
-    assert after(late, late, DeadlineEvent.CONNECTION_BROKE).state is DeadlineState.RUNNING
-    assert after(late, late, DeadlineEvent.CONNECTION_BROKE, late).state is DeadlineState.EXPIRED
+def test_a_pull_whose_connection_to_the_registry_broke_can_fall_back_again() -> None:
+    back_at_the_peers = [DeadlineEvent.FALLBACK_DUE, DeadlineEvent.FALLBACK_DUE, DeadlineEvent.CONNECTION_BROKE]
+
+    assert _state_after(*back_at_the_peers) is DeadlineState.RUNNING
+    assert _state_after(*back_at_the_peers, DeadlineEvent.FALLBACK_DUE) is DeadlineState.EXPIRED

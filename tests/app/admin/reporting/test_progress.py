@@ -7,12 +7,12 @@ from app.admin.documents import PullInfo, to_json
 from app.admin.reporting.progress import describe
 from app.pulls.record import FallbackReason, Origin
 from app.source import Kind
-from tests.app.pulls.scene import IMAGE, MB, PullScene, query
+from tests.app.pulls.pulling_node import IMAGE, MB, PullingNode, query
 
 FIRST, SECOND, THIRD = IMAGE.layers
 
 
-def described(scene: PullScene) -> PullInfo:
+def described(scene: PullingNode) -> PullInfo:
     return describe(
         (scene.pulls.running or scene.pulls.finished)[-1],
         "node-1",
@@ -24,16 +24,16 @@ def described(scene: PullScene) -> PullInfo:
 
 def test_running_pull() -> None:
     """A running pull has its speed and remaining time, and a layer that was there does not count as work."""
-    scene = PullScene()
+    scene = PullingNode()
     scene.store.put_blob(FIRST.content)
-    began_at, pull = scene.clock.now, scene.begin()
+    began_at, pull = scene.clock.now, scene.begin_pull()
     scene.request(SECOND)
     scene.request(THIRD)
     assert described(scene).remaining_s is None
     pull.parts[SECOND.digest].origin = Origin.PEERS
     pull.parts[SECOND.digest].senders["node-2"] = 0
     for offset in (1 * MB, 5 * MB):
-        scene.wait(1)
+        scene.pass_time(1)
         scene.pulls.counter.advance(pull, pull.parts[SECOND.digest], offset)
 
     document = described(scene)
@@ -55,14 +55,14 @@ def test_running_pull() -> None:
 
 def test_failed_pull() -> None:
     """A cancelled pull has failed, and so have its open layers. Its time ends with its last byte."""
-    scene = PullScene()
-    scene.begin()
+    scene = PullingNode()
+    scene.begin_pull()
     scene.request(FIRST)
-    scene.wait(0.8)
-    scene.grow(FIRST, MB)
-    scene.wait(0.2)
-    scene.cancel()
-    scene.wait(10)
+    scene.pass_time(0.8)
+    scene.set_progress(FIRST, MB)
+    scene.pass_time(0.2)
+    scene.discard_pulls()
+    scene.pass_time(10)
     document = described(scene)
     assert (document.state, document.seconds, document.remaining_s) == ("failed", 1, None)
     assert [part.state for part in document.parts[2:]] == ["failed"] * 3
@@ -70,20 +70,20 @@ def test_failed_pull() -> None:
 
 def test_a_pull_without_the_mirror_has_no_speed() -> None:
     """The mirror has seen only when the layers arrived, so it tells no speed."""
-    scene = PullScene()
+    scene = PullingNode()
     for blob in IMAGE.blobs.values():
-        scene.grow(blob, 0)
+        scene.set_progress(blob, 0)
         scene.commit(blob)
-    scene.name()
+    scene.store_image()
     assert (described(scene).from_registry > 30 * MB, described(scene).bytes_per_s) == (True, 0)
 
 
 @pytest.mark.parametrize("knows_size", [True, False])
 def test_a_range_beyond_the_end(knows_size: bool) -> None:
     """A client can't make a document invalid by the range that it requests, or count more bytes than a layer has."""
-    scene = PullScene()
+    scene = PullingNode()
     if knows_size:
-        scene.begin()
+        scene.begin_pull()
     for start in (0, 10**18 - 1):
         scene.record_request(query(Kind.BLOB, FIRST.digest, start))
     document = msgspec.json.decode(to_json(described(scene)), type=PullInfo)
@@ -93,8 +93,8 @@ def test_a_range_beyond_the_end(knows_size: bool) -> None:
 @pytest.mark.parametrize("why", FallbackReason)
 def test_reasons_and_short_digests(why: FallbackReason) -> None:
     """Each reason has a sentence. No layer's whole digest is told, since it would give access to the layer."""
-    scene = PullScene()
-    scene.begin().parts[FIRST.digest].fallback_reason = why
+    scene = PullingNode()
+    scene.begin_pull().parts[FIRST.digest].fallback_reason = why
     document = described(scene)
     assert (document.parts[2].fallback_reason, document.parts[2].digest) == (why, str(FIRST.digest)[:19])
     assert document.parts[2].fallback_text

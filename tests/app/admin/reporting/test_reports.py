@@ -16,12 +16,12 @@ from app.oci.platform import own_platform
 from app.source import Kind
 from lab.images import build_image, build_index
 from tests.app.admin.scene import NAME, Scene
-from tests.app.pulls.scene import IMAGE, REGISTRY, PullScene, query, wide_image
+from tests.app.pulls.pulling_node import IMAGE, REGISTRY, PullingNode, query, wide_image
 
 
 class Bench:
     def __init__(self, **options: str) -> None:
-        self.pulling = PullScene()
+        self.pulling = PullingNode()
         self.store, self.clock = self.pulling.store, self.pulling.clock
         self.scene = Scene(self.store, **options)
         self.clock.now = 10_000.0
@@ -29,7 +29,7 @@ class Bench:
         self.reports = Reports(self.scene.status, self.pulling.pulls, pull_histories, Routes, self.clock, self.clock)
 
     def pull(self) -> None:
-        self.pulling.begin()
+        self.pulling.begin_pull()
         for layer in IMAGE.layers:
             self.pulling.request(layer)
             self.pulling.commit(layer)
@@ -41,11 +41,11 @@ def test_an_idle_node_repeats_its_report() -> None:
     bench.scene.registries["quay.io"] = "down"
     bench.pull()
     assert [pull.state for pull in bench.reports.state_report(5, True).running] == ["unpacking"]
-    bench.pulling.name()
-    bench.pulling.wait(5)
+    bench.pulling.store_image()
+    bench.pulling.pass_time(5)
     report = bench.reports.state_report(5, True)
     assert (report.running, [pull.state for pull in report.finished], report.outages) == ([], ["done"], ["quay.io"])
-    bench.pulling.wait(7)
+    bench.pulling.pass_time(7)
     bench.reports.traffic.take_sample()
     assert bench.reports.state_report(5, True) == report
     assert bench.reports.state_report(0, True).finished == []
@@ -57,11 +57,11 @@ def test_the_time_includes_the_tag_and_the_unpacking() -> None:
     bench.pulling.record_request(query(Kind.MANIFEST, key.reference, None))
     bench.clock.now += 1
     bench.pull()
-    bench.pulling.wait(13)
+    bench.pulling.pass_time(13)
     assert bench.reports.state_report(5, True).running[0].state == "unpacking"
     for _name in range(2):
-        bench.pulling.name(IMAGE, key)
-        bench.pulling.wait(5)
+        bench.pulling.store_image(IMAGE, key)
+        bench.pulling.pass_time(5)
     (pull,) = bench.reports.state_report(5, True).finished
     assert (pull.resolving_s, pull.seconds, pull.unpacking_s, pull.took_s) == (1, 0, 13, 14)
 
@@ -128,7 +128,7 @@ def test_peers_learn_nothing_about_excluded_images() -> None:
         for report in (bench.reports.state_report, bench.reports.images_report):
             assert REGISTRY in repr(report(5, False))
             assert REGISTRY not in repr(report(5, True))
-        bench.pulling.wait(5)
+        bench.pulling.pass_time(5)
 
 
 @pytest.mark.parametrize(("tag", "is_named"), [("1-secret", False), ("1-public", True)])
@@ -136,9 +136,9 @@ def test_peers_learn_no_name_that_is_excluded_by_its_tag(tag: str, is_named: boo
     """A filter that matches only the tag keeps this name out of the reports to peers, but no other tag."""
     bench = Bench(registry_filter=":.*-secret$")
     bench.pull()
-    bench.pulling.name(IMAGE, Key(REGISTRY, "app", Tag(tag)))
+    bench.pulling.store_image(IMAGE, Key(REGISTRY, "app", Tag(tag)))
     bench.store.put_image(f"{REGISTRY}/app:{tag}", IMAGE)
-    bench.pulling.wait(5)
+    bench.pulling.pass_time(5)
 
     for report in (bench.reports.state_report, bench.reports.images_report):
         assert tag in repr(report(5, False))
@@ -150,7 +150,7 @@ def test_a_pull_that_is_known_only_by_its_repository() -> None:
     bench = Bench()
     bench.pulling.request(IMAGE.layers[0])
     bench.pulling.commit(IMAGE.layers[0])
-    bench.pulling.wait(600)
+    bench.pulling.pass_time(600)
 
     report = bench.reports.state_report(5, True)
 
@@ -162,10 +162,10 @@ def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
     """The largest pulls lose their parts, so that a peer accepts the report. In a large cluster, it is smaller."""
     bench = Bench()
     bench.pull()
-    bench.pulling.name()
-    bench.pulling.wait(3)
+    bench.pulling.store_image()
+    bench.pulling.pass_time(3)
     for number in range(5):
-        bench.pulling.begin(wide_image(number))
+        bench.pulling.begin_pull(wide_image(number))
     body = to_json(bench.reports.state_report(max_finished, True))
     report = read_document(body, StateReport)
     assert len(body) <= max_bytes
