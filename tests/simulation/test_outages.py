@@ -7,7 +7,9 @@ from dataclasses import replace
 import pytest
 
 from app.directory.announcer import SUPPRESS_HOLDERS
+from app.directory.versions import MAX_DELTA_KEYS
 from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.fleet import FleetScenario
 from lab.simulation.pulls.moved_tag import MovedTag
 from lab.simulation.pulls.scenario import (
     IMMUTABLE_TAGS,
@@ -360,6 +362,42 @@ def test_a_moved_tag_among_many_holders(simulator: Simulator) -> None:
 
     # These count the hosts that have got the new image at their first attempt, and those that have got the old one.
     assert (rollout.new, rollout.old) == (fleet.hosts, 0)
+
+
+def test_a_moved_tag_at_the_end_of_a_broadcast(simulator: Simulator) -> None:
+    """The key of a tag fills a broadcast of common keys, and that of its new digest goes into the next. Both are sent.
+
+    Otherwise the peers would not know that the only host with the new image has the tag.
+    """
+    *old_holders, new_holder = range(5)
+    # Before the tag's key, the new holder queues those of the base, and of the layers, config and manifest of "other".
+    base = [1000] * 25
+    other_layers = [1000] * (MAX_DELTA_KEYS - len(base) - 3)
+    scenario = FleetScenario(  # it has no anti-entropy, so the peers know only what is broadcast
+        hosts=[Host(unpacks_s=1)] * 5,  # so the tag is stored only when the blobs of "other" are there too
+        images=[
+            Image("old", layers=[1000], base=base, pushed_to="app"),
+            Image("new", layers=[], base=base, pushed_to="app", pushed_at_s=10),
+            Image("other", layers=other_layers),
+        ],
+        pulls=[
+            *(Pull(host, "old", by_tag=True) for host in old_holders),
+            *(Pull(host, "other") for host in old_holders),
+            Pull(new_holder, "new", at_s=11, by_tag=True),
+            Pull(new_holder, "other", at_s=11.3),
+            Pull(old_holders[0], "new", at_s=20, by_tag=True),
+        ],
+        registry_faults=[RegistryFault(status=503, at_s=19, for_s=FOREVER_S)],
+        synchronised_at_s=10,
+        has_tiny_samples=True,  # so four holders make a key too common for a broadcast
+        patience_s=100,
+    )
+
+    outcome = simulator.run(scenario)
+
+    assert not outcome.errors
+    pull_in_outage = outcome.pulls[-1]
+    assert pull_in_outage.attempts[-1].image == "new"
 
 
 @pytest.mark.parametrize("options", [{}, IMMUTABLE_TAGS], ids=["default", "immutable-tags"])
