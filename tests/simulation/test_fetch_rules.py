@@ -264,6 +264,21 @@ def test_the_near_holder_freezes(run: Run) -> None:
     assert client_pull.seconds < 2.5
 
 
+def test_the_only_holder_is_killed_in_another_zone(run: Run) -> None:
+    """A client stops naming a dead holder to the coordinator, which would assign it as the parent again and again."""
+    scenario = pull_from_holders(
+        holders=[host(sends=10 * MB, options={"zone": "a"})],
+        clients=[host(options={"zone": "b"})],
+        layers=[20 * MB],
+        faults=[Fault(Mishap.CRASH, at_s=_START_S + 1, for_s=60, host=0)],
+    )
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The holder dies after 1 s, and the registry needs 0.1 s for the rest. Measured: 2.3 s, and 6.6 s without the rule.
+    assert client_pull.seconds < 4
+
+
 # -- the wait for a parent --
 
 
@@ -284,8 +299,9 @@ def test_children_of_a_holder(run: Run) -> None:
 
     slowest_pull_s = max(run(fleet.scenario()).seconds)
 
-    # One copy takes 5.6 s, so the holder alone would need 84 s for the other 15 hosts. Measured: 12.0 s.
-    assert slowest_pull_s < 14.3
+    # One copy takes 5.6 s, so the holder alone would need 84 s for the other 15 hosts.
+    # Measured: 12.0 s, and 14.5 s without the rule.
+    assert slowest_pull_s < 13.3
 
 
 def test_one_upload_slot(run: Run) -> None:
@@ -413,8 +429,9 @@ def test_a_busy_holder_refuses(run: Run) -> None:
 
     slowest_pull_s = max(run(fleet.scenario()).seconds)
 
-    # One copy takes 5.6 s, so the holder alone would need 28 s for the other five hosts. Measured: 9.9 s.
-    assert slowest_pull_s < 15
+    # One copy takes 5.6 s, so the holder alone would need 28 s for the other five hosts. Measured: 9.9 s. It is 23.8 s
+    # if the hosts force the holder, and 12.7 s if the coordinator forces each parent that it assigns.
+    assert slowest_pull_s < 11.3
 
 
 def test_all_slots_wait_for_minutes(run: Run) -> None:
@@ -489,17 +506,24 @@ def test_a_small_pull(run: Run, layers: list[int]) -> None:
 
 def test_a_larger_pull_follows(run: Run) -> None:
     """A pull is not reordered if a larger one follows on the same host, since its layers would move behind that."""
+    holder, client = range(2)
     scenario = Scenario(
-        hosts=[host(order=_FIRST_LAYERS_LAST)],
-        images=[Image("a", layers=[6 * MB] * 12), Image("b", layers=[50 * MB] * 4)],
-        pulls=[Pull(host=0, image="a"), Pull(host=0, image="b", at_s=0.001)],
-        uplink=25 * MB,
+        hosts=[host(sends=25 * MB), host(order=_FIRST_LAYERS_LAST)],
+        # The index delays "small" by one request. So containerd queues the layers of "large" right behind its layers.
+        images=[Image("small", layers=[6 * MB] * 12, has_index=True), Image("large", layers=[50 * MB] * 4)],
+        pulls=[
+            Pull(holder, "small"),
+            Pull(holder, "large"),
+            Pull(client, "small", at_s=_START_S),
+            Pull(client, "large", at_s=_START_S + 0.005),
+        ],
+        uplink=_FAST,
     )
 
-    first_pull, _larger_pull = run(scenario).pulls
+    small_pull = pull_of(run(scenario), client, image="small")
 
-    # The first image alone takes 2.9 s, and both together take 10.9 s. Measured: 2.9 s.
-    assert first_pull.seconds < 5
+    # The small image alone takes 2.9 s, and both together take 10.9 s. Measured: 2.9 s, and 9.6 s without the rule.
+    assert small_pull.seconds < 5
 
 
 def test_an_earlier_pull(run: Run) -> None:
@@ -558,6 +582,17 @@ def test_two_holders(run: Run, near_mb_per_s: int, far_mb_per_s: int, max_s: flo
     client_pull = last_hosts_pull(run(scenario))
 
     assert client_pull.seconds < max_s
+
+
+def test_a_holder_is_not_judged_by_its_first_bytes(run: Run) -> None:
+    """When its speed is known, too little of a layer is left for stripes. So a much slower holder gets none."""
+    near, far = host_without_herd(sends=60 * MB), host_without_herd(sends=1 * MB, zone="b")
+    scenario = pull_from_holders(holders=[near, far], clients=[host_without_herd()], layers=[12 * MB])
+
+    client_pull = last_hosts_pull(run(scenario))
+
+    # The near holder needs 0.2 s, and the far one 2 s for a stripe. Measured: 0.21 s, and 2.2 s without the rule.
+    assert client_pull.seconds < 1
 
 
 def test_a_slow_client(run: Run) -> None:

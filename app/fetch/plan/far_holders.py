@@ -51,7 +51,7 @@ class FarHolders:
 
     def release_if_one_is_unresponsive(self) -> list[RemoteSource]:
         # Only a queued holder can be dropped. If a dead one stayed here, we would keep naming it to the coordinator,
-        # which would keep assigning it as the parent. Case: `test_the_only_holder_vanishes`.
+        # which would keep assigning it as the parent. Case: `test_the_only_holder_is_killed_in_another_zone`.
         if any(self._health.state(holder.name) is PeerState.UNRESPONSIVE for holder in self._held_back):
             return self._release_all()
         return []
