@@ -105,9 +105,9 @@ def test_the_root_skips_its_cell(run: Run) -> None:
     outcome = run(scenario)
 
     assert outcome.copies < 1.01
-    # The root's link needs 1.3 s for the whole image. Measured: 1.6 s.
+    # The root's link needs 1.3 s for the whole image. Measured: 1.6 s, and 3.1 s without the rule.
     slowest_pull_s = max(outcome.seconds)
-    assert slowest_pull_s < 4
+    assert slowest_pull_s < 2.3
 
 
 def test_the_root_of_cells_restarts(run: Run) -> None:

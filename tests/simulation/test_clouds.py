@@ -87,11 +87,14 @@ def test_a_gate_below_a_holder(run: Run) -> None:
     """A holder with a thin link sends the layer once, although two zones need it."""
     holder = Host(link=10 * MB, options={"zone": "a"})
     clients = [Host(link=25 * MB, options={"zone": zone}) for zone in ("b", "a", "b")]
-    scenario = rollout([holder, *clients], is_held=True, image=Image("app", layers=[120 * MB]))
+    # By then, the coordinator has forgotten the holder's own download, and so knows no speed of the holder.
+    start_s = 60
+    pulls = [Pull(0, "app"), *(Pull(host, "app", at_s=start_s + 0.2 * host) for host in (1, 2, 3))]
+    scenario = Scenario([holder, *clients], [Image("app", layers=[120 * MB])], pulls, uplink=1000 * MB)
 
     _holder_pull, *client_pulls = run(scenario).pulls
 
-    # The holder needs 12 s for one copy, and would need 24 s for two. Measured: 13.0 s.
+    # The holder needs 12 s for one copy, and 24 s for two. Measured: 13.1 s, and 23.9 s without either rule.
     assert max(pull.seconds for pull in client_pulls) < 15
     assert sum(pull.registry_bytes for pull in client_pulls) < _NO_LAYER
 
