@@ -1,4 +1,8 @@
-"""Helpers for tests with real engines on loopback: fast settings, free addresses, and waiting with a deadline."""
+"""Runs real gossip engines in the process of a test, each on a loopback address of its own.
+
+An *engine* is an implementation of `gossip.membership.Membership`. All engines listen on the same `PORT`, as in a real
+cluster. Linux accepts any address in 127.0.0.0/8 as its own, so `fresh_host` can give each of them another one.
+"""
 
 import os
 import time
@@ -22,7 +26,9 @@ from gossip.wire.security import PLAIN
 from gossip.wire.stream import StreamDecoder
 
 PORT = 7946
+#: Only ends a test that hangs, so it leaves much room for a busy machine.
 TIMEOUT_S = 90.0
+#: To show that something does not happen, a test waits this long. It is several gossip rounds of `FAST`.
 SETTLE_S = 0.3
 
 #: All intervals are a fifth of the defaults.
@@ -36,34 +42,39 @@ FAST = replace(
     reconnect_s=(0.2, 1.0),
 )
 
-_FIRST_BLOCK, _BLOCKS = 64, 7936
-_numbers = count(1)
+# Tests run in several processes at once, and must not meet at an address. So the addresses from 127.2.0.0 up to
+# 127.250.0.0 are split into blocks, and each process reserves one block when it imports this module.
+_FIRST_ADDRESS = IPv4Address("127.2.0.0")
+_ADDRESSES_PER_BLOCK = 2048
+_BLOCK_COUNT = 7936
 
 
-def _reserved_block() -> int:
-    """Return the number of a block that no other process has. It is reserved until this process ends."""
-    number = os.getpid()
+def _reserve_block() -> IPv4Address:
+    """Return the first address of a block that no other process has. It is reserved until this process ends."""
+    block = os.getpid()
     while True:
-        number = (number + 1) % _BLOCKS
-        with socket.socket(socket.AF_UNIX) as holder, suppress(OSError):
-            holder.bind(f"\0rykte-tests-{number}")  # an abstract address, which needs no file
-            holder.detach()
-            return number
+        block = (block + 1) % _BLOCK_COUNT
+        # Only one process can bind a socket to a name. This is an abstract name, which needs no file.
+        with socket.socket(socket.AF_UNIX) as lock, suppress(OSError):
+            lock.bind(f"\0rykte-tests-{block}")
+            lock.detach()  # keeps the socket open, and so the name bound, after the `with`
+            return _FIRST_ADDRESS + block * _ADDRESSES_PER_BLOCK
 
 
-_block = _reserved_block()
+_own_block = _reserve_block()
+_offsets_in_block = count(1)
 
 
 def fresh_host() -> str:
-    """Return a loopback address that no other test uses, not even in another process.
-
-    127.2.0.0 up to 127.250.0.0 are split into blocks of 2,048 addresses, and each process has a block.
-    """
-    return str(IPv4Address("127.0.0.0") + ((_FIRST_BLOCK + _block) << 11) + next(_numbers))
+    """Return a loopback address that no other test uses, not even in another process."""
+    return str(_own_block + next(_offsets_in_block))
 
 
 def wait(condition: Callable[[], bool]) -> None:
-    """Wait until `condition` holds. Raises `AssertionError` after `TIMEOUT_S`."""
+    """Wait until `condition` holds. Raises `AssertionError` after `TIMEOUT_S`.
+
+    Tests should prefer `lab.waiting`, whose error says what they have waited for.
+    """
     give_up_at = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < give_up_at, f"not within {TIMEOUT_S:g} s"
@@ -71,7 +82,7 @@ def wait(condition: Callable[[], bool]) -> None:
 
 
 class Notices:
-    """Records the log lines of an engine."""
+    """Records the log lines of an engine. Pass it as the engine's `notify`."""
 
     def __init__(self) -> None:
         self.kept: list[Notice] = []
@@ -80,6 +91,7 @@ class Notices:
         self.kept.append(notice)
 
     def events(self) -> list[str]:
+        """Return the text of each line, without its fields."""
         return [notice.event for notice in self.kept]
 
 
@@ -91,22 +103,24 @@ def make_engine(
     keyring: Keyring | None = None,
     notify: Callable[[Notice], None] | None = None,
 ) -> SwimEngine:
-    """Return an embedded engine that has not been started."""
+    """Return the built-in engine `swim`, which has not been started."""
     local = LocalNode(name, host, PORT, dict(tags or {}))
     return SwimEngine(settings, local, rng=Random(name), notify=notify or Notices(), keyring=lambda: keyring)
 
 
 class Harness:
-    """Creates nodes for `MembershipSuite`, and stops them after the test."""
+    """Creates the nodes for the tests in `tests/contracts/membership.py`, and stops them afterwards."""
 
-    def __init__(self, make: Callable[[str, str, Mapping[str, str]], Membership], settle_s: float = SETTLE_S) -> None:
-        """`make(name, host, tags)` returns a node that has not been started."""
-        self._make = make
+    def __init__(
+        self, make_node: Callable[[str, str, Mapping[str, str]], Membership], settle_s: float = SETTLE_S
+    ) -> None:
+        """`make_node(name, host, tags)` returns a node that has not been started."""
+        self._make_node = make_node
         self._settle_s = settle_s
         self._nodes: list[Membership] = []
 
     def node(self, name: str, tags: Mapping[str, str] | None = None, *, host: str = "") -> Membership:
-        node = self._make(name, host or fresh_host(), dict(tags or {}))
+        node = self._make_node(name, host or fresh_host(), dict(tags or {}))
         self._nodes.append(node)
         return node
 
@@ -121,15 +135,16 @@ class Harness:
             node.stop()
 
 
-def connect(node: SwimEngine) -> socket.socket:
-    """Open a stream to a running node."""
+def open_stream_to(node: SwimEngine) -> socket.socket:
+    """Open a TCP connection to the gossip port of a running node."""
     return socket.create_connection((node.local().host, PORT), timeout=10)
 
 
-def answer(stream: socket.socket) -> object:
+def read_reply(stream: socket.socket) -> object:
     """Return the reply on a stream, or None if the stream ends without one."""
     decoder = StreamDecoder(security=PLAIN)
     while data := stream.recv(65536):
-        if (message := decoder.feed(data)) is not None:
+        message = decoder.feed(data)
+        if message is not None:
             return message
     return None

@@ -1,4 +1,8 @@
-"""Runs Rykte processes on loopback with layout stores, for tests, the demonstration and the benchmarks."""
+"""Runs real `rykte serve` processes on loopback addresses, for tests, the demonstration and the benchmarks.
+
+Such a node needs no containerd, because it serves the images in a directory, an OCI *layout*. It has two processes:
+gunicorn's *master*, and the *worker* that does the work. A node joins the cluster through a running one, its *seed*.
+"""
 
 import os
 import signal
@@ -16,6 +20,13 @@ import requests
 from app.access.access import bearer_header
 from app.access.key_file import read_http_keys
 from app.net.address import host_port
+
+_DEFAULT_GOSSIP_PORT = 7946
+_DEFAULT_REGISTRY_PORT = 7950
+#: Nodes that share a host look for free ports this far apart, so that they don't choose the same ones.
+_PORTS_PER_NODE = 10
+_MAX_PORTS_TRIED = 200
+_STOP_TIMEOUT_S = 15
 
 
 class NodeFailed(Exception):
@@ -46,19 +57,23 @@ class LoopbackNode:
         It uses the default ports, or the next free ones. If several nodes share a `host`, each number has ten ports of
         its own.
         """
-        first = 10 * number if host else 0
+        port_offset = _PORTS_PER_NODE * number if host else 0
         host = host or f"127.0.0.{number}"
-        gossip = free_port(host, first + 7946)
-        registry = free_port(host, max(gossip + 1, first + 7950))
-        metrics = free_port(host, registry + 1)
-        return cls(f"node-{number}", host, registry, metrics, gossip, root / f"node-{number}", root / f"{number}.log")
+        gossip_port = free_port(host, _DEFAULT_GOSSIP_PORT + port_offset)
+        registry_port = free_port(host, max(gossip_port + 1, _DEFAULT_REGISTRY_PORT + port_offset))
+        metrics_port = free_port(host, registry_port + 1)
+
+        name = f"node-{number}"
+        return cls(name, host, registry_port, metrics_port, gossip_port, layout=root / name, log=root / f"{number}.log")
 
     @property
     def registry(self) -> str:
+        """The URL from which clients pull."""
         return f"http://{host_port(self.host, self.registry_port)}"
 
     @property
     def metrics(self) -> str:
+        """The URL of the metrics, the health checks and the admin API."""
         return f"http://{host_port(self.host, self.metrics_port)}"
 
     @property
@@ -68,20 +83,24 @@ class LoopbackNode:
 
     def command(self, seed: "LoopbackNode | None") -> list[str]:
         """Return the command line. `seed` is the node to join, or None for a single node."""
-        join = ["--bootstrap", "none"]
-        if seed is not None:
-            join = ["--bootstrap", "static", "--bootstrap-peers", host_port(seed.host, seed.gossip_port)]
-        return [
-            *(sys.executable, "-m", "app", "serve", "--node-name", self.name, "--advertise-addr", self.host),
-            *("--registry-addr", host_port(self.host, self.registry_port)),
-            *("--metrics-addr", host_port(self.host, self.metrics_port)),
-            *("--gossip-addr", host_port(self.host, self.gossip_port)),
-            *([] if "--store" in self.options else ["--store", "layout", "--layout-path", str(self.layout)]),
-            *("--immutable-tags", "."),  # resolve all tags without their registries, which don't exist
-            *(["--open"] if self.key_file is None else ["--key-file", str(self.key_file)]),
-            *join,
-            *self.options,
-        ]
+        command = [sys.executable, "-m", "app", "serve", "--node-name", self.name, "--advertise-addr", self.host]
+        command += ["--registry-addr", host_port(self.host, self.registry_port)]
+        command += ["--metrics-addr", host_port(self.host, self.metrics_port)]
+        command += ["--gossip-addr", host_port(self.host, self.gossip_port)]
+        if "--store" not in self.options:
+            command += ["--store", "layout", "--layout-path", str(self.layout)]
+        command += ["--immutable-tags", "."]  # resolve all tags without their registries, which don't exist
+
+        if self.key_file is None:
+            command += ["--open"]
+        else:
+            command += ["--key-file", str(self.key_file)]
+
+        if seed is None:
+            command += ["--bootstrap", "none"]
+        else:
+            command += ["--bootstrap", "static", "--bootstrap-peers", host_port(seed.host, seed.gossip_port)]
+        return [*command, *self.options]
 
     def start(self, seed: "LoopbackNode | None" = None) -> None:
         """Start the process, without waiting for it."""
@@ -106,13 +125,13 @@ class LoopbackNode:
 
     def nodes_alive(self) -> set[str]:
         """Return the names of the members that this node sees alive, including itself."""
-        answer = requests.get(f"{self.metrics}/api/v1/members", timeout=10).json()
-        return {member["node"] for member in answer["members"] if member["state"] == "alive"}
+        response = requests.get(f"{self.metrics}/api/v1/members", timeout=10).json()
+        return {member["node"] for member in response["members"] if member["state"] == "alive"}
 
     def knows_holders(self, name: str) -> bool:
         """Return whether this node's directory names a holder of the image."""
-        answer = requests.get(f"{self.metrics}/api/v1/explain", params={"image": name}, timeout=10)
-        return answer.status_code == 200 and bool(answer.json()["holders"])
+        response = requests.get(f"{self.metrics}/api/v1/explain", params={"image": name}, timeout=10)
+        return response.status_code == 200 and bool(response.json()["holders"])
 
     def sample(self, metric: str) -> float:
         """Return the sum of the samples whose line starts with `metric` (a name, or a name and its first labels)."""
@@ -129,12 +148,12 @@ class LoopbackNode:
         self.process = None
 
     def stop(self) -> None:
-        """Stop the process and wait for it. Kill it if it does not end within 15 s."""
+        """Stop the process and wait for it. Kill it if it does not end in time."""
         if self.process is None:
             return
         self.process.terminate()
         try:
-            self.process.wait(timeout=15)
+            self.process.wait(timeout=_STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
@@ -144,7 +163,8 @@ class LoopbackNode:
 def free_port(host: str, wanted: int) -> int:
     """Return the first port from `wanted` on that is free for TCP and UDP on `host`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    for port in range(wanted, wanted + 200):
+    candidates = range(wanted, wanted + _MAX_PORTS_TRIED)
+    for port in candidates:
         with socket.socket(family) as tcp, socket.socket(family, socket.SOCK_DGRAM) as udp:
             tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
@@ -153,14 +173,14 @@ def free_port(host: str, wanted: int) -> int:
             except OSError:
                 continue
             return port
-    raise NodeFailed(f"no free port from {wanted} to {wanted + 199} on {host}: end what listens there")
+    raise NodeFailed(f"no free port from {wanted} to {candidates[-1]} on {host}: end what listens there")
 
 
 def wait_for(what: str, condition: Callable[[], bool], timeout_s: float = 60.0) -> float:
     """Wait until the condition holds. Return the seconds that this took. Raises `NodeFailed` after `timeout_s`."""
-    begun = time.monotonic()
+    started_at = time.monotonic()
     while not condition():
-        if time.monotonic() - begun > timeout_s:
+        if time.monotonic() - started_at > timeout_s:
             raise NodeFailed(f"not within {timeout_s:.0f} s: {what}")
         time.sleep(0.02)
-    return time.monotonic() - begun
+    return time.monotonic() - started_at

@@ -1,6 +1,7 @@
-"""A stock `serf agent` on a loopback address, controlled by tests.
+"""Runs HashiCorp's `serf agent` on a loopback address, to test that our nodes work together with it.
 
-It is from Debian's package `serf`, or the binary that `RYKTE_TEST_SERF` names.
+A test controls the agent with `serf` commands, which reach it through its RPC port. The program is from Debian's
+package `serf`, or the binary that `RYKTE_TEST_SERF` names.
 """
 
 import json
@@ -78,14 +79,20 @@ class SerfAgent(MemberlistLog):
         self.host = host
         self.port = port
         self.rpc_port = rpc_port
-        self._access = [f"-rpc-addr={host}:{rpc_port}", *([f"-rpc-auth={token}"] if token else [])]
         self._tags = dict(tags or {})
-        self._encryption = [f"-encrypt={key}"] if key else []
+        self._encryption_options = [f"-encrypt={key}"] if key else []
         self._folder = tempfile.TemporaryDirectory(prefix="serf-agent-")
-        handler = f"-event-handler=user=cat >> {self._path('event-')}$SERF_USER_EVENT"
-        self._watching = ["-log-level=debug", handler] if watched else []
-        self._path("agent.json").write_text(json.dumps({"rpc_auth": token} if token else {}))
         self._process: subprocess.Popen[bytes] | None = None
+
+        # The agent reads its token from a file, and the commands get it as an option.
+        self._path("agent.json").write_text(json.dumps({"rpc_auth": token} if token else {}))
+        self._rpc_options = [f"-rpc-addr={host}:{rpc_port}"]
+        if token:
+            self._rpc_options.append(f"-rpc-auth={token}")
+
+        # For each user event, the agent runs a shell command that appends the payload to the file `event-NAME`.
+        record_payloads = f"-event-handler=user=cat >> {self._path('event-')}$SERF_USER_EVENT"
+        self._watch_options = ["-log-level=debug", record_payloads] if watched else []
 
     def __enter__(self) -> Self:
         try:
@@ -123,14 +130,15 @@ class SerfAgent(MemberlistLog):
             f"-bind={self.host}:{self.port}",
             f"-rpc-addr={self.host}:{self.rpc_port}",
             f"-config-file={self._path('agent.json')}",
-            *self._watching,
+            *self._watch_options,
             *tags,
-            *self._encryption,
+            *self._encryption_options,
         ]
         with self._path("log").open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
+
         give_up_at = time.monotonic() + _START_TIMEOUT_S
-        while self._run("members").returncode != 0:
+        while self._run_command("members").returncode != 0:
             if self._process.poll() is not None:
                 raise AgentFailed(f"the agent has ended:\n{self.log()}")
             if time.monotonic() > give_up_at:
@@ -146,13 +154,13 @@ class SerfAgent(MemberlistLog):
 
     def refuses(self, command: str, *arguments: str) -> bool:
         """Return whether a `serf` command fails."""
-        return self._run(command, *arguments).returncode != 0
+        return self._run_command(command, *arguments).returncode != 0
 
     def ask(self, command: str, *arguments: str) -> str:
         """Run a `serf` command and return its output. Fails the test if the command fails."""
-        done = self._run(command, *arguments)
-        assert done.returncode == 0, f"serf {command}: {done.stdout}{done.stderr}\n{self.log()}"
-        return done.stdout
+        result = self._run_command(command, *arguments)
+        assert result.returncode == 0, f"serf {command}: {result.stdout}{result.stderr}\n{self.log()}"
+        return result.stdout
 
     def members(self) -> dict[str, tuple[str, dict[str, str]]]:
         """Return the status and tags of each member by name, as the agent sees them."""
@@ -165,8 +173,8 @@ class SerfAgent(MemberlistLog):
 
     def keys(self, argument: str) -> str:
         """Return the output of `serf keys`. The command fails if a member does not respond."""
-        done = self._run("keys", argument)
-        return done.stdout + done.stderr
+        result = self._run_command("keys", argument)
+        return result.stdout + result.stderr
 
     def payloads(self, event: str) -> str:
         """Return the payloads of all user events with this name. The agent adds a newline to each."""
@@ -179,9 +187,9 @@ class SerfAgent(MemberlistLog):
     def _path(self, name: str) -> Path:
         return Path(self._folder.name) / name
 
-    def _run(self, command: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def _run_command(self, command: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(
-            [self._binary, command, *self._access, *arguments],
+            [self._binary, command, *self._rpc_options, *arguments],
             capture_output=True,
             text=True,
             timeout=_COMMAND_TIMEOUT_S,

@@ -1,8 +1,12 @@
-"""Runs a Python module, such as `app` or `gunicorn`, whose workers show a fault when they get a certain signal.
+"""Runs a Python module, such as `app` or `gunicorn`, whose workers crash or hang when a test tells them to.
 
     python -m lab.loopback.sick app serve ...
 
-The handlers are set at the worker's fork, so the product needs no hook. They run in the main thread, like the hub.
+Each fault is a function below, and has a signal of its own: `os.kill(worker_pid, signal_for(crash))`. A *stall* blocks
+the worker for a moment, and a *freeze* for so long that the watchdog has to end it.
+
+The signal handlers are set when a worker is forked, so the product needs no hook. They run in the main thread, and so
+block gevent's event loop.
 """
 
 import ctypes
@@ -14,16 +18,27 @@ import time
 from collections.abc import Callable
 from time import sleep as blocking_sleep  # imported before gevent patches it
 
-#: Stands for a credential.
+#: Stands for a credential, which must not appear when the worker logs its greenlets.
 SECRET = "not-for-the-log"
 WAITING_GREENLETS = 300
-#: Long enough to be logged, and short enough to be no case for the watchdog.
+#: Long enough to be logged, but too short for the watchdog to end the worker.
 _STALL_S = 2
 _FREEZE_S = 90
 
 
+def _spin(duration_s: float) -> None:
+    ends_at = time.monotonic() + duration_s
+    while time.monotonic() < ends_at:
+        pass
+
+
+def _sleep_with_gil(duration_s: int) -> None:
+    """Call C's `sleep` without releasing the GIL, so that no other thread can run either."""
+    ctypes.PyDLL(None).sleep(duration_s)
+
+
 def crash() -> None:
-    ctypes.string_at(0)
+    ctypes.string_at(0)  # reading the address 0 is a segmentation fault
 
 
 def abort() -> None:
@@ -39,7 +54,7 @@ def stall_in_loop() -> None:
 
 
 def stall_with_gil() -> None:
-    ctypes.PyDLL(None).sleep(_STALL_S)
+    _sleep_with_gil(_STALL_S)
 
 
 def freeze_in_sleep() -> None:
@@ -50,19 +65,13 @@ def freeze_in_loop() -> None:
     _spin(_FREEZE_S)
 
 
-def _spin(duration_s: float) -> None:
-    end = time.monotonic() + duration_s
-    while time.monotonic() < end:
-        pass
-
-
 def freeze_with_gil() -> None:
-    ctypes.PyDLL(None).sleep(_FREEZE_S)
+    _sleep_with_gil(_FREEZE_S)
 
 
 def spawn_greenlets() -> None:
-    """Start greenlets that have the secret as an argument and as a greenlet's local, and then say so."""
-    import gevent.local
+    """Prepare a fault: start greenlets that hold `SECRET`. Write a line to stderr when they are all waiting."""
+    import gevent.local  # not at the top, so that the module that we run decides when gevent is loaded
 
     def wait_with_secret(secret: str) -> None:
         local = gevent.local.local()
@@ -88,6 +97,7 @@ _FAULTS = (
 
 
 def signal_for(fault: Callable[[], None]) -> int:
+    """Return the signal that makes a worker call this function. It is a real-time signal, which nothing else uses."""
     return signal.SIGRTMAX - _FAULTS.index(fault)
 
 

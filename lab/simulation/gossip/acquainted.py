@@ -11,38 +11,51 @@ from gossip.wire.messages import Alive
 from gossip.wire.serf import encode_tags
 from lab.simulation.gossip.simulate import SimulatedMembership
 
-_EVERYTHING = 1 << 30
+_UNLIMITED = 1 << 30
 
 
 def acquaint(nodes: Sequence[SimulatedMembership]) -> None:
     """Make all these started nodes see each other as alive.
 
-    Values that never change, such as names, addresses and tags, are the same Python objects on all nodes. Otherwise a
-    cluster of thousands would need too much memory and time.
+    The protocol has no such shortcut, so this function changes the private state of each node's core, `Swim`.
     """
-    claims = [_claim(node) for node in nodes]
-    pattern = nodes[0].swim
+    claims = [_alive_claim_of(node) for node in nodes]
+    first_core = nodes[0].swim
 
-    def hear(swim: Swim, now: float) -> None:
-        swim._view.is_announcing = True
+    def learn_all_members(core: Swim, now: float) -> None:
+        # A node normally starts to gossip about itself after its first join.
+        core._view.is_announcing = True
         for claim in claims:
-            swim._view.handle_alive(claim, now)
-        # everybody knows the members already, so nobody should gossip about them
-        swim._view._dissemination._membership.take(_EVERYTHING, 0, 0, _EVERYTHING)
-        _share(swim, pattern)
+            core._view.handle_alive(claim, now)
+
+        _discard_queued_news(core)
+        _share_equal_values(core, first_core)
 
     for node in nodes:
-        node._input(hear)
+        node.call_core(learn_all_members)
 
 
-def _share(swim: Swim, pattern: Swim) -> None:
-    """Replace values by the equal objects of the node `pattern`. This halves the memory of a node's member table."""
-    for record in swim._table:
-        twin = pattern._table.get(record.name)
-        if twin is not None and record.reported == twin.reported:
-            record.address, record.liveness, record.reported = twin.address, twin.liveness, twin.reported
-
-
-def _claim(node: SimulatedMembership) -> Alive:
+def _alive_claim_of(node: SimulatedMembership) -> Alive:
     local = node.local()
-    return Alive(1, local.name, host_bytes(local.host), local.port, encode_tags(local.tags))
+    return Alive(
+        incarnation=1, node=local.name, addr=host_bytes(local.host), port=local.port, meta=encode_tags(local.tags)
+    )
+
+
+def _discard_queued_news(core: Swim) -> None:
+    """Keep the node from gossiping about its new members, since everybody knows them already."""
+    queue = core._view._dissemination._membership
+    queue.take(budget_bytes=_UNLIMITED, overhead_bytes=0, transmit_limit=0, maximum=_UNLIMITED)
+
+
+def _share_equal_values(core: Swim, original: Swim) -> None:
+    """Replace immutable values in a member table by the equal objects of `original`.
+
+    This halves the memory of the table. Without it, a cluster of thousands would need too much.
+    """
+    for record in core._table:
+        same_member = original._table.get(record.name)
+        if same_member is not None and record.reported == same_member.reported:
+            record.address = same_member.address
+            record.liveness = same_member.liveness
+            record.reported = same_member.reported

@@ -1,4 +1,18 @@
-"""Many directories with a network in memory and a virtual clock. The same seed gives the same run."""
+"""Simulates the directories of a cluster without the gossip protocol. The same seed gives the same run.
+
+A node's *directory* has a copy of every other node's Bloom filter, and so tells who has some content. A node adds the
+*key* of new content to its own filter, and broadcasts that change as a *delta*. A node that has missed deltas asks a
+peer for them in a request. Here, a broadcast reaches each node after a random delay, unless it is lost:
+
+    cluster = DirectoryCluster(seed=1, loss=0.05)
+    cluster.add_node("a")
+    cluster.add_node("b")
+    cluster.add_key("a", 42)  # a key is given by its hash, the *fingerprint*; any number will do
+    cluster.run(60.0)
+    assert cluster.find_wrong_copies() == []
+
+`directory_on_swim.py` is the slower simulation that also runs the real gossip protocol.
+"""
 
 import heapq
 import random
@@ -12,6 +26,10 @@ from app.directory.versions import Delta, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
 
+#: The share of the broadcasts that reach a node twice, as they can with gossip.
+_DUPLICATE_SHARE = 0.1
+_MIN_LATENCY_S = 0.001
+
 
 def member(name: str, state: MemberState = MemberState.ALIVE, **tags: str) -> Member:
     """Return a member with an HTTP port and protocol version 1, unless `tags` say otherwise."""
@@ -19,66 +37,102 @@ def member(name: str, state: MemberState = MemberState.ALIVE, **tags: str) -> Me
 
 
 @dataclass
-class Node:
+class DirectoryNode:
     member: Member
     protocol: DirectoryProtocol
+    #: Requests to this node fail until this time, because its HTTP server has not started yet.
     listens_at: float
-    fetches: int = 0
-    answered_bytes: int = 0
-    ticks_at: float | None = None
+    sent_request_count: int = 0
+    sent_response_bytes: int = 0
+    next_tick_at: float | None = None
 
 
 class DirectoryCluster:
-    """A cluster. `loss` is the share of broadcasts that a node does not receive, and of requests that fail."""
+    """The nodes, their network and their virtual clock.
 
-    def __init__(self, seed: int, loss: float = 0.0, latency_s: float = 0.1) -> None:
+    `loss` is the share of broadcasts that a node does not receive, and of requests that fail.
+    """
+
+    def __init__(self, seed: int, loss: float = 0.0, max_latency_s: float = 0.1) -> None:
         self.rng = random.Random(seed)
         self.now = 1000.0
         self.loss = loss
-        self.latency_s = latency_s
+        self.max_latency_s = max_latency_s
         self.metrics = Metrics()  # of all nodes together
-        self.nodes: dict[str, Node] = {}
-        self._events: list[tuple[float, int, Callable[[], None]]] = []
-        self._order = count()
-        self._cut: set[str] = set()
+        self.nodes: dict[str, DirectoryNode] = {}
+        self._events: list[tuple[float, int, Callable[[], None]]] = []  # a heap of (time, serial number, action)
+        self._serial_numbers = count()
+        self._disconnected_names: set[str] = set()
 
-    # -- methods for tests --
+    # -- nodes --
 
-    def add(self, name: str, listens_after_s: float = 0.0) -> Node:
-        """Start a node. After the network's latency, it and the existing nodes know each other."""
-        joiner = member(name)
-        protocol = DirectoryProtocol(joiner, int(self.now), random.Random(self.rng.random()), self.metrics, self.now)
-        node = self.nodes[name] = Node(joiner, protocol, self.now + listens_after_s)
-        for other in self.nodes.values():
-            if other is not node:
-                self.at(self._later(), self._input(other, partial(self._join, other, joiner)))
-                protocol.add_member(other.member, self.now)
-        self._serve(node)
+    def add_node(self, name: str, listens_after_s: float = 0.0) -> DirectoryNode:
+        """Start a node, or restart the one with this name. It knows the others at once, and they soon learn of it."""
+        new_member = member(name)
+        protocol = DirectoryProtocol(
+            new_member,
+            first_epoch=int(self.now),
+            rng=random.Random(self.rng.random()),
+            metrics=self.metrics,
+            now=self.now,
+        )
+        node = DirectoryNode(new_member, protocol, listens_at=self.now + listens_after_s)
+        self.nodes[name] = node
+
+        for peer in self._peers_of(node):
+            self._deliver(peer, partial(peer.protocol.add_member, new_member))
+            protocol.add_member(peer.member, self.now)
+        self._carry_out_effects(node)
         return node
 
-    def cut(self, name: str) -> None:
-        """Disconnect a node. It and the others see each other as dead."""
-        self._cut.add(name)
-        self._tell_both_ways(
-            name, lambda node, other: node.protocol.mark_failed(replace(other, state=MemberState.FAILED))
-        )
+    def disconnect(self, name: str) -> None:
+        """Cut a node off. It and the others at once see each other as failed."""
+        self._disconnected_names.add(name)
+        for observer, observed in self._pairs_with(self.nodes[name]):
+            observer.protocol.mark_failed(replace(observed.member, state=MemberState.FAILED))
+            self._carry_out_effects(observer)
 
-    def heal(self, name: str) -> None:
-        """Reconnect the node. All nodes see each other again."""
-        self._cut.discard(name)
-        self._tell_both_ways(name, lambda node, other: node.protocol.add_member(other, self.now))
+    def reconnect(self, name: str) -> None:
+        """Undo `disconnect`. The node and the others at once see each other as alive."""
+        self._disconnected_names.discard(name)
+        for observer, observed in self._pairs_with(self.nodes[name]):
+            observer.protocol.add_member(observed.member, self.now)
+            self._carry_out_effects(observer)
+
+    # -- keys --
 
     def add_key(self, name: str, fingerprint: int) -> None:
-        self._input(self.nodes[name], lambda: self.nodes[name].protocol.add_key(fingerprint, self.now))()
-
-    def revoke_key(self, name: str, fingerprint: int) -> None:
-        self._input(self.nodes[name], lambda: self.nodes[name].protocol.revoke_key(fingerprint, self.now))()
+        """Act as if the node had just got the content with this key."""
+        node = self.nodes[name]
+        self._apply(node, partial(node.protocol.add_key, fingerprint))
 
     def remove_key(self, name: str, fingerprint: int) -> None:
-        self._input(self.nodes[name], lambda: self.nodes[name].protocol.own.remove(fingerprint, self.now))()
+        """Act as if the node had deleted the content. The key stays in its filter until that is rebuilt."""
+        node = self.nodes[name]
+        self._apply(node, partial(node.protocol.own.remove, fingerprint))
 
-    def at(self, when: float, action: Callable[[], None]) -> None:
-        heapq.heappush(self._events, (when, next(self._order), action))
+    def revoke_key(self, name: str, fingerprint: int) -> None:
+        """Take a key back without a rebuild, as when a tag has moved: add a second key, its *tombstone*."""
+        node = self.nodes[name]
+        self._apply(node, partial(node.protocol.revoke_key, fingerprint))
+
+    def find_wrong_copies(self) -> list[str]:
+        """Return a line for each copy of a filter that is missing, outdated or wrong. It begins with its owner."""
+        lines = []
+        for node in self.nodes.values():
+            for peer in self._peers_of(node):
+                original = peer.protocol.own
+                original_version = (original.epoch, original.revision)
+                copy = node.protocol.directory.snapshot(origin_of(peer.member.name))
+                copy_version = None if copy is None else (copy.version.epoch, copy.version.revision)
+                if copy is None or copy_version != original_version or copy.filter != original.filter:
+                    lines.append(f"{node.member.name} has {peer.member.name} at {copy_version}: {original_version}")
+        return lines
+
+    # -- time --
+
+    def schedule(self, at: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self._events, (at, next(self._serial_numbers), action))
 
     def run(self, seconds: float) -> None:
         """Let the virtual time pass."""
@@ -88,84 +142,84 @@ class DirectoryCluster:
             action()
         self.now = end
 
-    def differences(self) -> list[str]:
-        """Return the pairs in which the first node has a wrong or outdated copy of the second node's filter."""
-        found = []
-        for node in self.nodes.values():
-            for other in self.nodes.values():
-                if other is node:
-                    continue
-                copy = node.protocol.directory.snapshot(origin_of(other.member.name))
-                own = other.protocol.own
-                state = None if copy is None else (copy.version.epoch, copy.version.revision)
-                if copy is None or state != (own.epoch, own.revision) or copy.filter != own.filter:
-                    found.append(f"{node.member.name} has {other.member.name} at {state}: {own.epoch, own.revision}")
-        return found
+    # -- driving a node's protocol, which does no I/O itself --
 
-    # -- implementation --
+    def _apply(self, node: DirectoryNode, change: Callable[[float], object]) -> None:
+        """Call `change(now)`, and do what the node's protocol wants as a result."""
+        if self._is_running(node):
+            change(self.now)
+            self._carry_out_effects(node)
 
-    def _tell_both_ways(self, name: str, tell: Callable[[Node, Member], None]) -> None:
-        here = self.nodes[name]
-        for other in self.nodes.values():
-            if other is not here:
-                self._input(other, partial(tell, other, here.member))()
-                self._input(here, partial(tell, here, other.member))()
-
-    def _parted(self, one: Node, other: Node) -> bool:
-        return one is not other and bool(self._cut & {one.member.name, other.member.name})
-
-    def _join(self, node: Node, joiner: Member) -> None:
-        node.protocol.add_member(joiner, self.now)
-
-    def _receive(self, node: Node, payload: bytes) -> None:
-        node.protocol.receive_delta(payload, self.now)
-
-    def _later(self) -> float:
-        return self.now + self.rng.uniform(0.001, self.latency_s)
-
-    def _input(self, node: Node, change: Callable[[], None]) -> Callable[[], None]:
-        def happen() -> None:
-            if self.nodes.get(node.member.name) is node:
-                change()
-                self._serve(node)
-
-        return happen
-
-    def _serve(self, node: Node) -> None:
+    def _carry_out_effects(self, node: DirectoryNode) -> None:
+        """Send the broadcasts and requests that the protocol wants to send, and schedule its next tick."""
         for effect in node.protocol.take_effects():
             if isinstance(effect, Delta):
                 self._broadcast(node, encode_delta(effect))
             else:
-                node.fetches += 1
-                self.at(self._later(), partial(self._fetch, node, effect))
+                node.sent_request_count += 1
+                self.schedule(self._draw_arrival_time(), partial(self._handle_request, node, effect))
+
         deadline = node.protocol.next_deadline()
-        if node.ticks_at is None or deadline < node.ticks_at:
-            node.ticks_at = deadline
-            self.at(max(deadline, self.now), lambda: self._tick(node, deadline))
+        if node.next_tick_at is None or deadline < node.next_tick_at:
+            node.next_tick_at = deadline
+            self.schedule(max(deadline, self.now), partial(self._tick, node, deadline))
 
-    def _tick(self, node: Node, deadline: float) -> None:
-        if node.ticks_at == deadline and self.nodes.get(node.member.name) is node:
-            node.ticks_at = None
-            node.protocol.tick(self.now)
-            self._serve(node)
+    def _tick(self, node: DirectoryNode, deadline: float) -> None:
+        # A scheduled action can't be cancelled, so a tick also arrives if an earlier deadline has replaced it.
+        if deadline == node.next_tick_at:
+            node.next_tick_at = None
+            self._apply(node, node.protocol.tick)
 
-    def _broadcast(self, sender: Node, payload: bytes) -> None:
-        for other in self.nodes.values():
-            if other is not sender and not self._parted(sender, other) and self.rng.random() >= self.loss:
-                for _ in range(2 if self.rng.random() < 0.1 else 1):  # some broadcasts arrive twice
-                    self.at(self._later(), self._input(other, partial(self._receive, other, payload)))
+    def _is_running(self, node: DirectoryNode) -> bool:
+        """Return False if a restart has replaced this node."""
+        return self.nodes.get(node.member.name) is node
 
-    def _fetch(self, node: Node, question: DirectoryRequest) -> None:
-        peer = self.nodes.get(question.member.name)
-        lost = peer is None or self._parted(node, peer) or self.rng.random() < self.loss
-        if peer is None or lost or peer.listens_at > self.now:
-            self.at(self._later(), self._input(node, lambda: node.protocol.handle_failure(question.member, self.now)))
+    # -- the network --
+
+    def _broadcast(self, sender: DirectoryNode, payload: bytes) -> None:
+        for peer in self._peers_of(sender):
+            if self._draw_loss(sender, peer):
+                continue
+            copy_count = 2 if self.rng.random() < _DUPLICATE_SHARE else 1
+            for _ in range(copy_count):
+                self._deliver(peer, partial(peer.protocol.receive_delta, payload))
+
+    def _handle_request(self, client: DirectoryNode, request: DirectoryRequest) -> None:
+        """Let the peer respond to a request that arrives now, and send the response or the failure to the client."""
+        peer = self.nodes.get(request.member.name)
+        if peer is None or self._draw_loss(client, peer) or peer.listens_at > self.now:
+            self._deliver(client, partial(client.protocol.handle_failure, request.member))
             return
-        answer = b"".join(peer.protocol.answer(question.kind, question.body, self.now))
-        peer.answered_bytes += len(answer)
 
-        def fetched() -> None:
-            for _ in node.protocol.handle_response(question, answer, self.now):
+        response = b"".join(peer.protocol.answer(request.kind, request.body, self.now))
+        peer.sent_response_bytes += len(response)
+
+        def handle_response(now: float) -> None:
+            # This is a generator, which does its work only while we iterate.
+            for _pause in client.protocol.handle_response(request, response, now):
                 pass
 
-        self.at(self._later(), self._input(node, fetched))
+        self._deliver(client, handle_response)
+
+    def _deliver(self, receiver: DirectoryNode, change: Callable[[float], object]) -> None:
+        """Apply a change to a node after the network's latency."""
+        self.schedule(self._draw_arrival_time(), partial(self._apply, receiver, change))
+
+    def _draw_arrival_time(self) -> float:
+        return self.now + self.rng.uniform(_MIN_LATENCY_S, self.max_latency_s)
+
+    def _draw_loss(self, sender: DirectoryNode, receiver: DirectoryNode) -> bool:
+        """Return whether a message between these two nodes is lost."""
+        if sender.member.name in self._disconnected_names or receiver.member.name in self._disconnected_names:
+            return True
+        return self.rng.random() < self.loss
+
+    def _peers_of(self, node: DirectoryNode) -> list[DirectoryNode]:
+        return [peer for peer in self.nodes.values() if peer is not node]
+
+    def _pairs_with(self, node: DirectoryNode) -> list[tuple[DirectoryNode, DirectoryNode]]:
+        """Return (peer, node) and (node, peer) for each peer."""
+        pairs = []
+        for peer in self._peers_of(node):
+            pairs += [(peer, node), (node, peer)]
+        return pairs

@@ -1,9 +1,21 @@
-"""Runs hundreds of `Swim` nodes in one process, with a virtual clock and a virtual network.
+"""Runs hundreds of nodes of the real gossip protocol in one process, with a virtual clock and a virtual network.
+
+The protocol's *core*, `Swim`, does no I/O. It is given messages and the time, and returns *effects*, such as a datagram
+to send. In the product, `gossip.loop` carries them out with sockets. Here, `SimulatedMembership` does it:
+
+    simulation = Simulation(seed=1)
+    one, two = simulation.node("one"), simulation.node("two")
+    one.start(listener_of_one)
+    two.start(listener_of_two)
+    two.join([one.address])
+    simulation.run(30)  # seconds on the virtual clock
 
 Two runs with the same seed are equal. `Simulation.trace` returns a hash of all events to compare them.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
+from ipaddress import IPv4Address
 from itertools import count
 from random import Random
 
@@ -25,13 +37,13 @@ from gossip.wire.keyring import Keyring
 from gossip.wire.security import Security
 from lab.simulation.gossip.virtual import Conditions, VirtualClock, VirtualNetwork
 
-#: After a stall, late timers run this much later than the messages that waited. With `timers_first`, the messages are
-#: this much later than the timers.
-_SECOND_S = 1e-6
-
-
+#: When a stall ends, both messages and timers are overdue. Those that are to come second are delayed by this much.
+_TIE_BREAK_S = 1e-6
 #: The effects that the network carries out.
-SENDING = (SendDatagram, OpenStream, WriteStream, CloseStream)
+_NETWORK_EFFECTS = (SendDatagram, OpenStream, WriteStream, CloseStream)
+
+#: A call of a node's core. It gets the core and the time.
+CoreCall = Callable[[Swim, float], None]
 
 
 class Simulation(VirtualClock):
@@ -41,7 +53,7 @@ class Simulation(VirtualClock):
         super().__init__()
         self.seed = seed
         self.network = VirtualNetwork(self, Random(seed), conditions or Conditions())
-        self._hosts = count(1)
+        self._host_numbers = count(1)
 
     def node(
         self,
@@ -59,12 +71,12 @@ class Simulation(VirtualClock):
         return SimulatedMembership(self, local, settings, notify, keyring)
 
     def _next_host(self) -> str:
-        number = next(self._hosts)
-        return f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
+        number = next(self._host_numbers)
+        return str(IPv4Address("10.0.0.0") + number)
 
 
 class SimulatedMembership:
-    """One node. The blocking methods of `Membership` run the simulation until they are finished.
+    """One node. The blocking methods of `Membership` run the simulation until they have finished.
 
     Listeners and scheduled callbacks must use `begin_join` and `begin_leave`, which don't block.
     """
@@ -79,43 +91,46 @@ class SimulatedMembership:
     ) -> None:
         self.name = local.name
         self.address: Address = (local.host, local.port)
-        identity = f"{simulation.seed}/{local.name}"
-        self.swim = Swim(settings, local, Random(identity), Security(keyring))
+        self.swim = Swim(settings, local, Random(f"{simulation.seed}/{local.name}"), Security(keyring))
         self._simulation = simulation
         self._network = simulation.network
         self._notify = notify
-        self._listener: MembershipListener | None = None
-        self._accepted = count(-1, -1)
-        self._tick_at = float("inf")
+        self._listener: MembershipListener | None = None  # None while the node is not running
+        self._accepted_stream_numbers = count(-1, -1)
+        self._next_tick_at = math.inf
+
+        # See `stall` and `hold_messages`.
         self._stalled_until = 0.0
         self._timers_first = False
         self._held_until = 0.0
+
+        # For the joins and leaves that are in progress.
         self._tokens = count(1)
-        self._waiting: dict[int, Callable[[int], None]] = {}
+        self._callbacks_by_token: dict[int, Callable[[int], None]] = {}
 
     def start(self, listener: MembershipListener) -> None:
         """See `Membership.start`."""
         self._network.attach(self)
         self._listener = listener
-        self._input(lambda swim, now: swim.start(now))
+        self.call_core(lambda swim, now: swim.start(now))
 
     def join(self, addresses: Sequence[Address]) -> int:
         """See `Membership.join`. Runs the simulation."""
-        finished: list[int] = []
-        self.begin_join(addresses, finished.append)
-        self._simulation.run_until(lambda: bool(finished), float("inf"))
-        return finished[0]
+        results: list[int] = []
+        self.begin_join(addresses, results.append)
+        self._simulation.run_until(lambda: bool(results), math.inf)
+        return results[0]
 
-    def begin_join(self, addresses: Sequence[Address], done: Callable[[int], None]) -> None:
-        """Start to join. `done` is called with the number of addresses that responded."""
-        token = self._token(done)
-        self._input(lambda swim, now: swim.join(token, addresses, now))
+    def begin_join(self, addresses: Sequence[Address], on_done: Callable[[int], None]) -> None:
+        """Start to join. `on_done` is called with the number of addresses that responded."""
+        token = self._register_callback(on_done)
+        self.call_core(lambda swim, now: swim.join(token, addresses, now))
 
     def broadcast(self, topic: str, payload: bytes) -> None:
-        self._input(lambda swim, now: swim.broadcast(topic, payload, now))
+        self.call_core(lambda swim, now: swim.broadcast(topic, payload, now))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        self._input(lambda swim, now: swim.set_tags(tags, now))
+        self.call_core(lambda swim, now: swim.set_tags(tags, now))
 
     def members(self) -> tuple[Member, ...]:
         return self.swim.members()
@@ -125,20 +140,22 @@ class SimulatedMembership:
 
     def leave(self, timeout_s: float) -> bool:
         """See `Membership.leave`. Runs the simulation."""
-        finished: list[int] = []
-        self.begin_leave(timeout_s, finished.append)
-        self._simulation.run_until(lambda: bool(finished), float("inf"))
-        return bool(finished[0])
+        results: list[int] = []
+        self.begin_leave(timeout_s, results.append)
+        self._simulation.run_until(lambda: bool(results), math.inf)
+        return bool(results[0])
 
-    def begin_leave(self, timeout_s: float, done: Callable[[int], None]) -> None:
-        """Start to leave. `done` is called with True if the other nodes learned in time that this node leaves."""
-        token = self._token(done)
-        self._input(lambda swim, now: swim.leave(token, timeout_s, now))
+    def begin_leave(self, timeout_s: float, on_done: Callable[[int], None]) -> None:
+        """Start to leave. `on_done` is called with True if the other nodes learned in time that this node leaves."""
+        token = self._register_callback(on_done)
+        self.call_core(lambda swim, now: swim.leave(token, timeout_s, now))
 
     def stop(self) -> None:
         """Stop without leaving, like a killed process. Idempotent."""
         self._listener = None
         self._network.detach(self)
+
+    # -- faults --
 
     def stall(self, duration_s: float, *, timers_first: bool = False) -> None:
         """Stop the process for this time. Incoming messages wait, and nothing is sent.
@@ -155,81 +172,93 @@ class SimulatedMembership:
     # -- called by the network, see `lab.simulation.gossip.virtual.Endpoint` --
 
     def datagram(self, data: bytes, source: Address) -> None:
-        """Handle a datagram. Then call `tick_early`, but not after a stall or delay, since more datagrams may wait."""
+
         is_held_up = self._simulation.now < max(self._stalled_until, self._held_until)
 
-        def hear(swim: Swim, now: float) -> None:
+        def receive(swim: Swim, now: float) -> None:
             swim.receive_datagram(data, source, now)
+            # A woken node also does the work that is nearly due. After a stall or delay, more datagrams may wait first.
             if not is_held_up:
                 swim.tick_early(now)
 
-        self._happen(hear)
+        self._deliver(receive)
 
     def next_stream(self) -> int:
         """Return a number for an accepted stream."""
-        return next(self._accepted)
+        return next(self._accepted_stream_numbers)
 
     def accepted(self, stream: int, peer: Address) -> None:
-        self._happen(lambda swim, now: swim.streams.accepted(stream, peer, now))
+        self._deliver(lambda swim, now: swim.streams.accepted(stream, peer, now))
 
     def opened(self, stream: int) -> None:
-        self._happen(lambda swim, _now: swim.streams.opened(stream))
+        self._deliver(lambda swim, _now: swim.streams.opened(stream))
 
     def received(self, stream: int, data: bytes) -> None:
-        self._happen(lambda swim, now: swim.streams.received(stream, data, now))
+        self._deliver(lambda swim, now: swim.streams.received(stream, data, now))
 
     def closed(self, stream: int, reason: str) -> None:
         """Handle the end of a stream, or a failed attempt to open one."""
-        self._happen(lambda swim, now: swim.streams.closed(stream, reason, now))
-        if reason:
+        self._deliver(lambda swim, now: swim.streams.closed(stream, reason, now))
+        is_broken = reason != ""
+        if is_broken:
             self._network.close(self, stream)
 
     # -- the driver: after each input, carry out the effects and set the next tick --
 
-    def _happen(self, act: Callable[[Swim, float], None]) -> None:
-        """Pass an input to the core, after the current stall or delay."""
-        free_at = max(self._stalled_until, self._held_until)
-        if self._simulation.now < free_at:
-            self._simulation.schedule(free_at + _SECOND_S * self._timers_first, lambda: self._happen(act))
+    def _deliver(self, call: CoreCall) -> None:
+        """Pass input from the network to the core, as soon as the node is neither stalled nor holding its messages."""
+        resumes_at = max(self._stalled_until, self._held_until)
+        if self._simulation.now < resumes_at:
+            delay_s = _TIE_BREAK_S if self._timers_first else 0.0
+            self._simulation.schedule(resumes_at + delay_s, lambda: self._deliver(call))
         elif self._listener is not None:
-            self._input(act)
+            self.call_core(call)
 
-    def _token(self, done: Callable[[int], None]) -> int:
-        """Return a number that stands for `done`. The callback itself would make traces differ between processes."""
+    def _register_callback(self, on_done: Callable[[int], None]) -> int:
+        """Return a number that stands for `on_done`. The callback itself would make traces differ between processes."""
         token = next(self._tokens)
-        self._waiting[token] = done
+        self._callbacks_by_token[token] = on_done
         return token
 
-    def _input(self, act: Callable[[Swim, float], None]) -> None:
-        act(self.swim, self._simulation.now)
+    def call_core(self, call: CoreCall) -> None:
+        """Make a call of the core now, carry out its effects, and schedule the core's next tick."""
+        call(self.swim, self._simulation.now)
+
         for effect in self.swim.take_effects():
             self._simulation.record(self.name, effect)
             self._carry_out(effect)
-        deadline = self.swim.next_deadline()
-        if deadline is not None and deadline < self._tick_at:
-            self._set_tick(deadline)
 
-    def _set_tick(self, when: float) -> None:
-        self._tick_at = when
+        deadline = self.swim.next_deadline()
+        if deadline is not None and deadline < self._next_tick_at:
+            self._schedule_tick(deadline)
+
+    def _schedule_tick(self, when: float) -> None:
+        self._next_tick_at = when
         self._simulation.schedule(when, lambda: self._tick(when))
 
     def _tick(self, when: float) -> None:
-        if when != self._tick_at or self._listener is None:
-            return  # an earlier tick was set in the meantime, or the node was stopped
-        if self._simulation.now < self._stalled_until:
-            self._set_tick(self._stalled_until + _SECOND_S * (not self._timers_first))
+        # A scheduled call can't be cancelled, so a tick also arrives if an earlier one has replaced it.
+        is_replaced = when != self._next_tick_at
+        if is_replaced or self._listener is None:
             return
-        self._tick_at = float("inf")
+
+        if self._simulation.now < self._stalled_until:
+            delay_s = 0.0 if self._timers_first else _TIE_BREAK_S
+            self._schedule_tick(self._stalled_until + delay_s)
+            return
+
+        self._next_tick_at = math.inf
         deadline = self.swim.next_deadline()
-        if deadline is not None and deadline > when:  # the timer was cancelled
-            self._set_tick(deadline)
+        if deadline is not None and deadline > when:  # the core has cancelled the timer for this tick
+            self._schedule_tick(deadline)
         else:
-            self._input(Swim.tick)
+            self.call_core(Swim.tick)
 
     def _carry_out(self, effect: Effect) -> None:
-        if self._simulation.now < self._held_until and isinstance(effect, SENDING):
+        if self._simulation.now < self._held_until and isinstance(effect, _NETWORK_EFFECTS):
             self._simulation.schedule(self._held_until, lambda: self._carry_out(effect))
             return
+
         match effect:
             case SendDatagram(to, data):
                 self._network.send(self.address, to, data)
@@ -240,7 +269,7 @@ class SimulatedMembership:
             case CloseStream(stream):
                 self._network.close(self, stream)
             case Finished(token, result):
-                self._waiting.pop(token)(result)
+                self._callbacks_by_token.pop(token)(result)
             case Notice():
                 self._notify(effect)
             case _:
