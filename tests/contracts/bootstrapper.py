@@ -1,4 +1,8 @@
-"""The tests that every bootstrapper has to pass. Subclass `BootstrapperContract` for a new one."""
+"""The tests that every bootstrapper has to pass, and a fake DNS lookup for those that resolve names.
+
+A *bootstrapper* finds the addresses through which a new node joins the cluster. It gets them from a *source*, such as
+DNS or the Kubernetes API.
+"""
 
 import ipaddress
 from collections.abc import Sequence
@@ -22,7 +26,7 @@ class FakeLookup:
 
 
 class BootstrapperContract:
-    """The tests. A subclass returns a bootstrapper for each of the three cases."""
+    """Subclass this for a new bootstrapper, and implement the first three methods."""
 
     def with_members(self) -> tuple[Bootstrapper, Sequence[Address]]:
         """Return a bootstrapper that finds members, and the addresses of these members."""
@@ -33,35 +37,35 @@ class BootstrapperContract:
         raise NotImplementedError
 
     def out_of_order(self) -> Bootstrapper | None:
-        """Return a bootstrapper whose source can't be reached, or None if this is impossible."""
+        """Return a bootstrapper whose source can't be reached, or None if its source can't fail."""
         raise NotImplementedError
 
-    def test_finds_members(self) -> None:
-        """A search returns all members, in any order."""
+    def test_a_search_returns_all_members_in_any_order(self) -> None:
         bootstrapper, expected = self.with_members()
+
         assert sorted(bootstrapper.addresses()) == sorted(expected)
 
-    def test_second_search(self) -> None:
-        """A second search returns the same members."""
+    def test_a_second_search_returns_the_same_members(self) -> None:
         bootstrapper, _ = self.with_members()
+
         assert sorted(bootstrapper.addresses()) == sorted(bootstrapper.addresses())
 
-    def test_returns_ip_addresses(self) -> None:
-        """A search returns IP addresses instead of names, because they are compared with those of known members."""
+    def test_a_search_returns_ip_addresses_instead_of_names(self) -> None:
+        """The addresses are compared with those of the known members."""
         bootstrapper, _ = self.with_members()
+
         for host, port in bootstrapper.addresses():
             assert str(ipaddress.ip_address(host)) == host
             assert 0 < port < 65536
 
-    def test_no_members(self) -> None:
-        """If there are no members, a search returns an empty result."""
+    def test_a_search_without_members_returns_nothing(self) -> None:
         assert list(self.without_members().addresses()) == []
 
-    def test_unreachable_source(self) -> None:
-        """If the source can't be reached, each search raises `BootstrapError` with a text."""
+    def test_each_search_raises_an_error_with_a_message_if_the_source_is_unreachable(self) -> None:
         bootstrapper = self.out_of_order()
-        for _ in range(2):
-            if bootstrapper is None:
-                break
+        if bootstrapper is None:
+            return  # its source can't fail
+
+        for _search in range(2):
             with pytest.raises(BootstrapError, match=r"\w"):
                 bootstrapper.addresses()

@@ -1,10 +1,12 @@
-"""The tests that every membership engine has to pass.
+"""The tests that every *engine* has to pass, which is an implementation of `gossip.membership.Membership`.
 
-The test file of an engine subclasses `MembershipSuite` and defines the fixture `harness`. `harness.wait` lets time pass
-until a condition holds, so the tests also work with a virtual clock.
+An engine keeps the list of the cluster's members, and broadcasts payloads to them. It reports changes and payloads to
+its *listener*, which is a `Recorder` here. The test file of an engine subclasses `MembershipSuite`, and defines the
+fixture `harness`. The tests let time pass only through the harness, so they also work with a virtual clock.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Protocol
 
 import pytest
@@ -31,24 +33,27 @@ class Harness(Protocol):
 
 
 class Recorder:
-    """A listener that records its calls as `(what, name)`, and the payloads."""
+    """A listener that records its calls."""
 
     def __init__(self) -> None:
+        #: (event, member's name) for each report, such as `("joined", "two")`. The event `lost` has an empty name.
         self.told: list[tuple[str, str]] = []
+        #: Each member as it was in its latest report.
         self.members: dict[str, Member] = {}
+        #: (topic, payload) for each broadcast of another node.
         self.payloads: list[tuple[str, bytes]] = []
 
     def joined(self, member: Member) -> None:
-        self._note("joined", member)
+        self._record("joined", member)
 
     def updated(self, member: Member) -> None:
-        self._note("updated", member)
+        self._record("updated", member)
 
     def left(self, member: Member) -> None:
-        self._note("left", member)
+        self._record("left", member)
 
     def failed(self, member: Member) -> None:
-        self._note("failed", member)
+        self._record("failed", member)
 
     def received(self, topic: str, payload: bytes) -> None:
         self.payloads.append((topic, payload))
@@ -56,12 +61,12 @@ class Recorder:
     def lost(self) -> None:
         self.told.append(("lost", ""))
 
-    def count(self, what: str, name: str) -> int:
+    def count(self, event: str, name: str) -> int:
         """Return how often this event was reported for that member."""
-        return self.told.count((what, name))
+        return self.told.count((event, name))
 
-    def _note(self, what: str, member: Member) -> None:
-        self.told.append((what, member.name))
+    def _record(self, event: str, member: Member) -> None:
+        self.told.append((event, member.name))
         self.members[member.name] = member
 
 
@@ -76,184 +81,229 @@ def address(node: Membership) -> tuple[str, int]:
     return local.host, local.port
 
 
+def wait_for_value(harness: Harness, what: str, observe: Callable[[], object], expected: object) -> None:
+    """Let the harness's time pass until `observe` returns `expected`."""
+    try:
+        harness.wait(lambda: observe() == expected)
+    except AssertionError as error:
+        raise AssertionError(f"waited in vain for: {what}\nexpected: {expected!r}\nlast seen: {observe()!r}") from error
+
+
+def wait_for_report(harness: Harness, recorder: Recorder, event: str, name: str) -> None:
+    """Let the harness's time pass until this event has been reported once for that member."""
+    try:
+        harness.wait(lambda: recorder.count(event, name) == 1)
+    except AssertionError as error:
+        raise AssertionError(
+            f"waited in vain for one report that {name} {event}\nlast seen: {recorder.told}"
+        ) from error
+
+
+def start_node(harness: Harness, name: str, tags: Mapping[str, str] | None = None, *, host: str = "") -> Membership:
+    node = harness.node(name, tags, host=host)
+    node.start(Recorder())
+    return node
+
+
+@dataclass(frozen=True)
+class JoinedPair:
+    """The nodes `one` and `two`, and their listeners."""
+
+    one: Membership
+    two: Membership
+    at_one: Recorder
+    at_two: Recorder
+
+
 class MembershipSuite:
     """One test for each rule of `gossip.membership`."""
 
-    def test_alone(self, harness: Harness) -> None:
-        """After its start, a node has one member: itself, alive, with its name and tags."""
-        node, recorder = harness.node("alone", {"zone": "a"}), Recorder()
+    @pytest.fixture
+    def pair(self, harness: Harness) -> Iterator[JoinedPair]:
+        """Two nodes that know each other. `two` has the tag `role=second`."""
+        pair = JoinedPair(harness.node("one"), harness.node("two", {"role": "second"}), Recorder(), Recorder())
+        pair.one.start(pair.at_one)
+        pair.two.start(pair.at_two)
+        assert pair.two.join([address(pair.one)]) == 1
+        wait_for_report(harness, pair.at_one, "joined", "two")
+        wait_for_report(harness, pair.at_two, "joined", "one")
+        yield pair
+        pair.one.stop()
+        pair.two.stop()
+
+    # -- starting and stopping --
+
+    def test_a_new_node_lists_only_itself_and_reports_nothing(self, harness: Harness) -> None:
+        node = harness.node("alone", {"zone": "a"})
+        recorder = Recorder()
+
         node.start(recorder)
+
         assert list(node.members()) == [node.local()]
-        assert (node.local().name, node.local().state) == ("alone", MemberState.ALIVE)
+        assert node.local().name == "alone"
+        assert node.local().state is MemberState.ALIVE
         assert dict(node.local().tags) == {"zone": "a"}
         harness.settle()
         assert recorder.told == []
         node.stop()
 
-    def test_address_taken(self, harness: Harness) -> None:
-        """An address in use leads to an error with the address, and the node can still be stopped."""
-        first = harness.node("first")
-        first.start(Recorder())
+    def test_a_start_at_a_used_address_fails_and_the_node_can_still_be_stopped(self, harness: Harness) -> None:
+        first = start_node(harness, "first")
         second = harness.node("second", host=first.local().host)
+
         with pytest.raises(Unreachable, match=first.local().host):
             second.start(Recorder())
+
         second.stop()
         first.stop()
 
-    def test_join(self, harness: Harness) -> None:
-        """After a join, two nodes see each other alive with their tags. Each reports the other once, and not itself."""
-        one, two, at_one, at_two = self._pair(harness)
-        assert states(one) == states(two) == {"one": MemberState.ALIVE, "two": MemberState.ALIVE}
-        assert dict(at_one.members["two"].tags) == {"role": "second"}
-        assert at_one.told == [("joined", "two")]
-        assert at_two.told == [("joined", "one")]
-        assert (at_one.members["two"].host, at_one.members["two"].port) == address(two)
-        self._stop(one, two)
+    def test_a_node_may_be_stopped_twice_and_reports_nothing_afterwards(
+        self, harness: Harness, pair: JoinedPair
+    ) -> None:
+        pair.two.stop()
+        pair.two.stop()
+        reports_before = list(pair.at_two.told)
 
-    def test_join_through_one(self, harness: Harness) -> None:
-        """A node that joins by one address gets to know all members, and they get to know it."""
-        one, two, _, _ = self._pair(harness)
-        three = harness.node("three")
-        three.start(Recorder())
-        assert three.join([address(two)]) == 1
-        harness.wait(lambda: all(len(node.members()) == 3 for node in (one, two, three)))
-        self._stop(one, two, three)
+        pair.one.broadcast(TOPIC, b"late")
+        harness.settle()
 
-    def test_join_nobody(self, harness: Harness) -> None:
-        """A join by an address without a node returns 0 and raises nothing."""
-        node = harness.node("lonely")
-        node.start(Recorder())
+        assert pair.at_two.told == reports_before
+        assert pair.at_two.payloads == []
+
+    # -- joining --
+
+    def test_after_a_join_both_nodes_list_each_other_and_report_only_the_other(self, pair: JoinedPair) -> None:
+        assert states(pair.one) == states(pair.two) == {"one": MemberState.ALIVE, "two": MemberState.ALIVE}
+        assert pair.at_one.told == [("joined", "two")]
+        assert pair.at_two.told == [("joined", "one")]
+
+        reported = pair.at_one.members["two"]
+        assert dict(reported.tags) == {"role": "second"}
+        assert (reported.host, reported.port) == address(pair.two)
+
+    def test_a_join_through_one_member_introduces_the_node_to_all(self, harness: Harness, pair: JoinedPair) -> None:
+        three = start_node(harness, "three")
+
+        assert three.join([address(pair.two)]) == 1
+
+        nodes = [pair.one, pair.two, three]
+        wait_for_value(
+            harness, "the number of members at each node", lambda: [len(node.members()) for node in nodes], [3, 3, 3]
+        )
+        three.stop()
+
+    def test_a_join_that_reaches_nobody_returns_zero(self, harness: Harness) -> None:
+        node = start_node(harness, "lonely")
+
         assert node.join([NOBODY]) == 0
+
         assert len(node.members()) == 1
         node.stop()
 
-    def test_join_counts(self, harness: Harness) -> None:
-        """`join` returns the number of addresses that responded, without the node's own one."""
-        one, two = harness.node("one"), harness.node("two")
-        one.start(Recorder())
-        two.start(Recorder())
+    def test_a_join_counts_the_addresses_that_responded_but_not_its_own(self, harness: Harness) -> None:
+        one = start_node(harness, "one")
+        two = start_node(harness, "two")
+
         assert two.join([NOBODY, address(one), address(two)]) == 1
-        self._stop(one, two)
 
-    def test_broadcast(self, harness: Harness) -> None:
-        """A payload reaches every other member unchanged, but not the sender."""
-        one, two, at_one, at_two = self._pair(harness)
-        payload = bytes(range(256))
-        one.broadcast(TOPIC, payload)
-        harness.wait(lambda: bool(at_two.payloads))
+        one.stop()
+        two.stop()
+
+    # -- broadcasts --
+
+    def test_a_payload_reaches_the_others_unchanged_but_not_its_sender(
+        self, harness: Harness, pair: JoinedPair
+    ) -> None:
+        every_byte = bytes(range(256))
+
+        pair.one.broadcast(TOPIC, every_byte)
+
+        wait_for_value(harness, "the payloads at two", lambda: set(pair.at_two.payloads), {(TOPIC, every_byte)})
         harness.settle()
-        assert set(at_two.payloads) == {(TOPIC, payload)}
-        assert at_one.payloads == []
-        self._stop(one, two)
+        assert set(pair.at_two.payloads) == {(TOPIC, every_byte)}
+        assert pair.at_one.payloads == []
 
-    def test_broadcasts_apart(self, harness: Harness) -> None:
-        """Several payloads arrive separately, also empty ones and equal ones from two senders."""
-        one, two, at_one, at_two = self._pair(harness)
-        for number in range(20):
-            one.broadcast(TOPIC, b"%d" % number)
-        one.broadcast(TOPIC, b"")
-        two.broadcast("other", b"1")
-        harness.wait(lambda: len(set(at_two.payloads)) == 21 and bool(at_one.payloads))
-        assert at_one.payloads == [("other", b"1")]
-        self._stop(one, two)
+    def test_payloads_arrive_separately_even_if_empty_or_equal_to_an_own_one(
+        self, harness: Harness, pair: JoinedPair
+    ) -> None:
+        payloads = [b"%d" % number for number in range(20)] + [b""]
 
-    def test_largest_broadcast(self, harness: Harness) -> None:
-        """The largest allowed payload arrives. A payload with one more byte is refused and not sent."""
-        one, two, _, at_two = self._pair(harness)
+        for payload in payloads:
+            pair.one.broadcast(TOPIC, payload)
+        pair.two.broadcast("other", b"1")
+
+        expected_at_two = {(TOPIC, payload) for payload in payloads}
+        wait_for_value(harness, "the payloads at two", lambda: set(pair.at_two.payloads), expected_at_two)
+        wait_for_value(harness, "the payloads at one", lambda: pair.at_one.payloads, [("other", b"1")])
+
+    def test_the_largest_payload_arrives_and_a_larger_one_is_refused(self, harness: Harness, pair: JoinedPair) -> None:
         largest = b"x" * (MAX_PAYLOAD_BYTES - len(TOPIC))
-        with pytest.raises(UsageError, match=str(MAX_PAYLOAD_BYTES)):
-            one.broadcast(TOPIC, largest + b"x")
-        one.broadcast(TOPIC, largest)
-        harness.wait(lambda: bool(at_two.payloads))
-        assert set(at_two.payloads) == {(TOPIC, largest)}
-        self._stop(one, two)
 
-    def test_broadcast_alone(self, harness: Harness) -> None:
-        """A broadcast without other members is not an error."""
-        node = harness.node("alone")
-        node.start(Recorder())
+        with pytest.raises(UsageError, match=str(MAX_PAYLOAD_BYTES)):
+            pair.one.broadcast(TOPIC, largest + b"x")
+        pair.one.broadcast(TOPIC, largest)
+
+        wait_for_value(harness, "the payloads at two", lambda: set(pair.at_two.payloads), {(TOPIC, largest)})
+
+    def test_a_broadcast_without_other_members_is_no_error(self, harness: Harness) -> None:
+        node = start_node(harness, "alone")
+
         node.broadcast(TOPIC, b"hello?")
+
         node.stop()
 
-    def test_tags_change(self, harness: Harness) -> None:
-        """New tags replace the old ones: at once on this node, and soon on the others, which report an update."""
-        one, two, _, at_two = self._pair(harness)
-        one.set_tags({"zone": "b"})
-        assert dict(one.local().tags) == {"zone": "b"}
-        harness.wait(lambda: at_two.count("updated", "one") > 0)
-        assert dict(at_two.members["one"].tags) == {"zone": "b"}
-        self._stop(one, two)
+    # -- tags --
 
-    def test_tags_too_large(self, harness: Harness) -> None:
-        """Tags over 512 bytes are refused, and the old ones stay."""
-        node = harness.node("node", {"zone": "a"})
-        node.start(Recorder())
+    def test_new_tags_apply_at_once_and_the_others_report_an_update(self, harness: Harness, pair: JoinedPair) -> None:
+        pair.one.set_tags({"zone": "b"})
+
+        assert dict(pair.one.local().tags) == {"zone": "b"}
+        wait_for_value(harness, "the tags of one at two", lambda: dict(pair.at_two.members["one"].tags), {"zone": "b"})
+        assert ("updated", "one") in pair.at_two.told
+
+    def test_tags_of_more_than_512_bytes_are_refused_and_the_old_ones_stay(self, harness: Harness) -> None:
+        node = start_node(harness, "node", {"zone": "a"})
+
         with pytest.raises(UsageError, match="512"):
             node.set_tags({"zone": "x" * 600})
+
         assert dict(node.local().tags) == {"zone": "a"}
         node.stop()
 
-    def test_leave(self, harness: Harness) -> None:
-        """If a node leaves, the other nodes report it as left, not as failed."""
-        one, two, at_one, _ = self._pair(harness)
-        assert two.leave(5.0)
-        two.stop()
-        harness.wait(lambda: states(one)["two"] is MemberState.LEFT)
-        harness.settle()
-        assert at_one.count("left", "two") == 1
-        assert at_one.count("failed", "two") == 0
-        one.stop()
+    # -- leaving and failing --
 
-    def test_leave_alone(self, harness: Harness) -> None:
-        """Leaving without other members succeeds."""
-        node = harness.node("alone")
-        node.start(Recorder())
+    def test_a_node_that_leaves_is_reported_as_left_and_never_as_failed(
+        self, harness: Harness, pair: JoinedPair
+    ) -> None:
+        assert pair.two.leave(5.0)
+        pair.two.stop()
+
+        wait_for_value(harness, "the state of two at one", lambda: states(pair.one)["two"], MemberState.LEFT)
+        harness.settle()
+        assert pair.at_one.count("left", "two") == 1
+        assert pair.at_one.count("failed", "two") == 0
+
+    def test_leaving_without_other_members_succeeds(self, harness: Harness) -> None:
+        node = start_node(harness, "alone")
+
         assert node.leave(5.0)
+
         node.stop()
 
-    def test_failure(self, harness: Harness) -> None:
-        """If a node stops without leaving, the other nodes report it as failed."""
-        one, two, at_one, _ = self._pair(harness)
-        two.stop()
-        harness.wait(lambda: at_one.count("failed", "two") == 1)
-        assert states(one)["two"] is MemberState.FAILED
-        assert at_one.count("left", "two") == 0
-        one.stop()
+    def test_a_node_that_stops_without_leaving_is_reported_as_failed(self, harness: Harness, pair: JoinedPair) -> None:
+        pair.two.stop()
 
-    def test_restart(self, harness: Harness) -> None:
-        """A node that returns at its address under a new name is a new member at once."""
-        one, two, at_one, _ = self._pair(harness)
-        host = two.local().host
-        two.stop()
-        again = harness.node("two-again", host=host)
-        again.start(Recorder())
-        assert again.join([address(one)]) == 1
-        harness.wait(lambda: at_one.count("joined", "two-again") == 1)
-        assert states(one)["two-again"] is MemberState.ALIVE
-        self._stop(one, again)
+        wait_for_report(harness, pair.at_one, "failed", "two")
+        assert states(pair.one)["two"] is MemberState.FAILED
+        assert pair.at_one.count("left", "two") == 0
 
-    def test_stop_twice(self, harness: Harness) -> None:
-        """`stop` can be called twice, and the listener gets no calls afterwards."""
-        one, two, _, at_two = self._pair(harness)
-        two.stop()
-        two.stop()
-        told = list(at_two.told)
-        one.broadcast(TOPIC, b"late")
-        harness.settle()
-        assert (at_two.told, at_two.payloads) == (told, [])
-        one.stop()
+    def test_a_node_that_restarts_under_a_new_name_is_a_new_member(self, harness: Harness, pair: JoinedPair) -> None:
+        host = pair.two.local().host
+        pair.two.stop()
 
-    def _pair(self, harness: Harness) -> tuple[Membership, Membership, Recorder, Recorder]:
-        """Return two nodes that know each other."""
-        one, two = harness.node("one"), harness.node("two", {"role": "second"})
-        at_one, at_two = Recorder(), Recorder()
-        one.start(at_one)
-        two.start(at_two)
-        assert two.join([address(one)]) == 1
-        harness.wait(lambda: at_one.count("joined", "two") == 1 and at_two.count("joined", "one") == 1)
-        return one, two, at_one, at_two
+        restarted = start_node(harness, "two-again", host=host)
+        assert restarted.join([address(pair.one)]) == 1
 
-    @staticmethod
-    def _stop(*nodes: Membership) -> None:
-        for node in nodes:
-            node.stop()
+        wait_for_report(harness, pair.at_one, "joined", "two-again")
+        assert states(pair.one)["two-again"] is MemberState.ALIVE
+        restarted.stop()

@@ -1,4 +1,7 @@
-"""The fake cluster passes the tests of the real engines. Its nodes suspect others and miss broadcasts on demand."""
+"""Tests for the fake gossip engine of `lab/fakes/membership.py`, which calls the listeners of all nodes at once.
+
+It must pass the same tests as the real engines, so that the tests which use it see a realistic engine.
+"""
 
 from collections.abc import Callable, Mapping
 
@@ -26,40 +29,41 @@ class FakeHarness:
 
 
 class TestFakeMembership(MembershipSuite):
-    """Applies the tests of all engines to the fake engine."""
-
     @pytest.fixture
     def harness(self) -> Harness:
         return FakeHarness()
 
 
-def test_suspicion_and_loss_on_demand() -> None:
-    """A test can make a node suspect another one, and miss broadcasts."""
-    cluster, recorder = FakeCluster(), Recorder()
-    cluster.started("one", {}, Recorder())
-    two = cluster.started("two", {}, recorder)
+def test_a_test_can_make_a_node_suspect_a_member_and_report_missed_broadcasts() -> None:
+    cluster = FakeCluster()
+    cluster.started("one", tags={}, listener=Recorder())
+    at_two = Recorder()
+    two = cluster.started("two", tags={}, listener=at_two)
+
     two.suspect("one")
-    two.lose()
+    two.lose()  # as if it had missed broadcasts
+
     assert states(two)["one"] is MemberState.SUSPECT
-    assert recorder.told == [("joined", "one"), ("updated", "one"), ("lost", "")]
+    assert at_two.told == [("joined", "one"), ("updated", "one"), ("lost", "")]
 
 
-def test_calls_are_never_nested() -> None:
-    """If a listener sends a broadcast while it handles a call, it gets the next call only after it has returned."""
-    cluster, depth, depths = FakeCluster(), [0], []
+def test_a_broadcast_from_within_a_listener_is_delivered_after_that_listener_has_returned() -> None:
+    cluster = FakeCluster()
+    nodes: list[Membership] = []
+    calls: list[str] = []
 
-    class Echo(Recorder):
+    class AnsweringListener(Recorder):
         def received(self, topic: str, payload: bytes) -> None:
-            super().received(topic, payload)
-            depth[0] += 1
-            depths.append(depth[0])
+            calls.append(f"enter {topic}")
             if topic == "question":
-                one.broadcast("answer", payload)
-                two.broadcast("answer", payload)
-            depth[0] -= 1
+                for node in nodes:
+                    node.broadcast("answer", payload)
+            calls.append(f"exit {topic}")
 
-    one = cluster.started("one", {}, Echo())
-    two = cluster.started("two", {}, Echo())
-    one.broadcast("question", b"?")
-    assert depths == [1, 1, 1]
-    assert [broadcast[1] for broadcast in cluster.broadcasts] == ["question", "answer", "answer"]
+    nodes += [cluster.started(name, tags={}, listener=AnsweringListener()) for name in ("one", "two")]
+
+    nodes[0].broadcast("question", b"?")
+
+    # Two gets the question, and then each node gets the other's answer.
+    assert calls == ["enter question", "exit question", "enter answer", "exit answer", "enter answer", "exit answer"]
+    assert [topic for _sender, topic, _payload in cluster.broadcasts] == ["question", "answer", "answer"]
