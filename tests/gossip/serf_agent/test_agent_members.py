@@ -1,6 +1,9 @@
-"""The agent's list of members, and the tags of this node."""
+"""Tests for `AgentMembers`, which follows a Serf agent's list of members, and manages this node's tags on the agent.
 
-from operator import is_
+With the engine `serf`, a stock agent gossips for us, so the agent is the local member. `reconcile` takes the agent's
+latest list, and returns a report for each change. The agent has *our* tags, and may also have tags that its *operator*
+has set. Those must stay.
+"""
 
 import pytest
 from hypothesis import given
@@ -11,127 +14,174 @@ from gossip.membership import Member, MemberState
 from gossip.serf_agent.agent_members import AgentMembers, OtherAgent
 from gossip.swim.effects import MemberReport
 
-TABLES = st.dictionaries(st.sampled_from("abcdef"), st.sampled_from(MemberState))
+FAILED = MemberState.FAILED
+LEFT = MemberState.LEFT
+SUSPECT = MemberState.SUSPECT
 
 
 def member(name: str, state: MemberState = MemberState.ALIVE, **tags: str) -> Member:
     return Member(name, "10.0.0.1", 7946, state, tags)
 
 
-def agent_members(agent_tags: dict[str, str] | None = None, *, own_tags: frozenset[str] = frozenset()) -> AgentMembers:
-    made = AgentMembers({"http": "5000"}, own_tags)
-    made.set_agent("agent", [member("agent", **(agent_tags or {})), member("other")])
-    return made
+def connected_to_agent(
+    agents_tags: dict[str, str] | None = None, *, own_tags: frozenset[str] = frozenset()
+) -> AgentMembers:
+    """Return the view of a node with the tag `http=5000`. `own_tags` are the names of all tags that it may ever set."""
+    view = AgentMembers({"http": "5000"}, own_tags)
+    view.set_agent("agent", [member("agent", **(agents_tags or {})), member("other")])
+    return view
 
 
-def test_the_local_member_has_our_tags() -> None:
-    """The local member has our tags, even if the agent still reports old ones."""
-    made = agent_members({"zone": "old"})
-    made.reconcile([member("agent", MemberState.FAILED, zone="old"), member("other")])
-    assert made.local() == member("agent", http="5000")
+# -- the agent --
 
 
-def test_tag_orders() -> None:
-    """The requests set our tags and delete our old ones. The operator's tags stay."""
-    made = agent_members({"role": "operator's", "zone": "old"}, own_tags=frozenset({"zone", "http"}))
-    assert made.tags_request() == {"Tags": {"http": "5000"}, "DeleteTags": ["bye", "zone"]}
-    made.set_tags({"v": "1"})
-    assert made.tags_request() == {"Tags": {"v": "1"}, "DeleteTags": ["bye", "http", "zone"]}
-    assert made.goodbye_request() == {"Tags": {"bye": "1"}, "DeleteTags": ["http", "v", "zone"]}
+def test_before_the_first_connection_there_are_no_members() -> None:
+    view = AgentMembers({}, frozenset())
 
-
-def test_size_of_all_tags() -> None:
-    """Our tags and the operator's together have at most 512 bytes."""
+    assert view.members() == ()
     with pytest.raises(UsageError):
-        agent_members({"role": "r" * 510})
-    made = agent_members({"role": "r" * 400})
-    with pytest.raises(UsageError):
-        made.set_tags({"zone": "z" * 200})
-    assert made.tags_request()["Tags"] == {"http": "5000"}
+        view.local()
 
 
-def test_invalid_agent() -> None:
-    """An agent that does not list itself, or has another name than before, is refused."""
-    made = agent_members()
+def test_an_agent_that_does_not_list_itself_is_refused() -> None:
+    view = connected_to_agent()
+
     with pytest.raises(Unreachable, match="does not list itself"):
-        made.set_agent("agent", [member("other")])
+        view.set_agent("agent", [member("other")])
+
+
+def test_an_agent_with_another_name_than_before_is_refused() -> None:
+    view = connected_to_agent()
+
     with pytest.raises(OtherAgent, match="name changed from agent to new"):
-        made.set_agent("new", [member("new")])
+        view.set_agent("new", [member("new")])
 
 
-def test_changes_are_reported_once() -> None:
-    """Each change is reported once. Members that are no longer listed have failed, except for the local one."""
-    made = agent_members()
-    assert made.reconcile([member("other")]) == [MemberReport("joined", member("other"))]
-    assert made.reconcile([member("other")]) == []
-    assert made.others_taking_part() == [member("other")]
-    failed = member("other", MemberState.FAILED)
-    assert made.reconcile([member("agent")]) == [MemberReport("failed", failed)]
-    assert made.members() == (made.local(),)
+# -- tags --
 
 
-def test_unchanged_members_are_the_same_objects() -> None:
-    """Without a change, the members stay the same objects, so that callers can compare long lists quickly."""
-    made = agent_members()
-    made.reconcile([member("other")])
-    before = made.members()
-    made.reconcile([member("other")])
-    assert all(map(is_, made.members(), before))
+def test_the_local_member_is_alive_and_has_our_tags_whatever_the_agent_lists() -> None:
+    view = connected_to_agent({"zone": "old"})
+
+    view.reconcile([member("agent", FAILED, zone="old"), member("other")])
+
+    assert view.local() == member("agent", http="5000")
 
 
-def test_missed_reports() -> None:
-    """Changes between two lists are reported like the agent's own events."""
-    made = agent_members()
-    failed, left, suspected = MemberState.FAILED, MemberState.LEFT, MemberState.SUSPECT
-    made.reconcile([member("a"), member("b"), member("c", failed), member("d"), member("e"), member("f", left)])
-    made.reconcile([member("a"), member("b"), member("c", failed), member("d"), member("e", failed)])
-    listing = [member("a", left), member("b", suspected), member("c"), member("e", left), member("g", failed)]
-    assert made.reconcile(listing) == [
-        MemberReport("left", member("a", left)),
-        MemberReport("updated", member("b", suspected)),
-        MemberReport("joined", member("c")),
-        MemberReport("left", member("e", left)),
-        MemberReport("failed", member("d", failed)),
-    ]
-    assert made.reconcile(listing) == []
+def test_the_requests_set_our_tags_and_delete_our_other_ones_but_not_the_operators() -> None:
+    """The tag `bye` tells other nodes that we have left, since the agent itself stays in the cluster."""
+    view = connected_to_agent({"role": "operator's", "zone": "old"}, own_tags=frozenset({"zone", "http"}))
+    assert view.tags_request() == {"Tags": {"http": "5000"}, "DeleteTags": ["bye", "zone"]}
+
+    view.set_tags({"v": "1"})
+
+    assert view.tags_request() == {"Tags": {"v": "1"}, "DeleteTags": ["bye", "http", "zone"]}
+    assert view.goodbye_request() == {"Tags": {"bye": "1"}, "DeleteTags": ["http", "v", "zone"]}
 
 
-@given(TABLES, TABLES)
-def test_reports_lead_to_the_list(before: dict[str, MemberState], after: dict[str, MemberState]) -> None:
-    """If the reports are applied to the old list, the result is the new list."""
-    made = agent_members()
-    made.reconcile([member(name, state) for name, state in before.items()])
-    there = {name for name, state in before.items() if not state.absent}
-    for happened in made.reconcile([member(name, state) for name, state in after.items()]):
-        follow(there, happened)
-    assert there == {name for name, state in after.items() if not state.absent}
-
-
-def follow(there: set[str], happened: MemberReport) -> None:
-    """Apply a report. Check that no member joins twice, or changes before it has joined."""
-    name = happened.member.name
-    match happened.event:
-        case "joined":
-            assert name not in there
-            there.add(name)
-        case "updated":
-            assert name in there
-        case _:
-            there.discard(name)
-
-
-def test_forgetting() -> None:
-    """If the agent no longer lists a member that has left, the member is deleted. This is not reported."""
-    made = agent_members()
-    made.reconcile([member("gone")])
-    made.reconcile([member("gone", MemberState.LEFT)])
-    assert made.reconcile([]) == []
-    assert made.members() == (made.local(),)
-
-
-def test_before_the_start() -> None:
-    """Before the start there are no members."""
-    empty = AgentMembers({}, frozenset())
-    assert empty.members() == ()
+def test_an_agent_is_refused_if_its_tags_leave_no_room_for_ours_within_512_bytes() -> None:
     with pytest.raises(UsageError):
-        empty.local()
+        connected_to_agent({"role": "r" * 510})
+
+
+def test_new_tags_are_refused_if_they_exceed_512_bytes_together_with_the_operators() -> None:
+    view = connected_to_agent({"role": "r" * 400})
+
+    with pytest.raises(UsageError):
+        view.set_tags({"zone": "z" * 200})
+
+    assert view.tags_request()["Tags"] == {"http": "5000"}
+
+
+# -- reports --
+
+
+def test_a_new_member_is_reported_once() -> None:
+    view = connected_to_agent()
+
+    assert view.reconcile([member("other")]) == [MemberReport("joined", member("other"))]
+    assert view.reconcile([member("other")]) == []
+    assert view.others_taking_part() == [member("other")]
+
+
+def test_a_living_member_that_is_no_longer_listed_is_reported_as_failed_and_deleted() -> None:
+    view = connected_to_agent()
+    view.reconcile([member("other")])
+
+    reports = view.reconcile([member("agent")])
+
+    assert reports == [MemberReport("failed", member("other", FAILED))]
+    assert view.members() == (view.local(),)
+
+
+def test_a_member_that_left_and_is_no_longer_listed_is_deleted_without_a_report() -> None:
+    view = connected_to_agent()
+    view.reconcile([member("gone")])
+    view.reconcile([member("gone", LEFT)])
+
+    assert view.reconcile([]) == []
+    assert view.members() == (view.local(),)
+
+
+def test_unchanged_members_stay_the_same_objects_so_that_long_lists_compare_quickly() -> None:
+    view = connected_to_agent()
+    view.reconcile([member("other")])
+    members_before = view.members()
+
+    view.reconcile([member("other")])
+
+    for before, after in zip(members_before, view.members(), strict=True):
+        assert after is before
+
+
+def test_each_difference_between_two_lists_is_reported_once() -> None:
+    view = connected_to_agent()
+    unchanged_so_far = [member("leaves"), member("is suspected"), member("returns", FAILED), member("vanishes")]
+    view.reconcile([*unchanged_so_far, member("fails and leaves"), member("left long ago", LEFT)])
+    view.reconcile([*unchanged_so_far, member("fails and leaves", FAILED)])
+    latest_list = [
+        member("leaves", LEFT),
+        member("is suspected", SUSPECT),
+        member("returns"),
+        member("fails and leaves", LEFT),
+        member("never seen alive", FAILED),
+    ]
+
+    assert view.reconcile(latest_list) == [
+        MemberReport("left", member("leaves", LEFT)),
+        MemberReport("updated", member("is suspected", SUSPECT)),
+        MemberReport("joined", member("returns")),
+        MemberReport("left", member("fails and leaves", LEFT)),
+        MemberReport("failed", member("vanishes", FAILED)),
+    ]
+    assert view.reconcile(latest_list) == []
+
+
+def apply_report(present_names: set[str], report: MemberReport) -> None:
+    """Follow a report like a listener. Check that no member joins twice, or changes before it has joined."""
+    name = report.member.name
+    match report.event:
+        case "joined":
+            assert name not in present_names
+            present_names.add(name)
+        case "updated":
+            assert name in present_names
+        case "left" | "failed":
+            present_names.discard(name)
+
+
+STATES_BY_NAME = st.dictionaries(st.sampled_from("abcdef"), st.sampled_from(MemberState))
+
+
+@given(before=STATES_BY_NAME, after=STATES_BY_NAME)
+def test_the_reports_turn_the_old_list_into_the_new_one(
+    before: dict[str, MemberState], after: dict[str, MemberState]
+) -> None:
+    view = connected_to_agent()
+    view.reconcile([member(name, state) for name, state in before.items()])
+    present_names = {name for name, state in before.items() if not state.absent}
+
+    for report in view.reconcile([member(name, state) for name, state in after.items()]):
+        apply_report(present_names, report)
+
+    assert present_names == {name for name, state in after.items() if not state.absent}

@@ -1,5 +1,11 @@
-"""The agent's RPC: replies are matched with requests, members and events are read, and invalid data is refused."""
+"""Tests for the RPC protocol of a Serf agent, without I/O: encoding requests, and decoding replies and events.
 
+Both sides send msgpack objects: a *header* with a sequence number, and for some commands a *body*. A reply has the
+number of its request. After the request `stream`, each event comes like a further reply to that request.
+"""
+
+from dataclasses import replace
+from ipaddress import IPv6Address, ip_address
 from typing import Any
 
 import msgpack
@@ -12,7 +18,7 @@ from gossip.serf_agent.rpc import MAX_OBJECT_BYTES, AgentReply, AgentRpc
 from gossip.swim.effects import Received
 
 
-def said(*objects: object) -> bytes:
+def encode_like_an_agent(*objects: object) -> bytes:
     """Encode objects as an agent does: in msgpack's new format, with bin and str8."""
     return b"".join(msgpack.packb(each, use_bin_type=True) for each in objects)
 
@@ -21,108 +27,118 @@ def header(seq: int, error: str = "") -> dict[str, object]:
     return {"Seq": seq, "Error": error}
 
 
-def test_format_of_a_request() -> None:
-    """A request has a header and a body in msgpack's old format, which every agent understands."""
+def test_a_request_uses_the_old_format_of_msgpack_which_every_agent_understands() -> None:
     seq, data = AgentRpc().request("event", {"Name": "n" * 40, "Payload": b"\xff" * 40})
+
     unpacker = msgpack.Unpacker(raw=True)
     unpacker.feed(data)
-    asked, body = unpacker
-    assert asked == {b"Command": b"event", b"Seq": seq}
+    request_header, body = unpacker
+    assert request_header == {b"Command": b"event", b"Seq": seq}
     assert body == {b"Name": b"n" * 40, b"Payload": b"\xff" * 40}
-    assert b"\xd9" not in data
-    assert b"\xc4" not in data
+    assert b"\xd9" not in data  # the new type str8
+    assert b"\xc4" not in data  # the new type bin8
 
 
-@pytest.mark.parametrize("cut", [1, 7, 10_000])
-def test_replies_and_events_in_any_order(cut: int) -> None:
-    """Replies may come in any order, with events between them."""
-    agent = AgentRpc()
-    stream, _ = agent.request("stream", {"Type": "user"})
-    members, _ = agent.request("members")
-    tags, _ = agent.request("tags", {})
-    data = said(
-        *(header(stream), header(tags), header(stream), {"Event": "user", "Payload": b"x" * 300}),
-        *(header(members), {"Members": []}, header(stream), {"Event": "user"}),
-    )
-    heard = [item for at in range(0, len(data), cut) for item in agent.feed(data[at : at + cut])]
-    assert heard == [
-        AgentReply(stream, ""),
-        AgentReply(tags, ""),
-        AgentReply(stream, "", {b"Event": b"user", b"Payload": b"x" * 300}),
-        AgentReply(members, "", {b"Members": []}),
-        AgentReply(stream, "", {b"Event": b"user"}),
+@pytest.mark.parametrize("piece_bytes", [1, 7, 10_000])
+def test_replies_may_come_in_any_order_and_in_any_pieces_with_events_between_them(piece_bytes: int) -> None:
+    client = AgentRpc()
+    stream_seq, _ = client.request("stream", {"Type": "user"})
+    members_seq, _ = client.request("members")
+    tags_seq, _ = client.request("tags", {})
+    data = encode_like_an_agent(header(stream_seq))
+    data += encode_like_an_agent(header(tags_seq))
+    data += encode_like_an_agent(header(stream_seq), {"Event": "user", "Payload": b"x" * 300})
+    data += encode_like_an_agent(header(members_seq), {"Members": []})
+    data += encode_like_an_agent(header(stream_seq), {"Event": "user"})
+
+    replies = []
+    for start in range(0, len(data), piece_bytes):
+        replies += client.feed(data[start : start + piece_bytes])
+
+    assert replies == [
+        AgentReply(stream_seq, error=""),
+        AgentReply(tags_seq, error=""),
+        AgentReply(stream_seq, error="", body={b"Event": b"user", b"Payload": b"x" * 300}),
+        AgentReply(members_seq, error="", body={b"Members": []}),
+        AgentReply(stream_seq, error="", body={b"Event": b"user"}),
     ]
 
 
-def test_errors_with_and_without_a_body() -> None:
-    """If a command fails, its reply has the usual body. If the agent refuses to run the command, the reply has none."""
-    agent = AgentRpc()
-    first, _ = agent.request("join", {})
-    second, _ = agent.request("join", {})
-    third, _ = agent.request("stream", {})
-    data = said(header(first, "1 error"), {"Num": 2}, header(second, "Handshake required"), header(third, "no"))
-    assert agent.feed(data) == [
-        AgentReply(first, "1 error", {b"Num": 2}),
-        AgentReply(second, "Handshake required"),
-        AgentReply(third, "no"),
+def test_a_failed_command_has_its_usual_body_but_a_refused_one_has_none() -> None:
+    client = AgentRpc()
+    failed_join, _ = client.request("join", {})
+    refused_join, _ = client.request("join", {})
+    refused_stream, _ = client.request("stream", {})
+    data = encode_like_an_agent(header(failed_join, "1 error"), {"Num": 2})
+    data += encode_like_an_agent(header(refused_join, "Handshake required"))
+    data += encode_like_an_agent(header(refused_stream, "no"))
+
+    assert client.feed(data) == [
+        AgentReply(failed_join, "1 error", body={b"Num": 2}),
+        AgentReply(refused_join, "Handshake required"),
+        AgentReply(refused_stream, "no"),
     ]
 
 
 @pytest.mark.parametrize(
     "data",
     [
-        b"\xc1",
-        said("text"),
-        said({"Seq": -1}),
-        said({"Seq": "1"}),
-        said({"Seq": 77, "Error": ""}),
-        said({"Seq": 1, "Error": 5}),
-        said(header(1), ["no map"]),
-        b"\xdd\xff\xff\xff\xff",
-        b"\xdf\xff\xff\xff\xff",
-        b"\x81\xa1x" * 2000,
-        said({"Seq": [[]] * 65000, "Error": [[]] * 65000}),
+        pytest.param(b"\xc1", id="no msgpack"),
+        pytest.param(encode_like_an_agent("text"), id="header is no map"),
+        pytest.param(encode_like_an_agent({"Seq": -1}), id="negative number"),
+        pytest.param(encode_like_an_agent({"Seq": "1"}), id="number is a text"),
+        pytest.param(encode_like_an_agent({"Seq": 77, "Error": ""}), id="number of no request"),
+        pytest.param(encode_like_an_agent({"Seq": 1, "Error": 5}), id="error is no text"),
+        pytest.param(encode_like_an_agent(header(1), ["no map"]), id="body is no map"),
+        pytest.param(b"\xdd\xff\xff\xff\xff", id="array of 4 billion"),
+        pytest.param(b"\xdf\xff\xff\xff\xff", id="map of 4 billion"),
+        pytest.param(b"\x81\xa1x" * 2000, id="2000 nested maps"),
+        pytest.param(encode_like_an_agent({"Seq": [[]] * 65000, "Error": [[]] * 65000}), id="too many arrays"),
     ],
-    ids=lambda data: data[:12].hex(),
 )
-def test_nonsense(data: bytes) -> None:
-    """Invalid replies raise `WireError`, before they take memory."""
-    agent = AgentRpc()
-    agent.request("members")
+def test_an_invalid_reply_is_refused_before_it_takes_much_memory(data: bytes) -> None:
+    client = AgentRpc()
+    client.request("members")
+
     with pytest.raises(WireError):
-        agent.feed(data)
+        client.feed(data)
 
 
-def test_an_object_without_end() -> None:
-    """An object beyond the limit is refused."""
-    agent = AgentRpc()
-    agent.request("members")
-    piece = bytes(MAX_OBJECT_BYTES // 4)
-    assert [agent.feed(b"\xc6\x7f\xff\xff\xff"), *(agent.feed(piece) for _ in range(3))] == [[]] * 4
-    agent.feed(piece[:-5])
+def test_an_object_is_refused_when_it_grows_beyond_the_limit() -> None:
+    client = AgentRpc()
+    client.request("members")
+    start_of_2_gib = b"\xc6\x7f\xff\xff\xff"  # msgpack's type bin32, and a length
+    quarter = bytes(MAX_OBJECT_BYTES // 4)
+
+    assert client.feed(start_of_2_gib) == []
+    for _ in range(3):
+        assert client.feed(quarter) == []
+    client.feed(quarter[: -len(start_of_2_gib)])  # exactly at the limit
+
     with pytest.raises(WireError):
-        agent.feed(piece)
+        client.feed(quarter)
 
 
-def test_agent_ends_the_stream() -> None:
-    """If the agent ends the stream of events, the connection cannot be used any more."""
-    agent = AgentRpc()
-    seq, _ = agent.request("stream", {})
-    agent.feed(said(header(seq)))
+def test_an_error_on_the_stream_of_events_is_fatal_for_the_connection() -> None:
+    client = AgentRpc()
+    seq, _ = client.request("stream", {})
+    client.feed(encode_like_an_agent(header(seq)))
+
     with pytest.raises(WireError, match="ended a stream: why"):
-        agent.feed(said(header(seq, "why")))
+        client.feed(encode_like_an_agent(header(seq, "why")))
 
 
-def row(**changed: Any) -> dict[bytes, Any]:
-    plain = {
+def member_row(**changed_fields: Any) -> dict[bytes, Any]:
+    """Return the member `NODE` as an agent lists it."""
+    valid_row = {
         b"Name": b"node",
-        b"Addr": bytes(10) + b"\xff\xff\x0a\x00\x00\x01",
+        b"Addr": IPv6Address("::ffff:10.0.0.1").packed,
         b"Port": 7946,
         b"Tags": {b"zone": b"a"},
         b"Status": b"alive",
         b"ProtocolCur": 2,
     }
-    return plain | {name.encode(): value for name, value in changed.items()}
+    return valid_row | {name.encode(): value for name, value in changed_fields.items()}
 
 
 NODE = Member("node", "10.0.0.1", 7946, MemberState.ALIVE, {"zone": "a"})
@@ -137,66 +153,77 @@ NODE = Member("node", "10.0.0.1", 7946, MemberState.ALIVE, {"zone": "a"})
         (b"failed", MemberState.FAILED),
     ],
 )
-def test_listing(status: bytes, state: MemberState) -> None:
-    """Each member status that an agent reports is read as the `MemberState` of the same name."""
-    assert rpc.read_members({b"Members": [row(Status=status)]}) == [
-        Member("node", "10.0.0.1", 7946, state, {"zone": "a"})
-    ]
-
-
-def test_addresses() -> None:
-    """Addresses have 4 or 16 bytes."""
-    hosts = (b"\x0a\x00\x00\x01", bytes(10) + b"\xff\xff\x0a\x00\x00\x01", bytes(15) + b"\x01")
-    listed = rpc.read_members({b"Members": [row(Addr=host) for host in hosts]})
-    assert [member.host for member in listed] == ["10.0.0.1", "10.0.0.1", "::1"]
+def test_a_status_is_read_as_the_state_of_the_same_name(status: bytes, state: MemberState) -> None:
+    assert rpc.read_members({b"Members": [member_row(Status=status)]}) == [replace(NODE, state=state)]
 
 
 @pytest.mark.parametrize(
-    "odd",
+    ("listed", "host"), [("10.0.0.1", "10.0.0.1"), ("::ffff:10.0.0.1", "10.0.0.1"), ("::1", "::1")]
+)
+def test_an_address_may_have_4_or_16_bytes(listed: str, host: str) -> None:
+    (member,) = rpc.read_members({b"Members": [member_row(Addr=ip_address(listed).packed)]})
+
+    assert member.host == host
+
+
+@pytest.mark.parametrize(
+    "invalid",
     [
-        "no map",
-        row(Status=b"none"),
-        row(Status=7),
-        row(Addr=b"12345"),
-        row(Port=70000),
-        row(Name=7),
-        row(Name=b"n" * 600),
-        row(Tags=[1]),
-        row(Tags={b"a": 1}),
+        pytest.param("no map", id="no map"),
+        pytest.param(member_row(Status=b"none"), id="unknown status"),
+        pytest.param(member_row(Status=7), id="status is a number"),
+        pytest.param(member_row(Addr=b"12345"), id="address of 5 bytes"),
+        pytest.param(member_row(Port=70000), id="port too high"),
+        pytest.param(member_row(Name=7), id="name is a number"),
+        pytest.param(member_row(Name=b"n" * 600), id="name too long"),
+        pytest.param(member_row(Tags=[1]), id="tags are a list"),
+        pytest.param(member_row(Tags={b"a": 1}), id="tag is a number"),
     ],
 )
-def test_invalid_members_are_left_out(odd: Any) -> None:
-    """An invalid member is left out, the others are read."""
-    assert rpc.read_members({b"Members": [odd, row()]}) == [NODE]
+def test_an_invalid_member_is_left_out_and_the_others_are_read(invalid: Any) -> None:
+    assert rpc.read_members({b"Members": [invalid, member_row()]}) == [NODE]
 
 
-def test_nil_is_an_empty_value() -> None:
-    """nil is read as an empty value."""
+def test_nil_is_read_as_no_members_or_no_tags() -> None:
     assert rpc.read_members({b"Members": None}) == []
-    pauses: list[int] = []
-    assert len(rpc.read_members({b"Members": [row()] * 250}, pause=lambda: pauses.append(1))) == 250
-    assert len(pauses) == 2  # other greenlets can run
-    (bare,) = rpc.read_members({b"Members": [row(Tags=None)]})
-    assert dict(bare.tags) == {}
+
+    (member,) = rpc.read_members({b"Members": [member_row(Tags=None)]})
+    assert dict(member.tags) == {}
 
 
-def test_a_goodbye_beats_the_status() -> None:
-    """A member with the tag `bye` has left, whatever its status is."""
-    for status in (b"alive", b"failed"):
-        (member,) = rpc.read_members({b"Members": [row(Tags={b"bye": b"1"}, Status=status)]})
-        assert member.state is MemberState.LEFT
+def test_reading_a_long_list_pauses_so_that_other_greenlets_can_run() -> None:
+    pauses: list[str] = []
+
+    members = rpc.read_members({b"Members": [member_row()] * 250}, pause=lambda: pauses.append("pause"))
+
+    assert len(members) == 250
+    assert len(pauses) == 2  # one for each hundred
 
 
-def test_user_events() -> None:
-    """A user event has a name and a payload. An invalid one is ignored."""
-    assert rpc.read_user_event({b"Event": b"user", b"Name": b"t", b"Payload": b"\xff"}) == Received("t", b"\xff")
-    assert rpc.read_user_event({b"Event": b"user", b"Name": b"t", b"Payload": None}) == Received("t", b"")
-    assert rpc.read_user_event({b"Event": b"user", b"Name": 7}) is None
+@pytest.mark.parametrize("status", [b"alive", b"failed"])
+def test_a_member_with_the_tag_bye_has_left_whatever_its_status(status: bytes) -> None:
+    (member,) = rpc.read_members({b"Members": [member_row(Tags={b"bye": b"1"}, Status=status)]})
+
+    assert member.state is MemberState.LEFT
 
 
-def test_name_of_the_agent() -> None:
-    """The reply to `stats` contains the agent's name."""
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        pytest.param({b"Name": b"t", b"Payload": b"\xff"}, Received("t", b"\xff"), id="any bytes"),
+        pytest.param({b"Name": b"t", b"Payload": None}, Received("t", b""), id="nil as payload"),
+        pytest.param({b"Name": 7}, None, id="an invalid event is ignored"),
+    ],
+)
+def test_a_user_event_is_read_as_a_topic_and_a_payload(fields: dict[bytes, Any], expected: Received | None) -> None:
+    assert rpc.read_user_event({b"Event": b"user", **fields}) == expected
+
+
+def test_the_agents_name_is_read_from_its_stats() -> None:
     assert rpc.read_agent_name({b"agent": {b"name": b"node"}}) == "node"
-    for odd in ({}, {b"agent": None}, {b"agent": {}}, {b"agent": {b"name": 1}}):
-        with pytest.raises(WireError):
-            rpc.read_agent_name(odd)
+
+
+@pytest.mark.parametrize("stats", [{}, {b"agent": None}, {b"agent": {}}, {b"agent": {b"name": 1}}], ids=str)
+def test_stats_without_a_valid_name_are_refused(stats: dict[bytes, Any]) -> None:
+    with pytest.raises(WireError):
+        rpc.read_agent_name(stats)

@@ -1,229 +1,324 @@
-"""Gossip: rounds, packets, piggybacking, eager rounds, and no packets without news."""
+"""Tests for how a node spreads news by gossip.
+
+A node sends each message a limited number of times, its *transmits*. A message leaves in one of three ways:
+
+* in a *gossip round*: every 200 ms, three random members get a packet each;
+* in an *eager round*: a new user event (a broadcast of the application) goes to three members at once;
+* *piggybacked* on a packet that is sent anyway, such as an ack.
+
+An *intent* is Serf's announcement that a member joins or leaves. Probes are off, so the node sends only gossip.
+"""
 
 import tracemalloc
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import replace
 from itertools import pairwise
 from random import Random
+from typing import Any
 
 import pytest
 
-from gossip.swim.effects import Notice, SendDatagram
+from gossip.swim.effects import Address, Notice
 from gossip.swim.protocol import LocalNode, Swim
 from gossip.wire import codec
 from gossip.wire.messages import Ack, Alive, Dead, JoinIntent, Ping, UserEvent, WireState
 from gossip.wire.security import Security
-from tests.gossip.swim.cores import ME, MY_ADDRESS, QUIET, Core, alive, entry, sent, serf
+from tests.gossip.swim.cores import (
+    HOUR_S,
+    ME,
+    MY_ADDRESS,
+    NO_PROBES,
+    Core,
+    address_of,
+    addressed_messages_in,
+    alive,
+    datagrams_in,
+    member_names,
+    messages_in,
+    receivers_in,
+    table_row,
+)
 from tests.gossip.wire.encryption import encryption
 
-MANY = tuple(f"m{number}" for number in range(1, 60))
-#: No probes for an hour, so that a test sees only gossip.
-NO_PROBES = replace(QUIET, probe_interval_s=3600.0)
+#: In a cluster of 10 to 99 members, a message has 8 transmits by default.
+MANY_MEMBERS = member_names(59)
+PACKETS_PER_ROUND = 3
+ROUND_INTERVAL_S = 0.2
+MAX_PACKET_BYTES = 1400
+#: A larger packet has no room for another `Alive` with `LONG_TAGS`.
+NEARLY_FULL_BYTES = 1200
+LONG_TAGS = {"zone": "x" * 100}
+ACK = Ack(seq_no=7)
 
 
-def test_number_of_transmits() -> None:
-    """In a cluster of 61 members, news is sent 8 times. Every 200 ms, it goes to three members at most."""
-    core = Core(NO_PROBES, *MANY)
-    started = core.now
-    core.hear(alive("m99"))
-    rounds: dict[float, list[object]] = {}
-    while core.now < started + 2:
-        for to, message in sent(core.after(0.05)):
-            if message == alive("m99"):
-                rounds.setdefault(round(core.now, 3), []).append(to)
-    assert [len(receivers) for receivers in rounds.values()] == [3, 3, 2]
-    assert all(len(set(receivers)) == len(receivers) for receivers in rounds.values())
-    times = list(rounds)
-    assert [round(later - earlier, 2) for earlier, later in pairwise(times)] == [0.2, 0.2]
+def reply_to_a_ping(core: Core) -> list[Any]:
+    """Ping the node. Return its reply: `ACK`, and then the piggybacked messages."""
+    return messages_in(core.receive(Ping(ACK.seq_no, ME)))
 
 
-def test_early_round() -> None:
-    """The next round can start early if half of its interval has passed. This causes no additional rounds."""
-    core = Core(NO_PROBES, *MANY)
-    core.hear(alive("m99"))
-    tick_at = core.swim.next_deadline()
-    assert tick_at is not None
-    core.now = tick_at - 0.11
-    assert sent(core.tick_early(), Alive) == []
-    core.now = tick_at - 0.09
-    assert len(sent(core.tick_early(), Alive)) == 3
-    assert sent(core.tick_early(), Alive) == []
-    assert core.swim.next_deadline() == pytest.approx(tick_at + 0.2)
+# -- gossip rounds --
 
 
-def test_no_rounds_without_news() -> None:
-    """With empty queues there are no rounds, so the next deadline is far away."""
-    core = Core(replace(NO_PROBES, reap_interval_s=3600.0), *MANY)
-    core.after(10)
+def test_news_is_sent_eight_times_in_rounds_of_three_members() -> None:
+    core = Core(MANY_MEMBERS, NO_PROBES)
+    news = alive("m99")
+    core.receive(news)
+
+    receivers_by_time: dict[float, list[Address]] = defaultdict(list)
+    end = core.now + 2
+    while core.now < end:
+        for receiver, message in addressed_messages_in(core.advance(0.05)):
+            if message == news:
+                receivers_by_time[core.now].append(receiver)
+
+    rounds = list(receivers_by_time.values())
+    assert [len(receivers) for receivers in rounds] == [3, 3, 2]
+    for receivers in rounds:
+        assert len(set(receivers)) == len(receivers)
+    intervals_s = [round(later - earlier, 2) for earlier, later in pairwise(receivers_by_time)]
+    assert intervals_s == [ROUND_INTERVAL_S, ROUND_INTERVAL_S]
+
+
+def test_a_round_may_run_half_an_interval_early_without_moving_the_next_round() -> None:
+    core = Core(MANY_MEMBERS, NO_PROBES)
+    core.receive(alive("m99"))
+    due_at = core.swim.next_deadline()
+    assert due_at is not None
+    earliest = due_at - ROUND_INTERVAL_S / 2
+
+    core.now = earliest - 0.01
+    assert messages_in(core.tick_early(), Alive) == []
+
+    core.now = earliest + 0.01
+    assert len(messages_in(core.tick_early(), Alive)) == PACKETS_PER_ROUND
+
+    assert messages_in(core.tick_early(), Alive) == []
+    assert core.swim.next_deadline() == pytest.approx(due_at + ROUND_INTERVAL_S)
+
+
+def test_a_node_without_news_neither_wakes_up_nor_sends() -> None:
+    core = Core(MANY_MEMBERS, replace(NO_PROBES, reap_interval_s=HOUR_S))
+    core.advance(10)
+
     deadline = core.swim.next_deadline()
+
     assert deadline is not None
     assert deadline > core.now + 60
-    assert sent(core.after(60)) == []
+    assert messages_in(core.advance(60)) == []
 
 
-def test_packets_stay_within_the_budget() -> None:
-    """With a long queue, datagrams are nearly full but never larger than 1,400 bytes."""
-    core = Core(NO_PROBES, *MANY)
-    core.hear(*(alive(f"m{number}", tags={"zone": "x" * 100}) for number in range(100, 107)))
+def test_a_dead_member_gets_gossip_for_half_a_minute_and_a_member_that_left_gets_none() -> None:
+    """The dead member may be alive after all, and can only refute what it hears."""
+    dead, departed, living = "m1", "m2", "m3"
+    core = Core([dead, departed, living], NO_PROBES)
+    core.push_pull([table_row(departed, WireState.LEFT)])
+    core.advance(20)
+
+    core.receive(Dead(incarnation=1, node=dead, sender=living))
+    receivers = receivers_in(core.advance(2))
+    assert address_of(dead) in receivers
+    assert address_of(departed) not in receivers
+
+    core.advance(35)
+    core.receive(alive("m4"))
+    receivers = receivers_in(core.advance(2))
+    assert address_of(dead) not in receivers
+    assert address_of(living) in receivers
+
+
+# -- the content of a packet --
+
+
+def test_a_long_queue_fills_packets_up_to_their_limit() -> None:
+    core = Core(MANY_MEMBERS, NO_PROBES)
+    core.receive(*(alive(f"m{number}", tags=LONG_TAGS) for number in range(100, 107)))
     for number in range(100, 160):
-        core.hear(alive(f"m{number}", 2, {"zone": "x" * 100}))
-    sizes = [len(effect.data) for effect in core.after(0.5) if isinstance(effect, SendDatagram)]
-    assert max(sizes) <= 1400
-    assert min(sizes) > 1200
+        core.receive(alive(f"m{number}", incarnation=2, tags=LONG_TAGS))
+
+    sizes = [len(packet) for packet in datagrams_in(core.advance(0.5))]
+
+    assert max(sizes) <= MAX_PACKET_BYTES
+    assert min(sizes) > NEARLY_FULL_BYTES
 
 
-def test_encrypted_packets_stay_within_the_budget_too() -> None:
-    """With a long queue, encrypted datagrams also stay within 1,400 bytes. They need 29 bytes more."""
+def test_the_limit_of_a_packet_includes_the_bytes_that_encryption_adds() -> None:
     swim = Swim(NO_PROBES, LocalNode(ME, *MY_ADDRESS), Random(1), Security(encryption()))
-    swim.start(0.0)
+    swim.start(now=0.0)
     for number in range(100, 160):
-        swim.receive_datagram(
-            encryption().encrypt(codec.encode(alive(f"m{number}", 2, {"zone": "x" * 100}))), MY_ADDRESS, 0.0
-        )
-    swim.tick(0.25)
-    sizes = [len(effect.data) for effect in swim.take_effects() if isinstance(effect, SendDatagram)]
-    assert len(sizes) == 3
-    assert max(sizes) <= 1400
-    assert min(sizes) > 1200
+        news = alive(f"m{number}", incarnation=2, tags=LONG_TAGS)
+        swim.receive_datagram(encryption().encrypt(codec.encode(news)), MY_ADDRESS, now=0.0)
+
+    swim.tick(now=0.25)  # the first round is due
+
+    sizes = [len(packet) for packet in datagrams_in(swim.take_effects())]
+    assert len(sizes) == PACKETS_PER_ROUND
+    assert max(sizes) <= MAX_PACKET_BYTES
+    assert min(sizes) > NEARLY_FULL_BYTES
+
+
+def test_news_is_piggybacked_on_an_ack() -> None:
+    core = Core(["m1"], NO_PROBES)
+
+    core.receive(alive("m2"))
+
+    assert reply_to_a_ping(core) == [ACK, alive("m2")]
+
+
+def test_a_packet_has_news_of_members_first_then_intents_then_events() -> None:
+    core = Core(["m1"], NO_PROBES)
+
+    core.receive(UserEvent(ltime=5, name="event", payload=b""), JoinIntent(ltime=5, node="m1"), alive("m2"))
+
+    assert [type(message) for message in reply_to_a_ping(core)] == [Ack, Alive, JoinIntent, UserEvent]
+
+
+def test_intents_and_events_go_first_in_half_of_the_packets_however_many_members_join() -> None:
+    core = Core(["m1"], replace(NO_PROBES, urgent_below_members=1000))
+    core.receive(UserEvent(ltime=5, name="event", payload=b""), JoinIntent(ltime=5, node="m1"))
+    for number in range(2, 250):
+        core.receive(alive(f"m{number}", tags={"zone": "x" * 200}))
+
+    replies = [reply_to_a_ping(core) for _ in range(8)]
+
+    first_after_the_ack = Counter(type(reply[1]) for reply in replies)
+    assert first_after_the_ack == {Alive: 4, JoinIntent: 2, UserEvent: 2}
+
+
+# -- user events --
+
+
+def test_an_own_event_goes_to_three_members_at_once() -> None:
+    core = Core(MANY_MEMBERS, NO_PROBES)
+
+    core.swim.broadcast("mine", b"", core.now)
+
+    assert len(messages_in(core.advance(0.0), UserEvent)) == PACKETS_PER_ROUND
+
+
+def test_a_received_event_goes_to_three_members_at_once() -> None:
+    core = Core(MANY_MEMBERS, NO_PROBES)
+
+    core.receive(UserEvent(ltime=5, name="theirs", payload=b""))
+
+    assert len(messages_in(core.advance(0.0), UserEvent)) == PACKETS_PER_ROUND
+
+
+def test_eager_rounds_keep_a_distance_so_that_a_burst_of_events_shares_packets() -> None:
+    core = Core(MANY_MEMBERS, replace(NO_PROBES, eager_spacing_s=(0.05, 0.05), gossip_interval_s=3000.0))
+    core.swim.broadcast("first", b"", core.now)
+    core.advance(0.004)  # the first eager round
+
+    for number in range(10):
+        core.swim.broadcast(f"later{number}", b"", core.now)
+
+    assert messages_in(core.advance(0.045), UserEvent) == []  # 49 of the 50 ms have passed
+    events_per_packet = [len(codec.unpack(packet)) for packet in datagrams_in(core.advance(0.01))]
+    assert events_per_packet == [11, 11, 11]
+
+
+def test_in_a_large_cluster_an_event_causes_five_packets_and_is_then_only_piggybacked() -> None:
+    # With these settings, our 60 members count as a large cluster, and a message has 12 transmits.
+    core = Core(MANY_MEMBERS, replace(NO_PROBES, urgent_below_members=10, retransmit_mult=6))
+    core.advance(10)
+    event = UserEvent(ltime=5, name="deploy", payload=b"")
+
+    core.receive(event)
+
+    assert len(messages_in(core.advance(0.0), UserEvent)) == 3
+    assert len(messages_in(core.advance(ROUND_INTERVAL_S), UserEvent)) == 2
+    assert messages_in(core.advance(10), UserEvent) == []
+    for _ in range(12 - 5):
+        assert reply_to_a_ping(core) == [ACK, event]
+    assert reply_to_a_ping(core) == [ACK]
+
+
+def test_events_on_a_piggyback_topic_wait_for_other_packets_and_go_last() -> None:
+    core = Core(MANY_MEMBERS, replace(NO_PROBES, piggyback_topics=frozenset({"background"}), reap_interval_s=HOUR_S))
+    core.advance(10)
+    received_event = UserEvent(ltime=5, name="background", payload=b"")
+    own_event = UserEvent(ltime=6, name="background", payload=b"mine")
+    urgent_event = UserEvent(ltime=7, name="urgent", payload=b"")
+
+    core.receive(received_event)
+    core.swim.broadcast(own_event.name, own_event.payload, core.now)
+    assert messages_in(core.advance(60)) == []
+
+    ack, *piggybacked = reply_to_a_ping(core)
+    assert ack == ACK
+    assert received_event in piggybacked
+    assert own_event in piggybacked
+
+    core.receive(urgent_event)
+    eager_round = messages_in(core.advance(0.0031))  # eager rounds are at least 3 ms apart
+    assert eager_round[:2] == [urgent_event, own_event]
+
+
+def test_an_event_on_a_piggyback_topic_does_not_keep_the_gossip_rounds_going() -> None:
+    """The other event may cause only one packet. So both events are sent once, although they have transmits left."""
+    settings = replace(
+        NO_PROBES,
+        piggyback_topics=frozenset({"background"}),
+        urgent_below_members=10,
+        urgent_transmits=1,
+        eager_delay_s=HOUR_S,
+    )
+    core = Core(MANY_MEMBERS, settings)
+    core.advance(10)
+
+    core.swim.broadcast("background", b"", core.now)
+    core.swim.broadcast("deploy", b"", core.now)
+
+    events = messages_in(core.advance(10), UserEvent)
+    assert sorted(event.name for event in events) == ["background", "deploy"]
+
+
+def test_an_event_that_fits_into_no_packet_is_not_passed_on() -> None:
+    core = Core(["m1"], NO_PROBES)
+
+    core.receive(UserEvent(ltime=5, name="large", payload=b"x" * 2000))
+
+    assert messages_in(core.advance(5), UserEvent) == []
+
+
+# -- long queues --
 
 
 @pytest.mark.parametrize(
-    ("members", "waiting", "noticed"), [(("m1",), 129, True), (("m1",), 128, False), ((), 200, False)]
+    ("members", "event_count", "expected_log"),
+    [
+        pytest.param(
+            ["m1"],
+            129,
+            [Notice("warning", "gossip queue of events is long", (("messages", 129),))],
+            id="above the limit",
+        ),
+        pytest.param(["m1"], 128, [], id="at the limit"),
+        pytest.param([], 200, [], id="a node without other members"),
+    ],
 )
-def test_long_queues_are_noticed(members: tuple[str, ...], waiting: int, noticed: bool) -> None:
-    """A long queue is logged with its kind, but not if there is no other member."""
-    core = Core(replace(NO_PROBES, gossip_interval_s=3600.0, eager_delay_s=3600.0), *members)
-    for number in range(waiting):
+def test_a_queue_of_more_than_128_messages_is_logged(
+    members: list[str], event_count: int, expected_log: list[Notice]
+) -> None:
+    never_sends = replace(NO_PROBES, gossip_interval_s=HOUR_S, eager_delay_s=HOUR_S)
+    core = Core(members, never_sends)
+
+    for number in range(event_count):
         core.swim.broadcast("topic", b"%d" % number, core.now)
-    notices = [effect for effect in core.after(5) if isinstance(effect, Notice)]
-    expected = [Notice("warning", "gossip queue of events is long", (("messages", waiting),))]
-    assert notices == (expected if noticed else [])
+
+    log = [effect for effect in core.advance(5) if isinstance(effect, Notice)]
+    assert log == expected_log
 
 
-def test_pings_and_acks_carry_news() -> None:
-    """An ack carries queued news about members."""
-    core = Core(NO_PROBES, "m1")
-    core.hear(alive("m2"))
-    replies = sent(core.hear(Ping(7, ME)))
-    assert [message for _, message in replies] == [Ack(7), alive("m2")]
+def test_a_node_without_other_members_keeps_only_as_many_events_as_its_queue_holds() -> None:
+    core = Core([], replace(NO_PROBES, queue_limit=10))
 
-
-def test_order_in_a_packet() -> None:
-    """A packet takes membership news first, then intents, then user events."""
-    core = Core(NO_PROBES, "m1")
-    core.hear(serf(UserEvent(5, "event", b"")), serf(JoinIntent(5, "m1")), alive("m2"))
-    reply = [type(message) for _, message in sent(core.hear(Ping(7, ME)))]
-    assert reply == [Ack, Alive, JoinIntent, UserEvent]
-
-
-def test_events_are_sent_during_many_changes() -> None:
-    """Half of the packets begin with an intent or an event, however much membership news is queued."""
-    core = Core(replace(NO_PROBES, urgent_below_members=1000), "m1")
-    core.hear(serf(UserEvent(5, "event", b"")), serf(JoinIntent(5, "m1")))
-    for number in range(2, 250):
-        core.hear(alive(f"m{number}", tags={"zone": "x" * 200}))
-    first = Counter(type(sent(core.hear(Ping(7, ME)))[1][1]) for _ in range(8))
-    assert first == {Alive: 4, JoinIntent: 2, UserEvent: 2}
-
-
-def test_user_events_are_sent_eagerly() -> None:
-    """A new event goes to three members at once, without waiting for the next round."""
-    core = Core(NO_PROBES, *MANY)
-    core.swim.broadcast("mine", b"", core.now)
-    assert len(sent(core.after(0.0), UserEvent)) == 3
-    core = Core(NO_PROBES, *MANY)
-    core.hear(serf(UserEvent(5, "heard", b"")))
-    assert len(sent(core.after(0.0), UserEvent)) == 3
-
-
-def test_piggybacked_events_cause_no_packets() -> None:
-    """An event on a piggyback topic causes no packets. Other packets carry it, after all other messages."""
-    settings = replace(NO_PROBES, piggyback_topics=frozenset(("background",)), reap_interval_s=3600.0)
-    core = Core(settings, *MANY)
-    core.after(10)
-    heard = UserEvent(5, "background", b"")
-    core.hear(serf(heard))
-    core.swim.broadcast("background", b"mine", core.now)
-    assert sent(core.after(60)) == []
-    reply = [message for _, message in sent(core.hear(Ping(7, ME)))]
-    assert reply[0] == Ack(7)
-    assert heard in reply
-    assert UserEvent(6, "background", b"mine") in reply
-    core.hear(serf(UserEvent(7, "urgent", b"")))
-    (first, second), *_ = pairwise([message for _, message in sent(core.after(0.0031))])
-    assert (first, second) == (UserEvent(7, "urgent", b""), UserEvent(6, "background", b"mine"))
-
-
-def test_events_in_a_large_cluster() -> None:
-    """In a large cluster an event causes five packets. The other seven transmits are piggybacked on acks."""
-    core = Core(replace(NO_PROBES, urgent_below_members=10, retransmit_mult=6), *MANY)
-    core.after(10)
-    event = UserEvent(5, "deploy", b"")
-    core.hear(serf(event))
-    assert len(sent(core.after(0.0), UserEvent)) == 3
-    assert len(sent(core.after(0.2), UserEvent)) == 2
-    assert sent(core.after(10), UserEvent) == []
-    acks = [[message for _, message in sent(core.hear(Ping(7, ME)))] for _ in range(8)]
-    assert acks == [[Ack(7), event]] * 7 + [[Ack(7)]]
-
-
-def test_piggybacked_events_cause_no_rounds() -> None:
-    """An event on one of the `piggyback_topics` is sent only in packets that are sent anyway."""
-    settings = replace(
-        NO_PROBES, piggyback_topics=frozenset(("background",)), urgent_below_members=10, eager_delay_s=3600.0
-    )
-    core = Core(replace(settings, urgent_transmits=1), *MANY)
-    core.after(10)
-    core.swim.broadcast("background", b"", core.now)
-    core.swim.broadcast("deploy", b"", core.now)
-    told = [message for _, message in sent(core.after(10))]
-    assert sorted(message.name for message in told if isinstance(message, UserEvent)) == ["background", "deploy"]
-
-
-def test_events_of_a_single_node() -> None:
-    """If a node without other members sends 5,000 events, it keeps only as many as its queue holds."""
-    core = Core(replace(NO_PROBES, queue_limit=10))
     tracemalloc.start()
     try:
         for number in range(5000):
             core.swim.broadcast("deploy", b"%400d" % number, core.now)
-            core.after(0.001)
-        kept_bytes, _ = tracemalloc.get_traced_memory()
+            core.advance(0.001)
+        kept_bytes, _peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert kept_bytes < 1_000_000
 
-
-def test_eager_rounds_keep_their_distance() -> None:
-    """In a large cluster eager rounds are 50 ms apart, so many events share a packet."""
-    core = Core(replace(NO_PROBES, eager_spacing_s=(0.05, 0.05), gossip_interval_s=3000.0), *MANY)
-    core.swim.broadcast("first", b"", core.now)
-    core.after(0.004)
-    for number in range(10):
-        core.swim.broadcast(f"later{number}", b"", core.now)
-    assert sent(core.after(0.045), UserEvent) == []
-    packets = [effect for effect in core.after(0.01) if isinstance(effect, SendDatagram)]
-    assert [len(codec.unpack(packet.data)) for packet in packets] == [11, 11, 11]
-
-
-def test_dead_members_get_gossip() -> None:
-    """A dead member gets gossip for 30 s, so that it can refute. A member that left gets none."""
-    core = Core(NO_PROBES, "m1", "m2", "m3")
-    core.push_pull([entry("m2", WireState.LEFT)])
-    core.after(20)
-    core.hear(Dead(1, "m1", "m3"))
-    receivers = Counter(to for to, _ in sent(core.after(2)))
-    assert receivers[("10.0.1.2", 7946)] > 0
-    assert receivers[("10.0.2.2", 7946)] == 0
-    core.after(35)
-    core.hear(alive("m4"))
-    receivers = Counter(to for to, _ in sent(core.after(2)))
-    assert receivers[("10.0.1.2", 7946)] == 0
-    assert receivers[("10.0.3.2", 7946)] > 0
-
-
-def test_event_is_too_large() -> None:
-    """An event that is too large for a packet reaches the listener, but is not queued, as it would never be sent."""
-    core = Core(NO_PROBES, "m1")
-    core.hear(serf(UserEvent(5, "large", b"x" * 2000)))
-    assert sent(core.after(5), UserEvent) == []
+    assert kept_bytes < 1_000_000  # all 5,000 payloads of 400 bytes would take twice as much

@@ -1,5 +1,11 @@
-"""The member table: which claim wins, the order of probes, and random choices."""
+"""Tests for the member table: which claim wins, the order of probes, and random choices.
 
+A *claim* gives a member's state at an *incarnation*, a counter that the member raises to refute an accusation. The
+table's `ring` has the members in the order in which they are probed. A member that has been gone for a while is first
+*forgotten*, which takes it out of the ring, and later *deleted* from the table.
+"""
+
+from collections import Counter
 from itertools import permutations
 from random import Random
 
@@ -10,7 +16,10 @@ from hypothesis import strategies as st
 from gossip.swim.members import Liveness, MemberRecord, MemberTable, host_bytes, stronger
 from gossip.wire.messages import WireState
 
-ALIVE, SUSPECT, DEAD, LEFT = WireState
+ALIVE = WireState.ALIVE
+SUSPECT = WireState.SUSPECT
+DEAD = WireState.DEAD
+LEFT = WireState.LEFT
 LIVENESS = st.builds(Liveness, st.integers(0, 4), st.sampled_from(WireState))
 
 
@@ -35,38 +44,39 @@ LIVENESS = st.builds(Liveness, st.integers(0, 4), st.sampled_from(WireState))
         ((1, LEFT), (2, ALIVE), (2, ALIVE)),
     ],
 )
-def test_stronger(known: tuple[int, WireState], claim: tuple[int, WireState], believed: tuple[int, WireState]) -> None:
-    """The higher incarnation wins, then the worse state. A suspicion does not revive a dead member."""
+def test_the_higher_incarnation_wins_and_then_the_worse_state(
+    known: tuple[int, WireState], claim: tuple[int, WireState], believed: tuple[int, WireState]
+) -> None:
+    """Each row has three pairs of (incarnation, state). As an exception, a suspicion never revives a dead member."""
     assert stronger(Liveness(*known), Liveness(*claim)) == believed
 
 
-def matured(liveness: Liveness) -> Liveness:
+def after_the_suspicion(liveness: Liveness) -> Liveness:
     """Return the state after a suspicion has ended without a refutation."""
     return Liveness(liveness.incarnation, DEAD) if liveness.state is SUSPECT else liveness
 
 
 @given(st.lists(LIVENESS, min_size=1, max_size=4))
-def test_order_of_claims_does_not_matter(claims: list[Liveness]) -> None:
-    """The order of claims does not matter, once the suspicions have ended."""
-    ends = set()
+def test_the_order_of_claims_does_not_matter_once_the_suspicions_have_ended(claims: list[Liveness]) -> None:
+    outcomes = set()
     for order in permutations(claims):
         known = Liveness(0, DEAD)
-        for claim in (*order, *order):
+        for claim in (*order, *order):  # gossip delivers each claim more than once
             known = stronger(known, claim)
-        ends.add(matured(known))
-    assert len(ends) == 1
+        outcomes.add(after_the_suspicion(known))
+
+    assert len(outcomes) == 1
 
 
 def table_of(*names: str) -> MemberTable:
     """Return a table with these members."""
     table = MemberTable(Random(1))
     for name in names:
-        table.add(MemberRecord(name, b"\x0a\0\0\1", 7946))
+        table.add(MemberRecord(name, host_bytes("10.0.0.1"), 7946))
     return table
 
 
-def test_ring_has_each_member_once() -> None:
-    """Each round probes every eligible member exactly once, in another order."""
+def test_each_round_probes_every_eligible_member_once_in_a_new_order() -> None:
     names = [f"m{number}" for number in range(20)]
     table = table_of(*names)
 
@@ -74,63 +84,93 @@ def test_ring_has_each_member_once() -> None:
         targets = [table.pick_probe_target(lambda record: record.name != "m3") for _ in range(19)]
         return [target.name for target in targets if target is not None]
 
-    first, second = probe_round(), probe_round()
+    first = probe_round()
+    second = probe_round()
+
     assert sorted(first) == sorted(second) == sorted(set(names) - {"m3"})
     assert first != second
 
 
-@pytest.mark.parametrize("probed", range(5))
-def test_forgetting_does_not_disturb_the_round(probed: int) -> None:
-    """A forgotten member is no longer probed, but stays in the table. All others are still probed in this round."""
-    table = table_of(*"abcd")
-    targets = [table.pick_probe_target(lambda _: True) for _ in range(probed)]
+def anybody(_record: MemberRecord) -> bool:
+    return True
+
+
+@pytest.mark.parametrize("probes_before", range(5))
+def test_if_a_member_is_forgotten_during_a_round_all_others_are_still_probed(probes_before: int) -> None:
+    table = table_of("a", "b", "c", "d")
+    probed = [table.pick_probe_target(anybody) for _ in range(probes_before)]
     forgotten = table.ring[1]
+    waiting = [record for record in table.ring if record not in probed and record is not forgotten]
+
     table.forget([forgotten])
+    table.forget([forgotten])  # a second call must do no harm
+    probed += [table.pick_probe_target(anybody) for _ in waiting]
+
+    assert {record.name for record in probed if record} | {forgotten.name} == {"a", "b", "c", "d"}
+
+
+@pytest.mark.parametrize("probes_before", range(5))
+def test_a_forgotten_member_stays_in_the_table_until_it_is_deleted(probes_before: int) -> None:
+    table = table_of("a", "b", "c", "d")
+    for _ in range(probes_before):
+        table.pick_probe_target(anybody)
+    forgotten = table.ring[1]
+
     table.forget([forgotten])
-    targets += [table.pick_probe_target(lambda _: True) for _ in range(4 - probed - (forgotten not in targets))]
-    assert {record.name for record in targets if record} | {forgotten.name} == set("abcd")
+    table.forget([forgotten])  # a second call must do no harm
     assert table.get(forgotten.name) is forgotten
+
     table.delete(forgotten)
     assert table.get(forgotten.name) is None
     assert len(table) == len(table.ring) == 3
 
 
-def test_ring_without_a_target() -> None:
-    """Without eligible members there is no target."""
-    assert table_of("a", "b").pick_probe_target(lambda _: False) is None
-    assert table_of().pick_probe_target(lambda _: True) is None
+def test_without_an_eligible_member_there_is_no_probe_target() -> None:
+    assert table_of("a", "b").pick_probe_target(eligible=lambda _: False) is None
+    assert table_of().pick_probe_target(anybody) is None
 
 
-@given(st.integers(0, 12), st.integers(0, 5), st.integers(0, 12))
-def test_choose(members: int, count: int, eligible: int) -> None:
-    """`choose` returns as many different eligible members as requested, or all if there are fewer."""
-    table = table_of(*(f"m{number}" for number in range(members)))
-    wanted = {f"m{number}" for number in range(min(eligible, members))}
-    chosen = [record.name for record in table.choose(count, lambda record: record.name in wanted)]
-    assert len(chosen) == len(set(chosen)) == min(count, len(wanted))
-    assert set(chosen) <= wanted
+@given(member_count=st.integers(0, 12), wanted_count=st.integers(0, 5), eligible_count=st.integers(0, 12))
+def test_choose_returns_as_many_different_eligible_members_as_it_can(
+    member_count: int, wanted_count: int, eligible_count: int
+) -> None:
+    names = [f"m{number}" for number in range(member_count)]
+    eligible = set(names[:eligible_count])
+
+    records = table_of(*names).choose(wanted_count, lambda record: record.name in eligible)
+
+    chosen = {record.name for record in records}
+    assert len(records) == len(chosen) == min(wanted_count, len(eligible))
+    assert chosen <= eligible
 
 
-def test_choose_is_fair() -> None:
-    """Each member is chosen about equally often."""
-    table, counts = table_of(*"abcdefgh"), dict.fromkeys("abcdefgh", 0)
+def test_each_member_is_chosen_about_equally_often() -> None:
+    names = [f"m{number}" for number in range(8)]
+    table = table_of(*names)
+
+    counts = Counter[str]()
     for _ in range(4000):
-        for record in table.choose(2, lambda _: True):
-            counts[record.name] += 1
-    assert all(800 < count < 1200 for count in counts.values())
+        counts.update(record.name for record in table.choose(2, anybody))
+
+    for name in names:
+        assert 800 < counts[name] < 1200  # the mean is 4000 * 2 / 8
 
 
 @pytest.mark.parametrize(
     ("host", "packed"),
-    [("10.1.2.3", b"\x0a\1\2\3"), ("::1", bytes(15) + b"\1"), ("::ffff:10.1.2.3", b"\x0a\1\2\3")],
+    [
+        pytest.param("10.1.2.3", b"\x0a\1\2\3", id="IPv4"),
+        pytest.param("::1", bytes(15) + b"\1", id="IPv6"),
+        pytest.param("::ffff:10.1.2.3", b"\x0a\1\2\3", id="IPv4 mapped to IPv6"),
+    ],
 )
-def test_addresses(host: str, packed: bytes) -> None:
-    """An IPv4 address always takes 4 bytes."""
+def test_an_ipv4_address_always_takes_four_bytes(host: str, packed: bytes) -> None:
     assert host_bytes(host) == packed
 
 
-def test_record_follows_its_address() -> None:
-    """`address` changes with the packed address."""
-    record = MemberRecord("a", b"\x0a\0\0\1", 7946)
-    record.move(b"\x0a\0\0\2", 1)
+def test_a_record_that_moves_has_the_new_address() -> None:
+    record = MemberRecord("a", host_bytes("10.0.0.1"), 7946)
+
+    record.move(host_bytes("10.0.0.2"), port=1)
+
     assert record.address == ("10.0.0.2", 1)

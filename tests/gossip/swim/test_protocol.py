@@ -1,4 +1,4 @@
-"""The core as a whole: invalid settings, invalid input, encryption, and repeatable runs."""
+"""Tests for `Swim`, the protocol core as a whole: its start, invalid input, encryption, and repeatable runs."""
 
 from dataclasses import replace
 from random import Random
@@ -9,88 +9,159 @@ from hypothesis import strategies as st
 
 from gossip.errors import UsageError
 from gossip.membership import MemberState
-from gossip.swim.effects import Notice, SendDatagram
+from gossip.swim.effects import Address, Effect, Notice, SendDatagram
 from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import LAN
 from gossip.wire import codec
-from gossip.wire.messages import Ack, ErrorReply, Ping, PushPull, UserMessage
-from gossip.wire.security import PLAIN
+from gossip.wire.keyring import Keyring
+from gossip.wire.messages import Ack, ErrorReply, Message, Ping, PushPull, UserMessage
+from gossip.wire.security import PLAIN, Security
 from lab.fakes.streams import encode_stream
-from tests.gossip.swim.cores import ME, QUIET, Core, EncryptedNode, address_of, alive, entry, sent
+from tests.gossip.swim.cores import (
+    ME,
+    MY_ADDRESS,
+    MY_HOST,
+    PORT,
+    QUIET,
+    STRANGER,
+    Core,
+    address_of,
+    addressed_messages_in,
+    alive,
+    datagrams_in,
+    log_lines_in,
+    member_names,
+    messages_in,
+    table_row,
+)
 from tests.gossip.wire.compression import compressed
 from tests.gossip.wire.encryption import KEYS, encryption
 from tests.gossip.wire.samples import DATAGRAMS
 
-SOMEBODY = ("10.0.99.9", 7946)
+#: The first byte of a message is its type. Neither memberlist nor Serf has this type.
+UNKNOWN_TYPE = b"\x63"
+PING = Ping(seq_no=7, node=ME)
+ACK = Ack(seq_no=7)
+
+
+def receive_bytes(core: Core, datagram: bytes) -> list[Effect]:
+    core.swim.receive_datagram(datagram, STRANGER, core.now)
+    return core.swim.take_effects()
+
+
+# -- the local node and its list of members --
 
 
 @pytest.mark.parametrize(
-    ("local", "problem"),
+    ("local", "error"),
     [
-        (LocalNode("", "10.0.0.1", 7946), "name is empty"),
-        (LocalNode("me", "example.org", 7946), "'example.org' is not an IPv4 or IPv6 address"),
-        (LocalNode("me", "10.0.0.1", 7946, {"tag": "x" * 600}), "512"),
+        pytest.param(LocalNode("", MY_HOST, PORT), "name is empty", id="no name"),
+        pytest.param(LocalNode(ME, "example.org", PORT), "'example.org' is not an IPv4 or IPv6 address", id="DNS name"),
+        pytest.param(LocalNode(ME, MY_HOST, PORT, {"tag": "x" * 600}), "512", id="tags too large"),
     ],
 )
-def test_impossible_node(local: LocalNode, problem: str) -> None:
-    """An invalid node is refused, and the error names the value."""
-    with pytest.raises(UsageError, match=problem):
+def test_an_invalid_local_node_is_refused_with_the_reason(local: LocalNode, error: str) -> None:
+    with pytest.raises(UsageError, match=error):
         Swim(LAN, local, Random(1), security=PLAIN)
 
 
-def test_local_before_start() -> None:
-    """Before the start there is no local member."""
+def test_there_is_no_local_member_before_the_start() -> None:
+    swim = Swim(LAN, LocalNode(ME, MY_HOST, PORT), Random(1), security=PLAIN)
+
     with pytest.raises(UsageError, match="not been started"):
-        Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security=PLAIN).local()
+        swim.local()
 
 
-def test_members_are_listed_anew_after_a_change() -> None:
-    """The list of members is made again only if a member has changed, since users ask for it all the time."""
-    core = Core(QUIET, "m1")
-    before = core.swim.members()
+def test_a_node_may_have_an_ipv6_address() -> None:
+    swim = Swim(LAN, LocalNode(ME, "fd00::1", PORT), Random(1), security=PLAIN)
+
+    swim.start(now=0.0)
+
+    assert swim.local().host == "fd00::1"
+
+
+def test_the_list_of_members_is_built_again_only_after_a_change() -> None:
+    """Callers ask for the list all the time, and it can have thousands of members."""
+    core = Core(["m1"])
+    first_list = core.swim.members()
+
     core.swim.tick(core.now)
-    assert core.swim.members() is before
-    core.swim.receive_datagram(codec.encode(alive("m2")), SOMEBODY, core.now)
+    assert core.swim.members() is first_list
+
+    core.receive(alive("m2"))
     assert [member.name for member in core.swim.members()] == [ME, "m1", "m2"]
+
     core.swim.set_tags({"a": "b"}, core.now)
     assert core.swim.members()[0].tags == {"a": "b"}
 
 
-def test_ipv6_member() -> None:
-    """A node may live at an IPv6 address."""
-    swim = Swim(LAN, LocalNode("me", "fd00::1", 7946), Random(1), security=PLAIN)
-    swim.start(0.0)
-    assert swim.local().host == "fd00::1"
+def test_the_effects_depend_only_on_the_input_and_the_seed() -> None:
+    def effects_of_a_run(seed: int) -> str:
+        core = Core(member_names(19), seed=seed)
+        core.silent_members.append("m3")
+        core.swim.broadcast("topic", b"payload", core.now)
+        core.advance(30)
+        return repr(core.all_effects)
+
+    assert effects_of_a_run(seed=1) == effects_of_a_run(seed=1)
+    assert effects_of_a_run(seed=1) != effects_of_a_run(seed=2)
 
 
-def test_invalid_message_in_a_datagram() -> None:
-    """An invalid message in a datagram is logged and ignored. The other messages are handled."""
-    core = Core(QUIET, "m1")
-    parts = [codec.encode(alive("m2")), b"\x63junk", codec.encode(UserMessage(b"\x63")), codec.encode(Ping(7, ME))]
-    packet = bytes((7, len(parts))) + b"".join(len(part).to_bytes(2, "big") for part in parts) + b"".join(parts)
-    core.swim.receive_datagram(packet, SOMEBODY, core.now)
-    effects = core.swim.take_effects()
-    assert core.state("m2") is MemberState.ALIVE
-    assert Ack(7) in [message for _, message in sent(effects)]
-    notices = [effect.event for effect in effects if isinstance(effect, Notice)]
-    assert notices == ["invalid message"]
+# -- invalid input --
 
 
-def test_many_pings_in_one_datagram() -> None:
-    """Only the first of many pings in one datagram is answered."""
-    core = Core(QUIET, "m1")
-    assert sent(core.hear(*[Ping(number, "") for number in range(1, 200)]), Ack) == [(SOMEBODY, Ack(1))]
-    assert core.swim.refused["malformed"] == 198
+def test_invalid_messages_in_a_datagram_are_logged_and_the_others_are_handled() -> None:
+    core = Core(["m1"])
+    invalid_for_memberlist = UNKNOWN_TYPE + b"junk"
+    invalid_for_serf = codec.encode(UserMessage(UNKNOWN_TYPE))
+    datagram = codec.pack([codec.encode(alive("m2")), invalid_for_memberlist, invalid_for_serf, codec.encode(PING)])
+
+    effects = receive_bytes(core, datagram)
+
+    assert core.state_of("m2") is MemberState.ALIVE
+    assert ACK in messages_in(effects)
+    assert log_lines_in(effects) == ["invalid message"]  # the second warning within a second is suppressed
 
 
-def test_unexpected_message_in_a_datagram() -> None:
-    """A message that belongs on a stream is logged and ignored."""
-    core = Core(QUIET)
-    assert [type(effect) for effect in core.hear(ErrorReply("no"))] == [Notice]
+def test_only_the_first_ping_in_a_datagram_is_acked() -> None:
+    core = Core(["m1"])
+    pings = [Ping(seq_no, node="") for seq_no in range(1, 200)]
+
+    effects = core.receive(*pings)
+
+    assert addressed_messages_in(effects, Ack) == [(STRANGER, Ack(seq_no=1))]
+    assert core.swim.refused["malformed"] == len(pings) - 1
 
 
-def mutilated(data: bytes) -> st.SearchStrategy[bytes]:
-    """Generate a message with a changed byte, cut short, or with additional bytes."""
+def test_a_message_that_belongs_on_a_stream_is_only_logged() -> None:
+    (effect,) = Core().receive(ErrorReply("no"))
+
+    assert isinstance(effect, Notice)
+
+
+def test_compressed_datagrams_above_a_rate_are_refused() -> None:
+    compressed_ping = compressed(codec.encode(PING))
+    core = Core([], replace(QUIET, decompress_bytes_per_s=2 * len(compressed_ping)))
+
+    def count_replies(datagram: bytes) -> int:
+        return len(datagrams_in(receive_bytes(core, datagram)))
+
+    assert count_replies(compressed_ping) == 1
+    assert count_replies(compressed_ping) == 1
+    assert count_replies(compressed_ping) == 0
+    assert core.swim.refused["malformed"] == 1
+
+    core.now += 0.5  # enough time for one more
+    assert count_replies(compressed_ping) == 1
+    hidden_in_a_compound = codec.pack([b"", compressed_ping])
+    assert count_replies(hidden_in_a_compound) == 0
+
+    effects_of_a_plain_ping = core.receive(Ping(seq_no=8, node=ME))
+    assert len(effects_of_a_plain_ping) == 1
+
+
+def damaged(data: bytes) -> st.SearchStrategy[bytes]:
+    """Generate copies of `data` that have a changed byte, are cut short, or have additional bytes."""
     position = st.integers(0, len(data) - 1)
     return st.one_of(
         st.builds(lambda at, byte: data[:at] + bytes((byte,)) + data[at + 1 :], position, st.integers(0, 255)),
@@ -99,106 +170,103 @@ def mutilated(data: bytes) -> st.SearchStrategy[bytes]:
     )
 
 
-DATAGRAM = st.one_of(
-    st.binary(max_size=200), st.sampled_from([codec.encode(message) for message in DATAGRAMS]).flatmap(mutilated)
-)
-STREAM = st.one_of(
-    st.binary(max_size=200),
-    st.sampled_from(
-        [encode_stream(PushPull(True, (entry("m1"), entry("m2")), b"\x02\x80")), encode_stream(Ping(1, ME))]
-    ).flatmap(mutilated),
-)
+JUNK = st.binary(max_size=200)
+VALID_DATAGRAMS = [codec.encode(message) for message in DATAGRAMS]
+VALID_STREAMS = [
+    encode_stream(PushPull(join=True, nodes=(table_row("m1"), table_row("m2")), user_state=b"\x02\x80")),
+    encode_stream(Ping(seq_no=1, node=ME)),
+]
+BAD_DATAGRAM = st.tuples(st.just("datagram"), JUNK | st.sampled_from(VALID_DATAGRAMS).flatmap(damaged))
+BAD_STREAM = st.tuples(st.just("stream"), JUNK | st.sampled_from(VALID_STREAMS).flatmap(damaged))
 
 
-@given(st.lists(st.one_of(st.tuples(st.just("datagram"), DATAGRAM), st.tuples(st.just("stream"), STREAM)), max_size=20))
-def test_random_bytes(inputs: list[tuple[str, bytes]]) -> None:
-    """Whatever bytes arrive, the node stays alive and answers pings."""
-    core = Core(QUIET, "m1")
-    for number, (kind, data) in enumerate(inputs, 2):
-        if kind == "datagram":
-            core.swim.receive_datagram(data, SOMEBODY, core.now)
+@given(st.lists(BAD_DATAGRAM | BAD_STREAM, max_size=20))
+def test_the_node_stays_alive_and_acks_pings_whatever_bytes_arrive(inputs: list[tuple[str, bytes]]) -> None:
+    core = Core(["m1"])
+
+    for number, (transport, data) in enumerate(inputs, start=2):
+        if transport == "datagram":
+            core.swim.receive_datagram(data, STRANGER, core.now)
         else:
-            core.swim.streams.accepted(-number, SOMEBODY, core.now)
-            core.swim.streams.received(-number, data, core.now)
-            core.swim.streams.closed(-number, "", core.now)
-        core.after(0.1)
-    assert core.state(ME) is MemberState.ALIVE
-    assert (SOMEBODY, Ack(77)) in sent(core.hear(Ping(77, ME), sender=SOMEBODY))
+            stream = -number
+            core.swim.streams.accepted(stream, STRANGER, core.now)
+            core.swim.streams.received(stream, data, core.now)
+            core.swim.streams.closed(stream, reason="", now=core.now)
+        core.advance(0.1)
+
+    assert core.state_of(ME) is MemberState.ALIVE
+    assert (STRANGER, Ack(seq_no=77)) in addressed_messages_in(core.receive(Ping(seq_no=77, node=ME)))
 
 
-@given(st.binary(max_size=200).map(lambda junk: b"\x63" + junk))
-def test_invalid_bytes_do_not_change_the_table(data: bytes) -> None:
-    """Invalid bytes do not change the member table."""
-    core = Core(QUIET, "m1", "m2")
-    before = core.table()
-    core.swim.receive_datagram(data, SOMEBODY, core.now)
-    core.swim.streams.accepted(-7, SOMEBODY, core.now)
-    core.swim.streams.received(-7, data, core.now)
+@given(JUNK)
+def test_a_message_of_an_unknown_type_does_not_change_the_member_table(junk: bytes) -> None:
+    core = Core(["m1", "m2"])
+    table_before = core.member_table()
+    stream = -7
+
+    core.swim.receive_datagram(UNKNOWN_TYPE + junk, STRANGER, core.now)
+    core.swim.streams.accepted(stream, STRANGER, core.now)
+    core.swim.streams.received(stream, UNKNOWN_TYPE + junk, core.now)
     core.swim.take_effects()
-    assert core.table() == before
+
+    assert core.member_table() == table_before
 
 
-def test_same_inputs_same_effects() -> None:
-    """Two cores with the same seed and input do the same."""
-
-    def life(seed: int) -> str:
-        core = Core(QUIET, *(f"m{number}" for number in range(1, 20)), seed=seed)
-        core.silent.append("m3")
-        core.swim.broadcast("topic", b"payload", core.now)
-        core.after(30)
-        return repr(core.effects)
-
-    assert life(1) == life(1)
-    assert life(1) != life(2)
+# -- encryption --
 
 
-def test_encrypted_datagrams() -> None:
-    """A node decrypts with all its keys, and encrypts with the first."""
-    node = EncryptedNode(encryption(KEYS[1], KEYS[0]))
-    assert node.hear(Ping(7, ME)) == [(address_of("m1"), Ack(7))]
-    node.ring.use([KEYS[1], KEYS[0]])
-    node.theirs = encryption(KEYS[1])
-    assert node.hear(Ping(8, ME)) == [(address_of("m1"), Ack(8))]
+def start_encrypted_node(keyring: Keyring) -> Swim:
+    swim = Swim(QUIET, LocalNode(ME, *MY_ADDRESS), Random(1), Security(keyring))
+    swim.start(now=0.0)
+    swim.take_effects()
+    return swim
+
+
+def send_encrypted_ping(swim: Swim, senders_keyring: Keyring) -> list[tuple[Address, Message]]:
+    """Ping the node from `m1`. Return (receiver, message) for its replies, which `m1` must be able to decrypt."""
+    swim.receive_datagram(senders_keyring.encrypt(codec.encode(PING)), address_of("m1"), now=0.0)
+
+    replies = []
+    for effect in swim.take_effects():
+        if isinstance(effect, SendDatagram):
+            parts = codec.unpack(senders_keyring.decrypt(effect.data))
+            replies += [(effect.to, codec.decode(part)) for part in parts]
+    return replies
+
+
+def test_a_node_decrypts_with_all_its_keys_and_encrypts_with_the_first() -> None:
+    old_key, new_key = KEYS[:2]
+    keyring = Keyring([old_key, new_key], Random(2).randbytes)
+    swim = start_encrypted_node(keyring)
+
+    assert send_encrypted_ping(swim, encryption(new_key, old_key)) == [(address_of("m1"), ACK)]
+
+    keyring.use([new_key, old_key])
+    assert send_encrypted_ping(swim, encryption(new_key)) == [(address_of("m1"), ACK)]
 
 
 @pytest.mark.parametrize(
-    "data",
+    "datagram",
     [
-        codec.encode(Ping(7, ME)),
-        codec.encode(alive("m1")),
-        codec.pack([codec.encode(alive("m1"))] * 2),
-        encryption(KEYS[3]).encrypt(codec.encode(Ping(7, ME))),
-        b"",
+        pytest.param(codec.encode(PING), id="plain ping"),
+        pytest.param(codec.encode(alive("m1")), id="plain news"),
+        pytest.param(codec.pack([codec.encode(alive("m1"))] * 2), id="plain compound"),
+        pytest.param(encryption(KEYS[3]).encrypt(codec.encode(PING)), id="another key"),
+        pytest.param(b"", id="empty"),
     ],
 )
-def test_datagrams_without_the_right_key(data: bytes) -> None:
-    """Plain datagrams and those with another key are logged and ignored."""
-    swim = EncryptedNode(encryption()).swim
-    swim.receive_datagram(data, address_of("m1"), 0.0)
-    (notice,) = swim.take_effects()
-    assert isinstance(notice, Notice)
-    assert notice.event == "gossip of another cluster refused"
+def test_a_datagram_without_one_of_the_nodes_keys_is_only_logged(datagram: bytes) -> None:
+    swim = start_encrypted_node(encryption(*KEYS[:2]))
+
+    swim.receive_datagram(datagram, address_of("m1"), now=0.0)
+
+    (effect,) = swim.take_effects()
+    assert isinstance(effect, Notice)
+    assert effect.event == "gossip of another cluster refused"
     assert [member.name for member in swim.members()] == [ME]
 
 
-def test_encrypted_datagram_without_keys() -> None:
-    """A node without keys ignores an encrypted datagram."""
-    core = Core(QUIET)
-    core.swim.receive_datagram(encryption().encrypt(codec.encode(Ping(7, ME))), address_of("m1"), core.now)
-    assert [type(effect) for effect in core.swim.take_effects()] == [Notice]
+def test_a_node_without_keys_only_logs_an_encrypted_datagram() -> None:
+    (effect,) = receive_bytes(Core(), encryption().encrypt(codec.encode(PING)))
 
-
-def test_compressed_datagrams_are_rationed() -> None:
-    """The rate of compressed data is limited. Other datagrams are not affected."""
-    data = compressed(codec.encode(Ping(7, ME)))
-    core = Core(replace(QUIET, decompress_bytes_per_s=2 * len(data)))
-
-    def answers(datagram: bytes) -> int:
-        core.swim.receive_datagram(datagram, ("10.0.99.9", 7946), core.now)
-        return sum(isinstance(effect, SendDatagram) for effect in core.swim.take_effects())
-
-    assert [answers(data), answers(data), answers(data)] == [1, 1, 0]
-    assert core.swim.refused["malformed"] == 1
-    core.now += 0.5
-    assert [answers(data), answers(codec.pack([b"", data]))] == [1, 0]
-    assert len(core.hear(Ping(8, ME))) == 1
+    assert isinstance(effect, Notice)

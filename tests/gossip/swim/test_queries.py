@@ -1,128 +1,163 @@
-"""Serf's queries: passed on, filtered, acknowledged and answered."""
+"""Tests for how a node handles Serf's queries, which only stock Serf agents send.
+
+A *query* spreads by gossip, and its *filters* say which nodes it is meant for. Such a node sends an ack if the query
+asks for one. It also sends a response if it has an answer, which our nodes have only for `_serf_conflict`.
+"""
 
 from dataclasses import replace
 
 import pytest
 
-from gossip.swim.effects import Effect
 from gossip.swim.members import host_bytes
+from gossip.swim.queries import QUERY_ACK, QUERY_NO_BROADCAST, RESPONSE_ACK
 from gossip.wire.fields import pack
-from gossip.wire.messages import (
-    ConflictResponse,
-    QueryResponse,
-    SerfQuery,
-)
+from gossip.wire.messages import ConflictResponse, QueryResponse, SerfQuery
 from gossip.wire.serf import decode_serf
-from tests.gossip.swim.cores import ME, QUIET, Core, address_of, alive, sent, serf, told
+from tests.gossip.swim.cores import (
+    ME,
+    NO_PROBES,
+    PORT,
+    Core,
+    address_of,
+    addressed_messages_in,
+    alive,
+    gossip_in,
+    messages_in,
+)
 
-NO_PROBES = replace(QUIET, probe_interval_s=3600.0)
+#: A query of `m1` for all nodes, which asks for an ack.
+QUERY = SerfQuery(
+    ltime=5,
+    id=77,
+    addr=alive("m1").addr,
+    port=PORT,
+    source_node="m1",
+    filters=(),
+    flags=QUERY_ACK,
+    timeout_ns=10**9,
+    name="_serf_ping",
+    payload=b"",
+)
+#: A node passes a query on within this time.
+GOSSIP_S = 0.5
+#: The first byte of a filter is its type.
+NAME_FILTER = b"\x00"
+TAG_FILTER = b"\x01"
+
+
+def name_filter(*names: str) -> bytes:
+    """Return a filter that only the nodes with these names match."""
+    return NAME_FILTER + pack(list(names))
 
 
 @pytest.fixture
 def core() -> Core:
-    """Return a node with two members that sends nothing on its own."""
-    return Core(NO_PROBES, "m1", "m2")
+    """A node with two members that sends nothing by itself."""
+    return Core(["m1", "m2"], NO_PROBES)
 
 
-def query(name: str, **changes: object) -> SerfQuery:
-    """Return a query of `m1` that wants an ack."""
-    asker = alive("m1")
-    plain = SerfQuery(5, 77, asker.addr, asker.port, "m1", (), 1, 10**9, name, b"")
-    return replace(plain, **changes)  # type: ignore[arg-type]  # one of several types
+def test_the_flags_have_the_values_of_serf() -> None:
+    assert QUERY_ACK == 1
+    assert QUERY_NO_BROADCAST == 2
+    assert RESPONSE_ACK == 1
 
 
 @pytest.mark.parametrize("name", ["_serf_ping", "uptime"])
-def test_queries_are_acked(core: Core, name: str) -> None:
-    """Each query is acked once and passed on, even if the node has no answer."""
-    effects = core.hear(serf(query(name)))
-    acks = [(to, message) for to, message in sent(effects) if isinstance(message, QueryResponse)]
-    assert acks == [(address_of("m1"), QueryResponse(5, 77, ME, 1))]
-    assert query(name) in told(effects + core.after(0.5))
-    assert sent(core.hear(serf(query(name))), QueryResponse) == []
+def test_a_query_is_passed_on_and_acked_only_the_first_time(core: Core, name: str) -> None:
+    query = replace(QUERY, name=name)
+
+    effects = core.receive(query)
+
+    ack = QueryResponse(query.ltime, query.id, sender=ME, flags=RESPONSE_ACK)
+    assert addressed_messages_in(effects, QueryResponse) == [(address_of("m1"), ack)]
+    assert query in gossip_in(effects + core.advance(GOSSIP_S))
+    assert messages_in(core.receive(query), QueryResponse) == []
 
 
 @pytest.mark.parametrize(
-    "changed",
+    "query",
     [
-        query("_serf_ping", flags=0),
-        query("_serf_ping", filters=(b"\x00\x91\xa2m9",)),
-        query("_serf_ping", addr=host_bytes("192.0.2.1")),
+        pytest.param(replace(QUERY, flags=0), id="wants no ack"),
+        pytest.param(replace(QUERY, filters=(name_filter("m9"),)), id="for another node"),
+        pytest.param(replace(QUERY, addr=host_bytes("192.0.2.1")), id="from the address of no member"),
     ],
 )
-def test_queries_without_an_ack(core: Core, changed: SerfQuery) -> None:
-    """A query is passed on without an ack if it wants none, is for others, or comes from an unknown node."""
-    effects = core.hear(serf(changed))
-    assert sent(effects, QueryResponse) == []
-    assert changed in told(effects + core.after(0.5))
+def test_a_query_that_gets_no_ack_is_still_passed_on(core: Core, query: SerfQuery) -> None:
+    effects = core.receive(query)
+
+    assert messages_in(effects, QueryResponse) == []
+    assert query in gossip_in(effects + core.advance(GOSSIP_S))
 
 
-def test_query_that_must_not_be_passed_on(core: Core) -> None:
-    """A query with the flag `QUERY_NO_BROADCAST` is answered, but not passed on."""
-    direct = query("_serf_ping", flags=3)
-    effects = core.hear(serf(direct))
-    assert len(sent(effects, QueryResponse)) == 1
-    assert direct not in told(effects + core.after(0.5))
+def test_a_query_that_forbids_broadcasts_is_acked_but_not_passed_on(core: Core) -> None:
+    query = replace(QUERY, flags=QUERY_ACK | QUERY_NO_BROADCAST)
+
+    effects = core.receive(query)
+
+    assert len(messages_in(effects, QueryResponse)) == 1
+    assert query not in gossip_in(effects + core.advance(GOSSIP_S))
 
 
-def test_large_query_is_ignored(core: Core) -> None:
-    """A query that is too large is dropped."""
-    assert told(core.hear(serf(query("q", payload=b"x" * 10_000))) + core.after(0.5)) == []
+def test_a_query_that_is_too_large_is_dropped(core: Core) -> None:
+    effects = core.receive(replace(QUERY, name="q", payload=b"x" * 10_000))
 
-
-def responses(effects: list[Effect]) -> list[QueryResponse]:
-    return [message for _, message in sent(effects) if isinstance(message, QueryResponse)]
-
-
-def names(*wanted: str) -> bytes:
-    """Return the filter of a Serf query that only the nodes with these names match."""
-    return b"\x00" + pack(list(wanted))
+    assert gossip_in(effects + core.advance(GOSSIP_S)) == []
 
 
 @pytest.mark.parametrize(
-    ("filters", "for_us"),
+    ("filters", "ack_count"),
     [
-        ((names("other", ME),), True),
-        ((names("other"),), False),
-        ((names(),), False),
-        ((names(ME), names("other")), False),
-        ((names(ME), b"\x01" + pack({"Tag": "zone", "Expr": ""})), False),
-        ((b"nonsense",), False),
-        ((b"",), False),
-        ((b"\x00\x05",), False),
+        pytest.param((name_filter("other", ME),), 1, id="our name among others"),
+        pytest.param((name_filter("other"),), 0, id="another name"),
+        pytest.param((name_filter(),), 0, id="no names"),
+        pytest.param((name_filter(ME), name_filter("other")), 0, id="only one of two filters matches"),
+        pytest.param((name_filter(ME), TAG_FILTER + pack({"Tag": "zone", "Expr": ""})), 0, id="tag filter"),
+        pytest.param((b"nonsense",), 0, id="unknown type"),
+        pytest.param((b"",), 0, id="empty filter"),
+        pytest.param((NAME_FILTER + pack(5),), 0, id="a number instead of names"),
     ],
 )
-def test_filters(core: Core, filters: tuple[bytes, ...], for_us: bool) -> None:
-    """A node passes every query on. It responds only if each filter is a list of node names that includes its own."""
-    asked = query("q", filters=filters)
-    effects = core.hear(serf(asked))
-    assert len(responses(effects)) == for_us
-    assert asked in told(effects + core.after(0.5))
+def test_a_query_is_acked_only_if_each_filter_names_this_node(
+    core: Core, filters: tuple[bytes, ...], ack_count: int
+) -> None:
+    query = replace(QUERY, name="q", filters=filters)
+
+    effects = core.receive(query)
+
+    assert len(messages_in(effects, QueryResponse)) == ack_count
+    assert query in gossip_in(effects + core.advance(GOSSIP_S))
 
 
-def test_name_conflict_query(core: Core) -> None:
-    """The response to a query about a duplicate name is the address that this node knows for the name, if any. There is
-    no response if it is this node's own name.
-    """
-    core.hear(alive("m7", tags={"zone": "a"}))
+@pytest.mark.parametrize(
+    ("disputed_name", "answers"),
+    [
+        pytest.param("m7", [ConflictResponse(host_bytes("10.0.7.2"), PORT)], id="a member"),
+        pytest.param("m8", [ConflictResponse()], id="an unknown name"),
+        pytest.param(ME, [], id="no vote on the own name"),
+    ],
+)
+def test_a_conflict_query_is_answered_with_the_known_address(
+    core: Core, disputed_name: str, answers: list[ConflictResponse]
+) -> None:
+    """If two agents have the same name, they ask all members which address the name belongs to."""
+    core.receive(alive("m7", tags={"zone": "a"}))
 
-    def answers(name: str) -> list[bytes]:
-        asked = query("_serf_conflict", payload=name.encode(), flags=0, id=int.from_bytes(name.encode()))
-        return [response.payload for response in responses(core.hear(serf(asked)))]
+    effects = core.receive(replace(QUERY, name="_serf_conflict", payload=disputed_name.encode(), flags=0))
 
-    (known,), (unknown,) = answers("m7"), answers("m8")
-    assert decode_serf(known) == ConflictResponse(host_bytes("10.0.7.2"), 7946)
-    assert decode_serf(unknown) == ConflictResponse()
-    assert answers(ME) == []
+    assert [decode_serf(response.payload) for response in messages_in(effects, QueryResponse)] == answers
 
 
-def test_query_without_time_left(core: Core) -> None:
-    """A query without any time left is only acknowledged. Serf agents do the same."""
-    late = query("_serf_conflict", payload=b"m2", timeout_ns=0)
-    assert [response.flags for response in responses(core.hear(serf(late)))] == [1]
+def test_a_query_without_time_left_is_only_acked_as_by_serf_agents(core: Core) -> None:
+    effects = core.receive(replace(QUERY, name="_serf_conflict", payload=b"m2", timeout_ns=0))
+
+    (response,) = messages_in(effects, QueryResponse)
+    assert response.flags == RESPONSE_ACK
 
 
 @pytest.mark.parametrize("name", ["_serf_list-keys", "_serf_install-key", "_serf_use-key", "_serf_remove-key"])
-def test_queries_about_keys_are_dropped(core: Core, name: str) -> None:
-    """The queries of `serf keys` get no response, and are not passed on."""
-    asked = query(name, payload=b"\x07" + pack({"Key": bytes(32)}))
-    assert told(core.hear(serf(asked)) + core.after(0.5)) == []
+def test_the_queries_of_serf_keys_are_neither_answered_nor_passed_on(core: Core, name: str) -> None:
+    key_request = b"\x07" + pack({"Key": bytes(32)})
+
+    effects = core.receive(replace(QUERY, name=name, payload=key_request))
+
+    assert gossip_in(effects + core.advance(GOSSIP_S)) == []

@@ -1,4 +1,8 @@
-"""The broadcast queue: which message goes first, and when one leaves the queue."""
+"""Tests for the queue of gossip messages: which message goes first, and when a message leaves the queue.
+
+`take` fills one packet, which counts as a *transmit* of each message in it. A message stays in the queue until it has
+had enough transmits, or until a newer message about the same *subject*, such as a member's name, replaces it.
+"""
 
 from collections import Counter
 
@@ -7,105 +11,128 @@ from hypothesis import strategies as st
 
 from gossip.swim.queue import BroadcastQueue
 
-OVERHEAD = 2
+#: In a packet, each message needs this many additional bytes for its length.
+OVERHEAD_BYTES = 2
 
 
-def filled(*messages: bytes, limit: int = 100) -> BroadcastQueue:
-    """Return a queue with these messages."""
-    queue = BroadcastQueue(limit, 1000)
+def queue_of(*messages: bytes, limit: int = 100, largest_bytes: int = 1000) -> BroadcastQueue:
+    queue = BroadcastQueue(limit, largest_bytes)
     for message in messages:
         queue.push(message)
     return queue
 
 
-def test_fewest_transmits_first() -> None:
-    """New messages go before those that were sent already."""
-    queue = filled(b"old-and-long")
-    queue.take(100, OVERHEAD, 4, 99)
+def take_packet(
+    queue: BroadcastQueue, *, budget_bytes: int = 100, transmit_limit: int = 4, max_messages: int = 99
+) -> list[bytes]:
+    return queue.take(budget_bytes, OVERHEAD_BYTES, transmit_limit, max_messages)
+
+
+def test_the_message_with_the_fewest_transmits_goes_first() -> None:
+    queue = queue_of(b"old-and-long")
+    take_packet(queue)
+
     queue.push(b"new")
-    assert queue.take(100, OVERHEAD, 4, 99) == [b"new", b"old-and-long"]
+
+    assert take_packet(queue) == [b"new", b"old-and-long"]
 
 
-def test_order_of_equal_transmits() -> None:
-    """Of messages sent equally often, the largest that fits goes first. Of equally large ones, the newest does."""
-    queue = filled(b"a1", b"large", b"a2", b"too-large-for-this")
-    assert queue.take(5 + 2 + 3 * OVERHEAD, OVERHEAD, 4, 99) == [b"large", b"a2"]
+def test_with_equal_transmits_the_largest_message_that_fits_goes_first_and_then_the_newest() -> None:
+    queue = queue_of(b"a1", b"large", b"a2", b"too-large-for-this")
+
+    packet = take_packet(queue, budget_bytes=len(b"large") + len(b"a2") + 3 * OVERHEAD_BYTES)
+
+    assert packet == [b"large", b"a2"]
 
 
-def test_counts_the_overhead() -> None:
-    """A message must fit with its overhead."""
-    queue = filled(b"12345")
-    assert queue.take(5 + OVERHEAD - 1, OVERHEAD, 4, 99) == []
-    assert queue.take(0, OVERHEAD, 4, 99) == []
-    assert queue.take(5 + OVERHEAD, OVERHEAD, 4, 99) == [b"12345"]
+def test_a_message_must_fit_with_its_overhead() -> None:
+    queue = queue_of(b"12345")
+    needed_bytes = 5 + OVERHEAD_BYTES
+
+    assert take_packet(queue, budget_bytes=needed_bytes - 1) == []
+    assert take_packet(queue, budget_bytes=0) == []
+    assert take_packet(queue, budget_bytes=needed_bytes) == [b"12345"]
 
 
-def test_number_of_messages_in_a_packet() -> None:
-    """The number of messages in a packet is limited."""
-    queue = filled(b"a", b"b", b"c")
-    assert queue.take(1000, OVERHEAD, 4, 2) == [b"c", b"b"]
+def test_the_number_of_messages_in_a_packet_is_limited() -> None:
+    queue = queue_of(b"a", b"b", b"c")
+
+    assert take_packet(queue, budget_bytes=1000, max_messages=2) == [b"c", b"b"]
 
 
-def test_out_after_the_limit() -> None:
-    """A message leaves the queue after its last transmit, and its callback is called once."""
-    queue, done = BroadcastQueue(10, 1000), []
-    queue.push(b"message", None, lambda: done.append("done"))
-    assert [queue.take(100, OVERHEAD, 3, 99) for _ in range(2)] == [[b"message"]] * 2
+def test_after_its_last_transmit_a_message_leaves_the_queue_and_its_callback_runs_once() -> None:
+    queue = queue_of()
+    done: list[bytes] = []
+    queue.push(b"message", on_done=lambda: done.append(b"message"))
+
+    assert take_packet(queue, transmit_limit=3) == [b"message"]
+    assert take_packet(queue, transmit_limit=3) == [b"message"]
     assert done == []
-    assert queue.take(100, OVERHEAD, 3, 99) == [b"message"]
-    assert (done, len(queue), queue.take(100, OVERHEAD, 3, 99)) == (["done"], 0, [])
+
+    assert take_packet(queue, transmit_limit=3) == [b"message"]
+    assert len(queue) == 0
+    assert take_packet(queue, transmit_limit=3) == []
+    assert done == [b"message"]
 
 
-def test_newer_message_replaces_older() -> None:
-    """A message replaces the older one with the same subject. The callback of the older one is called."""
-    queue, done = BroadcastQueue(10, 1000), []
-    queue.push(b"suspect", "x", lambda: done.append("suspect"))
-    queue.push(b"alive-y", "y")
-    queue.take(100, OVERHEAD, 4, 99)
-    queue.push(b"dead", "x")
-    assert done == ["suspect"]
-    assert queue.take(100, OVERHEAD, 4, 99) == [b"dead", b"alive-y"]
+def test_a_message_replaces_the_one_with_the_same_subject_whose_callback_runs() -> None:
+    queue = queue_of()
+    done: list[bytes] = []
+    queue.push(b"suspect", subject="x", on_done=lambda: done.append(b"suspect"))
+    queue.push(b"alive-y", subject="y")
+    take_packet(queue)
+
+    queue.push(b"dead", subject="x")
+
+    assert done == [b"suspect"]
+    assert take_packet(queue) == [b"dead", b"alive-y"]
 
 
-def test_message_is_too_large() -> None:
-    """A message that fits into no packet is refused, because it would never leave the queue."""
-    queue = BroadcastQueue(10, 5)
+def test_a_message_that_fits_into_no_packet_is_refused_because_it_would_never_leave() -> None:
+    queue = queue_of(largest_bytes=5)
+
     assert not queue.push(b"123456")
     assert queue.push(b"12345")
     assert len(queue) == 1
 
 
-def test_full_queue() -> None:
-    """A full queue drops the message with the most transmits, and calls its callback."""
-    queue, done = BroadcastQueue(2, 1000), []
-    queue.push(b"told", None, lambda: done.append("told"))
-    queue.take(100, OVERHEAD, 4, 99)
+def test_a_full_queue_drops_the_message_with_the_most_transmits_whose_callback_runs() -> None:
+    queue = queue_of(limit=2)
+    done: list[bytes] = []
+    queue.push(b"sent", on_done=lambda: done.append(b"sent"))
+    take_packet(queue)
+
     queue.push(b"new1")
     queue.push(b"new2")
-    assert (len(queue), done) == (2, ["told"])
-    assert sorted(queue.take(100, OVERHEAD, 4, 99)) == [b"new1", b"new2"]
+
+    assert len(queue) == 2
+    assert done == [b"sent"]
+    assert sorted(take_packet(queue)) == [b"new1", b"new2"]
+
+
+MESSAGE_AND_SUBJECT = st.tuples(st.binary(min_size=1, max_size=40), st.sampled_from([None, "x", "y"]))
 
 
 @given(
-    st.lists(st.tuples(st.binary(min_size=1, max_size=40), st.sampled_from([None, "x", "y"])), max_size=30),
-    st.integers(10, 120),
-    st.integers(1, 5),
+    pushed=st.lists(MESSAGE_AND_SUBJECT, max_size=30),
+    budget_bytes=st.integers(10, 120),
+    transmit_limit=st.integers(1, 5),
 )
-def test_number_of_transmits(messages: list[tuple[bytes, str | None]], budget: int, limit: int) -> None:
-    """Each message that was not replaced is sent exactly `limit` times, in packets that fit."""
-    queue = BroadcastQueue(100, 200)
-    current: dict[object, bytes] = {}
-    for number, (data, subject) in enumerate(messages):
-        if len(data) + OVERHEAD <= budget:
-            queue.push(data, subject)
-            current[subject or number] = data
-    assert len(queue) == len(current)
-    transmits: Counter[bytes] = Counter()
-    while packet := queue.take(budget, OVERHEAD, limit, 99):
-        assert sum(len(data) + OVERHEAD for data in packet) <= budget
+def test_each_message_that_is_not_replaced_gets_all_its_transmits_in_packets_that_fit(
+    pushed: list[tuple[bytes, str | None]], budget_bytes: int, transmit_limit: int
+) -> None:
+    queue = queue_of(largest_bytes=200)
+    not_replaced: dict[str | int, bytes] = {}  # by subject, or by position if the message has none
+    for position, (message, subject) in enumerate(pushed):
+        if len(message) + OVERHEAD_BYTES <= budget_bytes:
+            queue.push(message, subject)
+            not_replaced[subject or position] = message
+    assert len(queue) == len(not_replaced)
+
+    transmits = Counter[bytes]()
+    while packet := take_packet(queue, budget_bytes=budget_bytes, transmit_limit=transmit_limit):
+        assert sum(len(message) + OVERHEAD_BYTES for message in packet) <= budget_bytes
         transmits.update(packet)
-    expected: Counter[bytes] = Counter()
-    for data in current.values():
-        expected[data] += limit
-    assert transmits == expected
+
+    assert transmits == Counter(list(not_replaced.values()) * transmit_limit)
     assert len(queue) == 0

@@ -1,4 +1,9 @@
-"""What a node does when it hears that a member, or the node itself, is alive, suspect or dead."""
+"""Tests for what a node does with a *claim* that a member, or the node itself, is alive, suspect or dead.
+
+Each claim has an *incarnation*, a counter that only the member itself raises. A member *refutes* an accusation by
+gossiping `Alive` with a higher incarnation. All members begin with the incarnation 1. A member that leaves the cluster
+sends a `Dead` claim about itself, its *goodbye*.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -9,454 +14,591 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from gossip.membership import Member, MemberState
-from gossip.swim.effects import Effect, MemberReport, Notice, SendDatagram
+from gossip.swim.effects import Effect, MemberReport, SendDatagram
 from gossip.swim.members import host_bytes
 from gossip.swim.settings import MAX_INCARNATION
 from gossip.swim.view import is_compatible
 from gossip.wire import codec
-from gossip.wire.messages import SERF_VERSIONS, Alive, Dead, Message, SerfMessage, Suspect, Versions, WireState
-from gossip.wire.serf import encode_tags
-from tests.gossip.swim.cores import ME, MY_ADDRESS, QUIET, Core, address_of, alive, entry, sent, told
+from gossip.wire.messages import SERF_VERSIONS, Alive, Dead, Message, Suspect, Versions, WireState
+from gossip.wire.serf import decode_tags, encode_tags
+from tests.gossip.swim.cores import (
+    ME,
+    MY_HOST,
+    PORT,
+    QUIET,
+    Core,
+    address_of,
+    addressed_messages_in,
+    alive,
+    gossip_in,
+    log_lines_in,
+    member_names,
+    messages_in,
+    receivers_in,
+    table_row,
+)
 
-FIVE = ("m1", "m2", "m3", "m4", "m5")
+FIVE_MEMBERS = member_names(5)
+#: In a small cluster, a suspicion lasts this long if no other member confirms it, and if two members do.
+LONGEST_SUSPICION_S = 24
+SHORTEST_SUSPICION_S = 4
+#: The protocol forgets a dead member after 30 s, and looks for such members every 5 s.
+UNTIL_FORGOTTEN_S = 36
+OTHER_HOST = "10.99.99.99"
 
 
-def told_on(core: Core, *messages: Message) -> list[Message | SerfMessage]:
-    """Return the messages that the node passes on after it has received `messages`."""
-    return told([*core.hear(*messages), *core.after(1.5)])
+def suspect(name: str, *, by: str, incarnation: int = 1) -> Suspect:
+    return Suspect(incarnation, node=name, sender=by)
 
 
-def reported(effects: Sequence[Effect], event: str) -> list[Member]:
-    """Return the members in the reports of this event, such as `joined`."""
-    return [effect.member for effect in effects if isinstance(effect, MemberReport) and effect.event == event]
+def dead(name: str, *, by: str, incarnation: int = 1) -> Dead:
+    return Dead(incarnation, node=name, sender=by)
 
 
-def test_new_member() -> None:
-    """An unknown member is added, reported to the listener and passed on, once."""
-    core = Core(QUIET, "m1")
-    effects = core.hear(alive("m2", tags={"zone": "a"}))
-    joined = reported(effects, "joined")
-    assert [(member.name, member.host, dict(member.tags)) for member in joined] == [("m2", "10.0.2.2", {"zone": "a"})]
-    assert alive("m2", tags={"zone": "a"}) in told(core.after(3))
-    assert core.hear(alive("m2", tags={"zone": "a"})) == []
+def goodbye(name: str, incarnation: int = 1) -> Dead:
+    return Dead(incarnation, node=name, sender=name)
+
+
+def alive_at_other_host(name: str, *, incarnation: int) -> Alive:
+    return replace(alive(name, incarnation), addr=host_bytes(OTHER_HOST))
+
+
+def this_node_alive(*, incarnation: int) -> Alive:
+    return Alive(incarnation, ME, host_bytes(MY_HOST), PORT, encode_tags({}), SERF_VERSIONS)
+
+
+def receive_and_gossip(core: Core, claim: Message, *, for_s: float = 1.5) -> list[Effect]:
+    """Send a claim to the node, and give it time to pass the claim on. Return all effects."""
+    return core.receive(claim) + core.advance(for_s)
+
+
+def reports_in(effects: Sequence[Effect]) -> list[MemberReport]:
+    return [effect for effect in effects if isinstance(effect, MemberReport)]
+
+
+def members_reported_as(event: str, effects: Sequence[Effect]) -> list[Member]:
+    return [report.member for report in reports_in(effects) if report.event == event]
+
+
+# -- claims that a member is alive --
+
+
+def test_a_new_member_is_reported_and_passed_on_only_the_first_time() -> None:
+    core = Core(["m1"])
+    claim = alive("m2", tags={"zone": "a"})
+
+    effects = core.receive(claim)
+
+    assert members_reported_as("joined", effects) == [Member("m2", "10.0.2.2", PORT, MemberState.ALIVE, {"zone": "a"})]
+    assert claim in gossip_in(core.advance(3))
+    assert core.receive(claim) == []
+
+
+@pytest.mark.parametrize(
+    ("versions", "expected"),
+    [
+        pytest.param(SERF_VERSIONS, True, id="ours"),
+        pytest.param(bytes((1, 5, 2, 2, 5, 4)), True, id="speaks an older Serf"),
+        pytest.param(bytes((1, 5, 5, 2, 5, 5)), True, id="speaks a newer memberlist"),
+        pytest.param(bytes((1, 2, 2, 2, 5, 2)), True, id="knows only an old memberlist"),
+        pytest.param(bytes((3, 5, 3, 2, 5, 5)), False, id="does not understand our version"),
+        pytest.param(bytes((1, 9, 9, 2, 5, 5)), False, id="speaks a version that we don't understand"),
+        pytest.param(bytes((0, 5, 2, 2, 5, 5)), False, id="lowest version 0, which memberlist ignores"),
+        pytest.param((1, 5, 2), False, id="no versions of Serf"),
+    ],
+)
+def test_nodes_are_compatible_if_each_understands_what_the_other_speaks(versions: Versions, expected: bool) -> None:
+    """The six numbers are the lowest, the highest and the spoken version of memberlist, and then of Serf."""
+    assert is_compatible(versions) is expected
 
 
 @pytest.mark.parametrize(
     "claim",
     [
-        replace(alive("m9"), incarnation=0),
-        replace(alive("m9"), port=0),
-        replace(alive("m9"), versions=b""),
-        replace(alive("m9"), versions=bytes((1, 5, 2, 0, 0, 0))),
-        replace(alive("m9"), versions=bytes((0, 0, 0, 2, 5, 5))),
-        replace(alive("m9"), versions=bytes((1, 5, 2, 6, 9, 9))),
+        pytest.param(alive("m9", incarnation=0), id="incarnation 0"),
+        pytest.param(replace(alive("m9"), port=0), id="port 0"),
+        pytest.param(replace(alive("m9"), versions=b""), id="no versions"),
+        pytest.param(replace(alive("m9"), versions=bytes((1, 5, 2, 0, 0, 0))), id="no Serf"),
+        pytest.param(replace(alive("m9"), versions=bytes((0, 0, 0, 2, 5, 5))), id="no memberlist"),
+        pytest.param(replace(alive("m9"), versions=bytes((1, 5, 2, 6, 9, 9))), id="Serf too new"),
     ],
 )
-def test_unacceptable_newcomer(claim: Alive) -> None:
-    """An unknown member with an invalid incarnation, port or versions is ignored. It would make push/pulls fail."""
-    core = Core(QUIET, "m1")
-    core.hear(claim)
-    assert core.state("m9") is None
-    assert "m9" not in core.table()
+def test_an_invalid_new_member_is_ignored_because_it_would_make_push_pulls_fail(claim: Alive) -> None:
+    core = Core(["m1"])
+
+    core.receive(claim)
+
+    assert core.state_of("m9") is None
+    assert "m9" not in core.member_table()
 
 
 @pytest.mark.parametrize(
-    "versions", [b"", bytes((1, 5, 2, 0, 0, 0)), bytes((0, 5, 2, 2, 5, 5)), bytes((1, 5, 2, 6, 9, 9))]
-)
-def test_change_to_incompatible_versions(versions: Versions) -> None:
-    """A known member can't change to incompatible versions, because they would make push/pulls fail."""
-    core = Core(QUIET, "m1")
-    core.hear(replace(alive("m1", 2), versions=versions))
-    assert core.table()["m1"] == entry("m1")
-
-
-@pytest.mark.parametrize(
-    ("versions", "spoken"),
+    "versions",
     [
-        (SERF_VERSIONS, True),
-        (bytes((1, 5, 2, 2, 5, 4)), True),
-        (bytes((1, 5, 5, 2, 5, 5)), True),
-        (bytes((1, 2, 2, 2, 5, 2)), True),
-        (bytes((3, 5, 3, 2, 5, 5)), False),  # does not understand our version
-        (bytes((1, 9, 9, 2, 5, 5)), False),  # speaks a version that we don't understand
-        (bytes((0, 5, 2, 2, 5, 5)), False),  # memberlist ignores nodes whose lowest version is 0
-        ((1, 5, 2), False),
+        pytest.param(b"", id="no versions"),
+        pytest.param(bytes((1, 5, 2, 0, 0, 0)), id="no Serf"),
+        pytest.param(bytes((0, 5, 2, 2, 5, 5)), id="lowest version 0"),
+        pytest.param(bytes((1, 5, 2, 6, 9, 9)), id="Serf too new"),
     ],
 )
-def test_speakable(versions: Versions, spoken: bool) -> None:
-    """Nodes are compatible if each one understands the versions that the other uses, of memberlist and of Serf."""
-    assert is_compatible(versions) is spoken
+def test_a_member_cannot_change_to_incompatible_versions(versions: Versions) -> None:
+    core = Core(["m1"])
+
+    core.receive(replace(alive("m1", incarnation=2), versions=versions))
+
+    assert core.member_table()["m1"] == table_row("m1")
 
 
-def test_member_with_the_other_ip_version() -> None:
-    """A member with an address of the other IP version is ignored, because this node cannot send to it."""
-    core = Core(QUIET, "m1")
-    there = host_bytes("fd00::1")
-    effects = core.hear(replace(alive("m2"), addr=there))
-    assert any(isinstance(effect, Notice) and "IPv4 and IPv6 in one cluster" in effect.event for effect in effects)
-    core.hear(Dead(1, "m1", "m1"), replace(alive("m1", 2), addr=there))
-    assert core.state("m2") is None
-    assert core.table()["m1"].state is WireState.LEFT
+def test_a_new_member_with_the_other_ip_version_is_ignored_because_we_cannot_send_to_it() -> None:
+    core = Core(["m1"])
+
+    effects = core.receive(replace(alive("m2"), addr=host_bytes("fd00::1")))
+
+    (warning,) = log_lines_in(effects)
+    assert "IPv4 and IPv6 in one cluster" in warning
+    assert core.state_of("m2") is None
 
 
-def test_member_limit() -> None:
-    """If the table is full, unknown members are ignored."""
-    core = Core(replace(QUIET, member_limit=3), "m1", "m2")
-    core.hear(alive("m3"), alive("m2", 2))
-    assert core.state("m3") is None
-    assert core.table()["m2"].incarnation == 2
+def test_a_member_that_left_cannot_return_with_the_other_ip_version() -> None:
+    core = Core(["m1"])
+
+    core.receive(goodbye("m1"), replace(alive("m1", incarnation=2), addr=host_bytes("fd00::1")))
+
+    assert core.member_table()["m1"].state is WireState.LEFT
 
 
-def test_new_tags_are_an_update() -> None:
-    """New tags with a higher incarnation are reported to the listener."""
-    core = Core(QUIET, "m1")
-    effects = core.hear(alive("m1", 2, {"zone": "b"}))
-    assert [dict(member.tags) for member in reported(effects, "updated")] == [{"zone": "b"}]
+def test_a_full_table_ignores_new_members_but_updates_known_ones() -> None:
+    core = Core(["m1", "m2"], replace(QUIET, member_limit=3))
+
+    core.receive(alive("m3"), alive("m2", incarnation=2))
+
+    assert core.state_of("m3") is None
+    assert core.member_table()["m2"].incarnation == 2
 
 
-def test_invalid_tags() -> None:
-    """Invalid tags are logged, and count as none."""
-    core = Core(QUIET, "m1")
-    effects = core.hear(replace(alive("m2"), meta=b"\xff\xc1"))
-    assert [dict(member.tags) for member in reported(effects, "joined")] == [{}]
-    assert "invalid tags ignored" in [effect.event for effect in effects if isinstance(effect, Notice)]
+def test_new_tags_are_reported_as_an_update() -> None:
+    effects = Core(["m1"]).receive(alive("m1", incarnation=2, tags={"zone": "b"}))
+
+    (member,) = members_reported_as("updated", effects)
+    assert dict(member.tags) == {"zone": "b"}
 
 
-def test_goodbye_after_a_failure() -> None:
-    """A failed member that says goodbye has left. One that left cannot fail."""
-    core = Core(QUIET, *FIVE)
-    effects = core.hear(Dead(1, "m1", "m2"), Dead(1, "m1", "m1"), Dead(2, "m1", "m2"))
-    assert [effect.event for effect in effects if isinstance(effect, MemberReport)] == ["failed", "left"]
-    assert core.state("m1") is MemberState.LEFT
+def test_invalid_tags_are_logged_and_count_as_none() -> None:
+    invalid_tags = b"\xff\xc1"  # Serf's marker for tags, and then a byte that msgpack never uses
+
+    effects = Core(["m1"]).receive(replace(alive("m2"), meta=invalid_tags))
+
+    (member,) = members_reported_as("joined", effects)
+    assert dict(member.tags) == {}
+    assert "invalid tags ignored" in log_lines_in(effects)
 
 
-def test_the_absent_are_deleted_in_the_end() -> None:
-    """Members that left are deleted after a minute, and failed ones after ten minutes. No deletion is reported."""
-    core = Core(QUIET, "m1", "m2", "m3")
-    core.hear(Dead(1, "m1", "m1"), Dead(1, "m2", "m3"))
-    for seconds, states in (
-        (55, [MemberState.LEFT, MemberState.FAILED]),
-        (10, [None, MemberState.FAILED]),
-        (530, [None, MemberState.FAILED]),
-        (10, [None, None]),
-    ):
-        assert not any(isinstance(effect, MemberReport) for effect in core.after(seconds))
-        assert [core.state("m1"), core.state("m2")] == states
-    assert core.state("m3") is MemberState.ALIVE
+# -- changes of the address --
 
 
-def test_a_forgotten_member_may_return_with_another_address() -> None:
-    """A failed member is not in push/pulls after half a minute. Then it may return with any address and incarnation."""
-    core = Core(QUIET, *FIVE)
-    core.hear(Dead(3, "m1", "m2"), moved("m1", 4))
-    assert core.state("m1") is MemberState.FAILED
-    core.after(36)
-    assert "m1" not in core.table()
-    assert core.state("m1") is MemberState.FAILED
-    effects = core.hear(moved("m1", 1))
-    assert [member.host for member in reported(effects, "joined")] == ["10.99.99.99"]
-    assert core.table()["m1"].state is WireState.ALIVE
+def test_a_living_member_cannot_change_its_address() -> None:
+    core = Core(FIVE_MEMBERS)
+
+    core.receive(alive_at_other_host("m1", incarnation=9))
+
+    assert core.member_table()["m1"].addr == host_bytes("10.0.1.2")
 
 
-def test_suspicion_ends_in_death() -> None:
-    """A suspect that does not refute is dead after the maximum duration, and this node passes that on."""
-    core = Core(QUIET, *FIVE)
-    core.hear(Suspect(1, "m1", "m2"))
-    assert core.state("m1") is MemberState.SUSPECT
-    core.after(23.9)  # the suspicion lasts 6 x 4 s, because no other member confirms it
-    assert core.state("m1") is MemberState.SUSPECT
-    effects = core.after(0.2)
-    assert [member.name for member in reported(effects, "failed")] == ["m1"]
-    assert Dead(1, "m1", ME) in told([*effects, *core.after(1)])
+def test_a_member_that_has_just_failed_cannot_return_with_another_address() -> None:
+    core = Core(FIVE_MEMBERS)
+
+    core.receive(dead("m1", by="m2"), alive_at_other_host("m1", incarnation=9))
+
+    assert core.member_table()["m1"].state is WireState.DEAD
 
 
-def test_confirmations_shorten_the_suspicion() -> None:
-    """Accusations by two more members shorten the suspicion to the minimum. Both are passed on."""
-    core = Core(QUIET, *FIVE)
+def test_a_member_that_left_may_return_with_any_valid_address_and_any_incarnation() -> None:
+    core = Core(FIVE_MEMBERS)
+    core.receive(goodbye("m2", incarnation=3))
+
+    newer_claim = alive_at_other_host("m2", incarnation=4)
+    core.receive(replace(newer_claim, port=0), replace(newer_claim, versions=b""))
+    assert core.member_table()["m2"].state is WireState.LEFT
+
+    core.receive(alive_at_other_host("m2", incarnation=1))
+    assert core.member_table()["m2"].state is WireState.ALIVE
+    assert core.member_table()["m2"].addr == host_bytes(OTHER_HOST)
+
+
+def test_a_failed_member_may_return_with_another_address_once_it_is_forgotten() -> None:
+    """A forgotten member is still listed by `Swim.members`, but is left out of push/pulls."""
+    core = Core(FIVE_MEMBERS)
+    core.receive(dead("m1", by="m2", incarnation=3), alive_at_other_host("m1", incarnation=4))
+    assert core.state_of("m1") is MemberState.FAILED
+    core.advance(UNTIL_FORGOTTEN_S)
+    assert "m1" not in core.member_table()
+    assert core.state_of("m1") is MemberState.FAILED
+
+    effects = core.receive(alive_at_other_host("m1", incarnation=1))
+
+    assert [member.host for member in members_reported_as("joined", effects)] == [OTHER_HOST]
+    assert core.member_table()["m1"].state is WireState.ALIVE
+
+
+# -- suspicions of other members --
+
+
+def test_a_suspect_that_does_not_refute_is_declared_dead_after_the_longest_suspicion() -> None:
+    core = Core(FIVE_MEMBERS)
+    core.receive(suspect("m1", by="m2"))
+    assert core.state_of("m1") is MemberState.SUSPECT
+
+    core.advance(LONGEST_SUSPICION_S - 0.1)
+    assert core.state_of("m1") is MemberState.SUSPECT
+
+    effects = core.advance(0.2)
+    assert [member.name for member in members_reported_as("failed", effects)] == ["m1"]
+    assert dead("m1", by=ME) in gossip_in(effects + core.advance(1))
+
+
+def test_two_further_accusers_are_passed_on_and_shorten_the_suspicion_to_four_seconds() -> None:
+    core = Core(FIVE_MEMBERS)
+
     for accuser in ("m2", "m3", "m4"):
-        assert Suspect(1, "m1", accuser) in told(core.hear(Suspect(1, "m1", accuser)) + core.after(1.0))
-    assert core.state("m1") is MemberState.SUSPECT
-    core.after(1.1)
-    assert core.state("m1") is MemberState.FAILED
+        accusation = suspect("m1", by=accuser)
+        assert accusation in gossip_in(receive_and_gossip(core, accusation, for_s=1.0))
+
+    assert core.state_of("m1") is MemberState.SUSPECT  # after 3 s
+    core.advance(1.1)
+    assert core.state_of("m1") is MemberState.FAILED
 
 
-def test_further_accusers_are_ignored() -> None:
-    """If the same member repeats its accusation, this is not passed on, and does not shorten the suspicion."""
-    core = Core(QUIET, *FIVE)
-    core.hear(Suspect(1, "m1", "m2"))
-    core.after(3)
-    assert Suspect(1, "m1", "m2") not in told_on(core, Suspect(1, "m1", "m2"))
-    core.after(18)
-    assert core.state("m1") is MemberState.SUSPECT
+def test_a_repeated_accusation_is_not_passed_on_and_does_not_shorten_the_suspicion() -> None:
+    core = Core(FIVE_MEMBERS)
+    accusation = suspect("m1", by="m2")
+    core.receive(accusation)
+    core.advance(3)
+
+    effects = receive_and_gossip(core, accusation)
+
+    assert accusation not in gossip_in(effects)
+    core.advance(18)  # until shortly before the end of the longest suspicion
+    assert core.state_of("m1") is MemberState.SUSPECT
 
 
-def test_refuted_suspicion() -> None:
-    """Only a higher incarnation ends a suspicion."""
-    core = Core(QUIET, *FIVE)
-    core.hear(Suspect(1, "m1", "m2"))
-    core.hear(alive("m1", 1))
-    assert core.state("m1") is MemberState.SUSPECT
-    core.hear(alive("m1", 2))
-    core.after(60)
-    assert core.state("m1") is MemberState.ALIVE
+def test_only_a_higher_incarnation_ends_a_suspicion() -> None:
+    core = Core(FIVE_MEMBERS)
+    core.receive(suspect("m1", by="m2", incarnation=1))
+
+    core.receive(alive("m1", incarnation=1))
+    assert core.state_of("m1") is MemberState.SUSPECT
+
+    core.receive(alive("m1", incarnation=2))
+    core.advance(60)
+    assert core.state_of("m1") is MemberState.ALIVE
 
 
 @pytest.mark.parametrize("accusers", [["m2"], ["m2", "m3", "m4"]], ids=["unconfirmed", "confirmed"])
 @pytest.mark.parametrize("way", ["gossip", "push/pull"])
 def test_a_newer_incarnation_gets_a_suspicion_of_its_own(accusers: list[str], way: str) -> None:
     """If this node has missed a refutation, the old suspicion's time and accusers don't count against the member."""
-    core = Core(QUIET, *FIVE)
-    core.hear(*(Suspect(1, "m1", accuser) for accuser in accusers))
-    core.after(3)
+    core = Core(FIVE_MEMBERS)
+    core.receive(*(suspect("m1", by=accuser) for accuser in accusers))
+    core.advance(3)
 
     if way == "gossip":
-        core.hear(Suspect(2, "m1", "m5"))
+        core.receive(suspect("m1", by="m5", incarnation=2))
     else:
-        core.push_pull([entry("m1", WireState.DEAD, incarnation=2)])
+        core.push_pull([table_row("m1", WireState.DEAD, incarnation=2)])
 
-    core.after(23.9)  # a suspicion that nobody confirms lasts 6 x 4 s
-    assert core.state("m1") is MemberState.SUSPECT
-    assert Dead(2, "m1", ME) in told(core.after(1))
+    core.advance(LONGEST_SUSPICION_S - 0.1)
+    assert core.state_of("m1") is MemberState.SUSPECT
+    assert dead("m1", by=ME, incarnation=2) in gossip_in(core.advance(1))
 
 
 def test_the_same_accuser_is_heard_about_a_newer_incarnation() -> None:
-    """An accusation of a newer incarnation is passed on, so that the member hears it and can refute it."""
-    core = Core(QUIET, *FIVE)
-    core.hear(Suspect(1, "m1", "m2"))
-    core.after(3)
+    """The accusation must be passed on, so that the member hears it and can refute it."""
+    core = Core(FIVE_MEMBERS)
+    core.receive(suspect("m1", by="m2"))
+    core.advance(3)
 
-    assert Suspect(2, "m1", "m2") in told_on(core, Suspect(2, "m1", "m2"))
+    newer_accusation = suspect("m1", by="m2", incarnation=2)
 
-
-def test_suspect_is_told_directly() -> None:
-    """A suspicion that lasts is sent directly to the suspect, because this node may have missed the refutation."""
-    core = Core(QUIET, *FIVE)
-    core.hear(Suspect(1, "m1", "m2"))
-    in_person = SendDatagram(address_of("m1"), codec.encode(Suspect(1, "m1", ME)))
-    assert in_person not in core.after(3.9)
-    assert core.after(0.2).count(in_person) == 1
+    assert newer_accusation in gossip_in(receive_and_gossip(core, newer_accusation))
 
 
-def test_old_accusation_is_answered() -> None:
-    """An accusation that was refuted already is answered directly, because the accuser has missed the refutation."""
-    core = Core(QUIET, "m1", "m2")
-    core.hear(Suspect(1, ME, "m1"))
-    core.after(5)
-    said = [message.incarnation for message in told_on(core, Suspect(1, ME, "m2")) if isinstance(message, Alive)]
-    assert set(said) == {2}
+def test_a_lasting_suspicion_is_sent_to_the_suspect_because_we_may_have_missed_its_refutation() -> None:
+    core = Core(FIVE_MEMBERS)
+    direct_accusation = SendDatagram(address_of("m1"), codec.encode(suspect("m1", by=ME)))
+
+    core.receive(suspect("m1", by="m2"))
+
+    assert direct_accusation not in core.advance(SHORTEST_SUSPICION_S - 0.1)
+    assert core.advance(0.2).count(direct_accusation) == 1
 
 
-def test_limited_number_of_refutations() -> None:
-    """The number of direct refutations is limited, and a node that has left sends none."""
-    core = Core(QUIET, *FIVE)
-    accusations = [Suspect(0, ME, "m3")] * 100
-    assert len([to for to, _ in sent(core.hear(*accusations), Alive) if to == address_of("m3")]) <= 20
-    core.after(5)
-    core.swim.leave("token", 1.0, core.now)
-    core.after(5)
-    assert sent(core.hear(*accusations), Alive) == []
+def test_refuted_suspicions_leave_no_timers_behind_with_which_a_flood_could_fill_the_memory() -> None:
+    core = Core(FIVE_MEMBERS)
+
+    for incarnation in range(2, 3000):
+        core.receive(alive("m1", incarnation), suspect("m1", by="m2", incarnation=incarnation))
+
+    assert len(core.swim._timers._heap) < 2500  # the suspicions have set two timers each
 
 
-def test_refutation_is_sent_directly() -> None:
-    """Each accuser gets the refutation directly, because gossip may miss the accuser."""
-    core = Core(QUIET, *FIVE)
-    own = Alive(2, ME, host_bytes(MY_ADDRESS[0]), MY_ADDRESS[1], encode_tags({}), SERF_VERSIONS)
-    for _ in range(2):
-        assert set(sent(core.hear(Suspect(1, ME, "m3")), Alive)) == {(address_of("m3"), own)}
+# -- deaths of other members --
 
 
-def test_dead_member_in_a_push_pull() -> None:
-    """A member that is dead in a push/pull becomes a suspect, so that it can refute."""
-    core = Core(QUIET, *FIVE)
-    core.push_pull([entry("m1", WireState.DEAD)])
-    assert core.state("m1") is MemberState.SUSPECT
+def test_a_member_that_is_dead_in_a_push_pull_is_only_suspected_so_that_it_can_refute() -> None:
+    core = Core(FIVE_MEMBERS)
+
+    core.push_pull([table_row("m1", WireState.DEAD)])
+
+    assert core.state_of("m1") is MemberState.SUSPECT
 
 
-def test_death_is_reported_once() -> None:
-    """A death is reported and passed on once."""
-    core = Core(QUIET, *FIVE)
-    assert Dead(1, "m1", "m2") in told_on(core, Dead(1, "m1", "m2"))
-    assert told_on(core, Dead(1, "m1", "m3")) == []
-    assert core.state("m1") is MemberState.FAILED
+def test_only_the_first_claim_of_a_death_is_passed_on() -> None:
+    core = Core(FIVE_MEMBERS)
+
+    assert dead("m1", by="m2") in gossip_in(receive_and_gossip(core, dead("m1", by="m2")))
+    assert gossip_in(receive_and_gossip(core, dead("m1", by="m3"))) == []
+    assert core.state_of("m1") is MemberState.FAILED
 
 
-@pytest.mark.parametrize("claim", [Suspect(7, ME, "m1"), Dead(7, ME, "m1"), Suspect(0, ME, "m1")])
-def test_accused_node_refutes(claim: Suspect | Dead) -> None:
-    """A new accusation raises the node's incarnation and its health score (0: healthy). An old one raises neither."""
-    core = Core(QUIET, "m1", "m2")
-    effects = core.hear(claim)
-    counts = claim.incarnation > 0
-    assert core.swim._view.health == counts
-    said = [message for message in told(effects + core.after(2)) if isinstance(message, Alive)]
-    assert {message.incarnation for message in said} == ({8} if counts else {1})
+def test_a_failed_member_that_says_goodbye_has_left_and_cannot_fail_again() -> None:
+    core = Core(FIVE_MEMBERS)
 
+    effects = core.receive(dead("m1", by="m2"), goodbye("m1"), dead("m1", by="m2", incarnation=2))
 
-def test_incarnation_after_a_restart() -> None:
-    """After a restart the node uses a higher incarnation than the cluster remembers."""
-    core = Core(QUIET, "m1")
-    old = Alive(5, ME, b"\x0a\0\0\1", 7946, b"\xff\x80", SERF_VERSIONS)
-    core.push_pull([entry("m1"), entry("m1")])
-    core.hear(old)
-    assert core.table()[ME].incarnation == 6
-
-
-def test_own_news_is_no_accusation() -> None:
-    """If a node's own `Alive` comes back by gossip, the node does not refute it."""
-    core = Core(QUIET, "m1")
-    mine = core.table()[ME]
-    core.hear(Alive(mine.incarnation, ME, mine.addr, mine.port, mine.meta, mine.versions))
-    assert core.table()[ME] == mine
-    assert core.swim._view.health == 0
-
-
-def test_last_incarnation_cannot_be_refuted() -> None:
-    """An accusation with the highest incarnation is ignored, because there is no higher one."""
-    core = Core(QUIET, "m1")
-    core.hear(Suspect(MAX_INCARNATION, ME, "m1"))
-    assert core.table()[ME].incarnation == 1
-    core.hear(Suspect(MAX_INCARNATION - 1, ME, "m1"))
-    assert core.table()[ME].incarnation == MAX_INCARNATION
-
-
-def moved(name: str, incarnation: int) -> Alive:
-    """Return an `Alive` message that gives the member another address."""
-    return replace(alive(name, incarnation), addr=b"\x0a\x63\x63\x63")
-
-
-def test_member_with_another_address() -> None:
-    """A member cannot change its address, except after it has left."""
-    core = Core(QUIET, *FIVE)
-    core.hear(moved("m1", 9))
-    assert core.table()["m1"].addr == b"\x0a\0\1\2"
-    core.hear(Dead(1, "m1", "m2"), moved("m1", 9))
-    assert core.table()["m1"].state is WireState.DEAD
-    core.hear(Dead(3, "m2", "m2"), replace(moved("m2", 4), port=0), replace(moved("m2", 4), versions=b""))
-    assert core.table()["m2"].state is WireState.LEFT
-    core.hear(moved("m2", 1))
-    assert (core.table()["m2"].addr, core.table()["m2"].state) == (b"\x0a\x63\x63\x63", WireState.ALIVE)
-
-
-def test_no_gossip_before_the_first_push_pull() -> None:
-    """A node gossips about itself only after its first push/pull."""
-    core = Core(QUIET, settled=False)
-    core.hear(alive("m1"), alive("m2"))
-    core.swim.set_tags({"zone": "a"}, core.now)
-    assert [item for item in told(core.after(5)) if isinstance(item, Alive) and item.node == ME] == []
-    core.push_pull([entry("m1")])
-    own = [item for item in told(core.after(5)) if isinstance(item, Alive) and item.node == ME]
-    assert {(item.incarnation, item.meta != b"\xff\x80") for item in own} == {(2, True)}
-
-
-CLAIMS = st.one_of(
-    st.builds(alive, st.sampled_from(FIVE), st.integers(0, 4)),
-    st.builds(Suspect, st.integers(0, 4), st.sampled_from(FIVE), st.sampled_from(FIVE)),
-    st.builds(
-        lambda incarnation, node, sender: Dead(incarnation, node, sender),
-        st.integers(0, 4),
-        st.sampled_from(FIVE),
-        st.sampled_from([*FIVE, ME]),
-    ),
-)
-
-
-def lives(core: Core) -> dict[str, tuple[int, WireState]]:
-    """Return the table after all suspicions have ended."""
-    core.after(25)
-    return {row.name: (row.incarnation, row.state) for row in core.table().values()}
-
-
-@settings(max_examples=60)
-@given(st.lists(CLAIMS, max_size=6).flatmap(lambda claims: st.tuples(st.just(claims), st.permutations(claims))))
-def test_claims_in_any_order(orders: tuple[list[Message], list[Message]]) -> None:
-    """Two nodes that get the same claims in another order agree in the end."""
-    forgets_nobody = replace(QUIET, gossip_to_the_dead_s=1e9)
-    one, two = Core(forgets_nobody, *FIVE), Core(forgets_nobody, *FIVE)
-    for core, claims in zip((one, two), orders, strict=True):
-        for claim in claims:
-            core.hear(claim)
-    assert lives(one) == lives(two)
-
-
-class TableMachine(RuleBasedStateMachine):
-    """Checks what always holds for one node, after any sequence of claims and accusations."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.core = Core(QUIET, *FIVE)
-        self.announced: dict[str, MemberState] = dict.fromkeys(FIVE, MemberState.ALIVE)
-        self.highest = dict.fromkeys((*FIVE, ME), 0)
-
-    @rule(claim=CLAIMS)
-    def hear(self, claim: Message) -> None:
-        """Another node claims something about a member."""
-        self._note(self.core.hear(claim))
-
-    @rule(accused=st.integers(0, 50), dead=st.booleans())
-    def accuse(self, accused: int, dead: bool) -> None:
-        """Another node accuses this one."""
-        self._note(self.core.hear(Dead(accused, ME, "m1") if dead else Suspect(accused, ME, "m1")))
-
-    @rule(state=st.sampled_from(WireState), name=st.sampled_from(FIVE), incarnation=st.integers(0, 4))
-    def push_pull(self, state: WireState, name: str, incarnation: int) -> None:
-        """Another node makes a push/pull."""
-        before = len(self.core.effects)
-        self.core.push_pull([entry(name, state, incarnation)])
-        self._note(self.core.effects[before:])
-
-    @rule(seconds=st.sampled_from([1, 5, 30, 300]))
-    def wait(self, seconds: int) -> None:
-        """Time passes."""
-        self._note(self.core.after(seconds))
-
-    @invariant()
-    def we_are_alive(self) -> None:
-        """The local member is always alive."""
-        assert self.core.state(ME) is MemberState.ALIVE
-
-    @invariant()
-    def announcements_match_the_members(self) -> None:
-        """The reports to the listener give the same states as `members`."""
-        for name, announced in self.announced.items():
-            assert self.core.state(name) in (announced, None)
-            if self.core.state(name) is None:
-                assert announced.absent
-
-    @invariant()
-    def incarnations_only_grow(self) -> None:
-        """The incarnation of a member never falls while it is in the table."""
-        for name, row in self.core.table().items():
-            assert row.incarnation >= self.highest[name]
-        rows = self.core.table()
-        self.highest = {name: rows[name].incarnation if name in rows else 0 for name in self.highest}
-
-    def _note(self, effects: Sequence[Effect]) -> None:
-        for effect in effects:
-            if isinstance(effect, MemberReport):
-                member = effect.member
-                absent = self.announced[member.name].absent
-                assert (effect.event == "joined") == (absent and member.state is not MemberState.LEFT)
-                self.announced[member.name] = member.state
-
-
-TestTableMachine = TableMachine.TestCase
-TestTableMachine.settings = settings(max_examples=40, stateful_step_count=25)
+    assert [report.event for report in reports_in(effects)] == ["failed", "left"]
+    assert core.state_of("m1") is MemberState.LEFT
 
 
 @pytest.mark.parametrize(
-    ("deltas", "health"),
-    [([], 0), ([-1], 0), ([1, 1], 2), ([3, -1], 2), ([100], 7), ([100, -1], 6), ([-5, 1], 1)],
+    ("elapsed_s", "state_of_departed", "state_of_failed"),
+    [
+        (55, MemberState.LEFT, MemberState.FAILED),
+        (65, None, MemberState.FAILED),
+        (595, None, MemberState.FAILED),
+        (605, None, None),
+    ],
 )
-def test_health_stays_in_range(deltas: list[int], health: int) -> None:
-    """The local health score changes by the deltas, and stays between 0 and 7."""
-    view = Core(QUIET).swim._view
-    for delta in deltas:
-        view.change_health(delta)
-    assert view.health == health
+def test_a_member_is_silently_deleted_a_minute_after_leaving_or_ten_minutes_after_failing(
+    elapsed_s: int, state_of_departed: MemberState | None, state_of_failed: MemberState | None
+) -> None:
+    core = Core(["m1", "m2", "m3"])
+    core.receive(goodbye("m1"), dead("m2", by="m3"))
+
+    effects = core.advance(elapsed_s)
+
+    assert reports_in(effects) == []
+    assert core.state_of("m1") is state_of_departed
+    assert core.state_of("m2") is state_of_failed
+    assert core.state_of("m3") is MemberState.ALIVE
 
 
-def test_flood_of_suspicions() -> None:
-    """A suspicion that was refuted leaves nothing behind, so a flood of forged messages does not fill the memory."""
-    core = Core(QUIET, *FIVE)
-    for incarnation in range(2, 3000):
-        core.hear(replace(alive("m1"), incarnation=incarnation), Suspect(incarnation, "m1", "m2"))
-    assert len(core.swim._timers._heap) < 2500
+# -- claims about this node --
+
+
+@pytest.mark.parametrize(
+    ("accusation", "announced_incarnation", "health_score"),
+    [
+        pytest.param(suspect(ME, by="m1", incarnation=7), 8, 1, id="suspect"),
+        pytest.param(dead(ME, by="m1", incarnation=7), 8, 1, id="dead"),
+        pytest.param(suspect(ME, by="m1", incarnation=0), 1, 0, id="an outdated accusation raises neither"),
+    ],
+)
+def test_an_accusation_raises_the_nodes_incarnation_and_health_score(
+    accusation: Suspect | Dead, announced_incarnation: int, health_score: int
+) -> None:
+    core = Core(["m1", "m2"])
+
+    effects = core.receive(accusation)
+
+    assert core.health_score() == health_score
+    refutations = messages_in(effects + core.advance(2), Alive)
+    assert {refutation.incarnation for refutation in refutations} == {announced_incarnation}
+
+
+def test_an_accusation_that_was_refuted_already_is_answered_because_the_accuser_missed_that() -> None:
+    core = Core(["m1", "m2"])
+    core.receive(suspect(ME, by="m1"))
+    core.advance(5)
+
+    effects = receive_and_gossip(core, suspect(ME, by="m2"))
+
+    assert {refutation.incarnation for refutation in messages_in(effects, Alive)} == {2}
+
+
+def test_each_accusation_is_refuted_directly_because_gossip_may_miss_the_accuser() -> None:
+    core = Core(FIVE_MEMBERS)
+
+    for _ in range(2):
+        effects = core.receive(suspect(ME, by="m3"))
+
+        assert set(addressed_messages_in(effects, Alive)) == {(address_of("m3"), this_node_alive(incarnation=2))}
+
+
+FLOOD_OF_ACCUSATIONS = [suspect(ME, by="m3", incarnation=0)] * 100
+
+
+def test_a_flood_of_accusations_gets_only_a_few_direct_refutations() -> None:
+    effects = Core(FIVE_MEMBERS).receive(*FLOOD_OF_ACCUSATIONS)
+
+    # Ten packets a second are allowed. Each may also carry a copy of the refutation from the gossip queue.
+    assert receivers_in(effects, Alive).count(address_of("m3")) <= 20
+
+
+def test_a_node_that_has_left_sends_no_refutations() -> None:
+    core = Core(FIVE_MEMBERS)
+    core.swim.leave("token", timeout_s=1.0, now=core.now)
+    core.advance(5)
+
+    effects = core.receive(*FLOOD_OF_ACCUSATIONS)
+
+    assert messages_in(effects, Alive) == []
+
+
+def test_after_a_restart_the_node_takes_a_higher_incarnation_than_the_cluster_remembers() -> None:
+    core = Core(["m1"])
+    core.push_pull([table_row("m1"), table_row("m1")])
+
+    core.receive(this_node_alive(incarnation=5))
+
+    assert core.member_table()[ME].incarnation == 6
+
+
+def test_the_nodes_own_claim_is_not_refuted_when_it_comes_back() -> None:
+    core = Core(["m1"])
+    own_row = core.member_table()[ME]
+
+    core.receive(Alive(own_row.incarnation, ME, own_row.addr, own_row.port, own_row.meta, own_row.versions))
+
+    assert core.member_table()[ME] == own_row
+    assert core.health_score() == 0
+
+
+def test_an_accusation_with_the_highest_incarnation_is_ignored_because_none_can_refute_it() -> None:
+    core = Core(["m1"])
+
+    core.receive(suspect(ME, by="m1", incarnation=MAX_INCARNATION))
+    assert core.member_table()[ME].incarnation == 1
+
+    core.receive(suspect(ME, by="m1", incarnation=MAX_INCARNATION - 1))
+    assert core.member_table()[ME].incarnation == MAX_INCARNATION
+
+
+def test_a_node_gossips_about_itself_only_after_its_first_push_pull() -> None:
+    core = Core(has_joined=False)
+    core.receive(alive("m1"), alive("m2"))
+    core.swim.set_tags({"zone": "a"}, core.now)
+    assert ME not in [claim.node for claim in messages_in(core.advance(5), Alive)]
+
+    core.push_pull([table_row("m1")])
+
+    own_claims = [claim for claim in messages_in(core.advance(5), Alive) if claim.node == ME]
+    assert own_claims
+    for claim in own_claims:
+        assert claim.incarnation == 2  # the change of the tags has raised it
+        assert decode_tags(claim.meta) == {"zone": "a"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "health_score"),
+    [([], 0), ([-1], 0), ([1, 1], 2), ([3, -1], 2), ([100], 7), ([100, -1], 6), ([-5, 1], 1)],
+    ids=str,
+)
+def test_the_health_score_stays_between_zero_and_seven(changes: list[int], health_score: int) -> None:
+    core = Core()
+
+    for change in changes:
+        core.swim._view.change_health(change)
+
+    assert core.health_score() == health_score
+
+
+# -- any sequence of claims --
+
+INCARNATION = st.integers(0, 4)
+MEMBER_NAME = st.sampled_from(FIVE_MEMBERS)
+CLAIM = st.one_of(
+    st.builds(alive, name=MEMBER_NAME, incarnation=INCARNATION),
+    st.builds(Suspect, incarnation=INCARNATION, node=MEMBER_NAME, sender=MEMBER_NAME),
+    st.builds(Dead, incarnation=INCARNATION, node=MEMBER_NAME, sender=st.sampled_from([*FIVE_MEMBERS, ME])),
+)
+
+
+def final_view_after(claims: list[Message]) -> dict[str, tuple[int, WireState]]:
+    """Send the claims to a new node. Return each member's incarnation and state once all suspicions have ended."""
+    forgets_nobody = replace(QUIET, gossip_to_the_dead_s=1e9)
+    core = Core(FIVE_MEMBERS, forgets_nobody)
+    for claim in claims:
+        core.receive(claim)
+    core.advance(LONGEST_SUSPICION_S + 1)
+    return {row.name: (row.incarnation, row.state) for row in core.member_table().values()}
+
+
+@settings(max_examples=60)
+@given(claims=st.lists(CLAIM, max_size=6), data=st.data())
+def test_two_nodes_that_get_the_same_claims_in_any_order_agree_in_the_end(
+    claims: list[Message], data: st.DataObject
+) -> None:
+    shuffled_claims = data.draw(st.permutations(claims))
+
+    assert final_view_after(claims) == final_view_after(shuffled_claims)
+
+
+class ViewMachine(RuleBasedStateMachine):
+    """Hypothesis calls the rules in a random order, and checks the invariants after each call."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.core = Core(FIVE_MEMBERS)
+        #: What the listener believes, which knows only the reports.
+        self.reported_states = dict.fromkeys(FIVE_MEMBERS, MemberState.ALIVE)
+        self.previous_incarnations: dict[str, int] = {}
+
+    @rule(claim=CLAIM)
+    def receive_claim_about_a_member(self, claim: Message) -> None:
+        self._follow_reports(self.core.receive(claim))
+
+    @rule(claim_type=st.sampled_from([Suspect, Dead]), incarnation=st.integers(0, 50))
+    def receive_accusation(self, claim_type: type[Suspect | Dead], incarnation: int) -> None:
+        self._follow_reports(self.core.receive(claim_type(incarnation, node=ME, sender="m1")))
+
+    @rule(state=st.sampled_from(WireState), name=MEMBER_NAME, incarnation=INCARNATION)
+    def receive_push_pull(self, state: WireState, name: str, incarnation: int) -> None:
+        self.core.all_effects.clear()
+        self.core.push_pull([table_row(name, state, incarnation)])
+        self._follow_reports(self.core.all_effects)
+
+    @rule(seconds=st.sampled_from([1, 5, 30, 300]))
+    def let_time_pass(self, seconds: int) -> None:
+        self._follow_reports(self.core.advance(seconds))
+
+    @invariant()
+    def this_node_is_alive(self) -> None:
+        assert self.core.state_of(ME) is MemberState.ALIVE
+
+    @invariant()
+    def the_reports_match_the_list_of_members(self) -> None:
+        for name, reported_state in self.reported_states.items():
+            listed_state = self.core.state_of(name)
+            if listed_state is None:  # a deletion is not reported
+                assert reported_state.absent
+            else:
+                assert listed_state is reported_state
+
+    @invariant()
+    def no_incarnation_falls_while_its_member_is_in_the_table(self) -> None:
+        incarnations = {name: row.incarnation for name, row in self.core.member_table().items()}
+        for name, incarnation in incarnations.items():
+            assert incarnation >= self.previous_incarnations.get(name, 0)
+        self.previous_incarnations = incarnations
+
+    def _follow_reports(self, effects: Sequence[Effect]) -> None:
+        """Record the reported states, and check that exactly the members that return are reported as joined."""
+        for report in reports_in(effects):
+            member = report.member
+            has_returned = self.reported_states[member.name].absent and member.state is not MemberState.LEFT
+            assert (report.event == "joined") == has_returned
+            self.reported_states[member.name] = member.state
+
+
+TestViewMachine = ViewMachine.TestCase
+TestViewMachine.settings = settings(max_examples=40, stateful_step_count=25)

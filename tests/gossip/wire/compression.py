@@ -1,15 +1,23 @@
-"""Compressed messages as Serf agents send them. Our nodes only read them."""
+"""Compresses messages as Serf agents do. Our nodes only decompress, so the product has no such code.
+
+The algorithm is LZW. It replaces each run of bytes that it has seen before by a *code*. The codes 0 to 255 stand for
+single bytes, and each written code defines a new one: its run, followed by the next byte. Codes are 9 bits wide at
+first, and get wider as the table of codes grows.
+"""
 
 from gossip.wire.fields import pack
+from tests.gossip.wire import message_types
 
-_CLEAR, _END = 256, 257
+#: The two special codes: "empty the table", and "the data ends here".
+_CLEAR = 256
+_END = 257
 _FIRST_WIDTH = 9
 _MAX_ENTRIES = 1 << 12
 
 
 def compressed(message: bytes, algorithm: int = 0) -> bytes:
     """Return a compressed message, as memberlist sends it."""
-    return b"\x09" + pack({"Algo": algorithm, "Buf": compress(message)})
+    return message_types.COMPRESSED + pack({"Algo": algorithm, "Buf": compress(message)})
 
 
 class _BitWriter:
@@ -37,29 +45,33 @@ class _BitWriter:
 def compress(data: bytes) -> bytes:
     """Compress `data` to the same bytes as Go's `compress/lzw`."""
     writer = _BitWriter()
-    writer.write(_CLEAR, _FIRST_WIDTH)
-    codes: dict[bytes, int] = {}
-    width, newest = _FIRST_WIDTH, _END
-    pending = b""  # data that has been read but not written
-    for position in range(len(data) + 1):
-        literal = data[position : position + 1]
-        extended = pending + literal
-        if literal and (len(extended) == 1 or extended in codes):
-            pending = extended
-            continue
-        if not pending:
-            break
-        writer.write(codes[pending] if len(pending) > 1 else pending[0], width)
-        newest += 1
-        if newest == 1 << width:
+    codes_by_run: dict[bytes, int] = {}
+    width = _FIRST_WIDTH
+    newest_code = _END
+    writer.write(_CLEAR, width)
+
+    position = 0
+    while position < len(data):
+        # Write the code of the longest known run that begins here.
+        code = data[position]
+        end = position + 1
+        while end < len(data) and data[position : end + 1] in codes_by_run:
+            code = codes_by_run[data[position : end + 1]]
+            end += 1
+        writer.write(code, width)
+
+        # Define the next code. Go's writer clears its table instead of the last one, so the reader's never gets full.
+        newest_code += 1
+        if newest_code == 1 << width:
             width += 1
-        if newest == _MAX_ENTRIES - 1:
-            # Go's writer clears its table before the last entry, so that the reader's table never gets full.
+        if newest_code == _MAX_ENTRIES - 1:
             writer.write(_CLEAR, width)
-            codes.clear()
-            width, newest = _FIRST_WIDTH, _END
-        elif literal:
-            codes[extended] = newest
-        pending = literal
+            codes_by_run.clear()
+            width = _FIRST_WIDTH
+            newest_code = _END
+        else:
+            codes_by_run[data[position : end + 1]] = newest_code
+        position = end
+
     writer.write(_END, width)
     return writer.finish()

@@ -6,8 +6,9 @@ from gossip.wire.keyring import ClusterKey, Keyring
 
 #: The key of the recorded agents in `tests/golden`.
 GOLDEN_KEY = ClusterKey(bytes(range(32)))
-SECRETS = tuple(bytes((number,)) * 32 for number in range(1, 5))
-KEYS = tuple(map(ClusterKey, SECRETS))
+#: Four different keys, as bytes and as objects.
+SECRETS = tuple(bytes([number]) * 32 for number in range(1, 5))
+KEYS = tuple(ClusterKey(secret) for secret in SECRETS)
 
 
 def encryption(*keys: ClusterKey) -> Keyring:

@@ -1,4 +1,9 @@
-"""Encryption, compared with recorded bytes; messages of other clusters are refused."""
+"""Tests for the encryption of the gossip, which `security.py` applies with the keys of `keyring.py`.
+
+An encrypted message has a version byte, a random *nonce* of 12 bytes, and then the ciphertext of AES-GCM. On a stream,
+a header with a type and a length comes first. The *recorded* messages in `tests/golden` are from stock Serf agents
+with `GOLDEN_KEY`. `encryption(...)` returns a keyring, which encrypts with its first key and decrypts with all.
+"""
 
 import pytest
 
@@ -12,145 +17,187 @@ from gossip.wire.stream import StreamDecoder
 from lab.fakes.streams import encode_stream
 from tests.golden.files import golden, golden_names
 from tests.gossip.wire.encryption import GOLDEN_KEY, KEYS, encryption
+from tests.gossip.wire.message_types import USER, types_in_file_name
+from tests.gossip.wire.pieces import feed_in_pieces
 
-MESSAGE = b"\x08message"
-DATAGRAMS = golden_names("serf-0.9.4-encrypted/datagram")
-STREAMS = golden_names("serf-0.9.4-encrypted/stream")
+MESSAGE = USER + b"message"
+PING = Ping(seq_no=7, node="x")
+RECORDED_DATAGRAMS = golden_names("serf-0.9.4-encrypted/datagram")
+RECORDED_STREAMS = golden_names("serf-0.9.4-encrypted/stream")
+STREAM_HEADER_BYTES = 5
 
 
-def again(data: bytes) -> Keyring:
-    """Return a keyring that uses the nonce of a recorded message."""
-    return Keyring([GOLDEN_KEY], lambda size: data[1 : 1 + size])
+def nonce_of(encrypted: bytes) -> bytes:
+    return encrypted[1:13]
 
 
-@pytest.mark.parametrize("name", DATAGRAMS)
-def test_stock_datagrams(name: str) -> None:
-    """A recorded datagram is decrypted. Encrypted again with the same nonce, it has the same bytes."""
+def keyring_with_the_nonce_of(encrypted: bytes) -> Keyring:
+    return Keyring([GOLDEN_KEY], lambda _size: nonce_of(encrypted))
+
+
+def messages_in_recorded_datagram(name: str) -> list[bytes]:
+    return codec.unpack(encryption(GOLDEN_KEY).decrypt(golden(name)))
+
+
+# -- recorded messages --
+
+
+@pytest.mark.parametrize("name", RECORDED_DATAGRAMS)
+def test_a_recorded_datagram_is_decrypted_and_encrypted_to_the_same_bytes_again(name: str) -> None:
     data = golden(name)
+
     message = encryption(GOLDEN_KEY).decrypt(data)
+
     assert len(data) - len(message) == OVERHEAD_BYTES
-    assert again(data).encrypt(message) == data
+    assert keyring_with_the_nonce_of(data).encrypt(message) == data
 
 
-@pytest.mark.parametrize("name", DATAGRAMS)
-def test_content_of_stock_datagrams(name: str) -> None:
-    """A decrypted datagram has the messages that its file is named after."""
-    kinds = {"ping": 0, "indirect_ping": 1, "suspect": 3, "alive": 4, "dead": 5}
-    words = name.partition("datagram-")[2].replace("indirect-ping", "indirect_ping").split("-")
-    leaves = [kinds.get(word, 8) for word in words if word not in ("crc", "compound", "compressed")]
-    assert [message[0] for message in codec.unpack(encryption(GOLDEN_KEY).decrypt(golden(name)))] == leaves
+@pytest.mark.parametrize("name", RECORDED_DATAGRAMS)
+def test_a_recorded_datagram_has_the_messages_that_its_file_is_named_after(name: str) -> None:
+    messages = messages_in_recorded_datagram(name)
+
+    assert [message[:1] for message in messages] == types_in_file_name(name)
 
 
-@pytest.mark.parametrize("name", STREAMS)
-def test_stock_streams(name: str) -> None:
-    """A recorded stream is decrypted. Encrypted again with the same nonce, it has the same bytes."""
+@pytest.mark.parametrize("name", RECORDED_STREAMS)
+def test_a_recorded_stream_is_decrypted_and_encrypted_to_the_same_bytes_again(name: str) -> None:
     data = golden(name)
-    message = Security(encryption(GOLDEN_KEY)).decrypt_stream(data[5:])
-    assert Security(again(data[5:])).wrap_stream(message) == data
+
+    message = Security(encryption(GOLDEN_KEY)).decrypt_stream(data[STREAM_HEADER_BYTES:])
+
+    assert Security(keyring_with_the_nonce_of(data[STREAM_HEADER_BYTES:])).wrap_stream(message) == data
 
 
-def test_stock_key_query() -> None:
-    """The recorded query of `serf keys -install` is decoded, so that it can be dropped by its name."""
-    found = []
-    for name in DATAGRAMS:
-        for part in codec.unpack(encryption(GOLDEN_KEY).decrypt(golden(name))):
-            message = codec.decode(part)
-            if isinstance(message, UserMessage) and isinstance(query := decode_serf(message.payload), SerfQuery):
-                found.append(query.name)
-    assert "_serf_install-key" in found
+def test_the_recorded_query_of_serf_keys_is_decoded_so_that_it_can_be_dropped_by_its_name() -> None:
+    messages = [codec.decode(part) for name in RECORDED_DATAGRAMS for part in messages_in_recorded_datagram(name)]
+
+    serf_messages = [decode_serf(message.payload) for message in messages if isinstance(message, UserMessage)]
+
+    assert "_serf_install-key" in [message.name for message in serf_messages if isinstance(message, SerfQuery)]
 
 
-def test_stock_ping() -> None:
-    """A recorded ping is decrypted and decoded."""
-    (part,) = codec.unpack(encryption(GOLDEN_KEY).decrypt(golden("serf-0.9.4-encrypted/datagram-ping")))
-    message = codec.decode(part)
-    assert isinstance(message, Ping)
-    assert message.node == "ear"
+def test_a_recorded_ping_is_decrypted_and_decoded() -> None:
+    (encoded,) = messages_in_recorded_datagram("serf-0.9.4-encrypted/datagram-ping")
+
+    ping = codec.decode(encoded)
+
+    assert isinstance(ping, Ping)
+    assert ping.node == "ear"
 
 
-def test_each_message_has_another_nonce() -> None:
-    """The same message encrypted twice has two nonces."""
-    ours = encryption()
-    first, second = ours.encrypt(MESSAGE), ours.encrypt(MESSAGE)
-    assert first[0] == second[0] == 1
-    assert first[1:13] != second[1:13]
-    assert ours.decrypt(first) == ours.decrypt(second) == MESSAGE
+# -- our own messages --
 
 
-def test_the_first_key_seals_and_all_open() -> None:
-    """During a key rotation, nodes with different primary keys understand each other."""
-    early, late = encryption(KEYS[0], KEYS[1]), encryption(KEYS[1], KEYS[0])
-    assert late.decrypt(early.encrypt(MESSAGE)) == MESSAGE
-    assert early.decrypt(late.encrypt(MESSAGE)) == MESSAGE
+def test_the_same_message_gets_another_nonce_each_time() -> None:
+    keyring = encryption()
+
+    first = keyring.encrypt(MESSAGE)
+    second = keyring.encrypt(MESSAGE)
+
+    assert first[0] == second[0] == 1  # the version
+    assert nonce_of(first) != nonce_of(second)
+    assert keyring.decrypt(first) == keyring.decrypt(second) == MESSAGE
+
+
+def test_nodes_with_the_same_keys_in_another_order_understand_each_other() -> None:
+    """This happens during a rotation, when only some nodes have put the new key first."""
+    old_key, new_key = KEYS[:2]
+    old_first = encryption(old_key, new_key)
+    new_first = encryption(new_key, old_key)
+
+    assert new_first.decrypt(old_first.encrypt(MESSAGE)) == MESSAGE
+    assert old_first.decrypt(new_first.encrypt(MESSAGE)) == MESSAGE
     with pytest.raises(WireError, match="can't decrypt"):
-        encryption(KEYS[0]).decrypt(late.encrypt(MESSAGE))
+        encryption(old_key).decrypt(new_first.encrypt(MESSAGE))
 
 
-def test_changed_keyring() -> None:
-    """A change of the keyring takes effect at once."""
-    ours = encryption(KEYS[0])
-    ours.use([KEYS[1], KEYS[0]])
-    assert encryption(KEYS[1]).decrypt(ours.encrypt(MESSAGE)) == MESSAGE
+def test_a_new_first_key_encrypts_at_once() -> None:
+    keyring = encryption(KEYS[0])
+
+    keyring.use([KEYS[1], KEYS[0]])
+
+    assert encryption(KEYS[1]).decrypt(keyring.encrypt(MESSAGE)) == MESSAGE
 
 
-def test_every_changed_bit_is_found() -> None:
-    """A message is refused if any bit has changed or any byte is missing."""
-    ours = encryption()
-    data = ours.encrypt(MESSAGE)
-    for at in range(1, len(data)):
-        changed = bytearray(data)
-        changed[at] ^= 1
+def test_a_message_with_a_changed_bit_in_any_byte_after_the_version_is_refused() -> None:
+    keyring = encryption()
+    encrypted = keyring.encrypt(MESSAGE)
+
+    for position in range(1, len(encrypted)):
+        changed = bytearray(encrypted)
+        changed[position] ^= 1
         with pytest.raises(WireError, match="can't decrypt"):
-            ours.decrypt(bytes(changed))
-    for length in range(len(data)):
+            keyring.decrypt(bytes(changed))
+
+
+def test_a_truncated_message_is_refused() -> None:
+    keyring = encryption()
+    encrypted = keyring.encrypt(MESSAGE)
+
+    for length in range(len(encrypted)):
         with pytest.raises(WireError):
-            ours.decrypt(data[:length])
+            keyring.decrypt(encrypted[:length])
 
 
-def test_datagrams_and_streams_are_encrypted_differently() -> None:
-    """An encrypted message from a stream is refused in a datagram, and the other way round."""
-    ours = encryption()
-    on_stream = Security(ours).wrap_stream(MESSAGE)
-    assert Security(ours).decrypt_stream(on_stream[5:]) == MESSAGE
+def test_a_message_for_a_stream_is_refused_in_a_datagram_and_the_other_way_round() -> None:
+    keyring = encryption()
+    on_stream = Security(keyring).wrap_stream(MESSAGE)
+    assert Security(keyring).decrypt_stream(on_stream[STREAM_HEADER_BYTES:]) == MESSAGE
+
     with pytest.raises(WireError, match="can't decrypt"):
-        ours.decrypt(on_stream[5:])
+        keyring.decrypt(on_stream[STREAM_HEADER_BYTES:])
     with pytest.raises(WireError, match="can't decrypt"):
-        Security(ours).decrypt_stream(ours.encrypt(MESSAGE))
+        Security(keyring).decrypt_stream(keyring.encrypt(MESSAGE))
 
 
 @pytest.mark.parametrize("version", [2, 7, 255])
-def test_unknown_versions_are_refused(version: int) -> None:
-    """A message with an unknown version is refused as not encrypted, which is the usual cause."""
+def test_an_unknown_version_is_refused_as_not_encrypted_which_is_the_usual_cause(version: int) -> None:
+    with_other_version = bytes([version]) + encryption().encrypt(MESSAGE)[1:]
+
     with pytest.raises(WireError, match="not encrypted"):
-        encryption().decrypt(bytes((version,)) + encryption().encrypt(MESSAGE)[1:])
+        encryption().decrypt(with_other_version)
 
 
-def test_plain_datagrams_are_refused() -> None:
-    """A node with keys refuses datagrams that are not encrypted."""
+def test_a_node_with_keys_refuses_plain_datagrams() -> None:
     for name in golden_names("serf-0.9.4/datagram"):
         with pytest.raises(WireError):
             encryption(GOLDEN_KEY).decrypt(golden(name))
 
 
-@pytest.mark.parametrize("security", [PLAIN, Security(encryption())])
-def test_same_keys(security: Security) -> None:
-    """A node reads messages from nodes with its own keys, in datagrams and on streams."""
-    assert security.unwrap(security.wrap(MESSAGE)) == MESSAGE
-    assert len(security.wrap(MESSAGE)) - len(MESSAGE) == security.overhead_bytes
-    data = security.wrap_stream(encode_stream(Ping(7, "x")))
-    assert StreamDecoder(security=security).feed(data + b"junk") == Ping(7, "x")
-    decoder = StreamDecoder(security=security)
-    assert [decoder.feed(data[at : at + 1]) for at in range(len(data))] == [None] * (len(data) - 1) + [Ping(7, "x")]
+with_and_without_keys = pytest.mark.parametrize("security", [PLAIN, Security(encryption())], ids=["plain", "encrypted"])
+from_strangers = pytest.mark.parametrize("stranger", [PLAIN, Security(encryption(KEYS[1]))], ids=["plain", "other key"])
+REASONS_TO_REFUSE_A_STRANGER = "not encrypted|decrypt|at least"
 
 
-@pytest.mark.parametrize("stranger", [PLAIN, Security(encryption(KEYS[1]))])
-def test_messages_of_strangers(stranger: Security) -> None:
-    """Messages without encryption or with other keys are refused."""
-    ours, why = Security(encryption()), "not encrypted|decrypt|at least"
-    with pytest.raises(Foreign, match=why):
-        ours.unwrap(stranger.wrap(MESSAGE))
-    data = stranger.wrap_stream(encode_stream(Ping(7, "x")))
-    for step in (1, len(data)):
-        decoder = StreamDecoder(security=ours)
-        with pytest.raises(Foreign, match=why):
-            [decoder.feed(data[at : at + step]) for at in range(0, len(data), step)]
+@with_and_without_keys
+def test_a_node_reads_the_datagrams_of_nodes_with_the_same_keys(security: Security) -> None:
+    datagram = security.wrap(MESSAGE)
+
+    assert security.unwrap(datagram) == MESSAGE
+    assert len(datagram) == len(MESSAGE) + security.overhead_bytes
+
+
+@with_and_without_keys
+def test_a_node_reads_the_streams_of_nodes_with_the_same_keys_at_once_or_byte_by_byte(security: Security) -> None:
+    data = security.wrap_stream(encode_stream(PING))
+
+    assert StreamDecoder(security=security).feed(data + b"junk") == PING
+
+    *incomplete, complete = feed_in_pieces(StreamDecoder(security=security), data, piece_bytes=1)
+    assert set(incomplete) == {None}
+    assert complete == PING
+
+
+@from_strangers
+def test_a_datagram_without_our_key_is_refused_as_foreign(stranger: Security) -> None:
+    with pytest.raises(Foreign, match=REASONS_TO_REFUSE_A_STRANGER):
+        Security(encryption()).unwrap(stranger.wrap(MESSAGE))
+
+
+@from_strangers
+def test_a_stream_without_our_key_is_refused_as_foreign_however_it_is_split(stranger: Security) -> None:
+    data = stranger.wrap_stream(encode_stream(PING))
+
+    for piece_bytes in (1, len(data)):
+        with pytest.raises(Foreign, match=REASONS_TO_REFUSE_A_STRANGER):
+            feed_in_pieces(StreamDecoder(security=Security(encryption())), data, piece_bytes=piece_bytes)
