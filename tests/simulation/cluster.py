@@ -1,92 +1,138 @@
-"""Many simulated nodes, and functions that check their state."""
+"""A cluster of simulated nodes that run the real gossip protocol, with the questions that tests ask about it.
+
+All times are those of the virtual clock. What a node *sees* of a member is the latest report to the node's listener.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 
 from gossip.membership import MemberState
-from gossip.swim.settings import LAN, Settings
 from gossip.wire.keyring import ClusterKey, Keyring
 from lab.simulation.gossip.simulate import SimulatedMembership, Simulation
 from lab.simulation.gossip.virtual import Conditions
 from tests.contracts.membership import Recorder
 
+#: A new node joins through this many of the oldest nodes.
+_SEED_NODE_COUNT = 3
+#: A condition that looks at all pairs of nodes takes too long to be checked after every event.
+_CHECK_INTERVAL_S = 0.02
+
 
 class Cluster:
-    """Nodes `n0`, `n1` and so on, which have been started and join the first three."""
+    """The nodes `n0`, `n1` and so on. They have been started, and join each other when the simulation runs."""
 
     def __init__(
-        self,
-        size: int,
-        *,
-        seed: int = 1,
-        loss: float = 0.0,
-        settings: Settings = LAN,
-        spread_s: float = 0.0,
-        keys: Sequence[ClusterKey] = (),
+        self, size: int, *, seed: int = 1, loss: float = 0.0, spread_s: float = 0.0, keys: Sequence[ClusterKey] = ()
     ) -> None:
-        """The nodes start one after another within `spread_s`, or all at once if it is 0. With `keys`, the gossip is
-        encrypted.
-        """
+        """The starts are spread over `spread_s`. `loss` is the share of lost datagrams. `keys` encrypt the gossip."""
         self.simulation = Simulation(seed, Conditions(loss=loss))
-        self.settings = settings
+        #: The keys with which `start_node` starts a node.
         self.keys = keys
         self.keyrings: dict[str, Keyring] = {}
+        #: The running nodes.
         self.nodes: dict[str, SimulatedMembership] = {}
+        #: The listeners, including those of stopped nodes.
         self.recorders: dict[str, Recorder] = {}
+
         for number in range(size):
-            self.simulation.schedule(spread_s * number / size, partial(self._appear, f"n{number}"))
+            self.simulation.schedule(spread_s * number / size, partial(self.start_node, f"n{number}"))
         self.simulation.run(spread_s)
 
-    def add(self, name: str, host: str = "") -> SimulatedMembership:
-        """Start another node, which joins the first three nodes."""
+    # -- changing the cluster --
+
+    def start_node(self, name: str, host: str = "") -> None:
+        """Start another node, which begins to join the cluster."""
         if self.keys:
             self.keyrings[name] = Keyring(self.keys, Random(name).randbytes)
-        node = self.simulation.node(name, host=host, settings=self.settings, keyring=self.keyrings.get(name))
-        recorder = Recorder()
-        seeds = [other.address for other in list(self.nodes.values())[:3]]
-        self.nodes[name], self.recorders[name] = node, recorder
-        node.start(recorder)
-        node.begin_join(seeds, lambda _reached: None)
-        return node
+        seed_nodes = list(self.nodes.values())[:_SEED_NODE_COUNT]
+        node = self.simulation.node(name, host=host, keyring=self.keyrings.get(name))
+        self.nodes[name] = node
+        self.recorders[name] = Recorder()
 
-    def _appear(self, name: str) -> None:
-        self.add(name)
+        node.start(self.recorders[name])
+        node.begin_join([seed_node.address for seed_node in seed_nodes], lambda _reached_count: None)
 
     def kill(self, name: str) -> None:
-        """Stop a node without leaving, and exclude it from all checks."""
+        """Stop a node without leaving the cluster first."""
         self.nodes.pop(name).stop()
 
-    def hosts(self, names: Sequence[str]) -> list[str]:
-        """Return the addresses of these nodes."""
-        return [self.nodes[name].address[0] for name in names]
+    def leave_and_stop(self, name: str) -> None:
+        """Let a node leave the cluster, check that it could tell the others in time, and stop it."""
+        node = self.nodes.pop(name)
+        assert node.leave(timeout_s=5.0)
+        node.stop()
 
-    def all_see(self, names: Sequence[str], state: MemberState, seen_by: Sequence[str] | None = None) -> bool:
-        """Return whether all nodes (or those of `seen_by`) see all these members in this state."""
-        return all(self._state(observer, name) is state for observer in seen_by or self.nodes for name in names)
+    def cut_off(self, names: Sequence[str]) -> None:
+        """Split the network, so that these nodes reach only each other. `simulation.network.heal` undoes it."""
+        self.simulation.network.partition([self.host_of(name) for name in names])
 
-    def complete(self) -> bool:
-        """Return whether every node sees every other one alive."""
+    # -- questions --
+
+    def host_of(self, name: str) -> str:
+        host, _port = self.nodes[name].address
+        return host
+
+    def all_see(self, names: Sequence[str], state: MemberState, seen_by: Sequence[str] = ()) -> bool:
+        """Return whether all running nodes, or those of `seen_by`, see all these members in this state."""
+        return all(self._state_seen_by(observer, name) is state for observer in seen_by or self.nodes for name in names)
+
+    def is_complete(self) -> bool:
+        """Return whether every running node sees every other one alive."""
         return self.all_see(list(self.nodes), MemberState.ALIVE)
 
-    def until(self, condition: Callable[[], bool], timeout_s: float) -> float:
-        """Let time pass until `condition` holds, and return how long it took. The error contains the seed."""
-        started = self.simulation.now
-        steps = 0
-        # Check every 20 ms of the virtual clock instead of after every event, because each check takes n x n steps.
+    def members_ever_reported_as(self, event: str) -> set[str]:
+        """Return the members for which any node has ever reported this event, such as `failed`."""
+        reports = (report for recorder in self.recorders.values() for report in recorder.told)
+        return {name for reported_event, name in reports if reported_event == event}
+
+    def count_receivers(self, payload: bytes) -> int:
+        """Return how many running nodes have received this payload."""
+        return sum(1 for name in self.nodes if payload in self._payloads_received_by(name))
+
+    # -- waiting; each method returns the seconds that it took --
+
+    def wait_until_complete(self, *, timeout_s: float) -> float:
+        return self.wait_until_all_see(list(self.nodes), MemberState.ALIVE, timeout_s=timeout_s)
+
+    def wait_until_all_see(
+        self, names: Sequence[str], state: MemberState, *, seen_by: Sequence[str] = (), timeout_s: float
+    ) -> float:
+        def describe_other_views() -> str:
+            views = (
+                (observer, name, self._state_seen_by(observer, name))
+                for observer in seen_by or self.nodes
+                for name in names
+            )
+            others = [f"{observer} sees {name} as {seen}" for observer, name, seen in views if seen is not state]
+            return f"{len(others)} other views, such as {others[:5]}"
+
+        return self._wait_until(
+            f"all see {names} as {state}", partial(self.all_see, names, state, seen_by), describe_other_views, timeout_s
+        )
+
+    def wait_for_receivers(self, payload: bytes, *, at_least: int, timeout_s: float) -> float:
+        count_receivers = partial(self.count_receivers, payload)
+        return self._wait_until(
+            f"{at_least} receivers of {payload!r}", lambda: count_receivers() >= at_least, count_receivers, timeout_s
+        )
+
+    def _wait_until(
+        self, what: str, condition: Callable[[], bool], observe: Callable[[], object], timeout_s: float
+    ) -> float:
+        started_at = self.simulation.now
         while not condition():
-            self.simulation.run(0.02)
-            steps += 1
-            if self.simulation.now - started > timeout_s:
-                raise AssertionError(f"not within {timeout_s} s; seed {self.simulation.seed}")
-        return self.simulation.now - started
+            self.simulation.run(_CHECK_INTERVAL_S)
+            if self.simulation.now - started_at > timeout_s:
+                seed = self.simulation.seed
+                raise AssertionError(f"waited {timeout_s} s in vain for: {what}\nlast seen: {observe()}\nseed: {seed}")
+        return self.simulation.now - started_at
 
-    def heard(self, payload: bytes) -> int:
-        """Return how many nodes have received this payload."""
-        return sum(any(item[1] == payload for item in self.recorders[name].payloads) for name in self.nodes)
+    def _payloads_received_by(self, name: str) -> list[bytes]:
+        return [payload for _topic, payload in self.recorders[name].payloads]
 
-    def _state(self, observer: str, name: str) -> MemberState | None:
-        entry = self.recorders[observer].members.get(name)
-        if observer == name:
+    def _state_seen_by(self, observer: str, name: str) -> MemberState | None:
+        if observer == name:  # a listener gets no reports about its own node
             return self.nodes[name].local().state
-        return None if entry is None else entry.state
+        member = self.recorders[observer].members.get(name)
+        return None if member is None else member.state

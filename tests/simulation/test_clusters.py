@@ -1,4 +1,8 @@
-"""Whole clusters on the virtual network: nodes join, fail and leave, and the network is split and repaired."""
+"""Tests for the gossip protocol in whole clusters: nodes join, fail and leave, and the network is split and repaired.
+
+The nodes are called `n0`, `n1` and so on, and all times are virtual. A cluster is *complete* when every running node
+sees every other one alive.
+"""
 
 import pytest
 
@@ -8,180 +12,214 @@ from tests.contracts.membership import Recorder
 from tests.simulation.cluster import Cluster
 
 
+def complete_cluster(size: int, seed: int = 1) -> Cluster:
+    cluster = Cluster(size, seed=seed)
+    cluster.wait_until_complete(timeout_s=10)
+    return cluster
+
+
+def node_names(numbers: range) -> list[str]:
+    return [f"n{number}" for number in numbers]
+
+
+# -- joining --
+
+
 @pytest.mark.parametrize("seed", [1, 2])
-def test_join_storm(seed: int) -> None:
-    """If a hundred nodes start at the same moment, all know each other within seconds."""
+def test_a_hundred_nodes_that_start_at_once_know_each_other_within_five_seconds(seed: int) -> None:
     cluster = Cluster(100, seed=seed)
-    assert cluster.until(cluster.complete, 10) < 5
+
+    assert cluster.wait_until_complete(timeout_s=10) < 5
 
 
-def test_join_storm_with_loss() -> None:
-    """If 5 % of the datagrams are lost, sixty nodes find each other, and none counts as failed in the next minute."""
+def test_nodes_find_each_other_and_none_fails_although_datagrams_are_lost() -> None:
     cluster = Cluster(60, loss=0.05, spread_s=1.0)
-    cluster.until(cluster.complete, 30)
+
+    cluster.wait_until_complete(timeout_s=30)
     cluster.simulation.run(60)
-    assert cluster.complete()
-    assert not any(what == "failed" for recorder in cluster.recorders.values() for what, _ in recorder.told)
+
+    assert cluster.is_complete()
+    assert cluster.members_ever_reported_as("failed") == set()
 
 
-def test_broadcast_reaches_all() -> None:
-    """A broadcast reaches each of a hundred nodes once: nearly all within 0.5 s, and the last ones within 2 s."""
-    cluster = Cluster(100)
-    cluster.until(cluster.complete, 10)
-    cluster.simulation.run(5)
+def test_a_node_with_the_name_of_a_member_logs_the_conflict_and_does_not_disturb_the_cluster() -> None:
+    cluster = complete_cluster(20)
+    impostors_log: list[Notice] = []
+    impostor = cluster.simulation.node("n5", notify=impostors_log.append)
+    impostor.start(Recorder())
+
+    impostor.begin_join([cluster.nodes["n0"].address], lambda _reached_count: None)
+    cluster.simulation.run(15)
+
+    assert "two nodes have the same name" in [notice.event for notice in impostors_log]
+    cluster.simulation.run(60)
+    assert cluster.is_complete()
+    assert cluster.members_ever_reported_as("failed") == set()
+    assert cluster.members_ever_reported_as("left") == set()
+
+
+# -- broadcasts --
+
+
+def test_a_broadcast_reaches_nearly_all_nodes_in_half_a_second_and_each_of_them_once() -> None:
+    cluster = complete_cluster(100)
+    cluster.simulation.run(5)  # the gossip about the joins ends
+
     cluster.nodes["n7"].broadcast("topic", b"news")
-    assert cluster.until(lambda: cluster.heard(b"news") >= 97, 5) < 0.5
-    assert cluster.until(lambda: cluster.heard(b"news") == 99, 5) < 2.0
+
+    assert cluster.wait_for_receivers(b"news", at_least=97, timeout_s=5) < 0.5
+    assert cluster.wait_for_receivers(b"news", at_least=99, timeout_s=5) < 2.0
     cluster.simulation.run(5)
     assert cluster.recorders["n7"].payloads == []
-    assert all(len(recorder.payloads) <= 1 for recorder in cluster.recorders.values())
+    assert max(len(recorder.payloads) for recorder in cluster.recorders.values()) == 1
 
 
-def test_burst_of_broadcasts_under_loss() -> None:
-    """If 5 % of the datagrams are lost, at least 99 % of the copies of 50 broadcasts arrive."""
-    cluster = Cluster(50, loss=0.05)
-    cluster.until(cluster.complete, 30)
-    for number in range(50):
-        cluster.nodes[f"n{number}"].broadcast("topic", b"%d" % number)
+def test_99_percent_of_a_burst_of_broadcasts_arrive_although_datagrams_are_lost() -> None:
+    size = 50
+    cluster = Cluster(size, loss=0.05)
+    cluster.wait_until_complete(timeout_s=30)
+    payloads = [b"%d" % number for number in range(size)]
+
+    for node, payload in zip(cluster.nodes.values(), payloads, strict=True):
+        node.broadcast("topic", payload)
     cluster.simulation.run(20)
-    copies = sum(cluster.heard(b"%d" % number) for number in range(50))
-    assert copies >= 0.99 * 50 * 49
+
+    delivery_count = sum(cluster.count_receivers(payload) for payload in payloads)
+    assert delivery_count >= 0.99 * size * (size - 1)
 
 
-def test_crash_is_found_by_all() -> None:
-    """If one of sixty nodes is killed, all others see it as failed within 20 s."""
-    cluster = Cluster(60)
-    cluster.until(cluster.complete, 10)
+# -- crashes, leaving and restarts --
+
+
+def test_all_nodes_see_a_crash_within_twenty_seconds() -> None:
+    cluster = complete_cluster(60)
+
     cluster.kill("n50")
-    assert cluster.until(lambda: cluster.all_see(["n50"], MemberState.FAILED), 60) < 20
-    assert cluster.all_see([name for name in cluster.nodes if name != "n50"], MemberState.ALIVE)
+
+    assert cluster.wait_until_all_see(["n50"], MemberState.FAILED, timeout_s=60) < 20
+    assert cluster.is_complete()
 
 
-def test_many_crashes_at_once() -> None:
-    """If a third of the nodes crash at the same moment, the others see exactly these as failed."""
-    cluster = Cluster(45)
-    cluster.until(cluster.complete, 10)
-    dead = [f"n{number}" for number in range(0, 45, 3)]
-    for name in dead:
+def test_if_a_third_of_the_nodes_crash_at_once_the_others_see_exactly_these_as_failed() -> None:
+    cluster = complete_cluster(45)
+    crashed = node_names(range(0, 45, 3))
+
+    for name in crashed:
         cluster.kill(name)
-    cluster.until(lambda: cluster.all_see(dead, MemberState.FAILED), 180)
-    cluster.until(cluster.complete, 30)
+
+    cluster.wait_until_all_see(crashed, MemberState.FAILED, timeout_s=180)
+    cluster.wait_until_complete(timeout_s=30)
 
 
-def test_leaving_node() -> None:
-    """If a node leaves, all others see it as left, and none ever sees it as failed."""
-    cluster = Cluster(60)
-    cluster.until(cluster.complete, 10)
-    leaver = cluster.nodes.pop("n10")
-    assert leaver.leave(5.0)
-    leaver.stop()
-    assert cluster.until(lambda: cluster.all_see(["n10"], MemberState.LEFT), 10) < 2
+def test_all_see_within_two_seconds_that_a_node_has_left_and_none_ever_sees_it_as_failed() -> None:
+    cluster = complete_cluster(60)
+
+    cluster.leave_and_stop("n10")
+
+    assert cluster.wait_until_all_see(["n10"], MemberState.LEFT, timeout_s=10) < 2
     cluster.simulation.run(30)
-    assert not any(recorder.count("failed", "n10") for recorder in cluster.recorders.values())
+    assert "n10" not in cluster.members_ever_reported_as("failed")
 
 
-@pytest.mark.parametrize("cut_s", [10, 90])
-def test_partition_and_heal(cut_s: float) -> None:
-    """Two halves of a split network become one cluster again, also if they have seen each other as failed."""
-    cluster = Cluster(30)
-    cluster.until(cluster.complete, 10)
-    half = [f"n{number}" for number in range(15)]
-    rest = [f"n{number}" for number in range(15, 30)]
-    cluster.simulation.network.partition(cluster.hosts(half))
-    cluster.simulation.run(cut_s)
-    if cut_s > 60:
-        assert cluster.all_see(rest, MemberState.FAILED, seen_by=half)
-        assert cluster.all_see(half, MemberState.FAILED, seen_by=rest)
-    cluster.simulation.network.heal()
-    cluster.until(cluster.complete, 60)
+def test_a_crashed_node_that_returns_under_a_new_name_is_a_member_at_once_and_its_old_name_fails() -> None:
+    cluster = complete_cluster(40)
+    host = cluster.host_of("n20")
 
-
-def test_isolated_node_returns() -> None:
-    """A node that was disconnected until all saw it as failed finds the others again by itself."""
-    cluster = Cluster(20)
-    cluster.until(cluster.complete, 10)
-    cluster.simulation.network.partition(cluster.hosts(["n4"]))
-    cluster.until(lambda: cluster.all_see(["n4"], MemberState.FAILED, seen_by=["n0", "n1", "n19"]), 60)
-    cluster.simulation.run(60)
-    cluster.simulation.network.heal()
-    cluster.until(cluster.complete, 60)
-
-
-def test_restart_under_a_new_name() -> None:
-    """If a killed node returns at its address with a new name, it is a member at once, and the old name fails later."""
-    cluster = Cluster(40)
-    cluster.until(cluster.complete, 10)
-    host = cluster.nodes["n20"].address[0]
     cluster.kill("n20")
-    cluster.add("n20-again", host=host)
-    assert cluster.until(lambda: cluster.all_see(["n20-again"], MemberState.ALIVE), 10) < 3
-    cluster.until(lambda: cluster.all_see(["n20"], MemberState.FAILED), 60)
-    assert cluster.complete()
+    cluster.start_node("n20-again", host=host)
+
+    assert cluster.wait_until_all_see(["n20-again"], MemberState.ALIVE, timeout_s=10) < 3
+    cluster.wait_until_all_see(["n20"], MemberState.FAILED, timeout_s=60)
+    assert cluster.is_complete()
 
 
-def test_duplicate_name() -> None:
-    """A new node with the name of an existing one is refused and logs the reason. The cluster does not change."""
-    cluster = Cluster(20)
-    cluster.until(cluster.complete, 10)
-    notices: list[Notice] = []
-    impostor = cluster.simulation.node("n5", notify=notices.append)
-    impostor.start(Recorder())
-    impostor.begin_join([cluster.nodes["n0"].address], lambda _reached: None)
-    cluster.simulation.run(15)
-    assert "two nodes have the same name" in [notice.event for notice in notices]
-    cluster.simulation.run(60)
-    assert cluster.complete()
-    assert not any(what in ("failed", "left") for recorder in cluster.recorders.values() for what, _ in recorder.told)
+def test_no_node_counts_as_failed_during_a_rolling_restart() -> None:
+    cluster = complete_cluster(20)
 
-
-def test_rolling_restart() -> None:
-    """If all nodes leave and return with new names one after another, all are members at the end."""
-    cluster = Cluster(20)
-    cluster.until(cluster.complete, 10)
     for name in list(cluster.nodes):
-        leaver = cluster.nodes.pop(name)
-        assert leaver.leave(5.0)
-        leaver.stop()
-        cluster.add(f"{name}-again", host=leaver.address[0])
+        host = cluster.host_of(name)
+        cluster.leave_and_stop(name)
+        cluster.start_node(f"{name}-again", host=host)
         cluster.simulation.run(1)
-    cluster.until(cluster.complete, 30)
-    assert not any(what == "failed" for recorder in cluster.recorders.values() for what, _ in recorder.told)
+
+    cluster.wait_until_complete(timeout_s=30)
+    assert cluster.members_ever_reported_as("failed") == set()
 
 
-def test_lost_datagrams_of_one_node() -> None:
-    """If a node's datagrams are lost for six seconds, but streams work, it does not count as failed."""
-    cluster = Cluster(10)
-    cluster.until(cluster.complete, 10)
+def test_all_nodes_agree_on_the_members_after_a_series_of_crashes_and_joins() -> None:
+    cluster = complete_cluster(30, seed=5)
+    crashed = node_names(range(0, 30, 2))
+    survivors = node_names(range(1, 30, 2))
+
+    for number, name in enumerate(crashed):
+        cluster.kill(name)
+        cluster.start_node(f"x{number}")
+        cluster.simulation.run(0.7)
+
+    cluster.wait_until_complete(timeout_s=60)
+    # A new node may never have heard of a crashed one.
+    cluster.wait_until_all_see(crashed, MemberState.FAILED, seen_by=survivors, timeout_s=180)
+
+
+# -- faults of the network and of the CPU --
+
+
+def test_two_halves_become_one_cluster_again_after_a_short_partition() -> None:
+    cluster = complete_cluster(30)
+    cluster.cut_off(node_names(range(15)))
+    cluster.simulation.run(10)
+
+    cluster.simulation.network.heal()
+
+    cluster.wait_until_complete(timeout_s=60)
+
+
+def test_two_halves_that_see_each_other_as_failed_become_one_cluster_again() -> None:
+    cluster = complete_cluster(30)
+    first_half = node_names(range(15))
+    second_half = node_names(range(15, 30))
+    cluster.cut_off(first_half)
+    cluster.simulation.run(90)
+    assert cluster.all_see(second_half, MemberState.FAILED, seen_by=first_half)
+    assert cluster.all_see(first_half, MemberState.FAILED, seen_by=second_half)
+
+    cluster.simulation.network.heal()
+
+    cluster.wait_until_complete(timeout_s=60)
+
+
+def test_a_node_that_was_cut_off_until_it_counted_as_failed_returns_by_itself() -> None:
+    cluster = complete_cluster(20)
+    cluster.cut_off(["n4"])
+    cluster.wait_until_all_see(["n4"], MemberState.FAILED, seen_by=["n0", "n1", "n19"], timeout_s=60)
+    cluster.simulation.run(60)
+
+    cluster.simulation.network.heal()
+
+    cluster.wait_until_complete(timeout_s=60)
+
+
+def test_a_node_that_only_streams_reach_for_six_seconds_does_not_count_as_failed() -> None:
+    cluster = complete_cluster(10)
     cluster.simulation.run(3)
-    cluster.simulation.network.conditions.muted.extend(cluster.hosts(["n3"]))
+    hosts_without_datagrams = cluster.simulation.network.conditions.muted
+
+    hosts_without_datagrams.append(cluster.host_of("n3"))
     cluster.simulation.run(6)
-    cluster.simulation.network.conditions.muted.clear()
+    hosts_without_datagrams.clear()
     cluster.simulation.run(30)
-    assert not any(recorder.count("failed", "n3") for recorder in cluster.recorders.values())
-    assert cluster.complete()
+
+    assert "n3" not in cluster.members_ever_reported_as("failed")
+    assert cluster.is_complete()
 
 
-def test_stalled_node_makes_no_other_fail() -> None:
-    """A node whose CPU repeatedly stalls for 2 s makes no other node fail, and does not fail itself."""
-    cluster = Cluster(10)
-    cluster.until(cluster.complete, 10)
+def test_no_node_counts_as_failed_if_one_stalls_for_two_of_every_three_seconds() -> None:
+    cluster = complete_cluster(10)
+
     for _ in range(10):
         cluster.nodes["n3"].stall(2.0)
         cluster.simulation.run(3)
     cluster.simulation.run(30)
-    assert not any(what == "failed" for recorder in cluster.recorders.values() for what, _ in recorder.told)
-    assert cluster.complete()
 
-
-def test_nodes_agree_after_many_changes() -> None:
-    """If nodes crash and join continuously, all agree on the members soon after the last change."""
-    cluster = Cluster(30, seed=5)
-    cluster.until(cluster.complete, 10)
-    for number in range(15):
-        cluster.kill(f"n{2 * number}")
-        cluster.add(f"x{number}")
-        cluster.simulation.run(0.7)
-    cluster.until(cluster.complete, 60)
-    gone = [f"n{2 * number}" for number in range(15)]
-    first = [name for name in cluster.nodes if name.startswith("n")]
-    cluster.until(lambda: cluster.all_see(gone, MemberState.FAILED, seen_by=first), 180)
+    assert cluster.members_ever_reported_as("failed") == set()
+    assert cluster.is_complete()

@@ -1,4 +1,8 @@
-"""The failure detector finds dead nodes quickly, and does not declare living ones dead."""
+"""Tests that simulated clusters find crashed nodes quickly, and do not declare living ones dead.
+
+A slow node misses acks, and so tends to accuse healthy members. *Lifeguard* is an extension of SWIM against that: a
+node that seems to be slow gives its probes more time, and a suspicion lasts longer while few members confirm it.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,44 +15,47 @@ from gossip.swim.settings import LAN, Settings
 from lab.simulation.gossip.simulate import SimulatedMembership
 from lab.simulation.gossip.watch import WatchedCluster
 
-#: Without Lifeguard, a node ignores its own health, and a suspicion does not get longer if few members confirm it.
 WITHOUT_LIFEGUARD = replace(LAN, health_max=1, suspicion_max_mult=1)
+DISTURBANCE_S = 12.0
 
 
-def falsely_failed(
+def find_false_deaths(
+    disturb: Callable[[SimulatedMembership, float], None],
+    *,
     size: int,
     minutes: float,
-    settings: Settings,
-    disturb: Callable[[SimulatedMembership, float], None],
-    period_s: float = 15.0,
+    settings: Settings = LAN,
+    every_s: float = 15.0,
 ) -> set[str]:
-    """Return the healthy members that any node declared dead while one node was disturbed for 12 s of each period."""
+    """Disturb one node again and again, and lose 5 % of all datagrams. Return the others that anybody declared dead."""
     cluster = WatchedCluster(size, seed=1, loss=0.05, settings=settings)
     while cluster.simulation.now < 60 * minutes:
-        disturb(cluster.nodes["n3"], 12.0)
-        cluster.simulation.run(period_s)
+        disturb(cluster.nodes["n3"], DISTURBANCE_S)
+        cluster.simulation.run(every_s)
     return cluster.falsely_failed("n3")
 
 
 @pytest.mark.parametrize("size", [3, 5, 10])
-def test_detection_in_small_clusters(size: int) -> None:
-    """In clusters of up to ten nodes, half of them see a crash within 8 s."""
-    times: list[float] = []
+def test_in_a_small_cluster_half_of_the_nodes_see_a_crash_within_8_s(size: int) -> None:
+    delays_s: list[float] = []
+
     for seed in range(12):
-        times += WatchedCluster(size, seed=seed).detection_times(["n1"], 40.0)
-    assert median(times) < 8
+        delays_s += WatchedCluster(size, seed=seed).detection_times(["n1"], interval_s=40.0)
+
+    assert median(delays_s) < 8
 
 
-def test_detection_in_a_cluster_of_100() -> None:
-    """Of a hundred nodes, half see a crash within 12 s, and 99 % within 18 s."""
-    times = WatchedCluster(100, seed=1).detection_times([f"n{number}" for number in range(5, 95, 18)], 20.0)
-    assert median(times) < 12
-    assert times[int(0.99 * len(times))] < 18
+def test_of_a_hundred_nodes_half_see_a_crash_within_12_s_and_99_percent_within_18_s() -> None:
+    cluster = WatchedCluster(100, seed=1)
+
+    sorted_delays_s = cluster.detection_times(["n5", "n23", "n41", "n59", "n77"], interval_s=20.0)
+
+    assert median(sorted_delays_s) < 12
+    assert sorted_delays_s[int(0.99 * len(sorted_delays_s))] < 18
 
 
-def test_stalled_node_declares_nobody_dead() -> None:
-    """If one node of a hundred stalls for 12 s of every 15 s, with 5 % loss, no other node is declared dead."""
-    assert falsely_failed(100, 2, LAN, SimulatedMembership.stall) == set()
+def test_a_node_that_stalls_most_of_the_time_declares_nobody_dead() -> None:
+    assert find_false_deaths(SimulatedMembership.stall, size=100, minutes=2) == set()
 
 
 @pytest.mark.parametrize("timers_first", [False, True])
@@ -59,16 +66,18 @@ def test_node_with_little_cpu_time_declares_nobody_dead(timers_first: bool) -> N
     memberlist, it would expire during the stall, and the node would declare several others dead.
     """
     stall = partial(SimulatedMembership.stall, timers_first=timers_first)
-    assert falsely_failed(20, 10, WITHOUT_LIFEGUARD, stall, period_s=12.05) == set()
+
+    dead = find_false_deaths(stall, size=20, minutes=10, settings=WITHOUT_LIFEGUARD, every_s=DISTURBANCE_S + 0.05)
+
+    assert dead == set()
 
 
-def test_lifeguard_helps_against_a_slow_node() -> None:
-    """If a node gets its messages late, but its timers run on time, only Lifeguard keeps it from declaring others dead.
+def test_only_lifeguard_keeps_a_node_whose_messages_are_late_from_declaring_others_dead() -> None:
+    """The node's timers run on time. This is the slow node of the Lifeguard paper."""
+    hold_messages = SimulatedMembership.hold_messages
 
-    This is the slow node of the Lifeguard paper.
-    """
-    saved, lost = (
-        falsely_failed(40, 2, settings, SimulatedMembership.hold_messages) for settings in (LAN, WITHOUT_LIFEGUARD)
-    )
-    assert saved == set()
-    assert len(lost) > 10
+    dead_with_lifeguard = find_false_deaths(hold_messages, size=40, minutes=2, settings=LAN)
+    dead_without_lifeguard = find_false_deaths(hold_messages, size=40, minutes=2, settings=WITHOUT_LIFEGUARD)
+
+    assert dead_with_lifeguard == set()
+    assert len(dead_without_lifeguard) > 10

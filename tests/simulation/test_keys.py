@@ -1,129 +1,144 @@
-"""Clusters with encryption keys work like those without. The keys can be replaced without errors."""
+"""Tests for simulated clusters whose gossip is encrypted, and for the replacement of their key.
 
-from collections.abc import Callable
+A node's *keyring* encrypts with its first key, and decrypts with any of them. A change never reaches all nodes at the
+same time, so a *rotation* has three steps: add the new key, put it first, and remove the old key.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from app.access.access import Access
 from app.access.key_file import KeyFile, read_gossip_keys
+from gossip.membership import MemberState
+from gossip.swim.effects import Notice
 from gossip.wire.keyring import ClusterKey, Keyring
 from tests.contracts.membership import Recorder
 from tests.gossip.wire.encryption import KEYS
 from tests.mounted_secret import MountedSecret
 from tests.simulation.cluster import Cluster
 
-OLD, NEW, OTHER = KEYS[:3]
-#: Delay from one node to the next in each step of a key rotation, because files and Secrets don't arrive everywhere at
-#: the same time.
-STEP_S = 0.5
-#: Time for the last broadcast to reach all nodes.
-SETTLE_S = 2.0
+OLD_KEY, NEW_KEY, FOREIGN_KEY = KEYS[:3]
+ROTATION_STEPS = [(OLD_KEY, NEW_KEY), (NEW_KEY, OLD_KEY), (NEW_KEY,)]
+#: In each step of a rotation, the change reaches one node this much later than the previous node.
+NODE_TO_NODE_DELAY_S = 0.5
+#: A broadcast reaches all nodes within this time.
+BROADCAST_S = 2.0
 
 
-def formed(size: int, key: ClusterKey = OLD) -> Cluster:
+def complete_cluster(size: int, key: ClusterKey = OLD_KEY) -> Cluster:
+    """Return a cluster in which all nodes know each other, and have finished gossiping about that."""
     cluster = Cluster(size, spread_s=1.0, keys=[key])
-    cluster.until(cluster.complete, 30)
+    cluster.wait_until_complete(timeout_s=30)
     cluster.simulation.run(10)
     return cluster
 
 
-def untroubled(cluster: Cluster) -> bool:
-    """Return whether all nodes are alive and healthy, and none ever saw another one as suspect, failed or left."""
-    told = {what for recorder in cluster.recorders.values() for what, _ in recorder.told}
-    unhealthy = [node for node in cluster.nodes.values() if node.swim._view.health]
-    return cluster.complete() and told == {"joined"} and not unhealthy
+def assert_no_node_was_disturbed(cluster: Cluster) -> None:
+    """Check that no node ever saw another one as suspect, failed or left, and that none thinks it is slow itself."""
+    assert cluster.is_complete()
+    reported_events = {event for recorder in cluster.recorders.values() for event, _name in recorder.told}
+    assert reported_events == {"joined"}
+    for node in cluster.nodes.values():
+        assert node.swim._view.health == 0, node.name
 
 
-def step(cluster: Cluster, change: Callable[[Keyring], None]) -> None:
-    """Change the keyring of one node after the other, while each node in turn sends a broadcast.
+def change_each_node_and_check_broadcasts(cluster: Cluster, change_node: Callable[[str], None]) -> None:
+    """Call `change_node(name)` for one node after the other. Each node then sends a broadcast, which must arrive."""
+    for name, node in cluster.nodes.items():
+        change_node(name)
+        node.broadcast("rotation", name.removeprefix("n").encode())
+        cluster.simulation.run(NODE_TO_NODE_DELAY_S)
+    cluster.simulation.run(BROADCAST_S)
 
-    One missed broadcast is allowed. Among twenty nodes, about 1 of 600 broadcasts does not reach all, with or without
-    keys, because each node sends it to only 8 random members. A node that can't decrypt messages would miss many.
-    """
-    payloads = [b"%d" % number for number in range(len(cluster.nodes))]
-    for name, payload in zip(list(cluster.nodes), payloads, strict=True):
-        change(cluster.keyrings[name])
-        cluster.nodes[name].broadcast("rotation", payload)
-        cluster.simulation.run(STEP_S)
-    cluster.simulation.run(SETTLE_S)
-    heard = sum(map(cluster.heard, payloads))
-    assert heard >= len(payloads) * (len(payloads) - 1) - 1
+    # One miss is allowed. Among twenty nodes, about 1 of 600 broadcasts does not reach all, with or without keys,
+    # because each node sends it to only 8 random members. A node that can't decrypt messages would miss many.
+    size = len(cluster.nodes)
+    delivery_count = sum(cluster.count_receivers(b"%d" % number) for number in range(size))
+    assert delivery_count >= size * (size - 1) - 1
+
     for recorder in cluster.recorders.values():
         recorder.payloads.clear()
 
 
-def follows(*keys: ClusterKey) -> Callable[[Keyring], None]:
-    """Return a function that replaces the keys of a keyring with these, as after a change of the key file."""
-    return lambda ring: ring.use(keys)
-
-
-def test_a_large_cluster_with_keys() -> None:
-    """A hundred nodes with a key find each other and receive a broadcast. The last few of them may take longer."""
-    cluster = Cluster(100, keys=[OLD])
-    assert cluster.until(cluster.complete, 10) < 5
+def test_a_hundred_nodes_with_a_key_find_each_other_and_receive_a_broadcast() -> None:
+    cluster = Cluster(100, keys=[OLD_KEY])
+    assert cluster.wait_until_complete(timeout_s=10) < 5
     cluster.simulation.run(5)
+
     cluster.nodes["n7"].broadcast("topic", b"news")
-    assert cluster.until(lambda: cluster.heard(b"news") >= 95, 5) < 0.5
-    assert cluster.until(lambda: cluster.heard(b"news") == 99, 5) < 2
+
+    assert cluster.wait_for_receivers(b"news", at_least=95, timeout_s=5) < 0.5
+    assert cluster.wait_for_receivers(b"news", at_least=99, timeout_s=5) < 2
+    assert cluster.recorders["n7"].payloads == []
 
 
-def test_rotation_by_files() -> None:
-    """Key files can change in three steps: add the new key, put it first, remove the old one. No node is suspected."""
-    cluster = formed(20)
-    for change in (follows(OLD, NEW), follows(NEW, OLD), follows(NEW)):
-        step(cluster, change)
-        assert untroubled(cluster)
-    assert all(ring.keys == (NEW,) for ring in cluster.keyrings.values())
-    cluster.keys = [NEW]
-    cluster.add("late")
-    cluster.until(cluster.complete, 10)
+def test_a_rotation_disturbs_no_node_and_afterwards_the_new_key_is_enough_to_join() -> None:
+    cluster = complete_cluster(20)
+
+    def use_keys(keys: Sequence[ClusterKey], name: str) -> None:
+        cluster.keyrings[name].use(keys)
+
+    for keys in ROTATION_STEPS:
+        change_each_node_and_check_broadcasts(cluster, partial(use_keys, keys))
+        assert_no_node_was_disturbed(cluster)
+    assert {keyring.keys for keyring in cluster.keyrings.values()} == {(NEW_KEY,)}
+
+    cluster.keys = [NEW_KEY]
+    cluster.start_node("late")
+    cluster.wait_until_complete(timeout_s=10)
 
 
-def test_rotation_by_a_mounted_secret(tmp_path: Path) -> None:
-    """The keys can be replaced in a mounted Secret, which changes on each node at a different time."""
-    secrets, files = {}, {}
-    (tmp_path / "keys").write_text(OLD.text())
-    cluster = formed(3, read_gossip_keys(tmp_path / "keys")[0])
-    for name, ring in cluster.keyrings.items():
-        secrets[name] = MountedSecret(tmp_path / name, {"keys": OLD.text()})
-        files[name] = KeyFile(tmp_path / name / "keys", Access((), float), encrypts_gossip=True)
-        files[name].load()
-        files[name].keyring = ring
-    names = {id(ring): name for name, ring in cluster.keyrings.items()}
-    for wanted in ((OLD, NEW), (NEW, OLD), (NEW,)):
-        text = "\n".join(key.text() for key in wanted)
+def test_a_rotation_through_a_mounted_secret_disturbs_no_node(tmp_path: Path) -> None:
+    # A node does not use the keys in its file directly, but derives the gossip's keys from them.
+    (tmp_path / "keys").write_text(OLD_KEY.text())
+    (derived_key,) = read_gossip_keys(tmp_path / "keys")
+    cluster = complete_cluster(3, derived_key)
 
-        def arrive(ring: Keyring, text: str = text) -> None:
-            secrets[names[id(ring)]].write({"keys": text})
-            files[names[id(ring)]].reload()
+    # Each node has its own copy of the Secret, and a `KeyFile` that updates the node's keyring from it.
+    secrets: dict[str, MountedSecret] = {}
+    key_files: dict[str, KeyFile] = {}
+    for name, keyring in cluster.keyrings.items():
+        secrets[name] = MountedSecret(tmp_path / name, {"keys": OLD_KEY.text()})
+        key_files[name] = KeyFile(tmp_path / name / "keys", Access((), lambda: 0.0), encrypts_gossip=True)
+        key_files[name].load()
+        key_files[name].keyring = keyring
 
-        step(cluster, arrive)
-        assert untroubled(cluster)
-        assert all(
-            ring.keys == read_gossip_keys(tmp_path / names[id(ring)] / "keys") for ring in cluster.keyrings.values()
-        )
+    def update_secret(keys: Sequence[ClusterKey], name: str) -> None:
+        secrets[name].write({"keys": "\n".join(key.text() for key in keys)})
+        key_files[name].reload()
 
+    for keys in ROTATION_STEPS:
+        change_each_node_and_check_broadcasts(cluster, partial(update_secret, keys))
 
-def test_keys_exchanged_in_the_wrong_order() -> None:
-    """A node that encrypts with an unknown key counts as failed. It returns when it uses the old key again."""
-    cluster = formed(8)
-    cluster.keyrings["n3"].use([NEW])
-    others = [recorder for name, recorder in cluster.recorders.items() if name != "n3"]
-    cluster.until(lambda: all(recorder.count("failed", "n3") for recorder in others), 60)
-    cluster.keyrings["n3"].use([OLD, NEW])
-    cluster.until(cluster.complete, 60)
+        assert_no_node_was_disturbed(cluster)
+        for name, keyring in cluster.keyrings.items():
+            assert keyring.keys == read_gossip_keys(tmp_path / name / "keys")
 
 
-def test_nodes_without_the_key_are_ignored() -> None:
-    """A node with another key or without one reaches nobody, and no other node lists it."""
-    cluster = formed(5)
-    seeds = [node.address for node in cluster.nodes.values()]
-    notices: list[str] = []
-    for name, keyring in (("plain", None), ("other", Keyring([OTHER]))):
-        stranger = cluster.simulation.node(name, keyring=keyring, notify=lambda notice: notices.append(notice.event))
+def test_a_node_that_uses_the_new_key_too_early_fails_and_returns_with_the_old_key() -> None:
+    cluster = complete_cluster(8)
+    others = [name for name in cluster.nodes if name != "n3"]
+
+    cluster.keyrings["n3"].use([NEW_KEY])
+    cluster.wait_until_all_see(["n3"], MemberState.FAILED, seen_by=others, timeout_s=60)
+
+    cluster.keyrings["n3"].use([OLD_KEY, NEW_KEY])
+    cluster.wait_until_complete(timeout_s=60)
+
+
+def test_a_node_without_the_clusters_key_reaches_nobody_and_is_listed_by_nobody() -> None:
+    cluster = complete_cluster(5)
+    addresses = [node.address for node in cluster.nodes.values()]
+    strangers_log: list[Notice] = []
+
+    for name, keyring in (("plain", None), ("other", Keyring([FOREIGN_KEY]))):
+        stranger = cluster.simulation.node(name, keyring=keyring, notify=strangers_log.append)
         stranger.start(Recorder())
-        assert stranger.join(seeds) == 0
+        assert stranger.join(addresses) == 0
         assert [member.name for member in stranger.members()] == [name]
         stranger.stop()
-    assert "gossip of another cluster refused" in notices
-    assert untroubled(cluster)
+
+    assert "gossip of another cluster refused" in [notice.event for notice in strangers_log]
+    assert_no_node_was_disturbed(cluster)
     assert {len(node.members()) for node in cluster.nodes.values()} == {5}

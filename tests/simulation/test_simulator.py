@@ -1,36 +1,70 @@
-"""The simulator works as a program: `python -m bench.gossip.cluster`."""
+"""Tests for the benchmark `python -m bench.gossip.cluster`, which simulates clusters and prints a row for each.
+
+In a `Run`, one node announces a new key, one leaves, and `kills` nodes crash. With `storm`, all nodes first join at the
+same moment, instead of knowing each other from the start.
+"""
+
+from typing import NamedTuple
 
 import pytest
 
 from bench.gossip.cluster import Run, main
 
 
-def figures(seed: int) -> list[str]:
-    """Return the printed figures of a run, without its CPU time and memory."""
-    row = Run(12, 0.05, seed, storm=True, kills=1).row().split()
-    return row[:-3] + row[-1:]
+class Row(NamedTuple):
+    """The columns of a printed row."""
+
+    size: str
+    formed_s: str
+    idle_gossip_bytes_s: str
+    idle_http_bytes_s: str
+    half_know_key_s: str
+    most_know_key_s: str
+    all_know_key_s: str
+    leave_seen_s: str
+    median_crash_seen_s: str
+    late_crash_seen_s: str
+    false_deaths: str
+    cpu_s: str
+    memory_mb: str
+    trace: str
 
 
-def test_the_same_seed_gives_the_same_trace() -> None:
-    """The figures and the trace of a run depend only on its options."""
-    assert figures(3) == figures(3)
-    assert figures(3) != figures(4)
+def parse_row(line: str) -> Row:
+    return Row(*line.split())
 
 
-def test_several_sizes_in_one_call(capsys: pytest.CaptureFixture[str]) -> None:
-    """Several sizes in one command give one line each. Without packet loss, no living member is marked as failed."""
+def repeatable_figures(seed: int) -> Row:
+    """Return the row of a run, without the figures that depend on the machine."""
+    row = parse_row(Run(size=12, loss=0.05, seed=seed, storm=True, kills=1).row())
+    return row._replace(cpu_s="", memory_mb="")
+
+
+def test_the_figures_and_the_trace_of_a_run_depend_only_on_its_options() -> None:
+    figures = repeatable_figures(seed=3)
+
+    assert repeatable_figures(seed=3) == figures
+    assert repeatable_figures(seed=4) != figures
+
+
+def test_each_size_gets_a_row_and_without_losses_no_living_member_is_declared_dead(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     main(["--nodes", "4", "8", "--kills", "1"])
-    rows = [line.split() for line in capsys.readouterr().out.splitlines()[-2:]]
-    assert [row[0] for row in rows] == ["4", "8"]
-    assert [row[-4] for row in rows] == ["0", "0"]
+
+    rows = [parse_row(line) for line in capsys.readouterr().out.splitlines()[-2:]]
+    assert [row.size for row in rows] == ["4", "8"]
+    assert [row.false_deaths for row in rows] == ["0", "0"]
 
 
 @pytest.mark.parametrize("storm", [False, True])
-def test_a_sample_with_directories(storm: bool) -> None:
-    """All times are measured even if only some nodes have a directory, as in simulations of over 1,000 nodes."""
-    row = Run(12, 0.0, 1, storm=storm, kills=1, directories=4).row().split()
-    all_know_s, left_s, dead_s = float(row[6]), float(row[7]), float(row[8])
-    assert 0 < all_know_s < 5
-    assert 0 < left_s < 5
-    assert 0 < dead_s < 30
-    assert row[-4] == "0"
+def test_all_times_are_measured_even_if_only_some_nodes_have_a_directory(storm: bool) -> None:
+    """Simulations of more than 1,000 nodes need that to save memory."""
+    run = Run(size=12, loss=0.0, seed=1, storm=storm, kills=1, directories=4)
+
+    row = parse_row(run.row())
+
+    assert 0 < float(row.all_know_key_s) < 5
+    assert 0 < float(row.leave_seen_s) < 5
+    assert 0 < float(row.median_crash_seen_s) < 30
+    assert row.false_deaths == "0"
