@@ -1,53 +1,71 @@
-"""Damaged content is never served, and does not break pulls. Each test runs several nodes in this process."""
+"""Damaged content is never served, and does not break pulls.
+
+Each test runs whole nodes in this process, so that `app/local` on a *holder* (a node that has the image) works together
+with `app/fetch` on the *relay* (an empty node, through which the client pulls).
+"""
 
 from pathlib import Path
 
 import pytest
 
 from lab.images import TestBlob, replace_file
-from lab.loopback.engines import wait
-from tests.app.node.test_node import IMAGE, Running, cluster
+from lab.waiting import wait_until, wait_until_equal
+from tests.app.node.cluster import IMAGE, RunningNode, run_cluster
 
-LAYERS = IMAGE.layers
+SMALL_LAYER, LARGE_LAYER = IMAGE.layers
 
 
-def damage(directory: Path, number: int, blob: TestBlob) -> Path:
-    """Change bytes of the file on that node, and return its path."""
-    path = directory / str(number) / "blobs" / blob.digest.algorithm / blob.digest.hex
+def damage_on_first_node(directory: Path, blob: TestBlob) -> Path:
+    """Change the last byte of the blob's file, and return its path."""
+    path = directory / "1" / "blobs" / blob.digest.algorithm / blob.digest.hex
     replace_file(path, blob.content[:-1] + b"!")
     return path
 
 
-def holders(node: Running, blob: TestBlob) -> list[str]:
-    """Return the names of the nodes that may have the blob, by the filters in the directory of `node`."""
-    names = {member.name: member.tags["node"] for member in node.node.membership.members()}
-    return sorted(names[member.name] for member in node.node.directory.candidates(blob.digest.fingerprint))
+def known_holders(node: RunningNode, blob: TestBlob) -> list[str]:
+    """Return the names of the nodes that have advertised the blob to `node`."""
+    node_names = {member.name: member.tags["node"] for member in node.node.membership.members()}
+    return sorted(node_names[member.name] for member in node.node.directory.candidates(blob.digest.fingerprint))
 
 
-@pytest.mark.parametrize("layer", LAYERS, ids=["small", "large"])
-def test_only_holder_has_damaged_content(tmp_path: Path, layer: TestBlob) -> None:
-    """If the only holder's content is damaged, each request gets a 404 until the file is repaired."""
-    with cluster(tmp_path, [IMAGE, None]) as nodes:
-        first, second = nodes
-        wait(lambda: second.ask(f"blobs/{LAYERS[0].digest}", method="HEAD").status == 200)
-        path = damage(tmp_path, 1, layer)
+@pytest.mark.parametrize("layer", [SMALL_LAYER, LARGE_LAYER], ids=["small", "large"])
+def test_a_layer_that_is_damaged_on_its_only_holder_is_missing_until_the_repair(
+    tmp_path: Path, layer: TestBlob
+) -> None:
+    layer_path = f"blobs/{layer.digest}"
+    with run_cluster(tmp_path, [IMAGE, None]) as (holder, relay):
+        wait_until_equal(
+            "the status of an intact layer",
+            lambda: relay.request(f"blobs/{SMALL_LAYER.digest}", method="HEAD").status,
+            200,
+        )
+
+        file = damage_on_first_node(tmp_path, layer)
+
         # On a busy machine, a large body may begin before its hash is known. It then ends early.
-        answer = second.ask(f"blobs/{layer.digest}")
-        assert answer.status == 404 or (layer is LAYERS[1] and len(answer.body) < len(layer.content))
-        assert second.ask(f"blobs/{layer.digest}").status == 404
-        assert first.counted("rykte_verification_failures_total", source="local") == 1
-        assert first.counted("rykte_damaged_blobs") == 1
-        assert layer.digest not in first.node.store.contents
-        replace_file(path, layer.content)
-        wait(lambda: second.ask(f"blobs/{layer.digest}").body == layer.content)
-        assert first.counted("rykte_damaged_blobs") == 0
+        first_response = relay.request(layer_path)
+        has_ended_early = layer is LARGE_LAYER and len(first_response.body) < len(layer.content)
+        assert first_response.status == 404 or has_ended_early
+        assert relay.request(layer_path).status == 404
+        assert holder.read_metric("rykte_verification_failures_total", source="local") == 1
+        assert holder.read_metric("rykte_damaged_blobs") == 1
+        assert layer.digest not in holder.node.store.contents
+
+        replace_file(file, layer.content)
+
+        wait_until(
+            "the repaired layer is served",
+            lambda: relay.request(layer_path),
+            satisfies=lambda response: response.body == layer.content,
+        )
+        assert holder.read_metric("rykte_damaged_blobs") == 0
 
 
-@pytest.mark.parametrize("layer", LAYERS, ids=["small", "large"])
-def test_one_of_two_holders_has_damaged_content(tmp_path: Path, layer: TestBlob) -> None:
-    """If the content of one holder is damaged, the first request already gets it from the other one."""
-    with cluster(tmp_path, [IMAGE, IMAGE, None]) as nodes:
-        third = nodes[2]
-        wait(lambda: holders(third, layer) == ["node-1", "node-2"])
-        damage(tmp_path, 1, layer)
-        assert third.ask(f"blobs/{layer.digest}").body == layer.content
+@pytest.mark.parametrize("layer", [SMALL_LAYER, LARGE_LAYER], ids=["small", "large"])
+def test_if_one_of_two_holders_is_damaged_the_first_request_succeeds(tmp_path: Path, layer: TestBlob) -> None:
+    with run_cluster(tmp_path, [IMAGE, IMAGE, None]) as (_, _, relay):
+        wait_until_equal("the holders that the relay knows", lambda: known_holders(relay, layer), ["node-1", "node-2"])
+
+        damage_on_first_node(tmp_path, layer)
+
+        assert relay.request(f"blobs/{layer.digest}").body == layer.content

@@ -1,10 +1,17 @@
-"""Each option of `rykte serve` changes what a whole node does. The tests of the parts can't show that it arrives."""
+"""Each option of `rykte serve` changes what a whole node does.
+
+The tests of a component pass values to it directly, so they can't show that `Node` hands an option on to it. Here each
+option has an `Effect`: an *observer*, which runs a node and returns one fact about it, and that fact without and with
+the option. Most observers use a node on loopback, and those that need a containerd use the simulation.
+
+`LoopbackNodes` explains the default options, and placeholders such as `{host}`.
+"""
 
 import logging
 import os
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 import gevent
@@ -18,274 +25,423 @@ from app.node.node import Node
 from app.peers.tags import zone
 from app.server.worker import StartError
 from lab.fakes.agent import RPC_PORT
-from lab.loopback.engines import wait
 from lab.simulation.pulls.scenario import MB, Host, Image, Pull, RegistryFault, Scenario
-from tests.app.node.scene import LARGE_LAYER, LAYER, MANIFEST, TAG, TOKEN, Options, Scene, api, ask
+from lab.waiting import wait_until
+from tests.app.node.loopback_nodes import (
+    LARGE_LAYER_PATH,
+    LAYER_PATH,
+    MANIFEST_PATH,
+    TAG_PATH,
+    TOKEN_HEADER,
+    LoopbackNodes,
+    Options,
+    api_document,
+    member_names,
+    registry_get,
+    wait_until_ready,
+)
+from tests.app.node.simulated_nodes import ANY_DISK, SMALL_IMAGE, Simulate
 from tests.http_client import Client
 
-# -- what a node on loopback does --
+
+@dataclass(frozen=True)
+class Effect:
+    """With `base_options`, `observe` returns `before`. If the option is set to `value` as well, it returns `after`."""
+
+    value: str | list[str]
+    #: Gets the fixture `nodes` or `simulate`, and the node's options.
+    observe: Callable[[Any, Options], object]
+    _: KW_ONLY
+    before: object
+    after: object
+    base_options: Options = field(default_factory=dict)
+    #: Further options without which `value` is not valid.
+    requires: Options = field(default_factory=dict)
+
+    def options_with(self, flag: str) -> Options:
+        return {**self.base_options, OPTIONS[flag].name: self.value, **self.requires}
 
 
-def served(scene: Scene, options: Options) -> list[str]:
-    """Return the parts of its image that the node serves to a client without a credential."""
-    node = scene.start(options)
-    paths = {"tag": TAG, "manifest": MANIFEST, "layer": LAYER}
-    return [name for name, path in paths.items() if ask(node, path).status == 200]
+# -- the node's name, addresses and log --
+
+DEFAULT_PORTS = {"registry": 5000, "gossip": 7946, "metrics": 9090}
 
 
-def accepts_token(scene: Scene, options: Options) -> bool:
-    """Return whether the node serves a containerd whose token comes from the file `key`."""
-    return ask(scene.start(options), LAYER, f"Authorization: {TOKEN}").status == 200
-
-
-def resolves_for_peer(scene: Scene, options: Options) -> bool:
-    return ask(scene.start(options), TAG, f"{FORWARDED_BY}: peer").status == 200
-
-
-def status_without_registry(scene: Scene, options: Options) -> int:
-    return ask(scene.start(options), MANIFEST.partition("?")[0]).status
-
-
-def status_of_second_download(scene: Scene, options: Options) -> int:
-    """Return what a peer gets while another one has not read its large layer yet."""
-    node = scene.start(options)
-    with Client(node.registry_addr) as first:
-        first.send(f"GET {LARGE_LAYER} HTTP/1.1", "Host: test", f"{FORWARDED_BY}: first")
-        assert first.head()[0] == 200
-        return ask(node, LARGE_LAYER, f"{FORWARDED_BY}: second").status
-
-
-def open_ports(scene: Scene, options: Options) -> set[int]:
-    scene.start(options)
+def open_ports(nodes: LoopbackNodes, options: Options) -> set[str]:
+    """Return which of the default ports accept a connection, and whether port 6000 does."""
+    nodes.start(options)
 
     def is_open(port: int) -> bool:
         with socket.socket() as client:
-            return client.connect_ex((scene.host, port)) == 0
+            return client.connect_ex((nodes.host, port)) == 0
 
-    return set(filter(is_open, (5000, 7946, 9090, 6000)))
+    candidates = DEFAULT_PORTS | {"6000": 6000}
+    return {name for name, port in candidates.items() if is_open(port)}
 
 
-def seen_by_peer(scene: Scene, options: Options) -> tuple[str, str]:
-    """Return the node's name and zone, as another node knows them."""
-    scene.start(options)
-    peer = scene.start({"node_name": "peer", "bootstrap": "static", "bootstrap_peers": scene.host}, scene.other)
-    wait(lambda: len(peer.membership.members()) == 2)
-    (member,) = (each for each in api(peer, "members")["members"] if each["node"] != "peer")
+def name_and_zone_seen_by_peer(nodes: LoopbackNodes, options: Options) -> tuple[str, str]:
+    nodes.start(options)
+    peer = nodes.start(
+        {"node_name": "peer", "bootstrap": "static", "bootstrap_peers": nodes.host}, host=nodes.other_host
+    )
+    wait_until("the peer knows both nodes", peer.membership.members, satisfies=lambda members: len(members) == 2)
+
+    (member,) = (member for member in api_document(peer, "members")["members"] if member["node"] != "peer")
     return member["node"], member["zone"]
 
 
-def announces_other_address(scene: Scene, options: Options) -> bool:
-    return scene.start(options).membership.local().host == scene.other
+def advertises_other_host(nodes: LoopbackNodes, options: Options) -> bool:
+    return nodes.start(options).membership.local().host == nodes.other_host
 
 
-def joined(scene: Scene, options: Options) -> str:
-    """Return the other node that this one knows when it is ready."""
-    scene.start({"node_name": "seed"}, scene.other)
-    node = scene.start(options)
-    if "{other}" in options.values():
-        wait(lambda: len(node.membership.members()) > 1)
-    wait(lambda: node.why_not_ready() is None)
-    return "".join(each["node"] for each in api(node, "members")["members"] if each["node"] != "node")
-
-
-def waits_for_routes(scene: Scene, options: Options) -> bool:
-    """Return whether the node gets ready only when the file `routes.json` exists."""
-    (scene.folder / "routes.json").touch()
-    node = scene.start(options)
-    wait(lambda: node.why_not_ready() is None)
-    (scene.folder / "routes.json").unlink()
-    return "hosts.toml is not written" in (node.why_not_ready() or "")
-
-
-def agent_used(scene: Scene, options: Options) -> str:
-    """Return the Serf agent that the node uses. The agent at the second address demands a key."""
-    scene.agents.agent("open", scene.host)
-    scene.agents.agent("locked", scene.other, auth_key=(scene.folder / "key").read_text())
-    try:
-        name = scene.start(options).membership.local().name
-    except StartError:
-        return "refused"
-    return name if name in ("open", "locked") else "none"
-
-
-def leases_written(scene: Scene, options: Options) -> list[str]:
-    server = scene.enter_pod()
-    scene.start(options)
-    wait(lambda: bool(server.objects))
-    return [path.rpartition("/")[2] for path in server.objects]
-
-
-def zone_in_pod(scene: Scene, options: Options) -> str:
+def zone_in_pod(nodes: LoopbackNodes, options: Options) -> str:
     """Return the zone of a node whose object in Kubernetes has the zone `labelled`."""
-    server = scene.enter_pod()
-    server.objects["/api/v1/nodes/node"] = {"metadata": {"labels": {"topology.kubernetes.io/zone": "labelled"}}}
-    node = scene.start(options)
-    wait(lambda: bool(zone(node.membership.local())) or not options.get("node_labels_from_api"))
+    api_server = nodes.pretend_to_be_in_pod()
+    api_server.objects["/api/v1/nodes/node"] = {"metadata": {"labels": {"topology.kubernetes.io/zone": "labelled"}}}
+    node = nodes.start(options)
+
+    if options.get("node_labels_from_api"):
+        wait_until("the node has read its zone", lambda: zone(node.membership.local()))
     return zone(node.membership.local())
 
 
-def logs_warnings(scene: Scene, options: Options) -> bool:
+def logs_warnings(nodes: LoopbackNodes, options: Options) -> bool:
     """Return whether the node's warning about `--open` reaches stderr, if it is built as the worker builds it."""
-    patch = scene.cleanup.enter_context(pytest.MonkeyPatch.context())
-    for name, value in scene.options(options).items():
+    patch = nodes.cleanup.enter_context(pytest.MonkeyPatch.context())
+    for name, value in nodes.complete_options(options).items():
         patch.setenv(f"RYKTE_{name.upper()}", value)
-    # The worker sets up the log of its process, so restore that afterwards.
-    scene.cleanup.callback(structlog.configure, **structlog.get_config())
-    scene.cleanup.callback(logging.root.setLevel, logging.root.level)
+
+    # The worker sets up the log of its whole process, so restore that afterwards.
+    nodes.cleanup.callback(structlog.configure, **structlog.get_config())
+    nodes.cleanup.callback(logging.root.setLevel, logging.root.level)
     patch.setattr(logging.root, "handlers", [])
-    stderr = os.dup(2)
-    scene.cleanup.callback(os.close, stderr)
-    scene.cleanup.callback(os.dup2, stderr, 2)
-    with (scene.folder / "log").open("w") as file:
-        os.dup2(file.fileno(), 2)
+
+    # Send stderr to a file until the test ends.
+    stderr_fd = 2
+    saved_stderr_fd = os.dup(stderr_fd)
+    nodes.cleanup.callback(os.close, saved_stderr_fd)
+    nodes.cleanup.callback(os.dup2, saved_stderr_fd, stderr_fd)
+    with (nodes.folder / "log").open("w") as log_file:
+        os.dup2(log_file.fileno(), stderr_fd)
+
     node = load_from_environment()
-    scene.cleanup.callback(node.stop)
+    nodes.cleanup.callback(node.stop)
     node.start()
-    return "this mirror is open" in (scene.folder / "log").read_text()
+    return "this mirror is open" in (nodes.folder / "log").read_text()
 
 
-def _without_containerd(scene: Scene, options: Options) -> Node:
-    """Return a node whose start still waits for containerd."""
-    node = scene.build(options)
-    scene.cleanup.callback(gevent.spawn(node.start).kill)
-    wait(lambda: ".sock" in (node.store.problem or "") or node.store.listed.is_set())
+IDENTITY_EFFECTS = {
+    "--node-name": Effect("other", name_and_zone_seen_by_peer, before=("node", ""), after=("other", "")),
+    "--zone": Effect("a", name_and_zone_seen_by_peer, before=("node", ""), after=("node", "a")),
+    "--node-labels-from-api": Effect("true", zone_in_pod, before="", after="labelled"),
+    "--registry-addr": Effect(
+        "{host}:6000", open_ports, before=set(DEFAULT_PORTS), after={"6000", "gossip", "metrics"}
+    ),
+    "--metrics-addr": Effect(
+        "{host}:6000", open_ports, before=set(DEFAULT_PORTS), after={"registry", "gossip", "6000"}
+    ),
+    "--gossip-addr": Effect(
+        "{host}:6000", open_ports, before=set(DEFAULT_PORTS), after={"registry", "6000", "metrics"}
+    ),
+    "--advertise-addr": Effect("{other_host}", advertises_other_host, before=False, after=True),
+    "--log-level": Effect("error", logs_warnings, before=True, after=False),
+}
+
+
+# -- what the node serves, and to whom --
+
+WHOLE_IMAGE = ["tag", "manifest", "layer"]
+#: Normally a node leaves tags to the registry. With this pattern, which matches all names, it resolves them itself.
+RESOLVES_TAGS = {"immutable_tags": "."}
+
+
+def served_parts(nodes: LoopbackNodes, options: Options) -> list[str]:
+    """Return the parts of its image that the node serves to a client without a credential."""
+    node = nodes.start(options)
+    paths = {"tag": TAG_PATH, "manifest": MANIFEST_PATH, "layer": LAYER_PATH}
+    return [part for part, path in paths.items() if registry_get(node, path).status == 200]
+
+
+def accepts_token(nodes: LoopbackNodes, options: Options) -> bool:
+    """Return whether the node serves a containerd whose token comes from the file `key`."""
+    return registry_get(nodes.start(options), LAYER_PATH, TOKEN_HEADER).status == 200
+
+
+def resolves_tag_for_peer(nodes: LoopbackNodes, options: Options) -> bool:
+    return registry_get(nodes.start(options), TAG_PATH, f"{FORWARDED_BY}: peer").status == 200
+
+
+def status_if_request_names_no_registry(nodes: LoopbackNodes, options: Options) -> int:
+    return registry_get(nodes.start(options), MANIFEST_PATH.removesuffix("?ns=registry.example")).status
+
+
+def status_of_second_download(nodes: LoopbackNodes, options: Options) -> int:
+    """Return what a peer gets while another peer has not read its large layer yet."""
+    node = nodes.start(options)
+    with Client(node.registry_addr) as first_peer:
+        first_peer.send(f"GET {LARGE_LAYER_PATH} HTTP/1.1", "Host: test", f"{FORWARDED_BY}: first")
+        assert first_peer.head()[0] == 200
+        return registry_get(node, LARGE_LAYER_PATH, f"{FORWARDED_BY}: second").status
+
+
+SERVING_EFFECTS = {
+    "--layout-path": Effect("{folder}/empty", served_parts, before=WHOLE_IMAGE, after=[], base_options=RESOLVES_TAGS),
+    "--key-file": Effect(
+        "{folder}/key",
+        accepts_token,
+        before=False,
+        after=True,
+        base_options={"open": "false", "key_file": "{folder}/other-key"},
+    ),
+    "--open": Effect(
+        "false", served_parts, before=WHOLE_IMAGE, after=[], base_options=RESOLVES_TAGS | {"key_file": "{folder}/key"}
+    ),
+    "--resolve-tags": Effect("false", resolves_tag_for_peer, before=True, after=False),
+    "--immutable-tags": Effect(":1", served_parts, before=["manifest", "layer"], after=WHOLE_IMAGE),
+    "--default-registry": Effect("registry.example", status_if_request_names_no_registry, before=404, after=200),
+    "--mirrored-registry": Effect(
+        ["other.example"], served_parts, before=WHOLE_IMAGE, after=[], base_options=RESOLVES_TAGS
+    ),
+    "--registry-filter": Effect(["/team/"], served_parts, before=WHOLE_IMAGE, after=[], base_options=RESOLVES_TAGS),
+    "--strict-registry": Effect(
+        ["registry.example"], served_parts, before=WHOLE_IMAGE, after=["layer"], base_options=RESOLVES_TAGS
+    ),
+    "--upload-rate": Effect("1MB", status_of_second_download, before=200, after=503),
+}
+
+
+# -- how the node finds the cluster --
+
+OPEN_AGENT_ADDRESS = f"{{host}}:{RPC_PORT}"
+LOCKED_AGENT_ADDRESS = f"{{other_host}}:{RPC_PORT}"
+
+
+def serf_agent_used(nodes: LoopbackNodes, options: Options) -> str:
+    """Return `open`, `locked` (the agent that demands a key), `none`, or `refused` if the node can't start."""
+    nodes.serf_agents.agent("open", nodes.host)
+    nodes.serf_agents.agent("locked", nodes.other_host, auth_key=(nodes.folder / "key").read_text())
+    try:
+        gossip_name = nodes.start(options).membership.local().name
+    except StartError:
+        return "refused"
+    return gossip_name if gossip_name in ("open", "locked") else "none"
+
+
+def peers_when_ready(nodes: LoopbackNodes, options: Options) -> list[str]:
+    """Return the other nodes that the node knows when it is ready. The node `seed` runs at `{other_host}`."""
+    nodes.start({"node_name": "seed"}, host=nodes.other_host)
+    node = nodes.start(options)
+
+    is_told_about_seed = "{other_host}" in options.values()
+    if is_told_about_seed:
+        wait_until("the node has joined the seed", node.membership.members, satisfies=lambda members: len(members) > 1)
+    wait_until_ready(node)
+    return [name for name in member_names(node) if name != "node"]
+
+
+def leases_written(nodes: LoopbackNodes, options: Options) -> list[str]:
+    api_server = nodes.pretend_to_be_in_pod()
+    nodes.start(options)
+    paths = wait_until("the node has written a Lease", lambda: list(api_server.objects))
+    return [path.rpartition("/")[2] for path in paths]
+
+
+CLUSTER_EFFECTS = {
+    "--engine": Effect(
+        "serf", serf_agent_used, before="none", after="open", requires={"serf_rpc_addr": OPEN_AGENT_ADDRESS}
+    ),
+    "--serf-rpc-addr": Effect(
+        LOCKED_AGENT_ADDRESS,
+        serf_agent_used,
+        before="open",
+        after="refused",
+        base_options={"engine": "serf", "serf_rpc_addr": OPEN_AGENT_ADDRESS},
+    ),
+    "--serf-rpc-auth-file": Effect(
+        "{folder}/key",
+        serf_agent_used,
+        before="refused",
+        after="locked",
+        base_options={"engine": "serf", "serf_rpc_addr": LOCKED_AGENT_ADDRESS},
+    ),
+    "--bootstrap": Effect(
+        "static", peers_when_ready, before=[], after=["seed"], requires={"bootstrap_peers": "{other_host}"}
+    ),
+    "--bootstrap-peers": Effect(
+        "{other_host}",
+        peers_when_ready,
+        before=[],
+        after=["seed"],
+        base_options={"bootstrap": "static", "bootstrap_peers": "{host}"},
+    ),
+    "--bootstrap-dns-name": Effect(
+        "{other_host}",
+        peers_when_ready,
+        before=[],
+        after=["seed"],
+        base_options={"bootstrap": "dns", "bootstrap_dns_name": "{host}"},
+    ),
+    "--bootstrap-lease-name": Effect(
+        "b", leases_written, before=["a"], after=["b"], base_options={"bootstrap": "lease", "bootstrap_lease_name": "a"}
+    ),
+}
+
+
+# -- where the node looks for containerd, Docker and their files --
+
+#: Neither `first.sock` nor `second.sock` exists, so the node's complaint shows which of them it has tried.
+WITH_CONTAINERD = {"store": "containerd", "layout_path": None, "containerd_socket": "{folder}/first.sock"}
+WITH_DOCKER = WITH_CONTAINERD | {"containerd_namespace": "moby", "docker_socket": "{folder}/first.sock"}
+
+
+def _start_in_background(nodes: LoopbackNodes, options: Options) -> Node:
+    """Return a node whose store has been tried once. Without containerd, `Node.start` itself would go on waiting."""
+    node = nodes.build(options)
+    starting = gevent.spawn(node.start)
+    nodes.cleanup.callback(starting.kill)
+    wait_until(
+        "the store misses its socket, or has listed its content",
+        lambda: node.store.problem or "",
+        satisfies=lambda problem: ".sock" in problem or node.store.listed.is_set(),
+    )
     return node
 
 
-def missing_socket(scene: Scene, options: Options) -> str:
-    """Return the socket that the node's store can't connect to."""
-    problem = _without_containerd(scene, options).store.problem or ""
-    return "".join(name for name in ("first.sock", "second.sock") if name in problem)
+def missing_sockets(nodes: LoopbackNodes, options: Options) -> list[str]:
+    problem = _start_in_background(nodes, options).store.problem or ""
+    return [name for name in ("first.sock", "second.sock") if name in problem]
 
 
-def asks_second_docker(scene: Scene, options: Options) -> bool:
-    return "second.sock (--docker-socket)" in str(api(_without_containerd(scene, options), "doctor"))
+def doctor_tries_second_docker_socket(nodes: LoopbackNodes, options: Options) -> bool:
+    node = _start_in_background(nodes, options)
+    return "second.sock (--docker-socket)" in str(api_document(node, "doctor"))
+
+
+def needs_routes_file_to_be_ready(nodes: LoopbackNodes, options: Options) -> bool:
+    routes_file = nodes.folder / "routes.json"
+    routes_file.touch()
+    node = nodes.start(options)
+    wait_until_ready(node)
+
+    routes_file.unlink()
+    return "hosts.toml is not written" in (node.why_not_ready() or "")
+
+
+PATH_EFFECTS = {
+    "--store": Effect(
+        "layout",
+        missing_sockets,
+        before=["first.sock"],
+        after=[],
+        base_options=WITH_CONTAINERD,
+        requires={"layout_path": "{folder}/full"},
+    ),
+    "--containerd-socket": Effect(
+        "{folder}/second.sock",
+        missing_sockets,
+        before=["first.sock"],
+        after=["second.sock"],
+        base_options=WITH_CONTAINERD,
+    ),
+    "--docker-socket": Effect(
+        "{folder}/second.sock", doctor_tries_second_docker_socket, before=False, after=True, base_options=WITH_DOCKER
+    ),
+    "--exchange-dir": Effect("{folder}", needs_routes_file_to_be_ready, before=False, after=True),
+}
 
 
 # -- what a node with a simulated containerd does --
 
-_SMALL = [Image("app", [1000])]
+#: The first host pulls a tag while the registry works. The second follows after a fault has begun at 2 s.
+PULLS_BEFORE_AND_DURING_FAULT = [Pull(host=0, image="app", by_tag=True), Pull(host=1, image="app", at_s=3, by_tag=True)]
 
 
-def _inspected(scene: Scene, options: Options) -> Any:
+def _inspect_after_pull(simulate: Simulate, options: Options) -> Any:
     """Return the status and the doctor's result of a node that has pulled an image."""
     hosts = [Host(options=options, discards_layers=True)]
-    return scene.simulate(Scenario(hosts, _SMALL, [Pull(0, "app", by_tag=True)], looks_s=[5])).inspected[5, "n0"]
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app", by_tag=True)], looks_s=[5]))
+    return outcome.inspected[5, "n0"]
 
 
-def store_says(name: str) -> Callable[[Scene, Options], bool]:
-    return lambda scene, options: bool(_inspected(scene, options)["status"]["store"][name])
+def store_reports(field_name: str) -> Callable[[Simulate, Options], bool]:
+    """Return an observer of whether this field of the store's status is neither zero nor empty."""
+
+    def observe(simulate: Simulate, options: Options) -> bool:
+        return bool(_inspect_after_pull(simulate, options)["status"]["store"][field_name])
+
+    return observe
 
 
-def doctor_reads_other_path(scene: Scene, options: Options) -> bool:
-    return "/other/path" in str(_inspected(scene, options)["doctor"])
+def doctor_names_other_path(simulate: Simulate, options: Options) -> bool:
+    return "/other/path" in str(_inspect_after_pull(simulate, options)["doctor"])
 
 
-def copies_in_rollout(scene: Scene, options: Options) -> int:
+def copies_from_registry(simulate: Simulate, options: Options) -> int:
     """Return how often the registry sends an image that two nodes pull at once."""
-    pulls = [Pull(0, "app"), Pull(1, "app", 0.05)]
-    return round(scene.simulate(Scenario([Host(options=options)] * 2, [Image("app", [5 * MB])], pulls)).copies)
+    pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=0.05)]
+    outcome = simulate(Scenario([Host(options=options)] * 2, [Image("app", layers=[5 * MB])], pulls))
+    return round(outcome.copies)
 
 
-def leaves_slow_peer(scene: Scene, options: Options) -> bool:
-    hosts = [Host(options=options, link=MB / 2, receives=125 * MB), Host(options=options)]
-    scenario = Scenario(hosts, [Image("app", [10 * MB])], [Pull(0, "app"), Pull(1, "app", 3)])
-    return scene.simulate(scenario).pulls[1].registry_bytes > 0
+def leaves_slow_peer_for_registry(simulate: Simulate, options: Options) -> bool:
+    slow_sender = Host(options=options, link=MB / 2, receives=125 * MB)
+    pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=3)]
+    outcome = simulate(Scenario([slow_sender, Host(options=options)], [Image("app", layers=[10 * MB])], pulls))
+    return outcome.pulls[1].registry_bytes > 0
 
 
-def resolves_at_rate_limit(scene: Scene, options: Options) -> bool:
+def resolves_tag_at_rate_limit(simulate: Simulate, options: Options) -> bool:
     """Return whether the cluster resolves a tag while the registry responds with 429."""
-    pulls = [Pull(0, "app", by_tag=True), Pull(1, "app", 3, by_tag=True)]
-    scenario = Scenario([Host(options=options)] * 2, _SMALL, pulls, registry_faults=[RegistryFault(429, 2, 15)])
-    return scene.simulate(scenario).pulls[1].is_resolved_by_mirror
+    hosts = [Host(options=options)] * 2
+    rate_limit = RegistryFault(status=429, at_s=2, for_s=15)
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], PULLS_BEFORE_AND_DURING_FAULT, registry_faults=[rate_limit]))
+    return outcome.pulls[1].is_resolved_by_mirror
 
 
-def resolves_behind_login(scene: Scene, options: Options) -> bool:
+def resolves_tag_behind_login(simulate: Simulate, options: Options) -> bool:
     """Return whether the cluster resolves a tag while the registry responds with 500 to the right secret."""
-    pulls = [Pull(0, "app", by_tag=True), Pull(1, "app", 3, by_tag=True)]
-    faults = [RegistryFault(500, 2, 20, is_behind_login=True)]
-    scenario = Scenario([Host(options=options)] * 2, _SMALL, pulls, registry_faults=faults, needs_login=True)
-    return scene.simulate(scenario).pulls[1].is_resolved_by_mirror
+    hosts = [Host(options=options)] * 2
+    outage = RegistryFault(status=500, at_s=2, for_s=20, is_behind_login=True)
+    scenario = Scenario(hosts, [SMALL_IMAGE], PULLS_BEFORE_AND_DURING_FAULT, registry_faults=[outage], needs_login=True)
+    return simulate(scenario).pulls[1].is_resolved_by_mirror
 
 
-@dataclass(frozen=True)
-class Row:
-    """With the options `usual`, `observe` returns `before`. If the row's option gets `value`, it returns `after`."""
-
-    value: str | list[str]
-    observe: Callable[[Scene, Options], object]
-    before: object
-    after: object
-    usual: Options = field(default_factory=dict)
-
-
-_ALL = ["tag", "manifest", "layer"]
-_FIXED = {"immutable_tags": "."}
-_PORTS = {5000, 7946, 9090}
-_AGENT = {"engine": "serf", "serf_rpc_addr": f"{{host}}:{RPC_PORT}"}
-_LOCKED_AGENT = {"engine": "serf", "serf_rpc_addr": f"{{other}}:{RPC_PORT}"}
-_CONTAINERD = {"store": "containerd", "layout_path": None, "containerd_socket": "{folder}/first.sock"}
-_DOCKER = _CONTAINERD | {"containerd_namespace": "moby", "docker_socket": "{folder}/first.sock"}
-#: The simulation measures the real disk, which may have less room than the default demands.
-_ANY_DISK = {"min_free_disk": "0"}
-
-ROWS = {
-    "--node-name": Row("other", seen_by_peer, ("node", ""), ("other", "")),
-    "--registry-addr": Row("{host}:6000", open_ports, _PORTS, {6000, 7946, 9090}),
-    "--metrics-addr": Row("{host}:6000", open_ports, _PORTS, {5000, 7946, 6000}),
-    "--gossip-addr": Row("{host}:6000", open_ports, _PORTS, {5000, 6000, 9090}),
-    "--advertise-addr": Row("{other}", announces_other_address, False, True),
-    "--zone": Row("a", seen_by_peer, ("node", ""), ("node", "a")),
-    "--node-labels-from-api": Row("true", zone_in_pod, "", "labelled"),
-    "--log-level": Row("error", logs_warnings, True, False),
-    "--store": Row("layout", missing_socket, "first.sock", "", _CONTAINERD),
-    "--layout-path": Row("{folder}/empty", served, _ALL, [], _FIXED),
-    "--containerd-socket": Row("{folder}/second.sock", missing_socket, "first.sock", "second.sock", _CONTAINERD),
-    "--containerd-namespace": Row("other", store_says("images"), True, False),
-    "--containerd-content-path": Row("/other/path", store_says("files_problem"), False, True),
-    "--containerd-config": Row("/other/path", doctor_reads_other_path, False, True),
-    "--docker-socket": Row("{folder}/second.sock", asks_second_docker, False, True, _DOCKER),
-    "--keep-layers": Row("false", store_says("kept_bytes"), True, False, _ANY_DISK),
-    "--min-free-disk": Row("100", store_says("dropped_layers"), False, True, _ANY_DISK),
-    "--certs-dir": Row("/other/path", doctor_reads_other_path, False, True),
-    "--exchange-dir": Row("{folder}", waits_for_routes, False, True),
-    "--engine": Row("serf", agent_used, "none", "open"),
-    "--serf-rpc-addr": Row(f"{{other}}:{RPC_PORT}", agent_used, "open", "refused", _AGENT),
-    "--serf-rpc-auth-file": Row("{folder}/key", agent_used, "refused", "locked", _LOCKED_AGENT),
-    "--bootstrap": Row("static", joined, "", "seed"),
-    "--bootstrap-peers": Row("{other}", joined, "", "seed", {"bootstrap": "static", "bootstrap_peers": "{host}"}),
-    "--bootstrap-dns-name": Row("{other}", joined, "", "seed", {"bootstrap": "dns", "bootstrap_dns_name": "{host}"}),
-    "--bootstrap-lease-name": Row(
-        "b", leases_written, ["a"], ["b"], {"bootstrap": "lease", "bootstrap_lease_name": "a"}
-    ),
-    "--key-file": Row("{folder}/key", accepts_token, False, True, {"open": "false", "key_file": "{folder}/other-key"}),
-    "--open": Row("false", served, _ALL, [], _FIXED | {"key_file": "{folder}/key"}),
-    "--resolve-tags": Row("false", resolves_for_peer, True, False),
-    "--immutable-tags": Row(":1", served, ["manifest", "layer"], _ALL),
-    "--stale-tags": Row(".", resolves_at_rate_limit, False, True),
-    "--check-with-secret": Row("false", resolves_behind_login, True, False),
-    "--default-registry": Row("registry.example", status_without_registry, 404, 200),
-    "--mirrored-registry": Row(["other.example"], served, _ALL, [], _FIXED),
-    "--registry-filter": Row(["/team/"], served, _ALL, [], _FIXED),
-    "--strict-registry": Row(["registry.example"], served, _ALL, ["layer"], _FIXED),
-    "--herd": Row("false", copies_in_rollout, 1, 2),
-    "--max-slowdown": Row("off", leaves_slow_peer, True, False),
-    "--upload-rate": Row("1MB", status_of_second_download, 200, 503),
-}
-#: These values are valid only together with a further option.
-_NEEDS = {
-    "--store": {"layout_path": "{folder}/full"},
-    "--engine": {"serf_rpc_addr": f"{{host}}:{RPC_PORT}"},
-    "--bootstrap": {"bootstrap_peers": "{other}"},
+SIMULATED_EFFECTS = {
+    "--containerd-namespace": Effect("other", store_reports("images"), before=True, after=False),
+    "--containerd-content-path": Effect("/other/path", store_reports("files_problem"), before=False, after=True),
+    "--containerd-config": Effect("/other/path", doctor_names_other_path, before=False, after=True),
+    "--certs-dir": Effect("/other/path", doctor_names_other_path, before=False, after=True),
+    "--keep-layers": Effect("false", store_reports("kept_bytes"), before=True, after=False, base_options=ANY_DISK),
+    "--min-free-disk": Effect("100", store_reports("dropped_layers"), before=False, after=True, base_options=ANY_DISK),
+    "--stale-tags": Effect(".", resolves_tag_at_rate_limit, before=False, after=True),
+    "--check-with-secret": Effect("false", resolves_tag_behind_login, before=True, after=False),
+    "--herd": Effect("false", copies_from_registry, before=1, after=2),
+    "--max-slowdown": Effect("off", leaves_slow_peer_for_registry, before=True, after=False),
 }
 
 
-@pytest.mark.parametrize("is_given", [False, True], ids=["before", "after"])
+# -- the tests --
+
+EFFECTS = IDENTITY_EFFECTS | SERVING_EFFECTS | CLUSTER_EFFECTS | PATH_EFFECTS | SIMULATED_EFFECTS
+
+
 @pytest.mark.parametrize("flag", OPTIONS)
-def test_option_changes_what_a_node_does(scene: Scene, flag: str, is_given: bool) -> None:
-    """A node behaves differently with each option, and an option without a row in `ROWS` fails."""
-    assert flag in ROWS, f"add a row that shows what {flag} changes"
-    row = ROWS[flag]
-    assert row.before != row.after
-    change = {OPTIONS[flag].name: row.value, **_NEEDS.get(flag, {})} if is_given else {}
-    assert row.observe(scene, {**row.usual, **change}) == (row.after if is_given else row.before)
+def test_each_option_has_an_effect(flag: str) -> None:
+    assert flag in EFFECTS, f"add an `Effect` that shows what {flag} changes"
+    assert EFFECTS[flag].before != EFFECTS[flag].after
+
+
+@pytest.mark.parametrize("flag", EFFECTS)
+def test_without_the_option_a_node_behaves_as_before(nodes: LoopbackNodes, simulate: Simulate, flag: str) -> None:
+    effect = EFFECTS[flag]
+    runner = simulate if flag in SIMULATED_EFFECTS else nodes
+
+    assert effect.observe(runner, effect.base_options) == effect.before
+
+
+@pytest.mark.parametrize("flag", EFFECTS)
+def test_the_option_changes_what_a_node_does(nodes: LoopbackNodes, simulate: Simulate, flag: str) -> None:
+    effect = EFFECTS[flag]
+    runner = simulate if flag in SIMULATED_EFFECTS else nodes
+
+    assert effect.observe(runner, effect.options_with(flag)) == effect.after
