@@ -1,4 +1,8 @@
-"""Lets test clients read a `Body`, which can otherwise be sent only by Rykte's own server."""
+"""Lets a test client read a `Body`.
+
+A WSGI app normally returns an iterable of bytes. Rykte's apps return a `Body`, which writes itself to the client's
+socket, and which only Rykte's own server understands. Here it writes to a socket pair, whose other end is iterated.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -19,17 +23,18 @@ class IterableBody:
         self.close = body.close
 
     def __iter__(self) -> Iterator[bytes]:
-        ours, theirs = socketpair()
-        sending = gevent.spawn(self._send, ours)
+        server_end, client_end = socketpair()
+        sending = gevent.spawn(self._send, server_end)
         try:
-            yield from iter(partial(theirs.recv, 65536), b"")
+            yield from iter(partial(client_end.recv, 65536), b"")
         finally:
-            theirs.close()
+            client_end.close()
             error = sending.get()
         if error is not None:
             raise error
 
     def _send(self, client: socket) -> Exception | None:
+        """Send the body, and return its error, so that the reader can raise it."""
         with client:
             try:
                 self._body.send_to(client)
@@ -38,7 +43,7 @@ class IterableBody:
         return None
 
 
-def iterable(app: WsgiApp) -> Callable[[dict[str, Any], Any], Iterable[bytes]]:
+def with_iterable_bodies(app: WsgiApp) -> Callable[[dict[str, Any], Any], Iterable[bytes]]:
     """Wrap an app so that all of its bodies are iterables."""
 
     def wrapped(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:

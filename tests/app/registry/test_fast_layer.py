@@ -1,7 +1,7 @@
-"""Requests for content by digest get the same response with and without Flask."""
+"""`FastLayer` (app/registry/views.py) serves requests by digest without Flask, and clients must see no difference."""
 
 import random
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from itertools import product
 from typing import Any
 
@@ -17,16 +17,18 @@ from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
 from app.upstream.lazy_caches import LazyCacheRule
+from app.upstream.rule import TagRule
 from lab.fakes.permissive import NoMonitor, NoPeers, make_exclusions, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import build_image
-from tests.app.registry.iterable import iterable
+from tests.app.registry.iterable import with_iterable_bodies
 
 IMAGE = build_image([b"layer one"])
-NAMES = ("library/nginx", "blobs/manifests/blobs", "A", "a//b", "", "a/", "ü", "%20", "..")
+#: The parts from which requests are combined. Each list has valid and invalid values.
+REPOSITORIES = ("library/nginx", "blobs/manifests/blobs", "A", "a//b", "", "a/", "ü", "%20", "..")
 DIGESTS = (str(IMAGE.digest), str(Digest.of(b"layer one")), f"sha256:{'0' * 64}", f"sha512:{'a' * 128}", "sha256:0")
-ODD = (f"md5:{'0' * 32}", f"SHA256:{'0' * 64}", ":", "latest", f"sha256:{'0' * 64}/")
+OTHER_REFERENCES = (f"md5:{'0' * 32}", f"SHA256:{'0' * 64}", ":", "latest", f"sha256:{'0' * 64}/")
 HEADERS: tuple[dict[str, str], ...] = (
     {},
     {FORWARDED_BY: "node-2"},
@@ -38,95 +40,101 @@ HEADERS: tuple[dict[str, str], ...] = (
 )
 
 
-@dataclass
-class Server:
-    """Calls an app as a WSGI server does, and records the response."""
+def call_app(app: Any, method: str, url: str, headers: dict[str, str] | None = None) -> dict[str, Any]:
+    """Call an app as a WSGI server does, and return the response's `status`, `headers` and `body`."""
+    response: dict[str, Any] = {}
 
-    app: Any
-    heard: dict[str, Any] = field(default_factory=dict)
+    def start_response(status: str, fields: list[tuple[str, str]], _exc_info: object = None) -> None:
+        response.update(status=status, headers=list(fields))
 
-    def ask(self, method: str, path: str, headers: dict[str, str]) -> dict[str, Any]:
-        def start_response(status: str, answered: list[tuple[str, str]], _exc_info: object = None) -> None:
-            self.heard = {"status": status, "headers": list(answered)}
-
-        body = iterable(self.app)(create_environ(path, method=method, headers=headers), start_response)
-        self.heard["body"] = b"".join(body)
-        if hasattr(body, "close"):
-            body.close()
-        return self.heard
+    body = with_iterable_bodies(app)(create_environ(url, method=method, headers=headers), start_response)
+    response["body"] = b"".join(body)
+    if hasattr(body, "close"):
+        body.close()
+    return response
 
 
-def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
-    metrics = Metrics()
+def exclude_private_registry(key: Key, _is_manifest: bool) -> str | None:
+    return "private" if key.registry == "private.io" else None
+
+
+def make_handler(
+    metrics: Metrics,
+    *,
+    tag_rule: TagRule | None = None,
+    exclusion: Callable[[Key, bool], str | None] = exclude_private_registry,
+) -> ContentHandler:
     store = FakeStore()
     store.put_image("docker.io/library/nginx:1.27", IMAGE)
-    recorder = RequestRecorder(metrics, ["docker.io"])
-    settings = {
-        "default_registry": "docker.io",
-        "exclusions": make_exclusions(lambda key, _: "private" if key.registry == "private.io" else None),
-        "uploads": make_uploads(metrics),
-        "monitor": NoMonitor(),
-        "tag_rule": make_tag_rule(store),
-        "tickets": Tickets(),
-        **more,
-    }
-    settings["registries"] = settings["tag_rule"].registries
-    settings["lazy_cache_rule"] = LazyCacheRule(settings["tag_rule"].pulls, settings["registries"], NoPeers())
+    tag_rule = tag_rule or make_tag_rule(store)
     return ContentHandler(
-        [make_local_source(store, Verifier(store, metrics))], NoPeers(), recorder, **settings
-    ), metrics
+        local_sources=[make_local_source(store, Verifier(store, metrics))],
+        peers=NoPeers(),
+        recorder=RequestRecorder(metrics, ["docker.io"]),
+        default_registry="docker.io",
+        exclusions=make_exclusions(exclusion),
+        uploads=make_uploads(metrics),
+        tag_rule=tag_rule,
+        lazy_cache_rule=LazyCacheRule(tag_rule.pulls, tag_rule.registries, NoPeers()),
+        registries=tag_rule.registries,
+        monitor=NoMonitor(),
+        tickets=Tickets(),
+    )
 
 
-def make_servers(**more: Any) -> tuple[Server, Server]:
-    """Return a server with `FastLayer`, and one without."""
-    handler, metrics = make_handler(**more)
-    app = create_app(handler, metrics=metrics, node_name="node-1", diagnose=dict)
-    return Server(FastLayer(handler, app)), Server(app)
+def make_fast_layer_and_flask_app(**handler_options: Any) -> tuple[FastLayer, Any]:
+    metrics = Metrics()
+    handler = make_handler(metrics, **handler_options)
+    flask_app = create_app(handler, metrics=metrics, node_name="node-1", diagnose=dict)
+    return FastLayer(handler, flask_app), flask_app
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "PUT"])
-def test_both_ways_give_the_same_answer(method: str) -> None:
-    """With and without `FastLayer`, the responses are identical. This tests 400 of 7,672 combinations."""
+def test_the_fast_layer_responds_exactly_as_flask_does(method: str) -> None:
     upstream = FakeUpstream()
-    fast, flask = make_servers(tag_rule=make_tag_rule(FakeStore(), upstream=upstream))
-    paths = [f"/v2/{n}/{kind}/{d}" for n, kind, d in product(NAMES, ("manifests", "blobs", "tags"), DIGESTS + ODD)]
+    fast_layer, flask_app = make_fast_layer_and_flask_app(tag_rule=make_tag_rule(FakeStore(), upstream=upstream))
+    path_parts = product(REPOSITORIES, ("manifests", "blobs", "tags"), DIGESTS + OTHER_REFERENCES)
+    paths = [f"/v2/{repository}/{kind}/{reference}" for repository, kind, reference in path_parts]
     queries = ("", "?ns=docker.io", "?ns=private.io&x", "?ns=a&ns=b")
-    requests = list(product([*paths, "/v2/", "/v2", "/", "/x"], queries, HEADERS))
-    for path, query, headers in random.Random(method).sample(requests, 400):
+    all_requests = list(product([*paths, "/v2/", "/v2", "/", "/x"], queries, HEADERS))
+
+    # There are 7,672 combinations, and a fixed sample of them keeps the test fast.
+    for path, query, headers in random.Random(method).sample(all_requests, 400):
         url = path + query
-        assert fast.ask(method, url, headers) == flask.ask(method, url, headers), (url, headers)
+        assert call_app(fast_layer, method, url, headers) == call_app(flask_app, method, url, headers), (url, headers)
     upstream.stop()
 
 
-def test_a_bug_looks_the_same_both_ways() -> None:
-    """An exception leads to the same 500 response with and without `FastLayer`."""
-
-    def broken(_key: Key, _is_manifest: bool) -> str | None:
+def test_an_exception_gives_the_same_500_as_in_flask() -> None:
+    def raise_error(_key: Key, _is_manifest: bool) -> str | None:
         raise RuntimeError("a bug")
 
-    fast, flask = make_servers(exclusions=make_exclusions(broken))
+    fast_layer, flask_app = make_fast_layer_and_flask_app(exclusion=raise_error)
     path = f"/v2/a/blobs/{Digest.of(b'layer one')}"
-    assert fast.ask("GET", path, {}) == flask.ask("GET", path, {})
-    assert fast.heard["status"] == "500 INTERNAL SERVER ERROR"
+
+    response = call_app(fast_layer, "GET", path)
+
+    assert response["status"] == "500 INTERNAL SERVER ERROR"
+    assert response == call_app(flask_app, "GET", path)
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "by_flask"),
+    ("method", "path", "reaches_flask"),
     [
-        ("HEAD", f"/v2/library/nginx/blobs/{Digest.of(b'layer one')}", False),
-        ("GET", f"/v2/library/nginx/manifests/{IMAGE.digest}?ns=docker.io", False),
-        ("GET", "/v2/library/nginx/manifests/1.27", True),
-        ("PUT", f"/v2/library/nginx/manifests/{IMAGE.digest}", True),
-        ("GET", "/v2/", True),
+        pytest.param("HEAD", f"/v2/library/nginx/blobs/{Digest.of(b'layer one')}", False, id="blob"),
+        pytest.param("GET", f"/v2/library/nginx/manifests/{IMAGE.digest}?ns=docker.io", False, id="manifest"),
+        pytest.param("GET", "/v2/library/nginx/manifests/1.27", True, id="tag"),
+        pytest.param("PUT", f"/v2/library/nginx/manifests/{IMAGE.digest}", True, id="write"),
+        pytest.param("GET", "/v2/", True, id="version check"),
     ],
 )
-def test_requests_by_digest_bypass_flask(method: str, path: str, by_flask: bool) -> None:
-    """Only GET and HEAD requests for a digest are handled without Flask."""
-    reached = []
+def test_only_get_and_head_by_digest_bypass_flask(method: str, path: str, reaches_flask: bool) -> None:
+    passed_on = []
 
-    def app(_environ: dict[str, Any], _start_response: Any) -> list[bytes]:
-        reached.append(True)
+    def fake_flask_app(environ: dict[str, Any], _start_response: Any) -> list[bytes]:
+        passed_on.append(environ)
         return []
 
-    Server(FastLayer(make_handler()[0], app)).ask(method, path, {})
-    assert bool(reached) == by_flask
+    call_app(FastLayer(make_handler(Metrics()), fake_flask_app), method, path)
+
+    assert bool(passed_on) == reaches_flask

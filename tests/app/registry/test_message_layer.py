@@ -1,14 +1,17 @@
-"""Messages of other mirrors: which requests count as messages, and which messages are refused."""
+"""`MessageLayer` (app/registry/views.py) passes the *messages* of other mirrors to the service for their path.
+
+A message is a POST request to `<prefix>/<action>`, with a hash of its body. All other requests go to the next app.
+"""
 
 import io
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from gevent.event import Event
 from structlog.testing import capture_logs
 from werkzeug.test import create_environ
 
-from app.access.headers import CONTENT_DIGEST, FORWARDED_BY, content_digest
+from app.access.headers import CONTENT_DIGEST, FORWARDED_BY, content_digest, wsgi_key
 from app.directory import DirectoryError
 from app.peers.messages import BadMessage
 from app.registry.views import MessageLayer
@@ -17,62 +20,14 @@ PREFIX = "/_rykte/v1/test"
 MAX_BYTES = 4096
 
 
-def repeat(what: str, body: bytes, address: str) -> bytes:
-    """Respond with the message, or refuse it."""
-    if what == "bad":
-        raise BadMessage("the digest is wrong")
-    if what == "new":
-        raise DirectoryError("not in this version")
-    return f"{what} {address} ".encode() + body
+class Response(NamedTuple):
+    status: str
+    headers: dict[str, str]
+    body: bytes
 
 
-def request(
-    path: str, body: bytes, method: str = "POST", *, by_mirror: bool = True, stalled: Any = None, **headers: str
-) -> tuple[str, dict[str, str], bytes]:
-    """Return status, headers and body of the response."""
-    sent = ({FORWARDED_BY: "n2"} if by_mirror else {}) | {CONTENT_DIGEST: content_digest(body)} | headers
-    environ = create_environ(path, method=method, headers=sent, data=body) | {"REMOTE_ADDR": "::ffff:10.0.0.2"}
-    environ["CONTENT_LENGTH"] = headers.get("Content-Length", str(len(body)))
-    environ["wsgi.input"] = stalled or environ["wsgi.input"]
-    heard: list[Any] = []
-
-    def rest(_environ: dict[str, Any], start_response: Any) -> tuple[bytes]:
-        start_response("404 NOT FOUND", [])
-        return (b"rest",)
-
-    layer = MessageLayer({PREFIX: (repeat, MAX_BYTES)}, rest, body_timeout_s=0.01)
-    received = layer(environ, lambda status, fields: heard.extend((status, dict(fields))))
-    return heard[0], heard[1], b"".join(received)
-
-
-def test_a_message() -> None:
-    """The response has a hash. The service gets the sender's address in the form that the gossip uses."""
-    status, headers, body = request(f"{PREFIX}/ask", b"{}")
-    assert (status, body) == ("200 OK", b"ask 10.0.0.2 {}")
-    assert headers[CONTENT_DIGEST] == content_digest(body)
-
-
-@pytest.mark.parametrize(
-    ("path", "body", "headers", "problem"),
-    [
-        ("bad", b"{}", {}, b"the digest is wrong"),
-        ("new", b"{}", {}, b"not in this version"),
-        ("ask", b"x" * (MAX_BYTES + 1), {}, b"at most 4096 bytes"),
-        ("ask", b"{}", {"Content-Length": "0000000019999999"}, b"at most 4096 bytes"),
-        ("ask", b"{}", {CONTENT_DIGEST: "sha-256=:AAAA:"}, b"Content-Digest"),
-    ],
-)
-def test_invalid_message(path: str, body: bytes, headers: dict[str, str], problem: bytes) -> None:
-    """An invalid message gets a 400 response that names the problem. The log shows it, too."""
-    with capture_logs() as logs:
-        status, _, answer = request(f"{PREFIX}/{path}", body, **headers)
-    assert [problem.decode() in line["problem"] for line in logs] == [True]
-    assert status == "400 Bad Request"
-    assert problem in answer
-
-
-class Stalled(io.RawIOBase):
-    """A body that never arrives."""
+class StalledBody(io.RawIOBase):
+    """A request's body that never arrives."""
 
     def readable(self) -> bool:
         return True
@@ -82,20 +37,84 @@ class Stalled(io.RawIOBase):
         return 0
 
 
-def test_message_stalls() -> None:
-    """A message that does not arrive in time gets a 400 response."""
-    status, _, answer = request(f"{PREFIX}/ask", b"{}", stalled=io.BufferedReader(Stalled()))
-    assert (status, answer) == ("400 Bad Request", b"the message did not arrive in time")
+def echo_service(action: str, body: bytes, sender: str) -> bytes:
+    """Respond with the arguments, but refuse the actions `bad` and `unknown`."""
+    if action == "bad":
+        raise BadMessage("the digest is wrong")
+    if action == "unknown":
+        raise DirectoryError("not in this version")
+    return f"{action} {sender} ".encode() + body
 
 
-def test_requests_of_containerd_are_no_messages() -> None:
-    """Requests that do not come from a mirror are passed on to the app."""
-    assert request(f"{PREFIX}/ask", b"{}", by_mirror=False)[2] == b"rest"
+def next_app(_environ: dict[str, Any], start_response: Any) -> tuple[bytes]:
+    start_response("404 NOT FOUND", [])
+    return (b"from the next app",)
+
+
+def make_message(path: str, body: bytes, *, method: str = "POST", is_from_mirror: bool = True) -> dict[str, Any]:
+    """Return the WSGI environment of a valid message from 10.0.0.2, as a dual-stack socket reports it."""
+    headers = {CONTENT_DIGEST: content_digest(body)}
+    if is_from_mirror:
+        headers[FORWARDED_BY] = "n2"
+    environ = create_environ(path, method=method, headers=headers, data=body)
+    return environ | {"REMOTE_ADDR": "::ffff:10.0.0.2", "CONTENT_LENGTH": str(len(body))}
+
+
+def send(environ: dict[str, Any]) -> Response:
+    layer = MessageLayer({PREFIX: (echo_service, MAX_BYTES)}, next_app, body_timeout_s=0.01)
+    heads = []
+    body = layer(environ, lambda status, fields: heads.append((status, dict(fields))))
+    ((status, headers),) = heads
+    return Response(status, headers, b"".join(body))
+
+
+def test_a_service_gets_the_senders_plain_address_and_its_response_gets_a_hash() -> None:
+    response = send(make_message(f"{PREFIX}/ask", b"{}"))
+
+    assert response.status == "200 OK"
+    assert response.body == b"ask 10.0.0.2 {}"
+    assert response.headers[CONTENT_DIGEST] == content_digest(response.body)
 
 
 @pytest.mark.parametrize(
-    ("path", "method"), [(f"{PREFIX}/ask", "GET"), ("/v2/", "POST"), (f"{PREFIX}/ask/ask", "POST")]
+    ("action", "body", "changes", "problem"),
+    [
+        pytest.param("bad", b"{}", {}, "the digest is wrong", id="refused by the service"),
+        pytest.param("unknown", b"{}", {}, "not in this version", id="refused by the directory"),
+        pytest.param("ask", b"x" * (MAX_BYTES + 1), {}, "at most 4096 bytes", id="too long"),
+        pytest.param("ask", b"{}", {"CONTENT_LENGTH": "0000000019999999"}, "at most 4096 bytes", id="padded length"),
+        pytest.param("ask", b"{}", {wsgi_key(CONTENT_DIGEST): "sha-256=:AAAA:"}, "Content-Digest", id="wrong hash"),
+    ],
 )
-def test_the_rest(path: str, method: str) -> None:
-    """Requests whose method or path is not that of a message are passed on to the app."""
-    assert request(path, b"", method)[2] == b"rest"
+def test_an_invalid_message_gets_a_400_with_the_problem_which_is_logged_too(
+    action: str, body: bytes, changes: dict[str, str], problem: str
+) -> None:
+    message = make_message(f"{PREFIX}/{action}", body) | changes
+
+    with capture_logs() as logs:
+        response = send(message)
+
+    assert response.status == "400 Bad Request"
+    assert problem.encode() in response.body
+    (line,) = logs
+    assert problem in line["problem"]
+
+
+def test_a_message_whose_body_does_not_arrive_gets_a_400() -> None:
+    message = make_message(f"{PREFIX}/ask", b"{}") | {"wsgi.input": io.BufferedReader(StalledBody())}
+
+    response = send(message)
+
+    assert response.status == "400 Bad Request"
+    assert response.body == b"the message did not arrive in time"
+
+
+def test_a_request_that_is_not_from_a_mirror_goes_to_the_next_app() -> None:
+    assert send(make_message(f"{PREFIX}/ask", b"{}", is_from_mirror=False)).body == b"from the next app"
+
+
+@pytest.mark.parametrize(
+    ("method", "path"), [("GET", f"{PREFIX}/ask"), ("POST", "/v2/"), ("POST", f"{PREFIX}/ask/ask")]
+)
+def test_a_request_with_another_method_or_path_goes_to_the_next_app(method: str, path: str) -> None:
+    assert send(make_message(path, b"", method=method)).body == b"from the next app"

@@ -1,108 +1,323 @@
-"""Tests the labels with which requests are counted, and that `DeferredCalls` lets other greenlets run first."""
+"""How the registry port counts and logs each request.
 
+A request's *outcome* is a hit, a miss, a bypass (the options leave it to the registry), or refused. Its *source* is
+`local` or `peer`. The fixture `mirror` has the image `docker.io/library/nginx:1.27`, whose first layer is `layer one`.
+"""
+
+import re
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 import gevent
 import pytest
+from structlog.testing import capture_logs
+from werkzeug.test import create_environ
 
 from app.content.values import Descriptor
 from app.oci.key import Digest
 from app.registry.record import DeferredCalls, FoundContent, RecordedBody, RequestRecord, RequestRecorder
-from app.source import Content
+from app.source import Content, Interrupted
 from app.telemetry.metrics import Metrics
 from lab.fakes.peers import query_for
+from lab.fakes.permissive import make_admission
+from lab.fakes.upstream import make_tag_rule
+from lab.waiting import wait_until, wait_until_equal
+from tests.app.registry.registry_app import FROM_PEER, IMAGE_NAME, MATCHES_NO_TAG, RegistryApp, blob_path
 
-LONG = 5.0
-HIT = {"kind": "blob", "outcome": "hit", "source": "peer"}
+LAYER = Descriptor(Digest.of(b"layer"), len(b"layer"), "")
+#: Content for requests that end without a body.
+UNOPENED_LAYER = Content(LAYER, lambda _span: pytest.fail("opened"))
 
 
-def test_other_greenlets_run_first() -> None:
-    """Greenlets that are ready run before postponed calls, which keep their order."""
-    made = list[str]()
-    later = DeferredCalls()
-    for name in ("first", "second"):
-        later(partial(made.append, name))
-    gevent.spawn(made.append, "other")
+def record_request(recorder: RequestRecorder, registry: str, *, is_hit: bool) -> None:
+    query = query_for(b"layer")
+    query = replace(query, key=replace(query.key, registry=registry))
+    found = FoundContent("local", UNOPENED_LAYER) if is_hit else None
+    RequestRecord(recorder, query, "GET", found).close()
+
+
+def scrape(metrics: Metrics) -> None:
+    """Read all metrics, as Prometheus does."""
+    list(metrics.registry.collect())
+
+
+# -- `DeferredCalls` puts off the recording, so that it delays no response --
+
+
+def test_deferred_calls_keep_their_order_and_run_after_other_greenlets() -> None:
+    calls: list[str] = []
+    defer = DeferredCalls()
+
+    defer(partial(calls.append, "first"))
+    defer(partial(calls.append, "second"))
+    gevent.spawn(calls.append, "other")
     gevent.sleep(0)
-    with gevent.Timeout(LONG):
-        while len(made) < 3:
-            gevent.sleep(0.001)
-    assert made == ["other", "first", "second"]
-    later(partial(made.append, "third"))
-    with gevent.Timeout(LONG):
-        while len(made) < 4:
-            gevent.sleep(0.001)
+    wait_until_equal("the calls", lambda: calls, ["other", "first", "second"])
+
+    defer(partial(calls.append, "third"))
+    wait_until_equal("the calls after the queue has been empty", lambda: calls, ["other", "first", "second", "third"])
 
 
-def test_a_postponed_call_fails() -> None:
-    """If one of the postponed calls fails, the others are made all the same."""
-    made = list[str]()
-    later = DeferredCalls()
-    for call in (partial(made.append, "first"), partial(int, "no number"), partial(made.append, "third")):
-        later(call)
-    with gevent.Timeout(LONG):
-        while not made:
-            gevent.sleep(0.001)
-    assert made == ["first", "third"]
+def test_a_deferred_call_that_fails_does_not_prevent_the_next() -> None:
+    calls: list[str] = []
+    defer = DeferredCalls()
+
+    defer(partial(calls.append, "first"))
+    defer(partial(int, "no number"))
+    defer(partial(calls.append, "third"))
+
+    wait_until("the first call is made", lambda: calls)
+    assert calls == ["first", "third"]
 
 
-def test_limited_number_of_labels() -> None:
-    """A registry has its own label if it is configured, or among the first ones with a hit. The rest share `other`."""
-    recorder = RequestRecorder(metrics := Metrics(), ["docker.io"])
-    content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: pytest.fail("opened"))
+# -- the label `registry`, whose values must be few, although clients can name any registry --
 
-    def label_after(registry: str, outcome: str) -> str:
-        query = query_for(b"layer")
-        query = replace(query, key=replace(query.key, registry=registry))
-        RequestRecord(recorder, query, "GET", FoundContent("local", content) if outcome == "hit" else None).close()
-        return recorder.registry_label(registry)
 
-    assert label_after("docker.io", "miss") == "docker.io"
-    assert label_after("quay.io", "miss") == "other"
-    assert label_after("quay.io", "hit") == "other"  # until Prometheus has seen its time series at 0
-    assert metrics.registry.get_sample_value("rykte_mirror_requests_total", {"registry": "quay.io", **HIT}) == 0
-    list(metrics.registry.collect())
-    assert label_after("quay.io", "miss") == "quay.io"
-    for number in range(1000):
-        label_after(f"registry-{number}.example", "hit")
-    list(metrics.registry.collect())
-    labels = {label_after(f"registry-{number}.example", "hit") for number in range(1000)}
-    assert 30 < len(labels) < 50
+def test_after_a_miss_only_a_configured_registry_has_its_own_label() -> None:
+    recorder = RequestRecorder(Metrics(), ["docker.io"])
+
+    record_request(recorder, "docker.io", is_hit=False)
+    record_request(recorder, "quay.io", is_hit=False)
+
+    assert recorder.registry_label("docker.io") == "docker.io"
+    assert recorder.registry_label("quay.io") == "other"
+
+
+def test_after_a_hit_a_registry_gets_its_label_once_prometheus_has_seen_its_series_at_zero() -> None:
+    metrics = Metrics()
+    recorder = RequestRecorder(metrics, ["docker.io"])
+
+    record_request(recorder, "quay.io", is_hit=True)
+    assert recorder.registry_label("quay.io") == "other"
+    labels = {"registry": "quay.io", "kind": "blob", "outcome": "hit", "source": "peer"}
+    assert metrics.registry.get_sample_value("rykte_mirror_requests_total", labels) == 0
+
+    scrape(metrics)
+    record_request(recorder, "quay.io", is_hit=False)
+    assert recorder.registry_label("quay.io") == "quay.io"
+
+
+def test_only_the_first_registries_with_a_hit_get_their_own_label() -> None:
+    metrics = Metrics()
+    recorder = RequestRecorder(metrics, ["docker.io"])
+    registries = [f"registry-{number}.example" for number in range(1000)]
+    for registry in registries:
+        record_request(recorder, registry, is_hit=True)
+    scrape(metrics)
+
+    for registry in (*registries, "docker.io"):
+        record_request(recorder, registry, is_hit=True)
+
+    labels = {recorder.registry_label(registry) for registry in registries}
+    assert 30 < len(labels) < 50  # `_MAX_REGISTRY_LABELS` is 32
     assert "other" in labels
-    assert label_after("docker.io", "hit") == "docker.io"
+    assert recorder.registry_label("docker.io") == "docker.io"
 
 
-def test_counters_move_with_a_body() -> None:
-    """Whoever reads the counters sees the bytes of a body that is still being sent, and each byte counts once."""
-    metrics, query, seen = Metrics(), replace(query_for(b"layer"), forwarded_by="n2"), []
+# -- counters --
 
-    def send_to(_client: object) -> None:
+
+def test_the_bytes_of_a_running_body_are_counted_at_once_and_only_once() -> None:
+    metrics = Metrics()
+    body = SimpleNamespace(sent=0, close=lambda: None)
+    readings = []
+
+    def send_and_read_counters(_client: object) -> None:
         body.sent = 1
-        seen.append(metrics.traffic().to_peers)
+        readings.append(metrics.traffic().to_peers)
         body.sent = 3
-        seen.append(metrics.registry.get_sample_value("rykte_sent_bytes_total", {"source": "local", "to": "peer"}))
+        readings.append(metrics.registry.get_sample_value("rykte_sent_bytes_total", {"source": "local", "to": "peer"}))
         body.sent = 5
 
-    body = SimpleNamespace(sent=0, send_to=send_to, close=lambda: None)
-    content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: body)
-    recorded = RecordedBody(
-        body, RequestRecord(RequestRecorder(metrics, []), query, "GET", FoundContent("local", content))
-    )
-    recorded.send_to(None)
-    recorded.close()
-    assert [*seen, metrics.traffic().to_peers] == [1, 3, 5]
+    body.send_to = send_and_read_counters
+    peers_query = replace(query_for(b"layer"), forwarded_by="n2")
+    found = FoundContent("local", Content(LAYER, lambda _span: body))
+    recorded_body = RecordedBody(body, RequestRecord(RequestRecorder(metrics, []), peers_query, "GET", found))
+
+    recorded_body.send_to(None)
+    recorded_body.close()
+
+    assert readings == [1, 3]
+    assert metrics.traffic().to_peers == 5
     assert not metrics.progress_callbacks
 
 
-@pytest.mark.parametrize(("peers", "outcome"), [((), "refused"), (("n2",), "hit")])
-def test_empty_response_is_no_hit(peers: tuple[str, ...], outcome: str) -> None:
-    """A response that ends before any peer is found counts as refused, since the client will repeat its request."""
-    metrics, query = Metrics(), query_for(b"layer")
-    content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: pytest.fail("opened"), peers=lambda: peers)
-    RequestRecord(RequestRecorder(metrics, [query.key.registry]), query, "GET", FoundContent("peer", content)).close(
-        problem="ended early"
-    )
+@pytest.mark.parametrize(
+    ("peers", "outcome"), [pytest.param((), "refused", id="no peer yet"), pytest.param(("n2",), "hit", id="peer found")]
+)
+def test_a_response_that_ends_early_is_a_hit_only_if_a_peer_was_found(peers: tuple[str, ...], outcome: str) -> None:
+    """Without a peer it counts as refused, since the client will repeat its request."""
+    metrics = Metrics()
+    query = query_for(b"layer")
+    content = Content(LAYER, lambda _span: pytest.fail("opened"), peers=lambda: peers)
+    record = RequestRecord(RequestRecorder(metrics, [query.key.registry]), query, "GET", FoundContent("peer", content))
+
+    record.close(problem="ended early")
+
     labels = {"registry": query.key.registry, "kind": "blob", "source": "peer", "outcome": outcome}
     assert metrics.registry.get_sample_value("rykte_mirror_requests_total", labels) == 1
+
+
+def test_requests_are_counted_by_registry_kind_outcome_and_source(mirror: RegistryApp) -> None:
+    mirror.peers.put(b"a peer's layer")
+    client = mirror.client()
+    client.get(blob_path(b"layer one"))
+    client.get(blob_path(b"a peer's layer"))
+    client.get("/v2/library/nginx/manifests/nope?ns=quay.io")
+    client.get("/v2/library/nginx/manifests/1.27")
+
+    name = "rykte_mirror_requests_total"
+    assert mirror.read_metric(name, registry="docker.io", kind="blob", outcome="hit", source="local") == 1
+    assert mirror.read_metric(name, registry="docker.io", kind="blob", outcome="hit", source="peer") == 1
+    assert mirror.read_metric(name, registry="other", kind="tag", outcome="miss", source="none") == 1
+    assert mirror.read_metric(name, registry="docker.io", kind="tag", outcome="hit", source="local") == 1
+    assert mirror.read_metric("rykte_sent_bytes_total", source="peer", to="client") == len(b"a peer's layer")
+
+
+def test_a_range_beyond_the_end_is_a_hit_because_the_content_exists(mirror: RegistryApp) -> None:
+    mirror.client().get(blob_path(b"layer one"), headers={"Range": "bytes=9-"})
+
+    hit = {"registry": "docker.io", "kind": "blob", "outcome": "hit", "source": "local"}
+    assert mirror.read_metric("rykte_mirror_requests_total", **hit) == 1
+
+
+def test_content_that_a_peer_has_but_does_not_deliver_is_a_miss(mirror: RegistryApp) -> None:
+    mirror.peers.put(b"lost", is_gone=True)
+    mirror.client().get(blob_path(b"lost"))
+
+    miss = {"registry": "docker.io", "kind": "blob", "outcome": "miss", "source": "none"}
+    assert mirror.read_metric("rykte_mirror_requests_total", **miss) == 1
+    assert mirror.read_metric("rykte_requests_inflight") == 0
+
+
+def test_a_request_counts_as_running_until_its_body_ends(mirror: RegistryApp) -> None:
+    with mirror.client() as client:
+        response = client.get(blob_path(b"layer one"), buffered=False)
+        assert mirror.read_metric("rykte_requests_inflight") == 1
+        assert response.data == b"layer one"
+        response.close()
+    assert mirror.read_metric("rykte_requests_inflight") == 0
+
+    labels = {"kind": "blob", "source": "local"}
+    assert mirror.read_metric("rykte_request_latency_seconds_count", **labels, until="first_byte") == 1
+    assert mirror.read_metric("rykte_request_latency_seconds_count", **labels, until="last_byte") == 1
+
+
+# -- log lines --
+
+
+def test_a_request_ends_and_closes_its_body_if_the_client_leaves_before_the_body(mirror: RegistryApp) -> None:
+    content = mirror.peers.put(b"a peer's layer")
+    client = mirror.client()
+
+    with capture_logs() as logs:
+        app: Any = client.application
+        app(create_environ(blob_path(b"a peer's layer")), lambda *_: None).close()
+
+    assert content.bodies[0].close_calls == 1
+    assert mirror.read_metric("rykte_requests_inflight") == 0
+    assert [line["problem"] for line in logs if line["event"] == "request"] == [
+        "the client went away before the body began"
+    ]
+
+
+def test_a_body_that_ends_early_is_logged_with_the_reason_and_its_bytes_are_counted(mirror: RegistryApp) -> None:
+    mirror.peers.put(b"a peer's layer", breaks_after=4)
+    client = mirror.client()
+    with capture_logs() as logs:
+        response = client.get(blob_path(b"a peer's layer"), buffered=False)
+        with pytest.raises(Interrupted):
+            response.get_data()
+        response.close()
+
+    [line] = [line for line in logs if line["event"] == "request"]
+    assert line["bytes"] == 4
+    assert line["problem"] == "ended early: no holder is left"
+    assert mirror.read_metric("rykte_sent_bytes_total", source="peer", to="client") == 4
+    assert mirror.read_metric("rykte_request_latency_seconds_count", kind="blob", source="peer", until="last_byte") == 0
+
+
+def test_hits_are_logged_as_info_and_misses_as_debug(mirror: RegistryApp) -> None:
+    client = mirror.client()
+    with capture_logs() as logs:
+        client.get("/v2/library/nginx/manifests/1.27", headers=FROM_PEER)
+        client.get("/v2/library/nginx/manifests/nope")
+
+    hit, miss = (line for line in logs if line["event"] == "request")
+    assert hit["log_level"] == "info"
+    assert hit["outcome"] == "hit"
+    assert hit["source"] == "local"
+    assert hit["asked_by"] == "node-2"
+    assert hit["bytes"] == len(mirror.image.manifest.content)
+    assert hit["key"] == IMAGE_NAME
+    assert miss["log_level"] == "debug"
+    assert miss["outcome"] == "miss"
+    assert miss["bytes"] == 0
+
+
+def test_the_log_line_of_a_relayed_body_has_the_peers_and_the_rate(mirror: RegistryApp) -> None:
+    mirror.peers.put(b"a peer's layer", names=("node-3-a", "node-4-b"))
+    client = mirror.client()
+    with capture_logs() as logs:
+        client.get(blob_path(b"a peer's layer"))
+        client.head(blob_path(b"a peer's layer"))
+        client.get(blob_path(b"layer one"))
+
+    get, head, local = (line for line in logs if line["event"] == "request")
+    assert get["peer"] == head["peer"] == "node-3-a,node-4-b"
+    assert get["mb_per_s"] >= 0
+    assert "mb_per_s" not in head
+    assert "peer" not in local
+
+
+def log_line_of_refusal(mirror: RegistryApp, method: str, path: str) -> Mapping[str, Any]:
+    """Send a request to a mirror that resolves no tags, and serves only docker.io without the names with `secret`."""
+    admission = make_admission(registries={"docker.io"}, filters=(re.compile("secret"),))
+    mirror.tag_rule = make_tag_rule(mirror.store, immutable=MATCHES_NO_TAG)
+    client = mirror.client(exclusion=admission.exclusion_reason)
+    with capture_logs() as logs:
+        client.open(path, method=method)
+    (line,) = logs
+    return line
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "reason"),
+    [
+        ("GET", "/v2/library/nginx/manifests/latest", "the registry resolves this tag"),
+        ("HEAD", "/v2/a/secret/manifests/1", "the filter 'secret' excludes it"),
+        ("GET", "/v2/a/manifests/1?ns=quay.io", "the registry quay.io is not mirrored"),
+    ],
+    ids=["tag", "filter", "other registry"],
+)
+def test_a_request_that_the_options_leave_to_the_registry_is_logged_as_a_bypass(
+    mirror: RegistryApp, method: str, path: str, reason: str
+) -> None:
+    line = log_line_of_refusal(mirror, method, path)
+
+    assert line["log_level"] == "info"
+    assert line["outcome"] == "bypass"
+    assert reason in line["reason"]
+    assert "problem" not in line
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "problem"),
+    [
+        ("GET", "/v2/a/blobs/sha256:12", "'sha256:12' is not a valid digest"),
+        ("GET", "/v2/a/manifests/1?ns=a&ns=b", "ns is given more than once"),
+        ("PUT", "/v2/a/manifests/1", "this mirror is read-only"),
+    ],
+    ids=["digest", "ns", "write"],
+)
+def test_an_invalid_request_is_logged_with_its_problem(
+    mirror: RegistryApp, method: str, path: str, problem: str
+) -> None:
+    line = log_line_of_refusal(mirror, method, path)
+
+    assert line["log_level"] == "info"
+    assert line.get("outcome") != "bypass"
+    assert problem in line["problem"]

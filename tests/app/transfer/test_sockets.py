@@ -1,4 +1,4 @@
-"""Functions for sockets, tested with real ones."""
+"""Listening, sending and closing, tested with real TCP sockets on loopback."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,11 +9,11 @@ from gevent import socket
 
 from app.transfer.sockets import bind, close_gracefully, send_all, shut_down, wait_writable
 
-Pair = tuple[socket.socket, socket.socket]
+SocketPair = tuple[socket.socket, socket.socket]
 
 
 @pytest.fixture
-def pair() -> Iterator[Pair]:
+def connection() -> Iterator[SocketPair]:
     """The server's and the client's end of a TCP connection."""
     with closing(bind(("127.0.0.1", 0))) as listener:
         listener.listen()
@@ -23,85 +23,90 @@ def pair() -> Iterator[Pair]:
         yield server, client
 
 
-def test_options_of_accepted_connections(pair: Pair) -> None:
-    """Accepted connections inherit TCP_NODELAY and SO_KEEPALIVE."""
-    server, _client = pair
+def test_accepted_connections_inherit_nodelay_and_keepalive(connection: SocketPair) -> None:
+    server, _client = connection
+
     assert server.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
     assert server.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
 @pytest.mark.parametrize(
-    ("host", "shown"), [("", "0.0.0.0"), ("127.0.0.1", "127.0.0.1"), pytest.param("::1", "::1", marks=pytest.mark.ipv6)]
+    ("host", "bound_host"),
+    [("", "0.0.0.0"), ("127.0.0.1", "127.0.0.1"), pytest.param("::1", "::1", marks=pytest.mark.ipv6)],
 )
-def test_listening_without_a_host(host: str, shown: str) -> None:
-    """An empty host means all IPv4 interfaces."""
+def test_bind_uses_the_given_host_or_else_all_ipv4_interfaces(host: str, bound_host: str) -> None:
     with closing(bind((host, 0))) as listener:
-        assert listener.getsockname()[0] == shown
+        assert listener.getsockname()[0] == bound_host
 
 
-def test_port_is_in_use() -> None:
-    """If the port is in use, `bind` raises `OSError` and closes its socket."""
+def test_bind_raises_if_the_port_is_in_use() -> None:
+    """It must also close its socket, which the suite's check for leaks verifies."""
     with closing(bind(("127.0.0.1", 0))) as listener:
         listener.listen()
         with pytest.raises(OSError, match="in use"):
             bind(listener.getsockname())
 
 
-@pytest.mark.parametrize("kind", [bytes, memoryview])
-def test_more_data_than_the_buffer_holds(pair: Pair, kind: type[bytes] | type[memoryview]) -> None:
-    """All bytes arrive in order, even if the kernel accepts only some at a time."""
-    server, client = pair
-    content = bytes(range(251)) * 40_000
-    sending = gevent.spawn(send_all, server, kind(content))
+@pytest.mark.parametrize("buffer_type", [bytes, memoryview])
+def test_send_all_sends_more_than_the_kernel_accepts_at_once(
+    connection: SocketPair, buffer_type: type[bytes] | type[memoryview]
+) -> None:
+    server, client = connection
+    content = bytes(range(251)) * 40_000  # 10 MB, with a prime period, so that a repeated or lost piece shows
+    sending = gevent.spawn(send_all, server, buffer_type(content))
     received = bytearray()
     while len(received) < len(content):
         received += client.recv(1 << 20)
+
     sending.get()
+
     assert received == content
 
 
-def test_others_run_during_a_wait(pair: Pair) -> None:
-    """Other greenlets run even if the socket is writable."""
+def test_wait_writable_lets_other_greenlets_run_even_if_the_socket_is_writable(connection: SocketPair) -> None:
+    server, _client = connection
     ran: list[str] = []
     greenlet = gevent.spawn(ran.append, "other")
-    wait_writable(pair[0])
+    wait_writable(server)
     assert ran == ["other"]
+
     greenlet.join()
 
 
-def test_shutdown_wakes_a_reader(pair: Pair) -> None:
-    """A greenlet that reads from the socket gets the end of the stream, not an exception."""
-    server, _client = pair
+def test_shut_down_gives_a_waiting_reader_the_end_of_the_stream(connection: SocketPair) -> None:
+    server, _client = connection
     reader = gevent.spawn(server.recv, 10)
     gevent.sleep(0)
+
     shut_down(server)
+
     assert reader.get() == b""
 
 
-def test_shutdown_of_a_closed_socket(pair: Pair) -> None:
-    """Shutting down a closed socket does nothing."""
-    server, _client = pair
+def test_shut_down_ignores_a_closed_socket(connection: SocketPair) -> None:
+    server, _client = connection
     server.close()
     shut_down(server)
 
 
-def test_data_arrives_before_the_end(pair: Pair) -> None:
-    """The client gets the whole response and no reset, even if the server has not read the request."""
-    server, client = pair
+def test_close_gracefully_delivers_the_response_although_the_request_was_not_read(connection: SocketPair) -> None:
+    """A plain `close` with unread bytes would send a reset, and the client could lose the response."""
+    server, client = connection
     client.sendall(b"a request that nobody reads" * 100)
     server.sendall(b"the answer")
     ending = gevent.spawn(close_gracefully, server)
-    got = b""
+    received = b""
     while chunk := client.recv(100):
-        got += chunk
+        received += chunk
     client.close()
+
     ending.get()
-    assert got == b"the answer"
+
+    assert received == b"the answer"
 
 
-def test_client_keeps_sending(pair: Pair) -> None:
-    """`close_gracefully` closes the connection soon, even if the client keeps sending."""
-    server, client = pair
+def test_close_gracefully_ends_although_the_client_keeps_sending(connection: SocketPair) -> None:
+    server, client = connection
 
     def flood() -> None:
         while True:

@@ -1,0 +1,11 @@
+"""The fixture for tests of the registry port's responses."""
+
+import pytest
+
+from tests.app.registry.registry_app import RegistryApp
+
+
+@pytest.fixture(params=["flask", "fast"])
+def mirror(request: pytest.FixtureRequest) -> RegistryApp:
+    """Runs a test twice: with Flask alone, and with `FastLayer`, which skips Flask for requests by digest."""
+    return RegistryApp(has_fast_layer=request.param == "fast")
