@@ -1,4 +1,7 @@
-"""Sending a blob to a client's socket."""
+"""`LocalBody` sends a span of a trusted blob to a client's socket.
+
+It uses sendfile(2) if the blob has a file. It sends in *slices*, between which other requests can run.
+"""
 
 import os
 from collections.abc import Iterator
@@ -17,10 +20,13 @@ from app.transfer.scheduler import FairScheduler
 from app.transfer.sockets import SLICE_BYTES
 from lab.fakes.store import MemoryBlob
 
+SocketPair = tuple[socket.socket, socket.socket]
+
+#: Three slices, and a bit.
 CONTENT = bytes(range(256)) * (SLICE_BYTES // 256) * 3 + b"tail"
 
 
-class BrokenBlob(MemoryBlob):
+class BlobThatFailsHalfway(MemoryBlob):
     """A blob with a read error in the middle."""
 
     def pread(self, count: int, offset: int) -> bytes:
@@ -30,173 +36,177 @@ class BrokenBlob(MemoryBlob):
 
 
 @pytest.fixture
-def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
+def connection() -> Iterator[SocketPair]:
     """The server's and the client's end of a connection."""
-    ours, theirs = socket.socketpair()
-    ours.settimeout(5)
-    with closing(ours), closing(theirs):
-        yield ours, theirs
+    server, client = socket.socketpair()
+    server.settimeout(5)
+    with closing(server), closing(client):
+        yield server, client
 
 
-def file_body(blob: Blob, span: Span) -> LocalBody:
+def make_body(blob: Blob, span: Span) -> LocalBody:
     return LocalBody(blob, span, FairScheduler(), verification=None, on_read_error=lambda _reason: None)
 
 
-def file_blob(path: Path, content: bytes, size: int | None = None) -> FileBlob:
+def make_scheduled_body(blob: Blob, scheduler: FairScheduler) -> LocalBody:
+    return LocalBody(blob, Span(0, blob.size), scheduler, verification=None, on_read_error=pytest.fail)
+
+
+def file_blob(path: Path, content: bytes, *, claimed_size: int | None = None) -> FileBlob:
     path.write_bytes(content)
-    return FileBlob(os.open(path, os.O_RDONLY), len(content) if size is None else size, ())
+    size = len(content) if claimed_size is None else claimed_size
+    return FileBlob(os.open(path, os.O_RDONLY), size, state=())
 
 
-def received(body: LocalBody, pair: tuple[socket.socket, socket.socket]) -> bytes:
-    """Send the body, and return what the client receives."""
-    ours, theirs = pair
+def send_and_receive(body: LocalBody, connection: SocketPair) -> bytes:
+    """Send and close the body, and return what the client receives."""
+    server, client = connection
     chunks: list[bytes] = []
 
     def read() -> None:
-        while chunk := theirs.recv(65536):
+        while chunk := client.recv(65536):
             chunks.append(chunk)
 
     reader = gevent.spawn(read)
     try:
-        body.send_to(ours)
+        body.send_to(server)
     finally:
-        ours.close()
+        server.close()
         reader.get()
         body.close()
     return b"".join(chunks)
 
 
 @pytest.mark.parametrize(
-    "span", [Span(0, len(CONTENT)), Span(5, 6), Span(SLICE_BYTES - 1, 2 * SLICE_BYTES + 1), Span(7, 7)]
+    "span",
+    [
+        pytest.param(Span(0, len(CONTENT)), id="whole"),
+        pytest.param(Span(5, 6), id="one byte"),
+        pytest.param(Span(SLICE_BYTES - 1, 2 * SLICE_BYTES + 1), id="across slices"),
+        pytest.param(Span(7, 7), id="empty"),
+    ],
 )
-@pytest.mark.parametrize("way", ["file", "memory"])
-def test_range(span: Span, way: str, tmp_path: Path, pair: tuple[socket.socket, socket.socket]) -> None:
-    """Exactly the requested range is sent, with and without sendfile(2)."""
-    blob: Blob = file_blob(tmp_path / "blob", CONTENT) if way == "file" else MemoryBlob(CONTENT)
-    body = file_body(blob, span)
-    assert received(body, pair) == CONTENT[span.start : span.stop]
+@pytest.mark.parametrize("storage", ["file", "memory"])
+def test_exactly_the_requested_span_is_sent(span: Span, storage: str, tmp_path: Path, connection: SocketPair) -> None:
+    blob: Blob = file_blob(tmp_path / "blob", CONTENT) if storage == "file" else MemoryBlob(CONTENT)
+
+    body = make_body(blob, span)
+
+    assert send_and_receive(body, connection) == CONTENT[span.start : span.stop]
     assert body.sent == span.length
 
 
-@pytest.mark.parametrize("others", [0, 1])
-def test_single_body_has_larger_slices(
-    others: int, tmp_path: Path, pair: tuple[socket.socket, socket.socket], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("other_bodies", "slice_bytes"),
+    [pytest.param(0, 4 * SLICE_BYTES, id="alone"), pytest.param(1, SLICE_BYTES, id="with another body")],
+)
+def test_a_body_that_runs_alone_has_larger_slices(
+    other_bodies: int, slice_bytes: int, tmp_path: Path, connection: SocketPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A single body is sent in larger slices than several bodies."""
-    asked, sendfile = [], os.sendfile
+    slice_sizes = []
+    real_sendfile = os.sendfile
 
-    def noted(to: int, source: int, offset: int, count: int) -> int:
-        asked.append(count)
-        return sendfile(to, source, offset, count)
+    def recording_sendfile(to_fd: int, from_fd: int, offset: int, count: int) -> int:
+        slice_sizes.append(count)
+        return real_sendfile(to_fd, from_fd, offset, count)
 
-    monkeypatch.setattr(os, "sendfile", noted)
+    monkeypatch.setattr(os, "sendfile", recording_sendfile)
     monkeypatch.setattr(os, "RWF_NOWAIT", 0, raising=False)  # all bytes count as cached, also if Python lacks the flag
-    content, scheduler = CONTENT * 4, FairScheduler()
-    scheduler.running_bodies = others
-    assert (
-        received(
-            LocalBody(
-                file_blob(tmp_path / "blob", content),
-                Span(0, len(content)),
-                scheduler,
-                verification=None,
-                on_read_error=pytest.fail,
-            ),
-            pair,
-        )
-        == content
-    )
-    assert max(asked) == (SLICE_BYTES if others else 4 * SLICE_BYTES)
-    assert scheduler.running_bodies == others
+    content = CONTENT * 4
+    scheduler = FairScheduler()
+    scheduler.running_bodies = other_bodies
+    body = make_scheduled_body(file_blob(tmp_path / "blob", content), scheduler)
+
+    received = send_and_receive(body, connection)
+
+    assert received == content
+    assert max(slice_sizes) == slice_bytes
+    assert scheduler.running_bodies == other_bodies  # the body no longer counts itself
 
 
-def test_file_without_sendfile(pair: tuple[socket.socket, socket.socket]) -> None:
-    """If sendfile(2) does not support a file, its bytes are read and sent."""
-
-    class OddBlob(MemoryBlob):
+def test_a_file_that_sendfile_refuses_is_read_and_sent(connection: SocketPair) -> None:
+    class BlobWithoutSendfile(MemoryBlob):
         """A blob whose file descriptor does not work with sendfile(2)."""
 
         def fileno(self) -> int:  # type: ignore[override]
-            return descriptor
+            return fd
 
-    descriptor = os.eventfd(0)
+    fd = os.eventfd(0)
     try:
-        assert received(file_body(OddBlob(b"content"), Span(0, 7)), pair) == b"content"
+        assert send_and_receive(make_body(BlobWithoutSendfile(b"content"), Span(0, 7)), connection) == b"content"
     finally:
-        os.close(descriptor)
+        os.close(fd)
 
 
-def test_file_is_too_short(tmp_path: Path, pair: tuple[socket.socket, socket.socket]) -> None:
-    """If a file is shorter than expected, the body ends early with an error."""
-    body = file_body(file_blob(tmp_path / "blob", b"half", size=8), Span(0, 8))
+def test_a_file_that_is_too_short_interrupts_the_body(tmp_path: Path, connection: SocketPair) -> None:
+    body = make_body(file_blob(tmp_path / "blob", b"half", claimed_size=8), Span(0, 8))
+
     with pytest.raises(Interrupted, match="byte 4 of 8"):
-        received(body, pair)
+        send_and_receive(body, connection)
+
     assert body.sent == 4
 
 
-def test_read_error(pair: tuple[socket.socket, socket.socket]) -> None:
-    """After a read error, the body ends early with an error."""
-    body = file_body(BrokenBlob(b"01234567"), Span(0, 8))
+def test_a_read_error_interrupts_the_body(connection: SocketPair) -> None:
+    body = make_body(BlobThatFailsHalfway(b"01234567"), Span(0, 8))
+
     with pytest.raises(Interrupted, match="the disk is gone"):
-        received(body, pair)
+        send_and_receive(body, connection)
+
     assert body.sent == 4
 
 
-@pytest.mark.parametrize("way", ["file", "memory"])
-def test_client_disconnects(way: str, tmp_path: Path, pair: tuple[socket.socket, socket.socket]) -> None:
-    """If the client disconnects, an `OSError` is raised."""
-    blob: Blob = file_blob(tmp_path / "blob", CONTENT) if way == "file" else MemoryBlob(CONTENT)
-    ours, theirs = pair
-    theirs.close()
-    with closing(file_body(blob, Span(0, len(CONTENT)))) as body, pytest.raises(BrokenPipeError):
-        body.send_to(ours)
+@pytest.mark.parametrize("storage", ["file", "memory"])
+def test_a_client_that_has_disconnected_causes_an_os_error(
+    storage: str, tmp_path: Path, connection: SocketPair
+) -> None:
+    blob: Blob = file_blob(tmp_path / "blob", CONTENT) if storage == "file" else MemoryBlob(CONTENT)
+    server, client = connection
+    client.close()
+
+    with closing(make_body(blob, Span(0, len(CONTENT)))) as body, pytest.raises(BrokenPipeError):
+        body.send_to(server)
 
 
-def test_client_reads_nothing(tmp_path: Path, pair: tuple[socket.socket, socket.socket]) -> None:
-    """If the client reads nothing, the body ends after the socket's timeout."""
-    ours, _theirs = pair
-    ours.settimeout(0.01)
-    body = file_body(file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)))
+def test_a_client_that_reads_nothing_ends_the_body_after_the_sockets_timeout(
+    tmp_path: Path, connection: SocketPair
+) -> None:
+    server, _client = connection
+    server.settimeout(0.01)
+    body = make_body(file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)))
+
     with closing(body), pytest.raises(TimeoutError):
-        body.send_to(ours)
+        body.send_to(server)
+
     assert 0 < body.sent < len(CONTENT)
 
 
-def test_first_slice_is_small(tmp_path: Path, pair: tuple[socket.socket, socket.socket]) -> None:
-    """If several bodies run, the first slice is small, so that the client soon has the first bytes."""
-    sent: list[int] = []
+def test_the_first_slice_is_small_so_that_the_client_soon_has_bytes(tmp_path: Path, connection: SocketPair) -> None:
+    sent_bytes_at_each_wait: list[int] = []
 
-    class Watched(FairScheduler):
-        """Records how many bytes of the body have been sent at each call of `wait_for_turn`."""
-
+    class RecordingScheduler(FairScheduler):
         def wait_for_turn(self, sent_slices: int = 0) -> None:
-            sent.append(body.sent)
+            sent_bytes_at_each_wait.append(body.sent)
             super().wait_for_turn(sent_slices)
 
-    body = LocalBody(
-        file_blob(tmp_path / "blob", CONTENT),
-        Span(0, len(CONTENT)),
-        Watched(),
-        verification=None,
-        on_read_error=pytest.fail,
-    )
-    assert received(body, pair) == CONTENT
-    assert sent[0] == 64 * 1024
+    body = make_scheduled_body(file_blob(tmp_path / "blob", CONTENT), RecordingScheduler())
+
+    assert send_and_receive(body, connection) == CONTENT
+    assert sent_bytes_at_each_wait[0] == 64 * 1024
 
 
-def test_others_run_between_slices(tmp_path: Path, pair: tuple[socket.socket, socket.socket]) -> None:
-    """Other greenlets can run between the slices of a body."""
+def test_other_greenlets_run_between_the_slices_of_a_body(tmp_path: Path, connection: SocketPair) -> None:
     order: list[str] = []
-    ours, theirs = pair
-    body = file_body(file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)))
+    server, client = connection
+    body = make_body(file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)))
 
     def drain() -> None:
-        left = len(CONTENT)
-        while left:
-            left -= len(theirs.recv(1 << 20))
+        missing_bytes = len(CONTENT)
+        while missing_bytes:
+            missing_bytes -= len(client.recv(1 << 20))
 
     def send() -> None:
-        body.send_to(ours)
+        body.send_to(server)
         order.append("body")
 
     for job in (gevent.spawn(send), gevent.spawn(drain), gevent.spawn(order.append, "other")):

@@ -1,11 +1,17 @@
-"""Tests for the verification of this node's content: by a hash, by containerd, and in the background."""
+"""`Verifier` finds out whether the blobs in this node's store are intact, with `hashing.py` and `rehash.py`.
+
+A *verification* hashes one blob, and ends with a *verdict*. After the verdict `RIGHT`, the blob is *trusted* until its
+file changes. A damaged or unreadable blob goes into the store's *quarantine*, and is no longer served.
+
+`start_or_hurry` verifies at full speed, for a client that waits. `start_or_join` does it slowly, in the background.
+"""
 
 import os
 from collections.abc import Iterator
 from contextlib import closing
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import pytest
 from structlog.testing import capture_logs
@@ -21,18 +27,21 @@ from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
 from lab.fakes.store import FakeStore
 from lab.images import replace_file, write_blob
-from lab.loopback.engines import wait
+from lab.waiting import wait_until_equal
+
+StoreT = TypeVar("StoreT", bound=FakeStore)
 
 TIMEOUT_S = 15.0
 CONTENT = bytes(range(256)) * 5000
-FAST = 1 << 40
+UNLIMITED_BYTES_PER_S = 1 << 40
+MIB = 1 << 20
 
 
-class Bench:
-    """A store and its verifier."""
+class VerifiedStore(Generic[StoreT]):
+    """A store and its verifier, as a node has them."""
 
-    def __init__(self, store: FakeStore | None = None, background_bytes_per_s: int = FAST) -> None:
-        self.store = store or FakeStore()
+    def __init__(self, store: StoreT, *, background_bytes_per_s: int = UNLIMITED_BYTES_PER_S) -> None:
+        self.store = store
         self.metrics = Metrics()
         self.clock = FakeClock()
         self.verifier = Verifier(self.store, self.metrics, background_bytes_per_s)
@@ -42,143 +51,173 @@ class Bench:
         with closing(self.store.open(digest)) as blob:
             return self.verifier.is_trusted(digest, blob.state)
 
-    def verdict(self, digest: Digest) -> Verdict | None:
+    def verify(self, digest: Digest) -> Verdict | None:
         with closing(self.store.open(digest)) as blob:
             return self.verifier.start_or_hurry(digest, blob).wait_for_verdict(TIMEOUT_S)
 
-    def count(self, name: str, **labels: str) -> float:
+    def hashed_bytes(self) -> float:
+        return self.read_metric("rykte_verified_bytes_total", source="local")
+
+    def read_metric(self, name: str, **labels: str) -> float:
         return self.metrics.registry.get_sample_value(name, labels) or 0.0
 
 
-@pytest.fixture(params=[True, False], ids=["file", "daemon"])
-def bench(request: pytest.FixtureRequest) -> Iterator[Bench]:
-    """A store with files, and one whose content has to be requested from a daemon."""
-    bench = Bench(FakeStore(has_files=request.param))
-    yield bench
-    bench.verifier.stop()
+@pytest.fixture(params=[True, False], ids=["from a file", "through containerd"])
+def node(request: pytest.FixtureRequest) -> Iterator[VerifiedStore[FakeStore]]:
+    """A store with files, and one whose blobs have to be requested from containerd."""
+    node = VerifiedStore(FakeStore(has_files=request.param))
+    yield node
+    node.verifier.stop()
 
 
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
-def test_right_bytes(bench: Bench, algorithm: str) -> None:
-    """Content with the right hash counts as verified from then on, for each digest algorithm."""
-    digest = bench.store.put_blob(CONTENT, algorithm=algorithm)
-    assert not bench.is_trusted(digest)
-    assert bench.verdict(digest) is Verdict.RIGHT
-    assert bench.is_trusted(digest)
-    assert bench.count("rykte_verified_bytes_total", source="local") == len(CONTENT)
+def test_an_intact_blob_is_trusted_after_its_verification(node: VerifiedStore[FakeStore], algorithm: str) -> None:
+    digest = node.store.put_blob(CONTENT, algorithm=algorithm)
+
+    assert not node.is_trusted(digest)
+    assert node.verify(digest) is Verdict.RIGHT
+    assert node.is_trusted(digest)
+    assert node.hashed_bytes() == len(CONTENT)
 
 
-def test_empty_content(bench: Bench) -> None:
-    """Empty content can be verified."""
-    assert bench.verdict(bench.store.put_blob(b"")) is Verdict.RIGHT
+def test_an_empty_blob_can_be_verified(node: VerifiedStore[FakeStore]) -> None:
+    assert node.verify(node.store.put_blob(b"")) is Verdict.RIGHT
 
 
-def test_rehash_finds_damage(bench: Bench) -> None:
-    """If a peer got wrong bytes, a trusted blob is hashed again, although its file does not seem to have changed."""
-    digest = bench.store.put_blob(CONTENT)
-    bench.store.damage(digest, CONTENT[::-1])
-    bench.store.mark_verified(digest, bench.store.reader.state(digest) or ())
-    bench.rehash_handler.rehash(digest, "10.0.0.2")
-    assert not bench.is_trusted(digest)
-    wait(lambda: bench.store.count_quarantined() == 1)
-
-
-def test_rehashes_are_limited(bench: Bench) -> None:
-    """A blob is hashed again once a minute at most, and one peer causes eight rehashes in ten minutes at most."""
-    digests = [bench.store.put_blob(bytes([number])) for number in range(10)]
-
-    def is_rehashed(digest: Digest, peer: str) -> bool:
-        assert bench.verdict(digest) is Verdict.RIGHT
-        bench.rehash_handler.rehash(digest, peer)
-        return not bench.is_trusted(digest)
-
-    bench.rehash_handler.rehash(Digest.of(b"not here"), "a")
-    assert [is_rehashed(digest, "a") for digest in digests] == [True] * 8 + [False] * 2
-    assert [is_rehashed(digest, "b") for digest in (digests[0], digests[9])] == [False, True]
-    bench.clock.now += 61
-    assert [is_rehashed(digests[0], peer) for peer in "ab"] == [False, True]
-    bench.clock.now += 600
-    assert is_rehashed(digests[0], "a")
-
-
-def test_wrong_bytes(bench: Bench) -> None:
-    """Damaged content is counted, logged with the fix, and hidden from then on."""
-    digest = bench.store.put_blob(CONTENT)
-    bench.store.damage(digest, CONTENT[:-1] + b"x")
+def test_a_damaged_blob_is_counted_logged_with_its_place_and_quarantined(node: VerifiedStore[FakeStore]) -> None:
+    digest = node.store.put_blob(CONTENT)
+    node.store.damage(digest, CONTENT[:-1] + b"x")
     with capture_logs() as logs:
-        assert bench.verdict(digest) is Verdict.WRONG
-    assert bench.count("rykte_verification_failures_total", source="local") == 1
+        assert node.verify(digest) is Verdict.WRONG
+    assert node.read_metric("rykte_verification_failures_total", source="local") == 1
+
     (line,) = [line for line in logs if line["log_level"] == "error"]
-    assert (line["digest"], line["size"]) == (str(digest), len(CONTENT))
+    assert line["digest"] == str(digest)
+    assert line["size"] == len(CONTENT)
     assert digest.hex in line["place"]
-    assert digest not in bench.store.contents
+    assert digest not in node.store.contents
+
     with pytest.raises(NotFound):
-        bench.store.stat(digest)
-    assert bench.store.count_quarantined() == 1
+        node.store.stat(digest)
+    assert node.store.count_quarantined() == 1
 
 
-def test_clients_share_a_running_check(bench: Bench) -> None:
-    """Several requests for the same content share one hash."""
-    digest = bench.store.put_blob(CONTENT)
-    with closing(bench.store.open(digest)) as blob:
-        verifications = [bench.verifier.start_or_hurry(digest, blob) for _ in range(5)]
-        verifications.append(bench.verifier.start_or_join(digest, blob))
-    assert len(set(map(id, verifications))) == 1
+def test_several_requests_for_a_blob_share_one_verification(node: VerifiedStore[FakeStore]) -> None:
+    digest = node.store.put_blob(CONTENT)
+
+    with closing(node.store.open(digest)) as blob:
+        verifications = [node.verifier.start_or_hurry(digest, blob) for _ in range(5)]
+        verifications.append(node.verifier.start_or_join(digest, blob))
+
+    assert all(verification is verifications[0] for verification in verifications)
     assert {verification.wait_for_verdict(TIMEOUT_S) for verification in verifications} == {Verdict.RIGHT}
-    assert bench.count("rykte_verified_bytes_total", source="local") == len(CONTENT)
+    assert node.hashed_bytes() == len(CONTENT)
 
 
-def test_a_background_check_needs_no_client(bench: Bench) -> None:
-    """A slow verification in the background runs to its end, even if nobody waits for it."""
-    digest = bench.store.put_blob(bytes(STEP_BYTES + 1))
-    with closing(bench.store.open(digest)) as blob:
-        verification = bench.verifier.start_or_join(digest, blob)
+def test_a_background_verification_ends_although_its_caller_has_closed_the_blob(node: VerifiedStore[FakeStore]) -> None:
+    digest = node.store.put_blob(bytes(STEP_BYTES + 1))
+
+    with closing(node.store.open(digest)) as blob:
+        verification = node.verifier.start_or_join(digest, blob)
+
     assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.RIGHT
-    assert bench.is_trusted(digest)
+    assert node.is_trusted(digest)
 
 
-def test_a_client_speeds_up_a_background_check() -> None:
-    """If a client requests content that is being verified slowly, the verification continues at full speed."""
-    bench = Bench(background_bytes_per_s=1)
-    digest = bench.store.put_blob(bytes(3 * STEP_BYTES))
-    with closing(bench.store.open(digest)) as blob:
-        slow = bench.verifier.start_or_join(digest, blob)
+def test_a_client_speeds_up_a_background_verification() -> None:
+    node = VerifiedStore(FakeStore(), background_bytes_per_s=1)
+    digest = node.store.put_blob(bytes(3 * STEP_BYTES))
+    with closing(node.store.open(digest)) as blob:
+        slow = node.verifier.start_or_join(digest, blob)
         assert slow.wait_for_progress(TIMEOUT_S)
-        verification = bench.verifier.start_or_hurry(digest, blob)
+
+        verification = node.verifier.start_or_hurry(digest, blob)
         assert verification is slow
         assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.RIGHT
-    bench.verifier.stop()
+    node.verifier.stop()
 
 
-@pytest.mark.parametrize(("long_s", "steps"), [(0.0, [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1]), (inf, [1, 8, 2])])
-def test_slow_disk(monkeypatch: pytest.MonkeyPatch, long_s: float, steps: list[int]) -> None:
-    """If the steps of a verification take long, they become smaller, so that all clients of a slow disk get bytes."""
-    counts: list[int] = []
-
-    def hash_file(state: Any, descriptor: int, offset: int, count: int) -> int:
-        counts.append(count >> 20)
-        return _hash_file_range(state, descriptor, offset, count)
-
-    monkeypatch.setattr(hashing, "_hash_file_range", hash_file)
-    monkeypatch.setattr(hashing, "_SLOW_STEP_S", long_s)
-    bench = Bench(FakeStore(has_files=True))
-    assert bench.verdict(bench.store.put_blob(bytes(11 << 20))) is Verdict.RIGHT
-    assert counts == steps
-    bench.verifier.stop()
-
-
-def test_stop_ends_running_checks() -> None:
-    """`stop` ends all verifications, also those that pause at the moment."""
-    bench = Bench(background_bytes_per_s=1)
-    digest = bench.store.put_blob(bytes(2 * STEP_BYTES))
-    with closing(bench.store.open(digest)) as blob:
-        verification = bench.verifier.start_or_join(digest, blob)
+def test_stop_ends_a_verification_during_its_pause() -> None:
+    node = VerifiedStore(FakeStore(), background_bytes_per_s=1)
+    digest = node.store.put_blob(bytes(2 * STEP_BYTES))
+    with closing(node.store.open(digest)) as blob:
+        verification = node.verifier.start_or_join(digest, blob)
     assert verification.wait_for_progress(TIMEOUT_S)
-    bench.verifier.stop()
+
+    node.verifier.stop()
     assert verification.verdict is Verdict.UNKNOWN
 
 
-class OnDisk(FakeStore):
+@pytest.mark.parametrize(
+    ("slow_step_s", "step_sizes_mib"),
+    [pytest.param(0.0, [1] * 11, id="each step is slow"), pytest.param(inf, [1, 8, 2], id="no step is slow")],
+)
+def test_on_a_slow_disk_the_steps_stay_small_so_that_all_clients_get_bytes(
+    monkeypatch: pytest.MonkeyPatch, slow_step_s: float, step_sizes_mib: list[int]
+) -> None:
+    """A verification begins with a step of 1 MiB, and goes on with 8 MiB if that was fast. This blob has 11 MiB."""
+    seen_sizes_mib: list[int] = []
+
+    def record_step(hash_state: Any, fd: int, offset: int, count: int) -> int:
+        seen_sizes_mib.append(count // MIB)
+        return _hash_file_range(hash_state, fd, offset, count)
+
+    monkeypatch.setattr(hashing, "_hash_file_range", record_step)
+    monkeypatch.setattr(hashing, "_SLOW_STEP_S", slow_step_s)
+    node = VerifiedStore(FakeStore(has_files=True))
+
+    assert node.verify(node.store.put_blob(bytes(11 * MIB))) is Verdict.RIGHT
+
+    assert seen_sizes_mib == step_sizes_mib
+    node.verifier.stop()
+
+
+# -- a *rehash*: a peer reports wrong bytes, so a trusted blob is verified again --
+
+
+def test_a_rehash_finds_damage_although_the_file_seems_unchanged(node: VerifiedStore[FakeStore]) -> None:
+    digest = node.store.put_blob(CONTENT)
+    node.store.damage(digest, CONTENT[::-1])
+    file_state = node.store.reader.state(digest) or ()  # a blob without a file has an empty state
+    node.store.mark_verified(digest, file_state)
+
+    node.rehash_handler.rehash(digest, "10.0.0.2")
+
+    assert not node.is_trusted(digest)
+    wait_until_equal("the number of quarantined blobs", node.store.count_quarantined, 1)
+
+
+def test_rehashes_are_limited_for_each_peer_and_for_each_blob(node: VerifiedStore[FakeStore]) -> None:
+    digests = [node.store.put_blob(bytes([number])) for number in range(10)]
+
+    def is_rehashed(digest: Digest, *, peer: str) -> bool:
+        assert node.verify(digest) is Verdict.RIGHT
+        node.rehash_handler.rehash(digest, peer)
+        return not node.is_trusted(digest)
+
+    # A peer can cause eight rehashes. A blob that the node lacks does not count.
+    node.rehash_handler.rehash(Digest.of(b"not here"), "a")
+    for digest in digests[:8]:
+        assert is_rehashed(digest, peer="a")
+    for digest in digests[8:]:
+        assert not is_rehashed(digest, peer="a")
+
+    # Another peer has its own limit, but a blob is rehashed only once a minute.
+    assert not is_rehashed(digests[0], peer="b")
+    assert is_rehashed(digests[9], peer="b")
+    node.clock.now += 61
+    assert not is_rehashed(digests[0], peer="a")
+    assert is_rehashed(digests[0], peer="b")
+
+    # The first peer's limit lasts ten minutes.
+    node.clock.now += 600
+    assert is_rehashed(digests[0], peer="a")
+
+
+# -- real files --
+
+
+class DiskStore(FakeStore):
     """A store whose blobs are files in a directory."""
 
     def __init__(self, root: Path) -> None:
@@ -191,186 +230,189 @@ class OnDisk(FakeStore):
         self.inventory.put_blob(digest, ContentInfo(len(content), committed_at=committed_at))
         return self.root / "blobs" / digest.algorithm / digest.hex
 
-    def see_commit(self, digest: Digest) -> None:
-        """Behave as if containerd had just verified the blob."""
+    def mark_as_downloaded(self, digest: Digest) -> None:
+        """Behave as if the mirror had just seen containerd download and verify the blob."""
         state = self.reader.state(digest)
         assert state is not None
         self.mark_verified(digest, state)
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[Bench]:
+def disk_node(tmp_path: Path) -> Iterator[VerifiedStore[DiskStore]]:
     """A store with files on a real file system."""
-    bench = Bench(OnDisk(tmp_path))
-    yield bench
-    bench.verifier.stop()
+    node = VerifiedStore(DiskStore(tmp_path))
+    yield node
+    node.verifier.stop()
 
 
-def on_disk(bench: Bench) -> OnDisk:
-    assert isinstance(bench.store, OnDisk)
-    return bench.store
-
-
-def test_file_becomes_shorter(disk: Bench) -> None:
-    """If a file becomes shorter while it is hashed, it counts as unreadable, and is hidden."""
-    path = on_disk(disk).put(CONTENT)
+def test_a_file_that_shrinks_while_it_is_hashed_is_unreadable_and_hidden(disk_node: VerifiedStore[DiskStore]) -> None:
+    path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
-    with closing(disk.store.open(digest)) as blob:
-        verification = disk.verifier.start_or_hurry(digest, blob)
+    with closing(disk_node.store.open(digest)) as blob:
+        verification = disk_node.verifier.start_or_hurry(digest, blob)
         os.truncate(path, 10)
         assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.UNREADABLE
-    assert disk.count("rykte_read_errors_total") == 1
+    assert disk_node.read_metric("rykte_read_errors_total") == 1
+
     with pytest.raises(NotFound):
-        disk.store.stat(digest)
+        disk_node.store.stat(digest)
 
 
-def test_unreadable_content(tmp_path: Path) -> None:
-    """Content that can't be read is no longer advertised."""
-
-    class Failing(FakeStore):
+def test_an_unreadable_blob_is_counted_and_quarantined(tmp_path: Path) -> None:
+    class StoreWithUnreadableFiles(FakeStore):
         def open(self, digest: Digest) -> Blob:
             with closing(super().open(digest)) as blob:
+                # A directory can be opened, but each read fails.
                 return FileBlob(os.open(tmp_path, os.O_RDONLY), blob.size, blob.state)
 
-    bench = Bench(Failing())
-    digest = bench.store.put_blob(CONTENT)
-    assert bench.verdict(digest) is Verdict.UNREADABLE
-    assert bench.count("rykte_read_errors_total") == 1
-    assert bench.store.count_quarantined() == 1
-    assert digest not in bench.store.contents
+    node = VerifiedStore(StoreWithUnreadableFiles())
+    digest = node.store.put_blob(CONTENT)
+    assert node.verify(digest) is Verdict.UNREADABLE
+    assert node.read_metric("rykte_read_errors_total") == 1
+    assert node.store.count_quarantined() == 1
+    assert digest not in node.store.contents
 
 
-def test_a_replaced_file_is_checked_again(disk: Bench) -> None:
-    """If a verified file is replaced, the new file is hashed."""
-    path = on_disk(disk).put(CONTENT)
+def test_a_replaced_file_is_verified_again(disk_node: VerifiedStore[DiskStore]) -> None:
+    path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
-    assert disk.verdict(digest) is Verdict.RIGHT
+    assert disk_node.verify(digest) is Verdict.RIGHT
+
     replace_file(path, CONTENT)
-    assert not disk.is_trusted(digest)
-    assert disk.verdict(digest) is Verdict.RIGHT
+    assert not disk_node.is_trusted(digest)
+    assert disk_node.verify(digest) is Verdict.RIGHT
+
     replace_file(path, CONTENT[:-1] + b"x")
-    assert disk.verdict(digest) is Verdict.WRONG
+    assert disk_node.verify(digest) is Verdict.WRONG
 
 
-def test_a_file_that_is_replaced_before_its_check(disk: Bench) -> None:
-    """If a file is replaced after it was opened, the verification of the old one is refused."""
-    path = on_disk(disk).put(CONTENT)
+def test_a_file_that_was_replaced_after_it_was_opened_is_not_verified(disk_node: VerifiedStore[DiskStore]) -> None:
+    path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
-    with closing(disk.store.open(digest)) as blob:
+    with closing(disk_node.store.open(digest)) as blob:
         replace_file(path, CONTENT)
         with pytest.raises(NotFound, match="replaced"):
-            disk.verifier.start_or_hurry(digest, blob)
+            disk_node.verifier.start_or_hurry(digest, blob)
 
 
-@pytest.mark.parametrize(
-    ("seen", "changed", "trusted"),
-    [(True, False, True), (True, True, False), (False, False, False)],
-    ids=["seen", "changed since", "not seen"],
-)
-def test_content_that_containerd_has_verified(disk: Bench, seen: bool, changed: bool, trusted: bool) -> None:
-    """Content whose download this process saw needs no hash, unless its file was changed later."""
-    path = on_disk(disk).put(CONTENT)
+def test_a_blob_that_containerd_has_just_verified_is_trusted_until_its_file_changes(
+    disk_node: VerifiedStore[DiskStore],
+) -> None:
+    path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
-    if seen:
-        on_disk(disk).see_commit(digest)
-    if changed:
-        path.write_bytes(CONTENT)
-    assert disk.is_trusted(digest) is trusted
+    assert not disk_node.is_trusted(digest)
+
+    disk_node.store.mark_as_downloaded(digest)
+    assert disk_node.is_trusted(digest)
+
+    path.write_bytes(CONTENT)
+    assert not disk_node.is_trusted(digest)
 
 
 @pytest.mark.parametrize("committed_at", [0.0, 1.0, 4e9], ids=["unset", "long ago", "in the future"])
-def test_the_clock_makes_no_difference(disk: Bench, committed_at: float) -> None:
-    """Damage is found whatever time containerd has stored for the content."""
-    path = on_disk(disk).put(CONTENT, committed_at)
+def test_damage_is_found_whatever_time_containerd_has_stored_for_the_blob(
+    disk_node: VerifiedStore[DiskStore], committed_at: float
+) -> None:
+    path = disk_node.store.put(CONTENT, committed_at)
+
     path.write_bytes(CONTENT[:-1] + b"x")
-    assert disk.verdict(Digest.of(CONTENT)) is Verdict.WRONG
+
+    assert disk_node.verify(Digest.of(CONTENT)) is Verdict.WRONG
 
 
-# -- in the background --
+# -- in the background, the verifier goes through the whole store in *rounds* --
 
 
-def hashed(bench: Bench) -> float:
-    return bench.count("rykte_verified_bytes_total", source="local")
-
-
-class OpenedStore(FakeStore):
-    """A store that records what is opened. Digests in `away` can't be opened."""
+class RecordingStore(FakeStore):
+    """A store that records what is opened. Digests in `unavailable` can't be opened."""
 
     def __init__(self, *, has_files: bool = True) -> None:
         super().__init__(has_files=has_files)
-        self.opened: list[Digest] = []
-        self.away: set[Digest] = set()
+        self.opened_digests: list[Digest] = []
+        self.unavailable: set[Digest] = set()
 
     def open(self, digest: Digest) -> Blob:
-        self.opened.append(digest)
-        if digest in self.away:
+        self.opened_digests.append(digest)
+        if digest in self.unavailable:
             raise StoreUnavailable("a trial")
         return super().open(digest)
 
 
 @pytest.fixture
-def opened() -> Iterator[Bench]:
+def recording_node() -> Iterator[VerifiedStore[RecordingStore]]:
     """A store that records what is opened, with its verifier."""
-    bench = Bench(OpenedStore())
-    yield bench
-    bench.verifier.stop()
+    node = VerifiedStore(RecordingStore())
+    yield node
+    node.verifier.stop()
 
 
-def test_all_content_is_hashed_once(opened: Bench) -> None:
-    """The background verification hashes all content once, and not again in the next round."""
+def test_the_first_round_hashes_all_blobs_and_the_second_none(recording_node: VerifiedStore[RecordingStore]) -> None:
     contents = [b"%d" % number for number in range(250)]
     for content in contents:
-        opened.store.put_blob(content)
-    for _ in range(2):
-        opened.verifier.run_background_round()
-        assert hashed(opened) == sum(map(len, contents))
-    assert opened.verifier.round_progress == (250, 250)
-    assert opened.count("rykte_unverified_blobs") == 0
+        recording_node.store.put_blob(content)
+
+    for _round in range(2):
+        recording_node.verifier.run_background_round()
+        assert recording_node.hashed_bytes() == sum(map(len, contents))
+
+    assert recording_node.verifier.round_progress == (250, 250)
+    assert recording_node.read_metric("rykte_unverified_blobs") == 0
 
 
-def test_the_background_check_finds_damage(opened: Bench) -> None:
-    """Damaged content that the background verification finds is no longer advertised."""
-    good, bad = opened.store.put_blob(b"good"), opened.store.put_blob(b"right")
-    opened.store.damage(bad, b"wrong")
-    opened.verifier.run_background_round()
-    assert list(opened.store.contents) == [good]
-    assert opened.count("rykte_verification_failures_total", source="local") == 1
+def test_a_round_hides_the_damaged_blobs_that_it_finds(recording_node: VerifiedStore[RecordingStore]) -> None:
+    good = recording_node.store.put_blob(b"good")
+    bad = recording_node.store.put_blob(b"right")
+    recording_node.store.damage(bad, b"wrong")
+
+    recording_node.verifier.run_background_round()
+
+    assert list(recording_node.store.contents) == [good]
+    assert recording_node.read_metric("rykte_verification_failures_total", source="local") == 1
 
 
-def test_the_newest_content_is_checked_first(opened: Bench) -> None:
-    """The background verification begins with the newest content. Content without a time comes last."""
-    old = opened.store.put_blob(b"old", committed_at=10.0)
-    unknown = opened.store.put_blob(b"unknown")
-    new = opened.store.put_blob(b"new", committed_at=20.0)
-    opened.verifier.run_background_round()
-    assert list(dict.fromkeys(opened.store.opened)) == [new, old, unknown]
+def test_a_round_begins_with_the_newest_blob_and_ends_with_those_without_a_time(
+    recording_node: VerifiedStore[RecordingStore],
+) -> None:
+    old = recording_node.store.put_blob(b"old", committed_at=10.0)
+    unknown = recording_node.store.put_blob(b"unknown")
+    new = recording_node.store.put_blob(b"new", committed_at=20.0)
+    recording_node.verifier.run_background_round()
+
+    in_order_of_first_use = list(dict.fromkeys(recording_node.store.opened_digests))
+    assert in_order_of_first_use == [new, old, unknown]
 
 
-def test_content_that_can_not_be_opened_is_checked_later(opened: Bench) -> None:
-    """Content that can't be opened is skipped, and tried again in the next round."""
-    away, here = opened.store.put_blob(b"away"), opened.store.put_blob(b"here")
-    opened.store.away = {away}
-    opened.verifier.run_background_round()
-    assert hashed(opened) == 4
-    opened.store.away = set()
-    opened.verifier.run_background_round()
-    assert hashed(opened) == 8
-    assert opened.is_trusted(here)
+def test_a_blob_that_can_not_be_opened_is_tried_again_in_the_next_round(
+    recording_node: VerifiedStore[RecordingStore],
+) -> None:
+    unavailable_digest = recording_node.store.put_blob(b"away")
+    available_digest = recording_node.store.put_blob(b"here")
+    recording_node.store.unavailable = {unavailable_digest}
+    recording_node.verifier.run_background_round()
+    assert recording_node.hashed_bytes() == len(b"here")
+
+    recording_node.store.unavailable = set()
+    recording_node.verifier.run_background_round()
+    assert recording_node.hashed_bytes() == len(b"here") + len(b"away")
+    assert recording_node.is_trusted(available_digest)
 
 
-def test_content_without_files_is_not_checked() -> None:
-    """Without access to the files, there is no background verification: containerd would have to send all content."""
-    bench = Bench(OpenedStore(has_files=False))
-    bench.store.put_blob(b"content")
-    bench.verifier.run_background_round()
-    assert hashed(bench) == 0
+def test_without_access_to_the_files_a_round_hashes_nothing() -> None:
+    """containerd would have to send all its content to the mirror."""
+    node = VerifiedStore(RecordingStore(has_files=False))
+    node.store.put_blob(b"content")
+
+    node.verifier.run_background_round()
+
+    assert node.hashed_bytes() == 0
 
 
-def test_stop_ends_the_background_check(opened: Bench) -> None:
-    """`stop` ends the background verification. It can be called before the first round, and twice."""
-    opened.store.put_blob(b"content")
-    opened.verifier.start()
-    opened.verifier.stop()
-    opened.verifier.stop()
-    opened.verifier.run_background_round()
-    assert hashed(opened) == 0
+def test_stop_prevents_further_rounds_and_can_be_called_twice(recording_node: VerifiedStore[RecordingStore]) -> None:
+    recording_node.store.put_blob(b"content")
+    recording_node.verifier.start()
+    recording_node.verifier.stop()
+    recording_node.verifier.stop()
+
+    recording_node.verifier.run_background_round()
+
+    assert recording_node.hashed_bytes() == 0
