@@ -1,4 +1,9 @@
-"""Accepting connections, limiting their number, and closing them."""
+"""`Listener` accepts the connections of a port, limits their number, and closes them.
+
+Nobody must be able to lock containerd out by filling the port, so a new connection may *evict* (close) an older one.
+A connection is *busy* during a response, and otherwise *idle*. It is *anonymous* unless the app has admitted its latest
+request. Clients are told apart by their address, and each may have only 64 anonymous connections.
+"""
 
 import resource
 from collections.abc import Callable, Iterable, Iterator
@@ -15,13 +20,25 @@ from app.wsgi_contract import ADMITTED, LOGIN_PATH, WsgiApp
 from tests.app.server.parser_config import parser_config
 from tests.http_client import Client
 
+#: The listener's default limit on the anonymous connections of one client.
+MAX_ANONYMOUS = 64
+#: A limit on all connections that no test reaches.
+PLENTY = 1000
+#: The address of a second client. All other connections come from 127.0.0.1.
+OTHER_ADDRESS = "127.0.0.2"
+
+
+def connect(stack: ExitStack, listener: Listener, **options: str) -> Client:
+    """Open a connection that stays open until `stack` is closed."""
+    return stack.enter_context(Client(listener.address, **options))
+
 
 @contextmanager
 def listening(
     app: WsgiApp,
+    *,
     max_connections: int = 10,
     record_refusal: Callable[[str, str], None] = lambda _reason, _client: None,
-    *,
     serves_one_request: bool = False,
 ) -> Iterator[Listener]:
     listener = Listener(
@@ -40,206 +57,233 @@ def listening(
         listener.close()
 
 
-class Gate:
-    """An app whose responses stop halfway until `open` is set. `entered` is set when one has begun."""
+class PausingApp:
+    """An app whose responses stop halfway until `may_finish` is set. It admits each request."""
 
     def __init__(self) -> None:
-        self.entered = Event()
-        self.open = Event()
+        self.has_paused = Event()
+        self.may_finish = Event()
+
+    def start_response_to(self, client: Client) -> None:
+        """Send a request, and wait until its response has paused, so that the client's connection is busy."""
+        self.has_paused.clear()
+        client.send("GET / HTTP/1.1", "Host: t")
+        assert self.has_paused.wait(30), "waited in vain for the app to get the request"
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         environ[ADMITTED] = True
         start_response("200 OK", [("Content-Length", "8")])
         yield b"half"
-        self.entered.set()
-        self.open.wait()
+        self.has_paused.set()
+        self.may_finish.wait()
         yield b"half"
 
 
-def hello(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+def anonymous_app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
     start_response("200 OK", [("Content-Length", "5")])
     return [b"hello"]
 
 
-def admitting(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+def admitting_app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
     environ[ADMITTED] = True
-    return hello(environ, start_response)
+    return anonymous_app(environ, start_response)
 
 
-def test_clients_are_served_side_by_side() -> None:
-    """A slow response does not delay other clients."""
-    gate = Gate()
-    apps: dict[str, WsgiApp] = {"/wait": gate, "/": hello}
+def test_a_slow_response_does_not_delay_other_clients() -> None:
+    app = PausingApp()
+    apps: dict[str, WsgiApp] = {"/wait": app, "/": anonymous_app}
     with (
         listening(lambda environ, start: apps[environ["PATH_INFO"]](environ, start)) as listener,
         Client(listener.address) as waiting,
         Client(listener.address) as other,
     ):
         waiting.send("GET /wait HTTP/1.1", "Host: t")
-        gate.entered.wait()
+        assert app.has_paused.wait(30), "waited in vain for the app to get the request"
+
         assert other.get("/").body == b"hello"
         assert listener.running_requests == 1
-        gate.open.set()
+        app.may_finish.set()
         assert waiting.answer().body == b"halfhalf"
 
 
-def test_too_many_busy_connections() -> None:
-    """If all connections of a port are busy, the next client gets a 503 response."""
-    gate = Gate()
-    with listening(gate, max_connections=1) as listener, Client(listener.address) as first:
-        first.send("GET / HTTP/1.1", "Host: t")
-        gate.entered.wait()
+def test_if_all_connections_are_busy_the_next_one_gets_a_503() -> None:
+    app = PausingApp()
+    with listening(app, max_connections=1) as listener, Client(listener.address) as first:
+        app.start_response_to(first)
         with Client(listener.address) as second:
-            refused = second.get("/")
-            assert (refused.status, refused.headers["connection"]) == (503, "close")
+            response = second.get("/")
+            assert response.status == 503
+            assert response.headers["connection"] == "close"
             assert second.ended()
-        gate.open.set()
+        app.may_finish.set()
+
         assert first.answer().body == b"halfhalf"
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_a_login_to_a_full_port_gets_no_status(method: str) -> None:
     """After a status, containerd would put the password of the login's URL into the pod's error."""
-    gate = Gate()
-    with listening(gate, max_connections=1) as listener, Client(listener.address) as first:
-        first.send("GET / HTTP/1.1", "Host: t")
-        gate.entered.wait()
+    app = PausingApp()
+    with listening(app, max_connections=1) as listener, Client(listener.address) as first:
+        app.start_response_to(first)
         with Client(listener.address) as second:
             second.send(f"{method} {LOGIN_PATH}ticket HTTP/1.1", "Host: t")
             assert second.ended()
-        gate.open.set()
+        app.may_finish.set()
+
         assert first.answer().body == b"halfhalf"
 
 
-def test_oldest_idle_connection_is_closed() -> None:
-    """If the port is full, a new connection replaces the one that has been idle longest."""
-    with listening(hello, max_connections=2) as listener, ExitStack() as opened:
-        held = [opened.enter_context(Client(listener.address)) for _ in range(200)]
-        held[-2].get("/")
-        assert opened.enter_context(Client(listener.address)).get("/").body == b"hello"
-        assert all(each.ended() for each in held[:-2])
-        assert held[-1].ended()
-        assert held[-2].get("/").body == b"hello"
+def test_a_full_port_evicts_the_connection_that_has_been_idle_longest() -> None:
+    with listening(anonymous_app, max_connections=2) as listener, ExitStack() as stack:
+        *earlier, recently_used, unused = [connect(stack, listener) for _ in range(200)]
+        recently_used.get("/")
+
+        newcomer = connect(stack, listener)
+
+        assert newcomer.get("/").body == b"hello"
+        assert all(client.ended() for client in earlier)
+        assert unused.ended()
+        assert recently_used.get("/").body == b"hello"
 
 
-def test_few_connections_without_a_valid_request() -> None:
-    """A client can have at most 64 connections without an admitted request. Other clients are not affected."""
-    refused: list[tuple[str, str]] = []
-    with listening(admitting, 1000, lambda *each: refused.append(each)) as listener, ExitStack() as opened:
-        held = [opened.enter_context(Client(listener.address)) for _ in range(64)]
-        for each in held[:10]:
-            assert each.get("/").status == 200
-        held += [opened.enter_context(Client(listener.address)) for _ in range(10)]
-        assert opened.enter_context(Client(listener.address)).ended()
-        assert refused == [("connections", "127.0.0.1")]
-        held.append(opened.enter_context(Client(listener.address, source="127.0.0.2")))
-        assert [each.get("/").status for each in held] == [200] * 75
+def test_only_anonymous_connections_count_towards_the_limit_of_their_client() -> None:
+    refusals: list[tuple[str, str]] = []
+    with (
+        listening(
+            admitting_app, max_connections=PLENTY, record_refusal=lambda *refusal: refusals.append(refusal)
+        ) as listener,
+        ExitStack() as stack,
+    ):
+        # Ten connections are admitted, which makes room for ten more.
+        clients = [connect(stack, listener) for _ in range(MAX_ANONYMOUS)]
+        for client in clients[:10]:
+            assert client.get("/").status == 200
+        clients += [connect(stack, listener) for _ in range(10)]
+
+        one_too_many = connect(stack, listener)
+        assert one_too_many.ended()
+        assert refusals == [("connections", "127.0.0.1")]
+
+        clients.append(connect(stack, listener, source=OTHER_ADDRESS))
+        assert {client.get("/").status for client in clients} == {200}
 
 
-@pytest.mark.parametrize("strangers", [0, 64])
-def test_tls_gets_a_plain_response(strangers: int) -> None:
-    """A TLS handshake gets an HTTP response without a reset, also beyond the limit, and counts as no refusal."""
-    refused: list[tuple[str, str]] = []
-    with listening(admitting, 1000, lambda *each: refused.append(each)) as listener, ExitStack() as opened:
-        for _ in range(strangers):
-            opened.enter_context(Client(listener.address))
+@pytest.mark.parametrize("anonymous_connections", [0, MAX_ANONYMOUS])
+def test_a_tls_handshake_gets_a_plain_400_even_beyond_the_limit_and_is_no_refusal(anonymous_connections: int) -> None:
+    refusals: list[tuple[str, str]] = []
+    with (
+        listening(
+            admitting_app, max_connections=PLENTY, record_refusal=lambda *refusal: refusals.append(refusal)
+        ) as listener,
+        ExitStack() as stack,
+    ):
+        for _ in range(anonymous_connections):
+            connect(stack, listener)
+
         clients = []
         for _ in range(150):  # each sends at once, as containerd does: a silent one would be closed after 0.5 s
-            clients.append(opened.enter_context(socket.create_connection(listener.address)))
-            clients[-1].sendall(b"\x16\x03\x01" + bytes(10_000))  # it has no end of a line
+            clients.append(stack.enter_context(socket.create_connection(listener.address)))
+            clients[-1].sendall(b"\x16\x03\x01" + bytes(10_000))  # a TLS record, without the end of a line
+
         for client in clients:
             with client.makefile("rb") as response:
                 assert response.read().startswith(b"HTTP/1.1 400 ")
-        assert refused == []
+        assert refusals == []
 
 
-def test_attacker_with_the_address_of_containerd() -> None:
-    """A client with a valid credential is served even if an attacker with the same address has used up the limit."""
-    with listening(admitting, 1000) as listener, ExitStack() as opened:
-        for _ in range(64):
-            opened.enter_context(Client(listener.address))
-        containerd = opened.enter_context(Client(listener.address))
+def test_a_valid_credential_is_served_although_an_attacker_at_its_address_has_used_up_the_limit() -> None:
+    with listening(admitting_app, max_connections=PLENTY) as listener, ExitStack() as stack:
+        for _ in range(MAX_ANONYMOUS):
+            connect(stack, listener)
+
+        containerd = connect(stack, listener)
         assert containerd.get("/v2/", "Authorization: valid").status == 200
-        assert containerd.get("/v2/").status == 200
-        stranger = opened.enter_context(Client(listener.address))
+        assert containerd.get("/v2/").status == 200  # the connection is no longer anonymous
+        stranger = connect(stack, listener)
         stranger.send("GET /v2/ HTTP/1.1", "Host: t", "Authorization: wrong")
         with pytest.raises(ConnectionResetError):
             stranger.ended()
 
 
-def test_requests_that_need_no_credential() -> None:
-    """Each one is served, but replaces an older connection of its client. containerd's login is such a request."""
-    with listening(hello, 1000) as listener, ExitStack() as opened:
-        held = []
+def test_a_valid_request_that_stays_anonymous_evicts_an_older_connection_of_its_client() -> None:
+    """containerd's login is such a request."""
+    with listening(anonymous_app, max_connections=PLENTY) as listener, ExitStack() as stack:
+        clients = []
         for _ in range(100):
-            held.append(opened.enter_context(Client(listener.address)))
-            assert held[-1].get("/", "Authorization: valid").status == 200
-        assert all(each.ended() for each in held[:36])
-        assert [each.get("/").status for each in held[36:]] == [200] * 64
+            clients.append(connect(stack, listener))
+            assert clients[-1].get("/", "Authorization: valid").status == 200
+
+        assert all(client.ended() for client in clients[:-MAX_ANONYMOUS])
+        assert {client.get("/").status for client in clients[-MAX_ANONYMOUS:]} == {200}
 
 
-def test_client_with_many_busy_connections() -> None:
-    """If one client has most of the connections, one of them is closed for another client."""
-    gate = Gate()
-    with listening(gate, max_connections=66) as listener, ExitStack() as opened:
-        greedy: list[Client] = []
-        while len(greedy) < 66:
-            greedy.append(opened.enter_context(Client(listener.address)))
-            greedy[-1].send("GET / HTTP/1.1", "Host: t")
-            gate.entered.clear()
-            gate.entered.wait()
-        assert opened.enter_context(Client(listener.address)).get("/").status == 503
-        other = opened.enter_context(Client(listener.address, source="127.0.0.2"))
+#: A client counts as greedy only if it has about `MAX_ANONYMOUS` connections, so the port must be larger.
+ROOM_FOR_GREEDY_CLIENT = MAX_ANONYMOUS + 2
+
+
+def test_a_client_that_keeps_the_whole_port_busy_loses_a_response_to_another_client() -> None:
+    app = PausingApp()
+    with listening(app, max_connections=ROOM_FOR_GREEDY_CLIENT) as listener, ExitStack() as stack:
+        greedy = []
+        for _ in range(ROOM_FOR_GREEDY_CLIENT):
+            greedy.append(connect(stack, listener))
+            app.start_response_to(greedy[-1])
+        assert connect(stack, listener).get("/").status == 503
+
+        other = connect(stack, listener, source=OTHER_ADDRESS)
         other.send("GET / HTTP/1.1", "Host: t")
-        cut = greedy[0].answer()
-        assert (cut.body, cut.whole) == (b"half", False)
-        gate.open.set()
-        assert [each.answer().body for each in (other, *greedy[1:])] == [b"halfhalf"] * 66
+
+        oldest_response = greedy[0].answer()
+        assert oldest_response.body == b"half"
+        assert not oldest_response.whole
+        app.may_finish.set()
+        assert {client.answer().body for client in (other, *greedy[1:])} == {b"halfhalf"}
 
 
-def test_a_flood_does_not_replace_a_new_connection() -> None:
-    """Until its request has arrived, the connection of another client is the only one that is not busy."""
-    gate = Gate()
-    with listening(gate, max_connections=66) as listener, ExitStack() as opened:
-        for _ in range(65):
-            opened.enter_context(Client(listener.address)).send("GET / HTTP/1.1", "Host: t")
-            gate.entered.clear()
-            gate.entered.wait()
-        containerd = opened.enter_context(Client(listener.address, source="127.0.0.2"))
-        assert opened.enter_context(Client(listener.address)).get("/", method="HEAD").status == 503
-        gate.open.set()
+def test_a_greedy_client_does_not_evict_the_new_connection_of_another_client() -> None:
+    """Until its request has arrived, that connection is the only one that is not busy."""
+    app = PausingApp()
+    with listening(app, max_connections=ROOM_FOR_GREEDY_CLIENT) as listener, ExitStack() as stack:
+        for _ in range(ROOM_FOR_GREEDY_CLIENT - 1):
+            app.start_response_to(connect(stack, listener))
+        containerd = connect(stack, listener, source=OTHER_ADDRESS)
+
+        assert connect(stack, listener).get("/", method="HEAD").status == 503
+
+        app.may_finish.set()
         assert containerd.get("/").body == b"halfhalf"
 
 
-def test_connection_that_waits_for_a_body() -> None:
-    """If the port is full, a new connection replaces one that waits for the rest of a request's body."""
-    with listening(hello, max_connections=1) as listener, Client(listener.address) as silent:
+def test_a_full_port_evicts_a_connection_that_waits_for_the_body_of_a_request() -> None:
+    with listening(anonymous_app, max_connections=1) as listener, Client(listener.address) as silent:
         silent.send("POST / HTTP/1.1", "Host: t", "Content-Length: 5")
         assert silent.answer().body == b"hello"
         with Client(listener.address) as other:
             assert other.get("/").body == b"hello"
 
 
-def test_connection_without_a_credential() -> None:
-    """If the port is full, a new connection replaces one without a credential, even during its response."""
-    begun = Event()
+def test_a_full_port_evicts_an_anonymous_connection_even_during_its_response() -> None:
+    has_begun = Event()
+    size = 64 << 20  # more than the sockets' buffers hold, so the response stalls
 
-    def large(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+    def app_with_large_response(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         if environ["PATH_INFO"] == "/":
-            return hello(environ, start_response)
-        start_response("200 OK", [("Content-Length", str(1 << 26))])
-        begun.set()
-        return [bytes(1 << 26)]
+            return anonymous_app(environ, start_response)
+        start_response("200 OK", [("Content-Length", str(size))])
+        has_begun.set()
+        return [bytes(size)]
 
-    with listening(large, max_connections=1) as listener, Client(listener.address) as stranger:
+    with listening(app_with_large_response, max_connections=1) as listener, Client(listener.address) as stranger:
         stranger.send("GET /large HTTP/1.1", "Host: t")
-        begun.wait()
+        assert has_begun.wait(30), "waited in vain for the app to get the request"
+
         with Client(listener.address) as other:
             assert other.get("/").body == b"hello"
 
 
 @pytest.mark.parametrize(
-    ("host", "client"),
+    ("host", "client_id"),
     [
         ("10.0.0.1", "10.0.0.1"),
         ("::ffff:10.0.0.1", "10.0.0.1"),
@@ -248,83 +292,84 @@ def test_connection_without_a_credential() -> None:
         ("fe80::1%eth0", "fe80::/64"),
     ],
 )
-def test_limits_for_ipv4_and_ipv6_clients(host: str, client: str) -> None:
-    """An IPv6 client is identified by its /64 network."""
-    assert _client_id_of(host) == client
+def test_a_client_is_identified_by_its_ipv4_address_or_its_ipv6_network(host: str, client_id: str) -> None:
+    assert _client_id_of(host) == client_id
 
 
-def test_one_request_per_connection() -> None:
-    """With `serves_one_request`, the connection ends after the first response."""
-    with listening(hello, serves_one_request=True) as listener, Client(listener.address) as client:
+def test_with_serves_one_request_the_connection_ends_after_the_first_response() -> None:
+    with listening(anonymous_app, serves_one_request=True) as listener, Client(listener.address) as client:
         assert client.get("/").headers["connection"] == "close"
         assert client.ended()
 
 
-def test_without_descriptors_idle_connections_make_room() -> None:
-    """If no file descriptor is free, an idle connection is closed for a new one."""
+def test_without_a_free_file_descriptor_an_idle_connection_is_evicted() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with listening(hello) as listener, Client(listener.address) as idle, socket.socket() as coming:
+    with listening(anonymous_app) as listener, Client(listener.address) as idle, socket.socket() as newcomer:
         assert idle.get("/").body == b"hello"
-        coming.settimeout(10)
-        with socket.socket() as next_one:
-            used_up = next_one.fileno()
+        newcomer.settimeout(10)
+
+        # With the lowest free descriptor as the limit, the process can't open another one.
+        with socket.socket() as probe:
+            lowest_free_fd = probe.fileno()
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (used_up, hard))
-            coming.connect(listener.address)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free_fd, hard))
+            newcomer.connect(listener.address)
             assert idle.ended()
-            coming.sendall(b"GET / HTTP/1.1\r\nHost: t\r\n\r\n")
-            assert coming.recv(15) == b"HTTP/1.1 200 OK"
+            newcomer.sendall(b"GET / HTTP/1.1\r\nHost: t\r\n\r\n")
+            assert newcomer.recv(15) == b"HTTP/1.1 200 OK"
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_drain() -> None:
-    """`drain` closes idle connections, waits for running responses, and refuses new clients."""
-    gate = Gate()
-    with listening(gate) as listener, Client(listener.address) as busy, Client(listener.address) as idle:
-        busy.send("GET / HTTP/1.1", "Host: t")
-        gate.entered.wait()
+# -- opening and closing the port --
+
+
+def test_drain_closes_idle_connections_refuses_new_ones_and_waits_for_responses() -> None:
+    app = PausingApp()
+    with listening(app) as listener, Client(listener.address) as busy, Client(listener.address) as idle:
+        app.start_response_to(busy)
+
         draining = gevent.spawn(listener.drain, 10)
         assert idle.ended()
         with pytest.raises(ConnectionRefusedError):
             Client(listener.address)
-        gate.open.set()
+        app.may_finish.set()
         assert busy.answer().body == b"halfhalf"
         assert busy.ended()
         busy.socket.close()
         draining.get()
 
 
-def test_requests_after_the_drain_end_early() -> None:
-    """`drain` returns after its timeout. `close` then closes the remaining connections by FIN."""
-    gate = Gate()
-    with listening(gate) as listener, Client(listener.address) as client:
-        client.send("GET / HTTP/1.1", "Host: t")
-        gate.entered.wait()
+def test_after_the_timeout_of_drain_close_ends_the_responses_without_a_reset() -> None:
+    app = PausingApp()
+    with listening(app) as listener, Client(listener.address) as client:
+        app.start_response_to(client)
+
         listener.drain(0.01)
         assert listener.running_requests == 1
-        cutting = gevent.spawn(listener.close)
-        got = client.answer()
-        assert (got.body, got.whole) == (b"half", False)
-        gate.open.set()
-        cutting.get()
+        closing = gevent.spawn(listener.close)
+        response = client.answer()
+        assert response.body == b"half"
+        assert response.whole is False
+        app.may_finish.set()
+        closing.get()
 
 
-def test_close_can_be_called_twice() -> None:
-    """After `close`, clients are refused. A second call, here at the end of `listening`, does nothing."""
-    with listening(hello) as listener:
+def test_close_refuses_clients_and_can_be_called_twice() -> None:
+    """`listening` makes the second call."""
+    with listening(anonymous_app) as listener:
         listener.close()
         with pytest.raises(ConnectionRefusedError):
             Client(listener.address)
 
 
 def test_clients_are_refused_until_the_port_is_open() -> None:
-    """Clients are refused until `open` is called, although the port is already reserved."""
-    limits: dict[str, Any] = {
+    callbacks: dict[str, Any] = {
         "would_admit": lambda _head, _environ: True,
         "record_refusal": lambda _reason, _client: None,
     }
-    listener = Listener(("127.0.0.1", 0), hello, parser_config(), max_connections=1, **limits)
+    listener = Listener(("127.0.0.1", 0), anonymous_app, parser_config(), max_connections=1, **callbacks)
+
     with pytest.raises(ConnectionRefusedError):
         Client(listener.address)
     listener.open()
@@ -333,12 +378,11 @@ def test_clients_are_refused_until_the_port_is_open() -> None:
     listener.close()
 
 
-def test_port_is_in_use() -> None:
-    """A port that is in use raises `OSError`."""
-    with listening(hello) as listener, pytest.raises(OSError, match="in use"):
+def test_a_port_that_is_in_use_raises_an_os_error() -> None:
+    with listening(anonymous_app) as listener, pytest.raises(OSError, match="in use"):
         Listener(
             listener.address[:2],
-            hello,
+            anonymous_app,
             parser_config(),
             max_connections=1,
             would_admit=lambda _head, _environ: True,

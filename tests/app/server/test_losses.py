@@ -1,4 +1,7 @@
-"""When lost workers are a finding, and when the master gives up."""
+"""The master process replaces a worker that has ended. `WorkerLosses` counts these *losses*.
+
+After several it has a `problem`, which the doctor reports. If a new worker can't help, it tells the master to give up.
+"""
 
 import signal
 from dataclasses import dataclass, field
@@ -22,7 +25,7 @@ class History:
     def __post_init__(self) -> None:
         self.losses = WorkerLosses(lambda: self.now)
 
-    def lose(self, count: int, end: WorkerEnd = KILLED, *, interval_s: float = 1) -> WorkerLosses:
+    def lose_workers(self, count: int, end: WorkerEnd = KILLED, *, interval_s: float = 1) -> WorkerLosses:
         for _ in range(count):
             self.now += interval_s
             self.losses.record(end)
@@ -30,16 +33,15 @@ class History:
 
 
 @pytest.mark.parametrize("count", [0, 1, 2])
-def test_few_losses_are_no_fault(count: int) -> None:
-    """Up to two losses give no finding, and the master goes on."""
-    losses = History().lose(count)
+def test_up_to_two_losses_are_no_problem(count: int) -> None:
+    losses = History().lose_workers(count)
 
     assert losses.problem == ""
     assert losses.why_give_up() is None
 
 
 @pytest.mark.parametrize(
-    ("end", "words"),
+    ("end", "cause"),
     [
         (KILLED, "got SIGKILL, perhaps for lack of memory"),
         (FROZEN, "was killed because it stood still"),
@@ -48,49 +50,47 @@ def test_few_losses_are_no_fault(count: int) -> None:
     ],
     ids=["kill", "watchdog", "crash", "exit"],
 )
-def test_third_loss_is_reported_with_its_cause(end: WorkerEnd, words: str) -> None:
-    """The finding has the number of losses, and the cause of the last one."""
+def test_the_third_loss_is_a_problem_that_names_its_cause(end: WorkerEnd, cause: str) -> None:
     history = History()
-    history.lose(2)
+    history.lose_workers(2)
 
-    assert history.lose(1, end).problem == f"3 workers have ended in the last hour, and the last one {words}"
+    assert history.lose_workers(1, end).problem == f"3 workers have ended in the last hour, and the last one {cause}"
 
 
-def test_finding_ends_after_an_hour() -> None:
-    """A loss counts for an hour."""
+def test_a_loss_counts_for_an_hour() -> None:
     history = History()
-    losses = history.lose(3, interval_s=1000)
+    losses = history.lose_workers(3, interval_s=1000)
     assert losses.problem
 
-    history.now = 1000 + 3600
+    first_loss_at_s = 1000
+    history.now = first_loss_at_s + 3600
 
     assert losses.problem == ""
 
 
-def test_count_is_limited() -> None:
-    """If older losses were forgotten, the finding does not claim an exact number."""
-    assert History().lose(500, interval_s=6).problem.startswith("at least 100 workers")
+def test_the_problem_claims_no_exact_number_if_older_losses_were_forgotten() -> None:
+    # With 6 s between them, all fall into one hour, but never ten into a burst.
+    assert History().lose_workers(500, interval_s=6).problem.startswith("at least 100 workers")
 
 
 @pytest.mark.parametrize(
-    ("number", "gives_up"),
+    ("signal_number", "gives_up"),
     [(signal.SIGKILL, True), (signal.SIGSEGV, True), (signal.SIGTERM, False), (signal.SIGINT, False)],
 )
-def test_death_during_the_start(number: signal.Signals, gives_up: bool) -> None:
-    """The master gives up if a worker is killed before it serves, but not if it was asked to stop."""
-    losses = History().lose(1, WorkerEnd(-number, has_served=False, was_frozen=False))
+def test_the_master_gives_up_if_a_worker_dies_before_it_serves_unless_it_was_asked_to_stop(
+    signal_number: signal.Signals, gives_up: bool
+) -> None:
+    losses = History().lose_workers(1, WorkerEnd(-signal_number, has_served=False, was_frozen=False))
 
     assert (losses.why_give_up() is not None) == gives_up
 
 
-def test_burst_of_losses() -> None:
-    """The master gives up at the tenth loss in quick succession."""
+def test_the_master_gives_up_at_the_tenth_loss_within_45_seconds() -> None:
     history = History()
-    assert history.lose(9).why_give_up() is None
+    assert history.lose_workers(9).why_give_up() is None
 
-    assert "10 workers have ended within 45 s" in str(history.lose(1).why_give_up())
+    assert "10 workers have ended within 45 s" in str(history.lose_workers(1).why_give_up())
 
 
-def test_watchdog_alone_never_ends_the_master() -> None:
-    """The master goes on even if each worker freezes as soon as it serves."""
-    assert History().lose(50, FROZEN, interval_s=WATCHDOG_TIMEOUT_S).why_give_up() is None
+def test_the_master_goes_on_even_if_each_worker_freezes_as_soon_as_it_serves() -> None:
+    assert History().lose_workers(50, FROZEN, interval_s=WATCHDOG_TIMEOUT_S).why_give_up() is None

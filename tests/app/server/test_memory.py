@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+#: Allocates 1,000 blocks of 50 kB in a thread, and keeps each 50th. Prints by how many kB the process has grown, before
+#: and after `trim_heap`. It needs a process of its own, because it changes malloc's settings.
 _SCRIPT = """
 import re, threading
 from app.server import memory
@@ -15,7 +17,8 @@ def load():
     survivors.extend(blocks[::50])
 
 memory.share_one_arena()
-survivors, before = [], resident_kb()
+survivors = []
+before = resident_kb()
 thread = threading.Thread(target=load)
 thread.start()
 thread.join()
@@ -25,8 +28,10 @@ print(loaded - before, resident_kb() - before)
 """
 
 
-def test_trim() -> None:
-    """A few blocks that outlive a thread's load of 50 MB hold the whole heap, until it is trimmed."""
+def test_trim_heap_returns_the_free_memory_between_surviving_blocks() -> None:
+    """Without it, a few blocks that outlive a load of 50 MB hold the whole heap."""
     output = subprocess.run([sys.executable, "-c", _SCRIPT], capture_output=True, text=True, check=True).stdout
     loaded_kb, trimmed_kb = map(int, output.split())
-    assert trimmed_kb < 10_000 < loaded_kb
+
+    assert loaded_kb > 10_000
+    assert trimmed_kb < 10_000

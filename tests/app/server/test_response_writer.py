@@ -1,4 +1,4 @@
-"""The heads of responses."""
+"""`ResponseWriter` (app/server/connection.py) sends the head of a response, and decides whether the connection ends."""
 
 from dataclasses import dataclass, field
 from socket import MSG_MORE
@@ -9,15 +9,16 @@ from app.server.connection import ResponseWriter
 
 
 @dataclass
-class Client:
-    """A socket that records what is sent. It accepts `room` bytes at a time."""
+class FakeSocket:
+    """A socket that records what is sent. It accepts `capacity` bytes at a time."""
 
     sent: list[bytes] = field(default_factory=list)
-    room: int = 1 << 20
+    capacity: int = 1 << 20
+    #: For each call of `send`: whether `MSG_MORE` has told the kernel to wait for further bytes.
     held_back: list[bool] = field(default_factory=list)
 
     def send(self, data: bytes, flags: int = 0) -> int:
-        self.sent.append(data[: self.room])
+        self.sent.append(data[: self.capacity])
         self.held_back.append(flags == MSG_MORE)
         return len(self.sent[-1])
 
@@ -25,117 +26,139 @@ class Client:
         self.sent.append(data)
 
 
-def start(
-    headers: list[tuple[str, str]], method: str = "GET", status: str = "200 OK", *, closes: bool = False
-) -> tuple[ResponseWriter, Client]:
-    client = Client()
-    reply = ResponseWriter(client, method, ends_connection=closes)  # type: ignore[arg-type]  # all that it needs of a socket
-    reply.start_response(status, headers)
-    return reply, client
+def start_response(
+    headers: list[tuple[str, str]], method: str = "GET", status: str = "200 OK", *, is_last: bool = False
+) -> tuple[ResponseWriter, FakeSocket]:
+    client = FakeSocket()
+    writer = ResponseWriter(client, method, ends_connection=is_last)  # type: ignore[arg-type]
+    writer.start_response(status, headers)
+    return writer, client
 
 
-def test_small_body_is_in_the_same_packet() -> None:
-    """The head and a small body are sent by one call."""
-    reply, client = start([("Content-Length", "2"), ("X", "y")])
-    reply.write(b"ok")
-    reply.finish()
+def test_the_head_and_a_small_body_are_sent_by_one_call() -> None:
+    writer, client = start_response([("Content-Length", "2"), ("X", "y")])
+    writer.write(b"ok")
+    writer.finish()
     [sent] = client.sent
+
     head, _, body = sent.partition(b"\r\n\r\n")
+
     assert body == b"ok"
     assert head.split(b"\r\n")[:3] == [b"HTTP/1.1 200 OK", b"Content-Length: 2", b"X: y"]
     assert b"Connection: keep-alive" in head
-    assert not reply.ends_connection
+    assert not writer.ends_connection
 
 
-def test_the_app_ends_the_connection() -> None:
-    """An app can end the connection by a header. The head says so only once."""
-    reply, client = start([("Content-Length", "0"), ("Connection", "close")])
-    reply.finish()
-    assert reply.ends_connection
+def test_an_app_can_end_the_connection_by_a_header_which_is_not_repeated() -> None:
+    writer, client = start_response([("Content-Length", "0"), ("Connection", "close")])
+
+    writer.finish()
+
+    assert writer.ends_connection
     assert [line for line in client.sent[0].splitlines() if b"Connection" in line] == [b"Connection: close"]
 
 
-def test_rest_is_sent_later() -> None:
-    """If the socket accepts only a part, the rest is sent too."""
-    reply, client = start([("Content-Length", "5")])
-    client.room = 10
-    reply.write(b"hello")
-    assert [len(piece) for piece in client.sent[:1]] == [10]
+def test_if_the_socket_accepts_only_a_part_the_rest_follows() -> None:
+    writer, client = start_response([("Content-Length", "5")])
+    client.capacity = 10
+
+    writer.write(b"hello")
+
+    assert len(client.sent[0]) == 10
     assert b"".join(client.sent).startswith(b"HTTP/1.1 200 OK\r\n")
     assert b"".join(client.sent).endswith(b"\r\n\r\nhello")
 
 
-def test_head_is_sent_once() -> None:
-    """The head is sent only once."""
-    reply, client = start([("Content-Length", "0")])
-    reply.send_head()
-    reply.send_head()
-    reply.finish()
+def test_the_head_is_sent_only_once() -> None:
+    writer, client = start_response([("Content-Length", "0")])
+    writer.send_head()
+    writer.send_head()
+
+    writer.finish()
+
     assert len(client.sent) == 1
 
 
-@pytest.mark.parametrize(("length", "held_back"), [("5", True), ("0", False)])
-def test_head_waits_for_the_body(length: str, held_back: bool) -> None:
-    """The kernel holds the head back until the body follows, unless there is no body."""
-    reply, client = start([("Content-Length", length)])
-    reply.send_head()
+@pytest.mark.parametrize(
+    ("length", "held_back"),
+    [
+        pytest.param("5", True, id="body"),
+        pytest.param("0", False, id="no body"),
+    ],
+)
+def test_the_kernel_holds_the_head_back_if_a_body_follows(length: str, held_back: bool) -> None:
+    writer, client = start_response([("Content-Length", length)])
+
+    writer.send_head()
+
     assert client.held_back == [held_back]
 
 
-def test_head_request() -> None:
-    """The response to HEAD has no body, even if the app returns one."""
-    reply, client = start([("Content-Length", "2")], "HEAD")
-    reply.write(b"ok")
-    reply.finish()
+def test_the_response_to_head_has_no_body_even_if_the_app_returns_one() -> None:
+    writer, client = start_response([("Content-Length", "2")], "HEAD")
+    writer.write(b"ok")
+
+    writer.finish()
+
     assert client.sent[0].endswith(b"\r\n\r\n")
-    assert not reply.ends_connection
+    assert not writer.ends_connection
 
 
 @pytest.mark.parametrize(
-    ("status", "headers", "method", "closes"),
+    ("status", "headers", "method", "ends_connection"),
     [
-        ("200 OK", [], "GET", True),
-        ("200 OK", [], "HEAD", False),
-        ("304 NOT MODIFIED", [], "GET", False),
-        ("204 NO CONTENT", [], "GET", False),
-        ("200 OK", [("content-length", "0")], "GET", False),
-        ("200 OK", [("Content-Length", "1")], "GET", True),
+        pytest.param("200 OK", [], "GET", True, id="no length"),
+        pytest.param("200 OK", [], "HEAD", False, id="HEAD needs none"),
+        pytest.param("304 NOT MODIFIED", [], "GET", False, id="304 needs none"),
+        pytest.param("204 NO CONTENT", [], "GET", False, id="204 needs none"),
+        pytest.param("200 OK", [("content-length", "0")], "GET", False, id="right length"),
+        pytest.param("200 OK", [("Content-Length", "1")], "GET", True, id="body too short"),
     ],
 )
-def test_missing_or_wrong_length(status: str, headers: list[tuple[str, str]], method: str, closes: bool) -> None:
-    """The connection ends after a body of unknown or wrong length (RFC 9112 §6.3)."""
-    reply, _ = start(headers, method, status)
-    reply.finish()
-    assert reply.ends_connection == closes
+def test_the_connection_ends_after_a_body_of_unknown_or_wrong_length(
+    status: str, headers: list[tuple[str, str]], method: str, ends_connection: bool
+) -> None:
+    """See RFC 9112 §6.3."""
+    writer, _ = start_response(headers, method, status)
+
+    writer.finish()
+
+    assert writer.ends_connection == ends_connection
 
 
-def test_connection_close() -> None:
-    """The client and the server can both end the connection."""
-    reply, client = start([("Content-Length", "0")], closes=True)
-    reply.finish()
+def test_the_head_says_close_if_the_request_was_the_last_one() -> None:
+    writer, client = start_response([("Content-Length", "0")], is_last=True)
+
+    writer.finish()
+
     assert b"Connection: close\r\n" in client.sent[0]
-    reply, client = start([("Content-Length", "0")])
-    reply.ends_connection = True
-    reply.finish()
+
+
+def test_the_server_can_end_the_connection_until_the_head_is_sent() -> None:
+    writer, client = start_response([("Content-Length", "0")])
+
+    writer.ends_connection = True
+    writer.finish()
+
     assert b"Connection: close\r\n" in client.sent[0]
-    assert reply.ends_connection
+    assert writer.ends_connection
 
 
 @pytest.mark.parametrize(
     ("status", "headers"),
     [
-        ("200 OK\r\nX: y", []),
-        ("OK", []),
-        ("200 OK", [("X", "a\r\nY: b")]),
-        ("200 OK", [("X\r\nY", "b")]),
-        ("200 OK", [("X", "a\nb")]),
-        ("200 OK", [("", "a")]),
-        ("200 OK", [("X ", "a")]),
-        ("200 OK", [("X", "\x00")]),
-        ("200 OK", [("X", "\u20ac")]),
+        pytest.param("200 OK\r\nX: y", [], id="line break in the status"),
+        pytest.param("OK", [], id="no status code"),
+        pytest.param("200 OK", [("X", "a\r\nY: b")], id="line break in a value"),
+        pytest.param("200 OK", [("X\r\nY", "b")], id="line break in a name"),
+        pytest.param("200 OK", [("X", "a\nb")], id="line feed"),
+        pytest.param("200 OK", [("", "a")], id="empty name"),
+        pytest.param("200 OK", [("X ", "a")], id="space in a name"),
+        pytest.param("200 OK", [("X", "\x00")], id="NUL"),
+        pytest.param("200 OK", [("X", "\u20ac")], id="not Latin-1"),
     ],
 )
-def test_header_with_a_line_break(status: str, headers: list[tuple[str, str]]) -> None:
-    """Headers with line breaks are refused, since a media type may come from an attacker's manifest."""
+def test_a_malformed_head_is_refused(status: str, headers: list[tuple[str, str]]) -> None:
+    """A header's value may be a media type from an attacker's manifest."""
     with pytest.raises(ValueError, match="not the head of a response"):
-        start(headers, status=status)
+        start_response(headers, status=status)

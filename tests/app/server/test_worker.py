@@ -1,4 +1,8 @@
-"""Starting and stopping a node in the worker."""
+"""The *worker* is the process that runs a node: it opens the two ports, starts the node, and stops it in order.
+
+Here it runs in a greenlet, and a `FakeService` stands for the node. The service's `diary` lists the calls of `start`,
+`leave` and `stop`. The *registry port* serves images, and the *metrics port* has the metrics, the probes and the API.
+"""
 
 import gc
 import os
@@ -7,214 +11,228 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 import gevent
 import pytest
 from gevent.event import Event
 from gunicorn.arbiter import Arbiter
-from gunicorn.config import Config as GunicornConfig
 
 from app.server.worker import Worker, bind_metrics_port
 from app.transfer.sockets import bind
 from lab.fakes.service import FakeService, blob_of
 from lab.loopback.engines import fresh_host
+from lab.waiting import wait_until
 from tests.app.server.parser_config import parser_config
 from tests.http_client import Answer, Client
 
 #: Larger than the buffers of a connection, so that the body keeps running if the client does not read.
-BIG = 32 * 1024 * 1024
+LARGE_BYTES = 32 * 1024 * 1024
+
+
+Port = Literal["registry", "metrics"]
 
 
 @dataclass
-class Running:
-    """A worker whose `run` is executed in a greenlet."""
-
+class RunningWorker:
     worker: Worker
     service: FakeService
+    #: Executes `worker.run`.
     greenlet: "gevent.Greenlet[[], Any]"
 
-    def stop(self) -> None:
-        """Send SIGTERM."""
+    def send_sigterm(self) -> None:
         self.worker.handle_exit(signal.SIGTERM, None)
 
-    def client(self, port: str = "registry") -> Client:
+    def wait_for_exit(self) -> None:
+        self.greenlet.join(timeout=10)
+        assert self.greenlet.ready(), f"waited in vain for the worker to exit; last seen: {self.service.diary}"
+        self.greenlet.get()
+
+    def connect(self, port: Port) -> Client:
         return Client(self.service.registry_addr if port == "registry" else self.service.metrics_addr)
 
-    def admin(self, path: str) -> Answer:
-        """Return a response of the metrics port, which then closes the connection."""
-        with self.client("metrics") as client:
-            answer = client.get(path)
+    def connect_when_open(self, port: Port) -> Client:
+        return wait_until(f"the {port} port accepts a connection", lambda: self.connect(port))
+
+    def wait_until_open(self, port: Port) -> None:
+        self.connect_when_open(port).socket.close()
+
+    def get_from_metrics_port(self, path: str) -> Answer:
+        """Return the response, and check that the port closes the connection after it."""
+        with self.connect("metrics") as client:
+            response = client.get(path)
             assert client.ended()
-            return answer
+            return response
+
+
+class ServiceWithSlowStart(FakeService):
+    """Its `start` waits until the test sets `may_start`."""
+
+    def start(self) -> None:
+        self.may_start = Event()
+        self.may_start.wait()
+        super().start()
 
 
 def free_address() -> tuple[str, int]:
     return fresh_host(), 7950
 
 
-def make_service(**more: Any) -> FakeService:
-    return FakeService(free_address(), free_address(), **more)
+def make_service(**options: Any) -> FakeService:
+    return FakeService(free_address(), free_address(), **options)
 
 
 @contextmanager
-def running(service: FakeService, settings: GunicornConfig | None = None) -> Iterator[Running]:
-    worker = make_worker(service, settings)
-    greenlet = gevent.spawn(worker.run)
-    try:
-        yield Running(worker, service, greenlet)
-    finally:
-        worker.handle_exit(signal.SIGTERM, None)
-        gevent.joinall([greenlet], timeout=20)
-        worker.tmp.close()
-        gc.unfreeze()
-
-
-def make_worker(service: FakeService, config: GunicornConfig | None = None, *, parent: int | None = None) -> Worker:
+def new_worker(service: FakeService, *, master_pid: int | None = None) -> Iterator[Worker]:
+    """Yield a worker that does not run yet, as gunicorn's master would create it."""
     application = SimpleNamespace(wsgi=lambda: service)
-    return Worker(1, parent or os.getppid(), [], application, 15, config or parser_config(), None)
+    worker = Worker(
+        age=1, ppid=master_pid or os.getppid(), sockets=[], app=application, timeout=15, cfg=parser_config(), log=None
+    )
+    with closing(worker.tmp):  # the file by which a worker shows the master that it is alive
+        yield worker
 
 
-def answering(connect: Callable[[], Client]) -> Client:
-    """Return a connection as soon as the port accepts one."""
-    with gevent.Timeout(10):
-        while True:
-            try:
-                return connect()
-            except ConnectionRefusedError:
-                gevent.sleep(0.005)
+@contextmanager
+def run_worker(service: FakeService) -> Iterator[RunningWorker]:
+    with new_worker(service) as worker:
+        greenlet = gevent.spawn(worker.run)
+        try:
+            yield RunningWorker(worker, service, greenlet)
+        finally:
+            worker.handle_exit(signal.SIGTERM, None)
+            gevent.joinall([greenlet], timeout=20)
+            gc.unfreeze()  # the worker has frozen all objects of the test process
 
 
-class Held(FakeService):
-    """A service whose `start` waits for the test."""
-
-    def start(self) -> None:
-        self.go = Event()
-        self.go.wait()
-        super().start()
-
-
-def test_order_of_the_ports() -> None:
-    """The metrics port opens first. The registry port refuses connections until the node can serve."""
-    service = Held(free_address(), free_address())
-    with running(service) as node:
-        answering(lambda: node.client("metrics")).socket.close()
-        assert node.admin("/livez").status == 200
-        assert node.admin("/readyz").status == 503
+def test_the_metrics_port_opens_first_and_the_registry_port_when_the_service_has_started() -> None:
+    service = ServiceWithSlowStart(free_address(), free_address())
+    with run_worker(service) as running:
+        running.wait_until_open("metrics")
+        assert running.get_from_metrics_port("/livez").status == 200
+        assert running.get_from_metrics_port("/readyz").status == 503
         with pytest.raises(ConnectionRefusedError):
-            node.client()
-        assert not node.worker.booted
-        service.go.set()
-        with answering(node.client) as client:
+            running.connect("registry")
+        assert not running.worker.booted
+
+        service.may_start.set()
+        with running.connect_when_open("registry") as client:
             assert client.get("/v2/").status == 200
-        assert node.admin("/readyz").status == 200
-        assert node.worker.booted
+        assert running.get_from_metrics_port("/readyz").status == 200
+        assert running.worker.booted
 
 
-def test_garbage_collection() -> None:
-    """The garbage collector ignores the objects that existed at the start."""
+def test_the_garbage_collector_ignores_the_objects_that_exist_at_the_start() -> None:
     service = make_service()
-    with running(service) as node, answering(node.client):
-        assert gc.get_freeze_count() > 10_000
+    with run_worker(service) as running, running.connect_when_open("registry"):
+        assert gc.get_freeze_count() > 10_000  # the imported modules alone have more objects
 
 
-def test_paths_of_each_port() -> None:
-    """Each port serves only its own paths."""
-    with running(make_service()) as node, answering(node.client) as client:
+def test_each_port_serves_only_its_own_paths() -> None:
+    with run_worker(make_service()) as running, running.connect_when_open("registry") as client:
         for path in ("/metrics", "/livez", "/readyz", "/api/v1/status"):
             assert client.get(path).status == 404
-            assert node.admin(path).status in (200, 503)
-        for path in ("/v2/", f"/v2/a/blobs/{node.service.digest}"):
+            assert running.get_from_metrics_port(path).status in (200, 503)
+        for path in ("/v2/", f"/v2/a/blobs/{running.service.digest}"):
             assert client.get(path).status == 200
-            assert node.admin(path).status == 404
+            assert running.get_from_metrics_port(path).status == 404
 
 
-@pytest.mark.parametrize("handler", ["handle_exit", "handle_quit"])
-def test_every_signal_stops_in_the_same_order(handler: str) -> None:
-    """Each signal leads to the same order: leave the gossip, close the ports, stop the node."""
+@pytest.mark.parametrize("handler", [Worker.handle_exit, Worker.handle_quit], ids=["exit", "quit"])
+def test_each_signal_leaves_the_gossip_then_closes_the_ports_and_then_stops(handler: Callable[..., None]) -> None:
     served_while_leaving: list[int] = []
 
-    class Asking(FakeService):
+    class ServiceThatRequestsWhileLeaving(FakeService):
         def leave(self) -> None:
             with Client(self.registry_addr) as client:
                 served_while_leaving.append(client.get("/v2/").status)
             super().leave()
 
-    service = Asking(free_address(), free_address())
-    with running(service) as node:
-        answering(node.client).socket.close()
-        getattr(node.worker, handler)(signal.SIGINT, None)
-        node.greenlet.get(timeout=10)
+    service = ServiceThatRequestsWhileLeaving(free_address(), free_address())
+    with run_worker(service) as running:
+        running.wait_until_open("registry")
+
+        handler(running.worker, signal.SIGINT, None)
+        running.wait_for_exit()
         assert service.diary == ["start", "leave", "stop"]
         assert served_while_leaving == [200]
         for port in ("registry", "metrics"):
             with pytest.raises(ConnectionRefusedError):
-                node.client(port)
+                running.connect(port)
 
 
-def test_running_response_is_completed() -> None:
-    """A running response is finished before the worker stops."""
-    with running(make_service(blob=blob_of(BIG))) as node, answering(node.client) as client:
-        client.send(f"GET /v2/a/blobs/{node.service.digest} HTTP/1.1", "Host: t")
+def test_a_running_response_is_completed_before_the_worker_stops() -> None:
+    with (
+        run_worker(make_service(blob=blob_of(LARGE_BYTES))) as running,
+        running.connect_when_open("registry") as client,
+    ):
+        client.send(f"GET /v2/a/blobs/{running.service.digest} HTTP/1.1", "Host: t")
         client.head()
-        node.stop()
-        with gevent.Timeout(10):
-            while "leave" not in node.service.diary:
-                gevent.sleep(0.005)
-        assert node.admin("/readyz").status == 503
-        assert client.read(BIG) == node.service.blob
+
+        running.send_sigterm()
+        wait_until("the service has left", lambda: running.service.diary, satisfies=lambda diary: "leave" in diary)
+        assert running.get_from_metrics_port("/readyz").status == 503
+        assert client.read(LARGE_BYTES) == running.service.blob
         assert client.ended()
         client.socket.close()
-        node.greenlet.get(timeout=10)
-        assert node.service.diary == ["start", "leave", "stop"]
+        running.wait_for_exit()
+        assert running.service.diary == ["start", "leave", "stop"]
 
 
-def test_drain_timeout() -> None:
-    """After the drain timeout, running responses end early by FIN."""
-    with running(make_service(blob=blob_of(BIG), drain_s=0.05)) as node, answering(node.client) as client:
-        client.send(f"GET /v2/a/blobs/{node.service.digest} HTTP/1.1", "Host: t")
+def test_after_the_drain_timeout_a_running_response_ends_early() -> None:
+    with (
+        run_worker(make_service(blob=blob_of(LARGE_BYTES), drain_s=0.05)) as running,
+        running.connect_when_open("registry") as client,
+    ):
+        client.send(f"GET /v2/a/blobs/{running.service.digest} HTTP/1.1", "Host: t")
         client.head()
-        node.stop()
-        node.greenlet.get(timeout=10)
-        got = client.read(BIG)
-        assert len(got) < BIG
-        assert node.service.blob.startswith(got)
+
+        running.send_sigterm()
+        running.wait_for_exit()
+        received = client.read(LARGE_BYTES)
+        assert len(received) < LARGE_BYTES
+        assert running.service.blob.startswith(received)
 
 
 def test_idle_connections_do_not_delay_the_stop() -> None:
-    """Idle connections are closed at once when the worker stops."""
-    with running(make_service(drain_s=600)) as node, answering(node.client) as client:
+    with run_worker(make_service(drain_s=600)) as running, running.connect_when_open("registry") as client:
         assert client.get("/v2/").status == 200
-        node.stop()
+
+        running.send_sigterm()
         assert client.ended()
-        node.greenlet.get(timeout=10)
+        running.wait_for_exit()
 
 
-@pytest.mark.parametrize("trouble", [{"fail": "no such socket"}, {"crash": "a bug"}])
-def test_start_fails(trouble: dict[str, str]) -> None:
-    """If the start fails, everything is stopped, and the master process does not try again."""
-    service = make_service(**trouble)
-    worker = make_worker(service)
-    if "fail" in trouble:
-        with pytest.raises(SystemExit) as caught:
-            worker.run()
-        assert caught.value.code == Arbiter.WORKER_BOOT_ERROR
-    else:
-        with pytest.raises(RuntimeError, match="a bug"):
-            worker.run()
-    worker.tmp.close()
+def test_after_a_start_error_everything_stops_and_the_master_is_told_not_to_retry() -> None:
+    service = make_service(fail="no such socket")
+
+    with new_worker(service) as worker, pytest.raises(SystemExit) as caught:
+        worker.run()
+
+    assert caught.value.code == Arbiter.WORKER_BOOT_ERROR
     assert not worker.booted
     assert service.diary == ["start", "stop"]
     with pytest.raises(ConnectionRefusedError):
         Client(service.metrics_addr)
 
 
-def start_error(service: FakeService, caplog: pytest.LogCaptureFixture) -> str:
-    """Return the only error in the log of a worker that can't start."""
-    worker = make_worker(service)
-    with pytest.raises(SystemExit) as caught:
+def test_after_an_unexpected_exception_in_the_start_everything_stops() -> None:
+    service = make_service(crash="a bug")
+
+    with new_worker(service) as worker, pytest.raises(RuntimeError, match="a bug"):
         worker.run()
-    worker.tmp.close()
+
+    assert not worker.booted
+    assert service.diary == ["start", "stop"]
+    with pytest.raises(ConnectionRefusedError):
+        Client(service.metrics_addr)
+
+
+def logged_bind_error(service: FakeService, caplog: pytest.LogCaptureFixture) -> str:
+    """Run a worker that can't bind a port, check that it never starts the service, and return its only error."""
+    with new_worker(service) as worker, pytest.raises(SystemExit) as caught:
+        worker.run()
+
     assert caught.value.code == Arbiter.WORKER_BOOT_ERROR
     assert service.diary == ["stop"]
     (error,) = (record.getMessage() for record in caplog.records if record.levelname == "ERROR")
@@ -222,59 +240,65 @@ def start_error(service: FakeService, caplog: pytest.LogCaptureFixture) -> str:
 
 
 @pytest.mark.parametrize("port", ["registry", "metrics"])
-def test_port_is_in_use(port: str, caplog: pytest.LogCaptureFixture) -> None:
-    """If a port is in use, the error names its option, and the node does not join the cluster."""
+def test_the_error_for_a_port_in_use_names_its_option_and_a_command_that_finds_its_user(
+    port: str, caplog: pytest.LogCaptureFixture
+) -> None:
     service = make_service()
+
     with closing(bind(getattr(service, f"{port}_addr"))) as taken:
         taken.listen()
         host, number = taken.getsockname()
-        error = start_error(service, caplog)
+        error = logged_bind_error(service, caplog)
+
     assert error.startswith(f"can't start: --{port}-addr {host}:{number}: can't listen on TCP port {number}: Address")
     assert f"`ss -ltnp 'sport = :{number}'`" in error
 
 
-def test_address_of_another_machine(caplog: pytest.LogCaptureFixture) -> None:
-    """If this machine does not have the address, the error says so."""
-    assert "`ip address`" in start_error(FakeService(free_address(), ("192.0.2.1", 9090)), caplog)
+def test_the_error_for_an_address_of_another_machine_names_a_command_that_lists_ours(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    assert "`ip address`" in logged_bind_error(FakeService(free_address(), ("192.0.2.1", 9090)), caplog)
 
 
-def test_stop_before_the_start() -> None:
-    """A signal that arrives before the start prevents it."""
+def test_a_signal_before_the_start_prevents_it() -> None:
     service = make_service()
-    worker = make_worker(service)
-    worker.handle_exit(signal.SIGTERM, None)
-    worker.run()
-    worker.tmp.close()
+
+    with new_worker(service) as worker:
+        worker.handle_exit(signal.SIGTERM, None)
+        worker.run()
+
     assert service.diary == ["stop"]
 
 
-def test_stop_during_the_start() -> None:
-    """A signal that arrives during the start stops the worker afterwards."""
-    service = Held(free_address(), free_address())
-    with running(service) as node:
-        answering(lambda: node.client("metrics")).socket.close()
-        node.stop()
-        service.go.set()
-        node.greenlet.get(timeout=10)
+def test_a_signal_during_the_start_stops_the_worker_afterwards() -> None:
+    service = ServiceWithSlowStart(free_address(), free_address())
+    with run_worker(service) as running:
+        running.wait_until_open("metrics")
+
+        running.send_sigterm()
+        service.may_start.set()
+        running.wait_for_exit()
         assert service.diary == ["start", "leave", "stop"]
 
 
-def test_node_needs_a_restart() -> None:
-    """If the mirror needs a restart, the worker stops without an error, and the master process starts another."""
-    with running(make_service()) as node:
-        node.worker.check_interval_s = 0.001
-        answering(node.client).socket.close()
-        node.service.sick = "the address has changed"
-        node.greenlet.get(timeout=10)
-        assert node.service.diary == ["start", "leave", "stop"]
+def test_the_worker_exits_without_an_error_if_the_service_needs_a_restart() -> None:
+    """The master then starts another worker."""
+    with run_worker(make_service()) as running:
+        running.worker.check_interval_s = 0.001
+        running.wait_until_open("registry")
+
+        running.service.sick = "the address has changed"
+        running.wait_for_exit()
+        assert running.service.diary == ["start", "leave", "stop"]
 
 
-def test_master_has_ended() -> None:
-    """The worker stops if its master has ended."""
+def test_the_worker_stops_if_its_master_has_ended() -> None:
     service = make_service()
-    worker = make_worker(service, parent=os.getppid() + 1)
-    worker.run()
-    worker.tmp.close()
+    not_our_parent = os.getppid() + 1
+
+    with new_worker(service, master_pid=not_our_parent) as worker:
+        worker.run()
+
     assert service.diary[-1] == "stop"
 
 
@@ -284,9 +308,11 @@ def test_fake_probes_do_not_fill_the_metrics_port(fake_probe: bytes) -> None:
     with closing(bind_metrics_port(make_service(), parser_config())) as listener, ExitStack() as clients:
         listener.open()
         limit = listener.max_anonymous_per_client
+
         for _ in range(4 * limit):
             clients.enter_context(Client(listener.address)).socket.sendall(fake_probe)
             gevent.sleep(0.002)
 
+        # Evicted connections need a moment to end, so a few more than the limit may still be there.
         assert len(listener._served) < 2 * limit
         assert clients.enter_context(Client(listener.address)).get("/livez").status == 200
