@@ -3,6 +3,6 @@
 from app.net.address import host_port
 
 
-def test_ipv6_address_in_brackets() -> None:
-    """An IPv6 host has brackets."""
-    assert (host_port("10.0.0.1", 1), host_port("fd00::1", 1)) == ("10.0.0.1:1", "[fd00::1]:1")
+def test_only_an_ipv6_host_gets_brackets() -> None:
+    assert host_port("10.0.0.1", 1) == "10.0.0.1:1"
+    assert host_port("fd00::1", 1) == "[fd00::1]:1"

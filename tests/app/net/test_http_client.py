@@ -1,4 +1,4 @@
-"""The size of a response, and the reasons for no response."""
+"""What our commands add to `requests`: a limit on the size of a body, and a short reason why a request has failed."""
 
 import io
 
@@ -10,13 +10,13 @@ from gevent.socket import socket
 from app.net.http_client import NoResponse, describe_root_cause, iter_limited_body
 
 
-def _response(body: bytes) -> requests.Response:
+def _response_with(body: bytes) -> requests.Response:
     response = requests.Response()
     response.raw = io.BytesIO(body)
     return response
 
 
-def _reason(url: str) -> str:
+def _reason_why_get_fails(url: str) -> str:
     with requests.Session() as session:
         session.trust_env = False
         with pytest.raises(requests.RequestException) as raised:
@@ -24,29 +24,28 @@ def _reason(url: str) -> str:
     return describe_root_cause(raised.value)
 
 
-def test_size_of_a_response() -> None:
-    """A body is returned up to the limit, and refused if it is longer."""
-    assert b"".join(iter_limited_body(_response(b"four"), 4)) == b"four"
+def test_a_body_within_the_limit_is_returned() -> None:
+    assert b"".join(iter_limited_body(_response_with(b"four"), 4)) == b"four"
+
+
+def test_a_body_above_the_limit_is_refused() -> None:
     with pytest.raises(NoResponse, match="more than 3 bytes"):
-        list(iter_limited_body(_response(b"four"), 3))
+        list(iter_limited_body(_response_with(b"four"), 3))
 
 
-def test_unreachable_server() -> None:
-    """If there is no connection, the reason is the system's."""
-    assert _reason("http://127.0.0.1:9/") == "connection refused"
+def test_the_reason_for_a_failed_connection_is_the_operating_systems_error() -> None:
+    assert _reason_why_get_fails("http://127.0.0.1:9/") == "connection refused"  # nothing listens on port 9
 
 
-def test_other_protocol() -> None:
-    """If a server speaks another protocol, the reason quotes the start of its response, without control characters."""
-
-    def greet(client: socket, _address: object) -> None:
+def test_the_reason_quotes_the_start_of_another_protocol_without_control_characters() -> None:
+    def greet_like_ssh(client: socket, _address: object) -> None:
         client.sendall(b"SSH-2.0 \x1b[2J" + b"x" * 10_000 + b"\r\n")
 
-    server = StreamServer(("127.0.0.1", 0), greet)
+    server = StreamServer(("127.0.0.1", 0), greet_like_ssh)
     server.start()
     try:
-        reason = _reason(f"http://127.0.0.1:{server.server_port}")
+        reason = _reason_why_get_fails(f"http://127.0.0.1:{server.server_port}")
     finally:
         server.stop()
     assert reason.startswith("SSH-2.0 [2Jxxx")
-    assert len(reason) < 400
+    assert len(reason) < 400  # the server has sent 10,000 bytes

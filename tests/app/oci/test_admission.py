@@ -1,4 +1,11 @@
-"""Which content may be served and advertised."""
+"""`Admission` applies the operator's options to a name, and says whether its content may be shared.
+
+- `--mirrored-registry` admits only the listed registries, and `--registry-filter` excludes the names that match.
+- `--no-resolve-tags` excludes all tags.
+- A `--strict-registry` must approve each pull, so its tags and manifests are excluded, but its layers are not.
+
+containerd records in a blob's *labels* which repositories it came from, but leaves out the registry's port there.
+"""
 
 import re
 
@@ -6,91 +13,115 @@ import pytest
 
 from app.config.values import strict_registry
 from app.oci.admission import Admission
-from app.oci.key import Key, Tag
+from app.oci.key import Key, parse_image_name
 from lab.fakes.permissive import make_admission
 
 _DIGEST = "sha256:" + "ab" * 32
 
 
-def _filtered(*expressions: str) -> Admission:
-    return make_admission(filters=tuple(re.compile(each) for each in expressions))
+def _with_filters(*patterns: str) -> Admission:
+    return make_admission(filters=tuple(re.compile(pattern) for pattern in patterns))
 
 
-def test_no_options() -> None:
-    """Without settings, everything is admitted."""
-    assert make_admission().exclusion_reason(Key.parse("any.test", "a/b", "1"), is_manifest=False) is None
-    assert not make_admission().is_restricted
+def _reason_against(admission: Admission, name: str) -> str | None:
+    """Return why a tag or a layer is excluded, or None. `is_manifest` only matters for a strict registry's digests."""
+    return admission.exclusion_reason(parse_image_name(name), is_manifest=False)
 
 
-def test_mirrored_registry() -> None:
-    """Only the listed registries are admitted. The port is part of the name."""
+def _is_admitted(admission: Admission, name: str) -> bool:
+    return _reason_against(admission, name) is None
+
+
+def test_without_options_everything_is_admitted() -> None:
+    admission = make_admission()
+
+    assert _is_admitted(admission, "any.test/a/b:1")
+    assert not admission.is_restricted
+
+
+# -- --mirrored-registry --
+
+
+def test_only_a_listed_registry_with_its_port_is_admitted() -> None:
     admission = make_admission(registries=frozenset({"docker.io", "reg.test:5000"}))
-    assert admission.exclusion_reason(Key.parse("reg.test:5000", "a", "1"), is_manifest=False) is None
-    assert admission.exclusion_reason(Key.parse("reg.test", "a", "1"), is_manifest=False) is not None
+
+    assert _is_admitted(admission, "reg.test:5000/a:1")
+    assert not _is_admitted(admission, "reg.test/a:1")
     assert admission.is_restricted
 
 
-def test_labels_lack_the_port() -> None:
-    """containerd's labels name a registry without its port. Such a name matches a listed registry with any port."""
-    admission = make_admission(frozenset({"reg.test:5000"}), (re.compile("secret"),))
+def test_a_label_without_a_port_matches_a_listed_registry_with_any_port() -> None:
+    admission = make_admission(registries=frozenset({"reg.test:5000"}), filters=(re.compile("secret"),))
+
     assert admission.admits_repository("reg.test", "a")
     assert admission.admits_repository("reg.test:5000", "a")
     assert not admission.admits_repository("reg.test:6000", "a")
     assert not admission.admits_repository("reg.test", "secret")
 
 
-@pytest.mark.parametrize(
-    ("expression", "tag", "admitted"),
-    [
-        ("^docker.io/library/nginx$", "1.27", False),
-        ("^docker.io/library/nginx$", None, False),
-        (":latest$", "latest", False),
-        (":latest$", "1.27", True),
-        (":latest$", None, True),
-        ("private", "1.27", True),
-        ("lib.*:1", "1.27", False),
-        ("^library", "1.27", True),
-    ],
-)
-def test_filters(expression: str, tag: str | None, admitted: bool) -> None:
-    """A filter for a whole repository excludes all of its tags, too. A filter for a tag does not exclude digests."""
-    admission = _filtered("^never$", expression)
-    assert (
-        admission.exclusion_reason(Key.parse("docker.io", "library/nginx", tag or _DIGEST), is_manifest=False) is None
-    ) is admitted
-
-
-@pytest.mark.parametrize(
-    ("expression", "registry"),
-    [
-        ("^docker.io/team", "registry-1.docker.io"),
-        ("^reg.test/team", "reg.test:443"),
-        ("^reg.test:443/team", "reg.test:443"),
-        ("^docker.io/team", "docker.io:0443"),
-        ("^reg.test:8443/team", "reg.test:08443"),
-    ],
-)
-def test_other_names_of_docker_hub(expression: str, registry: str) -> None:
-    """`--registry-filter` and `--mirrored-registry` apply to all names of a registry, but not to another port."""
-    admission = _filtered(expression)
-    assert not admission.admits_repository(registry, "team/app")
-    assert admission.admits_repository("reg.test:5000", "team/app")
+def test_listing_docker_hub_admits_its_other_names() -> None:
     assert make_admission(registries={"docker.io"}).admits_repository("registry-1.docker.io", "team/app")
 
 
-@pytest.mark.parametrize(("reference", "admitted"), [("blocked", False), ("open", True), (_DIGEST, True)])
-def test_filter_for_tags_does_not_match_a_digest(reference: str, admitted: bool) -> None:
-    """A filter for a tag does not apply to a digest."""
-    assert (
-        _filtered(":blocked").exclusion_reason(Key.parse("docker.io", "a", reference), is_manifest=False) is None
-    ) is admitted
+# -- --registry-filter --
 
 
-def test_no_resolve_tags() -> None:
-    """With `--no-resolve-tags`, only digests are admitted."""
+@pytest.mark.parametrize(
+    ("pattern", "reference", "is_admitted"),
+    [
+        pytest.param("^docker.io/library/nginx$", ":1.27", False, id="a repository includes its tags"),
+        pytest.param("^docker.io/library/nginx$", f"@{_DIGEST}", False, id="a repository includes its digests"),
+        pytest.param(":latest$", ":latest", False, id="the tag"),
+        pytest.param(":latest$", ":1.27", True, id="another tag"),
+        pytest.param(":latest$", f"@{_DIGEST}", True, id="a tag does not include digests"),
+        pytest.param(":blocked", ":blocked", False, id="the start of the tag"),
+        pytest.param(":blocked", ":open", True, id="the start of another tag"),
+        pytest.param(":blocked", f"@{_DIGEST}", True, id="the start of a tag does not include digests"),
+        pytest.param("private", ":1.27", True, id="no match"),
+        pytest.param("lib.*:1", ":1.27", False, id="a match in the middle"),
+        pytest.param("^library", ":1.27", True, id="the name begins with the registry"),
+    ],
+)
+def test_a_filter_is_searched_in_the_repository_with_and_without_the_tag(
+    pattern: str, reference: str, is_admitted: bool
+) -> None:
+    admission = _with_filters("^never$", pattern)
+
+    assert _is_admitted(admission, f"docker.io/library/nginx{reference}") is is_admitted
+
+
+@pytest.mark.parametrize(
+    ("pattern", "registry"),
+    [
+        pytest.param("^docker.io/team", "registry-1.docker.io", id="alias"),
+        pytest.param("^reg.test/team", "reg.test:443", id="default port in the name"),
+        pytest.param("^reg.test:443/team", "reg.test:443", id="default port in both"),
+        pytest.param("^docker.io/team", "docker.io:0443", id="default port with a zero"),
+        pytest.param("^reg.test:8443/team", "reg.test:08443", id="other port with a zero"),
+    ],
+)
+def test_a_filter_applies_to_each_spelling_of_a_registry_but_not_to_another_port(pattern: str, registry: str) -> None:
+    admission = _with_filters(pattern)
+
+    assert not admission.admits_repository(registry, "team/app")
+    assert admission.admits_repository("reg.test:5000", "team/app")
+
+
+def test_capitals_in_a_filter_for_tags_do_not_exclude_a_repository_with_the_same_word() -> None:
+    admission = _with_filters("SNAPSHOT")
+
+    assert _reason_against(admission, "reg.test/app:1-SNAPSHOT")
+    assert _is_admitted(admission, "reg.test/snapshot-controller:1")
+
+
+# -- tags --
+
+
+def test_with_no_resolve_tags_only_digests_are_admitted() -> None:
     admission = make_admission(resolve_tags=False)
-    assert admission.exclusion_reason(Key("docker.io", "a", Tag("1.27")), is_manifest=False) is not None
-    assert admission.exclusion_reason(Key.parse("docker.io", "a", _DIGEST), is_manifest=False) is None
+
+    assert not _is_admitted(admission, "docker.io/a:1.27")
+    assert _is_admitted(admission, f"docker.io/a@{_DIGEST}")
 
 
 @pytest.mark.parametrize(
@@ -98,107 +129,121 @@ def test_no_resolve_tags() -> None:
     [
         (make_admission(resolve_tags=False), "--no-resolve-tags"),
         (make_admission(registries={"quay.io"}), "--mirrored-registry"),
-        (_filtered("^docker.io/a"), "--registry-filter"),
-        (make_admission(), None),
+        (_with_filters("^docker.io/a"), "--registry-filter"),
     ],
 )
-def test_reason_names_the_option(admission: Admission, option: str | None) -> None:
-    """The reason names the option that excludes the key."""
-    reason = admission.exclusion_reason(Key("docker.io", "a", Tag("1.27")), is_manifest=False)
-    assert (reason is None) if option is None else (option in (reason or ""))
+def test_the_reason_names_the_option_that_excludes_a_tag(admission: Admission, option: str) -> None:
+    assert _is_admitted(make_admission(), "docker.io/a:1.27")
+
+    assert option in str(_reason_against(admission, "docker.io/a:1.27"))
 
 
 @pytest.mark.parametrize(
-    ("registry", "answered"),
-    [
-        ("localhost", True),  # podman's name for builds, which `TagRule` resolves only in an air gap
-        ("localhost:5000", False),
-        ("127.0.0.1:32000", False),
-        ("[::1]:5000", False),
-        ("[::ffff:127.0.0.1]:5000", False),
-        ("127.1:5000", False),
-        ("0.0.0.0:5000", False),
-        ("[fd00::1]:5000", True),
-        ("localhost.test:5000", True),
-        ("128.0.0.1:5000", True),
-    ],
+    "registry",
+    ["localhost:5000", "127.0.0.1:32000", "[::1]:5000", "[::ffff:127.0.0.1]:5000", "127.1:5000", "0.0.0.0:5000"],
 )
-def test_tags_of_a_local_registry(registry: str, answered: bool) -> None:
-    """Tags at localhost are refused, because each node may have a different registry there."""
-    reason = make_admission().exclusion_reason(Key.parse(registry, "a", "1.27"), is_manifest=False)
-    assert reason is None if answered else f"--registry {registry}" in (reason or "")
-    assert make_admission().exclusion_reason(Key.parse(registry, "a", _DIGEST), is_manifest=False) is None
+def test_of_a_registry_on_loopback_only_digests_are_admitted(registry: str) -> None:
+    """Each node may have a different registry at that address, so a tag need not mean the same everywhere."""
+    admission = make_admission()
+
+    assert f"--registry {registry}" in str(_reason_against(admission, f"{registry}/a:1.27"))
+    assert _is_admitted(admission, f"{registry}/a@{_DIGEST}")
 
 
 @pytest.mark.parametrize(
-    ("named", "repository", "strict"),
+    "registry",
     [
-        ("registry.test", "registry.test/team/app", True),
-        ("registry.test", "other.registry.test/team/app", False),
-        ("registry.test", "registry.test.evil/team/app", False),
-        ("registry.test:5000", "registry.test:5000/app", True),
-        ("registry.test", "registry.test:443/app", True),
-        ("registry.test:5000", "registry.test/app", True),
-        ("registry.test/team", "registry.test/team", True),
-        ("registry.test/team", "registry.test/team/app", True),
-        ("registry.test/team", "registry.test/teams/app", False),
-        ("[::1]:5000", "[::1]:5001/app", True),
-        ("docker.io", "registry-1.docker.io/team/app", True),
-        ("docker.io/team", "index.docker.io:443/team/app", True),
-        ("docker.io", "registry.hub.docker.com/team/app", True),
-        ("docker.io", "registry-1.docker.io.evil.test/team/app", False),
-        ("registry-1.docker.io/team", "docker.io/team/app", True),
-        ("https://index.docker.io/v1/", "docker.io/team/app", True),
-        ("*", "docker.io/library/nginx", True),
+        "localhost",  # podman's name for local builds, whose tags `TagRule` resolves only if there is no registry
+        "[fd00::1]:5000",
+        "localhost.test:5000",
+        "128.0.0.1:5000",
     ],
 )
-def test_strict_registry(named: str, repository: str, strict: bool) -> None:
-    """Tags and manifests of a strict registry are refused. Its port does not matter."""
-    admission = make_admission(strict=(strict_registry("other.test"), strict_registry(named)))
+def test_a_registry_that_only_resembles_loopback_is_admitted(registry: str) -> None:
+    assert _is_admitted(make_admission(), f"{registry}/a:1.27")
+    assert _is_admitted(make_admission(), f"{registry}/a@{_DIGEST}")
+
+
+# -- --strict-registry --
+
+
+@pytest.mark.parametrize(
+    ("option_value", "repository", "is_strict"),
+    [
+        pytest.param("registry.test", "registry.test/team/app", True, id="the host"),
+        pytest.param("registry.test", "other.registry.test/team/app", False, id="a subdomain"),
+        pytest.param("registry.test", "registry.test.evil/team/app", False, id="a longer host"),
+        pytest.param("registry.test:5000", "registry.test:5000/app", True, id="the same port"),
+        pytest.param("registry.test", "registry.test:443/app", True, id="port only in the name"),
+        pytest.param("registry.test:5000", "registry.test/app", True, id="port only in the option"),
+        pytest.param("registry.test/team", "registry.test/team", True, id="the repository"),
+        pytest.param("registry.test/team", "registry.test/team/app", True, id="below the repository"),
+        pytest.param("registry.test/team", "registry.test/teams/app", False, id="a longer repository"),
+        pytest.param("[::1]:5000", "[::1]:5001/app", True, id="another port"),
+        pytest.param("docker.io", "registry-1.docker.io/team/app", True, id="alias of Docker Hub"),
+        pytest.param("docker.io/team", "index.docker.io:443/team/app", True, id="alias with a port"),
+        pytest.param("docker.io", "registry.hub.docker.com/team/app", True, id="third alias"),
+        pytest.param("docker.io", "registry-1.docker.io.evil.test/team/app", False, id="longer than an alias"),
+        pytest.param("registry-1.docker.io/team", "docker.io/team/app", True, id="alias in the option"),
+        pytest.param("https://index.docker.io/v1/", "docker.io/team/app", True, id="URL of docker login"),
+        pytest.param("*", "docker.io/library/nginx", True, id="all"),
+    ],
+)
+def test_tags_and_manifests_of_a_strict_registry_are_excluded_on_any_port(
+    option_value: str, repository: str, is_strict: bool
+) -> None:
+    admission = make_admission(strict=(strict_registry("other.test"), strict_registry(option_value)))
     registry, _, name = repository.partition("/")
-    tag, digest = Key.parse(registry, name, "1.27"), Key.parse(registry, name, _DIGEST)
-    for reason in (admission.exclusion_reason(tag, is_manifest=False), admission.exclusion_reason(digest, True)):
-        assert ("--strict-registry" in (reason or "")) is strict
-    assert admission.exclusion_reason(digest, is_manifest=False) is None, "layers still come from peers"
-    assert admission.may_serve_manifest(digest, [(registry, name)]) is not strict
+    tag = Key.parse(registry, name, "1.27")
+    digest = Key.parse(registry, name, _DIGEST)
+
+    reason_for_tag = admission.exclusion_reason(tag, is_manifest=False)
+    reason_for_manifest = admission.exclusion_reason(digest, is_manifest=True)
+    reason_for_layer = admission.exclusion_reason(digest, is_manifest=False)
+
+    assert ("--strict-registry" in str(reason_for_tag)) is is_strict
+    assert ("--strict-registry" in str(reason_for_manifest)) is is_strict
+    assert reason_for_layer is None
+    assert admission.may_serve_manifest(digest, [(registry, name)]) == (not is_strict)
 
 
 @pytest.mark.parametrize(
-    ("has_it_from", "served"),
+    ("own_repositories", "is_served"),
     [
-        ([], False),
-        ([("docker.io", "library/redis")], False),
-        ([("quay.io", "library/nginx")], False),
-        ([("docker.io", "library/nginx")], True),
-        ([("docker.io", "library/redis"), ("docker.io", "library/nginx")], True),
-        ([("docker.io", "library/nginx"), ("strict.test", "app")], False),
-        ([("docker.io", "library/nginx"), ("docker.io", "team/app")], False),
+        pytest.param([], False, id="none"),
+        pytest.param([("docker.io", "library/redis")], False, id="another repository"),
+        pytest.param([("quay.io", "library/nginx")], False, id="another registry"),
+        pytest.param([("docker.io", "library/nginx")], True, id="the requested one"),
+        pytest.param([("docker.io", "library/redis"), ("docker.io", "library/nginx")], True, id="among others"),
+        pytest.param([("docker.io", "library/nginx"), ("strict.test", "app")], False, id="also in a strict registry"),
+        pytest.param(
+            [("docker.io", "library/nginx"), ("docker.io", "team/app")], False, id="also in a strict repository"
+        ),
     ],
 )
-def test_repositories_of_a_manifest(has_it_from: list[tuple[str, str]], served: bool) -> None:
-    """A manifest is served only under its own repositories, and not at all if one of them is strict."""
+def test_a_manifest_is_served_only_under_its_own_repositories_and_only_if_none_is_strict(
+    own_repositories: list[tuple[str, str]], is_served: bool
+) -> None:
     admission = make_admission(strict=("strict.test/", "docker.io/team/"))
+
     key = Key.parse("docker.io", "library/nginx", _DIGEST)
-    assert admission.may_serve_manifest(key, has_it_from) is served
+
+    assert admission.may_serve_manifest(key, own_repositories) is is_served
 
 
-@pytest.mark.parametrize(("asked", "label"), [("reg.test:5000", "reg.test"), ("[fd00::1]:5000", "[fd00::1]")])
-def test_strict_manifest_during_its_pull(asked: str, label: str) -> None:
-    """A repository is recognised without the registry's port, which containerd's labels lack."""
-    assert make_admission().may_serve_manifest(Key.parse(asked, "team/app", _DIGEST), [(label, "team/app")])
+@pytest.mark.parametrize(
+    ("requested_registry", "label"), [("reg.test:5000", "reg.test"), ("[fd00::1]:5000", "[fd00::1]")]
+)
+def test_a_manifest_is_served_although_its_label_lacks_the_port(requested_registry: str, label: str) -> None:
+    assert make_admission().may_serve_manifest(
+        Key.parse(requested_registry, "team/app", _DIGEST), [(label, "team/app")]
+    )
 
 
 @pytest.mark.parametrize("pattern", [r"^myteam\.test:443/", r"^MyTeam\.test[:/]", r"^myteam\.test/app:v1$"])
 @pytest.mark.parametrize("registry", ["myteam.test:443", "MyTeam.test:443", "MYTEAM.TEST:443"])
-def test_exclusions_match_every_spelling(pattern: str, registry: str) -> None:
-    """Neither a filter nor a strict registry depends on the case of the host."""
+def test_neither_a_filter_nor_a_strict_registry_depends_on_the_case_of_the_host(pattern: str, registry: str) -> None:
     key = Key.parse(registry, "app", "v1")
+
     assert make_admission(filters=[re.compile(pattern)]).exclusion_reason(key, is_manifest=False)
     assert make_admission(strict=("myteam.test/",)).exclusion_reason(key, is_manifest=False)
-
-
-def test_a_filter_for_tags_keeps_its_case() -> None:
-    """Capitals that are meant for tags don't exclude a repository with the same word."""
-    admission = make_admission(filters=[re.compile("SNAPSHOT")])
-    assert admission.exclusion_reason(Key.parse("reg.test", "app", "1-SNAPSHOT"), is_manifest=False)
-    assert not admission.exclusion_reason(Key.parse("reg.test", "snapshot-controller", "1"), is_manifest=False)

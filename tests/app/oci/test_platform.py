@@ -1,4 +1,4 @@
-"""Platforms in short form, and which machine can run which images."""
+"""The platform of an entry in an image index, as `os/architecture`, and whether an index suits this machine."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from app.oci.platform import lacks_own_platform, platform_of, runnable_platforms
 
 
 @pytest.mark.parametrize(
-    ("described", "platform"),
+    ("fields", "platform"),
     [
         ({"os": "linux", "architecture": "amd64"}, "linux/amd64"),
         ({"os": "linux", "architecture": "arm64", "variant": "v8"}, "linux/arm64"),
@@ -22,14 +22,17 @@ from app.oci.platform import lacks_own_platform, platform_of, runnable_platforms
         ("linux", ""),
     ],
 )
-def test_the_platform_of_an_entry(described: Any, platform: str) -> None:
-    """An entry of an image index has a platform, or an empty text if its fields are incomplete."""
-    assert platform_of({"digest": "x", "platform": described}) == platform
-    assert platform_of({"digest": "x"}) == platform_of(7) == ""
+def test_an_entrys_platform_is_normalized_or_empty_if_it_is_incomplete(fields: Any, platform: str) -> None:
+    assert platform_of({"digest": "x", "platform": fields}) == platform
 
 
-def test_a_platform_that_only_also_runs_is_not_the_own_one() -> None:
-    """With a registry, such an index is declined, since the registry may have the own platform by now."""
+@pytest.mark.parametrize("entry", [{"digest": "x"}, 7], ids=["no platform", "no object"])
+def test_an_entry_without_a_platform_gives_an_empty_text(entry: Any) -> None:
+    assert platform_of(entry) == ""
+
+
+def test_a_platform_that_this_machine_can_also_run_does_not_replace_its_own() -> None:
+    """An amd64 machine also runs 386, for example. But the registry may have an amd64 image by now."""
     own, also_running = runnable_platforms()
 
     assert lacks_own_platform([also_running])

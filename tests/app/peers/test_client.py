@@ -1,8 +1,16 @@
-"""Requests to peers that misbehave, and the connections that are kept afterwards."""
+"""`Peers` is the HTTP client for other mirrors. These tests drive `client.py` with `connection.py` and `pool.py`.
+
+A `FakePeer` is a real server on loopback, with one *behaviour*, such as `good` or `silent`. A failed request raises a
+`PeerError`, whose `reason` is one word. After a complete response, the connection stays in `peers.pool.idle`.
+
+If the cluster has a key, a peer's successful response must carry a *proof* of that key. With `demands_proof`, the
+client even tests a member with an empty request before it sends a real one.
+"""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 import gevent
 import pytest
@@ -20,21 +28,25 @@ from lab.fakes.peers import Behaviour, Breaking, FakePeer
 
 CONTENT = bytes(range(256)) * 40
 #: Long enough for anything on loopback, also on a busy machine.
-LONG = 20.0
-SHORT = 0.05
+LONG_S = 20.0
+SHORT_S = 0.05
+
+
+def make_client(*, keys: Sequence[bytes] = (), demands_proof: bool = False, **limits: Any) -> Peers:
+    return Peers("node-x", Access(keys, clock=lambda: 1000.0), demands_proof=demands_proof, **limits)
 
 
 @pytest.fixture
 def peers() -> Iterator[Peers]:
     """A client that keeps connections for as long as a test runs."""
-    client = Peers("node-x", Access((), float), connect_timeout_s=LONG, max_idle_s=LONG, demands_proof=False)
+    client = make_client(connect_timeout_s=LONG_S, max_idle_s=LONG_S)
     yield client
     client.close()
 
 
-def reason_of_head(peers: Peers, behave: Behaviour, timeout_s: float = LONG) -> str:
+def reason_why_head_fails(peers: Peers, behaviour: Behaviour, timeout_s: float = LONG_S) -> str:
     """Send a HEAD request to a peer with this behaviour, and return the reason of the error."""
-    with FakePeer(behave) as peer, pytest.raises(PeerError) as caught:
+    with FakePeer(behaviour) as peer, pytest.raises(PeerError) as caught:
         peers.head(peer.member, "/v2/", {}, timeout_s)
     assert len(peers.pool.idle) == 0
     return caught.value.reason
@@ -42,387 +54,427 @@ def reason_of_head(peers: Peers, behave: Behaviour, timeout_s: float = LONG) -> 
 
 def read_body(peers: Peers, member: Member) -> bytes:
     """Send a GET request, and return the whole body of the response."""
-    stream = peers.get(member, "/v2/", {}, LONG)
+    stream = peers.get(member, "/v2/", {}, LONG_S)
     try:
-        return stream.read(2 * len(CONTENT), time.monotonic() + LONG)
+        return stream.read(2 * len(CONTENT), time.monotonic() + LONG_S)
     finally:
         stream.close()
 
 
-def test_body_is_read_in_batches(peers: Peers) -> None:
-    """A reader waits for many bytes at once. The next response on the connection is noticed although it is smaller."""
-    more = Event()
-
-    def in_two_parts(_peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
-        head, body = fake_peers.Served(CONTENT).answer(request)
-        connection.sendall(head + body[:10])
-        more.wait(LONG)
-        connection.sendall(body[10:])
-        return True
-
-    with FakePeer(in_two_parts) as peer:
-        stream = peers.get(peer.member, "/v2/", {}, LONG)
-        assert stream.read(10, time.monotonic() + LONG) == CONTENT[:10]
-        stream.wait_readable(SHORT)
-        assert stream.connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == len(CONTENT) - 10
-        more.set()
-        assert stream.read(len(CONTENT), time.monotonic() + LONG) == CONTENT[10:]
-        stream.close()
-        assert peers.head(peer.member, "/v2/", {}, LONG).status == 200
-        assert peers.pool.idle == [stream.connection]
+# -- requests --
 
 
-def test_old_connections_are_forgotten(peers: Peers) -> None:
-    """A caller can close only those connections to a peer that have been idle for some time."""
+def test_a_request_has_the_path_the_headers_and_this_nodes_name(peers: Peers) -> None:
     with FakePeer(fake_peers.good(CONTENT)) as peer:
-        read_body(peers, peer.member)
-        peers.close_idle_connections(peer.member, LONG)
-        peers.pool.idle[0].idle_since -= LONG
-        peers.close_idle_connections(peer.member, LONG)
-        assert not peers.pool.idle
-
-
-def test_head_request(peers: Peers) -> None:
-    """The request carries the path, the headers and this node's name."""
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
-        head = peers.head(peer.member, "/v2/a/blobs/b?ns=c", {"Accept": "x/y"}, LONG)
+        head = peers.head(peer.member, "/v2/a/blobs/b?ns=c", {"Accept": "x/y"}, LONG_S)
     assert head.content_length == len(CONTENT)
+
     (request,) = peer.requests
-    assert (request.method, request.target) == ("HEAD", "/v2/a/blobs/b?ns=c")
+    assert request.method == "HEAD"
+    assert request.target == "/v2/a/blobs/b?ns=c"
     assert request.headers[FORWARDED_BY.lower()] == "node-x"
     assert request.headers["accept"] == "x/y"
     assert request.headers["host"] == f"127.0.0.1:{peer.member.tags['http']}"
 
 
-def test_response_without_a_proof() -> None:
-    """A successful response is refused if it has no proof."""
-    client = Peers("node-x", Access([b"key"], lambda: 1000.0), demands_proof=False)
+@pytest.mark.ipv6
+def test_an_ipv6_address_has_brackets_in_the_host_header(peers: Peers) -> None:
+    with socket.socket(socket.AF_INET6) as listener:
+        listener.bind(("::1", 0))
+        listener.listen(1)
+        port = listener.getsockname()[1]
+        member = replace(fake_peers.dead_member(), host="::1", tags={"http": str(port)})
+        request_in_flight = gevent.spawn(peers.head, member, "/", {}, LONG_S)
+        connection, _ = listener.accept()
+        request = connection.recv(65536)
+        connection.sendall(b"HTTP/1.1 404 Not Found\r\n\r\n")
+        assert request_in_flight.get().status == 404
+        connection.close()
+    assert f"\r\nHost: [::1]:{port}\r\n".encode() in request
+
+
+@pytest.mark.parametrize("port", ["", "0", "65536", "-1", "80a", "٣", "123456"])
+def test_a_request_fails_if_the_members_http_tag_is_no_port(peers: Peers, port: str) -> None:
+    member = replace(fake_peers.dead_member(), tags={"http": port})
+    with pytest.raises(PeerError, match="is not a port"):
+        peers.head(member, "/", {}, LONG_S)
+
+
+def test_a_member_can_not_name_another_host(peers: Peers) -> None:
+    """A host in the `http` tag would let a member direct our requests to a third machine."""
+    with FakePeer(fake_peers.good(CONTENT)) as third_machine:
+        address = f"{third_machine.member.host}:{third_machine.member.tags['http']}"
+        member = replace(third_machine.member, host="127.0.0.2", tags={"http": address})
+        with pytest.raises(PeerError):
+            peers.head(member, "/v2/", {}, LONG_S)
+
+        assert not third_machine.connections
+
+
+def test_a_path_with_a_line_break_is_refused_before_anything_is_sent(peers: Peers) -> None:
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        with pytest.raises(PeerError, match="the request is not valid"):
+            peers.head(peer.member, "/ HTTP/1.1\r\nX: y", {}, LONG_S)
+        assert peer.connections == 0
+
+
+def test_a_reader_waits_for_many_bytes_at_once_but_only_during_that_body(peers: Peers) -> None:
+    may_send_rest = Event()
+
+    def in_two_parts(_peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
+        head, body = fake_peers.Served(CONTENT).answer(request)
+        connection.sendall(head + body[:10])
+        may_send_rest.wait(LONG_S)
+        connection.sendall(body[10:])
+        return True
+
+    with FakePeer(in_two_parts) as peer:
+        stream = peers.get(peer.member, "/v2/", {}, LONG_S)
+        assert stream.read(10, time.monotonic() + LONG_S) == CONTENT[:10]
+
+        # The socket reports data only when it has `SO_RCVLOWAT` bytes, which is now the whole rest.
+        stream.wait_readable(SHORT_S)
+        assert stream.connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == len(CONTENT) - 10
+        may_send_rest.set()
+        assert stream.read(len(CONTENT), time.monotonic() + LONG_S) == CONTENT[10:]
+        stream.close()
+
+        # That threshold must be gone, or the shorter response to HEAD would not be noticed.
+        assert peers.head(peer.member, "/v2/", {}, LONG_S).status == 200
+        assert peers.pool.idle == [stream.connection]
+
+
+# -- proofs of the key --
+
+
+def test_a_successful_response_without_a_proof_is_refused() -> None:
+    client = make_client(keys=[b"key"])
     response = b"HTTP/1.1 200 X\r\nContent-Length: 2\r\n\r\n"
     with FakePeer(fake_peers.raw(response)) as peer, pytest.raises(PeerError, match="can't prove") as caught:
-        client.head(peer.member, "/", {}, LONG)
+        client.head(peer.member, "/", {}, LONG_S)
     assert caught.value.reason == "denied"
     assert len(client.pool.idle) == 0
+
     client.close()
 
 
 @pytest.mark.parametrize("status", [200, 404, 503])
 def test_a_stranger_is_told_nothing(status: int) -> None:
     """If members may lack the key, one that does not prove it gets no path and no body."""
-    client = Peers("node-x", Access([b"key"], lambda: 1000.0), demands_proof=True, connect_timeout_s=LONG)
+    client = make_client(keys=[b"key"], demands_proof=True, connect_timeout_s=LONG_S)
     with FakePeer(fake_peers.status(status)) as peer:
         with pytest.raises(PeerError, match="prove"):
-            client.post(peer.member, "/message", b"secret", 0, LONG)
+            client.post(peer.member, "/message", b"secret", limit=0, timeout_s=LONG_S)
         with pytest.raises(PeerError, match="prove"):
-            client.get(peer.member, "/v2/secret", {}, LONG)
+            client.get(peer.member, "/v2/secret", {}, LONG_S)
+
     client.close()
+
     assert [(each.target, each.body) for each in peer.requests] == [("/v2/", b"")] * 2
 
 
-def test_one_proof_is_enough(peers: Peers) -> None:
-    """A member that has passed the test gets the next requests at once, on the same connection."""
+def test_a_member_is_tested_only_before_the_first_request(peers: Peers) -> None:
     peers.demands_proof = True
+
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         assert read_body(peers, peer.member) == read_body(peers, peer.member) == CONTENT
-    assert ([each.method for each in peer.requests], peer.connections) == (["HEAD", "GET", "GET"], 1)
+
+    assert [each.method for each in peer.requests] == ["HEAD", "GET", "GET"]
+    assert peer.connections == 1
 
 
-def test_busy_peer_needs_no_proof() -> None:
-    """An error response needs no proof, since a peer with too many connections sends it before any access check."""
-    client = Peers("node-x", Access([b"key"], lambda: 1000.0), demands_proof=False)
+def test_an_error_response_needs_no_proof() -> None:
+    """A peer with too many connections sends its 503 before it looks at any credential."""
+    client = make_client(keys=[b"key"])
     with FakePeer(fake_peers.status(503)) as peer:
-        assert client.head(peer.member, "/", {}, LONG).status == 503
+        assert client.head(peer.member, "/", {}, LONG_S).status == 503
     client.close()
 
 
-def test_peer_refuses_the_credential(peers: Peers) -> None:
-    """After a 401, the error tells the operator to compare key files and clocks."""
+def test_after_a_401_the_error_says_to_compare_key_files_and_clocks(peers: Peers) -> None:
     with FakePeer(fake_peers.status(401)) as peer, pytest.raises(PeerError, match=r"--key-file.*clocks") as caught:
-        peers.get(peer.member, "/", {}, LONG)
+        peers.get(peer.member, "/", {}, LONG_S)
     assert caught.value.reason == "denied"
 
 
-def test_changed_body(peers: Peers) -> None:
-    """The response to POST is refused if its body does not match its hash."""
-    head = f"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n{CONTENT_DIGEST}: {content_digest(b'a')}\r\n\r\n"
-    with FakePeer(fake_peers.raw(head.encode() + b"b")) as peer, pytest.raises(PeerError, match=CONTENT_DIGEST):
-        peers.post(peer.member, "/x", b"", limit=10)
+# -- peers that misbehave --
 
 
-def test_connection_is_used_again(peers: Peers) -> None:
-    """HEAD, GET and POST requests follow each other on one connection."""
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
-        peers.head(peer.member, "/", {}, LONG)
-        assert read_body(peers, peer.member) == CONTENT
-        assert peers.post(peer.member, "/x", b"question", limit=len(CONTENT)) == CONTENT
-        peers.head(peer.member, "/", {}, LONG)
-        assert peer.connections == 1
-        assert peer.requests[2].body == b"question"
-
-
-def test_peer_closes_an_idle_connection(peers: Peers) -> None:
-    """An idle connection that the peer has closed is replaced by a new one."""
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
-        peers.head(peer.member, "/", {}, LONG)
-        peer.drop_connections()
-        assert peers.head(peer.member, "/", {}, LONG).status == 200
-        assert peer.connections == 2
-
-
-@pytest.mark.parametrize("behave", [fake_peers.closing, fake_peers.raw(b"HTTP/1.1 200", stays=False)])
-def test_idle_connection_breaks_during_a_request(peers: Peers, behave: Behaviour) -> None:
-    """If an idle connection ends during the request, the request is sent once more, on a new connection."""
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
-        peers.head(peer.member, "/", {}, LONG)
-        peer.behave = behave
-        with pytest.raises(PeerError) as caught:
-            peers.head(peer.member, "/", {}, LONG)
-        assert caught.value.reason == "closed"
-        assert len(peer.requests) == 3
-        assert peer.connections == 2
-
-
-def test_refused_connection(peers: Peers) -> None:
-    """If no program listens, the reason is `refused`, and the error is not `Declined`."""
+def test_a_refused_connection_is_an_error_but_no_declined_request(peers: Peers) -> None:
     with pytest.raises(PeerError) as caught:
-        peers.head(fake_peers.dead_member(), "/", {}, LONG)
+        peers.head(fake_peers.dead_member(), "/", {}, LONG_S)
+
     assert caught.value.reason == "refused"
     assert not isinstance(caught.value, Declined)
 
 
 @pytest.mark.parametrize(
-    ("behave", "reason"),
+    ("behaviour", "reason"),
     [
-        (fake_peers.closing, "closed"),
-        (fake_peers.reset, "closed"),
-        (fake_peers.endless_head, "protocol"),
-        (fake_peers.raw(b"HTTP/1.1 200 OK\r\nA: " + b"a" * 70_000 + b"\r\n\r\n"), "protocol"),
-        (fake_peers.raw(b"SSH-2.0-OpenSSH_9.2\r\n\r\n"), "protocol"),
-        (fake_peers.raw(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"), "protocol"),
-        (fake_peers.raw(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nbody"), "protocol"),
+        pytest.param(fake_peers.closing, "closed", id="closes"),
+        pytest.param(fake_peers.reset, "closed", id="resets"),
+        pytest.param(fake_peers.endless_head, "protocol", id="endless head"),
+        pytest.param(
+            fake_peers.raw(b"HTTP/1.1 200 OK\r\nA: " + b"a" * 70_000 + b"\r\n\r\n"), "protocol", id="large head"
+        ),
+        pytest.param(fake_peers.raw(b"SSH-2.0-OpenSSH_9.2\r\n\r\n"), "protocol", id="other protocol"),
+        pytest.param(
+            fake_peers.raw(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"), "protocol", id="chunked"
+        ),
+        pytest.param(
+            fake_peers.raw(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nbody"), "protocol", id="body after HEAD"
+        ),
     ],
 )
-def test_a_bad_answer_to_head(peers: Peers, behave: Behaviour, reason: str) -> None:
-    """Each invalid response has its own reason, and its connection is closed."""
-    assert reason_of_head(peers, behave) == reason
+def test_a_bad_response_fails_the_request_and_closes_its_connection(
+    peers: Peers, behaviour: Behaviour, reason: str
+) -> None:
+    assert reason_why_head_fails(peers, behaviour) == reason
 
 
-@pytest.mark.parametrize("behave", [fake_peers.silent, fake_peers.slow_head])
-def test_timeout_of_the_head(peers: Peers, behave: Behaviour) -> None:
-    """The time limit covers the whole head, even if single bytes arrive in time."""
-    assert reason_of_head(peers, behave, SHORT) == "timeout"
+@pytest.mark.parametrize("behaviour", [fake_peers.silent, fake_peers.slow_head])
+def test_the_timeout_covers_the_whole_head_even_if_single_bytes_arrive_in_time(
+    peers: Peers, behaviour: Behaviour
+) -> None:
+    assert reason_why_head_fails(peers, behaviour, SHORT_S) == "timeout"
 
 
-def test_this_process_stands_still(peers: Peers) -> None:
-    """If this process stood still while a peer should have responded, the peer is asked again."""
-
-    def behave(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
+def test_a_peer_is_asked_again_if_our_own_process_was_frozen_during_the_timeout(peers: Peers) -> None:
+    def freeze_us_during_first_request(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
         if len(peer.requests) > 1:
             return fake_peers.good(CONTENT)(peer, connection, request)
-        get_original("time", "sleep")(2.0)  # blocks the hub too
+        get_original("time", "sleep")(2.0)  # blocks all greenlets for twice the timeout
         return fake_peers.silent(peer, connection, request)
 
-    with FakePeer(behave) as peer:
-        assert peers.head(peer.member, "/", {}, 1.0).status == 200
+    with FakePeer(freeze_us_during_first_request) as peer:
+        assert peers.head(peer.member, "/", {}, timeout_s=1.0).status == 200
         assert len(peer.requests) == 2
 
 
-def test_timeout_of_the_connection() -> None:
-    """Connecting has a time limit of its own. The test simulates a dead machine by a full backlog."""
-    with socket.socket() as full:
-        full.bind(("127.0.0.1", 0))
-        full.listen(0)
+def test_connecting_has_a_timeout_of_its_own() -> None:
+    """A listener with a full backlog ignores new connections, as a dead machine does."""
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        listener.listen(0)
         fillers = [socket.socket() for _ in range(3)]
         for filler in fillers:
             filler.setblocking(False)
-            filler.connect_ex(full.getsockname())
-        member = replace(fake_peers.dead_member(), host="127.0.0.1", tags={"http": str(full.getsockname()[1])})
-        client = Peers("node-x", Access((), float), connect_timeout_s=SHORT, demands_proof=False)
+            filler.connect_ex(listener.getsockname())
+        member = replace(fake_peers.dead_member(), host="127.0.0.1", tags={"http": str(listener.getsockname()[1])})
+        client = make_client(connect_timeout_s=SHORT_S)
         with pytest.raises(PeerError) as caught:
-            client.head(member, "/", {}, LONG)
+            client.head(member, "/", {}, LONG_S)
         for filler in fillers:
             filler.close()
     assert caught.value.reason == "timeout"
 
 
-@pytest.mark.parametrize("port", ["", "0", "65536", "-1", "80a", "٣", "123456"])
-def test_invalid_port(peers: Peers, port: str) -> None:
-    """A request fails if the member's `http` tag is not a port number."""
-    member = replace(fake_peers.dead_member(), tags={"http": port})
-    with pytest.raises(PeerError, match="is not a port"):
-        peers.head(member, "/", {}, LONG)
-
-
-def test_a_member_can_not_name_another_host(peers: Peers) -> None:
-    """A host in the `http` tag is refused, since a member could otherwise direct requests to a third machine."""
-    with FakePeer(fake_peers.good(CONTENT)) as third:
-        address = f"{third.member.host}:{third.member.tags['http']}"
-        member = replace(third.member, host="127.0.0.2", tags={"http": address})
-        with pytest.raises(PeerError):
-            peers.head(member, "/v2/", {}, LONG)
-        assert not third.connections
-
-
-def test_path_with_a_line_break(peers: Peers) -> None:
-    """A path with a line break is refused before anything is sent."""
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
-        with pytest.raises(PeerError, match="the request is not valid"):
-            peers.head(peer.member, "/ HTTP/1.1\r\nX: y", {}, LONG)
-        assert peer.connections == 0
-
-
-def test_a_body_half_read_closes_the_connection(peers: Peers) -> None:
-    """A connection is closed if the body on it was not read to its end."""
-    with FakePeer(fake_peers.good(CONTENT * 100)) as peer:
-        stream = peers.get(peer.member, "/", {}, LONG)
-        stream.close()
-        stream.close()
-        assert len(peers.pool.idle) == 0
-
-
-def test_refusal_with_a_small_body(peers: Peers) -> None:
-    """A connection can be used again after an error response that was read to its end."""
-    with FakePeer(fake_peers.status(404)) as peer:
-        stream = peers.get(peer.member, "/", {}, LONG)
-        stream.read(len(CONTENT), time.monotonic() + LONG)
-        stream.close()
-        assert stream.head.status == 404
-        assert len(peers.pool.idle) == 1
-
-
 @pytest.mark.parametrize(
-    "answer",
-    [b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nthree", b"HTTP/1.1 200 OK\r\nConten"],
+    "response",
+    [
+        pytest.param(b"HTTP/1.1 200 OK\r\n\r\n", id="no length"),
+        pytest.param(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nthree", id="longer body"),
+        pytest.param(b"HTTP/1.1 200 OK\r\nConten", id="incomplete head"),
+    ],
 )
-def test_a_body_without_a_right_length(peers: Peers, answer: bytes) -> None:
-    """A response to GET is refused if its length is missing or wrong."""
-    with FakePeer(fake_peers.raw(answer, stays=False)) as peer, pytest.raises(PeerError):
-        peers.get(peer.member, "/", {}, LONG)
+def test_a_response_to_get_is_refused_if_its_length_is_missing_or_wrong(peers: Peers, response: bytes) -> None:
+    with FakePeer(fake_peers.raw(response, stays=False)) as peer, pytest.raises(PeerError):
+        peers.get(peer.member, "/", {}, LONG_S)
     assert len(peers.pool.idle) == 0
 
 
-def test_body_ends_early(peers: Peers) -> None:
-    """A body that is shorter than announced is an error."""
+def test_a_body_that_is_shorter_than_announced_is_an_error(peers: Peers) -> None:
     with FakePeer(Breaking(CONTENT, after=1000, end=fake_peers.closing)) as peer, pytest.raises(PeerError) as caught:
         read_body(peers, peer.member)
     assert caught.value.reason == "closed"
 
 
-def test_post_refused(peers: Peers) -> None:
-    """A POST whose response is not 200 raises `Declined` with the status."""
+# -- messages, which are POST requests --
+
+
+def test_the_response_to_a_message_must_match_its_hash(peers: Peers) -> None:
+    head = f"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n{CONTENT_DIGEST}: {content_digest(b'a')}\r\n\r\n"
+    with FakePeer(fake_peers.raw(head.encode() + b"b")) as peer, pytest.raises(PeerError, match=CONTENT_DIGEST):
+        peers.post(peer.member, "/x", b"", limit=10)
+
+
+def test_a_refused_message_raises_declined_with_the_status(peers: Peers) -> None:
     with FakePeer(fake_peers.status(503)) as peer, pytest.raises(Declined) as caught:
         peers.post(peer.member, "/", b"x", limit=10)
     assert caught.value.status == 503
 
 
-def test_response_to_post_is_too_long(peers: Peers) -> None:
-    """A response that is larger than the caller's limit is refused."""
+def test_the_response_to_a_message_must_fit_the_callers_limit(peers: Peers) -> None:
     with FakePeer(fake_peers.good(CONTENT)) as peer, pytest.raises(PeerError, match="the limit is 10"):
         peers.post(peer.member, "/", b"x", limit=10)
 
 
-def test_timeout_of_post(peers: Peers) -> None:
-    """The time limit of a POST covers the response's body too."""
+def test_the_timeout_of_a_message_covers_the_body_of_the_response(peers: Peers) -> None:
     with FakePeer(Breaking(CONTENT, after=10, end=fake_peers.silent)) as peer, pytest.raises(PeerError) as caught:
-        peers.post(peer.member, "/", b"x", limit=len(CONTENT), timeout_s=SHORT)
+        peers.post(peer.member, "/", b"x", limit=len(CONTENT), timeout_s=SHORT_S)
     assert caught.value.reason == "timeout"
 
 
-def test_peer_announces_to_close(peers: Peers) -> None:
-    """A connection is not kept if the response has `Connection: close`."""
-    with FakePeer(fake_peers.good(CONTENT, extra={"Connection": "close"})) as peer:
-        peers.head(peer.member, "/", {}, LONG)
+# -- the pool of idle connections --
+
+
+def test_head_get_and_post_follow_each_other_on_one_connection(peers: Peers) -> None:
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        peers.head(peer.member, "/", {}, LONG_S)
+        assert read_body(peers, peer.member) == CONTENT
+        assert peers.post(peer.member, "/x", b"question", limit=len(CONTENT)) == CONTENT
+
+        peers.head(peer.member, "/", {}, LONG_S)
+        assert peer.connections == 1
+        assert peer.requests[2].body == b"question"
+
+
+def test_an_idle_connection_that_the_peer_has_closed_is_replaced(peers: Peers) -> None:
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        peers.head(peer.member, "/", {}, LONG_S)
+        peer.drop_connections()
+
+        assert peers.head(peer.member, "/", {}, LONG_S).status == 200
+        assert peer.connections == 2
+
+
+@pytest.mark.parametrize(
+    "behaviour",
+    [
+        pytest.param(fake_peers.closing, id="before the head"),
+        pytest.param(fake_peers.raw(b"HTTP/1.1 200", stays=False), id="within the head"),
+    ],
+)
+def test_a_request_is_repeated_once_if_its_reused_connection_ends(peers: Peers, behaviour: Behaviour) -> None:
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        peers.head(peer.member, "/", {}, LONG_S)
+        peer.behave = behaviour
+        with pytest.raises(PeerError) as caught:
+            peers.head(peer.member, "/", {}, LONG_S)
+
+        assert caught.value.reason == "closed"
+        assert len(peer.requests) == 3  # the good request, and both attempts
+        assert peer.connections == 2
+
+
+def test_a_connection_is_closed_if_its_body_was_not_read_to_the_end(peers: Peers) -> None:
+    with FakePeer(fake_peers.good(CONTENT * 100)) as peer:
+        stream = peers.get(peer.member, "/", {}, LONG_S)
+        stream.close()
+        stream.close()  # a second call does no harm
+
         assert len(peers.pool.idle) == 0
 
 
-def test_member_leaves(peers: Peers) -> None:
-    """When a member leaves, only its own idle connections are closed."""
-    with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (gone, stays):
-        peers.head(gone.member, "/", {}, LONG)
-        peers.head(stays.member, "/", {}, LONG)
-        peers.close_idle_connections(gone.member)
+def test_a_connection_is_kept_after_an_error_response_that_was_read_to_the_end(peers: Peers) -> None:
+    with FakePeer(fake_peers.status(404)) as peer:
+        stream = peers.get(peer.member, "/", {}, LONG_S)
+        stream.read(len(CONTENT), time.monotonic() + LONG_S)
+        stream.close()
+
+        assert stream.head.status == 404
         assert len(peers.pool.idle) == 1
-        peers.head(stays.member, "/", {}, LONG)
-        assert stays.connections == 1
 
 
-def test_idle_connections_are_closed() -> None:
-    """After the idle time, the next request closes a connection, also if it goes to another peer."""
-    client = Peers("node-x", Access((), float), max_idle_s=0.02, demands_proof=False)
+def test_a_connection_is_not_kept_if_the_response_says_close(peers: Peers) -> None:
+    with FakePeer(fake_peers.good(CONTENT, extra={"Connection": "close"})) as peer:
+        peers.head(peer.member, "/", {}, LONG_S)
+        assert len(peers.pool.idle) == 0
+
+
+def test_closing_one_members_connections_keeps_those_of_others(peers: Peers) -> None:
+    with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (leaving, staying):
+        peers.head(leaving.member, "/", {}, LONG_S)
+        peers.head(staying.member, "/", {}, LONG_S)
+        peers.close_idle_connections(leaving.member)
+        assert len(peers.pool.idle) == 1
+
+        peers.head(staying.member, "/", {}, LONG_S)
+        assert staying.connections == 1
+
+
+def test_a_request_to_any_peer_closes_the_connections_that_were_idle_too_long() -> None:
+    client = make_client(max_idle_s=0.02)
     with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (first, second):
-        client.head(first.member, "/", {}, LONG)
-        gevent.sleep(0.03)
-        client.head(second.member, "/", {}, LONG)
+        client.head(first.member, "/", {}, LONG_S)
+        gevent.sleep(0.03)  # longer than the idle time
+        client.head(second.member, "/", {}, LONG_S)
+
         assert [connection.peer for connection in client.pool.idle] == [second.member.name]
     client.close()
 
 
-def test_old_connection_is_not_used() -> None:
-    """After the idle time, a request gets a new connection, although the peer has kept the old one open."""
-    client = Peers("node-x", Access((), float), max_idle_s=0.02, demands_proof=False)
+def test_a_connection_that_was_idle_too_long_is_not_used_again() -> None:
+    client = make_client(max_idle_s=0.02)
     with FakePeer(fake_peers.good(CONTENT)) as peer:
-        client.head(peer.member, "/", {}, LONG)
-        gevent.sleep(0.03)
-        client.head(peer.member, "/", {}, LONG)
+        client.head(peer.member, "/", {}, LONG_S)
+        gevent.sleep(0.03)  # longer than the idle time
+        client.head(peer.member, "/", {}, LONG_S)
+
         assert peer.connections == 2
     client.close()
 
 
-@pytest.mark.parametrize(("limits", "kept"), [({"max_idle_connections": 2}, 2), ({}, 3)])
-def test_idle_connections_are_limited(limits: dict[str, int], kept: int) -> None:
-    """Above the limit, the connection that has been idle for the longest time is closed."""
-    client = Peers("node-x", Access((), float), max_idle_s=LONG, **limits, demands_proof=False)
+@pytest.mark.parametrize(
+    ("limits", "kept"),
+    [
+        pytest.param({"max_idle_connections": 2}, 2, id="limit of two"),
+        pytest.param({}, 3, id="default limit"),
+    ],
+)
+def test_above_the_limit_the_connection_that_was_idle_longest_is_closed(limits: dict[str, int], kept: int) -> None:
+    client = make_client(max_idle_s=LONG_S, **limits)
     with fake_peers.fake_peers(fake_peers.good(b""), fake_peers.good(b"")) as (first, second):
-        streams = [client.get(each.member, "/", {}, LONG) for each in (first, first, second)]
+        streams = [client.get(each.member, "/", {}, LONG_S) for each in (first, first, second)]
         for stream in streams:
             stream.close()
         assert len(client.pool.idle) == kept
-        client.head(second.member, "/", {}, LONG)
-        client.head(first.member, "/", {}, LONG)
-        assert (first.connections, second.connections) == (2, 1)
+
+        # Only the oldest connection may be gone, so each peer still has one, and needs no new one.
+        client.head(second.member, "/", {}, LONG_S)
+        client.head(first.member, "/", {}, LONG_S)
+        assert first.connections == 2
+        assert second.connections == 1
     client.close()
 
 
-def test_latest_connection_is_used_first(peers: Peers) -> None:
-    """The idle connection that was used last is used first, since the peer has probably kept it open."""
+def test_the_connection_that_was_used_last_is_used_first(peers: Peers) -> None:
+    """The peer has most probably kept that one open."""
     with FakePeer(fake_peers.good(b"")) as peer:
-        streams = [peers.get(peer.member, "/", {}, LONG) for _ in range(2)]
+        streams = [peers.get(peer.member, "/", {}, LONG_S) for _ in range(2)]
         for stream in streams:
             stream.close()
         last = peers.pool.idle[-1]
-        peers.head(peer.member, "/", {}, LONG)
+        peers.head(peer.member, "/", {}, LONG_S)
+
         assert peers.pool.idle[-1] is last
 
 
-def test_no_connections_after_close() -> None:
-    """After `close`, the connection of a request is not kept."""
-    client = Peers("node-x", Access((), float), demands_proof=False)
+def test_after_close_no_connection_is_kept() -> None:
+    client = make_client()
     with FakePeer(fake_peers.good(CONTENT)) as peer:
         client.close()
-        client.head(peer.member, "/", {}, LONG)
+        client.head(peer.member, "/", {}, LONG_S)
         assert len(client.pool.idle) == 0
 
 
-def test_killed_request(peers: Peers) -> None:
-    """If a request's greenlet is killed, its connection is closed, since the response may still arrive."""
+def test_a_killed_request_closes_its_connection(peers: Peers) -> None:
+    """The response may still arrive, and would be taken for that of the next request."""
     with FakePeer(fake_peers.silent) as peer:
-        asking = gevent.spawn(peers.head, peer.member, "/", {}, LONG)
-        peer.asked.wait()
-        asking.kill()
+        request_in_flight = gevent.spawn(peers.head, peer.member, "/", {}, LONG_S)
+        assert peer.asked.wait(LONG_S), "waited in vain for the peer to get the request"
+
+        request_in_flight.kill()
         assert len(peers.pool.idle) == 0
 
 
-@pytest.mark.ipv6
-def test_a_peer_over_ipv6(peers: Peers) -> None:
-    """In the `Host` header, an IPv6 address has brackets."""
-    with socket.socket(socket.AF_INET6) as listener:
-        listener.bind(("::1", 0))
-        listener.listen(1)
-        port = listener.getsockname()[1]
-        member = replace(fake_peers.dead_member(), host="::1", tags={"http": str(port)})
-        asking = gevent.spawn(peers.head, member, "/", {}, LONG)
-        connection, _ = listener.accept()
-        request = connection.recv(65536)
-        connection.sendall(b"HTTP/1.1 404 Not Found\r\n\r\n")
-        assert asking.get().status == 404
-        connection.close()
-    assert f"\r\nHost: [::1]:{port}\r\n".encode() in request
+def test_a_caller_can_close_the_connections_that_have_been_idle_for_some_time(peers: Peers) -> None:
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        read_body(peers, peer.member)
+
+        peers.close_idle_connections(peer.member, LONG_S)
+        (connection,) = peers.pool.idle
+
+        connection.idle_since -= LONG_S
+        peers.close_idle_connections(peer.member, LONG_S)
+        assert not peers.pool.idle

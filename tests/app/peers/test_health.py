@@ -1,4 +1,9 @@
-"""Tests for the recorded health of peers, with a fake clock."""
+"""`PeerHealth` remembers how each peer has behaved, so that a request asks the best one first.
+
+After a failure, a peer is in a *back-off*, during which others are preferred. Its state is then `FAILING`, or
+`UNRESPONSIVE` if we can't connect or have waited long in vain. A *response* is only the status and the headers, which
+may get through a bad link. So only a *delivery*, which is a good part of a body, ends the back-off.
+"""
 
 from random import Random
 
@@ -24,187 +29,237 @@ def health(clock: FakeClock) -> PeerHealth:
     return PeerHealth(clock)
 
 
-def rest_s(health: PeerHealth, clock: FakeClock, name: str) -> float:
-    """Return for how many seconds from now the peer is avoided, in steps of 0.25 s."""
-    started = clock.now
+def member(name: str, *, zone: str = "here", state: MemberState = MemberState.ALIVE) -> Member:
+    return Member(name, "10.0.0.1", 7946, state, {"zone": zone})
+
+
+def remaining_back_off_s(health: PeerHealth, clock: FakeClock, name: str) -> float:
+    """Move the clock in steps of 0.25 s until the peer is healthy, set it back, and return the difference."""
+    started_at = clock.now
     while health.state(name) is not PeerState.HEALTHY:
         clock.now += 0.25
-    rested, clock.now = clock.now - started, started
-    return rested
+    back_off_s = clock.now - started_at
+    clock.now = started_at
+    return back_off_s
 
 
 def test_an_unknown_peer_is_healthy(health: PeerHealth) -> None:
-    """An unknown peer counts as healthy."""
     assert health.state("a") is PeerState.HEALTHY
     assert health.latency_s("a") is None
     assert health.in_flight("a") == 0
     assert "a" not in health.excluded_peers(DIGEST)
 
 
-def test_counts_transfers(health: PeerHealth) -> None:
-    """Running transfers are counted for each peer."""
+def test_running_transfers_are_counted_for_each_peer(health: PeerHealth) -> None:
     health.begin_transfer("a")
     health.begin_transfer("a")
     health.begin_transfer("b")
+
     health.end_transfer("a")
-    assert (health.in_flight("a"), health.in_flight("b")) == (1, 1)
+
+    assert health.in_flight("a") == 1
+    assert health.in_flight("b") == 1
 
 
-def test_transfers_count_after_the_member_left(health: PeerHealth) -> None:
-    """A transfer is counted until its end, even if the peer has left the cluster."""
+def test_a_transfer_counts_until_its_end_even_if_the_peer_has_left(health: PeerHealth) -> None:
     health.begin_transfer("a")
     health.forget("a")
     assert health.in_flight("a") == 1
+
     health.end_transfer("a")
     assert health.in_flight("a") == 0
 
 
-def test_latency_is_a_moving_mean(health: PeerHealth) -> None:
-    """The latency is a moving average, in which the newest value has a weight of 30 %."""
+def test_the_latency_is_a_moving_average(health: PeerHealth) -> None:
     health.record_response("a", 0.010)
     assert health.latency_s("a") == pytest.approx(0.010)
+
     health.record_response("a", 0.020)
-    assert health.latency_s("a") == pytest.approx(0.013)
+    assert health.latency_s("a") == pytest.approx(0.7 * 0.010 + 0.3 * 0.020)
 
 
-def test_back_off(health: PeerHealth, clock: FakeClock) -> None:
-    """The back-off doubles up to a minute. Failures at the same time count as one, and only a body resets it."""
-    rests = []
+# -- back-off --
+
+
+def test_the_back_off_doubles_up_to_a_minute_until_the_peer_delivers(health: PeerHealth, clock: FakeClock) -> None:
+    back_offs_s = []
     for _ in range(7):
         health.record_failure("a")
-        health.record_failure("a")
-        health.record_response("a", 0.001)
-        rests.append(rest_s(health, clock, "a"))
-        clock.now += rests[-1]
-    assert rests == [2, 4, 8, 16, 32, 60, 60]
+        health.record_failure("a")  # failures at the same time count as one
+        health.record_response("a", 0.001)  # a response resets nothing
+        back_offs_s.append(remaining_back_off_s(health, clock, "a"))
+        clock.now += back_offs_s[-1]
+    assert back_offs_s == [2, 4, 8, 16, 32, 60, 60]
+
     health.record_delivery("a")
     health.record_failure("a")
-    assert (rest_s(health, clock, "a"), health.state("b")) == (2, PeerState.HEALTHY)
+    assert remaining_back_off_s(health, clock, "a") == 2
+    assert health.state("b") is PeerState.HEALTHY
 
 
-def test_waits_add_up(health: PeerHealth, clock: FakeClock) -> None:
-    """A peer is silent after 20 s without a body, however many requests have waited. Heads don't help it."""
-    for _ in range(int(UNRESPONSIVE_TIMEOUT_S)):
+def test_short_waits_for_a_body_add_up_until_the_peer_is_unresponsive(health: PeerHealth, clock: FakeClock) -> None:
+    waited_s = 1.0
+
+    # Three requests wait during the same second, which counts only once. Their responses don't help the peer.
+    for _second in range(int(UNRESPONSIVE_TIMEOUT_S)):
         assert health.state("a") is not PeerState.UNRESPONSIVE
-        clock.now += 1
-        for _ in range(3):
+        clock.now += waited_s
+        for _request in range(3):
             health.record_response("a", 0.001)
-            health.record_failure("a", 1.0)
-    assert (health.state("a"), rest_s(health, clock, "a")) == (PeerState.UNRESPONSIVE, 60)
+            health.record_failure("a", waited_s)
+    assert health.state("a") is PeerState.UNRESPONSIVE
+    assert remaining_back_off_s(health, clock, "a") == 60
+
+    # After two minutes without a failure, the sum starts again.
     clock.now += 121
-    health.record_failure("a", 1.0)
-    assert (health.state("a"), health.outage_s("a")) == (PeerState.FAILING, 1)
+    health.record_failure("a", waited_s)
+    assert health.state("a") is PeerState.FAILING
+    assert health.outage_s("a") == waited_s
 
 
-@pytest.mark.parametrize("is_delivering", [False, True])
-def test_no_connection(health: PeerHealth, clock: FakeClock, is_delivering: bool) -> None:
-    """A peer is silent if a later connection fails too, unless its bodies arrive. Any response ends that."""
-    if is_delivering:
+@pytest.mark.parametrize(
+    ("has_delivered", "state_after_second_failure"),
+    [
+        pytest.param(False, PeerState.UNRESPONSIVE, id="silent"),
+        pytest.param(True, PeerState.FAILING, id="a body arrives"),
+    ],
+)
+def test_a_peer_is_not_contacted_after_two_failed_connections_until_it_responds(
+    health: PeerHealth, clock: FakeClock, has_delivered: bool, state_after_second_failure: PeerState
+) -> None:
+    def fail_to_connect() -> None:
+        """Let two requests fail that began at the same time, which counts as one failure."""
+        asked_at = clock.now
+        clock.now += 0.25
+        health.record_no_response("a", asked_at, NoResponseCause.CONNECT_FAILED)
+        health.record_no_response("a", asked_at, NoResponseCause.CONNECT_FAILED)
+
+    if has_delivered:
         health.record_delivery("a")
-    for expected in PeerState.FAILING, PeerState.FAILING if is_delivering else PeerState.UNRESPONSIVE:
-        asked_at, clock.now = clock.now, clock.now + 0.25
-        health.record_no_response("a", asked_at, NoResponseCause.CONNECT_FAILED)
-        health.record_no_response("a", asked_at, NoResponseCause.CONNECT_FAILED)
-        assert health.state("a") is expected
+
+    fail_to_connect()
+    assert health.state("a") is PeerState.FAILING
+
+    fail_to_connect()
+    assert health.state("a") is state_after_second_failure
     assert not health.is_worth_contacting(member("a"))
+
     health.record_response("a", None)
-    assert (health.state("a"), health.is_worth_contacting(member("a"))) == (PeerState.FAILING, True)
+    assert health.state("a") is PeerState.FAILING
+    assert health.is_worth_contacting(member("a"))
 
 
-def test_wrong_bytes(health: PeerHealth, clock: FakeClock) -> None:
-    """A peer that sent wrong bytes is excluded for this digest only, and for ten minutes."""
+# -- wrong bytes --
+
+
+def test_wrong_bytes_or_a_truncated_body_put_a_peer_on_probation_for_ten_minutes(
+    health: PeerHealth, clock: FakeClock
+) -> None:
+    """The layers of such a peer are hashed instead of just passed on."""
+    health.record_wrong_bytes("wrong", DIGEST)
+    health.record_truncation("truncated")
+    health.record_failure("failed")
+    peers = ["wrong", "truncated", "failed", "good"]
+    for name in peers:
+        health.record_response(name, 0.001)
+
+    assert [name for name in peers if health.is_on_probation(name)] == ["wrong", "truncated"]
+
+    clock.now += 600
+    assert [name for name in peers if health.is_on_probation(name)] == []
+
+
+def test_wrong_bytes_exclude_a_peer_for_that_digest_and_for_ten_minutes(health: PeerHealth, clock: FakeClock) -> None:
     health.record_wrong_bytes("a", DIGEST)
     clock.now += 599
-    assert (health.excluded_peers(DIGEST), health.excluded_peers(Digest.of(b"else"))) == (("a",), ())
+    assert health.excluded_peers(DIGEST) == ("a",)
+    assert health.excluded_peers(Digest.of(b"else")) == ()
+
     clock.now += 1
     assert not health.excluded_peers(DIGEST)
 
 
-def test_probation(health: PeerHealth, clock: FakeClock) -> None:
-    """A peer that sent wrong bytes or an incomplete body is suspicious for ten minutes."""
-    health.record_wrong_bytes("a", DIGEST)
-    health.record_truncation("b")
-    health.record_failure("c")
-    for name, suspect in (("a", True), ("b", True), ("c", False), ("d", False)):
-        health.record_response(name, 0.001)
-        assert health.is_on_probation(name) is suspect
-    clock.now += 600
-    assert not health.is_on_probation("a")
-    assert not health.is_on_probation("b")
+# -- memory --
 
 
-def test_forget(health: PeerHealth) -> None:
-    """When a member leaves, everything about it is forgotten."""
+def test_a_forgotten_peer_is_healthy_again(health: PeerHealth) -> None:
     health.record_failure("a")
     health.forget("a")
     assert health.state("a") is PeerState.HEALTHY
-    health.forget("a")
+
+    health.forget("a")  # an unknown peer is no error
 
 
-def test_limited_number_of_peers(health: PeerHealth) -> None:
-    """The number of remembered peers is limited. The oldest are forgotten."""
+def test_among_too_many_peers_the_oldest_are_forgotten(health: PeerHealth) -> None:
     health.record_failure("first")
     health.record_wrong_bytes("first", DIGEST)
+
     for number in range(20_000):
         health.record_failure(f"made-up-{number}")
         health.record_wrong_bytes(f"made-up-{number}", DIGEST)
+
     assert health.state("first") is PeerState.HEALTHY
     assert "first" not in health.excluded_peers(DIGEST)
     assert health.state("made-up-19999") is not PeerState.HEALTHY
 
 
-def test_load(health: PeerHealth, clock: FakeClock) -> None:
-    """The load that a peer reports is valid for five seconds."""
+def test_the_load_that_a_peer_reports_is_valid_for_five_seconds(health: PeerHealth, clock: FakeClock) -> None:
     assert health.load("a") == 0
+
     health.record_load("a", 7)
-    assert (health.load("a"), health.load("b")) == (7, 0)
+    assert health.load("a") == 7
+    assert health.load("b") == 0
+
     clock.now += 5
     assert health.load("a") == 0
 
 
-def member(name: str, zone: str = "here", state: MemberState = MemberState.ALIVE) -> Member:
-    return Member(name, "10.0.0.1", 7946, state, {"zone": zone})
+# -- the order in which peers are asked --
 
 
-def first_of(health: PeerHealth, *names: str) -> set[str]:
+def possible_first_choices(health: PeerHealth, *names: str) -> set[str]:
     """Return all peers that come first in some of 100 rankings."""
     members = [member(name) for name in names]
     return {health.rank(members, "here", Random(seed))[0].name for seed in range(100)}
 
 
-def test_rank_by_zone_transfers_load_and_latency(health: PeerHealth) -> None:
-    """Peers are ordered by zone, then by transfers and load, then by latency. Suspicious ones come last."""
+def test_peers_are_ranked_by_health_zone_transfers_load_and_latency(health: PeerHealth) -> None:
     health.record_response("slow", 0.050)
     health.record_load("loaded", 1)
     health.begin_transfer("busy")
-    health.record_failure("resting")
-    names = ("busy", "loaded", "slow", "healthy", "resting")
-    members = [member("far", "there"), *map(member, names)]
+    health.record_failure("failing")
+    names = ("busy", "loaded", "slow", "healthy", "failing")
+    members = [member("far", zone="there"), *map(member, names)]
+
     order = [each.name for each in health.rank(members, "here", Random(1))]
-    assert order == ["healthy", "slow", "loaded", "busy", "far", "resting"]
+    assert order == ["healthy", "slow", "loaded", "busy", "far", "failing"]
 
 
 @given(st.lists(st.sampled_from("abcdefgh"), unique=True), st.sets(st.sampled_from("abcdefgh")), st.integers(0, 9))
-def test_rank_keeps_all_members(names: list[str], suspects: set[str], seed: int) -> None:
-    """Each peer is in the order exactly once, and the same seed gives the same order."""
+def test_a_ranking_has_each_peer_once_and_depends_only_on_the_seed(
+    names: list[str], suspects: set[str], seed: int
+) -> None:
     health = PeerHealth(FakeClock())
     members = [member(each, state=MemberState.SUSPECT if each in suspects else MemberState.ALIVE) for each in names]
     order = health.rank(members, "here", Random(seed))
     assert sorted(each.name for each in order) == sorted(names)
-    assert [each.name in suspects for each in order] == sorted(each.name in suspects for each in order)
+
+    is_suspect = [each.name in suspects for each in order]
+    assert is_suspect == sorted(is_suspect), "suspects come last"
     assert health.rank(members, "here", Random(seed)) == order
 
 
-def test_equal_peers_are_shuffled(health: PeerHealth) -> None:
-    """Equal peers have a random order, so that not all nodes ask the same one."""
+def test_similar_peers_are_shuffled_so_that_not_all_nodes_ask_the_same_one(health: PeerHealth) -> None:
     names = [f"n{number}" for number in range(5)]
+
+    # Latencies of 5.1 to 5.5 ms, and loads of 4 to 7, are too close to make a difference.
     for number, name in enumerate(names):
         health.record_response(name, 0.0051 + number * 0.0001)
         health.record_load(name, 4 + number % 4)
-    assert first_of(health, *names) == set(names)
+
+    assert possible_first_choices(health, *names) == set(names)
 
 
-def test_a_new_member_has_the_latency_of_a_near_one(health: PeerHealth) -> None:
-    """An unknown peer has a low assumed latency, so that it gets requests."""
+def test_an_unknown_peer_counts_as_near_so_that_it_gets_requests(health: PeerHealth) -> None:
     health.record_response("known", 0.010)
-    assert first_of(health, "known", "new") == {"new"}
+    assert possible_first_choices(health, "known", "new") == {"new"}

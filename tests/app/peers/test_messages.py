@@ -1,4 +1,4 @@
-"""The form of the small messages between mirrors."""
+"""Parsing the small JSON messages that mirrors send each other. `Hello` stands for any type of message."""
 
 import pytest
 
@@ -13,24 +13,22 @@ class Hello(PeerMessage, frozen=True):
 @pytest.mark.parametrize(
     "body",
     [
-        b"",
-        b"[]",
-        b"null",
-        b"{}",
-        b"\xff",
-        b'{"node": "\xff"}',
-        b'{"node": "a", "other": ' + b"[" * 4000,
-        b'{"type": "Other", "node": "a"}',
-        Hello("a").to_json() + b" " * MAX_BYTES,
+        pytest.param(b"", id="empty"),
+        pytest.param(b"[]", id="list"),
+        pytest.param(b"null", id="null"),
+        pytest.param(b"{}", id="no fields"),
+        pytest.param(b"\xff", id="not UTF-8"),
+        pytest.param(b'{"node": "\xff"}', id="not UTF-8 in a field"),
+        pytest.param(b'{"node": "a", "other": ' + b"[" * 4000, id="deep nesting"),
+        pytest.param(b'{"type": "Other", "node": "a"}', id="other type"),
+        pytest.param(Hello("a").to_json() + b" " * MAX_BYTES, id="too long"),
     ],
-    ids=lambda body: ascii(body[:30]),
 )
-def test_invalid_message(body: bytes) -> None:
-    """A message with missing fields, another type, invalid JSON or too many bytes is refused."""
+def test_an_invalid_message_is_refused(body: bytes) -> None:
     with pytest.raises(BadMessage):
         parse_message(body, Hello)
 
 
-def test_other_versions() -> None:
-    """Nodes of different versions understand each other: unknown fields are ignored, and new ones have a default."""
+def test_unknown_fields_are_ignored_and_new_ones_have_a_default() -> None:
+    """So nodes of different versions understand each other."""
     assert parse_message(b'{"type": "Hello", "node": "a", "new": {"a": 1}}', Hello) == Hello("a")

@@ -5,8 +5,8 @@ import json
 from tests.golden.protocol import RECORDED, examples
 
 
-def test_the_format_is_that_of_the_version() -> None:
-    """Signatures, keys and messages are those that were recorded for this `PROTOCOL_VERSION`."""
+def test_signatures_keys_and_messages_are_those_recorded_for_this_protocol_version() -> None:
     advice = "the protocol between mirrors has changed: see tests/golden/README.md"
+
     assert RECORDED.exists(), advice
     assert examples() == json.loads(RECORDED.read_text()), advice

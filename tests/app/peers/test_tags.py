@@ -1,6 +1,10 @@
-"""Reading the gossip tags of other members, which may be invalid."""
+"""Reading another member's *gossip tags*: short texts about its mirror, which may be missing or invalid.
+
+`node` is the name of its machine, `http` its registry port, and `since` the time at which the mirror has started.
+"""
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import pytest
 
@@ -12,29 +16,36 @@ def member(tags: Mapping[str, str]) -> Member:
     return Member("node-1-abc123", "10.0.0.1", 7946, MemberState.ALIVE, tags)
 
 
-def test_member_without_a_node_name() -> None:
-    """If a member has no tag `node`, its gossip name is used as the name of the node."""
-    assert (node_name_of(member({})), zone(member({}))) == ("node-1-abc123", "")
-    assert (node_name_of(member({"node": "node-1"})), zone(member({"zone": "a"}))) == ("node-1", "a")
+def test_the_node_name_is_the_tag_or_else_the_gossip_name() -> None:
+    assert node_name_of(member({"node": "node-1"})) == "node-1"
+    assert node_name_of(member({})) == "node-1-abc123"
+
+
+def test_the_zone_is_the_tag_or_else_empty() -> None:
+    assert zone(member({"zone": "a"})) == "a"
+    assert zone(member({})) == ""
 
 
 @pytest.mark.parametrize(
     ("text", "port"),
     [("5000", 5000), ("1", 1), ("65535", 65535), ("0", None), ("65536", None), ("", None), ("-1", None), ("5e3", None)],
 )
-def test_ports(text: str, port: int | None) -> None:
-    """A port is a decimal number from 1 to 65535. Other values count as missing."""
+def test_a_port_is_a_decimal_number_from_1_to_65535(text: str, port: int | None) -> None:
     assert registry_port(member({"http": text})) == port
 
 
-@pytest.mark.parametrize("text", ["\N{ARABIC-INDIC DIGIT FIVE}", "9" * 5000])
-def test_unusual_digits(text: str) -> None:
-    """A port with digits of other scripts, or with very many digits, counts as missing."""
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param("\N{ARABIC-INDIC DIGIT FIVE}", id="another script"),
+        pytest.param("9" * 5000, id="very long"),
+    ],
+)
+def test_a_port_with_unusual_digits_counts_as_missing(text: str) -> None:
     assert registry_port(member({"http": text})) is None
 
 
-def test_member_without_a_port() -> None:
-    """A member without the tag `http` is not a mirror."""
+def test_a_member_without_the_tag_has_no_port() -> None:
     assert registry_port(member({})) is None
 
 
@@ -43,31 +54,63 @@ def test_member_without_a_port() -> None:
     [("1798302900000", 1798302900000), ("0", 0), ("", None), ("-1", None), ("1.5", None), ("9" * 5000, None)],
     ids=lambda value: str(value)[:20],
 )
-def test_start_time(text: str, expected: int | None) -> None:
-    """The tag `since` is a Unix time in milliseconds. Other values count as missing."""
+def test_the_start_time_is_a_whole_number_of_milliseconds(text: str, expected: int | None) -> None:
     assert started_at_ms(member({"since": text})) == expected
 
 
+class Start(NamedTuple):
+    """One run of a mirror. Each has its own gossip name, so the list of members still has a node's earlier runs."""
+
+    node: str
+    host: str
+    state: str
+    is_kept: bool = False
+
+
 @pytest.mark.parametrize(
-    ("starts", "kept"),
+    "starts_oldest_first",
     [
-        (["a 1 failed", "a 2 alive"], [1]),
-        (["a 1 alive", "a 2 failed"], [0]),  # the clock was set back
-        (["a 1 suspect", "a 1 alive"], [1]),
-        (["a 1 alive", "a 2 alive"], [0, 1]),
-        (["a 1 failed", "a 2 left"], [1]),
-        (["a 1 left", "a 2 failed", "a 3 failed"], [2]),
-        (["a 1 leaving", "a 2 alive", "b 3 leaving"], [1, 2]),
-        (["a 1 failed", "b 1 alive"], [1]),
-        (["own 0 alive"], []),
+        pytest.param(
+            [Start("a", "host1", "failed"), Start("a", "host2", "alive", is_kept=True)], id="moved after a crash"
+        ),
+        pytest.param(
+            [Start("a", "host1", "alive", is_kept=True), Start("a", "host2", "failed")], id="the clock was set back"
+        ),
+        pytest.param(
+            [Start("a", "host1", "suspect"), Start("a", "host1", "alive", is_kept=True)], id="restarted in place"
+        ),
+        pytest.param(
+            [Start("a", "host1", "alive", is_kept=True), Start("a", "host2", "alive", is_kept=True)],
+            id="two machines with one name",
+        ),
+        pytest.param([Start("a", "host1", "failed"), Start("a", "host2", "left", is_kept=True)], id="two have ended"),
+        pytest.param(
+            [Start("a", "host1", "left"), Start("a", "host2", "failed"), Start("a", "host3", "failed", is_kept=True)],
+            id="three have ended",
+        ),
+        pytest.param(
+            [
+                Start("a", "host1", "leaving"),
+                Start("a", "host2", "alive", is_kept=True),
+                Start("b", "host3", "leaving", is_kept=True),
+            ],
+            id="leaving, with and without a successor",
+        ),
+        pytest.param(
+            [Start("a", "host1", "failed"), Start("b", "host1", "alive", is_kept=True)],
+            id="another node has the address now",
+        ),
+        pytest.param([Start("own", "own-host", "alive")], id="our own predecessor"),
     ],
-    ids=str,
 )
-def test_latest_starts(starts: list[str], kept: list[int]) -> None:
-    """Of the starts, given as node, host and state, those are left out that a later one has replaced."""
-    own = Member("own", "0", 7946, MemberState.ALIVE, {"node": "own", "http": "7950"})
-    members = [
-        Member(str(number), host, 7946, MemberState(state), {"node": node, "http": "7950", "since": str(number + 1)})
-        for number, (node, host, state) in enumerate(map(str.split, starts))
-    ]
-    assert {each.name for each in latest_starts([own, *members], own)} == {"own", *map(str, kept)}
+def test_a_start_is_left_out_if_another_has_replaced_it(starts_oldest_first: list[Start]) -> None:
+    own = Member("own", "own-host", 7946, MemberState.ALIVE, {"node": "own", "http": "7950"})
+    members = [own]
+    expected_names = {"own"}
+    for since_ms, start in enumerate(starts_oldest_first, start=1):
+        tags = {"node": start.node, "http": "7950", "since": str(since_ms)}
+        members.append(Member(f"start-{since_ms}", start.host, 7946, MemberState(start.state), tags))
+        if start.is_kept:
+            expected_names.add(members[-1].name)
+
+    assert {kept.name for kept in latest_starts(members, own)} == expected_names
