@@ -1,6 +1,6 @@
-"""Tasks that are repeated in the background."""
+"""`BackgroundTask` calls a function again and again. The function returns the seconds until its next call."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import gevent
 import pytest
@@ -8,13 +8,14 @@ from gevent.event import Event
 from structlog.testing import capture_logs
 
 from app.background import BackgroundTask, in_turns
+from lab.waiting import wait_until
 
 #: Longer than any test.
 _LONG_S = 1000.0
 
 
-class _Work:
-    """Returns or raises the next of the given results at each call."""
+class _ScriptedWork:
+    """Returns or raises the next of the given results at each call. After the last, it asks for a long pause."""
 
     def __init__(self, *results: float | Exception | None) -> None:
         self.calls = 0
@@ -31,87 +32,100 @@ class _Work:
         return result
 
 
+MakeTask = Callable[..., BackgroundTask]
+
+
 @pytest.fixture
-def tasks() -> Iterator[list[BackgroundTask]]:
-    """An empty list. The tasks that a test adds to it are stopped at the end of the test."""
+def make_task() -> Iterator[MakeTask]:
+    """Creates tasks with the name `work`, and stops them at the end of the test."""
     tasks: list[BackgroundTask] = []
-    yield tasks
+
+    def make(work: Callable[[], float | None], *, retry_s: float) -> BackgroundTask:
+        tasks.append(BackgroundTask("work", work, retry_s=retry_s))
+        return tasks[-1]
+
+    yield make
     for task in tasks:
         task.stop()
 
 
-def test_pause_and_end(tasks: list[BackgroundTask]) -> None:
-    """The function returns the seconds until its next call. After it has returned None, it is not called again."""
-    work = _Work(0.0, 0.001, None, 0.0)
-    tasks.append(BackgroundTask("work", work, retry_s=_LONG_S))
-    tasks[0].start()
-    while work.calls < 3:
-        gevent.sleep(0.001)
+def test_after_the_function_returns_none_it_is_not_called_again(make_task: MakeTask) -> None:
+    work = _ScriptedWork(0.0, 0.001, None, 0.0)
+    task = make_task(work, retry_s=_LONG_S)
+
+    task.start()
+    wait_until("the function was called three times", lambda: work.calls, satisfies=lambda calls: calls >= 3)
     gevent.idle()
+
     assert work.calls == 3
 
 
-def test_exception_is_logged(tasks: list[BackgroundTask]) -> None:
-    """An exception is logged with the task's name, and the function is called again later."""
-    work = _Work(ValueError("a bug"), 0.0)
-    tasks.append(BackgroundTask("work", work, retry_s=0.001))
+def test_an_exception_is_logged_with_the_tasks_name_and_the_task_goes_on(make_task: MakeTask) -> None:
+    work = _ScriptedWork(ValueError("a bug"), 0.0)
+    task = make_task(work, retry_s=0.001)
+
     with capture_logs() as lines:
-        tasks[0].start()
-        assert work.is_idle.wait(10)
+        task.start()
+        assert work.is_idle.wait(10), f"the task has not used up its results, but made {work.calls} calls"
+
     assert work.calls == 3
     assert [(line["event"], line["task"]) for line in lines] == [("background task failed", "work")]
 
 
-def test_a_pause_can_be_ended(tasks: list[BackgroundTask]) -> None:
-    """`wake` ends every pause."""
-    work = _Work(ValueError("a bug"), 0.5 * _LONG_S)
-    tasks.append(BackgroundTask("work", work, retry_s=_LONG_S))
-    tasks[0].start(after_s=_LONG_S)
+def test_wake_ends_each_kind_of_pause(make_task: MakeTask) -> None:
+    work = _ScriptedWork(ValueError("a bug"), 0.5 * _LONG_S)
+    task = make_task(work, retry_s=_LONG_S)
+    task.start(after_s=_LONG_S)
     with capture_logs():
+        # These are the pauses before the first call, after an exception, and after a normal call.
         for calls in (1, 2, 3):
-            tasks[0].wake()
+            task.wake()
             gevent.idle()
             assert work.calls == calls
 
 
-def test_wake_during_a_call(tasks: list[BackgroundTask]) -> None:
-    """`wake` during a call causes another call right after it."""
-    begun, end, calls = Event(), Event(), []
+def test_wake_during_a_call_causes_another_call_right_after_it(make_task: MakeTask) -> None:
+    has_begun = Event()
+    may_end = Event()
+    calls = []
 
     def work() -> float:
         calls.append(None)
-        begun.set()
-        end.wait()
+        has_begun.set()
+        may_end.wait()
         return _LONG_S
 
-    tasks.append(BackgroundTask("work", work, retry_s=_LONG_S))
-    tasks[0].start()
-    begun.wait()
-    tasks[0].wake()
-    end.set()
+    task = make_task(work, retry_s=_LONG_S)
+    task.start()
+    assert has_begun.wait(30), "waited in vain for the first call"
+
+    task.wake()
+    may_end.set()
     gevent.idle()
     assert len(calls) == 2
 
 
-def test_stop_ends_a_call() -> None:
-    """`stop` ends a running call. It may be called twice, or without a start."""
-    begun = Event()
+def test_stop_ends_a_running_call_and_is_harmless_at_other_times() -> None:
+    has_begun = Event()
 
     def work() -> float:
-        begun.set()
+        has_begun.set()
         gevent.sleep(_LONG_S)
         return 0.0
 
     task = BackgroundTask("work", work, retry_s=_LONG_S)
     task.stop()
     task.start()
-    begun.wait()
+    assert has_begun.wait(30), "waited in vain for the first call"
+
     task.stop()
     task.stop()
 
 
-def test_long_lists_let_others_run() -> None:
-    """Other greenlets run while a long list is processed."""
-    others: list[int] = []
-    items = [item for item in in_turns(range(1200)) if item or gevent.spawn(others.append, item)]
-    assert (len(items), others) == (1200, [0])
+def test_in_turns_lets_other_greenlets_run_during_a_long_list() -> None:
+    other_greenlet = gevent.spawn(lambda: None)
+
+    items = list(in_turns(range(1200)))
+
+    assert items == list(range(1200))
+    assert other_greenlet.ready()

@@ -1,0 +1,322 @@
+"""`rykte mirror add` and `rykte mirror remove`: their output, their exit codes, and the files that they leave.
+
+containerd reads `<certs directory>/<registry>/hosts.toml`, or `_default/hosts.toml` for a registry without a folder.
+`add` enters the mirror there. A host resolves tags only if its capabilities include "resolve". The registry
+`rykte.invalid` is that of the doctor's test image.
+"""
+
+import base64
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import Result
+
+from app.access.access import bearer_header, http_key
+from tests.app.command_line import error_text, run_rykte
+
+MIRROR = "http://127.0.0.1:1"
+
+
+def mirror_add(certs_dir: Path, *arguments: str, mirror: str = MIRROR) -> Result:
+    return run_rykte("mirror", "add", "--certs-dir", str(certs_dir), "--mirror", mirror, *arguments)
+
+
+def mirror_remove(certs_dir: Path) -> Result:
+    return run_rykte("mirror", "remove", "--certs-dir", str(certs_dir))
+
+
+def read_hosts(certs_dir: Path, registry: str) -> dict[str, Any]:
+    """Return the host tables of a registry's hosts.toml, by their URLs."""
+    return dict(tomllib.loads((certs_dir / registry / "hosts.toml").read_text())["host"])
+
+
+def folders_by_resolving(certs_dir: Path, *, resolves_tags: bool) -> set[str]:
+    files = certs_dir.glob("*/hosts.toml")
+    return {file.parent.name for file in files if ('"resolve"' in file.read_text()) == resolves_tags}
+
+
+# -- which files are written --
+
+
+def test_add_and_remove_print_what_they_did_and_can_be_repeated(tmp_path: Path) -> None:
+    arguments = ["--registry", "https://docker.io", "--registry", "_default", "--no-resolve-tags"]
+
+    first_add = mirror_add(tmp_path, *arguments)
+    assert first_add.stdout.splitlines() == [f"written {tmp_path}/docker.io", f"written {tmp_path}/_default"]
+    assert '"resolve"' not in (tmp_path / "docker.io" / "hosts.toml").read_text()
+
+    second_add = mirror_add(tmp_path, *arguments)
+    assert second_add.stdout.splitlines() == [f"unchanged {tmp_path}/docker.io", f"unchanged {tmp_path}/_default"]
+
+    first_remove = mirror_remove(tmp_path)
+    assert first_remove.stdout.splitlines() == [f"removed {tmp_path}/_default", f"removed {tmp_path}/docker.io"]
+
+    second_remove = mirror_remove(tmp_path)
+    assert second_remove.stdout == f"nothing to restore in {tmp_path}\n"
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("strict", "without_resolve"),
+    [
+        pytest.param("*", {"_default", "a.test", "b.test_5000_"}, id="all"),
+        pytest.param("b.test", {"b.test", "b.test_5000_"}, id="each port of a host"),
+        pytest.param("https://C.test:443/", {"C.test:443", "c.test"}, id="two spellings"),
+        pytest.param("https://index.docker.io/v1/", {"index.docker.io", "docker.io"}, id="Docker Hub"),
+        pytest.param("a.test/team", set(), id="only a repository"),
+    ],
+)
+def test_the_mirror_resolves_no_tags_of_a_registry_while_it_is_strict(
+    tmp_path: Path, strict: str, without_resolve: set[str]
+) -> None:
+    """hosts.toml can't express that for a single repository, so the command prints a note then."""
+    for registry in ("a.test", "b.test_5000_"):
+        (tmp_path / registry).mkdir()
+
+    result = mirror_add(tmp_path, "--registry", "_default", "--replace", "--strict-registry", strict)
+    assert folders_by_resolving(tmp_path, resolves_tags=False) == without_resolve
+    has_note = "still asks the mirror for tags" in result.stderr
+    assert has_note == (without_resolve == set())
+
+    mirror_add(tmp_path, "--registry", "_default", "--replace")
+    assert folders_by_resolving(tmp_path, resolves_tags=True) == {"_default", "a.test", "b.test_5000_"}
+
+
+def add_default_before_missing_directory(folder: Path) -> Result:
+    """containerd searches the certs directories `a` and `b`, of which `b` is missing. Add `_default` to `a`."""
+    (folder / "config.toml").write_text(f'[plugins.cri.registry]\nconfig_path = "{folder}/a:{folder}/b"\n')
+    return mirror_add(folder / "a", "--registry=_default")
+
+
+def test_in_a_pod_default_is_not_written_before_a_missing_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The directory may exist on the node, and `_default` would hide its files."""
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+
+    result = add_default_before_missing_directory(tmp_path)
+
+    assert f"would hide {tmp_path}/b" in result.stderr
+    assert not (tmp_path / "a/_default").exists()
+
+
+def test_outside_a_pod_default_is_written_before_a_missing_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+
+    result = add_default_before_missing_directory(tmp_path)
+
+    assert f"would hide {tmp_path}/b" not in result.stderr
+    assert (tmp_path / "a/_default").exists()
+
+
+def test_add_keeps_its_files_for_other_registries_unless_told_to_replace_them(tmp_path: Path) -> None:
+    mirror_add(tmp_path, "--registry", "_default")
+
+    result = mirror_add(tmp_path, "--registry", "a.test")
+    assert result.stdout.splitlines()[0] == f"written {tmp_path}/a.test"
+    assert {folder.name for folder in tmp_path.glob("[!.]*")} == {"_default", "a.test", "rykte.invalid"}
+
+    result = mirror_add(tmp_path, "--registry", "_default", "--replace")
+    assert result.stdout.splitlines() == [
+        f"unchanged {tmp_path}/_default",
+        f"removed {tmp_path}/a.test",
+        f"removed {tmp_path}/rykte.invalid",
+    ]
+
+
+def test_an_invalid_file_is_kept_and_reported_but_is_no_failure(tmp_path: Path) -> None:
+    """With another exit code, the chart's pod could not start."""
+    (tmp_path / "docker.io").mkdir()
+    (tmp_path / "docker.io" / "hosts.toml").write_text("server = ")
+
+    result = mirror_add(tmp_path, "--registry", "_default")
+
+    assert result.exit_code == 0
+    assert result.stdout.splitlines() == [f"written {tmp_path}/_default", f"kept {tmp_path}/docker.io"]
+    assert f"note: {tmp_path}/docker.io/hosts.toml gets no mirror: " in result.stderr
+
+
+def test_a_second_mirror_can_have_a_path_and_options(tmp_path: Path) -> None:
+    harbor = "https://harbor.test/v2/hub"
+
+    result = mirror_add(tmp_path, "--registry", "a.test", "--mirror", harbor + " {skip_verify = true}")
+
+    assert result.exit_code == 0
+    hosts = read_hosts(tmp_path, "a.test")
+    assert list(hosts) == [MIRROR, harbor, "https://a.test", f"{MIRROR}/last/v2"]
+    assert hosts[harbor]["override_path"] is True
+    assert hosts[harbor]["skip_verify"] is True
+    assert [url for url, table in hosts.items() if "skip_verify" in table] == [harbor]
+
+
+def test_without_default_the_doctors_image_gets_a_file_with_only_the_mirror(tmp_path: Path) -> None:
+    mirror_add(tmp_path, "--registry", "a.test")
+
+    text = (tmp_path / "rykte.invalid" / "hosts.toml").read_text()
+    assert f'server = "{MIRROR}"' in text
+    assert text.count("[host.") == 1
+
+
+def test_remove_keeps_what_the_operator_has_appended(tmp_path: Path) -> None:
+    mirror_add(tmp_path, "--registry", "a.test")
+    file = tmp_path / "a.test" / "hosts.toml"
+    file.write_text(f"{file.read_text()}# mine\n")
+
+    result = mirror_remove(tmp_path)
+
+    assert result.exit_code == 0
+    assert result.stdout.splitlines()[0] == f"restored {tmp_path}/a.test"
+    assert file.read_text() == "# mine\n"
+
+
+# -- notes --
+
+
+def test_an_ipv6_mirror_gets_a_note_unless_the_files_are_for_containerd_1(tmp_path: Path) -> None:
+    ipv6_mirror = "http://[fd00::1]:5000"
+
+    result = mirror_add(tmp_path, "--registry", "a.test", mirror=ipv6_mirror)
+    assert result.exit_code == 0
+    assert "note: containerd 1.x would ignore these files" in result.stderr
+
+    result = mirror_add(tmp_path, "--registry", "a.test", "--containerd", "1", mirror=ipv6_mirror)
+    assert result.stderr == ""
+
+
+def test_no_upstream_says_what_else_is_necessary(tmp_path: Path) -> None:
+    for_one_registry = mirror_add(tmp_path, "--no-upstream", "--registry", "a.test")
+    assert "note: containerd still asks all other registries" in for_one_registry.stderr
+
+    for_all = mirror_add(tmp_path, "--no-upstream", "--registry", "_default")
+    assert for_all.stderr == "note: nobody else can resolve tags now: run the mirrors with --immutable-tags .\n"
+
+    without_tags = mirror_add(tmp_path, "--no-upstream", "--registry", "a.test", "--no-resolve-tags")
+    assert "leave nobody to resolve a tag" in error_text(without_tags, exit_code=2)
+
+
+@pytest.mark.parametrize(
+    ("second_mirror", "has_note"),
+    [
+        pytest.param("https://cache.test", True, id="only pulls"),
+        pytest.param('https://cache.test {capabilities = ["pull", "resolve"]}', False, id="resolves too"),
+    ],
+)
+def test_no_upstream_says_if_only_the_first_mirror_resolves_tags(
+    tmp_path: Path, second_mirror: str, has_note: bool
+) -> None:
+    result = mirror_add(tmp_path, "--registry", "_default", "--no-upstream", "--mirror", second_mirror)
+
+    assert result.exit_code == 0
+    assert (f"note: only {MIRROR} resolves tags" in result.stderr) is has_note
+
+
+# -- secrets --
+
+
+def test_only_the_first_mirror_gets_a_token_which_comes_from_the_first_key(tmp_path: Path) -> None:
+    new_key = base64.b64encode(b"\x01" * 32)
+    old_key = base64.b64encode(b"\x02" * 32)
+    key_file = tmp_path / "keys"
+    key_file.write_bytes(b"# new, old\n" + new_key + b"\n" + old_key)
+
+    result = mirror_add(
+        tmp_path / "certs", "--registry", "a.test", "--key-file", str(key_file), "--mirror", "https://cache.test"
+    )
+
+    assert result.exit_code == 0
+    hosts = read_hosts(tmp_path / "certs", "a.test")
+    assert hosts[MIRROR]["header"] == {"Authorization": bearer_header(http_key(new_key))}
+    assert "header" not in hosts["https://cache.test"]
+
+
+def test_the_mirrors_entries_get_the_fields_of_a_header_file_and_others_can_not_read_them(tmp_path: Path) -> None:
+    header_file = tmp_path / "header"
+    header_file.write_text("Authorization: Basic c2VjcmV0\n\nX-A: b\n")
+
+    result = mirror_add(tmp_path / "certs", "--registry", "a.test", "--header-file", str(header_file))
+
+    assert result.exit_code == 0
+    assert (tmp_path / "certs/a.test/hosts.toml").stat().st_mode & 0o777 == 0o640
+    first_entry, registry, last_entry = read_hosts(tmp_path / "certs", "a.test").values()
+    assert first_entry["header"] == last_entry["header"] == {"Authorization": "Basic c2VjcmV0", "X-A": "b"}
+    assert "header" not in registry
+
+
+@pytest.mark.parametrize(
+    ("flag", "content", "message", "secret"),
+    [
+        pytest.param("--key-file", b"c2VjcmV0", "--key-file '{file}'", "c2VjcmV0", id="short key"),
+        pytest.param(
+            "--header-file", b"X-A: b\nBasic c2VjcmV0\n", "has no header field in line 2", "c2VjcmV0", id="no field"
+        ),
+        pytest.param(
+            "--header-file", b"X-A: \xff\n", "is not a text file: write one header field a line", "0xff", id="no text"
+        ),
+    ],
+)
+def test_the_error_about_an_invalid_secret_file_does_not_quote_it(
+    tmp_path: Path, flag: str, content: bytes, message: str, secret: str
+) -> None:
+    file = tmp_path / "secret"
+    file.write_bytes(content)
+
+    result = mirror_add(tmp_path / "certs", "--registry", "a.test", flag, str(file))
+
+    error = error_text(result, exit_code=2)
+    assert message.format(file=file) in error
+    assert secret not in error
+
+
+@pytest.mark.parametrize("flag", ["--key-file", "--header-file"])
+def test_a_missing_secret_file_is_refused(tmp_path: Path, flag: str) -> None:
+    result = mirror_add(tmp_path / "certs", "--registry", "a.test", flag, str(tmp_path / "missing"))
+
+    assert "can't be read" in error_text(result, exit_code=2)
+
+
+# -- other mistakes --
+
+
+def test_add_reports_all_mistakes_at_once_and_writes_nothing(tmp_path: Path) -> None:
+    result = mirror_add(tmp_path / "certs", "--registry", "a/b", "--dial-timeout", "200", mirror="127.0.0.1:5000")
+
+    *_, first, second, third = error_text(result, exit_code=2).splitlines()
+    assert first.startswith("Error: --registry '")
+    assert second.startswith("  --mirror '")
+    assert third.startswith("  --dial-timeout '")
+    assert not (tmp_path / "certs").exists()
+
+
+def test_a_registry_can_not_be_given_with_both_http_and_https(tmp_path: Path) -> None:
+    result = mirror_add(tmp_path, "--registry", "http://a.test", "--registry", "https://a.test")
+
+    assert "give one of them" in error_text(result, exit_code=2)
+
+
+@pytest.mark.parametrize("certs_dir", ["", "/a:/b"], ids=["empty", "a list, as in containerd's default"])
+@pytest.mark.parametrize(
+    "command", [["add", "--registry", "a.test", "--mirror", MIRROR], ["remove"]], ids=["add", "remove"]
+)
+def test_the_certs_directory_must_be_one_path(
+    command: list[str], certs_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    result = run_rykte("mirror", *command, "--certs-dir", certs_dir)
+
+    assert "--certs-dir is empty or a list" in error_text(result, exit_code=2)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_an_unusable_certs_directory_gives_an_error_of_one_line(tmp_path: Path) -> None:
+    regular_file = tmp_path / "file"
+    regular_file.write_text("")
+
+    result = mirror_add(regular_file, "--registry", "a.test")
+
+    (line,) = error_text(result, exit_code=1).splitlines()
+    assert line.startswith(f"Error: {regular_file} can't be read or written")
