@@ -3,12 +3,14 @@
 Each test imports modules in a new interpreter, because the test process has loaded everything.
 """
 
-import importlib.util
+import importlib.metadata
 import json
 import subprocess
 import sys
+from functools import cache
 
 
+@cache  # importing the node takes a second, and two tests need the same result
 def modules_loaded_by(*modules: str) -> set[str]:
     script = f"import json, sys, {', '.join(modules)}; print(json.dumps(list(sys.modules)))"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
@@ -28,7 +30,7 @@ def test_the_master_process_does_not_load_the_nodes_libraries() -> None:
 
 
 def test_a_node_does_not_load_rich_although_structlog_would_use_it() -> None:
-    assert importlib.util.find_spec("rich"), "the test needs rich to be installed"
+    assert importlib.metadata.version("rich"), "the test needs rich to be installed"
 
     loaded = modules_loaded_by("app.commands.serve", "app.node.node")
 
@@ -39,7 +41,7 @@ def test_a_node_does_not_load_rich_although_structlog_would_use_it() -> None:
 def test_a_node_loads_an_http_client_only_for_the_options_that_need_the_api_server() -> None:
     http_clients = {"lightkube", "requests"}
 
-    assert modules_loaded_by("app.node.node") & http_clients == set()
+    assert modules_loaded_by("app.commands.serve", "app.node.node") & http_clients == set()
     assert modules_loaded_by("app.node.node", "app.bootstrap.lease", "app.kubernetes.zone") & http_clients == {
         "lightkube"
     }
