@@ -24,7 +24,7 @@ files in this order:
 Apart from diagnoses, `obstacles.py` tells `rykte explain` which faults affect the pulls from one registry.
 
 To add a fault, describe it in `faults.toml`, yield a `Finding` with its name in the file that has the facts, and add a
-row to `tests/app/doctor/test_planted.py`. A new fact about the running node is a field of `InspectedNode`, which
+test that plants it to `tests/app/doctor`. A new fact about the running node is a field of `InspectedNode`, which
 `wiring.py` fills in.
 
 **Terms.**

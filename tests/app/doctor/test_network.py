@@ -1,9 +1,14 @@
-"""The doctor's requests, with a fake server."""
+"""Tests for the doctor's requests to mirrors, against a local server with a fixed response.
+
+`Network.identify` sends `GET /v2/`, and learns from the response's headers which mirror is there. An `Identity()`
+without fields stands for a program that is no mirror.
+"""
 
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 
 import gevent
 import pytest
@@ -14,133 +19,185 @@ from app.access.access import Access
 from app.doctor.network import Identity, Network, try_request
 from app.net.address import Address, host_port
 
-_UNSIGNED = Access((), lambda: 0.0)
+NO_KEYS = Access(keys=(), clock=lambda: 0.0)
+ONE_KEY = Access(keys=(b"key",), clock=lambda: 7.0)
+STATUS_OK = b"HTTP/1.1 200 OK\r\n"
+STATUS_UNAUTHORIZED = b"HTTP/1.1 401 Unauthorized\r\n"
+
+
+@dataclass
+class Server:
+    address: Address
+    requests: list[bytes]
+
+    def received_authorizations(self) -> list[str]:
+        lines = b"".join(self.requests).decode().split("\r\n")
+        return [line.removeprefix("Authorization: ") for line in lines if line.startswith("Authorization: ")]
 
 
 @contextmanager
-def answering(answer: bytes, *, then_close: bool = True, asked: list[bytes] | None = None) -> Iterator[Address]:
-    """Run a server that gives this response to every request. Requests are added to `asked`."""
+def serve_response(response: bytes, *, then_hang: bool = False) -> Iterator[Server]:
+    """Run a server that sends these bytes after each request, and then closes the connection or hangs."""
+    requests = []
 
-    def serve(client: socket.socket, _address: object) -> None:
-        request = client.recv(4096)
-        if asked is not None:
-            asked.append(request)
-        client.sendall(answer)
-        if not then_close:
+    def respond(client: socket.socket, _address: object) -> None:
+        requests.append(client.recv(4096))
+        client.sendall(response)
+        if then_hang:
             client.recv(1)
 
-    server = StreamServer(("127.0.0.1", 0), serve)
-    server.start()
+    stream_server = StreamServer(("127.0.0.1", 0), respond)
+    stream_server.start()
     try:
-        yield ("127.0.0.1", server.server_port)
+        yield Server(("127.0.0.1", stream_server.server_port), requests)
     finally:
-        server.stop(timeout=1)
+        stream_server.stop(timeout=1)
 
 
-def test_response_headers_of_a_mirror() -> None:
-    """Name, version and clock of a mirror come from the response's headers."""
-    date = b"Date: Thu, 01 Jan 1970 00:00:00 GMT\r\n"
-    with answering(b"HTTP/1.1 200 OK\r\nRykte-Node: n2\r\nRykte-Version: 0.1.0\r\n" + date + b"\r\n{}") as address:
-        found = Network(_UNSIGNED).identify(address)
-    assert (found.node, found.version) == ("n2", "0.1.0")
-    assert found.our_clock_ahead_s is not None
-    assert found.our_clock_ahead_s > 1e9
+# -- who responds --
 
 
-@pytest.mark.parametrize("date", [b"", b"Date: yesterday\r\n"])
-def test_another_registry(date: bytes) -> None:
-    """The response of another program names no node, and may have no valid date."""
-    with answering(b"HTTP/1.1 401 Unauthorized\r\n" + date + b"\r\n") as address:
-        assert Network(_UNSIGNED).identify(address) == Identity()
+def test_the_headers_of_a_mirror_tell_its_name_version_and_clock() -> None:
+    headers = b"Rykte-Node: n2\r\nRykte-Version: 0.1.0\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\n"
+
+    with serve_response(STATUS_OK + headers + b"\r\n{}") as server:
+        identity = Network(NO_KEYS).identify(server.address)
+
+    assert identity.node == "n2"
+    assert identity.version == "0.1.0"
+    assert identity.our_clock_ahead_s is not None
+    assert identity.our_clock_ahead_s > 1e9  # the seconds since 1970
 
 
-def test_mirror_refuses_the_credential() -> None:
-    """A mirror that refuses the credential is recognized as a mirror."""
-    with answering(b"HTTP/1.1 401 Unauthorized\r\nServer: rykte\r\n\r\n") as address:
-        assert Network(_UNSIGNED).identify(address) == Identity(has_refused=True)
-
-
-def test_requests_are_signed_unless_a_header_is_given() -> None:
-    """Requests are signed, unless the caller passes its own value for the `Authorization` header."""
-    access = Access((b"key",), lambda: 7.0)
-    asked: list[bytes] = []
-    with answering(b"HTTP/1.1 200 OK\r\n\r\n", asked=asked) as address:
-        network = Network(access)
-        network.identify(address)
-        network.download(address)
-        network.identify(address, "Bearer b")
-        network.identify(address, "")
-        assert try_request(network.identify, address, "a\r\nHost: b").reason.startswith("Invalid header value")
-    signed = [access.sign("GET", host_port(*address), path, {}).encode() for path in ("/v2/", "/v2/?large")]
-    sent = [[line[15:] for line in each.split(b"\r\n") if line.startswith(b"Authorization: ")] for each in asked]
-    assert sent == [[signed[0]], [signed[1]], [b"Bearer b"], []]
+def test_a_mirror_that_refuses_the_credential_is_recognized() -> None:
+    with serve_response(STATUS_UNAUTHORIZED + b"Server: rykte\r\n\r\n") as server:
+        assert Network(NO_KEYS).identify(server.address) == Identity(has_refused=True)
 
 
 @pytest.mark.parametrize(
-    "answer", [b"SSH-2.0-OpenSSH\r\n\r\n", b"x" * 80_000, b"HTTP/1.1 200 OK\r\nTransfer-Encoding: a\r\n\r\n"]
+    "response",
+    [
+        pytest.param(STATUS_UNAUTHORIZED + b"\r\n", id="another registry"),
+        pytest.param(STATUS_UNAUTHORIZED + b"Date: yesterday\r\n\r\n", id="another registry with an invalid date"),
+        pytest.param(b"SSH-2.0-OpenSSH\r\n\r\n", id="not HTTP"),
+        pytest.param(b"x" * 80_000, id="too long a line"),
+        pytest.param(STATUS_OK + b"Transfer-Encoding: a\r\n\r\n", id="unknown encoding"),
+    ],
 )
-def test_other_servers(answer: bytes) -> None:
-    """A server that sends an invalid response counts as another program, not as a mirror."""
-    with answering(answer) as address:
-        assert Network(_UNSIGNED).identify(address) == Identity()
+def test_another_program_is_no_mirror(response: bytes) -> None:
+    with serve_response(response) as server:
+        assert Network(NO_KEYS).identify(server.address) == Identity()
 
 
-def test_no_response() -> None:
-    """A connection that is closed without a response is an error."""
-    with answering(b"") as address, pytest.raises(OSError, match="without response"):
-        Network(_UNSIGNED).identify(address)
+# -- credentials --
 
 
-def test_endless_head() -> None:
-    """An incomplete head is an error after the timeout."""
-    network = Network(_UNSIGNED, timeout_s=0.02)
-    with answering(b"HTTP/1.1 200 OK\r\n", then_close=False) as address, pytest.raises(TimeoutError):
-        network.identify(address)
+def test_requests_are_signed() -> None:
+    with serve_response(STATUS_OK + b"\r\n") as server:
+        Network(ONE_KEY).identify(server.address)
+        Network(ONE_KEY).download(server.address)
+
+    host = host_port(*server.address)
+    assert len(server.requests) == 2
+    assert server.received_authorizations() == [
+        ONE_KEY.sign("GET", host, "/v2/", {}),
+        ONE_KEY.sign("GET", host, "/v2/?large", {}),
+    ]
 
 
-def test_slow_head_without_patches() -> None:
-    """The deadline also ends a head that arrives byte by byte, in a command that gevent has not patched."""
+@pytest.mark.parametrize(
+    ("credential", "sent"), [pytest.param("Bearer b", ["Bearer b"], id="a token"), pytest.param("", [], id="empty")]
+)
+def test_a_given_credential_replaces_the_signature(credential: str, sent: list[str]) -> None:
+    with serve_response(STATUS_OK + b"\r\n") as server:
+        Network(ONE_KEY).identify(server.address, credential)
 
-    def trickle(client: socket.socket, _address: object) -> None:
-        client.sendall(b"HTTP/1.1 200 OK\r\nX: ")
+    assert len(server.requests) == 1
+    assert server.received_authorizations() == sent
+
+
+def test_a_credential_cannot_inject_a_header() -> None:
+    with serve_response(STATUS_OK + b"\r\n") as server:
+        failure = try_request(Network(ONE_KEY).identify, server.address, "a\r\nHost: b")
+
+    assert failure.reason.startswith("Invalid header value")
+    assert server.requests == []
+
+
+# -- responses that don't arrive --
+
+
+def test_a_connection_that_closes_without_a_response_is_an_error() -> None:
+    with serve_response(b"") as server, pytest.raises(OSError, match="without response"):
+        Network(NO_KEYS).identify(server.address)
+
+
+def test_incomplete_headers_time_out() -> None:
+    with serve_response(STATUS_OK, then_hang=True) as server, pytest.raises(TimeoutError):
+        Network(NO_KEYS, timeout_s=0.02).identify(server.address)
+
+
+PRINT_WHY_IDENTIFY_FAILS = """
+import sys
+from app.access.access import Access
+from app.doctor.network import Network, try_request
+
+network = Network(Access(keys=(), clock=lambda: 0.0), timeout_s=0.2)
+print(try_request(network.identify, ("127.0.0.1", int(sys.argv[1]))).reason)
+"""
+
+
+def test_headers_that_arrive_byte_by_byte_time_out_without_the_monkey_patches_of_gevent() -> None:
+    """gevent has patched this process, but not `rykte doctor`. So the request runs in a process of its own."""
+
+    def send_endless_header(client: socket.socket, _address: object) -> None:
+        client.sendall(STATUS_OK + b"X: ")
         with suppress(OSError):
             while True:
                 client.sendall(b"x")
                 gevent.sleep(0.05)
 
-    server = StreamServer(("127.0.0.1", 0), trickle)
+    server = StreamServer(("127.0.0.1", 0), send_endless_header)
     server.start()
-    ask = "network.try_request(network.Network(Access((), float), 0.2).identify, ('127.0.0.1', int(sys.argv[1])))"
-    program = f"import sys; from app.access.access import Access; from app.doctor import network; print({ask}.reason)"
+
     try:
-        done = subprocess.run(
-            [sys.executable, "-c", program, str(server.server_port)], capture_output=True, text=True, timeout=30
-        )
+        command = [sys.executable, "-c", PRINT_WHY_IDENTIFY_FAILS, str(server.server_port)]
+        process = subprocess.run(command, capture_output=True, text=True, timeout=30)
     finally:
         server.stop(timeout=1)
-    assert (done.stdout, done.stderr) == ("the response did not arrive in time\n", "")
+
+    assert process.stderr == ""
+    assert process.stdout == "the response did not arrive in time\n"
 
 
-def test_a_large_response_arrives() -> None:
-    """A download of any size succeeds."""
-    for size in (2, 65_536, 1_000_000):
-        with answering(b"HTTP/1.1 200 OK\r\n\r\n" + b" " * size) as address:
-            Network(_UNSIGNED).download(address)
+# -- the download of a large response, which reveals a wrong MTU --
 
 
-_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 65536\r\n\r\n"
+@pytest.mark.parametrize("size", [2, 65_536, 1_000_000])
+def test_a_complete_download_of_any_size_succeeds(size: int) -> None:
+    with serve_response(STATUS_OK + b"\r\n" + b" " * size) as server:
+        Network(NO_KEYS).download(server.address)
 
 
-@pytest.mark.parametrize("answer", [b"", _HEAD, _HEAD + b"x" * 1300])
-def test_incomplete_large_response(answer: bytes) -> None:
-    """The download fails if nothing, only the head, or only the first packet arrives."""
-    with answering(answer, then_close=False) as address, pytest.raises(TimeoutError):
-        Network(_UNSIGNED, timeout_s=1.0).download(address)
+LARGE_RESPONSE_HEAD = STATUS_OK + b"Content-Length: 65536\r\n\r\n"
 
 
-def test_open_and_closed_ports() -> None:
-    """`connect` succeeds if the port is open, without sending anything."""
-    with answering(b"") as address:
-        Network(_UNSIGNED).connect(address)
+@pytest.mark.parametrize(
+    "arrived",
+    [
+        pytest.param(b"", id="nothing"),
+        pytest.param(LARGE_RESPONSE_HEAD, id="only the headers"),
+        pytest.param(LARGE_RESPONSE_HEAD + b"x" * 1300, id="only the first packet"),
+    ],
+)
+def test_an_incomplete_download_times_out(arrived: bytes) -> None:
+    with serve_response(arrived, then_hang=True) as server, pytest.raises(TimeoutError):
+        Network(NO_KEYS, timeout_s=1.0).download(server.address)
+
+
+def test_connect_succeeds_only_while_the_port_is_open() -> None:
+    with serve_response(b"") as server:
+        Network(NO_KEYS).connect(server.address)
+
     with pytest.raises(ConnectionRefusedError):
-        Network(_UNSIGNED).connect(address)
+        Network(NO_KEYS).connect(server.address)

@@ -1,0 +1,42 @@
+"""Tests for reading containerd's config.toml with the files that it imports."""
+
+from pathlib import Path
+
+import pytest
+
+from app.doctor.containerd_files import UnreadableConfig, read_configuration
+
+
+def _write_config_file(path: Path, *, imports: list[str], sets: list[str]) -> None:
+    """Write a file that gives each setting in `sets` the file's own name as its value."""
+    settings = "".join(f'{setting} = "{path.name}"\n' for setting in sets)
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"imports = {imports}\n[table]\n{settings}")
+
+
+def test_an_imported_file_overrides_the_files_before_it(tmp_path: Path) -> None:
+    """Like containerd, we read the imports of an imported file last. The circle back to config.toml is ignored."""
+    main_file = tmp_path / "config.toml"
+    _write_config_file(main_file, imports=["conf.d/*.toml", f"{tmp_path}/second.toml", "none/*"], sets=["a", "b", "c"])
+    _write_config_file(tmp_path / "conf.d/first.toml", imports=["../config.toml", "../nested.toml"], sets=["b", "c"])
+    _write_config_file(tmp_path / "second.toml", imports=[], sets=["c", "d"])
+    _write_config_file(tmp_path / "nested.toml", imports=[], sets=["d"])
+
+    configuration = read_configuration(main_file)
+
+    assert configuration["table"] == {"a": "config.toml", "b": "first.toml", "c": "second.toml", "d": "nested.toml"}
+
+
+@pytest.mark.parametrize("content", [pytest.param(b"[a", id="not TOML"), pytest.param(b"\xff", id="not UTF-8")])
+def test_the_error_for_an_invalid_file_names_the_file(tmp_path: Path, content: bytes) -> None:
+    main_file = tmp_path / "config.toml"
+    main_file.write_bytes(content)
+
+    with pytest.raises(UnreadableConfig, match=r"config\.toml"):
+        read_configuration(main_file)
+
+
+def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
+    """This happens in a pod that does not mount the file."""
+    with pytest.raises(UnreadableConfig, match="No such file"):
+        read_configuration(tmp_path / "config.toml")
