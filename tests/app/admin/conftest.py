@@ -1,22 +1,21 @@
-"""Clusters of made-up nodes, which are stopped after the test."""
-
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 from lab.fakes.admin import FakeFleet, fake_cluster
+from tests.app.admin.fleet import FleetOf
 
 
 @pytest.fixture
-def fleet_of() -> Iterator[Callable[..., FakeFleet]]:
-    """`fake_cluster`."""
-    with ExitStack() as ending:
+def fleet_of() -> Iterator[FleetOf]:
+    """A function that returns a fleet of this many healthy nodes, whose API is stopped after the test."""
+    with ExitStack() as cleanup:
 
-        def make(*numbers: int, **more: Any) -> FakeFleet:
-            fleet = fake_cluster(*numbers, **more)
-            ending.callback(fleet.api.stop)
+        def create_fleet(nodes: int, **options: Any) -> FakeFleet:
+            fleet = fake_cluster(nodes, **options)
+            cleanup.callback(fleet.api.stop)
             return fleet
 
-        yield make
+        yield create_fleet

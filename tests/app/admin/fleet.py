@@ -1,4 +1,7 @@
-"""Helpers for tests that ask the API of a `FakeFleet`."""
+"""Asks the API of a `FakeFleet`: the real API of `node-0`, which collects the reports of made-up nodes.
+
+The nodes are called `node-0`, `node-1` and so on. Each begins with some traffic, one finished pull, and no images.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -11,9 +14,17 @@ FleetOf = Callable[..., FakeFleet]
 WEB = "docker.io/library/web:1"
 
 
-def get(fleet: FakeFleet, path: str, **query: object) -> Any:
+def get_json(fleet: FakeFleet, path: str, **query: object) -> Any:
+    """Return the response to `GET /api/v1/<path>`. By default, the API waits until it has the reports of all nodes."""
     return fleet.app.test_client().get(f"/api/v1/{path}", query_string={"wait": 30, **query}).json
 
 
-def change(fleet: FakeFleet, number: int, **fields: object) -> None:
-    fleet.mirrors[number].state = replace(fleet.mirrors[number].state, **fields)
+def set_report(fleet: FakeFleet, node: int, **fields: object) -> None:
+    """Replace these fields in the `StateReport` of the node with this number."""
+    mirror = fleet.mirrors[node]
+    mirror.state = replace(mirror.state, **fields)
+
+
+def frozen_clock() -> float:
+    """A clock for a fleet whose collected reports never get old."""
+    return 0.0

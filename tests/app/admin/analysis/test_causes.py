@@ -1,16 +1,49 @@
-"""The cause of a slow or failed pull. `tests/simulation/test_seeing.py` has the causes that come from real mirrors."""
+"""Tests for the *cause* of a slow or failed pull: a kind, a headline, sentences of evidence, and perhaps a hint.
+
+A pull's record has a *part* for each blob, and each part has *segments*: periods in which bytes arrived from peers
+or from the registry. A *failover* is the change to another peer after one has failed, and a *fallback* the change from
+peers to the registry. A *root* is the node that downloads a layer from the registry for the whole cluster.
+
+The pull in question is that of n1, and other pulls serve as a comparison. Times within a pull are seconds since its
+first request for a part. `tests/simulation/test_seeing.py` has the causes that come from real mirrors.
+"""
 
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from app.admin.analysis.causes import cause_of
 from app.admin.analysis.rollouts import describe_rollout
-from app.admin.documents import CauseKind, Failover, PartInfo, PullInfo, SegmentInfo
+from app.admin.documents import (
+    CauseKind,
+    Failover,
+    PartInfo,
+    PullInfo,
+    SegmentInfo,
+)
 from lab.fakes.admin import MB, fake_pull
+
+#: When a pull begins, unless a test says otherwise.
+BEGAN_AT = 100
+
+
+def _from_peers(*peers: str, during_s: tuple[float, float], mb: int) -> SegmentInfo:
+    began_s, ended_s = during_s
+    return SegmentInfo("peers", began_s, ended_s, mb * MB, list(peers))
+
+
+def _from_registry(*, during_s: tuple[float, float], mb: int) -> SegmentInfo:
+    began_s, ended_s = during_s
+    return SegmentInfo("registry", began_s, ended_s, mb * MB)
+
+
+def _with_gap(segment: SegmentInfo, *, seconds: float) -> SegmentInfo:
+    """Return the segment with a pause in which no bytes arrived, from its third second on."""
+    return replace(segment, gap=(seconds, 2))
 
 
 def _pull(
@@ -19,348 +52,560 @@ def _pull(
     resolving_s: float = 0,
     unpacking_s: float | None = None,
     failovers: Sequence[Failover] = (),
+    **fields: Any,
 ) -> PullInfo:
-    part = PartInfo("", "layer", 0, 0, "complete", requested_s=0, latest_failovers=list(failovers))
-    parts = [replace(part, wait_s=each[0].began_s, segments=each) for each in layers]
-    seconds = max(each[-1].ended_s for each in layers)
-    took_s = resolving_s + seconds + (unpacking_s or 0)
-    times = {"resolving_s": resolving_s, "unpacking_s": unpacking_s, "took_s": took_s}
-    return replace(fake_pull(node, "app", 1), began_at=100, seconds=seconds, parts=parts, **times)
+    """Return a finished pull, each of whose layers is a list of segments. `fields` replace those of the result."""
+    blank = PartInfo("", "layer", size=0, received=0, state="complete", requested_s=0, latest_failovers=list(failovers))
+    download_s = max(segments[-1].ended_s for segments in layers)
+    pull = replace(
+        fake_pull(node, "app", share=1),
+        parts=[replace(blank, wait_s=segments[0].began_s, segments=segments) for segments in layers],
+        began_at=BEGAN_AT,
+        resolving_s=resolving_s,
+        seconds=download_s,
+        unpacking_s=unpacking_s,
+        took_s=resolving_s + download_s + (unpacking_s or 0),
+    )
+    return replace(pull, **fields)
 
 
-def _sent(peers: str, began_s: float, ended_s: float, megabytes: int) -> SegmentInfo:
-    return SegmentInfo("peers", began_s, ended_s, megabytes * MB, peers.split())
+def _earlier(pull: PullInfo) -> PullInfo:
+    """Return the same pull at a time when it ends before the pull in question begins."""
+    return replace(pull, began_at=BEGAN_AT - 50)
 
 
-def _said(pull: PullInfo, others: Sequence[PullInfo]) -> str:
+def _with_first_part(pull: PullInfo, **fields: Any) -> PullInfo:
+    first_part, *other_parts = pull.parts
+    return replace(pull, parts=[replace(first_part, **fields), *other_parts])
+
+
+def _cause_text(pull: PullInfo, *, others: Sequence[PullInfo] = ()) -> str:
     """Return the kind and all texts of the pull's cause, in one line."""
-    found = cause_of(pull, others)
-    return " ".join([f"{found.kind}: {found.headline}.", *found.evidence, found.hint or ""]).strip()
+    cause = cause_of(pull, others)
+    return " ".join([f"{cause.kind}: {cause.headline}.", *cause.evidence, cause.hint or ""]).strip()
 
 
-_CAUSES = {
-    "unpacking": (
-        _pull([_sent("n2", 0, 4, 8)], unpacking_s=13),
-        "unpacking",
-        ["Unpacking took 13.0s of 17.0s, after the last byte had arrived."],
-    ),
-    "tag": (_pull([_sent("n2", 0, 4, 8)], resolving_s=9), "tag", ["Resolving the tag took 9.0s of 13.0s."]),
-    "waiting": (
-        _pull([_sent("n2", 7, 8, 8)]),
-        "waiting",
-        ["No data arrived for 7.0s of 8.0s.", "The longest wait was for a layer from n2."],
-    ),
-    "one slow sender": (
-        _pull([_sent("n2", 0, 1, 40)], [_sent("n3", 0, 20, 20)]),
-        "peers",
-        [
-            "The download from peers took 20.0s of 20.0s.",
-            "n1 received 60.0 MB at 3.0 MB/s from n2, n3.",
-            "The slowest sender was n3, with 20.0 MB at 1.0 MB/s.",
-        ],
-    ),
-    "a dead holder that is tried again": (
-        _pull(
-            [_sent("n2 n3 n4", 0, 4, 20), _sent("n2", 6, 10, 30), _sent("n2", 12, 20, 34)],
-            failovers=[Failover("n3", 4, "closed"), Failover("n3", 11, "refused")],
-        ),
-        "failover",
-        [
-            "The transfer from n3 to n1 broke off after 4.0s.",
-            "Then n2 sent 64.0 MB of that layer in 16.0s.",
-            "For 4.0s of that time, no data arrived.",
-        ],
-    ),
-    "a silent holder": (
-        _pull([_sent("n2", 6.1, 8, 8)], failovers=[Failover("n3", 6, "timeout")]),
-        "failover",
-        ["n1 received no response from n3 after 6.0s.", "Then n2 sent 8.0 MB of that layer in 2.0s."],
-    ),
-    "a failover that costs nothing": (
-        _pull([_sent("n2", 0, 10, 8)], failovers=[Failover("n3", 0, "refused")]),
-        "peers",
-        [
-            "The download from peers took 10.0s of 10.0s.",
-            "n1 received 8.0 MB at 800.0 kB/s from n2.",
-            "n1 could not connect to n3 after 0ms.",
-            "Then n2 sent 8.0 MB of that layer in 10.0s.",
-        ],
-    ),
-    "a failover before a long unpacking": (
-        _pull([_sent("n3", 0, 1, 20), _sent("n2", 1, 4, 3)], unpacking_s=40, failovers=[Failover("n3", 1, "stalled")]),
-        "unpacking",
-        [
-            "Unpacking took 40.0s of 44.0s, after the last byte had arrived.",
-            "The transfer from n3 to n1 stalled after 1.0s.",
-            "Then n2 sent 3.0 MB of that layer in 3.0s.",
-        ],
-    ),
-}
+def test_the_docs_list_each_kind_of_cause() -> None:
+    page = (Path(__file__).parents[4] / "docs/how-to/watch.md").read_text()
 
+    _, _, from_table_on = page.partition("| `kind` | Meaning |")
+    table, _, _ = from_table_on.partition("\n\n")
 
-@pytest.mark.parametrize(("pull", "kind", "evidence"), _CAUSES.values(), ids=_CAUSES)
-def test_the_largest_cause_comes_first(pull: PullInfo, kind: str, evidence: list[str]) -> None:
-    """Layers that arrive at the same time count once. A failover is named even if it has cost little."""
-    found = cause_of(pull, [])
-    assert (found.kind, found.evidence) == (kind, evidence)
-
-
-def test_the_docs_list_each_kind() -> None:
-    """Users can look up every kind that the API returns."""
-    text = (Path(__file__).parents[4] / "docs/how-to/watch.md").read_text()
-    table = text.partition("| `kind` | Meaning |")[2].partition("\n\n")[0]
     assert set(re.findall(r"`(\w+)`", table)) == set(CauseKind)
 
 
-@pytest.mark.parametrize(("began_at", "is_named"), [(99, True), (80, False)])
-def test_a_sender_that_was_pulling_too(began_at: float, is_named: bool) -> None:
-    """The registry's speed is named only if the sender was downloading during the wait."""
-    root = replace(_pull([SegmentInfo("registry", 0, 8, 16 * MB)], node="n2"), began_at=began_at)
-    assert ("The registry sent 16.0 MB at 2.0 MB/s to n2" in _said(_pull([_sent("n2", 7, 8, 16)]), [root])) == is_named
+def test_nothing_is_guessed_if_the_mirror_has_missed_the_beginning_of_the_pull() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 4), mb=8)], took_s=None)
+
+    assert cause_of(pull, []) is None
 
 
-def test_no_cause_without_the_beginning() -> None:
-    """Nothing is guessed about a pull that the mirror has seen only in part."""
-    assert cause_of(replace(_pull([_sent("n2", 0, 4, 8)]), took_s=None), []) is None
+# -- the longest step of a pull --
 
 
-def test_a_failed_pull() -> None:
-    """A sender that was delivering is not blamed: the node's disk may be full."""
-    pull = _pull([_sent("n2", 0, 4, 400)])
-    part = replace(pull.parts[0], state="failed", source="peers", peers=["n2"])
-    said = _said(replace(pull, state="failed", parts=[part]), [])
-    assert said.startswith("failed: The pull failed or was cancelled. containerd stopped at")
-    assert "full disk" in said
+def test_a_long_unpacking_is_the_cause() -> None:
+    cause = cause_of(_pull([_from_peers("n2", during_s=(0, 4), mb=8)], unpacking_s=13), [])
+
+    assert cause.kind == "unpacking"
+    assert cause.evidence == ["Unpacking took 13.0s of 17.0s, after the last byte had arrived."]
 
 
-@pytest.mark.parametrize(("state", "is_whole"), [("complete", True), ("failed", False)])
-def test_a_pull_that_ends_at_its_index(state: str, is_whole: bool) -> None:
-    """If the whole index has arrived, the platform is suspected, and neither the transfer nor the disk."""
-    pull = _pull([SegmentInfo("registry", 0, 0.2, 304)])
-    index = replace(pull.parts[0], kind="manifest", state=state, size=304, received=304 if is_whole else 100)
-    said = _said(replace(pull, state="failed", parts=[index]), [])
-    assert ("may lack this node's platform" in said) == is_whole
-    assert ("transfer" in said or "disk" in said) != is_whole
+def test_a_long_wait_for_the_tag_is_the_cause() -> None:
+    cause = cause_of(_pull([_from_peers("n2", during_s=(0, 4), mb=8)], resolving_s=9), [])
+
+    assert cause.kind == "tag"
+    assert cause.evidence == ["Resolving the tag took 9.0s of 13.0s."]
 
 
-def test_the_first_cause_comes_before_a_fallback() -> None:
-    """A fallback does not hide the failover that has led to it."""
-    pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)], failovers=[Failover("n2", 2, "closed")])
-    said = _said(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline")]), [])
-    assert said.startswith("deadline: ")
-    assert said.index("The transfer from n2 to n1 broke off after 2.0s") < said.index("n1 fell back to the registry")
+def test_a_long_wait_for_the_first_byte_is_the_cause() -> None:
+    cause = cause_of(_pull([_from_peers("n2", during_s=(7, 8), mb=8)]), [])
+
+    assert cause.kind == "waiting"
+    assert cause.evidence == ["No data arrived for 7.0s of 8.0s.", "The longest wait was for a layer from n2."]
 
 
-def test_a_wait_after_the_fallback() -> None:
-    """The time until the registry's first bytes does not count against the peers."""
-    pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)])
-    found = cause_of(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", fell_back_s=3)]), [])
-    assert found.evidence == [
+def test_the_slowest_sender_is_named_and_parallel_layers_count_once() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 1), mb=40)], [_from_peers("n3", during_s=(0, 20), mb=20)])
+
+    cause = cause_of(pull, [])
+
+    assert cause.kind == "peers"
+    assert cause.evidence == [
+        "The download from peers took 20.0s of 20.0s.",
+        "n1 received 60.0 MB at 3.0 MB/s from n2, n3.",
+        "The slowest sender was n3, with 20.0 MB at 1.0 MB/s.",
+    ]
+
+
+def test_a_second_step_is_named_if_the_longest_explains_only_half_of_the_time() -> None:
+    pull = _pull([_from_peers("n2", during_s=(5, 6), mb=8)], resolving_s=6)
+
+    assert "No data arrived for 5.0s of 12.0s" in _cause_text(pull)
+
+
+@pytest.mark.parametrize(
+    ("node_of_large_pull", "running_layers", "is_named"),
+    [
+        pytest.param("n1", 3, True, id="all three slots are taken"),
+        pytest.param("n1", 2, False, id="one slot is free"),
+        pytest.param("n2", 3, False, id="on another node"),
+    ],
+)
+def test_a_wait_for_a_download_slot_names_the_other_pull_instead_of_the_registry(
+    node_of_large_pull: str, running_layers: int, is_named: bool
+) -> None:
+    """From 2.1 on, containerd downloads three layers at a time for all pulls together. Before, each pull has three."""
+    large = _pull([_from_peers("n3", during_s=(1, 12), mb=50)], node=node_of_large_pull, id="other", image="model:v1")
+    large = replace(large, began_at=BEGAN_AT - 12, parts=[replace(large.parts[0], requested_s=1)] * running_layers)
+    small = _pull([_from_peers("n2", during_s=(0, 1), mb=2)], resolving_s=10)
+
+    text_with_own_slots = _cause_text(small, others=[large])
+    text_with_shared_slots = _cause_text(replace(small, shares_slots=True), others=[large])
+
+    assert "slots" not in text_with_own_slots
+    assert ("n1 was downloading model:v1" in text_with_shared_slots) == is_named
+    assert ("registry" in text_with_shared_slots) != is_named
+
+
+# -- failovers --
+
+
+def test_a_dead_holder_that_is_tried_again_is_named_once() -> None:
+    layer = [
+        _from_peers("n2", "n3", "n4", during_s=(0, 4), mb=20),
+        _from_peers("n2", during_s=(6, 10), mb=30),
+        _from_peers("n2", during_s=(12, 20), mb=34),
+    ]
+    failovers = [Failover("n3", at_s=4, reason="closed"), Failover("n3", at_s=11, reason="refused")]
+
+    cause = cause_of(_pull(layer, failovers=failovers), [])
+
+    assert cause.kind == "failover"
+    assert cause.evidence == [
+        "The transfer from n3 to n1 broke off after 4.0s.",
+        "Then n2 sent 64.0 MB of that layer in 16.0s.",
+        "For 4.0s of that time, no data arrived.",
+    ]
+
+
+def test_the_wait_for_a_silent_holder_is_the_cause() -> None:
+    pull = _pull([_from_peers("n2", during_s=(6.1, 8), mb=8)], failovers=[Failover("n3", at_s=6, reason="timeout")])
+
+    cause = cause_of(pull, [])
+
+    assert cause.kind == "failover"
+    assert cause.evidence == [
+        "n1 received no response from n3 after 6.0s.",
+        "Then n2 sent 8.0 MB of that layer in 2.0s.",
+    ]
+
+
+def test_a_failover_that_costs_nothing_is_named_after_the_cause() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 10), mb=8)], failovers=[Failover("n3", at_s=0, reason="refused")])
+
+    cause = cause_of(pull, [])
+
+    assert cause.kind == "peers"
+    assert cause.evidence == [
+        "The download from peers took 10.0s of 10.0s.",
+        "n1 received 8.0 MB at 800.0 kB/s from n2.",
+        "n1 could not connect to n3 after 0ms.",
+        "Then n2 sent 8.0 MB of that layer in 10.0s.",
+    ]
+
+
+def test_a_long_unpacking_comes_before_an_earlier_failover() -> None:
+    layer = [_from_peers("n3", during_s=(0, 1), mb=20), _from_peers("n2", during_s=(1, 4), mb=3)]
+    pull = _pull(layer, unpacking_s=40, failovers=[Failover("n3", at_s=1, reason="stalled")])
+
+    cause = cause_of(pull, [])
+
+    assert cause.kind == "unpacking"
+    assert cause.evidence == [
+        "Unpacking took 40.0s of 44.0s, after the last byte had arrived.",
+        "The transfer from n3 to n1 stalled after 1.0s.",
+        "Then n2 sent 3.0 MB of that layer in 3.0s.",
+    ]
+
+
+def test_a_refused_key_names_both_nodes_because_either_may_have_the_wrong_one() -> None:
+    pull = _pull([_from_peers("n2", during_s=(5, 6), mb=1)], failovers=[Failover("n3", at_s=5, reason="denied")])
+
+    assert "n1 and n3 could not authenticate each other" in _cause_text(pull)
+
+
+@pytest.mark.parametrize(
+    ("successors_download_s", "is_root_blamed"),
+    [
+        pytest.param(1, True, id="the registry is as fast as before"),
+        pytest.param(10, False, id="the registry is slow for n1 too"),
+    ],
+)
+def test_a_root_that_received_nothing_is_blamed_only_if_the_registry_serves_its_successor_well(
+    successors_download_s: float, is_root_blamed: bool
+) -> None:
+    usual = _earlier(_pull([_from_registry(during_s=(0, 1), mb=8)]))
+    # n1 waits 15 s for the root n2, and then takes its place.
+    pull = _pull(
+        [_from_registry(during_s=(15, 15 + successors_download_s), mb=8)],
+        failovers=[Failover("n2", at_s=15, reason="replaced")],
+    )
+    waiting_layer = PartInfo(
+        "", "layer", size=8 * MB, received=0, state="waiting", source="registry", fallback_reason="first", fell_back_s=0
+    )
+    root = replace(pull, node="n2", state="running", parts=[waiting_layer])
+
+    text = _cause_text(pull, others=[usual, root])
+
+    assert ("stopped waiting" in text) == is_root_blamed
+    assert "registry" in text
+
+
+# -- fallbacks --
+
+
+def test_a_fallback_does_not_hide_the_failover_that_has_led_to_it() -> None:
+    layer = [_from_peers("n2", during_s=(0, 2), mb=4), _from_registry(during_s=(9, 10), mb=1)]
+    pull = _pull(layer, failovers=[Failover("n2", at_s=2, reason="closed")])
+
+    text = _cause_text(_with_first_part(pull, fallback_reason="deadline"))
+
+    assert text.startswith("deadline: ")
+    assert text.index("The transfer from n2 to n1 broke off after 2.0s") < text.index("n1 fell back to the registry")
+
+
+def test_the_wait_after_a_fallback_counts_against_the_registry_and_not_the_peers() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 2), mb=4), _from_registry(during_s=(9, 10), mb=1)])
+
+    cause = cause_of(_with_first_part(pull, fallback_reason="deadline", fell_back_s=3), [])
+
+    assert cause.evidence == [
         "n1 fell back to the registry after 3.0s (--max-slowdown).",
         "Until then, it had received 4.0 MB from n2.",
         "No data had arrived for the last 1.0s.",
-        "The registry sent 1.0 MB at 142.9 kB/s to n1.",
+        "The registry sent 1.0 MB at 142.9 kB/s to n1.",  # from second 3 to 10
     ]
 
 
 @pytest.mark.parametrize(
-    ("peers_until_s", "shares_slots", "speed"), [(1, False, "1.0"), (8, False, "4.5"), (1, True, "9.0")]
+    ("other_layer_ends_s", "shares_slots", "speed"),
+    [
+        pytest.param(1, False, "1.0 MB/s", id="from the fallback in second 1"),
+        pytest.param(8, False, "4.5 MB/s", id="from the end of the other layer in second 8"),
+        pytest.param(1, True, "9.0 MB/s", id="from the first byte, if another pull shares the slots"),
+    ],
 )
-def test_a_wait_for_a_download_slot(peers_until_s: float, shares_slots: bool, speed: str) -> None:
-    """The registry's time counts from the fallback, but not while peers or other pulls may have had the slots."""
-    pull = _pull([SegmentInfo("registry", 9, 10, 9 * MB)], [_sent("n2", 0, peers_until_s, 1)])
-    late = replace(pull.parts[0], fallback_reason="deadline", fell_back_s=1)
-    pull = replace(pull, parts=[late, pull.parts[1]], shares_slots=shares_slots)
-    assert f"The registry sent 9.0 MB at {speed} MB/s" in _said(pull, [replace(pull, id="other", digest="other")])
-
-
-@pytest.mark.parametrize(("seconds", "is_blamed"), [(1, True), (10, False)])
-def test_a_root_without_its_first_piece(seconds: float, is_blamed: bool) -> None:
-    """It is named only if the registry has served its successor at the usual speed."""
-    earlier = replace(_pull([SegmentInfo("registry", 0, 1, 8 * MB)]), began_at=50)
-    pull = _pull([SegmentInfo("registry", 15, 15 + seconds, 8 * MB)], failovers=[Failover("n2", 15, "replaced")])
-    waiting = PartInfo("", "layer", 8 * MB, 0, "waiting", "registry", fallback_reason="first", fell_back_s=0)
-    root = replace(pull, node="n2", state="running", parts=[waiting])
-    said = _said(pull, [earlier, root])
-    assert ("stopped waiting" in said, "registry" in said) == (is_blamed, True)
-
-
-def test_a_registry_that_is_slow_for_one_node() -> None:
-    """It is not said to have become slower if another node gets its usual speed."""
-    fast, slow = (
-        _pull([SegmentInfo("registry", 0, 1, 8 * MB)], node="n2"),
-        _pull([SegmentInfo("registry", 0, 8, 8 * MB)]),
+def test_the_time_of_the_registry_counts_only_once_a_download_slot_is_surely_free(
+    other_layer_ends_s: float, shares_slots: bool, speed: str
+) -> None:
+    pull = _pull(
+        [_from_registry(during_s=(9, 10), mb=9)],
+        [_from_peers("n2", during_s=(0, other_layer_ends_s), mb=1)],
+        shares_slots=shares_slots,
     )
-    earlier = replace(fast, began_at=50)
-    alone, beside = cause_of(slow, [earlier]), cause_of(slow, [earlier, fast])
-    assert (alone.kind, alone.evidence[-1]) == ("slow_registry", "In earlier pulls, the registry sent 8.0 MB/s.")
-    assert (beside.kind, beside.evidence[-1]) == ("registry", "Meanwhile, the registry sent 8.0 MB/s to n2.")
+    pull = _with_first_part(pull, fallback_reason="deadline", fell_back_s=1)
+    other_pull = replace(pull, id="other", digest="other")
+
+    assert f"The registry sent 9.0 MB at {speed}" in _cause_text(pull, others=[other_pull])
 
 
-def test_a_node_that_was_fast_before_the_registry_slowed_down() -> None:
-    """Its speed does not make the later node look slow."""
-    fast = _pull([SegmentInfo("registry", 0, 1, 8 * MB)], node="n2")
-    slow = _pull([SegmentInfo("registry", 2, 10, 8 * MB)])
-    assert cause_of(slow, [replace(fast, began_at=50), fast]).kind == "slow_registry"
-
-
-def test_nodes_that_share_the_uplink() -> None:
-    """The registry is not called slower if its downloads together have the usual speed."""
-    first, *others = (_pull([SegmentInfo("registry", 0, 4, 8 * MB)], node=f"n{number}") for number in range(4))
-    found = cause_of(first, [replace(_pull([SegmentInfo("registry", 0, 1, 8 * MB)]), began_at=50), *others])
-    assert (found.kind, found.evidence[-1]) == ("registry", "Meanwhile, it sent 8.0 MB/s to 4 nodes together.")
-
-
-@pytest.mark.parametrize(("sent", "reason"), [(0, "blocked by a firewall"), (MB, "refuse the blob, or the network")])
-def test_a_blob_that_the_registry_does_not_send(sent: int, reason: str) -> None:
-    """Its storage is suspected only if it has sent no other blob."""
-    part = PartInfo("", "layer", 0, 0, "failed", "registry")
-    pull = replace(_pull([_sent("n2", 0, 1, 1)]), state="failed", parts=[part, replace(part, from_registry=sent)])
-    assert reason in _said(pull, [])
-    assert " took " not in _said(pull, [])
-
-
-def test_a_containerd_that_does_not_read() -> None:
-    """Its senders are not called slow."""
-    said = _said(replace(_pull([_sent("n2", 0, 11, 20)]), unread_s=8), [])
-    assert said.startswith("containerd: containerd on n1 stopped reading. For 8.0s of 11.0s")
-
-
-@pytest.mark.parametrize(("megabytes", "has_stalled"), [(20, True), (2, False)])
-def test_a_registry_that_stalls(megabytes: int, has_stalled: bool) -> None:
-    """A node that was fast afterwards proves nothing. The gaps between the pieces of a slow download are no stall."""
-    pull = _pull([SegmentInfo("registry", 0, 15, megabytes * MB, gap=(10, 2))])
-    said = _said(pull, [_pull([SegmentInfo("registry", 13, 14, 8 * MB)], node="n2")])
-    assert ("stalled for 10.0s" in said, "to n2" in said) == (has_stalled, not has_stalled)
-
-
-def test_a_download_that_stalls_on_one_node() -> None:
-    """The registry is not called slower if it has served another node during the stall."""
-    stalled = _pull([SegmentInfo("registry", 0, 15, 20 * MB, gap=(10, 2))])
-    fast = _pull([SegmentInfo("registry", 8, 9, 8 * MB)], node="n2")
-    found = cause_of(stalled, [replace(fast, began_at=50), fast])
-    assert (found.kind, found.hint) == ("registry", "Check the network between the registry and n1.")
-
-
-@pytest.mark.parametrize(("second", "is_named"), [(_sent("n3", 10, 20, 10), True), (_sent("n3", 10, 12, 16), False)])
-def test_a_node_for_which_all_senders_are_slow(second: SegmentInfo, is_named: bool) -> None:
-    """One fast sender clears the node."""
-    said = _said(_pull([_sent("n2", 0, 10, 10), second]), [_pull([_sent("n2", 0, 2, 20)], node="n3")])
-    assert (said.startswith("slow_node: All senders were slow for n1")) == is_named
-
-
-@pytest.mark.parametrize(("ended_s", "is_named"), [(20, True), (11, False)])
-def test_a_slow_node_that_pulls_alone(ended_s: float, is_named: bool) -> None:
-    """It is compared with earlier pulls of the image, and the registry is not said to have become slower."""
-    pull = _pull([_sent("n2", 0, 10, 10), SegmentInfo("registry", 10, ended_s, 10 * MB)])
-    pull = replace(pull, fell_back=True, parts=[replace(pull.parts[0], fallback_reason="deadline")])
-    earlier = _pull([SegmentInfo("registry", 0, 2, 20 * MB)], node="n2"), _pull([_sent("n2", 0, 1, 20)], node="n3")
-    said = _said(pull, [replace(each, began_at=50) for each in earlier])
-    assert (said.startswith("slow_node: All senders were slow for n1"), "earlier pulls" in said) == (is_named, False)
-
-
-@pytest.mark.parametrize("fell_back", [False, True])
-def test_a_node_is_not_compared_with_itself(fell_back: bool) -> None:
-    """Neither a short burst in its pull nor its own earlier pull shows that the senders are faster for other nodes."""
-    pull = _pull([_sent("n2", 0, 10, 10), _sent("n3", 10, 20, 10), _sent("n4", 20, 20.9, 90)])
-    pull = replace(pull, fell_back=fell_back)
-    earlier = replace(_pull([_sent("n2", 0, 1, 110)]), id="earlier", began_at=50)
-    assert cause_of(pull, [earlier, pull]).kind == "peers"
-
-
-@pytest.mark.parametrize(("node", "layers", "is_named"), [("n1", 3, True), ("n1", 2, False), ("n2", 3, False)])
-def test_a_pull_behind_another(node: str, layers: int, is_named: bool) -> None:
-    """The time before the first request does not count against the registry if the node had no free download slot."""
-    large = _pull([_sent("n3", 1, 12, 50)], node=node)
-    parts = [replace(large.parts[0], requested_s=1)] * layers
-    large = replace(large, id="other", image="model:v1", began_at=88, parts=parts)
-    small = _pull([_sent("n2", 0, 1, 2)], resolving_s=10)
-    assert "slots" not in _said(small, [large]), "before containerd 2.1, each pull has its own"
-    said = _said(replace(small, shares_slots=True), [large])
-    assert ("n1 was downloading model:v1" in said, "registry" in said) == (is_named, not is_named)
-
-
-def test_a_containerd_that_restarts() -> None:
-    """The pause after its own download is no wait for the peer that sends the rest."""
-    said = _said(_pull([SegmentInfo("registry", 0, 4, 10 * MB), _sent("n2", 14, 15, 20)]), [])
-    assert said.endswith("when containerd's download from the registry stopped. See containerd's log on n1.")
-    assert "n2" not in said
-
-
-@pytest.mark.parametrize(("gap_s", "is_named"), [(10, True), (2, False)])
-def test_a_download_from_a_peer_that_stands_still(gap_s: float, is_named: bool) -> None:
-    """A long pause, as between two attempts, does not pass for the peer's speed."""
-    said = _said(_pull([replace(_sent("n2", 0, 15, 60), gap=(gap_s, 2))]), [])
-    assert ("stood still for 10.0s" in said, "MB/s" in said) == (is_named, not is_named)
-
-
-def test_a_short_download_is_not_called_slow() -> None:
-    """Its speed shows only how often the mirror polls."""
-    short, earlier = (_pull([SegmentInfo("registry", 0, seconds, 8 * MB)]) for seconds in (0.4, 0.1))
-    assert "earlier pulls" not in _said(short, [replace(earlier, began_at=50)])
-
-
-def test_a_cancelled_pull_with_queued_layers() -> None:
-    """The registry is not suspected of lacking a layer that has had no download slot."""
-    queued = PartInfo("", "layer", 0, 0, "failed", "registry")
-    parts = [queued, *[replace(queued, from_registry=MB, received=MB)] * 3]
-    assert "lack" not in _said(replace(_pull([_sent("n2", 0, 1, 1)]), state="failed", parts=parts), [])
-
-
-def test_an_image_that_is_not_unpacked() -> None:
-    """A complete download does not pass for a pull that has worked."""
-    assert "did not finish unpacking" in _said(
-        replace(_pull([_sent("n2", 0, 1, 1)], unpacking_s=0), state="failed"), []
-    )
-
-
-def test_a_pull_that_is_cancelled_while_it_waits_for_peers() -> None:
-    """The registry has had no time to send the layer, so it is not suspected."""
-    part = PartInfo("", "layer", 0, 0, "failed", "registry", requested_s=0, fell_back_s=4)
-    assert "registry" not in _said(replace(_pull([_sent("n2", 0, 4, 1)]), state="failed", parts=[part]), [])
-
-
-def test_a_starved_mirror() -> None:
-    """It blames no peer, and the nodes that copy from it don't either."""
-    starved = replace(_pull([_sent("n2", 0, 9, 8)], failovers=[Failover("n2", 3, "stalled")]), starved_s=4)
-    for said in _said(starved, []), _said(_pull([_sent("n1", 4, 9, 8)], node="n3"), [starved]):
-        assert (said.count("The mirror on n1 was too busy"), "n2" in said) == (1, False)
-
-
-def test_two_long_steps() -> None:
-    """A step that explains only half of the time does not stand alone."""
-    assert "No data arrived for 5.0s of 12.0s" in _said(_pull([_sent("n2", 5, 6, 8)], resolving_s=6), [])
-
-
-def test_a_key_that_is_not_accepted() -> None:
-    """Both nodes are named, since either may have the wrong one."""
-    pull = _pull([_sent("n2", 5, 6, 1)], failovers=[Failover("n3", 5, "denied")])
-    assert "n1 and n3 could not authenticate each other" in _said(pull, [])
-
-
-@pytest.mark.parametrize(("began_at", "is_named"), [(99, True), (107.9, False), (200, False)])
-def test_another_download_fills_the_uplink(began_at: float, is_named: bool) -> None:
-    """A registry that looks slower is named together with what was downloaded meanwhile."""
-    slow, fast = (_pull([SegmentInfo("registry", 0, seconds, 8 * MB)]) for seconds in (8, 1))
-    rival = replace(slow, image="model:v1", digest="other", began_at=began_at, from_registry=50 * MB)
-    assert ("also downloaded model:v1" in _said(slow, [replace(fast, began_at=50), rival])) == is_named
-
-
-def test_a_pull_without_a_manifest() -> None:
-    """Its index is no copy of the image, and nothing was unpacked."""
-    pull = replace(_pull([_sent("n2", 0, 1, 1)], unpacking_s=2), state="failed", problem="resolved to an index")
-    assert _said(pull, []) == "no_manifest: The pull failed before its first layer. The pull resolved to an index."
-    rollout = describe_rollout([pull], [], ())
-    assert (rollout.summary, rollout.cause) == ("n1 did not get the image.", cause_of(pull, []))
+# -- the registry --
 
 
 @pytest.mark.parametrize(
-    ("layers", "has_hint"),
-    [([(20, 80)], True), ([(20, 80), (2, 8)], True), ([(20, 80), (18, 72)], False), ([(20, 8)], False)],
+    ("sender_began_at", "is_named"),
+    [pytest.param(BEGAN_AT - 1, True, id="during the wait"), pytest.param(BEGAN_AT - 20, False, id="before the wait")],
 )
-def test_one_large_layer_from_the_registry(layers: list[tuple[float, int]], has_hint: bool) -> None:
-    """If one large layer has decided the time, the root's pull and those that wait for it both point to chunks."""
-    root = _pull(*([SegmentInfo("registry", 0, seconds, size * MB, [])] for seconds, size in layers), node="n2")
-    child = _pull(*([_sent("n2", 0, seconds, size)] for seconds, size in layers))
-    for pull in root, child:
-        assert ("If the registry limits each connection" in _said(pull, [root, child])) is has_hint
+def test_a_wait_for_a_peer_names_the_registry_only_if_that_peer_was_downloading(
+    sender_began_at: float, is_named: bool
+) -> None:
+    sender = _pull([_from_registry(during_s=(0, 8), mb=16)], node="n2", began_at=sender_began_at)
+    pull = _pull([_from_peers("n2", during_s=(7, 8), mb=16)])
+
+    text = _cause_text(pull, others=[sender])
+
+    assert ("The registry sent 16.0 MB at 2.0 MB/s to n2" in text) == is_named
+
+
+SLOW_FROM_REGISTRY = _pull([_from_registry(during_s=(0, 8), mb=8)])
+FAST_FROM_REGISTRY = _pull([_from_registry(during_s=(0, 1), mb=8)])
+FAST_FROM_REGISTRY_ON_N2 = _pull([_from_registry(during_s=(0, 1), mb=8)], node="n2")
+
+
+def test_a_registry_that_was_faster_in_earlier_pulls_is_called_slow() -> None:
+    cause = cause_of(SLOW_FROM_REGISTRY, [_earlier(FAST_FROM_REGISTRY_ON_N2)])
+
+    assert cause.kind == "slow_registry"
+    assert cause.evidence[-1] == "In earlier pulls, the registry sent 8.0 MB/s."
+
+
+def test_a_registry_is_not_called_slow_if_another_node_gets_its_usual_speed_meanwhile() -> None:
+    cause = cause_of(SLOW_FROM_REGISTRY, [_earlier(FAST_FROM_REGISTRY_ON_N2), FAST_FROM_REGISTRY_ON_N2])
+
+    assert cause.kind == "registry"
+    assert cause.evidence[-1] == "Meanwhile, the registry sent 8.0 MB/s to n2."
+
+
+def test_a_fast_download_that_ended_before_the_slow_one_does_not_clear_the_registry() -> None:
+    slow = _pull([_from_registry(during_s=(2, 10), mb=8)])
+
+    cause = cause_of(slow, [_earlier(FAST_FROM_REGISTRY_ON_N2), FAST_FROM_REGISTRY_ON_N2])
+
+    assert cause.kind == "slow_registry"
+
+
+def test_a_registry_is_not_called_slow_if_its_downloads_together_have_the_usual_speed() -> None:
+    pull, *others = [_pull([_from_registry(during_s=(0, 4), mb=8)], node=node) for node in ("n0", "n1", "n2", "n3")]
+
+    cause = cause_of(pull, [_earlier(FAST_FROM_REGISTRY), *others])
+
+    assert cause.kind == "registry"
+    assert cause.evidence[-1] == "Meanwhile, it sent 8.0 MB/s to 4 nodes together."
+
+
+@pytest.mark.parametrize(
+    ("other_began_at", "is_named"),
+    [
+        pytest.param(BEGAN_AT - 1, True, id="at the same time"),
+        pytest.param(BEGAN_AT + 7.9, False, id="only in the last moment"),
+        pytest.param(BEGAN_AT + 100, False, id="later"),
+    ],
+)
+def test_a_slow_registry_is_named_with_other_images_that_shared_the_uplink(
+    other_began_at: float, is_named: bool
+) -> None:
+    other = replace(
+        SLOW_FROM_REGISTRY, image="model:v1", digest="other", began_at=other_began_at, from_registry=50 * MB
+    )
+
+    text = _cause_text(SLOW_FROM_REGISTRY, others=[_earlier(FAST_FROM_REGISTRY), other])
+
+    assert ("also downloaded model:v1" in text) == is_named
+
+
+def test_a_short_download_is_not_called_slow() -> None:
+    """The speed of such a download shows only how often the mirror polls."""
+    short = _pull([_from_registry(during_s=(0, 0.4), mb=8)])
+    four_times_as_fast = _pull([_from_registry(during_s=(0, 0.1), mb=8)])
+
+    assert "earlier pulls" not in _cause_text(short, others=[_earlier(four_times_as_fast)])
+
+
+@pytest.mark.parametrize(
+    ("mb", "is_stall"), [pytest.param(20, True, id="a fast download"), pytest.param(2, False, id="a slow download")]
+)
+def test_a_gap_is_a_stall_of_the_registry_only_in_an_otherwise_fast_download(mb: int, is_stall: bool) -> None:
+    """A slow download always has gaps between its pieces. A node that was fast after a stall proves nothing."""
+    pull = _pull([_with_gap(_from_registry(during_s=(0, 15), mb=mb), seconds=10)])
+    fast_after_the_gap = _pull([_from_registry(during_s=(13, 14), mb=8)], node="n2")
+
+    text = _cause_text(pull, others=[fast_after_the_gap])
+
+    assert ("stalled for 10.0s" in text) == is_stall
+    assert ("to n2" in text) != is_stall
+
+
+def test_a_stall_points_to_the_network_if_the_registry_serves_another_node_meanwhile() -> None:
+    pull = _pull([_with_gap(_from_registry(during_s=(0, 15), mb=20), seconds=10)])
+    fast_during_the_gap = _pull([_from_registry(during_s=(8, 9), mb=8)], node="n2")
+
+    cause = cause_of(pull, [_earlier(fast_during_the_gap), fast_during_the_gap])
+
+    assert cause.kind == "registry"
+    assert cause.hint == "Check the network between the registry and n1."
+
+
+@pytest.mark.parametrize(
+    ("seconds_and_mb_of_layers", "has_hint"),
+    [
+        pytest.param([(20, 80)], True, id="one large layer"),
+        pytest.param([(20, 80), (2, 8)], True, id="a large and a small layer"),
+        pytest.param([(20, 80), (18, 72)], False, id="two large layers"),
+        pytest.param([(20, 8)], False, id="one small layer"),
+    ],
+)
+def test_one_large_layer_from_the_registry_suggests_chunks_to_the_root_and_its_child(
+    seconds_and_mb_of_layers: list[tuple[float, int]], has_hint: bool
+) -> None:
+    root = _pull(*[[_from_registry(during_s=(0, s), mb=mb)] for s, mb in seconds_and_mb_of_layers], node="n2")
+    child = _pull(*[[_from_peers("n2", during_s=(0, s), mb=mb)] for s, mb in seconds_and_mb_of_layers])
+
+    hint = "If the registry limits each connection"
+    assert (hint in _cause_text(root, others=[root, child])) == has_hint
+    assert (hint in _cause_text(child, others=[root, child])) == has_hint
+
+
+# -- the pulling node itself --
+
+
+@pytest.mark.parametrize(
+    ("second_segment", "is_node_slow"),
+    [
+        pytest.param(_from_peers("n3", during_s=(10, 20), mb=10), True, id="both senders are slow"),
+        pytest.param(_from_peers("n3", during_s=(10, 12), mb=16), False, id="one sender is fast"),
+    ],
+)
+def test_a_node_is_called_slow_only_if_all_senders_are_slow_for_it(
+    second_segment: SegmentInfo, is_node_slow: bool
+) -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 10), mb=10), second_segment])
+    fast_on_n3 = _pull([_from_peers("n2", during_s=(0, 2), mb=20)], node="n3")
+
+    text = _cause_text(pull, others=[fast_on_n3])
+
+    assert text.startswith("slow_node: All senders were slow for n1") == is_node_slow
+
+
+@pytest.mark.parametrize(
+    ("registry_ends_s", "is_node_slow"),
+    [pytest.param(20, True, id="the registry is slow too"), pytest.param(11, False, id="the registry is fast")],
+)
+def test_a_node_that_pulls_alone_is_compared_with_earlier_pulls_of_other_nodes(
+    registry_ends_s: float, is_node_slow: bool
+) -> None:
+    layer = [_from_peers("n2", during_s=(0, 10), mb=10), _from_registry(during_s=(10, registry_ends_s), mb=10)]
+    pull = _with_first_part(_pull(layer, fell_back=True), fallback_reason="deadline")
+    fast_from_registry = _pull([_from_registry(during_s=(0, 2), mb=20)], node="n2")
+    fast_from_peer = _pull([_from_peers("n2", during_s=(0, 1), mb=20)], node="n3")
+
+    text = _cause_text(pull, others=[_earlier(fast_from_registry), _earlier(fast_from_peer)])
+
+    assert text.startswith("slow_node: All senders were slow for n1") == is_node_slow
+    assert "earlier pulls" not in text, "the registry must not be said to have become slower"
+
+
+@pytest.mark.parametrize("fell_back", [pytest.param(False, id="only peers"), pytest.param(True, id="with a fallback")])
+def test_a_node_is_not_compared_with_itself(fell_back: bool) -> None:
+    """Neither a short burst in its pull nor its own earlier pull shows that the senders are faster for other nodes."""
+    slow_segments = [_from_peers("n2", during_s=(0, 10), mb=10), _from_peers("n3", during_s=(10, 20), mb=10)]
+    burst = _from_peers("n4", during_s=(20, 20.9), mb=90)
+    pull = _pull([*slow_segments, burst], fell_back=fell_back)
+    own_fast_pull = _pull([_from_peers("n2", during_s=(0, 1), mb=110)], id="earlier")
+
+    assert cause_of(pull, [_earlier(own_fast_pull), pull]).kind == "peers"
+
+
+def test_a_containerd_that_stops_reading_is_blamed_instead_of_the_senders() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 11), mb=20)], unread_s=8)
+
+    assert _cause_text(pull).startswith("containerd: containerd on n1 stopped reading. For 8.0s of 11.0s")
+
+
+def test_a_pause_after_a_download_from_the_registry_is_no_wait_for_the_peer_that_sends_the_rest() -> None:
+    """This is how a restart of containerd looks."""
+    pull = _pull([_from_registry(during_s=(0, 4), mb=10), _from_peers("n2", during_s=(14, 15), mb=20)])
+
+    text = _cause_text(pull)
+
+    assert text.endswith("when containerd's download from the registry stopped. See containerd's log on n1.")
+    assert "n2" not in text
+
+
+@pytest.mark.parametrize(
+    ("gap_s", "is_named"), [pytest.param(10, True, id="long gap"), pytest.param(2, False, id="short gap")]
+)
+def test_a_long_gap_in_a_download_from_a_peer_is_named_instead_of_a_speed(gap_s: float, is_named: bool) -> None:
+    """Such a gap lies between two attempts, for example, and says nothing about the peer."""
+    pull = _pull([_with_gap(_from_peers("n2", during_s=(0, 15), mb=60), seconds=gap_s)])
+
+    text = _cause_text(pull)
+
+    assert ("stood still for 10.0s" in text) == is_named
+    assert ("MB/s" in text) != is_named
+
+
+def test_a_mirror_without_cpu_time_is_blamed_by_its_own_pull_and_by_those_that_copy_from_it() -> None:
+    starved = _pull(
+        [_from_peers("n2", during_s=(0, 9), mb=8)], failovers=[Failover("n2", at_s=3, reason="stalled")], starved_s=4
+    )
+    copying_from_n1 = _pull([_from_peers("n1", during_s=(4, 9), mb=8)], node="n3")
+
+    for text in (_cause_text(starved), _cause_text(copying_from_n1, others=[starved])):
+        assert text.count("The mirror on n1 was too busy") == 1
+        assert "n2" not in text
+
+
+# -- failed pulls --
+
+#: A layer that was left to the registry, which has sent no byte of it.
+UNSENT_LAYER = PartInfo("", "layer", size=0, received=0, state="failed", source="registry")
+
+
+def test_a_failed_pull_suggests_a_full_disk_and_blames_no_sender_that_was_delivering() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 4), mb=400)], state="failed")
+
+    text = _cause_text(_with_first_part(pull, state="failed", source="peers", peers=["n2"]))
+
+    assert text.startswith("failed: The pull failed or was cancelled. containerd stopped at")
+    assert "full disk" in text
+
+
+def _pull_that_fails_at_its_index(*, state: str, received: int) -> PullInfo:
+    pull = _pull([SegmentInfo("registry", began_s=0, ended_s=0.2, bytes=304)], state="failed")
+    return _with_first_part(pull, kind="manifest", size=304, state=state, received=received)
+
+
+def test_a_failure_after_a_complete_index_suggests_a_missing_platform() -> None:
+    text = _cause_text(_pull_that_fails_at_its_index(state="complete", received=304))
+
+    assert "may lack this node's platform" in text
+    assert "transfer" not in text
+    assert "disk" not in text
+
+
+def test_a_failure_within_the_index_suggests_the_transfer_or_the_disk() -> None:
+    text = _cause_text(_pull_that_fails_at_its_index(state="failed", received=100))
+
+    assert "may lack this node's platform" not in text
+    assert "transfer" in text or "disk" in text
+
+
+@pytest.mark.parametrize(
+    ("bytes_of_other_layer", "suspicion"),
+    [
+        pytest.param(0, "blocked by a firewall", id="nothing arrives"),
+        pytest.param(MB, "refuse the blob, or the network", id="others arrive"),
+    ],
+)
+def test_the_storage_of_the_registry_is_suspected_only_if_it_has_sent_no_layer_at_all(
+    bytes_of_other_layer: int, suspicion: str
+) -> None:
+    other_layer = replace(UNSENT_LAYER, from_registry=bytes_of_other_layer)
+    pull = _pull([_from_peers("n2", during_s=(0, 1), mb=1)], state="failed", parts=[UNSENT_LAYER, other_layer])
+
+    text = _cause_text(pull)
+
+    assert suspicion in text
+    assert " took " not in text
+
+
+def test_the_registry_is_not_suspected_of_lacking_a_layer_that_had_no_download_slot() -> None:
+    layers_in_all_slots = [replace(UNSENT_LAYER, from_registry=MB, received=MB)] * 3
+    pull = _pull([_from_peers("n2", during_s=(0, 1), mb=1)], state="failed", parts=[UNSENT_LAYER, *layers_in_all_slots])
+
+    assert "lack" not in _cause_text(pull)
+
+
+def test_the_registry_is_not_suspected_if_the_pull_was_cancelled_at_the_moment_of_the_fallback() -> None:
+    layer = replace(UNSENT_LAYER, requested_s=0, fell_back_s=4)
+    pull = _pull([_from_peers("n2", during_s=(0, 4), mb=1)], state="failed", parts=[layer])
+
+    assert "registry" not in _cause_text(pull)
+
+
+def test_a_failure_after_a_complete_download_is_one_of_unpacking() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 1), mb=1)], unpacking_s=0, state="failed")
+
+    assert "did not finish unpacking" in _cause_text(pull)
+
+
+def test_a_pull_that_got_only_an_index_has_no_copy_of_the_image_and_has_unpacked_nothing() -> None:
+    pull = _pull(
+        [_from_peers("n2", during_s=(0, 1), mb=1)], unpacking_s=2, state="failed", problem="resolved to an index"
+    )
+
+    rollout = describe_rollout([pull], all_pulls=[], unknown_nodes=())
+
+    assert _cause_text(pull) == "no_manifest: The pull failed before its first layer. The pull resolved to an index."
+    assert rollout.summary == "n1 did not get the image."
+    assert rollout.cause == cause_of(pull, [])

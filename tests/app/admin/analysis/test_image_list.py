@@ -1,4 +1,8 @@
-"""The list of images of a cluster, through the API."""
+"""Tests for `/api/v1/images`, which merges the images of all nodes, and counts the copies of each.
+
+A *copy* is a node that has all parts of the image. The query `last_copies` lists the images with at most one copy.
+An image without a copy is *lost* if one of its layers is on no node, and else only *incomplete*.
+"""
 
 import pytest
 from msgspec.structs import replace
@@ -6,76 +10,97 @@ from msgspec.structs import replace
 from app.oci.key import Digest
 from lab.fakes.admin import FakeFleet, held_image
 from lab.images import build_image
-from tests.app.admin.fleet import WEB, FleetOf, get
+from tests.app.admin.fleet import WEB, FleetOf, get_json
+
+WEB_LATEST = "docker.io/library/web:latest"
+BASE_LAYER = str(Digest.of(b"base"))
+TOP_LAYER = str(Digest.of(b"top"))
 
 
 @pytest.fixture
-def with_images(fleet_of: FleetOf) -> FakeFleet:
+def fleet(fleet_of: FleetOf) -> FakeFleet:
+    """Three nodes with images, in zone-a, zone-b and zone-c."""
     fleet = fleet_of(3)
-    web, database = held_image(WEB), held_image("quay.io/db:2")
+    web = held_image(WEB)
+    database = held_image("quay.io/db:2")
     fleet.mirrors[0].images = [web, replace(database, is_complete=False)]
-    fleet.mirrors[1].images = [replace(web, names=["docker.io/library/web:latest"]), database]
+    fleet.mirrors[1].images = [replace(web, names=[WEB_LATEST]), database]
     fleet.mirrors[2].images = [replace(web, manifest="of another platform")]
     return fleet
 
 
-def test_copies(with_images: FakeFleet) -> None:
-    """Only complete copies for the same platform count. One image can have several names."""
-    listed = get(with_images, "images", scope="cluster")
-    assert [(each["names"], each["copies"], each["incomplete"], each["zones"]) for each in listed["images"]] == [
-        ([WEB], 1, 0, ["zone-c"]),
-        ([WEB, "docker.io/library/web:latest"], 2, 0, ["zone-a", "zone-b"]),
-        (["quay.io/db:2"], 1, 1, ["zone-b"]),
+def test_complete_copies_for_the_same_platform_count_together_under_any_name(fleet: FakeFleet) -> None:
+    images = get_json(fleet, "images", scope="cluster")["images"]
+
+    shown_fields = ("names", "copies", "incomplete", "zones")
+    assert [{field: image[field] for field in shown_fields} for image in images] == [
+        {"names": [WEB], "copies": 1, "incomplete": 0, "zones": ["zone-c"]},
+        {"names": [WEB, WEB_LATEST], "copies": 2, "incomplete": 0, "zones": ["zone-a", "zone-b"]},
+        {"names": ["quay.io/db:2"], "copies": 1, "incomplete": 1, "zones": ["zone-b"]},
     ]
-    last = get(with_images, "images", scope="cluster", last_copies="true", limit=1)
-    assert ([each["nodes"] for each in last["images"]], last["total"], last["last_copies"]) == ([["node-2"]], 2, 2)
+
+
+def test_the_limit_cuts_the_list_of_last_copies_but_not_their_count(fleet: FakeFleet) -> None:
+    response = get_json(fleet, "images", scope="cluster", last_copies="true", limit=1)
+
+    (image,) = response["images"]
+    assert image["nodes"] == ["node-2"]
+    assert response["total"] == 2
+    assert response["last_copies"] == 2
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
-    [("WEB", 2), ("docker.io/web:latest", 1), (" db:2 ", 1), (held_image(WEB).digest[7:15], 2), ("[", 0)],
-)
-def test_search(with_images: FakeFleet, text: str, found: int) -> None:
-    """The search takes a part of a name or digest, or a name as people type it."""
-    assert get(with_images, "images", scope="cluster", q=text)["total"] == found
-
-
-_BASE, _TOP = (str(Digest.of(content)) for content in (b"base", b"top"))
-
-
-@pytest.mark.parametrize(
-    ("missing_by_node", "is_lost"),
+    ("search", "match_count"),
     [
-        pytest.param([(_BASE,), (_BASE, _TOP)], True, id="both lack a layer"),
-        pytest.param([(_BASE,), (_TOP,)], False, id="each has what the other lacks"),
+        pytest.param("WEB", 2, id="a part of the name, in any case"),
+        pytest.param("docker.io/web:latest", 1, id="a name without library/"),
+        pytest.param(" db:2 ", 1, id="with spaces around it"),
+        pytest.param(held_image(WEB).digest.removeprefix("sha256:")[:8], 2, id="a part of the digest"),
+        pytest.param("[", 0, id="no regular expression"),
+    ],
+)
+def test_the_search_takes_names_and_digests_as_people_type_them(
+    fleet: FakeFleet, search: str, match_count: int
+) -> None:
+    assert get_json(fleet, "images", scope="cluster", q=search)["total"] == match_count
+
+
+@pytest.mark.parametrize(
+    ("missing_layers_by_node", "is_lost"),
+    [
+        pytest.param([(BASE_LAYER,), (BASE_LAYER, TOP_LAYER)], True, id="both lack a layer"),
+        pytest.param([(BASE_LAYER,), (TOP_LAYER,)], False, id="each has what the other lacks"),
         pytest.param([(), ()], False, id="older mirrors don't say what they lack"),
         pytest.param([("?",), ("?",)], False, id="forged"),
     ],
 )
-def test_an_image_without_a_copy(fleet_of: FleetOf, missing_by_node: list[tuple[str, ...]], is_lost: bool) -> None:
-    """It is among the last copies, and is lost if some part is on no node."""
+def test_an_image_without_a_copy_is_lost_if_some_layer_is_on_no_node(
+    fleet_of: FleetOf, missing_layers_by_node: list[tuple[str, ...]], is_lost: bool
+) -> None:
     fleet = fleet_of(3)
-    for mirror, missing in zip(fleet.mirrors[1:], missing_by_node, strict=True):
-        mirror.images = [replace(held_image(WEB), is_complete=False, missing=missing)]
+    for peer, missing_layers in zip(fleet.mirrors[1:], missing_layers_by_node, strict=True):
+        peer.images = [replace(held_image(WEB), is_complete=False, missing=missing_layers)]
 
-    listed = get(fleet, "images", scope="cluster", last_copies="true")
+    response = get_json(fleet, "images", scope="cluster", last_copies="true")
 
-    assert [(image["names"], image["lost"]) for image in listed["images"]] == [([WEB], is_lost)]
-    assert (listed["last_copies"], listed["lost"], listed["incomplete"]) == (0, is_lost, not is_lost)
+    (image,) = response["images"]
+    assert image["names"] == [WEB]
+    assert image["lost"] == is_lost
+    assert response["last_copies"] == 0
+    assert response["lost"] == (1 if is_lost else 0)
+    assert response["incomplete"] == (0 if is_lost else 1)
 
 
-def test_a_layer_of_another_image_is_not_lost(fleet_of: FleetOf) -> None:
-    """A node serves a layer that it has, whichever image it belongs to."""
+def test_a_layer_is_not_lost_if_a_node_has_it_for_another_image(fleet_of: FleetOf) -> None:
     fleet = fleet_of(2)
     fleet.store.put_image("quay.io/tool:1", build_image([b"base"]))
-    fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, missing=(_BASE,))]
+    fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, missing=(BASE_LAYER,))]
 
-    assert get(fleet, "images", scope="cluster")["lost"] == 0
+    assert get_json(fleet, "images", scope="cluster")["lost"] == 0
 
 
-def test_an_index_for_other_platforms_is_not_at_risk(fleet_of: FleetOf) -> None:
-    """Its node has no manifest for its own platform, and so no copy."""
+def test_an_index_without_a_manifest_for_the_platform_of_its_node_is_no_last_copy(fleet_of: FleetOf) -> None:
     fleet = fleet_of(2)
     fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, manifest="")]
 
-    assert get(fleet, "images", scope="cluster", last_copies="true")["images"] == []
+    assert get_json(fleet, "images", scope="cluster", last_copies="true")["images"] == []

@@ -1,4 +1,8 @@
-"""Which layers are on no node, and which images the doctor therefore names."""
+"""Tests for finding *lost* images: the node has the image, but one of its layers is on no node.
+
+That matters only in an air gap, where no registry can send the layer. A peer whose Bloom filter matches the layer is a
+*candidate*. Filters can match by chance, so the node asks the candidates. `rykte doctor` shows the resulting problem.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -14,145 +18,167 @@ from app.peers.http_message import ResponseHead
 from gossip.membership import Member
 from lab.fakes.permissive import make_air_gaps
 from lab.images import TestImage, build_image, build_index
-from tests.app.admin.scene import Scene
+from tests.app.admin.reporting_node import ReportingNode
 
 NAME = "reg.test/shop/web:1"
 IMAGE = build_image([b"base", b"web"], own_platform())
-BASE = IMAGE.layers[0].digest
-FINDING = f"no node offers some layer of {NAME}"
+BASE_LAYER = IMAGE.layers[0].digest
+IMAGE_IS_LOST = f"no node offers some layer of {NAME}"
+NO_PROBLEM = ""
 
 
 @dataclass
 class FakePeers:
-    """Each peer responds with its status, by default 404. One whose status is None does not respond."""
+    """Responds to the node's HEAD requests for a layer."""
 
-    statuses: dict[str, int | None] = field(default_factory=dict)
-    asked: list[str] = field(default_factory=list)
+    #: By the peer's name. The default is 404, and a peer with None does not respond.
+    http_statuses: dict[str, int | None] = field(default_factory=dict)
+    asked_peers: list[str] = field(default_factory=list)
 
     def head(self, member: Member, _path: str, _headers: Mapping[str, str], _timeout_s: float) -> ResponseHead:
-        self.asked.append(member.name)
-        status = self.statuses.get(member.name, 404)
-        if status is None:
+        self.asked_peers.append(member.name)
+        http_status = self.http_statuses.get(member.name, 404)
+        if http_status is None:
             raise PeerError("timeout", member.name, "did not answer in time")
-        return ResponseHead(status, {"content-length": "4"})
+        return ResponseHead(http_status, {"content-length": "4"})
 
 
-class Site(Scene):
-    """A node that has the image without the layer `BASE`. Only `reg.test` is in an air gap."""
+def _node_without_base_layer(image: TestImage = IMAGE, *, name: str = NAME, **options: str) -> ReportingNode:
+    node = ReportingNode(**options)
+    node.store.put_image(name, image)
+    node.store.drop_blob(BASE_LAYER)
+    return node
 
-    def __init__(self, image: TestImage = IMAGE, name: str = NAME, reason: str | None = None, **options: str) -> None:
-        super().__init__(None, reason=reason, keys=0, **options)
-        self.peers = FakePeers()
-        self.store.put_image(name, image)
-        self.store.drop_blob(BASE)
 
-    def let_filters_match(self, *statuses: int | None) -> None:
-        """Add a peer for each status, whose filter matches `BASE`."""
-        members = [replace(self.other, name=f"peer-{number}") for number in range(len(statuses))]
-        self.directory.holders[BASE.fingerprint] = members
-        self.peers.statuses = {member.name: status for member, status in zip(members, statuses, strict=True)}
+def _add_candidates(node: ReportingNode, *, http_statuses: list[int | None]) -> FakePeers:
+    """Add a peer for each status, whose filter matches the base layer."""
+    peers = FakePeers({f"peer-{number}": http_status for number, http_status in enumerate(http_statuses)})
+    node.directory.holders[BASE_LAYER.fingerprint] = [replace(node.peer, name=name) for name in peers.http_statuses]
+    return peers
 
-    def finding(self) -> str:
-        node = replace(self.status, air_gaps=make_air_gaps("reg.test"))
-        return OwnLostImages(node, self.peers).problem  # type: ignore[arg-type]
+
+def _find_problem(node: ReportingNode, peers: FakePeers) -> str:
+    """Return the text about the node's lost images, if only `reg.test` is in an air gap."""
+    status = replace(node.status, air_gaps=make_air_gaps("reg.test"))
+    return OwnLostImages(status, peers).problem  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
-    ("statuses", "finding"),
+    ("http_statuses", "problem"),
     [
-        pytest.param((), FINDING, id="no filter matches"),
-        pytest.param((404, 404, 404), FINDING, id="filters match by chance"),
-        pytest.param((404, 200), "", id="a peer has it"),
-        pytest.param((404, 503), "", id="a busy peer may have it"),
-        pytest.param((404, None), "", id="a silent peer may have it"),
+        pytest.param([], IMAGE_IS_LOST, id="no filter matches"),
+        pytest.param([404, 404, 404], IMAGE_IS_LOST, id="filters match by chance"),
+        pytest.param([404, 200], NO_PROBLEM, id="a peer has it"),
+        pytest.param([404, 503], NO_PROBLEM, id="a busy peer may have it"),
+        pytest.param([404, None], NO_PROBLEM, id="a silent peer may have it"),
     ],
 )
-def test_a_layer_is_lost_if_each_candidate_denies_it(statuses: tuple[int | None, ...], finding: str) -> None:
-    """The peers' responses decide, and not their filters."""
-    site = Site()
-    site.let_filters_match(*statuses)
+def test_a_layer_is_lost_if_each_candidate_denies_it(http_statuses: list[int | None], problem: str) -> None:
+    node = _node_without_base_layer()
+    peers = _add_candidates(node, http_statuses=http_statuses)
 
-    assert site.finding() == finding
+    assert _find_problem(node, peers) == problem
 
 
 def test_a_layer_with_many_candidates_costs_no_request() -> None:
-    """Chance does not explain 100 matches."""
-    site = Site()
-    site.let_filters_match(*[200] * 100)
+    """So many filters don't all match by chance, so some peer surely has the layer."""
+    node = _node_without_base_layer()
+    peers = _add_candidates(node, http_statuses=[200] * 100)
 
-    assert (site.finding(), site.peers.asked) == ("", [])
-
-
-def test_a_layer_of_several_images_costs_one_request() -> None:
-    """The finding names each image once, by a tag."""
-    site = Site()
-    site.store.put_image(f"reg.test/shop/web@{IMAGE.digest}", IMAGE)
-    site.store.put_image("reg.test/tool:2", build_image([b"base", b"tool"], own_platform()))
-    site.store.drop_blob(BASE)
-    site.let_filters_match(404)
-
-    assert (site.finding(), site.peers.asked) == (f"{FINDING}, reg.test/tool:2", ["peer-0"])
+    assert _find_problem(node, peers) == NO_PROBLEM
+    assert peers.asked_peers == []
 
 
-def test_a_mirror_that_starts_finds_nothing() -> None:
-    """It does not know yet what its peers have."""
-    assert Site(reason="waiting for the peers to report their content").finding() == ""
+def test_a_layer_of_several_images_costs_one_request_and_each_image_is_named_once() -> None:
+    node = _node_without_base_layer()
+    node.store.put_image(f"reg.test/shop/web@{IMAGE.digest}", IMAGE)  # a second name for the same image
+    node.store.put_image("reg.test/tool:2", build_image([b"base", b"tool"], own_platform()))
+    node.store.drop_blob(BASE_LAYER)
+    peers = _add_candidates(node, http_statuses=[404])
+
+    assert _find_problem(node, peers) == f"{IMAGE_IS_LOST}, reg.test/tool:2"
+    assert peers.asked_peers == ["peer-0"]
 
 
-@pytest.mark.parametrize(("status", "finding"), [(200, ""), (404, FINDING)])
-def test_a_peer_whose_filter_has_not_arrived_is_asked(status: int, finding: str) -> None:
-    """It has just joined, and may have any layer."""
-    site = Site()
-    site.directory.rows[site.other.name] = FilterStatus(keys=None, age_s=1.0, misses={})
-    site.peers.statuses[site.other.name] = status
+def test_nothing_is_lost_while_the_mirror_does_not_yet_know_what_its_peers_have() -> None:
+    node = _node_without_base_layer(why_not_ready="waiting for the peers to report their content")
 
-    assert site.finding() == finding
-
-
-_WHOLE = build_image([b"whole"], own_platform())
-_FOREIGN = build_image([b"base"], "plan9/mips")
-_ALSO_RUNS = runnable_platforms()[-1]
+    assert _find_problem(node, FakePeers()) == NO_PROBLEM
 
 
 @pytest.mark.parametrize(
-    ("image", "finding"),
-    [
-        pytest.param(build_index({"plan9/mips": _FOREIGN, own_platform(): IMAGE}), FINDING, id="own platform"),
-        pytest.param(build_index({_ALSO_RUNS: build_image([b"base"], _ALSO_RUNS)}), FINDING, id="also runs"),
-        pytest.param(build_index({"plan9/mips": _FOREIGN, own_platform(): _WHOLE}), "", id="other platform"),
-        pytest.param(build_index({"unknown/unknown": IMAGE, own_platform(): _WHOLE}), "", id="attestation"),
-        pytest.param(build_index({"plan9/mips": _FOREIGN}), "", id="foreign index"),
-        pytest.param(_FOREIGN, "", id="foreign manifest"),
-    ],
+    ("http_status", "problem"),
+    [pytest.param(200, NO_PROBLEM, id="it has the layer"), pytest.param(404, IMAGE_IS_LOST, id="it lacks it")],
 )
-def test_only_what_runs_on_this_node_counts(image: TestImage, finding: str) -> None:
-    """A layer that only another platform needs is not missed."""
-    assert Site(image).finding() == finding
+def test_a_new_peer_whose_filter_has_not_arrived_is_asked_too(http_status: int, problem: str) -> None:
+    node = _node_without_base_layer()
+    node.directory.rows[node.peer.name] = FilterStatus(keys=None, age_s=1.0, misses={})
 
-
-@pytest.mark.parametrize(("registry", "missing"), [("reg.test", (str(BASE),)), ("other.test", ())])
-def test_the_list_knows_a_platform_that_only_also_runs(registry: str, missing: tuple[str, ...]) -> None:
-    """In an air gap, the list of images judges the same manifest as the doctor."""
-    site = Site(build_index({_ALSO_RUNS: build_image([b"base"], _ALSO_RUNS)}))
-    node = replace(site.status, air_gaps=make_air_gaps(registry))
-
-    (held,) = OwnImages(node).report(for_peer=True).images
-
-    assert held.missing == missing
+    assert _find_problem(node, FakePeers({node.peer.name: http_status})) == problem
 
 
 @pytest.mark.parametrize(
     ("name", "options"),
     [
-        pytest.param("quay.io/shop/web:1", {}, id="with a registry"),
+        pytest.param("quay.io/shop/web:1", {}, id="not in the air gap"),
         pytest.param(NAME, {"registry_filter": "/shop/"}, id="excluded repository"),
         pytest.param(NAME, {"registry_filter": ":1$"}, id="excluded tag"),
         pytest.param(NAME, {"strict_registry": "reg.test"}, id="strict"),
     ],
 )
 def test_only_shared_images_in_an_air_gap_count(name: str, options: dict[str, str]) -> None:
-    """Peers get no request for other images, and can't read their names in a finding."""
-    site = Site(IMAGE, name, None, **options)
-    site.let_filters_match(404)
+    """Peers get no request for other images, and can't read their names in a finding of the doctor."""
+    node = _node_without_base_layer(name=name, **options)
+    peers = _add_candidates(node, http_statuses=[404])
 
-    assert (site.finding(), site.peers.asked) == ("", [])
+    assert _find_problem(node, peers) == NO_PROBLEM
+    assert peers.asked_peers == []
+
+
+# -- platforms --
+
+COMPLETE_BUILD = build_image([b"whole"], own_platform())
+FOREIGN_BUILD = build_image([b"base"], "plan9/mips")
+#: Not the node's own platform, but the node can run it, as amd64 runs programs for 386.
+COMPATIBLE_PLATFORM = runnable_platforms()[-1]
+COMPATIBLE_INDEX = build_index({COMPATIBLE_PLATFORM: build_image([b"base"], COMPATIBLE_PLATFORM)})
+
+
+@pytest.mark.parametrize(
+    ("image", "problem"),
+    [
+        pytest.param(
+            build_index({"plan9/mips": FOREIGN_BUILD, own_platform(): IMAGE}), IMAGE_IS_LOST, id="own platform"
+        ),
+        pytest.param(COMPATIBLE_INDEX, IMAGE_IS_LOST, id="compatible platform"),
+        pytest.param(
+            build_index({"plan9/mips": FOREIGN_BUILD, own_platform(): COMPLETE_BUILD}), NO_PROBLEM, id="other platform"
+        ),
+        pytest.param(
+            build_index({"unknown/unknown": IMAGE, own_platform(): COMPLETE_BUILD}), NO_PROBLEM, id="build metadata"
+        ),
+        pytest.param(build_index({"plan9/mips": FOREIGN_BUILD}), NO_PROBLEM, id="foreign index"),
+        pytest.param(FOREIGN_BUILD, NO_PROBLEM, id="foreign manifest"),
+    ],
+)
+def test_only_a_layer_of_the_build_that_runs_on_this_node_is_missed(image: TestImage, problem: str) -> None:
+    assert _find_problem(_node_without_base_layer(image), FakePeers()) == problem
+
+
+@pytest.mark.parametrize(
+    ("registry_in_air_gap", "missing_layers"),
+    [
+        pytest.param("reg.test", (str(BASE_LAYER),), id="in an air gap"),
+        pytest.param("other.test", (), id="with a registry"),
+    ],
+)
+def test_in_an_air_gap_the_report_of_images_also_judges_a_compatible_platform(
+    registry_in_air_gap: str, missing_layers: tuple[str, ...]
+) -> None:
+    """The API's list of images is made from that report, and must agree with the doctor."""
+    node = _node_without_base_layer(COMPATIBLE_INDEX)
+    status = replace(node.status, air_gaps=make_air_gaps(registry_in_air_gap))
+
+    (image,) = OwnImages(status).report(for_peer=True).images
+
+    assert image.missing == missing_layers

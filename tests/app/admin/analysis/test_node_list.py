@@ -1,90 +1,158 @@
-"""The list of nodes of a cluster, through the API."""
+"""Tests for `/api/v1/nodes`, which merges the nodes' reports into their states, their traffic and their outages.
+
+A *finding* is a fault that a node's doctor has found. If the fault is that of other nodes, `about` names them.
+"""
 
 import time
 
+import pytest
 from msgspec.structs import replace
 
 from app.admin.analysis.node_list import list_diagnoses
-from app.admin.documents import DiagnosisInfo, FindingInfo, Sample, Traffic
+from app.admin.documents import (
+    DiagnosisInfo,
+    FindingInfo,
+    Sample,
+    Traffic,
+)
 from app.admin.reporting.collector import ReportEntry
 from app.doctor.diagnosis import Finding
 from gossip.membership import Member, MemberState
-from tests.app.admin.fleet import FleetOf, change, get
+from lab.fakes.admin import FakeFleet
+from tests.app.admin.fleet import FleetOf, get_json, set_report
+
+
+def _finding(fault: str, text: str = "found", *, about: tuple[str, ...] = ()) -> FindingInfo:
+    return FindingInfo.of(Finding(fault, text, about))
 
 
 def test_the_worst_nodes_come_first(fleet_of: FleetOf) -> None:
-    """Nodes are sorted by their state. A notice of the doctor is no fault."""
     fleet = fleet_of(8)
-    for number, check in enumerate(("mirror-open", "versions-differ", "hosts-missing"), 1):
-        change(fleet, number, findings=[FindingInfo.of(Finding(check, "found"))])
-    change(fleet, 4, not_ready="starting")
-    fleet.mirrors[5].fault, fleet.mirrors[6].fault = "old", "refuses"
+    set_report(fleet, node=1, findings=[_finding("mirror-open")])  # a notice
+    set_report(fleet, node=2, findings=[_finding("versions-differ")])  # a warning
+    set_report(fleet, node=3, findings=[_finding("hosts-missing")])  # an error
+    set_report(fleet, node=4, not_ready="starting")
+    fleet.mirrors[5].fault = "old"
+    fleet.mirrors[6].fault = "refuses"
     fleet.mirrors[7].fail()
-    assert [(each["node"][-1], each["state"]) for each in get(fleet, "nodes", scope="cluster")["nodes"]] == [
-        ("7", "failed"),
-        ("6", "unreachable"),
-        ("3", "unhealthy"),
-        ("4", "unhealthy"),
-        ("2", "warning"),
-        ("5", "other_version"),
-        ("0", "healthy"),
-        ("1", "healthy"),
+
+    nodes = get_json(fleet, "nodes", scope="cluster")["nodes"]
+
+    assert [(node["node"], node["state"]) for node in nodes] == [
+        ("node-7", "failed"),
+        ("node-6", "unreachable"),
+        ("node-3", "unhealthy"),
+        ("node-4", "unhealthy"),
+        ("node-2", "warning"),
+        ("node-5", "other_version"),
+        ("node-0", "healthy"),
+        ("node-1", "healthy"),
     ]
 
 
-def test_sums(fleet_of: FleetOf) -> None:
-    """Traffic, history and outages are summed over the nodes. Without the scope, no peer is asked."""
-    fleet, at = fleet_of(3), int(time.time()) // 5 * 5
-    change(fleet, 0, traffic=Traffic.of(0, 100, 300, 0), samples=[Sample(at - 5, 0, 100)], outages=["a.test"])
-    change(fleet, 1, traffic=Traffic.of(100, 0, 0, 100), samples=[Sample(at - 5, 100, 0)], outages=["a.test"])
-    change(fleet, 2, traffic=Traffic.of(200, 0, 0, 0), samples=[Sample(at - 4000, 150, 0), Sample(at - 20, 50, 0)])
-    assert (get(fleet, "nodes")["traffic"]["saved_share"], fleet.asked) == (0.0, [])
-    nodes = get(fleet, "nodes", scope="cluster")
-    assert list(nodes["traffic"].values()) == [300, 100, 300, 100, 0, 0.75]
-    assert [list(each.values()) for each in nodes["history"]] == [[at - 20, 50, 0], [at - 5, 100, 100]]
-    assert nodes["outages"] == [{"registry": "a.test", "nodes": 2, "has_worked": True}]
+# -- sums --
 
 
-def test_a_flood_of_entries(fleet_of: FleetOf) -> None:
-    """A report with more entries than any mirror has is not merged."""
+@pytest.fixture
+def fleet_with_traffic(fleet_of: FleetOf) -> FakeFleet:
+    fleet = fleet_of(3)
+    set_report(fleet, node=0, traffic=Traffic.of(from_peers=0, from_registries=100, to_peers=300, across_zones=0))
+    set_report(fleet, node=1, traffic=Traffic.of(from_peers=100, from_registries=0, to_peers=0, across_zones=100))
+    set_report(fleet, node=2, traffic=Traffic.of(from_peers=200, from_registries=0, to_peers=0, across_zones=0))
+    return fleet
+
+
+def test_without_the_scope_cluster_no_peer_is_asked(fleet_with_traffic: FakeFleet) -> None:
+    response = get_json(fleet_with_traffic, "nodes")
+
+    assert response["traffic"]["saved_share"] == 0.0
+    assert fleet_with_traffic.asked == []
+
+
+def test_the_traffic_is_summed_over_the_nodes(fleet_with_traffic: FakeFleet) -> None:
+    assert get_json(fleet_with_traffic, "nodes", scope="cluster")["traffic"] == {
+        "from_peers": 300,
+        "from_registries": 100,
+        "to_peers": 300,
+        "across_zones": 100,
+        "zone_unknown": 0,
+        "saved_share": 0.75,
+    }
+
+
+def test_the_history_sums_the_recent_samples_of_the_same_time(fleet_of: FleetOf) -> None:
+    fleet = fleet_of(3)
+    now = int(time.time()) // 5 * 5  # all nodes take their samples at multiples of 5 s
+    too_old = Sample(at=now - 4000, from_peers=150, from_registries=0)
+    set_report(fleet, node=0, samples=[Sample(at=now - 5, from_peers=0, from_registries=100)])
+    set_report(fleet, node=1, samples=[Sample(at=now - 5, from_peers=100, from_registries=0)])
+    set_report(fleet, node=2, samples=[too_old, Sample(at=now - 20, from_peers=50, from_registries=0)])
+
+    assert get_json(fleet, "nodes", scope="cluster")["history"] == [
+        {"at": now - 20, "from_peers": 50, "from_registries": 0},
+        {"at": now - 5, "from_peers": 100, "from_registries": 100},
+    ]
+
+
+def test_an_outage_counts_the_nodes_that_report_it(fleet_of: FleetOf) -> None:
+    fleet = fleet_of(3)
+    set_report(fleet, node=0, outages=["a.test"])
+    set_report(fleet, node=1, outages=["a.test"])
+
+    outages = get_json(fleet, "nodes", scope="cluster")["outages"]
+
+    assert outages == [{"registry": "a.test", "nodes": 2, "has_worked": True}]
+
+
+def test_a_report_with_more_outages_than_any_mirror_has_is_not_merged(fleet_of: FleetOf) -> None:
     fleet = fleet_of(2)
-    change(fleet, 1, outages=[f"{number}.test" for number in range(2000)])
-    nodes = get(fleet, "nodes", scope="cluster")
-    assert (nodes["outages"], nodes["nodes"][0]["state"]) == ([], "other_version")
+    set_report(fleet, node=1, outages=[f"{number}.test" for number in range(2000)])
+
+    response = get_json(fleet, "nodes", scope="cluster")
+
+    assert response["outages"] == []
+    assert response["nodes"][0]["state"] == "other_version"
 
 
-def test_findings_count_for_the_node_that_they_are_about(fleet_of: FleetOf) -> None:
-    """The reporters stay healthy, also if the fault is outside the cluster. Their notices about others are dropped."""
+# -- findings about other nodes --
+
+
+def test_a_finding_counts_for_the_node_that_it_is_about_and_not_for_its_reporter(fleet_of: FleetOf) -> None:
     fleet = fleet_of(4)
-    shut, failed = Finding("peer-registry-unreachable", "shut", ("node-2",)), Finding("peer-failed", "", ("node-3",))
-    change(fleet, 0, findings=[FindingInfo.of(shut), FindingInfo.of(failed)])
-    change(
-        fleet, 1, findings=[FindingInfo.of(shut), FindingInfo.of(Finding("gossip-foreign", "packets", ("stranger",)))]
-    )
-    nodes = get(fleet, "nodes", scope="cluster")["nodes"]
-    assert [(each["node"], each["state"], [found["what"] for found in each["findings"]]) for each in nodes] == [
+    error_about_node_2 = _finding("peer-registry-unreachable", "shut", about=("node-2",))
+    notice_about_node_3 = _finding("peer-failed", "", about=("node-3",))
+    about_an_outsider = _finding("gossip-foreign", "packets", about=("stranger",))
+    set_report(fleet, node=0, findings=[error_about_node_2, notice_about_node_3])
+    set_report(fleet, node=1, findings=[error_about_node_2, about_an_outsider])
+
+    nodes = get_json(fleet, "nodes", scope="cluster")["nodes"]
+
+    assert [(node["node"], node["state"], [finding["what"] for finding in node["findings"]]) for node in nodes] == [
         ("node-2", "unhealthy", ["node-0 reports: shut"]),
         ("node-0", "healthy", []),
-        ("node-1", "healthy", ["packets"]),
-        ("node-3", "healthy", []),
+        ("node-1", "healthy", ["packets"]),  # the outsider has no row, so the finding stays here
+        ("node-3", "healthy", []),  # notices about others are dropped
     ]
 
 
-def test_a_node_that_blames_all_others(fleet_of: FleetOf) -> None:
-    """The response does not repeat each finding for each node. It would be huge, and leave these nodes out."""
+def test_at_most_a_hundred_findings_of_one_node_are_repeated_for_others(fleet_of: FleetOf) -> None:
+    """With each of 300 findings repeated for 28 nodes, the response would be so large that it had to omit nodes."""
     fleet = fleet_of(30)
-    found = FindingInfo.of(Finding("clock-differs", "x" * 2000, tuple(f"node-{n}" for n in range(2, 30))))
-    change(fleet, 1, findings=[replace(found, name=str(number)) for number in range(300)])
-    nodes = get(fleet, "nodes", scope="cluster")["nodes"]
+    finding = _finding("clock-differs", "x" * 2000, about=tuple(f"node-{number}" for number in range(2, 30)))
+    set_report(fleet, node=1, findings=[replace(finding, name=str(number)) for number in range(300)])
+
+    nodes = get_json(fleet, "nodes", scope="cluster")["nodes"]
+
     assert len(nodes) == 30
-    assert sum(len(each["findings"]) for each in nodes if each["node"] != "node-1") == 100
+    assert sum(len(node["findings"]) for node in nodes if node["node"] != "node-1") == 100
 
 
-def test_advice_for_a_late_diagnosis() -> None:
-    """Both the API's clients and `rykte doctor` show this text, so it names what each of them can change."""
-    late_entry: ReportEntry[DiagnosisInfo] = ReportEntry(Member("late", "10.0.0.1", 7946, MemberState.ALIVE, {}))
+def test_a_late_diagnosis_has_advice_for_both_the_command_and_clients_of_the_api() -> None:
+    entry_without_report: ReportEntry[DiagnosisInfo] = ReportEntry(
+        Member("late", "10.0.0.1", 7946, MemberState.ALIVE, {})
+    )
 
-    (diagnosis,) = list_diagnoses([late_entry]).nodes
+    (diagnosis,) = list_diagnoses([entry_without_report]).nodes
 
     (skipped,) = diagnosis.skipped
     assert "--timeout of `rykte doctor`" in skipped.reason

@@ -1,74 +1,115 @@
-"""Which pulls form a rollout, through the API."""
+"""Tests for grouping pulls into *rollouts*, the pulls of one image at about the same time.
 
-from collections.abc import Callable
+A pull continues a rollout if it begins at most 20 s after the earlier pulls have ended. The API names each rollout by
+the id of its first pull.
+"""
+
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import PullInfo
+from app.admin.documents import (
+    PullInfo,
+)
 from lab.fakes.admin import FakeFleet, fake_pull
+from tests.app.admin.fleet import FleetOf, frozen_clock, get_json, set_report
 
-FleetOf = Callable[..., FakeFleet]
-APP = "a.test/app"
-
-
-def pull(name: str, node: int, began_at: float, image: str = f"{APP}:v1", **fields: Any) -> PullInfo:
-    """Return a finished pull with this id. It ends 6 s after `began_at`."""
-    whole = fake_pull(f"node-{node}", image, 1)
-    return replace(whole, id=name, began_at=began_at, seconds=5, unpacking_s=1, **fields)
+APP_V1 = "a.test/app:v1"
+APP_V2 = "a.test/app:v2"
+#: A mirror that has missed the request for the tag knows only the repository.
+APP_WITHOUT_TAG = "a.test/app"
 
 
-def fleet_with(fleet_of: FleetOf, pulls: list[PullInfo]) -> FakeFleet:
-    fleet = fleet_of(4, clock=float)
-    for mirror in fleet.mirrors:
-        mirror.state = replace(mirror.state, finished=[each for each in pulls if each.node == mirror.name])
+def _pull(pull_id: str, *, node: int, at: float, image: str = APP_V1, seconds: float = 5, **fields: Any) -> PullInfo:
+    """Return a finished pull that downloads for `seconds` from `at` on, and then unpacks for one second."""
+    pull = fake_pull(f"node-{node}", image, share=1)
+    return replace(pull, id=pull_id, began_at=at, seconds=seconds, unpacking_s=1, **fields)
+
+
+def _fleet_with_pulls(fleet_of: FleetOf, pulls: list[PullInfo]) -> FakeFleet:
+    fleet = fleet_of(4, clock=frozen_clock)
+    for number, mirror in enumerate(fleet.mirrors):
+        set_report(fleet, node=number, finished=[pull for pull in pulls if pull.node == mirror.name])
     return fleet
 
 
-def get(fleet: FakeFleet, path: str, **query: object) -> Any:
-    return fleet.app.test_client().get(f"/api/v1/{path}", query_string={"wait": 30, **query}).json
+@pytest.mark.parametrize(
+    ("pulls", "rollouts"),
+    [
+        pytest.param([_pull("a", node=0, at=100), _pull("b", node=1, at=101)], [["a", "b"]], id="together"),
+        pytest.param([_pull("a", node=0, at=100), _pull("b", node=1, at=130)], [["a"], ["b"]], id="much later"),
+        pytest.param(
+            [_pull("a", node=0, at=100), _pull("b", node=1, at=130, resolving_s=30)],
+            [["a", "b"]],
+            id="a long wait for the tag",
+        ),
+        pytest.param(
+            [_pull("a", node=0, at=100), _pull("b", node=1, at=101, image=APP_WITHOUT_TAG)],
+            [["a", "b"]],
+            id="a mirror has missed the tag",
+        ),
+        pytest.param(
+            [
+                _pull("a", node=0, at=100, image=APP_WITHOUT_TAG),
+                _pull("b", node=1, at=101),
+                _pull("c", node=2, at=102, image=APP_V2),
+            ],
+            [["a", "b"], ["c"]],
+            id="the first mirror has missed the tag",
+        ),
+        pytest.param(
+            [
+                _pull("a", node=0, at=100),
+                _pull("b", node=1, at=101, image=APP_V2),
+                _pull("c", node=2, at=102, image=APP_WITHOUT_TAG),
+                _pull("d", node=3, at=103),
+            ],
+            [["a", "d"], ["b", "c"]],
+            id="two tags at once",
+        ),
+        pytest.param(
+            [_pull("a", node=0, at=100, seconds=60), _pull("b", node=1, at=101), _pull("c", node=2, at=150)],
+            [["a", "b", "c"]],
+            id="a slow pull outlasts a later one",
+        ),
+        pytest.param(
+            [_pull("a", node=0, at=100), _pull("b", node=1, at=101, image="a.test/other")],
+            [["a"], ["b"]],
+            id="another repository",
+        ),
+        pytest.param(
+            [_pull("a", node=0, at=100), _pull("b", node=0, at=110), _pull("c", node=1, at=111)],
+            [["a"], ["b", "c"]],
+            id="a node pulls again",
+        ),
+        pytest.param(
+            [_pull("a", node=0, at=100, state="failed"), _pull("b", node=0, at=110)], [["a", "b"]], id="a node retries"
+        ),
+    ],
+)
+def test_all_operations_of_the_api_agree_on_the_rollout_of_each_pull(
+    fleet_of: FleetOf, pulls: list[PullInfo], rollouts: list[list[str]]
+) -> None:
+    fleet = _fleet_with_pulls(fleet_of, pulls)
+    rollout_of = {pull_id: rollout for rollout in rollouts for pull_id in rollout}
+
+    listed_pulls = get_json(fleet, "pulls", scope="cluster")["finished"]
+
+    assert {pull["id"] for pull in listed_pulls} == rollout_of.keys()
+    for listed in listed_pulls:
+        pull_id = listed["id"]
+        rollout = rollout_of[pull_id]
+        assert listed["rollout"] == rollout[0]
+        assert get_json(fleet, f"pulls/{pull_id}")["rollout"] == rollout[0]
+        assert {pull["id"] for pull in get_json(fleet, f"rollouts/{pull_id}")["pulls"]} == set(rollout)
 
 
-#: The pulls, and the ids of each rollout in the order of their start.
-CASES = {
-    "together": ([pull("a", 0, 100), pull("b", 1, 101)], ["ab"]),
-    "much later": ([pull("a", 0, 100), pull("b", 1, 130)], ["a", "b"]),
-    "a long wait for the tag": ([pull("a", 0, 100), pull("b", 1, 130, resolving_s=30)], ["ab"]),
-    "a mirror has missed the tag": ([pull("a", 0, 100), pull("b", 1, 101, APP)], ["ab"]),
-    "the first mirror has missed the tag": (
-        [pull("a", 0, 100, APP), pull("b", 1, 101), pull("c", 2, 102, f"{APP}:v2")],
-        ["ab", "c"],
-    ),
-    "two tags at once": (
-        [pull("a", 0, 100), pull("b", 1, 101, f"{APP}:v2"), pull("c", 2, 102, APP), pull("d", 3, 103)],
-        ["ad", "bc"],
-    ),
-    "a slow pull outlasts a later one": (
-        [replace(pull("a", 0, 100), seconds=60), pull("b", 1, 101), pull("c", 2, 150)],
-        ["abc"],
-    ),
-    "another repository": ([pull("a", 0, 100), pull("b", 1, 101, "a.test/other")], ["a", "b"]),
-    "a node pulls again": ([pull("a", 0, 100), pull("b", 0, 110), pull("c", 1, 111)], ["a", "bc"]),
-    "a node retries": ([pull("a", 0, 100, state="failed"), pull("b", 0, 110)], ["ab"]),
-}
+def test_a_pull_stays_in_its_rollout_if_the_limit_cuts_off_the_earlier_pulls(fleet_of: FleetOf) -> None:
+    pulls = [_pull("a", node=0, at=100), _pull("b", node=1, at=120), _pull("c", node=2, at=140)]
+    fleet = _fleet_with_pulls(fleet_of, pulls)
 
+    (listed,) = get_json(fleet, "pulls", scope="cluster", limit=1)["finished"]
 
-@pytest.mark.parametrize("case", CASES)
-def test_the_list_and_the_rollout_agree(fleet_of: FleetOf, case: str) -> None:
-    """The list of pulls names the same rollouts that the API returns for each of their pulls."""
-    pulls, rollouts = CASES[case]
-    fleet = fleet_with(fleet_of, pulls)
-    listed = {each["id"]: each["rollout"] for each in get(fleet, "pulls", scope="cluster")["finished"]}
-    assert listed == {name: rollout[0] for rollout in rollouts for name in rollout}
-    for rollout in rollouts:
-        for name in rollout:
-            assert {each["id"] for each in get(fleet, f"rollouts/{name}")["pulls"]} == set(rollout)
-            assert get(fleet, f"pulls/{name}")["rollout"] == rollout[0]
-
-
-def test_the_limit_does_not_split_a_rollout(fleet_of: FleetOf) -> None:
-    """A pull stays in its rollout if the earlier ones are not listed."""
-    fleet = fleet_with(fleet_of, [pull("a", 0, 100), pull("b", 1, 120), pull("c", 2, 140)])
-    (listed,) = get(fleet, "pulls", scope="cluster", limit=1)["finished"]
-    assert (listed["id"], listed["rollout"]) == ("c", "a")
+    assert listed["id"] == "c"
+    assert listed["rollout"] == "a"

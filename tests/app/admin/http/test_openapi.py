@@ -1,4 +1,4 @@
-"""The OpenAPI document. tests/app/node/test_node.py checks the responses of real nodes against it."""
+"""Tests for the OpenAPI document. tests/app/node/test_node.py checks the responses of real nodes against it."""
 
 import pytest
 from jsonschema import ValidationError
@@ -8,19 +8,23 @@ from lab.fakes.admin import fake_cluster
 from tests.app.admin.schemas import check_response
 
 
-def test_the_document_is_valid_and_complete() -> None:
-    """The served document is valid OpenAPI, and has each path of the API."""
-    app = fake_cluster(1).app
+def test_the_served_document_is_valid_and_has_each_path_of_the_api() -> None:
+    app = fake_cluster(nodes=1).app
+    # Flask writes a parameter as <id>, and OpenAPI as {id}.
+    routes = {route.rule.replace("<", "{").replace(">", "}") for route in app.url_map.iter_rules()}
+    api_routes = {route for route in routes if route.startswith("/api/")}
+
     document = app.test_client().get("/api/v1/openapi.json").json
+
     validate(document)
-    served = {rule.rule.replace("<", "{").replace(">", "}") for rule in app.url_map.iter_rules()}
-    assert {*document["paths"], "/api/v1/openapi.json"} == {path for path in served if path.startswith("/api/")}
+    assert {*document["paths"], "/api/v1/openapi.json"} == api_routes
 
 
-def test_a_wrong_response_is_noticed() -> None:
-    """The schemas are strict enough to refuse a wrong type deep in a response."""
-    pulls = fake_cluster(1).app.test_client().get("/api/v1/pulls").json
-    check_response("pulls", 200, pulls)
+def test_the_schemas_refuse_a_wrong_type_deep_in_a_response() -> None:
+    pulls = fake_cluster(nodes=1).app.test_client().get("/api/v1/pulls").json
+    check_response("pulls", status=200, body=pulls)
+
     pulls["finished"][0]["parts"][0]["size"] = "large"
+
     with pytest.raises(ValidationError):
-        check_response("pulls", 200, pulls)
+        check_response("pulls", status=200, body=pulls)

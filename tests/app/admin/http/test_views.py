@@ -1,6 +1,8 @@
-"""The app of the metrics port."""
+"""Tests for the app of the metrics port: metrics, health checks, and who may use the JSON API.
 
-import json
+Every pod can reach this port. The JSON API names images and has no login, so it serves only clients on the node itself.
+"""
+
 from collections.abc import Callable
 
 import pytest
@@ -10,74 +12,104 @@ from structlog.testing import capture_logs
 from app.admin.http.views import create_admin
 from app.telemetry.metrics import Metrics
 from lab.fakes.admin import fake_cluster
+from lab.fakes.clock import FakeClock
+from tests.app.admin.fleet import frozen_clock
+
+API_PATHS = ("/api/v1/status", "/api/v1/images", "/api/v1/doctor", "/api/v1/openapi.json")
+PUBLIC_PATHS = ("/metrics", "/livez", "/readyz")
 
 
-def client(
-    problem: str | None = None,
-    reason: str | None = None,
+def _create_client(
     *,
+    why_not_alive: str | None = None,
+    why_not_ready: str | None = None,
     metrics: Metrics | None = None,
-    clock: Callable[[], float] = lambda: 0.0,
+    clock: Callable[[], float] = frozen_clock,
 ) -> FlaskClient:
-    metrics = metrics or Metrics()
-    metrics.advertised_keys.set(7)
-    return create_admin(
-        registry=metrics.registry,
-        alive=lambda: problem,
-        ready=lambda: reason,
-        api=fake_cluster(1).api,
+    app = create_admin(
+        registry=(metrics or Metrics()).registry,
+        alive=lambda: why_not_alive,
+        ready=lambda: why_not_ready,
+        api=fake_cluster(nodes=1).api,
         clock=clock,
-    ).test_client()
+    )
+    return app.test_client()
+
+
+@pytest.fixture
+def client() -> FlaskClient:
+    """A client on a healthy node."""
+    return _create_client()
+
+
+# -- metrics and health checks --
 
 
 @pytest.mark.parametrize(
     ("accept", "content_type"),
     [
-        ("", "text/plain"),
-        ("application/openmetrics-text;version=1.0.0", "application/openmetrics-text"),
-        ("application/openmetrics-text;version=x", "application/openmetrics-text"),
-        ("text/plain;version=1.\u00b2", "text/plain"),
+        pytest.param("", "text/plain", id="no preference"),
+        pytest.param("application/openmetrics-text;version=1.0.0", "application/openmetrics-text", id="OpenMetrics"),
+        pytest.param(
+            "application/openmetrics-text;version=x", "application/openmetrics-text", id="a letter as the version"
+        ),
+        pytest.param("text/plain;version=1.\u00b2", "text/plain", id="a superscript digit as the version"),
     ],
 )
-def test_formats_of_the_metrics(accept: str, content_type: str) -> None:
-    """The metrics are in Prometheus' text format, or in OpenMetrics if the client accepts it."""
-    answer = client().get("/metrics", headers={"Accept": accept})
-    assert answer.status_code == 200
-    assert answer.content_type.startswith(content_type)
-    assert "rykte_advertised_keys 7.0" in answer.text
+def test_the_metrics_are_plain_text_unless_the_client_accepts_openmetrics(accept: str, content_type: str) -> None:
+    metrics = Metrics()
+    metrics.advertised_keys.set(7)
+
+    response = _create_client(metrics=metrics).get("/metrics", headers={"Accept": accept})
+
+    assert response.status_code == 200
+    assert response.content_type.startswith(content_type)
+    assert "rykte_advertised_keys 7.0" in response.text
 
 
-def test_metrics_are_rendered_once_per_second() -> None:
-    """The metrics are rendered at most once per second and format."""
-    metrics, now = Metrics(), [0.0]
-    prometheus = client(metrics=metrics, clock=lambda: now[0])
-    for accept in ("", "application/openmetrics-text"):
-        texts = []
-        for second, version in ((0.0, "1.0.0"), (0.9, "1.0.1"), (1.0, "1.0.2")):
-            now[0] = second
-            metrics.gossip_events.labels("joined").inc()
-            texts.append(prometheus.get("/metrics", headers={"Accept": f"{accept};version={version}"}).text)
-        assert texts[0] == texts[1] != texts[2]
+def test_each_format_of_the_metrics_is_rendered_at_most_once_per_second() -> None:
+    """A client can't get around that by asking for another version each time."""
+    metrics = Metrics()
+    clock = FakeClock()
+    client = _create_client(metrics=metrics, clock=clock)
+
+    def change_and_get_metrics(*, now: float, accept: str) -> str:
+        clock.now = now
+        metrics.gossip_events.labels("joined").inc()
+        return client.get("/metrics", headers={"Accept": accept}).text
+
+    for media_type in ("", "application/openmetrics-text"):
+        first = change_and_get_metrics(now=0.0, accept=f"{media_type};version=1.0.0")
+        assert change_and_get_metrics(now=0.9, accept=f"{media_type};version=1.0.1") == first
+        assert change_and_get_metrics(now=1.0, accept=f"{media_type};version=1.0.2") != first
 
 
 @pytest.mark.parametrize(
-    ("path", "trouble", "status", "text"),
+    ("path", "health", "status", "text"),
     [
-        ("/livez", {}, 200, "ok"),
-        ("/livez", {"problem": "the gossip thread has died"}, 503, "the gossip thread has died"),
-        ("/livez", {"reason": "starting"}, 200, "ok"),
-        ("/readyz", {}, 200, "ok"),
-        ("/readyz", {"reason": "not joined yet"}, 503, "not joined yet"),
+        pytest.param("/livez", {}, 200, "ok", id="alive"),
+        pytest.param(
+            "/livez", {"why_not_alive": "the gossip thread has died"}, 503, "the gossip thread has died", id="not alive"
+        ),
+        pytest.param("/livez", {"why_not_ready": "starting"}, 200, "ok", id="alive but not ready"),
+        pytest.param("/readyz", {}, 200, "ok", id="ready"),
+        pytest.param("/readyz", {"why_not_ready": "not joined yet"}, 503, "not joined yet", id="not ready"),
     ],
 )
-def test_health_checks(path: str, trouble: dict[str, str], status: int, text: str) -> None:
-    """The health checks respond with the problem. A node that is not ready can be alive."""
-    answer = client(**trouble).get(path)
-    assert (answer.status_code, answer.text.strip()) == (status, text)
+def test_a_health_check_responds_with_ok_or_with_its_problem(
+    path: str, health: dict[str, str], status: int, text: str
+) -> None:
+    response = _create_client(**health).get(path)
+
+    assert response.status_code == status
+    assert response.text.strip() == text
+
+
+# -- errors --
 
 
 @pytest.mark.parametrize(
-    ("path", "said"),
+    ("target", "reason"),
     [
         ("explain", "missing required field `image`"),
         ("explain?image=a/b:c&image=d/e:f", "Expected `str`, got `array`"),
@@ -86,109 +118,130 @@ def test_health_checks(path: str, trouble: dict[str, str], status: int, text: st
         ("explain?image=sha256:1", "'sha256:1' is not a valid"),
         ("nodes?scope=world", "Invalid enum value 'world'"),
         ("nodes?wait=nan", "`$.wait`"),
-        ("nodes?wait=31", "`$.wait`"),
+        ("nodes?wait=31", "`$.wait`"),  # the limit is 30 s
         ("pulls?limit=-1", "`$.limit`"),
         ("images?last_copies=perhaps", "`$.last_copies`"),
     ],
 )
-def test_invalid_parameters(path: str, said: str) -> None:
-    """An invalid parameter leads to 400 with the reason."""
-    answer = client().get(f"/api/v1/{path}")
-    assert answer.status_code == 400
-    assert said in json.loads(answer.data)["error"]
+def test_an_invalid_parameter_gets_400_with_the_reason(client: FlaskClient, target: str, reason: str) -> None:
+    response = client.get(f"/api/v1/{target}")
 
-
-@pytest.mark.parametrize("path", ["/api/v1/nodes", "/api/v1/nope", "/"])
-def test_content_security_policy(path: str) -> None:
-    """Each response forbids inline scripts, other origins and frames."""
-    policy = client().get(path).headers["Content-Security-Policy"]
-    assert {"default-src 'none'", "script-src 'self'", "frame-ancestors 'none'"} <= set(policy.split("; "))
-
-
-@pytest.mark.parametrize(
-    ("site", "status"), [("none", 200), ("same-origin", 200), ("same-site", 403), ("cross-site", 403)]
-)
-def test_other_sites(site: str, status: int) -> None:
-    """A page of another site or port can't make the node ask its peers."""
-    assert client().get("/api/v1/nodes", headers={"Sec-Fetch-Site": site}).status_code == status
+    assert response.status_code == 400
+    assert reason in response.json["error"]
 
 
 @pytest.mark.parametrize(
     "path",
     ["/static/nope", "/static/../views.py", "/v2/", "/api/v1/", "/api/v1/nope", "/metrics/x", "/_rykte/v1/directory/x"],
 )
-def test_other_paths(path: str) -> None:
-    """Unknown paths lead to 404, and so do those of the registry port."""
-    answer = client().get(path)
-    assert answer.status_code == 404
-    assert path in json.loads(answer.data)["error"]
+def test_unknown_paths_and_those_of_the_registry_port_get_404(client: FlaskClient, path: str) -> None:
+    response = client.get(path)
+
+    assert response.status_code == 404
+    assert path in response.json["error"]
 
 
-@pytest.mark.parametrize(
-    ("remote", "server", "status"),
-    [
-        ("127.0.0.1", "127.0.0.1", 200),
-        ("127.0.0.2", "10.0.0.1", 200),
-        ("::1", "::1", 200),
-        ("::ffff:127.0.0.1", "::ffff:127.0.0.1", 200),
-        ("10.0.0.1", "10.0.0.1", 200),
-        ("10.0.0.2", "10.0.0.1", 403),
-        ("127.0.0.6", "10.0.0.1", 403),
-        ("::ffff:127.0.0.6", "::ffff:10.0.0.1", 403),
-        ("fd00::2", "fd00::1", 403),
-        ("::ffff:10.0.0.2", "::ffff:10.0.0.1", 403),
-    ],
-)
-def test_api_is_only_for_this_machine(remote: str, server: str, status: int) -> None:
-    """The JSON API serves only clients on this machine. Metrics and health checks serve all."""
-    environ = {"REMOTE_ADDR": remote, "SERVER_NAME": server}
-    for path in ("/api/v1/status", "/api/v1/images", "/api/v1/doctor", "/api/v1/openapi.json"):
-        answer = client().get(path, environ_overrides=environ)
-        assert answer.status_code == status
-        assert status == 200 or "kubectl rykte" in json.loads(answer.data)["error"]
-    for path in ("/metrics", "/livez", "/readyz"):
-        assert client().get(path, environ_overrides=environ).status_code == 200
+def test_only_get_and_head_are_allowed(client: FlaskClient) -> None:
+    response = client.post("/api/v1/status")
+
+    assert response.status_code == 405
+    assert response.headers["Allow"] == "GET, HEAD"
 
 
-@pytest.mark.parametrize("header", ["x-forwarded-client-cert", "l5d-client-id"])
-def test_api_refuses_a_sidecar(header: str) -> None:
-    """A mesh's sidecar connects from loopback, but for another pod. That gets the metrics, and not the API."""
-    statuses = [client().get(path, headers={header: "a"}).status_code for path in ("/api/v1/status", "/metrics")]
-    assert statuses == [403, 200]
+def test_an_unexpected_exception_is_logged_and_gets_500() -> None:
+    fleet = fake_cluster(nodes=1)
+    fleet.mirrors.clear()  # the fake membership now raises `IndexError` when asked for the node itself
 
-
-@pytest.mark.parametrize(
-    ("host", "status"),
-    [
-        ("localhost:7951", 200),
-        ("node-1:7951", 200),
-        ("127.0.0.1:7951", 200),
-        ("[::1]:7951", 200),
-        ("attacker.example:7951", 403),
-        ("127.0.0.1.attacker.example", 403),
-        ("attacker_.example", 403),
-        ("[", 403),
-    ],
-)
-def test_api_refuses_domain_names(host: str, status: int) -> None:
-    """The JSON API refuses a domain name in `Host`, because web pages could use one to read the API (DNS rebinding)."""
-    answer = client().get("/api/v1/status", headers={"Host": host})
-    assert answer.status_code == status
-    assert status == 200 or "write the node's address" in json.loads(answer.data)["error"]
-    assert client().get("/metrics", headers={"Host": host}).status_code == 200
-
-
-def test_only_get_and_head() -> None:
-    """Methods other than GET and HEAD lead to 405."""
-    answer = client().post("/api/v1/status")
-    assert (answer.status_code, answer.headers["Allow"]) == (405, "GET, HEAD")
-
-
-def test_unexpected_exception() -> None:
-    """An unexpected exception is logged, and the client gets 500."""
-    fleet = fake_cluster(1)
-    fleet.mirrors.clear()
     with capture_logs() as logs:
-        answer = fleet.app.test_client().get("/api/v1/nodes")
-    assert (answer.status_code, json.loads(answer.data)) == (500, {"error": "unexpected error, see the log"})
+        response = fleet.app.test_client().get("/api/v1/nodes")
+
+    assert response.status_code == 500
+    assert response.json == {"error": "unexpected error, see the log"}
     assert logs[0]["path"] == "/api/v1/nodes"
+
+
+# -- clients on other machines --
+
+
+@pytest.mark.parametrize(
+    ("client_ip", "node_ip"),
+    [
+        pytest.param("127.0.0.1", "127.0.0.1", id="loopback"),
+        pytest.param("127.0.0.2", "10.0.0.1", id="another loopback address"),
+        pytest.param("::1", "::1", id="IPv6 loopback"),
+        pytest.param("::ffff:127.0.0.1", "::ffff:127.0.0.1", id="loopback, mapped to IPv6"),
+        pytest.param("10.0.0.1", "10.0.0.1", id="the node's own address"),
+    ],
+)
+def test_a_client_on_the_node_gets_all_paths(client: FlaskClient, client_ip: str, node_ip: str) -> None:
+    environ = {"REMOTE_ADDR": client_ip, "SERVER_NAME": node_ip}
+
+    for path in (*API_PATHS, *PUBLIC_PATHS):
+        assert client.get(path, environ_overrides=environ).status_code == 200, path
+
+
+@pytest.mark.parametrize(
+    ("client_ip", "node_ip"),
+    [
+        pytest.param("10.0.0.2", "10.0.0.1", id="IPv4"),
+        pytest.param("fd00::2", "fd00::1", id="IPv6"),
+        pytest.param("::ffff:10.0.0.2", "::ffff:10.0.0.1", id="IPv4, mapped to IPv6"),
+        pytest.param("127.0.0.6", "10.0.0.1", id="through Istio's sidecar"),
+        pytest.param("::ffff:127.0.0.6", "::ffff:10.0.0.1", id="through Istio's sidecar, mapped to IPv6"),
+    ],
+)
+def test_a_client_elsewhere_gets_only_the_metrics_and_health_checks(
+    client: FlaskClient, client_ip: str, node_ip: str
+) -> None:
+    environ = {"REMOTE_ADDR": client_ip, "SERVER_NAME": node_ip}
+
+    for path in API_PATHS:
+        response = client.get(path, environ_overrides=environ)
+        assert response.status_code == 403, path
+        assert "kubectl rykte" in response.json["error"]
+    for path in PUBLIC_PATHS:
+        assert client.get(path, environ_overrides=environ).status_code == 200, path
+
+
+@pytest.mark.parametrize(
+    "header", [pytest.param("x-forwarded-client-cert", id="Istio"), pytest.param("l5d-client-id", id="Linkerd")]
+)
+def test_api_refuses_a_sidecar(client: FlaskClient, header: str) -> None:
+    """A service mesh's sidecar connects from a loopback address, but on behalf of another pod."""
+    assert client.get("/api/v1/status", headers={header: "a"}).status_code == 403
+    assert client.get("/metrics", headers={header: "a"}).status_code == 200
+
+
+# -- foreign web pages in the operator's browser --
+
+
+@pytest.mark.parametrize("path", ["/api/v1/nodes", "/api/v1/nope", "/"])
+def test_each_response_forbids_inline_scripts_other_origins_and_frames(client: FlaskClient, path: str) -> None:
+    directives = client.get(path).headers["Content-Security-Policy"].split("; ")
+
+    assert {"default-src 'none'", "script-src 'self'", "frame-ancestors 'none'"} <= set(directives)
+
+
+@pytest.mark.parametrize(
+    ("site", "status"), [("none", 200), ("same-origin", 200), ("same-site", 403), ("cross-site", 403)]
+)
+def test_a_page_of_another_site_or_port_cannot_make_the_node_ask_its_peers(
+    client: FlaskClient, site: str, status: int
+) -> None:
+    assert client.get("/api/v1/nodes", headers={"Sec-Fetch-Site": site}).status_code == status
+
+
+@pytest.mark.parametrize("host", ["localhost:7951", "node-1:7951", "127.0.0.1:7951", "[::1]:7951"])
+def test_the_host_header_may_be_an_address_or_a_name_without_dots(client: FlaskClient, host: str) -> None:
+    assert client.get("/api/v1/status", headers={"Host": host}).status_code == 200
+    assert client.get("/metrics", headers={"Host": host}).status_code == 200
+
+
+@pytest.mark.parametrize("host", ["attacker.example:7951", "127.0.0.1.attacker.example", "attacker_.example", "["])
+def test_the_api_refuses_a_domain_name_in_the_host_header(client: FlaskClient, host: str) -> None:
+    """A web page could point its own domain to the node, and then read the API (DNS rebinding)."""
+    response = client.get("/api/v1/status", headers={"Host": host})
+
+    assert response.status_code == 403
+    assert "write the node's address" in response.json["error"]
+    assert client.get("/metrics", headers={"Host": host}).status_code == 200

@@ -1,6 +1,5 @@
-"""The limits for the documents of peers, and for responses."""
+"""Tests for the limits on the JSON documents that peers send, and on the API's responses that are made from them."""
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -9,49 +8,74 @@ from msgspec import field
 from app.admin.documents import Document, to_json
 from app.admin.reporting.bounds import MAX_CHARACTERS, MAX_RESPONSE_BYTES, TooLarge, fit_response, read_document
 from app.json_size import MAX_VALUES
-from lab.fakes.admin import FakeFleet
+from tests.app.admin.fleet import FleetOf
 from tests.app.plugin.node_api import run, serving
 
 
-class Shapes(Document, frozen=True):
+class Example(Document, frozen=True):
+    """A document with a string in each kind of place. No field declares a limit of its own."""
+
     text: str | None = None
     texts: list[str] = field(default_factory=list)
     pairs: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    inner: "list[Shapes]" = field(default_factory=list)
+    children: "list[Example]" = field(default_factory=list)
 
 
-def shapes(text: str) -> Shapes:
-    return Shapes(text, ["short", text], {text: (text,)}, [Shapes(text)])
+def _document_with_string_everywhere(text: str) -> Example:
+    return Example(text=text, texts=["short", text], pairs={text: (text,)}, children=[Example(text=text)])
 
 
-def test_each_text_is_cut() -> None:
-    """A text is cut wherever it is, although its field declares no limit. A text at the limit stays."""
-    whole = "x" * MAX_CHARACTERS
-    assert read_document(to_json(shapes(whole)), Shapes) == shapes(whole)
-    assert read_document(to_json(shapes(whole + "x")), Shapes) == shapes(whole[3:] + "...")
+@pytest.mark.parametrize(
+    ("sent", "kept"),
+    [
+        pytest.param("x" * MAX_CHARACTERS, "x" * MAX_CHARACTERS, id="at the limit"),
+        pytest.param("x" * (MAX_CHARACTERS + 1), "x" * (MAX_CHARACTERS - len("...")) + "...", id="over the limit"),
+    ],
+)
+def test_a_string_is_cut_to_the_limit_wherever_it_is(sent: str, kept: str) -> None:
+    body = to_json(_document_with_string_everywhere(sent))
+
+    assert read_document(body, Example) == _document_with_string_everywhere(kept)
 
 
-def test_too_many_values() -> None:
-    """A document with many small values is refused."""
+def test_a_document_with_too_many_small_values_is_refused() -> None:
+    body = to_json(Example(texts=[""] * MAX_VALUES))
+
     with pytest.raises(TooLarge):
-        read_document(to_json(Shapes(texts=[""] * MAX_VALUES)), Shapes)
+        read_document(body, Example)
 
 
-def test_the_largest_entries_are_left_out() -> None:
-    """A response that is too large loses its largest entries, from any list. The others keep their order."""
-    response = Shapes("kept", ["bb", "x" * 500, "a"], inner=[Shapes("x" * 400), Shapes()])
-    assert fit_response(response, 2000) == (response, 0)
-    assert fit_response(response, 200) == (Shapes("kept", ["bb", "a"], inner=[Shapes()]), 2)
+LARGE_RESPONSE = Example(text="kept", texts=["bb", "x" * 500, "a"], children=[Example(text="x" * 400), Example()])
 
 
-def test_a_response_about_many_large_members(fleet_of: Callable[..., FakeFleet]) -> None:
-    """The API keeps its limit if members have huge tags, still lists the modest ones, and the command warns."""
+def test_a_response_that_fits_stays_whole() -> None:
+    response, left_out_count = fit_response(LARGE_RESPONSE, max_bytes=2000)
+
+    assert response == LARGE_RESPONSE
+    assert left_out_count == 0
+
+
+def test_too_large_a_response_loses_the_largest_entries_of_any_list_and_keeps_the_order_of_the_rest() -> None:
+    response, left_out_count = fit_response(LARGE_RESPONSE, max_bytes=200)
+
+    assert response == Example(text="kept", texts=["bb", "a"], children=[Example()])
+    assert left_out_count == 2
+
+
+def test_a_response_about_many_large_members(fleet_of: FleetOf) -> None:
+    """The API keeps its limit and still lists the ordinary members, and `rykte status` warns of the omissions."""
+    # JSON needs six bytes for each control character, so 2,497 such zones take 13.5 MB. The limit is 12 MB.
+    huge_zone = "\1" * 900
     fleet = fleet_of(2500)
     for mirror in fleet.mirrors[3:]:
-        mirror.member = replace(mirror.member, tags={**mirror.member.tags, "zone": "\1" * 900})
-        mirror.fail()
+        mirror.member = replace(mirror.member, tags={**mirror.member.tags, "zone": huge_zone})
+        mirror.fail()  # nobody asks a failed node for its report, which keeps the test fast
+
     response = fleet.app.test_client().get("/api/v1/members")
-    assert len(response.data) < MAX_RESPONSE_BYTES + 100
-    assert {"node-0", "node-1", "node-2"} < {each["node"] for each in response.get_json()["members"]}
     with serving(fleet) as address:
-        assert "Entries left out: " in run(address, "status", "--cluster", "--json").stderr
+        status_command = run(address, "status", "--cluster", "--json")
+
+    bytes_outside_of_lists = 100
+    assert len(response.data) < MAX_RESPONSE_BYTES + bytes_outside_of_lists
+    assert {"node-0", "node-1", "node-2"} < {member["node"] for member in response.get_json()["members"]}
+    assert "Entries left out: " in status_command.stderr

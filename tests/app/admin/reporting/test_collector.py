@@ -1,4 +1,8 @@
-"""Collecting the reports of other nodes."""
+"""Tests for the collector, which asks all nodes for one kind of report while a client uses the API.
+
+It keeps the reports, and renews those that are too old. For a node without a report, a `NodeState` says why it is
+missing. The report in these tests is just a number, and a node whose number is above 0 counts as busy.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -19,238 +23,334 @@ from gossip.membership import Member, MemberState
 from lab.fakes.admin import fake_mirror
 from lab.fakes.clock import FakeClock
 
+TIMEOUT = PeerError("timeout", "x", "did not answer in time")
 
-class Count(Document, frozen=True):
+
+class NumberReport(Document, frozen=True):
     number: int
     for_peer: bool = False
 
 
-class Crowd:
-    """A collector, whose peers run the same code. `faults` has what a node raises or responds instead."""
+class Cluster:
+    """The collector of `node-0`, with its membership and its network. Its peers run the same code."""
 
     alive = True
 
     def __init__(self) -> None:
-        self.all = [fake_mirror(number).member for number in range(3)]
+        self.resize(node_count=3)
+        #: What each node reports. The default is 0.
         self.numbers: dict[str, int] = {}
+        #: What a node raises or sends instead of its report.
         self.faults: dict[str, PeerError | bytes] = {}
+        #: While this is cleared, all requests hang.
+        self.peers_may_respond = Event()
+        self.peers_may_respond.set()
+
+        self.request_count = 0
+        #: The node and the body of each response since the last call of `collect`.
         self.responses: list[tuple[str, bytes]] = []
-        self.gate, self.waiting = Event(), 0
-        self.gate.set()
+
         self.clock = FakeClock()
         self.memory = ReportMemory()
-        self.collector = self._collector("node-0")
+        self.collector = self._create_collector("node-0")
 
-    def members(self) -> list[Member]:
-        return self.all
+    def resize(self, *, node_count: int) -> None:
+        self.member_list = [fake_mirror(number).member for number in range(node_count)]
 
-    def local(self) -> Member:
-        return self.all[0]
-
-    def collect(self, after_s: float = 1.0, wait_s: float = 30.0) -> dict[str, int | NodeState]:
+    def collect(self, *, after_s: float = 1.0, wait_s: float = 30.0) -> dict[str, int | NodeState]:
+        """Advance the clock, and collect as the API does. Return each node's number, or its state if it has none."""
         self.clock.now += after_s
         self.responses.clear()
-        collected = self.collector.collect(wait_s)
-        return {node_name_of(each.member): each.report.number if each.report else each.state for each in collected}
+        entries = self.collector.collect(wait_s)
+        return {node_name_of(entry.member): entry.report.number if entry.report else entry.state for entry in entries}
 
-    def _collector(self, node: str) -> Collector[Count]:
-        def make(_most: int, for_peer: bool) -> Count:
-            return Count(self.numbers.get(node, 0), for_peer)
+    def responding_nodes(self) -> list[str]:
+        return [node for node, _body in self.responses]
 
-        return Collector(
-            name="count",
-            kind=Count,
-            make_report=make,
-            cluster=self,
-            post=self._post,
-            clock=self.clock,
-            memory=self.memory,
-            fresh_s=0.5,
-            is_busy=lambda it: it.number > 0,
-        )
+    # -- what the collector calls --
+
+    def members(self) -> list[Member]:
+        return self.member_list
+
+    def local(self) -> Member:
+        return self.member_list[0]
 
     def _post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
-        self.waiting += 1
-        self.gate.wait()
+        self.request_count += 1
+        self.peers_may_respond.wait()
+
         node = node_name_of(member)
-        response = self.faults.get(node) or self._collector(node).answer(body)
+        response = self.faults.get(node) or self._create_collector(node).answer(body)
         if isinstance(response, PeerError):
             raise response
         self.responses.append((node, response))
         return response
 
+    def _create_collector(self, node: str) -> Collector[NumberReport]:
+        def make_report(_max_finished: int, for_peer: bool) -> NumberReport:
+            return NumberReport(self.numbers.get(node, 0), for_peer)
+
+        return Collector(
+            name="count",
+            kind=NumberReport,
+            make_report=make_report,
+            cluster=self,
+            post=self._post,
+            clock=self.clock,
+            memory=self.memory,
+            fresh_s=0.5,
+            is_busy=lambda report: report.number > 0,
+        )
+
 
 @pytest.fixture
-def crowd() -> Iterator[Crowd]:
-    crowd = Crowd()
-    yield crowd
-    crowd.collector.stop()
+def cluster() -> Iterator[Cluster]:
+    cluster = Cluster()
+    yield cluster
+    cluster.collector.stop()
 
 
-def test_only_while_somebody_looks(crowd: Crowd) -> None:
-    """Nothing is sent without a request, or while the reports are fresh."""
+def _let_others_run(*, turns: int) -> None:
+    for _ in range(turns):
+        let_others_run()
+
+
+# -- when nodes are asked --
+
+
+def test_peers_are_asked_only_when_a_client_wants_their_reports(cluster: Cluster) -> None:
     gevent.idle()
-    assert crowd.waiting == 0
-    crowd.numbers["node-2"] = 7
-    assert crowd.collect() == {"node-0": 0, "node-1": 0, "node-2": 7}
-    crowd.numbers["node-2"] = 8
-    assert (crowd.collect(after_s=0.4)["node-2"], crowd.responses) == (7, [])
-    crowd.clock.now += 100
+    assert cluster.request_count == 0
+
+    cluster.collect()
+    cluster.clock.now += 100
     gevent.idle()
-    assert crowd.waiting == 2
+
+    assert cluster.request_count == 2
 
 
-def test_unchanged_reports_are_not_sent_again(crowd: Crowd) -> None:
-    """A node whose report is the same responds with an empty body. Peers get the report that is meant for peers."""
-    crowd.collect()
-    crowd.numbers["node-2"] = 8
-    assert crowd.collect() == {"node-0": 0, "node-1": 0, "node-2": 8}
-    assert dict(crowd.responses) == {"node-1": b"", "node-2": b'{"number":8,"for_peer":true}'}
-    assert crowd.collector.own_entry().report == Count(0, for_peer=False)
+def test_a_fresh_report_is_not_requested_again(cluster: Cluster) -> None:
+    cluster.numbers["node-2"] = 7
+    assert cluster.collect() == {"node-0": 0, "node-1": 0, "node-2": 7}
+    cluster.numbers["node-2"] = 8
+
+    reports = cluster.collect(after_s=0.4)  # a report is fresh for 0.5 s
+
+    assert reports["node-2"] == 7
+    assert cluster.responses == []
+    assert cluster.request_count == 2
+
+
+def test_a_node_whose_report_is_unchanged_responds_with_an_empty_body(cluster: Cluster) -> None:
+    cluster.collect()
+    cluster.numbers["node-2"] = 8
+
+    assert cluster.collect() == {"node-0": 0, "node-1": 0, "node-2": 8}
+    assert dict(cluster.responses) == {"node-1": b"", "node-2": b'{"number":8,"for_peer":true}'}
+
+
+def test_the_own_report_is_not_the_version_for_peers(cluster: Cluster) -> None:
+    cluster.collect()
+
+    assert cluster.collector.own_entry().report == NumberReport(0, for_peer=False)
+
+
+def test_among_a_thousand_nodes_the_busy_are_asked_each_time_and_the_idle_every_five_seconds(cluster: Cluster) -> None:
+    cluster.resize(node_count=1000)
+    cluster.numbers["node-7"] = 1
+    cluster.collect()
+
+    cluster.collect(after_s=1)
+    assert cluster.responding_nodes() == ["node-7"]
+
+    cluster.collect(after_s=4.5)
+    assert len(cluster.responses) == 999
+
+
+def test_repeated_calls_send_one_request_to_each_peer_and_only_64_at_a_time(cluster: Cluster) -> None:
+    cluster.resize(node_count=300)
+    cluster.peers_may_respond.clear()
+
+    for _ in range(3):
+        assert cluster.collect(after_s=10, wait_s=0)["node-299"] is NodeState.PENDING
+        _let_others_run(turns=100)
+    assert cluster.request_count == 64
+
+    cluster.peers_may_respond.set()
+    assert set(cluster.collect(after_s=0).values()) == {0}
+    assert cluster.request_count == 299
+
+
+def test_other_work_runs_between_requests(cluster: Cluster) -> None:
+    """Work that needs ten turns of the event loop, such as a response of the API, does not wait for all reports."""
+    cluster.resize(node_count=300)
+
+    cluster.collect(wait_s=0)
+    _let_others_run(turns=10)
+
+    assert 0 < cluster.request_count <= 20
+
+
+# -- nodes without a report --
 
 
 @pytest.mark.parametrize(
     ("fault", "state"),
     [
-        (PeerError("timeout", "x", "did not answer in time"), NodeState.UNREACHABLE),
-        (PeerError("denied", "x", "has another key"), NodeState.UNREACHABLE),
-        (Declined("x", 503, "is full"), NodeState.UNREACHABLE),
-        (Declined("x", 404, "knows no reports"), NodeState.OTHER_VERSION),
-        (b'{"number": "many"}', NodeState.OTHER_VERSION),
-        (b"\xff", NodeState.OTHER_VERSION),
-        (b'{"x":' + b"[" * 50_000, NodeState.OTHER_VERSION),
+        pytest.param(TIMEOUT, NodeState.UNREACHABLE, id="timeout"),
+        pytest.param(PeerError("denied", "x", "has another key"), NodeState.UNREACHABLE, id="another key"),
+        pytest.param(Declined("x", 503, "is full"), NodeState.UNREACHABLE, id="503"),
+        pytest.param(Declined("x", 404, "knows no reports"), NodeState.OTHER_VERSION, id="404"),
+        pytest.param(b'{"number": "many"}', NodeState.OTHER_VERSION, id="wrong type"),
+        pytest.param(b"\xff", NodeState.OTHER_VERSION, id="not JSON"),
+        pytest.param(b'{"x":' + b"[" * 50_000, NodeState.OTHER_VERSION, id="nested too deeply"),
     ],
-    ids=lambda value: repr(value)[:30],
 )
-def test_node_without_a_report(crowd: Crowd, fault: PeerError | bytes, state: NodeState) -> None:
-    """A node that stops reporting is shown as such, without its old report, until it responds again."""
-    crowd.collect()
-    crowd.faults["node-1"] = fault
-    assert crowd.collect() == {"node-0": 0, "node-1": state, "node-2": 0}
-    crowd.faults.clear()
-    crowd.collect()
-    assert crowd.collect()["node-1"] == 0
+def test_a_state_replaces_the_old_report_of_a_node_until_it_reports_again(
+    cluster: Cluster, fault: PeerError | bytes, state: NodeState
+) -> None:
+    cluster.collect()
+
+    cluster.faults["node-1"] = fault
+    assert cluster.collect() == {"node-0": 0, "node-1": state, "node-2": 0}
+
+    cluster.faults.clear()
+    cluster.collect()  # asks an unreachable node again, but does not wait for it
+    assert cluster.collect()["node-1"] == 0
 
 
-def test_unreachable_nodes_are_not_awaited_again(crowd: Crowd) -> None:
-    """Once a node has been unreachable, requests of the API don't wait for it."""
-    crowd.faults = dict.fromkeys(("node-1", "node-2"), PeerError("timeout", "x", "did not answer in time"))
-    crowd.collect()
-    crowd.gate.clear()
-    assert crowd.collect(wait_s=1e6)["node-1"] is NodeState.UNREACHABLE
+def test_nobody_waits_for_a_node_that_has_been_unreachable(cluster: Cluster) -> None:
+    cluster.faults = {"node-1": TIMEOUT, "node-2": TIMEOUT}
+    cluster.collect()
+    cluster.peers_may_respond.clear()
+
+    reports = cluster.collect(wait_s=1e6)
+
+    assert reports["node-1"] is NodeState.UNREACHABLE
 
 
-def test_requests_are_bounded(crowd: Crowd) -> None:
-    """However many look, each node gets one request, and 64 run at a time."""
-    crowd.all = [fake_mirror(number).member for number in range(300)]
-    crowd.gate.clear()
-    for _ in range(3):
-        assert crowd.collect(after_s=10, wait_s=0)["node-299"] is NodeState.PENDING
-        for _ in range(100):
-            let_others_run()
-    assert crowd.waiting == 64
-    crowd.gate.set()
-    assert set(crowd.collect(after_s=0).values()) == {0}
-    assert crowd.waiting == 299
+def test_a_late_report_does_not_change_an_earlier_result(cluster: Cluster) -> None:
+    """A response of the API must know which reports it lacks."""
+    _, early_entry_of_node_1, _ = cluster.collector.collect(wait_s=0)
+
+    assert cluster.collect()["node-1"] == 0
+
+    assert early_entry_of_node_1.report is None
+    assert early_entry_of_node_1.state == NodeState.PENDING
 
 
-def test_other_work_runs_between_requests(crowd: Crowd) -> None:
-    """Work that needs ten turns, such as a response of the API, does not wait for hundreds of reports."""
-    crowd.all = [fake_mirror(number).member for number in range(300)]
-    crowd.collect(wait_s=0)
-    for _ in range(10):
-        let_others_run()
-    assert 0 < crowd.waiting <= 20
+# -- which members count. A mirror is a new member after each start, whose time is in the tag `since` --
 
 
-def test_result_does_not_change(crowd: Crowd) -> None:
-    """A report that arrives after the wait is only in the next result, so that a response knows what it lacks."""
-    early = crowd.collector.collect(0)
-    assert crowd.collect()["node-1"] == 0
-    assert (early[1].report, early[1].state) == (None, NodeState.PENDING)
+def _earlier_start(member: Member, state: MemberState, **fields: str) -> Member:
+    return replace(member, name=f"{member.name} {state}", state=state, tags={**member.tags, "since": "0"}, **fields)
 
 
-def test_busy_nodes_of_a_large_cluster(crowd: Crowd) -> None:
-    """Among 1,000 nodes, idle ones are asked every five seconds, and the few that are busy each time."""
-    crowd.all = [fake_mirror(number).member for number in range(1000)]
-    crowd.numbers["node-7"] = 1
-    crowd.collect()
-    crowd.collect(after_s=1)
-    assert [node for node, _ in crowd.responses] == ["node-7"]
-    crowd.collect(after_s=4.5)
-    assert len(crowd.responses) == 999
-
-
-def test_each_node_is_listed_once(crowd: Crowd) -> None:
-    """Earlier starts of a mirror, nodes that have left, and plain Serf agents are left out. Failed nodes are not."""
-    own, first, second = crowd.all
-
-    def earlier(member: Member, state: MemberState, **changed: str) -> Member:
-        return replace(
-            member, name=f"{member.name} {state}", state=state, tags={**member.tags, "since": "0"}, **changed
-        )
-
-    crowd.all += [
-        earlier(own, MemberState.SUSPECT),
-        earlier(first, MemberState.ALIVE),
-        earlier(second, MemberState.FAILED, host="10.9.9.1"),
-        replace(fake_mirror(3).member, state=MemberState.FAILED),
-        replace(fake_mirror(4).member, state=MemberState.LEFT),
-        earlier(fake_mirror(4).member, MemberState.FAILED, host="10.9.9.2"),
-        Member("agent", "10.9.9.3", 7946, MemberState.ALIVE),
+def test_each_node_is_listed_once_with_its_latest_start_unless_it_has_left(cluster: Cluster) -> None:
+    node_0, node_1, node_2 = cluster.member_list
+    failed_node_3 = replace(fake_mirror(3).member, state=MemberState.FAILED)
+    left_node_4 = replace(fake_mirror(4).member, state=MemberState.LEFT)
+    agent_without_mirror = Member("agent", "10.9.9.3", 7946, MemberState.ALIVE)
+    cluster.member_list += [
+        _earlier_start(node_0, MemberState.SUSPECT),
+        _earlier_start(node_1, MemberState.ALIVE),
+        _earlier_start(node_2, MemberState.FAILED, host="10.9.9.1"),
+        failed_node_3,
+        left_node_4,
+        _earlier_start(left_node_4, MemberState.FAILED, host="10.9.9.2"),
+        agent_without_mirror,
     ]
-    collected = crowd.collector.collect(30)
-    assert [each.member.name for each in collected] == [f"member-{number}" for number in range(4)]
-    assert (collected[3].state, crowd.waiting) == (NodeState.FAILED, 2)
+
+    entries = cluster.collector.collect(wait_s=30)
+
+    assert [entry.member.name for entry in entries] == ["member-0", "member-1", "member-2", "member-3"]
+    assert entries[3].state == NodeState.FAILED
+    assert cluster.request_count == 2
 
 
 @pytest.mark.parametrize("state", [MemberState.FAILED, MemberState.LEFT])
-def test_restart_after_the_clock_was_set_back(crowd: Crowd, state: MemberState) -> None:
-    """A running mirror is not hidden by an earlier start of it that has a later time."""
-    crowd.all.append(replace(crowd.all[1], name="before", state=state, tags={**crowd.all[1].tags, "since": "9"}))
-    assert crowd.collect() == {"node-0": 0, "node-1": 0, "node-2": 0}
+def test_a_running_mirror_is_not_hidden_by_an_ended_start_with_a_later_time(
+    cluster: Cluster, state: MemberState
+) -> None:
+    """That happens if the node's clock was set back between the two starts."""
+    running = cluster.member_list[1]
+    cluster.member_list.append(replace(running, name="before", state=state, tags={**running.tags, "since": "9"}))
+
+    assert cluster.collect() == {"node-0": 0, "node-1": 0, "node-2": 0}
 
 
-@pytest.mark.parametrize("padding", [b'"%b"' % (b"x" * 5000), b"[%b0]" % (b"0," * 200)], ids=["long", "many"])
-def test_memory_is_bounded(crowd: Crowd, padding: bytes) -> None:
-    """If the reports together are too large, the largest ones are dropped, and never those of the modest nodes."""
-    crowd.all = [fake_mirror(number).member for number in range(6)]
-    crowd.memory.max_bytes = 10_000
-    crowd.faults = dict.fromkeys(("node-1", "node-2", "node-3"), b'{"number":1,"x":%b}' % padding)
+# -- memory --
+
+
+def _report_with_padding(*, value_count: int) -> bytes:
+    return b'{"number":1,"x":[%b0]}' % (b"0," * value_count)
+
+
+@pytest.mark.parametrize(
+    "large_report",
+    [
+        pytest.param(b'{"number":1,"x":"%b"}' % (b"x" * 5000), id="a long string"),
+        pytest.param(_report_with_padding(value_count=200), id="many values"),
+    ],
+)
+def test_memory_is_bounded(cluster: Cluster, large_report: bytes) -> None:
+    """If the reports together are too large, the largest ones are dropped, and never the small ones."""
+    cluster.resize(node_count=6)
+    cluster.memory.max_bytes = 10_000  # has room for only one of the large reports
+    cluster.faults = {"node-1": large_report, "node-2": large_report, "node-3": large_report}
+
     for _ in range(3):
-        assert Counter(crowd.collect().values()) == {0: 3, 1: 1, NodeState.LEFT_OUT: 2}
+        # A small report has the number 0, and a large one 1.
+        assert Counter(cluster.collect().values()) == {0: 3, 1: 1, NodeState.LEFT_OUT: 2}
 
 
-@pytest.mark.parametrize("max_kept_bytes", [1000, 10**9], ids=["no room", "too many values"])
-def test_dropped_report_is_not_requested_each_time(crowd: Crowd, max_kept_bytes: int) -> None:
-    """A node whose report was too large is asked again only after a minute."""
-    crowd.memory.max_bytes = max_kept_bytes
-    crowd.faults["node-1"] = b'{"number":1,"x":[%b0]}' % (b"0," * (MAX_VALUES if max_kept_bytes > 1000 else 100))
-    crowd.collect()
-    crowd.faults.clear()
-    assert (crowd.collect(after_s=59)["node-1"], list(dict(crowd.responses))) == (NodeState.LEFT_OUT, ["node-2"])
-    assert crowd.collect(after_s=2)["node-1"] == 0
+@pytest.mark.parametrize(
+    ("max_bytes", "value_count"),
+    [pytest.param(1000, 100, id="no room in memory"), pytest.param(10**9, MAX_VALUES, id="too many values")],
+)
+def test_a_node_whose_report_was_too_large_is_asked_again_only_after_a_minute(
+    cluster: Cluster, max_bytes: int, value_count: int
+) -> None:
+    cluster.memory.max_bytes = max_bytes
+    cluster.faults["node-1"] = _report_with_padding(value_count=value_count)
+    cluster.collect()
+    cluster.faults.clear()
+
+    assert cluster.collect(after_s=59)["node-1"] == NodeState.LEFT_OUT
+    assert cluster.responding_nodes() == ["node-2"]
+
+    assert cluster.collect(after_s=2)["node-1"] == 0
 
 
-def test_one_answer_at_a_time(crowd: Crowd) -> None:
-    """However many peers ask at once, only one report is in the making."""
+# -- responding to the collector of a peer --
+
+
+def test_only_one_report_is_made_at_a_time_however_many_peers_ask(cluster: Cluster) -> None:
     steps: list[str] = []
 
-    def make(_most: int, for_peer: bool) -> Count:
+    def make_report_slowly(_max_finished: int, for_peer: bool) -> NumberReport:
         steps.append("begin")
         gevent.idle()
         steps.append("end")
-        return Count(0)
+        return NumberReport(0)
 
-    crowd.collector.make_report = make
-    gevent.joinall(
-        [gevent.spawn(crowd.collector.answer, ReportRequest().to_json()) for _ in range(3)], raise_error=True
-    )
+    cluster.collector.make_report = make_report_slowly
+
+    requests = [gevent.spawn(cluster.collector.answer, ReportRequest().to_json()) for _ in range(3)]
+    gevent.joinall(requests, raise_error=True)
+
     assert steps == ["begin", "end"] * 3
 
 
-@pytest.mark.parametrize("body", [b"", b"{}x", b'{"max_finished": -1}', ReportRequest("x" * 256).to_json()], ids=len)
-def test_invalid_request(crowd: Crowd, body: bytes) -> None:
-    """A request that no mirror would send is refused."""
+@pytest.mark.parametrize(
+    "body",
+    [
+        pytest.param(b"", id="empty"),
+        pytest.param(b"{}x", id="not JSON"),
+        pytest.param(b'{"max_finished": -1}', id="negative count"),
+        pytest.param(ReportRequest(known="x" * 256).to_json(), id="too long a string"),
+    ],
+)
+def test_an_invalid_request_is_refused(cluster: Cluster, body: bytes) -> None:
     with pytest.raises(BadMessage):
-        crowd.collector.answer(body)
+        cluster.collector.answer(body)

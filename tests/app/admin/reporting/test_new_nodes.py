@@ -1,4 +1,7 @@
-"""Whether new nodes keep pulling before their mirror runs."""
+"""Tests for noticing that new nodes pull *early*: their first workloads pull images before the mirror runs.
+
+Each new node reports its `Arrival`, which it derives from the times at which containerd created pods and stored blobs.
+"""
 
 import pytest
 
@@ -6,35 +9,72 @@ from app.admin.reporting.new_nodes import Arrival, arrival_of, early_nodes
 from app.content.values import ContentInfo, Sandbox
 from app.oci.key import Digest
 
-_IMAGE = Digest.of(b"config")
+#: A node counts as having joined when it has created its first pod.
+JOINED_AT = 1000
+
+
+def _arrival(*, image_stored_at: int, mirror_started_at: int, is_workload: bool = True) -> Arrival | None:
+    """Return the arrival of a node whose second pod uses an image that containerd has stored at the given time."""
+    image = Digest.of(b"config")
+    first_pod = Sandbox(created_at=JOINED_AT, is_workload=False, images=frozenset({Digest.of(b"gone")}))
+    second_pod = Sandbox(created_at=JOINED_AT + 4, is_workload=is_workload, images=frozenset({image}))
+    contents = {image: ContentInfo(1, committed_at=image_stored_at)}
+    return arrival_of([first_pod, second_pod], contents, mirror_started_at)
 
 
 @pytest.mark.parametrize(
-    ("is_workload", "stored_at", "started_at", "wanted"),
+    ("image_stored_at", "is_early"),
     [
-        pytest.param(True, 1005, 1010, Arrival(1000, has_pulled_early=True), id="before the mirror"),
-        pytest.param(True, 1015, 1010, Arrival(1000, has_pulled_early=False), id="after the mirror"),
-        pytest.param(False, 1005, 1010, Arrival(1000, has_pulled_early=False), id="a DaemonSet"),
-        pytest.param(True, 500, 1010, Arrival(1000, has_pulled_early=False), id="on the disk at the boot"),
-        pytest.param(True, 1005, 5000, None, id="an install or upgrade on an old node"),
+        pytest.param(JOINED_AT + 5, True, id="before the mirror"),
+        pytest.param(JOINED_AT + 15, False, id="after the mirror"),
+        pytest.param(JOINED_AT - 500, False, id="on the disk at the boot"),
     ],
 )
-def test_arrival(is_workload: bool, stored_at: int, started_at: int, wanted: Arrival | None) -> None:
-    """Only a workload's pull between the first pod and the mirror's start is early."""
-    pods = [Sandbox(1000, False, frozenset({Digest.of(b"gone")})), Sandbox(1004, is_workload, frozenset({_IMAGE}))]
-    assert arrival_of(pods, {_IMAGE: ContentInfo(1, committed_at=stored_at)}, started_at) == wanted
+def test_only_a_pull_between_the_first_pod_and_the_start_of_the_mirror_is_early(
+    image_stored_at: int, is_early: bool
+) -> None:
+    arrival = _arrival(image_stored_at=image_stored_at, mirror_started_at=JOINED_AT + 10)
+
+    assert arrival == Arrival(JOINED_AT, has_pulled_early=is_early)
 
 
-def test_a_host_without_pods() -> None:
-    """A plain host is never a new node."""
-    assert arrival_of([], {}, 1000) is None
+def test_the_pull_of_a_daemonset_is_not_early() -> None:
+    arrival = _arrival(image_stored_at=JOINED_AT + 5, mirror_started_at=JOINED_AT + 10, is_workload=False)
+
+    assert arrival == Arrival(JOINED_AT, has_pulled_early=False)
+
+
+def test_an_install_or_upgrade_on_an_old_node_is_no_arrival() -> None:
+    assert _arrival(image_stored_at=JOINED_AT + 5, mirror_started_at=JOINED_AT + 4000) is None
+
+
+def test_a_host_without_pods_is_never_a_new_node() -> None:
+    assert arrival_of(pods=[], contents={}, started_at=1000) is None
+
+
+def _arrivals_each_second(joins: str) -> dict[str, Arrival]:
+    """Return an arrival for each word, from second 1 on. A node either pulls `early`, or `waits` for its mirror."""
+    return {
+        f"n{second}": Arrival(joined_at=second, has_pulled_early=word == "early")
+        for second, word in enumerate(joins.split(), start=1)
+    }
 
 
 @pytest.mark.parametrize(
-    ("joins", "installed_at", "wanted"),
-    [("eee", 0, 3), ("ewewe", 0, 3), ("ee", 0, 0), ("wweww", 0, 0), ("eeeeewww", 0, 0), ("eeeee", 3.5, 0)],
+    ("joins", "reported_count"),
+    [
+        ("early early early", 3),
+        ("early waits early waits early", 3),
+        ("early early", 0),
+        ("waits waits early waits waits", 0),
+        ("early early early early early waits waits waits", 0),
+    ],
 )
-def test_early_nodes(joins: str, installed_at: float, wanted: int) -> None:
-    """Three of the five latest nodes must be early (e) and not wait (w). Nodes from before the install don't count."""
-    arrivals = {f"n{at}": Arrival(at, each == "e") for at, each in enumerate(joins, 1)}
-    assert len(early_nodes(arrivals, installed_at)) == wanted
+def test_early_nodes_are_reported_if_they_are_three_of_the_five_latest(joins: str, reported_count: int) -> None:
+    assert len(early_nodes(_arrivals_each_second(joins), installed_at=0)) == reported_count
+
+
+def test_nodes_from_before_the_install_do_not_count() -> None:
+    arrivals = _arrivals_each_second("early early early early early")
+
+    assert early_nodes(arrivals, installed_at=3.5) == []

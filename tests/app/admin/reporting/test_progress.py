@@ -1,46 +1,60 @@
-"""The document of a pull, from the real record."""
+"""Tests for turning the mirror's record of a pull into the document that the API shows.
+
+The test plays containerd, and pulls an image with three layers of 10 MB. The document has a *part* for each blob: the
+manifest, the config, and then the layers.
+"""
 
 import msgspec
 import pytest
 
-from app.admin.documents import PullInfo, to_json
+from app.admin.documents import (
+    PullInfo,
+    to_json,
+)
 from app.admin.reporting.progress import describe
 from app.pulls.record import FallbackReason, Origin
 from app.source import Kind
 from tests.app.pulls.pulling_node import IMAGE, MB, PullingNode, query
 
-FIRST, SECOND, THIRD = IMAGE.layers
+FIRST_LAYER, SECOND_LAYER, THIRD_LAYER = IMAGE.layers
+#: The Unix time at which the node's monotonic clock showed 0.
+EPOCH = 1000.0
 
 
-def described(scene: PullingNode) -> PullInfo:
-    return describe(
-        (scene.pulls.running or scene.pulls.finished)[-1],
-        "node-1",
-        scene.clock.now,
-        epoch=1000.0,
-        has_fallen_back=False,
-    )
+@pytest.fixture
+def node() -> PullingNode:
+    return PullingNode()
 
 
-def test_running_pull() -> None:
-    """A running pull has its speed and remaining time, and a layer that was there does not count as work."""
-    scene = PullingNode()
-    scene.store.put_blob(FIRST.content)
-    began_at, pull = scene.clock.now, scene.begin_pull()
-    scene.request(SECOND)
-    scene.request(THIRD)
-    assert described(scene).remaining_s is None
-    pull.parts[SECOND.digest].origin = Origin.PEERS
-    pull.parts[SECOND.digest].senders["node-2"] = 0
+def _describe_latest_pull(node: PullingNode) -> PullInfo:
+    pulls = node.pulls.running or node.pulls.finished
+    return describe(pulls[-1], "node-1", now=node.clock.now, epoch=EPOCH, has_fallen_back=False)
+
+
+def test_a_running_pull_has_a_speed_and_a_remaining_time_once_bytes_arrive(node: PullingNode) -> None:
+    node.store.put_blob(FIRST_LAYER.content)  # a layer that is already there does not count as work
+    began_at = node.clock.now
+    pull = node.begin_pull()
+    node.request(SECOND_LAYER)
+    node.request(THIRD_LAYER)
+    assert _describe_latest_pull(node).remaining_s is None
+
+    # node-2 sends half of the second layer in two seconds.
+    second_part = pull.parts[SECOND_LAYER.digest]
+    second_part.origin = Origin.PEERS
+    second_part.senders["node-2"] = 0
     for offset in (1 * MB, 5 * MB):
-        scene.pass_time(1)
-        scene.pulls.counter.advance(pull, pull.parts[SECOND.digest], offset)
+        node.pass_time(1)
+        node.pulls.counter.advance(pull, second_part, offset)
+    document = _describe_latest_pull(node)
 
-    document = described(scene)
-
-    assert (document.state, document.began_at, document.seconds) == ("running", 1000 + began_at, 2)
-    assert (document.from_peers, document.size - document.received) == (5 * MB, 15 * MB)
-    assert (document.bytes_per_s, document.remaining_s) == pytest.approx((2.5 * MB, 6), rel=0.001)
+    assert document.state == "running"
+    assert document.began_at == EPOCH + began_at
+    assert document.seconds == 2
+    assert document.from_peers == 5 * MB
+    assert document.size - document.received == 15 * MB
+    assert document.bytes_per_s == pytest.approx(2.5 * MB, rel=0.001)
+    assert document.remaining_s == pytest.approx(15 / 2.5, rel=0.001)
     assert [(part.kind, part.state) for part in document.parts] == [
         ("manifest", "complete"),
         ("config", "complete"),
@@ -48,54 +62,80 @@ def test_running_pull() -> None:
         ("layer", "running"),
         ("layer", "waiting"),
     ]
-    moving, waiting = document.parts[3:]
-    assert (moving.source, moving.peers, moving.wait_s, moving.bytes_per_s) == ("peers", ["node-2"], 1, 2.5 * MB)
-    assert (waiting.wait_s, waiting.bytes_per_s) == (2, None)
+
+    *_, running_layer, waiting_layer = document.parts
+    assert running_layer.source == "peers"
+    assert running_layer.peers == ["node-2"]
+    assert running_layer.wait_s == 1
+    assert running_layer.bytes_per_s == 2.5 * MB
+    assert waiting_layer.wait_s == 2
+    assert waiting_layer.bytes_per_s is None
 
 
-def test_failed_pull() -> None:
-    """A cancelled pull has failed, and so have its open layers. Its time ends with its last byte."""
-    scene = PullingNode()
-    scene.begin_pull()
-    scene.request(FIRST)
-    scene.pass_time(0.8)
-    scene.set_progress(FIRST, MB)
-    scene.pass_time(0.2)
-    scene.discard_pulls()
-    scene.pass_time(10)
-    document = described(scene)
-    assert (document.state, document.seconds, document.remaining_s) == ("failed", 1, None)
-    assert [part.state for part in document.parts[2:]] == ["failed"] * 3
+def test_a_cancelled_pull_fails_with_all_its_open_layers_and_ends_at_its_last_byte(node: PullingNode) -> None:
+    node.begin_pull()
+    node.request(FIRST_LAYER)
+    node.pass_time(0.8)
+    node.set_progress(FIRST_LAYER, MB)
+    node.pass_time(0.2)  # the mirror notices these bytes in second 1
+
+    node.discard_pulls()
+    node.pass_time(10)
+
+    document = _describe_latest_pull(node)
+    _manifest, _config, *layers = document.parts
+    assert document.state == "failed"
+    assert document.seconds == 1
+    assert document.remaining_s is None
+    assert [layer.state for layer in layers] == ["failed", "failed", "failed"]
 
 
-def test_a_pull_without_the_mirror_has_no_speed() -> None:
-    """The mirror has seen only when the layers arrived, so it tells no speed."""
-    scene = PullingNode()
+def test_a_pull_that_never_asked_the_mirror_has_no_speed(node: PullingNode) -> None:
+    """The mirror has seen only when the blobs were complete, and not when their downloads began."""
     for blob in IMAGE.blobs.values():
-        scene.set_progress(blob, 0)
-        scene.commit(blob)
-    scene.store_image()
-    assert (described(scene).from_registry > 30 * MB, described(scene).bytes_per_s) == (True, 0)
+        node.set_progress(blob, 0)
+        node.commit(blob)
+    node.store_image()
+
+    document = _describe_latest_pull(node)
+
+    assert document.from_registry > 30 * MB
+    assert document.bytes_per_s == 0
 
 
-@pytest.mark.parametrize("knows_size", [True, False])
-def test_a_range_beyond_the_end(knows_size: bool) -> None:
-    """A client can't make a document invalid by the range that it requests, or count more bytes than a layer has."""
-    scene = PullingNode()
-    if knows_size:
-        scene.begin_pull()
-    for start in (0, 10**18 - 1):
-        scene.record_request(query(Kind.BLOB, FIRST.digest, start))
-    document = msgspec.json.decode(to_json(described(scene)), type=PullInfo)
-    assert document.from_registry < 11 * MB or not knows_size
+def _request_range_far_beyond_first_layer(node: PullingNode) -> None:
+    node.record_request(query(Kind.BLOB, FIRST_LAYER.digest, start=0))
+    node.record_request(query(Kind.BLOB, FIRST_LAYER.digest, start=10**18 - 1))
 
 
-@pytest.mark.parametrize("why", FallbackReason)
-def test_reasons_and_short_digests(why: FallbackReason) -> None:
-    """Each reason has a sentence. No layer's whole digest is told, since it would give access to the layer."""
-    scene = PullingNode()
-    scene.begin_pull().parts[FIRST.digest].fallback_reason = why
-    document = described(scene)
-    assert (document.parts[2].fallback_reason, document.parts[2].digest) == (why, str(FIRST.digest)[:19])
-    assert document.parts[2].fallback_text
-    assert FIRST.digest.hex not in repr(document)
+def test_a_range_beyond_the_end_counts_no_more_bytes_than_the_layer_has(node: PullingNode) -> None:
+    node.begin_pull()
+
+    _request_range_far_beyond_first_layer(node)
+
+    document = msgspec.json.decode(to_json(_describe_latest_pull(node)), type=PullInfo)
+    assert document.from_registry < 11 * MB
+
+
+def test_a_range_beyond_the_end_leaves_the_document_valid_if_the_size_is_unknown(node: PullingNode) -> None:
+    _request_range_far_beyond_first_layer(node)
+
+    # Decoding raises an error if a number exceeds the document's limits.
+    msgspec.json.decode(to_json(_describe_latest_pull(node)), type=PullInfo)
+
+
+@pytest.mark.parametrize("reason", FallbackReason)
+def test_each_reason_for_a_fallback_has_a_sentence_that_reveals_no_whole_digest(
+    node: PullingNode, reason: FallbackReason
+) -> None:
+    """The whole digest would give a reader access to the layer."""
+    pull = node.begin_pull()
+    pull.parts[FIRST_LAYER.digest].fallback_reason = reason
+
+    document = _describe_latest_pull(node)
+
+    _manifest, _config, first_layer, *_ = document.parts
+    assert first_layer.fallback_reason == reason
+    assert first_layer.fallback_text
+    assert first_layer.digest == f"sha256:{FIRST_LAYER.digest.hex[:12]}"
+    assert FIRST_LAYER.digest.hex not in repr(document)

@@ -1,10 +1,21 @@
-"""The limits of the pull histories. `tests/simulation/test_seeing.py` shows that they outlive their mirrors."""
+"""Tests for the pull histories, by which the traffic and the latest pulls of a mirror outlive it.
+
+A *run* is the time from a mirror's start to its end, and is known by its name as a member of the gossip. Each run has
+one history, with its bytes by the hour and its *details*: the latest pulls. A mirror sends its history to two
+*neighbours*, who report its bytes once the run has ended. `tests/simulation/test_seeing.py` has such restarts.
+"""
+
+from collections.abc import Sequence
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import Traffic, to_json
+from app.admin.documents import (
+    PullInfo,
+    Traffic,
+    to_json,
+)
 from app.admin.reporting.pull_history import HOUR_S, MAX_HISTORY_BYTES, Details, Hour, PullHistories, PullHistory
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
@@ -13,154 +24,226 @@ from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull
 from lab.fakes.clock import FakeClock
 from tests.memory import growth
 
-_NOON = 1000 * HOUR_S
+#: The time at the start of each test. It is a full hour.
+NOON = 1000 * HOUR_S
 
 
-class Bench:
-    """The pull histories of the first of eight nodes. The members in `down` don't respond."""
+class HistoryKeeper:
+    """The pull histories on `node-0`, and its network. The running mirrors are `member-0` to `member-7`."""
 
     def __init__(self) -> None:
-        self.clock, self.sent, self.down = FakeClock(), [], set()
-        self.clock.now = _NOON
-        self.books = PullHistories(FakeFleet([fake_mirror(number) for number in range(8)]), self, self.clock)
+        self.clock = FakeClock()
+        self.clock.now = NOON
+        self.unreachable_members: set[str] = set()
+        # These have an item for each message that the node has sent.
+        self.receivers: list[str] = []
+        self.sent_bodies: list[bytes] = []
+        self.histories = PullHistories(FakeFleet([fake_mirror(number) for number in range(8)]), self, self.clock)
 
     def post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
-        if member.name in self.down:
+        if member.name in self.unreachable_members:
             raise PeerError("refused", member.name, "Connection refused")
-        self.sent.append((member.name, body))
+        self.receivers.append(member.name)
+        self.sent_bodies.append(body)
         return b""
 
-    def receive(
-        self,
-        member: str,
-        *hours: tuple[int, int],
-        saved_at: float = _NOON,
-        details: bytes = b"{}",
-        node: str = "node-0",
+    def save_and_send_own_history(
+        self, *, hours: Sequence[Hour] = (), pulls: Sequence[PullInfo] = (), is_pulling: bool = False
     ) -> None:
-        counts = [Hour(at, Traffic.of(count, 0, 0, 0)) for at, count in hours]
-        book = PullHistory(member, node, 0, saved_at, False, counts, msgspec.Raw(details))
-        self.books.answer("keep", to_json(book), "")
+        details = Details(samples=[], finished=list(pulls))
+        self.histories.update_own(started_at=0, hours=list(hours), details=details, is_pulling=is_pulling)
+        self.histories.send()
 
-    def totals(self) -> dict[str, int]:
-        return {each.member: each.traffic.from_peers for each in self.books.ended_totals()}
+    def receive_history(
+        self,
+        run: str,
+        *,
+        bytes_by_hour: dict[int, int] | None = None,
+        saved_at: float = NOON,
+        details: bytes = b"{}",
+        of_node: str = "node-0",
+    ) -> None:
+        hours = [
+            Hour(at, Traffic.of(from_peers=byte_count, from_registries=0, to_peers=0, across_zones=0))
+            for at, byte_count in (bytes_by_hour or {}).items()
+        ]
+        history = PullHistory(
+            member=run,
+            node=of_node,
+            started_at=0,
+            saved_at=saved_at,
+            was_pulling=False,
+            hours=hours,
+            details=msgspec.Raw(details),
+        )
+        self.histories.answer("keep", to_json(history), "")
 
-
-def test_only_changes_are_sent() -> None:
-    """Two neighbours get each version once. If one of them does not respond, the next node takes its place."""
-    bench = Bench()
-    for _ in range(2):
-        bench.books.update_own(0, [], Details([], []), is_pulling=False)
-        bench.books.send()
-    first, second = (name for name, _ in bench.sent)
-    bench.down.add(first)
-    bench.books.update_own(0, [], Details([], []), is_pulling=True)
-    bench.books.send()
-    assert [name in (first, second) for name, _ in bench.sent[2:]] == [True, False]
-
-
-def test_an_idle_mirror_renews_its_pull_history() -> None:
-    """Otherwise its neighbours would drop it at once when the mirror ends after an idle day."""
-    bench, counts = Bench(), []
-    for seconds in (0, HOUR_S - 1, 2):
-        bench.clock.now += seconds
-        bench.books.update_own(0, [], Details([], []), is_pulling=False)
-        bench.books.send()
-        counts.append(len(bench.sent))
-    assert counts == [2, 2, 4]
-
-
-def test_large_pulls_lose_their_parts() -> None:
-    """A pull history fits into a message, and keeps the sums of all pulls."""
-    bench, pulls = Bench(), [fake_pull("node-0", f"app-{number}", 1, layers=127) for number in range(20)]
-    bench.books.update_own(
-        0, [Hour(at, Traffic.of(*[2**53] * 5)) for at in range(30)], Details([], pulls), is_pulling=False
-    )
-    bench.books.send()
-    body = bench.sent[0][1]
-    assert (len(body) <= MAX_HISTORY_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)
+    def bytes_of_ended_runs(self) -> dict[str, int]:
+        return {total.member: total.traffic.from_peers for total in self.histories.ended_totals()}
 
 
-def test_the_latest_version_of_an_ended_run_counts_for_a_day() -> None:
-    """A running mirror reports its bytes itself. Older hours and pull histories drop out."""
-    bench = Bench()
-    bench.receive("member-1", (_NOON, 7))
-    bench.receive("ended", (_NOON - HOUR_S, 1), (_NOON, 20), saved_at=_NOON + 1)
-    bench.receive("ended", (_NOON - HOUR_S, 1))
-    for hours, totals in ((22, {"ended": 21}), (23, {"ended": 20}), (24, {})):
-        bench.clock.now = _NOON + hours * HOUR_S
-        assert bench.totals() == totals
+@pytest.fixture
+def node() -> HistoryKeeper:
+    return HistoryKeeper()
 
 
-def test_the_smallest_pull_histories_make_room() -> None:
-    """A mirror that restarts again and again does not push out the pull histories that matter."""
-    bench = Bench()
-    bench.receive("large", (_NOON, 7))
+# -- sending --
+
+
+def test_two_neighbours_get_each_version_once(node: HistoryKeeper) -> None:
+    node.save_and_send_own_history()
+    node.save_and_send_own_history()
+
+    assert len(node.receivers) == 2
+
+
+def test_the_next_node_takes_the_place_of_an_unreachable_neighbour(node: HistoryKeeper) -> None:
+    node.save_and_send_own_history()
+    first_neighbour, second_neighbour = node.receivers
+    node.receivers.clear()
+    node.unreachable_members.add(first_neighbour)
+
+    node.save_and_send_own_history(is_pulling=True)  # a new version
+
+    remaining_neighbour, substitute = node.receivers
+    assert remaining_neighbour == second_neighbour
+    assert substitute not in (first_neighbour, second_neighbour)
+
+
+def test_an_idle_mirror_renews_its_history_each_hour(node: HistoryKeeper) -> None:
+    """If it did not, its neighbours would drop the history at once when the mirror ends after an idle day."""
+    node.save_and_send_own_history()
+    assert len(node.receivers) == 2
+
+    node.clock.now = NOON + HOUR_S - 1
+    node.save_and_send_own_history()
+    assert len(node.receivers) == 2
+
+    node.clock.now = NOON + HOUR_S + 1
+    node.save_and_send_own_history()
+    assert len(node.receivers) == 4
+
+
+def test_a_history_with_many_large_pulls_fits_into_a_message_and_still_names_them_all(node: HistoryKeeper) -> None:
+    pulls = [fake_pull("node-0", f"app-{number}", share=1, layers=127) for number in range(20)]
+    largest_traffic = Traffic.of(2**53, 2**53, 2**53, 2**53, 2**53)
+
+    node.save_and_send_own_history(hours=[Hour(at, largest_traffic) for at in range(30)], pulls=pulls)
+
+    body = node.sent_bodies[0]
+    assert len(body) <= MAX_HISTORY_BYTES
+    assert b'"app-0"' in body
+    assert b'"app-19"' in body
+
+
+def test_a_huge_pull_loses_its_parts_and_the_pull_before_it_stays_whole(node: HistoryKeeper) -> None:
+    huge = fake_pull("node-0", "huge", share=1, layers=999)
+    usual = fake_pull("node-0", "app", share=1)
+
+    node.save_and_send_own_history(pulls=[huge, usual])
+
+    history = msgspec.json.decode(node.sent_bodies[0], type=PullHistory)
+    assert bytes(history.details) == to_json(Details(samples=[], finished=[replace(huge, parts=[]), usual]))
+
+
+def test_a_receiver_is_forgotten_when_it_leaves_and_gets_the_history_again_when_it_returns(node: HistoryKeeper) -> None:
+    """A mirror must not remember each member that has ever received a history."""
+    node.receive_history("ended", bytes_by_hour={NOON: 7})
+
+    for only_peer in (1, 1, 2, 1):
+        node.histories.cluster = FakeFleet([fake_mirror(0), fake_mirror(only_peer)])
+        node.histories.send()
+
+    assert node.receivers == ["member-1", "member-2", "member-1"]
+
+
+# -- keeping the histories of others --
+
+
+def test_each_hour_of_the_latest_version_of_an_ended_run_counts_for_a_day(node: HistoryKeeper) -> None:
+    node.receive_history("member-1", bytes_by_hour={NOON: 7})  # still runs, and so reports its bytes itself
+    node.receive_history("ended", bytes_by_hour={NOON - HOUR_S: 1, NOON: 20}, saved_at=NOON + 1)
+    node.receive_history("ended", bytes_by_hour={NOON - HOUR_S: 1}, saved_at=NOON)  # an older version arrives late
+
+    node.clock.now = NOON + 22 * HOUR_S
+    assert node.bytes_of_ended_runs() == {"ended": 21}
+    node.clock.now = NOON + 23 * HOUR_S
+    assert node.bytes_of_ended_runs() == {"ended": 20}
+    node.clock.now = NOON + 24 * HOUR_S
+    assert node.bytes_of_ended_runs() == {}
+
+
+def test_only_the_64_histories_with_the_most_bytes_are_kept(node: HistoryKeeper) -> None:
+    """A mirror that restarts again and again must not push out the histories that matter."""
+    node.receive_history("large", bytes_by_hour={NOON: 7})
+
     for number in range(200):
-        bench.receive(f"empty-{number}")
-    assert (bench.totals()["large"], len(bench.totals())) == (7, 64)
+        node.receive_history(f"empty-{number}")
+
+    assert node.bytes_of_ended_runs()["large"] == 7
+    assert len(node.bytes_of_ended_runs()) == 64
 
 
-def test_pull_histories_from_the_future() -> None:
-    """They would never get old, and so outlive the lock-out of their author and all restarts."""
-    bench = Bench()
+@pytest.mark.parametrize(
+    "run_numbers", [pytest.param(range(20), id="oldest first"), pytest.param(range(19, -1, -1), id="latest first")]
+)
+def test_the_older_runs_of_a_node_keep_only_their_sums(node: HistoryKeeper, run_numbers: range) -> None:
+    """A node that restarts often must not fill its neighbours with pulls that nobody reads. Other nodes keep theirs."""
+    details = Details(samples=[], finished=[fake_pull("node-0", "app", share=1)])
+    node.receive_history("other", of_node="node-1", saved_at=NOON - 1, details=to_json(details))
+
+    for number in run_numbers:
+        node.receive_history(f"run-{number}", bytes_by_hour={NOON: 7}, saved_at=NOON + number, details=to_json(details))
+    node.histories.send()
+
+    sent_histories = [msgspec.json.decode(body, type=PullHistory) for body in node.sent_bodies]
+    runs_with_details = {history.member for history in sent_histories if bytes(history.details) == to_json(details)}
+    assert runs_with_details == {"other", "run-16", "run-17", "run-18", "run-19"}
+    assert sum(node.bytes_of_ended_runs().values()) == 20 * 7
+    assert node.histories.own_earlier_details() == [details] * 3  # a mirror reads those of its three latest runs
+
+
+# -- forged histories --
+
+
+def test_a_history_from_the_future_is_refused_but_a_fast_clock_is_tolerated(node: HistoryKeeper) -> None:
+    """Such a history would never get old, and so outlive the lock-out of its author and all restarts."""
     with pytest.raises(BadMessage, match="future"):
-        bench.receive("forged", (_NOON, 7), saved_at=_NOON + 2 * HOUR_S)
-    bench.receive("fast clock", (_NOON, 7), saved_at=_NOON + 600)
-    assert bench.totals() == {"fast clock": 7}
+        node.receive_history("forged", bytes_by_hour={NOON: 7}, saved_at=NOON + 2 * HOUR_S)
+    node.receive_history("fast clock", bytes_by_hour={NOON: 7}, saved_at=NOON + 600)
+
+    assert node.bytes_of_ended_runs() == {"fast clock": 7}
 
 
-def test_only_the_details_in_use_stay_decoded() -> None:
-    """Decoded details take ten times their bytes. A member can make each of its histories the latest one in turn."""
-    bench, pull = Bench(), fake_pull("node-0", "app", 1, layers=1)
-    details = to_json(Details([], [replace(pull, parts=[replace(pull.parts[0], peers=["ab"] * 24_000)])]))
+def test_only_the_details_in_use_stay_decoded(node: HistoryKeeper) -> None:
+    """Decoded details take ten times their bytes, and a member can make each of its histories the latest in turn."""
+    pull = fake_pull("node-0", "app", share=1, layers=1)
+    part_with_many_peers = replace(pull.parts[0], peers=["ab"] * 24_000)
+    details_of_120_kb = to_json(Details(samples=[], finished=[replace(pull, parts=[part_with_many_peers])]))
 
-    def flood() -> None:
+    def receive_and_read_30_histories() -> None:
         for number in range(30):
-            bench.receive(f"forged-{number}", saved_at=_NOON + number, details=details)
-            assert bench.books.own_earlier_details()[0].finished
+            node.receive_history(f"forged-{number}", saved_at=NOON + number, details=details_of_120_kb)
+            assert node.histories.own_earlier_details()[0].finished
 
-    assert growth(flood) < 20_000_000
-
-
-@pytest.mark.parametrize("order", [range(20), range(19, -1, -1)], ids=["oldest first", "latest first"])
-def test_older_runs_keep_only_their_sums(order: range) -> None:
-    """A node that restarts often does not fill its neighbours with pulls that nobody reads. Other nodes keep theirs."""
-    bench, details = Bench(), Details([], [fake_pull("node-0", "app", 1)])
-    bench.receive("other", saved_at=_NOON - 1, details=to_json(details), node="node-1")
-    for number in order:
-        bench.receive(f"run-{number}", (_NOON, 7), saved_at=_NOON + number, details=to_json(details))
-    bench.books.send()
-    sent = [msgspec.json.decode(body, type=PullHistory) for _, body in bench.sent]
-    with_pulls = {each.member for each in sent if bytes(each.details) == to_json(details)}
-    assert with_pulls == {"other", "run-16", "run-17", "run-18", "run-19"}
-    assert (sum(bench.totals().values()), bench.books.own_earlier_details()) == (20 * 7, [details] * 3)
+    # All 30 together would take about 36 MB.
+    assert growth(receive_and_read_30_histories) < 20_000_000
 
 
-def test_invalid_pull_histories() -> None:
-    """An invalid pull history is refused, and invalid details count as none."""
-    bench = Bench()
-    for body in (b"", b"{}", b"[" * 50_000):
-        with pytest.raises(BadMessage):
-            bench.books.answer("keep", body, "")
-    bench.receive("ended", details=b'{"finished": 5}')
-    assert bench.books.own_earlier_details() == [Details([], [])]
+@pytest.mark.parametrize(
+    "body",
+    [
+        pytest.param(b"", id="empty"),
+        pytest.param(b"{}", id="no fields"),
+        pytest.param(b"[" * 50_000, id="nested too deeply"),
+    ],
+)
+def test_an_invalid_history_is_refused(node: HistoryKeeper, body: bytes) -> None:
+    with pytest.raises(BadMessage):
+        node.histories.answer("keep", body, "")
 
 
-def test_a_huge_pull_pushes_no_other_out() -> None:
-    """The latest pull alone would fill the pull history. It loses its parts, and the pull before it stays whole."""
-    bench, huge, usual = Bench(), fake_pull("node-0", "huge", 1, layers=999), fake_pull("node-0", "app", 1)
-    bench.books.update_own(0, [], Details([], [huge, usual]), is_pulling=False)
-    bench.books.send()
-    book = msgspec.json.decode(bench.sent[0][1], type=PullHistory)
-    assert bytes(book.details) == to_json(Details([], [replace(huge, parts=[]), usual]))
+def test_invalid_details_count_as_none(node: HistoryKeeper) -> None:
+    node.receive_history("ended", details=b'{"finished": 5}')
 
-
-def test_receivers_are_forgotten_with_their_members() -> None:
-    """A mirror does not remember each member that has ever received a history. So a forgotten one gets it again."""
-    bench = Bench()
-    bench.receive("ended", (_NOON, 7))
-    for neighbour in (1, 1, 2, 1):
-        bench.books.cluster = FakeFleet([fake_mirror(0), fake_mirror(neighbour)])
-        bench.books.send()
-    assert [name for name, _ in bench.sent] == ["member-1", "member-2", "member-1"]
+    assert node.histories.own_earlier_details() == [Details(samples=[], finished=[])]

@@ -1,184 +1,282 @@
-"""What a node reports about itself."""
+"""Tests for the two reports that a node makes about itself (reports.py, own_pulls.py, own_images.py, own_traffic.py).
+
+The *state report* has the node's pulls, traffic and outages, and the other report its images. A report `for_peer` goes
+to another node, so it has a size limit, and leaves out the images that an option keeps from the cluster.
+"""
 
 from types import SimpleNamespace
 
 import pytest
 
-from app.admin.documents import Sample, to_json
+from app.admin.documents import (
+    Sample,
+    to_json,
+)
 from app.admin.reporting.bounds import MAX_REPORT_BYTES, read_document
 from app.admin.reporting.own_images import ImagesReport
 from app.admin.reporting.own_traffic import TRAFFIC_TTL_S
-from app.admin.reporting.pull_history import PullHistories
+from app.admin.reporting.pull_history import HOUR_S, PullHistories
 from app.admin.reporting.reports import Reports, StateReport
 from app.hosts.routes import Routes
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
 from app.source import Kind
 from lab.images import build_image, build_index
-from tests.app.admin.scene import NAME, Scene
+from tests.app.admin.reporting_node import NGINX, ReportingNode
 from tests.app.pulls.pulling_node import IMAGE, REGISTRY, PullingNode, query, wide_image
 
+#: After its image is stored, a pull counts as finished within this time.
+SETTLE_S = 5
 
-class Bench:
+
+class Reporter:
+    """The reports of a node with these options. The test plays the node's `containerd`."""
+
     def __init__(self, **options: str) -> None:
-        self.pulling = PullingNode()
-        self.store, self.clock = self.pulling.store, self.pulling.clock
-        self.scene = Scene(self.store, **options)
+        self.containerd = PullingNode()
+        self.store = self.containerd.store
+        self.clock = self.containerd.clock
         self.clock.now = 10_000.0
-        pull_histories = PullHistories(self.scene.node, SimpleNamespace(post=lambda *_: b""), self.clock)
-        self.reports = Reports(self.scene.status, self.pulling.pulls, pull_histories, Routes, self.clock, self.clock)
 
-    def pull(self) -> None:
-        self.pulling.begin_pull()
+        self.node = ReportingNode(self.store, **options)
+        histories = PullHistories(self.node.membership, SimpleNamespace(post=lambda *_: b""), self.clock)
+        self.reports = Reports(
+            self.node.status, self.containerd.pulls, histories, routes=Routes, clock=self.clock, wall_clock=self.clock
+        )
+
+    def download_image(self) -> None:
+        """Download all blobs of `IMAGE`. The pull is then unpacking."""
+        self.containerd.begin_pull()
         for layer in IMAGE.layers:
-            self.pulling.request(layer)
-            self.pulling.commit(layer)
+            self.containerd.request(layer)
+            self.containerd.commit(layer)
+
+    def state_report(self, *, max_finished: int = 5, for_peer: bool = True) -> StateReport:
+        return self.reports.state_report(max_finished, for_peer)
+
+    def images_report(self, *, for_peer: bool = True) -> ImagesReport:
+        return self.reports.images_report(0, for_peer)
 
 
-def test_an_idle_node_repeats_its_report() -> None:
-    """A pull is reported while it runs and after its end. Then the report does not change any more."""
-    bench = Bench()
-    bench.scene.registries["quay.io"] = "down"
-    bench.pull()
-    assert [pull.state for pull in bench.reports.state_report(5, True).running] == ["unpacking"]
-    bench.pulling.store_image()
-    bench.pulling.pass_time(5)
-    report = bench.reports.state_report(5, True)
-    assert (report.running, [pull.state for pull in report.finished], report.outages) == ([], ["done"], ["quay.io"])
-    bench.pulling.pass_time(7)
-    bench.reports.traffic.take_sample()
-    assert bench.reports.state_report(5, True) == report
-    assert bench.reports.state_report(0, True).finished == []
+# -- pulls --
 
 
-def test_the_time_includes_the_tag_and_the_unpacking() -> None:
-    """The unpacking ends when the image gets its first name."""
-    bench, key = Bench(), Key(REGISTRY, "app", Tag("1"))
-    bench.pulling.record_request(query(Kind.MANIFEST, key.reference, None))
-    bench.clock.now += 1
-    bench.pull()
-    bench.pulling.pass_time(13)
-    assert bench.reports.state_report(5, True).running[0].state == "unpacking"
-    for _name in range(2):
-        bench.pulling.store_image(IMAGE, key)
-        bench.pulling.pass_time(5)
-    (pull,) = bench.reports.state_report(5, True).finished
-    assert (pull.resolving_s, pull.seconds, pull.unpacking_s, pull.took_s) == (1, 0, 13, 14)
+def test_a_pull_is_reported_while_it_runs_and_after_its_end() -> None:
+    reporter = Reporter()
+
+    reporter.download_image()
+    assert [pull.state for pull in reporter.state_report().running] == ["unpacking"]
+
+    reporter.containerd.store_image()
+    reporter.containerd.pass_time(SETTLE_S)
+    assert reporter.state_report().running == []
+    assert [pull.state for pull in reporter.state_report().finished] == ["done"]
+    assert reporter.state_report(max_finished=0).finished == []
 
 
-def test_bytes_count_for_a_day() -> None:
-    """All nodes drop an hour's bytes at the same time."""
-    bench, counted = Bench(), []
-    for hours, more in ((0, 1), (1, 20), (22, 0), (1, 0), (1, 0)):
-        bench.clock.now += hours * 3600
-        bench.scene.metrics.peer_bytes.inc(more)
-        counted.append(bench.reports.state_report(0, True).traffic.from_peers)
-    assert counted == [1, 21, 21, 20, 0]
+def test_the_report_of_an_idle_node_does_not_change() -> None:
+    """An unchanged report need not be sent again."""
+    reporter = Reporter()
+    reporter.node.registry_states["quay.io"] = "down"
+    reporter.download_image()
+    reporter.containerd.store_image()
+    reporter.containerd.pass_time(SETTLE_S)
+    earlier_report = reporter.state_report()
+    assert earlier_report.outages == ["quay.io"]
+
+    reporter.containerd.pass_time(7)
+    reporter.reports.traffic.take_sample()
+
+    assert reporter.state_report() == earlier_report
 
 
-def test_history() -> None:
-    """The history has the bytes of each step in which there were some, for half an hour."""
-    bench = Bench()
-    for peers, registry in ((100, 1), (0, 0), (0, 30)):
-        bench.scene.metrics.peer_bytes.inc(peers)
-        bench.scene.metrics.registry_bytes.inc(registry)
-        bench.clock.now += bench.reports.traffic.take_sample() + 0.25
-    assert bench.reports.state_report(0, True).samples == [Sample(10_000, 100, 1), Sample(10_010, 0, 30)]
-    bench.clock.now = 10_005 + TRAFFIC_TTL_S
-    assert bench.reports.state_report(0, True).samples == [Sample(10_010, 0, 30)]
+def test_a_pull_lasts_from_the_request_for_its_tag_until_the_image_gets_its_first_name() -> None:
+    reporter = Reporter()
+    tag = Key(REGISTRY, "app", Tag("1"))
+    reporter.containerd.record_request(query(Kind.MANIFEST, tag.reference, start=None))
+    reporter.clock.now += 1
+    reporter.download_image()
+    reporter.containerd.pass_time(13)
+    assert reporter.state_report().running[0].state == "unpacking"
+
+    # containerd stores an image more than once.
+    for _ in range(2):
+        reporter.containerd.store_image(IMAGE, tag)
+        reporter.containerd.pass_time(SETTLE_S)
+
+    (pull,) = reporter.state_report().finished
+    assert pull.resolving_s == 1
+    assert pull.seconds == 0
+    assert pull.unpacking_s == 13
+    assert pull.took_s == 14
 
 
-def test_images() -> None:
-    """An image is listed once, with its tags. It is complete if the node has all parts for its own platform."""
-    bench, own, foreign = Bench(), build_image([b"one", b"two"]), build_image([b"foreign"])
-    index = build_index({"plan9/mips": foreign, own_platform(): own})
-    for name in (NAME, f"{NAME}-alpine", f"docker.io/library/nginx@{index.digest}"):
-        bench.store.put_image(name, index)
-    bench.store.drop_blob(foreign.layers[0].digest)
+def test_a_pull_that_is_known_only_by_its_repository_is_reported() -> None:
+    """A mirror that starts during a pull sees only requests for layers."""
+    reporter = Reporter()
+    reporter.containerd.request(IMAGE.layers[0])
+    reporter.containerd.commit(IMAGE.layers[0])
+    reporter.containerd.pass_time(600)
 
-    (held,) = bench.reports.images_report(0, True).images
-
-    assert (held.names, held.digest, held.manifest) == ([NAME, f"{NAME}-alpine"], str(index.digest), str(own.digest))
-    assert (held.size, held.is_complete) == (6 + len(own.config.content), True)
-    bench.store.drop_blob(own.layers[1].digest)
-    assert not bench.reports.images_report(0, True).images[0].is_complete
-
-
-@pytest.mark.parametrize(
-    ("options", "are_named"),
-    [({}, True), ({"strict_registry": "docker.io"}, False), ({"registry_filter": "nginx"}, False)],
-)
-def test_missing_parts_are_named_only_for_shared_images(options: dict[str, str], are_named: bool) -> None:
-    """The list of images asks peers for these digests, so even the node's own report must leave out the others."""
-    bench, image = Bench(**options), build_image([b"one", b"two"])
-    bench.store.put_image(NAME, image)
-    bench.store.drop_blob(image.layers[1].digest)
-
-    (held,) = bench.reports.images_report(0, False).images
-
-    assert held.missing == ((str(image.layers[1].digest),) if are_named else ())
-
-
-def test_peers_learn_nothing_about_excluded_images() -> None:
-    """Images and pulls that a filter keeps out of the cluster are reported only to the node's own API."""
-    bench = Bench(registry_filter=f"^{REGISTRY}/")
-    bench.pull()
-    bench.store.put_image(f"{REGISTRY}/app:1", IMAGE)
-    for _state in ("running", "finished"):
-        for report in (bench.reports.state_report, bench.reports.images_report):
-            assert REGISTRY in repr(report(5, False))
-            assert REGISTRY not in repr(report(5, True))
-        bench.pulling.pass_time(5)
-
-
-@pytest.mark.parametrize(("tag", "is_named"), [("1-secret", False), ("1-public", True)])
-def test_peers_learn_no_name_that_is_excluded_by_its_tag(tag: str, is_named: bool) -> None:
-    """A filter that matches only the tag keeps this name out of the reports to peers, but no other tag."""
-    bench = Bench(registry_filter=":.*-secret$")
-    bench.pull()
-    bench.pulling.store_image(IMAGE, Key(REGISTRY, "app", Tag(tag)))
-    bench.store.put_image(f"{REGISTRY}/app:{tag}", IMAGE)
-    bench.pulling.pass_time(5)
-
-    for report in (bench.reports.state_report, bench.reports.images_report):
-        assert tag in repr(report(5, False))
-        assert (tag in repr(report(5, True))) == is_named
-
-
-def test_a_pull_that_is_known_only_by_its_repository() -> None:
-    """A mirror that starts during a pull sees only requests for layers, and still reports the pull."""
-    bench = Bench()
-    bench.pulling.request(IMAGE.layers[0])
-    bench.pulling.commit(IMAGE.layers[0])
-    bench.pulling.pass_time(600)
-
-    report = bench.reports.state_report(5, True)
+    report = reporter.state_report()
 
     assert [pull.image for pull in (*report.running, *report.finished)] == [f"{REGISTRY}/app"]
 
 
-@pytest.mark.parametrize(("max_finished", "max_bytes"), [(250, MAX_REPORT_BYTES), (1, 110_000)])
+@pytest.mark.parametrize(
+    ("max_finished", "max_bytes"),
+    [pytest.param(250, MAX_REPORT_BYTES, id="small cluster"), pytest.param(1, 110_000, id="large cluster")],
+)
 def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
     """The largest pulls lose their parts, so that a peer accepts the report. In a large cluster, it is smaller."""
-    bench = Bench()
-    bench.pull()
-    bench.pulling.store_image()
-    bench.pulling.pass_time(3)
+    reporter = Reporter()
+    reporter.download_image()
+    reporter.containerd.store_image()
+    reporter.containerd.pass_time(3)
     for number in range(5):
-        bench.pulling.begin_pull(wide_image(number))
-    body = to_json(bench.reports.state_report(max_finished, True))
+        reporter.containerd.begin_pull(wide_image(number))
+
+    body = to_json(reporter.state_report(max_finished=max_finished))
+
     report = read_document(body, StateReport)
     assert len(body) <= max_bytes
-    assert (len(report.running), len(report.finished[0].parts)) == (5, 5)
+    assert len(report.running) == 5
+    assert len(report.finished[0].parts) == len(IMAGE.blobs)
 
 
-@pytest.mark.parametrize("images", [1, 1300])
-def test_long_names_hide_no_image(images: int) -> None:
-    """A peer accepts the list of images, whether one image has thousands of long names or many images have a few."""
-    bench, own = Bench(), [build_image([b"%d" % number]) for number in range(images)]
-    bench.store.put_image(NAME, build_image([b"usual"]))
+# -- traffic --
+
+
+def test_the_bytes_of_each_hour_count_for_a_day() -> None:
+    reporter = Reporter()
+
+    def reported_bytes(*, after_hours: int, new_bytes: int = 0) -> int:
+        reporter.clock.now += after_hours * HOUR_S
+        reporter.node.metrics.peer_bytes.inc(new_bytes)
+        return reporter.state_report(max_finished=0).traffic.from_peers
+
+    assert reported_bytes(after_hours=0, new_bytes=1) == 1
+    assert reported_bytes(after_hours=1, new_bytes=20) == 21
+    assert reported_bytes(after_hours=22) == 21
+    assert reported_bytes(after_hours=1) == 20
+    assert reported_bytes(after_hours=1) == 0
+
+
+def test_each_interval_with_traffic_has_a_sample_for_half_an_hour() -> None:
+    reporter = Reporter()
+    for from_peers, from_registry in ((100, 1), (0, 0), (0, 30)):
+        reporter.node.metrics.peer_bytes.inc(from_peers)
+        reporter.node.metrics.registry_bytes.inc(from_registry)
+        until_next_sample_s = reporter.reports.traffic.take_sample()
+        reporter.clock.now += until_next_sample_s + 0.25  # a real task wakes up a little late
+
+    first_sample = Sample(at=10_000, from_peers=100, from_registries=1)
+    last_sample = Sample(at=10_010, from_peers=0, from_registries=30)
+    assert reporter.state_report(max_finished=0).samples == [first_sample, last_sample]
+
+    reporter.clock.now = 10_005 + TRAFFIC_TTL_S
+    assert reporter.state_report(max_finished=0).samples == [last_sample]
+
+
+# -- images --
+
+OWN_BUILD = build_image([b"one", b"two"])
+FOREIGN_BUILD = build_image([b"foreign"])
+INDEX = build_index({"plan9/mips": FOREIGN_BUILD, own_platform(): OWN_BUILD})
+
+
+def test_an_image_is_listed_once_with_its_tags_and_its_build_for_this_platform() -> None:
+    reporter = Reporter()
+    for name in (NGINX, f"{NGINX}-alpine", f"docker.io/library/nginx@{INDEX.digest}"):
+        reporter.store.put_image(name, INDEX)
+    reporter.store.drop_blob(FOREIGN_BUILD.layers[0].digest)
+
+    (image,) = reporter.images_report().images
+
+    assert image.names == [NGINX, f"{NGINX}-alpine"]
+    assert image.digest == str(INDEX.digest)
+    assert image.manifest == str(OWN_BUILD.digest)
+    assert image.size == len(b"one") + len(b"two") + len(OWN_BUILD.config.content)
+    assert image.is_complete
+
+
+def test_an_image_becomes_incomplete_when_it_loses_a_layer_for_this_platform() -> None:
+    reporter = Reporter()
+    reporter.store.put_image(NGINX, INDEX)
+    assert reporter.images_report().images[0].is_complete
+
+    reporter.store.drop_blob(OWN_BUILD.layers[1].digest)
+
+    assert not reporter.images_report().images[0].is_complete
+
+
+@pytest.mark.parametrize(
+    "image_count",
+    [pytest.param(1, id="thousands of names for one image"), pytest.param(1300, id="three names for each")],
+)
+def test_long_names_hide_no_other_image_from_a_peer(image_count: int) -> None:
+    reporter = Reporter()
+    reporter.store.put_image(NGINX, build_image([b"usual"]))
+    images = [build_image([b"%d" % number]) for number in range(image_count)]
+    # With a tag of 128 characters, each name has about 600. Together they exceed the limit of a report.
+    long_repository = f"{'tenant.' * 30}test/{'a' * 250}"
     for number in range(3900):
-        bench.store.put_image(f"{'tenant.' * 30}test/{'a' * 250}:{number:0128}", own[number % images])
-    body = to_json(bench.reports.images_report(0, True))
+        reporter.store.put_image(f"{long_repository}:{number:0128}", images[number % image_count])
+
+    body = to_json(reporter.images_report())
+
     assert len(body) <= MAX_REPORT_BYTES
-    assert [NAME] in [each.names for each in read_document(body, ImagesReport).images]
+    assert [NGINX] in [image.names for image in read_document(body, ImagesReport).images]
+
+
+# -- images that are not shared --
+
+
+@pytest.mark.parametrize(
+    ("options", "missing_parts"),
+    [
+        pytest.param({}, (str(OWN_BUILD.layers[1].digest),), id="shared"),
+        pytest.param({"strict_registry": "docker.io"}, (), id="strict"),
+        pytest.param({"registry_filter": "nginx"}, (), id="excluded"),
+    ],
+)
+def test_missing_parts_are_named_only_for_shared_images(
+    options: dict[str, str], missing_parts: tuple[str, ...]
+) -> None:
+    """The list of images asks peers for these digests, so even the node's own report must leave out the others."""
+    reporter = Reporter(**options)
+    reporter.store.put_image(NGINX, OWN_BUILD)
+    reporter.store.drop_blob(OWN_BUILD.layers[1].digest)
+
+    (image,) = reporter.images_report(for_peer=False).images
+
+    assert image.missing == missing_parts
+
+
+def test_peers_learn_nothing_about_excluded_images() -> None:
+    reporter = Reporter(registry_filter=f"^{REGISTRY}/")
+
+    def assert_only_own_reports_name_the_registry() -> None:
+        for make_report in (reporter.state_report, reporter.images_report):
+            assert REGISTRY in repr(make_report(for_peer=False))
+            assert REGISTRY not in repr(make_report(for_peer=True))
+
+    reporter.download_image()
+    reporter.store.put_image(f"{REGISTRY}/app:1", IMAGE)
+    assert_only_own_reports_name_the_registry()
+
+    reporter.containerd.pass_time(SETTLE_S)
+    assert_only_own_reports_name_the_registry()
+
+
+@pytest.mark.parametrize(("tag", "is_told_to_peers"), [("1-secret", False), ("1-public", True)])
+def test_peers_learn_no_name_that_is_excluded_by_its_tag(tag: str, is_told_to_peers: bool) -> None:
+    reporter = Reporter(registry_filter=":.*-secret$")
+    reporter.download_image()
+    reporter.containerd.store_image(IMAGE, Key(REGISTRY, "app", Tag(tag)))
+    reporter.store.put_image(f"{REGISTRY}/app:{tag}", IMAGE)
+    reporter.containerd.pass_time(SETTLE_S)
+
+    for make_report in (reporter.state_report, reporter.images_report):
+        assert tag in repr(make_report(for_peer=False))
+        assert (tag in repr(make_report(for_peer=True))) == is_told_to_peers

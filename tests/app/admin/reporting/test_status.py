@@ -1,4 +1,4 @@
-"""The documents about the node and the members, from a store in memory and fake members."""
+"""Tests for the documents of `/api/v1/status` and `/api/v1/members`, on `node-1` with fake components."""
 
 from contextlib import closing
 from typing import Any
@@ -8,25 +8,25 @@ import msgspec
 from app.directory.directory import FilterStatus, MissCause
 from app.doctor.diagnosis import Diagnosis, Finding
 from lab.images import build_image
-from tests.app.admin.scene import NAME, Scene
+from tests.app.admin.reporting_node import NGINX, ReportingNode
 from tests.contracts.membership import Recorder
 
 
-def status_of(scene: Scene) -> Any:
-    return msgspec.to_builtins(scene.status.status())
+def _status_document(node: ReportingNode) -> Any:
+    return msgspec.to_builtins(node.status.status())
 
 
-def test_status() -> None:
-    """The status contains the addresses and counts. Further names and earlier starts are not counted."""
-    scene = Scene()
+def test_the_status_has_the_addresses_and_counts_of_all_components() -> None:
+    node = ReportingNode()
     image = build_image(layers=[b"one", b"two"])
-    scene.store.put_image(NAME, image)
-    scene.store.put_image(f"docker.io/library/nginx@{image.digest}", image)
-    scene.cluster.started("node-2-earlier", {"node": "node-2"}, Recorder()).leave(1.0)
-    scene.store.problem = "containerd is not there"
-    scene.node.suspect("node-2-b")
+    node.store.put_image(NGINX, image)
+    # Neither a second name of an image nor an earlier start of a mirror is counted.
+    node.store.put_image(f"docker.io/library/nginx@{image.digest}", image)
+    node.cluster.started("node-2-earlier", {"node": "node-2"}, Recorder()).leave(1.0)
+    node.store.problem = "containerd is not there"
+    node.membership.suspect(node.peer.name)
 
-    document = status_of(scene)
+    document = _status_document(node)
 
     assert document.pop("uptime_s") >= 0.0
     assert document.pop("version")
@@ -71,72 +71,82 @@ def test_status() -> None:
     }
 
 
-def test_traffic() -> None:
-    """The saved share is the part of containerd's bytes that came from peers."""
-    scene = Scene()
-    scene.diagnosis = Diagnosis((Finding("mirror-open", "open"), Finding("not-ready", "not ready")))
-    scene.metrics.peer_bytes.inc(3000)
-    scene.metrics.registry_bytes.inc(1000)
-    scene.metrics.requests_inflight.inc(4)
-    scene.metrics.last_success.set(1234.5)
+def test_the_status_has_the_counters_and_the_share_of_bytes_that_came_from_peers() -> None:
+    node = ReportingNode()
+    node.metrics.peer_bytes.inc(3000)
+    node.metrics.registry_bytes.inc(1000)
+    node.metrics.requests_inflight.inc(4)
+    node.metrics.last_success.set(1234.5)
 
-    document = status_of(scene)
+    document = _status_document(node)
 
-    assert (document["traffic"]["from_peers"], document["traffic"]["saved_share"]) == (3000, 0.75)
-    assert (document["from_peers_at"], document["requests_running"], document["findings"]) == (1234.5, 4, 2)
-
-
-def test_damaged_content_is_counted() -> None:
-    """Damaged blobs are counted."""
-    scene = Scene()
-    digest = scene.store.put_blob(b"content")
-    with closing(scene.store.open(digest)) as blob:
-        scene.store.quarantine(digest, blob.state, "a trial")
-    store = status_of(scene)["store"]
-    assert (store["keys"], store["damaged"]) == (0, 1)
+    assert document["traffic"]["from_peers"] == 3000
+    assert document["traffic"]["saved_share"] == 0.75
+    assert document["requests_running"] == 4
+    assert document["from_peers_at"] == 1234.5
 
 
-def test_problem_has_no_whole_digest() -> None:
+def test_the_findings_of_the_doctor_are_counted() -> None:
+    node = ReportingNode()
+    node.diagnosis = Diagnosis((Finding("mirror-open", "open"), Finding("not-ready", "not ready")))
+
+    assert _status_document(node)["findings"] == 2
+
+
+def test_a_blob_in_quarantine_counts_as_damaged_and_not_as_offered() -> None:
+    node = ReportingNode()
+    digest = node.store.put_blob(b"content")
+    with closing(node.store.open(digest)) as blob:
+        node.store.quarantine(digest, blob.state, reason="a trial")
+
+    store = _status_document(node)["store"]
+
+    assert store["damaged"] == 1
+    assert store["keys"] == 0
+
+
+def test_digests_in_the_problem_of_the_store_are_cut() -> None:
     """An error of the store may name a private layer, and the doctor repeats it to other nodes."""
-    scene = Scene()
-    scene.store.problem = f"can't open sha256:{'ab' * 32} or /blobs/sha512/{'c' * 128}"
-    assert status_of(scene)["store"]["problem"] == "can't open sha256:abababababab or /blobs/sha512/cccccccccccc"
+    node = ReportingNode()
+    node.store.problem = f"can't open sha256:{'ab' * 32} or /blobs/sha512/{'c' * 128}"
+
+    assert _status_document(node)["store"]["problem"] == "can't open sha256:abababababab or /blobs/sha512/cccccccccccc"
 
 
-def test_keys() -> None:
-    """The document has the number of keys, but not the keys."""
-    document = status_of(Scene(keys=2))
-    assert document["gossip"] == {"encrypted": True, "keys": 2}
+def test_the_status_has_only_the_number_of_gossip_keys() -> None:
+    assert _status_document(ReportingNode(gossip_keys=2))["gossip"] == {"encrypted": True, "keys": 2}
 
 
-def test_serf_agent() -> None:
-    """With a Serf agent, the document has the agent's address instead of the gossip address."""
-    document = status_of(Scene(engine="serf", serf_rpc_addr="127.0.0.1:7374"))
+def test_the_address_of_a_serf_agent_replaces_the_gossip_address() -> None:
+    document = _status_document(ReportingNode(engine="serf", serf_rpc_addr="127.0.0.1:7374"))
+
     assert document["engine"] == "serf"
     assert document["gossip"] is None
     assert document["addresses"] == {"registry": "[::]:7950", "metrics": "[::]:7951", "agent": "127.0.0.1:7374"}
 
 
-def test_node_is_not_ready() -> None:
-    """A node that is not ready has a reason."""
-    document = status_of(Scene(reason="looking for members"))
-    assert (document["ready"], document["reason"]) == (False, "looking for members")
+def test_a_node_that_is_not_ready_gives_its_reason() -> None:
+    document = _status_document(ReportingNode(why_not_ready="looking for members"))
+
+    assert document["ready"] is False
+    assert document["reason"] == "looking for members"
 
 
-def test_members() -> None:
-    """Members are sorted by node name, with the state of their filters if they have one."""
-    scene = Scene()
-    row = FilterStatus(keys=165, age_s=3.14159, misses={MissCause.STALE: 2})
-    scene.directory.rows[scene.other.name] = row
+def test_members_are_sorted_by_node_and_have_the_state_of_their_bloom_filter_if_known() -> None:
+    node = ReportingNode()
+    node.directory.rows[node.peer.name] = FilterStatus(keys=165, age_s=3.14159, misses={MissCause.STALE: 2})
 
-    agent, first, second = msgspec.to_builtins(scene.status.members().members)
+    agent, node_1, node_2 = msgspec.to_builtins(node.status.members().members)
 
-    assert (agent["node"], agent["http"], agent["keys"], agent["age_s"]) == ("agent", None, None, None)
-    assert first["node"] == "node-1"
-    assert second == {
+    assert agent["node"] == "agent"
+    assert agent["http"] is None
+    assert agent["keys"] is None
+    assert agent["age_s"] is None
+    assert node_1["node"] == "node-1"
+    assert node_2 == {
         "name": "node-2-b",
         "node": "node-2",
-        "host": scene.other.host,
+        "host": node.peer.host,
         "port": 7946,
         "http": "5000",
         "state": "alive",
