@@ -1,8 +1,14 @@
-"""The election of the node whose address is in the Lease. Each candidate has its own wrong clock."""
+"""Tests for the election of the node whose gossip address is in a Kubernetes Lease, where new nodes can read it.
+
+The *holder* renews the Lease. If its version stays the same for 10 s, it has expired, and another *candidate* takes it.
+The first tests give single Leases to one `Election`. The later ones run several candidates against a fake API server.
+"""
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from http import HTTPStatus
 from typing import Any
 
 import pytest
@@ -11,89 +17,159 @@ from app.bootstrap.election import ELECTION_INTERVAL_S, LEASE_DURATION_S, Electi
 from app.net.address import Address
 from lab.fakes.kubernetes import FakeKubernetes
 
-_COLLECTION = "/leases"
-_LEASE = f"{_COLLECTION}/rykte"
-_EPOCH = datetime(2026, 1, 1, tzinfo=UTC)
+Lease = dict[str, Any]
+
+#: The date at second 0.
+START_DATE = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-def _read(
-    election: Election, lease: dict[str, Any] | None, now: float, wall: datetime, *, is_candidate: bool = True
-) -> dict[str, Any] | None:
-    """Give the election a Lease that was read, and return the one that it wants to write."""
-    election.record_lease(lease, now)
-    return election.lease_to_write(lease, wall, is_candidate=is_candidate)
+def _lease(*, holder: str = "n1@10.0.0.1:7946", version: str = "1", **spec: Any) -> Lease:
+    return {"metadata": {"resourceVersion": version}, "spec": {"holderIdentity": holder, **spec}}
 
 
-class _Contender:
-    """A candidate. Its clock is `ahead_s` ahead, and runs `rate` times as fast as the real one."""
+def _lease_to_write(
+    election: Election, *, after_reading: Lease | None, now: float, is_candidate: bool = True
+) -> Lease | None:
+    """Show the election the current Lease. Return the Lease that it wants to write, if any."""
+    election.record_lease(after_reading, now)
+    return election.lease_to_write(after_reading, START_DATE + timedelta(seconds=now), is_candidate=is_candidate)
 
-    def __init__(self, number: int, server: FakeKubernetes, *, ahead_s: float = 0.0, rate: float = 1.0) -> None:
+
+# -- the decisions of one node --
+
+
+@pytest.fixture
+def election() -> Election:
+    """The election as n2 sees it."""
+    return Election("n2", get_address=lambda: ("10.0.0.2", 7946))
+
+
+def test_a_lease_without_a_holder_is_taken_at_once(election: Election) -> None:
+    assert _lease_to_write(election, after_reading=_lease(holder=""), now=0.0) is not None
+
+
+def test_a_lease_expires_when_its_version_is_ten_seconds_old_whatever_its_renew_time_says(election: Election) -> None:
+    spec = {"renewTime": "1999-01-01T00:00:00.000000Z", "leaseDurationSeconds": 10, "leaseTransitions": 4}
+    for now in (100.0, 104.0, 109.0):
+        assert _lease_to_write(election, after_reading=_lease(version="1", **spec), now=now) is None
+    for now in (110.0, 115.0, 119.9):
+        assert _lease_to_write(election, after_reading=_lease(version="2", **spec), now=now) is None
+
+    taken = _lease_to_write(election, after_reading=_lease(version="2", **spec), now=120.0)
+
+    assert taken is not None
+    assert taken["metadata"] == {"resourceVersion": "2"}
+    assert taken["spec"]["leaseTransitions"] == 5
+
+
+def test_an_invalid_duration_in_the_lease_is_ignored(election: Election) -> None:
+    lease = _lease(leaseDurationSeconds="x")
+
+    for now in (0.0, 5.0, 9.0):
+        assert _lease_to_write(election, after_reading=lease, now=now) is None
+    assert _lease_to_write(election, after_reading=lease, now=10.0) is not None
+
+
+@pytest.mark.parametrize("lease", [{}, {"spec": None}, {"spec": {"holderIdentity": None}}], ids=str)
+def test_a_lease_with_missing_fields_has_no_holder(election: Election, lease: Lease) -> None:
+    assert _lease_to_write(election, after_reading=lease, now=0.0) is not None
+
+
+@pytest.mark.parametrize(
+    ("lease", "holder_address"),
+    [
+        pytest.param(None, None, id="missing"),
+        pytest.param(_lease(holder=""), None, id="free"),
+        pytest.param(_lease(), ("10.0.0.1", 7946), id="expired"),
+    ],
+)
+def test_a_node_that_is_no_candidate_reads_the_lease_but_never_takes_it(
+    election: Election, lease: Lease | None, holder_address: Address | None
+) -> None:
+    for now in (0.0, 5.0, 10.0, 15.0):
+        assert _lease_to_write(election, after_reading=lease, now=now, is_candidate=False) is None
+
+    assert election.holder_address() == holder_address
+
+
+def test_a_holder_renews_the_lease_even_if_it_is_no_longer_a_candidate(election: Election) -> None:
+    own_lease = _lease(holder="n2@10.0.0.2:7946")
+
+    assert _lease_to_write(election, after_reading=own_lease, now=60.0, is_candidate=False) is not None
+
+
+@pytest.mark.parametrize(
+    "holder", ["somebody", "a@b", "a@example.test:7946", "a@10.0.0.1", "a@10.0.0.1:0", "@", "10.0.0.1:7946"]
+)
+def test_the_lease_of_another_program_is_never_taken(election: Election, holder: str) -> None:
+    """The identity of our own holders has the form NAME@IP:PORT."""
+    for now in (0.0, 100.0):
+        with pytest.raises(ForeignLease, match="give all nodes another --bootstrap-lease-name"):
+            _lease_to_write(election, after_reading=_lease(holder=holder), now=now)
+
+
+@pytest.mark.parametrize(
+    "address", [pytest.param(("10.0.0.1", 7946), id="IPv4"), pytest.param(("fd00::1", 1), id="IPv6")]
+)
+def test_the_address_can_be_read_back_from_the_lease(address: Address) -> None:
+    election = Election("a_b.c-d", get_address=lambda: address)
+
+    lease = _lease_to_write(election, after_reading=None, now=0.0)
+
+    assert lease is not None
+    assert parse_identity(lease["spec"]["holderIdentity"]) == address
+
+
+# -- several candidates --
+
+LEASES_PATH = "/leases"
+LEASE_PATH = f"{LEASES_PATH}/rykte"
+
+
+class Candidate:
+    """A node that reads the Lease and then writes it in a separate step, so that others can come in between."""
+
+    def __init__(
+        self, number: int, server: FakeKubernetes, *, clock_ahead_s: float = 0.0, clock_rate: float = 1.0
+    ) -> None:
         self.address: Address = (f"10.0.0.{number}", 7946)
-        self.election = Election(f"n{number}", lambda: self.address)
-        self.server = server
-        self.alive = True
-        self.reached = True
-        self.due = 0.0
-        self._ahead_s = ahead_s
-        self._rate = rate
-        self._wanted: dict[str, Any] | None = None
+        self.election = Election(f"n{number}", get_address=lambda: self.address)
+        self.is_running = True
+        self.can_reach_server = True
+        self._server = server
+        self._clock_ahead_s = clock_ahead_s
+        self._clock_rate = clock_rate
+        self._pending_write: Lease | None = None
 
-    def clock(self, now: float) -> float:
-        return now * self._rate + self._ahead_s
-
-    def read(self, now: float) -> None:
-        """Read the Lease, which is the first half of a turn."""
-        self._wanted = None
-        if not self.reached:
+    def read_lease(self, now: float) -> None:
+        self._pending_write = None
+        if not self.can_reach_server:
             return
-        status, lease = self.server.answer("GET", _LEASE)
-        wall = _EPOCH + timedelta(seconds=self.clock(now))
-        self._wanted = _read(self.election, lease if status == 200 else None, self.clock(now), wall)
 
-    def write(self, now: float = 0.0) -> int:
-        """Write the Lease if necessary. Return the status of the response, or 0 if there was nothing to write."""
-        if self._wanted is None or not self.reached:
-            return 0
-        if "metadata" in self._wanted:
-            status, lease = self.server.answer("PUT", _LEASE, self._wanted)
+        status, body = self._server.answer("GET", LEASE_PATH)
+        lease = body if status == HTTPStatus.OK else None
+        self._pending_write = _lease_to_write(self.election, after_reading=lease, now=self._own_time(now))
+
+    def write_lease(self, now: float = 0.0) -> int | None:
+        """Write what the last read has called for. Return the HTTP status, or None if no request was sent."""
+        if self._pending_write is None or not self.can_reach_server:
+            return None
+
+        lease_exists = "metadata" in self._pending_write
+        if lease_exists:
+            status, body = self._server.answer("PUT", LEASE_PATH, self._pending_write)
         else:
-            status, lease = self.server.answer("POST", _COLLECTION, {**self._wanted, "metadata": {"name": "rykte"}})
-        assert status in (200, 201, 409), lease
-        if status != 409:
-            self.election.record_lease(lease, self.clock(now))
+            status, body = self._server.answer(
+                "POST", LEASES_PATH, self._pending_write | {"metadata": {"name": "rykte"}}
+            )
+
+        assert status in (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.CONFLICT), body
+        if status != HTTPStatus.CONFLICT:
+            self.election.record_lease(body, self._own_time(now))
         return status
 
-
-class _World:
-    """Runs the election. Each candidate writes the Lease up to a second after it has read it."""
-
-    def __init__(self, contenders: list[_Contender], seed: int = 1) -> None:
-        self.contenders = contenders
-        self.now = 0.0
-        self._rng = random.Random(seed)
-        self._writes: list[tuple[float, _Contender]] = []
-
-    def run(self, seconds: float) -> None:
-        """Let time pass."""
-        end = self.now + seconds
-        while (event := min(self._events(), key=lambda each: each[0]))[0] < end:
-            self.now, contender, writes = event
-            if writes:
-                self._writes.remove((self.now, contender))
-                contender.write(self.now)
-            else:
-                contender.read(self.now)
-                self._writes.append((self.now + self._rng.uniform(0.0, 1.0), contender))
-                contender.due = self.now + ELECTION_INTERVAL_S * self._rng.uniform(0.8, 1.0) + 1.0
-        self.now = end
-
-    def leaders(self) -> list[_Contender]:
-        """Return the running candidates that consider themselves the holder."""
-        return [each for each in self.contenders if each.alive and each.election.is_holder]
-
-    def _events(self) -> Iterator[tuple[float, _Contender, bool]]:
-        yield from ((due, each, True) for due, each in self._writes if each.alive)
-        yield from ((each.due, each, False) for each in self.contenders if each.alive)
+    def _own_time(self, now: float) -> float:
+        return now * self._clock_rate + self._clock_ahead_s
 
 
 @pytest.fixture
@@ -102,146 +178,150 @@ def server() -> FakeKubernetes:
     return FakeKubernetes()
 
 
-def _lease(holder: str = "n1@10.0.0.1:7946", version: str = "1", **spec: Any) -> dict[str, Any]:
-    return {"metadata": {"resourceVersion": version}, "spec": {"holderIdentity": holder, **spec}}
+def test_the_first_candidate_creates_the_lease_and_a_renewal_changes_only_the_renew_time(
+    server: FakeKubernetes,
+) -> None:
+    candidate = Candidate(1, server)
 
-
-def test_create_and_renew(server: FakeKubernetes) -> None:
-    """The first candidate creates the Lease and renews it. Only the time of the renewal changes."""
-    one = _Contender(1, server)
-    one.read(0.0)
-    assert one.write() == 201
-    first = server.objects[_LEASE]["spec"]
-    one.read(2.0)
-    assert one.write() == 200
-    assert first == {
+    candidate.read_lease(now=0.0)
+    assert candidate.write_lease() == HTTPStatus.CREATED
+    first_spec = server.objects[LEASE_PATH]["spec"]
+    assert first_spec == {
         "holderIdentity": "n1@10.0.0.1:7946",
         "leaseDurationSeconds": 10,
         "acquireTime": "2026-01-01T00:00:00.000000Z",
         "renewTime": "2026-01-01T00:00:00.000000Z",
         "leaseTransitions": 0,
     }
-    assert server.objects[_LEASE]["spec"] == {**first, "renewTime": "2026-01-01T00:00:02.000000Z"}
-    assert one.election.holder_address() == ("10.0.0.1", 7946)
+
+    candidate.read_lease(now=2.0)
+    assert candidate.write_lease() == HTTPStatus.OK
+    assert server.objects[LEASE_PATH]["spec"] == first_spec | {"renewTime": "2026-01-01T00:00:02.000000Z"}
+    assert candidate.election.holder_address() == ("10.0.0.1", 7946)
 
 
-def test_two_writes_at_the_same_time(server: FakeKubernetes) -> None:
-    """If two candidates write at the same time, one is refused. This applies to new and to expired Leases."""
-    one, two, three = (_Contender(number, server) for number in (1, 2, 3))
-    for each in (one, two):
-        each.read(0.0)
-    assert (one.write(), two.write()) == (201, 409)
+def test_only_the_faster_of_two_candidates_gets_a_new_or_an_expired_lease(server: FakeKubernetes) -> None:
+    first_holder = Candidate(1, server)
+    loser = Candidate(2, server)
+    successor = Candidate(3, server)
+
+    first_holder.read_lease(now=0.0)
+    loser.read_lease(now=0.0)
+    assert first_holder.write_lease() == HTTPStatus.CREATED
+    assert loser.write_lease() == HTTPStatus.CONFLICT
+
+    # The holder never renews, and the others read every two seconds until the Lease has expired.
     for now in range(1, LEASE_DURATION_S + 2, 2):
-        for each in (two, three):
-            each.read(float(now))
-    assert (three.write(), two.write()) == (200, 409)
-    assert three.election.is_holder
-    assert not two.election.is_holder
-    assert server.objects[_LEASE]["spec"]["leaseTransitions"] == 1
+        loser.read_lease(now)
+        successor.read_lease(now)
+    assert successor.write_lease() == HTTPStatus.OK
+    assert loser.write_lease() == HTTPStatus.CONFLICT
+
+    assert successor.election.is_holder
+    assert not loser.election.is_holder
+    assert server.objects[LEASE_PATH]["spec"]["leaseTransitions"] == 1
 
 
-def test_when_a_lease_expires() -> None:
-    """A Lease expires when its version has not changed for 10 s. The times in it are ignored."""
-    election = Election("n2", lambda: ("10.0.0.2", 7946))
-    ancient = {"renewTime": "1999-01-01T00:00:00.000000Z", "leaseDurationSeconds": 10}
-    for version, now in (("1", 100.0), ("1", 104.0), ("1", 109.0), ("2", 110.0), ("2", 115.0), ("2", 119.9)):
-        assert _read(election, _lease(version=version, **ancient), now, _EPOCH) is None
-    wanted = _read(election, _lease(version="2", leaseTransitions=4, **ancient), 120.0, _EPOCH)
-    assert wanted is not None
-    assert wanted["metadata"] == {"resourceVersion": "2"}
-    assert wanted["spec"]["leaseTransitions"] == 5
+# -- candidates that poll at random times --
 
 
-def test_a_node_that_is_no_candidate() -> None:
-    """A node that does not stand for election takes no Lease, but renews one that it already holds."""
-    election = Election("n2", lambda: ("10.0.0.2", 7946))
-    for lease in (None, _lease(""), _lease()):
-        for now in (0.0, 5.0, 10.0, 15.0):
-            assert _read(election, lease, now, _EPOCH, is_candidate=False) is None
-    assert election.holder_address() == ("10.0.0.1", 7946)
-    assert _read(election, _lease("n2@10.0.0.2:7946", "7"), 60.0, _EPOCH, is_candidate=False) is not None
+@dataclass
+class Step:
+    due_at: float
+    candidate: Candidate
+    action: Callable[[Candidate, float], object]
 
 
-def test_lease_without_a_holder() -> None:
-    """A Lease without a holder is taken at once."""
-    assert _read(Election("n2", lambda: ("10.0.0.2", 7946)), _lease(""), 0.0, _EPOCH) is not None
+class Simulation:
+    """Lets the candidates poll the Lease in virtual time. Each write follows its read within a second."""
 
+    def __init__(self, candidates: list[Candidate], seed: int = 1) -> None:
+        self.candidates = candidates
+        self._now = 0.0
+        self._rng = random.Random(seed)
+        self._steps = [Step(0.0, candidate, self._poll) for candidate in candidates]
 
-@pytest.mark.parametrize(
-    "holder", ["somebody", "a@b", "a@example.test:7946", "a@10.0.0.1", "a@10.0.0.1:0", "@", "10.0.0.1:7946"]
-)
-def test_lease_of_another_program(holder: str) -> None:
-    """A Lease that another program holds is never taken, even after it has expired."""
-    election = Election("n2", lambda: ("10.0.0.2", 7946))
-    for now in (0.0, 100.0):
-        with pytest.raises(ForeignLease, match="give all nodes another --bootstrap-lease-name"):
-            _read(election, _lease(holder), now, _EPOCH)
+    def run(self, *, seconds: float) -> None:
+        self._now += seconds
+        while True:
+            step = min(self._steps, key=lambda step: step.due_at)
+            if step.due_at >= self._now:
+                return
 
+            self._steps.remove(step)
+            if step.candidate.is_running:
+                step.action(step.candidate, step.due_at)
 
-def test_ipv4_and_ipv6_addresses() -> None:
-    """IPv4 and IPv6 addresses can be read back from the Lease."""
-    for address in (("10.0.0.1", 7946), ("fd00::1", 1)):
-        identity = _read(Election("a_b.c-d", lambda at=address: at), None, 0.0, _EPOCH)
-        assert identity is not None
-        assert parse_identity(identity["spec"]["holderIdentity"]) == address
+    def holders(self) -> list[Candidate]:
+        """Return the running candidates that consider themselves the holder."""
+        return [candidate for candidate in self.candidates if candidate.is_running and candidate.election.is_holder]
 
+    def _poll(self, candidate: Candidate, now: float) -> None:
+        candidate.read_lease(now)
 
-def test_a_lease_without_fields() -> None:
-    """A Lease may lack any field."""
-    election = Election("n2", lambda: ("10.0.0.2", 7946))
-    for odd in ({}, {"spec": None}, {"spec": {"holderIdentity": None}}):
-        assert _read(election, odd, 0.0, _EPOCH) is not None
-    for now in (0.0, 5.0, 9.0):
-        assert _read(election, _lease(leaseDurationSeconds="x"), now, _EPOCH) is None
-    assert _read(election, _lease(leaseDurationSeconds="x"), 10.0, _EPOCH) is not None
+        max_write_delay_s = 1.0
+        write_at = now + self._rng.uniform(0.0, max_write_delay_s)
+        # The pause varies a little, so that the candidates change their order.
+        next_poll_at = now + ELECTION_INTERVAL_S * self._rng.uniform(0.8, 1.0) + max_write_delay_s
+        self._steps.append(Step(write_at, candidate, Candidate.write_lease))
+        self._steps.append(Step(next_poll_at, candidate, self._poll))
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_one_leader_with_different_clocks(server: FakeKubernetes, seed: int) -> None:
-    """Even with wrong clocks, only one node holds the Lease. After a crash, another node takes it within 15 s."""
+def test_a_crashed_holder_has_one_successor_within_15_s_although_all_clocks_are_wrong(
+    server: FakeKubernetes, seed: int
+) -> None:
     rng = random.Random(seed)
-    contenders = [
-        _Contender(number, server, ahead_s=rng.uniform(-9999, 9999), rate=rng.uniform(0.95, 1.05))
+    candidates = [
+        Candidate(number, server, clock_ahead_s=rng.uniform(-9999, 9999), clock_rate=rng.uniform(0.95, 1.05))
         for number in range(1, 6)
     ]
-    world = _World(contenders, seed)
-    world.run(10.0)
-    for _ in range(4):
-        (leader,) = world.leaders()
-        leader.alive = False
-        world.run(15.0)
-        (follower,) = world.leaders()
-        assert follower is not leader
-        world.run(5.0)
-        assert world.leaders() == [follower]
+    simulation = Simulation(candidates, seed)
+    simulation.run(seconds=10.0)
+
+    # One holder after the other crashes, until a single candidate is left.
+    for _ in range(len(candidates) - 1):
+        (holder,) = simulation.holders()
+        holder.is_running = False
+
+        simulation.run(seconds=15.0)
+        (successor,) = simulation.holders()
+        assert successor is not holder
+
+        simulation.run(seconds=5.0)
+        assert simulation.holders() == [successor]
 
 
-@pytest.mark.parametrize("away_s", [3.0, 8.0, 12.0, 300.0])
+@pytest.mark.parametrize("outage_s", [3.0, 8.0, 12.0, 300.0])
 @pytest.mark.parametrize("seed", range(4))
-def test_outage_of_the_api_server(server: FakeKubernetes, away_s: float, seed: int) -> None:
-    """After an outage of the API server, the same node still holds the Lease."""
-    world = _World([_Contender(number, server) for number in (1, 2, 3)], seed)
-    world.run(10.0)
-    before = world.leaders()
-    for each in world.contenders:
-        each.reached = False
-    world.run(away_s)
-    for each in world.contenders:
-        each.reached = True
-    world.run(4.0)
-    assert world.leaders() == before
-    assert server.objects[_LEASE]["spec"]["leaseTransitions"] == 0
+def test_the_holder_keeps_the_lease_through_an_outage_of_the_api_server(
+    server: FakeKubernetes, outage_s: float, seed: int
+) -> None:
+    simulation = Simulation([Candidate(number, server) for number in (1, 2, 3)], seed)
+    simulation.run(seconds=10.0)
+    holders_before = simulation.holders()
+
+    for candidate in simulation.candidates:
+        candidate.can_reach_server = False
+    simulation.run(seconds=outage_s)
+    for candidate in simulation.candidates:
+        candidate.can_reach_server = True
+    simulation.run(seconds=4.0)
+
+    assert simulation.holders() == holders_before
+    assert server.objects[LEASE_PATH]["spec"]["leaseTransitions"] == 0
 
 
-def test_leader_without_connection(server: FakeKubernetes) -> None:
-    """A leader that can't reach the API server loses the Lease to another node, and later accepts the new leader."""
-    world = _World([_Contender(number, server) for number in (1, 2, 3)])
-    world.run(10.0)
-    (cut_off,) = world.leaders()
-    cut_off.reached = False
-    world.run(15.0)
-    (follower,) = (each for each in world.leaders() if each is not cut_off)
-    cut_off.reached = True
-    world.run(20.0)
-    assert world.leaders() == [follower]
-    assert cut_off.election.holder_address() == follower.address
+def test_a_holder_that_is_cut_off_loses_the_lease_and_later_accepts_its_successor(server: FakeKubernetes) -> None:
+    simulation = Simulation([Candidate(number, server) for number in (1, 2, 3)])
+    simulation.run(seconds=10.0)
+    (old_holder,) = simulation.holders()
+
+    old_holder.can_reach_server = False
+    simulation.run(seconds=15.0)
+    (successor,) = [holder for holder in simulation.holders() if holder is not old_holder]
+
+    old_holder.can_reach_server = True
+    simulation.run(seconds=20.0)
+    assert simulation.holders() == [successor]
+    assert old_holder.election.holder_address() == successor.address

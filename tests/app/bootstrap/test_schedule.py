@@ -1,4 +1,7 @@
-"""Which addresses are joined, and when the search is repeated."""
+"""Tests for the plan of the search for members: which addresses a *round* joins, and how long the pause after it is.
+
+A node is *settled* once it has known another member, or counts as the first of its cluster.
+"""
 
 import random
 
@@ -6,114 +9,149 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.bootstrap import schedule
 from app.bootstrap.loop import READINESS_TIMEOUT_S
-from app.bootstrap.schedule import SearchSchedule
-
-_OWN = ("10.0.0.1", 7946)
-_ADDRESSES = st.lists(st.tuples(st.integers(1, 30).map("10.0.0.{}".format), st.just(7946)), max_size=40)
+from app.bootstrap.schedule import BACKOFF_DELAY_S, SearchSchedule
+from app.net.address import Address
 
 
-class _MiddleOfTheRoad(random.Random):
-    """A random source that always returns the middle of the range, so that the pauses are exact."""
+def _ipv4(number: int) -> Address:
+    return f"10.0.0.{number}", 7946
 
+
+def _ipv6(number: int) -> Address:
+    return f"fd00::{number}", 7946
+
+
+# -- addresses --
+
+
+def _groups_to_join(
+    found: list[Address], *, members: list[Address], own: Address | None = None, seed: int = 1
+) -> list[list[Address]]:
+    return list(SearchSchedule(random.Random(seed)).address_groups(found, members, own or _ipv4(1)))
+
+
+address_lists = st.lists(st.integers(1, 30).map(_ipv4), max_size=40)
+
+
+@given(found=address_lists, members=address_lists, seed=st.integers())
+def test_up_to_15_unknown_addresses_are_joined_once_each_and_three_at_a_time(
+    found: list[Address], members: list[Address], seed: int
+) -> None:
+    unknown = set(found) - set(members) - {_ipv4(1)}
+
+    groups = _groups_to_join(found, members=members, own=_ipv4(1), seed=seed)
+
+    joined = [address for group in groups for address in group]
+    assert set(joined) <= unknown
+    assert len(joined) == len(set(joined))
+    assert len(joined) == min(len(unknown), 15)
+    assert all(0 < len(group) <= 3 for group in groups)
+
+
+@pytest.mark.parametrize(
+    ("own", "peers"),
+    [pytest.param(_ipv4(1), [_ipv4(2), _ipv4(3)], id="IPv4"), pytest.param(_ipv6(1), [_ipv6(2), _ipv6(3)], id="IPv6")],
+)
+def test_in_a_dual_stack_cluster_only_addresses_of_the_own_ip_version_are_joined(
+    own: Address, peers: list[Address]
+) -> None:
+    found = [_ipv4(1), _ipv6(1), _ipv4(2), _ipv6(2), _ipv4(3), _ipv6(3)]
+
+    (group_before_joining,) = _groups_to_join(found, members=[], own=own)
+    groups_after_joining = _groups_to_join(found, members=peers, own=own)
+
+    assert sorted(group_before_joining) == peers
+    assert groups_after_joining == []
+
+
+def test_addresses_of_the_other_ip_version_are_joined_if_there_are_no_others() -> None:
+    assert _groups_to_join([_ipv6(2)], members=[], own=_ipv4(1)) == [[_ipv6(2)]]
+
+
+def test_the_seed_decides_the_order_so_that_not_all_nodes_join_the_same_address_first() -> None:
+    found = [_ipv4(number) for number in range(2, 200)]
+
+    groups = _groups_to_join(found, members=[], seed=1)
+
+    assert _groups_to_join(found, members=[], seed=1) == groups
+    assert _groups_to_join(found, members=[], seed=2) != groups
+
+
+def test_the_order_of_the_dns_records_does_not_matter() -> None:
+    found = [_ipv4(number) for number in range(2, 50)]
+
+    assert _groups_to_join(found, members=[]) == _groups_to_join(list(reversed(found)), members=[])
+
+
+# -- pauses --
+
+
+class RandomWithoutJitter(random.Random):
     def uniform(self, a: float, b: float) -> float:
         return (a + b) / 2
 
 
-def _schedule() -> SearchSchedule:
-    return SearchSchedule(_MiddleOfTheRoad(1))
+@pytest.fixture
+def schedule() -> SearchSchedule:
+    """A schedule whose pauses are exact."""
+    return SearchSchedule(RandomWithoutJitter(1))
 
 
-def _address(number: int) -> tuple[str, int]:
-    return f"10.0.0.{number}", 7946
+def test_the_pauses_of_the_first_node_double_up_to_fifteen_seconds(schedule: SearchSchedule) -> None:
+    pauses_s = [schedule.end_round(age_s=0.0, is_alone=True, is_first=True) for _ in range(8)]
+
+    assert pauses_s == [0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 15.0, 15.0]
 
 
-@given(_ADDRESSES, _ADDRESSES, st.integers())
-def test_unknown_addresses_are_joined_in_groups(
-    answer: list[tuple[str, int]], members: list[tuple[str, int]], seed: int
+def test_a_node_with_peers_pauses_for_a_minute_and_only_briefly_when_it_is_alone_again(
+    schedule: SearchSchedule,
 ) -> None:
-    """Addresses that belong to no member are joined three at a time, none of them twice."""
-    groups = list(SearchSchedule(random.Random(seed)).address_groups(answer, members, _OWN))
-    joined = [address for group in groups for address in group]
-    non_members = set(answer) - set(members) - {_OWN}
-    assert len(joined) == len(set(joined)) == min(len(non_members), 15)
-    assert set(joined) <= non_members
-    assert all(0 < len(group) <= 3 for group in groups)
+    assert schedule.end_round(age_s=0.0, is_alone=False) == 60.0
+    assert schedule.end_round(age_s=0.0, is_alone=False) == 60.0
+
+    assert schedule.end_round(age_s=0.0, is_alone=True) == 0.4
+    assert schedule.end_round(age_s=0.0, is_alone=True) == 0.8
 
 
-@pytest.mark.parametrize("own", ["10.0.0.1", "fd00::1"])
-def test_members_with_two_addresses(own: str) -> None:
-    """In a dual-stack cluster, a node ignores the addresses of the IP version that it does not use."""
-    answer = [(f"{prefix}{number}", 7946) for number in (1, 2, 3) for prefix in ("10.0.0.", "fd00::")]
-    members = [(f"{own[:-1]}{number}", 7946) for number in (2, 3)]
-    assert list(_schedule().address_groups(answer, members, (own, 7946))) == []
-    (group,) = _schedule().address_groups(answer, [], (own, 7946))
-    assert sorted(group) == members
+def test_a_failing_search_is_fast_at_first_and_later_spares_the_name_server(schedule: SearchSchedule) -> None:
+    ages_at_rounds_s = [0.0]
+    while ages_at_rounds_s[-1] < 3600:
+        age_s = ages_at_rounds_s[-1]
+        ages_at_rounds_s.append(age_s + schedule.end_round(age_s, is_alone=True))
+
+    early_rounds = [age_s for age_s in ages_at_rounds_s if age_s < BACKOFF_DELAY_S]
+    late_rounds = [age_s for age_s in ages_at_rounds_s if age_s > READINESS_TIMEOUT_S]
+    assert len(early_rounds) >= 2 * BACKOFF_DELAY_S  # two a second
+    assert len(late_rounds) <= 4 * 60  # four a minute
+    assert not schedule.is_settled
 
 
-def test_only_addresses_of_the_other_ip_version() -> None:
-    """If all addresses have another IP version than the node's own address, they are used."""
-    assert list(_schedule().address_groups([("fd00::2", 7946)], [], _OWN)) == [[("fd00::2", 7946)]]
+def test_the_doubling_does_not_overflow_in_thousands_of_rounds(schedule: SearchSchedule) -> None:
+    pauses_s = [schedule.end_round(age_s=100.0, is_alone=True) for _ in range(3000)]
+
+    assert pauses_s[-1] == 15.0
 
 
-def test_order_is_random() -> None:
-    """The order is random, so that nodes don't all join the same address first. The same seed gives the same order."""
-    answer = [_address(number) for number in range(2, 200)]
-    orders = [list(SearchSchedule(random.Random(seed)).address_groups(answer, (), _OWN)) for seed in (1, 2, 1)]
-    assert orders[0] == orders[2] != orders[1]
+@given(seed=st.integers())
+def test_a_pause_varies_by_at_most_a_quarter(seed: int) -> None:
+    pause_s = SearchSchedule(random.Random(seed)).end_round(age_s=0.0, is_alone=False)
+
+    assert 45.0 <= pause_s <= 75.0
 
 
-def test_order_of_dns_records_does_not_matter() -> None:
-    """The order in which the addresses were found does not influence the result."""
-    answer = [_address(number) for number in range(2, 50)]
-    forwards, backwards = (
-        list(SearchSchedule(random.Random(1)).address_groups(each, (), _OWN)) for each in (answer, answer[::-1])
-    )
-    assert forwards == backwards
+@pytest.mark.parametrize(
+    "first_round",
+    [
+        pytest.param({"is_alone": False}, id="found a member"),
+        pytest.param({"is_alone": True, "is_first": True}, id="is the first"),
+    ],
+)
+def test_a_settled_node_stays_settled_after_a_failed_round(
+    schedule: SearchSchedule, first_round: dict[str, bool]
+) -> None:
+    schedule.end_round(age_s=0.0, **first_round)
 
+    schedule.end_round(age_s=1.0, is_alone=True)
 
-def test_waits_grow_without_members() -> None:
-    """The pauses of the first node of a cluster grow to fifteen seconds."""
-    schedule_ = _schedule()
-    waits = [schedule_.end_round(0.0, is_alone=True, is_first=True) for _ in range(8)]
-    assert waits == [0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 15.0, 15.0]
-
-
-def test_searches_once_a_minute_with_members() -> None:
-    """A node that knows others searches once a minute. When it is alone again, it begins with short pauses."""
-    schedule_ = _schedule()
-    waits = [schedule_.end_round(0.0, is_alone=alone) for alone in (False, False, True, True)]
-    assert waits == [60.0, 60.0, 0.4, 0.8]
-
-
-def test_a_search_that_always_fails() -> None:
-    """A young node searches more than once a second. Later it backs off, so that a name server is not flooded."""
-    schedule_, starts = _schedule(), [0.0]
-    while starts[-1] < 3600:
-        starts.append(starts[-1] + schedule_.end_round(starts[-1], is_alone=True))
-    assert sum(each < schedule.BACKOFF_DELAY_S for each in starts) >= 2 * schedule.BACKOFF_DELAY_S
-    assert sum(each > READINESS_TIMEOUT_S for each in starts) <= 4 * 60
-    assert not schedule_.is_settled
-
-
-def test_back_off_never_overflows() -> None:
-    """The pause stays correct after thousands of rounds."""
-    schedule_ = _schedule()
-    assert [schedule_.end_round(100.0, is_alone=True) for _ in range(3000)][-1] == 15.0
-
-
-@given(st.integers())
-def test_waits_vary(seed: int) -> None:
-    """Pauses vary by a quarter in both directions."""
-    wait_s = SearchSchedule(random.Random(seed)).end_round(0.0, is_alone=False)
-    assert 45.0 <= wait_s <= 75.0
-
-
-@pytest.mark.parametrize("alone", [True, False])
-def test_ready_node_stays_ready(alone: bool) -> None:
-    """A node is settled when it has found others, or is the first. Later failures don't change that."""
-    schedule_ = _schedule()
-    schedule_.end_round(0.0, is_alone=alone, is_first=alone)
-    schedule_.end_round(1.0, is_alone=True)
-    assert schedule_.is_settled
+    assert schedule.is_settled
