@@ -1,43 +1,40 @@
-"""`rykte init-secret`: writes the cluster's first key into a Secret."""
+"""Tests for `rykte init-secret`, which writes the cluster's first key into the Secret that the chart has left empty."""
 
 import base64
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
-from gevent.pywsgi import WSGIServer
 
 from app.access.key_file import parse_keys
 from app.commands.init_secret import add_key_if_missing
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from lab.fakes.kubernetes import FakeKubernetes, write_account
 
-SECRET = Resource("secrets", "keys", "mirrors")
-
-
-@pytest.fixture
-def api(tmp_path: Path) -> Iterator[KubernetesApi]:
-    """A client of an API server without objects."""
-    server = WSGIServer(("127.0.0.1", 0), FakeKubernetes().wsgi, log=None)
-    server.start()
-    write_account(tmp_path)
-    api = KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path)
-    yield api
-    server.stop()
+SECRET = Resource("secrets", name="keys", namespace="mirrors")
 
 
-@pytest.mark.parametrize("fields", [{}, {"data": {"keys": ""}}])
-def test_the_key_is_written_once(api, fields):
-    """An empty Secret gets a valid key, and keeps it from then on."""
+@pytest.mark.parametrize(
+    "fields", [pytest.param({}, id="no data"), pytest.param({"data": {"keys": ""}}, id="an empty key file")]
+)
+def test_an_empty_secret_gets_one_valid_key(api: KubernetesApi, fields: dict[str, object]) -> None:
     api.create(SECRET, {"metadata": {"name": "keys"}, **fields})
-    assert add_key_if_missing(api, SECRET)
-    written = api.get(SECRET)
-    assert len(parse_keys(base64.b64decode(written["data"]["keys"]).decode())) == 1
-    assert not add_key_if_missing(api, SECRET)
-    assert api.get(SECRET) == written
+
+    has_added_key = add_key_if_missing(api, SECRET)
+
+    assert has_added_key
+    key_file = base64.b64decode(api.get(SECRET)["data"]["keys"]).decode()
+    assert len(parse_keys(key_file)) == 1
 
 
-def test_missing_secret(api):
-    """Without the Secret, the command fails, so that Kubernetes runs it again."""
+def test_a_second_run_changes_nothing(api: KubernetesApi) -> None:
+    api.create(SECRET, {"metadata": {"name": "keys"}})
+    add_key_if_missing(api, SECRET)
+    secret_before = api.get(SECRET)
+
+    has_added_key = add_key_if_missing(api, SECRET)
+
+    assert not has_added_key
+    assert api.get(SECRET) == secret_before
+
+
+def test_a_missing_secret_is_an_error_so_that_kubernetes_runs_the_command_again(api: KubernetesApi) -> None:
     with pytest.raises(KubernetesError, match="the Secret keys does not exist"):
         add_key_if_missing(api, SECRET)

@@ -1,54 +1,79 @@
-"""`rykte init-sleeper`: prepares a pod that keeps images on its node."""
+"""Tests for `rykte init-sleeper`, the init container of a pod whose idle containers keep their images on a node.
+
+An image may have no `sleep`, so the command copies the static program `catatonit` into a volume of the pod. Then it
+waits for the node's mirror, because the kubelet pulls the images as soon as the command ends.
+"""
 
 import os
 import socket
+from collections.abc import Iterator
+from pathlib import Path
 
-from click.testing import CliRunner
+import pytest
+from click.testing import CliRunner, Result
 
 from app.cli import cli
 from app.commands.init_sleeper import wait_for_mirror
 
 
-class Mirror:
-    """A mirror that is ready at the time `ready_s`. Sleeping advances the clock."""
+def _wait_in_virtual_time(*, mirror_ready_after_s: float) -> tuple[str, float]:
+    """Return the line that the wait leaves for the log, and the seconds that it has taken."""
+    now = 0.0
 
-    def __init__(self, ready_s: float) -> None:
-        self._ready_s = ready_s
-        self.now = 0.0
-
-    def connect(self) -> None:
-        if self.now < self._ready_s:
+    def connect() -> None:
+        if now < mirror_ready_after_s:
             raise TimeoutError("timed out")
 
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
+    def sleep(seconds: float) -> None:
+        nonlocal now
+        now += seconds
 
-    def wait(self) -> str:
-        return wait_for_mirror(self.connect, clock=lambda: self.now, sleep=self.sleep)
-
-
-def test_waits_for_the_mirror():
-    """The wait ends as soon as the mirror is ready."""
-    mirror = Mirror(7)
-    assert (mirror.wait(), mirror.now) == ("this node's mirror is ready", 7)
+    outcome = wait_for_mirror(connect, clock=lambda: now, sleep=sleep)
+    return outcome, now
 
 
-def test_gives_up():
-    """A mirror that never becomes ready delays the pulls by two minutes, and the log has the reason."""
-    mirror = Mirror(10_000)
-    assert "can't be reached after 120 s (timed out)" in mirror.wait()
-    assert mirror.now == 120
+def test_the_wait_ends_as_soon_as_the_mirror_is_ready() -> None:
+    outcome, waited_s = _wait_in_virtual_time(mirror_ready_after_s=7)
+
+    assert outcome == "this node's mirror is ready"
+    assert waited_s == 7
 
 
-def test_copies_the_program(tmp_path):
-    """The command copies the sleeping program so that it can run, also over an earlier copy."""
-    source, target = tmp_path / "catatonit", tmp_path / "volume"
-    source.write_text("program")
-    source.chmod(0o755)
-    target.mkdir()
-    with socket.create_server(("127.0.0.1", 0)) as mirror:
-        words = ["init-sleeper", f"--program={target}/sleep", "--host=127.0.0.1", f"--port={mirror.getsockname()[1]}"]
-        for _ in range(2):
-            assert CliRunner(env={"PATH": str(tmp_path)}).invoke(cli, words).exit_code == 0
-        assert "catatonit can't be copied" in CliRunner(env={"PATH": "/missing"}).invoke(cli, words).stderr
-    assert os.access(target / "sleep", os.X_OK)
+def test_the_wait_ends_after_two_minutes_with_the_reason() -> None:
+    outcome, waited_s = _wait_in_virtual_time(mirror_ready_after_s=10_000)
+
+    assert "can't be reached after 120 s (timed out)" in outcome
+    assert waited_s == 120
+
+
+@pytest.fixture
+def mirror_port() -> Iterator[int]:
+    """An open port, which the command takes for a mirror that is ready."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        _, port = listener.getsockname()
+        yield port
+
+
+def _run_init_sleeper(*, search_path: Path, target: Path, mirror_port: int) -> Result:
+    arguments = ["init-sleeper", f"--program={target}", "--host=127.0.0.1", f"--port={mirror_port}"]
+    return CliRunner(env={"PATH": str(search_path)}).invoke(cli, arguments)
+
+
+def test_the_program_is_copied_as_an_executable_even_over_an_earlier_copy(tmp_path: Path, mirror_port: int) -> None:
+    program = tmp_path / "catatonit"
+    program.write_text("program")
+    program.chmod(0o755)
+    target = tmp_path / "sleep"
+
+    first_run = _run_init_sleeper(search_path=tmp_path, target=target, mirror_port=mirror_port)
+    second_run = _run_init_sleeper(search_path=tmp_path, target=target, mirror_port=mirror_port)
+
+    assert first_run.exit_code == 0
+    assert second_run.exit_code == 0
+    assert os.access(target, os.X_OK)
+
+
+def test_a_missing_program_is_named(tmp_path: Path, mirror_port: int) -> None:
+    result = _run_init_sleeper(search_path=Path("/missing"), target=tmp_path / "sleep", mirror_port=mirror_port)
+
+    assert "catatonit can't be copied" in result.stderr

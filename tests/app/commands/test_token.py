@@ -1,5 +1,6 @@
-"""The password for other clients."""
+"""Tests for `rykte token`, which prints the password with which clients such as skopeo can use the mirrors."""
 
+import time
 from base64 import b64encode
 from pathlib import Path
 
@@ -11,18 +12,29 @@ from app.cli import cli
 from app.commands.keygen import new_key
 
 
-def test_prints_the_password_of_the_first_key(tmp_path: Path) -> None:
-    """The output is a password for the mirrors that have the file's first key. The file may come from the variable."""
-    keys = tmp_path / "keys"
-    keys.write_text(f"{new_key()}\n{new_key()}\n")
-    result = CliRunner().invoke(cli, ["token"], env={"RYKTE_KEY_FILE": str(keys)})
-    login = f"Basic {b64encode(b'user:' + result.stdout_bytes.strip()).decode()}"
-    assert [Access([key], float).has_token(login) for key in read_http_keys(keys)] == [True, False]
+def test_the_password_belongs_to_the_first_key_of_the_file(tmp_path: Path) -> None:
+    key_file = tmp_path / "keys"
+    key_file.write_text(f"{new_key()}\n{new_key()}\n")
+    first_key, second_key = read_http_keys(key_file)
+
+    result = CliRunner().invoke(cli, ["token"], env={"RYKTE_KEY_FILE": str(key_file)})
+
+    password = result.stdout_bytes.strip()
+    authorization = "Basic " + b64encode(b"user:" + password).decode()
+    assert Access([first_key], clock=time.time).has_token(authorization)
+    assert not Access([second_key], clock=time.time).has_token(authorization)
 
 
-def test_without_a_key_file(tmp_path: Path) -> None:
-    """The error names the option, or the file that is missing."""
-    without = CliRunner().invoke(cli, ["token"])
-    assert (without.exit_code, "--key-file" in without.stderr) == (2, True)
-    missing = CliRunner().invoke(cli, ["token", "--key-file", str(tmp_path / "missing")])
-    assert (missing.exit_code, missing.stdout, "missing' can't be read" in missing.stderr) == (1, "", True)
+def test_the_key_file_is_a_required_option() -> None:
+    result = CliRunner().invoke(cli, ["token"])
+
+    assert result.exit_code == 2
+    assert "--key-file" in result.stderr
+
+
+def test_a_missing_key_file_is_named_and_nothing_is_printed_as_a_password(tmp_path: Path) -> None:
+    result = CliRunner().invoke(cli, ["token", "--key-file", str(tmp_path / "missing")])
+
+    assert result.exit_code == 1
+    assert "missing' can't be read" in result.stderr
+    assert result.stdout == ""

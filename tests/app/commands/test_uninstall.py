@@ -1,210 +1,268 @@
-"""`rykte uninstall`: waits until all nodes are cleaned."""
+"""Tests for `rykte uninstall`, which the chart's hooks run after the mirrors were deleted.
 
-from collections.abc import Iterator, Mapping
+The *cleaner* is a DaemonSet whose init container runs `uninstall restore`, to take the mirror out of the node's
+hosts.toml files. So a node is *cleaned* when that pod is ready. `uninstall wait` polls each second until all nodes are.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import click
 import pytest
 from click.testing import CliRunner
-from gevent.pywsgi import WSGIServer
 
 from app.cli import cli
 from app.commands.uninstall import delete_test_pod, is_installed, wait_until_cleaned
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from lab.fakes.kubernetes import FakeKubernetes, write_account
+from lab.fakes.kubernetes import FakeKubernetes
 
-Answer = Mapping[str, Any] | KubernetesError | None
+Document = dict[str, Any]
+
+NAMESPACE = "mirrors"
+# The names of the two DaemonSets.
+MIRRORS = "rykte"
+CLEANER = "clean"
 
 
-def daemonset(ready: int, wanted: int, *, observed: int = 1) -> Answer:
-    status = {"observedGeneration": observed, "numberReady": ready, "desiredNumberScheduled": wanted}
+def _cleaner(*, ready: int, of: int, observed_generation: int = 1) -> Document:
+    status = {"observedGeneration": observed_generation, "numberReady": ready, "desiredNumberScheduled": of}
     return {"metadata": {"generation": 1}, "status": status}
 
 
-def pod(node: str, owner: str = "clean") -> Mapping[str, Any]:
-    """Return a pod that a DaemonSet has made for this node."""
+def _pending_pod(node: str, *, owner: str = CLEANER) -> Document:
+    """Return a pod that a DaemonSet has made for this node. Until it is scheduled, only its affinity names the node."""
     term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}
-    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}
+    node_affinity = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}
     metadata = {"name": "x", "ownerReferences": [{"kind": "DaemonSet", "name": owner}]}
-    return {"metadata": metadata, "spec": {"affinity": {"nodeAffinity": required}}}
+    return {"metadata": metadata, "spec": {"affinity": {"nodeAffinity": node_affinity}}}
 
 
-def given(answer: Any) -> Any:
-    if isinstance(answer, KubernetesError):
-        raise answer
-    return answer
+@dataclass
+class ScriptedApi:
+    """Stands in for the client of the API server. It raises a response that is an error."""
 
+    #: The responses to the polls of the cleaner's DaemonSet. The last one is repeated.
+    cleaner_polls: list[Document | KubernetesError | None]
+    pending_pods: Sequence[Document] | KubernetesError = ()
+    mirrors_daemonset: Document | None = None
+    waited_s: float = 0.0
 
-class Api:
-    """An API server with some responses for the DaemonSet. The last one is repeated. Sleeping advances the clock."""
+    def get(self, resource: Resource) -> Document | None:
+        if resource == Resource("daemonsets", MIRRORS, NAMESPACE):
+            return self.mirrors_daemonset
 
-    def __init__(self, *answers: Answer, pods: Any = (), mirrors: Answer = None) -> None:
-        self._mirrors = mirrors
-        self._answers = list(answers)
-        self._pods = pods
-        self.now = 0.0
+        assert resource == Resource("daemonsets", CLEANER, NAMESPACE)
+        response = self.cleaner_polls[0]
+        if len(self.cleaner_polls) > 1:
+            del self.cleaner_polls[0]
+        if isinstance(response, KubernetesError):
+            raise response
+        return response
 
-    def get(self, resource: Resource) -> dict[str, Any] | None:
-        if resource == Resource("daemonsets", "rykte", "mirrors"):
-            return given(self._mirrors)
-        assert resource == Resource("daemonsets", "clean", "mirrors")
-        return given(self._answers.pop(0) if len(self._answers) > 1 else self._answers[0])
-
-    def select(self, plural: str, namespace: str, fields: dict[str, str]) -> list[dict[str, Any]]:
-        assert (plural, namespace) == ("pods", "mirrors")
+    def select(self, plural: str, namespace: str, fields: dict[str, str]) -> Sequence[Document]:
+        assert plural == "pods"
+        assert namespace == NAMESPACE
         assert fields == {"status.phase": "Pending"}
-        return given(self._pods)
-
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
-
-    def run(self) -> None:
-        wait_until_cleaned(self, "mirrors", "rykte", "clean", 30, clock=lambda: self.now, sleep=self.sleep)
+        if isinstance(self.pending_pods, KubernetesError):
+            raise self.pending_pods
+        return self.pending_pods
 
 
-def test_all_nodes_clean(capsys):
-    """The command ends when all nodes are clean, and prints each change on the way."""
-    api = Api(daemonset(0, 3), daemonset(1, 3), daemonset(1, 3), daemonset(3, 3))
-    api.run()
+def _wait_for_up_to_30_s(api: ScriptedApi) -> None:
+    def sleep(seconds: float) -> None:
+        api.waited_s += seconds
+
+    wait_until_cleaned(api, NAMESPACE, MIRRORS, CLEANER, timeout_s=30, clock=lambda: api.waited_s, sleep=sleep)
+
+
+# -- waits that succeed --
+
+
+def test_the_wait_prints_each_change_and_ends_when_all_nodes_are_cleaned(capsys: pytest.CaptureFixture[str]) -> None:
+    api = ScriptedApi([_cleaner(ready=count, of=3) for count in (0, 1, 1, 3)])
+
+    _wait_for_up_to_30_s(api)
+
     assert capsys.readouterr().out.splitlines() == [
         "0 of 3 nodes cleaned",
         "1 of 3 nodes cleaned",
         "3 of 3 nodes cleaned",
     ]
-    assert api.now == 3
+    assert api.waited_s == 3
 
 
-@pytest.mark.parametrize("early", [None, {}, daemonset(3, 3, observed=0)])
-def test_outdated_status(capsys, early):
-    """A DaemonSet that its controller has not processed yet does not count as done."""
-    api = Api(early, daemonset(1, 1))
-    api.run()
+@pytest.mark.parametrize(
+    "first_poll",
+    [
+        pytest.param(None, id="missing"),
+        pytest.param({}, id="no status"),
+        pytest.param(_cleaner(ready=3, of=3, observed_generation=0), id="outdated status"),
+    ],
+)
+def test_a_cleaner_that_its_controller_has_not_processed_is_not_done(
+    capsys: pytest.CaptureFixture[str], first_poll: Document | None
+) -> None:
+    _wait_for_up_to_30_s(ScriptedApi([first_poll, _cleaner(ready=1, of=1)]))
+
     assert capsys.readouterr().out.splitlines() == ["0 of 0 nodes cleaned", "1 of 1 nodes cleaned"]
 
 
-def test_no_node(capsys):
-    """The command ends at once if the DaemonSet needs no pod, because no node matches its nodeSelector."""
-    api = Api(daemonset(0, 0))
-    api.run()
+def test_there_is_no_wait_if_no_node_matches_the_selector_of_the_cleaner(capsys: pytest.CaptureFixture[str]) -> None:
+    api = ScriptedApi([_cleaner(ready=0, of=0)])
+
+    _wait_for_up_to_30_s(api)
+
     assert capsys.readouterr().out == "0 of 0 nodes cleaned\n"
-    assert api.now == 0
+    assert api.waited_s == 0
 
 
-def test_api_server_fails_for_a_while(capsys):
-    """After an error of the API server, the command tries again."""
-    api = Api(KubernetesError("the API server answers 503"), daemonset(2, 2))
-    api.run()
+def test_an_error_of_the_api_server_is_printed_and_the_wait_goes_on(capsys: pytest.CaptureFixture[str]) -> None:
+    _wait_for_up_to_30_s(ScriptedApi([KubernetesError("the API server answers 503"), _cleaner(ready=2, of=2)]))
+
     assert capsys.readouterr().out.splitlines() == ["the API server answers 503", "2 of 2 nodes cleaned"]
 
 
-def test_timeout_names_the_nodes():
-    """After the timeout, the error names the nodes that are not clean, including those whose pod is not bound yet."""
-    pending = [pod("n3"), pod("n2"), pod("n4", owner="another")]
-    api = Api(daemonset(1, 3), pods=pending)
-    with pytest.raises(click.ClickException) as failed:
-        api.run()
-    assert "1 of 3 nodes cleaned after 30 s; not cleaned: n2, n3." in failed.value.message
-    assert "upgrade.md#restore-one-node" in failed.value.message
-    assert api.now == 30
+# -- waits that time out --
 
 
-def test_timeout_without_pods():
-    """If the cleaner's pods were never created, as under a quota, the error does not claim that they have run."""
-    with pytest.raises(click.ClickException, match="0 of 3 nodes cleaned after 30 s; no unfinished pod was found"):
-        Api(daemonset(0, 3)).run()
+def _error_after_timeout(api: ScriptedApi) -> str:
+    with pytest.raises(click.ClickException) as raised:
+        _wait_for_up_to_30_s(api)
+    return raised.value.message
 
 
-def test_advice_is_about_the_nodes_that_are_left():
-    """It is on the nodes that are not cleaned that containerd still asks the mirror."""
-    with pytest.raises(click.ClickException, match=r"n2\. containerd on a node that is not cleaned still asks"):
-        Api(daemonset(1, 2), pods=[pod("n2")]).run()
+def test_the_error_names_the_nodes_of_the_pending_pods_of_the_cleaner() -> None:
+    pods = [_pending_pod("n3"), _pending_pod("n2"), _pending_pod("n4", owner="another")]
+    api = ScriptedApi([_cleaner(ready=1, of=3)], pending_pods=pods)
+
+    error = _error_after_timeout(api)
+
+    assert "1 of 3 nodes cleaned after 30 s; not cleaned: n2, n3." in error
+    assert "upgrade.md#restore-one-node" in error
+    assert api.waited_s == 30
+
+
+def test_the_error_says_what_happens_on_the_nodes_that_are_not_cleaned() -> None:
+    api = ScriptedApi([_cleaner(ready=1, of=2)], pending_pods=[_pending_pod("n2")])
+
+    assert "n2. containerd on a node that is not cleaned still asks" in _error_after_timeout(api)
+
+
+def test_the_error_does_not_claim_that_pods_have_run_if_none_was_created() -> None:
+    """A quota can keep the DaemonSet from creating its pods."""
+    api = ScriptedApi([_cleaner(ready=0, of=3)])
+
+    assert "0 of 3 nodes cleaned after 30 s; no unfinished pod was found" in _error_after_timeout(api)
 
 
 @pytest.mark.parametrize(
-    ("init_states", "left"),
+    ("init_states_on_n2", "not_cleaned"),
     [
-        ([{"terminated": {"exitCode": 0}}], "n3"),
-        ([{"terminated": {"exitCode": 1}}], "n2, n3"),
-        ([{"running": {}}], "n2, n3"),
-        ([{"terminated": {"exitCode": 0}}, {"waiting": {}}], "n2, n3"),
+        pytest.param([{"terminated": {"exitCode": 0}}], "n3", id="succeeded"),
+        pytest.param([{"terminated": {"exitCode": 1}}], "n2, n3", id="failed"),
+        pytest.param([{"running": {}}], "n2, n3", id="running"),
+        pytest.param([{"terminated": {"exitCode": 0}}, {"waiting": {}}], "n2, n3", id="only an injected one succeeded"),
     ],
-    ids=["succeeded", "failed", "running", "only an injected one succeeded"],
 )
-def test_pending_pod_that_has_cleaned(init_states, left):
-    """A pod whose init containers have succeeded has cleaned its node, even if it is still Pending."""
-    status = {"initContainerStatuses": [{"state": state} for state in init_states]}
-    api = Api(daemonset(1, 3), pods=[{**pod("n2"), "status": status}, pod("n3")])
-    with pytest.raises(click.ClickException, match=rf"not cleaned: {left}\."):
-        api.run()
+def test_a_pending_pod_has_cleaned_its_node_if_all_its_init_containers_have_succeeded(
+    init_states_on_n2: list[Document], not_cleaned: str
+) -> None:
+    pod_on_n2 = _pending_pod("n2")
+    pod_on_n2["status"] = {"initContainerStatuses": [{"state": state} for state in init_states_on_n2]}
+    api = ScriptedApi([_cleaner(ready=1, of=3)], pending_pods=[pod_on_n2, _pending_pod("n3")])
+
+    assert f"not cleaned: {not_cleaned}." in _error_after_timeout(api)
 
 
-def test_missing_rights():
-    """If the pods can't be listed, the error has the reason instead of the names of the nodes that are not clean."""
-    api = Api(daemonset(0, 2), pods=KubernetesError("the API server answers 403: its Role is missing"))
-    with pytest.raises(click.ClickException, match="are unknown: the API server answers 403"):
-        api.run()
+def test_the_error_has_the_reason_if_the_pods_cannot_be_listed() -> None:
+    refusal = KubernetesError("the API server answers 403: its Role is missing")
+    api = ScriptedApi([_cleaner(ready=0, of=2)], pending_pods=refusal)
+
+    assert "are unknown: the API server answers 403" in _error_after_timeout(api)
 
 
-@pytest.fixture
-def fake() -> FakeKubernetes:
-    return FakeKubernetes()
-
-
-@pytest.fixture
-def client(fake: FakeKubernetes, tmp_path: Path) -> Iterator[KubernetesApi]:
-    """The real client, connected to the fake API server."""
-    server = WSGIServer(("127.0.0.1", 0), fake.wsgi, log=None)
-    server.start()
-    write_account(tmp_path)
-    api = KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path)
-    yield api
-    server.stop()
-
-
-def test_with_the_real_client(fake, client):
-    """The command works with the real client of the API server."""
-    fake.objects["/apis/apps/v1/namespaces/mirrors/daemonsets/clean"] = dict(daemonset(1, 2))
-    fake.objects["/api/v1/namespaces/mirrors/pods/clean-x"] = dict(pod("n2"))
-    with pytest.raises(click.ClickException, match="1 of 2 nodes cleaned after 0 s; not cleaned: n2"):
-        wait_until_cleaned(client, "mirrors", "rykte", "clean", 0)
-    fake.verbs = set()
-    with pytest.raises(click.ClickException, match=r"are unknown: .*pods\], verbs: \[list\]"):
-        wait_until_cleaned(client, "mirrors", "rykte", "clean", 0)
-
-
-def test_the_test_pod_is_deleted(fake, client, capsys):
-    """The pod of `helm test` is deleted. A missing right is only printed, and a missing pod is no error."""
-    fake.objects["/api/v1/namespaces/mirrors/pods/rykte-test"] = dict(pod("n2"))
-    delete_test_pod(client, "mirrors", "rykte-test")
-    assert "the pod rykte-test stays" in capsys.readouterr().out
-    fake.verbs.add("delete")
-    for _attempt in range(2):
-        delete_test_pod(client, "mirrors", "rykte-test")
-        assert (fake.objects, capsys.readouterr().out) == ({}, "")
+# -- hooks that run while the mirrors are installed, as with `helm template | kubectl apply` --
 
 
 @pytest.mark.parametrize(
-    ("mirrors", "expected"),
-    [(None, False), ({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}, False), ({"metadata": {}}, True)],
-    ids=["deleted", "being deleted", "there"],
+    ("daemonset", "counts_as_installed"),
+    [
+        pytest.param({"metadata": {}}, True, id="present"),
+        pytest.param({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}, False, id="being deleted"),
+        pytest.param(None, False, id="deleted"),
+    ],
 )
-def test_is_installed(mirrors, expected):
-    """The mirrors count as installed until somebody has asked to delete their DaemonSet."""
-    assert is_installed(Api(mirrors=mirrors), "mirrors", "rykte") is expected
+def test_the_mirrors_are_installed_until_somebody_asks_to_delete_their_daemonset(
+    daemonset: Document | None, counts_as_installed: bool
+) -> None:
+    api = ScriptedApi(cleaner_polls=[], mirrors_daemonset=daemonset)
+
+    assert is_installed(api, NAMESPACE, MIRRORS) is counts_as_installed
 
 
-def test_no_wait_while_installed(capsys):
-    """If the hooks were applied together with the mirrors, the command ends at once, even if a node is down."""
-    api = Api(daemonset(1, 3), mirrors={"metadata": {}})
-    api.run()
-    assert (api.now, capsys.readouterr().out) == (0, "nothing to clean: the DaemonSet rykte is installed\n")
+def test_there_is_no_wait_while_the_mirrors_are_installed(capsys: pytest.CaptureFixture[str]) -> None:
+    api = ScriptedApi([_cleaner(ready=1, of=3)], mirrors_daemonset={"metadata": {}})
+
+    _wait_for_up_to_30_s(api)
+
+    assert capsys.readouterr().out == "nothing to clean: the DaemonSet rykte is installed\n"
+    assert api.waited_s == 0
 
 
-def test_nothing_is_restored_in_doubt(tmp_path):
-    """If `restore` can't ask the API server, it fails and leaves the mirror in hosts.toml."""
-    runner, certs = CliRunner(env={"KUBERNETES_SERVICE_HOST": ""}), f"--certs-dir={tmp_path}"
-    runner.invoke(cli, ["mirror", "add", certs, "--registry=_default", "--mirror=http://127.0.0.1:7950"])
-    result = runner.invoke(cli, ["uninstall", "restore", "--mirrors=rykte", certs])
-    assert (result.exit_code, "the API server is unknown" in result.stderr) == (1, True)
+def test_restore_changes_no_file_if_it_cannot_ask_whether_the_mirrors_are_installed(tmp_path: Path) -> None:
+    runner = CliRunner(env={"KUBERNETES_SERVICE_HOST": ""})
+    certs_option = f"--certs-dir={tmp_path}"
+    runner.invoke(cli, ["mirror", "add", certs_option, "--registry=_default", "--mirror=http://127.0.0.1:7950"])
+
+    result = runner.invoke(cli, ["uninstall", "restore", f"--mirrors={MIRRORS}", certs_option])
+
+    assert result.exit_code == 1
+    assert "the API server is unknown" in result.stderr
     assert (tmp_path / "_default/hosts.toml").exists()
+
+
+# -- with the real client of the API server --
+
+PODS_PATH = f"/api/v1/namespaces/{NAMESPACE}/pods"
+
+
+def test_the_real_client_finds_the_cleaner_and_its_pods(api: KubernetesApi, api_server: FakeKubernetes) -> None:
+    api_server.objects[f"/apis/apps/v1/namespaces/{NAMESPACE}/daemonsets/{CLEANER}"] = _cleaner(ready=1, of=2)
+    api_server.objects[f"{PODS_PATH}/clean-x"] = _pending_pod("n2")
+
+    with pytest.raises(click.ClickException, match="1 of 2 nodes cleaned after 0 s; not cleaned: n2"):
+        wait_until_cleaned(api, NAMESPACE, MIRRORS, CLEANER, timeout_s=0)
+
+
+def test_the_real_client_names_the_missing_permission_to_list_pods(
+    api: KubernetesApi, api_server: FakeKubernetes
+) -> None:
+    api_server.verbs = set()
+
+    with pytest.raises(click.ClickException, match=r"are unknown: .*pods\], verbs: \[list\]"):
+        wait_until_cleaned(api, NAMESPACE, MIRRORS, CLEANER, timeout_s=0)
+
+
+@pytest.mark.parametrize("pod_names", [pytest.param(["rykte-test"], id="present"), pytest.param([], id="already gone")])
+def test_the_pod_of_helm_test_is_deleted_silently(
+    api: KubernetesApi, api_server: FakeKubernetes, capsys: pytest.CaptureFixture[str], pod_names: list[str]
+) -> None:
+    api_server.objects = {f"{PODS_PATH}/{name}": _pending_pod("n2") for name in pod_names}
+    api_server.verbs.add("delete")
+
+    delete_test_pod(api, NAMESPACE, "rykte-test")
+
+    assert api_server.objects == {}
+    assert capsys.readouterr().out == ""
+
+
+def test_a_missing_permission_to_delete_the_pod_of_helm_test_is_only_printed(
+    api: KubernetesApi, api_server: FakeKubernetes, capsys: pytest.CaptureFixture[str]
+) -> None:
+    api_server.objects[f"{PODS_PATH}/rykte-test"] = _pending_pod("n2")
+
+    delete_test_pod(api, NAMESPACE, "rykte-test")
+
+    assert "the pod rykte-test stays" in capsys.readouterr().out

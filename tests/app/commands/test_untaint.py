@@ -1,4 +1,8 @@
-"""The connections of `rykte untaint`, with a fake API server. `tests/e2e/test_kubernetes.py` has a real one."""
+"""Tests for how `rykte untaint` copes with failures of its connection to the API server.
+
+The command lists and then watches nodes, pods and events, and patches a node to remove its start-up taint. It uses
+asyncio, so it can't share the test's process with gevent. `tests/e2e/test_kubernetes.py` has a real API server.
+"""
 
 import json
 import subprocess
@@ -13,46 +17,60 @@ from gevent.event import Event
 
 from app.kubernetes.api import KubernetesApi
 from lab.fakes.kubernetes import write_account
-from tests.app.kubernetes.test_api import serving
+from tests.app.kubernetes.tls_server import serve_over_tls
 
-_TAINTS = [{"key": "example.com/rykte", "effect": "NoSchedule"}]
-_NODE = {
+TIMEOUT_S = 60
+
+TAINTED_NODE = {
     "metadata": {"name": "new", "uid": "1", "resourceVersion": "1", "creationTimestamp": "2000-01-01T00:00:00Z"},
-    "spec": {"taints": _TAINTS},
+    "spec": {"taints": [{"key": "example.com/rykte", "effect": "NoSchedule"}]},
     "status": {"conditions": [{"type": "Ready", "status": "True"}]},
 }
-#: The remover uses asyncio, so it can't share the test's process with gevent.
-_REMOVER = """
+
+UNTAINT_PROGRAM = """
 import asyncio, pathlib, sys
 from app.commands.untaint import KubernetesApi, StartupTaints, TaintRemover
-api = KubernetesApi(sys.argv[1], pathlib.Path(sys.argv[2]))
-remover = TaintRemover(api, StartupTaints("example.com/rykte", 0), watch_timeout_s=float(sys.argv[3]))
-asyncio.run(remover.run("rykte", {"a": "b"}, None))
+
+server_url, account, watch_timeout_s = sys.argv[1:]
+api = KubernetesApi(server_url, pathlib.Path(account))
+taints = StartupTaints("example.com/rykte", ready_timeout_s=0)  # so the node is patched as soon as it is listed
+remover = TaintRemover(api, taints, watch_timeout_s=float(watch_timeout_s))
+namespace, labels_of_mirrors = "rykte", {"a": "b"}
+asyncio.run(remover.run(namespace, labels_of_mirrors, None))
 """
 
 
-class OneNode:
-    """An API server that lists one tainted node, and refuses all watches."""
+class ListOnlyServer:
+    """The WSGI app of an API server that lists one tainted node. It refuses all watches and patches."""
 
     def __init__(self, refusal_status: int = 403) -> None:
-        self.refusal_status = refusal_status
-        self.patched = Event()
+        self._refusal_status = refusal_status
+        self._has_got_patch = Event()
+
+    def has_got_patch(self, *, within_s: float = 0) -> bool:
+        return self._has_got_patch.wait(within_s)
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
-        status = 200
-        document = {"metadata": {"resourceVersion": "1"}, "items": [_NODE] if "nodes" in environ["PATH_INFO"] else []}
         if environ["REQUEST_METHOD"] == "PATCH":
-            self.patched.set()
-        if environ["REQUEST_METHOD"] != "GET" or "watch" in environ["QUERY_STRING"]:
-            status = self.refusal_status
+            self._has_got_patch.set()
+
+        is_list = environ["REQUEST_METHOD"] == "GET" and "watch" not in environ["QUERY_STRING"]
+        if is_list:
+            status = 200
+            items = [TAINTED_NODE] if "nodes" in environ["PATH_INFO"] else []
+            document = {"metadata": {"resourceVersion": "1"}, "items": items}
+        else:
+            status = self._refusal_status
             document = {"kind": "Status", "code": status, "message": "only lists are allowed"}
+
         start_response(f"{status} X", [("Content-Type", "application/json"), ("Connection", "close")])
         return [json.dumps(document).encode()]
 
 
 @contextmanager
-def remover(api: KubernetesApi, watch_timeout_s: float) -> Iterator["subprocess.Popen[str]"]:
-    command = [sys.executable, "-u", "-c", _REMOVER, api.server, str(api.account), str(watch_timeout_s)]
+def _run_untaint(api: KubernetesApi, *, watch_timeout_s: float = 600) -> Iterator["subprocess.Popen[str]"]:
+    """Run the program against the server of `api`. It gives up after `watch_timeout_s` without a working watch."""
+    command = [sys.executable, "-u", "-c", UNTAINT_PROGRAM, api.server, str(api.account), str(watch_timeout_s)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
             yield process
@@ -60,41 +78,54 @@ def remover(api: KubernetesApi, watch_timeout_s: float) -> Iterator["subprocess.
             process.kill()
 
 
-def test_a_rotated_ca(tmp_path: Path) -> None:
-    """A server of another CA is refused until `ca.crt` has that CA, which is intermediate and lacks key identifiers."""
+def test_a_server_is_refused_until_the_kubelet_has_written_its_ca(tmp_path: Path) -> None:
+    # The defaults of each Python version refuse this CA for one of these two reasons, but kubectl accepts it.
     write_account(tmp_path, is_intermediate=True, has_key_ids=False)
-    servers_ca = (tmp_path / "ca.crt").read_bytes()
-    server = OneNode()
-    with serving(server, tmp_path) as api:
-        write_account(tmp_path)
-        with remover(api, watch_timeout_s=600) as process:
+    ca_of_server = (tmp_path / "ca.crt").read_bytes()
+    server = ListOnlyServer()
+
+    with serve_over_tls(server, account=tmp_path) as api:
+        write_account(tmp_path)  # replaces ca.crt by another CA
+        with _run_untaint(api) as process:
             assert "certificate verify failed" in process.stdout.readline()
-            assert not server.patched.is_set()
-            (tmp_path / "ca.crt").write_bytes(servers_ca)
-            assert server.patched.wait(60)
+            assert not server.has_got_patch()
+
+            (tmp_path / "ca.crt").write_bytes(ca_of_server)
+
+            assert server.has_got_patch(within_s=TIMEOUT_S), "no patch has arrived since ca.crt is right"
 
 
 @pytest.mark.parametrize(
-    ("missing", "reason"),
-    [("nothing", "error '403"), ("ca.crt", "ca.crt can't be used"), ("token", "token can't be read")],
+    ("missing_files", "reason"),
+    [
+        pytest.param([], "error '403", id="only lists work"),
+        pytest.param(["ca.crt"], "ca.crt can't be used", id="no CA"),
+        pytest.param(["token"], "token can't be read", id="no token"),
+    ],
 )
-def test_no_watch(tmp_path: Path, missing: str, reason: str) -> None:
-    """A remover that has had no watch for too long ends with the reason, even if its lists work."""
+def test_the_command_ends_with_the_reason_if_no_watch_works_for_too_long(
+    tmp_path: Path, missing_files: list[str], reason: str
+) -> None:
     write_account(tmp_path)
-    with serving(OneNode(), tmp_path) as api:
-        (tmp_path / missing).unlink(missing_ok=True)
-        with remover(api, watch_timeout_s=0) as process:
-            output, _ = process.communicate(timeout=60)
+
+    with serve_over_tls(ListOnlyServer(), account=tmp_path) as api:
+        for name in missing_files:
+            (tmp_path / name).unlink()
+        with _run_untaint(api, watch_timeout_s=0) as process:
+            output, _ = process.communicate(timeout=TIMEOUT_S)
+
     assert process.returncode == 1
     assert any("no watch of" in line and reason in line for line in output.splitlines()), output
 
 
 @pytest.mark.parametrize("status", ["200 OK", "502 Bad Gateway"])
 @pytest.mark.parametrize("media_type", ["text/html", "application/json"])
-def test_response_of_another_program(tmp_path: Path, status: str, media_type: str) -> None:
-    """After a response that is not JSON, such as a load balancer's, the remover tries again."""
+def test_the_command_tries_again_after_the_html_page_of_a_load_balancer(
+    tmp_path: Path, status: str, media_type: str
+) -> None:
+    write_account(tmp_path)
+    server = ListOnlyServer()
     is_server_up = Event()
-    server = OneNode()
 
     def load_balancer(environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
         if is_server_up.is_set():
@@ -102,20 +133,32 @@ def test_response_of_another_program(tmp_path: Path, status: str, media_type: st
         start_response(status, [("Content-Type", media_type), ("Connection", "close")])
         return [b"<html>"]
 
-    write_account(tmp_path)
-    with serving(load_balancer, tmp_path) as api, remover(api, watch_timeout_s=600) as process:
+    with serve_over_tls(load_balancer, account=tmp_path) as api, _run_untaint(api) as process:
         assert "can't watch the cluster" in process.stdout.readline()
+
         is_server_up.set()
-        assert server.patched.wait(60)
+
+        assert server.has_got_patch(within_s=TIMEOUT_S), "no patch has arrived since the server is up"
 
 
-def test_an_expired_version_is_no_warning(tmp_path: Path) -> None:
-    """If a watch is refused with the HTTP status 410, the remover lists the objects again without a warning."""
+def _read_log_until_list(process: "subprocess.Popen[str]", *, number: int) -> str:
+    """Return the log up to the line about the list with this number, or up to the first warning."""
+    log = ""
+    while log.count("watching the cluster") < number:
+        line = process.stdout.readline()
+        assert line, f"the command has ended before list number {number}. Its log:\n{log}"
+        log += line
+        if "can't watch the cluster" in line:
+            break  # the expected list may never come
+    return log
+
+
+def test_an_expired_version_leads_to_a_new_list_without_a_warning(tmp_path: Path) -> None:
+    """The API server refuses a watch with the status 410 if the version of the last list is too old."""
     write_account(tmp_path)
-    with serving(OneNode(refusal_status=410), tmp_path) as api, remover(api, watch_timeout_s=600) as process:
-        lists = 0
-        while lists <= 3:  # there are three kinds of objects, so the fourth list follows a refused watch
-            line = process.stdout.readline()
-            assert line
-            assert "can't watch the cluster" not in line
-            lists += "watching the cluster" in line
+
+    with serve_over_tls(ListOnlyServer(refusal_status=410), account=tmp_path) as api, _run_untaint(api) as process:
+        # There are three kinds of objects, so the fourth list follows a refused watch.
+        log = _read_log_until_list(process, number=4)
+
+    assert "can't watch the cluster" not in log

@@ -1,4 +1,8 @@
-"""When a node loses its start-up taint."""
+"""Tests for deciding when a new node loses its start-up taint, which keeps pods away until the node's mirror runs.
+
+The taint is *due* for removal when the mirror's pod is ready, when its image can't be pulled, or after a timeout. The
+tests report Kubernetes objects as `rykte untaint` does. Their times are seconds since the creation of the node n1.
+"""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -7,102 +11,156 @@ import pytest
 
 from app.kubernetes.taints import NOT_READY_TIMEOUT_S, RemovalReason, StartupTaints
 
-_CREATED = 1_000_000
-
-
-def _time(seconds: float) -> str:
-    return datetime.fromtimestamp(_CREATED + seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def _node(*keys: str, ready_at: float | None = 0, uid: str = "1") -> dict[str, Any]:
-    ready = {"type": "Ready", "status": str(ready_at is not None), "lastTransitionTime": _time(ready_at or 0)}
-    return {
-        "metadata": {"name": "n1", "uid": uid, "creationTimestamp": _time(0)},
-        "spec": {"taints": [{"key": each} for each in keys]},
-        "status": {"conditions": [ready]},
-    }
-
-
-def _pod(node: str = "n1", ready: str = "True", **metadata: str) -> dict[str, Any]:
-    status = {"conditions": [{"type": "Ready", "status": ready}]}
-    return {"metadata": {"name": "mirror", "uid": "pod", **metadata}, "spec": {"nodeName": node}, "status": status}
-
-
-def _due(taints: StartupTaints, seconds: float) -> list[bool]:
-    """Return for each node that is due whether its mirror is ready."""
-    return [reason is RemovalReason.MIRROR_READY for _, reason in taints.due_removals(_CREATED + seconds)]
+OUR_KEY = "example.test/rykte"
+#: How long a node waits for its mirror after it has become Ready.
+TIMEOUT_S = 60
+#: The Unix time of second 0.
+NODE_CREATED_AT = 1_000_000
 
 
 @pytest.fixture
 def taints() -> StartupTaints:
-    return StartupTaints("ours", 60)
+    return StartupTaints(OUR_KEY, ready_timeout_s=TIMEOUT_S)
+
+
+def _timestamp(second: float) -> str:
+    return datetime.fromtimestamp(NODE_CREATED_AT + second, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _report_node(
+    taints: StartupTaints,
+    *,
+    now: float = 0,
+    ready_since: float | None = 0,
+    keys: tuple[str, ...] = (OUR_KEY,),
+    uid: str = "1",
+) -> None:
+    """Report n1 with taints that have these keys. With `ready_since=None`, the node is not Ready."""
+    status = "False" if ready_since is None else "True"
+    node = {
+        "metadata": {"name": "n1", "uid": uid, "creationTimestamp": _timestamp(0)},
+        "spec": {"taints": [{"key": key} for key in keys]},
+        "status": {
+            "conditions": [{"type": "Ready", "status": status, "lastTransitionTime": _timestamp(ready_since or 0)}]
+        },
+    }
+    taints.update_node(node, NODE_CREATED_AT + now)
+
+
+def _mirror_pod(*, node: str = "n1", is_ready: bool = True, **metadata: str) -> dict[str, Any]:
+    return {
+        "metadata": {"name": "mirror", "uid": "mirror-uid", **metadata},
+        "spec": {"nodeName": node},
+        "status": {"conditions": [{"type": "Ready", "status": str(is_ready)}]},
+    }
+
+
+def _reasons_for_removal(taints: StartupTaints, *, now: float) -> list[RemovalReason]:
+    """Return the reason why the taint of n1 is due, or an empty list if it is not due."""
+    return [removal.reason for removal in taints.due_removals(NODE_CREATED_AT + now)]
 
 
 @pytest.mark.parametrize(
-    ("pod", "due"),
-    [(_pod(), [True]), (_pod("n2"), []), (_pod(ready="False"), []), (_pod(deletionTimestamp=_time(0)), [])],
-)
-def test_only_a_ready_mirror_counts(taints: StartupTaints, pod: dict[str, Any], due: list[bool]) -> None:
-    """Before the timeout, the node's own mirror has to be ready, and must not be stopping."""
-    taints.update_node(_node("ours"), _CREATED)
-    taints.update_pod(_pod())
-    taints.update_pod(pod)
-    assert _due(taints, 1) == due
-
-
-@pytest.mark.parametrize(
-    ("ready_at", "seen_at", "deadline"),
-    [(20, 20, 80), (20, 70, 80), (9000, 20, 80), (-9000, 20, 60), (None, 20, 20 + NOT_READY_TIMEOUT_S)],
-    ids=["usual", "remover restarted", "clock ahead", "clock behind", "never ready"],
-)
-def test_timeout(taints: StartupTaints, ready_at: float | None, seen_at: float, deadline: float) -> None:
-    """The wait begins when the node is Ready. Neither a wrong clock nor an update of the node makes it longer."""
-    for now in (seen_at, seen_at + 5):
-        taints.update_node(_node("ours", ready_at=ready_at), _CREATED + now)
-    assert (_due(taints, deadline - 1), _due(taints, deadline)) == ([], [False])
-
-
-@pytest.mark.parametrize(
-    ("counts", "uid", "message", "is_due"),
+    ("latest_pod", "reasons"),
     [
-        ([1], "pod", "Failed to pull image", False),
-        ([2], "pod", "Failed to pull image", True),
-        ([1, 1], "pod", "Failed to pull image", True),
-        ([2], "another pod", "Failed to pull image", False),
-        ([2], "pod", "Error: ImagePullBackOff", False),
+        pytest.param(_mirror_pod(), [RemovalReason.MIRROR_READY], id="ready"),
+        pytest.param(_mirror_pod(node="n2"), [], id="on another node"),
+        pytest.param(_mirror_pod(is_ready=False), [], id="not ready"),
+        pytest.param(_mirror_pod(deletionTimestamp=_timestamp(0)), [], id="stopping"),
     ],
 )
-def test_failed_pulls(taints: StartupTaints, counts: list[int], uid: str, message: str, is_due: bool) -> None:
-    """The second failed pull of the mirror's own pod ends the wait, also if its error differs from the first."""
-    taints.update_node(_node("ours"), _CREATED)
-    taints.update_pod(_pod(ready="False"))
-    for name, count in [*enumerate(counts)] * 2:  # a new list reports each Event again
-        event = {"metadata": {"name": name}, "involvedObject": {"uid": uid}, "message": message, "count": count}
+def test_the_taint_is_due_while_the_own_mirror_is_ready(
+    taints: StartupTaints, latest_pod: dict[str, Any], reasons: list[RemovalReason]
+) -> None:
+    _report_node(taints)
+    taints.update_pod(_mirror_pod())  # an earlier state of the pod, which must not count any more
+
+    taints.update_pod(latest_pod)
+
+    assert _reasons_for_removal(taints, now=1) == reasons
+
+
+@pytest.mark.parametrize(
+    ("ready_since", "first_seen_at", "deadline"),
+    [
+        pytest.param(20, 20, 20 + TIMEOUT_S, id="usual"),
+        pytest.param(20, 70, 20 + TIMEOUT_S, id="rykte untaint has restarted"),
+        pytest.param(9000, 20, 20 + TIMEOUT_S, id="the node's clock is ahead"),
+        pytest.param(-9000, 20, 0 + TIMEOUT_S, id="the node's clock is behind"),
+        pytest.param(None, 20, 20 + NOT_READY_TIMEOUT_S, id="never ready"),
+    ],
+)
+def test_neither_a_wrong_clock_nor_an_update_of_the_node_delays_the_timeout(
+    taints: StartupTaints, ready_since: float | None, first_seen_at: float, deadline: float
+) -> None:
+    _report_node(taints, ready_since=ready_since, now=first_seen_at)
+    _report_node(taints, ready_since=ready_since, now=first_seen_at + 5)
+
+    assert _reasons_for_removal(taints, now=deadline - 1) == []
+    assert _reasons_for_removal(taints, now=deadline) == [RemovalReason.TIMEOUT]
+
+
+def test_a_new_node_with_an_old_name_does_not_inherit_the_deadline(taints: StartupTaints) -> None:
+    _report_node(taints, uid="1", ready_since=0, now=0)
+
+    _report_node(taints, uid="2", ready_since=50, now=50)
+
+    assert _reasons_for_removal(taints, now=40 + TIMEOUT_S) == []
+
+
+def _event(
+    name: str, *, count: int, pod_uid: str = "mirror-uid", message: str = "Failed to pull image"
+) -> dict[str, Any]:
+    """Return an Event of the kubelet. It counts repetitions of one error, and makes a new Event for another error."""
+    return {"metadata": {"name": name}, "involvedObject": {"uid": pod_uid}, "message": message, "count": count}
+
+
+@pytest.mark.parametrize(
+    ("events", "reasons"),
+    [
+        pytest.param([_event("a", count=1)], [], id="one failure"),
+        pytest.param([_event("a", count=2)], [RemovalReason.PULL_FAILED], id="two failures in one event"),
+        pytest.param([_event("a", count=1), _event("b", count=1)], [RemovalReason.PULL_FAILED], id="two events"),
+        pytest.param([_event("a", count=2, pod_uid="another")], [], id="another pod"),
+        pytest.param([_event("a", count=2, message="Error: ImagePullBackOff")], [], id="no failed pull"),
+    ],
+)
+def test_the_taint_is_due_after_the_second_failed_pull_of_the_mirror(
+    taints: StartupTaints, events: list[dict[str, Any]], reasons: list[RemovalReason]
+) -> None:
+    _report_node(taints)
+    taints.update_pod(_mirror_pod(is_ready=False))
+
+    # When a watch starts anew, it reports each Event again. That must not count as another failure.
+    for event in events + events:
         taints.update_event(event)
-    assert [reason for _, reason in taints.due_removals(_CREATED + 1)] == (
-        [RemovalReason.PULL_FAILED] if is_due else []
-    )
+
+    assert _reasons_for_removal(taints, now=1) == reasons
 
 
-def test_new_node_with_an_old_name(taints: StartupTaints) -> None:
-    """A node does not inherit the deadline of the one that it replaces."""
-    taints.update_node(_node("ours"), _CREATED)
-    taints.update_node(_node("ours", ready_at=50, uid="2"), _CREATED + 50)
-    assert _due(taints, 100) == []
+def test_the_patch_tests_the_node_and_the_key_before_it_removes_a_taint(taints: StartupTaints) -> None:
+    _report_node(taints, keys=("other", OUR_KEY), uid="1")
 
+    (removal,) = taints.due_removals(NODE_CREATED_AT + TIMEOUT_S)
 
-def test_attempts_go_on_until_the_taint_is_gone(taints: StartupTaints) -> None:
-    """The patch checks each taint that it removes. Attempts are repeated with back-off, until the node changes."""
-    taints.update_node(_node("other", "ours"), _CREATED)
-    ((node, _),) = taints.due_removals(_CREATED + 60)
-    taints.record_attempt(node, _CREATED + 60)
-    assert taints.removal_patch(node) == [
+    assert taints.removal_patch(removal.node) == [
         {"op": "test", "path": "/metadata/uid", "value": "1"},
-        {"op": "test", "path": "/spec/taints/1/key", "value": "ours"},
+        {"op": "test", "path": "/spec/taints/1/key", "value": OUR_KEY},
         {"op": "remove", "path": "/spec/taints/1"},
     ]
-    assert (_due(taints, 60), _due(taints, 61)) == ([], [False])
-    taints.record_attempt(node, _CREATED + 61)
-    assert (_due(taints, 62), _due(taints, 63)) == ([], [False])
-    taints.update_node(_node("other"), _CREATED + 63)
-    assert _due(taints, 1000) == []
+
+
+def test_attempts_are_repeated_with_doubling_pauses_until_the_taint_is_gone(taints: StartupTaints) -> None:
+    _report_node(taints, keys=("other", OUR_KEY))
+    (removal,) = taints.due_removals(NODE_CREATED_AT + 60)
+
+    taints.record_attempt(removal.node, NODE_CREATED_AT + 60)
+    assert _reasons_for_removal(taints, now=60) == []
+    assert _reasons_for_removal(taints, now=61) == [RemovalReason.TIMEOUT]
+
+    taints.record_attempt(removal.node, NODE_CREATED_AT + 61)
+    assert _reasons_for_removal(taints, now=62) == []
+    assert _reasons_for_removal(taints, now=63) == [RemovalReason.TIMEOUT]
+
+    _report_node(taints, keys=("other",), now=63)
+    assert _reasons_for_removal(taints, now=1000) == []

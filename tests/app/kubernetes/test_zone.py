@@ -1,4 +1,4 @@
-"""How a node reads its own Node object in Kubernetes. The API server is a fake."""
+"""Tests for following the zone label of the mirror's Node in Kubernetes, and announcing it as the gossip tag `zone`."""
 
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -16,101 +16,121 @@ from lab.fakes.kubernetes import FakeKubernetes, write_account
 from lab.fakes.membership import FakeCluster
 from tests.contracts.membership import Recorder
 
-_GIVEN = {"gossip_addr": "127.0.0.1:1", "open": "true"}
-_NODE = {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}}
+ZONE_LABEL = "topology.kubernetes.io/zone"
+NODE = Resource("nodes", "n1")
 
 
-class _World:
-    """An API server with one node."""
-
-    def __init__(self, folder: Path) -> None:
-        self.fake = FakeKubernetes()
-        self.fake.answer("POST", "/api/v1/nodes", _NODE)
-        self.server = WSGIServer(("127.0.0.1", 0), self.fake.wsgi, log=None)
-        self.server.start()
-        write_account(folder)
-        self.api = KubernetesApi(f"http://127.0.0.1:{self.server.server_port}", folder)
-        self.labels: list[Mapping[str, str]] = []
-
-    def follower(self, name: str = "n1") -> ZonePoller:
-        return ZonePoller(self.api, Resource("nodes", name), self.labels.append)
+def _set_zone_label(server: FakeKubernetes, zone: str) -> None:
+    server.objects["/api/v1/nodes/n1"] = {"metadata": {"name": "n1", "labels": {ZONE_LABEL: zone}}}
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[_World]:
-    """A running API server whose token has all rights."""
-    world = _World(tmp_path)
-    yield world
-    world.server.stop()
+def server() -> FakeKubernetes:
+    """An API server whose only node is n1, in zone `a`."""
+    server = FakeKubernetes()
+    _set_zone_label(server, "a")
+    return server
 
 
-def test_unknown_node(world: _World) -> None:
-    """If Kubernetes has no node with this name, the error names `--node-name`."""
-    with pytest.raises(KubernetesError, match="nodes n2 does not exist: is --node-name the node's name in Kubernetes"):
-        world.follower("n2").update_zone()
+@pytest.fixture
+def api(server: FakeKubernetes, tmp_path: Path) -> Iterator[KubernetesApi]:
+    write_account(tmp_path)
+    http_server = WSGIServer(("127.0.0.1", 0), server.wsgi, log=None)
+    http_server.start()
+    yield KubernetesApi(f"http://127.0.0.1:{http_server.server_port}", account=tmp_path)
+    http_server.stop()
 
 
-def test_missing_rights(world: _World) -> None:
-    """A missing right is logged once. The requests are repeated, with longer waits, until they succeed."""
-    world.fake.verbs = set()
-    follower = world.follower()
-    with capture_logs() as lines:
-        assert [follower.poll(), follower.poll(), follower.poll()] == [2, 4, 8]
-    (warning,) = lines
-    assert warning["reason"].endswith('apiGroups: [""], resources: [nodes], resourceNames: [n1], verbs: [get]}')
-    world.fake.verbs = {"get"}
-    follower.poll()
-    assert world.labels == [{"zone": "a"}]
+@pytest.mark.parametrize(
+    ("metadata", "tags"),
+    [
+        pytest.param({"labels": {ZONE_LABEL: "a"}}, {"zone": "a"}, id="a zone"),
+        pytest.param({"labels": {ZONE_LABEL: "", "zone": "x"}}, {}, id="empty, beside another label"),
+        pytest.param({}, {}, id="no labels"),
+    ],
+)
+def test_the_zone_label_becomes_a_tag_unless_it_is_empty(metadata: dict[str, Any], tags: dict[str, str]) -> None:
+    assert zone_tag({"metadata": metadata}) == tags
 
 
-def test_zone_that_comes_late_or_changes(world: _World) -> None:
-    """Each new zone is passed on once. The label is read often after the start, and then once a minute."""
-    follower = world.follower()
-    waits = []
-    for zone in ("", "", "b", "b", "", *"c" * 15):
-        world.fake.objects["/api/v1/nodes/n1"]["metadata"] = {"labels": {"topology.kubernetes.io/zone": zone}}
-        waits.append(follower.poll())
-    assert (world.labels, waits[0], waits[-1]) == ([{"zone": "b"}, {"zone": "c"}], 2, 60)
+# -- polling --
 
 
-def test_labels_take_precedence_over_options() -> None:
-    """The node's label replaces the zone that the pod got at its start.
+def test_each_new_zone_is_announced_once_and_a_missing_label_changes_nothing(
+    api: KubernetesApi, server: FakeKubernetes
+) -> None:
+    announced_tags: list[Mapping[str, str]] = []
+    poller = ZonePoller(api, NODE, announce_tags=announced_tags.append)
 
-    Tags that the operator gave the Serf agent (`theirs`) are not passed to `set_tags`, since the agent keeps them.
-    """
-    membership = FakeCluster().node("n1", {"zone": "given", "http": "5000", "theirs": "x"})
-    membership.start(Recorder())
-    add_gossip_tags(membership, {"zone": "a"})
-    assert membership.local().tags == {"zone": "a", "http": "5000"}
-    membership.stop()
+    for zone in ("", "", "b", "b", "", "c", "c"):
+        _set_zone_label(server, zone)
+        poller.poll()
+
+    assert announced_tags == [{"zone": "b"}, {"zone": "c"}]
 
 
-def test_labels_beside_large_tags(world: _World) -> None:
-    """If a Serf agent's own tags leave no room for the zone, that is logged."""
-    membership = FakeCluster().node("n1", {"node": "x" * 600})
-    membership.start(Recorder())
+def test_the_pause_between_polls_grows_from_two_seconds_to_a_minute(api: KubernetesApi) -> None:
+    poller = ZonePoller(api, NODE, announce_tags=lambda _tags: None)
+
+    pauses_s = [poller.poll() for _ in range(8)]
+
+    assert pauses_s == [2, 4, 8, 16, 32, 60, 60, 60]
+
+
+def test_a_missing_permission_is_logged_once_and_polls_go_on_until_it_is_granted(
+    api: KubernetesApi, server: FakeKubernetes
+) -> None:
+    announced_tags: list[Mapping[str, str]] = []
+    poller = ZonePoller(api, NODE, announce_tags=announced_tags.append)
+
+    server.verbs = set()
     with capture_logs() as logs:
-        ZonePoller(world.api, Resource("nodes", "n1"), partial(add_gossip_tags, membership)).update_zone()
-    assert [each["event"] for each in logs] == ["the node's zone can't be announced"]
-    membership.stop()
+        pauses_s = [poller.poll() for _ in range(3)]
+    server.verbs = {"get"}
+    poller.poll()
+
+    (warning,) = logs
+    assert warning["reason"].endswith('apiGroups: [""], resources: [nodes], resourceNames: [n1], verbs: [get]}')
+    assert pauses_s == [2, 4, 8]
+    assert announced_tags == [{"zone": "a"}]
 
 
-def test_outside_of_a_pod_the_options_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Outside of a pod, there is no API server to ask."""
+def test_the_error_for_an_unknown_node_points_to_the_option_node_name(api: KubernetesApi) -> None:
+    poller = ZonePoller(api, Resource("nodes", "n2"), announce_tags=lambda _tags: None)
+
+    with pytest.raises(KubernetesError, match="nodes n2 does not exist: is --node-name the node's name in Kubernetes"):
+        poller.update_zone()
+
+
+def test_a_poller_cannot_be_made_outside_of_a_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    config = Config.from_options(_GIVEN)
+    config = Config.from_options({"gossip_addr": "127.0.0.1:1", "open": "true"})
+
     with pytest.raises(KubernetesError, match="is this a pod"):
         zone_poller(config, FakeCluster().node("n1"))
 
 
-@pytest.mark.parametrize(
-    ("node", "tags"),
-    [
-        ({"metadata": {}}, {}),
-        ({"metadata": {"labels": {"topology.kubernetes.io/zone": "", "zone": "x"}}}, {}),
-        ({"metadata": {"labels": {"topology.kubernetes.io/zone": "a"}}}, {"zone": "a"}),
-    ],
-)
-def test_labels_become_tags(node: dict[str, Any], tags: dict[str, str]) -> None:
-    """The label for the zone becomes a tag, unless it is empty."""
-    assert zone_tag(node) == tags
+# -- announcing --
+
+
+def test_the_label_replaces_the_zone_of_the_options_and_only_our_own_tags_are_set_again() -> None:
+    """A real Serf agent keeps the tags that the operator gave it. The fake has only those that were last set."""
+    membership = FakeCluster().node("n1", {"zone": "from-options", "http": "5000", "tag-of-operator": "x"})
+    membership.start(Recorder())
+
+    add_gossip_tags(membership, {"zone": "a"})
+
+    assert membership.local().tags == {"zone": "a", "http": "5000"}
+    membership.stop()
+
+
+def test_a_zone_that_does_not_fit_beside_the_other_tags_is_logged(api: KubernetesApi) -> None:
+    membership = FakeCluster().node("n1", {"node": "x" * 600})  # all tags together may have 512 bytes
+    membership.start(Recorder())
+    poller = ZonePoller(api, NODE, announce_tags=partial(add_gossip_tags, membership))
+
+    with capture_logs() as logs:
+        poller.update_zone()
+
+    assert [log["event"] for log in logs] == ["the node's zone can't be announced"]
+    membership.stop()
