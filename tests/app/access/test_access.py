@@ -1,7 +1,13 @@
-"""Access control of the registry port, and the proofs in its responses."""
+"""Tests for who may use a mirror's registry port (access.py and layer.py).
 
+All nodes share the keys of a key file. containerd and other clients send a fixed *token* that is derived from a key.
+Another mirror sends a *signature* that fits only its request, and gets a *proof* that the response is genuine.
+"""
+
+import time
 from base64 import b64encode
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -13,255 +19,340 @@ from app.access.headers import CONTENT_DIGEST, LOAD, PROOF, TAG_AGE, content_dig
 from app.access.layer import AccessLayer
 from app.telemetry.metrics import Metrics, sum_series
 from app.wsgi_contract import ADMITTED
+from lab.fakes.clock import FakeClock
 
-KEY, NEXT, REMOVED = (http_key(line) for line in (b"MTExMTExMTExMTExMTExMQ==", b"MjIyMjIyMjIyMjIyMjIyMg==", b"MzMz"))
+KEY = http_key(b"MTExMTExMTExMTExMTExMQ==")
+OTHER_KEY = http_key(b"MjIyMjIyMjIyMjIyMjIyMg==")
+#: No mirror has this key any more.
+REMOVED_KEY = http_key(b"MzMz")
+
 NOW = 1_000_000.0
 HOST = "10.0.0.2:7950"
+#: containerd adds the parameter `ns`, which names the image's registry.
 TARGET = "/v2/a/manifests/1.0?ns=docker.io"
-HEADERS = [
-    ("Docker-Content-Digest", "sha256:0"),
-    ("Content-Length", "7"),
-    ("Content-Type", "a/b"),
-    ("Content-Range", "bytes 0-6/9"),
-    (CONTENT_DIGEST, "sha-256=:x:"),
-    (TAG_AGE, "1.500"),
-    (LOAD, "3"),
-]
+#: The app behind the access layer responds with all the headers that a peer relies on.
+RESPONSE_HEADERS = {
+    "Docker-Content-Digest": "sha256:0",
+    "Content-Length": "7",
+    "Content-Type": "a/b",
+    "Content-Range": "bytes 0-6/9",
+    CONTENT_DIGEST: "sha-256=:x:",
+    TAG_AGE: "1.500",
+    LOAD: "3",
+}
+#: If a request has this header, the app takes it for that of another mirror.
+FORWARDED_BY = "HTTP_RYKTE_FORWARDED_BY"
+OK = "200 OK"
+UNAUTHORIZED = "401 Unauthorized"
+
+
+@dataclass
+class Response:
+    status: str
+    headers: dict[str, str]
+
+    def headers_in_lower_case(self) -> dict[str, str]:
+        return {name.lower(): value for name, value in self.headers.items()}
 
 
 class Mirror:
-    """An app behind the gate, at the address `HOST`. `served` has the environments of the admitted requests."""
+    """The access layer with these keys, in front of an app that serves each request."""
 
     def __init__(self, *keys: bytes, is_open: bool = False, own_address: str = HOST, now: float = NOW) -> None:
-        self.served: list[dict[str, Any]] = []
+        #: The WSGI environment of each request that has reached the app.
+        self.served_requests: list[dict[str, Any]] = []
         self.metrics = Metrics()
-        self.head: tuple[str, dict[str, str]] = ("", {})
-        self._time = 0.0
-        self.gate = AccessLayer(
-            Access(keys, lambda: now),
-            self._serve,
-            self.metrics,
-            lambda: self._time,
-            lambda: own_address,
-            "node",
-            is_open=is_open,
+        self.log_clock = FakeClock()
+        access = Access(keys, clock=lambda: now)
+        self.layer = AccessLayer(
+            access, self._serve, self.metrics, self.log_clock, lambda: own_address, "node", is_open=is_open
         )
 
-    def ask(
-        self, method: str = "GET", target: str = TARGET, host: str = HOST, server: str = "192.0.2.1", **headers: str
-    ) -> str:
-        """Return the status of the response. Names of headers have underscores."""
-        fields = {f"HTTP_{name.upper()}": value for name, value in headers.items()}
-        addresses = {"SERVER_NAME": server, "SERVER_PORT": "7950", "REMOTE_ADDR": "10.0.0.9", "HTTP_HOST": host}
-        environ = create_environ(target, method=method) | addresses | fields
-        body = b"".join(self.gate(environ, self._start))
-        assert bool(body) == (self.head[0] == "200 OK")
-        return self.head[0]
+    def request(
+        self, method: str = "GET", target: str = TARGET, host: str = HOST, arrives_at: str = "192.0.2.1", **headers: str
+    ) -> Response:
+        """Send a request, and assert that only a success has a body. Names of headers have underscores for dashes."""
+        environ = create_environ(target, method=method)
+        environ |= {"SERVER_NAME": arrives_at, "SERVER_PORT": "7950", "REMOTE_ADDR": "10.0.0.9", "HTTP_HOST": host}
+        environ |= {f"HTTP_{name.upper()}": value for name, value in headers.items()}
+        responses = []
 
-    def refused(self, reason: str) -> float:
+        def start_response(status: str, headers: list[tuple[str, str]], _exc_info: Any = None) -> None:
+            responses.append(Response(status, dict(headers)))
+
+        body = b"".join(self.layer(environ, start_response))
+
+        (response,) = responses
+        assert bool(body) == (response.status == OK)
+        return response
+
+    def refusal_count(self, reason: str) -> float:
         return sum_series(self.metrics.access_refused, reason=reason)
 
-    def wait(self, seconds: float) -> None:
-        self._time += seconds
-
-    def _start(self, status: str, headers: list[tuple[str, str]], _exc_info: Any = None) -> None:
-        self.head = (status, dict(headers))
-
     def _serve(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
-        self.served.append(environ)
-        start_response("200 OK", HEADERS)
+        self.served_requests.append(environ)
+        start_response(OK, list(RESPONSE_HEADERS.items()))
         return [b"content"]
 
 
-def signed(target: str = TARGET, host: str = HOST, *, key: bytes = KEY, at: float = NOW) -> str:
-    """Return the credential of a mirror's request."""
-    return Access([key], lambda: at).sign("GET", host, target, {})
+def _signature(*, host: str = HOST, key: bytes = KEY, at: float = NOW) -> str:
+    """Return the `Authorization` header with which a mirror signs a GET of `TARGET`."""
+    return Access([key], clock=lambda: at).sign("GET", host, TARGET, {})
 
 
-def test_credentials_never_change() -> None:
-    """The HTTP key is derived from the gossip key by HKDF-SHA256 (RFC 5869), and must never change."""
+def _basic_auth(user_and_password: str, scheme: str = "Basic") -> str:
+    return f"{scheme} {b64encode(user_and_password.encode()).decode()}"
+
+
+# -- tokens --
+
+
+def test_the_derived_key_and_the_token_never_change() -> None:
+    """Nodes of different versions must agree on them. The key is derived by HKDF-SHA256 (RFC 5869)."""
     assert KEY.hex() == "b394d764147e5ee34954c8938a0accac930a628b663e8c330dee534b8dc8b81f"
     assert bearer_header(KEY) == "Bearer rykte_1fed1ecdefa0383a072e5e9bf7228fd60e6f12d5790110c4002ed46aebaa8852"
 
 
-def test_containerd_with_a_token() -> None:
-    """containerd's token may be made from any key of the file. With it, a client can't pretend to be a mirror."""
-    mirror = Mirror(NEXT, KEY)
-    assert mirror.ask(authorization=bearer_header(KEY), rykte_forwarded_by="x") == "200 OK"
-    (environ,) = mirror.served
+def test_the_token_of_any_key_admits_a_client_but_not_as_a_mirror() -> None:
+    mirror = Mirror(OTHER_KEY, KEY)
+
+    response = mirror.request(authorization=bearer_header(KEY), rykte_forwarded_by="x")
+
+    assert response.status == OK
+    assert PROOF not in response.headers
+    (environ,) = mirror.served_requests
     assert environ[ADMITTED]
-    assert "HTTP_RYKTE_FORWARDED_BY" not in environ
-    assert PROOF not in mirror.head[1]
+    assert FORWARDED_BY not in environ
+
+
+@pytest.mark.parametrize("user", ["rykte", pytest.param("", id="empty"), pytest.param("\xe9", id="not ASCII")])
+def test_the_token_as_a_password(user: str) -> None:
+    """The token is the password of any user. With it, a client can't pretend to be a mirror."""
+    mirror = Mirror(OTHER_KEY, KEY)
+    authorization = _basic_auth(f"{user}:{client_token(KEY)}", scheme="basic")
+
+    response = mirror.request(authorization=authorization, rykte_forwarded_by="x")
+
+    assert response.status == OK
+    assert mirror.layer.admits({"HTTP_AUTHORIZATION": authorization})
+    assert FORWARDED_BY not in mirror.served_requests[0]
+
+
+# -- refusals --
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "PUT", "OPTIONS", "BREW"])
 @pytest.mark.parametrize("target", ["/v2/", "/", TARGET, "/_rykte/v1/directory/filters", "/metrics"])
-def test_request_without_a_credential(method: str, target: str) -> None:
-    """containerd without a credential gets a 401. It has no challenge, so containerd does not send a pull secret."""
+def test_containerd_without_a_credential_is_refused_and_not_asked_for_a_password(method: str, target: str) -> None:
+    """If the response had a challenge, containerd would send the pod's pull secret."""
     mirror = Mirror(KEY)
-    assert mirror.ask(method, target, user_agent="containerd/v2.1.0") == "401 Unauthorized"
-    assert mirror.head[1] == {"Content-Length": "0"}
-    assert not mirror.served
-    assert mirror.refused("no_credential") == 1
+
+    response = mirror.request(method, target, user_agent="containerd/v2.1.0")
+
+    assert response == Response(UNAUTHORIZED, headers={"Content-Length": "0"})
+    assert mirror.served_requests == []
+    assert mirror.refusal_count("no_credential") == 1
 
 
 @pytest.mark.parametrize(
-    ("target", "is_asked"), [("/v2/", True), ("/v2/a/tags/list?n=1", True), (TARGET, False), ("/v2/a?b=c&ns=d", False)]
+    ("target", "challenge"),
+    [
+        ("/v2/", 'Basic realm="rykte"'),
+        ("/v2/a/tags/list?n=1", 'Basic realm="rykte"'),
+        (TARGET, None),
+        ("/v2/a?b=c&ns=d", None),
+    ],
 )
-def test_other_clients_are_asked_for_a_password(target: str, is_asked: bool) -> None:
-    """Other clients get a challenge, unless they send `ns`, as a containerd with another `User-Agent` does."""
-    mirror = Mirror(KEY)
-    assert mirror.ask(target=target, user_agent="skopeo/1.9.3") == "401 Unauthorized"
-    assert mirror.head[1].get("WWW-Authenticate") == ('Basic realm="rykte"' if is_asked else None)
+def test_another_client_is_asked_for_a_password_unless_it_sends_ns(target: str, challenge: str | None) -> None:
+    """A client that sends `ns` is a containerd with another `User-Agent`."""
+    response = Mirror(KEY).request(target=target, user_agent="skopeo/1.9.3")
 
-
-def basic(login: str, scheme: str = "Basic") -> str:
-    return f"{scheme} {b64encode(login.encode()).decode()}"
-
-
-@pytest.mark.parametrize("login", [basic(f"{user}:{client_token(KEY)}", "basic") for user in ("rykte", "", "\xe9")])
-def test_the_token_as_a_password(login: str) -> None:
-    """The token is the password of any user. With it, a client can't pretend to be a mirror."""
-    mirror = Mirror(NEXT, KEY)
-    assert mirror.gate.admits({"HTTP_AUTHORIZATION": login})
-    assert mirror.ask(authorization=login, rykte_forwarded_by="x") == "200 OK"
-    assert "HTTP_RYKTE_FORWARDED_BY" not in mirror.served[0]
+    assert response.status == UNAUTHORIZED
+    assert response.headers.get("WWW-Authenticate") == challenge
 
 
 @pytest.mark.parametrize(
     "authorization",
     [
-        bearer_header(REMOVED),
-        bearer_header(KEY).upper(),
-        bearer_header(KEY) + "," + bearer_header(KEY),
-        "Bearer",
-        "Bearer ",
-        "Bearer \xe9\xff",
-        "Basic dTpw",
-        "Basic",
-        "Basic \xe9",
-        "Basic dTp",
-        f"Basic {client_token(KEY)}",
-        basic(client_token(KEY)),
-        basic(f"{client_token(KEY)}:"),
-        basic(f"user:{client_token(REMOVED)}"),
-        "x" * 1000,
-        "Rykte",
-        "Rykte 1 ",
-        f"Rykte {'1' * 400} {'0' * 64}",
-        f"Rykte -1 {'0' * 64}",
-        f"Rykte \xb2 {'0' * 64}",
-        signed(key=REMOVED),
-        signed() + "0",
+        pytest.param(bearer_header(REMOVED_KEY), id="token of a removed key"),
+        pytest.param(bearer_header(KEY).upper(), id="token in capitals"),
+        pytest.param(bearer_header(KEY) + "," + bearer_header(KEY), id="two tokens"),
+        pytest.param("Bearer", id="no token"),
+        pytest.param("Bearer ", id="empty token"),
+        pytest.param("Bearer \xe9\xff", id="token that is not ASCII"),
+        pytest.param(_basic_auth("u:p"), id="wrong password"),
+        pytest.param("Basic", id="no login"),
+        pytest.param("Basic \xe9", id="login that is not ASCII"),
+        pytest.param("Basic dTp", id="truncated base64"),
+        pytest.param(f"Basic {client_token(KEY)}", id="token without base64"),
+        pytest.param(_basic_auth(client_token(KEY)), id="token without a user"),
+        pytest.param(_basic_auth(f"{client_token(KEY)}:"), id="token as the user"),
+        pytest.param(_basic_auth(f"user:{client_token(REMOVED_KEY)}"), id="password of a removed key"),
+        pytest.param("x" * 1000, id="unknown scheme"),
+        # A signature has the form `Rykte <time> <mac>`.
+        pytest.param("Rykte", id="no signature"),
+        pytest.param("Rykte 1 ", id="no mac"),
+        pytest.param(f"Rykte {'1' * 400} {'0' * 64}", id="huge time"),
+        pytest.param(f"Rykte -1 {'0' * 64}", id="negative time"),
+        pytest.param(f"Rykte \xb2 {'0' * 64}", id="superscript digit as the time"),
+        pytest.param(_signature(key=REMOVED_KEY), id="signature of a removed key"),
+        pytest.param(_signature() + "0", id="too long a mac"),
     ],
 )
-def test_a_wrong_credential(authorization: str) -> None:
-    """Each wrong credential gets a 401."""
-    mirror = Mirror(KEY, NEXT)
-    assert mirror.ask(authorization=authorization) == "401 Unauthorized"
-    assert mirror.refused("wrong_credential") == 1
+def test_a_wrong_credential_is_refused_and_counted(authorization: str) -> None:
+    mirror = Mirror(KEY, OTHER_KEY)
+
+    assert mirror.request(authorization=authorization).status == UNAUTHORIZED
+    assert mirror.refusal_count("wrong_credential") == 1
 
 
-def test_signed_request() -> None:
-    """The proof in a response is made with the key that signed the request, so the mirror that asked can verify it."""
-    mirror = Mirror(NEXT, KEY)
-    credential = signed()
-    assert mirror.ask(authorization=credential) == "200 OK"
-    (environ,) = mirror.served
-    assert environ[ADMITTED]
-    assert environ["HTTP_RYKTE_FORWARDED_BY"] == ""
-    headers = {name.lower(): value for name, value in mirror.head[1].items()}
-    assert Access([REMOVED, KEY], float).is_genuine(credential, 200, headers)
-    assert not Access([NEXT], float).is_genuine(credential, 200, headers)
-
-
-@pytest.mark.parametrize("name", [*(name for name, _ in HEADERS), PROOF])
-def test_changed_response(name: str) -> None:
-    """The proof covers the status, the request, and each header that the mirror relies on."""
+def test_refusals_are_logged_once_per_second_with_their_number_and_without_credentials() -> None:
     mirror = Mirror(KEY)
-    credential = signed()
-    mirror.ask(authorization=credential)
-    headers = {name.lower(): value for name, value in mirror.head[1].items()}
-    peer = Access([KEY], float)
-    assert peer.is_genuine(credential, 200, headers)
-    assert not peer.is_genuine(credential, 206, headers)
-    assert not peer.is_genuine(signed(at=NOW + 1), 200, headers)
-    assert not peer.is_genuine(credential, 200, headers | {name.lower(): "9"})
-    assert not peer.is_genuine(credential, 200, {key: value for key, value in headers.items() if key != name.lower()})
+
+    with capture_logs() as logs:
+        for _second in range(3):
+            for _ in range(100):
+                mirror.request(authorization=bearer_header(REMOVED_KEY))
+            mirror.log_clock.now += 1.0
+        mirror.request()
+
+    # The first refusal of each second writes a line, which also counts the 99 before it.
+    assert [log["refused"] for log in logs] == [1, 100, 100, 100]
+    assert bearer_header(REMOVED_KEY)[-20:] not in str(logs)
+    assert mirror.refusal_count("wrong_credential") == 300
+
+
+# -- signatures --
+
+
+def test_a_signed_request_is_admitted_as_that_of_a_mirror() -> None:
+    mirror = Mirror(OTHER_KEY, KEY)
+
+    assert mirror.request(authorization=_signature()).status == OK
+
+    (environ,) = mirror.served_requests
+    assert environ[ADMITTED]
+    assert environ[FORWARDED_BY] == ""
 
 
 @pytest.mark.parametrize(
-    "changed",
+    "difference",
     [
-        {"method": "HEAD"},
-        {"target": "/v2/a/manifests/2.0?ns=docker.io"},
-        {"target": "/v2/a/manifests/1.0?ns=ghcr.io"},
-        {"target": "/v2/a/manifests/1.0"},
-        {"target": "/v2/a/manifests/1.0%3Fns=docker.io"},
-        {"host": "10.0.0.3:7950"},
-        {CONTENT_DIGEST.replace("-", "_"): content_digest(b"")},
+        pytest.param({"method": "HEAD"}, id="method"),
+        pytest.param({"target": "/v2/a/manifests/2.0?ns=docker.io"}, id="path"),
+        pytest.param({"target": "/v2/a/manifests/1.0?ns=ghcr.io"}, id="query"),
+        pytest.param({"target": "/v2/a/manifests/1.0"}, id="no query"),
+        pytest.param({"target": "/v2/a/manifests/1.0%3Fns=docker.io"}, id="the query as a part of the path"),
+        pytest.param({"host": "10.0.0.3:7950"}, id="host"),
+        pytest.param({CONTENT_DIGEST.replace("-", "_"): content_digest(b"")}, id="digest of the body"),
     ],
 )
-def test_a_signature_is_for_one_request(changed: dict[str, str]) -> None:
-    """A signature is not valid for any other request."""
-    mirror = Mirror(KEY)
-    assert mirror.ask(**changed, authorization=signed()) == "401 Unauthorized"
+def test_a_signature_fits_no_other_request(difference: dict[str, str]) -> None:
+    assert Mirror(KEY).request(authorization=_signature(), **difference).status == UNAUTHORIZED
 
 
-def test_a_signature_is_for_one_node() -> None:
-    """A signature is not valid for any other node."""
-    elsewhere = Mirror(KEY, own_address="10.0.0.3:7950")
-    assert elsewhere.ask(authorization=signed()) == "401 Unauthorized"
-    assert elsewhere.refused("address") == 1
+def test_a_signed_request_cannot_be_passed_on_to_another_node() -> None:
+    other_mirror = Mirror(KEY, own_address="10.0.0.3:7950")
+
+    assert other_mirror.request(authorization=_signature(host=HOST)).status == UNAUTHORIZED
+    assert other_mirror.refusal_count("address") == 1
 
 
-@pytest.mark.parametrize("host", ["192.0.2.1:7950", "[fd00::2]:7950"])
-@pytest.mark.parametrize("server", ["192.0.2.1", "::ffff:192.0.2.1"])
-def test_the_addresses_of_a_node(host: str, server: str) -> None:
-    """A signature is valid for the address that the node advertises, and for the one at which the request arrived."""
+@pytest.mark.parametrize(
+    "host",
+    [pytest.param("192.0.2.1:7950", id="address of arrival"), pytest.param("[fd00::2]:7950", id="advertised address")],
+)
+@pytest.mark.parametrize("arrives_at", ["192.0.2.1", "::ffff:192.0.2.1"])
+def test_a_signature_may_name_the_advertised_address_or_that_at_which_it_arrives(host: str, arrives_at: str) -> None:
     mirror = Mirror(KEY, own_address="[fd00::2]:7950")
-    assert mirror.ask(host=host, server=server, authorization=signed(host=host)) == "200 OK"
+
+    assert mirror.request(host=host, arrives_at=arrives_at, authorization=_signature(host=host)).status == OK
 
 
-@pytest.mark.parametrize("sent_at", [NOW - CLOCK_TOLERANCE_S - 1, NOW + CLOCK_TOLERANCE_S + 1, 0.0])
-def test_a_signature_ends(sent_at: float) -> None:
-    """A signature is refused if the clocks differ by more than five minutes."""
-    credential = signed(at=sent_at)
-    mirror = Mirror(KEY)
-    assert mirror.ask(authorization=credential) == "401 Unauthorized"
-    assert mirror.refused("clock") == 1
-    assert Mirror(KEY, now=sent_at + CLOCK_TOLERANCE_S).ask(authorization=credential) == "200 OK"
+@pytest.mark.parametrize(
+    "signed_at",
+    [
+        pytest.param(NOW - CLOCK_TOLERANCE_S - 1, id="past"),
+        pytest.param(NOW + CLOCK_TOLERANCE_S + 1, id="future"),
+        pytest.param(0.0, id="1970"),
+    ],
+)
+def test_a_signature_is_valid_only_while_the_clocks_differ_by_at_most_the_tolerance(signed_at: float) -> None:
+    signature = _signature(at=signed_at)
+    mirror = Mirror(KEY, now=NOW)
+    mirror_within_tolerance = Mirror(KEY, now=signed_at + CLOCK_TOLERANCE_S)
+
+    assert mirror.request(authorization=signature).status == UNAUTHORIZED
+    assert mirror.refusal_count("clock") == 1
+    assert mirror_within_tolerance.request(authorization=signature).status == OK
 
 
-def test_an_open_mirror() -> None:
-    """An open mirror serves everybody. Signed requests still get a proof."""
+# -- proofs --
+
+
+def test_the_proof_is_made_with_the_key_that_has_signed_the_request() -> None:
+    signature = _signature(key=KEY)
+
+    headers = Mirror(OTHER_KEY, KEY).request(authorization=signature).headers_in_lower_case()
+
+    assert Access([REMOVED_KEY, KEY], clock=time.time).is_genuine(signature, 200, headers)
+    assert not Access([OTHER_KEY], clock=time.time).is_genuine(signature, 200, headers)
+
+
+def test_the_proof_covers_the_status_and_the_request() -> None:
+    asking_mirror = Access([KEY], clock=time.time)
+
+    headers = Mirror(KEY).request(authorization=_signature()).headers_in_lower_case()
+
+    assert asking_mirror.is_genuine(_signature(), 200, headers)
+    assert not asking_mirror.is_genuine(_signature(), 206, headers)
+    assert not asking_mirror.is_genuine(_signature(at=NOW + 1), 200, headers)
+
+
+@pytest.mark.parametrize("header", [name.lower() for name in (*RESPONSE_HEADERS, PROOF)])
+def test_a_response_is_not_genuine_if_a_header_was_changed_or_removed(header: str) -> None:
+    asking_mirror = Access([KEY], clock=time.time)
+    headers = Mirror(KEY).request(authorization=_signature()).headers_in_lower_case()
+
+    headers[header] = "9"
+    assert not asking_mirror.is_genuine(_signature(), 200, headers)
+
+    del headers[header]
+    assert not asking_mirror.is_genuine(_signature(), 200, headers)
+
+
+# -- `--open`, and nodes without keys --
+
+
+@pytest.mark.parametrize(
+    ("headers", "counts_as_mirror", "gets_proof"),
+    [
+        pytest.param({}, False, False, id="no credential"),
+        pytest.param({"authorization": _basic_auth("u:p")}, False, False, id="wrong password"),
+        pytest.param({"rykte_forwarded_by": "node-1"}, True, False, id="a mirror without a signature"),
+        pytest.param({"authorization": _signature()}, True, True, id="a signature"),
+    ],
+)
+def test_an_open_mirror_serves_everybody_and_still_gives_a_proof_for_a_signature(
+    headers: dict[str, str], counts_as_mirror: bool, gets_proof: bool
+) -> None:
     mirror = Mirror(KEY, is_open=True)
-    assert mirror.ask() == mirror.ask(rykte_forwarded_by="node-1") == "200 OK"
-    assert mirror.ask(authorization="Basic dTpw") == "200 OK"
-    assert PROOF not in mirror.head[1]
-    assert mirror.ask(authorization=signed()) == "200 OK"
-    assert PROOF in mirror.head[1]
-    assert all(environ[ADMITTED] for environ in mirror.served)
-    assert ["HTTP_RYKTE_FORWARDED_BY" in environ for environ in mirror.served] == [False, True, False, True]
+
+    response = mirror.request(**headers)
+
+    assert response.status == OK
+    assert (PROOF in response.headers) == gets_proof
+    (environ,) = mirror.served_requests
+    assert environ[ADMITTED]
+    assert (FORWARDED_BY in environ) == counts_as_mirror
 
 
-def test_nodes_without_keys() -> None:
-    """Without keys, requests are not signed, and a closed mirror refuses all clients."""
-    access = Access((), float)
+def test_a_node_without_keys_signs_nothing_and_needs_no_proof() -> None:
+    access = Access(keys=(), clock=time.time)
+
     assert access.sign("GET", HOST, TARGET, {}) == ""
     assert access.is_genuine("", 200, {})
-    assert Mirror().ask(authorization=bearer_header(b"")) == "401 Unauthorized"
 
 
-def test_refusals_are_logged_once_per_second() -> None:
-    """The log has one line per second, with the number of refusals and without credentials."""
-    mirror = Mirror(KEY)
-    with capture_logs() as lines:
-        for _ in range(3):
-            for _ in range(100):
-                mirror.ask(authorization=bearer_header(REMOVED))
-            mirror.wait(1.0)
-        mirror.ask()
-    assert [line["refused"] for line in lines] == [1, 100, 100, 100]
-    assert bearer_header(REMOVED)[-20:] not in str(lines)
-    assert mirror.refused("wrong_credential") == 300
+def test_a_mirror_without_keys_does_not_accept_the_token_of_an_empty_key() -> None:
+    assert Mirror().request(authorization=bearer_header(b"")).status == UNAUTHORIZED
