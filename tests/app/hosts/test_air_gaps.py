@@ -1,4 +1,8 @@
-"""Which registries are in an air gap."""
+"""Tests for `AirGaps`, which tells the mirror for which registries containerd has nowhere else to go.
+
+A registry is in an *air gap* if its hosts.toml lets no host but the mirror resolve tags. `mirror add --no-upstream`
+writes such files. The file in `_default` applies to each registry that has no directory of its own.
+"""
 
 from pathlib import Path
 
@@ -19,16 +23,18 @@ TOKEN = bearer_header(b"key")
 AIR_GAP = Mirrors((MIRROR,), upstream=False, token=TOKEN)
 
 
-def air_gaps_of(certs: Path, clock: FakeClock) -> AirGaps:
-    return AirGaps(lambda: Routes(str(certs), read_routes(certs)), clock)
+def air_gaps_of(certs_dir: Path, clock: FakeClock) -> AirGaps:
+    return AirGaps(lambda: Routes(str(certs_dir), read_routes(certs_dir)), clock)
 
 
 @pytest.mark.parametrize(
     ("mirrors", "is_air_gap"),
     [
         pytest.param(AIR_GAP, True, id="only the mirror"),
-        pytest.param(Mirrors((MIRROR,), upstream=False), True, id="an open mirror"),
-        pytest.param(Mirrors((MIRROR, CACHE), upstream=False, token=TOKEN), True, id="a cache for digests"),
+        pytest.param(Mirrors((MIRROR,), upstream=False), True, id="a mirror without a token"),
+        pytest.param(
+            Mirrors((MIRROR, CACHE), upstream=False, token=TOKEN), True, id="a cache that serves only digests"
+        ),
         pytest.param(
             Mirrors(
                 (MIRROR, CACHE), upstream=False, token=TOKEN, options={CACHE: {"capabilities": ["pull", "resolve"]}}
@@ -36,19 +42,18 @@ def air_gaps_of(certs: Path, clock: FakeClock) -> AirGaps:
             False,
             id="a cache that resolves",
         ),
-        pytest.param(Mirrors((MIRROR,), token=TOKEN), False, id="a registry"),
+        pytest.param(Mirrors((MIRROR,), token=TOKEN), False, id="the registry follows the mirror"),
     ],
 )
-def test_no_host_but_the_mirror_resolves_tags(tmp_path: Path, mirrors: Mirrors, is_air_gap: bool) -> None:
-    """That is the whole definition."""
+def test_an_air_gap_has_no_other_host_that_resolves_tags(tmp_path: Path, mirrors: Mirrors, is_air_gap: bool) -> None:
     HostsFiles(tmp_path).add([Registry.parse("_default")], mirrors)
 
     assert air_gaps_of(tmp_path, FakeClock()).has("a.test") is is_air_gap
 
 
 @pytest.mark.parametrize("text", [None, "", "[host"], ids=["no file", "empty", "invalid"])
-def test_an_unknown_file_is_no_air_gap(tmp_path: Path, text: str | None) -> None:
-    """containerd then asks the registry itself, even if `_default` is an air gap."""
+def test_a_directory_without_a_usable_file_is_no_air_gap(tmp_path: Path, text: str | None) -> None:
+    """For such a directory, containerd asks the registry itself, even if `_default` is an air gap."""
     HostsFiles(tmp_path).add([Registry.parse("_default")], AIR_GAP)
     (tmp_path / "a.test").mkdir()
     if text is not None:
@@ -60,14 +65,14 @@ def test_an_unknown_file_is_no_air_gap(tmp_path: Path, text: str | None) -> None
     assert air_gaps.has("b.test")
 
 
-def test_a_change_of_the_files_is_noticed(tmp_path: Path) -> None:
-    """The mirror and `watch-hosts` start together, so the files may come later."""
+def test_files_that_are_written_later_are_noticed(tmp_path: Path) -> None:
+    """The mirror starts together with the container that writes the files, so it may read the directory too early."""
     clock = FakeClock()
     air_gaps = air_gaps_of(tmp_path, clock)
     assert not air_gaps.has("a.test")
 
     HostsFiles(tmp_path).add([Registry.parse("_default")], Mirrors((MIRROR, CACHE), upstream=False, token=TOKEN))
-    clock.now += 1
+    clock.now += 1  # `AirGaps` reads the files at most once a second
 
     assert air_gaps.has("a.test")
     assert air_gaps.caches_of("a.test") == ("cache.test",)

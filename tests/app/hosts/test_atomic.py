@@ -1,6 +1,7 @@
-"""Files that are replaced atomically."""
+"""Tests for `FileSystem`, which takes snapshots of files, and replaces a file by a snapshot in one step."""
 
 import os
+import stat
 from pathlib import Path
 
 import pytest
@@ -9,84 +10,106 @@ from app.hosts.atomic import FileSnapshot, FileSystem
 
 
 @pytest.fixture
-def files() -> FileSystem:
-    """The real file system."""
+def file_system() -> FileSystem:
     return FileSystem()
 
 
-def _snapshot(content: bytes, mode: int = 0o644) -> FileSnapshot:
-    return FileSnapshot(content, mode, os.geteuid(), os.getegid())
+def test_a_snapshot_restores_content_mode_owner_and_time(tmp_path: Path, file_system: FileSystem) -> None:
+    original = tmp_path / "original"
+    original.write_bytes(b"x\0y")
+    original.chmod(0o640)
+    os.utime(original, ns=(1, 1_234_567_890_123_456_789))
+    if os.geteuid() == 0:  # only root may give a file away
+        os.chown(original, uid=12, gid=34)
+    snapshot = file_system.snapshot(original)
+    assert snapshot is not None
+
+    file_system.replace(tmp_path / "copy", snapshot)
+
+    assert file_system.snapshot(tmp_path / "copy") == snapshot
 
 
-def test_copy_of_a_file(tmp_path: Path, files: FileSystem) -> None:
-    """A snapshot restores content, mode, owner and time."""
-    source = tmp_path / "a"
-    source.write_bytes(b"x\0y")
-    source.chmod(0o640)
-    os.utime(source, ns=(1, 1_234_567_890_123_456_789))
-    if os.geteuid() == 0:
-        os.chown(source, 12, 34)
-    taken = files.snapshot(source)
-    assert taken is not None
-    files.replace(tmp_path / "b", taken)
-    assert files.snapshot(tmp_path / "b") == taken
-
-
-def test_copy_of_a_link(tmp_path: Path, files: FileSystem) -> None:
-    """A snapshot of a symbolic link restores the link."""
+def test_a_snapshot_of_a_link_restores_the_link_and_has_nothing_of_its_target(
+    tmp_path: Path, file_system: FileSystem
+) -> None:
     (tmp_path / "secret").write_bytes(b"s")
     (tmp_path / "secret").chmod(0o600)
     (tmp_path / "link").symlink_to("secret")
-    taken = files.snapshot(tmp_path / "link")
-    assert taken is not None
-    assert (taken.content, taken.mode, taken.link) == (b"", 0o644, "secret")
-    files.replace(tmp_path / "other", taken)
-    assert (tmp_path / "other").readlink() == Path("secret")
+
+    snapshot = file_system.snapshot(tmp_path / "link")
+    assert snapshot is not None
+    file_system.replace(tmp_path / "copy", snapshot)
+
+    assert snapshot.content == b""
+    assert snapshot.mode == 0o644
+    assert snapshot.link == "secret"
+    assert (tmp_path / "copy").readlink() == Path("secret")
 
 
-def test_missing_file_and_directory(tmp_path: Path, files: FileSystem) -> None:
-    """A missing file is None, and a directory is an error."""
-    (tmp_path / "file").write_bytes(b"")
-    assert files.snapshot(tmp_path / "no") is None
-    assert files.snapshot(tmp_path / "file" / "below") is None
+def test_a_missing_file_has_no_snapshot(tmp_path: Path, file_system: FileSystem) -> None:
+    (tmp_path / "not-a-directory").touch()
+
+    assert file_system.snapshot(tmp_path / "missing") is None
+    assert file_system.snapshot(tmp_path / "not-a-directory" / "below") is None
+
+
+def test_a_snapshot_of_a_directory_is_an_error(tmp_path: Path, file_system: FileSystem) -> None:
     with pytest.raises(OSError, match="not a regular file"):
-        files.snapshot(tmp_path)
+        file_system.snapshot(tmp_path)
 
 
-def test_temporary_file_of_a_crash_is_overwritten(tmp_path: Path, files: FileSystem) -> None:
-    """A temporary file that a crash left is overwritten. If it is a link, it is not followed."""
+def test_a_leftover_temporary_file_is_replaced_and_not_followed(tmp_path: Path, file_system: FileSystem) -> None:
+    """A crash can leave the temporary file behind, and an attacker can put a link in its place."""
     target = tmp_path / "file"
     (tmp_path / "victim").write_bytes(b"untouched")
-    files.temporary_path(target).symlink_to("victim")
-    files.replace(target, _snapshot(b"new"))
+    file_system.temporary_path(target).symlink_to("victim")
+
+    file_system.replace(target, FileSnapshot.owned_by_us(b"new", 0o644))
+
     assert (tmp_path / "victim").read_bytes() == b"untouched"
-    assert files.list_names(tmp_path) == ["file", "victim"]
+    assert file_system.list_names(tmp_path) == ["file", "victim"]
 
 
-def test_umask_does_not_matter(tmp_path: Path, files: FileSystem) -> None:
-    """The mode does not depend on the umask."""
-    before = os.umask(0o077)
+def test_the_mode_does_not_depend_on_the_umask(tmp_path: Path, file_system: FileSystem) -> None:
+    previous_umask = os.umask(0o077)
     try:
-        files.replace(tmp_path / "file", _snapshot(b"", 0o644))
+        file_system.replace(tmp_path / "file", FileSnapshot.owned_by_us(b"", 0o644))
     finally:
-        os.umask(before)
-    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o644
+        os.umask(previous_umask)
+
+    assert stat.S_IMODE((tmp_path / "file").stat().st_mode) == 0o644
 
 
-def test_create_and_delete_directories(tmp_path: Path, files: FileSystem) -> None:
-    """Directories may exist already when they are created, and only empty ones are removed."""
-    deep = tmp_path / "a" / "b"
-    for _ in range(2):
-        files.make_directory(deep, 0o700)
-    files.discard_directory(tmp_path / "a")
-    assert deep.is_dir()
-    for _ in range(2):
-        files.discard_directory(deep)
-        assert not deep.exists()
+def test_making_a_directory_twice_is_no_error(tmp_path: Path, file_system: FileSystem) -> None:
+    directory = tmp_path / "parent" / "child"
+
+    file_system.make_directory(directory, 0o700)
+    file_system.make_directory(directory, 0o700)
+
+    assert directory.is_dir()
 
 
-def test_deleting_a_missing_file(tmp_path: Path, files: FileSystem) -> None:
-    """Removing a missing file is no error."""
-    files.discard(tmp_path / "no")
-    files.discard(tmp_path / "no" / "below")
-    assert files.list_names(tmp_path) == []
+def test_a_directory_that_is_not_empty_is_not_discarded(tmp_path: Path, file_system: FileSystem) -> None:
+    (tmp_path / "parent" / "child").mkdir(parents=True)
+
+    file_system.discard_directory(tmp_path / "parent")
+
+    assert (tmp_path / "parent" / "child").is_dir()
+
+
+def test_discarding_an_empty_directory_twice_is_no_error(tmp_path: Path, file_system: FileSystem) -> None:
+    directory = tmp_path / "empty"
+    directory.mkdir()
+
+    file_system.discard_directory(directory)
+    assert not directory.exists()
+
+    file_system.discard_directory(directory)
+    assert not directory.exists()
+
+
+def test_discarding_a_missing_file_is_no_error(tmp_path: Path, file_system: FileSystem) -> None:
+    file_system.discard(tmp_path / "missing")
+    file_system.discard(tmp_path / "missing" / "below")
+
+    assert file_system.list_names(tmp_path) == []

@@ -1,9 +1,17 @@
-"""The files in `--exchange-dir`, and the hosts.toml files that `mirror add` writes for the registries listed there."""
+"""Tests for the two files in `--exchange-dir`, and for what `mirror add` and `mirror forget` do with them.
+
+The mirror writes a list of the registries that its node uses. `mirror add`, which runs as root, gives each of these
+*learned* registries a hosts.toml of its own, with the settings of `_default`. In return it writes the *routes*, which
+tell the mirror what the hosts.toml files say.
+
+A learned registry needs its own file because only that can have a *last entry*: the mirror once more, after the
+registry. A request there shows the mirror that the registry has failed.
+"""
 
 import errno
 import os
 import shutil
-import tomllib
+import stat
 from pathlib import Path
 
 import pytest
@@ -24,154 +32,243 @@ from app.hosts.files import LOCK_FILE, HostsFiles
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 from app.hosts.routes import Routes
-from tests.app.hosts.certs_dir import write_hosts
-from tests.app.hosts.test_routes import CACHE, OURS
+from tests.app.hosts.certs_dir import read_settings, write_hosts
 
-WRAPPED = [OURS, "https://a.test", f"{OURS}/last/v2"]
-WITH_CACHE = [OURS, "http://c", *WRAPPED[1:]]
+MIRROR = "http://127.0.0.1:7950"
+LAST_ENTRY = f"{MIRROR}/last/v2"
+CACHE = "http://cache.test"
+FILE_WITH_CACHE = f'[host."{CACHE}"]\n'
+
+
+# -- the two files --
+
+
+def test_unsafe_and_local_names_are_dropped_from_the_list(tmp_path: Path) -> None:
+    """Any tenant can add a name by pulling an image, and root turns that name into a path and into text of a file."""
+    other_paths = ["", ".", "..", "../x", "/etc", "a/b", "[fe80::1%/..]"]
+    names_with_a_meaning = ["_default", LOCK_FILE, "a.test_1_"]  # containerd reads the last one for a.test:1
+    injected_text = ['a"]', "a\r", "a\0"]
+    invalid_hosts = ["ä", "a" * 256, "a:0", "u@a.test"]
+    local_registries = ["localhost:5000", "127.0.0.1", "[::1]:1", "rykte.invalid"]
+    bad_names = [*other_paths, *names_with_a_meaning, *injected_text, *invalid_hosts, *local_registries]
+
+    save_registries(tmp_path, [*bad_names, "a.test"])
+
+    assert load_registries(tmp_path) == ["a.test"]
+
+
+def test_the_reader_limits_the_list_even_if_the_mirror_has_not(tmp_path: Path) -> None:
+    names = [f"r{number}.test" for number in range(10_000)]
+
+    save_registries(tmp_path, names)
+
+    assert load_registries(tmp_path) == names[:MAX_LEARNED]
+
+
+def test_links_do_not_make_root_read_or_write_another_file(tmp_path: Path) -> None:
+    """The mirror may write to the directory, so a compromised mirror could put links there."""
+    victim = tmp_path / "victim"
+    victim.write_text("secret")
+    (tmp_path / REGISTRIES_FILE).symlink_to(victim)
+    (tmp_path / ROUTES_FILE).symlink_to(victim)
+    FileSystem().temporary_path(tmp_path / ROUTES_FILE).symlink_to(victim)
+
+    save_routes(tmp_path, Routes())
+
+    assert victim.read_text() == "secret"
+    assert load_registries(tmp_path) is None
+
+
+def test_a_pipe_does_not_make_root_wait(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / REGISTRIES_FILE)
+
+    assert load_registries(tmp_path) == []
+
+
+def test_a_missing_file_has_no_routes(tmp_path: Path) -> None:
+    assert load_routes(tmp_path) == Routes()
+
+
+@pytest.mark.parametrize("content", [b"", b"[]", b'{"by_directory": 7}'], ids=["empty", "no object", "a wrong type"])
+def test_an_invalid_file_has_no_routes(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / ROUTES_FILE).write_bytes(content)
+
+    assert load_routes(tmp_path) == Routes()
+
+
+# -- the hosts.toml files of learned registries --
+
+UNUSUAL_NAMES = ["B.test:5000", "[fd00::1]:5000", "hosts.toml", f"{'a' * 250}:5000"]
 
 
 @pytest.fixture
-def certs(tmp_path: Path) -> Path:
+def certs_dir(tmp_path: Path) -> Path:
     """The directory of the hosts.toml files. Its parent is the `--exchange-dir`."""
     return tmp_path / "certs.d"
 
 
-def add(certs: Path, listed: list[str] | None, *options: str, registry: str = "_default") -> set[str]:
-    """Run the chart's command with this list, and return the registries that have a directory."""
-    (certs.parent / REGISTRIES_FILE).unlink(missing_ok=True)
-    if listed is not None:
-        save_registries(certs.parent, listed)
-    places = [f"--certs-dir={certs}", f"--exchange-dir={certs.parent}", f"--registry={registry}"]
-    result = CliRunner().invoke(cli, ["mirror", "add", "--replace", f"--mirror={OURS}", *places, *options])
-    assert result.exit_code == 0
-    assert {line.split()[0] for line in result.stdout.splitlines()} <= {"written", "unchanged", "removed"}
-    return {each.name for each in certs.glob("[!._]*")}
+def _run_mirror_add(certs_dir: Path, *options: str, learned: list[str] | None, registry: str = "_default") -> None:
+    """Run the command as the Helm chart does. `learned` is None if the mirror has not written its list yet."""
+    exchange_dir = certs_dir.parent
+    (exchange_dir / REGISTRIES_FILE).unlink(missing_ok=True)
+    if learned is not None:
+        save_registries(exchange_dir, learned)
+
+    command = ["mirror", "add", "--replace", f"--mirror={MIRROR}", f"--registry={registry}"]
+    result = CliRunner().invoke(cli, [*command, f"--certs-dir={certs_dir}", f"--exchange-dir={exchange_dir}", *options])
+
+    assert result.exit_code == 0, result.output
+    outcomes = {line.split()[0] for line in result.stdout.splitlines()}
+    assert outcomes <= {"written", "unchanged", "removed"}
 
 
-def hosts(certs: Path, name: str = "a.test") -> list[str]:
-    return list(tomllib.loads((certs / name / "hosts.toml").read_text())["host"])
+def _registry_directories(certs_dir: Path) -> set[str]:
+    """Return the names in `certs_dir`, without `_default` and our hidden files."""
+    return {path.name for path in certs_dir.iterdir() if not path.name.startswith(("_", "."))}
 
 
-def test_invalid_names(tmp_path: Path) -> None:
-    """No name can leave the directory, hit one of our own, or add text to a file."""
-    names = ["", ".", "..", "../x", "/etc", "a/b", "_default", LOCK_FILE, "a.test_1_", 'a"]', "a\r", "a\0", "ä"]
-    names += ["a" * 256, "a:0", "u@a.test", "[fe80::1%/..]", "localhost:5000", "127.0.0.1", "[::1]:1", "rykte.invalid"]
-    save_registries(tmp_path, [*names, "a.test"])
-    assert load_registries(tmp_path) == ["a.test"]
+def _host_urls(directory: Path) -> list[str]:
+    return list(read_settings(directory)["host"])
 
 
-def test_the_list_is_limited(tmp_path: Path) -> None:
-    """Root does not rely on the mirror for that."""
-    names = [f"r{number}.test" for number in range(10_000)]
-    save_registries(tmp_path, names)
-    assert load_registries(tmp_path) == names[:MAX_LEARNED]
+def test_each_learned_registry_gets_a_file_that_outlasts_a_restart(certs_dir: Path) -> None:
+    names = ["a.test", *UNUSUAL_NAMES]
+
+    _run_mirror_add(certs_dir, learned=names)
+    assert _registry_directories(certs_dir) == set(names)
+
+    _run_mirror_add(certs_dir, learned=None)  # the new pod's mirror has no list yet
+    assert _registry_directories(certs_dir) == set(names)
+    assert _host_urls(certs_dir / "a.test") == [MIRROR, "https://a.test", LAST_ENTRY]
+    assert _host_urls(certs_dir / "_default") == [MIRROR]
+    assert load_routes(certs_dir.parent).of("B.test:5000").secret_address == "127.0.0.1:7950"
+    assert stat.S_IMODE((certs_dir.parent / ROUTES_FILE).stat().st_mode) == 0o640
 
 
-def test_root_follows_no_link(tmp_path: Path) -> None:
-    """The mirror may write to the directory, but can't make root read or write another file, or wait for a pipe."""
-    victim = tmp_path / "victim"
-    victim.write_text("secret")
-    for link in tmp_path / REGISTRIES_FILE, tmp_path / ROUTES_FILE, FileSystem().temporary_path(tmp_path / ROUTES_FILE):
-        link.symlink_to(victim)
-    save_routes(tmp_path, Routes())
-    assert (load_registries(tmp_path), victim.read_text()) == (None, "secret")
-    (tmp_path / REGISTRIES_FILE).unlink()
-    os.mkfifo(tmp_path / REGISTRIES_FILE)
-    assert load_registries(tmp_path) == []
+def test_a_learned_file_goes_when_its_registry_leaves_the_list_or_with_remove(certs_dir: Path) -> None:
+    _run_mirror_add(certs_dir, learned=["a.test", *UNUSUAL_NAMES])
+
+    _run_mirror_add(certs_dir, learned=["a.test"])
+    assert _registry_directories(certs_dir) == {"a.test"}
+
+    HostsFiles(certs_dir).remove()
+    assert list(certs_dir.iterdir()) == []
 
 
-@pytest.mark.parametrize("content", [b"", b"[]", b'{"by_directory": 7}'])
-def test_unusable_routes(tmp_path: Path, content: bytes) -> None:
-    """A missing or invalid file has no routes."""
-    assert load_routes(tmp_path) == Routes()
-    (tmp_path / ROUTES_FILE).write_bytes(content)
-    assert load_routes(tmp_path) == Routes()
+def test_a_learned_file_follows_the_changes_of_the_default(certs_dir: Path) -> None:
+    _run_mirror_add(certs_dir, learned=["a.test"])
+
+    write_hosts(certs_dir, "_default", FILE_WITH_CACHE)
+    _run_mirror_add(certs_dir, learned=["a.test"])
+    assert _host_urls(certs_dir / "a.test") == [MIRROR, CACHE, "https://a.test", LAST_ENTRY]
+
+    shutil.rmtree(certs_dir / "_default")
+    _run_mirror_add(certs_dir, learned=["a.test"])
+    assert _host_urls(certs_dir / "a.test") == [MIRROR, "https://a.test", LAST_ENTRY]
 
 
-def test_the_life_of_a_learned_file(certs: Path) -> None:
-    """It outlasts a restart of the pod, and goes when its registry leaves the list, or with `mirror remove`."""
-    names = ["a.test", "B.test:5000", "[fd00::1]:5000", "hosts.toml", f"{'a' * 250}:5000"]
-    assert add(certs, names) == add(certs, None) == set(names)
-    assert (hosts(certs), hosts(certs, "_default")) == (WRAPPED, [OURS])
-    assert load_routes(certs.parent).of("B.test:5000").secret_address == "127.0.0.1:7950"
-    assert (certs.parent / ROUTES_FILE).stat().st_mode & 0o777 == 0o640
-    assert add(certs, ["a.test"]) == {"a.test"}
-    HostsFiles(certs).remove()
-    assert list(certs.iterdir()) == []
+@pytest.mark.parametrize(
+    ("registry", "directory"),
+    [
+        pytest.param("a.test", "a.test", id="in the same directory"),
+        pytest.param("a.test:1", "a.test_1_", id="in the directory that containerd prefers"),
+    ],
+)
+def test_the_operators_file_replaces_a_learned_file_for_good(certs_dir: Path, registry: str, directory: str) -> None:
+    _run_mirror_add(certs_dir, learned=[registry])
+
+    write_hosts(certs_dir, directory, FILE_WITH_CACHE)
+
+    for learned in ([registry], []):
+        _run_mirror_add(certs_dir, learned=learned)
+        assert _registry_directories(certs_dir) == {directory}
+        assert _host_urls(certs_dir / directory) == [MIRROR, CACHE, f"https://{registry}", LAST_ENTRY]
+
+    HostsFiles(certs_dir).remove()
+    assert list(certs_dir.iterdir()) == [certs_dir / directory]
+    assert (certs_dir / directory / "hosts.toml").read_text() == FILE_WITH_CACHE
 
 
-def test_a_learned_file_follows_the_default(certs: Path) -> None:
-    """A cache that the operator adds to `_default`, and later removes, applies to learned registries too."""
-    add(certs, ["a.test"])
-    write_hosts(certs, "_default", CACHE)
-    add(certs, ["a.test"])
-    assert hosts(certs) == WITH_CACHE
-    shutil.rmtree(certs / "_default")
-    add(certs, ["a.test"])
-    assert hosts(certs) == WRAPPED
+def _purge_learned_file(certs_dir: Path) -> None:
+    """Act like a script that renames the file of a.test, and then puts a cache into `_default`.
+
+    The directory stays. As long as it exists, containerd ignores `_default` for a.test, and so misses the cache.
+    """
+    (certs_dir / "a.test/hosts.toml").rename(certs_dir / "a.test/hosts.toml.bak")
+    write_hosts(certs_dir, "_default", FILE_WITH_CACHE)
 
 
-@pytest.mark.parametrize(("registry", "directory"), [("a.test", "a.test"), ("a.test:1", "a.test_1_")])
-def test_the_operators_file_wins(certs: Path, registry: str, directory: str) -> None:
-    """It replaces the learned one, and stays without the list, and after `mirror remove`."""
-    add(certs, [registry])
-    write_hosts(certs, directory, CACHE)
-    for listed in [registry], []:
-        assert add(certs, listed) == {directory}
-        assert hosts(certs, directory) == [OURS, "http://c", f"https://{registry}", WRAPPED[-1]]
-    HostsFiles(certs).remove()
-    assert [(each.name, (each / "hosts.toml").read_text()) for each in certs.iterdir()] == [(directory, CACHE)]
+def test_add_gives_a_purged_directory_the_settings_of_the_default(certs_dir: Path) -> None:
+    _run_mirror_add(certs_dir, learned=["a.test"])
+    _purge_learned_file(certs_dir)
+
+    _run_mirror_add(certs_dir, learned=["a.test"])
+
+    assert _host_urls(certs_dir / "a.test") == [MIRROR, CACHE, "https://a.test", LAST_ENTRY]
 
 
-def test_an_emptied_directory_stays_ours(certs: Path) -> None:
-    """After a purge of all files it gets `_default`'s settings again, or goes, instead of hiding them."""
-    for finish, left in (lambda: add(certs, ["a.test"]), True), (HostsFiles(certs).remove, False):
-        add(certs, ["a.test"])
-        (certs / "a.test/hosts.toml").rename(certs / "a.test/hosts.toml.bak")
-        write_hosts(certs, "_default", CACHE)
-        finish()
-        assert hosts(certs) == WITH_CACHE if left else not (certs / "a.test").exists()
+def test_remove_deletes_a_directory_that_was_purged_twice(certs_dir: Path) -> None:
+    _run_mirror_add(certs_dir, learned=["a.test"])
+    _purge_learned_file(certs_dir)
+    _run_mirror_add(certs_dir, learned=["a.test"])
+    _purge_learned_file(certs_dir)
+
+    HostsFiles(certs_dir).remove()
+
+    assert not (certs_dir / "a.test").exists()
 
 
-def test_what_forget_removes(certs: Path) -> None:
-    """Only the learned directories go: not those that are named, strict, or keep a later directory visible."""
-    later = certs.with_name("later.d")
-    write_hosts(later, "later.test", CACHE)
-    certs.with_name("config.toml").write_text(
-        f'version = 3\n[plugins."io.containerd.cri.v1.images".registry]\nconfig_path = "{certs}:{later}"\n'
+def test_forget_removes_only_directories_that_have_no_other_reason(certs_dir: Path) -> None:
+    # containerd reads `later_dir` after ours. Our `_default` would hide later.test there, so that needs a directory.
+    later_dir = certs_dir.with_name("later.d")
+    write_hosts(later_dir, "later.test", FILE_WITH_CACHE)
+    config = certs_dir.with_name("config.toml")
+    config.write_text(
+        f'version = 3\n[plugins."io.containerd.cri.v1.images".registry]\nconfig_path = "{certs_dir}:{later_dir}"\n'
     )
     needed = {"named.test", "strict.test", "later.test"}
-    options = "--registry=named.test", "--strict-registry=strict.test"
-    assert add(certs, ["a.test", *needed], *options) == {"a.test", *needed}
+    strict_option = "--strict-registry=strict.test"
+    _run_mirror_add(certs_dir, "--registry=named.test", strict_option, learned=["a.test", *needed])
+    assert _registry_directories(certs_dir) == {"a.test", *needed}
+    forget = ["mirror", "forget", f"--certs-dir={certs_dir}", f"--containerd-config={config}", strict_option]
 
-    forget = ["mirror", "forget", f"--certs-dir={certs}", f"--containerd-config={certs.with_name('config.toml')}"]
-    assert CliRunner().invoke(cli, [*forget, "--strict-registry=strict.test"]).exit_code == 0
-    assert {each.name for each in certs.glob("[!._]*")} == needed
+    assert CliRunner().invoke(cli, forget).exit_code == 0
+    assert _registry_directories(certs_dir) == needed
 
-    HostsFiles(certs).remove()
-    assert CliRunner().invoke(cli, [*forget, "--strict-registry=strict.test"]).exit_code == 0
-    assert list(certs.iterdir()) == []
-
-
-def test_the_list_changes_no_policy(certs: Path) -> None:
-    """It neither mirrors a registry that the operator has left out, nor opens an air gap, nor wraps a strict one."""
-    assert "a.test" not in add(certs, ["a.test"], registry="b.test")
-    assert "a.test" not in add(certs, ["a.test"], "--no-upstream")
-    for listed in ["a.test"], []:
-        add(certs, listed, "--strict-registry=a.test")
-        assert hosts(certs) == [OURS]
+    # After an uninstall, the command must not bring the needed directories back.
+    HostsFiles(certs_dir).remove()
+    assert CliRunner().invoke(cli, forget).exit_code == 0
+    assert list(certs_dir.iterdir()) == []
 
 
-def test_no_directory_without_its_file(certs: Path) -> None:
-    """If the disk fills up, no empty directory hides `_default` with the operator's cache."""
+def test_the_list_does_not_override_the_operators_options(certs_dir: Path) -> None:
+    # The operator wants the mirror for b.test only.
+    _run_mirror_add(certs_dir, learned=["a.test"], registry="b.test")
+    assert "a.test" not in _registry_directories(certs_dir)
 
-    class FullDisk(FileSystem):
+    # containerd must never ask a registry.
+    _run_mirror_add(certs_dir, "--no-upstream", learned=["a.test"])
+    assert "a.test" not in _registry_directories(certs_dir)
+
+    # The mirror must not resolve this registry's tags, so the file has no last entry, whether listed or not.
+    for learned in (["a.test"], []):
+        _run_mirror_add(certs_dir, "--strict-registry=a.test", learned=learned)
+        assert _host_urls(certs_dir / "a.test") == [MIRROR]
+
+
+def test_a_full_disk_leaves_no_directory_without_its_file(certs_dir: Path) -> None:
+    """An empty directory would make containerd ignore `_default`, and with it the operator's cache."""
+
+    class DiskFullAtLearnedFile(FileSystem):
         def write(self, path: Path, wanted: FileSnapshot) -> None:
             if b"a.test" in wanted.content:
                 raise OSError(errno.ENOSPC, "No space left on device")
             super().write(path, wanted)
 
-    changes = HostsFiles(certs, FullDisk()).add([Registry.parse("_default")], Mirrors((OURS,)), learned=["a.test"])
-    assert [each.outcome for each in changes] == ["written", "failed"]
-    assert not (certs / "a.test").exists()
+    files = HostsFiles(certs_dir, DiskFullAtLearnedFile())
+
+    default_change, learned_change = files.add([Registry.parse("_default")], Mirrors((MIRROR,)), learned=["a.test"])
+
+    assert default_change.outcome == "written"
+    assert learned_change.outcome == "failed"
+    assert not (certs_dir / "a.test").exists()

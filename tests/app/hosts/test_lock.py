@@ -1,4 +1,4 @@
-"""The lock of the `rykte mirror` commands."""
+"""Tests for the lock file by which only one `rykte mirror` command at a time changes the hosts.toml files."""
 
 import fcntl
 import os
@@ -12,29 +12,34 @@ from app.cli import cli
 from app.hosts.lock import locked
 
 
-def test_only_the_owner_can_take_it(tmp_path: Path) -> None:
-    """Other users can't open the lock, and nothing is left of it afterwards."""
-    with locked(tmp_path / "lock"):
-        assert stat.S_IMODE((tmp_path / "lock").stat().st_mode) == 0o600
+def test_other_users_can_not_open_the_lock_file_and_it_is_deleted_afterwards(tmp_path: Path) -> None:
+    lock_file = tmp_path / "lock"
+
+    with locked(lock_file):
+        assert stat.S_IMODE(lock_file.stat().st_mode) == 0o600
+
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_wait_ends(tmp_path: Path) -> None:
-    """A second holder gives up with the fix, and leaves the lock alone. The file of a crashed one is no lock."""
-    (path := tmp_path / "lock").touch()
-    with locked(path, 0):
-        with pytest.raises(OSError, match="end the other"), locked(path, 0):
+def test_a_second_command_gives_up_and_leaves_the_lock_alone(tmp_path: Path) -> None:
+    lock_file = tmp_path / "lock"
+    lock_file.touch()  # a crashed command has left the file, which must not keep the first command out
+    no_wait_s = 0
+
+    with locked(lock_file, no_wait_s):
+        with pytest.raises(OSError, match="end the other"), locked(lock_file, no_wait_s):
             pass
-        assert path.exists()
+
+        assert lock_file.exists()
 
 
 def test_a_stranger_locks_the_directory(tmp_path: Path) -> None:
-    """Every user can lock the directory of the hosts.toml files. That stops no command."""
-    descriptor = os.open(tmp_path, os.O_RDONLY)
+    """Every user can `flock` the directory of the hosts.toml files, so no command may wait for that lock."""
+    directory_fd = os.open(tmp_path, os.O_RDONLY)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        for words in (["add", "--mirror=http://127.0.0.1:7950", "--registry=a.test"], ["remove"]):
-            result = CliRunner().invoke(cli, ["mirror", *words, f"--certs-dir={tmp_path}"])
+        fcntl.flock(directory_fd, fcntl.LOCK_EX)
+        for command in (["add", "--mirror=http://127.0.0.1:7950", "--registry=a.test"], ["remove"]):
+            result = CliRunner().invoke(cli, ["mirror", *command, f"--certs-dir={tmp_path}"])
             assert result.exit_code == 0, result.output
     finally:
-        os.close(descriptor)
+        os.close(directory_fd)

@@ -1,263 +1,171 @@
-"""The content of the hosts.toml files."""
+"""Tests for `hosts_toml`, which decides what a registry's hosts.toml must say.
+
+containerd tries the file's hosts in order, and then its *server*, which the keys at the top describe. By default, the
+server is the registry. A usual file has these hosts:
+
+1. the mirror,
+2. the hosts of the *original*, which is the file that the operator had,
+3. a copy of the server,
+4. the mirror's *last entry*, at which the mirror learns that all other hosts have failed.
+"""
 
 import tomllib
-from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import pytest
+import tomli_w
 from hypothesis import given
 from hypothesis import strategies as st
 
 from app.access.access import bearer_header
 from app.hosts.mirrors import Mirrors, parse_mirror
 from app.hosts.plan import MirrorError, OriginalSettings, hosts_toml
-from app.hosts.registries import DEFAULT, Registry, later_directories
+from app.hosts.registries import DEFAULT, Registry
 from app.hosts.schema import OPTIONS, WRITTEN_BY_RYKTE, hosts_with_tables
 from app.oci.key import DOCTOR_REGISTRY
 
-_URL = "http://127.0.0.1:5000"
-_LAST = f"{_URL}/last/v2"
-_COPY = "https://registry-1.docker.io"
-_MIRRORS = Mirrors((_URL,))
-_HUB = Registry.parse("https://docker.io")
+MIRROR = "http://127.0.0.1:5000"
+LAST_ENTRY = f"{MIRROR}/last/v2"
+CACHE = "https://cache.test"
+DOCKER_HUB = Registry.parse("https://docker.io")
+DOCKER_HUB_SERVER = "https://registry-1.docker.io"
+MIRRORS = Mirrors((MIRROR,))
+MIRRORS_ON_CONTAINERD_2 = Mirrors((MIRROR,), is_surely_2=True)
+ORIGINAL_PATH = "/certs/docker.io/hosts.toml"
 
 
-def _parsed(registry: Registry = _HUB, mirrors: Mirrors = _MIRRORS, **existing: Any) -> dict[str, Any]:
-    return tomllib.loads(hosts_toml(registry, mirrors, OriginalSettings(**existing)).decode())
+def _plan_text(
+    registry: Registry = DOCKER_HUB, mirrors: Mirrors = MIRRORS, *, original: bytes | None = None, copied_from: str = ""
+) -> bytes:
+    """Return the new hosts.toml. `copied_from` is the original's directory, if that is not the registry's own."""
+    return hosts_toml(registry, mirrors, OriginalSettings(ORIGINAL_PATH, original, copied_from=copied_from))
 
 
-def test_the_file_for_docker_hub() -> None:
-    """The whole file for Docker Hub: the mirror, the host of the registry's API, and the mirror again."""
-    table = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", WRITTEN_BY_RYKTE: True}
-    assert _parsed().keys() == {WRITTEN_BY_RYKTE, "host"}
-    assert list(_parsed()["host"].items()) == [(_URL, table), (_COPY, table | {"dial_timeout": "7s"}), (_LAST, table)]
+def _plan_settings(
+    registry: Registry = DOCKER_HUB, mirrors: Mirrors = MIRRORS, *, original: bytes | None = None, copied_from: str = ""
+) -> dict[str, Any]:
+    return _parse_toml(_plan_text(registry, mirrors, original=original, copied_from=copied_from))
 
 
-def test_default_has_no_server() -> None:
-    """The file for `_default` has no `server`, so each registry itself is asked last."""
-    assert "server" not in _parsed(Registry.parse(DEFAULT))
+def _parse_toml(text: bytes) -> dict[str, Any]:
+    return tomllib.loads(text.decode())
 
 
-def test_the_operators_server_gets_no_token() -> None:
-    """The doctor's registry has the mirror as its server, but a `server` in the operator's `_default` replaces that."""
-    token = bearer_header(b"key")
-    registry = Registry(DOCTOR_REGISTRY, server=_URL)
-    mirrors = Mirrors((_URL,), token=token)
-    assert _parsed(registry, mirrors)["header"] == {"Authorization": token}
-
-    document = _parsed(registry, mirrors, content=b'server = "https://cache.test"\n[host]\n', copied_from=DEFAULT)
-    assert document.keys() == {WRITTEN_BY_RYKTE, "server", "host"}
-    assert document["server"] == "https://cache.test"
-    assert document["host"][_URL]["header"] == {"Authorization": token}
+# -- our hosts --
 
 
-@pytest.mark.parametrize(
-    ("text", "host", "server"),
-    [
-        ("https://docker.io", "docker.io", "https://registry-1.docker.io"),
-        ("docker.io", "docker.io", "https://registry-1.docker.io"),
-        ("index.docker.io", "docker.io", "https://registry-1.docker.io"),
-        ("https://ghcr.io/", "ghcr.io", "https://ghcr.io"),
-        ("http://Reg.Test:5000", "Reg.Test:5000", "http://Reg.Test:5000"),
-        ("reg.test:5000", "reg.test:5000", "https://reg.test:5000"),
-        ("https://[fd00::1]:5000", "[fd00::1]:5000", "https://[fd00::1]:5000"),
-        ("localhost:5000", "localhost:5000", None),
-        ("127.0.0.1:5000", "127.0.0.1:5000", None),
-        ("https://localhost:5000", "localhost:5000", "https://localhost:5000"),
-        ("http://short", "short", "http://short"),
-        ("_default", "_default", None),
-    ],
-)
-def test_registries(text: str, host: str, server: str | None) -> None:
-    """A host without a scheme means https, except on localhost, where containerd decides. Capital letters are kept."""
-    assert Registry.parse(text) == Registry(host, server)
+def test_a_new_file_has_the_mirror_then_the_registry_then_the_last_entry() -> None:
+    settings = _plan_settings(DOCKER_HUB)
 
-
-@pytest.mark.parametrize(
-    ("text", "words"),
-    [
-        ("", "no host"),
-        ("https://", "no host"),
-        ("../etc", "no host|after the host"),
-        ("https://a/../b", "after the host"),
-        ("https://user:pw@a", "no host"),
-        ("ftp://a", "scheme ftp"),
-        ("https://a?b", "after the host"),
-        ("https://a:99999", "no host"),
-        ("*", "no host"),
-        ("https://a b", "no host"),
-        ("a.test/b", "host and port alone"),
-        ("default", "or _default for all"),
-    ],
-)
-def test_invalid_registry(text: str, words: str) -> None:
-    """An invalid registry is refused before it becomes a path."""
-    with pytest.raises(ValueError, match=words):
-        Registry.parse(text)
-
-
-@pytest.mark.parametrize(
-    ("name", "host"),
-    [
-        ("docker.io", "docker.io"),
-        ("reg.test:5000", "reg.test:5000"),
-        ("reg.test_5000_", "reg.test:5000"),
-        ("Reg.Test", "Reg.Test"),
-        ("[::1]_80_", "[::1]:80"),
-        ("_default", None),
-        ("_backup", None),
-        (".rykte-checks", None),
-        ("lost+found", None),
-        ("docker.io~", None),
-    ],
-)
-def test_registry_of_a_directory(name: str, host: str | None) -> None:
-    """The name of a directory contains its registry. Directories of other programs have no registry."""
-    assert Registry.of_directory(name) == (None if host is None else Registry(host, None))
-
-
-def test_directories_in_the_order_of_containerd() -> None:
-    """containerd first looks for the directory name with underscores. Rykte creates the name without them."""
-    assert Registry.parse("reg.test:5000").directories == ("reg.test_5000_", "reg.test:5000")
-    assert Registry.parse("https://[::1]:80").directories == ("[::1]_80_", "[::1]:80")
-    assert _HUB.directories == ("docker.io",)
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "127.0.0.1:5000",
-        "http://",
-        "unix:///a",
-        "http://a?b=c",
-        "http://a/../b",
-        "http://a true",
-        "http://a {skip_verify = }",
-        'http://a {skip_verify = "yes"}',
-        "http://a {skip = true}",
-        'http://a {capabilities = ["delete"]}',
-        'http://a {dial_timeout = "2"}',
-        "http://a {client = [[1, 2]]}",
-    ],
-)
-def test_invalid_mirror(text: str) -> None:
-    """A mirror is refused if containerd would ignore a hosts.toml file that contains it."""
-    with pytest.raises(ValueError, match=r"write|has to be"):
-        parse_mirror(text)
-
-
-@pytest.mark.parametrize(
-    ("text", "url", "options"),
-    [
-        ("https://harbor.test/v2/hub", "https://harbor.test/v2/hub", {"override_path": True}),
-        ("https://gitlab.test/v2/g/dependency_proxy/containers/", None, {"override_path": True}),
-        ("https://artifactory.test/artifactory/api/docker/hub", None, {}),
-        ("https://cache.test/v2", "https://cache.test/v2", {}),
-        ("https://a.test/v2/hub {override_path = false}", "https://a.test/v2/hub", {"override_path": False}),
-        ('https://a.test {ca = "/a.crt", client = [["/b.crt", "/b.key"]]}', "https://a.test", None),
-        ('https://a.test {header = {Authorization = "Basic eA=="}, skip_verify = true}', "https://a.test", None),
-        ('https://a.test {capabilities = ["pull"], dial_timeout = "1m30s"}', "https://a.test", None),
-    ],
-)
-def test_mirror_with_a_path_and_options(text: str, url: str | None, options: dict[str, Any] | None) -> None:
-    """A mirror may have a path and options. If the path is below /v2, containerd must not add /v2 again."""
-    found = parse_mirror(text)
-    assert found[0] == (url or text.rstrip("/"))
-    if options is None:
-        options = tomllib.loads(f"a = {text.partition(' ')[2]}")["a"]
-    assert found[1] == options
-    entry = _parsed(mirrors=Mirrors((found[0],), options=dict([found])))["host"][found[0]]
-    assert entry == {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", **options, WRITTEN_BY_RYKTE: True}
-
-
-def test_ipv4_address_in_brackets() -> None:
-    """An IPv4 address may have brackets, since a template can't tell IPv4 from IPv6."""
-    assert [parse_mirror(f"http://[{host}]:5000")[0] for host in ("10.0.0.7", "fd00::7")] == [
-        "http://10.0.0.7:5000",
-        "http://[fd00::7]:5000",
+    options = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", WRITTEN_BY_RYKTE: True}
+    assert settings.keys() == {WRITTEN_BY_RYKTE, "host"}
+    assert list(settings["host"].items()) == [
+        (MIRROR, options),
+        (DOCKER_HUB_SERVER, options | {"dial_timeout": "7s"}),
+        (LAST_ENTRY, options),
     ]
-    with pytest.raises(ValueError, match="no host"):
-        parse_mirror("http://[node-1]:5000")
 
 
-def test_mirrors_keep_their_order() -> None:
-    """The mirrors keep their order."""
+def test_the_default_names_no_server_so_that_each_registry_is_its_own() -> None:
+    assert "server" not in _plan_settings(Registry.parse(DEFAULT))
+
+
+@pytest.mark.parametrize("registry", ["localhost:5000", DOCTOR_REGISTRY])
+def test_a_registry_whose_tags_the_cluster_never_resolves_gets_no_last_entry(registry: str) -> None:
+    assert list(_plan_settings(Registry.parse(registry))["host"]) == [MIRROR]
+
+
+def test_several_mirrors_keep_their_order_and_the_first_gets_the_last_entry() -> None:
     urls = ("http://b.test:1", "http://a.test:1", "http://c.test:1")
-    assert tuple(_parsed(mirrors=Mirrors(urls))["host"]) == (*urls, _COPY, f"{urls[0]}/last/v2")
+
+    settings = _plan_settings(mirrors=Mirrors(urls))
+
+    assert list(settings["host"]) == [*urls, DOCKER_HUB_SERVER, "http://b.test:1/last/v2"]
 
 
-def test_no_resolve_tags() -> None:
-    """With `resolve_tags=False`, containerd asks the mirror only for digests."""
-    entry = _parsed(mirrors=Mirrors((_URL,), resolve_tags=False, dial_timeout="1s"))["host"][_URL]
-    assert entry == {"capabilities": ["pull"], "dial_timeout": "1s", WRITTEN_BY_RYKTE: True}
+def test_a_mirror_that_must_not_resolve_tags_is_asked_only_for_digests() -> None:
+    settings = _plan_settings(mirrors=Mirrors((MIRROR,), resolve_tags=False, dial_timeout="1s"))
+
+    assert settings["host"][MIRROR] == {"capabilities": ["pull"], "dial_timeout": "1s", WRITTEN_BY_RYKTE: True}
 
 
 @pytest.mark.parametrize(
-    ("options", "upstream", "capabilities"),
+    ("options_text", "upstream", "capabilities"),
     [
-        ("", True, ["pull"]),
-        (" {skip_verify = true}", True, ["pull"]),
-        (' {capabilities = ["pull", "resolve"]}', True, ["pull", "resolve"]),
-        ("", False, ["pull"]),
-        (' {capabilities = ["pull", "resolve"]}', False, ["pull", "resolve"]),
+        pytest.param("", True, ["pull"], id="no options"),
+        pytest.param(" {skip_verify = true}", True, ["pull"], id="another option"),
+        pytest.param(' {capabilities = ["pull", "resolve"]}', True, ["pull", "resolve"], id="allowed"),
+        pytest.param("", False, ["pull"], id="no options in an air gap"),
+        pytest.param(' {capabilities = ["pull", "resolve"]}', False, ["pull", "resolve"], id="allowed in an air gap"),
     ],
 )
-def test_further_mirrors_serve_digests_only(options: str, upstream: bool, capabilities: list[str]) -> None:
-    """Only the first mirror resolves tags, unless the options of another one allow it."""
-    url, given = parse_mirror(f"https://harbor.test/v2/hub{options}")
-    mirrors = Mirrors((_URL, url), upstream=upstream, options={url: given})
-    hosts = _parsed(Registry.parse("private.test"), mirrors)["host"]
-    assert hosts[_URL]["capabilities"] == ["pull", "resolve"]
-    assert hosts[url]["capabilities"] == capabilities
+def test_a_second_mirror_resolves_tags_only_if_its_options_allow_it(
+    options_text: str, upstream: bool, capabilities: list[str]
+) -> None:
+    second_url, options = parse_mirror(f"https://harbor.test/v2/hub{options_text}")
+    mirrors = Mirrors((MIRROR, second_url), upstream=upstream, options={second_url: options})
+
+    hosts = _plan_settings(Registry.parse("private.test"), mirrors)["host"]
+
+    assert hosts[MIRROR]["capabilities"] == ["pull", "resolve"]
+    assert hosts[second_url]["capabilities"] == capabilities
 
 
-@pytest.mark.parametrize("text", ["0", "-0", ".5s", "1.s", "+1s", "-1h2.5m", "1\u00b5s", "1\u03bcs", ""])
-def test_durations_that_containerd_accepts(text: str) -> None:
-    """The operator's `dial_timeout` may have any form of Go's `time.ParseDuration`, or be empty."""
-    content = f'[host."https://cache.test"]\ndial_timeout = "{text}"\n'.encode()
-    assert _parsed(content=content)["host"]["https://cache.test"] == {"dial_timeout": text}
+# -- headers and the token --
 
 
-@pytest.mark.parametrize("text", ["1", "00", "-", ".s", "s", "1s0", "1s-1s", "1d", "1 s", "1.2.3s"])
-def test_durations_that_containerd_rejects(text: str) -> None:
-    """containerd ignores a file with such a `dial_timeout`, so we must not copy it."""
-    with pytest.raises(MirrorError, match="has to be a duration"):
-        _parsed(content=f'[host."https://cache.test"]\ndial_timeout = "{text}"\n'.encode())
+def test_the_mirror_gets_the_configured_headers() -> None:
+    settings = _plan_settings(mirrors=Mirrors((MIRROR,), header={"Authorization": "Basic eA=="}))
+
+    assert settings["host"][MIRROR]["header"] == {"Authorization": "Basic eA=="}
 
 
-def test_headers() -> None:
-    """A header is part of the mirror's entry."""
-    entry = _parsed(mirrors=Mirrors((_URL,), header={"Authorization": "Basic eA=="}))["host"][_URL]
-    assert entry["header"] == {"Authorization": "Basic eA=="}
+def test_only_the_first_mirror_gets_the_token_in_place_of_another_authorization() -> None:
+    mirrors = Mirrors((MIRROR, CACHE), token="Bearer t", header={"authorization": "Basic eA==", "X-A": "b"})
 
+    settings = _plan_settings(Registry.parse("reg.test"), mirrors, original=b'[host."https://old.test"]\n')
 
-def test_only_the_first_mirror_gets_the_token() -> None:
-    """Only the first mirror gets the token. It replaces an `Authorization` header in upper or lower case."""
-    second = "https://cache.test"
-    mirrors = Mirrors((_URL, second), token="Bearer t", header={"authorization": "Basic eA==", "X-A": "b"})
-    document = _parsed(Registry.parse("reg.test"), mirrors, path="p", content=b'[host."https://old.test"]\n')
-    assert [table.get("header") for table in document["host"].values()] == [
-        {"X-A": "b", "Authorization": "Bearer t"},
-        {"authorization": "Basic eA==", "X-A": "b"},
-        None,
-        None,  # the first entry
-        {"X-A": "b", "Authorization": "Bearer t"},
+    assert [(url, options.get("header")) for url, options in settings["host"].items()] == [
+        (MIRROR, {"X-A": "b", "Authorization": "Bearer t"}),
+        (CACHE, {"authorization": "Basic eA==", "X-A": "b"}),
+        ("https://old.test", None),
+        ("https://reg.test", None),
+        (LAST_ENTRY, {"X-A": "b", "Authorization": "Bearer t"}),
     ]
-    assert "header" not in document
+    assert "header" not in settings
 
 
-@pytest.mark.parametrize("upstream", [True, False])
-def test_mirror_as_server_gets_the_token(upstream: bool) -> None:
-    """If the mirror is also the `server`, it gets the token there, too."""
-    mirrors = Mirrors((_URL,), token="Bearer t", upstream=upstream)
-    document = _parsed(Registry("rykte.invalid", _URL), mirrors)
-    assert (document["server"], document["header"]) == (_URL, {"Authorization": "Bearer t"})
+#: `rykte doctor` pulls its test image from a registry that exists only in the mirror.
+REGISTRY_IN_THE_MIRROR = Registry(DOCTOR_REGISTRY, server=MIRROR)
 
 
-def test_existing_hosts_stay_behind_the_mirror() -> None:
-    """Existing hosts stay behind the mirror, with all their settings. The server stays last."""
-    old = b"""server = "https://private.test"
+@pytest.mark.parametrize("upstream", [True, False], ids=["usual", "air gap"])
+def test_the_server_gets_the_token_if_it_is_the_mirror(upstream: bool) -> None:
+    settings = _plan_settings(REGISTRY_IN_THE_MIRROR, Mirrors((MIRROR,), token="Bearer t", upstream=upstream))
+
+    assert settings["server"] == MIRROR
+    assert settings["header"] == {"Authorization": "Bearer t"}
+
+
+def test_the_operators_server_replaces_ours_and_gets_no_token() -> None:
+    token = bearer_header(b"key")
+    mirrors = Mirrors((MIRROR,), token=token)
+    assert _plan_settings(REGISTRY_IN_THE_MIRROR, mirrors)["header"] == {"Authorization": token}
+    original = b'server = "https://cache.test"\n[host]\n'
+
+    settings = _plan_settings(REGISTRY_IN_THE_MIRROR, mirrors, original=original, copied_from=DEFAULT)
+
+    assert settings.keys() == {WRITTEN_BY_RYKTE, "server", "host"}
+    assert settings["server"] == "https://cache.test"
+    assert settings["host"][MIRROR]["header"] == {"Authorization": token}
+
+
+# -- the operator's settings --
+
+
+def test_the_operators_hosts_follow_the_mirror_with_all_their_options() -> None:
+    original = b"""\
+server = "https://private.test"
 skip_verify = true
 [host."https://z.test"]
   ca = "z.crt"
@@ -266,237 +174,295 @@ skip_verify = true
   [host."http://a.test".header]
     X = ["1"]
 """
-    new = _parsed(path="p", content=old)
-    assert list(new["host"]) == [_URL, "https://z.test", "http://a.test", "https://private.test", _LAST]
-    assert new["host"]["https://z.test"] == {"ca": "z.crt"}
-    assert new["host"]["http://a.test"] == {"capabilities": ["pull"], "header": {"X": ["1"]}}
-    assert (new["server"], new["skip_verify"]) == ("https://private.test", True)
+
+    settings = _plan_settings(original=original)
+
+    assert list(settings["host"]) == [MIRROR, "https://z.test", "http://a.test", "https://private.test", LAST_ENTRY]
+    assert settings["host"]["https://z.test"] == {"ca": "z.crt"}
+    assert settings["host"]["http://a.test"] == {"capabilities": ["pull"], "header": {"X": ["1"]}}
+    assert settings["server"] == "https://private.test"
+    assert settings["skip_verify"] is True
 
 
-def test_existing_host_is_a_mirror() -> None:
-    """If a mirror is already in the file, it moves to the front and keeps its other settings."""
-    old = b'[host."https://a.test"]\n[host."http://127.0.0.1:5000"]\nca = "x.crt"\ncapabilities = ["push"]\n'
-    new = _parsed(path="p", content=old)
-    assert list(new["host"]) == [_URL, "https://a.test", _COPY, _LAST]
-    assert new["host"][_URL] == {"ca": "x.crt", **_MIRRORS.host_options(_URL)}
+def test_an_operators_host_that_is_the_mirror_moves_to_the_front_and_keeps_its_other_options() -> None:
+    original = f'[host."https://a.test"]\n[host."{MIRROR}"]\nca = "x.crt"\ncapabilities = ["push"]\n'
+
+    hosts = _plan_settings(original=original.encode())["host"]
+
+    assert list(hosts) == [MIRROR, "https://a.test", DOCKER_HUB_SERVER, LAST_ENTRY]
+    assert hosts[MIRROR] == {"ca": "x.crt", **MIRRORS.host_options(MIRROR)}
 
 
-def test_certificates_in_the_directory() -> None:
-    """The new hosts.toml names the certificate files in its directory, in alphabetical order.
+def test_an_operators_host_that_is_a_second_mirror_stays_as_it_is() -> None:
+    """Our options would keep the host from resolving tags, and it may be the only one that can."""
+    original = f'[host."{CACHE}"]\nca = "x"\n'
 
-    A client certificate without a `.key` file contains its key.
-    """
-    new = _parsed(certificate_files=("ca.crt", "client.cert", "client.key", "client-2.cert", "b.crt", "README"))
-    assert new["ca"] == ["b.crt", "ca.crt"]
-    assert new["client"] == [["client-2.cert", "client-2.cert"], ["client.cert", "client.key"]]
+    settings = _plan_settings(mirrors=Mirrors((MIRROR, CACHE)), original=original.encode())
+
+    assert settings["host"][CACHE] == {"ca": "x"}
 
 
-def test_relative_paths_of_the_default() -> None:
-    """Relative paths from `_default` are adapted to the new directory. Absolute ones stay."""
-    old = b'ca = "r.crt"\n[host."https://a.test"]\nca = ["a.crt", "/abs.crt"]\n'
-    old += b'client = [["c.crt", ""], ["k/d.crt", "d.key"]]\n'
-    new = _parsed(path="p", content=old, copied_from=DEFAULT)
-    assert new["ca"] == "../_default/r.crt"
-    assert new["host"]["https://a.test"] == {
+def test_the_certificates_in_the_directory_are_named_in_alphabetical_order() -> None:
+    files = ("ca.crt", "client.cert", "client.key", "client-2.cert", "b.crt", "README")
+
+    settings = _parse_toml(hosts_toml(DOCKER_HUB, MIRRORS, OriginalSettings(certificate_files=files)))
+
+    assert settings["ca"] == ["b.crt", "ca.crt"]
+    assert settings["client"] == [
+        ["client-2.cert", "client-2.cert"],  # without a .key file, the certificate contains its key
+        ["client.cert", "client.key"],
+    ]
+
+
+def test_relative_paths_that_are_copied_from_the_default_still_lead_there() -> None:
+    original = b"""\
+ca = "r.crt"
+[host."https://a.test"]
+ca = ["a.crt", "/abs.crt"]
+client = [["c.crt", ""], ["k/d.crt", "d.key"]]
+"""
+
+    settings = _plan_settings(original=original, copied_from=DEFAULT)
+
+    assert settings["ca"] == "../_default/r.crt"
+    assert settings["host"]["https://a.test"] == {
         "ca": ["../_default/a.crt", "/abs.crt"],
         "client": [["../_default/c.crt", ""], ["../_default/k/d.crt", "../_default/d.key"]],
     }
 
 
-_BROKEN = (
-    b"server = ",
-    b"\xff",
-    b"[host]\na = 1",
-    b"host = 1",
-    b"a" * 10,
-    b"[" * 5000,
-    b'[host."https://a.test"]\n[host."https://a.test"]\n',
-    b'[host."https://a.test"]\ncapabilities = "pull"\n',
-    b"server = 5\n",
-    b'skip_verify = "true"\n',
+@pytest.mark.parametrize(
+    ("line", "operators_order"),
+    [
+        pytest.param(
+            '"https://a.test" = {}',
+            ["https://a.test", "https://first.test", "https://last.test"],
+            id="an inline table, which containerd 1 asks first",
+        ),
+        pytest.param(
+            '"https://a.test".ca = "x"',
+            ["https://first.test", "https://a.test", "https://last.test"],
+            id="a dotted key",
+        ),
+        pytest.param(
+            '"http://[::2]".ca = "x"',
+            ["https://first.test", "http://[::2]", "https://last.test"],
+            id="a dotted key with IPv6",
+        ),
+    ],
 )
+def test_a_host_without_a_table_of_its_own_gets_none(line: str, operators_order: list[str]) -> None:
+    """containerd 2 skips such a host, and must go on doing so. It may be the server, so there is no last entry."""
+    original = f'[host."https://first.test"]\n[host]\n{line}\n[host."https://last.test"]\n'
 
+    text = _plan_text(original=original.encode())
 
-@pytest.mark.parametrize("content", _BROKEN)
-def test_unusable_file(content: bytes) -> None:
-    """The error for an invalid hosts.toml names the file."""
-    with pytest.raises(MirrorError, match=r"/certs/docker\.io/hosts\.toml .*fix or remove it"):
-        hosts_toml(_HUB, _MIRRORS, OriginalSettings("/certs/docker.io/hosts.toml", content))
-
-
-@pytest.mark.parametrize("content", _BROKEN)
-def test_invalid_default(content: bytes) -> None:
-    """If the file in `_default` is invalid for us, no registry's file hides it: containerd may be able to read it."""
-    with pytest.raises(MirrorError, match="p is invalid"):
-        _parsed(path="p", content=content, copied_from=DEFAULT)
+    assert list(_parse_toml(text)["host"]) == [MIRROR, *operators_order]
+    assert hosts_with_tables(text) == {MIRROR, "https://first.test", "https://last.test"}
 
 
 @pytest.mark.parametrize(
-    ("content", "is_ambiguous"),
-    [
-        (b'server = "https://cache.test"\n', True),
-        (b'server = "cache.test/v2"\n', True),
-        (b'server = "https://cache.test"\n[host]\n', False),
-        (b'server = "https://registry-1.docker.io/v2"\n', False),
-    ],
+    "header_template", ["Authorization = '{token}'", "authorization = ['{token}']"], ids=["a string", "a list"]
 )
-def test_file_without_a_host_table(content: bytes, is_ambiguous: bool) -> None:
-    """A file with which containerd 1.x and 2.x ask different hosts is refused, unless the version is known."""
-    assert "server" in _parsed(mirrors=Mirrors((_URL,), is_surely_2=True), content=content)
-    with pytest.raises(MirrorError, match=r"add the line \[host\]") if is_ambiguous else nullcontext():
-        _parsed(content=content)
+def test_a_host_with_any_token_of_rykte_is_dropped_as_the_mirror_of_another_node(header_template: str) -> None:
+    """A node's boot script may name such mirrors, and the cluster's key may have changed since."""
+    old_token_of_rykte = header_template.format(token=bearer_header(b"old"))
+    other_token = header_template.format(token=f"Bearer {'0' * 64}")
+    original = f'[host."http://10.0.0.1:7950".header]\n{old_token_of_rykte}\n[host."{CACHE}".header]\n{other_token}\n'
+
+    settings = _plan_settings(mirrors=Mirrors((MIRROR,), token=bearer_header(b"new")), original=original.encode())
+
+    assert list(settings["host"]) == [MIRROR, CACHE, DOCKER_HUB_SERVER, LAST_ENTRY]
 
 
-@pytest.mark.parametrize(
-    ("config_path", "certs_dir", "later"),
-    [
-        (None, "/etc/containerd/certs.d", ["/etc/docker/certs.d"]),
-        (None, "/a", []),
-        ("/a", "/a", []),
-        ("/a:/b/::/c:/b", "/b", ["/c"]),
-        ("/a:/b", "/c", []),
-    ],
-)
-def test_later_directories(config_path: str | None, certs_dir: str, later: list[str]) -> None:
-    """Only the directories that follow ours in `config_path` can be hidden by our files."""
-    assert later_directories(config_path, Path(certs_dir)) == [Path(each) for each in later]
+def test_the_last_entry_of_another_nodes_mirror_is_dropped_too() -> None:
+    boot_file = _plan_text(mirrors=Mirrors(("http://10.0.0.1:7950",), token=bearer_header(b"old")))
+
+    settings = _plan_settings(original=boot_file)
+
+    assert list(settings["host"]) == [MIRROR, DOCKER_HUB_SERVER, LAST_ENTRY]
 
 
-_SETTINGS = st.recursive(
-    st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.text(st.characters(exclude_categories=["Cs"]), max_size=8),
+#: "Cs" are the lone surrogates, which can't be in a file.
+ANY_TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
+ANY_TOML_VALUE = st.recursive(
+    st.booleans() | st.integers(-(2**63), 2**63 - 1) | ANY_TEXT,
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text("ab.\" '", max_size=3), inner, max_size=3),
     max_leaves=6,
 )
-
-_TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
-#: Options that containerd ignores, such as those of k3s.
-_UNKNOWN = st.text(max_size=4).filter(lambda name: name not in OPTIONS)
+#: containerd ignores options that it does not know, such as those of k3s, so they may have any value.
+ANY_UNKNOWN_OPTIONS = st.dictionaries(st.text(max_size=4).filter(lambda name: name not in OPTIONS), ANY_TOML_VALUE)
 
 
 @given(
-    st.fixed_dictionaries(
-        {}, optional={"server": _TEXT, "ca": st.lists(_TEXT), "skip_verify": st.booleans(), "x": _SETTINGS}
+    top_level=st.fixed_dictionaries(
+        {}, optional={"server": ANY_TEXT, "ca": st.lists(ANY_TEXT), "skip_verify": st.booleans(), "x": ANY_TOML_VALUE}
     ),
-    st.dictionaries(st.sampled_from([_URL, "https://a.test", "b"]), st.dictionaries(_UNKNOWN, _SETTINGS)),
+    hosts=st.dictionaries(st.sampled_from([MIRROR, "https://a.test", "b"]), ANY_UNKNOWN_OPTIONS),
 )
-def test_all_settings_are_kept(root: dict[str, Any], hosts: dict[str, dict[str, Any]]) -> None:
-    """All existing settings are kept. If the file already has the mirrors, nothing changes."""
-    import tomli_w
-
+def test_any_settings_are_kept_and_a_second_pass_changes_nothing(
+    top_level: dict[str, Any], hosts: dict[str, dict[str, Any]]
+) -> None:
     try:
-        old = tomli_w.dumps({**root, "host": hosts}).encode()
+        original = tomli_w.dumps({**top_level, "host": hosts}).encode()
     except UnicodeEncodeError:
-        return  # a lone surrogate can't be in a file
-    new = hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", old))
-    parsed = tomllib.loads(new.decode())
-    assert next(iter(parsed["host"])) == _URL
-    assert {key: parsed[key] for key in root} == root
-    assert {url: parsed["host"][url] for url in hosts if url != _URL} == {u: t for u, t in hosts.items() if u != _URL}
-    assert hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", new)) == new
+        return  # an option's name has a lone surrogate
+
+    text = _plan_text(original=original)
+
+    settings = _parse_toml(text)
+    assert next(iter(settings["host"])) == MIRROR
+    for name, value in top_level.items():
+        assert settings[name] == value
+    for url in hosts.keys() - {MIRROR}:
+        assert settings["host"][url] == hosts[url]
+    assert _plan_text(original=text) == text
 
 
-@pytest.mark.parametrize("text", ['"https://a.test" = {}', '"https://a.test".ca = "x"', '"http://[::2]".ca = "x"'])
-def test_a_host_without_a_table_gets_none(text: str) -> None:
-    """containerd 2 skips it, and must go on doing so. It may be the server, so there is no last entry either."""
-    content = f'[host."https://first.test"]\n[host]\n{text}\n[host."https://last.test"]\n'.encode()
-    new = hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", content))
-    first, own, last = tomllib.loads(content.decode())["host"]
-    order = [own, first, last] if "{" in text else [first, own, last]  # containerd 1.x asks an inline host first
-    assert list(tomllib.loads(new.decode())["host"]) == [_URL, *order]
-    assert hosts_with_tables(new) == {_URL, "https://first.test", "https://last.test"}
+# -- originals that are refused --
+
+INVALID_FILES = [
+    pytest.param(b"server = ", id="no value"),
+    pytest.param(b"\xff", id="not UTF-8"),
+    pytest.param(b"[host]\na = 1", id="a host is no table"),
+    pytest.param(b"host = 1", id="the hosts are no table"),
+    pytest.param(b"a" * 10, id="only a word"),
+    pytest.param(b"[" * 5000, id="endless brackets"),
+    pytest.param(b'[host."https://a.test"]\n[host."https://a.test"]\n', id="a repeated host"),
+    pytest.param(b'[host."https://a.test"]\ncapabilities = "pull"\n', id="a string for a list"),
+    pytest.param(b"server = 5\n", id="a number for a string"),
+    pytest.param(b'skip_verify = "true"\n', id="a string for a boolean"),
+]
 
 
-def test_a_further_mirror_that_is_the_operators_host() -> None:
-    """It keeps its options, and so still resolves tags."""
-    content = b'[host."https://cache.test"]\nca = "x"\n'
-    hosts = _parsed(mirrors=Mirrors((_URL, "https://cache.test")), content=content)["host"]
-    assert hosts["https://cache.test"] == {"ca": "x"}
+@pytest.mark.parametrize("original", INVALID_FILES)
+def test_the_error_for_an_invalid_original_names_the_file_and_the_fix(original: bytes) -> None:
+    with pytest.raises(MirrorError, match=r"/certs/docker\.io/hosts\.toml .*fix or remove it"):
+        _plan_text(original=original)
 
 
-def test_a_server_in_capitals() -> None:
-    """The file is refused, since a copy of the wrong server would bypass the operator's cache."""
+@pytest.mark.parametrize("original", INVALID_FILES)
+def test_an_invalid_default_is_refused_too(original: bytes) -> None:
+    """containerd may be able to read the file, and would stop doing so for a registry that gets its own."""
+    with pytest.raises(MirrorError, match=f"{ORIGINAL_PATH} is invalid"):
+        _plan_text(original=original, copied_from=DEFAULT)
+
+
+def _file_with_dial_timeout(duration: str) -> bytes:
+    return f'[host."{CACHE}"]\ndial_timeout = "{duration}"\n'.encode()
+
+
+@pytest.mark.parametrize(
+    "duration",
+    ["0", "-0", ".5s", "1.s", "+1s", "-1h2.5m", "1\N{MICRO SIGN}s", "1\N{GREEK SMALL LETTER MU}s", ""],
+)
+def test_a_dial_timeout_may_be_empty_or_any_duration_of_go(duration: str) -> None:
+    settings = _plan_settings(original=_file_with_dial_timeout(duration))
+
+    assert settings["host"][CACHE] == {"dial_timeout": duration}
+
+
+@pytest.mark.parametrize("duration", ["1", "00", "-", ".s", "s", "1s0", "1s-1s", "1d", "1 s", "1.2.3s"])
+def test_a_dial_timeout_for_which_containerd_would_ignore_the_file_is_refused(duration: str) -> None:
+    with pytest.raises(MirrorError, match="has to be a duration"):
+        _plan_text(original=_file_with_dial_timeout(duration))
+
+
+@pytest.mark.parametrize("original", [b'server = "https://cache.test"\n', b'server = "cache.test/v2"\n'])
+def test_another_server_without_a_host_table_is_refused_unless_containerd_is_surely_2(original: bytes) -> None:
+    """containerd 1 ignores a file without `[host]` and asks the registry, while containerd 2 asks this server."""
+    assert "server" in _plan_settings(mirrors=MIRRORS_ON_CONTAINERD_2, original=original)
+
+    with pytest.raises(MirrorError, match=r"add the line \[host\]"):
+        _plan_text(mirrors=MIRRORS, original=original)
+
+
+@pytest.mark.parametrize(
+    "original",
+    [
+        pytest.param(b'server = "https://cache.test"\n[host]\n', id="a host table"),
+        pytest.param(b'server = "https://registry-1.docker.io/v2"\n', id="the server is the registry"),
+    ],
+)
+@pytest.mark.parametrize("mirrors", [MIRRORS, MIRRORS_ON_CONTAINERD_2], ids=["unknown version", "containerd 2"])
+def test_a_server_that_all_versions_of_containerd_ask_is_accepted(original: bytes, mirrors: Mirrors) -> None:
+    assert "server" in _plan_settings(mirrors=mirrors, original=original)
+
+
+def test_the_key_server_in_capitals_is_refused() -> None:
+    """A copy of the wrong server would bypass the operator's cache."""
     with pytest.raises(MirrorError, match="`Server`: write it in lower case"):
-        _parsed(mirrors=Mirrors((_URL,), is_surely_2=True), content=b'Server = "https://cache.test"\n[host]\n')
+        _plan_text(mirrors=MIRRORS_ON_CONTAINERD_2, original=b'Server = "https://cache.test"\n[host]\n')
 
 
-@pytest.mark.parametrize("containerd", [1, 2])
-def test_ipv6_address(containerd: int) -> None:
-    """The files for containerd 1 and 2 mean the same. For containerd 1, no table name has an IPv6 address."""
-    urls = ("http://127.0.0.1:1", "http://[fd00::1]:5000")
+# -- IPv6: containerd 1 ignores a file that has such an address in the name of a table --
+
+IPV6_MIRROR = "http://[fd00::1]:5000"
+
+
+def _has_ipv6_in_a_table_name(text: bytes) -> bool:
+    return any(line.startswith(b"[") and b"fd00" in line for line in text.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("containerd", "has_ipv6_table"), [(1, False), (2, True)], ids=["containerd 1", "containerd 2"]
+)
+def test_an_ipv6_mirror_has_the_same_settings_for_both_versions(containerd: int, has_ipv6_table: bool) -> None:
+    urls = (MIRROR, IPV6_MIRROR)
     mirrors = Mirrors(urls, containerd=containerd, header={"X A": "b", "Authorization": "Basic eA=="})
-    content = b'ca = "x.crt"\n[header]\nX = "1"\n[host."https://cache.test"]\nca = "c.crt"\n'
-    text = hosts_toml(_HUB, mirrors, OriginalSettings("x", content)).decode()
-    parsed = tomllib.loads(text)
-    assert list(parsed["host"]) == [*urls, "https://cache.test", "https://registry-1.docker.io", f"{urls[0]}/last/v2"]
-    assert all(parsed["host"][url] == mirrors.host_options(url) for url in urls)
-    assert (parsed["ca"], parsed["header"], parsed["host"]["https://cache.test"]) == (
-        "x.crt",
-        {"X": "1"},
-        {"ca": "c.crt"},
-    )
-    in_table_names = any(line.startswith("[") and "fd00" in line for line in text.splitlines())
-    assert in_table_names == (containerd == 2)
+    original = f'ca = "x.crt"\n[header]\nX = "1"\n[host."{CACHE}"]\nca = "c.crt"\n'
+
+    text = _plan_text(mirrors=mirrors, original=original.encode())
+
+    assert _has_ipv6_in_a_table_name(text) == has_ipv6_table
+    settings = _parse_toml(text)
+    assert list(settings["host"]) == [*urls, CACHE, DOCKER_HUB_SERVER, LAST_ENTRY]
+    for url in urls:
+        assert settings["host"][url] == mirrors.host_options(url)
+    assert settings["ca"] == "x.crt"
+    assert settings["header"] == {"X": "1"}
+    assert settings["host"][CACHE] == {"ca": "c.crt"}
 
 
-def test_no_upstream() -> None:
-    """With `upstream=False`, the file has only the mirrors, and the last one is the server."""
-    mirrors = Mirrors((_URL, "https://cache.test"), upstream=False, header={"X": "1"})
-    for registry in (_HUB, Registry.parse(DEFAULT)):
-        parsed = _parsed(registry, mirrors, path="x", content=b'ca = "x"\n[host."https://other.test"]\n')
-        assert list(parsed.pop("host")) == [_URL, "https://cache.test"]
-        assert parsed == {"server": "https://cache.test", **mirrors.host_options("https://cache.test")}
+@pytest.mark.parametrize("original", [None, b'[host."https://cache.test"]\n'], ids=["no original", "a cache"])
+def test_an_ipv6_mirror_has_both_entries_in_the_same_order_for_both_versions(original: bytes | None) -> None:
+    for_1 = _plan_text(mirrors=Mirrors((IPV6_MIRROR,), containerd=1, token="Bearer t"), original=original)
+    for_2 = _plan_text(mirrors=Mirrors((IPV6_MIRROR,), containerd=2, token="Bearer t"), original=original)
+
+    assert not _has_ipv6_in_a_table_name(for_1)
+    assert b"/last/v2" in for_1
+    assert list(_parse_toml(for_1)["host"]) == list(_parse_toml(for_2)["host"])
 
 
-@pytest.mark.parametrize("registry", ["localhost", "localhost:5000", "http://127.0.0.1:32000", "[::1]:5000"])
-def test_no_upstream_with_a_local_registry(registry: str) -> None:
-    """With `upstream=False`, a registry on localhost is still asked, since no mirror resolves its tags."""
-    own = Registry.parse(registry)
-    mirrors = Mirrors((_URL, "https://cache.test"), upstream=False)
-    old = b'[host."http://own.test"]\n'
-    parsed = _parsed(own, mirrors, path="x", content=old)
-    assert parsed.get("server") == own.server, "containerd finds it by itself if no server is named"
-    assert list(parsed["host"]) == [_URL, "https://cache.test", "http://own.test"]
-    assert parsed["host"]["https://cache.test"]["capabilities"] == ["pull"]
+def test_an_ipv6_registry_gets_a_last_entry_only_if_containerd_is_surely_2() -> None:
+    registry = Registry.parse("[fd00::1]:5000")
+
+    assert LAST_ENTRY in _plan_settings(registry, MIRRORS_ON_CONTAINERD_2)["host"]
+    assert LAST_ENTRY not in _plan_settings(registry, MIRRORS)["host"]
 
 
-@pytest.mark.parametrize("header", ["Authorization = {!r}", "authorization = [{!r}]"])
-def test_the_mirrors_of_other_nodes_are_replaced(header: str) -> None:
-    """A host with a token of Rykte is left out, even if the key has changed since. Hosts with other tokens stay."""
-    tokens = {"http://10.0.0.1:7950": bearer_header(b"old"), "https://cache.test": f"Bearer {'0' * 64}"}
-    content = "".join(f'[host."{url}".header]\n{header.format(token)}\n' for url, token in tokens.items())
-    mirrors = Mirrors((_URL,), token=bearer_header(b"new"))
-    assert list(_parsed(mirrors=mirrors, content=content.encode())["host"]) == [
-        _URL,
-        "https://cache.test",
-        _COPY,
-        _LAST,
-    ]
+# -- an air gap (`--no-upstream`) --
 
 
-def test_both_entries_of_another_mirror_are_replaced() -> None:
-    """The boot recipe names a peer twice. Only the copy of the server between these entries stays."""
-    boot = hosts_toml(_HUB, Mirrors(("http://10.0.0.1:7950",), token=bearer_header(b"old")), OriginalSettings())
-    assert list(_parsed(content=boot)["host"]) == [_URL, _COPY, _LAST]
+@pytest.mark.parametrize("registry", [DOCKER_HUB, Registry.parse(DEFAULT)], ids=["a registry", "the default"])
+def test_an_air_gap_has_only_the_mirrors_and_the_last_of_them_is_the_server(registry: Registry) -> None:
+    mirrors = Mirrors((MIRROR, CACHE), upstream=False, header={"X": "1"})
+
+    settings = _plan_settings(registry, mirrors, original=b'ca = "x"\n[host."https://other.test"]\n')
+
+    hosts = settings.pop("host")
+    assert list(hosts) == [MIRROR, CACHE]
+    assert settings == {"server": CACHE, **mirrors.host_options(CACHE)}
 
 
-@pytest.mark.parametrize("content", [None, b'[host."https://cache.test"]\n'])
-def test_ipv6_entries_for_containerd_1(content: bytes | None) -> None:
-    """All entries are dotted keys, and have the same order as those for containerd 2."""
-    mirrors = [Mirrors(("http://[fd00::1]:5000",), containerd=each, token="Bearer t") for each in (1, 2)]
-    old, new = (hosts_toml(_HUB, each, OriginalSettings("x", content)).decode() for each in mirrors)
-    assert not any(line.startswith("[") and "fd00" in line for line in old.splitlines())
-    assert list(tomllib.loads(old)["host"]) == list(tomllib.loads(new)["host"])
-    assert "/last/v2" in old
+@pytest.mark.parametrize("name", ["localhost", "localhost:5000", "http://127.0.0.1:32000", "[::1]:5000"])
+def test_an_air_gap_keeps_a_registry_on_localhost(name: str) -> None:
+    """No mirror resolves the tags of such a registry, since each node has its own."""
+    registry = Registry.parse(name)
+    mirrors = Mirrors((MIRROR, CACHE), upstream=False)
 
+    settings = _plan_settings(registry, mirrors, original=b'[host."http://own.test"]\n')
 
-@pytest.mark.parametrize("registry", ["localhost:5000", "rykte.invalid"])
-def test_registries_with_a_single_entry(registry: str) -> None:
-    """The cluster resolves no tag of localhost or of the doctor's test image, so they need no last entry."""
-    assert list(_parsed(Registry.parse(registry))["host"]) == [_URL]
-
-
-@pytest.mark.parametrize("is_surely_2", [False, True])
-def test_a_registry_with_an_ipv6_address(is_surely_2: bool) -> None:
-    """It is wrapped only for containerd 2, since version 1 would ignore a file with such a host."""
-    hosts = _parsed(Registry.parse("[fd00::1]:5000"), Mirrors((_URL,), is_surely_2=is_surely_2))["host"]
-    assert (_LAST in hosts) is is_surely_2
+    assert settings.get("server") == registry.server, "containerd finds it by itself if no server is named"
+    assert list(settings["host"]) == [MIRROR, CACHE, "http://own.test"]
+    assert settings["host"][CACHE]["capabilities"] == ["pull"]

@@ -1,5 +1,11 @@
-"""The hosts that a check asks, and the files that it needs."""
+"""Tests for *routes*: what a hosts.toml says about the hosts that containerd asks apart from the mirror.
 
+The mirror resolves a tag only if all hosts that normally do so are down. To find that out, it has containerd *check*
+each of them, with a *check file*: a hosts.toml that names only this host. The tests also drive `lookup.py`, which reads
+the routes of a whole directory, and `checks.py`, which writes the check files.
+"""
+
+import stat
 import tomllib
 from pathlib import Path
 
@@ -15,109 +21,234 @@ from app.hosts.registries import Registry
 from app.hosts.routes import Route, Routes, parse_route
 from tests.app.hosts.certs_dir import write_hosts
 
-OURS = "http://127.0.0.1:7950"
+MIRROR = "http://127.0.0.1:7950"
 TOKEN = bearer_header(b"key")
-PLAIN = f'[host."{OURS}".header]\nAuthorization = "{TOKEN}"\n'
-LAST = f'[host."{OURS}/last/v2"]\n'
-SINGLE = f'[host."{OURS}/single/v2"]\n'
-COPY = '[host."https://a.test"]\ndial_timeout = "1s"\n'
-CACHE = '[host."http://c"]\n'
-PULLS = 'capabilities = ["pull"]\n'
+
+# The tests join their files from these pieces. An *entry* is a host that is the mirror.
+PLAIN_ENTRY = f'[host."{MIRROR}".header]\nAuthorization = "{TOKEN}"\n'
+LAST_ENTRY = f'[host."{MIRROR}/last/v2"]\n'
+SINGLE_ENTRY = f'[host."{MIRROR}/single/v2"]\n'
+REGISTRY_HOST = '[host."https://a.test"]\ndial_timeout = "1s"\n'
+CACHE_HOST = '[host."http://c"]\n'
+#: An option for the host above it, or for the server if it stands at the top.
+DIGESTS_ONLY = 'capabilities = ["pull"]\n'
+
+REGISTRY_API = "https://a.test/v2"
+CACHE_API = "http://c/v2"
+
+
+# -- the hosts to check --
+
+
+def _parse_file_of_a_test(text: str) -> tuple[Route, list[str]]:
+    """Return the route of a hosts.toml for the registry a.test, and the URLs in its check files, in order."""
+    route, check_files = parse_route("a.test", text.encode())
+    checked_urls: list[str] = []
+    for host in route.hosts:
+        checked_urls.extend(tomllib.loads(check_files[host.label])["host"])
+    return route, checked_urls
 
 
 @pytest.mark.parametrize(
-    ("text", "apis", "has_one_host"),
+    "text",
     [
-        (PLAIN + COPY + LAST, "https://a.test/v2", True),
-        (f'[host."{OURS}"]\n{COPY}{LAST}', "https://a.test/v2", True),
-        (SINGLE, "https://a.test/v2", True),
-        (f'server = "r.test"\n{PLAIN}[host."http://c/v2/"]', "http://c/v2 https://r.test/v2", False),
-        ('[host."http://c/v2/hub"]\noverride_path = true', "http://c/v2/hub https://a.test/v2", False),
-        (COPY + CACHE, "http://c/v2 https://a.test/v2", False),
-        (COPY + "skip_verify = true", "https://a.test/v2 https://a.test/v2", False),
-        (CACHE + PULLS, "https://a.test/v2", False),
-        (f'{PULLS}{CACHE}Capabilities = ["Pull", "Resolve"]', "http://c/v2 https://a.test/v2", False),
-        (f'server = "r.test"\n{PULLS}{CACHE}', "http://c/v2", False),
-        (f'server = "{OURS}"\n{PLAIN}', "", False),
-        (f'[host."{OURS}".header]\nAuthorization = ["Basic x"]', f"{OURS}/v2 https://a.test/v2", False),
-        *((text, "", False) for text in ("", "[host", "host = 7", "host.x = 7", f'server = "http://["\n{PLAIN}')),
+        pytest.param(PLAIN_ENTRY + REGISTRY_HOST + LAST_ENTRY, id="the usual file"),
+        pytest.param(f'[host."{MIRROR}"]\n' + REGISTRY_HOST + LAST_ENTRY, id="a mirror without a token"),
+        pytest.param(SINGLE_ENTRY, id="a single entry"),
     ],
 )
-def test_the_hosts_of_a_registry(text: str, apis: str, has_one_host: bool) -> None:
-    """The hosts are those that containerd asks for tags, without the mirror. An invalid file has none."""
-    route, files = parse_route("a.test", text.encode())
-    assert [api for host in route.hosts for api in tomllib.loads(files[host.label])["host"]] == apis.split()
-    assert route.has_one_host is has_one_host
+def test_the_registry_is_the_one_host_if_the_file_has_only_our_entries(text: str) -> None:
+    route, checked_urls = _parse_file_of_a_test(text)
+
+    assert checked_urls == [REGISTRY_API]
+    assert route.has_one_host is True
 
 
-def test_where_the_hosts_are_looked_up(tmp_path: Path) -> None:
-    """The first directory that exists counts, as in containerd, even if its file can't be read."""
-    for number, name in enumerate(("_default", "r.test_5000_", "r.test:5000")):
-        write_hosts(tmp_path, name, f"[host.c{number}]")
-    (tmp_path / "a.test/hosts.toml").mkdir(parents=True)  # even root can't read a directory
-    found = read_routes(tmp_path)
-    routes = [Routes("", found).of(name) for name in ("r.test:5000", "R.test:5000", "a.test")]
-    assert routes == [found["r.test_5000_"], found["_default"], Route()]
+@pytest.mark.parametrize(
+    ("text", "expected_urls"),
+    [
+        pytest.param(
+            f'server = "r.test"\n{PLAIN_ENTRY}[host."http://c/v2/"]',
+            [CACHE_API, "https://r.test/v2"],
+            id="URLs are completed as containerd does",
+        ),
+        pytest.param(
+            '[host."http://c/v2/hub"]\noverride_path = true',
+            ["http://c/v2/hub", REGISTRY_API],
+            id="an overridden path stays",
+        ),
+        pytest.param(REGISTRY_HOST + CACHE_HOST, [CACHE_API, REGISTRY_API], id="a repeated host has its later place"),
+        pytest.param(
+            REGISTRY_HOST + "skip_verify = true",
+            [REGISTRY_API, REGISTRY_API],
+            id="the same URL with other options is another host",
+        ),
+        pytest.param(CACHE_HOST + DIGESTS_ONLY, [REGISTRY_API], id="a cache for digests is left out"),
+        pytest.param(
+            DIGESTS_ONLY + CACHE_HOST + 'Capabilities = ["Pull", "Resolve"]',
+            [CACHE_API, REGISTRY_API],
+            id="capitals and the capabilities of an unnamed server are ignored",
+        ),
+        pytest.param(
+            'server = "r.test"\n' + DIGESTS_ONLY + CACHE_HOST, [CACHE_API], id="a server for digests is left out"
+        ),
+        pytest.param(f'server = "{MIRROR}"\n' + PLAIN_ENTRY, [], id="the mirror is the server"),
+        pytest.param(
+            f'[host."{MIRROR}".header]\nAuthorization = ["Basic x"]',
+            [f"{MIRROR}/v2", REGISTRY_API],
+            id="a host without our token is no mirror",
+        ),
+    ],
+)
+def test_each_other_host_that_resolves_tags_is_checked(text: str, expected_urls: list[str]) -> None:
+    route, checked_urls = _parse_file_of_a_test(text)
+
+    assert checked_urls == expected_urls
+    assert route.has_one_host is False
+
+
+@pytest.mark.parametrize("text", ["", "[host", "host = 7", "host.x = 7", 'server = "http://["\n' + PLAIN_ENTRY])
+def test_an_invalid_file_has_no_host_to_check(text: str) -> None:
+    route, checked_urls = _parse_file_of_a_test(text)
+
+    assert checked_urls == []
+    assert route.has_one_host is False
+
+
+# -- which file applies --
+
+
+def test_a_registry_has_the_route_of_the_first_directory_that_exists(tmp_path: Path) -> None:
+    write_hosts(tmp_path, "_default", "[host.c0]")
+    write_hosts(tmp_path, "r.test_5000_", "[host.c1]")  # containerd looks for this spelling first
+    write_hosts(tmp_path, "r.test:5000", "[host.c2]")
+    (tmp_path / "unreadable.test/hosts.toml").mkdir(parents=True)  # even root can't read a directory
+
+    by_directory = read_routes(tmp_path)
+
+    routes = Routes(by_directory=by_directory)
+    assert routes.of("r.test:5000") == by_directory["r.test_5000_"]
+    assert routes.of("R.test:5000") == by_directory["_default"]
+    assert routes.of("unreadable.test") == Route()
+
+
+def test_a_missing_certs_directory_has_no_routes(tmp_path: Path) -> None:
     assert read_routes(tmp_path / "missing") == {}
 
 
+# -- where the mirror may ask containerd for a pod's pull secret --
+
+
 @pytest.mark.parametrize(
-    ("name", "text", "address"),
+    ("text", "address"),
     [
-        ("a.test", PLAIN + CACHE + COPY + LAST, "127.0.0.1:7950"),
-        ("a.test", PLAIN + COPY + LAST + CACHE + PULLS, "127.0.0.1:7950"),
-        ("a.test", COPY + LAST.replace("127.0.0.1", "[::1]"), "[::1]:7950"),
-        ("a.test", COPY + LAST.replace("127.0.0.1", "127.0.0.1.test"), None),
-        ("a.test", PLAIN + LAST + COPY, None),
-        ("a.test", PLAIN + COPY + LAST + CACHE, None),
-        ("a.test", PLAIN + COPY + PULLS + LAST, None),
-        ("a.test", SINGLE, None),
-        ("_default", PLAIN + COPY + LAST, None),
+        pytest.param(PLAIN_ENTRY + CACHE_HOST + REGISTRY_HOST + LAST_ENTRY, "127.0.0.1:7950", id="after a cache"),
+        pytest.param(
+            PLAIN_ENTRY + REGISTRY_HOST + LAST_ENTRY + CACHE_HOST + DIGESTS_ONLY,
+            "127.0.0.1:7950",
+            id="before a cache for digests",
+        ),
+        pytest.param(REGISTRY_HOST + '[host."http://[::1]:7950/last/v2"]', "[::1]:7950", id="IPv6"),
     ],
 )
-def test_where_the_mirror_may_ask_for_a_secret(name: str, text: str, address: str | None) -> None:
-    """That needs a last entry on loopback, which the pull reaches only after each host that a check asks."""
-    assert parse_route(name, text.encode())[0].secret_address == address
+def test_a_last_entry_on_loopback_after_all_checked_hosts_may_ask_for_a_secret(text: str, address: str) -> None:
+    assert parse_route("a.test", text.encode()).route.secret_address == address
 
 
-def add(certs: Path) -> None:
-    HostsFiles(certs).add([Registry.parse("_default")], Mirrors((OURS,), token=TOKEN), replace=True, with_checks=True)
+@pytest.mark.parametrize(
+    ("directory", "text"),
+    [
+        pytest.param("a.test", REGISTRY_HOST + '[host."http://127.0.0.1.test:7950/last/v2"]', id="not on loopback"),
+        pytest.param("a.test", PLAIN_ENTRY + LAST_ENTRY + REGISTRY_HOST, id="before the registry"),
+        pytest.param("a.test", PLAIN_ENTRY + REGISTRY_HOST + LAST_ENTRY + CACHE_HOST, id="before a cache"),
+        pytest.param(
+            "a.test", PLAIN_ENTRY + REGISTRY_HOST + DIGESTS_ONLY + LAST_ENTRY, id="only the server resolves tags"
+        ),
+        pytest.param("a.test", SINGLE_ENTRY, id="no last entry"),
+        pytest.param("_default", PLAIN_ENTRY + REGISTRY_HOST + LAST_ENTRY, id="the server is another registry"),
+    ],
+)
+def test_no_other_entry_may_ask_for_a_secret(directory: str, text: str) -> None:
+    assert parse_route(directory, text.encode()).route.secret_address is None
 
 
-def test_a_check_has_the_options_of_the_pull(tmp_path: Path) -> None:
-    """Each host's file has its whole table, is only for root, and goes when no host needs it."""
-    options = 'header.Key = "secret"\nrewrite."^a" = "b"\ndial_timeout = "1ms"'
-    write_hosts(tmp_path, "a.test", f'CA = "ca.crt"\nclient = [["a.pem", "/a.key"]]\n{CACHE}{options}')
-    add(tmp_path)
-    route = read_routes(tmp_path)["a.test"]
-    files = [tmp_path / CHECKS_DIRECTORY / each.label / "_default/hosts.toml" for each in route.hosts]
-    tables = {
-        "http://c/v2": {"header": {"Key": "secret"}, "rewrite": {"^a": "b"}},
-        "https://a.test/v2": {"ca": "../../../a.test/ca.crt", "client": [["../../../a.test/a.pem", "/a.key"]]},
+# -- the check files --
+
+FILE_WITH_OPTIONS = f"""\
+CA = "ca.crt"
+client = [["a.pem", "/a.key"]]
+{CACHE_HOST}
+header.Key = "secret"
+rewrite."^a" = "b"
+dial_timeout = "1ms"
+"""
+
+
+def _add_mirror_with_checks(certs: Path) -> None:
+    HostsFiles(certs).add([Registry.parse("_default")], Mirrors((MIRROR,), token=TOKEN), replace=True, with_checks=True)
+
+
+def _check_directories(certs: Path, registry: str) -> list[Path]:
+    return [certs / CHECKS_DIRECTORY / host.label for host in read_routes(certs)[registry].hosts]
+
+
+def test_a_check_file_has_the_options_of_its_host_and_is_only_for_root(tmp_path: Path) -> None:
+    write_hosts(tmp_path, "a.test", FILE_WITH_OPTIONS)
+
+    _add_mirror_with_checks(tmp_path)
+
+    cache_file, registry_file = (each / "_default/hosts.toml" for each in _check_directories(tmp_path, "a.test"))
+    cache_options = {"header": {"Key": "secret"}, "rewrite": {"^a": "b"}, "override_path": True}
+    assert tomllib.loads(cache_file.read_text()) == {"server": DEAD_END, "host": {CACHE_API: cache_options}}
+
+    registry_options = {
+        "ca": "../../../a.test/ca.crt",
+        "client": [["../../../a.test/a.pem", "/a.key"]],
+        "override_path": True,
     }
-    assert [tomllib.loads(each.read_text()) for each in files] == [
-        {"server": DEAD_END, "host": {api: table | {"override_path": True}}} for api, table in tables.items()
-    ]
-    assert {each.stat().st_mode & 0o777 for each in files} == {0o600}
-    assert "secret" not in repr(route)
+    assert tomllib.loads(registry_file.read_text()) == {"server": DEAD_END, "host": {REGISTRY_API: registry_options}}
+
+    assert stat.S_IMODE(cache_file.stat().st_mode) == 0o600
+    assert stat.S_IMODE(registry_file.stat().st_mode) == 0o600
+    assert "secret" not in repr(read_routes(tmp_path)["a.test"])
+
+
+def test_a_check_file_goes_when_no_host_needs_it(tmp_path: Path) -> None:
+    write_hosts(tmp_path, "a.test", FILE_WITH_OPTIONS)
+    _add_mirror_with_checks(tmp_path)
+    cache_directory, registry_directory = _check_directories(tmp_path, "a.test")
+
     write_hosts(tmp_path, "a.test", "[host]")
-    add(tmp_path)
-    assert not any(each.parents[1].exists() for each in files)
+    _add_mirror_with_checks(tmp_path)
+
+    assert not cache_directory.exists()
+    assert not registry_directory.exists()
 
 
 @pytest.mark.parametrize(
-    ("text", "headers"),
+    ("config_text", "headers"),
     [
-        (None, {}),
-        ('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry.headers]\nK = ["a", "b"]', {"K": ["a", "b"]}),
-        ('version = 3\n[plugins."io.containerd.cri.v1.images".registry.headers]\nK = ["a"]', {"K": ["a"]}),
-        ("[plugins", None),
-        ("plugins.cri.registry.headers = 7", None),
+        pytest.param(None, {}, id="no file"),
+        pytest.param(
+            'version = 2\n[plugins."io.containerd.grpc.v1.cri".registry.headers]\nK = ["a", "b"]',
+            {"K": ["a", "b"]},
+            id="version 2",
+        ),
+        pytest.param(
+            'version = 3\n[plugins."io.containerd.cri.v1.images".registry.headers]\nK = ["a"]',
+            {"K": ["a"]},
+            id="version 3",
+        ),
+        pytest.param("[plugins", None, id="unknown after invalid TOML"),
+        pytest.param("plugins.cri.registry.headers = 7", None, id="unknown after a wrong type"),
     ],
 )
-def test_the_headers_for_all_registries(tmp_path: Path, text: str | None, headers: RegistryHeaders | None) -> None:
-    """They come from containerd's configuration, and are unknown if that can't be read."""
-    if text:
-        (tmp_path / "config.toml").write_text(text)
-    assert read_registry_headers(tmp_path / "config.toml") == headers
-    assert find_routes(tmp_path / "certs.d", tmp_path / "config.toml").knows_headers is (headers is not None)
+def test_the_headers_for_all_registries_come_from_containerds_config(
+    tmp_path: Path, config_text: str | None, headers: RegistryHeaders | None
+) -> None:
+    config = tmp_path / "config.toml"
+    if config_text:
+        config.write_text(config_text)
+
+    assert read_registry_headers(config) == headers
+    assert find_routes(tmp_path / "certs.d", config).knows_headers is (headers is not None)
