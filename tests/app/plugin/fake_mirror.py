@@ -1,4 +1,7 @@
-"""A fake registry port with one image."""
+"""A fake of the port at which a mirror serves images, for the tests of `rykte explain --measure`.
+
+It has one image, whose index names two platforms. Only the parts for this machine's platform exist.
+"""
 
 import json
 import platform
@@ -14,65 +17,92 @@ from app.oci.key import Digest
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
 
-CONFIG, LAYER = b'{"architecture": "any"}', b"layer" * 100_000
-ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+CONFIG = b'{"architecture": "any"}'
+LAYER = b"layer" * 100_000
+OWN_ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
 
 
-def descriptor(content: bytes, **more: Any) -> dict[str, Any]:
-    return {"digest": str(Digest.of(content)), "size": len(content), **more}
+def _describe_blob(content: bytes, **fields: Any) -> dict[str, Any]:
+    return {"digest": str(Digest.of(content)), "size": len(content), **fields}
 
 
-MANIFEST = json.dumps({"mediaType": OCI_MANIFEST, "config": descriptor(CONFIG), "layers": [descriptor(LAYER)]}).encode()
+MANIFEST = json.dumps(
+    {"mediaType": OCI_MANIFEST, "config": _describe_blob(CONFIG), "layers": [_describe_blob(LAYER)]}
+).encode()
 INDEX = json.dumps(
     {
         "mediaType": OCI_INDEX,
         "manifests": [
-            descriptor(b"other", platform={"os": "linux", "architecture": "riscv64"}),
-            descriptor(MANIFEST, platform={"os": "linux", "architecture": ARCHITECTURE}),
+            _describe_blob(b"other", platform={"os": "linux", "architecture": "riscv64"}),
+            _describe_blob(MANIFEST, platform={"os": "linux", "architecture": OWN_ARCHITECTURE}),
         ],
     }
 ).encode()
 
 
-class Registry:
-    """Responds with the entry of `content` for the last part of the path. `asked` has path and query of each request.
+INDEX_DIGEST = str(Digest.of(INDEX))
+MANIFEST_DIGEST = str(Digest.of(MANIFEST))
+CONFIG_DIGEST = str(Digest.of(CONFIG))
+LAYER_DIGEST = str(Digest.of(LAYER))
 
-    References in `for_mirrors` are served only to other mirrors. Bodies for those in `cut_off` lack their last byte.
-    """
+
+class FakeRegistryPort:
+    """Serves the image under any name. A *reference* is the last part of a request's path: a tag or a digest."""
 
     def __init__(self) -> None:
-        self.content = {str(Digest.of(each)): each for each in (CONFIG, LAYER, MANIFEST, INDEX)} | {"1": INDEX}
-        self.for_mirrors: set[str] = set()
-        self.cut_off: set[str] = set()
-        self.refusal = b""  # the body of responses with 404
-        self.asked: list[tuple[str, str]] = []
-        self.agents: set[str] = set()
-        self.gate: AccessLayer | None = None
-        self._server = WSGIServer(("127.0.0.1", 0), self._answer, log=None)
+        #: The body for each reference.
+        self.content = {
+            "1": INDEX,
+            INDEX_DIGEST: INDEX,
+            MANIFEST_DIGEST: MANIFEST,
+            CONFIG_DIGEST: CONFIG,
+            LAYER_DIGEST: LAYER,
+        }
+        #: References that are served to other mirrors, but not to containerd. A real mirror treats most tags so.
+        self.only_for_peers: set[str] = set()
+        #: References whose response ends one byte early.
+        self.truncated: set[str] = set()
+        self.not_found_body = b""
+
+        #: The path and the query of each request so far.
+        self.requests: list[tuple[str, str]] = []
+        self.user_agents: set[str] = set()
+
+        self._app: Callable[..., Iterable[bytes]] = self._serve_content
+        self._server = WSGIServer(("127.0.0.1", 0), self._handle_request, log=None)
         self._server.start()
-        self.url = f"http://127.0.0.1:{self._server.server_port}"
+        self.port = int(self._server.server_port)
+        self.url = f"http://127.0.0.1:{self.port}"
 
     def stop(self) -> None:
         self._server.stop()
 
-    def _answer(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        self.asked.append((environ["PATH_INFO"], environ["QUERY_STRING"]))
-        self.agents.add(environ["HTTP_USER_AGENT"])
-        if self.gate is not None:
-            return self.gate(environ, start)
-        return self._serve(environ, start)
-
-    def close(self, key: bytes) -> None:
-        """From now on, serve only clients with this key."""
+    def require_key(self, key: bytes) -> None:
+        """Put the real access check in front, so that only clients with this key are served."""
         access = Access([key], time.time)
-        self.gate = AccessLayer(access, self._serve, Metrics(), float, lambda: self.url[7:], "node", is_open=False)
+        own_address = f"127.0.0.1:{self.port}"
+        self._app = AccessLayer(
+            access, self._serve_content, Metrics(), lambda: 0.0, lambda: own_address, "node", is_open=False
+        )
 
-    def _serve(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+    def _handle_request(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        self.requests.append((environ["PATH_INFO"], environ["QUERY_STRING"]))
+        self.user_agents.add(environ["HTTP_USER_AGENT"])
+        return self._app(environ, start_response)
+
+    def _serve_content(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         reference = environ["PATH_INFO"].rpartition("/")[2]
-        body = self.content.get(reference)
-        if body is None or (reference in self.for_mirrors and "HTTP_RYKTE_FORWARDED_BY" not in environ):
-            start("404 Not Found", [("Content-Length", str(len(self.refusal)))])
-            return [self.refusal]
-        length, digest = str(len(body)), str(Digest.of(body))
-        start("200 OK", [("Content-Length", length), ("Docker-Content-Digest", digest), ("Connection", "close")])
-        return [body[:-1] if reference in self.cut_off else body]
+        is_from_peer = "HTTP_RYKTE_FORWARDED_BY" in environ
+        is_hidden = reference in self.only_for_peers and not is_from_peer
+        if reference not in self.content or is_hidden:
+            start_response("404 Not Found", [("Content-Length", str(len(self.not_found_body)))])
+            return [self.not_found_body]
+
+        body = self.content[reference]
+        headers = [
+            ("Content-Length", str(len(body))),
+            ("Docker-Content-Digest", str(Digest.of(body))),
+            ("Connection", "close"),
+        ]
+        start_response("200 OK", headers)
+        return [body[:-1] if reference in self.truncated else body]

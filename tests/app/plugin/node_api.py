@@ -1,4 +1,4 @@
-"""Metrics ports for the tests of the commands, and a way to run a command."""
+"""Servers that stand for a mirror's JSON API, and functions that run a command against them."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -12,25 +12,39 @@ from gevent.pywsgi import WSGIServer
 from app.cli import cli
 from lab.fakes.admin import FakeFleet
 
+#: An address at which no mirror listens.
+CLOSED_PORT = "127.0.0.1:1"
+#: A pipe has no width. If a command heeded this one all the same, its output would be garbled.
+_MISLEADING_COLUMNS = 20
 
-def run(api: str, *arguments: str, columns: int = 0) -> Result:
-    """Run a command with its output in a pipe, or on a terminal with this number of columns."""
-    environ = {"RYKTE_API": api, "TTY_COMPATIBLE": "1" if columns else "0", "COLUMNS": str(columns or 20)}
-    return CliRunner(env={**environ, "TERM": "xterm", "NO_COLOR": None}).invoke(cli, arguments, catch_exceptions=False)
+
+def run(api: str, *arguments: str, columns: int | None = None) -> Result:
+    """Run `rykte` in this process, and have it ask the API at this address.
+
+    The output goes to a pipe, or to a terminal if that is given a width by `columns`.
+    """
+    environment = {
+        "RYKTE_API": api,
+        "TTY_COMPATIBLE": "1" if columns else "0",
+        "COLUMNS": str(columns or _MISLEADING_COLUMNS),
+        "TERM": "xterm",
+        "NO_COLOR": None,
+    }
+    return CliRunner(env=environment).invoke(cli, arguments, catch_exceptions=False)
 
 
 def without_colours(text: str) -> str:
     return re.sub(r"\x1b\[[0-9;]*m", "", text)
 
 
-def words(result: Result) -> list[str]:
-    """Return the lines of the output, with one space between their words."""
+def output_lines(result: Result) -> list[str]:
+    """Return the lines of stdout without colours and alignment: one space separates their words."""
     return [" ".join(line.split()) for line in without_colours(result.stdout).splitlines()]
 
 
 @contextmanager
 def serving(fleet: FakeFleet) -> Iterator[str]:
-    """Serve the real API of made-up nodes. Yields its address."""
+    """Serve the real API of the first of these made-up mirrors, and yield its address."""
     server = WSGIServer(("127.0.0.1", 0), fleet.app, log=None)
     server.start()
     try:
@@ -40,16 +54,18 @@ def serving(fleet: FakeFleet) -> Iterator[str]:
         fleet.api.stop()
 
 
-class NodeApi:
-    """Gives the same response to every request, except for the paths in `documents`. Records the requests."""
+class StubApi:
+    """An HTTP server that responds as the test tells it, and records the requests."""
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0) -> None:
-        self.status = "200 OK"
-        self.body = b"{}"
         self.headers = [("Content-Type", "application/json"), ("Connection", "close")]
+        #: For some paths, the documents for the first request, the second, and so on. They precede `respond_with`.
         self.documents: dict[str, Iterator[object]] = {}
-        self.asked: list[tuple[str, str]] = []
-        self._server = WSGIServer((host, port), self._answer, log=None, error_log=None)
+        #: The path and the query of each request so far.
+        self.requests: list[tuple[str, str]] = []
+        self._status = "200 OK"
+        self._body = b"{}"
+        self._server = WSGIServer((host, port), self._handle_request, log=None, error_log=None)
         self._server.start()
 
     @property
@@ -60,15 +76,19 @@ class NodeApi:
     def url(self) -> str:
         return f"http://127.0.0.1:{self.port}"
 
-    def answers(self, document: object, status: str = "200 OK") -> None:
-        """Set the response."""
-        self.status, self.body = status, document if isinstance(document, bytes) else msgspec.json.encode(document)
+    def respond_with(self, document: object, status: str = "200 OK") -> None:
+        """Set the response to all requests. Bytes are sent as they are, and anything else as JSON."""
+        self._status = status
+        self._body = document if isinstance(document, bytes) else msgspec.json.encode(document)
 
     def stop(self) -> None:
         self._server.stop(timeout=1)
 
-    def _answer(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        self.asked.append((environ["PATH_INFO"], environ["QUERY_STRING"]))
-        start_response(self.status, self.headers)
-        documents = self.documents.get(environ["PATH_INFO"])
-        return [self.body if documents is None else msgspec.json.encode(next(documents))]
+    def _handle_request(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        path = environ["PATH_INFO"]
+        self.requests.append((path, environ["QUERY_STRING"]))
+
+        start_response(self._status, self.headers)
+        if path in self.documents:
+            return [msgspec.json.encode(next(self.documents[path]))]
+        return [self._body]

@@ -1,4 +1,8 @@
-"""`rykte doctor`, with fake nodes."""
+"""Tests for `rykte doctor`, which asks mirrors to inspect themselves, and prints their *findings*.
+
+A finding is one occurrence of a known fault. With `--api` the command asks one mirror, and with `--nodes` each address
+of a DNS name. `helm test` does the latter, and also reads from the DaemonSet how many mirrors there should be.
+"""
 
 import json
 import socket
@@ -16,260 +20,160 @@ from app.doctor.diagnosis import FAULTS
 from app.kubernetes.api import KubernetesApi
 from app.plugin.doctor import by_dns
 from app.plugin.doctor.daemon_set import DaemonSetReader
+from app.plugin.outcome import ExitCode
 from app.registry.doctor import DOCTOR_PATH
 from lab.fakes.kubernetes import FakeKubernetes, write_account
-from tests.app.plugin.node_api import NodeApi
+from tests.app.plugin.node_api import StubApi
 
 
-def _run(*arguments: str, **environ: str) -> Result:
-    return CliRunner().invoke(cli, ["doctor", *arguments], env={"TTY_COMPATIBLE": "0", **environ})
+def _run_doctor(*arguments: str, **environment: str) -> Result:
+    return CliRunner().invoke(cli, ["doctor", *arguments], env={"TTY_COMPATIBLE": "0", **environment})
 
 
-def test_a_healthy_node(node: NodeApi) -> None:
-    """For a healthy node, the command prints one line and exits with 0."""
-    node.answers(_seen("n1"))
-    result = _run("--api", node.url)
-    assert (result.exit_code, result.stdout) == (0, "the mirror is healthy; if a pull fails, see the pod's events\n")
-    result = _run("--api", node.url, "--json")
-    assert (result.exit_code, json.loads(result.stdout)["healthy"]) == (0, True)
+def _diagnosis(node: str, findings: dict[str, str] | None = None, *, why_no_test_pull: str = "") -> dict[str, Any]:
+    """Return the response of a mirror that has inspected itself. `findings` has the details by the fault's name."""
+    return {
+        "node": node,
+        "member": f"{node}-a",
+        "findings": [{"name": name, "what": what, **asdict(FAULTS[name])} for name, what in (findings or {}).items()],
+        "skipped": [{"topic": "test pull", "reason": why_no_test_pull}] if why_no_test_pull else [],
+    }
 
 
-def test_a_finding(node: NodeApi) -> None:
-    """A finding is printed with its meaning and fix, without control characters. The exit code is 1."""
-    node.answers(_seen("n1", ("not-ready", "looking\x1b[2J")))
-    result = _run("--api", node.url)
-    assert result.exit_code == 1
+# -- one mirror --
+
+
+def test_a_healthy_mirror_gives_one_line(stub_api: StubApi) -> None:
+    stub_api.respond_with(_diagnosis("n1"))
+
+    result = _run_doctor("--api", stub_api.url)
+
+    assert result.stdout == "the mirror is healthy; if a pull fails, see the pod's events\n"
+    assert result.exit_code == ExitCode.OK
+
+
+def test_a_healthy_mirror_is_healthy_in_json(stub_api: StubApi) -> None:
+    stub_api.respond_with(_diagnosis("n1"))
+
+    result = _run_doctor("--api", stub_api.url, "--json")
+
+    assert json.loads(result.stdout)["healthy"] is True
+    assert result.exit_code == ExitCode.OK
+
+
+def test_a_finding_is_printed_with_its_meaning_and_fix_but_without_control_characters(stub_api: StubApi) -> None:
+    stub_api.respond_with(_diagnosis("n1", {"not-ready": "looking\x1b[2J"}))
+
+    result = _run_doctor("--api", stub_api.url)
+
     fault = FAULTS["not-ready"]
-    assert result.stdout.splitlines() == [
-        "error: not-ready: looking?[2J",
-        f"  {fault.meaning}",
-        f"  Fix: {fault.fix}",
-    ]
+    assert result.stdout.splitlines() == ["error: not-ready: looking?[2J", f"  {fault.meaning}", f"  Fix: {fault.fix}"]
+    assert result.exit_code == ExitCode.FAULT
 
 
-def test_a_notice_is_not_a_fault(node: NodeApi) -> None:
-    """A notice is printed, but the exit code is 0."""
-    node.answers(_seen("n1", ("mirror-open", "n1 serves every client")))
-    result = _run("--api", node.url)
-    assert (result.exit_code, result.stdout.splitlines()[0]) == (0, "notice: mirror-open: n1 serves every client")
+def test_a_notice_is_printed_but_is_no_fault(stub_api: StubApi) -> None:
+    stub_api.respond_with(_diagnosis("n1", {"mirror-open": "n1 serves every client"}))
+
+    result = _run_doctor("--api", stub_api.url)
+
+    assert result.stdout.splitlines()[0] == "notice: mirror-open: n1 serves every client"
+    assert result.exit_code == ExitCode.OK
 
 
-def test_not_everything_could_be_checked(node: NodeApi) -> None:
-    """Without a finding, but with a topic that could not be checked, the exit code is 3."""
-    node.answers(_seen("n1", skipped="no CRI"))
-    result = _run("--api", node.url)
-    assert (result.exit_code, result.stdout.splitlines()) == (
-        3,
-        ["not inspected: test pull: no CRI", "nothing wrong was found"],
-    )
+def test_a_topic_that_was_not_inspected_makes_the_answer_incomplete(stub_api: StubApi) -> None:
+    stub_api.respond_with(_diagnosis("n1", why_no_test_pull="no CRI"))
+
+    result = _run_doctor("--api", stub_api.url)
+
+    assert result.stdout.splitlines() == ["not inspected: test pull: no CRI", "nothing wrong was found"]
+    assert result.exit_code == ExitCode.NO_ANSWER
 
 
-def test_a_node_that_does_not_run(tmp_path: Path) -> None:
-    """If no node responds, the command checks the containerd that its options or environment variables name."""
-    socket = tmp_path / "other.sock"
-    result = _run("--json", RYKTE_API="http://127.0.0.1:1", RYKTE_CONTAINERD_SOCKET=str(socket))
-    found = {each["name"]: each["what"] for each in json.loads(result.stdout)["findings"]}
-    assert result.exit_code == 3
-    assert "http://127.0.0.1:1" in found["node-unreachable"]
-    assert str(socket) in found["socket-missing"]
+def test_if_no_mirror_responds_the_command_inspects_containerd_itself(tmp_path: Path) -> None:
+    missing_socket = tmp_path / "other.sock"
+
+    result = _run_doctor("--json", RYKTE_API="http://127.0.0.1:1", RYKTE_CONTAINERD_SOCKET=str(missing_socket))
+
+    details = {finding["name"]: finding["what"] for finding in json.loads(result.stdout)["findings"]}
+    assert "http://127.0.0.1:1" in details["node-unreachable"]
+    assert str(missing_socket) in details["socket-missing"]
+    assert result.exit_code == ExitCode.NO_ANSWER
 
 
-@pytest.mark.parametrize("document", [{}, [1], {"findings": 5}])
-def test_a_node_of_another_version(node: NodeApi, document: object, tmp_path: Path) -> None:
-    """A node whose response can't be read counts as one that does not respond."""
-    node.answers(document)
-    result = _run("--api", node.url, "--json", "--containerd-socket", str(tmp_path / "none.sock"))
-    found = {each["name"] for each in json.loads(result.stdout)["findings"]}
-    assert result.exit_code == 3
-    assert {"node-unreachable", "socket-missing"} <= found
+@pytest.mark.parametrize("document", [{}, [1], {"findings": 5}], ids=["empty", "no object", "a wrong type"])
+def test_an_unreadable_response_counts_as_none(stub_api: StubApi, document: object, tmp_path: Path) -> None:
+    stub_api.respond_with(document)
+
+    result = _run_doctor("--api", stub_api.url, "--json", "--containerd-socket", str(tmp_path / "none.sock"))
+
+    faults = {finding["name"] for finding in json.loads(result.stdout)["findings"]}
+    assert faults >= {"node-unreachable", "socket-missing"}
+    assert result.exit_code == ExitCode.NO_ANSWER
 
 
-def _seen(node: str, *findings: tuple[str, str], skipped: str = "") -> dict[str, Any]:
-    """Return the response of a node that has inspected itself."""
-    blind = [{"topic": "test pull", "reason": skipped}] if skipped else []
-    found = [{"name": name, "what": what, **asdict(FAULTS[name])} for name, what in findings]
-    return {"node": node, "member": f"{node}-a", "findings": found, "skipped": blind}
+# -- all mirrors of a DNS name --
+
+DNS_NAME = "mirrors.test"
+ADDRESSES = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
+ALL_HEALTHY = "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events"
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[NodeApi]]:
-    """Three nodes behind the name `mirrors.test`, each at its own address."""
-    nodes = [NodeApi()]
-    nodes += [NodeApi(f"127.0.0.{number}", nodes[0].port) for number in (2, 3)]
-    resolve = socket.getaddrinfo
+def mirrors(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[StubApi]]:
+    """Three APIs with the same port, one at each of the `ADDRESSES` of `DNS_NAME`."""
+    first = StubApi(ADDRESSES[0])
+    stubs = [first, *(StubApi(address, first.port) for address in ADDRESSES[1:])]
+    real_getaddrinfo = socket.getaddrinfo
 
-    def getaddrinfo(host: str, port: int, *args: Any, **more: Any) -> list[Any]:
-        if host != "mirrors.test":
-            return resolve(host, port, *args, **more)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (f"127.0.0.{number}", port)) for number in (1, 2, 3)]
+    def getaddrinfo(host: str, port: int, *args: Any, **kwargs: Any) -> list[Any]:
+        if host != DNS_NAME:
+            return real_getaddrinfo(host, port, *args, **kwargs)
+        return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (each, port)) for each in ADDRESSES]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    yield nodes
-    for node in nodes:
-        node.stop()
+    yield stubs
+    for stub in stubs:
+        stub.stop()
 
 
-def test_every_diagnoses_itself(cluster: list[NodeApi]) -> None:
-    """With `--nodes`, each node is told to inspect itself. If all are healthy, the output is one line."""
-    for number, node in enumerate(cluster, 1):
-        node.answers(_seen(f"n{number}"))
-    result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
-    assert (result.exit_code, result.stdout) == (
-        0,
-        "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events\n",
-    )
-    assert [node.asked for node in cluster] == [[(DOCTOR_PATH, "")]] * 3
+def _run_doctor_by_dns(mirrors: list[StubApi], *options: str) -> Result:
+    return _run_doctor("--nodes", f"{DNS_NAME}:{mirrors[0].port}", *options)
 
 
-_DAEMON_SET = "/apis/apps/v1/namespaces/mirrors/daemonsets/rykte"
+def _make_healthy(mirrors: list[StubApi]) -> None:
+    for number, mirror in enumerate(mirrors, start=1):
+        mirror.respond_with(_diagnosis(f"n{number}"))
 
 
-@pytest.fixture
-def kubernetes() -> FakeKubernetes:
-    """An API server with the mirrors' DaemonSet, which has three nodes."""
-    fake = FakeKubernetes()
-    selector = {"matchLabels": {"app": "rykte"}}
-    fake.objects[_DAEMON_SET] = {"spec": {"selector": selector}, "status": {"desiredNumberScheduled": 3}}
-    return fake
+def _make_silent(*mirrors: StubApi) -> None:
+    for mirror in mirrors:
+        mirror.respond_with(b"", "404 Not Found")
 
 
-@pytest.fixture
-def daemon_set(kubernetes: FakeKubernetes, tmp_path: Path) -> Iterator[DaemonSetReader]:
-    """The real client, connected to the fake API server."""
-    server = WSGIServer(("127.0.0.1", 0), kubernetes.wsgi, log=None)
-    server.start()
-    write_account(tmp_path)
-    yield DaemonSetReader(KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path), "mirrors", "rykte")
-    server.stop()
+def test_each_mirror_is_asked_once_and_a_healthy_cluster_gives_one_line(mirrors: list[StubApi]) -> None:
+    _make_healthy(mirrors)
+
+    result = _run_doctor_by_dns(mirrors)
+
+    assert result.stdout == f"{ALL_HEALTHY}\n"
+    assert result.stderr == ""
+    assert result.exit_code == ExitCode.OK
+    for mirror in mirrors:
+        assert mirror.requests == [(DOCTOR_PATH, "")]
 
 
-def _run_helm_test(cluster: list[NodeApi], daemon_set: DaemonSetReader) -> object:
-    """Run the doctor as `helm test` does, and return its exit code."""
-    with pytest.raises(SystemExit) as ended:
-        by_dns.diagnose_daemon_set(by_dns.MirrorsByDns(f"mirrors.test:{cluster[0].port}", 2), daemon_set, as_json=False)
-    return ended.value.code
+def test_a_fault_of_several_nodes_is_printed_once_and_a_silent_node_is_a_fault(mirrors: list[StubApi]) -> None:
+    mirrors[0].respond_with(_diagnosis("n1", {"mirror-not-asked": "not found"}))
+    mirrors[1].respond_with(_diagnosis("n2", {"mirror-not-asked": "timed out"}, why_no_test_pull="no CRI"))
+    _make_silent(mirrors[2])
 
+    result = _run_doctor_by_dns(mirrors)
 
-def test_helm_test_names_silent_nodes(
-    cluster: list[NodeApi], kubernetes: FakeKubernetes, daemon_set: DaemonSetReader, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """A silent mirror is named by its node, and so is one whose pod has no address yet."""
-    cluster[0].answers(_seen("n1"))
-    for node in cluster[1:]:
-        node.answers(b"", "404 Not Found")
-    kubernetes.objects[_DAEMON_SET]["status"]["desiredNumberScheduled"] = 4
-    for name, addresses in {"n1": ["127.0.0.1"], "n2": ["127.0.0.2"], "n3": ["fd00::3", "127.0.0.3"], "n4": []}.items():
-        pod = {"spec": {"nodeName": name}, "status": {"podIPs": [{"ip": address} for address in addresses]}}
-        kubernetes.objects[f"/api/v1/namespaces/mirrors/pods/{name}"] = pod
-
-    code = _run_helm_test(cluster, daemon_set)
-
-    first, *_, last = capsys.readouterr().out.splitlines()
-    assert (code, first) == (1, "error: node-unreachable: n2, n3")
-    assert last.endswith("only 1 responded: `kubectl rykte doctor` shows the state of the pods on n2, n3, n4")
-
-
-def test_helm_test_without_the_list_of_pods(
-    cluster: list[NodeApi], daemon_set: DaemonSetReader, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """If the pods can't be listed, the report has the addresses of the silent mirrors."""
-    for node in cluster:
-        node.answers(b"", "404 Not Found")
-
-    code = _run_helm_test(cluster, daemon_set)
-
-    output = capsys.readouterr()
-    assert (code, output.out.splitlines()[0]) == (1, "error: node-unreachable: 127.0.0.1, 127.0.0.2, 127.0.0.3")
-    assert "warning: the names of silent nodes are unknown" in output.err
-
-
-@pytest.mark.parametrize(
-    ("name", "severity", "code"), [("mirror-restarts", "notice", 0), ("cpu-throttled", "warning", 1)]
-)
-def test_past_restarts_do_not_fail_helm_test(
-    cluster: list[NodeApi],
-    daemon_set: DaemonSetReader,
-    capsys: pytest.CaptureFixture[str],
-    name: str,
-    severity: str,
-    code: int,
-) -> None:
-    """The restarts of a mirror that responds are only a notice, unlike other warnings."""
-    cluster[0].answers(_seen("n1", (name, "detail")))
-    cluster[1].answers(_seen("n2"))
-    cluster[2].answers(_seen("n3"))
-
-    assert _run_helm_test(cluster, daemon_set) == code
-    assert capsys.readouterr().out.startswith(f"{severity}: {name}: n1\n")
-
-
-@pytest.mark.parametrize(("names", "wanted", "code"), [("abc", 3, 0), ("abc", 4, 1), ("abb", 3, 1)])
-def test_all_nodes_of_the_daemonset(
-    cluster: list[NodeApi],
-    kubernetes: FakeKubernetes,
-    daemon_set: DaemonSetReader,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    names: str,
-    wanted: int,
-    code: int,
-) -> None:
-    """The command waits for a node that DNS names late, and fails without it. Two mirrors on one node count once."""
-    for number, (node, name) in enumerate(zip(cluster, names, strict=True)):
-        node.answers(_seen(name) | {"member": f"m{number}"})
-    resolve, counts = socket.getaddrinfo, iter([2])
-
-    def cached(host: str, *args: Any, **more: Any) -> list[Any]:
-        return resolve(host, *args, **more)[: next(counts, 3) if host == "mirrors.test" else None]
-
-    monkeypatch.setattr(socket, "getaddrinfo", cached)
-    kubernetes.objects[_DAEMON_SET]["status"]["desiredNumberScheduled"] = wanted
-    exit_code = _run_helm_test(cluster, daemon_set)
-    said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes inspected"
-    assert (exit_code, said in capsys.readouterr().out) == (code, True)
-    assert [len(node.asked) for node in cluster] == [1] * 3
-
-
-def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
-    """The real registry comes first, and the invented ones share a line. No node is blamed, so `helm test` passes."""
-    invented = [f"a{number}.test" for number in range(250)]
-    cluster[0].answers(_seen("n1") | {"outages": ["z.test"], "unreachable": invented})
-    cluster[1].answers(_seen("n2") | {"unreachable": [*invented, "z.test"]})
-    cluster[2].answers(_seen("n3") | {"unreachable": invented})
-    result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
-    first, second, *_, last = result.stdout.splitlines()
-    assert (result.exit_code, first) == (0, "outage: z.test is down for 2 nodes")
-    assert "and 245 more" in second
-    assert last == "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events"
-    assert _run("--api", cluster[0].url).stdout.startswith("outage: z.test is down")
-
-
-def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the DNS response has no room for more nodes, the command warns that some may be missing."""
-    for number, node in enumerate(cluster, 1):
-        node.answers(_seen(f"n{number}"))
-    arguments = "--nodes", f"mirrors.test:{cluster[0].port}"
-    assert not _run(*arguments).stderr
-    monkeypatch.setattr(by_dns, "_FULL_DNS_RESPONSE_BYTES", 47)
-    result = _run(*arguments)
-    assert (result.exit_code, result.stdout) == (
-        0,
-        "3 nodes inspected, the mirrors are healthy; if a pull fails, see the pod's events\n",
-    )
-    assert "no room for more than 3 addresses" in result.stderr
-
-
-def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
-    """A fault of several nodes is printed once, with their names and details. A silent node is a fault too."""
-    cluster[0].answers(_seen("n1", ("mirror-not-asked", "not found")))
-    cluster[1].answers(_seen("n2", ("mirror-not-asked", "timed out"), skipped="no CRI"))
-    cluster[2].answers(b"", "404 Not Found")
-    result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
+    assert result.exit_code == ExitCode.FAULT
     lines = result.stdout.splitlines()
-    assert result.exit_code == 1
     assert lines[0] == "error: node-unreachable: 127.0.0.3"
-    start = lines.index("error: mirror-not-asked: n1, n2")
-    assert lines[start + 1 :] == [
+    heading = lines.index("error: mirror-not-asked: n1, n2")
+    assert lines[heading + 1 :] == [
         "  n1: not found",
         "  n2: timed out",
         f"  {FAULTS['mirror-not-asked'].meaning}",
@@ -279,19 +183,195 @@ def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
     ]
 
 
-def test_node_with_two_addresses(cluster: list[NodeApi]) -> None:
-    """A node that responds at several addresses is listed once."""
-    for node in cluster:
-        node.answers(_seen("n1", skipped="no CRI"))
-    result = _run("--nodes", f"mirrors.test:{cluster[0].port}", "--json")
-    assert result.exit_code == 3
+def test_a_mirror_with_several_addresses_is_listed_once(mirrors: list[StubApi]) -> None:
+    for mirror in mirrors:
+        mirror.respond_with(_diagnosis("n1", why_no_test_pull="no CRI"))
+
+    result = _run_doctor_by_dns(mirrors, "--json")
+
     report = json.loads(result.stdout)
-    assert (report["healthy"], [each["node"] for each in report["nodes"]]) == (False, ["n1"])
+    assert [diagnosis["node"] for diagnosis in report["nodes"]] == ["n1"]
+    assert report["healthy"] is False
+    assert result.exit_code == ExitCode.NO_ANSWER
 
 
-@pytest.mark.parametrize(("name", "code"), [("nobody.invalid:9090", 3), ("mirrors.test:0", 2), (":9090", 2), ("", 2)])
-def test_name_without_addresses(name: str, code: int) -> None:
-    """If the name of `--nodes` leads to no address, the error has the option and the value."""
-    result = _run("--nodes", name)
+def test_a_real_outage_comes_before_invented_registries_and_blames_no_node(mirrors: list[StubApi]) -> None:
+    """`outages` are registries that have worked before. Those that are only `unreachable` may be a tenant's typos."""
+    invented = [f"a{number}.test" for number in range(250)]
+    mirrors[0].respond_with(_diagnosis("n1") | {"outages": ["z.test"], "unreachable": invented})
+    mirrors[1].respond_with(_diagnosis("n2") | {"unreachable": [*invented, "z.test"]})
+    mirrors[2].respond_with(_diagnosis("n3") | {"unreachable": invented})
+
+    of_cluster = _run_doctor_by_dns(mirrors)
+    of_first_mirror = _run_doctor("--api", mirrors[0].url)
+
+    outage_line, invented_line, *_, last_line = of_cluster.stdout.splitlines()
+    assert outage_line == "outage: z.test is down for 2 nodes"
+    assert "and 245 more" in invented_line
+    assert last_line == ALL_HEALTHY
+    assert of_cluster.exit_code == ExitCode.OK
+    assert of_first_mirror.stdout.startswith("outage: z.test is down")
+
+
+def test_a_full_dns_response_gives_a_warning_that_nodes_may_be_missing(
+    mirrors: list[StubApi], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _make_healthy(mirrors)
+    monkeypatch.setattr(by_dns, "_FULL_DNS_RESPONSE_BYTES", 47)  # three records of 16 bytes exceed this
+
+    result = _run_doctor_by_dns(mirrors)
+
+    assert "no room for more than 3 addresses" in result.stderr
+    assert result.stdout == f"{ALL_HEALTHY}\n"
+    assert result.exit_code == ExitCode.OK
+
+
+@pytest.mark.parametrize(
+    ("value", "code"),
+    [
+        pytest.param("nobody.invalid:9090", ExitCode.NO_ANSWER, id="an unknown name"),
+        pytest.param("mirrors.test:0", ExitCode.USAGE, id="an invalid port"),
+        pytest.param(":9090", ExitCode.USAGE, id="no name"),
+        pytest.param("", ExitCode.USAGE, id="empty"),
+    ],
+)
+def test_the_error_for_a_name_without_addresses_has_the_option_and_its_value(value: str, code: ExitCode) -> None:
+    result = _run_doctor("--nodes", value)
+
+    assert f"--nodes {value!r} leads to no node" in result.stderr
     assert result.exit_code == code
-    assert f"--nodes {name!r} leads to no node" in result.stderr
+
+
+# -- `helm test` --
+
+
+class HelmTest:
+    """Runs the doctor as `helm test` does, with a fake Kubernetes API in which the DaemonSet wants three pods."""
+
+    def __init__(self, mirrors_port: int, account_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self._mirrors_port = mirrors_port
+        self._account_dir = account_dir
+        self._capsys = capsys
+        self._kubernetes = FakeKubernetes()
+        self.set_desired_pods(3)
+        write_account(account_dir)
+        self._server = WSGIServer(("127.0.0.1", 0), self._kubernetes.wsgi, log=None)
+        self._server.start()
+
+        #: What the run has printed.
+        self.stdout = ""
+        self.stderr = ""
+
+    def set_desired_pods(self, count: int) -> None:
+        self._kubernetes.objects["/apis/apps/v1/namespaces/mirrors/daemonsets/rykte"] = {
+            "spec": {"selector": {"matchLabels": {"app": "rykte"}}},
+            "status": {"desiredNumberScheduled": count},
+        }
+
+    def add_pod(self, node: str, addresses: list[str]) -> None:
+        pod = {"spec": {"nodeName": node}, "status": {"podIPs": [{"ip": address} for address in addresses]}}
+        self._kubernetes.objects[f"/api/v1/namespaces/mirrors/pods/{node}"] = pod
+
+    def run(self) -> object:
+        """Return the exit code."""
+        kubernetes = KubernetesApi(f"http://127.0.0.1:{self._server.server_port}", self._account_dir)
+        mirrors = by_dns.MirrorsByDns(f"{DNS_NAME}:{self._mirrors_port}", timeout_s=2)
+        with pytest.raises(SystemExit) as ended:
+            by_dns.diagnose_daemon_set(mirrors, DaemonSetReader(kubernetes, "mirrors", "rykte"), as_json=False)
+        self.stdout, self.stderr = self._capsys.readouterr()
+        return ended.value.code
+
+    def stop(self) -> None:
+        self._server.stop()
+
+
+@pytest.fixture
+def helm_test(mirrors: list[StubApi], tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[HelmTest]:
+    test = HelmTest(mirrors[0].port, tmp_path, capsys)
+    yield test
+    test.stop()
+
+
+def test_helm_test_names_the_nodes_of_silent_mirrors_and_of_pods_without_an_address(
+    mirrors: list[StubApi], helm_test: HelmTest
+) -> None:
+    mirrors[0].respond_with(_diagnosis("n1"))
+    _make_silent(mirrors[1], mirrors[2])
+    helm_test.set_desired_pods(4)
+    helm_test.add_pod("n1", ["127.0.0.1"])
+    helm_test.add_pod("n2", ["127.0.0.2"])
+    helm_test.add_pod("n3", ["fd00::3", "127.0.0.3"])
+    helm_test.add_pod("n4", [])
+
+    assert helm_test.run() == ExitCode.FAULT
+
+    first, *_, last = helm_test.stdout.splitlines()
+    assert first == "error: node-unreachable: n2, n3"
+    assert last.endswith("only 1 responded: `kubectl rykte doctor` shows the state of the pods on n2, n3, n4")
+
+
+def test_helm_test_gives_addresses_if_the_pods_can_not_be_listed(mirrors: list[StubApi], helm_test: HelmTest) -> None:
+    _make_silent(*mirrors)
+
+    assert helm_test.run() == ExitCode.FAULT
+
+    assert helm_test.stdout.splitlines()[0] == "error: node-unreachable: 127.0.0.1, 127.0.0.2, 127.0.0.3"
+    assert "warning: the names of silent nodes are unknown" in helm_test.stderr
+
+
+@pytest.mark.parametrize(
+    ("fault", "severity", "code"),
+    [("mirror-restarts", "notice", ExitCode.OK), ("cpu-throttled", "warning", ExitCode.FAULT)],
+)
+def test_unlike_other_warnings_past_restarts_do_not_fail_helm_test(
+    mirrors: list[StubApi], helm_test: HelmTest, fault: str, severity: str, code: ExitCode
+) -> None:
+    _make_healthy(mirrors)
+    mirrors[0].respond_with(_diagnosis("n1", {fault: "detail"}))
+
+    assert helm_test.run() == code
+
+    assert helm_test.stdout.startswith(f"{severity}: {fault}: n1\n")
+
+
+def _omit_third_address_from_first_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+    getaddrinfo = socket.getaddrinfo
+    is_first_lookup = True
+
+    def getaddrinfo_with_stale_cache(host: str, *args: Any, **kwargs: Any) -> list[Any]:
+        nonlocal is_first_lookup
+        records = getaddrinfo(host, *args, **kwargs)
+        if host == DNS_NAME and is_first_lookup:
+            is_first_lookup = False
+            return records[:2]
+        return records
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo_with_stale_cache)
+
+
+@pytest.mark.parametrize(
+    ("nodes_of_mirrors", "desired_pods", "expected_text", "code"),
+    [
+        pytest.param(["a", "b", "c"], 3, "3 nodes inspected", ExitCode.OK, id="all respond"),
+        pytest.param(["a", "b", "c"], 4, "has 4 nodes, but only 3 responded", ExitCode.FAULT, id="one never appears"),
+        pytest.param(["a", "b", "b"], 3, "has 3 nodes, but only 2 responded", ExitCode.FAULT, id="two share a node"),
+    ],
+)
+def test_helm_test_waits_until_dns_names_a_mirror_for_each_node(
+    mirrors: list[StubApi],
+    helm_test: HelmTest,
+    monkeypatch: pytest.MonkeyPatch,
+    nodes_of_mirrors: list[str],
+    desired_pods: int,
+    expected_text: str,
+    code: ExitCode,
+) -> None:
+    for number, node in enumerate(nodes_of_mirrors):
+        mirrors[number].respond_with(_diagnosis(node) | {"member": f"m{number}"})
+    helm_test.set_desired_pods(desired_pods)
+    _omit_third_address_from_first_lookup(monkeypatch)
+
+    assert helm_test.run() == code
+
+    assert expected_text in helm_test.stdout
+    assert [len(mirror.requests) for mirror in mirrors] == [1, 1, 1]

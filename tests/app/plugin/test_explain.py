@@ -1,56 +1,65 @@
-"""`rykte explain`."""
+"""Tests for `rykte explain`, which shows what would happen if a node pulled an image now.
+
+The mirror works that out, and the command prints it: who resolves the tag, which nodes have the image (its *holders*),
+and where the config and each layer would come from. Most tests give `stub_api` a ready-made explanation.
+"""
 
 import json
 from itertools import repeat
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import ExplainedPart, Explanation, FindingInfo, Holder
-from app.oci.key import Digest
-from tests.app.plugin.fake_mirror import CONFIG, INDEX, LAYER, Registry
-from tests.app.plugin.node_api import NodeApi, run, words
+from app.admin.documents import ExplainedPart, Explanation, FindingInfo, Holder, PartSource
+from app.plugin.outcome import ExitCode
+from tests.app.plugin.fake_mirror import CONFIG_DIGEST, INDEX_DIGEST, LAYER_DIGEST, FakeRegistryPort
+from tests.app.plugin.node_api import CLOSED_PORT, StubApi, output_lines, run
 
-_INDEX, _CONFIG, _LAYER = (str(Digest.of(each)) for each in (INDEX, CONFIG, LAYER))
-_PARTS = [
-    ExplainedPart(_CONFIG[:19], "config", 23, "peers", 9, ["n2", "n3", "n4", "n5"]),
-    ExplainedPart(_LAYER[:19], "layer", 500_000, "registry", 0, []),
-]
-_HOLDERS = [Holder("n2", "10.0.0.2", "alive", True), Holder("n3", "10.0.0.3", "suspect", False)]
-_TOLD = Explanation(
-    "n1",
-    "docker.io/library/redis:7",
-    _INDEX,
-    "The summary.",
-    "registry",
-    "it is up",
-    _HOLDERS,
-    None,
-    _PARTS,
-    0,
-    23,
-    500_000,
-    [],
+#: The API gives only the first 12 digits of a part's digest.
+CONFIG_DIGITS = CONFIG_DIGEST.removeprefix("sha256:")[:12]
+LAYER_DIGITS = LAYER_DIGEST.removeprefix("sha256:")[:12]
+
+CONFIG_FROM_PEERS = ExplainedPart(
+    digest=f"sha256:{CONFIG_DIGITS}", kind="config", size=23, source="peers", copies=9, holders=["n2", "n3", "n4", "n5"]
+)
+LAYER_FROM_REGISTRY = ExplainedPart(
+    digest=f"sha256:{LAYER_DIGITS}", kind="layer", size=500_000, source="registry", copies=0, holders=[]
+)
+EXPLANATION = Explanation(
+    node="n1",
+    image="docker.io/library/redis:7",
+    digest=INDEX_DIGEST,
+    summary="The summary.",
+    resolver="registry",
+    resolver_text="it is up",
+    holders=[Holder("n2", "10.0.0.2", "alive", confirmed=True), Holder("n3", "10.0.0.3", "suspect", confirmed=False)],
+    hidden=None,
+    parts=[CONFIG_FROM_PEERS, LAYER_FROM_REGISTRY],
+    local=0,
+    from_peers=23,
+    from_registry=500_000,
+    obstacles=[],
 )
 
 
-def test_explanation(node: NodeApi) -> None:
-    """The command shows who resolves the tag, who has each layer, and how many bytes would come from the registry."""
-    node.answers(_TOLD)
-    result = run(node.url, "explain", "redis:7")
-    assert (result.exit_code, node.asked) == (0, [("/api/v1/explain", "wait=12&image=redis%3A7")])
-    assert words(result) == [
+def test_the_output_has_the_resolver_the_holders_and_the_source_of_each_part(stub_api: StubApi) -> None:
+    stub_api.respond_with(EXPLANATION)
+
+    result = run(stub_api.url, "explain", "redis:7")
+
+    assert result.exit_code == ExitCode.OK
+    assert stub_api.requests == [("/api/v1/explain", "wait=12&image=redis%3A7")]
+    assert output_lines(result) == [
         "image docker.io/library/redis:7",
-        f"digest {_INDEX}",
+        f"digest {INDEX_DIGEST}",
         "node n1",
         "tag the registry resolves it: it is up",
         "holders n2",
         "unconfirmed n3 (suspect)",
         "",
         "PART DIGEST SIZE FROM COPIES HOLDERS",
-        f"config {_CONFIG[7:19]} 23 B peers 9 n2,n3,n4,+6",
-        f"layer {_LAYER[7:19]} 500.0 kB registry 0 -",
+        f"config {CONFIG_DIGITS} 23 B peers 9 n2,n3,n4,+6",
+        f"layer {LAYER_DIGITS} 500.0 kB registry 0 -",
         "",
         "on this node 0 B",
         "from peers 23 B",
@@ -60,65 +69,102 @@ def test_explanation(node: NodeApi) -> None:
     ]
 
 
-def test_obstacle(node: NodeApi) -> None:
-    """A fault that keeps containerd from the mirror is shown with its fix. The exit code is 1."""
-    node.answers(replace(_TOLD, obstacles=[FindingInfo("hosts-missing", "none", "hosts", "error", "Bad.", "Add it.")]))
-    result = run(node.url, "explain", "redis:7")
-    assert (result.exit_code, words(result)[-3:]) == (1, ["error: hosts-missing: none", "Bad.", "Fix: Add it."])
+def test_a_fault_that_keeps_containerd_from_the_mirror_is_shown_with_its_fix(stub_api: StubApi) -> None:
+    fault = FindingInfo("hosts-missing", what="none", topic="hosts", severity="error", meaning="Bad.", fix="Add it.")
+    stub_api.respond_with(replace(EXPLANATION, obstacles=[fault]))
+
+    result = run(stub_api.url, "explain", "redis:7")
+
+    assert output_lines(result)[-3:] == ["error: hosts-missing: none", "Bad.", "Fix: Add it."]
+    assert result.exit_code == ExitCode.FAULT
 
 
-def test_unknown_image(api: str) -> None:
-    """If no node has the manifest, the command says that it can't know the layers, and that it can't measure."""
+def test_the_layers_are_unknown_if_no_node_has_the_manifest(api: str) -> None:
     result = run(api, "explain", "redis:7")
-    assert (result.exit_code, "layers are unknown" in result.stdout) == (0, True)
-    result = run(api, "explain", "redis:7", "--measure")
-    assert (result.exit_code, "nothing to measure" in result.stderr) == (1, True)
 
-
-@pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "127.0.0.1"])
-def test_measure(node: NodeApi, api: str, registry: Registry, host: str) -> None:
-    """`--measure` asks the node's registry port for the explained digest, without the layers that no node has."""
-    del registry.content["1"], registry.content[_LAYER]
-    status = msgspec.json.decode(run(api, "status", "--json").stdout)
-    status["addresses"]["registry"] = f"{host}:{registry.url.rpartition(':')[2]}"
-    node.documents["/api/v1/status"] = repeat(status)
-    node.answers(_TOLD)
-    result = run(node.url, "explain", "redis:1", "--measure")
-    assert (result.exit_code, "The summary." in words(result)) == (0, True)
-    assert words(result)[-1].startswith("The mirror delivered 1 blob, 23 B in ")
-    assert registry.asked[0] == (f"/v2/library/redis/manifests/{_INDEX}", "ns=docker.io")
-    report = json.loads(run(node.url, "explain", "redis:1", "--measure", "--json").stdout)
-    assert (report["summary"], [each["digest"] for each in report["measured"]]) == ("The summary.", [_CONFIG])
-
-
-def test_measure_from_another_machine(registry: Registry) -> None:
-    """With `--mirror` and without `--api`, the command needs no API, as in `helm test`."""
-    result = run("", "explain", "--measure", "redis:1", "--mirror", registry.url)
-    assert (result.exit_code, "2 blobs, 500.0 kB" in result.stdout) == (0, True)
-    assert run("", "explain", "--measure", "redis:2", "--mirror", registry.url).exit_code == 1
+    assert "layers are unknown" in result.stdout
+    assert result.exit_code == ExitCode.OK
 
 
 @pytest.mark.parametrize(
-    ("arguments", "text"),
-    [(["nginx:"], "such as redis:7"), ([_INDEX, "--measure"], "NAME@DIGEST"), (["a", "--no-layers"], "with --measure")],
+    ("layer_source", "problem", "sum_line", "exit_code"),
+    [
+        pytest.param("missing", "Import it.", "missing 500.0 kB", ExitCode.FAULT, id="nobody has the layer"),
+        pytest.param("cache", None, "from cache 500.0 kB", ExitCode.OK, id="a cache may have the layer"),
+    ],
 )
-def test_invalid_arguments(arguments: list[str], text: str) -> None:
-    """Invalid arguments lead to exit code 2, and the error names the fix."""
-    result = run("127.0.0.1:1", "explain", *arguments)
-    assert (result.exit_code, text in result.stderr) == (2, True)
+def test_in_an_air_gap_nothing_is_said_to_come_from_a_registry(
+    stub_api: StubApi, layer_source: PartSource, problem: str | None, sum_line: str, exit_code: ExitCode
+) -> None:
+    parts = [CONFIG_FROM_PEERS, replace(LAYER_FROM_REGISTRY, source=layer_source)]
+    stub_api.respond_with(
+        replace(EXPLANATION, resolver="cluster", parts=parts, from_registry=0, is_air_gap=True, problem=problem)
+    )
 
-
-@pytest.mark.parametrize(
-    ("source", "problem", "sum_line", "exit_code"),
-    [("missing", "Import it.", "missing 500.0 kB", 1), ("cache", None, "from cache 500.0 kB", 0)],
-)
-def test_an_air_gap(node: NodeApi, source: str, problem: str | None, sum_line: str, exit_code: int) -> None:
-    """No bytes are said to come from a registry, and an image that can't be pulled is a fault."""
-    parts = [_PARTS[0], replace(_PARTS[1], source=source)]
-    node.answers(replace(_TOLD, resolver="cluster", parts=parts, from_registry=0, is_air_gap=True, problem=problem))
-
-    result = run(node.url, "explain", "redis:7")
+    result = run(stub_api.url, "explain", "redis:7")
 
     assert result.exit_code == exit_code
-    assert sum_line in words(result)
+    assert sum_line in output_lines(result)
     assert "registry" not in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fix"),
+    [
+        pytest.param(["nginx:"], "such as redis:7", id="an empty tag"),
+        pytest.param([INDEX_DIGEST, "--measure"], "NAME@DIGEST", id="measuring without a name"),
+        pytest.param(["a", "--no-layers"], "with --measure", id="an option of --measure"),
+    ],
+)
+def test_the_error_for_invalid_arguments_names_the_fix(arguments: list[str], fix: str) -> None:
+    result = run(CLOSED_PORT, "explain", *arguments)
+
+    assert fix in result.stderr
+    assert result.exit_code == ExitCode.USAGE
+
+
+# -- `--measure`, which also downloads the image from the mirror's registry port --
+
+
+def test_there_is_nothing_to_measure_if_no_node_has_the_manifest(api: str) -> None:
+    result = run(api, "explain", "redis:7", "--measure")
+
+    assert "nothing to measure" in result.stderr
+    assert result.exit_code == ExitCode.FAULT
+
+
+@pytest.mark.parametrize("listen_host", ["0.0.0.0", "[::]", "127.0.0.1"])
+def test_measure_downloads_the_explained_digest_without_the_layers_that_no_node_has(
+    stub_api: StubApi, api: str, registry_port: FakeRegistryPort, listen_host: str
+) -> None:
+    # The download would fail if the command requested the tag or the layer.
+    del registry_port.content["1"]
+    del registry_port.content[LAYER_DIGEST]
+
+    # The command learns the registry port from the node's status. We borrow a real one, and change that address.
+    status = json.loads(run(api, "status", "--json").stdout)
+    status["addresses"]["registry"] = f"{listen_host}:{registry_port.port}"
+    stub_api.documents["/api/v1/status"] = repeat(status)
+    stub_api.respond_with(EXPLANATION)
+
+    result = run(stub_api.url, "explain", "redis:1", "--measure")
+    document = json.loads(run(stub_api.url, "explain", "redis:1", "--measure", "--json").stdout)
+
+    assert result.exit_code == ExitCode.OK
+    assert "The summary." in output_lines(result)
+    assert output_lines(result)[-1].startswith("The mirror delivered 1 blob, 23 B in ")
+    assert registry_port.requests[0] == (f"/v2/library/redis/manifests/{INDEX_DIGEST}", "ns=docker.io")
+    assert document["summary"] == "The summary."
+    assert [download["digest"] for download in document["measured"]] == [CONFIG_DIGEST]
+
+
+def test_measure_needs_no_api_if_it_is_given_the_mirror(registry_port: FakeRegistryPort) -> None:
+    """`helm test` runs the command in this way."""
+    no_api = ""
+
+    known_tag = run(no_api, "explain", "--measure", "redis:1", "--mirror", registry_port.url)
+    unknown_tag = run(no_api, "explain", "--measure", "redis:2", "--mirror", registry_port.url)
+
+    assert "2 blobs, 500.0 kB" in known_tag.stdout
+    assert known_tag.exit_code == ExitCode.OK
+    assert unknown_tag.exit_code == ExitCode.FAULT

@@ -1,34 +1,38 @@
-"""`rykte images`."""
+"""Tests for `rykte images`, which lists the images of one node, or with `--cluster` those of all nodes.
+
+A node's copy of an image is *incomplete* if layers are missing. `api` is the real API of the first node of `fleet`.
+"""
 
 import pytest
 from msgspec.structs import replace
 
 from app.admin.documents import ImageInfo, ImageList, NodeState
+from app.plugin.outcome import ExitCode
 from lab.fakes.admin import FakeFleet, held_image
-from tests.app.plugin.node_api import NodeApi, run, words
+from tests.app.plugin.node_api import StubApi, output_lines, run
 
-_REDIS, _WEB = held_image("docker.io/library/redis:7"), held_image("registry.example/web:1")
-_DIGESTS = {each.digest[7:19] for each in (_REDIS, _WEB)}
+REDIS = held_image("docker.io/library/redis:7")
+WEB = held_image("registry.example/web:1")
 
 
 @pytest.fixture(autouse=True)
-def _images(fleet: FakeFleet) -> None:
-    """All nodes have Redis. The second has the other image, and the first one has only a part of it."""
-    for each in fleet.mirrors:
-        each.images.append(_REDIS)
-    fleet.mirrors[0].images.append(replace(_WEB, is_complete=False))
-    fleet.mirrors[1].images.append(_WEB)
+def _give_images_to_fleet(fleet: FakeFleet) -> None:
+    """All three nodes have Redis. Of the other image, node-1 has a complete copy, and node-0 an incomplete one."""
+    for mirror in fleet.mirrors:
+        mirror.images.append(REDIS)
+    fleet.mirrors[0].images.append(replace(WEB, is_complete=False))
+    fleet.mirrors[1].images.append(WEB)
 
 
-def _lines(api: str, *arguments: str) -> list[str]:
-    """Return the lines of the command without the digests."""
-    lines = words(run(api, "images", *arguments))
-    return [" ".join(word for word in line.split() if word not in _DIGESTS) for line in lines]
+def _list_images(api: str, *arguments: str) -> list[str]:
+    """Return the lines of the command, without the values in the column DIGEST."""
+    short_digests = {image.digest.removeprefix("sha256:")[:12] for image in (REDIS, WEB)}
+    lines = output_lines(run(api, "images", *arguments))
+    return [" ".join(word for word in line.split() if word not in short_digests) for line in lines]
 
 
-def test_images_of_a_node(api: str) -> None:
-    """Each image of the node has its short name and its size, and is complete or not."""
-    assert _lines(api) == [
+def test_a_node_lists_its_images_with_their_size_and_completeness(api: str) -> None:
+    assert _list_images(api) == [
         "IMAGE DIGEST PLATFORM SIZE LAYERS",
         "redis:7 linux/amd64 50.0 MB complete",
         "registry.example/web:1 linux/amd64 50.0 MB incomplete",
@@ -37,9 +41,8 @@ def test_images_of_a_node(api: str) -> None:
     ]
 
 
-def test_images_of_the_cluster(api: str) -> None:
-    """Each image of the cluster has its copies, zones and nodes."""
-    assert _lines(api, "--cluster") == [
+def test_the_cluster_lists_each_image_with_its_copies_zones_and_nodes(api: str) -> None:
+    assert _list_images(api, "--cluster") == [
         "IMAGE DIGEST PLATFORM SIZE COPIES INCOMPLETE ZONES NODES",
         "redis:7 linux/amd64 50.0 MB 3 - zone-a,zone-b,zone-c node-0,node-1,node-2",
         "registry.example/web:1 linux/amd64 50.0 MB 1 1 zone-b node-1",
@@ -48,26 +51,45 @@ def test_images_of_the_cluster(api: str) -> None:
     ]
 
 
-def test_selection(api: str) -> None:
-    """A name as people type it selects images. `--last-copies` asks the cluster even without `--cluster`."""
-    assert _lines(api, "redis:7")[1:-2] == ["redis:7 linux/amd64 50.0 MB complete"]
-    assert _lines(api, "--cluster", "nginx") == ["0 images with 'nginx' in the cluster."]
-    assert _lines(api, "--last-copies")[1:] == [
+def test_a_name_as_people_type_it_selects_images(api: str) -> None:
+    _header, *rows, _blank, _summary = _list_images(api, "redis:7")
+
+    assert rows == ["redis:7 linux/amd64 50.0 MB complete"]
+
+
+def test_a_name_without_a_match_gives_only_the_summary(api: str) -> None:
+    assert _list_images(api, "--cluster", "nginx") == ["0 images with 'nginx' in the cluster."]
+
+
+def test_last_copies_lists_the_images_that_only_one_node_of_the_cluster_has(api: str) -> None:
+    _header, *lines = _list_images(api, "--last-copies")
+
+    assert lines == [
         "registry.example/web:1 linux/amd64 50.0 MB 1 1 zone-b node-1",
         "",
         "1 image would be lost with one node.",
     ]
 
 
-def test_incomplete_list(node: NodeApi) -> None:
-    """Each tag has a line. If nodes or images are left out, the command says so. Missing nodes lead to exit code 3."""
+def test_an_incomplete_list_says_which_nodes_and_images_it_leaves_out(stub_api: StubApi) -> None:
     image = ImageInfo(
-        ["a.test/b:1", "a.test/b:2", f"a.test/b@{_WEB.digest}"], _WEB.digest, [], 5, 9, 0, list("uvwx"), []
+        names=["a.test/b:1", "a.test/b:2", f"a.test/b@{WEB.digest}"],  # each tag gets a row
+        digest=WEB.digest,
+        platforms=[],
+        size=5,
+        copies=9,
+        incomplete=0,
+        nodes=["u", "v", "w", "x"],
+        zones=[],
     )
-    unknown = {NodeState.PENDING: 3, NodeState.LEFT_OUT: 2, NodeState.FAILED: 1}
-    node.answers(ImageList("n1", [image], 12_000, 4, 6, unknown))
-    assert run(node.url, "images", "--cluster").exit_code == 3
-    assert _lines(node.url, "--cluster")[1:] == [
+    unknown_states = {NodeState.PENDING: 3, NodeState.LEFT_OUT: 2, NodeState.FAILED: 1}
+    stub_api.respond_with(
+        ImageList("n1", [image], total=12_000, last_copies=4, unknown_nodes=6, unknown_states=unknown_states)
+    )
+
+    _header, *lines = _list_images(stub_api.url, "--cluster")
+
+    assert lines == [
         "a.test/b:1 - 5 B 9 - - u,v,w,+6",
         "a.test/b:2 - 5 B 9 - - u,v,w,+6",
         "",
@@ -79,22 +101,22 @@ def test_incomplete_list(node: NodeApi) -> None:
         " --api.",
         "- 3 nodes are pending: no report has arrived yet. Try again, or give a longer --timeout.",
     ]
+    assert run(stub_api.url, "images", "--cluster").exit_code == ExitCode.NO_ANSWER
 
 
-def test_lost_image(api: str, fleet: FakeFleet) -> None:
-    """An image of which a layer is on no node is listed as lost, and no sentence says that none would be lost."""
-    for mirror in fleet.mirrors[:2]:
-        mirror.images[-1] = replace(_WEB, is_complete=False, missing=(f"sha256:{'1' * 64}",))
+def test_an_image_is_lost_if_all_copies_lack_the_same_layer(api: str, fleet: FakeFleet) -> None:
+    without_layer = replace(WEB, is_complete=False, missing=(f"sha256:{'1' * 64}",))
+    fleet.mirrors[0].images = [REDIS, without_layer]
+    fleet.mirrors[1].images = [REDIS, without_layer]
 
-    _, row, _, *sentences = _lines(api, "--last-copies")
+    _header, row, _blank, *summary = _list_images(api, "--last-copies")
 
     assert row.startswith("registry.example/web:1 linux/amd64 50.0 MB lost 2")
-    assert " ".join(sentences).startswith("1 image is lost: no node offers some layer")
-    assert "1 image is lost" in " ".join(_lines(api, "--cluster"))
+    assert " ".join(summary).startswith("1 image is lost: no node offers some layer")
+    assert "1 image is lost" in " ".join(_list_images(api, "--cluster"))
 
 
-def test_image_without_a_complete_copy(api: str, fleet: FakeFleet) -> None:
-    """If its parts may be spread over several nodes, it is listed, but not called lost."""
-    fleet.mirrors[1].images[-1] = replace(_WEB, is_complete=False)
+def test_an_image_is_not_lost_if_its_incomplete_copies_may_add_up(api: str, fleet: FakeFleet) -> None:
+    fleet.mirrors[1].images = [REDIS, replace(WEB, is_complete=False)]
 
-    assert _lines(api, "--last-copies")[-1] == "1 image has no complete copy, and may depend on one node."
+    assert _list_images(api, "--last-copies")[-1] == "1 image has no complete copy, and may depend on one node."

@@ -1,44 +1,93 @@
-"""`rykte pulls`."""
+"""Tests for `rykte pulls`, which lists the pulls of images, shows one of them in detail, or watches them.
+
+A *part* is a manifest, config or layer of the image. A *rollout* is the pulls of one image by several nodes at about
+the same time. The fixture `stub_api` responds with the test's own documents. `api` is the real API of `fleet`, whose
+three nodes have each pulled registry.example/shop/web:1.9: node-0 from the registry, and the others from node-0.
+"""
 
 import json
 import time
-from collections.abc import Callable, Iterator
+from typing import Literal
 
 import pytest
 from msgspec.structs import replace
 
 from app.admin.analysis.rollouts import describe_rollout, rollout_of
 from app.admin.documents import Cause, CauseKind, Failover, PartInfo, PullInfo, PullList, SegmentInfo
+from app.plugin.outcome import ExitCode
 from lab.fakes.admin import MB, FakeFleet, fake_pull
-from tests.app.plugin.node_api import NodeApi, run, without_colours, words
+from tests.app.plugin.node_api import CLOSED_PORT, StubApi, output_lines, run, without_colours
 
-_PARTS = [
-    PartInfo("sha256:aaaaaaaaaaaa", "config", 900, 900, "present"),
-    PartInfo(
-        "sha256:bbbbbbbbbbbb", "layer", 40 * MB, 40 * MB, "complete", "peers", 40 * MB, 0, ["n2"], 0, None, None, 0.02
-    ),
-    PartInfo(
-        *("sha256:cccccccccccc", "layer", 80 * MB, 20 * MB, "running", "registry", 5 * MB, 15 * MB, ["n2", "n3"], 2),
-        *("peers_failed", "the nodes failed", 1.5, 4e6),
-    ),
-]
-_RUNNING = PullInfo(
-    *("1a2b3c4d", "n1", "docker.io/library/redis:7", "sha256:dd", "running", 990, 10, 120 * MB, 60 * MB),
-    *(45 * MB, 15 * MB, 6e6, 9.2, True, "n3", _PARTS),
+NOW = 1000
+
+PRESENT_CONFIG = PartInfo("sha256:aaaaaaaaaaaa", "config", size=900, received=900, state="present")
+LAYER_FROM_PEER = PartInfo(
+    "sha256:bbbbbbbbbbbb",
+    "layer",
+    size=40 * MB,
+    received=40 * MB,
+    state="complete",
+    source="peers",
+    from_peers=40 * MB,
+    peers=["n2"],
+    wait_s=0.02,
 )
-_DONE = replace(_RUNNING, id="5e6f7a8b", state="done", began_at=900, remaining_s=None, took_s=10)
+LAYER_THAT_FELL_BACK = PartInfo(
+    "sha256:cccccccccccc",
+    "layer",
+    size=80 * MB,
+    received=20 * MB,
+    state="running",
+    source="registry",
+    from_peers=5 * MB,
+    from_registry=15 * MB,
+    peers=["n2", "n3"],
+    failovers=2,
+    fallback_reason="peers_failed",
+    fallback_text="the nodes failed",
+    wait_s=1.5,
+    bytes_per_s=4 * MB,
+)
+RUNNING_PULL = PullInfo(
+    id="1a2b3c4d",
+    node="n1",
+    image="docker.io/library/redis:7",
+    digest="sha256:dd",
+    state="running",
+    began_at=NOW - 10,
+    seconds=10,
+    size=120 * MB,
+    received=60 * MB,
+    from_peers=45 * MB,
+    from_registry=15 * MB,
+    bytes_per_s=6 * MB,
+    remaining_s=9.2,
+    fell_back=True,
+    slowest_peer="n3",
+    parts=[PRESENT_CONFIG, LAYER_FROM_PEER, LAYER_THAT_FELL_BACK],
+)
+FAILED_PULL = replace(RUNNING_PULL, state="failed")
+DONE_PULL = replace(RUNNING_PULL, id="5e6f7a8b", state="done", began_at=NOW - 100, remaining_s=None, took_s=10)
 
 
-def _pulls(running: list[PullInfo], finished: list[PullInfo]) -> PullList:
-    return PullList("n1", 1000, running, len(running), finished, 0)
+def _pull_list(*, running: list[PullInfo], finished: list[PullInfo]) -> PullList:
+    return PullList("n1", now_at=NOW, running=running, running_total=len(running), finished=finished, unknown_nodes=0)
 
 
-def test_list(node: NodeApi) -> None:
-    """The running pulls have their progress, rate, source and remaining time. The finished ones follow."""
-    node.answers(_pulls([_RUNNING], [_DONE]))
-    result = run(node.url, "pulls")
-    assert result.exit_code == 0
-    assert words(result) == [
+def _output_as_one_line(api: str, *arguments: str) -> str:
+    return " ".join(output_lines(run(api, "pulls", *arguments)))
+
+
+# -- the list --
+
+
+def test_the_list_has_the_running_pulls_and_then_the_finished_ones(stub_api: StubApi) -> None:
+    stub_api.respond_with(_pull_list(running=[RUNNING_PULL], finished=[DONE_PULL]))
+
+    result = run(stub_api.url, "pulls")
+
+    assert result.exit_code == ExitCode.OK
+    assert output_lines(result) == [
         "1 pull running on n1. --cluster shows all nodes.",
         "",
         "ID IMAGE DONE SIZE RATE FROM LEFT",
@@ -51,20 +100,76 @@ def test_list(node: NodeApi) -> None:
     ]
 
 
-def test_progress_bar(node: NodeApi) -> None:
-    """A terminal has a bar with a colour for each source. Long names fit into 80 columns, and so does an empty pull."""
-    long = replace(_RUNNING, node="ip-10-0-12-34.eu-west-1.compute.internal", image=f"registry.example/{'a' * 60}:1")
-    empty = replace(_RUNNING, size=0, received=0, from_peers=0, from_registry=0, bytes_per_s=0, parts=[])
-    node.answers(_pulls([long, empty], [replace(long, state="failed"), replace(empty, state="done")]))
-    text = run(node.url, "pulls", "--cluster", columns=80).stdout
-    assert "\x1b[94m━━━━\x1b[0m\x1b[33m━━\x1b[0m\x1b[2m──────\x1b[0m" in text
-    assert max(map(len, without_colours(text).splitlines())) <= 80
+def test_on_a_terminal_the_list_has_coloured_bars_and_fits_into_80_columns(stub_api: StubApi) -> None:
+    long = replace(
+        RUNNING_PULL, node="ip-10-0-12-34.eu-west-1.compute.internal", image=f"registry.example/{'a' * 60}:1"
+    )
+    empty = replace(RUNNING_PULL, size=0, received=0, from_peers=0, from_registry=0, bytes_per_s=0, parts=[])
+    finished = [replace(long, state="failed"), replace(empty, state="done")]
+    stub_api.respond_with(_pull_list(running=[long, empty], finished=finished))
+
+    text = run(stub_api.url, "pulls", "--cluster", columns=80).stdout
+
+    blue_for_peers = "\x1b[94m━━━━\x1b[0m"
+    yellow_for_registry = "\x1b[33m━━\x1b[0m"
+    dim_for_the_rest = "\x1b[2m──────\x1b[0m"
+    assert blue_for_peers + yellow_for_registry + dim_for_the_rest in text
+    assert max(len(line) for line in without_colours(text).splitlines()) <= 80
 
 
-def test_one_pull(node: NodeApi) -> None:
-    """With an ID, each layer has its source, wait and rate. The reason for the registry follows."""
-    node.answers(_RUNNING)
-    assert words(run(node.url, "pulls", "1a2b3c4d")) == [
+def test_a_silent_node_makes_the_clusters_list_incomplete_but_the_listed_ids_work(fleet: FakeFleet, api: str) -> None:
+    fleet.mirrors[2].fault = "refuses"
+
+    result = run(api, "pulls", "--cluster")
+
+    assert "leaves out 1 node" in result.stdout
+    assert result.exit_code == ExitCode.NO_ANSWER
+    (id_of_other_nodes_pull,) = (line.split()[0] for line in output_lines(result) if " node-1 " in line)
+    assert "node node-1" in output_lines(run(api, "pulls", id_of_other_nodes_pull))
+    assert "have a gap" in _output_as_one_line(api, id_of_other_nodes_pull, "--rollout")
+
+
+@pytest.mark.parametrize(
+    ("argument", "code"),
+    [
+        pytest.param("00000000", ExitCode.NO_ANSWER, id="an unknown ID"),
+        pytest.param("../status", ExitCode.USAGE, id="a path"),
+        pytest.param("\udcff", ExitCode.USAGE, id="not UTF-8"),
+    ],
+)
+def test_an_argument_that_names_no_pull_is_an_error(fleet: FakeFleet, api: str, argument: str, code: ExitCode) -> None:
+    fleet.mirrors[2].fault = "refuses"
+
+    assert run(api, "pulls", argument).exit_code == code
+
+
+@pytest.mark.parametrize(
+    "name", ["web", "shop/web", "shop/web:1.9", "registry.example/shop/web", "{digest}", "shop/web:3@{digest}"]
+)
+def test_the_end_of_a_name_or_a_digest_finds_the_pulls_of_all_nodes(api: str, fleet: FakeFleet, name: str) -> None:
+    digest = fleet.mirrors[0].state.finished[0].digest
+
+    result = run(api, "pulls", name.format(digest=digest), "--json")
+
+    assert len(json.loads(result.stdout)["finished"]) == 3
+
+
+@pytest.mark.parametrize("name", ["eb", "shop/web:1", "other.example/shop/web"])
+def test_a_name_must_match_whole_components(api: str, name: str) -> None:
+    assert f"no recent pull of {name} " in run(api, "pulls", name).stderr
+
+
+def test_the_name_of_a_pod_needs_kubectl(api: str) -> None:
+    assert "needs a kubeconfig" in run(api, "pulls", "pod/web").stderr
+
+
+# -- one pull --
+
+
+def test_a_pull_shows_source_wait_and_rate_of_each_part_and_why_it_fell_back(stub_api: StubApi) -> None:
+    stub_api.respond_with(RUNNING_PULL)
+
+    assert output_lines(run(stub_api.url, "pulls", RUNNING_PULL.id)) == [
         "image docker.io/library/redis:7",
         "digest sha256:dd",
         "node n1",
@@ -83,46 +188,101 @@ def test_one_pull(node: NodeApi) -> None:
     ]
 
 
-_CAUSE = Cause(CauseKind.PEERS, "That is why", ["It was seen. " * 7 + "Really."], "Check it.")
+CAUSE_WITH_LONG_EVIDENCE = Cause(
+    CauseKind.PEERS, headline="That is why", evidence=["It was seen. " * 7 + "Really."], hint="Check it."
+)
 
 
-def _timed(node: str, began_at: float, source: str, seconds: float) -> PullInfo:
-    """Return a pull that has 2 s for the tag, waits for 3 s, gets a layer, and unpacks it in 10 s."""
-    counts = {"from_peers": 0, "from_registry": 0, f"from_{source}": 120 * MB}
-    segments = [SegmentInfo(source, 3, seconds, 120 * MB)]
-    layer = replace(_PARTS[1], size=120 * MB, requested_s=0, segments=segments, **counts)
-    times = {"began_at": began_at, "resolving_s": 2, "seconds": seconds, "unpacking_s": 10, "took_s": seconds + 12}
-    return replace(_DONE, id=f"of-{node}", node=node, parts=[layer], cause=_CAUSE, **times, **counts)
+def _timed_pull(node: str, *, began_at: float, download_s: float, source: Literal["peers", "registry"]) -> PullInfo:
+    """Return a pull of one layer: 2 s for the tag, the download, whose first 3 s are a wait, and 10 s to unpack."""
+    from_peers = 120 * MB if source == "peers" else 0
+    from_registry = 120 * MB - from_peers
+    layer = replace(
+        LAYER_FROM_PEER,
+        size=120 * MB,
+        from_peers=from_peers,
+        from_registry=from_registry,
+        requested_s=0,
+        segments=[SegmentInfo(source, began_s=3, ended_s=download_s, bytes=120 * MB)],
+    )
+    return replace(
+        DONE_PULL,
+        id=f"of-{node}",
+        node=node,
+        parts=[layer],
+        from_peers=from_peers,
+        from_registry=from_registry,
+        cause=CAUSE_WITH_LONG_EVIDENCE,
+        began_at=began_at,
+        resolving_s=2,
+        seconds=download_s,
+        unpacking_s=10,
+        took_s=2 + download_s + 10,
+    )
 
 
-def test_the_time_axis(node: NodeApi) -> None:
-    """Below the cause, the tag, the wait, the bytes, a failover and the unpacking have their places, in 80 columns."""
-    pull = _timed("n1", 100, "peers", 18)
-    node.answers(replace(pull, parts=[replace(pull.parts[0], latest_failovers=[Failover("n3", 7, "closed")])]))
-    lines = without_colours(run(node.url, "pulls", "1a2b3c4d", columns=80).stdout).splitlines()
-    start = next(each.index("0s") for each in lines if each.startswith("PART"))
-    rows = [each[start : start + 30].rstrip() for each in lines if each.startswith(("tag", "layer", "unpacking"))]
-    assert rows == ["▒▒", "  ···████x██████████", " " * 20 + "░" * 10]
-    headline = lines.index("That is why")
-    assert [each[:20] for each in lines[headline + 1 : headline + 4]] == [
-        "  - It was seen. It ",
-        "    seen. It was see",
-        "  Hint: Check it.",
+def _show_pull_with_failover(stub_api: StubApi) -> list[str]:
+    """Return the lines for a pull of 30 s in 80 columns, where its time axis has one character for each second."""
+    pull = _timed_pull("n1", began_at=100, download_s=18, source="peers")
+    layer = replace(pull.parts[0], latest_failovers=[Failover("n3", at_s=7, reason="closed")])
+    stub_api.respond_with(replace(pull, parts=[layer]))
+    return without_colours(run(stub_api.url, "pulls", "1a2b3c4d", columns=80).stdout).splitlines()
+
+
+def test_each_step_of_a_pull_has_its_place_on_the_time_axis(stub_api: StubApi) -> None:
+    lines = _show_pull_with_failover(stub_api)
+
+    axis_start = next(line.index("0s") for line in lines if line.startswith("PART"))
+    step_lines = [line for line in lines if line.startswith(("tag", "layer", "unpacking"))]
+    assert [line[axis_start : axis_start + 30].rstrip() for line in step_lines] == [
+        "▒▒",
+        "  ···████x██████████",
+        "                    ░░░░░░░░░░",
     ]
     assert lines[-1].endswith("x failover")
-    assert max(map(len, lines)) <= 80
 
 
-def test_rollout(node: NodeApi) -> None:
-    """The pulls of the same image and time share an axis, the slowest first. A node's next pull is not part of it."""
-    others = [_timed("earlier", 10, "peers", 8), _timed("later", 200, "peers", 8)]
-    others.append(replace(_timed("n1", 135, "peers", 8), id="again"))
-    others.append(replace(_timed("other", 100, "peers", 8), image="nginx:1"))
-    pulls = [_timed("n1", 100, "registry", 8), _timed("n2", 105, "peers", 13), *others]
+def test_the_cause_of_a_pull_is_wrapped_to_fit_the_terminal(stub_api: StubApi) -> None:
+    lines = _show_pull_with_failover(stub_api)
+
+    evidence, rest_of_evidence, hint, *_ = lines[lines.index("That is why") + 1 :]
+    assert evidence.startswith("  - It was seen. It ")
+    assert rest_of_evidence.startswith("    seen. It was see")
+    assert hint == "  Hint: Check it."
+    assert max(len(line) for line in lines) <= 80
+
+
+def test_a_cache_is_named_as_a_possible_sender_beside_the_registry(fleet: FakeFleet, api: str) -> None:
+    """The mirror can't see which host of its hosts.toml containerd has used."""
+    downloader, receiver, _ = fleet.mirrors
+    pull = replace(downloader.state.finished[0], other_hosts=["cache.example"])
+    downloader.state = replace(downloader.state, finished=[pull])
+
+    assert "MB, from the registry or cache.example" in _output_as_one_line(api, pull.id)
+    assert "The registry or cache.example sent 1.0 copies." in _output_as_one_line(api, pull.id, "--rollout")
+    assert "- The registry or cache.example sent " in _output_as_one_line(api, receiver.state.finished[0].id)
+
+
+# -- `--rollout` --
+
+
+def test_the_pulls_of_a_rollout_share_a_time_axis_with_the_slowest_first(stub_api: StubApi) -> None:
+    pulls = [
+        _timed_pull("n1", began_at=100, download_s=8, source="registry"),
+        _timed_pull("n2", began_at=105, download_s=13, source="peers"),
+        # The rest are not part of the rollout: too early, too late, a node's second pull, and another image.
+        _timed_pull("earlier", began_at=10, download_s=8, source="peers"),
+        _timed_pull("later", began_at=200, download_s=8, source="peers"),
+        replace(_timed_pull("n1", began_at=135, download_s=8, source="peers"), id="again"),
+        replace(_timed_pull("other", began_at=100, download_s=8, source="peers"), image="nginx:1"),
+    ]
     rollout = describe_rollout(rollout_of("of-n1", pulls), pulls, ())
     assert "10.0s of 25.0s" in rollout.cause.evidence[0]
-    node.answers(replace(rollout, cause=Cause(CauseKind.PEERS, "That is why", ["It was seen."])))
-    assert words(run(node.url, "pulls", "0123abcd", "--rollout"))[:9] == [
+    stub_api.respond_with(replace(rollout, cause=Cause(CauseKind.PEERS, "That is why", ["It was seen."])))
+
+    result = run(stub_api.url, "pulls", "0123abcd", "--rollout")
+
+    assert output_lines(result)[:9] == [
         "2 pulls of redis:7.",
         "The registry sent 1.0 copies. The slowest pull is that of n2.",
         "",
@@ -133,111 +293,102 @@ def test_rollout(node: NodeApi) -> None:
         "of-n2 n2 ·····██████████░░░░░░░░░░ 25.0s 0 B done",
         "of-n1 n1 ·····▒▒▒▒▒░░░░░░░░░░ 20.0s 120.0 MB done",
     ]
-    assert run(node.url, "pulls", "--rollout").exit_code == 2
 
 
-def test_the_latest_rollout_of_an_image(fleet: FakeFleet, api: str) -> None:
-    """`IMAGE --rollout` shows the rollout that began last, also if it still runs, and only on other nodes."""
+def test_an_image_selects_its_latest_rollout_even_if_that_still_runs_on_other_nodes(fleet: FakeFleet, api: str) -> None:
     for mirror in fleet.mirrors[1:]:
-        mirror.state = replace(mirror.state, running=[fake_pull(mirror.name, "registry.example/shop/web:2.0", 0.01)])
+        new_pull = fake_pull(mirror.name, "registry.example/shop/web:2.0", share=0.01)
+        mirror.state = replace(mirror.state, running=[new_pull])
 
-    assert words(run(api, "pulls", "shop/web", "--rollout"))[0] == "2 pulls of registry.example/shop/web:2.0."
-    assert words(run(api, "pulls", "web:1.9", "--rollout"))[0] == "3 pulls of registry.example/shop/web:1.9."
+    assert output_lines(run(api, "pulls", "shop/web", "--rollout"))[0] == "2 pulls of registry.example/shop/web:2.0."
+    assert output_lines(run(api, "pulls", "web:1.9", "--rollout"))[0] == "3 pulls of registry.example/shop/web:1.9."
     assert "no recent pull of redis " in run(api, "pulls", "redis", "--rollout").stderr
-    assert run(api, "pulls", "shop/web", "--rollout", "--watch").exit_code == 2
 
 
-def test_a_rollout_that_a_silent_node_may_have(fleet: FakeFleet, api: str) -> None:
-    """If no pull of the image is known, the error says that a node's report is missing."""
+def test_the_error_for_an_unknown_rollout_says_that_a_node_is_silent(fleet: FakeFleet, api: str) -> None:
     fleet.mirrors[2].fault = "refuses"
+
     result = run(api, "pulls", "redis", "--rollout")
-    assert (result.exit_code, "leaves out 1 node" in result.stderr) == (3, True)
+
+    assert "leaves out 1 node" in result.stderr
+    assert result.exit_code == ExitCode.NO_ANSWER
 
 
-def test_a_cache_is_named_beside_the_registry(fleet: FakeFleet, api: str) -> None:
-    """The further hosts of the root's hosts.toml are possible senders, also in the cause of the nodes that waited."""
-    root, child, _ = fleet.mirrors
-    pull = replace(root.state.finished[0], other_hosts=["cache.example"])
-    root.state = replace(root.state, finished=[pull])
-
-    def said(*arguments: str) -> str:
-        return " ".join(words(run(api, "pulls", *arguments)))
-
-    assert "MB, from the registry or cache.example" in said(pull.id)
-    assert "The registry or cache.example sent 1.0 copies." in said(pull.id, "--rollout")
-    assert "- The registry or cache.example sent " in said(child.state.finished[0].id)
+@pytest.mark.parametrize("arguments", [[], ["shop/web", "--watch"]], ids=["without a pull", "with --watch"])
+def test_a_wrong_use_of_rollout_is_refused(api: str, arguments: list[str]) -> None:
+    assert run(api, "pulls", *arguments, "--rollout").exit_code == ExitCode.USAGE
 
 
-def test_pulls_of_other_nodes(fleet: FakeFleet, api: str) -> None:
-    """`--cluster` lists the pulls of all nodes, and their IDs work without it. A silent node leads to exit code 3."""
-    fleet.mirrors[2].fault = "refuses"
-    result = run(api, "pulls", "--cluster")
-    (pull_id,) = (line.split()[0] for line in words(result) if " node-1 " in line)
-    assert (result.exit_code, "leaves out 1 node" in result.stdout) == (3, True)
-    assert "have a gap" in " ".join(words(run(api, "pulls", pull_id, "--rollout")))
-    assert "node node-1" in words(run(api, "pulls", pull_id))
-    assert [run(api, "pulls", each).exit_code for each in ("00000000", "../status", "\udcff")] == [3, 2, 2]
+# -- `--watch` --
+
+#: The command can't read this document, and so takes the node for lost.
+UNUSABLE_RESPONSE: list[object] = []
 
 
-def test_the_pulls_of_an_image(api: str, fleet: FakeFleet) -> None:
-    """The end of a name finds the pulls of all nodes, with or without the tag. So does a digest."""
-    digest = str(fleet.mirrors[0].state.finished[0].digest)
-    for name in "web", "shop/web", "shop/web:1.9", "registry.example/shop/web", digest, f"shop/web:3@{digest}":
-        assert len(json.loads(run(api, "pulls", name, "--json").stdout)["finished"]) == 3
-    for name in "eb", "shop/web:1", "other.example/shop/web":
-        assert f"no recent pull of {name} " in run(api, "pulls", name).stderr
-    assert "needs a kubeconfig" in run(api, "pulls", "pod/web").stderr
+def _press_ctrl_c_after(monkeypatch: pytest.MonkeyPatch, *, responses: int) -> None:
+    """Skip the pause that follows each response, and interrupt the command in the last of these pauses."""
+    pauses = 0
+
+    def sleep(_seconds: float) -> None:
+        nonlocal pauses
+        pauses += 1
+        if pauses >= responses:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(time, "sleep", sleep)
 
 
-@pytest.fixture
-def ctrl_c(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
-    """Skips the pauses of `--watch`. Returns a function that sets after how many responses Ctrl-C is pressed."""
+def test_in_a_pipe_each_finished_pull_and_a_lost_node_are_reported_once(
+    stub_api: StubApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    at_first = _pull_list(running=[RUNNING_PULL], finished=[DONE_PULL])
+    later = _pull_list(running=[], finished=[FAILED_PULL, DONE_PULL])
+    stub_api.documents["/api/v1/pulls"] = iter([at_first, UNUSABLE_RESPONSE, UNUSABLE_RESPONSE, later, later])
+    _press_ctrl_c_after(monkeypatch, responses=5)
 
-    def after(responses: int) -> None:
-        left: Iterator[int] = iter(range(responses - 1))
+    result = run(stub_api.url, "pulls", "--watch")
 
-        def sleep(_seconds: float) -> None:
-            if next(left, None) is None:
-                raise KeyboardInterrupt
-
-        monkeypatch.setattr(time, "sleep", sleep)
-
-    return after
-
-
-def test_watch_in_a_pipe(node: NodeApi, ctrl_c: Callable[[int], None]) -> None:
-    """A pipe gets each finished pull once. A lost node is reported once, and Ctrl-C ends the command quietly."""
-    end = _pulls([], [replace(_RUNNING, state="failed"), _DONE])
-    node.documents["/api/v1/pulls"] = iter([_pulls([_RUNNING], [_DONE]), [], [], end, end])
-    ctrl_c(5)
-    result = run(node.url, "pulls", "--watch")
-    assert (result.exit_code, len(node.asked)) == (0, 5)
-    assert [line.split()[2] for line in words(result) if "redis" in line] == ["50%", "done", "failed"]
-    assert [line.partition(":")[0] for line in result.stderr.splitlines()] == ["Out of date, trying again"]
+    assert result.exit_code == ExitCode.OK
+    assert len(stub_api.requests) == 5
+    third_columns = [line.split()[2] for line in output_lines(result) if "redis" in line]
+    assert third_columns == ["50%", "done", "failed"]
+    (warning,) = result.stderr.splitlines()
+    assert warning.partition(":")[0] == "Out of date, trying again"
 
 
-def test_watch_on_a_terminal(node: NodeApi, ctrl_c: Callable[[int], None], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A terminal keeps the last view while the node is lost, within its height. After Ctrl-C it has its cursor back."""
+def test_a_terminal_keeps_the_last_view_while_the_node_is_lost(
+    stub_api: StubApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("LINES", "12")
-    node.documents["/api/v1/pulls"] = iter([_pulls([_RUNNING] * 20, []), [], _pulls([], [])])
-    ctrl_c(3)
-    result = run(node.url, "pulls", "--watch", columns=200)
-    first, lost, last, *_ = without_colours(result.stdout).split("\r")
-    assert (result.exit_code, "and 14 more lines" in first) == (0, True)
-    assert all(each in lost for each in ("Out of date", "20 pulls running"))
-    assert ("Out of date" in last, "No pull running" in last) == (False, True)
-    assert "\x1b[?25h" in result.stdout
+    many_pulls = _pull_list(running=[RUNNING_PULL] * 20, finished=[])
+    stub_api.documents["/api/v1/pulls"] = iter([many_pulls, UNUSABLE_RESPONSE, _pull_list(running=[], finished=[])])
+    _press_ctrl_c_after(monkeypatch, responses=3)
+
+    result = run(stub_api.url, "pulls", "--watch", columns=200)
+
+    first_view, view_while_lost, last_view, *_ = without_colours(result.stdout).split("\r")
+    assert "and 14 more lines" in first_view, "the view must fit the terminal's height"
+    assert "Out of date" in view_while_lost
+    assert "20 pulls running" in view_while_lost
+    assert "Out of date" not in last_view
+    assert "No pull running" in last_view
+
+    show_cursor = "\x1b[?25h"
+    assert show_cursor in result.stdout
+    assert result.exit_code == ExitCode.OK
 
 
-def test_watch_one_pull(node: NodeApi, ctrl_c: Callable[[int], None]) -> None:
-    """With an ID, the command ends with the pull, and fails if that has failed. JSON has one line for each update."""
-    node.documents["/api/v1/pulls/1a2b3c4d"] = iter([_RUNNING, replace(_RUNNING, state="failed")])
-    ctrl_c(9)
-    result = run(node.url, "pulls", "1a2b3c4d", "--watch", "--json")
-    assert result.exit_code == 1
+def test_watching_one_pull_gives_a_line_of_json_for_each_update_and_fails_with_the_pull(
+    stub_api: StubApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stub_api.documents[f"/api/v1/pulls/{RUNNING_PULL.id}"] = iter([RUNNING_PULL, FAILED_PULL])
+    _press_ctrl_c_after(monkeypatch, responses=9)  # the command should end by itself before that
+
+    result = run(stub_api.url, "pulls", RUNNING_PULL.id, "--watch", "--json")
+
     assert [json.loads(line)["state"] for line in result.stdout.splitlines()] == ["running", "failed"]
+    assert result.exit_code == ExitCode.FAULT
 
 
-def test_watch_without_a_node() -> None:
-    """If the first request fails, the address is probably wrong, so the command ends."""
-    assert run("127.0.0.1:1", "pulls", "--watch").exit_code == 3
+def test_watching_ends_if_the_first_request_fails_since_the_address_is_probably_wrong() -> None:
+    assert run(CLOSED_PORT, "pulls", "--watch").exit_code == ExitCode.NO_ANSWER

@@ -1,4 +1,8 @@
-"""`rykte status`."""
+"""Tests for `rykte status`, which shows the state of one node, or with `--cluster` a table of all nodes.
+
+The tests of one node give `stub_api` a ready-made status. Those of the cluster change the three mirrors of `fleet`,
+whose real API is at the address `api`.
+"""
 
 import json
 from itertools import repeat
@@ -9,34 +13,83 @@ from msgspec.structs import replace
 
 from app import __version__
 from app.admin.documents import FindingInfo, Gossip, NodeInfo, NodeList, NodeState, Status, Store, Traffic, Verified
+from app.plugin.outcome import ExitCode
 from lab.fakes.admin import MB, FakeFleet
-from tests.app.plugin.node_api import NodeApi, run, without_colours, words
+from tests.app.plugin.node_api import StubApi, output_lines, run, without_colours
 
-_STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, 0, Verified(12, 165))
-_STATUS = Status(
-    *("n1", "0.1.0", False, True, None, 3725.4, _STORE, Traffic.of(900 * MB, 100 * MB, 30 * MB, 5 * MB), {}, 2, 0),
-    *({"quay.io": "down"}, {"alive": 3, "failed": 1}, "swim", Gossip(True, 2), {"registry": "0.0.0.0:5000"}),
-    from_peers_at=988,
+NOW = 1000
+
+STORE = Store(
+    kind="containerd",
+    images=40,
+    keys=165,
+    problem=None,
+    files_problem=None,
+    damaged=0,
+    keeps_layers=True,
+    kept_bytes=0,
+    dropped_layers=0,
+    incomplete_images=0,
+    verified=Verified(done=12, total=165),
+)
+HEALTHY_STATUS = Status(
+    node="n1",
+    version="0.1.0",
+    open=False,
+    ready=True,
+    reason=None,
+    uptime_s=3725.4,
+    store=STORE,
+    traffic=Traffic.of(from_peers=900 * MB, from_registries=100 * MB, to_peers=30 * MB, across_zones=5 * MB),
+    sharing={},
+    requests_running=2,
+    findings=0,
+    registries={"quay.io": "down"},
+    members={"alive": 3, "failed": 1},
+    engine="swim",
+    gossip=Gossip(encrypted=True, keys=2),
+    addresses={"registry": "0.0.0.0:5000"},
+    from_peers_at=NOW - 12,
 )
 
 
-def _answer(node: NodeApi, **told: Any) -> None:
-    node.answers(replace(_STATUS, **told))
-    traffic = told.get("traffic", _STATUS.traffic)
-    own = NodeInfo("n1", "10.0.0.1", "", NodeState.HEALTHY)
-    node.documents["/api/v1/nodes"] = repeat(NodeList("n1", 1000, [own], traffic, [], [], 0, 0, 400, 0))
+def _respond_with_status(stub_api: StubApi, status: Status) -> None:
+    """The command also requests the list of nodes, from which it takes the time and the traffic of ten minutes."""
+    stub_api.respond_with(status)
+    node_list = NodeList(
+        node="n1",
+        now_at=NOW,
+        nodes=[NodeInfo("n1", host="10.0.0.1", zone="", state=NodeState.HEALTHY)],
+        traffic=status.traffic,
+        outages=[],
+        history=[],
+        history_s=0,
+        step_s=0,
+        since_at=NOW - 600,
+        incomplete_nodes=0,
+    )
+    stub_api.documents["/api/v1/nodes"] = repeat(node_list)
 
 
 def _finding(severity: str) -> FindingInfo:
-    return FindingInfo(f"some-{severity}", "what was found", "node", severity, "The meaning.", "The fix.")
+    return FindingInfo(
+        f"some-{severity}",
+        what="what was found",
+        topic="node",
+        severity=severity,
+        meaning="The meaning.",
+        fix="The fix.",
+    )
 
 
-def test_a_node_that_is_healthy(node: NodeApi) -> None:
-    """For a node that is healthy, `status` prints these lines, and exits with 0."""
-    _answer(node)
-    result = run(node.url, "status")
-    assert (result.exit_code, result.stderr) == (0, "")
-    assert words(result) == [
+def test_a_healthy_node_is_shown_with_traffic_store_and_settings(stub_api: StubApi) -> None:
+    _respond_with_status(stub_api, HEALTHY_STATUS)
+
+    result = run(stub_api.url, "status")
+
+    assert result.stderr == ""
+    assert result.exit_code == ExitCode.OK
+    assert output_lines(result) == [
         "node n1",
         "state healthy",
         "version 0.1.0",
@@ -59,7 +112,7 @@ def test_a_node_that_is_healthy(node: NodeApi) -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "line"),
+    ("changed_fields", "line"),
     [
         ({"sharing": {"parents": ["n2"]}}, "copies from n2"),
         ({"sharing": {"awaited_by": ["n3", "n4"]}}, "awaited by n3, n4"),
@@ -67,46 +120,64 @@ def test_a_node_that_is_healthy(node: NodeApi) -> None:
         ({"open": True}, "access open to every client, see --open"),
         ({"findings": None}, "doctor has not inspected the node yet"),
         ({"gossip": None}, "encryption the agent's"),
-        ({"gossip": Gossip(False, 0)}, "encryption off"),
-        ({"store": replace(_STORE, kept_bytes=2_500_000)}, "kept 2.5 MB of layers that containerd would discard"),
+        ({"gossip": Gossip(encrypted=False, keys=0)}, "encryption off"),
+        ({"store": replace(STORE, kept_bytes=2_500_000)}, "kept 2.5 MB of layers that containerd would discard"),
         (
-            {"store": replace(_STORE, dropped_layers=2)},
+            {"store": replace(STORE, dropped_layers=2)},
             "dropped 2 layers, to leave room on the disk: see `rykte doctor`",
         ),
-        ({"store": replace(_STORE, damaged=2)}, "damaged 2, not served: see the log of the node"),
-        ({"store": replace(_STORE, problem="no containerd")}, "problem no containerd"),
+        ({"store": replace(STORE, damaged=2)}, "damaged 2, not served: see the log of the node"),
+        ({"store": replace(STORE, problem="no containerd")}, "problem no containerd"),
         (
-            {"store": replace(_STORE, incomplete_images=3)},
+            {"store": replace(STORE, incomplete_images=3)},
             "incomplete 3 of the images, since containerd has discarded layers",
         ),
     ],
 )
-def test_further_lines(node: NodeApi, told: dict[str, Any], line: str) -> None:
-    """Some lines appear only if there is something to say."""
-    _answer(node, **told)
-    assert line in words(run(node.url, "status"))
+def test_an_unusual_value_gets_a_line_of_its_own(stub_api: StubApi, changed_fields: dict[str, Any], line: str) -> None:
+    _respond_with_status(stub_api, replace(HEALTHY_STATUS, **changed_fields))
+
+    assert line in output_lines(run(stub_api.url, "status"))
 
 
-@pytest.mark.parametrize("options", [[], ["--json"]])
-def test_a_node_that_is_not_ready(node: NodeApi, options: list[str]) -> None:
-    """If a node is not ready, `status` prints the reason and ends with exit code 1."""
-    _answer(node, ready=False, reason="starting")
-    result = run(node.url, "status", *options)
-    assert (result.exit_code, "starting" in result.stdout) == (1, True)
+@pytest.mark.parametrize("options", [[], ["--json"]], ids=["text", "JSON"])
+def test_a_node_that_is_not_ready_is_a_fault_with_its_reason(stub_api: StubApi, options: list[str]) -> None:
+    _respond_with_status(stub_api, replace(HEALTHY_STATUS, ready=False, reason="starting"))
+
+    result = run(stub_api.url, "status", *options)
+
+    assert "starting" in result.stdout
+    assert result.exit_code == ExitCode.FAULT
 
 
-def test_cluster(fleet: FakeFleet, api: str) -> None:
-    """The worst node comes first. The totals and the saved share follow, and then each problem with its nodes."""
-    first, second, third = fleet.mirrors
-    first.state = replace(first.state, started_at=2**40, traffic=Traffic.of(0, 100 * MB, 300 * MB, 0))
-    second.state = replace(
-        second.state, started_at=2**40, traffic=Traffic.of(300 * MB, 0, 0, 0, MB), outages=["quay.io"]
+# -- `--cluster` --
+
+
+def _make_healthy_unhealthy_and_failed(fleet: FakeFleet) -> None:
+    healthy, unhealthy, failed = fleet.mirrors
+    far_future = 2**40  # as the time of the start, this keeps the uptime at 0 s however long the test takes
+    healthy.state = replace(
+        healthy.state,
+        started_at=far_future,
+        traffic=Traffic.of(from_peers=0, from_registries=100 * MB, to_peers=300 * MB, across_zones=0),
     )
-    second.state = replace(second.state, findings=[_finding("notice"), _finding("error")])
-    third.fail()
+    unhealthy.state = replace(
+        unhealthy.state,
+        started_at=far_future,
+        traffic=Traffic.of(from_peers=300 * MB, from_registries=0, to_peers=0, across_zones=0, zone_unknown=MB),
+        outages=["quay.io"],
+        findings=[_finding("notice"), _finding("error")],
+    )
+    failed.fail()
+
+
+def test_the_cluster_has_the_worst_node_first_then_the_totals_then_each_problem(fleet: FakeFleet, api: str) -> None:
+    _make_healthy_unhealthy_and_failed(fleet)
+
     result = run(api, "status", "--cluster")
-    assert result.exit_code == 1
-    assert words(result) == [
+
+    assert result.exit_code == ExitCode.FAULT
+    assert output_lines(result) == [
         "NODE STATE ADDRESS ZONE VERSION UPTIME FROM PEERS FROM REGISTRY TO PEERS FINDINGS",
         "node-2 failed 10.0.0.2 zone-c - - - - - -",
         f"node-1 unhealthy 10.0.0.1 zone-b {__version__} 0s 300.0 MB 0 B 0 B some-notice,some-error",
@@ -128,18 +199,35 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
         "what was found",
         "`rykte doctor --cluster` names the fixes.",
     ]
-    narrow = run(api, "status", "--cluster", columns=80).stdout
-    assert "\x1b[1;31mfailed" in narrow
-    assert max(map(len, without_colours(narrow).splitlines())) <= 80
+
+
+def test_on_a_terminal_the_cluster_has_colours_and_fits_into_80_columns(fleet: FakeFleet, api: str) -> None:
+    _make_healthy_unhealthy_and_failed(fleet)
+
+    text = run(api, "status", "--cluster", columns=80).stdout
+
+    bold_red = "\x1b[1;31m"
+    assert f"{bold_red}failed" in text
+    assert max(len(line) for line in without_colours(text).splitlines()) <= 80
 
 
 @pytest.mark.parametrize(
     ("fault", "severity", "code"),
-    [("", "notice", 0), ("", "warning", 1), ("refuses", "notice", 1), ("old", "error", 3)],
+    [
+        pytest.param("", "notice", ExitCode.OK, id="only a notice"),
+        pytest.param("", "warning", ExitCode.FAULT, id="a warning"),
+        pytest.param("refuses", "notice", ExitCode.FAULT, id="unreachable"),
+        pytest.param("old", "error", ExitCode.NO_ANSWER, id="too old to report its error"),
+    ],
 )
-def test_exit_code_of_a_cluster(fleet: FakeFleet, api: str, fault: str, severity: str, code: int) -> None:
-    """The exit code is 1 if a node is not healthy, and 3 if the state of one is unknown."""
+def test_the_state_of_one_peer_decides_the_exit_code(
+    fleet: FakeFleet, api: str, fault: str, severity: str, code: ExitCode
+) -> None:
     peer = fleet.mirrors[1]
-    peer.fault, peer.state = fault, replace(peer.state, findings=[_finding(severity)])
+    peer.fault = fault
+    peer.state = replace(peer.state, findings=[_finding(severity)])
+
     result = run(api, "status", "--cluster", "--json")
-    assert (result.exit_code, len(json.loads(result.stdout)["nodes"])) == (code, 3)
+
+    assert result.exit_code == code
+    assert len(json.loads(result.stdout)["nodes"]) == 3

@@ -1,31 +1,14 @@
-"""Which pods of a workload wait for an image."""
+"""Tests for the summary by which `kubectl rykte pulls deployment/web` says which pods wait for an image, and why."""
 
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
 from app.plugin.pulls.workload_status import describe_waiting_pods, is_current_pod_of, list_pod_images
 from app.plugin.workloads import ObjectName
+from tests.app.plugin.web_pods import MALFORMED_SECRET, RUNNING, waiting, web_pod
 
 WEB = ObjectName("deployment", "shop", "web")
-RUNNING = {"state": {"running": {}}, "ready": True}
-#: The kubelet gives this text as the reason, where it usually gives one word.
-MALFORMED_SECRET = "unable to parse auth field, must be formatted as base64(username:password)"
-
-
-def waiting(reason: str, message: str = "") -> dict[str, Any]:
-    return {"state": {"waiting": {"reason": reason, "message": message}}, "ready": False}
-
-
-def web_pod(name: str, *statuses: dict[str, Any], init: Sequence[object] = (), image: str = "web") -> dict[str, Any]:
-    """Return a pod of the Deployment `web` on the node n1, with these statuses of its containers."""
-    owner = {"kind": "ReplicaSet", "name": "web-7d4b9"}
-    return {
-        "metadata": {"name": name, "labels": {"pod-template-hash": "7d4b9"}, "ownerReferences": [owner]},
-        "spec": {"nodeName": "n1", "containers": [{"image": image}]},
-        "status": {"phase": "Pending", "containerStatuses": statuses, "initContainerStatuses": init},
-    }
 
 
 def test_pods_are_grouped_by_why_they_wait() -> None:
@@ -36,7 +19,7 @@ def test_pods_are_grouped_by_why_they_wait() -> None:
         web_pod("c", RUNNING, waiting("ImagePullBackOff", "not found")),
         web_pod("d", waiting("PodInitializing"), init=[waiting("ImagePullBackOff", "not found")]),
         web_pod("e", waiting("ContainerCreating")),
-        web_pod("f") | {"spec": {}},
+        web_pod("f") | {"spec": {}},  # without `nodeName`
     ]
 
     assert list(describe_waiting_pods(WEB, pods)) == [
@@ -70,11 +53,11 @@ def test_only_a_container_whose_turn_it_is_may_wait_for_its_image(pod: dict[str,
     """A pod that waits for something else is not blamed on its image."""
     text = " ".join(describe_waiting_pods(WEB, [pod]))
 
-    assert ("perhaps waiting" in text, "No pod waits" in text) == (may_wait, not may_wait)
+    assert ("perhaps waiting" in text) == may_wait
+    assert ("No pod waits" in text) != may_wait
 
 
-def test_a_malformed_pull_secret() -> None:
-    """The pod waits for its image, although the reason is none of the usual ones."""
+def test_a_malformed_pull_secret_counts_as_an_error_of_the_pull() -> None:
     lines = list(describe_waiting_pods(WEB, [web_pod("a", waiting(MALFORMED_SECRET, MALFORMED_SECRET))]))
 
     assert lines[1:] == ["Waiting for an image after an error (1):", "  a on n1", f"    {MALFORMED_SECRET}"]
@@ -103,16 +86,16 @@ def test_thousands_of_errors_fit_on_a_screen() -> None:
         pytest.param("statefulset", {"ownerReferences": [{"kind": "Job", "name": "web"}]}, False, id="a Job's"),
     ],
 )
-def test_a_selected_pod_may_not_count(kind: str, metadata: dict[str, Any], is_current: bool) -> None:
-    """It must belong to the workload, and not be on its way out."""
+def test_a_pod_counts_only_if_the_workload_owns_it_and_it_is_not_terminating(
+    kind: str, metadata: dict[str, Any], is_current: bool
+) -> None:
     pod = web_pod("a")
     pod["metadata"] |= metadata
 
     assert is_current_pod_of(WEB._replace(kind=kind), pod) == is_current
 
 
-def test_the_images_of_a_pod() -> None:
-    """Init containers and image volumes are pulled too."""
+def test_a_pods_images_include_those_of_init_containers_and_volumes() -> None:
     volumes = [{"image": {"reference": "model"}}, {"emptyDir": {}}]
     spec = {"initContainers": [{"image": "init"}], "containers": [{"image": "web"}], "volumes": volumes}
 

@@ -14,11 +14,10 @@ from app.plugin.workloads import ObjectName, parse_object_name
         ("pod", "po pod pods Pod"),
     ],
 )
-def test_the_spellings_of_kubectl(kind: str, spellings: str) -> None:
-    """Each one gives the same kind, with or without a namespace."""
+def test_each_of_kubectls_spellings_gives_the_same_kind(kind: str, spellings: str) -> None:
     for spelling in spellings.split():
-        assert parse_object_name(f"{spelling}/web-1.a") == ObjectName(kind, "", "web-1.a")
-        assert parse_object_name(f"{spelling}/shop/web") == ObjectName(kind, "shop", "web")
+        assert parse_object_name(f"{spelling}/web-1.a") == ObjectName(kind, namespace="", name="web-1.a")
+        assert parse_object_name(f"{spelling}/shop/web") == ObjectName(kind, namespace="shop", name="web")
 
 
 @pytest.mark.parametrize("text", ["shop/web", "deploy", "deploy/", "deploy/web:1", "docker.io/ds/web", "pods.apps/web"])
