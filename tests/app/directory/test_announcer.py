@@ -1,7 +1,15 @@
-"""How changes of this node's filter are announced: by deltas, or by a new epoch."""
+"""Tests for `Announcer`, which decides when this node broadcasts the new keys of its Bloom filter.
+
+A broadcast is a *delta*, and carries several keys. A key is urgent if it has few *holders* (peers that have it too),
+and causes no delta if it is *common* (very many have it). Instead of many keys, the node can announce a new *epoch*,
+which makes the peers fetch its whole filter.
+
+Each new key raises the filter's *revision* by one. A delta *covers* the revisions above `since` up to `revision`: it
+promises to have all of their keys.
+"""
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Container, Iterable
 from dataclasses import replace
 from itertools import pairwise
 
@@ -25,109 +33,194 @@ from app.directory.own_filter import REBUILD_DELAY_S, OwnFilter
 from app.directory.versions import MAX_DELTA_KEYS, Delta, Version
 
 ORIGIN = b"\0" * 8
+FIRST_EPOCH = 100
 PEERS_DELTA = Delta(b"\1" * 8, epoch=7, sequence=1, revision=1, since=0, keys=(2**40,))
+#: A *tombstone* is a key that revokes another key.
 TOMBSTONE = 2**50
+#: One key more than the smallest filter has room for.
+KEYS_FOR_LARGER_FILTER = 1025
 
 
-def test_every_broadcast_delays_the_refresh() -> None:
-    """A refresh is due nine minutes after the last broadcast, or up to 5 % earlier."""
-    bench = Bench()
-    assert REFRESH_INTERVAL_S / 2 <= bench.announcer.next_deadline() <= REFRESH_INTERVAL_S
-    bench.add(range(1), now=200.0)
-    bench.due(200.0)
-    assert 200.0 + 0.95 * REFRESH_INTERVAL_S <= bench.announcer.next_deadline() <= 200.0 + REFRESH_INTERVAL_S
+class AnnouncingNode:
+    """A node's filter and its announcer, which starts at the time 0."""
 
+    def __init__(self, cluster_size: int = 3) -> None:
+        self.own_filter = OwnFilter(ORIGIN, FIRST_EPOCH)
+        self.announcer = Announcer(self.own_filter, random.Random(1), now=0.0)
+        self.cluster_size = cluster_size
 
-@pytest.mark.parametrize(("members", "seconds"), [(1, 0.005), (50, 0.005), (525, 0.1275), (1000, 0.25), (5000, 0.25)])
-def test_batch_time_grows_with_the_cluster(members: int, seconds: float) -> None:
-    """The time between two deltas grows from 5 ms for 50 members to 250 ms for 1,000."""
-    assert min_batch_interval_s(members) == pytest.approx(seconds)
-
-
-class Bench:
-    """An announcer in a cluster of three members, at the time 0."""
-
-    def __init__(self, members: int = 3) -> None:
-        self.own = OwnFilter(ORIGIN, 100)
-        self.announcer = Announcer(self.own, random.Random(1), 0.0)
-        self.members = members
-
-    def add(self, keys: range, now: float, holders: int = 0) -> None:
+    def add_keys(self, keys: Iterable[int], *, now: float, holders: int = 0) -> None:
         for key in keys:
-            self.announcer.add_key(key, holders, self.members, now)
+            self.announcer.add_key(key, holders, self.cluster_size, now)
 
-    def hear_tombstone(self, senders: Iterable[int], now: float) -> None:
+    def receive_deltas(self, count: int, *, now: float) -> None:
+        for _ in range(count):
+            self.announcer.record_received_delta(PEERS_DELTA, now)
+
+    def receive_tombstone(self, senders: Iterable[int], *, now: float) -> None:
         for sender in senders:
             delta = replace(PEERS_DELTA, origin=sender.to_bytes(8), keys=(TOMBSTONE,))
             self.announcer.record_received_delta(delta, now)
 
-    def due(self, now: float, suppressed: Callable[[int], bool] = lambda _: False) -> list[Delta]:
-        return self.announcer.take_due(self.members, lambda key: SUPPRESS_HOLDERS * suppressed(key), now)
+    def take_deltas(self, *, now: float, common_keys: Container[int] = ()) -> list[Delta]:
+        """Return the deltas that are due. Many peers have the `common_keys` by now, and nobody has the others."""
+        return self.announcer.take_due(
+            self.cluster_size, lambda key: SUPPRESS_HOLDERS if key in common_keys else 0, now
+        )
+
+    def has_only_refresh_planned(self) -> bool:
+        return self.announcer.next_deadline() > 100.0  # the first refresh is due after several minutes
 
 
-def test_further_keys_wait_for_the_batch_time() -> None:
-    """The first key is sent at once. Further keys wait until the batch time has passed."""
-    bench = Bench(members=1000)
-    bench.add(range(1), now=5.0)
-    assert bench.announcer.next_deadline() == 5.0
-    bench.due(5.001)
-    bench.add(range(1, 2), now=5.1)
-    assert bench.announcer.next_deadline() == 5.001 + 0.25
-    bench.due(5.251)
-    bench.add(range(2, 3), now=9.0)
-    assert bench.announcer.next_deadline() == 9.0
+def _keys_of(deltas: list[Delta]) -> list[tuple[int, ...]]:
+    return [delta.keys for delta in deltas]
 
 
-def test_keys_with_enough_holders_wait() -> None:
-    """If enough other nodes have a key, it is not urgent. It is sent together with the next urgent key."""
-    bench = Bench(members=10)
-    bench.add(range(1), now=5.0, holders=ENOUGH_HOLDERS)
-    assert bench.announcer.next_deadline() == 5.0 + BATCH_DELAY_S
-    bench.add(range(1, 2), now=6.0, holders=ENOUGH_HOLDERS + 1)
-    assert bench.announcer.next_deadline() == 5.0 + BATCH_DELAY_S
-    bench.add(range(2, 3), now=6.5, holders=ENOUGH_HOLDERS - 1)
-    assert bench.announcer.next_deadline() == 6.5
-    assert [told.keys for told in bench.due(6.5)] == [(0, 1, 2)]
+def _announcement_of_next_epoch(revision: int) -> Delta:
+    return Delta(ORIGIN, epoch=FIRST_EPOCH + 1, sequence=1, revision=revision, since=revision)
 
 
-def test_new_keys_wait_while_the_cluster_is_busy() -> None:
-    """While the others send 20 or more deltas per second, even keys without other holders wait for `BATCH_DELAY_S`."""
-    bench = Bench(members=100)
-    for _ in range(30):
-        bench.announcer.record_received_delta(PEERS_DELTA, 5.0)
-    bench.add(range(1), now=5.1)
-    assert bench.announcer.next_deadline() == 5.1 + BATCH_DELAY_S
-    bench.due(5.1 + BATCH_DELAY_S)
-    bench.add(range(1, 2), now=8.0)
-    assert bench.announcer.next_deadline() == 8.0
+# -- when keys are sent --
 
 
-def test_many_keys_fill_several_deltas() -> None:
-    """If there are too many keys for one delta, each delta is as full as possible, and no revision is missing."""
-    bench = Bench()
-    bench.add(range(2 * MAX_DELTA_KEYS + 1), now=1.0)
-    told = bench.due(1.001)
-    assert [len(delta.keys) for delta in told] == [MAX_DELTA_KEYS, MAX_DELTA_KEYS, 1]
+def test_new_keys_are_sent_at_once_in_one_delta() -> None:
+    node = AnnouncingNode()
+
+    node.add_keys([0, 1, 2], now=1.0)
+
+    assert node.announcer.next_deadline() == 1.0
+    assert node.take_deltas(now=1.001) == [Delta(ORIGIN, FIRST_EPOCH, sequence=1, revision=3, since=0, keys=(0, 1, 2))]
+    assert node.has_only_refresh_planned()
+
+
+def test_a_node_without_peers_sends_no_keys_since_a_new_peer_fetches_the_whole_filter() -> None:
+    node = AnnouncingNode(cluster_size=1)
+
+    node.add_keys([0, 1, 2], now=1.0)
+
+    assert node.has_only_refresh_planned()
+    assert node.own_filter.revision == 3
+
+
+@pytest.mark.parametrize(
+    ("cluster_size", "seconds"), [(1, 0.005), (50, 0.005), (525, 0.1275), (1000, 0.25), (5000, 0.25)]
+)
+def test_the_pause_between_batches_grows_from_50_to_1000_members(cluster_size: int, seconds: float) -> None:
+    assert min_batch_interval_s(cluster_size) == pytest.approx(seconds)
+
+
+def test_only_a_key_that_closely_follows_a_batch_waits_for_the_pause() -> None:
+    node = AnnouncingNode(cluster_size=1000)
+    pause_s = 0.25
+
+    node.add_keys([0], now=5.0)
+    assert node.announcer.next_deadline() == 5.0
+    node.take_deltas(now=5.001)
+
+    node.add_keys([1], now=5.1)
+    assert node.announcer.next_deadline() == 5.001 + pause_s
+    node.take_deltas(now=5.251)
+
+    node.add_keys([2], now=9.0)
+    assert node.announcer.next_deadline() == 9.0
+
+
+def test_keys_with_enough_holders_wait_until_an_urgent_key_takes_them_along() -> None:
+    node = AnnouncingNode(cluster_size=10)
+
+    node.add_keys([0], now=5.0, holders=ENOUGH_HOLDERS)
+    assert node.announcer.next_deadline() == 5.0 + BATCH_DELAY_S
+
+    node.add_keys([1], now=6.0, holders=ENOUGH_HOLDERS + 1)
+    assert node.announcer.next_deadline() == 5.0 + BATCH_DELAY_S
+
+    node.add_keys([2], now=6.5, holders=ENOUGH_HOLDERS - 1)
+    assert node.announcer.next_deadline() == 6.5
+    assert _keys_of(node.take_deltas(now=6.5)) == [(0, 1, 2)]
+
+
+def test_no_key_is_urgent_while_the_gossip_is_busy() -> None:
+    node = AnnouncingNode(cluster_size=100)
+    node.receive_deltas(30, now=5.0)  # the gossip is busy from 20 deltas a second on
+
+    node.add_keys([0], now=5.1)
+    assert node.announcer.next_deadline() == 5.1 + BATCH_DELAY_S
+    node.take_deltas(now=5.1 + BATCH_DELAY_S)
+
+    node.add_keys([1], now=8.0)  # it is quiet again
+    assert node.announcer.next_deadline() == 8.0
+
+
+def test_keys_that_have_waited_too_long_are_left_to_anti_entropy() -> None:
+    node = AnnouncingNode()
+    node.add_keys([0], now=0.0)
+    node.add_keys([1], now=1.0)
+
+    (delta,) = node.take_deltas(now=QUEUED_KEY_TTL_S)
+
+    assert delta.keys == (1,)
+    assert delta.since == 1
+
+
+# -- what a delta has, and what it covers --
+
+
+def test_many_keys_fill_several_deltas_that_cover_all_revisions() -> None:
+    node = AnnouncingNode()
+    node.add_keys(range(2 * MAX_DELTA_KEYS + 1), now=1.0)
+
+    deltas = node.take_deltas(now=1.001)
+
+    assert [len(delta.keys) for delta in deltas] == [MAX_DELTA_KEYS, MAX_DELTA_KEYS, 1]
     revisions = [0, MAX_DELTA_KEYS, 2 * MAX_DELTA_KEYS, 2 * MAX_DELTA_KEYS + 1]
-    assert [(delta.since, delta.revision) for delta in told] == list(pairwise(revisions))
+    assert [(delta.since, delta.revision) for delta in deltas] == list(pairwise(revisions))
+
+
+def test_common_keys_alone_cause_no_delta() -> None:
+    node = AnnouncingNode()
+    node.add_keys([0], now=1.0)
+
+    assert node.take_deltas(now=1.001, common_keys={0}) == []
+    assert node.has_only_refresh_planned()
 
 
 def test_a_rare_key_takes_common_ones_along() -> None:
-    """A delta that is sent for one rare key also has the queued keys that many nodes have."""
-    bench = Bench()
-    bench.add(range(11, 15), now=1.0)
-    assert bench.due(1.001, lambda key: key != 12) == [Delta(ORIGIN, 100, 1, 4, 0, (11, 12, 13, 14))]
+    node = AnnouncingNode()
+    node.add_keys([11, 12, 13, 14], now=1.0)
+
+    deltas = node.take_deltas(now=1.001, common_keys={11, 13, 14})
+
+    assert deltas == [Delta(ORIGIN, FIRST_EPOCH, sequence=1, revision=4, since=0, keys=(11, 12, 13, 14))]
 
 
-def test_a_suppressed_key_is_not_covered() -> None:
-    """The next delta does not cover the revisions of keys that were not broadcast."""
-    bench = Bench()
-    bench.add(range(11, 13), now=1.0)
-    bench.due(1.001, lambda _: True)
+def test_the_next_delta_does_not_cover_common_keys_that_were_never_sent() -> None:
+    node = AnnouncingNode()
+    node.add_keys([11, 12], now=1.0)
+    node.take_deltas(now=1.001, common_keys={11, 12})
 
-    bench.add(range(13, 15), now=2.0)
+    node.add_keys([13, 14], now=2.0)
 
-    assert bench.due(2.001) == [Delta(ORIGIN, 100, 1, 4, 2, (13, 14))]
+    assert node.take_deltas(now=2.001) == [Delta(ORIGIN, FIRST_EPOCH, sequence=1, revision=4, since=2, keys=(13, 14))]
+
+
+@given(st.lists(st.booleans(), min_size=1, max_size=200))
+def test_each_rare_key_is_sent_once_in_deltas_that_have_all_that_they_cover(are_common: list[bool]) -> None:
+    keys = range(1, len(are_common) + 1)  # so each key equals its revision
+    common_keys = {key for key, is_common in zip(keys, are_common, strict=True) if is_common}
+    node = AnnouncingNode()
+    node.add_keys(keys, now=0.0)
+
+    deltas = node.take_deltas(now=0.001, common_keys=common_keys)
+
+    for delta in deltas:
+        assert delta.since < delta.revision
+        assert set(range(delta.since + 1, delta.revision + 1)) <= set(delta.keys)
+        assert set(delta.keys) - common_keys, "a delta needs a rare key"
+    sent_rare_keys = [key for delta in deltas for key in delta.keys if key not in common_keys]
+    assert sent_rare_keys == [key for key in keys if key not in common_keys]
+
+
+# -- tombstones --
 
 
 @pytest.mark.parametrize(
@@ -139,202 +232,198 @@ def test_a_suppressed_key_is_not_covered() -> None:
         pytest.param(range(SUPPRESS_HOLDERS), RECENT_DELTA_TTL_S, True, id="an earlier rollout"),
     ],
 )
-def test_only_recent_senders_suppress_a_tombstone(senders: Iterable[int], age_s: float, is_sent: bool) -> None:
-    """However many filters have a tombstone, it is broadcast unless many peers have just done that."""
-    bench = Bench()
-    bench.hear_tombstone(senders, now=20.0 - age_s)
+def test_a_common_tombstone_is_sent_unless_many_peers_have_just_sent_it(
+    senders: Iterable[int], age_s: float, is_sent: bool
+) -> None:
+    node = AnnouncingNode()
+    node.receive_tombstone(senders, now=20.0 - age_s)
 
-    bench.announcer.add_tombstone(TOMBSTONE, bench.members, now=20.0)
+    node.announcer.add_tombstone(TOMBSTONE, node.cluster_size, now=20.0)
 
-    assert bool(bench.due(20.0 + BATCH_DELAY_S, lambda _: True)) == is_sent
+    assert bool(node.take_deltas(now=20.0 + BATCH_DELAY_S, common_keys={TOMBSTONE})) == is_sent
 
 
 @pytest.mark.parametrize("other_keys", [0, MAX_DELTA_KEYS], ids=["alone", "behind a full delta"])
 def test_a_tombstone_needs_no_rare_key_in_its_delta(other_keys: int) -> None:
     """A tombstone of an earlier rollout is sent at once, also if the new digest's key has gone in another delta."""
-    bench = Bench()
-    bench.hear_tombstone(range(SUPPRESS_HOLDERS), now=1.0)
-    bench.add(range(other_keys), now=60.0)
+    node = AnnouncingNode()
+    node.receive_tombstone(range(SUPPRESS_HOLDERS), now=1.0)
+    node.add_keys(range(other_keys), now=60.0)
 
-    bench.announcer.add_tombstone(TOMBSTONE, bench.members, now=60.0)
+    node.announcer.add_tombstone(TOMBSTONE, node.cluster_size, now=60.0)
 
-    assert bench.due(60.0, lambda key: key == TOMBSTONE)[-1].keys == (TOMBSTONE,)
-
-
-def test_there_is_no_delta_for_suppressed_keys_alone() -> None:
-    """If many nodes have all of the new keys, no delta is sent."""
-    bench = Bench()
-    bench.add(range(1), now=1.0)
-    assert bench.due(1.001, lambda _: True) == []
-    assert bench.announcer.next_deadline() > 100.0
+    assert node.take_deltas(now=60.0, common_keys={TOMBSTONE})[-1].keys == (TOMBSTONE,)
 
 
-def test_limit_of_own_deltas() -> None:
-    """If too many deltas were sent, keys wait in their order, and are sent in one delta a second later."""
-    bench = Bench()
+# -- the token bucket: each delta takes a token, and each quiet second adds one --
+
+
+def _use_up_tokens(node: AnnouncingNode, *, start_at: float) -> None:
+    """Send a delta every 10 ms, which takes 0.64 s."""
     for key in range(MAX_BURST_DELTAS):
-        bench.add(range(key, key + 1), now=1.0 + key / 100)
-        assert len(bench.due(1.0 + key / 100)) == 1
-    bench.add(range(1000, 1002), now=1.7)
-    assert bench.due(1.7) == []
-    assert bench.announcer.next_deadline() == 2.7
-    assert [told.keys for told in bench.due(2.7)] == [(1000, 1001)]
+        now = start_at + key / 100
+        node.add_keys([key], now=now)
+        assert len(node.take_deltas(now=now)) == 1
 
 
-def test_a_node_sends_only_the_burst_while_the_cluster_is_busy() -> None:
-    """While the others send many deltas, this node sends only a few. Anti-entropy spreads the remaining keys."""
-    bench, sent, now = Bench(members=1000), 0, 1.0
-    for _ in range(40):
-        bench.announcer.record_received_delta(PEERS_DELTA, now)
-    for key in range(1000):
-        for _ in range(10):
-            bench.announcer.record_received_delta(PEERS_DELTA, now)
-        bench.add(range(key, key + 1), now)
-        sent += sum(bool(told.keys) for told in bench.due(now))
+def test_without_a_token_keys_wait_for_a_second_and_then_share_a_delta() -> None:
+    node = AnnouncingNode()
+    _use_up_tokens(node, start_at=1.0)
+
+    node.add_keys([1000, 1001], now=1.7)
+
+    assert node.take_deltas(now=1.7) == []
+    assert node.announcer.next_deadline() == 2.7
+    assert _keys_of(node.take_deltas(now=2.7)) == [(1000, 1001)]
+
+
+def test_while_the_gossip_is_busy_no_tokens_are_added() -> None:
+    node = AnnouncingNode(cluster_size=1000)
+    now = 1.0
+    node.receive_deltas(40, now=now)
+
+    sent: list[Delta] = []
+    for key in range(1000):  # for 200 s, the node gets 5 keys and receives 50 deltas a second
+        node.receive_deltas(10, now=now)
+        node.add_keys([key], now=now)
+        sent += node.take_deltas(now=now)
         now += 0.2
-    assert sent == MAX_BURST_DELTAS
+
+    assert len([delta for delta in sent if delta.keys]) == MAX_BURST_DELTAS
 
 
-def test_a_key_that_found_the_queue_full_is_not_covered() -> None:
-    """If a key is missing between two keys of a delta, the delta covers only the revisions after it."""
-    bench = Bench()
-    for key in range(MAX_BURST_DELTAS):  # without tokens, keys stay in the queue
-        bench.add(range(key, key + 1), now=key / 100)
-        bench.due(key / 100)
-    bench.add(range(1000, 1001 + MAX_QUEUED_KEYS), now=1.0)
-    bench.due(1.0)  # this begins an epoch, so the next full queue does not
-    bench.add(range(2000, 2001), now=1.0)
-    bench.add(range(3000, 3000 + MAX_QUEUED_KEYS), now=5.0)  # the last one finds the queue full
-    for second in range(5, 12):  # a busy gossip adds no further tokens
-        for _ in range(100):
-            bench.announcer.record_received_delta(PEERS_DELTA, second)
-    bench.due(11.0)  # this drops the key 2000, and sends some of the others
+def test_a_delta_covers_only_the_revisions_after_a_key_that_found_the_queue_full() -> None:
+    node = AnnouncingNode()
+    _use_up_tokens(node, start_at=0.0)  # from now on, keys stay in the queue
 
-    bench.add(range(4000, 4001), now=11.0)
-    last = bench.due(14.9)[-1]
+    # The first full queue begins an epoch, so that the next one does not.
+    node.add_keys(range(1000, 1001 + MAX_QUEUED_KEYS), now=1.0)
+    node.take_deltas(now=1.0)
 
-    assert last.keys[-2:] == (3000 + MAX_QUEUED_KEYS - 2, 4000)
-    assert (last.since, last.revision) == (bench.own.revision - 1, bench.own.revision)
+    # Fill the queue again, so that the last of these keys is left out.
+    node.add_keys([2000], now=1.0)
+    many_keys = range(3000, 3000 + MAX_QUEUED_KEYS)
+    node.add_keys(many_keys, now=5.0)
 
+    # Make room: the key 2000 expires, and the few tokens of a mostly busy gossip send some of the others.
+    for second in range(5, 12):
+        node.receive_deltas(100, now=second)
+    node.take_deltas(now=11.0)
 
-def test_keys_that_waited_too_long_are_dropped() -> None:
-    """Keys that have waited for ten seconds are not sent, because anti-entropy has spread them by then."""
-    bench = Bench()
-    bench.add(range(1), now=0.0)
-    bench.add(range(1, 2), now=1.0)
-    assert [(told.keys, told.since) for told in bench.due(QUEUED_KEY_TTL_S)] == [((1,), 1)]
+    node.add_keys([4000], now=11.0)
+    last_delta = node.take_deltas(now=14.9)[-1]
+
+    assert last_delta.keys[-2:] == (many_keys[-2], 4000)
+    assert last_delta.revision == node.own_filter.revision
+    assert last_delta.since == node.own_filter.revision - 1
 
 
-@given(st.lists(st.booleans(), min_size=1, max_size=200))
-def test_deltas_contain_what_they_cover(suppressed: list[bool]) -> None:
-    """A delta contains the key of each revision that it covers. Each rare key is sent once, and each delta has one."""
-    bench = Bench()
-    bench.add(range(1, len(suppressed) + 1), now=0.0)
-    told = bench.due(0.001, lambda key: suppressed[key - 1])
-    for delta in told:
-        assert set(range(delta.since + 1, delta.revision + 1)) <= set(delta.keys)
-        assert delta.since < delta.revision
-        assert not all(suppressed[key - 1] for key in delta.keys)
-    rare_keys = [key for delta in told for key in delta.keys if not suppressed[key - 1]]
-    assert rare_keys == [i + 1 for i, s in enumerate(suppressed) if not s]
+# -- new epochs --
 
 
-def test_new_keys_are_sent_at_once() -> None:
-    """New keys are sent at once, all in one delta."""
-    bench = Bench()
-    bench.add(range(3), now=1.0)
-    assert bench.announcer.next_deadline() == 1.0
-    assert bench.due(1.001) == [Delta(ORIGIN, 100, 1, 3, 0, (0, 1, 2))]
-    assert bench.announcer.next_deadline() > 100.0
+@pytest.mark.parametrize("cluster_size", [1, 3])
+def test_a_filter_that_is_too_small_grows_in_a_new_epoch(cluster_size: int) -> None:
+    node = AnnouncingNode(cluster_size)
+
+    node.add_keys(range(KEYS_FOR_LARGER_FILTER), now=1.0)
+
+    assert node.take_deltas(now=1.001) == [_announcement_of_next_epoch(revision=KEYS_FOR_LARGER_FILTER)]
+    assert node.own_filter.filter.log2 == 15
 
 
-def test_more_keys_do_not_delay_a_new_epoch() -> None:
-    """Further keys do not delay a new epoch that is due."""
-    bench = Bench()
-    bench.add(range(1025), now=1.0)
-    bench.add(range(2000, 2010), now=1.0009)
-    assert bench.announcer.next_deadline() == 1.0
+def test_further_keys_do_not_delay_a_new_epoch() -> None:
+    node = AnnouncingNode()
+    node.add_keys(range(KEYS_FOR_LARGER_FILTER), now=1.0)
+
+    node.add_keys(range(2000, 2010), now=1.0009)
+
+    assert node.announcer.next_deadline() == 1.0
 
 
-def test_a_single_node_queues_no_keys() -> None:
-    """Without other nodes no keys are queued, because a new node requests the complete filter."""
-    bench = Bench(members=1)
-    bench.add(range(3), now=1.0)
-    assert bench.announcer.next_deadline() > 100.0
-    assert bench.own.revision == 3
+def test_a_full_queue_is_replaced_by_a_new_epoch_which_costs_less() -> None:
+    node = AnnouncingNode()
+
+    node.add_keys(range(MAX_QUEUED_KEYS + 1), now=1.0)
+
+    assert node.take_deltas(now=1.001) == [_announcement_of_next_epoch(revision=MAX_QUEUED_KEYS + 1)]
+    assert node.own_filter.filter.log2 == 14, "the filter has kept its size"
 
 
-def test_a_filter_that_is_too_small_gets_a_new_epoch() -> None:
-    """If the filter gets a new size, the other nodes are told about the new epoch instead of single keys."""
-    for members in (1, 3):
-        bench = Bench(members)
-        bench.add(range(1025), now=1.0)
-        assert bench.due(1.001) == [Delta(ORIGIN, 101, 1, 1025, 1025)]
-        assert bench.own.filter.log2 == 15
+def test_a_second_full_queue_soon_after_the_first_begins_no_epoch() -> None:
+    node = AnnouncingNode()
+    node.add_keys(range(MAX_QUEUED_KEYS + 1), now=1.0)
+    node.take_deltas(now=1.001)
+
+    node.add_keys(range(1000, 1001 + MAX_QUEUED_KEYS), now=1.1)
+    for delta in node.take_deltas(now=1.2):
+        assert delta.epoch == FIRST_EPOCH + 1
+        assert delta.keys
+
+    node.add_keys([5000], now=1.0 + QUEUED_KEY_TTL_S)
+    assert node.own_filter.epoch == FIRST_EPOCH + 1
 
 
-def test_too_many_new_keys_cause_a_new_epoch() -> None:
-    """If very many keys are added at once, a new epoch is announced, because many deltas would cost more."""
-    bench = Bench()
-    bench.add(range(MAX_QUEUED_KEYS + 1), now=1.0)
-    assert bench.due(1.001) == [Delta(ORIGIN, 101, 1, MAX_QUEUED_KEYS + 1, MAX_QUEUED_KEYS + 1)]
-    assert bench.own.filter.log2 == 14
+def test_a_removed_key_causes_a_new_epoch_after_a_delay() -> None:
+    node = AnnouncingNode()
+    node.add_keys([0, 1, 2], now=1.0)
+    node.take_deltas(now=1.001)
+
+    node.own_filter.remove(1, now=2.0)
+
+    assert node.announcer.next_deadline() == 2.0 + REBUILD_DELAY_S
+    assert node.take_deltas(now=2.0 + REBUILD_DELAY_S) == [_announcement_of_next_epoch(revision=3)]
+    assert 1 not in node.own_filter.filter
 
 
-def test_a_new_epoch_for_many_keys_begins_only_once_in_a_while() -> None:
-    """If the queue is full soon after a new epoch, no other one begins. Anti-entropy transfers the remaining keys."""
-    bench = Bench()
-    bench.add(range(MAX_QUEUED_KEYS + 1), now=1.0)
-    bench.due(1.001)
-    bench.add(range(1000, 1001 + MAX_QUEUED_KEYS), now=1.1)
-    assert all(told.epoch == 101 and told.keys for told in bench.due(1.2))
+def test_queued_keys_are_not_sent_after_a_new_epoch_since_its_filter_has_them() -> None:
+    node = AnnouncingNode()
+    node.add_keys([0], now=1.0)
+    node.own_filter.remove(0, now=1.0)
+    rebuild_at = 1.0 + REBUILD_DELAY_S
 
-    bench.add(range(5000, 5001), now=1.0 + QUEUED_KEY_TTL_S)
-    assert bench.own.epoch == 101
+    node.add_keys([5], now=rebuild_at)
 
-
-def test_removed_keys_cause_a_new_epoch() -> None:
-    """A new epoch is announced five seconds after the last removal."""
-    bench = Bench()
-    bench.add(range(3), now=1.0)
-    bench.due(1.001)
-    bench.own.remove(1, now=2.0)
-    assert bench.announcer.next_deadline() == 2.0 + REBUILD_DELAY_S
-    assert bench.due(2.0 + REBUILD_DELAY_S) == [Delta(ORIGIN, 101, 1, 3, 3)]
-    assert 1 not in bench.own.filter
+    (announcement,) = node.take_deltas(now=rebuild_at)
+    assert announcement.keys == ()
+    assert node.take_deltas(now=rebuild_at + 0.1) == []
 
 
-def test_queued_keys_are_part_of_the_new_epoch() -> None:
-    """When a new epoch begins, the queued keys are not sent, because the new filter contains them."""
-    bench = Bench()
-    bench.add(range(1), now=1.0)
-    bench.own.remove(0, now=1.0)
-    bench.add(range(5, 6), now=1.0 + REBUILD_DELAY_S)
-    assert [told.keys for told in bench.due(1.0 + REBUILD_DELAY_S)] == [()]
-    assert bench.due(1.1 + REBUILD_DELAY_S) == []
+def test_a_higher_epoch_that_a_peer_knows_is_overtaken() -> None:
+    """The first epoch comes from the wall clock, which may have been set back since the node's last run."""
+    node = AnnouncingNode()
+
+    node.announcer.overtake_epoch(Version(epoch=FIRST_EPOCH - 1, revision=7), now=1.0)
+    assert node.take_deltas(now=1.0) == []
+
+    node.announcer.overtake_epoch(Version(epoch=500, revision=7), now=1.0)
+    assert [delta.epoch for delta in node.take_deltas(now=1.0)] == [501]
 
 
-def test_a_refresh_is_sent_if_there_is_nothing_else() -> None:
-    """If nothing was sent for almost nine minutes, a refresh is sent: a delta without keys."""
-    bench = Bench()
-    at = bench.announcer.next_deadline()
-    assert at <= REFRESH_INTERVAL_S
-    assert bench.due(at) == [Delta(ORIGIN, 100, 1, 0, 0)]
-    assert bench.announcer.next_deadline() > at
+def test_the_highest_epoch_is_not_overtaken_so_that_no_peer_can_use_them_up() -> None:
+    node = AnnouncingNode()
+
+    node.announcer.overtake_epoch(Version(epoch=0xFFFFFFFF, revision=0), now=1.0)
+
+    assert node.take_deltas(now=1.0) == []
+    assert node.own_filter.epoch == FIRST_EPOCH
 
 
-def test_the_next_epoch_is_above_the_one_that_others_know() -> None:
-    """If other nodes know a higher epoch of this node, because its clock was set back, the next one is even higher."""
-    bench = Bench()
-    bench.announcer.overtake_epoch(Version(99, 7), now=1.0)
-    assert bench.due(1.0) == []
-    bench.announcer.overtake_epoch(Version(500, 7), now=1.0)
-    assert [told.epoch for told in bench.due(1.0)] == [501]
+# -- refreshes: deltas without keys, which show that the node still runs --
 
 
-def test_an_epoch_close_to_the_limit_is_ignored() -> None:
-    """An epoch near the largest possible number is ignored, so that nobody can use up all epochs."""
-    bench = Bench()
-    bench.announcer.overtake_epoch(Version(0xFFFFFFFF, 0), now=1.0)
-    assert bench.due(1.0) == []
-    assert bench.own.epoch == 100
+def test_a_node_that_has_nothing_else_to_say_sends_a_refresh() -> None:
+    node = AnnouncingNode()
+    refresh_at = node.announcer.next_deadline()
+    assert REFRESH_INTERVAL_S / 2 <= refresh_at <= REFRESH_INTERVAL_S
+
+    assert node.take_deltas(now=refresh_at) == [Delta(ORIGIN, FIRST_EPOCH, sequence=1, revision=0, since=0)]
+    assert node.announcer.next_deadline() > refresh_at
+
+
+def test_any_delta_postpones_the_refresh() -> None:
+    node = AnnouncingNode()
+
+    node.add_keys([0], now=200.0)
+    node.take_deltas(now=200.0)
+
+    assert 200.0 + 0.95 * REFRESH_INTERVAL_S <= node.announcer.next_deadline() <= 200.0 + REFRESH_INTERVAL_S

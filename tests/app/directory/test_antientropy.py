@@ -1,9 +1,15 @@
-"""The messages of anti-entropy."""
+"""Tests for the messages of *anti-entropy*, by which a node gets the Bloom filters that gossip has not brought it.
+
+Each filter belongs to one node, its *origin*. A *vector* lists the version of each filter that a node has. With the
+request `compare`, a node finds out whether a peer's vector differs from its own. With `filters`, it gets the newer
+filters. Each message begins with a byte for the version of the format.
+"""
 
 import random
 import tracemalloc
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import pytest
 
@@ -14,209 +20,270 @@ from app.directory.antientropy import (
     decode_comparison,
     decode_filters,
     encode_compare,
+    encode_filter,
     encode_wanted,
 )
 from app.directory.bloom import Bloom
-from app.directory.versions import FilterSnapshot, Origin, Version
+from app.directory.versions import VECTOR_ENTRY, FilterSnapshot, Origin, Vector, Version
 
-A, B, C = b"a" * 8, b"b" * 8, b"c" * 8
-VECTOR = {A: Version(1, 5), B: Version(2, 7)}
-HELD = {
-    A: FilterSnapshot(A, Version(1, 5), 3, Bloom.of([1, 2], 14)),
-    B: FilterSnapshot(B, Version(2, 7), 4, Bloom.of([3], 15)),
+A = b"a" * 8
+B = b"b" * 8
+UNKNOWN_ORIGIN = b"c" * 8
+
+#: What the responding node has, unless a test says otherwise.
+FILTERS = {
+    A: FilterSnapshot(A, Version(epoch=1, revision=5), sequence=3, filter=Bloom.of([1, 2], log2=14)),
+    B: FilterSnapshot(B, Version(epoch=2, revision=7), sequence=4, filter=Bloom.of([3], log2=15)),
 }
+VECTOR = {origin: snapshot.version for origin, snapshot in FILTERS.items()}
+OLDER_VERSION_OF_A = Version(epoch=1, revision=4)
+
+FORMAT_VERSION = b"\x01"
+FLAG_OFF = b"\x00"
+FLAG_ON = b"\x01"
+REQUEST_FOR_ALL = encode_wanted({}, everything=True)
+MIB = 1 << 20
 
 
-def ask(known: dict[Origin, Version], everything: bool = False) -> list[Origin]:
-    """Return the origins of the filters in the response of a node that has `HELD`."""
-    answer = b"".join(answer_filters(encode_wanted(known, everything), VECTOR, HELD.get))
-    found = list(decode_filters(answer))
-    assert all(HELD[item.origin] == item for item in found if isinstance(item, FilterSnapshot))
-    return [item.origin for item in found if isinstance(item, FilterSnapshot)]
+def _respond_with_filters(
+    request: bytes, vector: Vector = VECTOR, get_filter: Callable[[Origin], FilterSnapshot | None] = FILTERS.get
+) -> bytes:
+    return b"".join(answer_filters(request, vector, get_filter))
 
 
-def test_equal_vectors_are_not_sent() -> None:
-    """If two version vectors are equal, only a few bytes are exchanged."""
-    answer, other = answer_compare(encode_compare(dict(reversed(VECTOR.items())), A), VECTOR)
-    assert decode_comparison(answer) is None
-    assert (len(answer), other) == (2, None)
+def _origins_in(response: bytes) -> list[Origin]:
+    return [snapshot.origin for snapshot in decode_filters(response)]
 
 
-def test_a_different_vector_is_sent_back() -> None:
-    """If the version vectors differ, the response contains the vector of the responding node."""
-    answer, other = answer_compare(encode_compare({}, A), VECTOR)
-    assert (decode_comparison(answer), other) == (VECTOR, A)
+def _large_vector(members: int) -> dict[Origin, Version]:
+    return {number.to_bytes(8): Version(epoch=1, revision=1) for number in range(members)}
 
 
-def test_golden_bytes() -> None:
-    """The bytes of a comparison are fixed. If they change, the format needs a new version."""
-    assert encode_compare({A: Version(1, 5)}, B).hex() == f"01bc08eb54d9e7c6f2{B.hex()}"
-    assert zlib.decompress(encode_wanted({A: Version(1, 5)}, everything=True)[2:]) == A + b"\0\0\0\1\0\0\0\5"
-    assert encode_wanted({}, everything=True)[:2] == b"\1\1"
-    answer = b"".join(answer_filters(encode_wanted({}, everything=True), {A: VECTOR[A]}, HELD.get))
-    plain = zlib.decompress(answer[1:])
-    assert answer[0] == 1
-    assert plain[:22] == A + b"\0\0\0\1" + b"\0\0\0\5" + b"\0\0\0\3" + b"\x08\x03"
-    assert plain[22:] == Bloom.of([1, 2], 14).encode()
+def _snapshot_of(origin: Origin, filter_: Bloom) -> FilterSnapshot:
+    return FilterSnapshot(origin, Version(epoch=1, revision=1), sequence=1, filter=filter_)
 
 
-def test_a_new_node_gets_all_filters_in_one_response() -> None:
-    """A new node gets all filters in one response, except those that it already has."""
-    assert ask({}, everything=True) == [A, B]
-    assert ask({A: Version(1, 5)}, everything=True) == [B]
+# -- `compare` --
 
 
-def test_only_newer_filters_are_sent() -> None:
-    """The response contains only requested filters of a newer version."""
-    assert ask({A: Version(1, 4)}) == [A]
-    assert ask({A: Version(1, 5), B: Version(3, 0)}) == []
-    assert ask({C: Version(0, 0)}) == []
-    assert ask({}) == []
+def test_equal_vectors_in_any_order_get_a_response_of_two_bytes() -> None:
+    request = encode_compare(dict(reversed(VECTOR.items())), sender=A)
+
+    answer = answer_compare(request, VECTOR)
+
+    assert len(answer.response) == 2
+    assert decode_comparison(answer.response) is None
+    assert answer.differing_peer is None
+
+
+def test_after_a_difference_the_response_has_the_responders_vector() -> None:
+    answer = answer_compare(encode_compare({}, sender=A), VECTOR)
+
+    assert decode_comparison(answer.response) == VECTOR
+    assert answer.differing_peer == A
+
+
+# -- `filters` --
+
+
+@pytest.mark.parametrize(
+    ("known", "everything", "expected_origins"),
+    [
+        pytest.param({}, True, [A, B], id="everything"),
+        pytest.param({A: VECTOR[A]}, True, [B], id="everything but a known filter"),
+        pytest.param({A: OLDER_VERSION_OF_A}, False, [A], id="an outdated filter"),
+        pytest.param({A: VECTOR[A], B: Version(epoch=3, revision=0)}, False, [], id="an equal and a newer filter"),
+        pytest.param({UNKNOWN_ORIGIN: Version()}, False, [], id="a filter that the responder lacks"),
+        pytest.param({}, False, [], id="nothing"),
+    ],
+)
+def test_the_response_has_the_requested_filters_that_are_newer(
+    known: Vector, everything: bool, expected_origins: list[Origin]
+) -> None:
+    response = _respond_with_filters(encode_wanted(known, everything))
+
+    assert list(decode_filters(response)) == [FILTERS[origin] for origin in expected_origins]
 
 
 def test_a_request_for_some_filters_does_not_go_through_all_versions() -> None:
     """With 5,000 members, each of them requests the filter of a node that has restarted, and nothing else."""
 
-    class Versions(dict[Origin, Version]):
+    class VectorWithoutIteration(dict[Origin, Version]):
         def __iter__(self) -> Iterator[Origin]:
             raise AssertionError("this takes a millisecond with 5,000 members")
 
         items = values = keys = __iter__  # type: ignore[assignment]
 
-    answer = b"".join(answer_filters(encode_wanted({A: Version(1, 4)}, everything=False), Versions(VECTOR), HELD.get))
-    assert [found.origin for found in decode_filters(answer)] == [A]
+    request = encode_wanted({A: OLDER_VERSION_OF_A}, everything=False)
+
+    assert _origins_in(_respond_with_filters(request, VectorWithoutIteration(VECTOR))) == [A]
 
 
-def test_filters_of_nodes_with_the_same_images_take_little_room() -> None:
-    """Nodes often have the same images. Their filters then take a few bytes, so that thousands fit into a response."""
+def test_a_filter_that_is_deleted_during_the_response_is_left_out() -> None:
+    response = _respond_with_filters(REQUEST_FOR_ALL, get_filter=lambda _origin: None)
+
+    assert _origins_in(response) == []
+
+
+def test_equal_filters_take_less_than_100_bytes_each() -> None:
+    """Nodes often have the same images, and thousands of their filters should fit into one response."""
     rng = random.Random(1)
-    filter_ = FilterSnapshot(A, Version(1, 1), 1, Bloom.of([rng.getrandbits(64) for _ in range(1000)], 15))
-    many = {bytes((number,)) * 8: Version(1, 1) for number in range(100)}
-    answer = b"".join(answer_filters(encode_wanted({}, everything=True), many, lambda _: filter_))
-    assert len(answer) < 100 * 100
+    snapshot = _snapshot_of(A, Bloom.of([rng.getrandbits(64) for _ in range(1000)], log2=15))  # 4 KiB
+    members = 100
+
+    response = _respond_with_filters(REQUEST_FOR_ALL, _large_vector(members), lambda _origin: snapshot)
+
+    assert len(response) < members * 100
 
 
-def test_the_filter_of_a_member_that_leaves_is_left_out() -> None:
-    """A filter that is deleted while the response is sent is left out."""
-    answer = b"".join(answer_filters(encode_wanted({}, everything=True), VECTOR, lambda origin: None))
-    assert list(decode_filters(answer)) == []
+def test_a_large_response_is_decoded_without_having_all_filters_in_memory() -> None:
+    vector = _large_vector(1000)
+    filter_ = Bloom.of(range(500), log2=14)  # 2 KiB, so all of them have 2 MB
+    response = _respond_with_filters(REQUEST_FOR_ALL, vector, lambda origin: _snapshot_of(origin, filter_))
 
-
-def test_large_response_is_decoded_in_pieces() -> None:
-    """A thousand filters can be decoded one after another, without having all of them in memory."""
-    vector = {number.to_bytes(8, "big"): Version(1, 1) for number in range(1000)}
-    filter_ = Bloom.of(range(500), 14)
-    answer = b"".join(
-        answer_filters(
-            encode_wanted({}, everything=True), vector, lambda origin: FilterSnapshot(origin, Version(1, 1), 1, filter_)
-        )
-    )
     tracemalloc.start()
-    origins = [item.origin for item in decode_filters(answer) if isinstance(item, FilterSnapshot)]
-    peak = tracemalloc.get_traced_memory()[1]
+    origins = _origins_in(response)
+    _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
+
     assert origins == list(vector)
-    assert peak < 1_000_000
+    assert peak_bytes < 1_000_000
 
 
-def test_limited_size_of_a_response(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the filters exceed the limit for a response, the remaining ones come with the next response."""
-    monkeypatch.setattr(antientropy, "MAX_RESPONSE_BYTES", 5 * 65536)
-    noise = [Bloom(18) for _ in range(40)]
-    for number, filter_ in enumerate(noise):
-        filter_.bits[:] = b"".join(zlib.crc32(b"%d %d" % (number, i)).to_bytes(4, "big") for i in range(8192))
-    vector = {number.to_bytes(8, "big"): Version(1, 1) for number in range(40)}
-    pieces = answer_filters(
-        encode_wanted({}, everything=True),
-        vector,
-        lambda origin: FilterSnapshot(origin, Version(1, 1), 1, noise[int.from_bytes(origin, "big")]),
-    )
-    answer = b"".join(pieces)
-    assert len(answer) <= 5 * 65536
-    assert 1 <= len(list(decode_filters(answer))) < 40
+def test_a_response_ends_before_it_exceeds_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    limit_bytes = 320 * 1024
+    monkeypatch.setattr(antientropy, "MAX_RESPONSE_BYTES", limit_bytes)
+    vector = _large_vector(40)
+
+    def incompressible_filter(origin: Origin) -> FilterSnapshot:
+        filter_ = Bloom(log2=18)  # 32 KiB
+        filter_.bits[:] = random.Random(origin).randbytes(len(filter_.bits))
+        return _snapshot_of(origin, filter_)
+
+    response = _respond_with_filters(REQUEST_FOR_ALL, vector, incompressible_filter)
+
+    assert len(response) <= limit_bytes
+    assert 1 <= len(_origins_in(response)) < len(vector)
 
 
-def test_filters_before_an_invalid_one_are_used() -> None:
-    """If a filter in a response is invalid, the ones before it are used."""
-    body = b"".join(
-        antientropy._FILTER_HEADER.pack(origin, 1, 5, 3, len(filter_)) + filter_
-        for origin, filter_ in [(B, Bloom.of([3], 14).encode()), (A, b"\x02 the next version")]
-    )
-    filters = decode_filters(b"\x01" + zlib.compress(body))
+# -- the bytes are fixed: if they change, the format needs a new version --
+
+
+def test_the_bytes_of_a_compare_request() -> None:
+    hash_of_vector = bytes.fromhex("bc08eb54d9e7c6f2")
+
+    assert encode_compare({A: Version(epoch=1, revision=5)}, sender=B) == FORMAT_VERSION + hash_of_vector + B
+
+
+def test_the_bytes_of_a_request_for_filters() -> None:
+    request = encode_wanted({A: Version(epoch=1, revision=5)}, everything=True)
+
+    assert zlib.decompress(request[2:]) == A + bytes.fromhex("00000001 00000005")
+    assert REQUEST_FOR_ALL[:2] == FORMAT_VERSION + FLAG_ON
+
+
+def test_the_bytes_of_a_response_with_a_filter() -> None:
+    response = _respond_with_filters(REQUEST_FOR_ALL, {A: VECTOR[A]})
+
+    epoch_revision_sequence_and_length = bytes.fromhex("00000001 00000005 00000003 0803")
+    assert response[:1] == FORMAT_VERSION
+    assert zlib.decompress(response[1:]) == A + epoch_revision_sequence_and_length + FILTERS[A].filter.encode()
+
+
+# -- invalid messages --
+
+
+@pytest.mark.parametrize("message", [b"\x02", b"\x02whatever"])
+@pytest.mark.parametrize(
+    "read_message",
+    [
+        pytest.param(lambda message: answer_compare(message, VECTOR), id="compare request"),
+        pytest.param(decode_comparison, id="compare response"),
+        pytest.param(_respond_with_filters, id="filters request"),
+        pytest.param(_origins_in, id="filters response"),
+    ],
+)
+def test_a_later_version_of_the_format_is_refused(read_message: Callable[[bytes], object], message: bytes) -> None:
+    with pytest.raises(DirectoryError, match="version 2"):
+        read_message(message)
+
+
+@pytest.mark.parametrize(
+    "vector_bytes",
+    [b" no zlib", zlib.compress(bytes(5000 * VECTOR_ENTRY.size + 1))],
+    ids=["not compressed", "one byte after many entries"],
+)
+def test_an_invalid_request_is_refused_before_the_first_byte_of_the_response(vector_bytes: bytes) -> None:
+    pieces: list[bytes] = []
+
+    with pytest.raises(DirectoryError):
+        pieces.extend(answer_filters(FORMAT_VERSION + FLAG_OFF + vector_bytes, VECTOR, FILTERS.get))
+
+    assert not any(pieces)
+
+
+def test_a_vector_may_have_32768_members_but_no_more() -> None:
+    largest = _large_vector(32_768)
+    response = _respond_with_filters(encode_wanted(largest, everything=False), {**largest, A: VECTOR[A]})
+    assert _origins_in(response) == []
+
+    with pytest.raises(DirectoryError, match="longer than 524288 bytes"):
+        _respond_with_filters(encode_wanted({**largest, A: OLDER_VERSION_OF_A}, everything=False))
+
+
+@pytest.mark.parametrize(
+    "valid_request", [encode_wanted(VECTOR, everything=False), REQUEST_FOR_ALL], ids=["some", "all"]
+)
+def test_bytes_after_a_request_for_filters_are_refused(valid_request: bytes) -> None:
+    with pytest.raises(DirectoryError, match="follow"):
+        _respond_with_filters(valid_request + b"x")
+
+
+def test_bytes_after_either_message_of_a_comparison_are_refused() -> None:
+    with pytest.raises(DirectoryError):
+        answer_compare(encode_compare(VECTOR, sender=A) + b"x", VECTOR)
+    with pytest.raises(DirectoryError):
+        decode_comparison(FORMAT_VERSION + FLAG_ON + b"x")
+
+
+@pytest.mark.parametrize("missing_bytes", [1, 10, 100])
+def test_a_truncated_response_is_an_error(missing_bytes: int) -> None:
+    response = _respond_with_filters(REQUEST_FOR_ALL)
+
+    with pytest.raises(DirectoryError):
+        _origins_in(response[:-missing_bytes])
+
+
+def test_the_filters_before_an_invalid_one_are_used() -> None:
+    unknown_format = b"\x02 the next version"
+    invalid_entry = antientropy._FILTER_HEADER.pack(A, *VECTOR[A], 3, len(unknown_format)) + unknown_format
+
+    filters = decode_filters(FORMAT_VERSION + zlib.compress(encode_filter(FILTERS[B]) + invalid_entry))
+
     assert next(filters).origin == B
     with pytest.raises(DirectoryError, match="version 2"):
         next(filters)
 
 
-@pytest.mark.parametrize("data", [b"\x02", b"\x02whatever"])
-def test_messages_of_a_later_version_are_refused(data: bytes) -> None:
-    """Requests and responses with a later version of the format are refused as unknown."""
-    for read in (
-        lambda: answer_compare(data, VECTOR),
-        lambda: list(answer_filters(data, VECTOR, HELD.get)),
-        lambda: decode_comparison(data),
-        lambda: list(decode_filters(data)),
-    ):
-        with pytest.raises(DirectoryError, match="version 2"):
-            read()
+def test_a_filter_with_the_epoch_zero_is_refused_since_that_means_no_filter() -> None:
+    entry = encode_filter(replace(FILTERS[A], version=Version(epoch=0, revision=5)))
+
+    with pytest.raises(DirectoryError, match="epoch 0"):
+        _origins_in(FORMAT_VERSION + zlib.compress(entry))
 
 
-@pytest.mark.parametrize("wanted", [b"\x01\x00 no zlib", b"\x01\x00" + zlib.compress(bytes(16 * 5000 + 1))])
-def test_invalid_request(wanted: bytes) -> None:
-    """An invalid request raises an error before the first byte of the response."""
-    pieces: list[bytes] = []
-    with pytest.raises(DirectoryError):
-        pieces.extend(answer_filters(wanted, VECTOR, HELD.get))
-    assert not any(pieces)
+def test_a_decompression_bomb_is_refused_with_little_memory() -> None:
+    compressor = zlib.compressobj(level=9)
+    bomb = b"".join(compressor.compress(bytes(MIB)) for _ in range(64)) + compressor.flush()
+    request = FORMAT_VERSION + FLAG_OFF + bomb
+    assert len(request) < antientropy.MAX_REQUEST_BYTES
 
-
-def test_too_many_members() -> None:
-    """A version vector with too many members is refused."""
-    known = {number.to_bytes(8, "big"): Version(1, 1) for number in range(32_768)}
-    answer = b"".join(answer_filters(encode_wanted(known, everything=False), {**known, A: Version(1, 5)}, HELD.get))
-    assert list(decode_filters(answer)) == []
-    too_many = encode_wanted({**known, A: Version(1, 4)}, everything=False)
-    with pytest.raises(DirectoryError, match="longer than 524288 bytes"):
-        list(answer_filters(too_many, VECTOR, HELD.get))
-
-
-@pytest.mark.parametrize("cut", [1, 10, 100])
-def test_truncated_response(cut: int) -> None:
-    """A truncated response raises an error after its complete filters."""
-    answer = b"".join(answer_filters(encode_wanted({}, everything=True), VECTOR, HELD.get))
-    with pytest.raises(DirectoryError):
-        list(decode_filters(answer[:-cut]))
-
-
-def test_bytes_after_the_list_are_refused() -> None:
-    """Additional bytes at the end of a message are refused."""
-    for good in (encode_wanted(VECTOR, everything=False), encode_wanted({}, everything=True)):
-        with pytest.raises(DirectoryError, match="follow"):
-            list(answer_filters(good + b"x", VECTOR, HELD.get))
-    with pytest.raises(DirectoryError):
-        decode_comparison(b"\x01\x01x")
-    with pytest.raises(DirectoryError):
-        answer_compare(encode_compare(VECTOR, A) + b"x", VECTOR)
-
-
-def test_decompression_bomb() -> None:
-    """A small message that decompresses to 64 MiB is refused, and needs little memory."""
-    packer = zlib.compressobj(9)
-    bomb = b"\x01\x00" + b"".join(packer.compress(bytes(1 << 20)) for _ in range(64)) + packer.flush()
-    assert len(bomb) < antientropy.MAX_REQUEST_BYTES
     tracemalloc.start()
     with pytest.raises(DirectoryError, match="longer than"):
-        list(answer_filters(bomb, VECTOR, HELD.get))
+        _respond_with_filters(request)
     with pytest.raises(DirectoryError):
-        list(decode_filters(b"\x01" + bomb[2:]))
-    peak = tracemalloc.get_traced_memory()[1]
+        _origins_in(FORMAT_VERSION + bomb)
+    _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert peak < 10 << 20
 
-
-def test_epoch_zero_is_refused() -> None:
-    """A filter with the epoch 0 is refused, because 0 means "unknown"."""
-    filter_ = Bloom(14).encode()
-    body = antientropy._FILTER_HEADER.pack(A, 0, 5, 3, len(filter_)) + filter_
-    with pytest.raises(DirectoryError, match="epoch 0"):
-        list(decode_filters(b"\x01" + zlib.compress(body)))
+    assert peak_bytes < 10 * MIB

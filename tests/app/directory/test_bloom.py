@@ -1,4 +1,7 @@
-"""Tests for the Bloom filter: its errors, its sizes and its bytes."""
+"""Tests for the Bloom filter: its false positives, its sizes and its bytes.
+
+A filter has `2**log2` bits. Each key is a *fingerprint* of 64 bits, and sets `HASHES` of the filter's bits.
+"""
 
 import random
 
@@ -12,111 +15,122 @@ from app.directory.bloom import HASHES, MAX_LOG2, MIN_LOG2, Bloom, fill_ratio, l
 FINGERPRINTS = st.integers(0, 2**64 - 1)
 
 
+def _smallest_filter_of_random_keys(count: int, rng: random.Random) -> Bloom:
+    return Bloom.of((rng.getrandbits(64) for _ in range(count)), MIN_LOG2)
+
+
+def _header(*, format_version: int = 1, log2: int = 14, hashes: int = 11) -> bytes:
+    return bytes([format_version, log2, hashes])
+
+
 @given(st.sets(FINGERPRINTS, max_size=50), st.integers(MIN_LOG2, MAX_LOG2))
-def test_every_key_is_found(keys: set[int], log2: int) -> None:
-    """A filter contains every key that was added."""
+def test_every_added_key_is_found(keys: set[int], log2: int) -> None:
     filter_ = Bloom.of(keys, log2)
-    assert all(key in filter_ for key in keys)
+
+    for key in keys:
+        assert key in filter_
 
 
-def test_false_positives_are_as_rare_as_expected() -> None:
-    """With 16 bits per key, the rate of false positives is that of the theory: 4.6 in 10,000."""
+def test_false_positives_are_about_as_rare_as_in_theory() -> None:
     rng = random.Random(7)
-    filter_ = Bloom.of((rng.getrandbits(64) for _ in range(1024)), 14)
-    strangers = sum(rng.getrandbits(64) in filter_ for _ in range(50_000))
-    assert strangers / 50_000 < 1.5 * 4.6e-4
+    filter_ = _smallest_filter_of_random_keys(1024, rng)
+    theoretical_rate = 4.6e-4  # for 16 bits per key
+    other_keys = [rng.getrandbits(64) for _ in range(50_000)]
+
+    false_positives = [key for key in other_keys if key in filter_]
+
+    assert len(false_positives) / len(other_keys) < 1.5 * theoretical_rate
 
 
-def test_positions_depend_on_both_halves_of_the_fingerprint() -> None:
-    """The bit positions of a key depend on both halves of its fingerprint."""
-    low, high = positions(0x00000000_12345678), positions(0x00000001_12345678)
-    assert low[0] == high[0]
-    assert low[1:] != high[1:]
-    assert len(low) == HASHES
-    assert all(0 <= at < 1 << MAX_LOG2 for at in (*low, *high))
+def test_the_lower_half_of_a_fingerprint_gives_the_first_position_and_the_upper_half_the_steps() -> None:
+    one = positions(0x00000000_12345678)
+    other = positions(0x00000001_12345678)
+
+    assert len(one) == HASHES
+    assert one[0] == other[0]
+    assert one[1:] != other[1:]
+    assert all(0 <= position < 2**MAX_LOG2 for position in (*one, *other))
 
 
-def test_a_step_of_zero_gives_different_positions() -> None:
-    """If the upper half of a fingerprint is zero, nearly all of its bit positions still differ."""
+def test_the_positions_differ_even_if_the_upper_half_is_zero() -> None:
+    """The steps between the positions grow, so only the first step is zero."""
     assert len(set(positions(0))) >= HASHES - 1
 
 
 @pytest.mark.parametrize(
     ("keys", "members", "log2"),
     [
-        (0, 3, 14),
-        (1024, 500, 14),
-        (1025, 500, 15),
-        (819, 501, 14),
-        (820, 501, 15),
-        (16_384, 500, 18),
-        (16_385, 500, 18),
-        (1_000_000, 5000, 18),
+        pytest.param(0, 3, 14, id="the smallest size"),
+        pytest.param(1024, 500, 14, id="16 bits per key"),
+        pytest.param(1025, 500, 15, id="one key more"),
+        pytest.param(819, 501, 14, id="20 bits per key in a large cluster"),
+        pytest.param(820, 501, 15, id="one key more in a large cluster"),
+        pytest.param(16_384, 500, 18, id="the largest size"),
+        pytest.param(16_385, 500, 18, id="one key more than the largest size is meant for"),
+        pytest.param(1_000_000, 5000, 18, id="far more"),
     ],
 )
-def test_sizes(keys: int, members: int, log2: int) -> None:
-    """A filter has 16 bits per key in clusters of up to 500 members, and 20 in larger ones."""
+def test_the_size_depends_on_the_number_of_keys_and_members(keys: int, members: int, log2: int) -> None:
     assert log2_for(keys, members) == log2
 
 
-def test_the_number_of_keys_is_estimated() -> None:
-    """The number of keys is estimated from the set bits, with an error of at most 2 %."""
-    rng = random.Random(3)
-    assert abs(Bloom.of((rng.getrandbits(64) for _ in range(1000)), 14).estimated_keys() - 1000) < 20
-    assert Bloom(14).estimated_keys() == 0
+def test_the_number_of_keys_is_estimated_within_two_percent() -> None:
+    filter_ = _smallest_filter_of_random_keys(1000, random.Random(3))
+
+    assert 980 < filter_.estimated_keys() < 1020
+    assert Bloom(MIN_LOG2).estimated_keys() == 0
 
 
-def test_the_estimate_of_a_full_filter_is_large() -> None:
-    """If all bits are set, the estimated number of keys is large, and no error is raised."""
-    filter_ = Bloom(14)
+def test_the_estimate_for_a_filter_with_all_bits_set_is_large_and_no_error() -> None:
+    filter_ = Bloom(MIN_LOG2)
     filter_.bits[:] = b"\xff" * len(filter_.bits)
+
     assert filter_.estimated_keys() > 10_000
 
 
-def test_golden_bytes() -> None:
-    """The bytes of a filter with one key are fixed. If they change, the format needs a new version."""
-    filter_ = Bloom.of([0x0123456789ABCDEF], 14)
-    encoded = filter_.encode()
-    assert encoded[:3] == bytes([1, 14, 11])
-    set_bits = [at for at in range(1 << 14) if encoded[3 + at // 8] >> at % 8 & 1]
+def test_the_expected_share_of_set_bits_is_close_to_the_real_one() -> None:
+    filter_ = _smallest_filter_of_random_keys(1000, random.Random(1))
+    size_bits = 2**MIN_LOG2
+
+    real_share = int.from_bytes(filter_.bits, "little").bit_count() / size_bits
+
+    assert fill_ratio(1000, size_bits) == pytest.approx(real_share, abs=0.01)
+
+
+def test_the_bytes_of_a_filter_are_fixed() -> None:
+    """If they change, the format needs a new version."""
+    encoded = Bloom.of([0x0123456789ABCDEF], log2=14).encode()
+
+    assert encoded[:3] == _header(format_version=1, log2=14, hashes=11)
+    bits = int.from_bytes(encoded[3:], "little")
+    set_positions = [position for position in range(2**14) if bits & (1 << position)]
     # The first bit is 0xDEF, the key modulo 2^14. The others follow in steps of 0x567, 0x568, 0x56A, 0x56D, and so on,
     # also modulo 2^14.
-    assert set_bits == [1178, 3567, 4950, 6334, 7720, 9109, 10502, 11900, 13304, 14715, 16134]
+    assert set_positions == [1178, 3567, 4950, 6334, 7720, 9109, 10502, 11900, 13304, 14715, 16134]
 
 
 @given(st.sets(FINGERPRINTS, max_size=20), st.integers(MIN_LOG2, MAX_LOG2))
-def test_round_trip(keys: set[int], log2: int) -> None:
-    """A filter that is encoded and decoded is unchanged."""
+def test_decoding_reverses_encoding(keys: set[int], log2: int) -> None:
     filter_ = Bloom.of(keys, log2)
+
     assert Bloom.decode(filter_.encode()) == filter_
 
 
 @pytest.mark.parametrize(
     "data",
     [
-        bytes([2, 14, 11]) + bytes(2048),
-        bytes([1, 14, 7]) + bytes(2048),
-        bytes([1, 13, 11]) + bytes(1024),
-        bytes([1, 19, 11]) + bytes(65536),
-        bytes([1, 255, 11]),
+        # The default header is followed by 2048 bytes.
+        pytest.param(_header(format_version=2) + bytes(2048), id="another version"),
+        pytest.param(_header(hashes=7) + bytes(2048), id="another number of hashes"),
+        pytest.param(_header(log2=13) + bytes(1024), id="too small"),
+        pytest.param(_header(log2=19) + bytes(65536), id="too large"),
+        pytest.param(_header(log2=255), id="absurdly large"),
+        pytest.param(b"", id="empty"),
+        pytest.param(_header()[:2], id="a truncated header"),
+        pytest.param(_header() + bytes(2047), id="a byte too few"),
+        pytest.param(_header() + bytes(2049), id="a byte too many"),
     ],
 )
-def test_other_parameters_are_refused(data: bytes) -> None:
-    """A filter with another version, number of hashes or size is refused."""
+def test_other_parameters_and_wrong_lengths_are_refused(data: bytes) -> None:
     with pytest.raises(DirectoryError):
         Bloom.decode(data)
-
-
-@pytest.mark.parametrize("data", [b"", b"\x01\x0e", bytes([1, 14, 11]) + bytes(2047), bytes([1, 14, 11]) + bytes(2049)])
-def test_wrong_lengths_are_refused(data: bytes) -> None:
-    """A filter can't have more or fewer bytes than its header says."""
-    with pytest.raises(DirectoryError):
-        Bloom.decode(data)
-
-
-def test_fill_ratio() -> None:
-    """The expected share of set bits differs from the real one by at most 1 %."""
-    rng = random.Random(1)
-    filter_ = Bloom.of((rng.getrandbits(64) for _ in range(1000)), 14)
-    ones = int.from_bytes(filter_.bits, "little").bit_count()
-    assert fill_ratio(1000, 1 << 14) == pytest.approx(ones / (1 << 14), abs=0.01)

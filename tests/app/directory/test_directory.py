@@ -1,6 +1,12 @@
-"""The directory: lookups, the lifetime of a peer's filter, and the causes of 404 responses."""
+"""Tests for `Directory`: this node's copies of the peers' Bloom filters, and the lookup of keys in them.
+
+A peer is a *candidate* for a key if its filter matches the key. A filter arrives whole, as a *snapshot*, and further
+keys arrive in numbered *deltas*. A rebuilt filter has a higher *epoch*. A filter *expires* if nothing new is heard of
+it for ten minutes. The *vector* lists the filters that the node can pass on to others.
+"""
 
 import random
+from collections.abc import Collection
 from dataclasses import replace
 
 from app.directory.bloom import Bloom
@@ -10,274 +16,369 @@ from gossip.membership import Member, MemberState
 from lab.simulation.gossip.directory_cluster import member
 from tests.memory import growth
 
-A, B = member("a"), member("b")
+A = member("a")
+B = member("b")
+FAILED_A = replace(A, state=MemberState.FAILED)
+ORIGIN_OF_A = origin_of(A.name)
+EPOCH = 5
+KEY = 1
+OTHER_KEY = 2
 
 
-def whole(of: Member, *keys: int, epoch: int = 5, revision: int | None = None, log2: int = 14) -> FilterSnapshot:
+def _snapshot_of(
+    owner: Member, keys: Collection[int], *, epoch: int = EPOCH, revision: int | None = None, log2: int = 14
+) -> FilterSnapshot:
+    """Return a whole filter. By default, its owner has sent one delta for each key, so the next is `len(keys) + 1`."""
     version = Version(epoch, len(keys) if revision is None else revision)
-    return FilterSnapshot(origin_of(of.name), version, version.revision, Bloom.of(keys, log2))
+    return FilterSnapshot(origin_of(owner.name), version, sequence=version.revision, filter=Bloom.of(keys, log2))
 
 
-def told(of: Member, sequence: int, key: int, epoch: int = 5) -> Delta:
-    return Delta(origin_of(of.name), epoch, sequence, sequence, sequence - 1, (key,))
+def _delta_of(owner: Member, *, number: int, key: int) -> Delta:
+    """Return the first, second, … delta of a member that sends one for each key."""
+    return Delta(origin_of(owner.name), EPOCH, sequence=number, revision=number, since=number - 1, keys=(key,))
 
 
-def directory_of(*members: Member, now: float = 0.0) -> Directory:
+def _directory_of(*members: Member) -> Directory:
     directory = Directory()
-    for each in members:
-        directory.set_member(each, now)
+    for peer in members:
+        directory.set_member(peer, now=0.0)
     return directory
 
 
-def test_candidates() -> None:
-    """The candidates for a key are the members whose filter contains it. Keys of a delta are added to the filter."""
-    directory = directory_of(A, B)
-    directory.load_filter(whole(A, 1, 2), 0.0)
-    directory.load_filter(whole(B, 2), 0.0)
-    assert directory.candidates(1) == [A]
-    assert {each.name for each in directory.candidates(2)} == {"a", "b"}
-    assert directory.index.count(2) == 2
+def _directory_in_which_a_has(*keys: int, now: float = 0.0) -> Directory:
+    directory = _directory_of(A)
+    directory.load_filter(_snapshot_of(A, keys), now)
+    return directory
 
-    assert directory.apply_delta(told(B, 2, 1), 1.0)
-    assert directory.index.count(1) == 2
+
+def _names_of(members: list[Member]) -> set[str]:
+    return {peer.name for peer in members}
+
+
+# -- lookups --
+
+
+def test_the_candidates_are_the_members_whose_filter_has_the_key() -> None:
+    directory = _directory_of(A, B)
+
+    directory.load_filter(_snapshot_of(A, [KEY, OTHER_KEY]), now=0.0)
+    directory.load_filter(_snapshot_of(B, [OTHER_KEY]), now=0.0)
+
+    assert directory.candidates(KEY) == [A]
+    assert _names_of(directory.candidates(OTHER_KEY)) == {"a", "b"}
+    assert directory.index.count(OTHER_KEY) == 2
+
+
+def test_a_delta_adds_its_key_to_the_filter() -> None:
+    directory = _directory_of(A, B)
+    directory.load_filter(_snapshot_of(A, [KEY]), now=0.0)
+    directory.load_filter(_snapshot_of(B, [OTHER_KEY]), now=0.0)
+
+    is_new = directory.apply_delta(_delta_of(B, number=2, key=KEY), now=1.0)
+
+    assert is_new
+    assert directory.index.count(KEY) == 2
 
 
 def test_filters_of_different_sizes_are_searched_together() -> None:
-    """One lookup searches the filters of all sizes."""
-    directory = directory_of(A, B)
-    directory.load_filter(whole(A, 1, log2=14), 0.0)
-    directory.load_filter(whole(B, 1, log2=17), 0.0)
-    assert {each.name for each in directory.candidates(1)} == {"a", "b"}
+    directory = _directory_of(A, B)
+
+    directory.load_filter(_snapshot_of(A, [KEY], log2=14), now=0.0)
+    directory.load_filter(_snapshot_of(B, [KEY], log2=17), now=0.0)
+
+    assert _names_of(directory.candidates(KEY)) == {"a", "b"}
+
+
+def _forty_holders_with_three_in_zone_here() -> Directory:
+    holders = [member(f"m{number}", zone="here" if number < 3 else "there") for number in range(40)]
+    directory = _directory_of(*holders)
+    for holder in holders:
+        directory.load_filter(_snapshot_of(holder, [KEY]), now=0.0)
+    return directory
+
+
+def test_a_sample_of_the_candidates_begins_with_those_in_the_own_zone() -> None:
+    sample = _forty_holders_with_three_in_zone_here().sample(KEY, maximum=10, rng=random.Random(1), own_zone="here")
+
+    assert len(sample) == 10
+    assert [holder.tags["zone"] for holder in sample[:3]] == ["here"] * 3
+
+
+def test_a_node_without_a_zone_gets_a_full_sample_too() -> None:
+    sample = _forty_holders_with_three_in_zone_here().sample(KEY, maximum=10, rng=random.Random(1), own_zone="")
+
+    assert len(sample) == 10
+
+
+def test_a_member_that_moves_into_the_own_zone_is_preferred() -> None:
+    directory = _forty_holders_with_three_in_zone_here()
+
+    directory.set_member(member("m39", zone="here"), now=1.0)
+
+    assert "m39" in _names_of(directory.sample(KEY, maximum=4, rng=random.Random(1), own_zone="here"))
+
+
+# -- deltas and snapshots --
+
+
+def test_deltas_and_filters_of_unknown_nodes_are_ignored() -> None:
+    directory = _directory_of(A)
+
+    assert directory.apply_delta(_delta_of(B, number=1, key=KEY), now=0.0) is False
+    assert directory.load_filter(_snapshot_of(B, [KEY]), now=0.0) is False
+    assert directory.candidates(KEY) == []
+
+
+def test_the_key_of_a_delta_is_found_before_the_whole_filter_has_arrived() -> None:
+    directory = _directory_of(A)
+
+    assert directory.apply_delta(_delta_of(A, number=3, key=KEY), now=0.0)
+
+    assert directory.candidates(KEY) == [A]
+
+
+def test_a_filter_has_a_gap_until_a_snapshot_includes_the_early_delta() -> None:
+    directory = _directory_of(A)
+    directory.apply_delta(_delta_of(A, number=3, key=KEY), now=0.0)
+
+    directory.load_filter(_snapshot_of(A, [8, 9]), now=0.0)
+    assert list(directory.origins_with_gaps()) == [ORIGIN_OF_A]
+
+    directory.load_filter(_snapshot_of(A, [8, 9, KEY]), now=0.0)
+    assert list(directory.origins_with_gaps()) == []
+    assert directory.candidates(KEY) == [A]
+
+
+def test_after_a_new_epoch_is_announced_the_old_filter_is_used_until_the_new_one_arrives() -> None:
+    directory = _directory_in_which_a_has(KEY)
+
+    directory.apply_delta(Delta(ORIGIN_OF_A, epoch=EPOCH + 1, sequence=1, revision=1, since=1), now=1.0)
+    assert directory.candidates(KEY) == [A]
+
+    directory.load_filter(_snapshot_of(A, [OTHER_KEY], epoch=EPOCH + 1), now=2.0)
+    assert directory.candidates(KEY) == []
+    assert directory.candidates(OTHER_KEY) == [A]
+
+
+def test_a_filter_of_another_size_is_accepted_within_an_epoch() -> None:
+    directory = _directory_in_which_a_has(KEY)
+
+    assert directory.load_filter(_snapshot_of(A, [OTHER_KEY], log2=15, revision=9), now=0.0)
+
+    assert directory.candidates(OTHER_KEY) == [A]
+
+
+def test_a_copy_with_later_deltas_can_be_passed_on_to_another_directory() -> None:
+    first = _directory_in_which_a_has(1, 2)
+    first.apply_delta(_delta_of(A, number=3, key=3), now=0.0)
+    second = _directory_of(A)
+
+    snapshot = first.snapshot(ORIGIN_OF_A)
+    assert snapshot is not None
+    assert second.load_filter(snapshot, now=0.0)
+
+    assert second.snapshot(ORIGIN_OF_A) == snapshot
+    assert second.vector() == first.vector() == {ORIGIN_OF_A: Version(EPOCH, revision=3)}
+
+
+def test_a_filter_that_consists_only_of_deltas_is_not_passed_on() -> None:
+    directory = _directory_of(A)
+
+    directory.apply_delta(_delta_of(A, number=1, key=KEY), now=0.0)
+
+    assert directory.vector() == {}
+    assert directory.snapshot(ORIGIN_OF_A) is None
+
+
+def test_an_unknown_node_has_no_snapshot() -> None:
+    assert _directory_of(A).snapshot(b"nobody..") is None
 
 
 def test_outdated_versions_take_no_memory() -> None:
     """Each layer that a peer pulls makes a new version of its filter."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A), 0.0)
+    directory = _directory_in_which_a_has()
 
-    def pull_and_compare() -> None:
-        for sequence in range(1, 2000):
-            assert directory.apply_delta(told(A, sequence, sequence), 0.0)
+    def apply_deltas_and_compare() -> None:
+        for number in range(1, 2000):
+            assert directory.apply_delta(_delta_of(A, number=number, key=number), now=0.0)
             hash_vector(directory.vector())
 
-    assert growth(pull_and_compare) < 50_000
+    grown_bytes = growth(apply_deltas_and_compare)
+
+    assert grown_bytes < 50_000
 
 
-def test_only_members_have_filters() -> None:
-    """Deltas and filters of unknown nodes are ignored."""
-    directory = directory_of(A)
-    assert directory.apply_delta(told(B, 1, 1), 0.0) is False
-    assert directory.load_filter(whole(B, 1), 0.0) is False
-    assert directory.candidates(1) == []
+# -- members that fail or leave --
 
 
-def test_keys_of_a_delta_are_found_before_the_filter_is_here() -> None:
-    """The keys of a delta are found at once, even if the complete filter has not arrived yet."""
-    directory = directory_of(A)
-    assert directory.apply_delta(told(A, 3, 1), 0.0)
-    assert directory.candidates(1) == [A]
-
-    directory.load_filter(whole(A, 8, 9), 0.0)
-    assert list(directory.origins_with_gaps()) == [origin_of("a")]
-
-    directory.load_filter(whole(A, 8, 9, 1), 0.0)
-    assert directory.candidates(1) == [A]
-    assert list(directory.origins_with_gaps()) == []
-
-
-def test_old_filter_until_the_new_one_arrives() -> None:
-    """If a new epoch is announced, the old filter is used until the new one has arrived."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 0.0)
-    directory.apply_delta(Delta(origin_of("a"), 6, 1, 1, 1), 1.0)
-    assert directory.candidates(1) == [A]
-
-    directory.load_filter(whole(A, 2, epoch=6), 2.0)
-    assert directory.candidates(1) == []
-    assert directory.candidates(2) == [A]
-
-
-def test_suspected_members_are_candidates_and_leaving_ones_are_not() -> None:
-    """A suspected member is still a candidate. A leaving member is not."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 0.0)
+def test_a_suspected_member_is_still_a_candidate() -> None:
+    directory = _directory_in_which_a_has(KEY)
     suspect = replace(A, state=MemberState.SUSPECT)
-    assert directory.set_member(suspect, 1.0) is False
-    assert directory.candidates(1) == [suspect]
 
-    directory.set_member(replace(A, state=MemberState.LEAVING), 2.0)
-    assert directory.candidates(1) == []
+    has_arrived = directory.set_member(suspect, now=1.0)
+
+    assert has_arrived is False
+    assert directory.candidates(KEY) == [suspect]
+
+
+def test_a_leaving_member_is_no_candidate() -> None:
+    directory = _directory_in_which_a_has(KEY)
+
+    directory.set_member(replace(A, state=MemberState.LEAVING), now=2.0)
+
+    assert directory.candidates(KEY) == []
     assert not directory.present
 
 
-def test_a_failed_member_returns_with_its_filter() -> None:
-    """A failed member is not a candidate. If it returns, its old filter is used again."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 0.0)
-    directory.mark_failed(replace(A, state=MemberState.FAILED))
-    assert directory.candidates(1) == []
+def test_a_failed_member_is_no_candidate_until_it_returns() -> None:
+    directory = _directory_in_which_a_has(KEY)
+
+    directory.mark_failed(FAILED_A)
+    assert directory.candidates(KEY) == []
     assert directory.vector() == {}
     assert directory.cluster_size == 1
 
-    assert directory.set_member(A, 1.0) is True
-    assert directory.candidates(1) == [A]
+    has_arrived = directory.set_member(A, now=1.0)
+    assert has_arrived is True
+    assert directory.candidates(KEY) == [A]
 
 
-def test_the_filter_of_a_failed_member_is_kept_for_the_ttl() -> None:
-    """The filter of a failed member is deleted ten minutes after its last refresh."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 100.0)
-    directory.mark_failed(replace(A, state=MemberState.FAILED))
-    directory.expire_filters(100.0 + FILTER_TTL_S - 1)
-    assert origin_of("a") in directory.peers
-    directory.expire_filters(100.0 + FILTER_TTL_S)
-    assert origin_of("a") not in directory.peers
+def test_a_failed_member_is_forgotten_when_its_filter_expires() -> None:
+    directory = _directory_in_which_a_has(KEY, now=100.0)
+    directory.mark_failed(FAILED_A)
+
+    directory.expire_filters(now=100.0 + FILTER_TTL_S - 1)
+    assert ORIGIN_OF_A in directory.peers
+
+    directory.expire_filters(now=100.0 + FILTER_TTL_S)
+    assert ORIGIN_OF_A not in directory.peers
 
 
-def test_failed_member_without_a_filter() -> None:
-    """A failed member without a filter is forgotten at once."""
-    directory = directory_of(A)
+def test_a_failed_member_without_a_filter_is_forgotten_at_once() -> None:
+    directory = _directory_of(A)
+
     directory.mark_failed(A)
-    assert origin_of("a") not in directory.peers
+
+    assert ORIGIN_OF_A not in directory.peers
 
 
-def test_a_member_that_left_is_forgotten_at_once() -> None:
-    """A member that left is forgotten at once."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 0.0)
+def test_a_member_that_has_left_is_forgotten_at_once() -> None:
+    directory = _directory_in_which_a_has(KEY)
+
     directory.remove_member(A)
+
+    assert directory.candidates(KEY) == []
+    assert ORIGIN_OF_A not in directory.peers
+
+
+def test_an_unknown_member_may_leave_or_fail() -> None:
+    directory = _directory_of()
+
     directory.remove_member(B)
     directory.mark_failed(B)
-    assert directory.candidates(1) == []
-    assert origin_of("a") not in directory.peers
+
+    assert directory.peers == {}
 
 
-def test_lookups_ignore_a_filter_without_news() -> None:
-    """If a living member sends no refresh for ten minutes, its filter is not used until the next refresh."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 0.0)
-    directory.expire_filters(FILTER_TTL_S - 0.1)
-    assert directory.candidates(1) == [A]
+# -- expiry --
 
-    directory.expire_filters(FILTER_TTL_S)
-    assert directory.candidates(1) == []
+
+def test_an_expired_filter_is_not_used_until_the_next_delta() -> None:
+    directory = _directory_in_which_a_has(KEY)
+
+    directory.expire_filters(now=FILTER_TTL_S - 0.1)
+    assert directory.candidates(KEY) == [A]
+
+    directory.expire_filters(now=FILTER_TTL_S)
+    assert directory.candidates(KEY) == []
     assert directory.index.live_count() == 0
 
-    directory.apply_delta(told(A, 2, 7), FILTER_TTL_S + 1)
-    assert directory.candidates(1) == [A]
+    directory.apply_delta(_delta_of(A, number=2, key=OTHER_KEY), now=FILTER_TTL_S + 1)
+    assert directory.candidates(KEY) == [A]
     assert directory.index.live_count() == 1
 
 
-def test_the_same_filter_from_another_node_is_no_news() -> None:
-    """An expired filter is not used again when another node sends the same version of it."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 0.0)
-    directory.expire_filters(FILTER_TTL_S)
-    assert directory.load_filter(whole(A, 1), FILTER_TTL_S + 1) is False
-    assert directory.candidates(1) == []
+def test_the_same_version_from_another_node_does_not_revive_an_expired_filter() -> None:
+    directory = _directory_in_which_a_has(KEY)
+    directory.expire_filters(now=FILTER_TTL_S)
+
+    is_new = directory.load_filter(_snapshot_of(A, [KEY]), now=FILTER_TTL_S + 1)
+
+    assert is_new is False
+    assert directory.candidates(KEY) == []
 
 
-def test_a_snapshot_can_be_loaded_by_another_directory() -> None:
-    """A node can load the filter of a member from another node. Both copies are then equal."""
-    first, second = directory_of(A), directory_of(A)
-    first.load_filter(whole(A, 1, 2), 0.0)
-    first.apply_delta(told(A, 3, 3), 0.0)
-    copy = first.snapshot(origin_of("a"))
-    assert copy is not None
-    assert second.load_filter(copy, 0.0)
-    assert second.snapshot(origin_of("a")) == copy
-    assert second.vector() == first.vector() == {origin_of("a"): Version(5, 3)}
+# -- the status for operators --
 
 
-def test_an_incomplete_filter_is_not_given_to_others() -> None:
-    """A node that only has deltas of a member's filter does not send this filter to others."""
-    directory = directory_of(A)
-    directory.apply_delta(told(A, 1, 1), 0.0)
-    assert directory.vector() == {}
-    assert directory.snapshot(origin_of("a")) is None
-    assert directory.snapshot(b"nobody..") is None
-
-
-def test_a_filter_of_another_size_replaces_the_old_one() -> None:
-    """If a member sends a filter of another size for the same epoch, the new filter replaces the old one."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, 1), 0.0)
-    assert directory.load_filter(whole(A, 2, log2=15, revision=9), 0.0)
-    assert directory.candidates(2) == [A]
-
-
-def test_rows_show_keys_and_age() -> None:
-    """The list of filters has the estimated number of keys and the age of each."""
-    directory = directory_of(A, B)
+def test_the_status_has_the_estimated_keys_and_the_age_of_the_latest_delta() -> None:
     rng = random.Random(1)
-    directory.load_filter(whole(A, *(rng.getrandbits(64) for _ in range(100))), 10.0)
-    directory.apply_delta(told(A, 101, rng.getrandbits(64)), 20.0)
-    row, without = directory.filter_status(A, 25.0), directory.filter_status(B, 25.0)
-    assert row is not None
-    assert row.age_s == 5.0
-    assert row.keys is not None
-    assert abs(row.keys - 101) <= 2
-    assert without is not None
-    assert (without.keys, without.age_s) == (None, 25.0)
-    directory.mark_failed(B)
-    assert directory.filter_status(B, 25.0) is None
+    directory = _directory_in_which_a_has(*(rng.getrandbits(64) for _ in range(100)), now=10.0)
+    directory.apply_delta(_delta_of(A, number=101, key=rng.getrandbits(64)), now=20.0)
+
+    status = directory.filter_status(A, now=25.0)
+
+    assert status is not None
+    assert status.age_s == 5.0
+    assert status.keys is not None
+    assert abs(status.keys - 101) <= 2
 
 
-def missed(*keys: int) -> Directory:
-    """Return a directory whose only peer responded with 404 to requests for keys in its filter."""
-    directory = directory_of(A)
-    directory.load_filter(whole(A, *keys), 0.0)
+def test_the_status_of_a_member_without_a_filter_has_its_age_until_it_fails() -> None:
+    directory = _directory_of(A)
+
+    status = directory.filter_status(A, now=25.0)
+    assert status is not None
+    assert status.keys is None
+    assert status.age_s == 25.0
+
+    directory.mark_failed(A)
+    assert directory.filter_status(A, now=25.0) is None
+
+
+# -- misses: a candidate has responded with 404, and a metric says later whether its filter was stale --
+
+
+def _directory_after_misses_for(*keys: int) -> Directory:
+    directory = _directory_in_which_a_has(*keys)
     for key in keys:
-        directory.record_miss(A, key, 0.0)
+        directory.record_miss(A, key, now=0.0)
     return directory
 
 
-def test_the_next_epoch_shows_the_cause_of_a_404() -> None:
-    """After a 404, the next filter shows the cause. If it still contains the key, the key was a false positive."""
-    directory = missed(1, 2)
-    assert directory.take_miss_causes(30.0) == []
-    directory.load_filter(whole(A, 2, epoch=6), 31.0)
-    assert directory.take_miss_causes(32.0) == [MissCause.STALE, MissCause.FALSE_POSITIVE]
-    assert directory.take_miss_causes(33.0) == []
-    row = directory.filter_status(A, 33.0)
-    assert row is not None
-    assert row.misses == {MissCause.STALE: 1, MissCause.FALSE_POSITIVE: 1}
+def test_the_next_epoch_shows_the_cause_of_a_miss() -> None:
+    deleted_key, falsely_matching_key = KEY, OTHER_KEY
+    directory = _directory_after_misses_for(deleted_key, falsely_matching_key)
+    assert directory.take_miss_causes(now=30.0) == []
+
+    directory.load_filter(_snapshot_of(A, [falsely_matching_key], epoch=EPOCH + 1), now=31.0)
+
+    assert directory.take_miss_causes(now=32.0) == [MissCause.STALE, MissCause.FALSE_POSITIVE]
+    assert directory.take_miss_causes(now=33.0) == []
+    status = directory.filter_status(A, now=33.0)
+    assert status is not None
+    assert status.misses == {MissCause.STALE: 1, MissCause.FALSE_POSITIVE: 1}
 
 
-def test_a_404_without_a_new_epoch_is_a_false_positive() -> None:
-    """If no new filter follows a 404 in `MISS_TIMEOUT_S`, the key was a false positive. Repeated 404s count once."""
-    directory = missed(1)
-    directory.record_miss(A, 1, MISS_TIMEOUT_S - 1.0)
-    assert directory.take_miss_causes(MISS_TIMEOUT_S - 1.0) == []
-    assert directory.take_miss_causes(MISS_TIMEOUT_S) == [MissCause.FALSE_POSITIVE]
+def test_a_miss_that_no_new_epoch_follows_is_one_false_positive_however_often_it_repeats() -> None:
+    directory = _directory_after_misses_for(KEY)
+    directory.record_miss(A, KEY, now=MISS_TIMEOUT_S - 1.0)
+
+    assert directory.take_miss_causes(now=MISS_TIMEOUT_S - 1.0) == []
+    assert directory.take_miss_causes(now=MISS_TIMEOUT_S) == [MissCause.FALSE_POSITIVE]
 
 
-def test_a_404_counts_only_if_the_filter_has_the_key() -> None:
-    """A 404 is not counted if the filter did not contain the key, or was deleted."""
-    directory = missed(1)
-    directory.record_miss(A, 3, 0.0)
-    directory.record_miss(B, 1, 0.0)
-    directory.remove_member(A)
-    assert directory.take_miss_causes(MISS_TIMEOUT_S) == []
+def test_a_miss_has_no_cause_without_a_filter_that_matches_the_key() -> None:
+    directory = _directory_after_misses_for(KEY)
+
+    directory.record_miss(A, 3, now=0.0)  # not in the filter
+    directory.record_miss(B, KEY, now=0.0)  # an unknown member
+    directory.remove_member(A)  # the filter of the first miss is gone
+
+    assert directory.take_miss_causes(now=MISS_TIMEOUT_S) == []
 
 
-def test_open_misses_are_bounded() -> None:
-    """The number of 404s whose cause is not known yet is limited."""
-    directory = missed(*range(MAX_OPEN_MISSES + 10))
-    assert len(directory.take_miss_causes(MISS_TIMEOUT_S)) == MAX_OPEN_MISSES
+def test_the_number_of_misses_that_wait_for_their_cause_is_limited() -> None:
+    directory = _directory_after_misses_for(*range(MAX_OPEN_MISSES + 10))
 
-
-def test_a_sample_prefers_the_own_zone() -> None:
-    """If there are too many candidates, those in the same zone are preferred."""
-    members = [member(f"m{number}", zone="here" if number < 3 else "there") for number in range(40)]
-    for zone, near in (("here", 3), ("", 0)):
-        directory = Directory()
-        for each in members:
-            directory.set_member(each, 0.0)
-            directory.load_filter(whole(each, 1), 0.0)
-        sample = directory.sample(1, 10, random.Random(1), zone)
-        assert len(sample) == 10
-        assert len([each for each in sample[:3] if each.tags["zone"] == "here"]) >= near
-        if near:
-            directory.set_member(member("m39", zone="here"), 1.0)
-            assert "m39" in {each.name for each in directory.sample(1, 4, random.Random(1), zone)}
+    assert len(directory.take_miss_causes(now=MISS_TIMEOUT_S)) == MAX_OPEN_MISSES

@@ -1,202 +1,259 @@
-"""The index of all filters. Its results are compared with those of the single filters."""
+"""Tests for `FilterIndex`, which searches the Bloom filters of all peers at once.
+
+Each filter has an *owner*, and only *live* owners are found. The filters of one size share a *matrix*, in which each
+has a column, its *slot*. The matrix is stored in blocks, which become wider as owners are added.
+"""
 
 import random
 from collections import Counter
+from collections.abc import Iterable
 from typing import TypeVar
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from app.directory.bloom import Bloom
+from app.directory.bloom import MAX_LOG2, MIN_LOG2, Bloom
 from app.directory.index import FilterIndex, SlicedFilters
 
-K = TypeVar("K")
+Owner = TypeVar("Owner")
 
 
-def test_the_matrix_grows_in_steps() -> None:
-    """While 600 filters are added, each step extends at most one block of the index, and no filter is lost."""
-    filters: SlicedFilters[int] = SlicedFilters(15)
-    widened = strides(filters)
-    for slot in range(600):
-        assert filters.take_slot(slot) == slot
-        filters.set_bits(slot, [slot * 1000])
-        filters.set_state(slot, live=True, zone="")
-        before, widened = widened, strides(filters)
-        assert sum(after > stride for stride, after in zip(before, widened, strict=True)) <= 1
-        assert min(widened) * 8 > slot
-    assert all(filters.match([slot * 1000], filters.live_mask) >> slot & 1 for slot in range(600))
-    assert filters.match([999], filters.live_mask) == 0
+def _filter_of(keys: Iterable[int], log2: int = MIN_LOG2) -> Bloom:
+    return Bloom.of(keys, log2)
 
 
-def strides(filters: SlicedFilters[int]) -> list[int]:
-    return list(filters._strides)
-
-
-def put(index: FilterIndex[K], owner: K, filter_: Bloom, *, live: bool = True, zone: str = "") -> None:
+def _put_filter(index: FilterIndex[Owner], owner: Owner, filter_: Bloom, *, live: bool = True, zone: str = "") -> None:
     index.put(owner, filter_)
     index.set_state(owner, live=live, zone=zone)
 
 
-OWNERS = st.integers(0, 20)
-KEYS = st.integers(0, 9).map(lambda n: n * 0x9E3779B97F4A7C15 % 2**64)
-ALL_KEYS = [n * 0x9E3779B97F4A7C15 % 2**64 for n in range(10)]
+# -- any sequence of changes --
+
+#: Ten keys that are spread evenly over all 64 bits, by multiples of the golden ratio.
+KEYS = [number * 0x9E3779B97F4A7C15 % 2**64 for number in range(10)]
+ANY_KEY = st.sampled_from(KEYS)
+ANY_OWNER = st.integers(0, 20)
 
 
-class IndexMachine(RuleBasedStateMachine):
-    """Applies the same changes to an index and to a dictionary of filters."""
+class IndexAndPlainFilters(RuleBasedStateMachine):
+    """Applies the same changes to an index and to a dictionary of filters, which must then give the same results."""
 
     def __init__(self) -> None:
         super().__init__()
         self.index: FilterIndex[int] = FilterIndex()
         self.filters: dict[int, Bloom] = {}
-        self.live: set[int] = set()
+        self.is_live: dict[int, bool] = {}
 
-    @rule(owner=OWNERS, keys=st.sets(KEYS), log2=st.integers(14, 16), live=st.booleans())
-    def put(self, owner: int, keys: set[int], log2: int, live: bool) -> None:
-        self.filters[owner] = Bloom.of(keys, log2)
-        put(self.index, owner, Bloom.of(keys, log2), live=live)
-        self._set(owner, live)
+    @rule(owner=ANY_OWNER, keys=st.sets(ANY_KEY), log2=st.integers(14, 16), live=st.booleans())
+    def put_filter(self, owner: int, keys: set[int], log2: int, live: bool) -> None:
+        _put_filter(self.index, owner, _filter_of(keys, log2), live=live)
+        self.filters[owner] = _filter_of(keys, log2)
+        self.is_live[owner] = live
 
-    @rule(owner=OWNERS, key=KEYS)
-    def add(self, owner: int, key: int) -> None:
+    @rule(owner=ANY_OWNER, key=ANY_KEY)
+    def add_key(self, owner: int, key: int) -> None:
         if owner in self.filters:
-            known = key in self.filters[owner]
-            assert self.index.add(owner, key) is not known
+            is_new = key not in self.filters[owner]
+            assert self.index.add(owner, key) is is_new
             self.filters[owner].add(key)
 
-    @rule(owner=OWNERS, live=st.booleans(), zone=st.sampled_from(["", "a", "b"]))
-    def mark(self, owner: int, live: bool, zone: str) -> None:
+    @rule(owner=ANY_OWNER, live=st.booleans(), zone=st.sampled_from(["", "a", "b"]))
+    def set_state(self, owner: int, live: bool, zone: str) -> None:
         if owner in self.filters:
             self.index.set_state(owner, live=live, zone=zone)
-            self._set(owner, live)
+            self.is_live[owner] = live
 
-    @rule(owner=OWNERS)
-    def remove(self, owner: int) -> None:
+    @rule(owner=ANY_OWNER)
+    def remove_filter(self, owner: int) -> None:
         self.index.remove(owner)
         self.filters.pop(owner, None)
-        self.live.discard(owner)
-
-    def _set(self, owner: int, live: bool) -> None:
-        (self.live.add if live else self.live.discard)(owner)
-
-    def _check_sample(self, key: int, expected: set[int]) -> None:
-        for most in (1, 3, 30):
-            sample = self.index.sample(key, most, random.Random(key), "a")
-            assert set(sample) <= expected
-            assert len(set(sample)) == len(sample) == min(most, len(expected))
+        self.is_live.pop(owner, None)
 
     @invariant()
-    def the_same_answers(self) -> None:
-        for key in ALL_KEYS:
-            expected = {owner for owner in self.live if key in self.filters[owner]}
-            assert set(self.index.match(key)) == expected
-            assert self.index.count(key) == len(expected)
-            assert all(self.index.has(owner, key) is (key in own) for owner, own in self.filters.items())
-            self._check_sample(key, expected)
-        assert self.index.live_count() == len(self.live)
-        assert all(owner in self.index for owner in self.filters)
+    def lookups_find_the_live_holders(self) -> None:
+        for key in KEYS:
+            holders = {owner for owner, filter_ in self.filters.items() if self.is_live[owner] and key in filter_}
+            assert set(self.index.match(key)) == holders
+            assert self.index.count(key) == len(holders)
+
+            for maximum in (1, 3, 30):
+                sample = self.index.sample(key, maximum, random.Random(key), "a")
+                assert set(sample) <= holders
+                assert len(set(sample)) == len(sample) == min(maximum, len(holders))
+
+    @invariant()
+    def each_owner_has_its_keys(self) -> None:
+        assert self.index.live_count() == sum(self.is_live.values())
+        for owner, filter_ in self.filters.items():
+            assert owner in self.index
+            for key in KEYS:
+                assert self.index.has(owner, key) is (key in filter_)
 
     def teardown(self) -> None:
+        """Compare all bits only in the end, since reading a whole filter from the index is slow."""
         for owner, filter_ in self.filters.items():
             assert self.index.get(owner) == filter_
 
 
-IndexMachine.TestCase.settings = settings(max_examples=30, stateful_step_count=30)
-IndexMachine.TestCase.__doc__ = "Any sequence of changes leaves the index equal to the filters."
-TestIndexMachine = IndexMachine.TestCase
+IndexAndPlainFilters.TestCase.settings = settings(max_examples=30, stateful_step_count=30)
+TestIndexEqualsPlainFilters = IndexAndPlainFilters.TestCase
 
 
-def test_filters_stay_in_their_columns_when_the_matrix_grows() -> None:
-    """Existing filters stay unchanged while the index grows."""
+# -- storing filters --
+
+
+@given(
+    keys=st.sets(st.integers(0, 2**64 - 1), max_size=30),
+    log2=st.integers(MIN_LOG2, MAX_LOG2),
+    neighbours=st.integers(0, 20),
+)
+def test_a_filter_is_stored_exactly_whatever_its_neighbours_have(keys: set[int], log2: int, neighbours: int) -> None:
+    rng = random.Random(neighbours)
     index: FilterIndex[int] = FilterIndex()
-    for owner in range(150):
-        put(index, owner, Bloom.of([owner, 1000], 14))
-    assert all(index.get(owner) == Bloom.of([owner, 1000], 14) for owner in range(150))
-    assert sorted(index.match(1000)) == list(range(150))
-    assert index.count(1000) == 150
+    for neighbour in range(neighbours):
+        _put_filter(index, neighbour, _filter_of([rng.getrandbits(64) for _ in range(20)], log2))
+    owner = 99
+
+    _put_filter(index, owner, _filter_of(keys, log2), live=False)
+
+    assert index.get(owner) == _filter_of(keys, log2)
 
 
-def test_slots_are_used_again() -> None:
-    """The places of removed filters are used again, so that a thousand restarts of nodes don't make the index grow."""
-    index: FilterIndex[int] = FilterIndex()
-    put(index, -1, Bloom(14))
-    for owner in range(1000):
-        put(index, owner, Bloom.of([owner], 14))
-        index.remove(owner)
-    assert index._matrices[14].owners == {0: -1}
-    assert index._matrices[14].take_slot(7) == 1
-
-
-def test_reused_place_is_empty() -> None:
-    """A new filter in the place of a removed one has no bits of the old filter."""
+def test_merging_keeps_the_old_keys_unless_the_size_differs() -> None:
     index: FilterIndex[str] = FilterIndex()
-    put(index, "other", Bloom(14))
-    put(index, "old", Bloom.of([7], 14))
+    _put_filter(index, "a", _filter_of([7]))
+
+    index.put("a", _filter_of([8]), merge=True)
+    assert index.get("a") == _filter_of([7, 8])
+
+    index.put("a", _filter_of([9], log2=15), merge=True)
+    assert index.get("a") == _filter_of([9], log2=15)
+
+
+def test_filters_stay_unchanged_while_the_matrix_grows() -> None:
+    index: FilterIndex[int] = FilterIndex()
+    owners = range(150)
+    shared_key = 1000
+
+    for owner in owners:
+        _put_filter(index, owner, _filter_of([owner, shared_key]))
+
+    for owner in owners:
+        assert index.get(owner) == _filter_of([owner, shared_key])
+    assert sorted(index.match(shared_key)) == list(owners)
+    assert index.count(shared_key) == len(owners)
+
+
+def test_a_new_slot_widens_at_most_one_block_of_the_matrix() -> None:
+    """Widening all blocks at once would stall the node."""
+    matrix: SlicedFilters[int] = SlicedFilters(15)
+    key_of_slot = {slot: slot * 1000 for slot in range(600)}
+
+    for slot, key in key_of_slot.items():
+        old_widths = list(matrix._strides)  # in bytes, each of which has room for eight slots
+        assert matrix.take_slot(slot) == slot
+        matrix.set_bits(slot, [key])
+        matrix.set_state(slot, live=True, zone="")
+
+        widened_blocks = [new for old, new in zip(old_widths, matrix._strides, strict=True) if new > old]
+        assert len(widened_blocks) <= 1
+        assert min(matrix._strides) * 8 > slot
+
+    for slot, key in key_of_slot.items():
+        assert matrix.match([key], matrix.live_mask) & (1 << slot)
+    assert matrix.match([999], matrix.live_mask) == 0
+
+
+def test_slots_are_used_again_so_that_restarts_do_not_make_the_matrix_grow() -> None:
+    index: FilterIndex[str] = FilterIndex()
+    _put_filter(index, "stays", _filter_of([]))
+
+    for restart in range(1000):
+        _put_filter(index, f"run {restart}", _filter_of([restart]))
+        index.remove(f"run {restart}")
+
+    matrix = index._matrices[MIN_LOG2]
+    assert matrix.owners == {0: "stays"}
+    assert matrix.take_slot("next") == 1
+
+
+def test_a_reused_slot_has_no_bits_of_the_old_filter() -> None:
+    index: FilterIndex[str] = FilterIndex()
+    _put_filter(index, "keeps the matrix alive", _filter_of([]))
+    _put_filter(index, "old", _filter_of([7]))
     index.remove("old")
-    put(index, "new", Bloom.of([8], 14))
+
+    _put_filter(index, "new", _filter_of([8]))
+
     assert index.match(7) == []
-    assert index.get("new") == Bloom.of([8], 14)
+    assert index.get("new") == _filter_of([8])
 
 
 def test_the_matrix_of_an_unused_size_is_deleted() -> None:
-    """If no filter of a size is left, its part of the index is deleted."""
     index: FilterIndex[str] = FilterIndex()
-    put(index, "a", Bloom.of([7], 14))
-    put(index, "a", Bloom.of([7], 18))
+    _put_filter(index, "a", _filter_of([7], log2=14))
+
+    _put_filter(index, "a", _filter_of([7], log2=18))
     assert list(index._matrices) == [18]
+
     index.remove("a")
     assert not index._matrices
     assert index.match(7) == []
 
 
-@given(st.sets(st.integers(0, 2**64 - 1), max_size=30), st.integers(14, 18), st.integers(0, 20))
-def test_a_filter_is_stored_exactly(keys: set[int], log2: int, neighbours: int) -> None:
-    """A filter that is read from the index equals the one that was added."""
-    rng = random.Random(neighbours)
-    index: FilterIndex[int] = FilterIndex()
-    for owner in range(neighbours):
-        put(index, owner, Bloom.of([rng.getrandbits(64) for _ in range(20)], log2))
-    put(index, 99, Bloom.of(keys, log2), live=False)
-    assert index.get(99) == Bloom.of(keys, log2)
+# -- random samples of a key's holders --
+
+KEY = 1
 
 
-def test_merged_filters_have_the_keys_of_both() -> None:
-    """Merging two filters gives the keys of both. If their sizes differ, the new filter replaces the old one."""
-    index: FilterIndex[int] = FilterIndex()
-    put(index, 1, Bloom.of([7], 14))
-    index.put(1, Bloom.of([8], 14), merge=True)
-    assert index.get(1) == Bloom.of([7, 8], 14)
-    index.put(1, Bloom.of([9], 15), merge=True)
-    assert index.get(1) == Bloom.of([9], 15)
-
-
-def test_all_holders_are_sampled_equally_often() -> None:
-    """Random samples contain each of 151 holders equally often."""
-    index: FilterIndex[int] = FilterIndex()
+def test_all_holders_are_sampled_about_equally_often() -> None:
+    # The holders are spread unevenly over the slots of two matrices.
     holders = {7, *range(100, 150), *range(500, 600)}
+    index: FilterIndex[int] = FilterIndex()
     for owner in range(600):
-        put(index, owner, Bloom.of([1] if owner in holders else [], 15 if owner < 150 else 14))
-    for most in (1, 24, 100):
-        rng, drawn = random.Random(1), Counter[int]()
-        rounds = 151 * 400 // most
-        for _ in range(rounds):
-            drawn.update(index.sample(1, most, rng))
-        assert set(drawn) == holders
-        assert max(drawn.values()) < 1.25 * 400
-        assert min(drawn.values()) > 0.75 * 400
+        keys = [KEY] if owner in holders else []
+        _put_filter(index, owner, _filter_of(keys, log2=15 if owner < 150 else 14))
+    expected_draws = 400
+
+    for sample_size in (1, 24, 100):
+        rng = random.Random(1)
+        draws: Counter[int] = Counter()
+        for _ in range(len(holders) * expected_draws // sample_size):
+            draws.update(index.sample(KEY, sample_size, rng))
+
+        assert set(draws) == holders
+        assert min(draws.values()) > 0.75 * expected_draws
+        assert max(draws.values()) < 1.25 * expected_draws
 
 
-def test_owners_in_the_own_zone_come_first() -> None:
-    """A sample contains holders of the same zone first, and random others if these are too few."""
+NEAR_OWNERS = set(range(10))
+
+
+@pytest.fixture
+def zoned_index() -> FilterIndex[int]:
+    """200 holders of `KEY`, of which the `NEAR_OWNERS` are in the zone "here"."""
     index: FilterIndex[int] = FilterIndex()
     for owner in range(200):
-        put(index, owner, Bloom.of([1], 14), zone="here" if owner < 10 else "there")
-    sample = index.sample(1, 32, random.Random(1), "here")
-    assert set(sample[:10]) == set(range(10))
-    assert len(sample) == 32
-    assert set(index.sample(1, 5, random.Random(1), "here")) <= set(range(10))
-    for owner in range(10):
-        index.remove(owner)
-        put(index, 200 + owner, Bloom.of([1], 14))
-    assert min(index.sample(1, 32, random.Random(1), "here")) < 200
+        _put_filter(index, owner, _filter_of([KEY]), zone="here" if owner in NEAR_OWNERS else "there")
+    return index
+
+
+def test_a_sample_takes_other_holders_only_after_those_in_the_own_zone(zoned_index: FilterIndex[int]) -> None:
+    small_sample = zoned_index.sample(KEY, 5, random.Random(1), "here")
+    large_sample = zoned_index.sample(KEY, 32, random.Random(1), "here")
+
+    assert set(small_sample) <= NEAR_OWNERS
+    assert set(large_sample[: len(NEAR_OWNERS)]) == NEAR_OWNERS
+    assert len(large_sample) == 32
+
+
+def test_a_sample_still_has_far_holders_after_the_near_slots_were_reused(zoned_index: FilterIndex[int]) -> None:
+    for owner in sorted(NEAR_OWNERS):
+        zoned_index.remove(owner)
+        _put_filter(zoned_index, 200 + owner, _filter_of([KEY]))
+
+    sample = zoned_index.sample(KEY, 32, random.Random(1), "here")
+
+    assert min(sample) < 200

@@ -1,7 +1,12 @@
-"""The directory's service on a fake membership. A request to a node calls its service directly, without HTTP."""
+"""Tests for `DirectoryService`, which runs the directory's protocol in a node, in real time.
+
+Each node *announces* the keys of its content. On the other nodes, it is then a *candidate* for these keys. The keys
+travel by broadcasts of a fake gossip, and by requests, which here are direct calls instead of HTTP. A new node is
+*synchronised* when one peer has sent it the filters of all nodes.
+"""
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import SimpleNamespace
 
 import gevent
@@ -10,303 +15,345 @@ from gevent.event import Event
 from structlog.testing import capture_logs
 
 from app.directory import DirectoryError
-from app.directory.antientropy import COMPARE, encode_compare, encode_wanted
+from app.directory.antientropy import COMPARE, FILTERS, encode_compare, encode_wanted
+from app.directory.bloom import HASHES, MIN_LOG2
 from app.directory.service import DirectoryService
+from app.directory.versions import TOPIC
 from app.peers.errors import PeerError
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
 from lab.fakes.membership import FakeCluster, FakeMembership
+from lab.waiting import wait_until, wait_until_equal
 
 KEY = 0x0123456789ABCDEF
-TAGS = {"v": "1", "http": "5000"}
+MIRROR_TAGS = {"v": "1", "http": "5000"}
+EMPTY_COMPARISON = encode_compare({}, sender=bytes(8))
 
 
 class Node:
-    def __init__(self, lab: "Lab", name: str) -> None:
-        self.membership: FakeMembership = lab.cluster.node(name, TAGS)
+    """A member of the fake gossip, with its service."""
+
+    def __init__(self, cluster: "Cluster", name: str) -> None:
+        self.name = name
+        self.membership: FakeMembership = cluster.gossip.node(name, MIRROR_TAGS)
         self.metrics = Metrics()
-        self.service = DirectoryService(self.membership, lab, self.metrics, random.Random(name))
+        self.service = DirectoryService(self.membership, peers=cluster, metrics=self.metrics, rng=random.Random(name))
 
-    @property
-    def synchronised(self) -> bool:
-        """Return whether another node has sent its whole directory to this one."""
-        return self.service._protocol is not None and self.service._protocol.schedule.is_synchronised
+    def is_synchronised(self) -> bool:
+        protocol = self.service._protocol
+        return protocol is not None and protocol.schedule.is_synchronised
 
-    def start(self) -> None:
-        self.membership.start(self.service)
-        self.service.start()
+    def candidate_names(self) -> list[str]:
+        """Return the nodes that this one would ask for `KEY`."""
+        return sorted(member.name for member in self.service.candidates(KEY))
 
-    def count(self, sample: str, **labels: str) -> float:
-        return self.metrics.registry.get_sample_value(sample, labels) or 0.0
+    def read_metric(self, name: str, **labels: str) -> float | None:
+        return self.metrics.registry.get_sample_value(name, labels)
+
+    def wait_for_candidates(self, *names: str) -> None:
+        wait_until_equal(f"the candidates for the key on {self.name}", self.candidate_names, list(names))
 
 
-class Lab:
-    """Services in one cluster. Nodes in `down` refuse requests. While `answering` is not set, no node responds."""
+class Cluster:
+    """The nodes, and the network for their requests."""
 
     def __init__(self) -> None:
-        self.cluster = FakeCluster()
+        self.gossip = FakeCluster()
         self.nodes: dict[str, Node] = {}
-        self.down: set[str] = set()
-        self.answers_nonsense = False
-        self.answering = Event()
-        self.answering.set()
+        self.refusing_nodes: set[str] = set()
+        self.garbles_responses = False
+        #: While this is not set, all requests wait.
+        self.delivers_requests = Event()
+        self.delivers_requests.set()
 
-    def node(self, name: str) -> Node:
-        node = self.nodes[name] = Node(self, name)
-        return node
+    def create_node(self, name: str) -> Node:
+        self.nodes[name] = Node(self, name)
+        return self.nodes[name]
 
-    def started(self, name: str) -> Node:
-        node = self.node(name)
-        node.start()
+    def start_node(self, node: Node) -> None:
+        node.membership.start(node.service)
+        node.service.start()
         node.membership.join([other.membership.address for other in self.nodes.values() if other is not node])
+
+    def add_node(self, name: str) -> Node:
+        node = self.create_node(name)
+        self.start_node(node)
         return node
+
+    def wait_until_all_are_synchronised(self) -> None:
+        wait_until_equal(
+            "the nodes that are synchronised",
+            lambda: {name for name, node in self.nodes.items() if node.is_synchronised()},
+            set(self.nodes),
+        )
 
     def post(self, member: Member, path: str, body: bytes, _max_bytes: int) -> bytes:
-        return self.fetch(member, path.rpartition("/")[2], body)
-
-    def fetch(self, member: Member, what: str, body: bytes) -> bytes:
-        gevent.sleep(0)
-        self.answering.wait()
-        if member.name in self.down:
+        gevent.sleep(0)  # like real I/O, this lets other greenlets run
+        self.delivers_requests.wait()
+        if member.name in self.refusing_nodes:
             raise PeerError("refused", member.name, "does not listen")
-        return b"nonsense" if self.answers_nonsense else self.nodes[member.name].service.answer(what, body)
+        if self.garbles_responses:
+            return b"nonsense"
+        kind = path.rpartition("/")[2]
+        return self.nodes[member.name].service.answer(kind, body)
 
 
 @pytest.fixture
-def lab() -> Iterator[Lab]:
-    lab = Lab()
-    yield lab
-    for node in lab.nodes.values():
+def cluster() -> Iterator[Cluster]:
+    cluster = Cluster()
+    yield cluster
+    for node in cluster.nodes.values():
         node.service.stop()
 
 
-def until(condition: Callable[[], object]) -> None:
-    """Let other greenlets run until the condition holds."""
-    with gevent.Timeout(30):
-        while not condition():
-            gevent.sleep(0.001)
+@pytest.fixture
+def holder(cluster: Cluster) -> Node:
+    """The cluster's first node, which has announced `KEY`."""
+    node = cluster.add_node("holder")
+    node.service.announce(KEY)
+    return node
 
 
-def names(members: list[Member]) -> list[str]:
-    return sorted(member.name for member in members)
+# -- a new node --
 
 
-def test_a_new_node_gets_the_existing_keys(lab: Lab) -> None:
-    """A new node learns all existing keys."""
-    seed = lab.started("seed")
-    seed.service.announce(KEY)
-    joiner = lab.started("joiner")
+def test_a_new_node_gets_the_existing_keys(cluster: Cluster, holder: Node) -> None:
+    joiner = cluster.add_node("joiner")
 
-    until(lambda: joiner.synchronised)
+    wait_until("the new node is synchronised", joiner.is_synchronised)
 
-    assert names(joiner.service.candidates(KEY)) == ["seed"]
-    assert len(joiner.service.candidates(KEY)) == 1
-    row = joiner.service.filter_status(seed.membership.local())
-    assert row is not None
-    assert row.keys == 1
+    assert joiner.candidate_names() == ["holder"]
+    status = joiner.service.filter_status(holder.membership.local())
+    assert status is not None
+    assert status.keys == 1
 
 
-def test_a_new_key_reaches_all_nodes(lab: Lab) -> None:
-    """A new key reaches all nodes by a broadcast, which each side counts."""
-    a, b, c = (lab.started(name) for name in "abc")
-    until(lambda: all(node.synchronised for node in (a, b, c)))
-
-    b.service.announce(KEY)
-    until(lambda: a.service.candidates(KEY) and c.service.candidates(KEY))
-
-    assert b.count("rykte_directory_deltas_total", direction="sent") == 1
-    assert a.count("rykte_directory_deltas_total", direction="received") == 1
-    until(lambda: a.count("rykte_directory_filters") == 2)
-
-
-def test_a_new_key_wakes_the_timer(lab: Lab) -> None:
-    """A new key is sent within a millisecond, because it wakes the timer."""
-    a, b = lab.started("a"), lab.started("b")
-    until(lambda: a.synchronised and b.synchronised)
-    until(lambda: not a.service._task._wake_requested.is_set())
-    a.service.announce(KEY)
-    assert a.service._task._wake_requested.is_set()
-
-
-def test_members_from_before_the_start_are_known(lab: Lab) -> None:
-    """After its start, the service also knows the members that joined before."""
-    lab.started("seed").service.announce(KEY)
-    late = lab.node("late")
+def test_a_service_learns_at_its_start_of_the_members_that_joined_before(cluster: Cluster, holder: Node) -> None:
+    late = cluster.create_node("late")
     late.membership.start(late.service)
-    late.membership.join([lab.nodes["seed"].membership.address])
-    assert late.service.candidates(KEY) == []
-    assert not late.service.candidates(KEY)
-    assert late.service.filter_status(lab.nodes["seed"].membership.local()) is None
+    late.membership.join([holder.membership.address])
+    assert late.candidate_names() == []
+    assert late.service.filter_status(holder.membership.local()) is None
 
     late.service.start()
-    until(lambda: names(late.service.candidates(KEY)) == ["seed"])
+
+    late.wait_for_candidates("holder")
 
 
-def test_a_peer_whose_port_is_not_open_yet_is_asked_again(lab: Lab) -> None:
-    """If a peer does not respond yet, the request is repeated."""
-    lab.started("seed").service.announce(KEY)
-    lab.down.add("seed")
-    joiner = lab.started("joiner")
-    until(lambda: joiner.count("rykte_directory_syncs_total", result="failed"))
-    assert not joiner.synchronised
+def test_a_peer_whose_port_is_not_open_yet_is_asked_again(cluster: Cluster, holder: Node) -> None:
+    cluster.refusing_nodes.add(holder.name)
+    joiner = cluster.add_node("joiner")
+    wait_until(
+        "a failed request is counted", lambda: joiner.read_metric("rykte_directory_syncs_total", result="failed")
+    )
+    assert not joiner.is_synchronised()
 
-    lab.down.clear()
-    until(lambda: names(joiner.service.candidates(KEY)) == ["seed"])
-    assert joiner.count("rykte_directory_syncs_total", result="repaired") >= 1
+    cluster.refusing_nodes.clear()
 
-
-def test_a_new_node_waits_for_the_filters(lab: Lab) -> None:
-    """A new node can wait until it has the filters of the others."""
-    lab.started("seed").service.announce(KEY)
-    lab.answering.clear()
-    joiner = lab.started("joiner")
-    assert not joiner.service.wait_synchronised(0.0)
-    lab.answering.set()
-    assert joiner.service.wait_synchronised(30.0)
-    assert names(joiner.service.candidates(KEY)) == ["seed"]
+    joiner.wait_for_candidates("holder")
+    assert joiner.read_metric("rykte_directory_syncs_total", result="repaired")
 
 
-def test_the_wait_ends_without_a_response(lab: Lab) -> None:
-    """A new node does not wait for filters if it is alone, and stops waiting if its requests for them fail."""
-    seed = lab.started("seed")
-    assert seed.service.wait_synchronised(0.0)
-    lab.down.add("seed")
-    joiner = lab.started("joiner")
-    assert joiner.service.wait_synchronised(30.0)
-    assert not joiner.synchronised
+def test_a_new_node_can_wait_for_the_filters(cluster: Cluster, holder: Node) -> None:
+    cluster.delivers_requests.clear()
+    joiner = cluster.add_node("joiner")
+    assert not joiner.service.wait_synchronised(timeout_s=0.0)
+
+    cluster.delivers_requests.set()
+
+    assert joiner.service.wait_synchronised(timeout_s=30.0)
+    assert joiner.candidate_names() == [holder.name]
 
 
-def test_the_wait_ends_after_invalid_responses(lab: Lab) -> None:
-    """A new node stops waiting for filters if the responses are invalid."""
-    lab.started("seed")
-    lab.answers_nonsense = True
-    joiner = lab.started("joiner")
-    assert joiner.service.wait_synchronised(5.0)
-    assert not joiner.synchronised
+def test_a_node_without_peers_does_not_wait_for_filters(cluster: Cluster) -> None:
+    assert cluster.add_node("alone").service.wait_synchronised(timeout_s=0.0)
 
 
-def test_only_members_that_take_part_are_candidates(lab: Lab) -> None:
-    """A suspected member stays a candidate. Members that failed or left are no candidates."""
-    a, b = lab.started("a"), lab.started("b")
-    b.service.announce(KEY)
-    until(lambda: a.service.candidates(KEY))
+def test_the_wait_for_filters_ends_if_the_requests_fail(cluster: Cluster, holder: Node) -> None:
+    cluster.refusing_nodes.add(holder.name)
 
-    a.membership.suspect("b")
-    assert [member.state for member in a.service.candidates(KEY)] == [MemberState.SUSPECT]
+    joiner = cluster.add_node("joiner")
 
-    b.service.stop()
-    b.membership.leave(1.0)
-    assert a.service.candidates(KEY) == []
-    b.membership.stop()
-
-    c = lab.started("c")
-    c.service.announce(KEY)
-    until(lambda: a.service.candidates(KEY))
-    c.membership.stop()
-    assert a.service.candidates(KEY) == []
+    assert joiner.service.wait_synchronised(timeout_s=30.0)
+    assert not joiner.is_synchronised()
 
 
-def test_the_metrics_show_fill_ratio_and_age_of_the_filters(lab: Lab) -> None:
-    """The metrics show the fill ratio and age of the filters, and the causes of 404 responses."""
-    a, b = lab.started("a"), lab.started("b")
-    b.service.announce(KEY)
-    until(lambda: a.service.candidates(KEY))
-    (holder,) = a.service.candidates(KEY)
-    a.service.record_miss(holder, KEY)
+@pytest.mark.usefixtures("holder")
+def test_the_wait_for_filters_ends_after_invalid_responses(cluster: Cluster) -> None:
+    cluster.garbles_responses = True
 
-    sample = a.metrics.registry.get_sample_value
-    fill = sample("rykte_directory_filter_fill_ratio", {"of": "max"})
-    assert fill == pytest.approx(11 / (1 << 14), rel=0.1)
-    assert sample("rykte_directory_filter_age_seconds", {"of": "mean"}) is not None
-    row = a.service.filter_status(b.membership.local())
-    assert row is not None
-    assert row.misses == {}
-    assert names(a.service.sample(KEY, 24)) == ["b"]
+    joiner = cluster.add_node("joiner")
+
+    assert joiner.service.wait_synchronised(timeout_s=5.0)
+    assert not joiner.is_synchronised()
 
 
-def test_a_zone_that_is_set_after_the_start_counts(lab: Lab) -> None:
-    """If the node learns its zone after the start, candidates in this zone are preferred from then on."""
-    a, b, c = (lab.started(name) for name in "abc")
-    for node in (b, c):
-        node.service.announce(KEY)
-    until(lambda: len(a.service.candidates(KEY)) == 2)
-    for node in (a, c):
-        node.membership.set_tags({**TAGS, "zone": "here"})
-    assert all(names(a.service.sample(KEY, 1)) == ["c"] for _ in range(20))
+# -- broadcasts --
 
 
-def test_other_topics_are_ignored(lab: Lab) -> None:
-    """Broadcasts with other topics are ignored. Invalid ones with our topic are counted."""
-    a, b = lab.started("a"), lab.started("b")
-    b.membership.broadcast("deploy", b"v2")
-    b.membership.broadcast("rykte", b"\x02 the next version")
-    assert a.count("rykte_directory_deltas_total", direction="refused") == 1
+def test_a_new_key_reaches_all_nodes_by_a_broadcast_that_both_sides_count(cluster: Cluster) -> None:
+    a, b, c = (cluster.add_node(name) for name in "abc")
+    cluster.wait_until_all_are_synchronised()
 
-
-def test_lost_broadcasts_are_repaired(lab: Lab) -> None:
-    """If the gossip reports lost broadcasts, the next comparison starts at once."""
-    a, b = lab.started("a"), lab.started("b")
-    until(lambda: a.synchronised and b.synchronised)
-    b.service.membership = lab.cluster.node("nowhere")  # its broadcasts reach nobody
     b.service.announce(KEY)
 
-    a.membership.lose()
+    a.wait_for_candidates("b")
+    c.wait_for_candidates("b")
+    assert b.read_metric("rykte_directory_deltas_total", direction="sent") == 1
+    assert a.read_metric("rykte_directory_deltas_total", direction="received") == 1
+    wait_until_equal("the number of filters on a", lambda: a.read_metric("rykte_directory_filters"), 2)
 
-    until(lambda: a.service.candidates(KEY))
+
+def test_a_new_key_wakes_the_background_task_so_that_it_is_sent_at_once(cluster: Cluster) -> None:
+    node = cluster.add_node("a")
+    cluster.add_node("b")
+    cluster.wait_until_all_are_synchronised()
+    wake_requested = node.service._task._wake_requested
+    wait_until_equal("whether an earlier wake-up is pending", wake_requested.is_set, False)
+
+    node.service.announce(KEY)
+
+    assert wake_requested.is_set()
 
 
-def test_both_kinds_of_requests_are_answered(lab: Lab) -> None:
-    """Requests for a comparison and for filters get a response. Others are refused."""
-    service = lab.started("a").service
-    assert service.answer("compare", encode_compare({}, bytes(8)))[:2] == b"\x01\x00"
-    assert service.answer("filters", encode_wanted({}, everything=True))[0] == 1
+def test_a_broadcast_counts_as_refused_only_if_it_has_our_topic(cluster: Cluster) -> None:
+    receiver = cluster.add_node("receiver")
+    sender = cluster.add_node("sender")
+
+    sender.membership.broadcast("deploy", b"v2")
+    sender.membership.broadcast(TOPIC, b"\x02 the next version")
+
+    assert receiver.read_metric("rykte_directory_deltas_total", direction="refused") == 1
+
+
+def test_a_key_whose_broadcast_was_lost_arrives_by_a_comparison(cluster: Cluster) -> None:
+    receiver = cluster.add_node("receiver")
+    sender = cluster.add_node("sender")
+    cluster.wait_until_all_are_synchronised()
+    sender.service.membership = cluster.gossip.node("nowhere")  # its broadcasts reach nobody
+    sender.service.announce(KEY)
+
+    receiver.membership.lose()  # the gossip reports that it has lost broadcasts
+
+    receiver.wait_for_candidates("sender")
+
+
+# -- lookups --
+
+
+@pytest.fixture
+def seeker(cluster: Cluster, holder: Node) -> Node:
+    """A second node, which has learned that `holder` has `KEY`."""
+    node = cluster.add_node("seeker")
+    node.wait_for_candidates(holder.name)
+    return node
+
+
+def test_a_suspected_member_stays_a_candidate_until_it_leaves(seeker: Node, holder: Node) -> None:
+    seeker.membership.suspect(holder.name)
+    assert [member.state for member in seeker.service.candidates(KEY)] == [MemberState.SUSPECT]
+
+    holder.service.stop()
+    holder.membership.leave(1.0)
+    assert seeker.candidate_names() == []
+
+
+def test_a_failed_member_is_no_candidate(seeker: Node, holder: Node) -> None:
+    holder.membership.stop()
+
+    assert seeker.candidate_names() == []
+
+
+def test_the_metrics_show_the_fill_ratio_and_age_of_the_filters(seeker: Node) -> None:
+    share_of_one_key = HASHES / 2**MIN_LOG2
+
+    assert seeker.read_metric("rykte_directory_filter_fill_ratio", of="max") == pytest.approx(share_of_one_key, rel=0.1)
+    assert seeker.read_metric("rykte_directory_filter_age_seconds", of="mean") is not None
+
+
+def test_a_404_is_not_counted_before_its_cause_is_known_and_the_member_stays_a_candidate(
+    seeker: Node, holder: Node
+) -> None:
+    (candidate,) = seeker.service.candidates(KEY)
+
+    seeker.service.record_miss(candidate, KEY)
+
+    status = seeker.service.filter_status(holder.membership.local())
+    assert status is not None
+    assert status.misses == {}
+    assert [member.name for member in seeker.service.sample(KEY, maximum=24)] == ["holder"]
+
+
+def test_a_zone_that_the_node_learns_after_its_start_is_preferred(cluster: Cluster) -> None:
+    seeker, far, near = (cluster.add_node(name) for name in ("seeker", "far", "near"))
+    far.service.announce(KEY)
+    near.service.announce(KEY)
+    seeker.wait_for_candidates("far", "near")
+
+    seeker.membership.set_tags({**MIRROR_TAGS, "zone": "here"})
+    near.membership.set_tags({**MIRROR_TAGS, "zone": "here"})
+
+    for _ in range(20):  # the sample is random
+        assert [member.name for member in seeker.service.sample(KEY, maximum=1)] == ["near"]
+
+
+# -- requests --
+
+
+def test_both_kinds_of_requests_are_answered(cluster: Cluster) -> None:
+    service = cluster.add_node("a").service
+    format_version = b"\x01"
+    not_equal = b"\x00"
+
+    assert service.answer(COMPARE, EMPTY_COMPARISON).startswith(format_version + not_equal)
+    assert service.answer(FILTERS, encode_wanted({}, everything=True)).startswith(format_version)
+
+
+def test_an_unknown_kind_of_request_and_an_invalid_body_are_refused(cluster: Cluster) -> None:
+    service = cluster.add_node("a").service
+
     with pytest.raises(DirectoryError, match="compare, filters"):
         service.answer("everything", b"")
     with pytest.raises(DirectoryError):
         service.answer(COMPARE, b"nonsense")
 
 
-def test_requests_before_the_start_are_refused(lab: Lab) -> None:
-    """Before its start the service refuses requests, so that other nodes try again."""
+def test_requests_before_the_start_are_refused_so_that_the_peer_tries_again(cluster: Cluster) -> None:
     with pytest.raises(DirectoryError, match="not started"):
-        lab.node("a").service.answer("compare", encode_compare({}, bytes(8)))
+        cluster.create_node("a").service.answer(COMPARE, EMPTY_COMPARISON)
 
 
-def test_an_unexpected_error_of_a_request_is_logged(lab: Lab) -> None:
-    """An unexpected exception during a request is logged with its traceback, and the request is repeated."""
-    seed = lab.started("seed")
-    seed.service.announce(KEY)
-    faults = iter([ZeroDivisionError("bug")])
+def test_a_bug_during_a_request_is_logged_and_the_request_is_repeated(cluster: Cluster, holder: Node) -> None:
+    bugs = [ZeroDivisionError("bug")]
 
-    def post(member: Member, path: str, body: bytes, max_bytes: int) -> bytes:
-        for fault in faults:
-            raise fault
-        return lab.post(member, path, body, max_bytes)
+    def post_with_one_bug(member: Member, path: str, body: bytes, max_bytes: int) -> bytes:
+        if bugs:
+            raise bugs.pop()
+        return cluster.post(member, path, body, max_bytes)
 
-    joiner = lab.node("joiner")
-    joiner.service.peers = SimpleNamespace(post=post)
+    joiner = cluster.create_node("joiner")
+    joiner.service.peers = SimpleNamespace(post=post_with_one_bug)
+
     with capture_logs() as logs:
-        joiner.start()
-        joiner.membership.join([seed.membership.address])
-        until(lambda: joiner.service.candidates(KEY))
+        cluster.start_node(joiner)
+        joiner.wait_for_candidates(holder.name)
+
     assert [line["event"] for line in logs if line["log_level"] == "error"] == ["directory request failed"]
 
 
-def test_stop_ends_running_requests(lab: Lab) -> None:
-    """`stop` ends all running requests, and can be called twice."""
-    seed = lab.started("seed")
-    asked = []
+@pytest.mark.usefixtures("holder")
+def test_stop_ends_running_requests_and_may_be_called_twice(cluster: Cluster) -> None:
+    requested_paths = []
 
-    def hang(member: Member, path: str, body: bytes, max_bytes: int) -> bytes:
-        asked.append(path)
+    def post_and_hang(_member: Member, path: str, _body: bytes, _max_bytes: int) -> bytes:
+        requested_paths.append(path)
         Event().wait()
         return b""
 
-    joiner = lab.node("joiner")
-    joiner.service.peers = SimpleNamespace(post=hang)
-    joiner.start()
-    joiner.membership.join([seed.membership.address])
-    until(lambda: asked)
+    joiner = cluster.create_node("joiner")
+    joiner.service.peers = SimpleNamespace(post=post_and_hang)
+    cluster.start_node(joiner)
+    wait_until("the new node sends a request", lambda: requested_paths)
 
     joiner.service.stop()
     joiner.service.stop()
@@ -314,29 +361,34 @@ def test_stop_ends_running_requests(lab: Lab) -> None:
     assert len(joiner.service._requests) == 0
 
 
+# -- the gossip's events, which the service logs and counts even before its start --
+
 MEMBER = Member("node-1-abc123", "fd00::1", 7946, MemberState.ALIVE, {"node": "node-1", "http": "5000"})
 
 
-def listener() -> tuple[DirectoryService, Metrics, list[Member]]:
-    """Return a service that is not started, its metrics, and the members that it forgets."""
-    metrics, forgotten = Metrics(), list[Member]()
-    service = DirectoryService(
-        FakeCluster().node("a"),
-        SimpleNamespace(post=lambda *_: b""),
-        metrics=metrics,
-        rng=random.Random(1),
-    )
-    service.member_gone.connect(forgotten.append)
-    return service, metrics, forgotten
+@pytest.fixture
+def unstarted(cluster: Cluster) -> Node:
+    return cluster.create_node("a")
 
 
-@pytest.mark.parametrize(("event", "is_gone"), [("joined", False), ("left", True), ("failed", True)])
-def test_membership_changes_are_counted_and_logged(event: str, is_gone: bool) -> None:
-    """Membership changes are counted, and logged with the node's configured name, its gossip name and its address."""
-    service, metrics, forgotten = listener()
-    with capture_logs() as lines:
-        getattr(service, event)(MEMBER)
-    assert lines == [
+def _record_gone_members(node: Node) -> list[Member]:
+    """Return a list that gets each member which the service reports as gone, so that others can forget it."""
+    gone_members: list[Member] = []
+    node.service.member_gone.connect(gone_members.append)
+    return gone_members
+
+
+@pytest.mark.parametrize(("event", "expected_gone"), [("joined", []), ("left", [MEMBER]), ("failed", [MEMBER])])
+def test_a_change_of_the_membership_is_counted_and_logged_with_names_and_address(
+    unstarted: Node, event: str, expected_gone: list[Member]
+) -> None:
+    gone_members = _record_gone_members(unstarted)
+    handle_event = getattr(unstarted.service, event)
+
+    with capture_logs() as logs:
+        handle_event(MEMBER)
+
+    assert logs == [
         {
             "event": f"member {event}",
             "log_level": "info",
@@ -345,35 +397,35 @@ def test_membership_changes_are_counted_and_logged(event: str, is_gone: bool) ->
             "address": "[fd00::1]:7946",
         }
     ]
-    assert metrics.registry.get_sample_value("rykte_gossip_events_total", {"event": event}) == 1
-    assert forgotten == ([MEMBER] if is_gone else [])
+    assert unstarted.read_metric("rykte_gossip_events_total", event=event) == 1
+    assert gone_members == expected_gone
 
 
-def test_membership_changes_of_a_large_cluster_are_only_logged_for_debugging() -> None:
-    """In a large cluster, members join and leave all the time."""
-    service, _, _ = listener()
-    service._directory.present = {str(number).encode(): None for number in range(200)}
-    with capture_logs() as lines:
-        service.joined(MEMBER)
-    assert [line["log_level"] for line in lines] == ["debug"]
+def test_in_a_large_cluster_where_members_change_all_the_time_that_is_only_a_debug_line(unstarted: Node) -> None:
+    unstarted.service._directory.present = {str(number).encode(): None for number in range(200)}
+
+    with capture_logs() as logs:
+        unstarted.service.joined(MEMBER)
+
+    assert [line["log_level"] for line in logs] == ["debug"]
 
 
-def test_updates_are_only_logged_for_debugging() -> None:
-    """Updates of a member are only logged for debugging. If its mirror has stopped, the member is forgotten."""
-    service, metrics, forgotten = listener()
-    stopped = Member("agent", "fd00::1", 7946, MemberState.ALIVE, {"bye": "1"})
-    with capture_logs() as lines:
-        service.updated(MEMBER)
-        service.updated(stopped)
-    assert [line["log_level"] for line in lines] == ["debug"] * 2
-    assert metrics.registry.get_sample_value("rykte_gossip_events_total", {"event": "joined"}) == 0
-    assert forgotten == [stopped]
+def test_an_update_is_only_a_debug_line_and_reports_a_stopped_mirror_as_gone(unstarted: Node) -> None:
+    gone_members = _record_gone_members(unstarted)
+    without_mirror = Member("agent", "fd00::1", 7946, MemberState.ALIVE, {"bye": "1"})
+
+    with capture_logs() as logs:
+        unstarted.service.updated(MEMBER)
+        unstarted.service.updated(without_mirror)
+
+    assert [line["log_level"] for line in logs] == ["debug", "debug"]
+    assert unstarted.read_metric("rykte_gossip_events_total", event="joined") == 0
+    assert gone_members == [without_mirror]
 
 
-def test_lost_payloads_are_a_warning() -> None:
-    """Lost broadcasts are logged as a warning."""
-    service, _, _ = listener()
-    with capture_logs() as lines:
-        service.received("rykte", b"payload")
-        service.lost()
-    assert [line["log_level"] for line in lines] == ["warning"]
+def test_lost_broadcasts_are_a_warning_and_received_ones_are_not_logged(unstarted: Node) -> None:
+    with capture_logs() as logs:
+        unstarted.service.received(TOPIC, b"payload")
+        unstarted.service.lost()
+
+    assert [line["log_level"] for line in logs] == ["warning"]

@@ -1,4 +1,9 @@
-"""The schedule of comparisons and of requests for filters."""
+"""Tests for `SyncSchedule`, which decides when a node asks which peer for the filters that gossip has not brought.
+
+There are three reasons for a request. A new node *joins*: it asks one peer for all filters, and is then *synchronised*.
+After that it regularly starts a *comparison* with a random peer. And it *fetches* a single filter from its owner if it
+has missed a broadcast. The tests take the requests that are due, and report their ends.
+"""
 
 import random
 from collections.abc import ItemsView, Sequence
@@ -19,320 +24,390 @@ from app.directory.sync_schedule import (
 )
 from app.directory.versions import Origin
 
-A, B = b"a" * 8, b"b" * 8
+A = b"a" * 8
+B = b"b" * 8
 PEERS = [bytes([number]) * 8 for number in range(10)]
 
 
-def schedule() -> SyncSchedule:
-    return SyncSchedule(random.Random(1))
-
-
-def joined(peers: Sequence[bytes] = (A,), now: float = 0.0) -> SyncSchedule:
-    """Return the schedule of a node that has got all filters from a member, and misses nothing."""
-    it = schedule()
-    for peer in peers:
-        it.add_peer(peer, len(peers) + 1, now)
-    ask = only(it.take_due(peers, now + FIRST_SYNC_DELAY_S))
-    it.record_success(ask.peer, differs=True, now=now + FIRST_SYNC_DELAY_S)
-    return it
-
-
-def next_at(it: SyncSchedule) -> float:
-    at = it.next_deadline()
-    assert at < inf
-    return at
-
-
-class Ask(NamedTuple):
+class Request(NamedTuple):
     peer: Origin
     reason: SyncReason
 
 
-def only(due: dict[Origin, SyncReason]) -> Ask:
+def _only_request(due: dict[Origin, SyncReason]) -> Request:
     ((peer, reason),) = due.items()
-    return Ask(peer, reason)
+    return Request(peer, reason)
 
 
-def test_a_single_node_sends_no_requests() -> None:
-    """Without other nodes there are no requests and no timer."""
-    it = schedule()
-    assert it.next_deadline() == inf
-    assert it.take_due([], 100.0) == {}
+def _next_deadline(schedule: SyncSchedule) -> float:
+    """Return the time of the next request, of which there must be one."""
+    deadline = schedule.next_deadline()
+    assert deadline < inf
+    return deadline
 
 
-def test_a_new_node_requests_all_filters_from_one_member() -> None:
-    """A new node requests all filters once, from a single member."""
-    it = schedule()
-    for peer in PEERS:
-        it.add_peer(peer, 11, 5.0)
-    assert next_at(it) == 5.0 + FIRST_SYNC_DELAY_S
-    ask = only(it.take_due(PEERS, 5.0 + FIRST_SYNC_DELAY_S))
-    assert ask.reason is SyncReason.JOIN
-    assert it.take_due(PEERS, 6.0) == {}
-    assert not it.is_synchronised
-
-    it.record_success(ask.peer, differs=True, now=6.0)
-    assert it.is_synchronised
+def _new_schedule(peers: Sequence[Origin] = (), *, now: float = 0.0, seed: int = 1) -> SyncSchedule:
+    schedule = SyncSchedule(random.Random(seed))
+    for peer in peers:
+        schedule.add_peer(peer, cluster_size=len(peers) + 1, now=now)
+    return schedule
 
 
-def test_a_new_node_tries_other_members_until_one_responds() -> None:
-    """If a member does not respond, a new node tries others, with growing pauses of up to 5 s."""
-    it = schedule()
-    for peer in PEERS:
-        it.add_peer(peer, 11, 0.0)
-    now, waits, asked = FIRST_SYNC_DELAY_S, [], set()
-    for _ in range(len(SYNC_RETRY_DELAYS_S) + 2):
-        ask = only(it.take_due(PEERS, now))
-        assert ask.reason is SyncReason.JOIN
-        asked.add(ask.peer)
-        it.record_failure(ask.peer, now)
-        waits.append(round(next_at(it) - now, 6))
-        now = next_at(it)
-    assert waits == [*SYNC_RETRY_DELAYS_S, SYNC_RETRY_DELAYS_S[-1], SYNC_RETRY_DELAYS_S[-1]]
-    assert len(asked) > 1
+def _synchronised_schedule(peers: Sequence[Origin] = (A,)) -> SyncSchedule:
+    """Return the schedule of a node that has joined just after the time 0. Its first comparison is due at about 2 s."""
+    schedule = _new_schedule(peers)
+    join = _only_request(schedule.take_due(peers, FIRST_SYNC_DELAY_S))
+    schedule.record_success(join.peer, differs=True, now=FIRST_SYNC_DELAY_S)
+    return schedule
+
+
+def _schedule_with_hanging_comparison() -> tuple[SyncSchedule, float]:
+    """Return a schedule whose comparison with B never ends, so that only fetches remain, and the time of its start."""
+    schedule = _synchronised_schedule([A, B])
+    now = _next_deadline(schedule)
+    assert schedule.take_due([B], now) == {B: SyncReason.COMPARISON}
+    return schedule, now
+
+
+# -- joining --
+
+
+def test_a_node_without_peers_plans_no_request() -> None:
+    schedule = _new_schedule()
+
+    assert schedule.next_deadline() == inf
+    assert schedule.take_due([], now=100.0) == {}
+
+
+def test_a_new_node_sends_one_request_and_is_synchronised_by_its_success() -> None:
+    schedule = _new_schedule(PEERS, now=5.0)
+    assert _next_deadline(schedule) == 5.0 + FIRST_SYNC_DELAY_S
+
+    request = _only_request(schedule.take_due(PEERS, now=5.0 + FIRST_SYNC_DELAY_S))
+    assert request.reason is SyncReason.JOIN
+    assert schedule.take_due(PEERS, now=6.0) == {}
+    assert not schedule.is_synchronised
+
+    schedule.record_success(request.peer, differs=True, now=6.0)
+    assert schedule.is_synchronised
+
+
+def test_a_new_node_keeps_trying_with_growing_pauses() -> None:
+    schedule = _new_schedule(PEERS)
+    longest_delay_s = SYNC_RETRY_DELAYS_S[-1]
+    asked_peers = set()
+
+    for expected_delay_s in [*SYNC_RETRY_DELAYS_S, longest_delay_s, longest_delay_s]:
+        now = _next_deadline(schedule)
+        request = _only_request(schedule.take_due(PEERS, now))
+        assert request.reason is SyncReason.JOIN
+        asked_peers.add(request.peer)
+
+        schedule.record_failure(request.peer, now)
+        assert round(_next_deadline(schedule) - now, 6) == expected_delay_s
+
+    assert len(asked_peers) > 1
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_new_node_tries_all_members_before_it_repeats_one(seed: int) -> None:
-    """A new node tries each member once before it tries one again."""
-    it, peers, now = SyncSchedule(random.Random(seed)), PEERS[:3], 0.0
-    for peer in peers:
-        it.add_peer(peer, 4, now)
-    asked = []
+def test_a_new_node_tries_all_peers_before_it_repeats_one(seed: int) -> None:
+    peers = PEERS[:3]
+    schedule = _new_schedule(peers, seed=seed)
+
+    asked_peers = []
     for _ in range(4):
-        now = next_at(it)
-        ask = only(it.take_due(peers, now))
-        asked.append(ask.peer)
-        it.record_failure(ask.peer, now)
-    assert set(asked[:3]) == set(peers)
-    assert asked[3] in peers
+        now = _next_deadline(schedule)
+        request = _only_request(schedule.take_due(peers, now))
+        asked_peers.append(request.peer)
+        schedule.record_failure(request.peer, now)
+
+    assert set(asked_peers[:3]) == set(peers)
+    assert asked_peers[3] in peers
 
 
-def test_the_interval_of_comparisons() -> None:
-    """If a comparison finds a difference, the next one follows 2 s later. Otherwise the interval grows to 10 s."""
-    it = joined()
-    for differs, interval in (
-        (True, 2),
-        (False, 4),
-        (False, 8),
-        (False, SYNC_INTERVAL_S),
-        (False, SYNC_INTERVAL_S),
-        (True, 2),
-    ):
-        now = next_at(it)
-        assert it.take_due([A], now) == {A: SyncReason.COMPARISON}
-        it.record_success(A, now, differs=differs)
-        assert 0.9 * interval <= next_at(it) - now <= 1.1 * interval
+def test_a_new_node_fetches_no_single_filter_since_its_first_request_brings_all() -> None:
+    schedule = _new_schedule([A])
+
+    assert schedule.schedule_fetch(A, cluster_size=3, now=0.0) is False
 
 
-def test_a_comparison_follows_a_failed_one() -> None:
-    """After a failed comparison, the next one follows two seconds later, with any member."""
-    it = joined()
-    now = next_at(it)
-    it.take_due([A], now)
-    it.record_failure(A, now)
-    assert 0.9 * SHORT_SYNC_INTERVAL_S <= next_at(it) - now <= 1.1 * SHORT_SYNC_INTERVAL_S
+# -- comparisons --
 
 
-def test_comparisons_stop_while_there_is_no_peer() -> None:
-    """Comparisons stop when all other nodes have left, and continue when one joins."""
-    it = joined()
-    assert it.take_due([], next_at(it)) == {}
-    assert it.next_deadline() == inf
-    it.add_peer(B, 2, 100.0)
-    assert it.take_due([B], 100.0 + FIRST_SYNC_DELAY_S) == {B: SyncReason.COMPARISON}
+def _assert_about(seconds: float, expected_s: float) -> None:
+    """The intervals of comparisons vary by a tenth at random."""
+    assert 0.9 * expected_s <= seconds <= 1.1 * expected_s
 
 
-@pytest.mark.parametrize(("members", "seconds"), [(3, 0.5), (50, 0.5), (100, 1.0), (500, 5.0), (5000, 15.0)])
-def test_requests_for_the_same_gap_are_spread(members: int, seconds: float) -> None:
-    """If all nodes missed the same delta, they request the filter at different times, so that its owner can respond."""
-    assert fetch_spread_s(members) == seconds
+def _pause_after_comparison(schedule: SyncSchedule, *, differs: bool) -> float:
+    now = _next_deadline(schedule)
+    assert schedule.take_due([A], now) == {A: SyncReason.COMPARISON}
+    schedule.record_success(A, now, differs=differs)
+    return _next_deadline(schedule) - now
 
 
-def test_a_missing_filter_is_fetched_once_from_its_origin() -> None:
-    """If a node missed a delta, it requests the filter once from the delta's sender, after a random delay."""
-    it = joined([A, B])
-    assert it.schedule_fetch(A, 3, 1.0) is True
-    assert it.schedule_fetch(A, 3, 1.1) is False
-    assert 1.0 <= next_at(it) <= 1.5
-    assert it.take_due([A, B], 1.5) == {A: SyncReason.FETCH}
-    assert it.running == {A: SyncReason.FETCH}
-    assert it.schedule_fetch(A, 3, 1.6) is False
-    it.record_success(A, differs=True, now=1.6)
-    assert it.running == {}
-    assert it.take_due([A, B], 2.0) == {}
+def test_the_interval_of_comparisons_doubles_up_to_a_limit_and_is_reset_by_a_difference() -> None:
+    schedule = _synchronised_schedule()
+
+    _assert_about(_pause_after_comparison(schedule, differs=True), 2)
+    for expected_s in (4, 8, SYNC_INTERVAL_S, SYNC_INTERVAL_S):
+        _assert_about(_pause_after_comparison(schedule, differs=False), expected_s)
+    _assert_about(_pause_after_comparison(schedule, differs=True), 2)
 
 
-def test_a_gap_that_was_closed_is_not_fetched() -> None:
-    """If the missing delta arrives before the request, no request is sent."""
-    it = joined()
-    it.schedule_fetch(A, 3, 1.0)
-    it.cancel_fetch(A)
-    assert it.take_due([A], 2.0) == {}
+def test_a_failed_comparison_is_followed_by_another_after_the_short_interval() -> None:
+    schedule = _synchronised_schedule()
+    now = _next_deadline(schedule)
+    schedule.take_due([A], now)
+
+    schedule.record_failure(A, now)
+
+    _assert_about(_next_deadline(schedule) - now, SHORT_SYNC_INTERVAL_S)
 
 
-def test_nothing_is_fetched_from_a_peer_that_left() -> None:
-    """If the sender of a missing delta has left, no request is sent."""
-    it = joined()
-    it.schedule_fetch(A, 3, 1.0)
-    it.remove_peer(A)
-    assert it.take_due([], 2.0) == {}
+def test_comparisons_pause_while_there_is_no_peer() -> None:
+    schedule = _synchronised_schedule()
+
+    assert schedule.take_due([], _next_deadline(schedule)) == {}
+    assert schedule.next_deadline() == inf
+
+    schedule.add_peer(B, cluster_size=2, now=100.0)
+    assert schedule.take_due([B], now=100.0 + FIRST_SYNC_DELAY_S) == {B: SyncReason.COMPARISON}
 
 
-def test_a_new_node_does_not_fetch_single_filters() -> None:
-    """A new node does not request single filters, because one response brings all of them."""
-    it = schedule()
-    it.add_peer(A, 3, 0.0)
-    assert it.schedule_fetch(A, 3, 0.0) is False
+def test_lost_broadcasts_bring_the_next_comparison_forward_to_within_half_a_second() -> None:
+    schedule = _synchronised_schedule()
+
+    schedule.compare_soon(now=1.0)
+
+    assert 1.0 <= _next_deadline(schedule) <= 1.5
+
+
+def test_lost_broadcasts_cause_no_comparison_without_peers() -> None:
+    schedule = _new_schedule()
+
+    schedule.compare_soon(now=1.0)
+
+    assert schedule.next_deadline() == inf
+
+
+def test_a_node_soon_compares_back_with_a_peer_whose_request_has_shown_a_difference() -> None:
+    # After an equal comparison, the next regular one is 4 s away.
+    schedule = _synchronised_schedule(PEERS)
+    now = _next_deadline(schedule)
+    schedule.record_success(_only_request(schedule.take_due(PEERS, now)).peer, differs=False, now=now)
+
+    schedule.record_difference(B, now)
+    schedule.record_difference(B, now)
+
+    compared_at = _next_deadline(schedule)
+    assert now <= compared_at <= now + SHORT_SYNC_INTERVAL_S
+    assert schedule.take_due([*PEERS, B], compared_at) == {B: SyncReason.COMPARISON}
+
+    # That comparison differs too, so the next one is due soon anyway. A further difference does not move it.
+    schedule.record_success(B, differs=True, now=compared_at)
+    planned_at = _next_deadline(schedule)
+    schedule.record_difference(A, compared_at)
+    assert _next_deadline(schedule) == planned_at
+
+
+def test_another_peer_is_asked_if_the_one_with_the_difference_has_left() -> None:
+    schedule = _synchronised_schedule(PEERS)
+    schedule.add_peer(PEERS[0], cluster_size=2, now=0.0)
+    request = _only_request(schedule.take_due(PEERS, _next_deadline(schedule)))
+    schedule.record_success(request.peer, differs=False, now=100.0)
+
+    schedule.record_difference(B, now=100.0)
+
+    assert _only_request(schedule.take_due(PEERS, _next_deadline(schedule))).peer in PEERS
+
+
+def test_a_difference_causes_no_comparison_while_the_node_is_joining() -> None:
+    schedule = _new_schedule([PEERS[0]])
+    _only_request(schedule.take_due(PEERS, _next_deadline(schedule)))
+
+    schedule.record_difference(B, now=0.0)
+
+    assert schedule.next_deadline() == inf
+
+
+@pytest.mark.parametrize(
+    ("took_s", "rest_s"),
+    [pytest.param(0.5, 4.5, id="nine times as long"), pytest.param(5.0, SYNC_INTERVAL_S, id="at most one interval")],
+)
+def test_after_a_long_comparison_the_node_rests_despite_a_new_difference(took_s: float, rest_s: float) -> None:
+    """A comparison takes long if thousands of filters have changed."""
+    schedule = _synchronised_schedule()
+    began_at = _next_deadline(schedule)
+    ended_at = began_at + took_s
+    schedule.take_due([A], began_at)
+
+    schedule.record_success(A, differs=True, now=ended_at)
+    schedule.record_difference(A, ended_at)
+
+    assert _next_deadline(schedule) == pytest.approx(ended_at + rest_s)
+
+
+# -- fetches. In a small cluster, each is due within half a second. --
+
+
+@pytest.mark.parametrize(("cluster_size", "seconds"), [(3, 0.5), (50, 0.5), (100, 1.0), (500, 5.0), (5000, 15.0)])
+def test_a_larger_cluster_spreads_its_fetches_over_more_time(cluster_size: int, seconds: float) -> None:
+    """All nodes may have missed the same broadcast, and its sender must be able to respond."""
+    assert fetch_spread_s(cluster_size) == seconds
+
+
+def test_a_filter_is_fetched_once_however_often_it_is_missed_before_the_response() -> None:
+    schedule = _synchronised_schedule([A, B])
+
+    assert schedule.schedule_fetch(A, cluster_size=3, now=1.0) is True
+    assert schedule.schedule_fetch(A, cluster_size=3, now=1.1) is False
+    assert 1.0 <= _next_deadline(schedule) <= 1.5
+
+    assert schedule.take_due([A, B], now=1.5) == {A: SyncReason.FETCH}
+    assert schedule.running == {A: SyncReason.FETCH}
+    assert schedule.schedule_fetch(A, cluster_size=3, now=1.6) is False
+
+    schedule.record_success(A, differs=True, now=1.6)
+    assert schedule.running == {}
+    assert schedule.take_due([A, B], now=2.0) == {}
 
 
 def test_the_filter_of_a_new_peer_is_fetched() -> None:
-    """The existing nodes request the filter of a new node after a random delay."""
-    it = joined([A])
-    it.add_peer(B, 3, 1.0)
-    assert it.take_due([A, B], 1.5) == {B: SyncReason.FETCH}
+    schedule = _synchronised_schedule([A])
+
+    schedule.add_peer(B, cluster_size=3, now=1.0)
+
+    assert schedule.take_due([A, B], now=1.5) == {B: SyncReason.FETCH}
 
 
-def test_a_failed_fetch_is_repeated_five_times() -> None:
-    """A failed request for a filter is repeated five times. After that, the regular comparisons get the filter."""
-    it = joined([A, B])
-    now = next_at(it)
-    assert it.take_due([B], now) == {B: SyncReason.COMPARISON}  # this comparison never ends, so no other one starts
-    it.schedule_fetch(A, 3, now)
-    now, waits = next_at(it), []
-    for _ in range(len(SYNC_RETRY_DELAYS_S)):
-        assert it.take_due([A], now) == {A: SyncReason.FETCH}
-        it.record_failure(A, now)
-        waits.append(round(next_at(it) - now, 6))
-        now = next_at(it)
-    assert waits == list(SYNC_RETRY_DELAYS_S)
-    assert it.take_due([A], now) == {A: SyncReason.FETCH}
-    it.record_failure(A, now)
-    assert it.next_deadline() == inf
-    assert it.schedule_fetch(A, 3, now) is True
+def test_a_cancelled_fetch_is_not_sent() -> None:
+    schedule = _synchronised_schedule()
+    schedule.schedule_fetch(A, cluster_size=3, now=1.0)
+
+    schedule.cancel_fetch(A)
+
+    assert schedule.take_due([A], now=2.0) == {}
 
 
-def test_news_of_a_peer_brings_a_retry_forward() -> None:
-    """If a request for a peer's filter has failed, the peer's next broadcast brings the retry forward."""
-    it = joined([A, B])
-    assert it.take_due([B], next_at(it)) == {B: SyncReason.COMPARISON}
-    it.schedule_fetch(A, 3, 100.0)
-    for _ in range(len(SYNC_RETRY_DELAYS_S) - 1):
-        assert it.take_due([A], 110.0) == {A: SyncReason.FETCH}
-        it.record_failure(A, 100.0)
-    assert next_at(it) == 102.0
-    assert not it.schedule_fetch(A, 3, 101.0)
-    assert 101.0 <= next_at(it) <= 101.0 + fetch_spread_s(3)
-    assert not it.schedule_fetch(A, 3, 101.9)
-    assert next_at(it) <= 101.0 + fetch_spread_s(3)
+def test_nothing_is_fetched_from_a_peer_that_has_left() -> None:
+    schedule = _synchronised_schedule()
+    schedule.schedule_fetch(A, cluster_size=3, now=1.0)
+
+    schedule.remove_peer(A)
+
+    assert schedule.take_due([], now=2.0) == {}
 
 
-def test_the_number_of_requests_is_limited() -> None:
-    """The number of simultaneous requests is limited. Further ones wait without a timer."""
-    it = joined(PEERS)
+def _fail_next_fetch(schedule: SyncSchedule) -> float:
+    """Take the fetch from A when it is due, let it fail at once, and return that time."""
+    now = _next_deadline(schedule)
+    assert schedule.take_due([A], now) == {A: SyncReason.FETCH}
+    schedule.record_failure(A, now)
+    return now
+
+
+def test_a_failed_fetch_is_repeated_after_each_delay_and_then_left_to_the_comparisons() -> None:
+    schedule, now = _schedule_with_hanging_comparison()
+    schedule.schedule_fetch(A, cluster_size=3, now=now)
+
+    for expected_delay_s in SYNC_RETRY_DELAYS_S:
+        failed_at = _fail_next_fetch(schedule)
+        assert round(_next_deadline(schedule) - failed_at, 6) == expected_delay_s
+    last_failed_at = _fail_next_fetch(schedule)
+
+    assert schedule.next_deadline() == inf
+    assert schedule.schedule_fetch(A, cluster_size=3, now=last_failed_at) is True
+
+
+def test_a_new_reason_for_a_failed_fetch_brings_its_retry_forward_but_never_postpones_it() -> None:
+    schedule, _ = _schedule_with_hanging_comparison()
+    schedule.schedule_fetch(A, cluster_size=3, now=100.0)
+    for _ in range(len(SYNC_RETRY_DELAYS_S) - 1):  # the last of these failures at 100 s causes a delay of 2 s
+        assert schedule.take_due([A], now=110.0) == {A: SyncReason.FETCH}
+        schedule.record_failure(A, now=100.0)
+    assert _next_deadline(schedule) == 102.0
+    latest_retry_at = 101.0 + fetch_spread_s(cluster_size=3)
+
+    assert not schedule.schedule_fetch(A, cluster_size=3, now=101.0)
+    assert 101.0 <= _next_deadline(schedule) <= latest_retry_at
+
+    assert not schedule.schedule_fetch(A, cluster_size=3, now=101.9)
+    assert _next_deadline(schedule) <= latest_retry_at
+
+
+# -- limits --
+
+
+def test_requests_beyond_the_limit_wait_without_a_timer_until_one_has_ended() -> None:
+    schedule = _synchronised_schedule(PEERS)
     for peer in PEERS:
-        it.schedule_fetch(peer, 11, 1.0)
-    asks = it.take_due(PEERS, 2.0)
-    assert len(asks) == MAX_REQUESTS
-    assert it.next_deadline() == inf
-    assert it.take_due(PEERS, 3.0) == {}
-    it.record_success(next(iter(asks)), differs=True, now=3.0)
-    assert next_at(it) <= 3.0
-    assert len(it.take_due(PEERS, 3.0)) == 1
+        schedule.schedule_fetch(peer, cluster_size=11, now=1.0)
+
+    asked_peers = list(schedule.take_due(PEERS, now=2.0))
+    assert len(asked_peers) == MAX_REQUESTS
+    assert schedule.next_deadline() == inf
+    assert schedule.take_due(PEERS, now=3.0) == {}
+
+    schedule.record_success(asked_peers[0], differs=True, now=3.0)
+    assert _next_deadline(schedule) <= 3.0
+    assert len(schedule.take_due(PEERS, now=3.0)) == 1
 
 
-def test_each_peer_gets_one_request_at_a_time() -> None:
-    """There is at most one request to each node at a time."""
-    it = joined([A])
-    it.schedule_fetch(A, 2, 0.0)
-    it.take_due([A], 1.0)
-    round_at = 1000.0
-    assert it.take_due([A], round_at) == {}
-    assert next_at(it) == round_at + SYNC_RETRY_DELAYS_S[0]
+def test_a_comparison_waits_while_the_only_peer_has_another_request() -> None:
+    schedule = _synchronised_schedule([A])
+    schedule.schedule_fetch(A, cluster_size=2, now=0.0)
+    schedule.take_due([A], now=1.0)
+
+    assert schedule.take_due([A], now=1000.0) == {}
+    assert _next_deadline(schedule) == 1000.0 + SYNC_RETRY_DELAYS_S[0]
 
 
-def test_lost_broadcasts_bring_the_next_comparison_forward() -> None:
-    """If broadcasts were lost, the next comparison starts within half a second. A single node does nothing."""
-    it = joined([A])
-    it.compare_soon(1.0)
-    assert 1.0 <= next_at(it) <= 1.5
-    alone = schedule()
-    alone.compare_soon(1.0)
-    assert alone.next_deadline() == inf
+class FetchesThatCountSearches(dict[Origin, tuple[float, int]]):
+    """Stands in for the schedule's table of fetches, which has the due time and the number of failures of each."""
+
+    searches = 0
+
+    def items(self) -> ItemsView[Origin, tuple[float, int]]:
+        self.searches += 1
+        return super().items()
 
 
-def test_a_node_compares_back_after_a_difference() -> None:
-    """If another node reports a difference, this node compares with it within two seconds."""
-    it = joined(PEERS)
-    now = next_at(it)
-    it.record_success(only(it.take_due(PEERS, now)).peer, differs=False, now=now)
-    it.record_difference(B, now)
-    it.record_difference(B, now)
-    at = next_at(it)
-    assert now <= at <= now + SHORT_SYNC_INTERVAL_S
-    back = only(it.take_due([*PEERS, B], at))
-    assert back == (B, SyncReason.COMPARISON)
-    it.record_success(B, differs=True, now=at)
-    before = next_at(it)
-    it.record_difference(A, at)
-    assert next_at(it) == before
-
-
-@pytest.mark.parametrize(("took_s", "pause_s"), [(0.5, 4.5), (5.0, SYNC_INTERVAL_S)])
-def test_a_long_comparison_is_followed_by_a_long_pause(took_s: float, pause_s: float) -> None:
-    """After a comparison that took long, because thousands of filters had changed, the node rests up to 10 s."""
-    it = joined()
-    now = next_at(it)
-    it.take_due([A], now)
-    it.record_success(A, differs=True, now=now + took_s)
-    it.record_difference(A, now + took_s)
-    assert next_at(it) == pytest.approx(now + took_s + pause_s)
-
-
-@pytest.mark.parametrize("known", [True, False])
-def test_a_node_does_not_compare_back_with_a_member_that_left(known: bool) -> None:
-    """If a node that reported a difference has left, another one is asked at the next regular time."""
-    it = joined(PEERS) if known else schedule()
-    it.add_peer(PEERS[0], 2, 0.0)
-    ask = only(it.take_due(PEERS, next_at(it)))
-    if known:
-        it.record_success(ask.peer, differs=False, now=100.0)
-        it.record_difference(B, 100.0)
-        ask = only(it.take_due(PEERS, next_at(it)))
-        assert ask.peer in PEERS
-    else:
-        it.record_difference(B, 0.0)
-        assert it.next_deadline() == inf
+def _uncached_deadline(schedule: SyncSchedule, fetches: FetchesThatCountSearches) -> float:
+    if len(schedule.running) >= MAX_REQUESTS:
+        return inf
+    due_times = [due_at for peer, (due_at, _failures) in fetches.items() if peer not in schedule.running]
+    return min([schedule._next_round_at, *due_times])
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_deadline_with_many_gaps(seed: int) -> None:
-    """The deadline is always the time of the next request. Scheduling a fetch does not search the other fetches."""
-    rng, it, now, searches = random.Random(seed), joined(PEERS), 0.0, 0
+def test_the_cached_deadline_is_always_right_and_a_new_fetch_causes_no_search(seed: int) -> None:
+    """After a partition, thousands of peers return at once. A search for each of them would take too long."""
+    rng = random.Random(seed)
+    schedule = _synchronised_schedule(PEERS)
+    fetches = FetchesThatCountSearches(schedule._fetches)
+    schedule._fetches = fetches
+    now = 0.0
 
-    class Gaps(dict[Origin, tuple[float, int]]):
-        def items(self) -> ItemsView[Origin, tuple[float, int]]:
-            nonlocal searches
-            searches += 1
-            return super().items()
-
-    gaps = it._fetches = Gaps(it._fetches)
     for _ in range(200):
         now += rng.random()
         peer = rng.choice(PEERS)
-        action = rng.randrange(5)
-        if action == 0:
-            it.take_due(PEERS, now)
-        elif action == 1 and it.running:
-            asked = next(iter(it.running))
-            it.record_failure(asked, now) if rng.random() < 0.5 else it.record_success(asked, now, differs=True)
-        elif action == 2:
-            it.cancel_fetch(peer)
-        else:
-            it.next_deadline()
-            before = searches
-            it.schedule_fetch(peer, 1000, now)
-            it.next_deadline()
-            assert searches == before
-        waiting = [at for each, (at, _) in dict(gaps).items() if each not in it.running]
-        assert it.next_deadline() == (min([it._next_round_at, *waiting]) if len(it.running) < MAX_REQUESTS else inf)
+        match rng.choice(["start requests", "end a request", "cancel", "schedule", "schedule"]):
+            case "start requests":
+                schedule.take_due(PEERS, now)
+            case "end a request" if schedule.running:
+                asked_peer = next(iter(schedule.running))
+                if rng.random() < 0.5:
+                    schedule.record_failure(asked_peer, now)
+                else:
+                    schedule.record_success(asked_peer, now, differs=True)
+            case "cancel":
+                schedule.cancel_fetch(peer)
+            case _:
+                schedule.next_deadline()  # this fills the cache
+                searches_before = fetches.searches
+                schedule.schedule_fetch(peer, cluster_size=1000, now=now)
+                schedule.next_deadline()
+                assert fetches.searches == searches_before
+
+        assert schedule.next_deadline() == _uncached_deadline(schedule, fetches)
