@@ -1,11 +1,13 @@
 """The tests that every content store has to pass. Subclass `ContentStoreSuite` and provide a harness.
 
-A store detects changes by itself. So the tests wait for calls to its watcher, with a deadline, and never sleep.
+A store has *blobs*, which are known by their digests, and *names* of images, each of which points to a *target*: a
+manifest or an index. The harness changes these from outside. The store detects that by itself and tells its *watcher*,
+so the tests wait for calls to the watcher, with a deadline, and never sleep.
 """
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -20,6 +22,10 @@ from lab.images import TestBlob, TestImage, build_image, build_index
 
 TIMEOUT_S = 45.0  # long enough for a busy machine, but a store that misses a change lists it again after 60 s
 NAME = "registry.test:5000/team/app"
+_REPOSITORY = ("registry.test:5000", "team/app")
+#: The image that most tests use: its name, and the key by which a request asks for it.
+_IMAGE_NAME = f"{NAME}:1"
+_IMAGE_KEY = Key.parse(*_REPOSITORY, "1")
 
 
 @dataclass(frozen=True)
@@ -64,11 +70,31 @@ class RecordingWatcher:
     def on_tagged(self, name: str, image: Image | None) -> None:
         self._note(Untagged(name) if image is None else Tagged(image))
 
-    def wait(self, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
+    def wait(
+        self, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S, *, what: str = "the test's condition"
+    ) -> None:
         """Wait until the condition holds. It is checked after each call from the store."""
         while not condition():
             self._news.clear()
-            assert self._news.wait(timeout_s), f"not within {timeout_s} s; told: {self.told[-20:]}"
+            has_news = self._news.wait(timeout_s)
+            assert has_news, f"waited {timeout_s:g} s in vain for: {what}\nlast changes seen: {self.told[-20:]}"
+
+    def wait_for_blobs(self, *digests: Digest) -> None:
+        self.wait(lambda: self.digests().issuperset(digests), what=f"the blobs {digests} are added")
+
+    def wait_for_exactly(self, digests: Iterable[Digest]) -> None:
+        expected = set(digests)
+        self.wait(lambda: self.digests() == expected, what=f"the blobs are exactly {expected}")
+
+    def wait_for_removal(self, digest: Digest) -> None:
+        self.wait(lambda: digest not in self.digests(), what=f"the blob {digest} is removed")
+
+    def wait_for_tag(self, name: str, target: Digest | None) -> None:
+        """Wait until the name points to this target. With None, wait until the name is gone."""
+        self.wait(lambda: self.tags().get(name) == target, what=f"{name} points to {target}")
+
+    def wait_for_tags(self, targets: dict[str, Digest]) -> None:
+        self.wait(lambda: self.tags() == targets, what=f"the names are exactly {targets}")
 
     def digests(self) -> set[Digest]:
         """Return the digests that exist, as the store has reported them."""
@@ -115,6 +141,36 @@ class StoreHarness(Protocol):
         """Return the number of images that the store could not read."""
 
 
+def _put_blobs(harness: StoreHarness, *blobs: TestBlob) -> None:
+    for blob in blobs:
+        harness.put_blob(blob.content)
+
+
+def _put_blob_and_wait(harness: StoreHarness, watcher: RecordingWatcher, content: bytes) -> Digest:
+    digest = harness.put_blob(content)
+    watcher.wait_for_blobs(digest)
+    return digest
+
+
+def _put_image_and_wait(harness: StoreHarness, watcher: RecordingWatcher, name: str, image: TestImage) -> None:
+    _put_blobs(harness, *image.blobs.values())
+    harness.put_name(name, image.target)
+    watcher.wait_for_tag(name, image.digest)
+    watcher.wait_for_blobs(*image.blobs)
+
+
+def _image_names(store: ContentStore) -> list[str]:
+    return [image.name for image in store.inventory.images()]
+
+
+def _assert_blob_not_found(store: ContentStore, digest: Digest) -> None:
+    assert digest not in store.contents
+    with pytest.raises(NotFound):
+        store.stat(digest)
+    with pytest.raises(NotFound):
+        store.open(digest)
+
+
 class ContentStoreSuite:
     """The tests. A subclass defines the fixture `harness`, which also stops the store."""
 
@@ -124,284 +180,324 @@ class ContentStoreSuite:
 
     @pytest.fixture
     def started(self, harness: StoreHarness, watcher: RecordingWatcher) -> StoreHarness:
-        """A running, empty store."""
+        """The harness of a running, empty store."""
         harness.store.start(watcher)
         assert harness.store.listed.wait(TIMEOUT_S)
         return harness
 
-    def _put_image(self, harness: StoreHarness, watcher: RecordingWatcher, name: str, image: TestImage) -> None:
-        for blob in image.blobs.values():
-            harness.put_blob(blob.content)
-        harness.put_name(name, image.target)
-        watcher.wait(lambda: watcher.tags().get(name) == image.digest and image.blobs.keys() <= watcher.digests())
+    # -- start and stop --
 
-    def test_existing_content_is_reported(self, harness: StoreHarness, watcher: RecordingWatcher) -> None:
-        """The store first reports existing content like new content, and then that the list is complete."""
+    def test_existing_content_is_reported_before_the_store_counts_as_listed(
+        self, harness: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
         image = build_image([b"early"])
-        for blob in image.blobs.values():
-            harness.put_blob(blob.content)
-        harness.put_name(f"{NAME}:1", image.target)
+        _put_blobs(harness, *image.blobs.values())
+        harness.put_name(_IMAGE_NAME, image.target)
+
         harness.store.start(watcher)
         assert harness.store.listed.wait(TIMEOUT_S)
+
         assert watcher.digests() == image.blobs.keys()
-        assert watcher.tags() == {f"{NAME}:1": image.digest}
+        assert watcher.tags() == {_IMAGE_NAME: image.digest}
         assert set(harness.store.contents) == image.blobs.keys()
-        assert [found.name for found in harness.store.inventory.images()] == [f"{NAME}:1"]
+        assert _image_names(harness.store) == [_IMAGE_NAME]
         assert harness.store.problem is None
 
-    def test_new_blob(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """A new blob is reported. It can be read completely and in parts, and never beyond its end."""
-        digest = started.put_blob(b"some content")
-        watcher.wait(lambda: digest in watcher.digests())
-        assert started.store.stat(digest) == Descriptor(digest, 12, "")
-        blob = started.store.open(digest)
-        assert blob.size == 12
-        assert blob.pread(100, 0) == b"some content"
-        assert blob.pread(4, 5) == b"cont"
-        assert blob.pread(4, 12) == b""
-        assert blob.pread(4, 50) == b""
-        descriptor = blob.fileno()
-        assert descriptor is None or os.pread(descriptor, 100, 0) == b"some content"
-        blob.close()
-        blob.close()
+    def test_a_stopped_store_reports_nothing(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
+        _put_blob_and_wait(started, watcher, b"before")
+        started.store.stop()
+        started.store.stop()  # a second call is allowed
+        changes_before = list(watcher.told)
 
-    def test_empty_blob(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """Empty content works like any other content."""
-        digest = started.put_blob(b"")
-        watcher.wait(lambda: digest in watcher.digests())
-        assert started.store.stat(digest).size == 0
+        started.put_blob(b"after")
+
+        assert watcher.told == changes_before
+
+    # -- blobs --
+
+    def test_a_new_blob_can_be_read_in_parts_but_not_beyond_its_end(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        content = b"some content"
+        digest = _put_blob_and_wait(started, watcher, content)
+
         blob = started.store.open(digest)
+
+        assert started.store.stat(digest) == Descriptor(digest, len(content), media_type="")
+        assert blob.size == len(content)
+        assert blob.pread(100, 0) == content
+        assert blob.pread(4, 5) == b"cont"
+        assert blob.pread(4, len(content)) == b""
+        assert blob.pread(4, 50) == b""
+        file_descriptor = blob.fileno()
+        if file_descriptor is not None:  # there is none if containerd reads the blob for us
+            assert os.pread(file_descriptor, 100, 0) == content
+        blob.close()
+        blob.close()  # a second call is allowed
+
+    def test_an_empty_blob_is_served_like_any_other(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
+        digest = _put_blob_and_wait(started, watcher, b"")
+
+        blob = started.store.open(digest)
+
+        assert started.store.stat(digest).size == 0
         assert blob.pread(10, 0) == b""
         blob.close()
 
-    def test_media_types(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """The store knows the media type of a manifest that no image refers to, but not that of such a config."""
-        image = build_index({"linux/amd64": build_image([b"a"]), "linux/arm64": build_image([b"b"], "linux/arm64")})
-        for blob in image.blobs.values():
-            started.put_blob(blob.content)
-        watcher.wait(lambda: image.blobs.keys() <= watcher.digests())
-        assert started.store.stat(image.digest).media_type == OCI_INDEX
-        assert [started.store.stat(manifest.digest).media_type for manifest in image.manifests] == [OCI_MANIFEST] * 2
-        assert started.store.stat(image.config.digest).media_type == ""
+    def test_an_open_blob_has_the_state_of_its_file(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
+        """The *state* is the file's metadata, by which the store notices that a file was changed or replaced."""
+        digest = _put_blob_and_wait(started, watcher, b"content")
 
-    def test_image(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """An image can be resolved. Its content has media types, and belongs only to its own repository."""
-        image = build_image([b"one", b"two"])
-        self._put_image(started, watcher, f"{NAME}:1", image)
-        key = Key.parse("registry.test:5000", "team/app", "1")
-        assert started.store.resolve(key).target == image.target
-        for blob in image.blobs.values():
-            assert started.store.stat(blob.digest) == blob.descriptor
-            assert started.store.inventory.repositories(blob.digest) == {("registry.test:5000", "team/app")}
-        with pytest.raises(NotFound):
-            started.store.resolve(Key.parse("registry.test:5000", "team/app", "2"))
-
-    def test_other_platforms_absent(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """An index is served although the manifests of other platforms are missing, as they usually are."""
-        here, elsewhere = build_image([b"here"]), build_image([b"elsewhere"], "linux/arm64")
-        index = build_index({"linux/amd64": here, "linux/arm64": elsewhere})
-        for blob in (index.top, *here.blobs.values()):
-            started.put_blob(blob.content)
-        started.put_name(f"{NAME}:1", index.target)
-        watcher.wait(lambda: f"{NAME}:1" in watcher.tags() and len(watcher.digests()) == 1 + len(here.blobs))
-        assert set(started.store.contents) == {index.digest, *here.blobs}
-        assert started.store.inventory.repositories(here.layers[0].digest)
-        with pytest.raises(NotFound):
-            started.store.stat(elsewhere.digest)
-
-    def test_platform_comes_later(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """If the content of a missing platform arrives later, it belongs to the image."""
-        here, later = build_image([b"here"]), build_image([b"later"], "linux/arm64")
-        index = build_index({"linux/amd64": here, "linux/arm64": later})
-        for blob in (index.top, *here.blobs.values()):
-            started.put_blob(blob.content)
-        started.put_name(f"{NAME}:1", index.target)
-        watcher.wait(lambda: f"{NAME}:1" in watcher.tags())
-        for blob in later.blobs.values():
-            started.put_blob(blob.content)
-        watcher.wait(lambda: later.blobs.keys() <= watcher.digests())
-        assert started.store.inventory.repositories(later.layers[0].digest) == {("registry.test:5000", "team/app")}
-
-    def test_name_without_content(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """A name appears as soon as its manifest exists, and not before."""
-        image = build_image([b"slow"])
-        started.put_name(f"{NAME}:1", image.target)
-        marker = build_image([b"marker"])
-        self._put_image(started, watcher, f"{NAME}:marker", marker)
-        assert [found.name for found in started.store.inventory.images()] == [f"{NAME}:marker"]
-        with pytest.raises(NotFound):
-            started.store.resolve(Key.parse("registry.test:5000", "team/app", "1"))
-        for blob in image.blobs.values():
-            started.put_blob(blob.content)
-        watcher.wait(lambda: watcher.tags().get(f"{NAME}:1") == image.digest)
-
-    def test_name_moves(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """If a name moves, the store reports it again, and from then on resolves it to the new target."""
-        key = Key.parse("registry.test:5000", "team/app", "1")
-        old, new = build_image([b"old"]), build_image([b"new"])
-        self._put_image(started, watcher, f"{NAME}:1", old)
-        before = started.store.resolve(key).updated_at
-        self._put_image(started, watcher, f"{NAME}:1", new)
-        assert started.store.resolve(key).target == new.target
-        assert started.store.resolve(key).updated_at >= before
-        assert not started.store.inventory.repositories(old.layers[0].digest)
-
-    def test_name_is_deleted(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """A deleted name disappears at once. Its content can be served as long as it exists."""
-        image = build_image([b"stays"])
-        self._put_image(started, watcher, f"{NAME}:1", image)
-        self._put_image(started, watcher, f"{NAME}:2", image)
-        started.drop_name(f"{NAME}:1")
-        watcher.wait(lambda: f"{NAME}:1" not in watcher.tags())
-        with pytest.raises(NotFound):
-            started.store.resolve(Key.parse("registry.test:5000", "team/app", "1"))
-        assert [found.name for found in started.store.inventory.images()] == [f"{NAME}:2"]
-        assert started.store.stat(image.digest) == image.target
-
-    def test_blob_is_deleted(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """A deleted blob is reported and no longer found. Anyone who has opened its file can still read it."""
-        digest = started.put_blob(b"short-lived")
-        watcher.wait(lambda: digest in watcher.digests())
         blob = started.store.open(digest)
+        blob.close()
+
+        assert started.store.reader.state(digest) == blob.state
+
+    def test_a_deleted_blob_is_not_found_but_its_open_file_stays_readable(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        digest = _put_blob_and_wait(started, watcher, b"short-lived")
+        blob = started.store.open(digest)
+
         started.drop_blob(digest)
-        watcher.wait(lambda: digest not in watcher.digests())
+        watcher.wait_for_removal(digest)
+
         if blob.fileno() is not None:
             assert blob.pread(100, 0) == b"short-lived"
         blob.close()
-        assert digest not in started.store.contents
-        with pytest.raises(NotFound):
-            started.store.stat(digest)
-        with pytest.raises(NotFound):
-            started.store.open(digest)
+        _assert_blob_not_found(started.store, digest)
 
-    def test_manifest_is_deleted(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """A name disappears when its manifest is deleted, and comes back when the manifest does."""
-        image = build_image([b"layer"])
-        self._put_image(started, watcher, f"{NAME}:1", image)
-        started.drop_blob(image.digest)
-        watcher.wait(lambda: f"{NAME}:1" not in watcher.tags())
-        with pytest.raises(NotFound):
-            started.store.resolve(Key.parse("registry.test:5000", "team/app", "1"))
-        started.put_blob(image.manifest.content)
-        watcher.wait(lambda: watcher.tags().get(f"{NAME}:1") == image.digest)
-
-    def test_invalid_images(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """Invalid images are counted and not shown. Their content and all other images are served."""
-        broken = TestBlob(b'{"layers": 7}', OCI_MANIFEST)
-        started.put_blob(broken.content)
-        started.put_name(f"{NAME}:broken", broken.descriptor)
-        started.put_name("localhost/no-tag-at-all", broken.descriptor)
-        good = build_image([b"good"])
-        self._put_image(started, watcher, f"{NAME}:good", good)
-        watcher.wait(lambda: broken.digest in watcher.digests())
-        assert [found.name for found in started.store.inventory.images()] == [f"{NAME}:good"]
-        assert started.skipped() == 2
-        started.drop_name(f"{NAME}:broken")
-        started.drop_name("localhost/no-tag-at-all")
-        self._put_image(started, watcher, f"{NAME}:other", good)
-        assert started.skipped() == 0
-
-    def test_served_by_digest_alone(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """An unsupported manifest is served only by its digest, with the media type from the image's descriptor."""
-        odd = [
-            TestBlob(b'{"schemaVersion": 1, "fsLayers": []}', DOCKER_SCHEMA1),
-            TestBlob(b'{"blobs": []}', OCI_ARTIFACT),
-            TestBlob(b'{"manifests": [{"digest": "blake3:00", "size": 1}]}', OCI_INDEX),
-        ]
-        for number, blob in enumerate(odd):
-            started.put_blob(blob.content)
-            started.put_name(f"{NAME}:{number}", blob.descriptor)
-        self._put_image(started, watcher, f"{NAME}:good", build_image([b"good"]))
-        assert [started.store.stat(blob.digest).media_type for blob in odd] == [blob.media_type for blob in odd]
-        assert [found.name for found in started.store.inventory.images()] == [f"{NAME}:good"]
-        assert started.skipped() == len(odd)
-
-    def test_broken_platform(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """If the manifest of one platform is invalid, the tag and the other platforms are still served."""
-        good, broken = build_image([b"good"]), TestBlob(b"no JSON", OCI_MANIFEST)
-        manifests = [
-            broken.as_json(platform={"os": "linux", "architecture": "arm64"}),
-            good.top.as_json(platform={"os": "linux", "architecture": "amd64"}),
-        ]
-        index = TestBlob(json.dumps({"schemaVersion": 2, "manifests": manifests}).encode(), OCI_INDEX)
-        for content in (broken.content, index.content, *(blob.content for blob in good.blobs.values())):
-            started.put_blob(content)
-        started.put_name(f"{NAME}:1", index.descriptor)
-        watcher.wait(lambda: watcher.tags().get(f"{NAME}:1") == index.digest)
-        watcher.wait(lambda: {broken.digest, index.digest, *good.blobs} <= watcher.digests())
-        assert started.store.resolve(Key.parse("registry.test:5000", "team/app", "1")).target.digest == index.digest
-        assert started.store.stat(good.digest).media_type == OCI_MANIFEST
-        assert started.skipped() == 0
-
-    def test_lazily_pulled(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """If a lazy snapshotter has pulled an image without its layers, its manifest and config are served."""
-        image = build_image([b"one", b"two"])
-        for blob in (image.manifest, image.config):
-            started.put_blob(blob.content)
-        started.put_name(f"{NAME}:lazy", image.target)
-        watcher.wait(lambda: watcher.tags().get(f"{NAME}:lazy") == image.digest)
-        watcher.wait(lambda: watcher.digests() == {image.digest, image.config.digest})
-        for layer in image.layers:
-            with pytest.raises(NotFound):
-                started.store.stat(layer.digest)
-        started.put_blob(image.layers[1].content)  # the snapshotter downloads it in the background
-        watcher.wait(lambda: image.layers[1].digest in watcher.digests())
-
-    def test_state(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """`state` returns the same file state as the opened blob."""
-        digest = started.put_blob(b"content")
-        watcher.wait(lambda: digest in watcher.digests())
-        blob = started.store.open(digest)
-        blob.close()
-        assert started.store.reader.state(digest) == blob.state
-
-    def test_quarantined(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """Damaged content and the names that need it disappear. Other content stays."""
-        store, image = started.store, build_image([b"layer"])
-        self._put_image(started, watcher, f"{NAME}:1", image)
-        blob = store.open(image.digest)
-        blob.close()
-        store.quarantine(image.digest, blob.state, "a trial")
-        assert store.count_quarantined() == 1
-        assert image.digest not in store.contents
-        assert image.digest not in watcher.digests()
-        assert watcher.tags() == {}
-        with pytest.raises(NotFound):
-            store.stat(image.digest)
-        with pytest.raises(NotFound):
-            store.open(image.digest)
-        started.drop_blob(image.digest)
-        started.put_blob(image.manifest.content)
-        watcher.wait(lambda: watcher.tags().get(f"{NAME}:1") == image.digest)
-        assert store.stat(image.digest) == image.target
-        assert store.count_quarantined() == 0
-
-    def test_quarantined_while_it_was_replaced(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """If a damaged blob was replaced before it is quarantined, the new one stays visible."""
-        digest = started.put_blob(b"content")
-        watcher.wait(lambda: digest in watcher.digests())
-        started.store.quarantine(digest, (1, 2, 3, 4), "a trial")
-        assert started.store.stat(digest).size == 7
-        assert started.store.count_quarantined() == 0
-
-    def test_missing_content(self, started: StoreHarness) -> None:
-        """For missing content, the store finds no blob, no image and no running download."""
+    def test_unknown_content_has_no_blob_no_image_and_no_download(self, started: StoreHarness) -> None:
         digest = Digest.of(b"nowhere")
-        with pytest.raises(NotFound):
-            started.store.stat(digest)
-        with pytest.raises(NotFound):
-            started.store.open(digest)
+
+        _assert_blob_not_found(started.store, digest)
         with pytest.raises(NotFound):
             started.store.resolve(Key.parse("registry.test", "no/such", "tag"))
         assert started.store.inventory.repositories(digest) == frozenset()
         assert started.store.ingest(digest) is None
 
-    def test_stop(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
-        """After `stop`, which can be called twice, the watcher gets no more calls."""
-        digest = started.put_blob(b"before")
-        watcher.wait(lambda: digest in watcher.digests())
-        started.store.stop()
-        started.store.stop()
-        told = list(watcher.told)
-        started.put_blob(b"after")
-        assert watcher.told == told
+    def test_without_a_name_only_indexes_and_manifests_have_a_media_type(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        index = build_index({"linux/amd64": build_image([b"a"]), "linux/arm64": build_image([b"b"], "linux/arm64")})
+
+        _put_blobs(started, *index.blobs.values())
+        watcher.wait_for_blobs(*index.blobs)
+
+        assert started.store.stat(index.digest).media_type == OCI_INDEX
+        assert [started.store.stat(manifest.digest).media_type for manifest in index.manifests] == [OCI_MANIFEST] * 2
+        assert started.store.stat(index.config.digest).media_type == ""
+
+    # -- names --
+
+    def test_a_name_resolves_and_gives_its_blobs_their_types_and_repository(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        image = build_image([b"one", b"two"])
+
+        _put_image_and_wait(started, watcher, _IMAGE_NAME, image)
+
+        assert started.store.resolve(_IMAGE_KEY).target == image.target
+        for blob in image.blobs.values():
+            assert started.store.stat(blob.digest) == blob.descriptor
+            assert started.store.inventory.repositories(blob.digest) == {_REPOSITORY}
+        with pytest.raises(NotFound):
+            started.store.resolve(Key.parse(*_REPOSITORY, "2"))
+
+    def test_a_name_appears_only_with_its_manifest(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
+        image = build_image([b"slow"])
+
+        started.put_name(_IMAGE_NAME, image.target)
+        # When the store reports a later image, it has seen the first name too.
+        _put_image_and_wait(started, watcher, f"{NAME}:later", build_image([b"later"]))
+        assert _image_names(started.store) == [f"{NAME}:later"]
+        with pytest.raises(NotFound):
+            started.store.resolve(_IMAGE_KEY)
+
+        _put_blobs(started, *image.blobs.values())
+        watcher.wait_for_tag(_IMAGE_NAME, image.digest)
+
+    def test_a_moved_name_resolves_to_its_new_target(self, started: StoreHarness, watcher: RecordingWatcher) -> None:
+        old = build_image([b"old"])
+        new = build_image([b"new"])
+        _put_image_and_wait(started, watcher, _IMAGE_NAME, old)
+        first_updated_at = started.store.resolve(_IMAGE_KEY).updated_at
+
+        _put_image_and_wait(started, watcher, _IMAGE_NAME, new)
+
+        assert started.store.resolve(_IMAGE_KEY).target == new.target
+        assert started.store.resolve(_IMAGE_KEY).updated_at >= first_updated_at
+        assert not started.store.inventory.repositories(old.layers[0].digest)
+
+    def test_a_deleted_name_disappears_and_its_content_stays(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        image = build_image([b"stays"])
+        _put_image_and_wait(started, watcher, _IMAGE_NAME, image)
+        _put_image_and_wait(started, watcher, f"{NAME}:2", image)
+
+        started.drop_name(_IMAGE_NAME)
+        watcher.wait_for_tag(_IMAGE_NAME, None)
+
+        with pytest.raises(NotFound):
+            started.store.resolve(_IMAGE_KEY)
+        assert _image_names(started.store) == [f"{NAME}:2"]
+        assert started.store.stat(image.digest) == image.target
+
+    def test_a_name_disappears_and_returns_with_its_manifest(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        image = build_image([b"layer"])
+        _put_image_and_wait(started, watcher, _IMAGE_NAME, image)
+
+        started.drop_blob(image.digest)
+        watcher.wait_for_tag(_IMAGE_NAME, None)
+        with pytest.raises(NotFound):
+            started.store.resolve(_IMAGE_KEY)
+
+        started.put_blob(image.manifest.content)
+        watcher.wait_for_tag(_IMAGE_NAME, image.digest)
+
+    # -- incomplete images --
+
+    def test_an_index_is_served_without_the_manifests_of_other_platforms(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        present = build_image([b"here"])
+        absent = build_image([b"elsewhere"], "linux/arm64")
+        index = build_index({"linux/amd64": present, "linux/arm64": absent})
+
+        _put_blobs(started, index.top, *present.blobs.values())
+        started.put_name(_IMAGE_NAME, index.target)
+        watcher.wait_for_tag(_IMAGE_NAME, index.digest)
+        watcher.wait_for_exactly([index.digest, *present.blobs])
+
+        assert set(started.store.contents) == {index.digest, *present.blobs}
+        assert started.store.inventory.repositories(present.layers[0].digest)
+        with pytest.raises(NotFound):
+            started.store.stat(absent.digest)
+
+    def test_a_platform_that_arrives_later_belongs_to_the_image(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        first = build_image([b"here"])
+        later = build_image([b"later"], "linux/arm64")
+        index = build_index({"linux/amd64": first, "linux/arm64": later})
+        _put_blobs(started, index.top, *first.blobs.values())
+        started.put_name(_IMAGE_NAME, index.target)
+        watcher.wait_for_tag(_IMAGE_NAME, index.digest)
+
+        _put_blobs(started, *later.blobs.values())
+        watcher.wait_for_blobs(*later.blobs)
+
+        assert started.store.inventory.repositories(later.layers[0].digest) == {_REPOSITORY}
+
+    def test_a_lazily_pulled_image_is_served_as_far_as_it_exists(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        """A lazy snapshotter pulls only the manifest and the config, and may download layers in the background."""
+        image = build_image([b"one", b"two"])
+
+        _put_blobs(started, image.manifest, image.config)
+        started.put_name(_IMAGE_NAME, image.target)
+        watcher.wait_for_tag(_IMAGE_NAME, image.digest)
+        watcher.wait_for_exactly([image.digest, image.config.digest])
+        for layer in image.layers:
+            with pytest.raises(NotFound):
+                started.store.stat(layer.digest)
+
+        _put_blob_and_wait(started, watcher, image.layers[1].content)
+
+    # -- invalid images --
+
+    def test_invalid_images_count_as_skipped_until_they_are_deleted(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        broken = TestBlob(b'{"layers": 7}', OCI_MANIFEST)
+        good = build_image([b"good"])
+
+        started.put_blob(broken.content)
+        started.put_name(f"{NAME}:broken", broken.descriptor)
+        started.put_name("localhost/no-tag-at-all", broken.descriptor)
+        _put_image_and_wait(started, watcher, f"{NAME}:good", good)
+        watcher.wait_for_blobs(broken.digest)
+        assert _image_names(started.store) == [f"{NAME}:good"]
+        assert started.skipped() == 2
+
+        started.drop_name(f"{NAME}:broken")
+        started.drop_name("localhost/no-tag-at-all")
+        _put_image_and_wait(started, watcher, f"{NAME}:later", good)  # by then, the store has seen the deletions
+        assert started.skipped() == 0
+
+    def test_an_unsupported_manifest_is_served_only_by_digest_with_the_type_of_its_name(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        unsupported = [
+            TestBlob(b'{"schemaVersion": 1, "fsLayers": []}', DOCKER_SCHEMA1),
+            TestBlob(b'{"blobs": []}', OCI_ARTIFACT),
+            TestBlob(b'{"manifests": [{"digest": "blake3:00", "size": 1}]}', OCI_INDEX),
+        ]
+
+        for number, blob in enumerate(unsupported):
+            started.put_blob(blob.content)
+            started.put_name(f"{NAME}:{number}", blob.descriptor)
+        _put_image_and_wait(started, watcher, f"{NAME}:good", build_image([b"good"]))
+
+        for blob in unsupported:
+            assert started.store.stat(blob.digest).media_type == blob.media_type
+        assert _image_names(started.store) == [f"{NAME}:good"]
+        assert started.skipped() == len(unsupported)
+
+    def test_an_invalid_platform_hides_neither_the_name_nor_the_other_platforms(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        good = build_image([b"good"])
+        broken = TestBlob(b"no JSON", OCI_MANIFEST)
+        manifests = [
+            broken.as_json(platform={"os": "linux", "architecture": "arm64"}),
+            good.top.as_json(platform={"os": "linux", "architecture": "amd64"}),
+        ]
+        index = TestBlob(json.dumps({"schemaVersion": 2, "manifests": manifests}).encode(), OCI_INDEX)
+
+        _put_blobs(started, broken, index, *good.blobs.values())
+        started.put_name(_IMAGE_NAME, index.descriptor)
+        watcher.wait_for_tag(_IMAGE_NAME, index.digest)
+        watcher.wait_for_blobs(broken.digest, index.digest, *good.blobs)
+
+        assert started.store.resolve(_IMAGE_KEY).target.digest == index.digest
+        assert started.store.stat(good.digest).media_type == OCI_MANIFEST
+        assert started.skipped() == 0
+
+    # -- the quarantine, for blobs that a verification has found damaged --
+
+    def test_a_quarantined_manifest_and_its_name_are_hidden_until_the_file_is_replaced(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        store = started.store
+        image = build_image([b"layer"])
+        _put_image_and_wait(started, watcher, _IMAGE_NAME, image)
+        manifest = store.open(image.digest)
+        manifest.close()
+
+        store.quarantine(image.digest, manifest.state, reason="a trial")
+        assert store.count_quarantined() == 1
+        assert image.digest not in watcher.digests()
+        assert watcher.tags() == {}
+        _assert_blob_not_found(store, image.digest)
+
+        started.drop_blob(image.digest)
+        started.put_blob(image.manifest.content)
+        watcher.wait_for_tag(_IMAGE_NAME, image.digest)
+        assert store.stat(image.digest) == image.target
+        assert store.count_quarantined() == 0
+
+    def test_a_file_that_has_replaced_the_damaged_one_is_not_quarantined(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        digest = _put_blob_and_wait(started, watcher, b"content")
+        state_of_earlier_file = (1, 2, 3, 4)
+
+        started.store.quarantine(digest, state_of_earlier_file, reason="a trial")
+
+        assert started.store.stat(digest).size == len(b"content")
+        assert started.store.count_quarantined() == 0

@@ -1,6 +1,7 @@
-"""Tests for blob files: their sizes, reading them, and other files in their place."""
+"""Tests for `BlobFiles`, which reads blobs from a directory with the files `blobs/ALGORITHM/HEX`."""
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,114 +18,118 @@ def files(tmp_path: Path) -> BlobFiles:
 
 
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
-def test_read(files: BlobFiles, algorithm: str) -> None:
-    """A file is found by its digest. It can be read from any offset, and has a file descriptor."""
+def test_a_blob_is_found_by_its_digest_and_can_be_read_from_any_offset(files: BlobFiles, algorithm: str) -> None:
     digest = write_blob(files.root, b"0123456789", algorithm)
     assert files.size(digest) == 10
-    assert files.holds(digest, 10)
-    blob = files.open(digest, 10)
-    assert (blob.size, blob.pread(3, 4), blob.pread(99, 8), blob.pread(1, 10), blob.pread(1, 11)) == (
-        10,
-        b"456",
-        b"89",
-        b"",
-        b"",
-    )
+    assert files.holds(digest, size=10)
+
+    blob = files.open(digest, size=10)
+
+    assert blob.size == 10
+    assert blob.pread(3, offset=4) == b"456"
+    assert blob.pread(99, offset=8) == b"89"
+    assert blob.pread(1, offset=10) == b""
+    assert blob.pread(1, offset=11) == b""
     assert os.pread(blob.fileno(), 10, 0) == b"0123456789"
     blob.close()
 
 
-def test_closed(files: BlobFiles) -> None:
-    """A closed blob returns no descriptor, since another file may have the number by now. Closing twice is allowed."""
+def test_a_closed_blob_can_not_be_used(files: BlobFiles) -> None:
+    """Another file may have got the number of its descriptor by now."""
     blob = files.open(write_blob(files.root, b"x"), 1)
+
     blob.close()
-    blob.close()
+    blob.close()  # a second call is allowed
     with pytest.raises(ValueError, match="closed"):
         blob.fileno()
     with pytest.raises(ValueError, match="closed"):
         blob.pread(1, 0)
 
 
-def test_deleted_while_open(files: BlobFiles) -> None:
-    """An open blob can be read after its file was deleted."""
+def test_an_open_blob_stays_readable_after_its_file_is_deleted(files: BlobFiles) -> None:
     digest = write_blob(files.root, b"still here")
-    blob = files.open(digest, 10)
+    blob = files.open(digest, size=10)
+
     (files.directory("sha256") / digest.hex).unlink()
-    assert blob.pread(10, 0) == b"still here"
+
+    assert blob.pread(10, offset=0) == b"still here"
     blob.close()
     assert files.size(digest) is None
     with pytest.raises(NotFound):
-        files.open(digest, 10)
+        files.open(digest, size=10)
 
 
-def test_grown_while_open(files: BlobFiles) -> None:
-    """Bytes that are appended to an open file are not part of the content."""
+def test_bytes_that_are_appended_to_an_open_file_are_not_read(files: BlobFiles) -> None:
     digest = write_blob(files.root, b"abc")
-    blob = files.open(digest, 3)
+    blob = files.open(digest, size=3)
+
     with (files.directory("sha256") / digest.hex).open("ab") as file:
         file.write(b"def")
-    assert blob.pread(100, 0) == b"abc"
+
+    assert blob.pread(100, offset=0) == b"abc"
     blob.close()
 
 
-def test_wrong_size(files: BlobFiles) -> None:
-    """A file with another size than expected is not opened."""
+def test_a_file_of_another_size_is_not_opened(files: BlobFiles) -> None:
     digest = write_blob(files.root, b"abc")
-    assert not files.holds(digest, 4)
+
+    assert not files.holds(digest, size=4)
     with pytest.raises(NotFound, match="3 bytes"):
-        files.open(digest, 4)
+        files.open(digest, size=4)
 
 
-def test_directory_and_pipe(files: BlobFiles) -> None:
-    """A directory or a pipe is not opened as content, and does not block."""
-    directory, pipe = Digest.of(b"directory"), Digest.of(b"pipe")
-    (files.directory("sha256") / directory.hex).mkdir(parents=True)
-    os.mkfifo(files.directory("sha256") / pipe.hex)
-    for digest in (directory, pipe):
-        assert files.size(digest) is None
-        with pytest.raises(NotFound):
-            files.open(digest, 0)
-    assert list(files.scan()) == []
-
-
-def test_unreadable(files: BlobFiles) -> None:
-    """If a file exists but can't be opened, the error is not `NotFound`."""
-    digest = Digest.of(b"loop")
+@pytest.mark.parametrize("create", [os.mkdir, os.mkfifo], ids=["a directory", "a pipe, which must not block"])
+def test_only_a_regular_file_is_a_blob(files: BlobFiles, create: Callable[[Path], None]) -> None:
+    digest = Digest.of(b"anything")
     files.directory("sha256").mkdir(parents=True)
-    (files.directory("sha256") / digest.hex).symlink_to(digest.hex)
-    with pytest.raises(StoreUnavailable, match=digest.hex):
-        files.open(digest, 1)
+    create(files.directory("sha256") / digest.hex)
 
-
-def test_bounded_read(files: BlobFiles) -> None:
-    """`read` returns at most `limit` bytes, and None for missing content."""
-    digest = write_blob(files.root, b"0123456789")
-    assert files.read(digest, 4) == b"0123"
-    assert files.read(digest, 100) == b"0123456789"
-    assert files.read(Digest.of(b"nowhere"), 4) is None
-
-
-def test_scan(files: BlobFiles) -> None:
-    """Listing a directory returns the files whose names are digests, for all algorithms."""
-    expected = {write_blob(files.root, b"a"): 1, write_blob(files.root, b"bb", "sha512"): 2}
-    for name in ("temporary", "A" * 64, "0" * 63, ".hidden"):
-        (files.directory("sha256") / name).write_bytes(b"x")
-    assert dict(files.scan()) == expected
-
-
-def test_scan_of_missing_directories(tmp_path: Path) -> None:
-    """A missing directory counts as empty. One that can't be read is an error."""
-    files = BlobFiles(tmp_path / "absent")
+    assert files.size(digest) is None
+    with pytest.raises(NotFound):
+        files.open(digest, size=0)
     assert list(files.scan()) == []
-    (tmp_path / "absent/blobs").mkdir(parents=True)
-    (tmp_path / "absent/blobs/sha256").write_bytes(b"a file where a directory should be")
+
+
+def test_a_file_that_can_not_be_opened_does_not_count_as_missing(files: BlobFiles) -> None:
+    digest = Digest.of(b"anything")
+    files.directory("sha256").mkdir(parents=True)
+    (files.directory("sha256") / digest.hex).symlink_to(digest.hex)  # even root can't open a link to itself
+
+    with pytest.raises(StoreUnavailable, match=digest.hex):
+        files.open(digest, size=1)
+
+
+def test_read_returns_the_bytes_up_to_a_limit_or_none(files: BlobFiles) -> None:
+    digest = write_blob(files.root, b"0123456789")
+
+    assert files.read(digest, limit=4) == b"0123"
+    assert files.read(digest, limit=100) == b"0123456789"
+    assert files.read(Digest.of(b"nowhere"), limit=4) is None
+
+
+def test_a_scan_gives_the_size_of_each_file_whose_name_is_a_digest(files: BlobFiles) -> None:
+    sha256 = write_blob(files.root, b"a")
+    sha512 = write_blob(files.root, b"bb", "sha512")
+    for other_name in ("temporary", "A" * 64, "0" * 63, ".hidden"):
+        (files.directory("sha256") / other_name).write_bytes(b"x")
+
+    assert dict(files.scan()) == {sha256: 1, sha512: 2}
+
+
+def test_a_scan_takes_a_missing_directory_for_empty(tmp_path: Path) -> None:
+    assert list(BlobFiles(tmp_path / "absent").scan()) == []
+
+
+def test_a_scan_fails_if_a_directory_can_not_be_listed(files: BlobFiles) -> None:
+    (files.root / "blobs").mkdir()
+    (files.root / "blobs/sha256").write_bytes(b"a file where a directory should be")
+
     with pytest.raises(StoreUnavailable, match="can't list"):
         list(files.scan())
 
 
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
-def test_hollow(algorithm: str) -> None:
-    """An empty file is only valid for the digest of empty content."""
-    assert not is_wrongly_empty(Digest.of(b"", algorithm), 0)
-    assert is_wrongly_empty(Digest.of(b"x", algorithm), 0)
-    assert not is_wrongly_empty(Digest.of(b"x", algorithm), 1)
+def test_only_the_digest_of_empty_content_may_have_an_empty_file(algorithm: str) -> None:
+    assert not is_wrongly_empty(Digest.of(b"", algorithm), size=0)
+    assert is_wrongly_empty(Digest.of(b"x", algorithm), size=0)
+    assert not is_wrongly_empty(Digest.of(b"x", algorithm), size=1)

@@ -1,576 +1,621 @@
-"""Tests for the inventory: what it contains and reports after changes in any order, and after listings."""
+"""Tests for `Inventory`, a store's table of its blobs and image names.
+
+The store tells the inventory single changes, or a complete *listing*. `report_changes` then reads the manifests of new
+names, and tells the *watcher* what has changed. A name points to a *target*: a manifest, or an index of manifests for
+several platforms. The name is shown only while its target exists and is valid. An invalid image is *skipped*.
+
+The fixture `store` is the smallest store that can own an inventory. Most of its methods return what the watcher got.
+"""
 
 import json
+from collections.abc import Iterable
 
 import pytest
 from greenlet import GreenletExit
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from structlog.testing import capture_logs
 
 from app.content.inventory import Inventory
 from app.content.manifest_cache import ReadBytes
 from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreUnavailable
 from app.content.walk import media_type_of, walk
-from app.oci.key import Digest, InvalidName, Key, parse_image_name
+from app.oci.key import Digest, Key, parse_image_name
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from lab.images import TestBlob, TestImage, build_image, build_index, parsing
 from tests.contracts.content_store import BlobAdded, BlobRemoved, Change, RecordingWatcher, Tagged, Untagged
 
 NAME = "registry.test/team/app:1"
 KEY = parse_image_name(NAME)
+REPOSITORY = ("registry.test", "team/app")
+
+IMAGE = build_image([b"layer"])
+OTHER_IMAGE = build_image([b"other"])
+ARM_IMAGE = build_image([b"arm"], "linux/arm64")
+INDEX = build_index({"linux/amd64": IMAGE, "linux/arm64": ARM_IMAGE})
+INVALID_MANIFEST = TestBlob(b"{}", OCI_MANIFEST)
 
 
-class Owner:
-    """The content of a store, and an inventory that gets all changes."""
+def _named(target: Descriptor, name: str = NAME, *, updated_at: float = 0.0) -> Image:
+    return Image(name, target, updated_at)
 
+
+class MinimalStore:
     def __init__(self) -> None:
-        self.contents: dict[Digest, bytes] = {}
+        self.files: dict[Digest, bytes] = {}
         self.inventory = Inventory()
 
-    def put(self, *blobs: TestBlob) -> list[Change]:
+    def put_blobs(self, *blobs: TestBlob) -> list[Change]:
         for blob in blobs:
-            self.contents[blob.digest] = blob.content
+            self.files[blob.digest] = blob.content
             self.inventory.put_blob(blob.digest, ContentInfo(len(blob.content)))
-        return self.settled()
+        return self.report_changes()
 
-    def drop(self, digest: Digest) -> list[Change]:
-        self.contents.pop(digest, None)
+    def drop_blob(self, digest: Digest) -> list[Change]:
+        self.files.pop(digest, None)
         self.inventory.drop_blob(digest)
-        return self.settled()
+        return self.report_changes()
 
-    def name(self, name: str, target: Descriptor, at: float = 0.0) -> list[Change]:
-        self.inventory.put_image(Image(name, target, at))
-        return self.settled()
+    def put_name(self, name: str, target: Descriptor, *, updated_at: float = 0.0) -> list[Change]:
+        self.inventory.put_image(Image(name, target, updated_at))
+        return self.report_changes()
 
-    def listing(self) -> dict[Digest, ContentInfo]:
-        return {digest: ContentInfo(len(content)) for digest, content in self.contents.items()}
+    def put_image(self, name: str, image: TestImage) -> None:
+        self.put_blobs(*image.blobs.values())
+        self.put_name(name, image.target)
 
-    def settled(self, read: ReadBytes | None = None) -> list[Change]:
-        """Return the calls to the watcher."""
-        self.inventory.watcher = watcher = RecordingWatcher()
-        self.inventory.report_changes(read or self.contents.get)
+    def set_files_unnoticed(self, blobs: Iterable[TestBlob]) -> None:
+        self.files = {blob.digest: blob.content for blob in blobs}
+
+    def list_files(self) -> dict[Digest, ContentInfo]:
+        return {digest: ContentInfo(len(content)) for digest, content in self.files.items()}
+
+    def apply_listing(self, images: list[Image], invalid_names: dict[str, str] | None = None) -> list[Change]:
+        """List all files and these images. `invalid_names` has the reason for each name whose entry is unusable."""
+        self.inventory.begin_listing()
+        self.inventory.end_listing(self.list_files(), images, invalid_names or {})
+        return self.report_changes()
+
+    def report_changes(self, read: ReadBytes | None = None) -> list[Change]:
+        """`read` replaces the function that reads manifests from `files`."""
+        watcher = RecordingWatcher()
+        self.inventory.watcher = watcher
+        self.inventory.report_changes(read or self.files.get)
         return watcher.told
 
 
 @pytest.fixture
-def owner() -> Owner:
-    return Owner()
+def store() -> MinimalStore:
+    return MinimalStore()
 
 
-@pytest.fixture
-def image() -> TestImage:
-    return build_image([b"layer"])
-
-
-def test_content(owner: Owner) -> None:
-    """Content is reported once when it appears, and once when it disappears."""
-    blob = TestBlob(b"abc", "")
-    assert owner.put(blob) == [BlobAdded(blob.digest)]
-    assert owner.put(blob) == []
-    assert owner.inventory.size(blob.digest) == 3
-    assert blob.digest in owner.inventory.contents
-    assert owner.drop(blob.digest) == [BlobRemoved(blob.digest)]
-    assert owner.drop(blob.digest) == []
+def _assert_name_not_found(store: MinimalStore) -> None:
     with pytest.raises(NotFound):
-        owner.inventory.size(blob.digest)
+        store.inventory.resolve(KEY)
 
 
-def test_a_name_needs_its_manifest(owner: Owner, image: TestImage) -> None:
-    """A name is reported when both the name and its manifest exist. Either can come first."""
-    assert owner.name(NAME, image.target) == []
-    assert owner.put(image.config, *image.layers) != []
-    assert owner.inventory.images() == []
-    assert owner.put(image.manifest) == [BlobAdded(image.digest), Tagged(Image(NAME, image.target, 0.0))]
-    assert owner.inventory.resolve(KEY).target == image.target
+# -- blobs --
 
 
-def test_media_types(owner: Owner, image: TestImage) -> None:
-    """Content has the media type from the first image that refers to it."""
-    owner.put(*image.blobs.values())
-    assert owner.inventory.media_type(image.digest) is None
-    owner.name(NAME, image.target)
-    owner.name("other.test/x:1", Descriptor(image.config.digest, 1, "odd"))
-    assert owner.inventory.media_type(image.digest) == OCI_MANIFEST
-    assert owner.inventory.media_type(image.config.digest) == image.config.media_type
-    owner.inventory.drop_image(NAME)
-    assert owner.inventory.media_type(image.digest) is None
-    assert owner.inventory.media_type(image.config.digest) == "odd"
+def test_a_blob_is_reported_once_when_it_appears_and_once_when_it_goes(store: MinimalStore) -> None:
+    blob = TestBlob(b"abc", media_type="")
 
+    assert store.put_blobs(blob) == [BlobAdded(blob.digest)]
+    assert store.put_blobs(blob) == []
+    assert blob.digest in store.inventory.contents
+    assert store.inventory.size(blob.digest) == 3
 
-def test_nothing_is_remembered_of_a_removed_blob(owner: Owner, image: TestImage) -> None:
-    """If a blob is deleted, what the store knew about its bytes is forgotten, since a new file may differ."""
-    owner.put(image.manifest)
-    owner.inventory.manifests.own_types[image.digest] = "read"
-    owner.inventory.verified[image.digest] = (1,)
-    owner.drop(image.digest)
-    assert (owner.inventory.manifests.own_types, owner.inventory.verified) == ({}, {})
-
-
-def test_repositories(owner: Owner, image: TestImage) -> None:
-    """Content belongs to the repositories of all images that contain it, and to those in its labels."""
-    owner.put(*image.blobs.values())
-    owner.name(NAME, image.target)
-    owner.name("other.test:5000/x/y@" + str(image.digest), image.target)
-    owner.inventory.put_blob(image.config.digest, ContentInfo(1, frozenset({("labelled.test", "z")})))
-    assert owner.inventory.repositories(image.layers[0].digest) == {
-        ("registry.test", "team/app"),
-        ("other.test:5000", "x/y"),
-    }
-    assert ("labelled.test", "z") in owner.inventory.repositories(image.config.digest)
-    owner.inventory.drop_image(NAME)
-    assert owner.inventory.repositories(image.layers[0].digest) == {("other.test:5000", "x/y")}
-
-
-def test_labels_stay(owner: Owner) -> None:
-    """If content is reported without labels, the known ones are kept. A complete listing replaces them."""
-    digest = TestBlob(b"x", "").digest
-    owner.inventory.put_blob(digest, ContentInfo(1, frozenset({("a", "b")})))
-    owner.inventory.put_blob(digest, ContentInfo(1))
-    assert owner.inventory.repositories(digest) == {("a", "b")}
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing({digest: ContentInfo(1)}, [])
-    assert owner.inventory.repositories(digest) == frozenset()
-
-
-def test_name_moves(owner: Owner, image: TestImage) -> None:
-    """A name is reported again if its target or its time has changed."""
-    other = build_image([b"other"])
-    owner.put(*image.blobs.values(), *other.blobs.values())
-    owner.name(NAME, image.target, 1.0)
-    assert owner.name(NAME, image.target, 2.0) == [Tagged(Image(NAME, image.target, 2.0))]
-    assert owner.name(NAME, image.target, 2.0) == []
-    assert owner.inventory.resolve(KEY).updated_at == 2.0
-    assert owner.name(NAME, other.target, 3.0) == [Tagged(Image(NAME, other.target, 3.0))]
-    assert owner.inventory.repositories(image.layers[0].digest) == frozenset()
-
-
-def test_name_moves_to_a_missing_target(owner: Owner, image: TestImage) -> None:
-    """If a name moves to missing content, it disappears until that content arrives."""
-    other = build_image([b"other"])
-    owner.put(*image.blobs.values())
-    owner.name(NAME, image.target)
-    assert owner.name(NAME, other.target) == [Untagged(NAME)]
+    assert store.drop_blob(blob.digest) == [BlobRemoved(blob.digest)]
+    assert store.drop_blob(blob.digest) == []
     with pytest.raises(NotFound):
-        owner.inventory.resolve(KEY)
-    assert owner.put(other.manifest) == [BlobAdded(other.digest), Tagged(Image(NAME, other.target, 0.0))]
+        store.inventory.size(blob.digest)
 
 
-def test_manifest_is_deleted_and_returns(owner: Owner, image: TestImage) -> None:
-    """A name disappears with its manifest, and comes back with it."""
-    owner.put(*image.blobs.values())
-    owner.name(NAME, image.target)
-    assert owner.drop(image.layers[0].digest) == [BlobRemoved(image.layers[0].digest)]
-    assert owner.drop(image.digest) == [Untagged(NAME), BlobRemoved(image.digest)]
-    assert owner.inventory.images() == []
-    assert owner.put(image.manifest) == [BlobAdded(image.digest), Tagged(Image(NAME, image.target, 0.0))]
+def test_what_was_known_of_a_removed_blob_is_forgotten_since_a_new_file_may_differ(store: MinimalStore) -> None:
+    store.put_blobs(IMAGE.manifest)
+    store.inventory.manifests.own_types[IMAGE.digest] = "a type that was read from the file"
+    store.inventory.verified[IMAGE.digest] = (1,)  # the state of the verified file
+
+    store.drop_blob(IMAGE.digest)
+
+    assert store.inventory.manifests.own_types == {}
+    assert store.inventory.verified == {}
 
 
-def test_index_without_platforms(owner: Owner) -> None:
-    """A name is reported if its index exists, even if the manifests of all platforms are missing."""
-    index = build_index({"linux/amd64": build_image([b"a"]), "linux/arm64": build_image([b"b"], "linux/arm64")})
-    owner.put(index.top)
-    assert owner.name(NAME, index.target) == [Tagged(Image(NAME, index.target, 0.0))]
-    assert owner.inventory.resolve(KEY).target == index.target
-    assert {each.digest for each in owner.inventory.missing_parts(NAME)} == {
-        manifest.digest for manifest in index.manifests
-    }
-    assert owner.drop(index.digest) == [Untagged(NAME), BlobRemoved(index.digest)]
-    with pytest.raises(NotFound):
-        owner.inventory.resolve(KEY)
+def test_a_blob_has_the_media_type_from_the_first_image_that_refers_to_it(store: MinimalStore) -> None:
+    store.put_blobs(*IMAGE.blobs.values())
+    assert store.inventory.media_type(IMAGE.digest) is None
+
+    store.put_name(NAME, IMAGE.target)
+    store.put_name("other.test/x:1", Descriptor(IMAGE.config.digest, size=1, media_type="odd"))
+    assert store.inventory.media_type(IMAGE.digest) == OCI_MANIFEST
+    assert store.inventory.media_type(IMAGE.config.digest) == IMAGE.config.media_type
+
+    store.inventory.drop_image(NAME)
+    assert store.inventory.media_type(IMAGE.digest) is None
+    assert store.inventory.media_type(IMAGE.config.digest) == "odd"
 
 
-def test_missing_manifest_arrives(owner: Owner) -> None:
-    """If a missing manifest of an index arrives, the manifest's layers belong to the image."""
-    here, later = build_image([b"here"]), build_image([b"later"], "linux/arm64")
-    index = build_index({"linux/amd64": here, "linux/arm64": later})
-    owner.put(index.top, *here.blobs.values())
-    owner.name(NAME, index.target)
-    assert later.digest in {each.digest for each in owner.inventory.missing_parts(NAME)}
-    assert not owner.inventory.repositories(later.layers[0].digest)
-    assert owner.put(later.manifest) == [BlobAdded(later.digest)]
-    assert owner.inventory.repositories(later.layers[0].digest)
+def test_a_blob_belongs_to_the_repositories_of_its_images_and_of_its_labels(store: MinimalStore) -> None:
+    layer = IMAGE.layers[0].digest
+    store.put_image(NAME, IMAGE)
+
+    store.put_name(f"other.test:5000/x/y@{IMAGE.digest}", IMAGE.target)
+    store.inventory.put_blob(IMAGE.config.digest, ContentInfo(1, sources=frozenset({("labelled.test", "z")})))
+    assert store.inventory.repositories(layer) == {REPOSITORY, ("other.test:5000", "x/y")}
+    assert ("labelled.test", "z") in store.inventory.repositories(IMAGE.config.digest)
+
+    store.inventory.drop_image(NAME)
+    assert store.inventory.repositories(layer) == {("other.test:5000", "x/y")}
 
 
-def test_a_manifest_returns_while_another_is_missing(owner: Owner) -> None:
-    """If all manifests of an index are deleted and one returns, the layers of the others still belong to the image."""
-    arm, intel = build_image([b"arm"]), build_image([b"intel"])
-    index = build_index({"linux/arm64": arm, "linux/amd64": intel})
-    owner.put(*index.blobs.values())
-    owner.name(NAME, index.target)
-    layer = arm.layers[0].digest
-    repositories = owner.inventory.repositories(layer)
-    assert repositories
-    for digest in (arm.digest, intel.digest):
-        owner.drop(digest)
-    owner.put(intel.manifest)
-    assert owner.inventory.repositories(layer) == repositories
+def test_only_a_listing_removes_the_repositories_of_a_blobs_labels(store: MinimalStore) -> None:
+    digest = Digest.of(b"x")
+    without_labels = ContentInfo(1)
+    store.inventory.put_blob(digest, ContentInfo(1, sources=frozenset({REPOSITORY})))
+
+    store.inventory.put_blob(digest, without_labels)
+    assert store.inventory.repositories(digest) == {REPOSITORY}
+
+    store.inventory.begin_listing()
+    store.inventory.end_listing({digest: without_labels}, [])
+    assert store.inventory.repositories(digest) == frozenset()
 
 
-def test_skipped_image_is_reported_once(owner: Owner, image: TestImage) -> None:
-    """An image that can't be read is reported once for each reason, and does not hide other images."""
-    broken = TestBlob(b"{}", OCI_MANIFEST)
+# -- names --
+
+
+def test_a_name_is_reported_only_when_its_manifest_arrives(store: MinimalStore) -> None:
+    assert store.put_name(NAME, IMAGE.target) == []
+    assert store.put_blobs(IMAGE.config, *IMAGE.layers) != []
+    assert store.inventory.images() == []
+
+    changes = store.put_blobs(IMAGE.manifest)
+
+    assert changes == [BlobAdded(IMAGE.digest), Tagged(_named(IMAGE.target))]
+    assert store.inventory.resolve(KEY).target == IMAGE.target
+
+
+def test_a_name_disappears_and_returns_with_its_manifest_but_needs_no_layer(store: MinimalStore) -> None:
+    layer = IMAGE.layers[0].digest
+    store.put_image(NAME, IMAGE)
+
+    assert store.drop_blob(layer) == [BlobRemoved(layer)]
+
+    assert store.drop_blob(IMAGE.digest) == [Untagged(NAME), BlobRemoved(IMAGE.digest)]
+    assert store.inventory.images() == []
+
+    assert store.put_blobs(IMAGE.manifest) == [BlobAdded(IMAGE.digest), Tagged(_named(IMAGE.target))]
+
+
+def test_a_name_is_reported_again_only_if_its_time_or_its_target_changes(store: MinimalStore) -> None:
+    store.put_blobs(*IMAGE.blobs.values(), *OTHER_IMAGE.blobs.values())
+    store.put_name(NAME, IMAGE.target, updated_at=1.0)
+
+    assert store.put_name(NAME, IMAGE.target, updated_at=2.0) == [Tagged(_named(IMAGE.target, updated_at=2.0))]
+    assert store.put_name(NAME, IMAGE.target, updated_at=2.0) == []
+    assert store.inventory.resolve(KEY).updated_at == 2.0
+
+    changes = store.put_name(NAME, OTHER_IMAGE.target, updated_at=3.0)
+    assert changes == [Tagged(_named(OTHER_IMAGE.target, updated_at=3.0))]
+    assert store.inventory.repositories(IMAGE.layers[0].digest) == frozenset()
+
+
+def test_a_name_that_moves_to_a_missing_target_disappears_until_that_arrives(store: MinimalStore) -> None:
+    store.put_image(NAME, IMAGE)
+
+    assert store.put_name(NAME, OTHER_IMAGE.target) == [Untagged(NAME)]
+    _assert_name_not_found(store)
+
+    assert store.put_blobs(OTHER_IMAGE.manifest) == [BlobAdded(OTHER_IMAGE.digest), Tagged(_named(OTHER_IMAGE.target))]
+
+
+def test_a_name_with_a_digest_is_found_by_that_digest(store: MinimalStore) -> None:
+    store.put_image(f"registry.test/team/app@{IMAGE.digest}", IMAGE)
+
+    assert store.inventory.resolve(Key.parse(*REPOSITORY, str(IMAGE.digest))).target == IMAGE.target
+
+
+def test_of_two_spellings_of_a_name_the_other_remains_when_one_is_deleted(store: MinimalStore) -> None:
+    without_tag = f"registry.test/team/app@{IMAGE.digest}"
+    with_tag = f"registry.test/team/app:1@{IMAGE.digest}"
+    store.put_image(without_tag, IMAGE)
+    store.put_name(with_tag, IMAGE.target)
+    assert store.inventory.resolve(parse_image_name(with_tag)).target == IMAGE.target
+
+    store.inventory.drop_image(with_tag)
+
+    assert store.inventory.resolve(parse_image_name(with_tag)).name == without_tag
+
+
+@pytest.mark.parametrize(
+    "unusable_target", [INVALID_MANIFEST.descriptor, OTHER_IMAGE.target], ids=["invalid target", "missing target"]
+)
+def test_an_unusable_spelling_of_a_name_does_not_hide_the_usable_one(
+    store: MinimalStore, unusable_target: Descriptor
+) -> None:
+    other_spelling = "REGISTRY.test/team/app:1"
+    store.put_blobs(INVALID_MANIFEST)
+    store.put_image(NAME, IMAGE)
+
+    store.put_name(other_spelling, unusable_target)
+    assert store.inventory.resolve(KEY) == _named(IMAGE.target)
+
+    store.inventory.drop_image(other_spelling)
+    assert store.inventory.resolve(KEY) == _named(IMAGE.target)
+
+
+# -- indexes --
+
+
+def _missing_digests(store: MinimalStore) -> set[Digest]:
+    return {part.digest for part in store.inventory.missing_parts(NAME)}
+
+
+def test_the_name_of_an_index_needs_only_the_index(store: MinimalStore) -> None:
+    store.put_blobs(INDEX.top)
+
+    assert store.put_name(NAME, INDEX.target) == [Tagged(_named(INDEX.target))]
+    assert store.inventory.resolve(KEY).target == INDEX.target
+    assert _missing_digests(store) == {IMAGE.digest, ARM_IMAGE.digest}
+
+    assert store.drop_blob(INDEX.digest) == [Untagged(NAME), BlobRemoved(INDEX.digest)]
+    _assert_name_not_found(store)
+
+
+def test_the_layers_of_a_platform_belong_to_the_image_once_its_manifest_arrives(store: MinimalStore) -> None:
+    store.put_blobs(INDEX.top, *IMAGE.blobs.values())
+    store.put_name(NAME, INDEX.target)
+    assert ARM_IMAGE.digest in _missing_digests(store)
+    assert not store.inventory.repositories(ARM_IMAGE.layers[0].digest)
+
+    assert store.put_blobs(ARM_IMAGE.manifest) == [BlobAdded(ARM_IMAGE.digest)]
+
+    assert store.inventory.repositories(ARM_IMAGE.layers[0].digest) == {REPOSITORY}
+
+
+def test_the_layers_of_a_deleted_manifest_stay_in_the_image_when_another_manifest_returns(store: MinimalStore) -> None:
+    store.put_image(NAME, build_index({"linux/arm64": ARM_IMAGE, "linux/amd64": IMAGE}))
+    assert store.inventory.repositories(ARM_IMAGE.layers[0].digest) == {REPOSITORY}
+    store.drop_blob(ARM_IMAGE.digest)
+    store.drop_blob(IMAGE.digest)
+
+    store.put_blobs(IMAGE.manifest)
+
+    assert store.inventory.repositories(ARM_IMAGE.layers[0].digest) == {REPOSITORY}
+
+
+def test_an_invalid_manifest_in_an_index_hides_neither_the_name_nor_other_platforms(store: MinimalStore) -> None:
+    index = TestBlob(json.dumps({"manifests": [IMAGE.top.as_json(), INVALID_MANIFEST.as_json()]}).encode(), OCI_INDEX)
+    store.put_blobs(index, *IMAGE.blobs.values())
+    assert store.put_name(NAME, index.descriptor) == [Tagged(_named(index.descriptor))]
+
+    assert store.put_blobs(INVALID_MANIFEST) == [BlobAdded(INVALID_MANIFEST.digest)]
+
+    assert store.inventory.resolve(KEY).target == index.descriptor
+    assert store.inventory.repositories(IMAGE.layers[0].digest) == {REPOSITORY}
+    assert store.inventory.skipped == {}
+
+
+# -- skipped images --
+
+
+def test_an_image_with_an_invalid_manifest_is_logged_once_and_skipped_until_it_moves(store: MinimalStore) -> None:
+    bad_name = "bad.test/x:1"
+
     with capture_logs() as logs:
-        assert owner.name("bad.test/x:1", broken.descriptor) + owner.put(broken) == [BlobAdded(broken.digest)]
-        assert owner.name("bad.test/x:1", broken.descriptor) == []
-    assert [entry["image"] for entry in logs] == ["bad.test/x:1"]
-    owner.put(*image.blobs.values())
-    owner.name(NAME, image.target)
-    assert [found.name for found in owner.inventory.images()] == [NAME]
-    assert owner.inventory.skipped.keys() == {"bad.test/x:1"}
-    assert owner.name("bad.test/x:1", image.target) == [Tagged(Image("bad.test/x:1", image.target, 0.0))]
-    assert owner.inventory.skipped == {}
+        assert store.put_name(bad_name, INVALID_MANIFEST.descriptor) == []
+        assert store.put_blobs(INVALID_MANIFEST) == [BlobAdded(INVALID_MANIFEST.digest)]
+        assert store.put_name(bad_name, INVALID_MANIFEST.descriptor) == []
+    assert [entry["image"] for entry in logs] == [bad_name]
+
+    store.put_image(NAME, IMAGE)
+    assert [image.name for image in store.inventory.images()] == [NAME]
+    assert store.inventory.skipped.keys() == {bad_name}
+
+    assert store.put_name(bad_name, IMAGE.target) == [Tagged(_named(IMAGE.target, bad_name))]
+    assert store.inventory.skipped == {}
 
 
-def test_name_moves_to_an_invalid_manifest(owner: Owner, image: TestImage) -> None:
-    """If a name moves to an invalid manifest, the name disappears."""
-    broken = TestBlob(b"{}", OCI_MANIFEST)
-    owner.put(*image.blobs.values(), broken)
-    owner.name(NAME, image.target)
-    assert owner.name(NAME, broken.descriptor) == [Untagged(NAME)]
-    assert owner.inventory.skipped.keys() == {NAME}
+def test_a_name_that_moves_to_an_invalid_manifest_disappears(store: MinimalStore) -> None:
+    store.put_blobs(INVALID_MANIFEST)
+    store.put_image(NAME, IMAGE)
 
+    assert store.put_name(NAME, INVALID_MANIFEST.descriptor) == [Untagged(NAME)]
 
-def test_invalid_child(owner: Owner, image: TestImage) -> None:
-    """If one manifest of an index is invalid, the image and its other platforms are still available."""
-    broken = TestBlob(b"{}", OCI_MANIFEST)
-    index = TestBlob(json.dumps({"manifests": [image.top.as_json(), broken.as_json()]}).encode(), OCI_INDEX)
-    owner.put(index, *image.blobs.values())
-    assert owner.name(NAME, index.descriptor) == [Tagged(Image(NAME, index.descriptor, 0.0))]
-    assert owner.put(broken) == [BlobAdded(broken.digest)]
-    assert owner.inventory.resolve(KEY).target == index.descriptor
-    assert owner.inventory.repositories(image.layers[0].digest) == {("registry.test", "team/app")}
-    assert owner.inventory.skipped == {}
-
-
-def test_replaced_manifest(owner: Owner, image: TestImage) -> None:
-    """If a damaged manifest was replaced, the image's name is available again after the next listing."""
-    owner.contents[image.digest] = b"damaged"
-    owner.inventory.put_blob(image.digest, ContentInfo(7))
-    owner.inventory.put_image(Image(NAME, image.target, 0.0))
-    owner.settled()
-    assert owner.inventory.skipped.keys() == {NAME}
-    owner.put(*image.blobs.values())
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing(owner.listing(), [Image(NAME, image.target, 0.0)])
-    assert owner.settled() == [Tagged(Image(NAME, image.target, 0.0))]
-    assert owner.inventory.skipped == {}
-
-
-def test_invalid_record(owner: Owner, image: TestImage) -> None:
-    """If the entry of a name becomes invalid, its former target is no longer returned."""
-    owner.put(*image.blobs.values())
-    owner.name(NAME, image.target)
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing(owner.listing(), [], {NAME: "means nothing"})
-    assert owner.settled() == [Untagged(NAME)]
-    assert owner.inventory.skipped == {NAME: "means nothing"}
-    with pytest.raises(NotFound):
-        owner.inventory.resolve(KEY)
-    assert owner.name(NAME, image.target) == [Tagged(Image(NAME, image.target, 0.0))]
-    assert owner.inventory.skipped == {}
-
-
-def test_other_spelling_without_content(owner: Owner, image: TestImage) -> None:
-    """If two spellings of a name exist and the image of one is unusable, the other one is returned."""
-    broken, absent = TestBlob(b"{}", OCI_MANIFEST), TestBlob(b"absent", OCI_MANIFEST)
-    owner.put(broken, *image.blobs.values())
-    owner.name(NAME, image.target)
-    for target in (broken.descriptor, absent.descriptor):
-        owner.name("REGISTRY.test/team/app:1", target)
-        assert owner.inventory.resolve(KEY) == Image(NAME, image.target, 0.0)
-        owner.inventory.drop_image("REGISTRY.test/team/app:1")
-        assert owner.inventory.resolve(KEY) == Image(NAME, image.target, 0.0)
+    assert store.inventory.skipped.keys() == {NAME}
 
 
 @pytest.mark.parametrize("name", ["no-registry", "UPPER/case repo:1", "registry.test/x", "registry.test/x:", ""])
-def test_invalid_names(owner: Owner, image: TestImage, name: str) -> None:
-    """A name that no request can have is ignored, and reported once."""
-    owner.put(*image.blobs.values())
+def test_a_name_that_no_request_can_have_is_logged_once_and_skipped(store: MinimalStore, name: str) -> None:
+    store.put_blobs(*IMAGE.blobs.values())
+
     with capture_logs() as logs:
-        assert owner.name(name, image.target) + owner.name(name, image.target) == []
-    assert len(logs) == len(owner.inventory.skipped) == 1
-    owner.inventory.drop_image(name)
-    assert owner.inventory.skipped == {}
+        assert store.put_name(name, IMAGE.target) == []
+        assert store.put_name(name, IMAGE.target) == []
+    assert len(logs) == 1
+    assert len(store.inventory.skipped) == 1
+
+    store.inventory.drop_image(name)
+    assert store.inventory.skipped == {}
 
 
-def test_same_reference_twice(owner: Owner, image: TestImage) -> None:
-    """If two spellings of a name exist and one is deleted, the other one is returned."""
-    spelt = f"registry.test/team/app:1@{image.digest}"
-    plain = f"registry.test/team/app@{image.digest}"
-    owner.put(*image.blobs.values())
-    owner.name(plain, image.target)
-    owner.name(spelt, image.target)
-    assert owner.inventory.resolve(parse_image_name(spelt)).target == image.target
-    owner.inventory.drop_image(spelt)
-    assert owner.inventory.resolve(parse_image_name(spelt)).name == plain
+def test_a_name_returns_at_the_listing_after_its_damaged_manifest_is_replaced(store: MinimalStore) -> None:
+    store.files[IMAGE.digest] = b"damaged"
+    store.inventory.put_blob(IMAGE.digest, ContentInfo(len(b"damaged")))
+    store.put_name(NAME, IMAGE.target)
+    assert store.inventory.skipped.keys() == {NAME}
+
+    store.put_blobs(*IMAGE.blobs.values())
+
+    assert store.apply_listing([_named(IMAGE.target)]) == [Tagged(_named(IMAGE.target))]
+    assert store.inventory.skipped == {}
 
 
-def test_unreadable_manifest_is_read_again(owner: Owner, image: TestImage) -> None:
-    """If a manifest can't be read at the moment, the next call of `report_changes` reads it again."""
+def test_a_name_whose_entry_becomes_invalid_loses_its_former_target(store: MinimalStore) -> None:
+    store.put_image(NAME, IMAGE)
 
-    def unreadable(digest: Digest) -> bytes | None:
+    assert store.apply_listing([], invalid_names={NAME: "means nothing"}) == [Untagged(NAME)]
+    assert store.inventory.skipped == {NAME: "means nothing"}
+    _assert_name_not_found(store)
+
+    assert store.put_name(NAME, IMAGE.target) == [Tagged(_named(IMAGE.target))]
+    assert store.inventory.skipped == {}
+
+
+# -- things that happen while a manifest is being read --
+
+
+@pytest.fixture
+def store_with_unread_name(store: MinimalStore) -> MinimalStore:
+    """The inventory has been told of a manifest and its name, but `report_changes` has not run yet."""
+    store.set_files_unnoticed(IMAGE.blobs.values())
+    store.inventory.put_blob(IMAGE.digest, ContentInfo(1))
+    store.inventory.put_image(_named(IMAGE.target))
+    return store
+
+
+def test_a_manifest_that_can_not_be_read_now_is_read_at_the_next_report(store_with_unread_name: MinimalStore) -> None:
+    store = store_with_unread_name
+
+    def fail_to_read(_digest: Digest) -> bytes | None:
         raise StoreUnavailable("the daemon is away")
 
-    owner.contents = {digest: blob.content for digest, blob in image.blobs.items()}
-    owner.inventory.put_blob(image.digest, ContentInfo(1))
-    owner.inventory.put_image(Image(NAME, image.target, 0.0))
-    assert owner.settled(unreadable) == [BlobAdded(image.digest)]
-    assert owner.inventory.images() == []
-    assert owner.inventory.skipped == {}
-    assert owner.settled() == [Tagged(Image(NAME, image.target, 0.0))]
+    assert store.report_changes(fail_to_read) == [BlobAdded(IMAGE.digest)]
+    assert store.inventory.images() == []
+    assert store.inventory.skipped == {}
+
+    assert store.report_changes() == [Tagged(_named(IMAGE.target))]
 
 
-@pytest.mark.parametrize("is_target", [True, False])
-def test_listed_manifest_without_bytes(owner: Owner, image: TestImage, is_target: bool) -> None:
-    """If a read finds no bytes for a listed manifest, the next listing reads it again. A name needs its target read."""
-    index = build_index({"linux/amd64": image})
-    named = Image(NAME, index.target, 0.0)
-    without_bytes = index.digest if is_target else image.digest
-    owner.put(*index.blobs.values())
-    owner.inventory.put_image(named)
-    owner.settled(lambda digest: None if digest == without_bytes else owner.contents.get(digest))
-    assert owner.inventory.images() == ([] if is_target else [named])
-
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing(owner.listing(), [named])
-    owner.settled()
-    assert owner.inventory.images() == [named]
-    assert owner.inventory.skipped == {}
-    assert owner.inventory.repositories(image.layers[0].digest) == {("registry.test", "team/app")}
-
-
-def test_killed_while_reading(owner: Owner, image: TestImage) -> None:
-    """If a greenlet is killed while it reads an image, the next one reads the image again."""
-
-    def killed(digest: Digest) -> bytes | None:
+def test_the_work_of_a_killed_greenlet_is_done_by_the_next_report(store_with_unread_name: MinimalStore) -> None:
+    def get_killed(_digest: Digest) -> bytes | None:
         raise GreenletExit
 
-    owner.contents = {digest: blob.content for digest, blob in image.blobs.items()}
-    owner.inventory.put_blob(image.digest, ContentInfo(1))
-    owner.inventory.put_image(Image(NAME, image.target, 0.0))
     with pytest.raises(GreenletExit):
-        owner.inventory.report_changes(killed)
-    assert owner.settled() == [BlobAdded(image.digest), Tagged(Image(NAME, image.target, 0.0))]
+        store_with_unread_name.inventory.report_changes(get_killed)
+
+    assert store_with_unread_name.report_changes() == [BlobAdded(IMAGE.digest), Tagged(_named(IMAGE.target))]
 
 
-def test_removed_while_reading(owner: Owner, image: TestImage) -> None:
-    """An image that is removed while its manifest is read does not come back."""
+def test_a_name_that_is_deleted_during_the_read_does_not_come_back(store_with_unread_name: MinimalStore) -> None:
+    store = store_with_unread_name
 
-    def meanwhile(digest: Digest) -> bytes | None:
-        owner.inventory.drop_image(NAME)
-        return owner.contents.get(digest)
+    def delete_name_and_read(digest: Digest) -> bytes | None:
+        store.inventory.drop_image(NAME)
+        return store.files.get(digest)
 
-    owner.contents = {digest: blob.content for digest, blob in image.blobs.items()}
-    owner.inventory.put_blob(image.digest, ContentInfo(1))
-    owner.inventory.put_image(Image(NAME, image.target, 0.0))
-    assert owner.settled(meanwhile) == [BlobAdded(image.digest)]
-    assert owner.inventory.repositories(image.digest) == frozenset()
+    assert store.report_changes(delete_name_and_read) == [BlobAdded(IMAGE.digest)]
+    assert store.inventory.repositories(IMAGE.digest) == frozenset()
 
 
-def test_manifest_arrives_while_reading(owner: Owner) -> None:
-    """If a manifest of an index arrives while the image is read, the manifest is included."""
-    child = build_image([b"child"])
-    other = build_image([b"other"], "linux/arm64")
-    index = build_index({"linux/amd64": child, "linux/arm64": other})
-    owner.put(index.top, other.manifest)
-    just_missed: list[Digest] = []
+def test_a_manifest_that_arrives_just_after_it_was_missed_is_included(store: MinimalStore) -> None:
+    store.put_blobs(INDEX.top, ARM_IMAGE.manifest)
+    unannounced_files: list[Digest] = []
 
-    def landing(digest: Digest) -> bytes | None:
-        content = owner.contents.get(digest)
-        if digest == child.digest and content is None:  # the manifest arrives right after it was not found
-            owner.contents[digest] = child.manifest.content
-            just_missed.append(digest)
-        elif just_missed:
-            owner.inventory.put_blob(just_missed.pop(), ContentInfo(1))
+    def read_while_manifest_arrives(digest: Digest) -> bytes | None:
+        content = store.files.get(digest)
+        if digest == IMAGE.digest and content is None:  # the file appears just too late for this read
+            store.files[digest] = IMAGE.manifest.content
+            unannounced_files.append(digest)
+        elif unannounced_files:  # the inventory hears of it during the next read
+            store.inventory.put_blob(unannounced_files.pop(), ContentInfo(1))
         return content
 
-    owner.inventory.put_image(Image(NAME, index.target, 0.0))
-    owner.inventory.report_changes(landing)
-    assert owner.inventory.repositories(child.layers[0].digest)
+    store.inventory.put_image(_named(INDEX.target))
+    store.report_changes(read_while_manifest_arrives)
+
+    assert store.inventory.repositories(IMAGE.layers[0].digest) == {REPOSITORY}
 
 
-def test_listing(owner: Owner, image: TestImage) -> None:
-    """A listing adds new content and removes deleted content, and reports each change once."""
-    gone = TestBlob(b"gone", "")
-    owner.put(gone)
-    owner.name("gone.test/x:1", gone.descriptor)
-    owner.contents = {digest: blob.content for digest, blob in image.blobs.items()}
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing(owner.listing(), [Image(NAME, image.target, 1.0)])
-    changes = owner.settled()
-    assert BlobRemoved(gone.digest) in changes
-    assert changes[-1] == Tagged(Image(NAME, image.target, 1.0))
-    assert {change.digest for change in changes if isinstance(change, BlobAdded)} == image.blobs.keys()
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing(owner.listing(), [Image(NAME, image.target, 1.0)])
-    assert owner.settled() == []
-    assert owner.inventory.skipped == {}
+@pytest.mark.parametrize("is_name_shown", [False, True], ids=["the index", "a platform's manifest"])
+def test_a_known_manifest_for_which_a_read_finds_no_bytes_is_read_again_after_a_listing(
+    store: MinimalStore, is_name_shown: bool
+) -> None:
+    index = build_index({"linux/amd64": IMAGE})
+    named = _named(index.target)
+    without_bytes = IMAGE.digest if is_name_shown else index.digest
+    store.put_blobs(*index.blobs.values())
+    store.inventory.put_image(named)
+    store.report_changes(lambda digest: None if digest == without_bytes else store.files.get(digest))
+    assert store.inventory.images() == ([named] if is_name_shown else [])
+
+    store.apply_listing([named])
+
+    assert store.inventory.images() == [named]
+    assert store.inventory.skipped == {}
+    assert store.inventory.repositories(IMAGE.layers[0].digest) == {REPOSITORY}
 
 
-def test_listing_skips(owner: Owner, image: TestImage) -> None:
-    """Invalid names and names without content are reported once, and forgotten when they are deleted."""
+# -- listings --
+
+
+def test_a_listing_reports_new_and_deleted_content_once(store: MinimalStore) -> None:
+    deleted = TestBlob(b"gone", media_type="")
+    store.put_blobs(deleted)
+    store.put_name("gone.test/x:1", deleted.descriptor)
+    store.set_files_unnoticed(IMAGE.blobs.values())
+    new_name = _named(IMAGE.target, updated_at=1.0)
+
+    changes = store.apply_listing([new_name])
+
+    assert BlobRemoved(deleted.digest) in changes
+    assert {change.digest for change in changes if isinstance(change, BlobAdded)} == IMAGE.blobs.keys()
+    assert changes[-1] == Tagged(new_name)
+    assert store.apply_listing([new_name]) == []
+    assert store.inventory.skipped == {}
+
+
+def test_unusable_names_of_repeated_listings_are_logged_once_and_skipped_until_they_go(store: MinimalStore) -> None:
+    without_content = [_named(IMAGE.target)]
+    invalid_names = {"strange": "means nothing"}
+
     with capture_logs() as logs:
-        for _ in range(2):
-            owner.inventory.begin_listing()
-            owner.inventory.end_listing({}, [Image(NAME, image.target, 0.0)], {"strange": "means nothing"})
-            assert owner.settled() == []
+        assert store.apply_listing(without_content, invalid_names) == []
+        assert store.apply_listing(without_content, invalid_names) == []
     assert [(entry["image"], entry["reason"]) for entry in logs] == [
         ("strange", "means nothing"),
-        (NAME, f"its target {image.digest} is not in the store"),
+        (NAME, f"its target {IMAGE.digest} is not in the store"),
     ]
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing({}, [])
-    assert owner.settled() == []
-    assert owner.inventory.skipped == {}
+
+    assert store.apply_listing([]) == []
+    assert store.inventory.skipped == {}
 
 
-def test_listing_moves_a_name_to_a_missing_target(owner: Owner, image: TestImage) -> None:
-    """If a listing has a new target for a name, and this target is missing, the name is reported as skipped."""
-    other = build_image([b"other"])
-    owner.name(NAME, image.target)
-    owner.contents[image.digest] = image.manifest.content
-    owner.inventory.begin_listing()
-    owner.inventory.end_listing(owner.listing(), [Image(NAME, other.target, 0.0)])
-    owner.settled()
-    assert owner.inventory.skipped == {NAME: f"its target {other.digest} is not in the store"}
+def test_a_name_is_skipped_if_a_listing_has_its_old_target_but_not_its_new_one(store: MinimalStore) -> None:
+    store.put_name(NAME, IMAGE.target)
+    store.set_files_unnoticed([IMAGE.manifest])
+
+    store.apply_listing([_named(OTHER_IMAGE.target)])
+
+    assert store.inventory.skipped == {NAME: f"its target {OTHER_IMAGE.digest} is not in the store"}
 
 
-def test_changes_during_a_listing(owner: Owner, image: TestImage) -> None:
-    """Changes that arrive during a listing take precedence over it."""
-    deleted, landed = TestBlob(b"deleted", ""), TestBlob(b"landed", "")
-    moved = build_image([b"moved"])
-    owner.put(deleted, *image.blobs.values(), *moved.blobs.values())
-    owner.name("deleted.test/x:1", image.target)
-    owner.name(NAME, image.target)
-    stale, stale_images = (
-        owner.listing(),
-        [Image(NAME, image.target, 0.0), Image("deleted.test/x:1", image.target, 0.0)],
-    )
-    owner.inventory.begin_listing()
-    owner.drop(deleted.digest)
-    owner.inventory.drop_image("deleted.test/x:1")
-    owner.put(landed)
-    owner.name(NAME, moved.target)
-    owner.name("new.test/x:1", image.target)
-    owner.settled()
-    owner.inventory.end_listing(stale, stale_images)
-    assert owner.settled() == []
-    assert deleted.digest not in owner.inventory.contents
-    assert landed.digest in owner.inventory.contents
-    assert {found.name: found.target for found in owner.inventory.images()} == {
-        NAME: moved.target,
-        "new.test/x:1": image.target,
-    }
+def test_changes_during_a_listing_take_precedence_over_it(store: MinimalStore) -> None:
+    deleted_blob = TestBlob(b"deleted", media_type="")
+    new_blob = TestBlob(b"landed", media_type="")
+    store.put_blobs(deleted_blob, *OTHER_IMAGE.blobs.values())
+    store.put_image("deleted.test/x:1", IMAGE)
+    store.put_name(NAME, IMAGE.target)
+    listed_blobs = store.list_files()
+    listed_images = [_named(IMAGE.target), _named(IMAGE.target, "deleted.test/x:1")]
+
+    store.inventory.begin_listing()
+    store.drop_blob(deleted_blob.digest)
+    store.inventory.drop_image("deleted.test/x:1")
+    store.put_blobs(new_blob)
+    store.put_name(NAME, OTHER_IMAGE.target)
+    store.put_name("new.test/x:1", IMAGE.target)
+    store.inventory.end_listing(listed_blobs, listed_images)
+
+    assert store.report_changes() == []
+    assert deleted_blob.digest not in store.inventory.contents
+    assert new_blob.digest in store.inventory.contents
+    targets = {image.name: image.target for image in store.inventory.images()}
+    assert targets == {NAME: OTHER_IMAGE.target, "new.test/x:1": IMAGE.target}
 
 
-# -- changes in any order -----------------------------------------------------
+# -- changes in any order --
 
-_PLATFORMS = [build_image([b"base", b"%d" % number], f"linux/a{number}") for number in range(3)]
-_IMAGES = [*_PLATFORMS, build_index({f"linux/a{number}": image for number, image in enumerate(_PLATFORMS)})]
-_BROKEN = TestBlob(b"no manifest", OCI_MANIFEST)
-_BLOBS = [*{blob.digest: blob for image in _IMAGES for blob in image.blobs.values()}.values(), _BROKEN]
-_TARGETS = [*(image.target for image in _IMAGES), _BROKEN.descriptor]
-_NAMES = ["a.test/x:1", "a.test/x:2", "b.test:5000/y:1", "nonsense"]
+#: Three images that share a layer, their index, and a target that is no manifest.
+_PLATFORMS = {f"linux/a{number}": build_image([b"base", b"%d" % number], f"linux/a{number}") for number in range(3)}
+_INDEX_OF_ALL = build_index(_PLATFORMS)
+_NO_MANIFEST = TestBlob(b"no manifest", OCI_MANIFEST)
+_ALL_BLOBS = [*_INDEX_OF_ALL.blobs.values(), _NO_MANIFEST]
+_ALL_FILES = {blob.digest: blob.content for blob in _ALL_BLOBS}
+_VALID_NAMES = ["a.test/x:1", "a.test/x:2", "b.test:5000/y:1"]
+
+ANY_BLOB = st.sampled_from(_ALL_BLOBS)
+ANY_NAME = st.sampled_from([*_VALID_NAMES, "nonsense"])
+ANY_TARGET = st.sampled_from(
+    [*(image.target for image in _PLATFORMS.values()), _INDEX_OF_ALL.target, _NO_MANIFEST.descriptor]
+)
 
 
-class InventoryMachine(RuleBasedStateMachine):
-    """Makes changes in any order, and compares the inventory and its reports with a new search of all content."""
+def _repositories_with_blob(
+    digest: Digest, images: Iterable[Image], files: dict[Digest, bytes]
+) -> set[tuple[str, str]]:
+    keys = [parse_image_name(image.name) for image in images if digest in walk(image.target, parsing(files)).parts]
+    return {(key.registry, key.repository) for key in keys}
 
-    @initialize()
-    def begin(self) -> None:
-        self.owner = Owner()
-        self.names: dict[str, Image] = {}
-        self.told_digests: set[Digest] = set()
-        self.told_tags: dict[str, Digest] = {}
-        self.snapshot: tuple[dict[Digest, ContentInfo], list[Image]] | None = None
 
-    @rule(blob=st.sampled_from(_BLOBS))
-    def put(self, blob: TestBlob) -> None:
-        self._hear(self.owner.put(blob))
+class RandomChanges(RuleBasedStateMachine):
+    """Makes changes in any order, and compares the inventory and its reports with a fresh search of all content."""
 
-    @rule(blob=st.sampled_from(_BLOBS))
-    def drop(self, blob: TestBlob) -> None:
-        self._hear(self.owner.drop(blob.digest))
+    def __init__(self) -> None:
+        super().__init__()
+        self.store = MinimalStore()
+        self.images: dict[str, Image] = {}
+        self.running_listing: tuple[dict[Digest, ContentInfo], list[Image]] | None = None
+        # What a watcher believes after the reports so far.
+        self.reported_blobs: set[Digest] = set()
+        self.reported_targets: dict[str, Digest] = {}
 
-    @rule(name=st.sampled_from(_NAMES), pointed_at=st.sampled_from(_TARGETS))
-    def point(self, name: str, pointed_at: Descriptor) -> None:
-        self.names[name] = Image(name, pointed_at, 0.0)
-        self._hear(self.owner.name(name, pointed_at))
+    @rule(blob=ANY_BLOB)
+    def put_blob(self, blob: TestBlob) -> None:
+        self._record_reports(self.store.put_blobs(blob))
 
-    @rule(name=st.sampled_from(_NAMES))
-    def forget(self, name: str) -> None:
-        self.names.pop(name, None)
-        self.owner.inventory.drop_image(name)
-        self._hear(self.owner.settled())
+    @rule(blob=ANY_BLOB)
+    def drop_blob(self, blob: TestBlob) -> None:
+        self._record_reports(self.store.drop_blob(blob.digest))
+
+    @rule(name=ANY_NAME, new_target=ANY_TARGET)
+    def put_name(self, name: str, new_target: Descriptor) -> None:
+        self.images[name] = _named(new_target, name)
+        self._record_reports(self.store.put_name(name, new_target))
+
+    @rule(name=ANY_NAME)
+    def drop_name(self, name: str) -> None:
+        self.images.pop(name, None)
+        self.store.inventory.drop_image(name)
+        self._record_reports(self.store.report_changes())
 
     @rule()
     def begin_listing(self) -> None:
-        self.owner.inventory.begin_listing()
-        self.snapshot = (self.owner.listing(), list(self.names.values()))
+        self.store.inventory.begin_listing()
+        self.running_listing = (self.store.list_files(), list(self.images.values()))
 
     @rule()
     def end_listing(self) -> None:
-        if self.snapshot is not None:
-            self.owner.inventory.end_listing(*self.snapshot)
-            self.snapshot = None
-            self._hear(self.owner.settled())
+        if self.running_listing is not None:
+            self.store.inventory.end_listing(*self.running_listing)
+            self.running_listing = None
+            self._record_reports(self.store.report_changes())
 
-    def _hear(self, changes: list[Change]) -> None:
+    @invariant()
+    def inventory_and_reports_match_the_content(self) -> None:
+        inventory = self.store.inventory
+        files = self.store.files
+        validly_named = [image for image in self.images.values() if image.name in _VALID_NAMES]
+        usable = {image.name: image for image in validly_named if media_type_of(files.get(image.target.digest, b""))}
+
+        assert inventory.contents.keys() == files.keys()
+        assert self.reported_blobs == files.keys()
+        assert {image.name: image for image in inventory.images()} == usable
+        assert self.reported_targets == {name: image.target.digest for name, image in usable.items()}
+
+        # The inventory may remember the parts of a deleted manifest, because the content of a digest never changes.
+        for digest in files:
+            at_least = _repositories_with_blob(digest, usable.values(), files)
+            at_most = _repositories_with_blob(digest, validly_named, _ALL_FILES)
+            assert at_least <= inventory.repositories(digest) <= at_most
+
+    def _record_reports(self, changes: list[Change]) -> None:
+        """Fails for a report that is no news, such as the removal of a blob that was never added."""
         for change in changes:
             match change:
                 case BlobAdded(digest):
-                    assert digest not in self.told_digests
-                    self.told_digests.add(digest)
+                    assert digest not in self.reported_blobs
+                    self.reported_blobs.add(digest)
                 case BlobRemoved(digest):
-                    self.told_digests.remove(digest)
+                    self.reported_blobs.remove(digest)
                 case Tagged(image):
-                    assert self.told_tags.get(image.name) != image.target.digest
-                    self.told_tags[image.name] = image.target.digest
+                    assert self.reported_targets.get(image.name) != image.target.digest
+                    self.reported_targets[image.name] = image.target.digest
                 case Untagged(name):
-                    del self.told_tags[name]
-
-    @invariant()
-    def answers_are_right(self) -> None:
-        inventory = self.owner.inventory
-        shown = {name: image for name, image in self.names.items() if self._can_be_shown(image)}
-        assert inventory.contents.keys() == self.owner.contents.keys() == self.told_digests
-        assert {image.name: image for image in inventory.images()} == shown
-        assert {name: image.target.digest for name, image in shown.items()} == self.told_tags
-        everything = {blob.digest: blob.content for blob in _BLOBS}
-        for digest in self.owner.contents:
-            # the references of a deleted manifest stay known, because the content of a digest never changes
-            least = self._repositories(shown, digest, self.owner.contents)
-            assert least <= inventory.repositories(digest) <= self._repositories(self.names, digest, everything)
-
-    def _repositories(
-        self, names: dict[str, Image], digest: Digest, contents: dict[Digest, bytes]
-    ) -> set[tuple[str, str]]:
-        pairs = set()
-        for image in names.values():
-            try:
-                key = parse_image_name(image.name)
-            except InvalidName:
-                continue
-            if digest in walk(image.target, parsing(contents)).parts:
-                pairs.add((key.registry, key.repository))
-        return pairs
-
-    def _can_be_shown(self, image: Image) -> bool:
-        try:
-            parse_image_name(image.name)
-        except InvalidName:
-            return False
-        return bool(media_type_of(self.owner.contents.get(image.target.digest, b"")))
+                    del self.reported_targets[name]
 
 
-InventoryMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestInventoryMachine = InventoryMachine.TestCase
-
-
-def test_key_with_digest(owner: Owner, image: TestImage) -> None:
-    """A name that contains a digest is found by this digest."""
-    owner.put(*image.blobs.values())
-    owner.name(f"registry.test/team/app@{image.digest}", image.target)
-    assert owner.inventory.resolve(Key.parse("registry.test", "team/app", str(image.digest))).target == image.target
+RandomChanges.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestRandomChanges = RandomChanges.TestCase

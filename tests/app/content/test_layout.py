@@ -1,4 +1,8 @@
-"""Tests for the layout store on a real directory, and for the names in index.json."""
+"""Tests for `LayoutStore`, which serves an OCI image layout, on a real directory.
+
+A layout has a file for each blob below `blobs/`. Its `index.json` lists the images, each with its name in the
+annotation `REF_NAME`. Other programs may change all of these while the store runs.
+"""
 
 import json
 import os
@@ -61,195 +65,214 @@ def watcher() -> RecordingWatcher:
     return RecordingWatcher()
 
 
-def _started(store: LayoutStore, watcher: RecordingWatcher) -> LayoutStore:
-    store.start(watcher)
-    assert store.listed.wait(TIMEOUT_S)
-    return store
+def _start_and_list(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
+    harness.store.start(watcher)
+    assert harness.store.listed.wait(TIMEOUT_S), f"no listing has succeeded: {harness.store.problem}"
 
 
-def test_path_is_no_directory(tmp_path: Path, watcher: RecordingWatcher) -> None:
-    """If the path is not a directory, the error contains it and the option to set."""
+# -- the directory --
+
+OLD_IMAGE = build_image([b"old"])
+NEW_IMAGE = build_image([b"new"])
+
+
+def test_the_error_for_a_missing_directory_names_the_option(tmp_path: Path, watcher: RecordingWatcher) -> None:
     with pytest.raises(StoreUnavailable, match="--layout-path"):
         LayoutStore(tmp_path / "absent", metrics=Metrics()).start(watcher)
 
 
-def test_directory_is_no_layout(tmp_path: Path, watcher: RecordingWatcher) -> None:
-    """If the directory is not a layout, the error explains how to create one."""
+def test_the_error_for_another_directory_says_how_to_create_a_layout(tmp_path: Path, watcher: RecordingWatcher) -> None:
     with pytest.raises(StoreUnavailable, match=r"no file oci-layout.*skopeo"):
         LayoutStore(tmp_path, metrics=Metrics()).start(watcher)
 
 
-def test_bare_tags(tmp_path: Path, watcher: RecordingWatcher) -> None:
-    """Images with only a tag are skipped. Their content is served by digest."""
-    image = build_image()
-    write_layout(tmp_path, {"1.27": image})
-    store = _started(LayoutStore(tmp_path, metrics=Metrics()), watcher)
-    assert store.inventory.images() == []
-    assert len(store.inventory.skipped) == 1
-    assert store.contents.keys() == image.blobs.keys()
-    store.stop()
+def test_an_image_whose_name_is_only_a_tag_is_skipped_and_counted_but_served_by_digest(
+    harness: LayoutHarness, watcher: RecordingWatcher
+) -> None:
+    write_layout(harness.directory, {"1.27": OLD_IMAGE})
+
+    _start_and_list(harness, watcher)
+
+    assert harness.store.inventory.images() == []
+    assert harness.store.contents.keys() == OLD_IMAGE.blobs.keys()
+    assert harness.skipped() == 1
+    assert harness.metrics.registry.get_sample_value("rykte_store_skipped_images") == 1
 
 
-def test_sha512(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """Content with SHA-512 digests is served too."""
-    _started(harness.store, watcher)
+def test_listings_are_counted(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
+    _start_and_list(harness, watcher)
+
+    assert harness.metrics.registry.get_sample_value("rykte_store_listings_total", {"result": "ok"}) >= 1
+
+
+def test_a_blob_with_a_sha512_digest_is_served(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
+    _start_and_list(harness, watcher)
+
     digest = write_blob(harness.directory, b"long hash", "sha512")
-    watcher.wait(lambda: digest in watcher.digests())
+    watcher.wait_for_blobs(digest)
+
     blob = harness.store.open(digest)
     assert blob.pread(100, 0) == b"long hash"
     blob.close()
 
 
-def test_hollow_blob(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """An empty file is not served until it has its content."""
+def test_an_empty_file_is_not_served_until_it_has_its_content(
+    harness: LayoutHarness, watcher: RecordingWatcher
+) -> None:
     digest = Digest.of(b"late")
-    path = harness.directory / "blobs/sha256" / digest.hex
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.touch()
-    _started(harness.store, watcher)
+    file = harness.directory / "blobs/sha256" / digest.hex
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch()
+    _start_and_list(harness, watcher)
     assert digest not in harness.store.contents
-    path.write_bytes(b"late")
-    watcher.wait(lambda: digest in watcher.digests())
+
+    file.write_bytes(b"late")
+
+    watcher.wait_for_blobs(digest)
 
 
-def test_changed_file(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """If the size of a file has changed since it was listed, it is not opened."""
+def test_a_file_whose_size_has_changed_since_the_listing_is_not_opened(
+    harness: LayoutHarness, watcher: RecordingWatcher
+) -> None:
     digest = harness.put_blob(b"whole")
-    _started(harness.store, watcher)
+    _start_and_list(harness, watcher)
+
     (harness.directory / "blobs/sha256" / digest.hex).write_bytes(b"half")
+
     with pytest.raises(NotFound):
         harness.store.open(digest)
 
 
-def test_half_written_index(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """While index.json is incomplete, the old names stay valid and the problem is reported."""
-    old, new = build_image([b"old"]), build_image([b"new"])
-    write_layout(harness.directory, {f"{NAME}:1": old})
-    _started(harness.store, watcher)
+def test_while_the_index_is_half_written_the_old_names_stay_and_the_problem_is_shown(
+    harness: LayoutHarness, watcher: RecordingWatcher
+) -> None:
+    write_layout(harness.directory, {f"{NAME}:1": OLD_IMAGE})
+    _start_and_list(harness, watcher)
     index = harness.directory / "index.json"
+
     index.write_bytes(index.read_bytes()[:20])
-    marker = harness.put_blob(b"lands meanwhile")
-    watcher.wait(lambda: marker in watcher.digests())
+    watcher.wait_for_blobs(harness.put_blob(b"lands meanwhile"))  # by then, the store has read the index again
     problem = str(harness.store.problem)
     assert problem.startswith("index.json is not JSON")
     assert f"write it again in {harness.directory}" in problem
-    assert watcher.tags() == {f"{NAME}:1": old.digest}
-    write_layout(harness.directory, {f"{NAME}:1": new})
-    watcher.wait(lambda: watcher.tags() == {f"{NAME}:1": new.digest})
-    gevent.idle()
+    assert watcher.tags() == {f"{NAME}:1": OLD_IMAGE.digest}
+
+    write_layout(harness.directory, {f"{NAME}:1": NEW_IMAGE})
+    watcher.wait_for_tags({f"{NAME}:1": NEW_IMAGE.digest})
+    gevent.idle()  # let the store finish its listing
     assert harness.store.problem is None
 
 
-def test_index_absent(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """A layout without index.json serves its blobs, and reports what is missing."""
+def test_without_an_index_blobs_are_served_but_the_store_does_not_count_as_listed(
+    harness: LayoutHarness, watcher: RecordingWatcher
+) -> None:
     (harness.directory / "index.json").unlink()
     digest = harness.put_blob(b"blob")
+
     harness.store.start(watcher)
-    watcher.wait(lambda: digest in watcher.digests())
+    watcher.wait_for_blobs(digest)
     assert not harness.store.listed.wait(0)
     assert "index.json" in str(harness.store.problem)
+
     write_index(harness.directory, {})
     assert harness.store.listed.wait(TIMEOUT_S)
 
 
-def test_index_is_a_pipe(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """If index.json is a pipe, this is reported, and the process does not block."""
+def test_a_pipe_in_place_of_the_index_is_a_problem_and_does_not_block(
+    harness: LayoutHarness, watcher: RecordingWatcher
+) -> None:
     (harness.directory / "index.json").unlink()
     os.mkfifo(harness.directory / "index.json")
     digest = harness.put_blob(b"blob")
+
     harness.store.start(watcher)
-    watcher.wait(lambda: digest in watcher.digests())
+    watcher.wait_for_blobs(digest)
+
     assert not harness.store.listed.wait(0)
     assert "not a regular file" in str(harness.store.problem)
 
 
-def test_layout_replaced(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """If the layout directory is replaced, the store uses the new one."""
-    old, new = build_image([b"old"]), build_image([b"new"])
-    write_layout(harness.directory, {f"{NAME}:1": old})
-    _started(harness.store, watcher)
+def test_a_layout_that_replaces_the_directory_is_served(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
+    write_layout(harness.directory, {f"{NAME}:1": OLD_IMAGE})
+    _start_and_list(harness, watcher)
+
     harness.directory.rename(harness.directory.with_name("aside"))
-    watcher.wait(lambda: not watcher.digests())
+    watcher.wait_for_exactly([])
     assert "not a directory" in str(harness.store.problem)
-    write_layout(harness.directory, {f"{NAME}:2": new})
-    watcher.wait(lambda: watcher.tags() == {f"{NAME}:2": new.digest})
+
+    write_layout(harness.directory, {f"{NAME}:2": NEW_IMAGE})
+    watcher.wait_for_tags({f"{NAME}:2": NEW_IMAGE.digest})
 
 
-def test_metrics(harness: LayoutHarness, watcher: RecordingWatcher) -> None:
-    """The metrics count listings and skipped names."""
-    write_layout(harness.directory, {"bare": build_image()})
-    _started(harness.store, watcher)
-    registry = harness.metrics.registry
-    assert registry.get_sample_value("rykte_store_listings_total", {"result": "ok"}) >= 1
-    assert registry.get_sample_value("rykte_store_skipped_images") == 1
+# -- `parse_index`, which gives each name its target, or the reason why it has none --
+
+TARGET = OLD_IMAGE.target
+FULL_NAME = "registry.test/app:1"
+ENTRY_WITHOUT_DESCRIPTOR = {"annotations": {REF_NAME: FULL_NAME}}
 
 
-TARGET = build_image().target
+def _entry(name: object, target: Descriptor = TARGET) -> dict[str, object]:
+    return as_json(target, annotations={REF_NAME: name})
 
 
-def _index(*ref_names: object, **more: object) -> bytes:
-    entries = [as_json(TARGET, annotations={REF_NAME: name}) for name in ref_names]
-    return json.dumps({"schemaVersion": 2, "manifests": entries, **more}).encode()
+def _index_json(*entries: object) -> bytes:
+    return json.dumps({"manifests": entries}).encode()
 
 
 @pytest.mark.parametrize(
     "name", ["registry.test/team/app:1", "localhost/app:1", "host:5000/app:1", f"registry.test/app@{TARGET.digest}"]
 )
-def test_full_names(name: str) -> None:
-    """A full name is used as it is, with a tag or a digest."""
-    assert parse_index(_index(name)) == {name: TARGET}
+def test_a_full_name_with_a_tag_or_a_digest_is_used_as_it_is(name: str) -> None:
+    assert parse_index(_index_json(_entry(name))) == {name: TARGET}
 
 
 @pytest.mark.parametrize(
-    ("ref_name", "reason"),
+    ("name", "reason"),
     [
-        ("1.27", "has no registry, as in"),
-        ("team/app:1", "has no registry"),
-        ("registry.test/App:1", "not a valid"),
-        ("registry.test/app", "not a valid"),
-        ("not a tag", "has no registry"),
+        pytest.param("1.27", "has no registry, as in", id="only a tag"),
+        pytest.param("team/app:1", "has no registry", id="no registry"),
+        pytest.param("registry.test/App:1", "not a valid", id="capitals"),
+        pytest.param("registry.test/app", "not a valid", id="no tag"),
+        pytest.param("not a tag", "has no registry", id="any text"),
     ],
 )
-def test_invalid_names(ref_name: str, reason: str) -> None:
-    """An invalid name is refused with a reason, and the other names are still valid."""
-    names = parse_index(_index(ref_name, "registry.test/good:1"))
-    assert names.keys() == {ref_name, "registry.test/good:1"}
-    assert names["registry.test/good:1"] == TARGET
-    assert reason in str(names[ref_name])
+def test_an_invalid_name_gets_a_reason_and_hides_no_other(name: str, reason: str) -> None:
+    names = parse_index(_index_json(_entry(name), _entry(FULL_NAME)))
+
+    assert names.keys() == {name, FULL_NAME}
+    assert reason in str(names[name])
+    assert names[FULL_NAME] == TARGET
 
 
-def test_last_counts() -> None:
-    """If a name occurs twice in index.json, the last entry is used, as other tools do."""
-    other = build_image([b"other"]).target
-    index = json.loads(_index("registry.test/app:1"))
-    index["manifests"].append(as_json(other, annotations={REF_NAME: "registry.test/app:1"}))
-    assert parse_index(json.dumps(index).encode()) == {"registry.test/app:1": other}
+def test_a_name_with_an_invalid_descriptor_gets_a_reason() -> None:
+    assert isinstance(parse_index(_index_json(ENTRY_WITHOUT_DESCRIPTOR))[FULL_NAME], str)
 
 
-def test_entries_without_a_name() -> None:
-    """Entries without an image name are skipped, and cause no error."""
-    entries = [as_json(TARGET), as_json(TARGET, annotations=None), as_json(TARGET, annotations={REF_NAME: 7}), "x", 7]
-    assert parse_index(json.dumps({"manifests": entries}).encode()) == {}
+def test_entries_without_a_name_are_ignored() -> None:
+    index = _index_json(as_json(TARGET), as_json(TARGET, annotations=None), _entry(name=7), "x", 7)
+
+    assert parse_index(index) == {}
 
 
-def test_malformed_entry() -> None:
-    """If an entry has a name but an invalid descriptor, the result has an error text instead of a target."""
-    index = json.dumps({"manifests": [{"annotations": {REF_NAME: "registry.test/app:1"}}]}).encode()
-    assert isinstance(parse_index(index)["registry.test/app:1"], str)
+def test_of_two_entries_with_one_name_the_last_counts_as_in_other_tools() -> None:
+    index = _index_json(_entry(FULL_NAME, OLD_IMAGE.target), _entry(FULL_NAME, NEW_IMAGE.target))
+
+    assert parse_index(index) == {FULL_NAME: NEW_IMAGE.target}
 
 
-@pytest.mark.parametrize("content", [b"", b'{"manifests": [', b"[]", b"{}", b'{"manifests": {}}', b"[" * 100_000])
-def test_invalid_index(content: bytes) -> None:
-    """If index.json is incomplete or has another format, an error is raised."""
+def test_the_last_entry_counts_also_if_one_of_the_two_is_invalid() -> None:
+    invalid_last = parse_index(_index_json(_entry(FULL_NAME), ENTRY_WITHOUT_DESCRIPTOR))
+    invalid_first = parse_index(_index_json(ENTRY_WITHOUT_DESCRIPTOR, _entry(FULL_NAME)))
+
+    assert isinstance(invalid_last[FULL_NAME], str)
+    assert invalid_first == {FULL_NAME: TARGET}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"", b'{"manifests": [', b"[]", b"{}", b'{"manifests": {}}', b"[" * 100_000],
+    ids=["empty", "truncated", "no object", "no manifests", "the manifests are no list", "nested too deeply"],
+)
+def test_the_error_for_an_invalid_index_names_the_file(content: bytes) -> None:
     with pytest.raises(MalformedManifest, match=r"index\.json"):
         parse_index(content)
-
-
-def test_last_counts_also_if_it_is_invalid() -> None:
-    """If a name occurs twice and the last entry is invalid, the name is refused."""
-    broken = {"annotations": {REF_NAME: "registry.test/app:1"}}
-    good = as_json(TARGET, annotations={REF_NAME: "registry.test/app:1"})
-    refused = parse_index(json.dumps({"manifests": [good, broken]}).encode())
-    assert isinstance(refused["registry.test/app:1"], str)
-    usable = parse_index(json.dumps({"manifests": [broken, good]}).encode())
-    assert usable == {"registry.test/app:1": TARGET}

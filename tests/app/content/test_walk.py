@@ -1,6 +1,11 @@
-"""Tests for finding the parts of an image, and for invalid and hostile manifests."""
+"""Tests for reading manifests, and for the *walk* that finds all parts of an image.
+
+A *manifest* lists a config and layers. An *index* lists manifests, usually one for each platform, of which a node often
+has only its own. Any tenant can push an image, so all of these may be invalid or hostile.
+"""
 
 import json
+from collections.abc import Iterable
 from dataclasses import replace
 
 import pytest
@@ -18,290 +23,315 @@ from app.content.walk import (
 )
 from app.oci.key import ALGORITHMS, Digest
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST
-from lab.images import OCI_LAYER, TestBlob, TestImage, build_image, build_index, build_manifest, parsing
+from lab.images import OCI_LAYER, TestBlob, build_image, build_index, build_manifest, parsing
+
+#: A valid descriptor, as a manifest has it.
+CONFIG = build_image().config.as_json()
+
+AMD = build_image([b"a1", b"a2"])
+ARM = build_image([b"b1"], "linux/arm64")
+TWO_PLATFORMS = build_index({"linux/amd64": AMD, "linux/arm64": ARM})
 
 
-def _walk(top: TestBlob, *blobs: TestBlob) -> dict[Digest, str]:
-    contents = {blob.digest: blob.content for blob in (top, *blobs)}
-    return {found.digest: found.media_type for found in walk(top.descriptor, parsing(contents)).parts.values()}
+def _json_blob(**document: object) -> TestBlob:
+    return TestBlob(json.dumps(document).encode(), media_type="")
 
 
-def _top(**document: object) -> TestBlob:
-    return TestBlob(json.dumps(document).encode(), "")
+def _contents_of(blobs: Iterable[TestBlob]) -> dict[Digest, bytes]:
+    return {blob.digest: blob.content for blob in blobs}
 
 
-def test_manifest() -> None:
-    """A manifest refers to its config and layers. The result begins with the manifest itself."""
-    image = build_image([b"one", b"two"])
-    found = tuple(walk(image.target, parsing({image.digest: image.manifest.content})).parts.values())
-    assert found == (image.target, image.config.descriptor, *(layer.descriptor for layer in image.layers))
+def _types_of_parts(top: TestBlob, *other_blobs: TestBlob) -> dict[Digest, str]:
+    """Walk from `top` on a node that has these blobs, and return the media type of each part that is found."""
+    parts = walk(top.descriptor, parsing(_contents_of([top, *other_blobs]))).parts
+    return {part.digest: part.media_type for part in parts.values()}
 
 
-def test_index() -> None:
-    """An index refers to its manifests, and to the content of those that exist."""
-    here, absent = build_image([b"here"]), build_image([b"absent"], "linux/arm64")
-    index = build_index({"linux/amd64": here, "linux/arm64": absent})
-    assert _walk(index.top, here.manifest).keys() == {index.digest, absent.digest, *here.blobs}
+# -- the parts of an image --
 
 
-@pytest.mark.parametrize("present", [False, True])
-def test_attestations(present: bool) -> None:
-    """Attestations in an index, as from BuildKit, are content of the image."""
-    image = build_image()
+def test_the_parts_of_a_manifest_are_itself_its_config_and_its_layers() -> None:
+    parts = walk(AMD.target, parsing(_contents_of([AMD.manifest]))).parts
+
+    assert list(parts.values()) == [AMD.target, AMD.config.descriptor, *(layer.descriptor for layer in AMD.layers)]
+
+
+def test_the_parts_of_an_index_are_all_manifests_and_the_parts_of_those_that_exist() -> None:
+    parts = _types_of_parts(TWO_PLATFORMS.top, AMD.manifest)
+
+    assert parts.keys() == {TWO_PLATFORMS.digest, ARM.digest, *AMD.blobs}
+
+
+def test_a_layer_of_several_platforms_is_one_part() -> None:
+    amd = build_image([b"base", b"one"])
+    arm = build_image([b"base", b"two"], "linux/arm64")
+    index = build_index({"linux/amd64": amd, "linux/arm64": arm})
+
+    parts = walk(index.target, parsing(_contents_of(index.blobs.values()))).parts
+
+    assert len(parts) == len(index.blobs)
+    assert {part.digest for part in parts.values()} == index.blobs.keys()
+
+
+@pytest.mark.parametrize("levels", [1, 4, 20])
+def test_nested_indexes_are_followed_as_containerd_does(levels: int) -> None:
+    image = build_image([b"deep"])
+    for _ in range(levels):
+        image = build_index({"linux/amd64": image})
+
+    assert _types_of_parts(image.top, *image.blobs.values()).keys() == image.blobs.keys()
+
+
+def test_an_attestation_of_buildkit_is_a_part_and_so_is_its_statement_if_it_can_be_read() -> None:
     statement = TestBlob(b'{"_type": "https://in-toto.io/Statement/v0.1"}', "application/vnd.in-toto+json")
-    attestation = build_manifest(image.config, [statement])
-    about = {"vnd.docker.reference.type": "attestation-manifest", "vnd.docker.reference.digest": str(image.digest)}
-    unknown = {"os": "unknown", "architecture": "unknown"}
-    top = _top(manifests=[image.top.as_json(), attestation.as_json(platform=unknown, annotations=about)])
-    named = _walk(top, image.manifest, *[attestation] * present).keys()
-    assert named == {top.digest, *image.blobs, attestation.digest, *[statement.digest] * present}
+    attestation = build_manifest(AMD.config, [statement])
+    entry = attestation.as_json(
+        platform={"os": "unknown", "architecture": "unknown"},
+        annotations={
+            "vnd.docker.reference.type": "attestation-manifest",
+            "vnd.docker.reference.digest": str(AMD.digest),
+        },
+    )
+    index = _json_blob(manifests=[AMD.top.as_json(), entry])
+    known_from_index = {index.digest, *AMD.blobs, attestation.digest}
+
+    assert _types_of_parts(index, AMD.manifest).keys() == known_from_index
+    assert _types_of_parts(index, AMD.manifest, attestation).keys() == {*known_from_index, statement.digest}
 
 
-def test_docker_types() -> None:
-    """Docker's manifest lists and manifests are read like those of OCI."""
+def test_the_subject_of_an_attestation_is_not_its_part() -> None:
+    config = TestBlob(b"{}", "application/vnd.oci.empty.v1+json")
+    attestation = build_manifest(config, [], subject=AMD.top.as_json())
+
+    assert _types_of_parts(attestation, AMD.top).keys() == {attestation.digest, config.digest}
+
+
+def test_dockers_lists_and_manifests_are_read_like_those_of_oci() -> None:
     image = build_image()
     manifest = replace(
         build_manifest(image.config, image.layers, mediaType=DOCKER_MANIFEST), media_type=DOCKER_MANIFEST
     )
-    top = _top(mediaType=DOCKER_LIST, manifests=[manifest.as_json()])
-    found = _walk(top, manifest)
-    assert (found[top.digest], found[manifest.digest]) == (DOCKER_LIST, DOCKER_MANIFEST)
-    assert found.keys() == {top.digest, manifest.digest, image.config.digest, image.layers[0].digest}
+    manifest_list = _json_blob(mediaType=DOCKER_LIST, manifests=[manifest.as_json()])
+
+    types = _types_of_parts(manifest_list, manifest)
+
+    assert types.keys() == {manifest_list.digest, manifest.digest, image.config.digest, image.layers[0].digest}
+    assert types[manifest_list.digest] == DOCKER_LIST
+    assert types[manifest.digest] == DOCKER_MANIFEST
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_algorithms(algorithm: str) -> None:
-    """Content can have a digest of each algorithm that containerd knows."""
+def test_a_part_may_have_a_digest_of_any_algorithm_that_containerd_knows(algorithm: str) -> None:
     layer = Digest.of(b"layer", algorithm)
-    top = _top(
-        config=build_image().config.as_json(), layers=[{"digest": str(layer), "size": 5, "mediaType": OCI_LAYER}]
-    )
-    assert layer in _walk(top)
+    manifest = _json_blob(config=CONFIG, layers=[{"digest": str(layer), "size": 5, "mediaType": OCI_LAYER}])
+
+    assert layer in _types_of_parts(manifest)
 
 
-def test_shared_layers() -> None:
-    """Content that several manifests refer to is returned once."""
-    one, two = build_image([b"base", b"one"]), build_image([b"base", b"two"], "linux/arm64")
-    index = build_index({"linux/amd64": one, "linux/arm64": two})
-    named = walk(index.target, parsing(holding(index))).parts.values()
-    assert len(named) == len({found.digest for found in named}) == len(index.blobs)
+@pytest.mark.parametrize("count", [127, 1_001, 2_000])
+def test_a_manifest_or_an_index_may_have_thousands_of_entries(count: int) -> None:
+    """Artifacts have a layer for each file."""
+    entries = [{"digest": f"sha256:{number:064x}", "size": 1, "mediaType": OCI_LAYER} for number in range(count)]
+
+    assert len(_types_of_parts(_json_blob(manifests=entries))) == count + 1  # with the index
+    assert len(_types_of_parts(_json_blob(config=CONFIG, layers=entries))) == count + 2  # with manifest and config
 
 
-@pytest.mark.parametrize("levels", [1, 4, 20])
-def test_nested_indexes(levels: int) -> None:
-    """Indexes within indexes are read too, as containerd does."""
-    image = build_image([b"deep"])
-    for _ in range(levels):
-        image = build_index({"linux/amd64": image})
-    assert _walk(image.top, *image.blobs.values()).keys() == image.blobs.keys()
+def _manifest_with_1000_parts(number: int) -> TestBlob:
+    config = TestBlob(b"%d" % number, media_type="")
+    return build_manifest(config, [TestBlob(b"%d/%d" % (number, layer), OCI_LAYER) for layer in range(999)])
+
+
+def test_no_further_manifest_is_read_once_an_image_has_too_many_parts() -> None:
+    manifests = [_manifest_with_1000_parts(number) for number in range(11)]
+    index = _json_blob(manifests=[manifest.as_json() for manifest in manifests])
+
+    parts = _types_of_parts(index, *manifests)
+
+    manifests_read = 2
+    assert len(parts) == 1 + len(manifests) + manifests_read * 1_000
+
+
+def test_an_invalid_manifest_in_an_index_is_a_part_and_hides_no_other() -> None:
+    invalid = TestBlob(b"garbage", OCI_MANIFEST)
+    index = _json_blob(manifests=[invalid.as_json(), AMD.top.as_json()])
+
+    assert _types_of_parts(index, invalid, *AMD.blobs.values()).keys() == {index.digest, invalid.digest, *AMD.blobs}
+
+
+def test_an_error_of_reading_reaches_the_caller() -> None:
+    def fail_to_read(_digest: Digest) -> Manifest | None:
+        raise ConnectionError("the daemon is gone")
+
+    with pytest.raises(ConnectionError):
+        walk(Descriptor(Digest.of(b"x"), size=1, media_type=OCI_MANIFEST), fail_to_read)
+
+
+# -- media types --
 
 
 @pytest.mark.parametrize(
     ("document", "expected"),
     [
-        ({"manifests": []}, OCI_INDEX),
-        ({"manifests": None}, OCI_INDEX),
-        ({"manifests": [], "mediaType": OCI_INDEX}, OCI_INDEX),
-        ({"manifests": [], "mediaType": DOCKER_LIST}, DOCKER_LIST),
-        ({"config": build_image().config.as_json(), "layers": []}, OCI_MANIFEST),
-        ({"config": build_image().config.as_json(), "layers": None}, OCI_MANIFEST),
-        ({"config": build_image().config.as_json(), "layers": [], "mediaType": DOCKER_MANIFEST}, DOCKER_MANIFEST),
-        (
-            {"config": build_image().config.as_json(), "layers": [], "mediaType": "application/x-own"},
-            "application/x-own",
-        ),
-        ({"manifests": [], "layers": []}, ""),
-        ({"manifests": None, "config": build_image().config.as_json(), "layers": []}, ""),
-        ({"layers": []}, ""),
-        ({"some": "signature payload"}, ""),
-        ([], ""),
+        pytest.param({"manifests": []}, OCI_INDEX, id="an index"),
+        pytest.param({"manifests": None}, OCI_INDEX, id="an index with null"),
+        pytest.param({"manifests": [], "mediaType": OCI_INDEX}, OCI_INDEX, id="an index that says so"),
+        pytest.param({"manifests": [], "mediaType": DOCKER_LIST}, DOCKER_LIST, id="Docker's list"),
+        pytest.param({"config": CONFIG, "layers": []}, OCI_MANIFEST, id="a manifest"),
+        pytest.param({"config": CONFIG, "layers": None}, OCI_MANIFEST, id="a manifest with null"),
+        pytest.param({"config": CONFIG, "layers": [], "mediaType": DOCKER_MANIFEST}, DOCKER_MANIFEST, id="Docker's"),
+        pytest.param({"config": CONFIG, "layers": [], "mediaType": "application/x-own"}, "application/x-own", id="own"),
+        pytest.param({"manifests": [], "layers": []}, "", id="an index with layers"),
+        pytest.param({"manifests": None, "config": CONFIG, "layers": []}, "", id="both at once"),
+        pytest.param({"layers": []}, "", id="no config"),
+        pytest.param({"some": "signature payload"}, "", id="other JSON"),
+        pytest.param([], "", id="no object"),
     ],
 )
-def test_media_type(document: object, expected: str) -> None:
-    """The media type is the one in the manifest, or else follows from its fields. Other content has none."""
+def test_the_media_type_is_the_stated_one_or_follows_from_the_fields(document: object, expected: str) -> None:
     assert media_type_of(json.dumps(document).encode()) == expected
 
 
-@pytest.mark.parametrize("content", [b"", b"\x1f\x8b\x08", b"{", b"null", b"[" * 100_000, b"\xff\xfe"])
-def test_media_type_of_anything(content: bytes) -> None:
-    """Arbitrary bytes have an empty media type, and raise no error."""
+@pytest.mark.parametrize(
+    "content",
+    [b"", b"\x1f\x8b\x08", b"{", b"null", b"[" * 100_000, b"\xff\xfe"],
+    ids=["empty", "gzip", "truncated", "null", "nested too deeply", "not UTF-8"],
+)
+def test_arbitrary_bytes_have_no_media_type(content: bytes) -> None:
     assert media_type_of(content) == ""
 
 
-def test_media_type_in_the_manifest_takes_precedence() -> None:
-    """The media type in the manifest takes precedence over the one in the index."""
-    image = build_image()
-    top = _top(manifests=[{**image.manifest.as_json(), "mediaType": ""}])
-    assert _walk(top, image.manifest)[image.digest] == OCI_MANIFEST
+def test_a_manifests_own_media_type_takes_precedence_over_the_one_in_the_index() -> None:
+    index = _json_blob(manifests=[AMD.manifest.as_json(mediaType="")])
+
+    assert _types_of_parts(index, AMD.manifest)[AMD.digest] == OCI_MANIFEST
 
 
-def test_children_of_other_types_are_not_read() -> None:
-    """An entry of an index is not read if its media type is not that of a manifest."""
+def test_an_entry_of_an_index_is_not_read_if_its_type_is_no_manifests() -> None:
     artifact = TestBlob(b"no JSON at all", "application/x-artifact")
-    assert _walk(_top(manifests=[artifact.as_json()]), artifact)[artifact.digest] == "application/x-artifact"
+    index = _json_blob(manifests=[artifact.as_json()])
 
-
-def test_subject_is_not_followed() -> None:
-    """The image that an attestation refers to as its subject is not part of the attestation."""
-    subject = build_image([b"subject"])
-    config = TestBlob(b"{}", "application/vnd.oci.empty.v1+json")
-    attestation = build_manifest(config, [], subject=subject.top.as_json())
-    assert _walk(attestation, subject.top).keys() == {attestation.digest, config.digest}
-
-
-def _config() -> dict[str, object]:
-    return build_image().config.as_json()
-
-
-@pytest.mark.parametrize(
-    ("document", "reason"),
-    [
-        ([], "not a JSON object"),
-        ({}, "neither an index nor a manifest"),
-        ({"layers": 7, "config": _config()}, "neither an index nor a manifest"),
-        ({"layers": []}, "neither an index nor a manifest"),
-        ({"manifests": [], "config": _config(), "layers": []}, "both an index and a manifest"),
-        ({"manifests": [], "mediaType": OCI_MANIFEST}, "does not fit its shape"),
-        ({"config": _config(), "layers": [], "mediaType": OCI_INDEX}, "does not fit its shape"),
-        ({"manifests": [], "mediaType": 7}, "does not fit its shape"),
-        ({"manifests": ["x"]}, "not a descriptor"),
-        ({"manifests": [{"size": 1}]}, "without digest"),
-        ({"manifests": [{**_config(), "mediaType": 1}]}, "without digest or media type"),
-        ({"manifests": [{**_config(), "size": -1}]}, "without a valid size"),
-        ({"manifests": [{**_config(), "size": 2**63}]}, "without a valid size"),
-        ({"manifests": [{**_config(), "size": True}]}, "without a valid size"),
-        ({"manifests": [{**_config(), "size": "1"}]}, "without a valid size"),
-        ({"manifests": [{**_config(), "digest": "sha256:../../etc/passwd"}]}, "is not a valid digest"),
-        ({"manifests": [{**_config(), "digest": "md5:00"}]}, "is not a valid digest"),
-    ],
-)
-def test_malformed(document: object, reason: str) -> None:
-    """Each kind of invalid manifest raises `MalformedManifest` with a specific text."""
-    top = TestBlob(json.dumps(document).encode(), OCI_INDEX)
-    with pytest.raises(MalformedManifest, match=reason):
-        parse_manifest(top.content, "it")
-
-
-def test_too_large() -> None:
-    """A manifest that exceeds the size limit is not parsed."""
-    top = TestBlob(b" " * (MAX_MANIFEST_BYTES + 1), OCI_INDEX)
-    with pytest.raises(MalformedManifest, match="bytes"):
-        parse_manifest(top.content, "it")
-
-
-@pytest.mark.parametrize("count", [127, 1_001, 2_000])
-@pytest.mark.parametrize("is_index", [False, True], ids=["layers", "manifests"])
-def test_many_children(count: int, is_index: bool) -> None:
-    """A manifest can have thousands of layers, since artifacts have one for each file."""
-    children = [{"digest": f"sha256:{number:064x}", "size": 1, "mediaType": OCI_LAYER} for number in range(count)]
-    top = _top(manifests=children) if is_index else _top(config=_config(), layers=children)
-    assert len(_walk(top)) == 1 + count + (not is_index)
-
-
-def test_too_many_contents() -> None:
-    """When the budget is used up, no more manifests of an index are read."""
-
-    def manifest(number: int) -> TestBlob:
-        layers = [TestBlob(b"%d/%d" % (number, layer), OCI_LAYER) for layer in range(999)]
-        return build_manifest(TestBlob(b"%d" % number, ""), layers)
-
-    manifests = [manifest(number) for number in range(11)]
-    named = _walk(_top(manifests=[blob.as_json() for blob in manifests]), *manifests)
-    assert len(named) == 1 + 11 + 2 * 1_000
-
-
-def test_invalid_child() -> None:
-    """An invalid manifest in an index counts as content, and does not hide the others."""
-    child, image = TestBlob(b"garbage", OCI_MANIFEST), build_image([b"sound"])
-    top = _top(manifests=[child.as_json(), image.top.as_json()])
-    assert _walk(top, child, *image.blobs.values()).keys() == {top.digest, child.digest, *image.blobs}
+    assert _types_of_parts(index, artifact)[artifact.digest] == "application/x-artifact"
 
 
 def test_an_index_cannot_make_a_layer_a_manifest() -> None:
     """A tenant's index lists another image's layer as a manifest. With that type, no peer would accept the layer."""
     layer = TestBlob(b"layer", OCI_MANIFEST)
-    assert _walk(_top(manifests=[layer.as_json()]), layer)[layer.digest] == ""
+    index = _json_blob(manifests=[layer.as_json()])
+
+    assert _types_of_parts(index, layer)[layer.digest] == ""
 
 
-def test_reader_errors_pass() -> None:
-    """An error of the function that reads content is passed to the caller."""
-
-    def read(digest: Digest) -> Manifest | None:
-        raise ConnectionError("the daemon is gone")
-
-    with pytest.raises(ConnectionError):
-        walk(Descriptor(Digest.of(b"x"), 1, OCI_MANIFEST), read)
-
-
-AMD, ARM = build_image([b"a1", b"a2"]), build_image([b"b1"], "linux/arm64")
-BOTH = build_index({"linux/amd64": AMD, "linux/arm64": ARM})
-
-
-def holding(*images: TestImage, without: bytes = b"") -> dict[Digest, bytes]:
-    blobs = (blob for image in images for blob in image.blobs.values())
-    return {blob.digest: blob.content for blob in blobs if not without or blob.content != without}
-
-
-def is_usable(contents: dict[Digest, bytes], digest: Digest, platform: str) -> bool:
-    return any(manifests_for(digest, platform, parsing(contents)))
-
-
-def index(*children: TestBlob, **more: object) -> TestBlob:
-    """Return an index. Its entries have no platform unless `more` gives one."""
-    return TestBlob(json.dumps({"manifests": [child.as_json(**more) for child in children]}).encode(), OCI_INDEX)
+# -- invalid manifests --
 
 
 @pytest.mark.parametrize(
-    ("without", "amd", "arm"),
+    ("document", "reason"),
     [
-        (b"", True, True),
-        (b"a2", True, True),
-        (b"b1", True, True),
-        (ARM.manifest.content, True, False),
-        (AMD.manifest.content, False, True),
-        (BOTH.top.content, False, False),
+        pytest.param([], "not a JSON object", id="a list"),
+        pytest.param({}, "neither an index nor a manifest", id="empty"),
+        pytest.param({"layers": 7, "config": CONFIG}, "neither an index nor a manifest", id="the layers are no list"),
+        pytest.param({"layers": []}, "neither an index nor a manifest", id="no config"),
+        pytest.param({"manifests": [], "config": CONFIG, "layers": []}, "both an index and a manifest", id="both"),
+        pytest.param({"manifests": [], "mediaType": OCI_MANIFEST}, "does not fit its shape", id="a disguised index"),
+        pytest.param(
+            {"config": CONFIG, "layers": [], "mediaType": OCI_INDEX},
+            "does not fit its shape",
+            id="a disguised manifest",
+        ),
+        pytest.param({"manifests": [], "mediaType": 7}, "does not fit its shape", id="the type is no string"),
     ],
 )
-def test_an_image_for_two_platforms(without: bytes, amd: bool, arm: bool) -> None:
-    """An image counts for a platform if its manifest exists, also without layers."""
-    contents = holding(BOTH, without=without)
-    found = [is_usable(contents, BOTH.digest, platform) for platform in ("linux/amd64", "linux/arm64", "linux/s390x")]
-    assert found == [amd, arm, False]
+def test_the_error_for_a_document_of_the_wrong_shape_says_what_is_wrong(document: object, reason: str) -> None:
+    with pytest.raises(MalformedManifest, match=reason):
+        parse_manifest(json.dumps(document).encode(), "the manifest")
 
 
-def test_manifest_without_an_index() -> None:
-    """A manifest outside an index names no platform, so it counts for every platform."""
-    assert is_usable(holding(AMD), AMD.digest, "linux/arm64")
+@pytest.mark.parametrize(
+    ("descriptor", "reason"),
+    [
+        pytest.param("x", "not a descriptor", id="a string"),
+        pytest.param({"size": 1}, "without digest", id="no digest"),
+        pytest.param({**CONFIG, "mediaType": 1}, "without digest or media type", id="the type is no string"),
+        pytest.param({**CONFIG, "size": -1}, "without a valid size", id="a negative size"),
+        pytest.param({**CONFIG, "size": 2**63}, "without a valid size", id="a size beyond int64"),
+        pytest.param({**CONFIG, "size": True}, "without a valid size", id="a boolean size"),
+        pytest.param({**CONFIG, "size": "1"}, "without a valid size", id="a string as the size"),
+        pytest.param({**CONFIG, "digest": "sha256:../../etc/passwd"}, "is not a valid digest", id="a path as digest"),
+        pytest.param({**CONFIG, "digest": "md5:00"}, "is not a valid digest", id="an unknown algorithm"),
+    ],
+)
+def test_the_error_for_an_invalid_descriptor_says_what_is_wrong(descriptor: object, reason: str) -> None:
+    with pytest.raises(MalformedManifest, match=reason):
+        parse_manifest(_json_blob(manifests=[descriptor]).content, "the index")
 
 
-def test_index_without_platforms() -> None:
-    """If an index names no platforms, one manifest is enough."""
-    contents = holding(AMD, ARM, without=AMD.manifest.content)
-    plain = index(AMD.manifest, ARM.manifest)
-    nested = index(plain)
-    for blob in (plain, nested):
-        contents[blob.digest] = blob.content
-        assert is_usable(contents, blob.digest, "linux/amd64")
-        assert not is_usable(holding(AMD, without=b"a1"), blob.digest, "linux/amd64")
+def test_a_manifest_above_the_size_limit_is_not_parsed() -> None:
+    with pytest.raises(MalformedManifest, match="bytes"):
+        parse_manifest(b" " * (MAX_MANIFEST_BYTES + 1), "the manifest")
 
 
-def test_invalid_manifest_fits_no_platform() -> None:
-    """Content that is not a valid manifest never counts."""
-    odd = index(AMD.config)
-    contents = holding(AMD) | {odd.digest: odd.content}
-    assert not is_usable(contents, odd.digest, "linux/amd64")
-    assert not is_usable(contents, Digest.of(b"a1"), "linux/amd64")
+# -- whether a node has an image for a platform --
 
 
-def test_the_number_of_manifests_to_read_is_limited() -> None:
-    """At most 64 manifests are read to find those of a platform."""
-    manifests = {Digest.of(str(number).encode()): None for number in range(500)}
-    document = {"manifests": [{"digest": str(digest), "size": 1} for digest in manifests]}
-    read: list[Digest] = []
+def _has_platform(top: Digest, platform: str, *, blobs: Iterable[TestBlob]) -> bool:
+    return any(manifests_for(top, platform, parsing(_contents_of(blobs))))
 
-    def read_manifest(digest: Digest) -> Manifest | None:
-        read.append(digest)
-        return to_manifest(json.dumps(document).encode())
 
-    assert not any(manifests_for(Digest.of(b"top"), "linux/amd64", read_manifest))
-    assert len(read) < 100
+@pytest.mark.parametrize(
+    ("missing_blob", "expected_platforms"),
+    [
+        pytest.param(None, {"linux/amd64", "linux/arm64"}, id="nothing"),
+        pytest.param(AMD.layers[1], {"linux/amd64", "linux/arm64"}, id="a layer of amd64"),
+        pytest.param(ARM.layers[0], {"linux/amd64", "linux/arm64"}, id="a layer of arm64"),
+        pytest.param(ARM.manifest, {"linux/amd64"}, id="the manifest of arm64"),
+        pytest.param(AMD.manifest, {"linux/arm64"}, id="the manifest of amd64"),
+        pytest.param(TWO_PLATFORMS.top, set(), id="the index"),
+    ],
+)
+def test_a_platform_needs_the_index_and_its_manifest_but_no_layer(
+    missing_blob: TestBlob | None, expected_platforms: set[str]
+) -> None:
+    blobs = [blob for blob in TWO_PLATFORMS.blobs.values() if blob != missing_blob]
+    platforms = ["linux/amd64", "linux/arm64", "linux/s390x"]
+
+    found = {platform for platform in platforms if _has_platform(TWO_PLATFORMS.digest, platform, blobs=blobs)}
+
+    assert found == expected_platforms
+
+
+def test_a_manifest_outside_an_index_counts_for_every_platform() -> None:
+    assert _has_platform(AMD.digest, "linux/arm64", blobs=AMD.blobs.values())
+
+
+def _index_without_platforms(*children: TestBlob) -> TestBlob:
+    return TestBlob(json.dumps({"manifests": [child.as_json() for child in children]}).encode(), OCI_INDEX)
+
+
+def test_of_an_index_that_names_no_platforms_any_manifest_is_enough() -> None:
+    inner = _index_without_platforms(AMD.manifest, ARM.manifest)
+    outer = _index_without_platforms(inner)
+
+    for index in (inner, outer):
+        assert _has_platform(index.digest, "linux/amd64", blobs=[outer, inner, *ARM.blobs.values()])
+        assert not _has_platform(index.digest, "linux/amd64", blobs=AMD.blobs.values()), "the index itself is missing"
+
+
+def test_a_blob_that_is_no_manifest_counts_for_no_platform() -> None:
+    index_of_a_config = _index_without_platforms(AMD.config)
+    blobs = [index_of_a_config, *AMD.blobs.values()]
+
+    assert not _has_platform(index_of_a_config.digest, "linux/amd64", blobs=blobs)
+    assert not _has_platform(AMD.layers[0].digest, "linux/amd64", blobs=blobs)
+
+
+def test_the_search_for_a_platform_reads_a_limited_number_of_manifests() -> None:
+    entries = [{"digest": str(Digest.of(b"%d" % number)), "size": 1} for number in range(500)]
+    read_digests: list[Digest] = []
+
+    def read_endless_indexes(digest: Digest) -> Manifest | None:
+        read_digests.append(digest)
+        return to_manifest(_json_blob(manifests=entries).content)
+
+    assert not any(manifests_for(Digest.of(b"top"), "linux/amd64", read_endless_indexes))
+    assert len(read_digests) < 100  # the limit is 64

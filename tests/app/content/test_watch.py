@@ -1,5 +1,10 @@
-"""Tests for watching directories: new and deleted files, and directories that appear and disappear."""
+"""Tests for `DirectoryWatch`, which reports new and deleted files by inotify.
 
+inotify can watch only directories that exist. When the watch has to add one later, files may be there already, so it
+reports `LIST_AGAIN`. The fixture `watch` is for `root/blobs/sha256` and its parents, of which only `root` exists.
+"""
+
+import errno
 import os
 import subprocess
 import sys
@@ -13,133 +18,147 @@ from app.content.values import StoreUnavailable
 from app.content.watch import DirectoryWatch, FileEvent
 
 TIMEOUT_S = 10.0
-LOOK = FileEvent(None)
+LIST_AGAIN = FileEvent(path=None)
 
 
 @pytest.fixture
-def wanted(tmp_path: Path) -> Path:
-    """Return the directory to watch. It is two levels below an existing one."""
-    return tmp_path / "root" / "blobs" / "sha256"
+def root(tmp_path: Path) -> Path:
+    (tmp_path / "root").mkdir()
+    return tmp_path / "root"
 
 
 @pytest.fixture
-def watch(wanted: Path) -> Iterator[DirectoryWatch]:
-    wanted.parent.parent.mkdir()
-    watch = DirectoryWatch([wanted.parent.parent, wanted.parent, wanted])
+def blob_dir(root: Path) -> Path:
+    return root / "blobs/sha256"
+
+
+@pytest.fixture
+def watch(root: Path, blob_dir: Path) -> Iterator[DirectoryWatch]:
+    watch = DirectoryWatch([root, blob_dir.parent, blob_dir])
     yield watch
     watch.close()
-    watch.close()
+    watch.close()  # a second call is allowed
 
 
-def _until(watch: DirectoryWatch, wanted: FileEvent) -> list[FileEvent]:
-    """Read events until this one arrives, and return all of them."""
+def _wait_for_event(watch: DirectoryWatch, expected: FileEvent) -> None:
     seen: list[FileEvent] = []
-    while wanted not in seen:
+    while expected not in seen:
         events = watch.read(TIMEOUT_S)
-        assert events, f"nothing came in {TIMEOUT_S} s after {seen}"
+        assert events, f"waited {TIMEOUT_S:g} s in vain for: {expected}\nseen: {seen}"
         seen += events
-    return seen
 
 
-def test_new_and_deleted_files(tmp_path: Path) -> None:
-    """A file that was renamed into the directory or written there is reported, and so is a deleted one."""
-    watch = DirectoryWatch([tmp_path])
-    outside = tmp_path.parent / f"{tmp_path.name}-outside"
+def _assert_new_file_is_reported(watch: DirectoryWatch, file: Path) -> None:
+    file.write_bytes(b"x")
+    _wait_for_event(watch, FileEvent(file))
+
+
+def test_a_written_or_linked_file_is_reported_and_so_is_its_deletion(root: Path, watch: DirectoryWatch) -> None:
+    _assert_new_file_is_reported(watch, root / "written")
+
+    os.link(root / "written", root / "linked")
+    _wait_for_event(watch, FileEvent(root / "linked"))
+
+    (root / "written").unlink()
+    _wait_for_event(watch, FileEvent(root / "written", is_gone=True))
+
+
+def test_a_file_that_is_moved_in_or_out_counts_as_new_or_deleted(root: Path, watch: DirectoryWatch) -> None:
+    outside = root.parent / "outside"
     outside.write_bytes(b"x")
-    outside.rename(tmp_path / "moved")
-    _until(watch, FileEvent(tmp_path / "moved"))
-    (tmp_path / "written").write_bytes(b"x")
-    _until(watch, FileEvent(tmp_path / "written"))
-    os.link(tmp_path / "written", tmp_path / "linked")
-    _until(watch, FileEvent(tmp_path / "linked"))
-    (tmp_path / "written").unlink()
-    _until(watch, FileEvent(tmp_path / "written", is_gone=True))
-    (tmp_path / "moved").rename(outside)
-    _until(watch, FileEvent(tmp_path / "moved", is_gone=True))
-    watch.close()
+
+    outside.rename(root / "moved")
+    _wait_for_event(watch, FileEvent(root / "moved"))
+
+    (root / "moved").rename(outside)
+    _wait_for_event(watch, FileEvent(root / "moved", is_gone=True))
 
 
-def test_timeout(watch: DirectoryWatch) -> None:
-    """Without events, `read` returns nothing after its timeout."""
-    assert watch.read(0.01) == []
+def test_without_events_read_returns_nothing_after_its_timeout(watch: DirectoryWatch) -> None:
+    assert watch.read(timeout_s=0.01) == []
 
 
-def test_directory_is_created_later(wanted: Path, watch: DirectoryWatch) -> None:
-    """A directory that is created later is watched from then on. An event says that changes may have been missed."""
-    wanted.parent.mkdir()
-    wanted.mkdir()
-    _until(watch, LOOK)
-    (wanted / "file").write_bytes(b"x")
-    _until(watch, FileEvent(wanted / "file"))
+def test_a_directory_that_is_created_later_is_watched_from_then_on(blob_dir: Path, watch: DirectoryWatch) -> None:
+    blob_dir.mkdir(parents=True)
+
+    _wait_for_event(watch, LIST_AGAIN)
+    _assert_new_file_is_reported(watch, blob_dir / "file")
 
 
-def test_directory_is_created_again(wanted: Path, watch: DirectoryWatch) -> None:
-    """A directory that was deleted and created again is watched again."""
-    wanted.mkdir(parents=True)
-    _until(watch, LOOK)
-    wanted.rmdir()
-    _until(watch, LOOK)
-    wanted.mkdir()
-    _until(watch, LOOK)
-    wanted.parent.rename(wanted.parent.with_name("old"))
-    _until(watch, LOOK)
-    wanted.mkdir(parents=True)
-    _until(watch, LOOK)
-    (wanted / "file").write_bytes(b"x")
-    _until(watch, FileEvent(wanted / "file"))
+def test_a_directory_is_watched_again_after_it_was_deleted_or_moved(blob_dir: Path, watch: DirectoryWatch) -> None:
+    blob_dir.mkdir(parents=True)
+    _wait_for_event(watch, LIST_AGAIN)
+
+    blob_dir.rmdir()
+    _wait_for_event(watch, LIST_AGAIN)
+    blob_dir.mkdir()
+    _wait_for_event(watch, LIST_AGAIN)
+
+    blob_dir.parent.rename(blob_dir.parent.with_name("old"))
+    _wait_for_event(watch, LIST_AGAIN)
+    blob_dir.mkdir(parents=True)
+    _wait_for_event(watch, LIST_AGAIN)
+
+    _assert_new_file_is_reported(watch, blob_dir / "file")
 
 
-def test_topmost_directory_is_deleted(wanted: Path, watch: DirectoryWatch) -> None:
-    """If the topmost directory is deleted, nothing is watched any more."""
-    wanted.parent.parent.rmdir()
+def test_a_file_in_place_of_a_directory_counts_as_a_missing_directory(blob_dir: Path, watch: DirectoryWatch) -> None:
+    blob_dir.parent.write_bytes(b"x")
+    assert LIST_AGAIN not in watch.read(TIMEOUT_S)
+
+    blob_dir.parent.unlink()
+    blob_dir.mkdir(parents=True)
+    _wait_for_event(watch, LIST_AGAIN)
+
+
+def test_the_watch_fails_when_its_first_directory_is_deleted(root: Path, watch: DirectoryWatch) -> None:
+    root.rmdir()
+
     with pytest.raises(StoreUnavailable, match="no such directory"):
         watch.read(TIMEOUT_S)
+
+
+def test_a_watch_does_not_start_without_its_first_directory(tmp_path: Path) -> None:
     with pytest.raises(StoreUnavailable, match="no such directory"):
-        DirectoryWatch([wanted])
+        DirectoryWatch([tmp_path / "missing"])
 
 
-def test_file_instead_of_the_directory(wanted: Path, watch: DirectoryWatch) -> None:
-    """A file in place of the directory is treated like a missing directory."""
-    wanted.parent.write_bytes(b"x")
-    assert LOOK not in watch.read(TIMEOUT_S)
-    wanted.parent.unlink()
-    wanted.mkdir(parents=True)
-    _until(watch, LOOK)
+def test_after_an_overflow_of_the_kernels_queue_the_caller_must_list_again(root: Path, watch: DirectoryWatch) -> None:
+    queue_size = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
+    file = root / "file"
+    other_name = root / "other"
 
-
-def test_overflow(tmp_path: Path) -> None:
-    """If the kernel's queue overflows, the result says that all files have to be listed again."""
-    limit = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
-    watch = DirectoryWatch([tmp_path])
-    file = tmp_path / "file"
-    other = tmp_path / "other"
-    for _ in range(limit // 2 + 10):  # alternating, since equal events are merged
+    for _ in range(queue_size // 2 + 10):  # the names alternate, since the kernel merges equal events
         file.touch()
-        file.rename(other)
-        other.rename(file)
-    assert LOOK in watch.read(TIMEOUT_S)
-    watch.close()
+        file.rename(other_name)
+        other_name.rename(file)
+
+    assert LIST_AGAIN in watch.read(TIMEOUT_S)
 
 
-def test_too_many_watchers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the kernel allows no more inotify instances, the error names the setting to increase."""
-
-    def refuse(*arguments: object, **keywords: object) -> None:
-        raise OSError(24, "Too many open files")
+def test_if_the_kernel_refuses_inotify_the_error_names_the_setting(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_args: object, **_kwargs: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(inotify_simple, "INotify", refuse)
+
     with pytest.raises(StoreUnavailable, match="max_user_instances"):
-        DirectoryWatch([tmp_path])
+        DirectoryWatch([root])
 
 
-def test_starts_no_process(tmp_path: Path) -> None:
-    """Watching starts no process, because a process with gRPC must not fork."""
-    program = (
-        "import sys; forks = []\n"
-        "sys.addaudithook(lambda event, _: forks.append(event) if event in ('os.fork', 'os.posix_spawn', "
-        "'subprocess.Popen', 'os.system') else None)\n"
-        "import pathlib; from app.content.watch import DirectoryWatch\n"
-        f"DirectoryWatch([pathlib.Path({str(tmp_path)!r})]).close()\n"
-        "sys.exit(bool(forks))\n"
-    )
-    assert subprocess.run([sys.executable, "-c", program], timeout=60, check=False).returncode == 0
+def test_watching_starts_no_process_because_one_with_grpc_must_not_fork(root: Path) -> None:
+    program = f"""
+import pathlib, sys
+
+forks = []
+def record_fork(event, _arguments):
+    if event in ("os.fork", "os.posix_spawn", "subprocess.Popen", "os.system"):
+        forks.append(event)
+sys.addaudithook(record_fork)
+
+from app.content.watch import DirectoryWatch
+DirectoryWatch([pathlib.Path({str(root)!r})]).close()
+assert not forks, forks
+"""
+
+    subprocess.run([sys.executable, "-c", program], timeout=60, check=True)

@@ -1,4 +1,7 @@
-"""Tests for the times of listings."""
+"""Tests for `ListingSchedule`, which decides when the store next lists all of containerd's images and blobs.
+
+After a new connection it asks for two listings, since containerd's events begin only a moment after the subscription.
+"""
 
 import gevent
 import pytest
@@ -7,8 +10,7 @@ from app.content.containerd.schedule import ListingSchedule
 from tests.contracts.content_store import TIMEOUT_S
 
 
-def test_a_failed_listing_is_not_one_of_the_two(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a connection, two listings succeed soon, even if the first tries fail. No third one follows."""
+def test_failed_listings_are_repeated_until_exactly_two_have_succeeded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("app.content.containerd.schedule._RETRY_DELAY_S", 0.0)
     monkeypatch.setattr("app.content.containerd.schedule._SECOND_LISTING_DELAY_S", 0.0)
     schedule = ListingSchedule()
@@ -16,11 +18,13 @@ def test_a_failed_listing_is_not_one_of_the_two(monkeypatch: pytest.MonkeyPatch)
     schedule.is_root_watched = True
     schedule.request_two_listings()
 
-    failure, success = schedule.record_failure, schedule.record_success
+    failure = schedule.record_failure
+    success = schedule.record_success
     for record_result in (failure, failure, success, failure, success):
         with gevent.Timeout(TIMEOUT_S, AssertionError("no listing is due")):
             schedule.wait_and_begin()
         record_result()
 
+    # No further listing is due.
     with pytest.raises(TimeoutError), gevent.Timeout(0.01, TimeoutError):
         schedule.wait_and_begin()

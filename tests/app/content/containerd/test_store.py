@@ -1,4 +1,12 @@
-"""Tests for the containerd store with a fake API, for orders of events that a real containerd shows only by chance.
+"""Tests for `ContainerdStore` with a fake containerd, for orders of events that a real one shows only by chance.
+
+containerd keeps a blob's bytes in a file below its *content root*, and writes the blob's *record* into its database a
+moment later. All namespaces share the files, so only the record says that a blob is ours. The store learns of changes
+in three ways:
+
+- containerd sends *events* about the names of images.
+- The store *watches* the content root. For a new file, it starts a *lookup*, which asks for the record a few times.
+- A *listing* of all images and records corrects what the other two have missed.
 
 The tests with a real containerd are in tests/integration/test_containerd_store.py.
 """
@@ -6,15 +14,14 @@ The tests with a real containerd are in tests/integration/test_containerd_store.
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import gevent
 import pytest
-import structlog
-from gevent.queue import Queue
+from structlog.testing import capture_logs
+from structlog.typing import EventDict
 
 from app.content.containerd.api import ContainerdApi
 from app.content.containerd.listing import MAX_LOOSE_BLOBS
@@ -23,649 +30,658 @@ from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
 from lab.images import TestImage, build_image, build_index, write_blob
+from lab.waiting import wait_until, wait_until_equal
+from tests.app.content.containerd.fake_containerd import REPOSITORY, FakeContainerd
 from tests.contracts.content_store import NAME, TIMEOUT_S, RecordingWatcher
 
+IMAGE_NAME = f"{NAME}:1"
+#: A download gets a lookup only if it has more than 1 MiB.
+LARGE_LAYER = b"layer" * 300_000
+SMALL_LAYER = b"layer"
 
-class FakeApi:
-    """Responds like `ContainerdApi`. The files in `root` have the content, and `known` is containerd's database."""
-
-    namespace = "k8s.io"
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.moved_to: Path | None = None  # the directory that containerd really uses
-        self.known: dict[Digest, ContentInfo] = {}
-        self.names: dict[str, Image] = {}
-        self.there_are = ["k8s.io"]
-        self.is_down = False
-        self.subscriptions = 0
-        self.questions = 0  # calls of Content/Info
-        self.late: dict[Digest, ContentInfo] = {}  # the next response lacks these blobs, later ones have them
-        self.while_listing: Callable[[], None] = lambda: None
-        self._events: Queue[str | None] = Queue()
-
-    def put(self, content: bytes) -> Digest:
-        digest = write_blob(self.moved_to or self.root, content)
-        self.known[digest] = ContentInfo(len(content))
-        self.put_labels(digest)
-        return digest
-
-    def put_labels(self, digest: Digest) -> None:
-        self.known[digest] = ContentInfo(self.known[digest].size, frozenset({("registry.test", "team/app")}))
-
-    def put_unlabelled(self, content: bytes) -> Digest:
-        digest = self.put(content)
-        self.known[digest] = ContentInfo(len(content))
-        return digest
-
-    def put_image(self, name: str, image: TestImage) -> None:
-        for blob in image.blobs.values():
-            self.put(blob.content)
-        self.names[name] = Image(name, image.target, 0.0)
-
-    def tell(self, name: str) -> None:
-        """Send the event for an image that was changed or deleted."""
-        self._events.put(name)
-
-    def break_stream(self) -> None:
-        self._events.put(None)
-
-    # -- methods that the store calls -----------------------------------------
-
-    def version(self, timeout_s: float) -> str:
-        self._check()
-        return "fake"
-
-    def content_root(self) -> Path:
-        return self.root
-
-    def remote_snapshotter(self) -> str | None:
-        return None
-
-    def started_at(self) -> float:
-        return 0.0
-
-    def namespaces(self) -> list[str]:
-        return self.there_are
-
-    def close(self) -> None:
-        pass
-
-    def images(self) -> list[Image]:
-        self._check()
-        listed = list(self.names.values())
-        self.while_listing()
-        return listed
-
-    def contents(self, is_wanted: Callable[[Digest], bool]) -> dict[Digest, ContentInfo]:
-        listed = {digest: content for digest, content in self.known.items() if is_wanted(digest)}
-        self.known |= self.late
-        self.late.clear()
-        return listed
-
-    def image(self, name: str) -> Image:
-        if name not in self.names:
-            raise NotFound(name)
-        return self.names[name]
-
-    def content(self, digest: Digest) -> ContentInfo:
-        self.questions += 1
-        if digest not in self.known:
-            self.known |= self.late
-            self.late.clear()
-            raise NotFound(str(digest))
-        return self.known[digest]
-
-    def read(self, digest: Digest, count: int, offset: int) -> bytes:
-        path = (self.moved_to or self.root) / "blobs" / digest.algorithm / digest.hex
-        if digest not in self.known or not path.exists():
-            raise NotFound(str(digest))
-        return path.read_bytes()[offset : offset + count]
-
-    @contextmanager
-    def changed_images(self) -> Iterator[Iterator[str]]:
-        self._check()
-        self.subscriptions += 1
-        yield self._take()
-
-    def _take(self) -> Iterator[str]:
-        while (event := self._events.get()) is not None:
-            yield event
-        raise StoreUnavailable("containerd ended the event stream")
-
-    def _check(self) -> None:
-        if self.is_down:
-            raise StoreUnavailable("containerd is down")
+# Limits of the store that some tests change.
+RECORD_TIMEOUT = "app.content.containerd.new_blobs._RECORD_TIMEOUT_S"
+SECOND_LISTING_DELAY = "app.content.containerd.schedule._SECOND_LISTING_DELAY_S"
+NEVER_S = 1_000
 
 
-class Following:
-    """A store with a fake API and a recording watcher."""
+class Node:
+    """A fake containerd, the store that follows it, and the watcher to which the store reports."""
 
-    def __init__(self, root: Path) -> None:
-        self.api = FakeApi(root)
-        self.store = ContainerdStore(self.api, metrics=Metrics())
+    def __init__(self, content_root: Path) -> None:
+        self.containerd = FakeContainerd(content_root)
+        self.store = ContainerdStore(self.containerd, metrics=Metrics())
         self.watcher = RecordingWatcher()
 
-    def start(self) -> None:
+    def start_and_list(self) -> None:
         self.store.start(self.watcher)
-        assert self.store.listed.wait(TIMEOUT_S)
+        assert self.store.listed.wait(TIMEOUT_S), f"no listing has succeeded: {self.store.problem}"
 
-    def until_lookups_end(self) -> None:
-        """Wait until the store has looked up all new files."""
-        self.until(lambda: not self.store._new_blobs._lookups)
+    def start_and_watch(self) -> None:
+        self.start_and_list()
+        self.wait_until_root_is_watched()
 
-    def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that the watcher does not report."""
-        with gevent.Timeout(TIMEOUT_S):
-            while not condition():
-                gevent.idle()
+    def wait_until_root_is_watched(self) -> None:
+        wait_until("the store watches the content root", lambda: self.store._schedule.is_root_watched)
+
+    def wait_until_no_listing_is_near(self) -> None:
+        wait_until(
+            "the seconds until the next listing are more than 60",
+            lambda: self.store._schedule._due_at - time.monotonic(),
+            satisfies=lambda seconds: seconds > 60,
+        )
+
+    def running_lookups(self) -> set[Digest]:
+        return set(self.store._new_blobs._lookups)
+
+    def wait_until_lookups_end(self) -> None:
+        wait_until_equal("the running lookups", self.running_lookups, set())
+
+    def wait_for_problem(self, problem: str | None) -> None:
+        wait_until_equal("the store's problem", lambda: self.store.problem, problem)
+
+    def wait_until_file_events_are_handled(self) -> Digest:
+        """Add a marker blob, and wait for it. File events keep their order, so the earlier ones are then handled."""
+        marker = self.containerd.put_blob(b"marker")
+        self.watcher.wait_for_blobs(marker)
+        return marker
+
+    def begin_download(self, content: bytes) -> None:
+        """Create the directory by which containerd shows that our namespace is downloading this layer."""
+        directory = self.containerd.root / "ingest/1"
+        directory.mkdir()
+        (directory / "ref").write_text(f"k8s.io/1/layer-{Digest.of(content)}")
+
+    def download_without_record(self, content: bytes) -> Digest:
+        """Let containerd finish a download but not record it yet, and wait until the store has the blob."""
+        self.begin_download(content)
+        self.wait_until_file_events_are_handled()
+        digest = write_blob(self.containerd.root, content)
+        self.watcher.wait_for_blobs(digest)
+        return digest
+
+    def list_now(self) -> None:
+        self.store._lister.list_all()
+
+    def is_verified(self, digest: Digest) -> bool:
+        """Return whether the store trusts the blob's present file without hashing it."""
+        return self.store.inventory.verified.get(digest) == self.store.reader.state(digest)
+
+
+def _root_in_use(store: ContainerdStore) -> Path | None:
+    """Return the directory from which the store reads blobs, or None if it reads them through containerd."""
+    files = store._root.files
+    return None if files is None else files.root
 
 
 @pytest.fixture
-def following(tmp_path: Path) -> Iterator[Following]:
-    root = tmp_path / "content"
-    for directory in ("blobs/sha256", "ingest"):
-        (root / directory).mkdir(parents=True)
-    following = Following(root)
-    yield following
-    following.store.stop()
+def node(tmp_path: Path) -> Iterator[Node]:
+    """A node with an empty content root. Its store is not started yet."""
+    content_root = tmp_path / "content"
+    (content_root / "blobs/sha256").mkdir(parents=True)
+    (content_root / "ingest").mkdir()
+    node = Node(content_root)
+    yield node
+    node.store.stop()
 
 
-def test_events_during_a_listing(following: Following) -> None:
-    """Events that arrive while the store lists all content are neither lost nor overwritten."""
-    deleted, moved, fresh = build_image([b"deleted"]), build_image([b"moved"]), build_image([b"fresh"])
-    api = following.api
-    api.put_image(f"{NAME}:deleted", deleted)
-    api.put_image(f"{NAME}:moved", deleted)
+# -- start, stop and the connection --
 
-    def meanwhile() -> None:
-        api.while_listing = lambda: None
-        del api.names[f"{NAME}:deleted"]
-        api.tell(f"{NAME}:deleted")
-        api.put_image(f"{NAME}:moved", moved)
-        api.tell(f"{NAME}:moved")
-        api.put_image(f"{NAME}:fresh", fresh)
-        api.tell(f"{NAME}:fresh")
-        gevent.sleep(0)
-        following.until(lambda: following.api._events.empty())
 
-    api.while_listing = meanwhile
-    following.start()
-    following.watcher.wait(
-        lambda: following.watcher.tags() == {f"{NAME}:moved": moved.digest, f"{NAME}:fresh": fresh.digest}
-    )
-
-
-def test_loose_blobs_are_limited(following: Following) -> None:
-    """Blobs that belong to no known image have a limit. They don't push out the blobs of images."""
-    api, image = following.api, build_image([b"layer"])
-    api.known = {Digest("sha256", f"{number:064x}"): ContentInfo(1) for number in range(MAX_LOOSE_BLOBS)}
-    api.put(b"one too many")
-    api.put_image(f"{NAME}:1", image)
-    following.start()
-    following.watcher.wait(lambda: following.watcher.digests() == image.blobs.keys())
-
-
-def test_stream_breaks(following: Following) -> None:
-    """If the stream of events ends, the store reports a problem, subscribes again and lists all content."""
-    following.start()
-    assert following.store.problem is None
-    following.api.is_down = True
-    following.api.break_stream()
-    following.until(lambda: following.store.problem is not None)
-    following.until(lambda: following.store.problem == "containerd is down")
-    image = build_image([b"while away"])
-    following.api.put_image(f"{NAME}:1", image)
-    following.api.is_down = False
-    following.watcher.wait(lambda: f"{NAME}:1" in following.watcher.tags())
-    following.until(lambda: following.store.problem is None)
-    assert following.api.subscriptions == 2
-
-
-def test_problem_is_logged_once(following: Following) -> None:
-    """If containerd is down for long, this is logged once."""
-    following.api.is_down = True
-    with structlog.testing.capture_logs() as logs:
-        following.store.start(following.watcher)
-        following.until(lambda: following.store.problem == "containerd is down")
-        following.store.stop()
-    assert [entry["problem"] for entry in logs if entry["log_level"] == "warning"] == ["containerd is down"]
-
-
-def test_unexpected_errors(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After an unexpected error, the next attempt follows only after a longer pause."""
-    monkeypatch.setattr("app.content.containerd.store._LOOP_DELAY_S", 0.0)
-    monkeypatch.setattr(following.api, "version", lambda _timeout_s: {}["a fault"])
-    with structlog.testing.capture_logs() as logs:
-        following.store.start(following.watcher)
-        following.until(lambda: bool(logs))
-        gevent.sleep(0.02)
-        following.store.stop()
-    assert len(logs) == 1
-
-
-def test_listing_fails(following: Following) -> None:
-    """A failed listing is repeated, and events in the meantime are kept."""
-    image = build_image([b"by event"])
-
-    def fail_once() -> None:
-        following.api.while_listing = lambda: None
-        following.api.put_image(f"{NAME}:1", image)
-        following.api.tell(f"{NAME}:1")
-        following.until(following.store.inventory.images)
-        raise StoreUnavailable("broken off")
-
-    following.api.while_listing = fail_once
-    following.start()
-    assert following.watcher.tags() == {f"{NAME}:1": image.digest}
-
-
-def test_empty_file(following: Following) -> None:
-    """Content with an empty file is ignored, unless its digest is that of empty content."""
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    hollow = Digest.of(b"hollow")
-    following.api.known[hollow] = ContentInfo(0)
-    (following.api.root / "blobs/sha256" / hollow.hex).touch()
-    digest = following.api.put(b"last")
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-    following.until_lookups_end()
-    assert following.watcher.digests() == {digest}
-
-
-def test_finished_download(following: Following) -> None:
-    """A blob is added as soon as its download ends. Other new files are added when containerd knows them."""
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    ingest = following.api.root / "ingest/1"
-    ingest.mkdir()
-    (ingest / "ref").write_text(f"k8s.io/1/layer-{Digest.of(b'ours')}")
-    sign = following.api.put(b"a sign that this was heard")
-    following.watcher.wait(lambda: sign in following.watcher.digests())
-    write_blob(following.api.root, b"another namespace's")
-    digest = write_blob(following.api.root, b"ours")
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-    assert following.watcher.digests() == {sign, digest}
-    assert following.store.stat(digest).size == len(b"ours")
-
-
-@pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
-@pytest.mark.parametrize("missing", [".", "blobs", "blobs/{}"])
-def test_first_blob_of_a_fresh_node(
-    following: Following, missing: str, algorithm: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first blob of a node is found, even if its directory did not exist and the first listing misses it.
-
-    The store looks this blob up by its digest. The next listing would be too late for other nodes that need the blob.
-    """
-    monkeypatch.setattr("app.content.containerd.schedule._SECOND_LISTING_DELAY_S", 1_000)
-    root = following.api.root
-    shutil.rmtree(root / missing.format(algorithm), ignore_errors=True)
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    digest = write_blob(root, b"first", algorithm)
-    following.api.late[digest] = ContentInfo(5)
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-
-
-@pytest.mark.parametrize("count", [1, 30, 300])
-def test_import(following: Following, count: int) -> None:
-    """For each imported blob without labels, the store asks containerd four times."""
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    digests = {following.api.put_unlabelled(b"layer %d" % number) for number in range(count)}
-    following.watcher.wait(lambda: digests <= following.watcher.digests())
-    following.until_lookups_end()
-    assert following.api.questions == 4 * count
-
-
-def test_labels_are_written_after_the_blob(following: Following) -> None:
-    """containerd writes labels after the blob. The store asks until it gets them: `--registry-filter` needs them."""
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    digest = following.api.put_unlabelled(b"layer")
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-    assert not following.store.inventory.repositories(digest)
-    following.api.put_labels(digest)
-    following.until_lookups_end()
-    assert following.store.inventory.repositories(digest) == {("registry.test", "team/app")}
-    assert following.api.questions == 2
-
-
-@pytest.mark.parametrize(
-    "seen", ["download", "before the start", "no download of ours", "replaced afterwards", "small download"]
-)
-def test_verified_by_containerd(following: Following, seen: str) -> None:
-    """Content counts as verified only if the store saw the end of its large download, and it is unchanged."""
-    api, content = following.api, b"layer" * (1 if seen == "small download" else 300_000)
-    digest = Digest.of(content)
-    if seen == "before the start":
-        api.put(content)
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    if seen in ("download", "replaced afterwards", "small download"):
-        (api.root / "ingest/1").mkdir()
-        (api.root / "ingest/1/ref").write_text(f"k8s.io/1/layer-{digest}")
-    sign = api.put(b"a sign that this was heard")
-    following.watcher.wait(lambda: sign in following.watcher.digests())
-    if seen != "before the start":
-        api.put(content)
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-    following.until_lookups_end()
-    if seen == "replaced afterwards":
-        (api.root / "blobs/sha256" / digest.hex).write_bytes(content.upper())
-    is_right = following.store.inventory.verified.get(digest) == following.store.reader.state(digest)
-    assert is_right == (seen == "download")
-
-
-def _download(following: Following, content: bytes) -> Digest:
-    """Finish a download that containerd has not recorded yet, and wait until the store has it."""
-    api = following.api
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    (api.root / "ingest/1").mkdir()
-    (api.root / "ingest/1/ref").write_text(f"k8s.io/1/layer-{Digest.of(content)}")
-    sign = api.put(b"a sign that this was heard")
-    following.watcher.wait(lambda: sign in following.watcher.digests())
-    digest = write_blob(api.root, content)
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-    return digest
-
-
-@pytest.mark.parametrize("size", [5, 1_500_000])
-def test_listing_before_the_record(following: Following, size: int) -> None:
-    """A download stays if containerd records it just after a listing. It counts as verified only with the record."""
-    store, digest = following.store, _download(following, bytes(size))
-    store._lister.list_all()
-    assert digest in following.watcher.digests()
-    assert digest not in store.inventory.verified
-    following.api.known[digest] = ContentInfo(size)
-    store._lister.list_all()
-    assert (store.inventory.verified.get(digest) == store.reader.state(digest)) == (size > 5)
-
-
-def test_download_that_is_never_recorded(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A later listing removes a download that containerd has refused."""
-    digest = _download(following, b"refused")
-    monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 0)
-    following.store._lister.list_all()
-    assert digest not in following.watcher.digests()
-
-
-def test_record_after_the_last_lookup(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If containerd records a blob only after all lookups have failed, an early listing finds it."""
-    monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 0)
-    following.start()
-    following.until(
-        lambda: following.store._schedule.is_root_watched and following.store._schedule._due_at > time.monotonic() + 60
-    )
-    content = b"recorded late"
-    following.api.while_listing = lambda: following.api.known.update({Digest.of(content): ContentInfo(len(content))})
-    digest = write_blob(following.api.root, content)
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-
-
-def test_configured_root(following: Following, tmp_path: Path) -> None:
-    """Blobs are read from the configured path, or else from the one that containerd reports."""
-    configured = ContainerdStore(following.api, tmp_path, metrics=Metrics())
-    for store, root in ((configured, tmp_path), (following.store, following.api.root)):
-        store._root.discover()
-        assert store._root.files is not None
-        assert store._root.files.root == root
-    configured.stop()
-
-
-def test_root_that_is_created_later(following: Following, tmp_path: Path) -> None:
-    """If containerd creates its content root later, the files are read from then on."""
-    following.api.root = tmp_path / "comes/later"
-    following.store._root.discover()
-    assert following.store._root.files is None
-    (tmp_path / "comes").mkdir()
-    following.store._root.discover()
-    assert following.store._root.files is not None
-
-
-def test_files_become_readable(following: Following) -> None:
-    """If the content root gets mounted while the store is connected, the files are read from the next listing on."""
-    api = following.api
-    api.moved_to = api.root.parent / "not/mounted"
-    digest = api.put(b"content")
-    following.start()
-    following.until(lambda: following.store.files_problem is not None and digest in following.store.contents)
-    write_blob(api.root, b"content")
-    following.store._schedule.request_listing(0.0)
-    following.until(lambda: following.store.files_problem is None)
-    assert following.store.contents.keys() == {digest}
-    assert api.subscriptions == 1
-
-
-@pytest.mark.parametrize("kind", ["absent", "file"])
-def test_unusable_root(following: Following, tmp_path: Path, kind: str) -> None:
-    """A path that can't be a content root is logged once, with the name of the option.
-
-    Content is then read through containerd.
-    """
-    path = tmp_path / "absent" / "root"
-    if kind == "file":
-        path = tmp_path / "file"
-        path.write_bytes(b"x")
-    store = ContainerdStore(following.api, path, metrics=Metrics())
-    with structlog.testing.capture_logs() as logs:
-        store._root.discover()
-        store._root.discover()
-    assert store._root.files is None
-    (entry,) = logs
-    assert "--containerd-content-path" in entry["event"]
-    assert str(path) in entry["reason"]
-    assert store.files_problem == entry["reason"]
-
-
-@pytest.mark.parametrize("left_behind", [[], [b"old"], [b"old", b"collected since"]])
-@pytest.mark.parametrize("late", [False, True], ids=["before the start", "while it runs"])
-def test_old_content_root(following: Following, left_behind: list[bytes], late: bool) -> None:
-    """If containerd's root was moved, and the old one is still mounted here, blobs are read through containerd."""
-    api, image = following.api, build_image([b"new"])
-    api.moved_to = api.root.parent / "new"
-    old = api.put(b"old")
-    for content in left_behind:
-        write_blob(api.root, content)
-    if late and not left_behind:
-        write_blob(api.root, b"old")
-    if late:
-        following.start()
-        assert following.store._root.files is not None
-    api.put_image(f"{NAME}:new", image)
-    with structlog.testing.capture_logs() as logs:
-        if late:
-            api.tell(f"{NAME}:new")
-        else:
-            following.start()
-        following.watcher.wait(lambda: {old, *image.blobs} <= following.watcher.digests())
-    assert following.store.open(image.digest).pread(10_000, 0) == image.manifest.content
-    (entry,) = [entry for entry in logs if "through containerd" in entry["event"]]
-    assert re.search("sha256:[0-9a-f]{12}, which has no file below", entry["reason"]), "peers see no whole digest"
-    assert following.store.files_problem == entry["reason"]
-    following.api.break_stream()
-    following.until(lambda: following.api.subscriptions == 2)
-    assert following.store._root.files is None, "it is not taken for the right one after a reconnect"
-
-
-def test_new_image_without_files(following: Following) -> None:
-    """If blobs are read through containerd, the layers of a new image are found soon after its event."""
-    following.api.moved_to = following.api.root.parent / "new"
-    following.api.put(b"old")
-    following.start()
-    following.store._schedule._due_at += 1000  # no regular listing finds them
-    image = build_image([b"layer"])
-    following.api.put_image(f"{NAME}:new", image)
-    following.api.tell(f"{NAME}:new")
-    following.watcher.wait(lambda: set(image.blobs) <= following.watcher.digests())
-
-
-def test_new_content_root(following: Following) -> None:
-    """After containerd was restarted with another root, the files there are read."""
-    api = following.api
-    old = api.put(b"old")
-    following.start()
-    api.root = api.root.parent / "new"
-    new = {api.put(b"old"), api.put(b"new")}
-    api.break_stream()
-    following.watcher.wait(lambda: following.watcher.digests() == new)
-    assert old in new
-    assert following.store._root.files is not None
-    assert following.store._root.files.root == api.root
-    assert following.store.files_problem is None
-    shutil.rmtree(api.root.parent / "content")
-    following.until(lambda: following.store._schedule.is_root_watched)
-    assert following.watcher.digests() == new, "the old directory is nobody's news"
-
-
-@pytest.mark.parametrize("lost", [1, 2, 3])
-def test_missing_files(following: Following, lost: int) -> None:
-    """Single missing files are not served, but the directory is still used."""
-    digests = [following.api.put(b"%d" % number) for number in range(3)]
-    for digest in digests[:lost]:
-        (following.api.root / "blobs/sha256" / digest.hex).unlink()
-    following.start()
-    assert following.watcher.digests() == set(digests[lost:])
-    assert following.store._root.files is not None
-
-
-@pytest.mark.parametrize("has_index", [False, True])
-@pytest.mark.parametrize("is_late", [False, True], ids=["at once", "the first lookup fails"])
-def test_image_without_file_events(
-    following: Following, has_index: bool, is_late: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The event of an image is enough to find all its parts, for example if another namespace had their files."""
-    monkeypatch.setattr("app.content.containerd.schedule._SECOND_LISTING_DELAY_S", 1_000)
-    monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 1_000)
-    image = build_image([b"shared"])
-    if has_index:
-        image = build_index({"linux/amd64": image})
-    for blob in image.blobs.values():
-        write_blob(following.api.root, blob.content)
-    following.start()
-    following.until(
-        lambda: following.store._schedule.is_root_watched and following.store._schedule._due_at > time.monotonic() + 60
-    )
-    following.until_lookups_end()
-    following.api.known = {digest: ContentInfo(len(blob.content)) for digest, blob in image.blobs.items()}
-    if is_late:
-        following.api.late[image.digest] = following.api.known.pop(image.digest)
-    following.api.names[f"{NAME}:1"] = Image(f"{NAME}:1", image.target, 0.0)
-    following.api.tell(f"{NAME}:1")
-    following.watcher.wait(lambda: f"{NAME}:1" in following.watcher.tags())
-    following.watcher.wait(lambda: following.watcher.digests() == image.blobs.keys())
-
-
-def test_wrong_size(following: Following) -> None:
-    """If a file has another size than containerd knows, it is not served. This is logged once."""
-    digest = following.api.put(b"right")
-    (following.api.root / "blobs/sha256" / digest.hex).write_bytes(b"wrong size")
-    other = following.api.put(b"other")
-    with structlog.testing.capture_logs() as logs:
-        following.start()
-    assert following.watcher.digests() == {other}
-    (entry,) = [entry for entry in logs if "wrong size" in entry["event"]]
-    assert (entry["digest"], entry["size"], entry["file_size"]) == (str(digest), 5, 10)
-    assert entry["place"].endswith(digest.hex)
-
-
-def test_new_file_of_the_wrong_size(following: Following) -> None:
-    """A file that appears after the start is not advertised if it has another size than containerd knows."""
-    following.start()
-    first = following.api.put(b"shows that the store sees new files")
-    following.watcher.wait(lambda: first in following.watcher.digests())
-    short = following.api.put(b"short")
-    following.api.known[short] = replace(following.api.known[short], size=100)
-    last = following.api.put(b"last")
-    following.watcher.wait(lambda: last in following.watcher.digests())
-    following.until_lookups_end()
-    assert following.watcher.digests() == {first, last}
-
-
-def test_changed_file(following: Following) -> None:
-    """A blob leaves the inventory as soon as the size of its file changes."""
-    digest = following.api.put(b"right")
-    following.start()
-    assert following.watcher.digests() == {digest}
-    (following.api.root / "blobs/sha256" / digest.hex).write_bytes(b"wrong size")
-    following.watcher.wait(lambda: digest not in following.watcher.digests())
-
-
-def test_damaged_content(following: Following) -> None:
-    """Damaged content stays hidden after a new listing, until its file is replaced."""
-    digest = following.api.put(b"right")
-    following.start()
-    blob = following.store.open(digest)
-    blob.close()
-    following.store.quarantine(digest, blob.state, "a trial")
-    assert following.watcher.digests() == set()
-    other = following.api.put(b"other")
-    following.store._schedule.request_listing(0.0)
-    following.watcher.wait(lambda: other in following.watcher.digests())
-    assert following.watcher.digests() == {other}
-    following.api.put(b"right")
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-
-
-def test_unknown_namespace(following: Following) -> None:
-    """If the configured namespace does not exist, but others do, this is logged."""
-    following.api.there_are = ["moby"]
-    with structlog.testing.capture_logs() as logs:
-        following.start()
-    (entry,) = [entry for entry in logs if "namespace" in entry["event"]]
-    assert (entry["namespace"], entry["there_are"]) == ("k8s.io", ["moby"])
-
-
-def test_not_started(tmp_path: Path) -> None:
-    """A store that was not started has no content, and reports this."""
+def test_a_store_that_is_not_started_has_no_content_and_says_so(tmp_path: Path) -> None:
     store = ContainerdStore(ContainerdApi(tmp_path / "socket", "k8s.io"), metrics=Metrics())
+
     assert store.problem == "the store is not started"
     assert not store.listed.is_set()
-    assert (store.inventory.images(), store.contents, store.inventory.skipped) == ([], {}, {})
+    assert store.inventory.images() == []
+    assert store.inventory.skipped == {}
+    assert store.contents == {}
     assert store.ingest(Digest.of(b"x")) is None
     with pytest.raises(NotFound):
         store.stat(Digest.of(b"x"))
     store.stop()
 
 
-def test_stop_without_containerd(tmp_path: Path) -> None:
-    """Without a containerd, the store starts at once and can be stopped at any time."""
+def test_without_containerd_the_store_starts_and_stops_at_once(tmp_path: Path) -> None:
     store = ContainerdStore(ContainerdApi(tmp_path / "socket", "k8s.io"), metrics=Metrics())
+
     store.start(RecordingWatcher())
+
     assert store.problem is not None
     store.stop()
 
 
-def test_restart(following: Following) -> None:
-    """A store that was stopped can be started again."""
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    following.store.stop()
-    assert not following.store._schedule.is_root_watched
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    digest = following.api.put(b"landed later")
-    following.watcher.wait(lambda: digest in following.watcher.digests())
+def test_a_stopped_store_can_be_started_again(node: Node) -> None:
+    node.start_and_watch()
+    node.store.stop()
+    assert not node.store._schedule.is_root_watched
+
+    node.start_and_watch()
+
+    node.watcher.wait_for_blobs(node.containerd.put_blob(b"landed later"))
 
 
-def test_new_and_deleted_file(following: Following) -> None:
-    """A new file is reported when containerd knows it, and again when it is deleted."""
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    digest = following.api.put(b"short-lived")
-    following.watcher.wait(lambda: digest in following.watcher.digests())
-    (following.api.root / "blobs/sha256" / digest.hex).unlink()
-    following.watcher.wait(lambda: digest not in following.watcher.digests())
+def test_after_an_outage_the_store_subscribes_again_and_finds_what_it_has_missed(node: Node) -> None:
+    image = build_image([b"while away"])
+    node.start_and_list()
+    assert node.store.problem is None
+
+    node.containerd.is_down = True
+    node.containerd.break_event_stream()
+    node.wait_for_problem("containerd is down")
+
+    node.containerd.put_image(IMAGE_NAME, image)
+    node.containerd.is_down = False
+    node.watcher.wait_for_tag(IMAGE_NAME, image.digest)
+    node.wait_for_problem(None)
+    assert node.containerd.subscription_count == 2
 
 
-def test_deleted_during_a_lookup(following: Following) -> None:
-    """If a file is deleted while the store looks it up, the result is ignored."""
-    following.start()
-    following.until(lambda: following.store._schedule.is_root_watched)
-    digest = write_blob(following.api.root, b"another namespace's")
-    following.until(lambda: digest in following.store._new_blobs._lookups)
-    (following.api.root / "blobs/sha256" / digest.hex).unlink()
-    following.until_lookups_end()
-    assert following.watcher.digests() == set()
+def test_an_outage_is_logged_once(node: Node) -> None:
+    node.containerd.is_down = True
+
+    with capture_logs() as logs:
+        node.store.start(node.watcher)
+        node.wait_for_problem("containerd is down")
+        node.store.stop()
+
+    assert [entry["problem"] for entry in logs if entry["log_level"] == "warning"] == ["containerd is down"]
+
+
+def test_a_bug_does_not_fill_the_log_with_tracebacks(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def version_with_a_bug(_timeout_s: float) -> str:
+        raise KeyError("a bug")
+
+    monkeypatch.setattr(node.containerd, "version", version_with_a_bug)
+    monkeypatch.setattr("app.content.containerd.store._LOOP_DELAY_S", 0.0)  # only the pause for errors remains
+
+    with capture_logs() as logs:
+        node.store.start(node.watcher)
+        wait_until("the bug is logged", lambda: logs)
+        gevent.sleep(0.02)  # enough for many further attempts
+        node.store.stop()
+
+    assert len(logs) == 1
+
+
+def test_a_missing_namespace_is_logged_with_those_that_exist(node: Node) -> None:
+    node.containerd.existing_namespaces = ["moby"]
+
+    with capture_logs() as logs:
+        node.start_and_list()
+
+    (entry,) = [entry for entry in logs if "namespace" in entry["event"]]
+    assert entry["namespace"] == "k8s.io"
+    assert entry["there_are"] == ["moby"]
+
+
+# -- listings --
+
+
+def test_a_listing_does_not_undo_the_events_that_arrive_during_it(node: Node) -> None:
+    containerd = node.containerd
+    old_image, new_image, fresh_image = (build_image([layer]) for layer in (b"old", b"new", b"fresh"))
+    containerd.put_image(f"{NAME}:deleted", old_image)
+    containerd.put_image(f"{NAME}:moved", old_image)
+
+    def delete_move_and_create_names() -> None:
+        del containerd.images_by_name[f"{NAME}:deleted"]
+        containerd.put_image(f"{NAME}:moved", new_image)
+        containerd.put_image(f"{NAME}:fresh", fresh_image)
+        for tag in ("deleted", "moved", "fresh"):
+            containerd.send_image_event(f"{NAME}:{tag}")
+        wait_until_equal("the number of events that the store has not taken", containerd.pending_events.qsize, 0)
+
+    containerd.during_next_listing = delete_move_and_create_names
+    node.start_and_list()
+
+    node.watcher.wait_for_tags({f"{NAME}:moved": new_image.digest, f"{NAME}:fresh": fresh_image.digest})
+
+
+def test_a_failed_listing_is_repeated_and_loses_no_event(node: Node) -> None:
+    image = build_image([b"by event"])
+
+    def send_event_and_fail() -> None:
+        node.containerd.put_image(IMAGE_NAME, image)
+        node.containerd.send_image_event(IMAGE_NAME)
+        wait_until("the store has the image of the event", node.store.inventory.images)
+        raise StoreUnavailable("broken off")
+
+    node.containerd.during_next_listing = send_event_and_fail
+    node.start_and_list()
+
+    assert node.watcher.tags() == {IMAGE_NAME: image.digest}
+
+
+def test_blobs_without_an_image_are_limited_and_push_out_none_of_an_image(node: Node) -> None:
+    image = build_image([b"layer"])
+    # These records use up the limit. They have no files, and so are never reported.
+    node.containerd.records = {Digest("sha256", f"{number:064x}"): ContentInfo(1) for number in range(MAX_LOOSE_BLOBS)}
+    node.containerd.put_blob(b"one too many")
+    node.containerd.put_image(IMAGE_NAME, image)
+
+    node.start_and_list()
+
+    node.watcher.wait_for_exactly(image.blobs)
+
+
+# -- new files and their lookups --
+
+
+def test_a_new_file_is_reported_and_so_is_its_deletion(node: Node) -> None:
+    node.start_and_watch()
+
+    digest = node.containerd.put_blob(b"short-lived")
+    node.watcher.wait_for_blobs(digest)
+
+    node.containerd.file_of(digest).unlink()
+    node.watcher.wait_for_removal(digest)
+
+
+def test_deleting_a_file_ends_its_lookup(node: Node) -> None:
+    node.start_and_watch()
+    digest = write_blob(node.containerd.root, b"another namespace's")
+    wait_until_equal("the running lookups", node.running_lookups, {digest})
+
+    node.containerd.file_of(digest).unlink()
+
+    node.wait_until_lookups_end()
+    assert node.watcher.digests() == set()
+
+
+@pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
+@pytest.mark.parametrize("missing_directory", [".", "blobs", "blobs/{algorithm}"])
+def test_the_first_blob_of_a_node_is_found_by_a_lookup_although_its_directory_is_new(
+    node: Node, missing_directory: str, algorithm: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next listing would be too late for other nodes that need the blob."""
+    monkeypatch.setattr(SECOND_LISTING_DELAY, NEVER_S)
+    shutil.rmtree(node.containerd.root / missing_directory.format(algorithm=algorithm), ignore_errors=True)
+    node.start_and_watch()
+
+    digest = write_blob(node.containerd.root, b"first", algorithm)
+    node.containerd.late_records[digest] = ContentInfo(len(b"first"))
+
+    node.watcher.wait_for_blobs(digest)
+
+
+def test_a_lookup_goes_on_until_the_record_has_its_labels(node: Node) -> None:
+    """containerd writes the labels after the record, and `--registry-filter` needs them."""
+    node.start_and_watch()
+    digest = node.containerd.put_blob_without_labels(b"layer")
+    node.watcher.wait_for_blobs(digest)
+    assert not node.store.inventory.repositories(digest)
+
+    node.containerd.put_labels(digest)
+    node.wait_until_lookups_end()
+
+    assert node.store.inventory.repositories(digest) == {REPOSITORY}
+    assert node.containerd.record_request_count == 2
+
+
+@pytest.mark.parametrize("blob_count", [1, 30, 300])
+def test_an_imported_blob_which_never_gets_labels_costs_four_requests(node: Node, blob_count: int) -> None:
+    """The first request finds the record, and three retries wait for its labels."""
+    node.start_and_watch()
+
+    digests = [node.containerd.put_blob_without_labels(b"layer %d" % number) for number in range(blob_count)]
+    node.watcher.wait_for_blobs(*digests)
+    node.wait_until_lookups_end()
+
+    assert node.containerd.record_request_count == 4 * blob_count
+
+
+def test_a_record_that_comes_after_its_lookup_is_found_by_an_early_listing(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RECORD_TIMEOUT, 0)
+    node.start_and_watch()
+    node.wait_until_no_listing_is_near()
+    content = b"recorded late"
+    record = {Digest.of(content): ContentInfo(len(content))}
+    node.containerd.during_next_listing = lambda: node.containerd.records.update(record)
+
+    digest = write_blob(node.containerd.root, content)
+
+    node.watcher.wait_for_blobs(digest)
+
+
+@pytest.mark.parametrize(
+    "image",
+    [build_image([b"shared"]), build_index({"linux/amd64": build_image([b"shared"])})],
+    ids=["manifest", "index"],
+)
+@pytest.mark.parametrize("is_first_record_late", [False, True], ids=["at once", "the first lookup fails"])
+def test_the_event_of_an_image_finds_its_parts_if_another_namespace_had_their_files(
+    node: Node, image: TestImage, is_first_record_late: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Neither a file event nor a listing will show the parts.
+    monkeypatch.setattr(SECOND_LISTING_DELAY, NEVER_S)
+    monkeypatch.setattr(RECORD_TIMEOUT, NEVER_S)
+    containerd = node.containerd
+    for blob in image.blobs.values():
+        write_blob(containerd.root, blob.content)
+    node.start_and_watch()
+    node.wait_until_no_listing_is_near()
+    node.wait_until_lookups_end()
+
+    containerd.records = {digest: ContentInfo(len(blob.content)) for digest, blob in image.blobs.items()}
+    if is_first_record_late:
+        containerd.late_records[image.digest] = containerd.records.pop(image.digest)
+    containerd.images_by_name[IMAGE_NAME] = Image(IMAGE_NAME, image.target, updated_at=0.0)
+    containerd.send_image_event(IMAGE_NAME)
+
+    node.watcher.wait_for_tag(IMAGE_NAME, image.digest)
+    node.watcher.wait_for_exactly(image.blobs)
+
+
+# -- downloads, which the store serves even before they have a record --
+
+
+def test_a_finished_download_needs_no_record_but_another_new_file_does(node: Node) -> None:
+    node.start_and_watch()
+    node.begin_download(b"ours")
+    marker = node.wait_until_file_events_are_handled()
+
+    write_blob(node.containerd.root, b"another namespace's")
+    downloaded = write_blob(node.containerd.root, b"ours")
+    node.watcher.wait_for_blobs(downloaded)
+
+    assert node.watcher.digests() == {marker, downloaded}
+    assert node.store.stat(downloaded).size == len(b"ours")
+
+
+@pytest.mark.parametrize(
+    ("content", "gets_verified"), [(SMALL_LAYER, False), (LARGE_LAYER, True)], ids=["small", "large"]
+)
+def test_a_download_outlasts_a_listing_before_its_record_and_is_verified_only_afterwards(
+    node: Node, content: bytes, gets_verified: bool
+) -> None:
+    node.start_and_watch()
+    digest = node.download_without_record(content)
+
+    node.list_now()
+    assert digest in node.watcher.digests()
+    assert digest not in node.store.inventory.verified
+
+    node.containerd.records[digest] = ContentInfo(len(content))
+    node.list_now()
+    assert node.is_verified(digest) == gets_verified
+
+
+def test_a_later_listing_drops_a_download_that_containerd_has_refused(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.start_and_watch()
+    digest = node.download_without_record(b"refused")
+    monkeypatch.setattr(RECORD_TIMEOUT, 0)
+
+    node.list_now()
+
+    assert digest not in node.watcher.digests()
+
+
+def _put_blob_and_finish_lookup(node: Node, content: bytes) -> Digest:
+    node.wait_until_file_events_are_handled()
+    digest = node.containerd.put_blob(content)
+    node.watcher.wait_for_blobs(digest)
+    node.wait_until_lookups_end()
+    return digest
+
+
+def test_a_large_download_counts_as_verified_by_containerd_until_its_file_changes(node: Node) -> None:
+    node.start_and_watch()
+    node.begin_download(LARGE_LAYER)
+
+    digest = _put_blob_and_finish_lookup(node, LARGE_LAYER)
+    assert node.is_verified(digest)
+
+    node.containerd.file_of(digest).write_bytes(LARGE_LAYER.upper())
+    assert not node.is_verified(digest)
+
+
+def test_a_small_download_does_not_count_as_verified(node: Node) -> None:
+    node.start_and_watch()
+    node.begin_download(SMALL_LAYER)
+
+    assert not node.is_verified(_put_blob_and_finish_lookup(node, SMALL_LAYER))
+
+
+def test_a_new_file_whose_download_the_store_has_not_seen_does_not_count_as_verified(node: Node) -> None:
+    node.start_and_watch()
+
+    assert not node.is_verified(_put_blob_and_finish_lookup(node, LARGE_LAYER))
+
+
+def test_a_file_from_before_the_start_does_not_count_as_verified(node: Node) -> None:
+    digest = node.containerd.put_blob(LARGE_LAYER)
+
+    node.start_and_watch()
+    node.wait_until_file_events_are_handled()
+    node.watcher.wait_for_blobs(digest)
+    node.wait_until_lookups_end()
+
+    assert not node.is_verified(digest)
+
+
+# -- missing and damaged files --
+
+
+@pytest.mark.parametrize("lost_count", [1, 2, 3])
+def test_missing_files_are_not_served_but_the_content_root_stays_in_use(node: Node, lost_count: int) -> None:
+    digests = [node.containerd.put_blob(content) for content in (b"0", b"1", b"2")]
+    for digest in digests[:lost_count]:
+        node.containerd.file_of(digest).unlink()
+
+    node.start_and_list()
+
+    assert node.watcher.digests() == set(digests[lost_count:])
+    assert _root_in_use(node.store) is not None
+
+
+def test_an_empty_file_is_ignored_if_its_digest_is_that_of_other_content(node: Node) -> None:
+    node.start_and_watch()
+    digest = Digest.of(b"not empty")
+
+    node.containerd.records[digest] = ContentInfo(0)
+    node.containerd.file_of(digest).touch()
+    marker = node.wait_until_file_events_are_handled()
+    node.wait_until_lookups_end()
+
+    assert node.watcher.digests() == {marker}
+
+
+def test_a_listed_file_of_the_wrong_size_is_not_served_and_is_logged_once(node: Node) -> None:
+    damaged = node.containerd.put_blob(b"right")
+    node.containerd.file_of(damaged).write_bytes(b"wrong size")
+    sound = node.containerd.put_blob(b"other")
+
+    with capture_logs() as logs:
+        node.start_and_list()
+
+    assert node.watcher.digests() == {sound}
+    (entry,) = [entry for entry in logs if "wrong size" in entry["event"]]
+    assert entry["digest"] == str(damaged)
+    assert entry["size"] == len(b"right")
+    assert entry["file_size"] == len(b"wrong size")
+    assert entry["place"].endswith(damaged.hex)
+
+
+def test_a_new_file_of_the_wrong_size_is_not_served(node: Node) -> None:
+    node.start_and_list()
+    marker = node.wait_until_file_events_are_handled()
+
+    short = node.containerd.put_blob(b"short")
+    node.containerd.records[short] = replace(node.containerd.records[short], size=100)
+    last = node.containerd.put_blob(b"last")
+    node.watcher.wait_for_blobs(last)
+    node.wait_until_lookups_end()
+
+    assert node.watcher.digests() == {marker, last}
+
+
+def test_a_blob_is_removed_as_soon_as_the_size_of_its_file_changes(node: Node) -> None:
+    digest = node.containerd.put_blob(b"right")
+    node.start_and_list()
+    assert node.watcher.digests() == {digest}
+
+    node.containerd.file_of(digest).write_bytes(b"wrong size")
+
+    node.watcher.wait_for_removal(digest)
+
+
+def test_a_quarantined_blob_stays_hidden_after_a_listing_until_its_file_is_replaced(node: Node) -> None:
+    digest = node.containerd.put_blob(b"right")
+    node.start_and_list()
+    blob = node.store.open(digest)
+    blob.close()
+    node.store.quarantine(digest, blob.state, reason="a trial")
+    assert node.watcher.digests() == set()
+
+    other = node.containerd.put_blob(b"other")
+    node.store._schedule.request_listing(within_s=0.0)
+    node.watcher.wait_for_blobs(other)
+    assert node.watcher.digests() == {other}
+
+    node.containerd.put_blob(b"right")
+    node.watcher.wait_for_blobs(digest)
+
+
+# -- finding the content root. Without it, the store reads blobs through containerd, which is slower. --
+
+
+def test_the_root_is_the_one_that_containerd_reports(node: Node) -> None:
+    node.store._root.discover()
+
+    assert _root_in_use(node.store) == node.containerd.root
+
+
+def test_a_configured_root_takes_precedence(node: Node, tmp_path: Path) -> None:
+    store = ContainerdStore(node.containerd, content_path=tmp_path, metrics=Metrics())
+
+    store._root.discover()
+
+    assert _root_in_use(store) == tmp_path
+    store.stop()
+
+
+def test_a_root_that_does_not_exist_yet_is_used_once_its_parent_does(node: Node, tmp_path: Path) -> None:
+    node.containerd.root = tmp_path / "comes/later"
+    node.store._root.discover()
+    assert _root_in_use(node.store) is None
+
+    (tmp_path / "comes").mkdir()
+    node.store._root.discover()
+
+    assert _root_in_use(node.store) is not None
+
+
+@pytest.mark.parametrize("relative_path", ["absent/root", "a-file"])
+def test_an_unusable_root_is_logged_once_with_the_option(node: Node, tmp_path: Path, relative_path: str) -> None:
+    (tmp_path / "a-file").write_bytes(b"x")
+    path = tmp_path / relative_path
+    store = ContainerdStore(node.containerd, content_path=path, metrics=Metrics())
+
+    with capture_logs() as logs:
+        store._root.discover()
+        store._root.discover()
+
+    assert _root_in_use(store) is None
+    (entry,) = logs
+    assert "--containerd-content-path" in entry["event"]
+    assert str(path) in entry["reason"]
+    assert store.files_problem == entry["reason"]
+
+
+def test_a_root_that_is_mounted_later_is_used_from_the_next_listing_on(node: Node, tmp_path: Path) -> None:
+    node.containerd.hidden_root = tmp_path / "not/mounted"
+    digest = node.containerd.put_blob(b"content")
+    node.start_and_list()
+    wait_until("the store has a problem with the files", lambda: node.store.files_problem)
+    node.watcher.wait_for_blobs(digest)
+
+    write_blob(node.containerd.root, b"content")
+    node.store._schedule.request_listing(within_s=0.0)
+
+    wait_until_equal("the problem with the files", lambda: node.store.files_problem, None)
+    assert node.store.contents.keys() == {digest}
+    assert node.containerd.subscription_count == 1
+
+
+def _move_root_and_leave_behind(node: Node, old_files: list[bytes]) -> Digest:
+    """Give containerd another root with the blob `b"old"`, whose digest is returned. The store sees the old root."""
+    node.containerd.hidden_root = node.containerd.root.parent / "new"
+    for content in old_files:
+        write_blob(node.containerd.root, content)
+    return node.containerd.put_blob(b"old")
+
+
+def _assert_old_root_is_given_up_for_good(node: Node, image: TestImage, logs: list[EventDict]) -> None:
+    assert node.store.open(image.digest).pread(10_000, 0) == image.manifest.content
+    (entry,) = [entry for entry in logs if "through containerd" in entry["event"]]
+    assert re.search("sha256:[0-9a-f]{12}, which has no file below", entry["reason"]), "peers see no whole digest"
+    assert node.store.files_problem == entry["reason"]
+
+    node.containerd.break_event_stream()
+    wait_until_equal("the number of subscriptions", lambda: node.containerd.subscription_count, 2)
+    assert _root_in_use(node.store) is None
+
+
+@pytest.mark.parametrize("old_files", [[], [b"old"], [b"old", b"collected since"]], ids=["empty", "one", "two"])
+def test_a_root_from_which_containerd_has_moved_is_noticed_at_the_start(node: Node, old_files: list[bytes]) -> None:
+    old_blob = _move_root_and_leave_behind(node, old_files)
+    image = build_image([b"new"])
+    node.containerd.put_image(IMAGE_NAME, image)
+
+    with capture_logs() as logs:
+        node.start_and_list()
+        node.watcher.wait_for_blobs(old_blob, *image.blobs)
+
+    _assert_old_root_is_given_up_for_good(node, image, logs)
+
+
+@pytest.mark.parametrize("old_files", [[b"old"], [b"old", b"collected since"]], ids=["one", "two"])
+def test_an_old_root_that_still_has_all_files_is_noticed_with_the_next_image(
+    node: Node, old_files: list[bytes]
+) -> None:
+    old_blob = _move_root_and_leave_behind(node, old_files)
+    node.start_and_list()
+    assert _root_in_use(node.store) is not None
+    image = build_image([b"new"])
+    node.containerd.put_image(IMAGE_NAME, image)
+
+    with capture_logs() as logs:
+        node.containerd.send_image_event(IMAGE_NAME)
+        node.watcher.wait_for_blobs(old_blob, *image.blobs)
+
+    _assert_old_root_is_given_up_for_good(node, image, logs)
+
+
+def test_without_a_root_to_watch_the_layers_of_an_image_are_found_soon_after_its_event(node: Node) -> None:
+    _move_root_and_leave_behind(node, old_files=[])
+    node.start_and_list()
+    node.store._schedule._due_at += NEVER_S  # no regular listing finds them
+    image = build_image([b"layer"])
+
+    node.containerd.put_image(IMAGE_NAME, image)
+    node.containerd.send_image_event(IMAGE_NAME)
+
+    node.watcher.wait_for_blobs(*image.blobs)
+
+
+def test_after_a_restart_of_containerd_with_another_root_only_that_root_counts(node: Node, tmp_path: Path) -> None:
+    old_root = node.containerd.root
+    new_root = tmp_path / "new"
+    node.containerd.put_blob(b"old")
+    node.start_and_list()
+
+    node.containerd.root = new_root
+    digests = {node.containerd.put_blob(b"old"), node.containerd.put_blob(b"new")}
+    node.containerd.break_event_stream()
+    node.watcher.wait_for_exactly(digests)
+    assert _root_in_use(node.store) == new_root
+    assert node.store.files_problem is None
+
+    shutil.rmtree(old_root)
+    node.wait_until_root_is_watched()
+    assert node.watcher.digests() == digests
