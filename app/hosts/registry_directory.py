@@ -5,19 +5,14 @@ directory, so even an empty one *hides* `_default`, and pulls then bypass the op
 we create must therefore have its file from its first moment, and go away as a whole when we leave. It stays only if the
 operator has put a file of their own there, for which they would have created the directory themselves.
 
-| The directory | Has `MADE_BY_RYKTE` | What `restore` does |
-| --- | --- | --- |
-| The operator's | no | Strips our blocks from the file |
-| Ours, with text or a file of the operator | until we notice | The same, and leaves the directory to them |
-| Ours, with only our file | yes | Deletes the directory |
-| Ours, with *strays*, such as a swap file | yes | Moves it aside, and deletes our file |
+`_Ownership` has the four states of a directory, and what `restore` does in each. `_EntryKind` has the three kinds of
+things that can lie in a directory of ours.
 """
 
 import os
 import re
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from pathlib import Path
 
 from app.hosts.atomic import FileSnapshot, FileSystem
@@ -56,6 +51,35 @@ class HostsChange:
     message: str | None = None
 
 
+class _Ownership(Enum):
+    """Whose a registry's directory is."""
+
+    #: It does not exist. `write` creates it with our mark, which makes it `OURS`.
+    ABSENT = auto()
+    #: It has our mark, and the operator has put no file there. `restore` removes it.
+    OURS = auto()
+    #: It has our mark, and a file of the operator that containerd ignores, such as a README. `restore` deletes our file
+    #: and our mark.
+    OURS_WITH_OTHER_FILES = auto()
+    #: The operator has created it, or has put settings into ours: a certificate, or text in hosts.toml. `restore`
+    #: strips our blocks from the file.
+    OPERATORS = auto()
+
+
+class _EntryKind(Enum):
+    """What a file or subdirectory in a directory of ours is, and so what happens to it when we leave."""
+
+    #: Our mark, or a name that begins with hosts.toml. We delete it, whoever has put it there, since an editor's backup
+    #: such as hosts.toml.bak has the token.
+    OURS = auto()
+    #: It has landed here only because our directory exists. `cp -a ghcr.io quay.io` is meant to create quay.io, but
+    #: puts the copy into our directory of that name, and so do `mv` and `ln -s`. An editor leaves a swap file, whose
+    #: name begins with a dot. We move it aside.
+    STRAY = auto()
+    #: Any other file. The operator would have created the directory for it, so both stay.
+    OPERATORS = auto()
+
+
 class RegistryDirectory:
     """A registry's directory, which may not exist yet. It is read once, for one change. Methods raise `OSError`."""
 
@@ -65,17 +89,13 @@ class RegistryDirectory:
         self._file_system = file_system
         #: The hosts.toml as it is now, or None if there is none.
         self.current = file_system.snapshot(self.hosts_file)
-        #: Whether we have created the directory, or would be the ones to create it.
-        self._is_made_by_us = not os.path.lexists(path) or (self._has_ownership_mark() and not path.is_symlink())
         #: The hosts.toml as it would be without Rykte, or None if there would be none.
         self.original = self._find_original()
 
     @property
     def is_only_ours(self) -> bool:
-        """Whether the directory would not exist without us."""
-        if not self._is_made_by_us or self.original is not None:
-            return False
-        return not certificate_options(certificate_files(self.path))
+        """Whether all settings that containerd finds here are ours, so that without us it would look elsewhere."""
+        return self._find_ownership() is not _Ownership.OPERATORS
 
     @property
     def is_requested(self) -> bool:
@@ -85,14 +105,16 @@ class RegistryDirectory:
 
     def write(self, wanted: FileSnapshot) -> HostsChange:
         """Put our hosts.toml in place, unless it is there already."""
-        # A directory in which the operator has put settings is theirs from now on.
-        if not self.is_only_ours:
+        ownership = self._find_ownership()
+
+        # A directory in which the operator has put settings is theirs from now on, even if they take them out again.
+        if ownership is _Ownership.OPERATORS:
             self._file_system.discard_directory(self.path / MADE_BY_RYKTE)
 
         if self.current and self.current == replace(wanted, mtime_ns=self.current.mtime_ns):
             return self._report(HostsOutcome.UNCHANGED)
 
-        if not os.path.lexists(self.path):
+        if ownership is _Ownership.ABSENT:
             self._file_system.create_with_directory(self.hosts_file, wanted, DIRECTORY_MODE, subdirectory=MADE_BY_RYKTE)
             return self._report(HostsOutcome.WRITTEN)
 
@@ -105,28 +127,45 @@ class RegistryDirectory:
         # A crash may have left a temporary file with the token.
         self._file_system.discard(self._file_system.temporary_path(self.hosts_file))
 
-        foreign_names = [name for name in self._file_system.list_names(self.path) if not _goes_with_directory(name)]
-        if self.is_only_ours and self._has_ownership_mark() and all(map(self._is_stray, foreign_names)):
-            return self._remove_directory(strays=foreign_names)
+        if self._find_ownership() is _Ownership.OURS:
+            return self._remove_directory()
         return self._restore_file()
 
+    # -- What is whose -----------------------------------------------------------
+
+    def _find_ownership(self) -> _Ownership:
+        if not os.path.lexists(self.path):
+            return _Ownership.ABSENT
+        if not _has_our_mark(self.path):
+            return _Ownership.OPERATORS
+
+        has_operators_settings = self.original is not None or certificate_options(certificate_files(self.path))
+        if has_operators_settings:
+            return _Ownership.OPERATORS
+        if _list_entries(self.path, _EntryKind.OPERATORS, self._file_system):
+            return _Ownership.OURS_WITH_OTHER_FILES
+        return _Ownership.OURS
+
     def _find_original(self) -> FileSnapshot | None:
-        stripped = strip_blocks(self.current) if self.current else None
-        has_blocks = stripped != self.current
-        if stripped and has_blocks and self._is_made_by_us and self._was_appended_to_default(stripped):
+        """Return hosts.toml without our blocks, or None if nothing of the operator's is in it."""
+        if self.current is None:
+            return None
+        stripped = strip_blocks(self.current)
+        if stripped is None or stripped == self.current:  # it has only our blocks, or none
+            return stripped
+
+        # A script that appends a host to `*/hosts.toml` also hits the files that exist only because of us. If that text
+        # made such a file the operator's, its registry would keep this one host, and lose the rest of `_default`.
+        hides_default = _has_our_mark(self.path) and self.path.name != DEFAULT
+        if hides_default and self._operators_default_ends_with(stripped.content):
             return None
         return stripped
 
-    def _was_appended_to_default(self, stripped: FileSnapshot) -> bool:
-        """Return whether the text outside of our blocks is also the end of the operator's `_default`.
-
-        A script that appends a host to `*/hosts.toml` also hits the files that exist only because of us. If that text
-        made such a file the operator's, its registry would keep this one host, and lose the rest of `_default`.
-        """
-        if self.path.name == DEFAULT:
-            return False
+    def _operators_default_ends_with(self, text: bytes) -> bool:
         default = RegistryDirectory(self.path.with_name(DEFAULT), self._file_system).original
-        return default is not None and default.content.endswith(stripped.content)
+        return default is not None and default.content.endswith(text)
+
+    # -- Changes -----------------------------------------------------------------
 
     def _require_can_restore(self) -> None:
         # Without the right to change owners, we could take over a file but never give it back. So we try to write the
@@ -148,7 +187,8 @@ class RegistryDirectory:
             return None
         return self._report(HostsOutcome.RESTORED if self.original else HostsOutcome.REMOVED)
 
-    def _remove_directory(self, strays: Sequence[str]) -> HostsChange:
+    def _remove_directory(self) -> HostsChange:
+        strays = _list_entries(self.path, _EntryKind.STRAY, self._file_system)
         self._file_system.require_unchanged(self.hosts_file, self.current)
         if not strays:
             self._file_system.discard_with_directory(self.hosts_file)
@@ -171,17 +211,6 @@ class RegistryDirectory:
                 return candidate
             number += 1
 
-    def _is_stray(self, name: str) -> bool:
-        """Return whether somebody's file or directory has landed here only because our directory exists.
-
-        `cp -a ghcr.io quay.io` is meant to create quay.io, but puts the copy into our directory of that name, and so do
-        `mv` and `ln -s`. An editor leaves a swap file, whose name begins with a dot.
-        """
-        return name.startswith(".") or not (self.path / name).is_file()
-
-    def _has_ownership_mark(self) -> bool:
-        return (self.path / MADE_BY_RYKTE).is_dir()
-
     def _report(self, outcome: HostsOutcome, message: str | None = None) -> HostsChange:
         return HostsChange(self.path.name, outcome, message)
 
@@ -196,16 +225,24 @@ def finish_moves_aside(certs_dir: Path, file_system: FileSystem) -> None:
 
 def _delete_our_part(directory: Path, file_system: FileSystem) -> None:
     # The mark goes last, since it shows `finish_moves_aside` that something is left to do.
-    for name in file_system.list_names(directory):
-        if _goes_with_directory(name) and name != MADE_BY_RYKTE:
+    for name in _list_entries(directory, _EntryKind.OURS, file_system):
+        if name != MADE_BY_RYKTE:
             file_system.discard_tree(directory / name)
     file_system.discard_tree(directory / MADE_BY_RYKTE)
 
 
-def _goes_with_directory(name: str) -> bool:
-    """Return whether we delete this name along with a directory that we have created.
+def _has_our_mark(directory: Path) -> bool:
+    # We create no links. One that leads to a directory of ours is the operator's.
+    return (directory / MADE_BY_RYKTE).is_dir() and not directory.is_symlink()
 
-    That includes each name that begins with hosts.toml, whoever has put it there, since an editor's backup such as
-    hosts.toml.bak has the token.
-    """
-    return name == MADE_BY_RYKTE or name.startswith(HOSTS_FILE)
+
+def _list_entries(directory: Path, kind: _EntryKind, file_system: FileSystem) -> list[str]:
+    return [name for name in file_system.list_names(directory) if _kind_of_entry(directory / name) is kind]
+
+
+def _kind_of_entry(path: Path) -> _EntryKind:
+    if path.name == MADE_BY_RYKTE or path.name.startswith(HOSTS_FILE):
+        return _EntryKind.OURS
+    if path.name.startswith(".") or not path.is_file():
+        return _EntryKind.STRAY
+    return _EntryKind.OPERATORS
