@@ -67,17 +67,17 @@ class _Ownership(Enum):
 
 
 class _EntryKind(Enum):
-    """What a file or subdirectory in a directory of ours is, and so what happens to it when we leave."""
+    """What a file or subdirectory in a directory of ours is. That decides whether and how we remove the directory."""
 
-    #: Our mark, or a name that begins with hosts.toml. We delete it, whoever has put it there, since an editor's backup
-    #: such as hosts.toml.bak has the token.
-    OURS = auto()
+    #: Our mark, or a name that begins with hosts.toml. It goes with the directory, whoever has put it there, since an
+    #: editor's backup such as hosts.toml.bak has the token.
+    DISPOSABLE = auto()
     #: It has landed here only because our directory exists. `cp -a ghcr.io quay.io` is meant to create quay.io, but
     #: puts the copy into our directory of that name, and so do `mv` and `ln -s`. An editor leaves a swap file, whose
-    #: name begins with a dot. We move it aside.
+    #: name begins with a dot. If the directory must go, we move it aside with its strays.
     STRAY = auto()
-    #: Any other file. The operator would have created the directory for it, so both stay.
-    OPERATORS = auto()
+    #: Any other file. The operator would have created the directory for it, so the directory stays, with all in it.
+    OTHER_FILE = auto()
 
 
 class RegistryDirectory:
@@ -94,7 +94,7 @@ class RegistryDirectory:
 
     @property
     def is_only_ours(self) -> bool:
-        """Whether all settings that containerd finds here are ours, so that without us it would look elsewhere."""
+        """Whether the operator has neither created the directory, nor put settings for containerd into it."""
         return self._find_ownership() is not _Ownership.OPERATORS
 
     @property
@@ -142,7 +142,7 @@ class RegistryDirectory:
         has_operators_settings = self.original is not None or certificate_options(certificate_files(self.path))
         if has_operators_settings:
             return _Ownership.OPERATORS
-        if _list_entries(self.path, _EntryKind.OPERATORS, self._file_system):
+        if _list_entries(self.path, _EntryKind.OTHER_FILE, self._file_system):
             return _Ownership.OURS_WITH_OTHER_FILES
         return _Ownership.OURS
 
@@ -225,7 +225,7 @@ def finish_moves_aside(certs_dir: Path, file_system: FileSystem) -> None:
 
 def _delete_our_part(directory: Path, file_system: FileSystem) -> None:
     # The mark goes last, since it shows `finish_moves_aside` that something is left to do.
-    for name in _list_entries(directory, _EntryKind.OURS, file_system):
+    for name in _list_entries(directory, _EntryKind.DISPOSABLE, file_system):
         if name != MADE_BY_RYKTE:
             file_system.discard_tree(directory / name)
     file_system.discard_tree(directory / MADE_BY_RYKTE)
@@ -242,7 +242,7 @@ def _list_entries(directory: Path, kind: _EntryKind, file_system: FileSystem) ->
 
 def _kind_of_entry(path: Path) -> _EntryKind:
     if path.name == MADE_BY_RYKTE or path.name.startswith(HOSTS_FILE):
-        return _EntryKind.OURS
+        return _EntryKind.DISPOSABLE
     if path.name.startswith(".") or not path.is_file():
         return _EntryKind.STRAY
-    return _EntryKind.OPERATORS
+    return _EntryKind.OTHER_FILE

@@ -59,12 +59,12 @@ class Patience:
     def record_failure(self, source: RemoteSource, failed: Failed, began_at: float) -> None:
         """Record that a source has failed, or was slow, in an action that `began_at` this time."""
         # If the source has delivered before it failed, the time up to now was not lost.
-        lost_since = began_at
+        stalled_at = began_at
         if failed.new_bytes >= DELIVERY_BYTES:
             self.clear_lost_time()
-            lost_since = self._context.now
+            stalled_at = self._context.now
 
-        # A parent's failure costs the holders no time, and we count it as a broken body whatever its cause.
+        # A parent's failure does not start the holders' clock. We count it as a broken body whatever its cause.
         if source.is_parent:
             self._count_broken_body(source, failed)
             return
@@ -75,10 +75,17 @@ class Patience:
             return
 
         self._last_failures[source] = failed.cause
-        if self._lost_since is None or lost_since < self._lost_since:
-            self._lost_since = lost_since
+        if self._lost_since is None or stalled_at < self._lost_since:
+            self._lost_since = stalled_at
         if failed.cause is SourceFailure.CLOSED:
             self._count_broken_body(source, failed)
+
+    def forgive_time_if_busy_with_us(self, holder: RemoteSource) -> None:
+        # If the holder is busy sending another layer to this very node, no time is lost, for any holder. Otherwise a
+        # layer would go to the registry only because the layer before it takes long.
+        # Case: `test_the_own_download_has_the_upload_slot`.
+        if self.is_busy(holder) and self._health.is_delivering(holder.name):
+            self._lost_since = self._context.now
 
     def clear_lost_time(self) -> None:
         self._lost_since = None
@@ -125,15 +132,9 @@ class Patience:
         return cause is SourceFailure.CLOSED and breaks_too_often and not self._context.registry_has_failed
 
     def check_is_hopeless(self, holder: RemoteSource, *, is_body_open: bool) -> bool:
-        """Return whether a holder deserves no further turn. This may restart the clock, or check the registry."""
+        """Return whether a holder deserves no further turn. This may start a check of the registry."""
         context = self._context
         health = self._health
-
-        # If the holder is busy sending another layer to this very node, no time is lost, for any holder. Otherwise a
-        # layer would go to the registry only because the layer before it takes long.
-        # Case: `test_the_own_download_has_the_upload_slot`.
-        if self.is_busy(holder) and health.is_delivering(holder.name):
-            self._lost_since = context.now
 
         if self.has_failed(holder) and self.has_run_out:
             return True
