@@ -73,7 +73,12 @@ def test_the_program_is_copied_as_an_executable_even_over_an_earlier_copy(tmp_pa
     assert os.access(target, os.X_OK)
 
 
-def test_a_missing_program_is_named(tmp_path: Path, mirror_port: int) -> None:
-    result = _run_init_sleeper(search_path=Path("/missing"), target=tmp_path / "sleep", mirror_port=mirror_port)
+def test_a_missing_program_is_named_and_an_earlier_copy_stays(tmp_path: Path, mirror_port: int) -> None:
+    earlier_copy = tmp_path / "sleep"
+    earlier_copy.write_text("program")
+    earlier_copy.chmod(0o755)
+
+    result = _run_init_sleeper(search_path=Path("/missing"), target=earlier_copy, mirror_port=mirror_port)
 
     assert "catatonit can't be copied" in result.stderr
+    assert os.access(earlier_copy, os.X_OK)

@@ -92,6 +92,7 @@ def test_a_fault_is_logged_once_with_its_fix_even_if_its_text_changes(node: Scri
 
 def test_a_resolved_fault_is_logged_and_leaves_the_metric(node: ScriptedNode) -> None:
     node.run_doctor(CONFIG_ERROR, VERSION_WARNING)
+    node.run_doctor(Finding("config-path-unset", "other words"), VERSION_WARNING)  # still the same fault
 
     with capture_logs() as logs:
         node.run_doctor(VERSION_WARNING)
@@ -179,6 +180,8 @@ def test_a_notice_needs_no_confirmation(node: ScriptedNode) -> None:
 
 
 def test_an_error_is_confirmed_only_when_it_is_new(node: ScriptedNode) -> None:
+    node.run_doctor(OPEN_NOTICE)  # in the tests above, the fault is there from the first run on
+
     node.run_doctor(CONFIG_ERROR)
     assert node.pause_count == 1
 
