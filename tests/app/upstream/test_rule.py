@@ -315,7 +315,10 @@ def test_a_part_of_another_image_is_missing(make_node: MakeNode) -> None:
 def test_the_cluster_resolves_a_tag_of_podman_only_in_an_air_gap(
     make_node: MakeNode, is_air_gap: bool, resolver: str
 ) -> None:
-    """podman names its images `localhost/…`. Elsewhere, that may be a real registry on each node."""
+    """podman names its images `localhost/…`. Elsewhere, that may be a real registry on each node.
+
+    Not even an outage of that registry lets the cluster resolve the tag there.
+    """
     node = make_node(immutable=ALL_TAGS, is_air_gap=is_air_gap)
     tag = parse_image_name("localhost/app:1")
     node.store.put_image(tag.image_name, NEW_IMAGE)
@@ -450,6 +453,7 @@ def test_the_retry_after_a_401_is_resolved_unless_the_secret_of_the_pod_was_refu
 def test_a_stale_tag_stays_with_the_registry_if_the_second_secret_of_the_pod_works(
     make_node: MakeNode, refusal: CheckResult, show_success: Callable[..., object]
 ) -> None:
+    """The mirror may see no sign of that success: a build leaves none, and neither does an image that is rejected."""
     node = make_node(stale=ALL_TAGS)
     node.upstream.result = refusal
 
@@ -462,7 +466,10 @@ def test_a_stale_tag_stays_with_the_registry_if_the_second_secret_of_the_pod_wor
 
 
 def test_a_stale_tag_stays_with_the_registry_while_the_earlier_attempt_runs(make_node: MakeNode) -> None:
-    """After the mirror's last entry, containerd asks the registry once more, and may succeed."""
+    """After the mirror's last entry, containerd asks the registry once more, and may succeed.
+
+    That happens if a connection is too slow for the first try, which has a short `dial_timeout` in hosts.toml.
+    """
     node = make_node(stale=ALL_TAGS)
     node.upstream.result = CheckResult.DENIES
     node.upstream.logins["right"] = CheckResult.WORKS

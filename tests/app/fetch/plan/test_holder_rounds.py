@@ -208,11 +208,13 @@ def test_a_node_forces_a_busy_holder_by_itself_only_without_a_coordinator(
 
 
 def test_the_coordinator_hears_of_a_busy_holder_and_is_told_to_avoid_a_dead_one() -> None:
+    """The coordinator may still count on the dead holder."""
     holders = {"dead": SourceFailure.UNREACHABLE, "busy": SourceFailure.BUSY}
     fetch = FakeFetch(holders=holders, heals_at=1, advice=repeat(UseParent("busy")))
 
     assert fetch.run() == "busy"
 
+    assert fetch.actions_of(AskCoordinator)
     for ask in fetch.actions_of(AskCoordinator):
         assert ask.holder == "busy"
         assert "dead" in ask.avoid

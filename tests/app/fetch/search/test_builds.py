@@ -202,6 +202,7 @@ def test_an_incomplete_build_still_beats_an_older_one() -> None:
 
 @pytest.mark.parametrize("created", ["", "yesterday", "0001-01-01T00:00:00Z", "99999-01-01T00:00:00Z", 7, [], None])
 def test_an_invalid_date_is_no_date(created: object) -> None:
+    """The image may come from anybody."""
     _, build = _choose([Held(_image(created))])
 
     assert build.platform == OWN_PLATFORM
