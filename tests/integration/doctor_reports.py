@@ -11,6 +11,11 @@ def faults_of(report: Any) -> set[str]:
     return {each["name"] for each in report["findings"]} | {each["topic"] for each in report["skipped"]}
 
 
+def descriptions_of(report: Any, fault: str) -> list[str]:
+    """Return what the doctor says about each finding of this name."""
+    return [each["what"] for each in report["findings"] if each["name"] == fault]
+
+
 def wait_for_faults(diagnose: Callable[[], Any], *faults: str) -> Any:
     """Call `diagnose` until its report has exactly these faults, and return that report.
 
@@ -23,3 +28,8 @@ def wait_for_faults(diagnose: Callable[[], Any], *faults: str) -> Any:
         satisfies=lambda report: faults_of(report) == set(faults),
         timeout_s=60,
     )
+
+
+def wait_until_healthy(diagnose: Callable[[], Any]) -> None:
+    """Call `diagnose` until the doctor has checked every topic, and has found no fault."""
+    wait_for_faults(diagnose)

@@ -1,10 +1,21 @@
-"""Mirrors with credentials: which requests they refuse, and what attackers in the cluster can do."""
+"""Real mirrors with a key file: which requests they refuse, and what attackers in the cluster can do.
+
+A mirror accepts two credentials, which are both made from the cluster's key. The *token* is a fixed text that
+containerd sends. A *signature* is what another mirror sends: it is valid for one address and path, and for a few
+minutes. Mirrors learn who has which content by exchanging *filters*, which are compact lists of their digests and tags.
+
+Each test runs twice, since the fixture `net` lets the mirrors listen as in a pod, and as in the host's network.
+"""
 
 import json
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from itertools import product
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +26,6 @@ from app.directory.antientropy import KINDS
 from lab.images import build_image
 from lab.nodes.agent import Agent
 from lab.nodes.http import Answer, ask
-from lab.nodes.network import Namespace
 from lab.nodes.process import Process
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.waiting import wait_until, wait_until_equal
@@ -23,40 +33,48 @@ from tests.integration import impostor
 from tests.integration.machines import Machine, Network
 
 NAME = "registry.example/app:1"
-IMAGE, OTHER = build_image([b"right"]), build_image([b"of the stranger"])
-TAG, LAYER = "/v2/app/manifests/1?ns=registry.example", f"/v2/app/blobs/{IMAGE.layers[0].digest}?ns=registry.example"
-DIRECTORY = [f"/_rykte/v1/directory/{what}" for what in KINDS]
-_IMPOSTOR_PORT = 5999
+IMAGE = build_image([b"right"])
+STRANGERS_IMAGE = build_image([b"of the stranger"])
+TAG_PATH = "/v2/app/manifests/1?ns=registry.example"
+LAYER_PATH = f"/v2/app/blobs/{IMAGE.layers[0].digest}?ns=registry.example"
+IMPOSTOR_PORT = 5999
 
 
 class Cluster:
-    """`holder` and `victim` have the image, `third` has nothing. `pod` is a host without a mirror."""
+    """Three mirrors with one key: `holder` and `victim` have the image, and `third` has nothing.
+
+    `pod` is a host without a mirror, from which an attacker can send requests.
+    """
 
     def __init__(self, net: Network) -> None:
         self.net = net
         self.keys = net.keys("keys")
-        self.holder, self.victim, self.third = (
-            Machine(net, name, images, keys=self.keys)
-            for name, images in (("holder", {NAME: IMAGE}), ("victim", {NAME: IMAGE}), ("third", {}))
-        )
+        self.token = bearer_header(read_http_keys(self.keys)[0])
+        self.holder = Machine(net, "holder", {NAME: IMAGE}, keys=self.keys)
+        self.victim = Machine(net, "victim", {NAME: IMAGE}, keys=self.keys)
+        self.third = Machine(net, "third", {}, keys=self.keys)
         self.pod = net.plug_in("pod")
         net.start(self.holder, self.victim, self.third)
-        wait_until_equal(
-            "third knows who has the image", lambda: self.third.holders(NAME), {"holder", "victim"}, timeout_s=60
-        )
-        wait_until_equal(
-            "and who has the layer", lambda: len(self.third.holders(str(IMAGE.layers[0].digest))), 2, timeout_s=60
-        )
 
-    @property
-    def token(self) -> str:
-        return bearer_header(read_http_keys(self.keys)[0])
+        for reference in (NAME, str(IMAGE.layers[0].digest)):
+            wait_until_equal(
+                f"the holders of {reference} that third knows",
+                partial(self.third.holders, reference),
+                {"holder", "victim"},
+                timeout_s=60,
+            )
 
-    def is_tag_resolved(self) -> bool:
-        """Return whether `third` gets the tag's digest from the others, maybe too late. It must be right."""
-        digest = self.third.get(TAG, self.token, "HEAD").headers["Docker-Content-Digest"]
+    def ask_from_pod(self, machine: Machine, method: str, path: str, **headers: str) -> Answer:
+        return ask(self.pod, REGISTRY_PORT, method, path, headers=headers, host=machine.namespace.address)
+
+    def resolve_tag_at_third(self) -> str | None:
+        """Let `third` ask its peers for the tag, and assert that it never accepts a wrong digest.
+
+        Return the digest, or None if no peer has responded in time.
+        """
+        digest = self.third.get(TAG_PATH, self.token, method="HEAD").headers["Docker-Content-Digest"]
         assert digest in (str(IMAGE.digest), None)
-        return digest is not None
+        return digest
 
 
 @pytest.fixture(scope="module")
@@ -64,207 +82,278 @@ def cluster(net: Network) -> Cluster:
     return Cluster(net)
 
 
-def from_pod(cluster: Cluster, machine: Machine, method: str, path: str, **headers: str) -> Answer:
-    host = machine.namespace.address
-    return ask(cluster.pod, REGISTRY_PORT, method, path, headers=headers, host=host)
-
-
 def assert_refused(answer: Answer) -> None:
-    assert (answer.status, answer.body) == (401, b"")
+    assert answer.status == 401
+    assert answer.body == b""
 
 
-def test_no_credential(cluster: Cluster) -> None:
-    """Without a credential, all paths and methods return 401 and nothing else. With the token, they work."""
+def mirror_address(machine: Machine) -> str:
+    return f"{machine.namespace.address}:{REGISTRY_PORT}"
+
+
+def metric_total(machine: Machine, prefix: str) -> float:
+    """Return the sum of the mirror's samples whose line starts with this name, or with this name and labels."""
+    lines = machine.admin("/metrics").body.decode().splitlines()
+    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(prefix))
+
+
+def test_each_request_without_a_credential_gets_an_empty_401(cluster: Cluster) -> None:
     methods = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE")
-    by_digest = f"/v2/other/manifests/{IMAGE.digest}"
-    paths = ("/", "/v2", "/v2/", TAG, LAYER, by_digest, "/v2/a/tags/list", "/metrics", "/api/v1/status", *DIRECTORY)
+    paths = ["/", "/v2", "/v2/", TAG_PATH, LAYER_PATH, f"/v2/other/manifests/{IMAGE.digest}", "/v2/a/tags/list"]
+    paths += ["/metrics", "/api/v1/status"]
+    paths += [f"/_rykte/v1/directory/{kind}" for kind in KINDS]
+
+    for machine, method, path in product((cluster.holder, cluster.third), methods, paths):
+        assert_refused(cluster.ask_from_pod(machine, method, path))
+
+
+def test_a_refusal_has_no_challenge(cluster: Cluster) -> None:
+    """containerd would respond to a challenge with the pod's pull secret."""
     for machine in (cluster.holder, cluster.third):
-        for method, path in product(methods, paths):
-            assert_refused(from_pod(cluster, machine, method, path))
-        # a challenge would make containerd send a pull secret
-        assert from_pod(cluster, machine, "GET", TAG).headers["WWW-Authenticate"] is None
-        answer = from_pod(cluster, machine, "GET", LAYER, Authorization=cluster.token)
-        assert (answer.status, answer.body) == (200, b"right")
+        refusal = cluster.ask_from_pod(machine, "GET", TAG_PATH)
+
+        assert refusal.headers["WWW-Authenticate"] is None
 
 
-def test_wrong_credentials(cluster: Cluster) -> None:
-    """A token of another key, the key itself, a pull secret, and the recorded request of another mirror are refused."""
-    (line,) = cluster.keys.read_text().split()
+def test_the_token_gets_content_from_the_node_and_from_its_peers(cluster: Cluster) -> None:
+    for machine in (cluster.holder, cluster.third):
+        answer = cluster.ask_from_pod(machine, "GET", LAYER_PATH, Authorization=cluster.token)
+
+        assert answer.status == 200
+        assert answer.body == b"right"
+
+
+def test_wrong_credentials_and_replayed_signatures_are_refused(cluster: Cluster) -> None:
+    (line_of_key_file,) = cluster.keys.read_text().split()
     (key,) = read_http_keys(cluster.keys)
-    host = f"{cluster.holder.namespace.address}:{REGISTRY_PORT}"
+    holder_address = mirror_address(cluster.holder)
     now = time.time()
 
-    def signed(path: str = LAYER, host: str = host, sent_at: float = now) -> str:
-        return Access([key], lambda: sent_at).sign("GET", host, path, {})
+    def sign_for_holder(path: str, sent_at: float = now) -> str:
+        return Access([key], lambda: sent_at).sign("GET", holder_address, path, {})
 
-    foreign = bearer_header(http_key(new_key().encode()))
-    late = signed(sent_at=now - CLOCK_TOLERANCE_S - 60)
-    for wrong in (foreign, f"Bearer {line}", f"Bearer {key.hex()}", "Basic dTpw", signed(TAG), late):
-        assert_refused(from_pod(cluster, cluster.holder, "GET", LAYER, Authorization=wrong, Host=host))
-    assert from_pod(cluster, cluster.holder, "GET", LAYER, Authorization=signed(), Host=host).status == 200
-    assert_refused(from_pod(cluster, cluster.third, "GET", LAYER, Authorization=signed(), Host=host))
+    def get_layer(machine: Machine, credential: str) -> Answer:
+        return cluster.ask_from_pod(machine, "GET", LAYER_PATH, Authorization=credential, Host=holder_address)
+
+    token_of_another_key = bearer_header(http_key(new_key().encode()))
+    pull_secret = "Basic dTpw"
+    expired_signature = sign_for_holder(LAYER_PATH, sent_at=now - CLOCK_TOLERANCE_S - 60)
+    assert_refused(get_layer(cluster.holder, token_of_another_key))
+    assert_refused(get_layer(cluster.holder, f"Bearer {line_of_key_file}"))
+    assert_refused(get_layer(cluster.holder, f"Bearer {key.hex()}"))
+    assert_refused(get_layer(cluster.holder, pull_secret))
+    assert_refused(get_layer(cluster.holder, sign_for_holder(TAG_PATH)))
+    assert_refused(get_layer(cluster.holder, expired_signature))
+
+    # The right signature works, but only at the mirror for which it was made.
+    assert get_layer(cluster.holder, sign_for_holder(LAYER_PATH)).status == 200
+    assert_refused(get_layer(cluster.third, sign_for_holder(LAYER_PATH)))
 
 
-def test_attacker_at_a_mirrors_address(cluster: Cluster) -> None:
-    """An attacker at a mirror's address returns its own image for every tag. No node accepts it."""
-    notes = cluster.net.directory / "notes"
-    notes.touch()
-    namespace = cluster.victim.namespace
-    command = [sys.executable, "-m", "tests.integration.impostor", str(_IMPOSTOR_PORT), notes]
-    attacker = Process(command, namespace, cluster.net.hosts, cluster.net.directory / "impostor.log")
+@contextmanager
+def impostor_in_place_of(machine: Machine, net: Network) -> Iterator[Path]:
+    """Lead the connections to this machine's mirror to `impostor.py`. Yield the file in which it logs each request."""
+    request_log = net.directory / "impostor-requests"
+    request_log.touch()
+    command = [sys.executable, "-m", impostor.__name__, str(IMPOSTOR_PORT), str(request_log)]
+    attacker = Process(command, machine.namespace, net.hosts, net.directory / "impostor.log")
     try:
         attacker.start()
-        wait_until("the attacker listens", lambda: _listens(namespace, _IMPOSTOR_PORT), timeout_s=30)
-        namespace.redirect(REGISTRY_PORT, _IMPOSTOR_PORT)
-
-        def heads() -> list[tuple[str, str, dict[str, str]]]:
-            cluster.is_tag_resolved()
-            return [line for line in map(json.loads, notes.read_text().splitlines()) if line[0] == "HEAD"]
-
-        wait_until("the attacker was asked for the tag", lambda: len(heads()) > 10, timeout_s=60)
-        wait_until("the tag is resolved in spite of the attacker", cluster.is_tag_resolved)
-        method, path, headers = heads()[-1]
-        for machine in (cluster.holder, cluster.third):
-            for host in (headers["Host"], f"{machine.namespace.address}:{REGISTRY_PORT}"):
-                assert_refused(from_pod(cluster, machine, method, path, **{**headers, "Host": host}))
-        wait_until("the attacker is reported", lambda: "can't prove that it has a key" in cluster.third.log())
-        assert impostor.IMAGE.digest.hex not in cluster.third.log()
+        wait_until("the impostor listens", partial(machine.namespace.is_listening, IMPOSTOR_PORT), timeout_s=30)
+        machine.namespace.redirect(REGISTRY_PORT, IMPOSTOR_PORT)
+        yield request_log
     finally:
         attacker.stop()
-        namespace.mend()
+        machine.namespace.mend()
 
 
-@pytest.mark.parametrize("has_key", [False, True], ids=["no key", "another key"])
-def test_a_member_without_the_key(cluster: Cluster, has_key: bool) -> None:
-    """An attacker has only the gossip key, which Serf agents tell to every member. It announces another image.
+def logged_head_requests(request_log: Path) -> list[tuple[str, dict[str, str]]]:
+    """Return the path and the headers of each HEAD request to the impostor."""
+    requests = map(json.loads, request_log.read_text().splitlines())
+    return [(path, headers) for method, path, headers in requests if method == "HEAD"]
 
-    The tag does not change, no node downloads from the attacker, and the attacker does not learn which node has what.
-    """
-    name = f"stranger-{has_key:d}"
-    only = f"registry.example/{name}:1"
-    keys = cluster.net.keys(f"keys of {name}") if has_key else None
-    stranger = Machine(cluster.net, name, {NAME: OTHER, only: OTHER}, "--engine", "serf", keys=keys)
-    agent = Agent(name, stranger.layout, stranger.namespace, cluster.net.hosts)
+
+def test_an_impostor_at_a_mirrors_address_cannot_change_a_tag(cluster: Cluster) -> None:
+    """The impostor has no key, and returns its own image for every tag."""
+    with impostor_in_place_of(cluster.victim, cluster.net) as request_log:
+
+        def resolve_and_count_impostors_requests() -> int:
+            cluster.resolve_tag_at_third()
+            return len(logged_head_requests(request_log))
+
+        wait_until(
+            "the impostor was asked for the tag more than ten times",
+            resolve_and_count_impostors_requests,
+            satisfies=lambda requests: requests > 10,
+            timeout_s=60,
+        )
+        wait_until("the tag is resolved in spite of the impostor", cluster.resolve_tag_at_third)
+
+        # A signed request that the impostor has received is useless at other mirrors, whichever `Host` it names.
+        path, headers = logged_head_requests(request_log)[-1]
+        for machine in (cluster.holder, cluster.third):
+            for host in (headers["Host"], mirror_address(machine)):
+                replayed_headers = headers | {"Host": host}
+                assert_refused(cluster.ask_from_pod(machine, "HEAD", path, **replayed_headers))
+
+        wait_until(
+            "third reports the impostor",
+            cluster.third.log,
+            satisfies=lambda log: "can't prove that it has a key" in log,
+        )
+        assert impostor.IMAGE.digest.hex not in cluster.third.log()
+
+
+@contextmanager
+def joined_with_only_the_gossip_key(stranger: Machine, cluster: Cluster) -> Iterator[None]:
+    """Run the stranger's mirror with a Serf agent that has the cluster's keys, and wait until it is a member."""
+    agent = Agent(stranger.name, stranger.layout, stranger.namespace, cluster.net.hosts)
     try:
         agent.start(cluster.keys)
-        wait_until("the agent listens", agent.is_listening, timeout_s=20)
+        wait_until("the stranger's agent listens", agent.is_listening, timeout_s=20)
         cluster.net.start(stranger)
-        everybody = {"holder", "victim", "third", name}
+        everybody = {"holder", "victim", "third", stranger.name}
         for machine in (stranger, cluster.third, cluster.holder):
-            wait_until(f"{machine.name} sees all", lambda machine=machine: machine.members() >= everybody, timeout_s=60)
-        token = cluster.token
-
-        def was_asked() -> bool:
-            """Return whether the attacker and the cluster's nodes have tried to exchange filters."""
-            is_resolved = cluster.is_tag_resolved()
-            assert cluster.third.get(f"/v2/{name}/manifests/1?ns=registry.example", token).status == 404
-            has_tried = "HTTP 401" in stranger.log() and _refused(stranger if has_key else cluster.third) > 0
-            return has_tried and is_resolved
-
-        wait_until("the nodes have tried to exchange filters", was_asked, timeout_s=60)
-        assert stranger.holders(NAME) <= {name}
-        assert _metric(stranger, "rykte_directory_filters") == 0
-        wait_until_equal(
-            "third has only two filters", lambda: _metric(cluster.third, "rykte_directory_filters"), 2, timeout_s=30
-        )
+            wait_until(f"{machine.name} sees {everybody}", machine.members, satisfies=everybody.issubset, timeout_s=60)
+        yield
     finally:
         stranger.process.stop()
         agent.process.stop()
 
 
+@pytest.mark.parametrize(
+    ("name", "has_own_key"),
+    [pytest.param("stranger-0", False, id="no key"), pytest.param("stranger-1", True, id="another key")],
+)
+def test_a_member_with_only_the_gossip_key_neither_serves_nor_learns_anything(
+    cluster: Cluster, name: str, has_own_key: bool
+) -> None:
+    """Serf agents tell the gossip key to every member. The stranger has another image under our tag, and a new tag."""
+    images = {NAME: STRANGERS_IMAGE, f"registry.example/{name}:1": STRANGERS_IMAGE}
+    path_of_new_tag = f"/v2/{name}/manifests/1?ns=registry.example"
+    own_keys = cluster.net.keys(f"keys of {name}") if has_own_key else None
+    stranger = Machine(cluster.net, name, images, "--engine", "serf", keys=own_keys)
+    # A stranger without a key is open, and so refuses no request itself.
+    refusing_mirror = stranger if has_own_key else cluster.third
+
+    def ask_for_both_tags() -> dict[str, bool]:
+        digest = cluster.resolve_tag_at_third()
+        assert cluster.third.get(path_of_new_tag, cluster.token).status == 404
+        return {
+            "the tag is resolved": digest is not None,
+            "the stranger was refused": "HTTP 401" in stranger.log(),
+            "a refusal is counted": metric_total(refusing_mirror, "rykte_access_refused_total") > 0,
+        }
+
+    with joined_with_only_the_gossip_key(stranger, cluster):
+        wait_until(
+            "the stranger and the cluster have tried to exchange filters",
+            ask_for_both_tags,
+            satisfies=lambda events: all(events.values()),
+            timeout_s=60,
+        )
+
+        assert stranger.holders(NAME) <= {name}
+        assert metric_total(stranger, "rykte_directory_filters") == 0
+        wait_until_equal(
+            "third has only the filters of holder and victim",
+            lambda: metric_total(cluster.third, "rykte_directory_filters"),
+            2,
+            timeout_s=30,
+        )
+
+
 def test_a_stranger_cannot_join(net: Network) -> None:
-    """The key file encrypts the gossip. A mirror without the key is refused, and becomes no member."""
+    """The key file also encrypts the gossip, so the messages of a mirror without the key are refused."""
     member = Machine(net, "member", {}, "--bootstrap-peers", "127.0.0.1", keys=net.keys("keys of the member"))
     stranger = Machine(net, "outsider", {}, "--bootstrap-peers", member.namespace.address, keys=None)
+
+    def count_refusals_while_alone() -> float:
+        assert member.members() <= {"member"}
+        return metric_total(member, 'rykte_gossip_refused_total{reason="foreign"}')
+
     try:
-        for machine in (member, stranger):
-            machine.process.start()
+        member.process.start()
+        stranger.process.start()
 
-        def is_refused() -> bool:
-            assert member.members() <= {"member"}
-            return _metric(member, 'rykte_gossip_refused_total{reason="foreign"}') > 0
-
-        wait_until("the stranger has tried to join", is_refused, timeout_s=60)
+        wait_until("the member has refused the stranger's gossip", count_refusals_while_alone, timeout_s=60)
     finally:
-        for machine in (member, stranger):
-            machine.process.stop()
+        member.process.stop()
+        stranger.process.stop()
 
 
-def test_secrets_are_not_shown(cluster: Cluster) -> None:
-    """Keys, tokens, signatures and pull secrets are in no log line at debug level, no metric and no response."""
+def send_raw_header(machine: Machine, header_line: str) -> str:
+    """Request the layer with a header that an HTTP client might refuse to send. Return the start of the response."""
+    with machine.namespace.connect(REGISTRY_PORT) as connection:
+        connection.sendall(f"GET {LAYER_PATH} HTTP/1.1\r\nHost: x\r\n{header_line}\r\n\r\n".encode())
+        return connection.recv(65536).decode("latin-1")
+
+
+def test_no_secret_is_in_a_debug_log_a_metric_or_a_response(cluster: Cluster) -> None:
     (key,) = read_http_keys(cluster.keys)
-    signature = Access([key], time.time).sign("GET", "x", LAYER, {})
-    planted = "cGxhbnRlZDpwbGFudGVk"
-    said = ""
-    for credential in (f"Basic {planted}", signature, cluster.token):
-        for header in ("Authorization", "Authorization ", "Author\tization"):
-            with cluster.holder.namespace.connect(REGISTRY_PORT) as connection:
-                connection.sendall(f"GET {LAYER} HTTP/1.1\r\nHost: x\r\n{header}: {credential}\r\n\r\n".encode())
-                said += connection.recv(65536).decode("latin-1")
+    signature = Access([key], time.time).sign("GET", "x", LAYER_PATH, {})
+    pull_secret = "cGxhbnRlZDpwbGFudGVk"
+    credentials = (f"Basic {pull_secret}", signature, cluster.token)
+    # Two of these names are malformed, because an error message might quote such a line.
+    header_names = ("Authorization", "Authorization ", "Author\tization")
+
+    output = ""
+    for credential, header_name in product(credentials, header_names):
+        output += send_raw_header(cluster.holder, f"{header_name}: {credential}")
     for machine in (cluster.holder, cluster.third):
-        said += machine.log()
-        for path in ("/metrics", "/readyz", *(f"/api/v1/{what}" for what in ("status", "members", "doctor"))):
-            said += machine.admin(path).body.decode()
-    assert "refused clients" in said
-    secrets = (*cluster.keys.read_text().split(), key.hex(), cluster.token[7:], signature[-64:], planted)
-    assert [secret for secret in secrets if secret in said] == []
+        output += machine.log()
+        for path in ("/metrics", "/readyz", "/api/v1/status", "/api/v1/members", "/api/v1/doctor"):
+            output += machine.admin(path).body.decode()
+
+    assert "refused clients" in output
+    code_of_signature = signature[-64:]  # a SHA-256 in hex
+    bare_token = cluster.token.removeprefix("Bearer ")
+    secrets = (*cluster.keys.read_text().split(), key.hex(), bare_token, code_of_signature, pull_secret)
+    assert [secret for secret in secrets if secret in output] == []
 
 
-def test_an_upgrade_from_open_nodes(net: Network) -> None:
-    """Nodes without credentials are upgraded one by one, and no pull fails in the meantime.
+OLDER_PROGRAM = (sys.executable, "-m", "tests.integration.older")
 
-    Upgraded and not yet upgraded mirrors don't send requests to each other. If a mirror responds with 404, containerd
-    goes to the registry.
-    """
+
+def start_upgraded(node: Machine) -> None:
+    """Start a stopped node of `OLDER_PROGRAM` with today's program and without `--open`. Wait until it is ready."""
+    arguments = node.process.command[len(OLDER_PROGRAM) :]
+    node.process.command = [sys.executable, "-m", "app", *(word for word in arguments if word != "--open")]
+    node.process.start()
+    wait_until(f"{node.name} is ready again", node.is_ready, timeout_s=60)
+
+
+def test_no_pull_fails_while_open_nodes_are_upgraded_to_need_a_credential(net: Network) -> None:
+    """Old and new mirrors send no requests to each other. They respond with 404, so containerd goes to the registry."""
     keys = net.keys("keys of the upgrade")
-    images = ({NAME: IMAGE}, {NAME: IMAGE}, {}, {})
-    nodes = [
-        Machine(
-            net, f"node-{number}", held, "--open", keys=keys, program=(sys.executable, "-m", "tests.integration.older")
-        )
-        for number, held in enumerate(images, 1)
-    ]
-    seeds = ",".join(node.namespace.address for node in nodes[:2])
+    token = bearer_header(read_http_keys(keys)[0])
+    holders = [Machine(net, f"node-{n}", {NAME: IMAGE}, "--open", keys=keys, program=OLDER_PROGRAM) for n in (1, 2)]
+    empty_nodes = [Machine(net, f"node-{n}", {}, "--open", keys=keys, program=OLDER_PROGRAM) for n in (3, 4)]
+    nodes = holders + empty_nodes
+    seeds = ",".join(holder.namespace.address for holder in holders)
     for node in nodes:
         node.process.command += ["--bootstrap-peers", seeds]
     net.start(*nodes)
-    pulls: Counter[int] = Counter()
+    count_by_status: Counter[int] = Counter()
 
-    def pull_everywhere() -> set[int]:
-        """Request the layer from each running mirror with containerd's token, and return the statuses."""
-        token = bearer_header(read_http_keys(keys)[0])
-        statuses = [node.get(LAYER, token).status for node in nodes if node.process.is_running()]
-        pulls.update(statuses)
+    def get_layer_everywhere() -> set[int]:
+        """Request the layer from each running mirror as containerd does, and assert that none returns an error."""
+        statuses = [node.get(LAYER_PATH, token).status for node in nodes if node.process.is_running()]
+        count_by_status.update(statuses)
         assert set(statuses) <= {200, 404}
         return set(statuses)
 
-    wait_until_equal("all old nodes serve the image", lambda: pull_everywhere(), {200}, timeout_s=60)
-    for node in (nodes[3], *nodes[:3]):
+    wait_until_equal("all old nodes serve the layer", get_layer_everywhere, {200}, timeout_s=60)
+
+    # An empty node goes first, so for a while it has no holder of its own version.
+    for node in (empty_nodes[1], *holders, empty_nodes[0]):
         node.process.stop()
-        pull_everywhere()
-        options = [word for word in node.process.command[3:] if word != "--open"]
-        node.process.command = [sys.executable, "-m", "app", *options]
-        node.process.start()
-        wait_until(f"{node.name} is ready again", node.is_ready, timeout_s=60)
-        pull_everywhere()
-    wait_until_equal("all new nodes serve the image", lambda: pull_everywhere(), {200}, timeout_s=60)
-    print(f"pulls during the upgrade: {pulls[200]} from mirrors, {pulls[404]} from the registry")
-    assert pulls[404] > 0
-    assert nodes[0].get(LAYER).status == 401
+        get_layer_everywhere()
+        start_upgraded(node)
+        get_layer_everywhere()
 
-
-def _listens(namespace: Namespace, port: int) -> bool:
-    try:
-        namespace.connect(port).close()
-    except OSError:
-        return False
-    return True
-
-
-def _metric(machine: Machine, name: str) -> float:
-    lines = machine.admin("/metrics").body.decode().splitlines()
-    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name))
-
-
-def _refused(machine: Machine) -> float:
-    return _metric(machine, "rykte_access_refused_total")
+    wait_until_equal("all new nodes serve the layer", get_layer_everywhere, {200}, timeout_s=60)
+    print(f"pulls during the upgrade: {count_by_status[200]} from mirrors, {count_by_status[404]} from the registry")
+    assert count_by_status[404] > 0
+    answer_without_token = holders[0].get(LAYER_PATH)
+    assert answer_without_token.status == 401

@@ -1,4 +1,8 @@
-"""The address of a machine changes while its node runs, for example with a new DHCP lease."""
+"""The address of a host changes while its mirror runs, for example with a new DHCP lease.
+
+`rykte serve` is a master process with a worker. When the worker's address is gone and the host has another, the master
+starts a new worker, which joins the cluster with the new address.
+"""
 
 import json
 from collections.abc import Iterator
@@ -14,80 +18,96 @@ from lab.nodes.network import Switch
 from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import COMMAND, METRICS_PORT
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 
-STAYS, OLD, NEW = "10.77.0.1", "10.77.0.2", "10.77.0.3"
+#: The address of the host `fixed`, which never changes.
+FIXED_ADDRESS = "10.77.0.1"
+#: The addresses of the host `moving`, before and after the change.
+OLD_ADDRESS = "10.77.0.2"
+NEW_ADDRESS = "10.77.0.3"
 
 
-class Machine:
-    """A host with a node that has no image."""
+class RunningHost:
+    """A host whose mirror starts at once, and has no image. `options` are added to `rykte serve`."""
 
     def __init__(self, switch: Switch, name: str, address: str, directory: Path, *options: str) -> None:
+        self.name = name
         self._namespace = switch.plug_in(name, address)
-        layout, hosts = directory / name, directory / "hosts"
+        layout = directory / name
         write_layout(layout, {})
-        hosts.write_text("127.0.0.1 localhost\n")
-        words = ["--node-name", name, "--store", "layout", "--layout-path", layout]
-        seeds = ["--bootstrap", "static", "--bootstrap-peers", f"{STAYS},{OLD}"]
-        command = [COMMAND, "serve", "--open", *words, *seeds, *options]
-        self.process = Process(command, self._namespace, hosts, directory / f"{name}.log")
-        self.process.start()
+        etc_hosts = directory / "hosts"
+        etc_hosts.write_text("127.0.0.1 localhost\n")
 
-    def loses(self, address: str) -> None:
+        command = [COMMAND, "serve", "--open", "--node-name", name, "--store", "layout", "--layout-path", layout]
+        command += ["--bootstrap", "static", "--bootstrap-peers", f"{FIXED_ADDRESS},{OLD_ADDRESS}", *options]
+        self.mirror = Process(command, self._namespace, etc_hosts, directory / f"{name}.log")
+        self.mirror.start()
+
+    def remove_address(self, address: str) -> None:
         """Remove this address and all routes."""
         run("ip", "-n", self._namespace.name, "address", "delete", f"{address}/24", "dev", "eth0")
         run("ip", "-n", self._namespace.name, "route", "flush", "dev", "eth0")
 
-    def gets(self, address: str) -> None:
+    def add_address(self, address: str) -> None:
+        """Add this address and a default route."""
         run("ip", "-n", self._namespace.name, "address", "add", f"{address}/24", "dev", "eth0")
         run("ip", "-n", self._namespace.name, "route", "add", "default", "dev", "eth0")
 
-    def alive(self) -> dict[str, str]:
-        """Return the addresses of the living nodes by name. Empty if the node does not respond."""
-        try:
-            answer = ask(self._namespace, METRICS_PORT, "GET", "/api/v1/members", timeout_s=5)
-        except OSError:
-            return {}
+    def wait_for_members(self, address_by_name: dict[str, str], *, timeout_s: float) -> None:
+        """Wait until the mirror sees exactly these members alive."""
+        wait_until_equal(
+            f"the members that {self.name} sees", self._alive_members, address_by_name, timeout_s=timeout_s
+        )
+
+    def _alive_members(self) -> dict[str, str]:
+        answer = ask(self._namespace, METRICS_PORT, "GET", "/api/v1/members", timeout_s=5)
         return {row["node"]: row["host"] for row in json.loads(answer.body)["members"] if row["state"] == "alive"}
 
 
 @pytest.fixture
 def switch() -> Iterator[Switch]:
+    """A network without hosts. All hosts and their programs are removed at the end."""
     name = RunName.own()
     leftovers.remove(name)
     yield Switch.create(name)
     leftovers.remove(name)
 
 
-def test_a_new_address_is_announced(switch: Switch, tmp_path: Path) -> None:
-    """If a machine gets a new address, the master starts a new worker, and the other node sees only the new address."""
-    stays, moves = Machine(switch, "stays", STAYS, tmp_path), Machine(switch, "moves", OLD, tmp_path)
-    wait_until("they know each other", lambda: stays.alive() == {"stays": STAYS, "moves": OLD}, timeout_s=30)
-    moves.loses(OLD)
-    moves.gets(NEW)
-    wait_until("the new address is known", lambda: stays.alive() == {"stays": STAYS, "moves": NEW}, timeout_s=60)
-    assert moves.process.is_running()
-    assert f"has lost the address {OLD}" in moves.process.tail()
+def test_other_nodes_see_only_the_new_address(switch: Switch, tmp_path: Path) -> None:
+    fixed = RunningHost(switch, "fixed", FIXED_ADDRESS, tmp_path)
+    moving = RunningHost(switch, "moving", OLD_ADDRESS, tmp_path)
+    fixed.wait_for_members({"fixed": FIXED_ADDRESS, "moving": OLD_ADDRESS}, timeout_s=30)
+
+    moving.remove_address(OLD_ADDRESS)
+    moving.add_address(NEW_ADDRESS)
+
+    fixed.wait_for_members({"fixed": FIXED_ADDRESS, "moving": NEW_ADDRESS}, timeout_s=60)
+    assert moving.mirror.is_running()
+    assert f"has lost the address {OLD_ADDRESS}" in moving.mirror.tail()
 
 
-def test_address_is_lost_and_comes_back(switch: Switch, tmp_path: Path) -> None:
-    """If a node loses its address and gets it back, it stays the same member and does not restart."""
-    stays, moves = Machine(switch, "stays", STAYS, tmp_path), Machine(switch, "moves", OLD, tmp_path)
-    wait_until(
-        "they know each other", lambda: moves.alive() == stays.alive() == {"stays": STAYS, "moves": OLD}, timeout_s=30
-    )
-    moves.loses(OLD)
-    wait_until("the node is found dead", lambda: stays.alive() == {"stays": STAYS}, timeout_s=60)
-    moves.gets(OLD)
-    wait_until("the node is back", lambda: stays.alive() == {"stays": STAYS, "moves": OLD}, timeout_s=90)
-    assert moves.process.tail(10_000).count("serving on") == 1
+def test_a_node_that_gets_its_address_back_rejoins_without_a_restart(switch: Switch, tmp_path: Path) -> None:
+    fixed = RunningHost(switch, "fixed", FIXED_ADDRESS, tmp_path)
+    moving = RunningHost(switch, "moving", OLD_ADDRESS, tmp_path)
+    both = {"fixed": FIXED_ADDRESS, "moving": OLD_ADDRESS}
+    fixed.wait_for_members(both, timeout_s=30)
+    moving.wait_for_members(both, timeout_s=30)
+
+    moving.remove_address(OLD_ADDRESS)
+    fixed.wait_for_members({"fixed": FIXED_ADDRESS}, timeout_s=60)
+    moving.add_address(OLD_ADDRESS)
+
+    fixed.wait_for_members(both, timeout_s=90)
+    started_workers = moving.mirror.log.read_text().count("serving on")
+    assert started_workers == 1
 
 
-def test_advertise_addr_is_outdated(switch: Switch, tmp_path: Path) -> None:
-    """If the old address was set by `--advertise-addr`, the process ends, and its last log line names the option."""
-    moves = Machine(switch, "moves", OLD, tmp_path, "--advertise-addr", OLD)
-    wait_until("the node has started", lambda: moves.alive() == {"moves": OLD}, timeout_s=30)
-    moves.loses(OLD)
-    moves.gets(NEW)
-    wait_until("the process has ended", lambda: not moves.process.is_running(), timeout_s=60)
-    assert f"--advertise-addr {OLD} is not an address of this machine now" in moves.process.tail()
+def test_a_mirror_ends_and_names_the_option_if_advertise_addr_is_outdated(switch: Switch, tmp_path: Path) -> None:
+    moving = RunningHost(switch, "moving", OLD_ADDRESS, tmp_path, "--advertise-addr", OLD_ADDRESS)
+    moving.wait_for_members({"moving": OLD_ADDRESS}, timeout_s=30)
+
+    moving.remove_address(OLD_ADDRESS)
+    moving.add_address(NEW_ADDRESS)
+
+    wait_until("the mirror has ended", lambda: not moving.mirror.is_running(), timeout_s=60)
+    assert f"--advertise-addr {OLD_ADDRESS} is not an address of this machine now" in moving.mirror.tail()

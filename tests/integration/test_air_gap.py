@@ -1,4 +1,8 @@
-"""Real containerds without any registry: imported images reach all nodes, and errors say what to import."""
+"""A cluster without any registry: images that are imported on one node reach all nodes, and errors say what to import.
+
+Operators import archives on the nodes `first` and `second`. The node `empty` gets images only by pulls. If two nodes
+have different images under one tag, no registry can decide, so the mirrors choose by platform and by the build's date.
+"""
 
 from collections.abc import Iterator
 
@@ -13,7 +17,8 @@ from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
 
-LAST_YEAR, THIS_YEAR = "2025-01-01T00:00:00Z", "2026-01-01T00:00:00Z"
+LAST_YEAR = "2025-01-01T00:00:00Z"
+THIS_YEAR = "2026-01-01T00:00:00Z"
 #: containerd asks this cache for digests after the mirror. Nobody listens there.
 DEAD_CACHE = "127.0.0.2:5001"
 
@@ -21,85 +26,93 @@ DEAD_CACHE = "127.0.0.2:5001"
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Three nodes with the settings of the chart's `containerd.hosts.upstream: false`. The registry never starts."""
-    with Lab(release, ("first", "second", "empty"), immutable_tags=".") as lab:
+    every_tag = "."
+    with Lab(release, ("first", "second", "empty"), immutable_tags=every_tag) as lab:
         lab.start_containerds()
-        mirrors = "--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", "--mirror", f"http://{DEAD_CACHE}"
+        mirrors = ("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", "--mirror", f"http://{DEAD_CACHE}")
         for node in lab.nodes.values():
             node.rykte.mirror_add("--no-upstream", *mirrors, "--key-file", lab.key_file, registry="_default")
             node.rykte.start()
-        lab.start_mirrors()
+        lab.start_mirrors()  # they run already, so this only waits until they know each other
         yield lab
 
 
-def make_image(content: str, created: str = THIS_YEAR, platform: str = "linux/amd64") -> TestImage:
+def make_image(content: str, *, created: str = THIS_YEAR, platform: str = "linux/amd64") -> TestImage:
     return build_image([tar_layer({"data": content.encode()})], platform, created=created)
 
 
 def import_image(lab: Lab, node: Node, name: str, image: TestImage) -> None:
-    """Import all platforms of the image, and wait until the node `empty` knows of it."""
+    """Import all platforms of the image on the node, and wait until the node `empty` knows who has the image."""
     archive = lab.directory / "archive.tar"
     archive.write_bytes(write_archive({name: image}))
-    local = () if lab.release.label.startswith("containerd-1") else ("--local",)  # the transfer service skips platforms
-    node.containerd.ctr("images", "import", *local, "--all-platforms", "--no-unpack", str(archive))
+    # Without `--local`, ctr 2 uses the transfer service, which skips foreign platforms.
+    local_option = () if lab.release.label.startswith("containerd-1") else ("--local",)
+    node.containerd.ctr("images", "import", *local_option, "--all-platforms", "--no-unpack", str(archive))
     wait_until_known(name, *map(str, image.blobs), holder=node, at=lab.nodes["empty"], timeout_s=20)
 
 
-def pull(node: Node, name: str) -> Outcome:
-    return node.finish_pull(Call(node.containerd.socket, "PullImage", name, 60))
+def try_pull(node: Node, full_name: str) -> Outcome:
+    return node.finish_pull(Call(node.containerd.socket, "PullImage", full_name, timeout_s=60))
 
 
 def test_an_old_archive_does_not_replace_a_newer_build(shared_lab: Lab) -> None:
     """Even the node that has imported the old archive last gets the newer build at its next pull."""
     first, second, empty = shared_lab.nodes.values()
     name = f"{NAME}/shop/web:stable"
-    new = make_image("new web")
-    import_image(shared_lab, first, name, new)
-    import_image(shared_lab, second, name, make_image("old web", LAST_YEAR))
+    new_build = make_image("new web")
+    import_image(shared_lab, first, name, new_build)
+    import_image(shared_lab, second, name, make_image("old web", created=LAST_YEAR))
 
-    image_ids = [pull(node, name).image_id for node in (empty, second, first)]
+    for node in (empty, second, first):
+        outcome = try_pull(node, name)
 
-    assert image_ids == [str(new.config.digest)] * 3
+        assert outcome.image_id == str(new_build.config.digest), node.name
 
 
-def test_one_archive_for_each_architecture(shared_lab: Lab) -> None:
-    """The own platform wins against a later build, even if the index spells it as the kernel does."""
+def test_a_build_for_the_nodes_platform_wins_against_a_later_build_for_another(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
     name = f"{NAME}/shop/agent:1"
-    own = build_index({"linux/x86_64": make_image("own agent", LAST_YEAR)})
-    import_image(shared_lab, first, name, own)
-    import_image(shared_lab, second, name, build_index({"linux/arm64": make_image("agent", platform="linux/arm64")}))
+    # This index spells amd64 as the kernel does.
+    for_own_platform = build_index({"linux/x86_64": make_image("own agent", created=LAST_YEAR)})
+    for_arm = build_index({"linux/arm64": make_image("agent", platform="linux/arm64")})
+    import_image(shared_lab, first, name, for_own_platform)
+    import_image(shared_lab, second, name, for_arm)
 
-    assert pull(empty, name).image_id == str(own.config.digest)
+    outcome = try_pull(empty, name)
+
+    assert outcome.image_id == str(for_own_platform.config.digest)
 
 
-def test_a_build_of_podman(shared_lab: Lab) -> None:
+def test_an_image_of_the_registry_localhost_reaches_other_nodes(shared_lab: Lab) -> None:
     """podman names each build `localhost/…`."""
     first, _, empty = shared_lab.nodes.values()
     image = make_image("podman")
     import_image(shared_lab, first, "localhost/app:1", image)
 
-    assert pull(empty, "localhost/app:1").image_id == str(image.config.digest)
+    outcome = try_pull(empty, "localhost/app:1")
+
+    assert outcome.image_id == str(image.config.digest)
 
 
-def test_a_missing_tag(shared_lab: Lab) -> None:
-    """The pod learns what to do, and the cache is not blamed, since it resolves no tags."""
-    message = pull(shared_lab.nodes["empty"], f"{NAME}/shop/missing:1").message
+def test_the_error_for_a_missing_tag_says_to_import_the_image(shared_lab: Lab) -> None:
+    error = try_pull(shared_lab.nodes["empty"], f"{NAME}/shop/missing:1").message
 
-    assert "no node has delivered this tag; import the image on a node" in message
-    assert DEAD_CACHE not in message
+    assert "no node has delivered this tag; import the image on a node" in error
+    assert DEAD_CACHE not in error  # the cache is not to blame, since containerd does not ask it for tags
 
 
-def test_a_missing_platform(shared_lab: Lab) -> None:
+def test_an_image_for_another_platform_is_refused(shared_lab: Lab) -> None:
     """containerd would take this manifest, and the pod would crash with `exec format error`."""
     first, _, empty = shared_lab.nodes.values()
     name = f"{NAME}/shop/foreign:1"
     import_image(shared_lab, first, name, make_image("foreign", platform="linux/arm64"))
 
-    assert "no manifest for the platform linux/amd64; import it" in pull(empty, name).message
+    error = try_pull(empty, name).message
+
+    assert "no manifest for the platform linux/amd64; import it" in error
 
 
-def test_a_missing_layer(shared_lab: Lab) -> None:
-    """The error names the cache too. As soon as a node has the layer, the next attempt works."""
+def test_a_missing_layer_fails_the_pull_until_a_node_imports_the_image_again(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
     name = f"{NAME}/shop/holed:1"
     image = make_image("holed")
@@ -107,9 +120,9 @@ def test_a_missing_layer(shared_lab: Lab) -> None:
     first.containerd.ctr("content", "delete", str(image.layers[0].digest))
     first.collect_garbage()
 
-    message = pull(empty, name).message
-    import_image(shared_lab, second, name, image)
+    error = try_pull(empty, name).message
+    assert "no node has delivered this layer or config; import the image on a node" in error
+    assert f"{DEAD_CACHE} failed too" in error
 
-    assert "no node has delivered this layer or config; import the image on a node" in message
-    assert f"{DEAD_CACHE} failed too" in message
-    assert pull(empty, name).image_id == str(image.config.digest)
+    import_image(shared_lab, second, name, image)
+    assert try_pull(empty, name).image_id == str(image.config.digest)

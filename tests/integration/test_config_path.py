@@ -1,4 +1,10 @@
-"""The script in docs/how-to/config-path.md sets `config_path` in each kind of file, or leaves the node as it is."""
+"""The script in docs/how-to/config-path.md sets `config_path` in each kind of file, or leaves the node as it is.
+
+containerd uses a mirror only if `config_path` in its config.toml names the directory of the hosts.toml files. The page
+gives operators a script that sets this path and restarts containerd. The tests run that script with a real containerd.
+
+A *drop-in* is a further file that config.toml imports, and whose settings can override the path.
+"""
 
 import os
 import subprocess
@@ -15,13 +21,16 @@ from lab.nodes.command import run
 from lab.nodes.containerd import Release
 
 CERTS = "/etc/containerd/certs.d"
-OLD_PLUGIN, NEW_PLUGIN = "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"
-CRI = f'plugins."{OLD_PLUGIN}"'
-#: Early releases of 1.7 ignore relative patterns. `Machine.write` inserts a path that the doctor can read too.
-IMPORTS = 'version = 2\nimports = ["$ETC/conf.d/*.toml"]\n'
+#: The plugin that has the setting `config_path`, in version 2 and in version 3 of config.toml's format.
+PLUGIN_IN_VERSION_2 = "io.containerd.grpc.v1.cri"
+PLUGIN_IN_VERSION_3 = "io.containerd.cri.v1.images"
+#: The start of a table's name in the tests' files, which have version 2 because every release reads that.
+CRI = f'plugins."{PLUGIN_IN_VERSION_2}"'
+#: Early releases of 1.7 ignore relative patterns. So `write_files` replaces $ETC by a path that the doctor can read.
+CONFIG_WITH_IMPORTS = 'version = 2\nimports = ["$ETC/conf.d/*.toml"]\n'
 
-#: Runs a command with the node's directory as /etc/containerd. All that containerd writes elsewhere is in memory.
-_ENTER = """
+#: Runs a command with the directory $1 as /etc/containerd. All that containerd writes elsewhere is in memory.
+ENTER_SANDBOX = """
 for directory in /run /var/lib /opt; do mount -t tmpfs none $directory; done
 mkdir /run/upper /run/work
 mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work none /etc
@@ -29,8 +38,8 @@ mount --bind --mkdir "$1" /etc/containerd
 shift
 exec "$@"
 """
-#: Stands in for `systemctl restart containerd`. It starts the real containerd, and fails if that ends.
-_SYSTEMCTL = """#!/bin/sh
+#: Stands in for `systemctl restart containerd`. It logs its call, starts the real containerd, and fails if that ends.
+FAKE_SYSTEMCTL = """#!/bin/sh
 echo "$*" >>"$0.log"
 if [ -e /run/pid ]; then kill "$(cat /run/pid)"; while [ -e /proc/"$(cat /run/pid)"/exe ]; do sleep 0.05; done; fi
 rm -f /run/containerd/containerd.sock
@@ -40,85 +49,96 @@ until [ -e /run/containerd/containerd.sock ]; do [ -e /proc/$!/exe ] || exit 1; 
 """
 
 
-class Machine:
-    """A machine with only containerd. Its processes end with each command."""
+class Sandbox:
+    """Plays a node that has only containerd. `etc` is its /etc/containerd. All processes end with each command."""
 
     def __init__(self, release: Release, home: Path) -> None:
         self.release = release
         self.etc = home / "etc"
         self.etc.mkdir()
         self._home = home
-        (home / "systemctl").write_text(_SYSTEMCTL)
+        (home / "systemctl").write_text(FAKE_SYSTEMCTL)
         (home / "systemctl").chmod(0o755)
         (home / "systemctl.log").touch()
 
-    def write(self, files: dict[str, str]) -> None:
-        for name, text in files.items():
+    def write_files(self, text_by_name: dict[str, str]) -> None:
+        for name, text in text_by_name.items():
             (self.etc / name).parent.mkdir(exist_ok=True)
             (self.etc / name).write_text(text.replace("$ETC", str(self.etc)))
 
-    def files(self) -> dict[str, str]:
+    def read_files(self) -> dict[str, str]:
         return {str(path.relative_to(self.etc)): path.read_text() for path in self.etc.rglob("*") if path.is_file()}
 
-    def restarts(self) -> int:
+    def count_restarts(self) -> int:
         return (self._home / "systemctl.log").read_text().count("restart containerd\n")
 
-    def run_script(self) -> subprocess.CompletedProcess[str]:
+    def run_documented_script(self) -> subprocess.CompletedProcess[str]:
         """Save the page's script, and give it to a shell as `ssh` does."""
-        (save,) = shell_blocks("docs/how-to/config-path.md", "Save the script")
-        return self._run(f"{save}sh <set-config-path.sh")
+        (save_script,) = shell_blocks("docs/how-to/config-path.md", "Save the script")
+        return self._run_shell(f"{save_script}sh <set-config-path.sh")
 
-    def settings(self) -> dict[str, Any]:
+    def effective_settings(self) -> dict[str, Any]:
         """Return all settings as containerd reads them. It lists its imports in random order, so they are left out."""
-        file = "/etc/containerd/config.toml" if "config.toml" in self.files() else "/dev/null"
-        done = self._run(f"containerd --config {file} config dump")
-        assert done.returncode == 0, done.stderr
-        return tomllib.loads(done.stdout) | {"imports": None}
+        file = "/etc/containerd/config.toml" if "config.toml" in self.read_files() else "/dev/null"
+        dump = self._run_shell(f"containerd --config {file} config dump")
+        assert dump.returncode == 0, dump.stderr
+        return tomllib.loads(dump.stdout) | {"imports": None}
 
-    def _run(self, script: str) -> subprocess.CompletedProcess[str]:
-        alone = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        command = [*alone, "sh", "-ec", _ENTER, "sh", str(self.etc), "sh", "-c", script]
+    def drop_in_blamed_by_doctor(self) -> Path | None:
+        return overriding_drop_in(self.etc / "config.toml", parse_version(self.release.check()), Path(CERTS))
+
+    def _run_shell(self, script: str) -> subprocess.CompletedProcess[str]:
+        unshare = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        command = [*unshare, "sh", "-ec", ENTER_SANDBOX, "sh", str(self.etc), "sh", "-c", script]
         path = f"{self._home}:{self.release.binary.parent}:{os.environ['PATH']}"
         return subprocess.run(command, cwd=self._home, env={"PATH": path}, capture_output=True, text=True, check=False)
 
 
 @pytest.fixture
-def machine(release: Release, tmp_path: Path) -> Machine:
-    return Machine(release, tmp_path)
+def sandbox(release: Release, tmp_path: Path) -> Sandbox:
+    return Sandbox(release, tmp_path)
 
 
-def default_file(machine: Machine) -> str:
-    return run(str(machine.release.binary), "config", "default")
+def default_config(release: Release) -> str:
+    return run(str(release.binary), "config", "default")
 
 
-def assert_sets_the_path(machine: Machine) -> None:
-    """The script changes only `config_path`, and containerd starts. A second run changes and restarts nothing."""
-    wanted = machine.settings()
-    plugin = OLD_PLUGIN if machine.release.config_version() == 2 else NEW_PLUGIN
-    wanted["plugins"][plugin]["registry"]["config_path"] = CERTS
-    before = machine.files()
-    done = machine.run_script()
-    assert (done.returncode, done.stdout) == (0, "config_path is set\n"), done.stderr
-    assert machine.settings() == wanted
-    after = machine.files()
-    assert after["config.toml.old"] == before.get("config.toml", "")
+def assert_script_sets_the_path(sandbox: Sandbox) -> None:
+    """Run the script twice. The first run must change only `config_path`, and the second must do nothing."""
+    expected_settings = sandbox.effective_settings()
+    plugin = PLUGIN_IN_VERSION_2 if sandbox.release.config_version() == 2 else PLUGIN_IN_VERSION_3
+    expected_settings["plugins"][plugin]["registry"]["config_path"] = CERTS
+    old_config = sandbox.read_files().get("config.toml", "")
 
-    done = machine.run_script()
-    assert (done.returncode, machine.restarts(), machine.files()) == (0, 1, after), done.stderr
+    first_run = sandbox.run_documented_script()
+    assert first_run.returncode == 0, first_run.stderr
+    assert first_run.stdout == "config_path is set\n"
+    assert sandbox.effective_settings() == expected_settings
+    files_after_first_run = sandbox.read_files()
+    assert files_after_first_run["config.toml.old"] == old_config
 
-
-def assert_refuses(machine: Machine, reason: str, restarts: int = 0) -> None:
-    """The script fails with this reason, and all files are as before."""
-    before = machine.files()
-    done = machine.run_script()
-    assert (done.returncode, machine.restarts(), machine.files()) == (1, restarts, before), done.stderr
-    assert reason in done.stderr
+    second_run = sandbox.run_documented_script()
+    assert second_run.returncode == 0, second_run.stderr
+    assert sandbox.count_restarts() == 1  # by the first run
+    assert sandbox.read_files() == files_after_first_run
 
 
-def test_the_default_file(machine: Machine) -> None:
-    """The output of `containerd config default` has the table already, and other settings with the same name."""
-    machine.write({"config.toml": default_file(machine)})
-    assert_sets_the_path(machine)
+def assert_script_fails_and_changes_no_file(sandbox: Sandbox, reason: str, *, restarts: int = 0) -> None:
+    files_before = sandbox.read_files()
+
+    script = sandbox.run_documented_script()
+
+    assert script.returncode == 1, script.stderr
+    assert reason in script.stderr
+    assert sandbox.count_restarts() == restarts
+    assert sandbox.read_files() == files_before
+
+
+def test_the_path_is_set_in_containerds_default_file(sandbox: Sandbox, release: Release) -> None:
+    """That file has the table already, and other settings that are also called `config_path`."""
+    sandbox.write_files({"config.toml": default_config(release)})
+
+    assert_script_sets_the_path(sandbox)
 
 
 @pytest.mark.parametrize(
@@ -129,55 +149,67 @@ def test_the_default_file(machine: Machine) -> None:
         pytest.param({"config.toml": f'version = 2\n[{CRI}.cni]\nbin_dir = "/usr/lib/cni"'}, id="no table"),
         pytest.param({"config.toml": f'version = 2\n[{CRI}.registry]\nconfig_path = "{CERTS}:/b"'}, id="list"),
         pytest.param({"config.toml": f'version = 2\n[{CRI}.registry.configs.a.auth]\nusername = "a"'}, id="login"),
-        pytest.param({"config.toml": IMPORTS, "conf.d/a.toml": "version = 2\noom_score = 1"}, id="imports"),
+        pytest.param({"config.toml": CONFIG_WITH_IMPORTS, "conf.d/a.toml": "version = 2\noom_score = 1"}, id="imports"),
     ],
 )
-def test_other_files(machine: Machine, files: dict[str, str]) -> None:
-    """The script also works without a file, with a file that lacks the table, and with imports."""
-    machine.write(files)
-    assert_sets_the_path(machine)
+def test_the_path_is_set_in_a_handwritten_or_missing_file(sandbox: Sandbox, files: dict[str, str]) -> None:
+    sandbox.write_files(files)
+
+    assert_script_sets_the_path(sandbox)
 
 
-def test_a_drop_in_that_resets_the_path(machine: Machine) -> None:
-    """If a tool has saved all settings as a drop-in, the script stops, and the doctor names that file."""
-    drop_in = "".join(line for line in default_file(machine).splitlines(keepends=True) if "imports =" not in line)
+def test_a_drop_in_with_all_settings_stops_the_script_and_is_blamed(sandbox: Sandbox, release: Release) -> None:
+    """Some tools save containerd's whole configuration as a drop-in, which then resets the path."""
+    default_lines = default_config(release).splitlines(keepends=True)
+    drop_in = "".join(line for line in default_lines if "imports =" not in line)
     version = tomllib.loads(drop_in)["version"]
-    machine.write(
-        {"config.toml": IMPORTS.replace("version = 2", f"version = {version}"), "conf.d/99-gpu.toml": drop_in}
-    )
-    assert_refuses(machine, "an imported file may override it")
-    blamed = overriding_drop_in(machine.etc / "config.toml", parse_version(machine.release.check()), Path(CERTS))
-    assert blamed == machine.etc / "conf.d/99-gpu.toml"
+    config = CONFIG_WITH_IMPORTS.replace("version = 2", f"version = {version}")
+    sandbox.write_files({"config.toml": config, "conf.d/99-gpu.toml": drop_in})
+
+    assert_script_fails_and_changes_no_file(sandbox, "an imported file may override it")
+    assert sandbox.drop_in_blamed_by_doctor() == sandbox.etc / "conf.d/99-gpu.toml"
 
 
-def test_a_drop_in_with_a_runtime(machine: Machine) -> None:
+def test_a_drop_in_with_a_runtime_must_repeat_the_path_only_for_containerd_1(
+    sandbox: Sandbox, release: Release
+) -> None:
     """In containerd 1.x, any setting of the CRI plugin in a drop-in resets the path. Script and doctor agree."""
     drop_in = f'version = 2\n[{CRI}.containerd.runtimes.runc]\nruntime_type = "io.containerd.runc.v2"'
-    machine.write({"config.toml": IMPORTS, "conf.d/a.toml": drop_in})
-    version = parse_version(machine.release.check())
-    blamed = overriding_drop_in(machine.etc / "config.toml", version, Path(CERTS))
-    assert (blamed is not None) == (version[0] == 1)
-    if blamed is not None:
-        assert_refuses(machine, "an imported file may override it")
-        machine.write({"conf.d/a.toml": f'{drop_in}\n[{CRI}.registry]\nconfig_path = "{CERTS}"'})
-    assert_sets_the_path(machine)
+    sandbox.write_files({"config.toml": CONFIG_WITH_IMPORTS, "conf.d/a.toml": drop_in})
+
+    if parse_version(release.check()) < (2, 0):
+        assert sandbox.drop_in_blamed_by_doctor() is not None
+        assert_script_fails_and_changes_no_file(sandbox, "an imported file may override it")
+        sandbox.write_files({"conf.d/a.toml": f'{drop_in}\n[{CRI}.registry]\nconfig_path = "{CERTS}"'})
+    else:
+        assert sandbox.drop_in_blamed_by_doctor() is None
+
+    assert_script_sets_the_path(sandbox)
 
 
 @pytest.mark.parametrize(
-    ("text", "reason"),
+    ("tables", "reason"),
     [
-        pytest.param(f"[{CRI}.registry]\n[{CRI}.registry]", "is not valid", id="table twice"),
-        pytest.param(f'[{CRI}.registry]\nconfig_path = "/etc/containerd/hosts.d"', "another directory", id="elsewhere"),
-        pytest.param(f'[{CRI}.registry.mirrors."docker.io"]\nendpoint = ["https://a.test"]', "exclude", id="mirrors"),
+        pytest.param(f"[{CRI}.registry]\n[{CRI}.registry]", "is not valid", id="a table twice"),
+        pytest.param(
+            f'[{CRI}.registry]\nconfig_path = "/etc/containerd/hosts.d"', "another directory", id="another path is set"
+        ),
+        pytest.param(
+            f'[{CRI}.registry.mirrors."docker.io"]\nendpoint = ["https://a.test"]',
+            "exclude",
+            id="mirrors in the old format, which exclude config_path",
+        ),
     ],
 )
-def test_a_file_that_needs_a_person(machine: Machine, text: str, reason: str) -> None:
-    """The script leaves a file alone that is broken, names another directory, or has mirrors in the old format."""
-    machine.write({"config.toml": f"version = 2\n{text}\n"})
-    assert_refuses(machine, reason)
+def test_a_file_that_needs_a_persons_decision_is_left_alone(sandbox: Sandbox, tables: str, reason: str) -> None:
+    sandbox.write_files({"config.toml": f"version = 2\n{tables}\n"})
+
+    assert_script_fails_and_changes_no_file(sandbox, reason)
 
 
-def test_containerd_does_not_work_after_the_restart(machine: Machine) -> None:
-    """If a valid file keeps the CRI plugin from starting, the script restores the old one, and restarts again."""
-    machine.write({"config.toml": f'version = 2\n[{CRI}.containerd]\nsnapshotter = "none"\nruntimes.runc = {{}}\n'})
-    assert_refuses(machine, "the old file is back", restarts=2)
+def test_the_old_file_is_restored_if_containerd_does_not_work_after_the_restart(sandbox: Sandbox) -> None:
+    valid_but_unusable = f'version = 2\n[{CRI}.containerd]\nsnapshotter = "none"\nruntimes.runc = {{}}\n'
+    sandbox.write_files({"config.toml": valid_but_unusable})
+
+    # The script restarts containerd with the new file, and again with the old file.
+    assert_script_fails_and_changes_no_file(sandbox, "the old file is back", restarts=2)

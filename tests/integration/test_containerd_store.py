@@ -1,4 +1,9 @@
-"""Tests for the containerd store with real containerds: the tests of all stores, and others, such as for restarts."""
+"""`ContainerdStore` with a real containerd: the suite that all stores pass, and what only containerd can show.
+
+The store mirrors what containerd has in one of its namespaces. It reads everything in a *listing*, and follows changes
+between two listings. It tells a *watcher* of each blob and each name that comes or goes. Each test gets a new
+containerd, and `put_…` writes into containerd as a pull or an import would.
+"""
 
 import shutil
 import statistics
@@ -13,17 +18,18 @@ from app.content.containerd.store import ContainerdStore
 from app.content.values import Descriptor, NotFound, StoreUnavailable
 from app.oci.key import Digest, Key
 from app.telemetry.metrics import Metrics
-from lab.images import build_image, tar_layer, write_archive
+from lab.images import TestImage, build_image, tar_layer, write_archive
 from lab.nodes.containerd import Release
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 from tests.contracts.content_store import NAME, TIMEOUT_S, ContentStoreSuite, RecordingWatcher
 from tests.integration.containerd import LocalContainerd
 
+#: The containerd namespace that the store serves.
 NAMESPACE = "k8s.io"
 
 
 class ContainerdHarness:
-    """A running containerd and a store for it."""
+    """A running containerd, and a store that is not started yet. The methods are those that the suite needs."""
 
     def __init__(self, containerd: LocalContainerd) -> None:
         self.containerd = containerd
@@ -75,71 +81,109 @@ class TestContainerdStore(ContentStoreSuite):
     """Runs the tests of all stores on the containerd store."""
 
 
-def _start(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    harness.store.start(watcher)
-    assert harness.store.listed.wait(TIMEOUT_S)
+def start_and_wait_for_listing(store: ContainerdStore, watcher: RecordingWatcher) -> None:
+    store.start(watcher)
+    assert store.listed.wait(TIMEOUT_S), f"the store has not listed containerd's content: {store.problem}"
 
 
-def _healthy(store: ContainerdStore) -> bool:
-    return store.problem is None
-
-
-def _listings(metrics: Metrics) -> float:
+def count_listings(metrics: Metrics) -> float:
     return metrics.registry.get_sample_value("rykte_store_listings_total", {"result": "ok"}) or 0.0
 
 
-def test_first_blob_of_a_fresh_node(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """The first blob on a new node is found at once, although its directory did not exist before."""
-    _start(harness, watcher)
-    wait_until("the listings after the start are done", lambda: _listings(harness.metrics) >= 2, timeout_s=TIMEOUT_S)
+def wait_for_both_initial_listings(metrics: Metrics) -> None:
+    """Wait for the two listings that follow a start, so that neither of them can find what the test adds next."""
+    wait_until(
+        "the store has made two listings",
+        lambda: count_listings(metrics),
+        satisfies=lambda listings: listings >= 2,
+        timeout_s=TIMEOUT_S,
+    )
+
+
+def import_images(containerd: LocalContainerd, image_by_name: dict[str, TestImage]) -> None:
+    containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=write_archive(image_by_name))
+
+
+def blob_file(containerd: LocalContainerd, digest: Digest) -> Path:
+    return containerd.content / "blobs/sha256" / digest.hex
+
+
+def read_small_blob(store: ContainerdStore, digest: Digest) -> bytes:
+    blob = store.open(digest)
+    content = blob.pread(1 << 20, 0)
+    blob.close()
+    return content
+
+
+def test_the_first_blob_is_noticed_although_its_directory_is_new(
+    harness: ContainerdHarness, watcher: RecordingWatcher
+) -> None:
+    start_and_wait_for_listing(harness.store, watcher)
+    wait_for_both_initial_listings(harness.metrics)
+
     digest = harness.put_blob(b"first")
+
     watcher.wait(lambda: digest in watcher.digests())
 
 
-def test_restart(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """While containerd is down, its content is served and the problem is reported. The store reconnects by itself."""
+def test_content_is_served_while_containerd_restarts(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
+    store = harness.store
     image = build_image([b"before"])
     harness.containerd.put_image(NAMESPACE, f"{NAME}:before", image)
-    _start(harness, watcher)
-    told = list(watcher.told)
+    start_and_wait_for_listing(store, watcher)
+    changes_before_restart = list(watcher.told)
+
+    # While containerd is down, the store reports the problem, and serves what it knows.
     harness.containerd.stop()
-    wait_until("the problem is told", lambda: not _healthy(harness.store), timeout_s=TIMEOUT_S)
-    assert str(harness.containerd.socket) in str(harness.store.problem)
-    assert harness.store.stat(image.digest) == image.target
-    blob = harness.store.open(image.digest)
-    assert blob.pread(1 << 20, 0) == image.manifest.content
-    blob.close()
-    assert harness.store.resolve(Key.parse("registry.test:5000", "team/app", "before")).target == image.target
+    problem = wait_until("the store reports a problem", lambda: store.problem, timeout_s=TIMEOUT_S)
+    assert str(harness.containerd.socket) in str(problem)
+    assert store.stat(image.digest) == image.target
+    assert read_small_blob(store, image.digest) == image.manifest.content
+    assert store.resolve(Key.parse("registry.test:5000", "team/app", "before")).target == image.target
 
+    # The store reconnects by itself, and has withdrawn nothing meanwhile.
     harness.containerd.start()
-    wait_until("the store has recovered", lambda: _healthy(harness.store), timeout_s=TIMEOUT_S)
-    assert watcher.told == told, "nothing was withdrawn meanwhile"
-    after = build_image([b"after"])
-    harness.containerd.put_image(NAMESPACE, f"{NAME}:after", after)
-    watcher.wait(lambda: watcher.tags().get(f"{NAME}:after") == after.digest)
+    wait_until_equal("the store's problem", lambda: store.problem, None, timeout_s=TIMEOUT_S)
+    assert watcher.told == changes_before_restart
+
+    # It follows changes again.
+    new_image = build_image([b"after"])
+    harness.containerd.put_image(NAMESPACE, f"{NAME}:after", new_image)
+    watcher.wait(lambda: watcher.tags().get(f"{NAME}:after") == new_image.digest)
 
 
-def test_changes_while_disconnected(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """Names that were deleted while the store was disconnected disappear after it has reconnected."""
+def test_a_name_that_was_deleted_while_the_store_was_disconnected_disappears(
+    harness: ContainerdHarness, watcher: RecordingWatcher
+) -> None:
     image = build_image([b"layer"])
     harness.containerd.put_image(NAMESPACE, f"{NAME}:1", image)
     harness.containerd.put_image(NAMESPACE, f"{NAME}:2", image)
-    _start(harness, watcher)
+    start_and_wait_for_listing(harness.store, watcher)
+
     harness.store.stop()
-    harness.containerd.drop_name(NAMESPACE, f"{NAME}:1")
+    harness.drop_name(f"{NAME}:1")
     harness.store.start(watcher)
+
     watcher.wait(lambda: watcher.tags() == {f"{NAME}:2": image.digest})
 
 
-def test_no_containerd(release: Release, tmp_path: Path, watcher: RecordingWatcher) -> None:
-    """Without a containerd, the store reports the missing socket and waits for it."""
+def test_a_missing_socket_is_reported_until_containerd_starts(
+    release: Release, tmp_path: Path, watcher: RecordingWatcher
+) -> None:
     containerd = LocalContainerd(release, tmp_path / "containerd")
     store = ContainerdStore(ContainerdApi(containerd.socket, NAMESPACE), metrics=Metrics())
     try:
         store.start(watcher)
-        wait_until("the missing socket is told", lambda: "does not exist" in str(store.problem), timeout_s=TIMEOUT_S)
+        wait_until(
+            "the store reports that the socket does not exist",
+            lambda: store.problem,
+            satisfies=lambda problem: "does not exist" in str(problem),
+            timeout_s=TIMEOUT_S,
+        )
         assert not store.listed.is_set()
+
         containerd.start()
+
         assert store.listed.wait(TIMEOUT_S)
         assert store.problem is None
     finally:
@@ -147,173 +191,211 @@ def test_no_containerd(release: Release, tmp_path: Path, watcher: RecordingWatch
         containerd.close()
 
 
-def test_garbage_collection(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """The name of a removed image disappears at once, and each digest when its file is deleted."""
-    image, kept = build_image([b"to be removed"]), build_image([b"kept"])
-    archive = write_archive({f"{NAME}:gone": image, f"{NAME}:kept": kept})
-    harness.containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=archive)
-    _start(harness, watcher)
-    assert image.blobs.keys() <= watcher.digests()
+def test_a_removed_image_disappears_with_its_blobs(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
+    removed = build_image([b"to be removed"])
+    kept = build_image([b"kept"])
+    import_images(harness.containerd, {f"{NAME}:gone": removed, f"{NAME}:kept": kept})
+    start_and_wait_for_listing(harness.store, watcher)
+    assert removed.blobs.keys() <= watcher.digests()
+
     harness.drop_name(f"{NAME}:gone")
+
     watcher.wait(lambda: watcher.tags().keys() == {f"{NAME}:kept"})
-    watcher.wait(lambda: watcher.digests().isdisjoint(image.blobs))
+    watcher.wait(lambda: watcher.digests().isdisjoint(removed.blobs))
     assert kept.blobs.keys() <= watcher.digests()
 
 
-def test_imported_image(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """An imported image belongs to the repository in its name, although its content has no label of its source."""
-    _start(harness, watcher)
+def test_imported_content_belongs_to_the_repository_in_the_images_name(
+    harness: ContainerdHarness, watcher: RecordingWatcher
+) -> None:
+    """Unlike a pull, an import gives the content no label that names its source."""
+    start_and_wait_for_listing(harness.store, watcher)
     image = build_image([tar_layer({"hello": b"world"})])
-    archive = write_archive({f"{NAME}:imported": image})
-    harness.containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=archive)
+
+    import_images(harness.containerd, {f"{NAME}:imported": image})
+
     watcher.wait(lambda: watcher.tags().get(f"{NAME}:imported") == image.digest)
     watcher.wait(lambda: image.blobs.keys() <= watcher.digests())
     for digest in image.blobs:
         assert harness.store.inventory.repositories(digest) == {("registry.test:5000", "team/app")}
 
 
-def test_source_labels(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """The label of pulled content names its repositories, even if no image refers to the content yet."""
-    label = {"containerd.io/distribution.source.registry.test": "team/app,team/other", "containerd.io/gc.root": "test"}
-    _start(harness, watcher)
-    # the labels of a small download would only come with the next listing
-    digest = harness.containerd.put_blob(NAMESPACE, b"labelled" * 200_000, label)
+def test_pulled_content_belongs_to_the_repositories_in_its_label_before_an_image_refers_to_it(
+    harness: ContainerdHarness, watcher: RecordingWatcher
+) -> None:
+    labels = {"containerd.io/distribution.source.registry.test": "team/app,team/other", "containerd.io/gc.root": "test"}
+    large_content = b"labelled" * 200_000  # the labels of a small download would only come with the next listing
+    start_and_wait_for_listing(harness.store, watcher)
+
+    digest = harness.containerd.put_blob(NAMESPACE, large_content, labels)
+
     watcher.wait(lambda: digest in watcher.digests())
-    wait_until("the label is read", lambda: harness.store.inventory.repositories(digest), timeout_s=TIMEOUT_S)
-    assert harness.store.inventory.repositories(digest) == {
-        ("registry.test", "team/app"),
-        ("registry.test", "team/other"),
-    }
+    repositories = wait_until(
+        "the store knows the blob's repositories",
+        lambda: harness.store.inventory.repositories(digest),
+        timeout_s=TIMEOUT_S,
+    )
+    assert repositories == {("registry.test", "team/app"), ("registry.test", "team/other")}
 
 
-def test_image_ids(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """CRI also creates names for image ids. They are ignored, without a warning."""
+def test_names_that_are_image_ids_are_ignored_without_a_warning(
+    harness: ContainerdHarness, watcher: RecordingWatcher
+) -> None:
+    """CRI gives each image a further name, which is a bare digest."""
     image = build_image([b"layer"])
     harness.containerd.put_image(NAMESPACE, f"{NAME}:1", image)
+
+    # The listing finds the first such name, and an event announces the second.
     harness.put_name(str(image.config.digest), image.target)
-    _start(harness, watcher)
+    start_and_wait_for_listing(harness.store, watcher)
     harness.put_name(str(image.layers[0].digest), image.target)
+
+    # Events arrive in order, so when a later tag is known, the store has seen both names.
     harness.put_name(f"{NAME}:2", image.target)
     watcher.wait(lambda: f"{NAME}:2" in watcher.tags())
     assert watcher.tags().keys() == {f"{NAME}:1", f"{NAME}:2"}
     assert harness.skipped() == 0
 
 
-def test_other_namespace(
+def test_content_of_another_namespace_is_served_only_if_ours_has_it_too(
     harness: ContainerdHarness, watcher: RecordingWatcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Content of another namespace is served only if our namespace has it too. That needs no listing."""
+    # All namespaces share the files. The store must tell them apart without a listing, so this timeout must not expire.
     monkeypatch.setattr("app.content.containerd.new_blobs._RECORD_TIMEOUT_S", 1_000)
-    foreign, shared = build_image([b"foreign"]), build_image([b"shared"])
+    foreign = build_image([b"foreign"])
+    shared = build_image([b"shared"])
     harness.containerd.put_image("other", f"{NAME}:shared", shared)
-    _start(harness, watcher)
-    wait_until("the listings after the start are done", lambda: _listings(harness.metrics) >= 2, timeout_s=TIMEOUT_S)
+    start_and_wait_for_listing(harness.store, watcher)
+    wait_for_both_initial_listings(harness.metrics)
+
     harness.containerd.put_image("other", f"{NAME}:foreign", foreign)
     harness.containerd.put_image(NAMESPACE, f"{NAME}:shared", shared)
+
     watcher.wait(lambda: watcher.tags().keys() == {f"{NAME}:shared"} and watcher.digests() == shared.blobs.keys())
     with pytest.raises(NotFound):
         harness.store.open(foreign.digest)
 
 
-def test_truncated_file(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """A file with the wrong size is not served, and disappears from the inventory."""
+def test_a_truncated_file_is_not_served_and_is_withdrawn(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     image = build_image([b"a layer that a broken disk will shorten"])
-    harness.containerd.put_image(NAMESPACE, f"{NAME}:1", image)
-    _start(harness, watcher)
     layer = image.layers[0].digest
-    path = harness.containerd.content / "blobs/sha256" / layer.hex
+    harness.containerd.put_image(NAMESPACE, f"{NAME}:1", image)
+    start_and_wait_for_listing(harness.store, watcher)
+
+    path = blob_file(harness.containerd, layer)
     path.chmod(0o644)
     with path.open("r+b") as file:
-        file.truncate(7)
+        file.truncate(len(b"a layer"))
+
     with pytest.raises(NotFound):
         harness.store.open(layer)
     assert layer not in watcher.digests()
     assert layer not in harness.store.contents
 
 
-def test_ingest(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """A download in progress in our namespace is found by its digest, with its current and total size."""
+def test_a_running_download_is_found_by_its_digest_but_only_in_our_namespace(
+    harness: ContainerdHarness, watcher: RecordingWatcher
+) -> None:
     harness.put_blob(b"so that the content root is there")
-    _start(harness, watcher)
-    digest, foreign = Digest.of(b"wanted"), Digest.of(b"wanted elsewhere")
-    harness.containerd.begin_ingest(NAMESPACE, f"layer-{digest}", 1000, b"x" * 400)
-    harness.containerd.begin_ingest("other", f"layer-{foreign}", 1000, b"x" * 400)
-    found = wait_until("the download is found", lambda: harness.store.ingest(digest), timeout_s=TIMEOUT_S)
-    assert found is not None
-    assert (found.digest, found.offset, found.total) == (digest, 400, 1000)
-    assert Path(found.path).read_bytes() == b"x" * 400
+    start_and_wait_for_listing(harness.store, watcher)
+    ours = Digest.of(b"wanted")
+    foreign = Digest.of(b"wanted elsewhere")
+    received = b"x" * 400
+
+    harness.containerd.begin_ingest(NAMESPACE, f"layer-{ours}", total=1000, content=received)
+    harness.containerd.begin_ingest("other", f"layer-{foreign}", total=1000, content=received)
+
+    download = wait_until("the store finds the download", lambda: harness.store.ingest(ours), timeout_s=TIMEOUT_S)
+    assert download is not None
+    assert download.digest == ours
+    assert download.offset == len(received)
+    assert download.total == 1000
+    assert Path(download.path).read_bytes() == received
     assert harness.store.ingest(foreign) is None
 
 
-@pytest.mark.parametrize("given", ["absent/content", "wrong", "left behind"])
-def test_unreadable_files(given: str, containerd: LocalContainerd, tmp_path: Path, watcher: RecordingWatcher) -> None:
-    """If the content directory is missing or the wrong one, the store reads content through containerd's API."""
-    (tmp_path / "wrong").mkdir()
+@pytest.mark.parametrize("directory_name", ["missing/content", "empty", "outdated copy"])
+def test_content_is_read_through_the_api_if_the_content_directory_is_wrong(
+    directory_name: str, containerd: LocalContainerd, tmp_path: Path, watcher: RecordingWatcher
+) -> None:
+    (tmp_path / "empty").mkdir()
     containerd.put_image(NAMESPACE, f"{NAME}:1", build_image([b"before its root was moved"]))
-    shutil.copytree(containerd.content, tmp_path / "left behind")
-    layer = bytes(range(256)) * 20_000  # larger than one gRPC message
-    image = build_image([layer])
+    shutil.copytree(containerd.content, tmp_path / "outdated copy")
+    wrong_directory = tmp_path / directory_name
+
+    layer_content = bytes(range(256)) * 20_000  # larger than one gRPC message
+    image = build_image([layer_content])
+    layer = image.layers[0].digest
     containerd.put_image(NAMESPACE, f"{NAME}:1", image)
-    store = ContainerdStore(ContainerdApi(containerd.socket, NAMESPACE), tmp_path / given, metrics=Metrics())
+    store = ContainerdStore(ContainerdApi(containerd.socket, NAMESPACE), wrong_directory, metrics=Metrics())
     try:
-        store.start(watcher)
-        assert store.listed.wait(TIMEOUT_S)
+        # The store knows the image, and reports the directory.
+        start_and_wait_for_listing(store, watcher)
         assert watcher.tags() == {f"{NAME}:1": image.digest}
         assert store.stat(image.manifest.digest) == image.target
-        assert str(tmp_path / given) in str(store.files_problem)
-        blob = store.open(image.layers[0].digest)
+        assert str(wrong_directory) in str(store.files_problem)
+
+        # It reads the layer without a file, from the start and from any offset.
+        blob = store.open(layer)
         assert blob.fileno() is None
         content = b""
         while piece := blob.pread(1 << 30, len(content)):
             content += piece
-        assert content == layer
-        assert blob.pread(10, 4_000_001) == layer[4_000_001:4_000_011]
+        assert content == layer_content
+        odd_offset = 4_000_001
+        assert blob.pread(10, odd_offset) == layer_content[odd_offset : odd_offset + 10]
         with pytest.raises(NotFound):
             store.open(Digest.of(b"nowhere"))
-        containerd.delete_blob(NAMESPACE, image.layers[0].digest)
+
+        # Unlike an open file, such a blob can't be read after containerd has deleted it.
+        containerd.delete_blob(NAMESPACE, layer)
         containerd.collect_garbage(NAMESPACE)
         with pytest.raises(StoreUnavailable, match="deleted"):
             blob.pread(10, 0)
-        watcher.wait(lambda: image.layers[0].digest not in watcher.digests())
+        watcher.wait(lambda: layer not in watcher.digests())
         assert store.ingest(image.digest) is None
     finally:
         store.stop()
 
 
-def test_frozen(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """If containerd does not respond, the store still serves content, and can be stopped."""
+def test_the_store_serves_and_can_be_stopped_while_containerd_hangs(
+    harness: ContainerdHarness, watcher: RecordingWatcher
+) -> None:
     image = build_image([b"layer"])
     harness.containerd.put_image(NAMESPACE, f"{NAME}:1", image)
-    _start(harness, watcher)
+    start_and_wait_for_listing(harness.store, watcher)
+
     harness.containerd.freeze()
     try:
-        blob = harness.store.open(image.layers[0].digest)
-        assert blob.pread(100, 0) == b"layer"
-        blob.close()
-        harness.store.stop()
+        assert read_small_blob(harness.store, image.layers[0].digest) == b"layer"
+        harness.store.stop()  # would hang if it waited for containerd
     finally:
         harness.containerd.thaw()
 
 
-def test_landing_latency(harness: ContainerdHarness, watcher: RecordingWatcher, release: Release) -> None:
-    """Prints the time from the end of a download until the inventory has the blob, for forty blobs."""
-    harness.put_blob(b"so that the content root is there")
-    _start(harness, watcher)
-    waits_ms = []
-    for number in range(40):
-        digest = Digest.of(b"blob %d" % number)
-        path = harness.containerd.content / "blobs/sha256" / digest.hex
-        assert harness.put_blob(b"blob %d" % number) == digest
+def test_each_of_many_new_blobs_is_noticed(
+    harness: ContainerdHarness, watcher: RecordingWatcher, release: Release
+) -> None:
+    """Also prints how long the store takes to notice a finished download."""
+    earlier_blob = harness.put_blob(b"so that the content root is there")
+    start_and_wait_for_listing(harness.store, watcher)
+    contents = [b"blob %d" % number for number in range(40)]
+
+    delays_ms = []
+    for content in contents:
+        digest = harness.put_blob(content)
         watcher.wait(lambda digest=digest: digest in watcher.digests())
-        waits_ms.append((time.time() - path.stat().st_ctime) * 1000)
-    waits_ms.sort()
-    print(f"{release.label}: landed after p50 {statistics.median(waits_ms):.1f} ms, max {waits_ms[-1]:.1f} ms")
-    assert len(watcher.digests()) == 41
+        finished_at = blob_file(harness.containerd, digest).stat().st_ctime
+        delays_ms.append((time.time() - finished_at) * 1000)
+
+    print(f"{release.label}: noticed after p50 {statistics.median(delays_ms):.1f} ms, max {max(delays_ms):.1f} ms")
+    assert watcher.digests() == {earlier_blob, *map(Digest.of, contents)}
 
 
-def test_metrics(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """The metrics count the store's listings and the skipped images."""
+def test_the_metrics_count_listings_and_skipped_images(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     harness.put_name("localhost/no-tag", Descriptor(Digest.of(b"x"), 1, "text/plain"))
-    _start(harness, watcher)
-    assert _listings(harness.metrics) >= 1
+
+    start_and_wait_for_listing(harness.store, watcher)
+
+    assert count_listings(harness.metrics) >= 1
     assert harness.metrics.registry.get_sample_value("rykte_store_skipped_images") == 1

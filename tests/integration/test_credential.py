@@ -1,7 +1,11 @@
-"""containerd's credential for the mirror: which host gets it, what happens without it, and how its key is changed."""
+"""containerd's credential for the mirror: which host gets it, what happens without it, and how its key is changed.
+
+`rykte mirror add` makes a token from the first key of the key file, and writes it into hosts.toml as a header for the
+mirror. If the mirror refuses containerd's token, containerd goes on to the registry, so the pull still works.
+"""
 
 import base64
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -16,16 +20,18 @@ from lab.nodes.puller import Puller
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN, NAME, PORT
 from lab.waiting import wait_until
-from tests.integration.doctor_reports import wait_for_faults
+from tests.integration.doctor_reports import descriptions_of, wait_for_faults, wait_until_healthy
 from tests.integration.key_changes import change_keys
 from tests.integration.request_recorder import RequestRecorder
 
-_RECORDER_PORT, _CACHE_PORT = 5999, 5998
+RECORDER_PORT = 5999
+CACHE_PORT = 5998
+MIRROR_URL = f"http://127.0.0.1:{REGISTRY_PORT}"
 
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
-    """Two nodes whose containerds have the right credential, before and after each test."""
+    """The nodes n1 and n2 run. Their containerds have the right credential, before and after each test."""
     shared_lab.heal()
     shared_lab.start_mirrors("n1", "n2")
     yield shared_lab
@@ -33,114 +39,151 @@ def lab(shared_lab: Lab) -> Iterator[Lab]:
         shared_lab.nodes[name].rykte.add_to_containerd()
 
 
-def served(node: Node) -> float:
+def count_hits(node: Node) -> float:
+    """Return how many of containerd's requests the node's mirror has served."""
     return node.rykte.sample("rykte_mirror_requests_total", outcome="hit")
 
 
-@pytest.mark.parametrize("credential", ["right", "wrong", "none"])
-def test_a_pull_works_with_every_credential(lab: Lab, credential: str, tmp_path: Path):
-    """A pull works with a right, wrong or missing credential. Everything comes from the mirror only if the credential
-    is right.
-    """
-    first, second = lab.nodes["n1"], lab.nodes["n2"]
-    repository = f"team/{credential}"
-    image = Image.of(credential, 1000, 4 * MEBIBYTE)
+def count_refusals(*nodes: Node) -> float:
+    return sum(node.rykte.sample("rykte_access_refused_total") for node in nodes)
+
+
+def share_new_image(lab: Lab, repository: str, *, holder: Node, with_node: Node) -> Image:
+    """Push `repository:v1`, let the holder pull it, and wait until the other node knows that."""
+    image = Image.of(repository, 1000, 4 * MEBIBYTE)
     lab.upstream.push(image, repository, "v1")
-    first.pull(f"{repository}:v1")
-    if credential != "right":
-        stranger = tmp_path / "keys"
-        stranger.write_text(new_key())
-        options = ["--key-file", stranger] if credential == "wrong" else []
-        second.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", *options)
-    wait_until_known(*image.digests, f"{NAME}/{repository}:v1", holder=first, at=second)
-    before = served(second)
-    if credential == "right":
-        lab.pull_from_peers(second, f"{repository}@{image.digest}")
-        wait_until("the hits are counted", lambda: served(second) - before >= 5)
-    else:
-        asked = lab.upstream.requests_during(lambda: second.pull(f"{repository}:v1"))
-        assert served(second) == before
-        paths = {request.path.rpartition("/")[2].partition("?")[0] for request in asked}
-        assert {layer.digest for layer in image.layers} <= paths
-    assert second.has_whole(image)
+    holder.pull(f"{repository}:v1")
+    wait_until_known(*image.digests, f"{NAME}/{repository}:v1", holder=holder, at=with_node)
+    return image
 
 
-@pytest.mark.parametrize("has_credential", [True, False])
-def test_each_host_gets_only_its_own_credential(lab: Lab, has_credential: bool):
-    """The mirror never gets the pod's secret, and other hosts never get the mirror's credential."""
-    node, upstream = lab.nodes["n1"], lab.upstream
-    repository = f"team/secrets-{'with' if has_credential else 'without'}"
+def test_with_the_right_credential_everything_comes_from_the_mirror(lab: Lab) -> None:
+    node = lab.nodes["n2"]
+    image = share_new_image(lab, "team/right", holder=lab.nodes["n1"], with_node=node)
+    hits_before = count_hits(node)
+
+    lab.pull_from_peers(node, f"team/right@{image.digest}")
+
+    wait_until(
+        "five hits are counted: a HEAD and a GET for the manifest, the config, and two layers",
+        lambda: count_hits(node) - hits_before,
+        satisfies=lambda hits: hits >= 5,
+    )
+    assert node.has_whole(image)
+
+
+@pytest.mark.parametrize("credential", ["wrong", "none"])
+def test_without_the_right_credential_everything_comes_from_the_registry(
+    lab: Lab, credential: str, tmp_path: Path
+) -> None:
+    node = lab.nodes["n2"]
+    image = share_new_image(lab, f"team/{credential}", holder=lab.nodes["n1"], with_node=node)
+    foreign_keys = tmp_path / "keys"
+    foreign_keys.write_text(new_key())
+    key_option = ("--key-file", foreign_keys) if credential == "wrong" else ()
+    node.rykte.mirror_add("--mirror", MIRROR_URL, *key_option)
+    hits_before = count_hits(node)
+
+    requests = lab.upstream.requests_during(lambda: node.pull(f"team/{credential}:v1"))
+
+    assert count_hits(node) == hits_before
+    requested_digests = {request.path.rpartition("/")[2].partition("?")[0] for request in requests}
+    assert {layer.digest for layer in image.layers} <= requested_digests
+    assert node.has_whole(image)
+
+
+@pytest.mark.parametrize("has_token", [True, False], ids=["with the token", "without the token"])
+def test_the_mirror_never_gets_the_pull_secret_and_no_other_host_gets_the_token(lab: Lab, has_token: bool) -> None:
+    node = lab.nodes["n1"]
+    registry_host = lab.upstream.namespace
+    repository = "team/secrets-with" if has_token else "team/secrets-without"
     image = Image.of(repository, 1000, MEBIBYTE)
-    upstream.push(image, repository, "v1")
-    token, secret = node.rykte.token, base64.b64encode(LOGIN.encode()).decode()
-    with upstream.login_needed(), ExitStack() as stack:
-        mirror = stack.enter_context(RequestRecorder(lab, node.namespace, _RECORDER_PORT, REGISTRY_PORT))
-        cache = stack.enter_context(RequestRecorder(lab, upstream.namespace, _CACHE_PORT, PORT))
-        registry = stack.enter_context(RequestRecorder(lab, upstream.namespace, _RECORDER_PORT, PORT))
-        upstream.namespace.redirect(PORT, _RECORDER_PORT)
-        stack.callback(upstream.namespace.mend)
-        hosts = [f"http://127.0.0.1:{_RECORDER_PORT}", f"http://{upstream.namespace.address}:{_CACHE_PORT}"]
-        options = ["--key-file", lab.key_file] if has_credential else []
-        node.rykte.mirror_add(*(word for host in hosts for word in ("--mirror", host)), *options)
+    lab.upstream.push(image, repository, "v1")
+    token = node.rykte.token
+    pull_secret = base64.b64encode(LOGIN.encode()).decode()
+
+    # containerd asks the mirror, a cache and the registry, each through a recorder. The cache is only a further
+    # recorder before the registry.
+    with (
+        lab.upstream.login_needed(),
+        RequestRecorder(lab, node.namespace, RECORDER_PORT, to_port=REGISTRY_PORT) as mirror,
+        RequestRecorder(lab, registry_host, CACHE_PORT, to_port=PORT) as cache,
+        RequestRecorder(lab, registry_host, RECORDER_PORT, to_port=PORT) as registry,
+        ExitStack() as cleanup,
+    ):
+        registry_host.redirect(PORT, RECORDER_PORT)
+        cleanup.callback(registry_host.mend)
+        mirror_url = f"http://127.0.0.1:{RECORDER_PORT}"
+        cache_url = f"http://{registry_host.address}:{CACHE_PORT}"
+        key_option = ("--key-file", lab.key_file) if has_token else ()
+        node.rykte.mirror_add("--mirror", mirror_url, "--mirror", cache_url, *key_option)
+
         node.pull(f"{repository}:v1", login=LOGIN)
-        assert node.has_whole(image)
-        assert (token in mirror.heads) == has_credential
-        assert secret not in mirror.heads
-        assert image.layers[0].digest in cache.heads
-        assert secret in registry.heads
-        assert token not in cache.heads + registry.heads
+
+    assert node.has_whole(image)
+    assert (token in mirror.heads) == has_token
+    assert pull_secret not in mirror.heads
+    assert image.layers[0].digest in cache.heads
+    assert token not in cache.heads
+    assert pull_secret in registry.heads
+    assert token not in registry.heads
 
 
-def exchange_key(lab: Lab, before_the_end: Callable[[], object]) -> None:
-    """Change the key in the order of the documentation. `before_the_end` runs before the old key is removed."""
-    old, new = lab.key_file.read_text().strip(), new_key()
+def introduce_new_key(lab: Lab) -> str:
+    """Take the first steps of the documented key change: add a new key, and then put it first. Return the new key."""
+    old = lab.key_file.read_text().strip()
+    new = new_key()
     change_keys(lab, old, new)
     change_keys(lab, new, old)
-    before_the_end()
-    change_keys(lab, new)
+    return new
 
 
-def refused(lab: Lab) -> float:
-    return sum(lab.nodes[name].rykte.sample("rykte_access_refused_total") for name in ("n1", "n2"))
+def test_no_request_is_refused_while_the_key_is_changed_in_the_documented_order(lab: Lab) -> None:
+    first = lab.nodes["n1"]
+    second = lab.nodes["n2"]
+    nodes = (first, second)
+    for node in nodes:
+        lab.upstream.push(Image.of(f"change-{node.name}", 1000, MEBIBYTE), f"change/{node.name}", "v1")
+        node.pull(f"change/{node.name}:v1")
+    refusals_before = count_refusals(*nodes)
 
+    with ExitStack() as cleanup:
+        # Each node pulls the other node's image again and again.
+        pullers = []
+        for node, holder in ((first, second), (second, first)):
+            puller = Puller(node.containerd.socket, [f"{NAME}/change/{holder.name}:v1"])
+            cleanup.callback(puller.kill)
+            pullers.append(puller)
 
-def test_the_key_is_changed_during_pulls(lab: Lab):
-    """If the key is changed in the documented order, no pull fails and no mirror refuses a request."""
-    images = {}
-    for name in ("n1", "n2"):
-        image = Image.of(f"change-{name}", 1000, MEBIBYTE)
-        lab.upstream.push(image, f"change/{name}", "v1")
-        lab.nodes[name].pull(f"change/{name}:v1")
-        images[name] = f"{NAME}/change/{name}:v1"
-    before = refused(lab)
-    pullers: list[Puller] = []
-
-    def tell_containerds() -> None:
-        for name in images:
-            lab.nodes[name].rykte.add_to_containerd()
+        key = introduce_new_key(lab)
+        for node in nodes:
+            node.rykte.add_to_containerd()  # writes the new key's token
         for puller in pullers:
-            puller.wait_for_pulls(3)  # the first one may still have the old credential
+            puller.wait_for_pulls(3)  # the first of them may still have the old token
+        change_keys(lab, key)  # removes the old key
 
-    with ExitStack() as stack:
-        for name, other in (("n1", "n2"), ("n2", "n1")):
-            pullers.append(Puller(lab.nodes[name].containerd.socket, [images[other]]))
-            stack.callback(pullers[-1].kill)
-        exchange_key(lab, tell_containerds)
-        outcomes = [outcome for puller in pullers for outcome in puller.finish()]
+        outcomes = []
+        for puller in pullers:
+            outcomes += puller.finish()
+
     assert [outcome for outcome in outcomes if not outcome.ok] == []
-    assert len(outcomes) > 5
-    assert refused(lab) == before
+    assert len(outcomes) >= 3 * len(pullers)
+    assert count_refusals(*nodes) == refusals_before
 
 
-def test_the_doctor_reports_the_credential_of_a_removed_key(lab: Lab):
-    """If hosts.toml still has the credential of a removed key, pulls go to the registry, and the doctor reports it."""
-    node, image = lab.nodes["n1"], Image.of("removed-key", 1000, MEBIBYTE)
-    lab.upstream.push(image, "team/removed-key", "v1")
+def test_the_doctor_reports_the_token_of_a_removed_key_until_hosts_toml_is_rewritten(lab: Lab) -> None:
+    node = lab.nodes["n1"]
+    lab.upstream.push(Image.of("removed-key", 1000, MEBIBYTE), "team/removed-key", "v1")
     lab.nodes["n2"].pull("team/removed-key:v1")
-    exchange_key(lab, lambda: None)
-    findings = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")["findings"]
-    (refused,) = (each for each in findings if each["name"] == "credential-refused")
-    assert "another key" in refused["what"]
-    assert lab.upstream.requests_during(lambda: node.pull("team/removed-key:v1")) != []
+
+    key = introduce_new_key(lab)
+    change_keys(lab, key)  # removes the old key, although hosts.toml still has its token
+
+    report = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
+    (description,) = descriptions_of(report, "credential-refused")
+    assert "another key" in description
+    requests_to_registry = lab.upstream.requests_during(lambda: node.pull("team/removed-key:v1"))
+    assert requests_to_registry != []
+
     node.rykte.add_to_containerd()
-    wait_for_faults(node.rykte.diagnose)
+    wait_until_healthy(node.rykte.diagnose)

@@ -1,6 +1,7 @@
-"""A pull from a holder that is much too slow goes to the registry, if the registry can deliver.
+"""A pull from a peer that is much too slow goes to the registry, but only if the registry can deliver.
 
-`make bench NAME=slowdown` measures the times.
+The mirror of n2 gets an image from n1, the *holder*, whose link is slow. When the pull is late, the mirror ends its
+responses, and containerd continues at the registry. `make bench NAME=slowdown` measures the times.
 """
 
 from collections.abc import Iterator
@@ -24,47 +25,66 @@ def lab(shared_lab: Lab) -> Iterator[Lab]:
     shared_lab.heal()
 
 
-def held_by_a_slow_node(lab: Lab, name: str, *mebibytes: int, megabit_per_s: int = 8) -> Image:
-    """Return an image that n1 has, and sends slowly."""
-    image, holder = Image.of(name, *(size * MEBIBYTE for size in mebibytes)), lab.nodes["n1"]
-    lab.upstream.push(image, name, "v1")
-    holder.pull(f"{name}:v1")
-    wait_until_known(f"{NAME}/{name}:v1", *image.digests, holder=holder, at=lab.nodes["n2"])
+def give_image_to_slow_holder(lab: Lab, repository: str, *, layers_mib: list[int], megabit_per_s: int = 8) -> Image:
+    """Let n1 pull the new image `repository:v1`, wait until n2 knows that, and then limit the link of n1."""
+    holder = lab.nodes["n1"]
+    image = Image.of(repository, *(size * MEBIBYTE for size in layers_mib))
+    lab.upstream.push(image, repository, "v1")
+    holder.pull(f"{repository}:v1")
+    wait_until_known(f"{NAME}/{repository}:v1", *image.digests, holder=holder, at=lab.nodes["n2"])
     holder.namespace.slow_down(megabit_per_s)
     return image
 
 
-def test_the_registry_takes_over(lab: Lab) -> None:
-    """containerd gets the rest of the layer from the registry, and the metrics show where the bytes came from."""
-    image, node = held_by_a_slow_node(lab, "late", 30), lab.nodes["n2"]
-    before = sent_bytes(lab, image), node.rykte.sample("rykte_registry_bytes_total")
+def test_the_registry_sends_the_rest_of_a_late_layer_and_the_metrics_count_it(lab: Lab) -> None:
+    node = lab.nodes["n2"]
+    image = give_image_to_slow_holder(lab, "late", layers_mib=[30])  # the holder would need 30 s
+    sent_before = sent_bytes(lab, image)
+    counted_before = node.rykte.sample("rykte_registry_bytes_total")
+
     node.pull("late:v1")
+
     assert node.has_whole(image)
     wait_until(
-        "it is counted", lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes"), timeout_s=30
+        "the mirror has counted a pull that fell back to the registry",
+        lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes"),
+        timeout_s=30,
     )
-    counted = node.rykte.sample("rykte_registry_bytes_total") - before[1]
-    assert counted == pytest.approx(sent_bytes(lab, image) - before[0], rel=0.02)
-    assert counted > 10 * MEBIBYTE
+    counted_by_mirror = node.rykte.sample("rykte_registry_bytes_total") - counted_before
+    sent_by_registry = sent_bytes(lab, image) - sent_before
+    assert counted_by_mirror == pytest.approx(sent_by_registry, rel=0.02)
+    assert counted_by_mirror > 10 * MEBIBYTE
 
 
-@pytest.mark.parametrize(("mebibytes", "megabit_per_s"), [([11], 8), ([1] * 4, 2)], ids=["late", "stalled"])
-def test_the_registry_refuses_the_layers(lab: Lab, mebibytes: list[int], megabit_per_s: int) -> None:
-    """If the registry responds, but refuses the layers, the second attempt gets them from the slow holder."""
-    name, node = f"refused-{megabit_per_s}", lab.nodes["n2"]
-    image = held_by_a_slow_node(lab, name, *mebibytes, megabit_per_s=megabit_per_s)
-    with lab.upstream.refusing(node.namespace, 403, "/blobs/"):
-        if not node.try_pull(f"{name}:v1").ok:
-            node.pull(f"{name}:v1")
+@pytest.mark.parametrize(
+    ("layers_mib", "megabit_per_s"),
+    [pytest.param([11], 8, id="a large layer is late"), pytest.param([1, 1, 1, 1], 2, id="small layers stall")],
+)
+def test_the_second_attempt_stays_with_the_slow_holder_if_the_registry_refuses_the_layers(
+    lab: Lab, layers_mib: list[int], megabit_per_s: int
+) -> None:
+    node = lab.nodes["n2"]
+    repository = f"refused-{megabit_per_s}"
+    image = give_image_to_slow_holder(lab, repository, layers_mib=layers_mib, megabit_per_s=megabit_per_s)
+
+    # The registry responds to other requests, so the mirror may send the first attempt there.
+    with lab.upstream.refusing(node.namespace, status=403, path="/blobs/"):
+        first_attempt = node.try_pull(f"{repository}:v1")
+        if not first_attempt.ok:
+            node.pull(f"{repository}:v1")
+
     assert node.has_whole(image)
 
 
-def test_the_registry_is_down(lab: Lab) -> None:
-    """Without the registry, the first attempt gets the image from the slow holder."""
-    image, node = held_by_a_slow_node(lab, "outage", 10), lab.nodes["n2"]
+def test_the_first_attempt_stays_with_the_slow_holder_if_the_registry_is_down(lab: Lab) -> None:
+    node = lab.nodes["n2"]
+    image = give_image_to_slow_holder(lab, "outage", layers_mib=[10])
     lab.upstream.process.kill()
-    node.rykte.stop()  # it would trust its last check for some seconds
+    # Restart the mirror, because it would trust its last check of the registry for some seconds.
+    node.rykte.stop()
     lab.start_mirrors("n2")
     wait_until_known(*image.digests, holder=lab.nodes["n1"], at=node)
+
     lab.pull_from_peers(node, f"outage@{image.digest}")
+
     assert node.has_whole(image)

@@ -1,4 +1,12 @@
-"""`rykte doctor` with real containerds: it finds the faults of each test, and leaves healthy nodes unchanged."""
+"""`rykte doctor` with real containerds: each test causes a fault on a node, and the doctor must name it.
+
+Besides reading files and asking peers, the doctor makes a *test pull*: it lets containerd pull a made-up digest from
+the registry `rykte.invalid`, and sees whether the request arrives at the mirror. If not, it finds `mirror-not-asked`.
+
+Most tests call `diagnose`, which lets the running mirror make the checks, because starting the command takes much
+longer. `wait_for_faults` passes only if the report has exactly the given faults. The tests share their nodes, so each
+undoes its fault.
+"""
 
 import os
 import signal
@@ -9,20 +17,33 @@ from typing import Any
 
 import pytest
 
-from app.access.access import CLOCK_TOLERANCE_S, bearer_header, http_key
+from app.access.access import CLOCK_TOLERANCE_S
 from app.hosts.check_file import CHECKS_DIRECTORY
+from app.oci.key import DOCTOR_REGISTRY
 from lab.nodes import clock_behind
 from lab.nodes.containerd import Release
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.rykte import PYTHON, REGISTRY_PORT
+from lab.nodes.rykte import GOSSIP_PORT, METRICS_PORT, PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
-from tests.integration.doctor_reports import faults_of, wait_for_faults
+from tests.integration.doctor_reports import descriptions_of, faults_of, wait_for_faults, wait_until_healthy
 
-#: Root without capabilities, as in a pod that drops all of them.
-_WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-all")
+#: The user of the chart's pod.
+POD_USER = 65532
+#: The options of `setpriv` that drop all capabilities, as the chart's pod does.
+DROP_CAPABILITIES = ("--bounding-set", "-all", "--inh-caps", "-all")
+#: With these options, the doctor can't reach the node's mirror, and must make its checks itself.
+WITHOUT_MIRROR = ("--api", "http://127.0.0.1:1")
+#: Nobody listens here.
+CLOSED_ADDRESS = "127.0.0.9:1"
+#: The project or its Python may be in root's home, which only root can enter. In a command's own mount namespace, this
+#: script mounts the same directory with other permissions, and then runs its arguments.
+OPEN_HOME_AND_RUN = """
+mount -t tmpfs -o mode=755 layers /mnt && mkdir /mnt/upper /mnt/work &&
+mount -t overlay -o "lowerdir=$HOME,upperdir=/mnt/upper,workdir=/mnt/work" home "$HOME" && exec "$@"
+"""
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +55,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
-    """Two nodes with their mirrors. The registry does not run."""
+    """Both nodes run with their mirrors. The registry is not started."""
     shared_lab.start_containerds()
     shared_lab.start_mirrors()
     return shared_lab
@@ -42,340 +63,388 @@ def lab(shared_lab: Lab) -> Lab:
 
 @pytest.fixture
 def node(lab: Lab) -> Node:
+    """The node that the doctor examines."""
     return lab.nodes["n1"]
 
 
-def _command(node: Node, *options: str | Path, before: Sequence[str | Path] = ()) -> Any:
-    """Run `rykte doctor`, check its exit code, and return its report."""
-    code, report = node.rykte.doctor(*options, before=before)
-    assert (code == 0) is report["healthy"]
+@pytest.fixture
+def peer(lab: Lab) -> Node:
+    return lab.nodes["n2"]
+
+
+# -- the command ----------------------------------------------------------------
+
+
+def run_doctor_command(node: Node, *options: str | Path, launcher: Sequence[str] = ()) -> Any:
+    """Run `rykte doctor`, assert that its exit code is 0 exactly if the node is healthy, and return its report."""
+    exit_code, report = node.rykte.doctor(*options, before=launcher)
+    assert (exit_code == 0) is report["healthy"]
     return report
 
 
-def _splits_lists(node: Node) -> bool:
-    return "version = 2" in node.containerd.config.read_text()
-
-
-@contextmanager
-def _setting(lab: Lab, node: Node, old: str, new: str) -> Iterator[None]:
-    """Restart containerd with `new` instead of `old` in its configuration. Restore the configuration at the end."""
-    own = node.containerd.config.read_text()
-    assert old in own
-    try:
-        _restart(lab, node, own.replace(old, new))
-        yield
-    finally:
-        _restart(lab, node, own)
-
-
-def _restart(lab: Lab, node: Node, config: str) -> None:
-    """Restart containerd with this configuration, and wait until the mirror uses it again."""
-    node.containerd.config.write_text(config)
-    node.containerd.process.stop()
-    wait_until("the mirror has lost containerd", lambda: node.rykte.api("status")["store"]["problem"])
-    lab.start_containerds(node.name)
-    wait_until("the mirror has reconnected", lambda: not node.rykte.api("status")["store"]["problem"])
-
-
-@contextmanager
-def _hosts(node: Node, text: str | None) -> Iterator[None]:
-    """Replace or delete the hosts.toml files of the registry and the doctor's test name. Restore them at the end."""
-    files = [node.containerd.certs / name / "hosts.toml" for name in (NAME, "rykte.invalid")]
-    own = [file.read_bytes() for file in files]
-    try:
-        for file in files:
-            if text is None:
-                file.unlink()
-            else:
-                file.write_text(text)
-        yield
-    finally:
-        for file, content in zip(files, own, strict=True):
-            file.write_bytes(content)
-
-
-# The project or its Python may be in root's home, which only root can enter. In the command's own mount namespace, this
-# mounts the same directory with other permissions.
-_OPEN_HOME = """
-mount -t tmpfs -o mode=755 layers /mnt && mkdir /mnt/upper /mnt/work &&
-mount -t overlay -o "lowerdir=$HOME,upperdir=/mnt/upper,workdir=/mnt/work" home "$HOME" && exec "$@"
-"""
-
-
-def _left_behind(node: Node) -> tuple[str, str, str]:
-    ctr = node.containerd.ctr
-    return ctr("images", "list"), ctr("content", "list"), ctr("content", "active")
-
-
-def test_a_healthy_node(node: Node):
-    """On a healthy node, the exit code is 0, every check runs, and the doctor's test pull leaves nothing behind."""
-    before = _left_behind(node)
-    wait_for_faults(lambda: _command(node))
-    assert _left_behind(node) == before
-
-
-def test_as_in_the_charts_pod(node: Node):
-    """The doctor works with the user, the capabilities (none) and the variables of the chart's pod."""
-    variables = {
-        "RYKTE_API": "http://127.0.0.1:7951",
-        "RYKTE_CONTAINERD_SOCKET": node.containerd.socket,
-        "RYKTE_CONTAINERD_CONFIG": node.containerd.config,
-        "RYKTE_CERTS_DIR": node.containerd.certs,
+def list_containerds_contents(node: Node) -> dict[str, str]:
+    return {
+        "images": node.containerd.ctr("images", "list"),
+        "blobs": node.containerd.ctr("content", "list"),
+        "downloads": node.containerd.ctr("content", "active"),
     }
-    user = ("setpriv", "--reuid=65532", "--regid=65532", "--groups=0", *_WITHOUT_CAPABILITIES[1:])
-    user = ("env", *(f"{name}={value}" for name, value in variables.items()), "sh", "-c", _OPEN_HOME, "sh", *user)
-    wait_for_faults(lambda: _command(node, before=user))
-    wait_for_faults(lambda: _command(node, "--api", "http://127.0.0.1:1", before=user), "node-unreachable")
 
 
-def _mirror(lab: Lab, *settings: str) -> str:
-    """Return the mirror's entry of a hosts.toml, with containerd's credential."""
-    token = bearer_header(http_key(lab.key_file.read_bytes().split()[0]))
-    host = 'host."http://127.0.0.1:7950"'
-    return "\n".join((f"[{host}]", *settings, f"[{host}.header]", f'Authorization = "{token}"', ""))
+def test_a_healthy_node_passes_and_the_test_pull_leaves_nothing_behind(node: Node) -> None:
+    contents_before = list_containerds_contents(node)
+
+    wait_until_healthy(lambda: run_doctor_command(node))
+
+    assert list_containerds_contents(node) == contents_before
 
 
-def test_a_mirror_that_is_not_asked_for_tags(lab: Lab, node: Node):
-    """The doctor's test pull uses a digest, so it also works if containerd does not ask the mirror for tags."""
-    with _hosts(node, _mirror(lab, 'capabilities = ["pull"]')):
-        wait_for_faults(node.rykte.diagnose)
+def test_the_doctor_works_with_the_user_and_the_variables_of_the_charts_pod(node: Node) -> None:
+    variables = (
+        f"RYKTE_API=http://127.0.0.1:{METRICS_PORT}",
+        f"RYKTE_CONTAINERD_SOCKET={node.containerd.socket}",
+        f"RYKTE_CONTAINERD_CONFIG={node.containerd.config}",
+        f"RYKTE_CERTS_DIR={node.containerd.certs}",
+    )
+    as_pod_user = ("setpriv", f"--reuid={POD_USER}", f"--regid={POD_USER}", "--groups=0", *DROP_CAPABILITIES)
+    as_in_pod = ("env", *variables, "sh", "-c", OPEN_HOME_AND_RUN, "sh", *as_pod_user)
+
+    wait_until_healthy(lambda: run_doctor_command(node, launcher=as_in_pod))
+    wait_for_faults(lambda: run_doctor_command(node, *WITHOUT_MIRROR, launcher=as_in_pod), "node-unreachable")
 
 
-def test_the_mirror_is_second(lab: Lab, node: Node):
-    """The doctor reports a hosts.toml in which the mirror is not the first host."""
-    with _hosts(node, f'[host."http://127.0.0.9:1"]\n{_mirror(lab)}'):
-        two = {"mirror-not-first", "mirror-not-asked"}
-        wait_until_equal(
-            "the order is reported", lambda: two & faults_of(node.rykte.diagnose()), {"mirror-not-first"}, timeout_s=60
-        )
-
-
-@pytest.mark.parametrize(("host", "responds"), [(NAME, True), ("127.0.0.9:1", False)])
-def test_another_server_in_the_mirrors_place(lab: Lab, node: Node, host: str, responds: bool):
-    """The doctor says that something else has responded to the test pull, but not if the port is only closed."""
-    lab.start_upstream()
-    written = (node.containerd.certs / "rykte.invalid" / "hosts.toml").read_text()
-
-    def is_reported() -> bool:
-        said = [each["what"] for each in node.rykte.diagnose()["findings"] if each["name"] == "mirror-not-asked"]
-        return ["something else has responded" in each for each in said] == [responds]
-
-    with _hosts(node, written.replace(f"127.0.0.1:{REGISTRY_PORT}", host)):
-        wait_until("the doctor says how the test pull ended", is_reported, timeout_s=60)
-
-
-def test_registry_without_the_mirror(lab: Lab, node: Node):
-    """If an installer has removed the mirror from a registry's hosts.toml, the doctor names the registry."""
-    lab.start_upstream()
-    lab.upstream.push(Image.of("own", 1000, MEBIBYTE), "team/own", "v1")
-    node.pull("team/own:v1")
-    file = node.containerd.certs / NAME / "hosts.toml"
-    own = file.read_bytes()
-    try:
-        file.write_text(f'server = "http://{NAME}"\n[host."http://{NAME}"]\n')
-        report = wait_for_faults(node.rykte.diagnose, "registry-not-mirrored")
-    finally:
-        file.write_bytes(own)
-        node.remove("team/own:v1")
-        lab.upstream.process.stop()
-    assert report["findings"][0]["what"] == f"{NAME} ({file})"
-
-
-def test_socket_of_another_user(node: Node):
-    """If the user may not open containerd's socket, the doctor reports its owner and mode, unless the mirror can open
-    it.
-    """
+def test_a_socket_that_neither_the_doctor_nor_a_mirror_can_use_is_reported_with_its_owner(node: Node) -> None:
     socket = node.containerd.socket
     socket.chmod(0o600)
-    os.chown(socket, 65532, 0)
+    os.chown(socket, POD_USER, 0)
     try:
-        wait_for_faults(node.rykte.diagnose)
-        code, report = node.rykte.doctor(
-            *("--api", "http://127.0.0.1:1", "--containerd-socket", socket), before=_WITHOUT_CAPABILITIES
+        wait_until_healthy(node.rykte.diagnose)  # the mirror has root's capabilities, and can still open the socket
+        exit_code, report = node.rykte.doctor(
+            *WITHOUT_MIRROR, "--containerd-socket", socket, before=("setpriv", *DROP_CAPABILITIES)
         )
     finally:
         os.chown(socket, 0, 0)
         socket.chmod(0o660)
-    assert code == 3
+
+    assert exit_code == 3
     assert {"socket-refused", "node-unreachable"} <= faults_of(report)
-    (told,) = [each["what"] for each in report["findings"] if each["name"] == "socket-refused"]
-    assert "belongs to 65532:0 with mode 0600, this process is user 0" in told
+    (description,) = descriptions_of(report, "socket-refused")
+    assert f"belongs to {POD_USER}:0 with mode 0600, this process is user 0" in description
 
 
-def test_hosts_toml_without_a_credential(node: Node):
-    """A hosts.toml without the mirror's credential is found, also if a directory beside it can't be read."""
-    closed = node.containerd.certs / "private.test"
-    closed.mkdir(mode=0o700)
+# -- hosts.toml -----------------------------------------------------------------
+
+
+def hosts_files(node: Node) -> list[Path]:
+    """Return the hosts.toml files of the lab's registry and of the test pull's registry."""
+    return [node.containerd.certs / registry / "hosts.toml" for registry in (NAME, DOCTOR_REGISTRY)]
+
+
+@contextmanager
+def restoring(files: Sequence[Path]) -> Iterator[None]:
+    """Give these files their present content again at the end."""
+    saved = {file: file.read_bytes() for file in files}
     try:
-        node.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}")
-        report = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
-        assert "something else has responded" not in str([each["what"] for each in report["findings"]])
+        yield
     finally:
-        closed.rmdir()
+        for file, content in saved.items():
+            file.write_bytes(content)
+
+
+@contextmanager
+def hosts_files_replaced(node: Node, text: str) -> Iterator[None]:
+    with restoring(hosts_files(node)):
+        for file in hosts_files(node):
+            file.write_text(text)
+        yield
+
+
+@contextmanager
+def hosts_files_deleted(node: Node) -> Iterator[None]:
+    with restoring(hosts_files(node)):
+        for file in hosts_files(node):
+            file.unlink()
+        yield
+
+
+def mirror_entry(node: Node, *settings: str) -> str:
+    """Return the mirror's entry for a hosts.toml, with these lines and containerd's token."""
+    table = f'host."http://127.0.0.1:{REGISTRY_PORT}"'
+    lines = [f"[{table}]", *settings, f"[{table}.header]", f'Authorization = "{node.rykte.token}"']
+    return "\n".join(lines) + "\n"
+
+
+def test_a_mirror_that_is_not_asked_for_tags_is_no_fault(node: Node) -> None:
+    """The test pull uses a digest, so it needs only the capability `pull`."""
+    with hosts_files_replaced(node, mirror_entry(node, 'capabilities = ["pull"]')):
+        wait_until_healthy(node.rykte.diagnose)
+
+
+def test_a_mirror_behind_another_host_is_reported_as_not_first(node: Node) -> None:
+    """The first host is down, so the test pull still arrives at the mirror."""
+    with hosts_files_replaced(node, f'[host."http://{CLOSED_ADDRESS}"]\n{mirror_entry(node)}'):
+        wait_until(
+            "the doctor finds mirror-not-first, and not mirror-not-asked",
+            lambda: faults_of(node.rykte.diagnose()),
+            satisfies=lambda faults: "mirror-not-first" in faults and "mirror-not-asked" not in faults,
+            timeout_s=60,
+        )
+
+
+@pytest.mark.parametrize(
+    ("address", "has_server"),
+    [pytest.param(NAME, True, id="another server"), pytest.param(CLOSED_ADDRESS, False, id="a closed port")],
+)
+def test_the_doctor_says_whether_something_else_responds_in_the_mirrors_place(
+    lab: Lab, node: Node, address: str, has_server: bool
+) -> None:
+    lab.start_upstream()
+    right_text = (node.containerd.certs / DOCTOR_REGISTRY / "hosts.toml").read_text()
+
+    def is_right(descriptions: list[str]) -> bool:
+        return len(descriptions) == 1 and ("something else has responded" in descriptions[0]) == has_server
+
+    with hosts_files_replaced(node, right_text.replace(f"127.0.0.1:{REGISTRY_PORT}", address)):
+        wait_until(
+            "the doctor says how the test pull has ended",
+            lambda: descriptions_of(node.rykte.diagnose(), "mirror-not-asked"),
+            satisfies=is_right,
+            timeout_s=60,
+        )
+
+
+def test_a_used_registry_whose_hosts_toml_lacks_the_mirror_is_named(lab: Lab, node: Node) -> None:
+    """Some installers overwrite the hosts.toml of a registry."""
+    lab.start_upstream()
+    lab.upstream.push(Image.of("own", 1000, MEBIBYTE), "team/own", "v1")
+    node.pull("team/own:v1")
+    file = node.containerd.certs / NAME / "hosts.toml"
+
+    try:
+        with restoring([file]):
+            file.write_text(f'server = "http://{NAME}"\n[host."http://{NAME}"]\n')
+            report = wait_for_faults(node.rykte.diagnose, "registry-not-mirrored")
+    finally:
+        node.remove("team/own:v1")
+        lab.upstream.process.stop()
+
+    assert report["findings"][0]["what"] == f"{NAME} ({file})"
+
+
+def test_a_missing_credential_is_found_also_beside_a_private_directory(node: Node) -> None:
+    private_directory = node.containerd.certs / "private.test"
+    private_directory.mkdir(mode=0o700)
+    try:
+        node.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}")  # without `--key-file`
+        report = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
+    finally:
+        private_directory.rmdir()
         node.rykte.add_to_containerd()
 
+    for finding in report["findings"]:
+        assert "something else has responded" not in finding["what"]  # the refusal was the mirror's own
 
-def test_hosts_toml_is_broken(node: Node):
-    """containerd ignores an invalid hosts.toml without a message. The doctor names the file."""
-    with _hosts(node, '[host."http://127.0.0.1:7950'):
+
+def test_each_invalid_hosts_toml_is_named(node: Node) -> None:
+    """containerd ignores such a file without a message."""
+    with hosts_files_replaced(node, '[host."http://127.0.0.1:7950'):
         report = wait_for_faults(node.rykte.diagnose, "hosts-broken", "hosts-missing", "mirror-not-asked")
-    told = [each["what"] for each in report["findings"] if each["name"] == "hosts-broken"]
-    assert [line.partition(": ")[0] for line in told] == [
-        str(node.containerd.certs / name / "hosts.toml") for name in (NAME, "rykte.invalid")
-    ]
+
+    named_files = [description.partition(": ")[0] for description in descriptions_of(report, "hosts-broken")]
+    assert named_files == [str(file) for file in hosts_files(node)]
 
 
-def test_hosts_toml_is_missing(node: Node):
-    """The doctor reports that there is no hosts.toml, so that containerd does not use the mirror."""
-    with _hosts(node, None):
+def test_missing_hosts_toml_files_are_reported(node: Node) -> None:
+    with hosts_files_deleted(node):
         wait_for_faults(node.rykte.diagnose, "hosts-missing", "mirror-not-asked")
 
 
-def test_the_node_can_not_check(node: Node, release: Release):
-    """The doctor reports that containerd does not find the files for checks. Version 1.x does not need them."""
+def test_missing_files_for_registry_checks_are_reported_unless_containerd_needs_none(
+    node: Node, release: Release
+) -> None:
+    is_containerd_1 = release.config_version() == 2
+    expected_faults = () if is_containerd_1 else ("outages-unnoticed",)
     directory = node.containerd.certs / CHECKS_DIRECTORY
-    faults = () if release.check().startswith("1.") else ("outages-unnoticed",)
-    hidden = directory.rename(node.containerd.certs.with_name("hidden"))
+
+    moved_directory = directory.rename(node.containerd.certs.with_name("hidden"))
     try:
-        wait_for_faults(node.rykte.diagnose, *faults)
+        wait_for_faults(node.rykte.diagnose, *expected_faults)
     finally:
-        hidden.rename(directory)
-    wait_for_faults(node.rykte.diagnose)
+        moved_directory.rename(directory)
+
+    wait_until_healthy(node.rykte.diagnose)
 
 
-def test_config_path_is_not_set(lab: Lab, node: Node):
-    """The doctor reports that `config_path` is not set, or for newer containerds, that its default is a list."""
-
-    def is_found() -> bool:
-        found = faults_of(node.rykte.diagnose())
-        return "mirror-not-asked" in found and not found.isdisjoint(("config-path-unset", "config-path-list"))
-
-    with _setting(lab, node, "config_path =", "# config_path ="):
-        wait_until("the doctor reports `config_path`", is_found, timeout_s=60)
+# -- containerd -----------------------------------------------------------------
 
 
-def test_config_path_is_a_list(lab: Lab, node: Node):
-    """`config_path` is a list of directories. containerd 1.x can read it, and for 2.x the doctor reports a fault."""
-    certs = str(node.containerd.certs)
-    with _setting(lab, node, f'"{certs}"', f'"{certs}:/etc/docker/certs.d"'):
-        wait_for_faults(node.rykte.diagnose, *(() if _splits_lists(node) else ("config-path-list", "mirror-not-asked")))
+def restart_containerd(lab: Lab, node: Node, config: str) -> None:
+    """Restart containerd with this configuration, and wait until the mirror has reconnected."""
+
+    def store_problem() -> str | None:
+        return node.rykte.api("status")["store"]["problem"] or None
+
+    node.containerd.config.write_text(config)
+    node.containerd.process.stop()
+    wait_until("the mirror has lost containerd", store_problem)
+    lab.start_containerds(node.name)
+    wait_until_equal("the mirror's problem with containerd", store_problem, None)
 
 
-def test_config_path_is_another_directory(lab: Lab, node: Node):
-    """The doctor reports a `config_path` that is not the directory of the hosts.toml files."""
-    with _setting(lab, node, "/certs.d", "/other.d"):
+@contextmanager
+def containerd_reconfigured(lab: Lab, node: Node, *, replace: str, by: str) -> Iterator[None]:
+    """Run containerd with a changed text in its config.toml for a while."""
+    usual_config = node.containerd.config.read_text()
+    assert replace in usual_config
+    try:
+        restart_containerd(lab, node, usual_config.replace(replace, by))
+        yield
+    finally:
+        restart_containerd(lab, node, usual_config)
+
+
+def test_a_missing_config_path_is_reported(lab: Lab, node: Node) -> None:
+    # Newer containerds have a default, but it is a list of directories, which they can't read.
+    causes = {"config-path-unset", "config-path-list"}
+
+    with containerd_reconfigured(lab, node, replace="config_path =", by="# config_path ="):
+        wait_until(
+            f"the doctor finds mirror-not-asked, and one of {causes}",
+            lambda: faults_of(node.rykte.diagnose()),
+            satisfies=lambda faults: "mirror-not-asked" in faults and faults & causes,
+            timeout_s=60,
+        )
+
+
+def test_a_list_in_config_path_is_reported_unless_containerd_can_read_it(
+    lab: Lab, node: Node, release: Release
+) -> None:
+    is_containerd_1 = release.config_version() == 2
+    expected_faults = () if is_containerd_1 else ("config-path-list", "mirror-not-asked")
+    certs = node.containerd.certs
+
+    with containerd_reconfigured(lab, node, replace=f'"{certs}"', by=f'"{certs}:/etc/docker/certs.d"'):
+        wait_for_faults(node.rykte.diagnose, *expected_faults)
+
+
+def test_a_config_path_that_names_another_directory_is_reported(lab: Lab, node: Node) -> None:
+    with containerd_reconfigured(lab, node, replace="/certs.d", by="/other.d"):
         wait_for_faults(node.rykte.diagnose, "config-path-elsewhere", "mirror-not-asked")
 
 
-def test_containerd_hangs(node: Node):
-    """The doctor reports a containerd that does not respond on its socket, even before the mirror notices it."""
+def test_a_hanging_containerd_is_reported_before_the_mirror_notices_it(node: Node) -> None:
     pid = node.containerd.process.pid
+
     os.kill(pid, signal.SIGSTOP)
     try:
-        assert "containerd-silent" in faults_of(node.rykte.diagnose())
+        report = node.rykte.diagnose()
     finally:
         os.kill(pid, signal.SIGCONT)
 
+    assert "containerd-silent" in faults_of(report)
 
-def test_an_mtu_that_is_too_high(lab: Lab):
-    """If only small responses of a peer arrive, the doctor's fix names the MTU."""
-    node = lab.nodes["n1"]
-    node.namespace.drop_large_packets_from(lab.nodes["n2"].namespace.address)
+
+# -- peers ----------------------------------------------------------------------
+
+
+def test_the_fix_names_the_mtu_if_only_small_responses_of_a_peer_arrive(node: Node, peer: Node) -> None:
+    node.namespace.drop_large_packets_from(peer.namespace.address)
     try:
-        (finding,) = wait_for_faults(node.rykte.diagnose, "peer-downloads-lost")["findings"]
+        report = wait_for_faults(node.rykte.diagnose, "peer-downloads-lost")
     finally:
         node.namespace.mend()
+
+    (finding,) = report["findings"]
     assert "MTU" in finding["fix"]
 
 
-def test_firewall_blocks_udp(lab: Lab):
-    """If a firewall blocks a node's UDP traffic, the doctors of the other nodes report that node."""
-    node, other = lab.nodes["n1"], lab.nodes["n2"]
-    other.namespace.drop_incoming("udp", 7946)
+def test_a_peer_whose_firewall_blocks_udp_is_named(node: Node, peer: Node) -> None:
+    peer.namespace.drop_incoming("udp", GOSSIP_PORT)
     try:
-        (finding,) = wait_for_faults(node.rykte.diagnose, "peer-datagrams-lost")["findings"]
-        assert finding["what"].startswith("n2, of 1")
+        report = wait_for_faults(node.rykte.diagnose, "peer-datagrams-lost")
     finally:
-        other.namespace.mend()
-    wait_for_faults(node.rykte.diagnose)
+        peer.namespace.mend()
+
+    (finding,) = report["findings"]
+    assert finding["what"].startswith("n2, of 1")
+    wait_until_healthy(node.rykte.diagnose)
 
 
-def test_a_mirror_is_killed(lab: Lab):
-    """The doctor names a node whose mirror has failed, until that mirror runs again."""
-    node = lab.nodes["n1"]
-    lab.nodes["n2"].rykte.kill()
+def test_a_peer_whose_mirror_was_killed_is_named_until_it_runs_again(lab: Lab, node: Node, peer: Node) -> None:
+    peer.rykte.kill()
     (finding,) = wait_for_faults(node.rykte.diagnose, "peer-failed")["findings"]
-    assert "n2" in finding["what"]
+    assert peer.name in finding["what"]
+
     lab.start_mirrors()
-    wait_for_faults(node.rykte.diagnose)
+    wait_until_healthy(node.rykte.diagnose)
 
 
-def test_a_node_diagnoses_itself_when_another_host_asks(lab: Lab):
-    """Another host can make a node inspect itself, as `helm test` does, and gets the faults that the node finds."""
+def test_another_host_can_ask_a_node_for_its_faults(lab: Lab, node: Node, peer: Node) -> None:
+    """`helm test` does this."""
 
-    node, other = lab.nodes["n1"], lab.nodes["n2"]
-
-    def ask() -> set[str]:
-        nodes = f"{node.namespace.address}:{REGISTRY_PORT}"
-        (report,) = other.rykte.doctor("--nodes", nodes, "--key-file", lab.key_file)[1]["nodes"]
-        assert report["node"] == "n1"
+    def ask_from_peer() -> set[str]:
+        address = f"{node.namespace.address}:{REGISTRY_PORT}"
+        _exit_code, cluster_report = peer.rykte.doctor("--nodes", address, "--key-file", lab.key_file)
+        (report,) = cluster_report["nodes"]
+        assert report["node"] == node.name
         return faults_of(report)
 
-    # the node reuses the result of a recent check
-    wait_until("the node finds nothing", lambda: ask() == set(), timeout_s=30)
-    with _hosts(node, None):
-        wait_until_equal(
-            "the node finds the faults", lambda: ask(), {"hosts-missing", "mirror-not-asked"}, timeout_s=30
-        )
+    # Both steps wait, because the node reuses the result of a recent check.
+    wait_until_equal("the faults of a healthy node", ask_from_peer, set(), timeout_s=30)
+    with hosts_files_deleted(node):
+        expected_faults = {"hosts-missing", "mirror-not-asked"}
+        wait_until_equal("the faults of a node without hosts.toml", ask_from_peer, expected_faults, timeout_s=30)
 
 
-def test_fault_at_the_start(lab: Lab):
-    """When a mirror starts, it checks the node, and reports a fault in its log, as a metric and by its API."""
-    node = lab.nodes["n1"]
-    with _hosts(node, None):
+# -- the mirror's own process ---------------------------------------------------
+
+
+def test_a_starting_mirror_reports_a_fault_in_its_metrics_status_and_log(node: Node) -> None:
+    with hosts_files_deleted(node):
         node.rykte.stop()
         node.rykte.start()
-        wait_until("the mirror is ready", lambda: node.rykte.is_ready(), timeout_s=20)
+
+        wait_until("the mirror is ready", node.rykte.is_ready, timeout_s=20)
         wait_until_equal(
-            "it is counted", lambda: node.rykte.sample("rykte_doctor_findings", name="hosts-missing"), 1, timeout_s=40
+            "the metric of the finding hosts-missing",
+            lambda: node.rykte.sample("rykte_doctor_findings", name="hosts-missing"),
+            1,
+            timeout_s=40,
         )
-        assert node.rykte.api("status")["findings"] >= 2
+        assert node.rykte.api("status")["findings"] >= 2  # also mirror-not-asked
         assert "rykte mirror add" in node.rykte.process.tail(400)
 
 
-def test_a_wrong_namespace(node: Node):
-    """If the mirror reads a namespace that containerd does not have, the doctor says so."""
+@contextmanager
+def mirror_restarted(node: Node, *, options: Sequence[str] = (), launcher: Sequence[str] = ()) -> Iterator[None]:
+    """Run the mirror with further options, or through a `launcher`. The next test's `lab` starts it as usual again."""
     node.rykte.stop()
     try:
-        node.rykte.process.command += ["--containerd-namespace", "k8s-io"]
-        node.rykte.process.start()
+        node.rykte.process.command += options
+        node.rykte.process.start(*launcher)
         wait_until("the mirror responds", node.rykte.alive_members, timeout_s=20)
+        yield
+    finally:
+        node.rykte.stop()
+
+
+def test_a_namespace_that_containerd_does_not_have_is_reported(node: Node) -> None:
+    with mirror_restarted(node, options=("--containerd-namespace", "k8s-io")):
         wait_for_faults(node.rykte.diagnose, "namespace-missing")
-    finally:
-        node.rykte.stop()
 
 
-def test_no_inotify_instance_is_left(node: Node):
-    """If the kernel refuses the mirror an inotify instance, the doctor names the sysctl."""
-    # The limit is that of a new user namespace, so the machine's own stays as it is.
+def test_the_sysctl_is_named_if_no_inotify_instance_is_left(node: Node) -> None:
+    # The limit is that of a new user namespace, so the machine's own limit stays as it is.
     script = 'echo 0 >/proc/sys/user/max_inotify_instances; exec "$@"'
-    node.rykte.stop()
-    try:
-        node.rykte.process.start("unshare", "--map-root-user", "sh", "-ec", script, "sh")
-        wait_until("the mirror responds", node.rykte.alive_members, timeout_s=20)
-        (finding,) = wait_for_faults(node.rykte.diagnose, "content-unwatched")["findings"]
-        assert "fs.inotify.max_user_instances" in finding["what"]
-    finally:
-        node.rykte.stop()
+
+    with mirror_restarted(node, launcher=("unshare", "--map-root-user", "sh", "-ec", script, "sh")):
+        report = wait_for_faults(node.rykte.diagnose, "content-unwatched")
+
+    (finding,) = report["findings"]
+    assert "fs.inotify.max_user_instances" in finding["what"]
 
 
-def test_a_clock_that_is_too_far_behind(lab: Lab):
-    """If a node's clock is far behind, other mirrors refuse it. The doctor names the clock as the cause."""
-    node = lab.nodes["n1"]
-    node.rykte.stop()
-    try:
-        node.rykte.process.start(str(PYTHON), "-P", clock_behind.__file__, str(CLOCK_TOLERANCE_S + 100))
-        wait_until("the mirror responds", node.rykte.alive_members, timeout_s=20)
+def test_the_clock_is_blamed_if_peers_refuse_a_node_whose_clock_is_far_behind(node: Node) -> None:
+    behind_s = CLOCK_TOLERANCE_S + 100
+
+    with mirror_restarted(node, launcher=(str(PYTHON), "-P", clock_behind.__file__, str(behind_s))):
         wait_for_faults(node.rykte.diagnose, "clock-differs")
-    finally:
-        node.rykte.stop()

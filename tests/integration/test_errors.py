@@ -1,216 +1,290 @@
-"""A pod's error names the cause, and the registry gets neither more requests nor the mirror's token."""
+"""A pod's error names the cause, and the registry gets neither more requests nor the mirror's token.
+
+A hosts.toml names the mirror before the registry, and usually again as the *last entry* behind it. containerd shows
+only one of its hosts' errors, so the mirror's "not found" could hide the registry's real cause. Most tests therefore
+make the same pull on the node `bare`, which has no mirror, and compare the results.
+
+In a `ScriptedRegistry`, repositories with `private` or `basic` in their name need the login. Pulls send it by default.
+"""
 
 import re
 import tomllib
 from collections.abc import Iterator
-from contextlib import ExitStack
+from dataclasses import dataclass
 
 import pytest
 
 from app.oci.entry import Entry
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
 from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, pull_and_share, try_pull
-from tests.integration.scripted import CLOSE, GARBAGE, HOST, TRUSTED, UNTRUSTED, ScriptedRegistry, at_once
+from tests.integration.scripted import CLOSE, GARBAGE, HOST, UNTRUSTED, Received, ScriptedRegistry, at_once
 
-WRONG = "puller:wrong"
+WRONG_LOGIN = "puller:wrong"
+NO_LOGIN = ""
+#: Nobody listens at this port.
+CLOSED_REGISTRY = f"{HOST}:1"
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Two nodes with mirrors, and one without."""
+    """The nodes `holder` and `node` have mirrors, and `bare` has none."""
     with chart_lab(release, ("holder", "node", "bare")) as lab:
         install_mirrors(lab)
         yield lab
 
 
-def test_errors_in_resolving(shared_lab: Lab) -> None:
-    """At the first attempt, each error names the same cause as without Rykte, also if a peer has the tag."""
+@dataclass(frozen=True)
+class FailingPull:
+    """A pull, and a text that its error must contain."""
+
+    name: str
+    cause: str
+    login: str = LOGIN
+
+
+def assert_errors_name_their_causes(node: Node, pulls: list[FailingPull]) -> None:
+    """Try all pulls at once. No error may only guess its cause, which the mirror's hints do with "maybe"."""
+    errors = at_once(lambda pull: try_pull(node, pull.name, pull.login).message, pulls)
+
+    for pull, error in zip(pulls, errors, strict=True):
+        assert pull.cause in error, (node.name, pull)
+        assert "maybe" not in error, (node.name, pull)
+
+
+def test_the_first_error_for_a_tag_names_the_same_cause_as_without_rykte(shared_lab: Lab) -> None:
     holder, node, bare = shared_lab.nodes.values()
-    with ExitStack() as stack:
-        registry, untrusted, plain = (
-            stack.enter_context(ScriptedRegistry(shared_lab, each)) for each in (TRUSTED, UNTRUSTED, None)
-        )
-        held = dict(map(registry.push, ("private", "basic", "400", "403", "404", "429", "token-429")))
-        at_once(lambda name: pull_and_share(holder, name, held[name], with_node=node), list(held))
+    with (
+        ScriptedRegistry(shared_lab) as registry,
+        ScriptedRegistry(shared_lab, certificate=UNTRUSTED) as untrusted,
+        ScriptedRegistry(shared_lab, certificate=None) as without_tls,
+    ):
+        # A peer has the tags for which the registry refuses the pull. That must not hide the refusal.
+        shared = dict(map(registry.push, ("private", "basic", "400", "403", "404", "429", "token-429")))
+        at_once(lambda name: pull_and_share(holder, name, shared[name], with_node=node), list(shared))
+        # From now on, a repository's name says with which status the registry or its token service responds.
         for status in 400, 403, 404, 429, 500, 502, 503:
             registry.faults |= {f"^/v2/{status}/": status, f"^/token/token-{status}": status}
-        cases = {
-            (f"{registry.name}/private:main", ""): "pull access denied",
-            (f"{registry.name}/private:main", WRONG): "401 Unauthorized",
-            (f"{registry.name}/basic:main", ""): "no basic auth credentials",
-            (f"{registry.name}/basic:main", WRONG): "401 Unauthorized",
-            (f"{registry.name}/private:none", WRONG): "401 Unauthorized",
-            (f"{registry.name}/private:none", LOGIN): "not found",
-            (f"{registry.name}/400:main", LOGIN): "400 Bad Request",
-            (f"{registry.name}/403:main", LOGIN): "403 Forbidden",
-            (f"{registry.name}/404:main", LOGIN): "not found",
-            (f"{registry.name}/429:main", LOGIN): "429 Too Many Requests",
-            (f"{registry.name}/500:main", LOGIN): "500 Internal Server Error",
-            (f"{registry.name}/503:main", LOGIN): "503 Service Unavailable",
-            (f"{registry.name}/token-429:main", LOGIN): "429 Too Many Requests",
-            (f"{registry.name}/token-502:main", LOGIN): "502 Bad Gateway",
-            (f"{untrusted.name}/app:main", LOGIN): "certificate signed by unknown authority",
-            (f"{shared_lab.upstream.namespace.address}:{registry.port}/app:main", LOGIN): "x509: ",
-            (f"{plain.name}/app:main", LOGIN): "server gave HTTP response to HTTPS client",
-            (f"{HOST}:1/app:main", LOGIN): "connection refused",
-        }
-        for name, _ in cases:
-            node.rykte.add_to_containerd(name.partition("/")[0])
-        for at in bare, node:
-            errors = at_once(lambda case, at=at: try_pull(at, *case).message, list(cases))
-            pairs = zip(cases.values(), errors, strict=True)
-            assert [error for cause, error in pairs if not re.search(cause, error) or "maybe" in error] == []
+        address_without_certificate = f"{shared_lab.upstream.namespace.address}:{registry.port}"
+        pulls = [
+            FailingPull(f"{registry.name}/private:main", "pull access denied", login=NO_LOGIN),
+            FailingPull(f"{registry.name}/private:main", "401 Unauthorized", login=WRONG_LOGIN),
+            FailingPull(f"{registry.name}/basic:main", "no basic auth credentials", login=NO_LOGIN),
+            FailingPull(f"{registry.name}/basic:main", "401 Unauthorized", login=WRONG_LOGIN),
+            FailingPull(f"{registry.name}/private:none", "401 Unauthorized", login=WRONG_LOGIN),
+            FailingPull(f"{registry.name}/private:none", "not found"),
+            FailingPull(f"{registry.name}/400:main", "400 Bad Request"),
+            FailingPull(f"{registry.name}/403:main", "403 Forbidden"),
+            FailingPull(f"{registry.name}/404:main", "not found"),
+            FailingPull(f"{registry.name}/429:main", "429 Too Many Requests"),
+            FailingPull(f"{registry.name}/500:main", "500 Internal Server Error"),
+            FailingPull(f"{registry.name}/503:main", "503 Service Unavailable"),
+            FailingPull(f"{registry.name}/token-429:main", "429 Too Many Requests"),
+            FailingPull(f"{registry.name}/token-502:main", "502 Bad Gateway"),
+            FailingPull(f"{untrusted.name}/app:main", "certificate signed by unknown authority"),
+            FailingPull(f"{address_without_certificate}/app:main", "x509: "),
+            FailingPull(f"{without_tls.name}/app:main", "server gave HTTP response to HTTPS client"),
+            FailingPull(f"{CLOSED_REGISTRY}/app:main", "connection refused"),
+        ]
+        for pull in pulls:
+            node.rykte.add_to_containerd(registry=pull.name.partition("/")[0])
+
+        assert_errors_name_their_causes(bare, pulls)
+        assert_errors_name_their_causes(node, pulls)
+
+
+def test_the_first_error_for_a_digest_names_the_same_cause_as_without_rykte(shared_lab: Lab) -> None:
+    _, node, bare = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry, ScriptedRegistry(shared_lab, certificate=UNTRUSTED) as untrusted:
+        _, private = registry.push("private")
+        _, basic = registry.push("basic")
+        _, limited = registry.push("429")
+        registry.faults = {"^/v2/429/": 429}
+        node.rykte.add_to_containerd(CLOSED_REGISTRY)
+        pulls = [
+            FailingPull(f"{registry.name}/private@{private.digest}", "pull access denied", login=NO_LOGIN),
+            FailingPull(f"{registry.name}/private@{private.digest}", "401 Unauthorized", login=WRONG_LOGIN),
+            FailingPull(f"{registry.name}/private@{basic.digest}", "not found"),
+            FailingPull(f"{registry.name}/basic@{basic.digest}", "no basic auth credentials", login=NO_LOGIN),
+            FailingPull(f"{registry.name}/basic@{basic.digest}", "401 Unauthorized", login=WRONG_LOGIN),
+            FailingPull(f"{registry.name}/429@{limited.digest}", "429 Too Many Requests"),
+            FailingPull(f"{untrusted.name}/app@{private.digest}", "certificate signed by unknown authority"),
+            FailingPull(f"{CLOSED_REGISTRY}/app@{private.digest}", "connection refused"),
+        ]
+
+        assert_errors_name_their_causes(bare, pulls)
+        assert_errors_name_their_causes(node, pulls)
 
 
 @pytest.mark.parametrize("repository", ["public", "basic"])
 @pytest.mark.parametrize(
-    ("fault", "cause"), [(CLOSE, "EOF"), (GARBAGE, "malformed MIME header")], ids=["closed", "garbage"]
+    ("fault", "cause"),
+    [pytest.param(CLOSE, "EOF", id="closed"), pytest.param(GARBAGE, "malformed MIME header", id="garbage")],
 )
-def test_errors_without_a_status(shared_lab: Lab, repository: str, fault: int, cause: str) -> None:
-    """The pod reads any cause, also behind a login. The mirror passes on neither the password nor "not found"."""
+def test_a_cause_without_an_http_status_reaches_the_pod(
+    shared_lab: Lab, repository: str, fault: int, cause: str
+) -> None:
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         name, _ = registry.push(repository)
         registry.faults = {"/manifests/": fault}
 
-        without, error = (try_pull(at, name).message for at in (bare, node))
+        error_without_rykte = try_pull(bare, name).message
+        error = try_pull(node, name).message
 
-    assert cause in without
+    assert cause in error_without_rykte
     assert cause in error
-    if repository == "basic":  # only there has the registry received the password
-        _, _, own_words = error.partition("rykte:")
-        assert LOGIN.partition(":")[2] not in own_words
-        assert "not found" not in own_words
-
-
-def test_errors_of_a_digest(shared_lab: Lab) -> None:
-    """A pod that pins a digest reads the same cause as without Rykte, at its first attempt."""
-    _, node, bare = shared_lab.nodes.values()
-    with ScriptedRegistry(shared_lab) as registry, ScriptedRegistry(shared_lab, UNTRUSTED) as untrusted:
-        digests = {repository: registry.push(repository)[1].digest for repository in ("private", "basic", "429")}
-        registry.faults = {"^/v2/429/": 429}
-        cases = {
-            (f"{registry.name}/private@{digests['private']}", ""): "pull access denied",
-            (f"{registry.name}/private@{digests['private']}", WRONG): "401 Unauthorized",
-            (f"{registry.name}/private@{digests['basic']}", LOGIN): "not found",
-            (f"{registry.name}/basic@{digests['basic']}", ""): "no basic auth credentials",
-            (f"{registry.name}/basic@{digests['basic']}", WRONG): "401 Unauthorized",
-            (f"{registry.name}/429@{digests['429']}", LOGIN): "429 Too Many Requests",
-            (f"{untrusted.name}/app@{digests['private']}", LOGIN): "certificate signed by unknown authority",
-            (f"{HOST}:1/app@{digests['private']}", LOGIN): "connection refused",
-        }
-        node.rykte.add_to_containerd(f"{HOST}:1")
-        for at in bare, node:
-            errors = at_once(lambda case, at=at: try_pull(at, *case).message, list(cases))
-            pairs = zip(cases.values(), errors, strict=True)
-            assert [error for cause, error in pairs if cause not in error or "maybe" in error] == []
-
-
-def test_errors_in_downloads(shared_lab: Lab) -> None:
-    """A failed manifest, config or layer shows a hint, and never the mirror's "not found"."""
-    _, node, bare = shared_lab.nodes.values()
-    with ScriptedRegistry(shared_lab) as registry:
-        for part, status in ("manifest", 412), ("manifest", 429), ("config", 403), ("layer", 404), ("layer", 503):
-            name, image = registry.push(f"private-{part}-{status}")
-            digest = {"manifest": image.digest, "config": image.config.digest, "layer": image.layers[0].digest}[part]
-            registry.faults[digest] = status
-            assert re.search(f"{status} [A-Z]|not found", try_pull(bare, name).message)
-            error = try_pull(node, name).message
-            assert f"rykte: fell back to {registry.name}" in error
-            assert "not found" not in error
-
-
-def test_containerd_is_never_redirected(shared_lab: Lab) -> None:
-    """In healthy pulls, retries and checks, no request comes to the registry by a redirect, which sets `Referer`."""
-    holder, node, _ = shared_lab.nodes.values()
-    with ScriptedRegistry(shared_lab) as registry:
-        held, image = registry.push("private")
-        pull_and_share(holder, held, image, with_node=node)
-        assert not try_pull(node, held, WRONG).ok
-        name, image = registry.push("public")
-        for failing in "/main", image.digest, image.layers[0].digest:
-            registry.faults = {failing: 503}
-            assert [try_pull(node, name).ok for _ in range(2)] == [False, False]
-    assert [each for each in registry.received if "HTTP_REFERER" in each.headers] == []
-
-
-@pytest.mark.parametrize("repository", ["public", "private", "basic"])
-def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str) -> None:
-    """The registry gets the same requests as without Rykte, and no further login."""
-    _, node, bare = shared_lab.nodes.values()
-    with ScriptedRegistry(shared_lab) as registry:
-        name, image = registry.push(repository)
-        assert {try_pull(each, name).image_id for each in (bare, node)} == {image.config.digest}
-    counts = []
-    for at in bare, node:
-        own = [each for each in registry.received if each.client == at.namespace.address]
-        served = [each for each in own if each.path.startswith("/v2/") and "HTTP_AUTHORIZATION" in each.headers]
-        counts.append((sorted((each.method, each.path) for each in served), len(own)))
-    (served_without, without), (served_with, with_mirror) = counts
-    assert served_with == served_without
-    assert with_mirror <= without
+    # Only for this repository has the registry received the password, which its garbage could repeat.
+    if repository == "basic":
+        _, _, mirrors_hint = error.partition("rykte:")
+        _user, _, password = LOGIN.partition(":")
+        assert password not in mirrors_hint
+        assert "not found" not in mirrors_hint
 
 
 @pytest.mark.parametrize(
-    ("settings", "is_shared", "entries"),
-    [
-        ("", False, [Entry.PLAIN, Entry.LAST]),
-        (f'[host."https://{HOST}:1"]\n', False, [Entry.PLAIN, Entry.LAST]),
-        ("skip_verify = true\n", False, [Entry.PLAIN, Entry.LAST]),
-        ("skip_verify = true\n", True, [Entry.PLAIN]),
-    ],
-    ids=["usual", "a cache", "options", "single"],
+    ("part", "status"), [("manifest", 412), ("manifest", 429), ("config", 403), ("layer", 404), ("layer", 503)]
 )
-def test_secrets_stay_secret(shared_lab: Lab, settings: str, is_shared: bool, entries: list[Entry]) -> None:
-    """With each layout, the registry never gets the token, and an impostor without TLS never gets the password."""
-    node, registry = shared_lab.nodes["node"], ScriptedRegistry(shared_lab)
+def test_a_failed_download_shows_a_hint_and_not_the_mirrors_not_found(shared_lab: Lab, part: str, status: int) -> None:
+    _, node, bare = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        name, image = registry.push(f"private-{part}-{status}")
+        digest_by_part = {"manifest": image.digest, "config": image.config.digest, "layer": image.layers[0].digest}
+        registry.faults = {digest_by_part[part]: status}
+
+        error_without_rykte = try_pull(bare, name).message
+        error = try_pull(node, name).message
+
+    assert re.search(f"{status} [A-Z]|not found", error_without_rykte)
+    assert f"rykte: fell back to {registry.name}" in error
+    assert "not found" not in error
+
+
+def test_containerd_is_never_redirected(shared_lab: Lab) -> None:
+    """A redirect would take the mirror's token to the registry. containerd marks each redirect with a `Referer`."""
+    holder, node, _ = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        # A healthy pull, and a refused pull of a tag that a peer has.
+        private_name, private_image = registry.push("private")
+        pull_and_share(holder, private_name, private_image, with_node=node)
+        assert not try_pull(node, private_name, WRONG_LOGIN).ok
+
+        # Pulls that fail at the tag, the manifest or the layer, each with its retry.
+        name, image = registry.push("public")
+        for failing_path in "/main", image.digest, image.layers[0].digest:
+            registry.faults = {failing_path: 503}
+            assert not try_pull(node, name).ok
+            assert not try_pull(node, name).ok
+
+    assert [request for request in registry.received if "HTTP_REFERER" in request.headers] == []
+
+
+def requests_from(node: Node, registry: ScriptedRegistry) -> list[Received]:
+    return [request for request in registry.received if request.client == node.namespace.address]
+
+
+def authorized_content_requests(requests: list[Received]) -> list[tuple[str, str]]:
+    """Return the sorted methods and paths, without the requests for a token and those that only get a challenge."""
+    authorized = [each for each in requests if each.path.startswith("/v2/") and "HTTP_AUTHORIZATION" in each.headers]
+    return sorted((each.method, each.path) for each in authorized)
+
+
+@pytest.mark.parametrize("repository", ["public", "private", "basic"])
+def test_a_healthy_pull_costs_the_registry_no_further_request_or_login(shared_lab: Lab, repository: str) -> None:
+    _, node, bare = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        name, image = registry.push(repository)
+
+        assert try_pull(bare, name).image_id == image.config.digest
+        assert try_pull(node, name).image_id == image.config.digest
+
+    without_rykte = requests_from(bare, registry)
+    with_rykte = requests_from(node, registry)
+    assert authorized_content_requests(with_rykte) == authorized_content_requests(without_rykte)
+    assert len(with_rykte) <= len(without_rykte)
+
+
+def entries_of_mirror(hosts_toml: str) -> list[Entry]:
+    hosts = map(Entry.of_url, tomllib.loads(hosts_toml)["host"])
+    return [entry for entry, address in hosts if address.endswith(f":{REGISTRY_PORT}")]
+
+
+@pytest.mark.parametrize(
+    ("operators_file", "is_linked", "expected_entries"),
+    [
+        pytest.param("[host]\n", False, [Entry.PLAIN, Entry.LAST], id="no settings"),
+        pytest.param(f'[host."https://{CLOSED_REGISTRY}"]\n', False, [Entry.PLAIN, Entry.LAST], id="a cache"),
+        pytest.param("skip_verify = true\n[host]\n", False, [Entry.PLAIN, Entry.LAST], id="an option"),
+        pytest.param("skip_verify = true\n[host]\n", True, [Entry.PLAIN], id="one file for two registries"),
+    ],
+)
+def test_the_registry_never_gets_the_token_and_an_impostor_never_gets_the_password(
+    shared_lab: Lab, operators_file: str, is_linked: bool, expected_entries: list[Entry]
+) -> None:
+    """Where Rykte puts its entries depends on the hosts.toml that the operator has written."""
+    node = shared_lab.nodes["node"]
+    registry = ScriptedRegistry(shared_lab)
     directory = node.containerd.certs / registry.name
     directory.mkdir()
-    (directory / "hosts.toml").write_text(settings if "[host" in settings else f"{settings}[host]\n")
-    if is_shared:
+    (directory / "hosts.toml").write_text(operators_file)
+    if is_linked:
         directory.with_name("other.test").symlink_to(directory.name)
     node.rykte.add_to_containerd("_default")
-    hosts = map(Entry.of_url, tomllib.loads((directory / "hosts.toml").read_text())["host"])
-    assert [entry for entry, address in hosts if address.endswith(f":{REGISTRY_PORT}")] == entries
+    assert entries_of_mirror((directory / "hosts.toml").read_text()) == expected_entries
+
+    # The pull fails at each of its steps, so that containerd goes through all hosts. Each download gets a retry too.
     with registry:
         name, image = registry.push("basic")
-        for failing in "/main", image.digest, image.digest, image.layers[0].digest, image.layers[0].digest:
-            registry.faults = {failing: 403}
+        layer = image.layers[0].digest
+        for failing_path in "/main", image.digest, image.digest, layer, layer:
+            registry.faults = {failing_path: 403}
             assert not try_pull(node, name).ok
         registry.faults = {}
         assert try_pull(node, name).image_id == image.config.digest
-    with ScriptedRegistry(shared_lab, None, registry.port) as impostor:
-        assert not try_pull(node, f"{registry.name}/basic:other").ok
     token = node.rykte.token.removeprefix("Bearer ")
-    assert [each for each in registry.received if token in str(each)] == []
+    assert [request for request in registry.received if token in str(request)] == []
+
+    # A server without TLS takes over the registry's port.
+    with ScriptedRegistry(shared_lab, certificate=None, port=registry.port) as impostor:
+        assert not try_pull(node, f"{registry.name}/basic:other").ok
     assert impostor.received == []
 
 
-def test_an_index_without_the_platform(shared_lab: Lab, release: Release) -> None:
-    """The pull is listed as failed. Its cause names the platform, even if containerd has deleted the index."""
+def test_a_pull_of_an_index_without_the_nodes_platform_is_listed_with_that_cause(
+    shared_lab: Lab, release: Release
+) -> None:
+    """The mirror must know the cause even if containerd has deleted the index after the failure."""
     node = shared_lab.nodes["node"]
     with ScriptedRegistry(shared_lab) as registry:
         name, _ = registry.push("private", only_for="s390x")
+
         assert not try_pull(node, name).ok
-        ((state, problem),) = wait_until("the pull is listed", lambda: finished_pulls(node, name), timeout_s=30)
+        listed_pulls = wait_until("the mirror lists the pull", lambda: finished_pulls(node, name), timeout_s=30)
+
+    ((state, problem),) = listed_pulls
     assert state == "failed"
-    assert "platform" in str(problem) or release.config_version() == 2
+    is_containerd_1 = release.config_version() == 2
+    if not is_containerd_1:  # with 1.x, only the pull's details below are sure to name the platform
+        assert "platform" in str(problem)
     (pull_id,) = (each["id"] for each in node.rykte.api("pulls?limit=100")["finished"] if each["image"] == name)
     assert "platform" in str(node.rykte.api(f"pulls/{pull_id}")["cause"])
 
 
 @pytest.mark.containerd("containerd-2")
-def test_packets_to_the_mirror_are_dropped(shared_lab: Lab) -> None:
-    """The pull works. Without a `dial_timeout` for each entry, it would run into its time limit."""
+def test_a_pull_works_if_packets_to_the_mirror_are_dropped(shared_lab: Lab) -> None:
+    """Without a `dial_timeout` for each of the mirror's entries, the pull would run into its time limit."""
     node = shared_lab.nodes["node"]
     node.namespace.drop_local(REGISTRY_PORT)
     try:
         with ScriptedRegistry(shared_lab) as registry:
             name, image = registry.push("private")
-            assert try_pull(node, name).image_id == image.config.digest
+
+            outcome = try_pull(node, name)
     finally:
         node.namespace.mend()
+
+    assert outcome.image_id == image.config.digest

@@ -1,7 +1,12 @@
-"""`--registry-filter` keeps a registry out of the cluster completely, as SECURITY.md says."""
+"""`--registry-filter` keeps a registry out of the cluster completely, as SECURITY.md says.
+
+A mirror must neither advertise nor serve the content of an excluded registry, and must not reveal its digests by
+searching for them. That is hardest during a download, when containerd has not yet recorded where the content is from.
+"""
 
 import time
 from collections.abc import Iterator
+from itertools import product
 
 import pytest
 
@@ -13,83 +18,89 @@ from lab.nodes.holders import wait_until_known
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
+from tests.integration.partial_downloads import wait_for_partial_download
 from tests.integration.request_recorder import RequestRecorder
 
-_RECORDER_PORT = 5999
+RECORDER_PORT = 5999
 
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
+    """The registry and the containerds run. Each test starts mirrors with its own filter."""
     shared_lab.heal()
     yield shared_lab
     shared_lab.upstream.namespace.full_speed()
 
 
-def served(lab: Lab, digests: list[str]) -> list[str]:
-    """Request content from `n1` as another mirror, also under an admitted name. Return the hits."""
-    victim, member = lab.nodes["n1"], lab.nodes["n2"]
-    access, address = Access(read_http_keys(lab.key_file), time.time), victim.namespace.address
-    host = f"{address}:{REGISTRY_PORT}"
+def assert_serves_nothing_of(image: Image, lab: Lab, *, node: Node, asking_peer: Node) -> None:
+    """Ask the node for each digest with a peer's signature, also under registry names that the filter admits."""
+    access = Access(read_http_keys(lab.key_file), time.time)
+    host = f"{node.namespace.address}:{REGISTRY_PORT}"
+    registries = (NAME, NAME.partition(":")[0], "public.test")
 
-    def status(path: str) -> int:
+    for digest, registry, kind in product(image.digests, registries, ("blobs", "manifests")):
+        path = f"/v2/team/secret/{kind}/{digest}?ns={registry}"
+        # With `ASSIGNED_CHILD`, a peer also asks for content that the node is still downloading.
         headers = {"Authorization": access.sign("HEAD", host, path, {}), "Host": host, ASSIGNED_CHILD: "1"}
-        return ask(member.namespace, REGISTRY_PORT, "HEAD", path, headers=headers, host=address).status
-
-    return [
-        path
-        for digest in digests
-        for registry in (NAME, NAME.partition(":")[0], "public.test")
-        for path in (f"/v2/team/secret/{kind}/{digest}?ns={registry}" for kind in ("blobs", "manifests"))
-        if status(path) != 404
-    ]
+        answer = ask(asking_peer.namespace, REGISTRY_PORT, "HEAD", path, headers=headers, host=node.namespace.address)
+        assert answer.status == 404, path
 
 
-def test_an_excluded_registry(lab: Lab) -> None:
-    """A node neither advertises nor serves its content under any name, and tells no other node its digests.
-
-    This is also true during a download, and if the mirror restarts in the middle of it.
-    """
-    victim, member = lab.restart_only_mirrors(("n1", "n2"), options=("--registry-filter", r"^registry\.test[:/]"))
-    member.rykte.stop()
-    member.rykte.options = ()
-    lab.start_mirrors("n2")
+def test_an_excluded_registrys_content_is_never_served_advertised_or_searched_for(lab: Lab) -> None:
+    # Only `node` has the filter. Its peer has the image, so any search of the node would go there.
+    node, peer = lab.restart_only_mirrors(("n1", "n2"), options=("--registry-filter", r"^registry\.test[:/]"))
+    peer.rykte.stop()
+    peer.rykte.options = ()
+    lab.start_mirrors(peer.name)
     image = Image.of("excluded", 1000, *[6 * MEBIBYTE] * 4)
-    digests = list(image.digests)
     lab.upstream.push(image, "team/secret", "v1")
-    member.pull("team/secret:v1")
-    wait_until_known(*digests, holder=member, at=victim)  # so a search would go to the member
-    with RequestRecorder(lab, member.namespace, _RECORDER_PORT, REGISTRY_PORT) as recorder:
-        member.namespace.redirect(REGISTRY_PORT, _RECORDER_PORT)
-        lab.upstream.namespace.slow_down(8)
-        pull = victim.start_pull("team/secret:v1", timeout_s=240)
-        ingests = victim.containerd.blob(image.digest).parents[2] / "ingest"
-        wait_until(
-            "a layer grows",
-            lambda: any(each.stat().st_size > MEBIBYTE for each in ingests.glob("*/data")),
-            timeout_s=30,
-        )
-        lab.upstream.namespace.slow_down(1)
-        assert served(lab, digests) == []
-        victim.rykte.stop()
-        lab.start_mirrors("n1")
-        assert served(lab, digests) == []
-        assert victim.rykte.sample("rykte_advertised_keys") == 0
+    peer.pull("team/secret:v1")
+    wait_until_known(*image.digests, holder=peer, at=node)
+
+    with RequestRecorder(lab, peer.namespace, RECORDER_PORT, to_port=REGISTRY_PORT) as recorder:
+        peer.namespace.redirect(REGISTRY_PORT, RECORDER_PORT)
+
+        # During the download.
+        lab.upstream.namespace.slow_down(megabit_per_s=8)
+        pull = node.start_pull("team/secret:v1", timeout_s=240)
+        wait_for_partial_download(node, more_than_bytes=MEBIBYTE, timeout_s=30)
+        lab.upstream.namespace.slow_down(megabit_per_s=1)  # so that the download outlasts the restart below
+        assert_serves_nothing_of(image, lab, node=node, asking_peer=peer)
+
+        # After a restart in the middle of the download: the new mirror has seen none of the pull's requests.
+        node.rykte.stop()
+        lab.start_mirrors(node.name)
+        assert_serves_nothing_of(image, lab, node=node, asking_peer=peer)
+        assert node.rykte.sample("rykte_advertised_keys") == 0
         assert not pull.is_done()
+
+        # After the download.
         lab.upstream.namespace.full_speed()
         assert pull.outcome().ok
-        assert served(lab, digests) == []
-        assert victim.rykte.sample("rykte_advertised_keys") == 0
-        wait_until("the recorder gets the requests of the node", lambda: "/directory/" in recorder.heads, timeout_s=30)
-        assert [word for word in recorder.heads.split() if "sha256:" in word or "/herd/" in word] == []
+        assert_serves_nothing_of(image, lab, node=node, asking_peer=peer)
+        assert node.rykte.sample("rykte_advertised_keys") == 0
+
+        # The peer has received other requests of the node, but none with a digest, and none to share a download.
+        recorded = wait_until(
+            "the recorder has a request for the peer's directory",
+            lambda: recorder.heads,
+            satisfies=lambda heads: "/directory/" in heads,
+            timeout_s=30,
+        )
+    assert [word for word in recorded.split() if "sha256:" in word or "/herd/" in word] == []
 
 
-def test_other_images_are_still_shared(lab: Lab) -> None:
-    """Images that no filter excludes are shared, also while containerd has not yet recorded their repository."""
+def test_running_downloads_from_other_registries_are_still_shared(lab: Lab) -> None:
     nodes = lab.restart_only_mirrors(tuple(lab.nodes), options=("--registry-filter", r"^secret\.test[:/]"))
     image = Image.of("admitted", 8 * MEBIBYTE, 8 * MEBIBYTE, 100)
-    lab.upstream.namespace.slow_down(50)
-    assert all(pull.outcome().ok for pulls in pull_everywhere(lab, image).values() for pull in pulls)
-    assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") for node in nodes)
+    lab.upstream.namespace.slow_down(megabit_per_s=50)  # so that the pulls overlap
+
+    pulls_by_node = pull_everywhere(lab, image)
+
+    for (pull,) in pulls_by_node.values():
+        assert pull.outcome().ok
+    assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") > 0 for node in nodes)

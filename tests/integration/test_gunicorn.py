@@ -1,7 +1,8 @@
-"""Nodes that were started by `gunicorn -k gevent wsgi:app`, with real containerds.
+"""Mirrors that run as `gunicorn -k gevent wsgi:app` instead of `rykte serve`, with real containerds.
 
-On `n1`, gunicorn listens on the registry port, so all requests pass the adapter. `n2` has no `--bind`: its containerd
-uses gunicorn's default port, and other mirrors use the port that the node opens itself.
+The two nodes show both ways to bind gunicorn. On `n1`, it listens on the registry port, so all requests pass through
+it. `n2` has no `--bind`: its containerd uses gunicorn's default port, and other mirrors use the registry port, which
+the mirror opens itself.
 """
 
 import os
@@ -22,13 +23,13 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.interception import Fault
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.rykte import GUNICORN, REGISTRY_PORT
+from lab.nodes.rykte import GUNICORN, METRICS_PORT, REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
 
 pytestmark = pytest.mark.containerd("containerd-2")
 
-DEFAULT_PORT = 8000
+GUNICORN_DEFAULT_PORT = 8000
 
 
 @pytest.fixture(scope="module")
@@ -41,121 +42,156 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
-    """A running lab whose mirrors know each other."""
+    """Both nodes run, and each containerd sends its requests to gunicorn."""
     shared_lab.heal()
     shared_lab.start_mirrors()
     rykte = shared_lab.nodes["n2"].rykte
-    rykte.mirror_add("--mirror", f"http://127.0.0.1:{DEFAULT_PORT}", "--key-file", rykte.key_file)
+    rykte.mirror_add("--mirror", f"http://127.0.0.1:{GUNICORN_DEFAULT_PORT}", "--key-file", rykte.key_file)
     return shared_lab
 
 
-def held_by(lab: Lab, holder: Node, other: Node, name: str) -> Image:
-    """Return a new image `team/<name>:v1`, when `holder` has it and `other` knows that. One layer is spliced."""
-    image = Image.of(name, 1000, 6 * MEBIBYTE)
+def share_new_image(lab: Lab, name: str, *, holder: Node, with_node: Node) -> Image:
+    """Push `team/<name>:v1`, let the holder pull it, and wait until the other node knows that."""
+    image = Image.of(name, 1000, 6 * MEBIBYTE)  # the second layer is large enough to be forwarded with splice(2)
     lab.upstream.push(image, f"team/{name}", "v1")
     holder.pull(f"team/{name}:v1")
-    wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=holder, at=other)
+    wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=holder, at=with_node)
     return image
 
 
-def assert_pulls_from_peer(lab: Lab, holder: Node, other: Node, name: str) -> None:
-    image = held_by(lab, holder, other, name)
-    lab.pull_from_peers(other, f"team/{name}@{image.digest}")
-    assert other.has_whole(image)
-
-
-def members(at: Node, node: str, state: str) -> set[str]:
-    """Return the gossip names of `node` that have this state at another node."""
-    return {
-        each["name"] for each in at.rykte.api("members")["members"] if (each["node"], each["state"]) == (node, state)
-    }
+def assert_new_image_comes_from_peer(lab: Lab, name: str, *, holder: Node, puller: Node) -> None:
+    image = share_new_image(lab, name, holder=holder, with_node=puller)
+    lab.pull_from_peers(puller, f"team/{name}@{image.digest}")
+    assert puller.has_whole(image)
 
 
 def test_containerds_pull_from_each_other(lab: Lab) -> None:
-    """Each containerd gets an image's layers from the other node. Clients without a credential are refused."""
     first, second = lab.nodes.values()
-    assert_pulls_from_peer(lab, first, second, "forth")
-    assert_pulls_from_peer(lab, second, first, "back")
-    for node, port in ((first, REGISTRY_PORT), (second, DEFAULT_PORT)):
-        assert ask(node.namespace, port, "GET", "/v2/").status == 401
-        answer = ask(node.namespace, port, "GET", "/v2/", headers={"Authorization": node.rykte.token})
-        assert (answer.status, answer.headers["Server"]) == (200, "gunicorn")
+
+    assert_new_image_comes_from_peer(lab, "forth", holder=first, puller=second)
+    assert_new_image_comes_from_peer(lab, "back", holder=second, puller=first)
 
 
-def test_a_body_that_breaks_off(lab: Lab, tmp_path: Path) -> None:
-    """If the only holder breaks off, the response ends early, and containerd gets the rest from the registry."""
-    first, second = lab.nodes.values()
-    images = {name: held_by(lab, second, first, name) for name in ("raw", "pulled")}
-    layers = {name: image.layers[1].digest for name, image in images.items()}
-    interception = lab.interception(second)
+@pytest.mark.parametrize(("name", "port"), [("n1", REGISTRY_PORT), ("n2", GUNICORN_DEFAULT_PORT)])
+def test_gunicorns_port_needs_the_token(lab: Lab, name: str, port: int) -> None:
+    node = lab.nodes[name]
+
+    without_token = ask(node.namespace, port, "GET", "/v2/")
+    with_token = ask(node.namespace, port, "GET", "/v2/", headers={"Authorization": node.rykte.token})
+
+    assert without_token.status == 401
+    assert with_token.status == 200
+    assert with_token.headers["Server"] == "gunicorn"
+
+
+def test_the_response_ends_early_and_the_registry_sends_the_rest_if_the_holder_breaks_off(
+    lab: Lab, tmp_path: Path
+) -> None:
+    # The test itself requests a layer of the image `raw`, and containerd pulls the image `pulled`.
+    node, holder = lab.nodes.values()
+    images = {name: share_new_image(lab, name, holder=holder, with_node=node) for name in ("raw", "pulled")}
+    large_layers = {name: image.layers[1].digest for name, image in images.items()}
+    end_after_half_a_mebibyte = [
+        Fault("end", token=tmp_path / name, value=MEBIBYTE // 2, path=layer) for name, layer in large_layers.items()
+    ]
+    interception = lab.interception(holder)
     try:
         interception.start()
-        first.rykte.stop()  # its open connections would bypass the interceptor
+        # Restart the node's mirror, because its open connections to the holder would bypass the interception.
+        node.rykte.stop()
         lab.start_mirrors()
         for name, image in images.items():
-            wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=second, at=first)
-        interception.spoil([Fault("end", tmp_path / name, MEBIBYTE // 2, path=layer) for name, layer in layers.items()])
+            wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=holder, at=node)
+        interception.spoil(end_after_half_a_mebibyte)
+
         with pytest.raises(IncompleteRead):
-            first.rykte.registry("GET", f"team/raw/blobs/{layers['raw']}")
-        asked = lab.upstream.requests_during(lambda: first.pull("team/pulled:v1"))
+            node.rykte.registry("GET", f"team/raw/blobs/{large_layers['raw']}")
+        requests_to_registry = lab.upstream.requests_during(lambda: node.pull("team/pulled:v1"))
     finally:
         interception.stop()
-    assert first.has_whole(images["pulled"])
-    assert [request for request in asked if layers["pulled"] in request.path]
-    assert "Traceback" not in first.rykte.process.log.read_text()
+
+    assert node.has_whole(images["pulled"])
+    assert any(large_layers["pulled"] in request.path for request in requests_to_registry)
+    assert "Traceback" not in node.rykte.process.log.read_text()
 
 
-def test_reload_and_stop(lab: Lab) -> None:
-    """After SIGHUP, a new worker serves as a new member. The node leaves the cluster at a reload, and when it stops."""
-    first, second = lab.nodes.values()
-    before = members(second, "n1", "alive")
-    os.kill(first.rykte.process.pid, signal.SIGHUP)
-    wait_until("the old worker has left", lambda: members(second, "n1", "left") & before, timeout_s=20)
-    after = wait_until("the new worker has joined", lambda: members(second, "n1", "alive") - before, timeout_s=60)
-    wait_until("the new worker is ready", first.rykte.is_ready, timeout_s=20)
-    assert_pulls_from_peer(lab, first, second, "reloaded")
-    first.rykte.process.terminate()
-    wait_until("the new worker has left", lambda: members(second, "n1", "left") & after, timeout_s=20)
-    wait_until("gunicorn has ended", lambda: not first.rykte.process.is_running(), timeout_s=40)
-    assert "Traceback" not in first.rykte.process.log.read_text()
+def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: Lab) -> None:
+    node, observer = lab.nodes.values()
+    gunicorn = node.rykte.process
+
+    def workers_that_are(state: str) -> set[str]:
+        """Return the gossip names of the node's workers that have this state in the observer's list of members."""
+        members = observer.rykte.api("members")["members"]
+        return {member["name"] for member in members if member["node"] == node.name and member["state"] == state}
+
+    # SIGHUP makes gunicorn replace its worker.
+    old = workers_that_are("alive")
+    os.kill(gunicorn.pid, signal.SIGHUP)
+    wait_until(f"{old} has left", lambda: workers_that_are("left"), satisfies=old.intersection, timeout_s=20)
+    new = wait_until("a new worker has joined", lambda: workers_that_are("alive") - old, timeout_s=60)
+    wait_until("the new worker is ready", node.rykte.is_ready, timeout_s=20)
+    assert_new_image_comes_from_peer(lab, "reloaded", holder=node, puller=observer)
+
+    gunicorn.terminate()
+    wait_until(f"{new} has left", lambda: workers_that_are("left"), satisfies=new.intersection, timeout_s=20)
+    wait_until("gunicorn has ended", lambda: not gunicorn.is_running(), timeout_s=40)
+    assert "Traceback" not in gunicorn.log.read_text()
 
 
 def test_no_stranger_can_block_a_reload(lab: Lab) -> None:
     """The worker has no abstract socket and no lock on a file, which any local user could take during a reload."""
-    master = lab.nodes["n1"].rykte.process.pid
-    (worker,) = Path(f"/proc/{master}/task/{master}/children").read_text().split()
-    assert [line for line in Path(f"/proc/{worker}/net/unix").read_text().splitlines() if " @" in line] == []
-    assert [line for line in Path("/proc/locks").read_text().splitlines() if worker in line.split()[3:6]] == []
+    master_pid = lab.nodes["n1"].rykte.process.pid
+    (worker_pid,) = Path(f"/proc/{master_pid}/task/{master_pid}/children").read_text().split()
+
+    unix_sockets = Path(f"/proc/{worker_pid}/net/unix").read_text().splitlines()
+    file_locks = Path("/proc/locks").read_text().splitlines()
+
+    assert [line for line in unix_sockets if " @" in line] == []  # an abstract socket's name starts with @
+    # The column of the pid varies, since the line of a waiting process has an arrow before the lock's type.
+    assert [line for line in file_locks if worker_pid in line.split()[3:6]] == []
 
 
 @pytest.mark.parametrize(
     ("flags", "variables", "reason"),
     [
-        (("--workers", "2"), {}, "gunicorn has 2 workers, but a node is one member"),
-        (("--preload",), {}, "--preload would import the node"),
-        (("-k", "sync"), {}, "give `-k gevent`"),
-        (("--certfile", __file__), {}, "can't use TLS"),
-        ((), {"RYKTE_OPEN": ""}, "RYKTE_KEY_FILE for --key-file"),
-        ((), {"RYKTE_REGISTRY_ADDR": ":7950"}, "other nodes are told to use 0.0.0.0:7950"),
+        pytest.param(("--workers", "2"), {}, "gunicorn has 2 workers, but a node is one member", id="workers"),
+        pytest.param(("--preload",), {}, "--preload would import the node", id="preload"),
+        pytest.param(("-k", "sync"), {}, "give `-k gevent`", id="sync"),
+        pytest.param(("--certfile", __file__), {}, "can't use TLS", id="tls"),
+        pytest.param((), {"RYKTE_OPEN": ""}, "RYKTE_KEY_FILE for --key-file", id="no key"),
+        pytest.param(
+            (), {"RYKTE_REGISTRY_ADDR": ":7950"}, "other nodes are told to use 0.0.0.0:7950", id="other address"
+        ),
     ],
-    ids=["workers", "preload", "sync", "tls", "no key", "other address"],
 )
-def test_refusals(flags: tuple[str, ...], variables: dict[str, str], reason: str, tmp_path: Path) -> None:
-    """gunicorn ends with the reason, instead of starting workers again and again."""
+def test_gunicorn_ends_with_the_reason_if_a_setting_is_unusable(
+    flags: tuple[str, ...], variables: dict[str, str], reason: str, tmp_path: Path
+) -> None:
+    """After an ordinary error of its worker, gunicorn would start new workers forever."""
     host = fresh_host()
-    given = {"STORE": "layout", "LAYOUT_PATH": str(tmp_path), "OPEN": "true", "ADVERTISE_ADDR": host}
-    environment = {f"RYKTE_{name}": value for name, value in {**given, "METRICS_ADDR": f"{host}:7951"}.items()}
-    command = [*GUNICORN, "--bind", f"{host}:7950", *flags]
-    environment = {**os.environ, **environment, "XDG_RUNTIME_DIR": str(tmp_path), **variables}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode != 0
-    assert reason in done.stderr
-    assert "adapter.py" not in done.stderr  # gunicorn prints a traceback of its own if two workers end at once
+    working_variables = {
+        "RYKTE_STORE": "layout",
+        "RYKTE_LAYOUT_PATH": str(tmp_path),
+        "RYKTE_OPEN": "true",
+        "RYKTE_ADVERTISE_ADDR": host,
+        "RYKTE_METRICS_ADDR": f"{host}:{METRICS_PORT}",
+        "XDG_RUNTIME_DIR": str(tmp_path),  # for gunicorn's control socket
+    }
+    command = [*GUNICORN, "--bind", f"{host}:{REGISTRY_PORT}", *flags]
+    environment = os.environ | working_variables | variables
+
+    gunicorn = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+
+    assert gunicorn.returncode != 0
+    assert reason in gunicorn.stderr
+    # No traceback passes through our code. gunicorn prints a traceback of its own if two workers end at once.
+    assert "adapter.py" not in gunicorn.stderr
 
 
-def test_an_import_starts_nothing() -> None:
-    """Outside gunicorn, `wsgi` can be imported without options. A request then gets an error with the fix."""
+def test_outside_gunicorn_the_import_starts_nothing_and_a_request_names_the_fix() -> None:
     command = [sys.executable, "-c", "import wsgi; print('imported'); wsgi.app({}, None)"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert done.stdout == "imported\n"
-    assert "start it by `gunicorn -k gevent wsgi:app`" in done.stderr
+
+    python = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    assert python.stdout == "imported\n"
+    assert "start it by `gunicorn -k gevent wsgi:app`" in python.stderr

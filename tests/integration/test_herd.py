@@ -1,173 +1,231 @@
-"""Nodes that pull the same new image at the same time share one download from the registry.
+"""Nodes that pull the same new image at the same time, a *herd*, share one download from the registry.
 
-The simulation and `make bench NAME=herd` show how many bytes that saves. On a busy machine, any node may stop waiting.
+One node, the *root*, downloads from the registry. The others wait for it, and copy each layer while its file is still
+*growing*. These tests show that all pulls get the right bytes, also if the root misbehaves. They count no saved bytes,
+because any node may stop waiting on a busy machine: the simulation and `make bench NAME=herd` measure the savings.
 """
 
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
+from lab.nodes.cri import Call
 from lab.nodes.herd import pull_everywhere, unpack_and_discard
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
+from tests.integration.partial_downloads import wait_for_partial_download
 
-#: Large enough that all nodes start to pull before the registry has sent them.
-_LAYERS = (8 * MEBIBYTE, 8 * MEBIBYTE, 5 * MEBIBYTE, 100)
-_UPLINK_MEGABIT_PER_S = 100
+#: Large enough that all nodes start to pull before the registry has sent these layers.
+LAYER_SIZES = (8 * MEBIBYTE, 8 * MEBIBYTE, 5 * MEBIBYTE, 100)
+REGISTRY_MEGABIT_PER_S = 100
+PULL_TIMEOUT_S = 240
 
 
 @pytest.fixture
-def herd(shared_lab: Lab) -> Iterator[Lab]:
-    """Three nodes, and a registry with a slow link. The mirrors are new, so they know no earlier speed."""
+def lab(shared_lab: Lab) -> Iterator[Lab]:
+    """Three nodes, and a registry with a limited link. The mirrors are new, so they know no earlier speed."""
     shared_lab.heal()
     for node in shared_lab.nodes.values():
         node.rykte.stop()
     shared_lab.start_mirrors()
-    shared_lab.upstream.namespace.slow_down(_UPLINK_MEGABIT_PER_S)
+    limit_registry(shared_lab, megabit_per_s=REGISTRY_MEGABIT_PER_S)
     yield shared_lab
     shared_lab.upstream.namespace.full_speed()
     shared_lab.heal()
 
 
-def test_two_images_at_once(herd: Lab) -> None:
-    """Nodes copy growing layers from each other, and all get the right images, also if they pull two at once."""
-    images = [Image.of(f"herd/{herd.release.label}-once-{number}", *_LAYERS) for number in range(2)]
-    for node, pulls in pull_everywhere(herd, *images).items():
-        assert [pull.outcome().message for pull in pulls] == ["", ""]
+def limit_registry(lab: Lab, *, megabit_per_s: int) -> None:
+    lab.upstream.namespace.slow_down(megabit_per_s)
+
+
+def push_new_image(lab: Lab, repository: str, *layer_sizes: int) -> Image:
+    image = Image.of(repository, *layer_sizes)
+    lab.upstream.push(image, repository, "v1")
+    return image
+
+
+def start_pull(node: Node, repository: str) -> Call:
+    return node.start_pull(f"{repository}:v1", timeout_s=PULL_TIMEOUT_S)
+
+
+def wait_until_pull_has_begun(node: Node, image: Image, *, timeout_s: float = 20) -> None:
+    wait_until(f"{node.name} has the image's config", lambda: node.has_file(image.config.digest), timeout_s=timeout_s)
+
+
+def assert_pulls_succeed(pulls: list[Call]) -> None:
+    outcomes = [pull.outcome() for pull in pulls]
+    assert [outcome.message for outcome in outcomes if not outcome.ok] == []
+
+
+def has_a_growing_layer_been_copied(lab: Lab) -> bool:
+    return any(node.rykte.sample("rykte_sent_bytes_total", source="growing") > 0 for node in lab.nodes.values())
+
+
+def test_nodes_copy_growing_layers_also_if_they_pull_two_images_at_once(lab: Lab) -> None:
+    images = [Image.of(f"herd/once-{number}", *LAYER_SIZES) for number in range(2)]
+
+    pulls_by_node = pull_everywhere(lab, *images)
+
+    for node, pulls in pulls_by_node.items():
+        assert_pulls_succeed(pulls)
         assert all(node.has_whole(image) for image in images)
-    assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") for node in herd.nodes.values())
+    assert has_a_growing_layer_been_copied(lab)
 
 
-def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
-    """If the downloading node skips a layer that it has unpacked, another node gets that layer without delay."""
-    (root, other, _), uplink = herd.nodes.values(), herd.upstream.namespace
-    name = f"herd/{herd.release.label}-skipped"
-    image = Image.of(name, 100, 40 * MEBIBYTE)
-    base, top = (layer.digest for layer in image.layers)
-    unpack_and_discard(herd, root, Image(image.layers[:1]))
-    herd.upstream.push(image, name, "v1")
-    uplink.slow_down(_UPLINK_MEGABIT_PER_S // 20)  # the last layer would take more than a minute
-    pulls = [root.start_pull(f"{name}:v1", timeout_s=240)]
-    wait_until("the root has begun", lambda: root.has_file(image.config.digest), timeout_s=20)
-    pulls.append(other.start_pull(f"{name}:v1", timeout_s=240))
-    wait_until("the skipped layer has arrived", lambda: other.has_file(base), timeout_s=40)
-    assert not root.has_file(top)
-    uplink.full_speed()
-    assert [pull.outcome().message for pull in pulls] == ["", ""]
+def test_the_downloading_node_skips_a_layer(lab: Lab) -> None:
+    """containerd does not download a layer that it has unpacked. Other nodes must not wait for the root to get it."""
+    root, other, _ = lab.nodes.values()
+    image = push_new_image(lab, "herd/skipped", 100, 40 * MEBIBYTE)
+    base_layer, large_layer = image.layers
+    unpack_and_discard(lab, root, Image((base_layer,)))
+    limit_registry(lab, megabit_per_s=5)  # the large layer would take more than a minute
+
+    roots_pull = start_pull(root, "herd/skipped")
+    wait_until_pull_has_begun(root, image)
+    others_pull = start_pull(other, "herd/skipped")
+
+    wait_until("the other node has the base layer", lambda: other.has_file(base_layer.digest), timeout_s=40)
+    assert not root.has_file(large_layer.digest)  # so the other node has not waited for the end of the root's pull
+    lab.upstream.namespace.full_speed()
+    assert_pulls_succeed([roots_pull, others_pull])
 
 
-def test_masqueraded_traffic(herd: Lab) -> None:
-    """If all traffic between the nodes gets another source address, they share downloads and refuse no message."""
-    image, nodes = Image.of(f"herd/{herd.release.label}-masqueraded", *_LAYERS), herd.nodes.values()
-    with ExitStack() as stack:
+def test_downloads_are_shared_if_the_network_changes_the_source_addresses(lab: Lab) -> None:
+    nodes = lab.nodes.values()
+    image = Image.of("herd/masqueraded", *LAYER_SIZES)
+    with ExitStack() as cleanup:
         for node in nodes:
             node.rykte.stop()  # a connection that is open already would keep its address
-            stack.enter_context(node.namespace.masqueraded())
-        logged = {node: node.rykte.process.log.stat().st_size for node in nodes}
-        herd.start_mirrors()
-        for node, (pull,) in pull_everywhere(herd, image).items():
-            assert pull.outcome().message == ""
+            cleanup.enter_context(node.namespace.masqueraded())
+        earlier_log_bytes = {node: node.rykte.process.log.stat().st_size for node in nodes}
+        lab.start_mirrors()
+
+        pulls_by_node = pull_everywhere(lab, image)
+
+        for node, pulls in pulls_by_node.items():
+            assert_pulls_succeed(pulls)
             assert node.has_whole(image)
-        assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") for node in nodes)
-        for node, offset in logged.items():
-            assert b"message refused" not in node.rykte.process.log.read_bytes()[offset:]
+        assert has_a_growing_layer_been_copied(lab)
+        for node in nodes:
+            new_log = node.rykte.process.log.read_bytes()[earlier_log_bytes[node] :]
+            assert b"message refused" not in new_log
 
 
-def test_a_pull_into_another_namespace(herd: Lab) -> None:
-    """A pull into a containerd namespace that the mirror does not serve asks no coordinator, so nobody waits for it."""
-    name, node = f"herd/{herd.release.label}-namespace", herd.nodes["n1"]
-    herd.upstream.push(Image.of(name, *[2 * MEBIBYTE] * 8), name, "v1")
-    ctr, reference = node.containerd.ctr, f"{NAME}/{name}:v1"
-    ctr("image", "pull", "--hosts-dir", str(node.containerd.certs), reference, namespace="x")
-    ctr("image", "remove", "--sync", reference, namespace="x")
-    # On a busy machine, some requests arrive before the mirror has seen containerd's files for them.
-    assert node.rykte.sample("rykte_herd_wait_seconds_count") < 8
+def test_a_pull_into_another_containerd_namespace_joins_no_herd(lab: Lab) -> None:
+    """The mirror does not serve that namespace, so other nodes would wait for its layers in vain."""
+    node = lab.nodes["n1"]
+    layer_count = 8
+    push_new_image(lab, "herd/namespace", *[2 * MEBIBYTE] * layer_count)
+    full_name = f"{NAME}/herd/namespace:v1"
+
+    node.containerd.ctr("image", "pull", "--hosts-dir", str(node.containerd.certs), full_name, namespace="x")
+    node.containerd.ctr("image", "remove", "--sync", full_name, namespace="x")
+
+    # On a busy machine, a few requests join all the same: they arrive before the mirror has seen containerd's files.
+    joined_requests = node.rykte.sample("rykte_herd_wait_seconds_count")
+    assert joined_requests < layer_count
 
 
-def test_a_download_from_before_a_power_cut(herd: Lab) -> None:
-    """If a node continues a half-written layer with a hole, the other nodes don't copy it, and their pulls work."""
-    name, (damaged, *others) = f"herd/{herd.release.label}-hole", herd.nodes.values()
-    image, uplink = Image.of(name, 24 * MEBIBYTE), herd.upstream.namespace
-    herd.upstream.push(image, name, "v1")
-    uplink.slow_down(8)  # the layer would take 25 s
-    lost = damaged.start_pull(f"{name}:v1", timeout_s=240)
-    files = damaged.containerd.content / "ingest"
+def test_nobody_copies_a_download_that_was_resumed_after_a_power_cut(lab: Lab) -> None:
+    """A power cut can leave a hole in a half-written layer, and containerd continues that file without a check."""
+    root, *others = lab.nodes.values()
+    image = push_new_image(lab, "herd/hole", 24 * MEBIBYTE)
+    limit_registry(lab, megabit_per_s=8)  # the layer would take 25 s
 
-    def half_written() -> list[Path]:
-        return [each for each in files.glob("*/data") if each.stat().st_size >= 2 * MEBIBYTE]
-
-    (data,) = wait_until("a part is written", half_written, timeout_s=60)
-    damaged.containerd.process.kill()
-    damaged.rykte.kill()
-    lost.outcome()
-    with data.open("r+b") as file:
+    # The power fails during the root's download, and one page of the file is lost.
+    interrupted_pull = start_pull(root, "herd/hole")
+    (partial_file,) = wait_for_partial_download(root, more_than_bytes=2 * MEBIBYTE, timeout_s=60)
+    root.containerd.process.kill()
+    root.rykte.kill()
+    interrupted_pull.outcome()
+    with partial_file.open("r+b") as file:
         file.seek(MEBIBYTE)
         file.write(bytes(4096))
-    herd.start_containerds()
-    herd.start_mirrors()
-    written, resumed = data.stat().st_size, damaged.start_pull(f"{name}:v1", timeout_s=240)
-    wait_until("the download continues", lambda: data.stat().st_size > written, timeout_s=60)
-    pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
+
+    # The root resumes its download, and then the other nodes begin.
+    lab.start_containerds()
+    lab.start_mirrors()
+    bytes_before_resuming = partial_file.stat().st_size
+    resumed_pull = start_pull(root, "herd/hole")
     wait_until(
-        "the others have begun", lambda: all(node.has_file(image.config.digest) for node in others), timeout_s=60
+        f"the damaged file has grown beyond {bytes_before_resuming} bytes",
+        lambda: partial_file.stat().st_size,
+        satisfies=lambda size: size > bytes_before_resuming,
+        timeout_s=60,
     )
-    uplink.slow_down(_UPLINK_MEGABIT_PER_S)
-    assert [pull.outcome().message for pull in pulls] == ["", ""]
+    pulls = [start_pull(node, "herd/hole") for node in others]
+    for node in others:
+        wait_until_pull_has_begun(node, image, timeout_s=60)
+    limit_registry(lab, megabit_per_s=REGISTRY_MEGABIT_PER_S)
+
+    assert_pulls_succeed(pulls)
     assert all(node.has_whole(image) for node in others)
-    resumed.outcome()
+    resumed_pull.outcome()  # only waits for its end, since the hole may fail it
 
 
-def test_the_downloading_node_gets_wrong_bytes(herd: Lab) -> None:
-    """After its first attempt, the other nodes no longer copy from it, although it begins its retry before them."""
-    name, (bad, *others) = f"herd/{herd.release.label}-wrong", herd.nodes.values()
-    image = Image.of(name, *_LAYERS[:2])
-    herd.upstream.push(image, name, "v1")
-    herd.upstream.namespace.slow_down(_UPLINK_MEGABIT_PER_S // 4)  # the layers take 5 s
-    downloads = bad.containerd.content / "ingest"
+def test_nobody_copies_from_a_root_whose_last_download_had_wrong_bytes(lab: Lab) -> None:
+    root, *others = lab.nodes.values()
+    image = push_new_image(lab, "herd/wrong", 8 * MEBIBYTE, 8 * MEBIBYTE)
+    limit_registry(lab, megabit_per_s=25)  # the layers take 5 s
+    flipped_offset = 3 * MEBIBYTE  # the config is smaller than this, and so stays right
 
-    # The config is smaller than this offset, and so stays right.
-    with herd.upstream.refusing(bad.namespace, 3 * MEBIBYTE, "/blobs/", kind="flip"):
-        assert "unexpected commit digest" in bad.try_pull(f"{name}:v1", timeout_s=240).message
+    # Only the root gets wrong bytes from the registry.
+    with lab.upstream.refusing(root.namespace, flipped_offset, path="/blobs/", kind="flip"):
+        first_attempt = root.try_pull("herd/wrong:v1", timeout_s=PULL_TIMEOUT_S)
+        assert "unexpected commit digest" in first_attempt.message
         wait_until(
-            "the node warns", lambda: b"did not store its download" in bad.rykte.process.log.read_bytes(), timeout_s=20
+            "the root's mirror warns that containerd did not store its download",
+            root.rykte.process.log.read_bytes,
+            satisfies=lambda log: b"did not store its download" in log,
+            timeout_s=20,
         )
-        retry = bad.start_pull(f"{name}:v1", timeout_s=240)
-        wait_until(
-            "it has begun",
-            lambda: any(each.stat().st_size > MEBIBYTE for each in downloads.glob("*/data")),
-            timeout_s=60,
-        )
-        pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
-        errors = [pull.outcome().message for pull in pulls]
-        bad.finish_pull(retry)
 
-    assert errors == ["", ""]
+        # Its retry begins before the other pulls, so it would normally be their root again.
+        retry = start_pull(root, "herd/wrong")
+        wait_for_partial_download(root, more_than_bytes=MEBIBYTE, timeout_s=60)
+        pulls = [start_pull(node, "herd/wrong") for node in others]
+
+        assert_pulls_succeed(pulls)
+        root.finish_pull(retry)
+
     assert all(node.has_whole(image) for node in others)
 
 
-def test_the_downloading_node_fails(herd: Lab) -> None:
-    """If the downloading node's containerd is killed, no other pull fails. Before, the status shows who copies."""
-    (root, *others), uplink = herd.nodes.values(), herd.upstream.namespace
-    name = f"herd/{herd.release.label}-killed"
-    image = Image.of(name, *_LAYERS[:3])
+def wait_until_status_shows(lab: Lab, *relations: str, timeout_s: float) -> None:
+    """Wait until each of these lists below `sharing` names a node, in the status of any mirror."""
 
-    def shown(key: str) -> set[str]:
-        return {name for node in herd.nodes.values() for name in node.rykte.api("status")["sharing"][key]}
+    def nodes_by_relation() -> dict[str, set[str]]:
+        statuses = [node.rykte.api("status")["sharing"] for node in lab.nodes.values()]
+        return {relation: {name for status in statuses for name in status[relation]} for relation in relations}
 
-    herd.upstream.push(image, name, "v1")
-    uplink.slow_down(2)  # the first pieces of the layers need about 13 s
-    lost = root.start_pull(f"{name}:v1", timeout_s=240)
-    wait_until("the root has begun", lambda: root.has_file(image.config.digest), timeout_s=20)
-    pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
-    wait_until("the status shows who waits", lambda: shown("waits_for") and shown("awaited_by"), timeout_s=15)
-    uplink.slow_down(8)  # the layers would take 22 s
-    wait_until("the status shows who copies", lambda: shown("parents") and shown("children"), timeout_s=20)
+    wait_until(
+        f"the statuses name nodes for {relations}",
+        nodes_by_relation,
+        satisfies=lambda found: all(found.values()),
+        timeout_s=timeout_s,
+    )
+
+
+def test_no_other_pull_fails_if_the_roots_containerd_is_killed(lab: Lab) -> None:
+    root, *others = lab.nodes.values()
+    image = push_new_image(lab, "herd/killed", 8 * MEBIBYTE, 8 * MEBIBYTE, 5 * MEBIBYTE)
+
+    # The other nodes first wait for the root, and then copy from it. The mirrors' status shows both phases.
+    limit_registry(lab, megabit_per_s=2)  # the first pieces of the layers need about 13 s
+    roots_pull = start_pull(root, "herd/killed")
+    wait_until_pull_has_begun(root, image)
+    pulls = [start_pull(node, "herd/killed") for node in others]
+    wait_until_status_shows(lab, "waits_for", "awaited_by", timeout_s=15)
+    limit_registry(lab, megabit_per_s=8)  # the layers would take 22 s
+    wait_until_status_shows(lab, "parents", "children", timeout_s=20)
+
     root.containerd.process.kill()
-    lost.outcome()
-    uplink.slow_down(_UPLINK_MEGABIT_PER_S)
-    assert [pull.outcome().message for pull in pulls] == ["", ""]
+    roots_pull.outcome()
+    limit_registry(lab, megabit_per_s=REGISTRY_MEGABIT_PER_S)
+
+    assert_pulls_succeed(pulls)
     assert all(node.has_whole(image) for node in others)

@@ -1,4 +1,8 @@
-"""A mirror in the host's network: where it listens, taken ports, and how it joins before the network works."""
+"""A mirror with the chart's `hostNetwork`: where it listens, taken ports, and how it joins before the network works.
+
+Such a mirror shares its ports with all programs of the node, and can start before the cluster's DNS is reachable. The
+tests have two hosts: `old` is the cluster so far and also its DNS server, and `new` is a node that joins.
+"""
 
 import json
 import socket
@@ -19,56 +23,85 @@ from lab.nodes.http import ask
 from lab.nodes.network import Namespace, Switch
 from lab.nodes.process import Process, inside
 from lab.nodes.runname import RunName
-from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
+from lab.nodes.rykte import GOSSIP_PORT, METRICS_PORT, REGISTRY_PORT
 from lab.waiting import wait_until, wait_until_equal
 
-OLD, NEW, PUBLIC = "10.77.0.1", "10.77.0.2", "10.77.0.102"
-GOSSIP_PORT = 7946
+OLD_ADDRESS = "10.77.0.1"
+NEW_ADDRESS = "10.77.0.2"
+DNS_PORT = 53
+CLOSED_PORT = 9
 
 
 class Host:
-    """A node whose mirror has the addresses and the resolver that the chart sets. It is not started yet."""
+    """A node whose mirror has the addresses and the resolver that the chart sets. The mirror is not started yet."""
 
-    def __init__(self, switch: Switch, folder: Path, name: str, address: str) -> None:
+    def __init__(self, switch: Switch, directory: Path, name: str, address: str) -> None:
         self.namespace = switch.plug_in(name, address)
-        self.hosts, self._resolver = folder / "hosts", folder / "resolv.conf"
-        self.hosts.write_text("127.0.0.1 localhost\n")
-        self._resolver.write_text(f"nameserver {OLD}\nsearch cluster.test\noptions ndots:5 timeout:1 attempts:1\n")
-        write_layout(folder / name, {})
-        node = LoopbackNode(name, address, REGISTRY_PORT, METRICS_PORT, GOSSIP_PORT, folder / name, folder / "log")
-        words = [*node.command(None), "--bootstrap", "dns", "--bootstrap-dns-name", "peers"]
-        self.mirror = Process(words, self.namespace, self.hosts, folder / f"{name}.log")
+        self.etc_hosts = directory / "hosts"
+        self.etc_hosts.write_text("127.0.0.1 localhost\n")
+        self._resolv_conf = directory / "resolv.conf"
+        self._resolv_conf.write_text(
+            f"nameserver {OLD_ADDRESS}\nsearch cluster.test\noptions ndots:5 timeout:1 attempts:1\n"
+        )
 
-    def start(self) -> None:
-        mount = f'mount --bind {self._resolver} /etc/resolv.conf && exec "$@"'
-        self.mirror.start("unshare", "--mount", "sh", "-c", mount, "sh")
+        layout = directory / name
+        write_layout(layout, {})
+        node = LoopbackNode(name, address, REGISTRY_PORT, METRICS_PORT, GOSSIP_PORT, layout, directory / "log")
+        command = [*node.command(None), "--bootstrap", "dns", "--bootstrap-dns-name", "peers"]
+        self.mirror = Process(command, self.namespace, self.etc_hosts, directory / f"{name}.log")
 
-    def readiness(self) -> str:
-        """Return the response to the kubelet's probe."""
-        try:
-            return ask(self.namespace, METRICS_PORT, "GET", "/readyz", host=self.namespace.address).body.decode()
-        except OSError:
-            return ""
+    def start_mirror(self) -> None:
+        mount_and_run = f'mount --bind {self._resolv_conf} /etc/resolv.conf && exec "$@"'
+        self.mirror.start("unshare", "--mount", "sh", "-c", mount_and_run, "sh")
+
+    def wait_for_readiness_text(self, text: str) -> None:
+        """Wait until the response to the kubelet's readiness probe contains this text."""
+        wait_until(f"/readyz says {text!r}", self._probe, satisfies=lambda body: text in body, timeout_s=60)
+
+    def wait_until_ready(self) -> None:
+        wait_until_equal("the body of /readyz", self._probe, "ok\n", timeout_s=60)
+
+    def wait_for_log_text(self, text: str, *, timeout_s: float) -> None:
+        log = self.mirror.log
+        wait_until(f"the log says {text!r}", log.read_text, satisfies=lambda lines: text in lines, timeout_s=timeout_s)
+
+    def _probe(self) -> str:
+        return ask(self.namespace, METRICS_PORT, "GET", "/readyz", host=self.namespace.address).body.decode()
 
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[tuple[Host, Host]]:
+    """The hosts `old` and `new`."""
     name = RunName.own()
     leftovers.remove(name)
     switch = Switch.create(name)
-    hosts = Host(switch, tmp_path, "old", OLD), Host(switch, tmp_path, "new", NEW)
-    yield hosts
-    for each in hosts:
-        each.mirror.stop()
+    old = Host(switch, tmp_path, "old", OLD_ADDRESS)
+    new = Host(switch, tmp_path, "new", NEW_ADDRESS)
+    yield old, new
+    old.mirror.stop()
+    new.mirror.stop()
     leftovers.remove(name)
 
 
+def dns_response(query: bytes) -> bytes:
+    """Return `OLD_ADDRESS` for each query of the type A, and no record for other types. See RFC 1035, section 4.1."""
+    query_id = query[:2]
+    question = query[12:]  # behind the header; it ends with two bytes each for the type and the class
+    is_type_a = question[-4:-2] == b"\0\1"
+
+    # The record's fields: a pointer to the question's name, type A, class IN, a TTL of 1 s, and 4 bytes of data.
+    record = bytes.fromhex("c00c 0001 0001 00000001 0004") + socket.inet_aton(OLD_ADDRESS)
+    answers = [record] if is_type_a else []
+    # The header's fields: the flags of a response without an error, one question, the answers, and no other records.
+    header = query_id + bytes.fromhex(f"8180 0001 {len(answers):04x} 0000 0000")
+    return b"".join([header, question, *answers])
+
+
 @contextmanager
-def _name_server(namespace: Namespace) -> Iterator[None]:
-    """Respond to each query for IPv4 addresses with the address of the old node."""
+def dns_server(namespace: Namespace) -> Iterator[None]:
     with namespace.entered():
         server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    server.bind((OLD, 53))
+    server.bind((OLD_ADDRESS, DNS_PORT))
     server.settimeout(0.1)
     stop = Event()
 
@@ -76,11 +109,7 @@ def _name_server(namespace: Namespace) -> Iterator[None]:
         while not stop.is_set():
             with suppress(TimeoutError):
                 query, client = server.recvfrom(512)
-                records = [bytes.fromhex("c00c 0001 0001 00000001 0004") + socket.inet_aton(OLD)]
-                if query[-4:-2] != b"\0\1":
-                    records = []
-                head = query[:2] + bytes.fromhex(f"8180 0001 {len(records):04x} 0000 0000")
-                server.sendto(b"".join([head, query[12:], *records]), client)
+                server.sendto(dns_response(query), client)
 
     thread = Thread(target=serve)
     thread.start()
@@ -92,54 +121,81 @@ def _name_server(namespace: Namespace) -> Iterator[None]:
         server.close()
 
 
-def test_mirror_joins_when_the_network_works(hosts: tuple[Host, Host]) -> None:
-    """The first node is ready at once. A later one is not while DNS or the gossip port is blocked, and says why."""
+def test_a_new_mirror_says_why_it_cannot_join_and_joins_when_the_network_works(hosts: tuple[Host, Host]) -> None:
     old, new = hosts
-    with _name_server(old.namespace):
-        old.start()
-        wait_until_equal("the first node is ready", lambda: old.readiness(), "ok\n", timeout_s=60)
-        old.namespace.drop_incoming("udp", 53)
-        new.start()
-        wait_until("the new node reports DNS", lambda: "can't look up peers" in new.readiness(), timeout_s=60)
-        old.namespace.redirect(GOSSIP_PORT, 9)
-        run("ip", "netns", "exec", old.namespace.name, "iptables", "--flush", "INPUT")  # DNS works now
-        wait_until("the new node names the port", lambda: f"{OLD}:{GOSSIP_PORT}" in new.readiness(), timeout_s=60)
+    with dns_server(old.namespace):
+        # The first mirror finds only itself in DNS, and so is ready at once.
+        old.start_mirror()
+        old.wait_until_ready()
+
+        # DNS is blocked.
+        old.namespace.drop_incoming("udp", DNS_PORT)
+        new.start_mirror()
+        new.wait_for_readiness_text("can't look up peers")
+
+        # DNS works again, but the gossip port is closed.
+        old.namespace.redirect(GOSSIP_PORT, CLOSED_PORT)
+        run("ip", "netns", "exec", old.namespace.name, "iptables", "--flush", "INPUT")
+        new.wait_for_readiness_text(f"{OLD_ADDRESS}:{GOSSIP_PORT}")
+
+        # Everything works. The mirror is ready as soon as it knows a member, and logs that a little later.
         old.namespace.forget_rules()
-        wait_until_equal("the new node is ready", lambda: new.readiness(), "ok\n", timeout_s=60)
-        # The node is ready as soon as it knows a member, but it logs that only at the end of its round.
-        wait_until("the new node logs that it has joined", lambda: "cluster joined" in new.mirror.log.read_text())
+        new.wait_until_ready()
+        new.wait_for_log_text("cluster joined", timeout_s=10)
 
 
-def test_mirror_listens_only_on_loopback_and_its_address(hosts: tuple[Host, Host]) -> None:
-    """No port is open on another address of the node, such as a public one."""
-    _, new = hosts
-    run("ip", "-n", new.namespace.name, "address", "add", f"{PUBLIC}/24", "dev", "eth0")
-    new.start()
-    wait_until("the mirror serves", lambda: "serving on" in new.mirror.log.read_text(), timeout_s=60)
-    listed = subprocess.check_output(["ip", "netns", "exec", new.namespace.name, "ss", "-Hlnt"], text=True)
-    assert {line.split()[3] for line in listed.splitlines()} == {
-        *(f"{host}:{port}" for host in ("127.0.0.1", NEW) for port in (REGISTRY_PORT, METRICS_PORT)),
-        f"{NEW}:{GOSSIP_PORT}",
+def listening_tcp_addresses(namespace: Namespace) -> set[str]:
+    lines = run("ip", "netns", "exec", namespace.name, "ss", "--no-header", "--listening", "--numeric", "--tcp")
+    return {line.split()[3] for line in lines.splitlines()}  # the column "Local Address:Port"
+
+
+def test_the_mirror_listens_only_on_loopback_and_on_its_own_address(hosts: tuple[Host, Host]) -> None:
+    _, host = hosts
+    public_address = "10.77.0.102"
+    run("ip", "-n", host.namespace.name, "address", "add", f"{public_address}/24", "dev", "eth0")
+
+    host.start_mirror()
+    host.wait_for_log_text("serving on", timeout_s=60)
+
+    assert listening_tcp_addresses(host.namespace) == {
+        f"127.0.0.1:{REGISTRY_PORT}",
+        f"127.0.0.1:{METRICS_PORT}",
+        f"{NEW_ADDRESS}:{REGISTRY_PORT}",
+        f"{NEW_ADDRESS}:{METRICS_PORT}",
+        f"{NEW_ADDRESS}:{GOSSIP_PORT}",
     }
-    assert ask(new.namespace, REGISTRY_PORT, "GET", "/v2/").status == 200
-    assert ask(new.namespace, METRICS_PORT, "GET", "/api/v1/status").status == 200
+    assert ask(host.namespace, REGISTRY_PORT, "GET", "/v2/").status == 200
+    assert ask(host.namespace, METRICS_PORT, "GET", "/api/v1/status").status == 200
+
+
+def remote_doctors_findings(*, asking: Host, about: Host) -> set[str]:
+    nodes = f"--nodes={about.namespace.address}:{REGISTRY_PORT}"
+    doctor = [sys.executable, "-m", "app", "doctor", "--json", nodes, f"--gossip-port={GOSSIP_PORT}"]
+    output = subprocess.run([*inside(asking.namespace, asking.etc_hosts), *doctor], capture_output=True, check=False)
+    (report,) = json.loads(output.stdout)["nodes"]
+    return {finding["name"] for finding in report["findings"]}
 
 
 @pytest.mark.parametrize(
-    ("host", "port", "value"), [(NEW, GOSSIP_PORT, "ports.gossip"), ("127.0.0.1", REGISTRY_PORT, "ports.registry")]
+    ("address", "port", "chart_value", "is_found_by_doctor"),
+    [
+        pytest.param(NEW_ADDRESS, GOSSIP_PORT, "ports.gossip", True, id="the gossip port"),
+        pytest.param("127.0.0.1", REGISTRY_PORT, "ports.registry", False, id="the registry port, only on loopback"),
+    ],
 )
-def test_taken_port(hosts: tuple[Host, Host], host: str, port: int, value: str) -> None:
-    """The mirror ends, and names the port and the chart's value. The doctor names a taken gossip port."""
+def test_the_mirror_ends_and_names_the_charts_value_if_a_port_is_taken(
+    hosts: tuple[Host, Host], address: str, port: int, chart_value: str, is_found_by_doctor: bool
+) -> None:
     old, new = hosts
     with new.namespace.entered():
-        other = socket.create_server((host, port))
-    with other:
-        new.start()
-        wait_until("the mirror ends", lambda: not new.mirror.is_running(), timeout_s=60)
-        words = ["doctor", "--json", f"--nodes={NEW}:{REGISTRY_PORT}", f"--gossip-port={GOSSIP_PORT}"]
-        command = [*inside(old.namespace, old.hosts), sys.executable, "-m", "app", *words]
-        (node,) = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)["nodes"]
+        other_program = socket.create_server((address, port))
+
+    with other_program:
+        new.start_mirror()
+        wait_until("the mirror has ended", lambda: not new.mirror.is_running(), timeout_s=60)
+        findings = remote_doctors_findings(asking=old, about=new)
+
     (error,) = (line for line in new.mirror.log.read_text().splitlines() if "can't start" in line)
     assert f"port {port}" in error
-    assert f"chart: {value}" in error
-    assert ("port-taken" in {each["name"] for each in node["findings"]}) == (port == GOSSIP_PORT)
+    assert f"chart: {chart_value}" in error
+    assert ("port-taken" in findings) == is_found_by_doctor

@@ -1,15 +1,24 @@
-"""A member of the cluster has the key, and tries to change images that another node pulls by digest."""
+"""A member of the cluster has the key, and tries to change images that another node pulls by digest.
+
+containerd checks most content against its digest, but trusts the media type and the size that it is told. And 1.x
+converts a manifest of Docker's old *schema 1* without that check. So the mirror must verify a peer's manifest itself.
+
+The node n1 really has all images, so its mirror advertises them. Then `hostile_member.py`, the *liar*, takes over its
+port, and n2 pulls.
+"""
 
 import base64
 import json
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
 from app.oci.media_types import DOCKER_SCHEMA1, OCI_INDEX, OCI_MANIFEST
 from app.peers.client import Peers
+from lab.nodes.holders import wait_until_known
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.process import Process
@@ -17,17 +26,14 @@ from lab.nodes.rykte import REGISTRY_PORT
 from lab.waiting import wait_until
 from tests.integration import hostile_member
 
-_PORT = 5999
-_FOREIGN = Image.of("foreign", 1000)
+LIAR_PORT = 5999
+PLAN_FILE_NAME = "lies.json"
+#: The image that the liar wants the victim to run.
+FOREIGN_IMAGE = Image.of("foreign", 1000)
+FOREIGN_LAYER = FOREIGN_IMAGE.layers[0]
 
-
-def _schema_1(image: Image) -> bytes:
-    """Return a manifest with this image's layer, in the form in which containerd 1.x converts it."""
-    history = json.dumps({"id": "1" * 64, "architecture": "amd64", "os": "linux", "config": {}})
-    layers = [{"blobSum": image.layers[0].digest}]
-    start = json.dumps({"schemaVersion": 1, "fsLayers": layers, "history": [{"v1Compatibility": history}]})[:-1]
-    protected = base64.urlsafe_b64encode(json.dumps({"formatLength": len(start), "formatTail": "fQ"}).encode())
-    return f'{start}, "signatures": [{{"protected": "{protected.decode().rstrip("=")}"}}]}}'.encode()
+#: The liar's media type and body, for each pattern of a request's method and path. The first match counts.
+Responses = dict[str, tuple[str, bytes]]
 
 
 @pytest.fixture
@@ -37,65 +43,91 @@ def liar(shared_lab: Lab) -> Iterator[Process]:
     lab.start_upstream()
     lab.start_containerds("n1", "n2")
     lab.start_mirrors("n1", "n2")
-    words = [sys.executable, hostile_member.__file__, str(_PORT), lab.key_file, lab.directory / "lies.json"]
-    program = Process(words, lab.nodes["n1"].namespace, lab.directory / "hosts", lab.directory / "liar.log")
+    arguments = [str(LIAR_PORT), str(lab.key_file), str(lab.directory / PLAN_FILE_NAME)]
+    command = [sys.executable, hostile_member.__file__, *arguments]
+    program = lab.new_process(command, lab.nodes["n1"].namespace, log_name="liar.log")
     program.start()
     yield program
     program.kill()
 
 
-def announce(lab: Lab, images: dict[str, Image]) -> None:
-    """Push these images, and wait until n2 knows that n1 has them."""
-    for name, image in images.items():
-        lab.upstream.push(image, name, "v1")
-        lab.nodes["n1"].pull(f"{name}:v1")
-    digests = [digest for image in images.values() for digest in image.digests]
-    wait_until(
-        "n2 knows the holder",
-        lambda: all("n1" in lab.nodes["n2"].rykte.holders(each) for each in digests),
-        timeout_s=60,
-    )
+def schema_1_manifest(layer_digest: str) -> bytes:
+    """Return a manifest with this layer, with just enough of a signature that containerd 1.x converts it."""
+    history = json.dumps({"id": "1" * 64, "architecture": "amd64", "os": "linux", "config": {}})
+    manifest = {"schemaVersion": 1, "fsLayers": [{"blobSum": layer_digest}], "history": [{"v1Compatibility": history}]}
+
+    # A signature stands inside the manifest, and says how to restore the unsigned text: keep this many bytes, and
+    # append the tail. "fQ" is the closing brace in base64.
+    signed_part = json.dumps(manifest).removesuffix("}")
+    recipe = json.dumps({"formatLength": len(signed_part), "formatTail": "fQ"})
+    protected = base64.urlsafe_b64encode(recipe.encode()).decode().rstrip("=")
+    return f'{signed_part}, "signatures": [{{"protected": "{protected}"}}]}}'.encode()
 
 
-def lie(lab: Lab, responses: dict[str, tuple[str, bytes]]) -> None:
-    """Let n1 send these types and bodies from now on. See `hostile_member.py` for the keys."""
-    plan = {}
-    for number, (pattern, (media_type, body)) in enumerate(responses.items()):
-        file = lab.directory / f"lie-{number}"
-        file.write_bytes(body)
-        plan[pattern] = media_type, str(file)
-    (lab.directory / "lies.json").write_text(json.dumps(plan))
-    namespace = lab.nodes["n1"].namespace
-    wait_until("the hostile program listens", lambda: namespace.connect(_PORT).close() is None, timeout_s=60)
-    namespace.redirect(REGISTRY_PORT, _PORT)
-    time.sleep(Peers.max_idle_s + 0.5)  # until n2 no longer uses its connections to the real mirror
-
-
-def test_a_member_cannot_change_an_image_that_is_pulled_by_digest(shared_lab: Lab, liar: Process) -> None:
-    """Whatever a member sends for a manifest, the first attempt of a pull gets the right image."""
-    names = "schema-1", "text", "short", "other-manifest", "wrong-type", "wrong-size", "truth"
-    images, forged = {name: Image.of(name, 1000) for name in names}, _schema_1(_FOREIGN)
-    long = forged.ljust(9_000_000)  # containerd 1.x stops reading after 8 MB
-    announce(shared_lab, images | {"foreign": _FOREIGN})
-    responses = {
-        _FOREIGN.layers[0].digest: ("application/octet-stream", b"".join(_FOREIGN.layers[0].chunks())),
+def lies_about(images: dict[str, Image]) -> Responses:
+    """Return the liar's responses for the manifests of these images, whose names say what is wrong."""
+    forged = schema_1_manifest(FOREIGN_LAYER.digest)
+    overlong = forged.ljust(9_000_000)  # containerd 1.x stops reading after 8 MB
+    return {
+        FOREIGN_LAYER.digest: ("application/octet-stream", b"".join(FOREIGN_LAYER.chunks())),
+        # For these two, HEAD announces a small manifest, and GET sends more than containerd reads.
         f"HEAD .*{images['schema-1'].digest}": (DOCKER_SCHEMA1, forged),
-        images["schema-1"].digest: (DOCKER_SCHEMA1, long),
+        images["schema-1"].digest: (DOCKER_SCHEMA1, overlong),
         f"HEAD .*{images['text'].digest}": ("text/plain", forged),
-        images["text"].digest: ("text/plain", long),
+        images["text"].digest: ("text/plain", overlong),
         images["short"].digest: (DOCKER_SCHEMA1, forged),
-        images["other-manifest"].digest: (OCI_MANIFEST, _FOREIGN.manifest.content),
+        images["other-manifest"].digest: (OCI_MANIFEST, FOREIGN_IMAGE.manifest.content),
         images["wrong-type"].digest: (OCI_INDEX, images["wrong-type"].manifest.content),
         images["wrong-size"].digest: (OCI_MANIFEST, images["wrong-size"].manifest.content + b" "),
         images["truth"].digest: (OCI_MANIFEST, images["truth"].manifest.content),
     }
-    lie(shared_lab, responses)
-    victim, earlier = shared_lab.nodes["n2"], len(shared_lab.upstream.requests())
+
+
+def advertise_at_n1(lab: Lab, images: dict[str, Image]) -> None:
+    """Push these images, let n1 pull them, and wait until n2 knows that."""
+    for name, image in images.items():
+        lab.upstream.push(image, name, "v1")
+        lab.nodes["n1"].pull(f"{name}:v1")
+    for image in images.values():
+        wait_until_known(*image.digests, holder=lab.nodes["n1"], at=lab.nodes["n2"], timeout_s=60)
+
+
+def let_liar_take_over(lab: Lab, responses: Responses) -> None:
+    """Write the liar's plan, and lead the connections to the mirror of n1 to the liar."""
+    plan = {}
+    for number, (pattern, (media_type, body)) in enumerate(responses.items()):
+        body_file = lab.directory / f"lie-{number}"
+        body_file.write_bytes(body)
+        plan[pattern] = (media_type, str(body_file))
+    (lab.directory / PLAN_FILE_NAME).write_text(json.dumps(plan))
+
+    namespace = lab.nodes["n1"].namespace
+    wait_until("the liar listens", partial(namespace.is_listening, LIAR_PORT), timeout_s=60)
+    namespace.redirect(REGISTRY_PORT, LIAR_PORT)
+    time.sleep(Peers.max_idle_s + 0.5)  # until n2 no longer uses its connections to the real mirror
+
+
+def wait_until_liar_was_asked_for(image: Image, liar: Process) -> None:
+    path = f"manifests/{image.digest}"
+    wait_until(f"the liar has logged a request for {path}", lambda: liar.tail(1000), satisfies=lambda log: path in log)
+
+
+def test_a_member_cannot_change_an_image_that_is_pulled_by_digest(shared_lab: Lab, liar: Process) -> None:
+    victim = shared_lab.nodes["n2"]
+    names = ("schema-1", "text", "short", "other-manifest", "wrong-type", "wrong-size", "truth")
+    images = {name: Image.of(name, 1000) for name in names}
+    advertise_at_n1(shared_lab, images | {"foreign": FOREIGN_IMAGE})
+    let_liar_take_over(shared_lab, lies_about(images))
+    earlier_requests = len(shared_lab.upstream.requests())
+
+    # Whatever the liar sends, the first attempt gets the right image.
     for name, image in images.items():
         victim.pull(f"{name}@{image.digest}")
-        assert not victim.has_file(_FOREIGN.layers[0].digest), name
+        assert not victim.has_file(FOREIGN_LAYER.digest), name
         assert victim.has_whole(image), name
-        wait_until("the member was asked", lambda image=image: f"manifests/{image.digest}" in liar.tail(1000))
-    # The member's responses count as genuine, so only the verification has stopped the others.
-    downloaded = [each.path for each in shared_lab.upstream.requests()[earlier:] if each.method == "GET"]
-    assert not any(images["truth"].digest in path for path in downloaded)
+        wait_until_liar_was_asked_for(image, liar)
+
+    # The one true manifest did not come from the registry. So the victim trusts the liar as a member, and only its
+    # verification has stopped the lies.
+    downloads = [each.path for each in shared_lab.upstream.requests()[earlier_requests:] if each.method == "GET"]
+    assert [path for path in downloads if images["truth"].digest in path] == []

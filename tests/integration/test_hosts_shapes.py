@@ -1,4 +1,9 @@
-"""A real containerd judges whether our blocks keep the meaning of a hosts.toml. tests/versions tries many more."""
+"""Rykte adds its entries to an operator's hosts.toml of any shape, and the file must keep its meaning.
+
+The `Judge` lets a real containerd show that: after the mirror, it must ask the same hosts as before, in the same order
+and with the same options. Only then may it ask the *last entry*, which names the mirror a second time. tests/versions
+tries many more generated files.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,20 +14,24 @@ from lab.nodes.containerd import Release
 from tests.integration.hosts_shapes import REGISTRY, Case, generate_case
 from tests.integration.judge import Judge
 
-_CACHE = '[host."https://cache.test"]\n'
-_KNOWN = {
-    "top capabilities without a server": Case(f'capabilities = ["pull"]\n{_CACHE}'),
-    "top override_path without a server": Case(f"override_path = true\n{_CACHE}"),
-    "an inline host behind a table": Case(f'{_CACHE}[host]\n"bare.test" = {{}}\n', needs_last_entry=False),
+CACHE_TABLE = '[host."https://cache.test"]\n'
+REGISTRY_TABLE = f'[host."https://{REGISTRY}"]\n'
+#: Shapes that need special care. Options at the top of a file belong to its `server`, which is the registry by default.
+TRICKY_FILES = {
+    "top capabilities without a server": Case(f'capabilities = ["pull"]\n{CACHE_TABLE}'),
+    "top override_path without a server": Case(f"override_path = true\n{CACHE_TABLE}"),
+    "an inline host behind a table": Case(f'{CACHE_TABLE}[host]\n"bare.test" = {{}}\n', needs_last_entry=False),
     "an inline host with skip_verify": Case(
         '[host]\n"bare.test" = {ca = "ca.pem", skip_verify = true}\n', needs_last_entry=False
     ),
     "the server as a host that can't pull": Case(
-        f'[host."https://{REGISTRY}"]\ncapabilities = ["resolve"]\n', needs_last_entry=False
+        f'{REGISTRY_TABLE}capabilities = ["resolve"]\n', needs_last_entry=False
     ),
-    "the server as a host, as k3s writes it": Case(f'server = "https://{REGISTRY}"\n[host."https://{REGISTRY}"]\n'),
-    "a learned copy with relative paths": Case(f'ca = "ca.pem"\n{_CACHE}client = "client.pem"', "_default", True),
-    "only certificate files": Case("", beside=("ca.crt", "client.cert")),
+    "the server as a host, as k3s writes it": Case(f'server = "https://{REGISTRY}"\n{REGISTRY_TABLE}'),
+    "a learned copy with relative paths": Case(
+        f'ca = "ca.pem"\n{CACHE_TABLE}client = "client.pem"', directory="_default", is_learned=True
+    ),
+    "only certificate files": Case(text="", beside=("ca.crt", "client.cert")),
 }
 
 
@@ -32,13 +41,11 @@ def judge(release: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         yield judge
 
 
-@pytest.mark.parametrize("name", _KNOWN)
-def test_a_known_file(judge: Judge, name: str) -> None:
-    """With our blocks, containerd asks the operator's hosts as before, and the last entry only after them."""
-    judge.check(_KNOWN[name])
+@pytest.mark.parametrize("name", TRICKY_FILES)
+def test_a_tricky_file_keeps_its_meaning(judge: Judge, name: str) -> None:
+    judge.check(TRICKY_FILES[name])
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_generated_file(judge: Judge, seed: int) -> None:
-    """The same holds for a valid file of any shape."""
+def test_a_generated_file_keeps_its_meaning(judge: Judge, seed: int) -> None:
     judge.check(generate_case(seed, needs_host_table=judge.is_version_1))

@@ -1,7 +1,12 @@
-"""Real containerds read the hosts.toml files of `rykte mirror add`, and ask the hosts in the right order."""
+"""A real containerd reads the hosts.toml files of `rykte mirror add`, and asks the hosts in the right order.
+
+Small servers play all hosts: the mirror, a second mirror, the operator's cache, and the registry. None has the image,
+so a pull goes through all hosts that containerd knows. `HostsFiles.add` is what `rykte mirror add` calls.
+"""
 
 import subprocess
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,50 +18,62 @@ from app.hosts.mirrors import Mirrors, parse_mirror
 from app.hosts.registries import Registry
 from lab.nodes.containerd import Release
 from lab.nodes.rykte import COMMAND
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.containerd import LocalContainerd
 
-_PULL_S = 30.0
-_DIGEST = f"sha256:{0:064}"
+PULL_TIMEOUT_S = 30
+DIGEST = f"sha256:{0:064}"
+#: The ends of an image's name.
+BY_TAG = ":1"
+BY_DIGEST = f"@{DIGEST}"
 
 
-class _Hosts:
-    """Registries on loopback without content. They record the order of their first requests."""
+class EmptyHosts:
+    """Named servers that respond with 404 to everything, and a containerd that pulls with the files in `certs`."""
 
-    def __init__(self, *names: str) -> None:
-        self.asked: list[str] = []
-        self.paths: list[str] = []
+    def __init__(self, containerd: LocalContainerd, certs: Path) -> None:
+        self.certs = certs
+        #: The path of each host's first request in the latest pull, in the order of these requests.
+        self.first_paths: dict[str, str] = {}
+        self._containerd = containerd
+        ip_by_name = dict.fromkeys(("mirror", "second", "cache", "registry"), "127.0.0.1") | {"mirror-v6": "::1"}
         self._servers = {
-            name: WSGIServer(("::1" if name.endswith("-v6") else "127.0.0.1", 0), self._answer(name), log=None)
-            for name in names
+            name: WSGIServer((ip, 0), partial(self._record_and_decline, name), log=None)
+            for name, ip in ip_by_name.items()
         }
         for server in self._servers.values():
             server.start()
-
-    def host(self, name: str) -> str:
-        server = self._servers[name]
-        return (
-            f"[{server.server_host}]:{server.server_port}"
-            if ":" in server.server_host
-            else (f"{server.server_host}:{server.server_port}")
-        )
-
-    def url(self, name: str) -> str:
-        return f"http://{self.host(name)}"
 
     def stop(self) -> None:
         for server in self._servers.values():
             server.stop(timeout=1)
 
-    def _answer(self, name: str) -> Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]:
-        def answer(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-            if name not in self.asked:
-                self.asked.append(name)
-                self.paths.append(environ["PATH_INFO"])
-            start_response("404 Not Found", [("Connection", "close")])  # or containerd would reuse the connection
-            return [b""]
+    def address(self, name: str) -> str:
+        ip, port = self._servers[name].address[:2]
+        return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
 
-        return answer
+    def url(self, name: str) -> str:
+        return f"http://{self.address(name)}"
+
+    def asked_in_pull(self, tag_or_digest: str, *, registry: str = "") -> list[str]:
+        """Pull the repository `a/b`, by default from the host `registry`. Return the asked hosts in order."""
+        self.first_paths.clear()
+        ctr = [str(self._containerd.release.ctr), "--address", str(self._containerd.socket)]
+        image = f"{registry or self.address('registry')}/a/b{tag_or_digest}"
+        command = [*ctr, "--timeout", f"{PULL_TIMEOUT_S}s", "images", "pull", "--hosts-dir", str(self.certs), image]
+
+        pull = subprocess.run(command, capture_output=True, text=True, timeout=PULL_TIMEOUT_S, check=False)
+
+        assert pull.returncode != 0
+        assert self.first_paths, pull.stderr
+        return list(self.first_paths)
+
+    def _record_and_decline(
+        self, name: str, environ: dict[str, Any], start_response: Callable[..., Any]
+    ) -> list[bytes]:
+        self.first_paths.setdefault(name, environ["PATH_INFO"])
+        start_response("404 Not Found", [("Connection", "close")])  # or containerd would reuse the connection
+        return [b""]
 
 
 @pytest.fixture(scope="module")
@@ -71,159 +88,161 @@ def containerd(release: Release, tmp_path_factory: pytest.TempPathFactory) -> It
 
 
 @pytest.fixture
-def hosts() -> Iterator[_Hosts]:
-    """A mirror with an IPv4 address, one with IPv6, a second mirror, the operator's cache, and the registry itself."""
-    hosts = _Hosts("mirror", "mirror-v6", "second", "cache", "registry")
+def hosts(containerd: LocalContainerd, tmp_path: Path) -> Iterator[EmptyHosts]:
+    hosts = EmptyHosts(containerd, certs=tmp_path)
     yield hosts
     hosts.stop()
 
 
-def _asked(containerd: LocalContainerd, certs: Path, hosts: _Hosts, name: str) -> list[str]:
-    """Pull an image that nobody has, and return the hosts that were asked."""
-    hosts.asked.clear()
-    hosts.paths.clear()
-    command = [str(containerd.release.ctr), "--address", str(containerd.socket), "--timeout", f"{_PULL_S:.0f}s"]
-    command += ["images", "pull", "--hosts-dir", str(certs), name]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=_PULL_S, check=False)
-    assert done.returncode != 0
-    assert hosts.asked, done.stderr
-    return list(hosts.asked)
+def write_operators_file(hosts: EmptyHosts, text: str, *, directory: str = "") -> Path:
+    """Write a hosts.toml without Rykte's entries, by default for the host `registry`."""
+    file = hosts.certs / (directory or hosts.address("registry")) / "hosts.toml"
+    file.parent.mkdir()
+    file.write_text(text)
+    return file
 
 
-def test_order_of_hosts(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
-    """containerd asks the mirror, then the hosts that were configured before, then the registry."""
-    directory = tmp_path / hosts.host("registry")
-    directory.mkdir()
-    (directory / "hosts.toml").write_text(f'server = "{hosts.url("registry")}"\n[host."{hosts.url("cache")}"]\n')
-    image = f"{hosts.host('registry')}/a/b@{_DIGEST}"
-    before = _asked(containerd, tmp_path, hosts, image)
-    files = HostsFiles(tmp_path)
-    files.add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"), hosts.url("second"))))
-    assert _asked(containerd, tmp_path, hosts, image) == ["mirror", "second", "cache", "registry"]
-    by_tag = _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1")
-    assert by_tag == ["mirror", "cache", "registry"], "only the first mirror resolves tags"
-    files.remove()
-    assert _asked(containerd, tmp_path, hosts, image) == before == ["cache", "registry"]
+def cache_table(hosts: EmptyHosts) -> str:
+    return f'[host."{hosts.url("cache")}"]\n'
 
 
-def test_new_registry(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
-    """For a registry without a hosts.toml, `mirror add` writes one with the mirror and the registry itself."""
-    HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"),)))
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["mirror", "registry"]
+def add_mirrors(hosts: EmptyHosts, *names: str, registry: str = "", **settings: Any) -> list[str]:
+    """Add these hosts as `Mirrors` with these settings, by default for the host `registry`. Return the outcomes."""
+    mirrors = Mirrors(tuple(map(hosts.url, names)), **settings)
+    changes = HostsFiles(hosts.certs).add([Registry.parse(registry or hosts.url("registry"))], mirrors)
+    return [change.outcome for change in changes]
+
+
+def test_the_mirrors_are_asked_before_the_operators_hosts_until_they_are_removed(hosts: EmptyHosts) -> None:
+    write_operators_file(hosts, f'server = "{hosts.url("registry")}"\n{cache_table(hosts)}')
+    assert hosts.asked_in_pull(BY_DIGEST) == ["cache", "registry"]
+
+    add_mirrors(hosts, "mirror", "second")
+    assert hosts.asked_in_pull(BY_DIGEST) == ["mirror", "second", "cache", "registry"]
+    assert hosts.asked_in_pull(BY_TAG) == ["mirror", "cache", "registry"]  # only the first mirror resolves tags
+
+    HostsFiles(hosts.certs).remove()
+    assert hosts.asked_in_pull(BY_DIGEST) == ["cache", "registry"]
+
+
+def test_a_registry_without_a_file_gets_the_mirror_before_itself(hosts: EmptyHosts) -> None:
+    add_mirrors(hosts, "mirror")
+
+    assert hosts.asked_in_pull(BY_TAG) == ["mirror", "registry"]
 
 
 @pytest.mark.parametrize(
-    ("path", "requested"),
-    [("/v2/hub", "/v2/hub/a/b"), ("/api/docker/hub", "/api/docker/hub/v2/a/b"), ("", "/v2/a/b"), ("/v2", "/v2/a/b")],
+    ("path_in_url", "requested_repository"),
+    [
+        pytest.param("/v2/hub", "/v2/hub/a/b", id="after v2, as with Harbor and GitLab"),
+        pytest.param("/api/docker/hub", "/api/docker/hub/v2/a/b", id="before v2, as with Artifactory"),
+        pytest.param("", "/v2/a/b", id="no path"),
+        pytest.param("/v2", "/v2/a/b", id="only v2"),
+    ],
 )
-def test_a_second_mirror_below_a_path(
-    containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path, path: str, requested: str
+def test_a_second_mirror_is_asked_below_its_path(
+    hosts: EmptyHosts, path_in_url: str, requested_repository: str
 ) -> None:
-    """Mirrors with a path work: those of Harbor and GitLab have it after /v2, and those of Artifactory before it."""
-    given = dict([parse_mirror(hosts.url("mirror")), parse_mirror(hosts.url("second") + path)])
-    HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors(tuple(given), options=given))
-    image = f"{hosts.host('registry')}/a/b@{_DIGEST}"
-    assert _asked(containerd, tmp_path, hosts, image) == ["mirror", "second", "registry"]
-    assert hosts.paths[1] == f"{requested}/manifests/{_DIGEST}"
+    options_by_url = dict([parse_mirror(hosts.url("mirror")), parse_mirror(hosts.url("second") + path_in_url)])
+    mirrors = Mirrors(tuple(options_by_url), options=options_by_url)
+
+    HostsFiles(hosts.certs).add([Registry.parse(hosts.url("registry"))], mirrors)
+
+    assert hosts.asked_in_pull(BY_DIGEST) == ["mirror", "second", "registry"]
+    assert hosts.first_paths["second"] == f"{requested_repository}/manifests/{DIGEST}"
 
 
 @pytest.mark.parametrize(
     "mistake",
     [
-        "server = ",
-        "server = 5\n",
-        'skip_verify = "true"\n',
-        'capabilities = ["delete"]\n',
-        'client = [["a"]]\n',
-        "CAPABILITIES = [1]\n",
-        "[header]\na = 1\n",
+        pytest.param("server = ", id="invalid TOML"),
+        pytest.param("server = 5\n", id="a number as the server"),
+        pytest.param('skip_verify = "true"\n', id="a text as a boolean"),
+        pytest.param('capabilities = ["delete"]\n', id="an unknown capability"),
+        pytest.param('client = [["a"]]\n', id="a client certificate without its key"),
+        pytest.param("CAPABILITIES = [1]\n", id="a wrong value under a key in capitals"),
+        pytest.param("[header]\na = 1\n", id="a number as a header"),
     ],
 )
-def test_containerd_ignores_what_we_refuse(
-    containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path, mistake: str
-) -> None:
-    """If a hosts.toml has a mistake, `mirror add` does not change the file, and containerd ignores the whole file."""
-    directory = tmp_path / hosts.host("registry")
-    directory.mkdir()
-    (directory / "hosts.toml").write_text(f'{mistake}[host."{hosts.url("cache")}"]\n')
-    [change] = HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"),)))
-    assert change.outcome == "kept"
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["registry"]
+def test_a_file_that_rykte_refuses_to_change_is_ignored_by_containerd(hosts: EmptyHosts, mistake: str) -> None:
+    write_operators_file(hosts, mistake + cache_table(hosts))
+
+    outcomes = add_mirrors(hosts, "mirror")
+
+    assert outcomes == ["kept"]
+    assert hosts.asked_in_pull(BY_TAG) == ["registry"]  # not even the file's cache
 
 
-def test_directory_with_underscores(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
-    """If a registry has the directories `host_5000_` and `host:5000`, containerd uses only the first one."""
-    (tmp_path / f"{hosts.host('registry').replace(':', '_')}_").mkdir()
-    HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], Mirrors((hosts.url("mirror"),)))
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["mirror", "registry"]
+def test_the_mirror_is_added_to_the_directory_with_underscores_if_that_exists(hosts: EmptyHosts) -> None:
+    """If a registry has the directories `host_5000_` and `host:5000`, containerd reads only the first."""
+    ip, _, port = hosts.address("registry").partition(":")
+    (hosts.certs / f"{ip}_{port}_").mkdir()
+
+    add_mirrors(hosts, "mirror")
+
+    assert hosts.asked_in_pull(BY_TAG) == ["mirror", "registry"]
 
 
-def test_no_resolve_tags(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
-    """With `--no-resolve-tags`, containerd asks only the registry for tags."""
-    wanted = Mirrors((hosts.url("mirror"),), resolve_tags=False)
-    HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], wanted)
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["registry"]
+def test_with_no_resolve_tags_only_the_registry_is_asked_for_tags(hosts: EmptyHosts) -> None:
+    add_mirrors(hosts, "mirror", resolve_tags=False)
+
+    assert hosts.asked_in_pull(BY_TAG) == ["registry"]
 
 
-@pytest.mark.parametrize("order", [("mirror-v6",), ("mirror-v6", "second"), ("second", "mirror-v6")])
+@pytest.mark.parametrize("mirrors", [("mirror-v6",), ("mirror-v6", "second"), ("second", "mirror-v6")], ids=", ".join)
 def test_mirrors_at_an_ipv6_address_are_read_by_every_version(
-    containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path, order: tuple[str, ...]
+    hosts: EmptyHosts, release: Release, mirrors: tuple[str, ...]
 ) -> None:
-    """Every containerd version reads mirrors with an IPv6 address, and asks all hosts in the right order."""
-    directory = tmp_path / hosts.host("registry")
-    directory.mkdir()
-    (directory / "hosts.toml").write_text(f'[host."{hosts.url("cache")}"]\n')
-    major = 1 if containerd.release.label.startswith("containerd-1") else 2
-    wanted = Mirrors(tuple(hosts.url(name) for name in order), containerd=major, header={"X-Test": "1"})
-    HostsFiles(tmp_path).add([Registry.parse(hosts.url("registry"))], wanted)
-    asked = _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b@{_DIGEST}")
-    assert asked == [*order, "cache", "registry"]
+    write_operators_file(hosts, cache_table(hosts))
+    major_version = 1 if release.label.startswith("containerd-1") else 2
+
+    add_mirrors(hosts, *mirrors, containerd=major_version, header={"X-Test": "1"})
+
+    assert hosts.asked_in_pull(BY_DIGEST) == [*mirrors, "cache", "registry"]
 
 
-@pytest.mark.parametrize("name", ["registry.test", "_default"])
-def test_no_upstream(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path, name: str) -> None:
-    """With `--no-upstream`, containerd asks only the mirrors, and only the first one for tags."""
-    directory = tmp_path / name
-    directory.mkdir()
-    (directory / "hosts.toml").write_text(f'[host."{hosts.url("cache")}"]\n')
-    HostsFiles(tmp_path).add(
-        [Registry.parse(name)], Mirrors((hosts.url("mirror"), hosts.url("second")), upstream=False)
-    )
-    host = hosts.host("registry") if name == "_default" else name
-    assert _asked(containerd, tmp_path, hosts, f"{host}/a/b:1") == ["mirror"]
-    assert _asked(containerd, tmp_path, hosts, f"{host}/a/b@{_DIGEST}") == ["mirror", "second"]
+@pytest.mark.parametrize("directory", ["registry.test", "_default"])
+def test_with_no_upstream_only_the_mirrors_are_asked(hosts: EmptyHosts, directory: str) -> None:
+    write_operators_file(hosts, cache_table(hosts), directory=directory)
+    registry = hosts.address("registry") if directory == "_default" else directory
+
+    add_mirrors(hosts, "mirror", "second", registry=directory, upstream=False)
+
+    assert hosts.asked_in_pull(BY_TAG, registry=registry) == ["mirror"]
+    assert hosts.asked_in_pull(BY_DIGEST, registry=registry) == ["mirror", "second"]
 
 
-def test_no_upstream_with_a_registry_on_the_node(containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path) -> None:
-    """With `--no-upstream`, containerd still asks a registry on the node itself, since no mirror resolves its tags."""
-    (tmp_path / hosts.host("registry")).mkdir()
-    HostsFiles(tmp_path).add([Registry.parse("_default")], Mirrors((hosts.url("mirror"),), upstream=False))
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["mirror", "registry"]
+def test_with_no_upstream_a_registry_on_the_node_itself_is_still_asked(hosts: EmptyHosts) -> None:
+    """No mirror resolves the tags of a registry on loopback, so its pulls would fail."""
+    (hosts.certs / hosts.address("registry")).mkdir()
+
+    add_mirrors(hosts, "mirror", registry="_default", upstream=False)
+
+    assert hosts.asked_in_pull(BY_TAG) == ["mirror", "registry"]
 
 
-def test_a_directory_that_is_added_later_gets_the_mirror(
-    containerd: LocalContainerd, hosts: _Hosts, tmp_path: Path
-) -> None:
-    """`rykte mirror add --watch` adds the mirror to new directories, and stops at once when it is told to."""
-    command = [COMMAND, "mirror", "add", "--watch", "--certs-dir", tmp_path, "--registry", "_default"]
-    file = tmp_path / hosts.host("registry") / "hosts.toml"
-    # once by itself, so that `--watch` has nothing to write when it starts
-    HostsFiles(tmp_path).add([Registry.parse("_default")], Mirrors((hosts.url("mirror"),)), with_checks=True)
-    with subprocess.Popen([*command, "--mirror", hosts.url("mirror")], stdout=subprocess.PIPE, text=True) as watching:
+def test_the_watcher_adds_the_mirror_to_a_new_directory_and_stops_at_once(hosts: EmptyHosts) -> None:
+    mirror_url = hosts.url("mirror")
+    # Write the files beforehand, so that the watcher has nothing to change when it starts.
+    HostsFiles(hosts.certs).add([Registry.parse("_default")], Mirrors((mirror_url,)), with_checks=True)
+    command = [str(COMMAND), "mirror", "add", "--watch", "--certs-dir", str(hosts.certs)]
+    command += ["--registry", "_default", "--mirror", mirror_url]
+
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watcher:
         try:
-            assert watching.stdout is not None
-            assert watching.stdout.readline() == f"unchanged {tmp_path}/_default\n"
-            # wait for the end of the first run, because a change during it would be noticed only after a minute
-            children = Path(f"/proc/{watching.pid}/task/{watching.pid}/children")
-            wait_until("the first run has ended", lambda: not children.read_text())
-            file.parent.mkdir()
-            file.write_text(f'server = "{hosts.url("registry")}"\n[host."{hosts.url("cache")}"]\n')
+            assert watcher.stdout is not None
+            assert watcher.stdout.readline() == f"unchanged {hosts.certs}/_default\n"
+            # Each run is a child process. A change during a run would be noticed only after a minute.
+            children = Path(f"/proc/{watcher.pid}/task/{watcher.pid}/children")
+            wait_until_equal("the watcher's child processes", children.read_text, "")
+
+            file = write_operators_file(hosts, f'server = "{hosts.url("registry")}"\n{cache_table(hosts)}')
+
             wait_until(
-                "the mirror is in the new directory's file",
-                lambda: hosts.url("mirror") in file.read_text(),
-                timeout_s=80,
+                "the file names the mirror", file.read_text, satisfies=lambda text: mirror_url in text, timeout_s=80
             )
         finally:
-            watching.terminate()
-        assert watching.wait(10) == 0
-    assert _asked(containerd, tmp_path, hosts, f"{hosts.host('registry')}/a/b:1") == ["mirror", "cache", "registry"]
+            watcher.terminate()
+        assert watcher.wait(timeout=10) == 0
+
+    assert hosts.asked_in_pull(BY_TAG) == ["mirror", "cache", "registry"]

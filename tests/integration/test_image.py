@@ -1,7 +1,12 @@
-"""Checks the content of the image, and runs it with real containerds as the chart does."""
+"""Rykte's own container image: what it contains, and how it runs in a real containerd with the chart's restrictions.
+
+The fixture `image` is the archive that `make image` builds. Some clusters have a webhook that injects a monitoring
+*agent* into each pod by `PYTHONPATH`. The image's Python must ignore such an agent.
+"""
 
 import re
 import shlex
+import stat
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -21,17 +26,17 @@ from lab.waiting import wait_until, wait_until_equal
 
 pytestmark = pytest.mark.timeout(900)  # for the first build on a busy machine
 
-_PYTHON = f"python{PYTHON_VERSION}"
+PYTHON = f"python{PYTHON_VERSION}"
 #: The capabilities that `ctr` gives by default.
-_CAPABILITIES = (
+DEFAULT_CAPABILITIES = (
     "CHOWN DAC_OVERRIDE FSETID FOWNER MKNOD NET_RAW SETGID SETUID SETFCAP SETPCAP NET_BIND_SERVICE SYS_CHROOT KILL"
     " AUDIT_WRITE"
 )
-_WITHOUT_CAPABILITIES = [word for name in _CAPABILITIES.split() for word in ("--cap-drop", f"CAP_{name}")]
-#: A program that loads all extension modules. It fails if a library of one of them is missing.
-_LOAD_ALL = f"""
+DROP_ALL_CAPABILITIES = [word for name in DEFAULT_CAPABILITIES.split() for word in ("--cap-drop", f"CAP_{name}")]
+#: A program that loads all extension modules, and prints their number. It fails if a library of one of them is missing.
+LOAD_ALL_EXTENSIONS = f"""
 import ctypes, pathlib
-found = [path for top in ("/usr/lib/{_PYTHON}", "/usr/local/lib") for path in pathlib.Path(top).rglob("*.so")]
+found = [path for top in ("/usr/lib/{PYTHON}", "/usr/local/lib") for path in pathlib.Path(top).rglob("*.so")]
 for path in found:
     ctypes.CDLL(str(path))
 print(len(found))
@@ -52,24 +57,24 @@ def node(shared_lab: Lab, image: BuiltImage) -> Node:
     return node
 
 
-class _Container:
-    """A container of the image in the network of the node, with a read-only root file system."""
+class Container:
+    """A container of the image as the chart runs it: in the node's network, read-only, and without capabilities."""
 
     def __init__(self, node: Node, user: str, directory: Path) -> None:
         self._containerd = node.containerd
         self._user = user
         self._log = directory / "log"
         self._name = ""
-        self._running: subprocess.Popen[bytes] | None = None
+        self._ctr_process: subprocess.Popen[bytes] | None = None
 
     def start(self, *command: str, options: Sequence[str] = ()) -> None:
-        """Start the container with `ctr`, which forwards signals, and exits with the container's exit code."""
-        words = ["--rm", "--read-only", "--net-host", "--user", self._user, *_WITHOUT_CAPABILITIES, "--seccomp"]
+        """Start the container with these options of `ctr run`, which forwards signals and the exit code."""
         self._name = f"c{uuid4().hex[:8]}"
-        words += ["--snapshotter", self._containerd.snapshotter, *options, NAME, self._name, *command]
-        ctr = self._containerd.ctr_command("run", *words)
+        restrictions = ["--read-only", "--user", self._user, *DROP_ALL_CAPABILITIES, "--seccomp"]
+        all_options = ["--rm", "--net-host", "--snapshotter", self._containerd.snapshotter, *restrictions, *options]
+        ctr = self._containerd.ctr_command("run", *all_options, NAME, self._name, *command)
         with self._log.open("wb") as log:
-            self._running = subprocess.Popen(ctr, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self._ctr_process = subprocess.Popen(ctr, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def execute(self, *command: str) -> None:
         """Run another command in the running container, like `kubectl exec`."""
@@ -77,18 +82,17 @@ class _Container:
 
     def terminate(self) -> None:
         """Send SIGTERM without waiting."""
-        assert self._running is not None
-        self._running.terminate()
+        assert self._ctr_process is not None
+        self._ctr_process.terminate()
 
-    def exit_code(self) -> int:
-        """Wait for the end and return the exit code."""
-        assert self._running is not None
-        return self._running.wait(60)
+    def wait_for_exit_code(self) -> int:
+        assert self._ctr_process is not None
+        return self._ctr_process.wait(60)
 
     def run(self, *command: str, options: Sequence[str] = ()) -> str:
         """Run a command to its end and return its output. The command must succeed."""
         self.start(*command, options=options)
-        assert self.exit_code() == 0, self.log()
+        assert self.wait_for_exit_code() == 0, self.log()
         return self.log()
 
     def log(self) -> str:
@@ -97,178 +101,218 @@ class _Container:
 
     def close(self) -> None:
         """Stop `ctr`. The lab ends what is left of the container."""
-        if self._running is not None and self._running.poll() is None:
-            self._running.terminate()
-            self._running.wait(30)
+        if self._ctr_process is not None and self._ctr_process.poll() is None:
+            self._ctr_process.terminate()
+            self._ctr_process.wait(30)
 
 
-@pytest.fixture(params=["65532:0", "0:0"], ids=["as 65532", "as root"])
-def container(node: Node, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[_Container]:
-    """Create a container. containerd's socket belongs to group 0, and even root has no capabilities."""
-    made = _Container(node, request.param, tmp_path)
-    yield made
-    made.close()
+def mount_option(source: Path, target: str, *, mode: str) -> tuple[str, str]:
+    return "--mount", f"type=bind,src={source},dst={target},options=rbind:{mode}"
 
 
-def _mount(source: Path, target: str, options: str) -> tuple[str, str]:
-    return "--mount", f"type=bind,src={source},dst={target},options=rbind:{options}"
-
-
-def _with_agent(directory: Path) -> tuple[str, ...]:
-    """Return the options with which a webhook injects a monitoring agent. This one ends each Python that loads it."""
+def options_that_inject_an_agent(directory: Path) -> tuple[str, ...]:
+    """Create an agent that ends each Python that loads it, and return the options with which a webhook injects it."""
     agent = directory / "agent"
     agent.mkdir()
     (agent / "sitecustomize.py").write_text("import os; os.write(2, b'the agent was loaded'); os._exit(1)")
-    return *_mount(agent, "/agent", "ro"), "--env", "PYTHONPATH=/agent"
+    return *mount_option(agent, "/agent", mode="ro"), "--env", "PYTHONPATH=/agent"
 
 
-def _status(node: Node, port: int, path: str) -> int:
-    try:
-        return ask(node.namespace, port, "GET", path).status
-    except OSError:
-        return 0
+def options_for_serving(node: Node) -> list[str]:
+    """Return the mounts and the variables with which a single mirror serves the content of the node's containerd."""
+    return [
+        *mount_option(node.containerd.socket.parent, "/run/containerd", mode="ro"),
+        *mount_option(node.containerd.content, "/content", mode="ro"),
+        "--env=RYKTE_NODE_NAME=n1",
+        "--env=RYKTE_CONTAINERD_SOCKET=/run/containerd/containerd.sock",
+        "--env=RYKTE_CONTAINERD_CONTENT_PATH=/content",
+        "--env=RYKTE_BOOTSTRAP=none",
+        "--env=RYKTE_IMMUTABLE_TAGS=.",
+        "--env=RYKTE_OPEN=true",
+    ]
 
 
-def _documented_command_for_stacks() -> list[str]:
-    """Return the command that Troubleshoot has users run in the mirror's container."""
+def documented_command_that_logs_stacks() -> list[str]:
+    """Return the command that the page Troubleshoot has users run in the mirror's container."""
     for_kubernetes, _for_hosts = shell_blocks("docs/how-to/troubleshoot.md", "Report a bug")
-    (line,) = [line for line in for_kubernetes.splitlines() if " exec " in line]
-    return shlex.split(line.partition(" -- ")[2])
+    (kubectl_exec,) = [line for line in for_kubernetes.splitlines() if " exec " in line]
+    return shlex.split(kubectl_exec.partition(" -- ")[2])
 
 
-def test_serves(node: Node, container: _Container, tmp_path: Path) -> None:
-    """`rykte serve` ignores an injected agent, serves and logs stacks in a read-only container, and exits with 0."""
-    containerd = node.containerd
-    variables = {
-        "RYKTE_NODE_NAME": "n1",
-        "RYKTE_CONTAINERD_SOCKET": "/run/containerd/containerd.sock",
-        "RYKTE_CONTAINERD_CONTENT_PATH": "/content",
-        "RYKTE_BOOTSTRAP": "none",
-        "RYKTE_IMMUTABLE_TAGS": ".",
-        "RYKTE_OPEN": "true",
-    }
-    environment = [word for each in variables.items() for word in ("--env", "=".join(each))]
-    mounts = (*_mount(containerd.socket.parent, "/run/containerd", "ro"), *_mount(containerd.content, "/content", "ro"))
-    container.start("rykte", "serve", options=(*environment, *mounts, *_with_agent(tmp_path)))
-    wait_until_equal(
-        f"it is ready; its log: {container.log()}", lambda: _status(node, METRICS_PORT, "/readyz"), 200, timeout_s=30
+@pytest.fixture(params=["65532:0", "0:0"], ids=["as 65532", "as root"])
+def container(node: Node, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Container]:
+    """A container that is not started yet. Both users are in group 0, to which containerd's socket belongs."""
+    with closing(Container(node, user=request.param, directory=tmp_path)) as container:
+        yield container
+        print(container.log())  # pytest shows this after a failure
+
+
+@pytest.fixture
+def certs(tmp_path: Path) -> Path:
+    """An empty directory for hosts.toml files."""
+    directory = tmp_path / "certs.d"
+    directory.mkdir()
+    return directory
+
+
+def test_the_mirror_serves_logs_its_stacks_and_stops_cleanly_in_spite_of_an_agent(
+    node: Node, container: Container, tmp_path: Path
+) -> None:
+    def status_of(port: int, path: str) -> int:
+        return ask(node.namespace, port, "GET", path).status
+
+    container.start("rykte", "serve", options=(*options_for_serving(node), *options_that_inject_an_agent(tmp_path)))
+    wait_until_equal("the status of /readyz", lambda: status_of(METRICS_PORT, "/readyz"), 200, timeout_s=30)
+    assert status_of(METRICS_PORT, "/livez") == 200
+    assert status_of(REGISTRY_PORT, "/v2/") == 200
+    own_image = "/v2/rykte/manifests/built?ns=registry.test"
+    wait_until_equal("the status for its own image", lambda: status_of(REGISTRY_PORT, own_image), 200, timeout_s=30)
+
+    container.execute(*documented_command_that_logs_stacks())
+    wait_until(
+        "the log has the stack of _send_heartbeats, which always runs",
+        container.log,
+        satisfies=lambda log: "_send_heartbeats" in log,
+        timeout_s=30,
     )
-    assert _status(node, METRICS_PORT, "/livez") == 200
-    assert _status(node, REGISTRY_PORT, "/v2/") == 200
-    manifest = "/v2/rykte/manifests/built?ns=registry.test"
-    wait_until_equal(
-        "it has listed containerd's content", lambda: _status(node, REGISTRY_PORT, manifest), 200, timeout_s=30
-    )
-    container.execute(*_documented_command_for_stacks())
-    wait_until("it has logged its stacks", lambda: "_send_heartbeats" in container.log(), timeout_s=30)
+
     container.terminate()
-    assert container.exit_code() == 0, container.log()
+    assert container.wait_for_exit_code() == 0
     assert "Traceback" not in container.log()
 
 
-def test_writes_hosts_toml(node: Node, tmp_path: Path) -> None:
-    """Writing hosts.toml as root needs no capability."""
-    certs = tmp_path / "certs.d"
-    certs.mkdir()
-    for command, left in (("add", True), ("remove", False)):
-        words = ["--registry", "docker.io", "--mirror", "http://127.0.0.1:5000"] if command == "add" else []
-        command_line = ("rykte", "mirror", command, "--certs-dir=/certs", *words)
-        _Container(node, "0:0", tmp_path).run(*command_line, options=_mount(certs, "/certs", "rw"))
-        assert (certs / "docker.io/hosts.toml").exists() is left
+def test_root_needs_no_capability_to_write_and_remove_hosts_toml(node: Node, certs: Path, tmp_path: Path) -> None:
+    container = Container(node, user="0:0", directory=tmp_path)
+    mount = mount_option(certs, "/certs", mode="rw")
+    mirror = ("--registry", "docker.io", "--mirror", "http://127.0.0.1:5000")
+
+    container.run("rykte", "mirror", "add", "--certs-dir=/certs", *mirror, options=mount)
+    assert (certs / "docker.io/hosts.toml").exists()
+
+    container.run("rykte", "mirror", "remove", "--certs-dir=/certs", options=mount)
+    assert not (certs / "docker.io/hosts.toml").exists()
 
 
-def test_the_watcher_ignores_an_agent(node: Node, tmp_path: Path) -> None:
-    """The processes that `mirror add --watch` starts ignore an injected agent too."""
-    certs = tmp_path / "certs.d"
-    certs.mkdir()
-    words = "--certs-dir=/certs", "--registry=docker.io", "--mirror=http://127.0.0.1:5000", "--watch"
-    options = *_mount(certs, "/certs", "rw"), *_with_agent(tmp_path)
-    with closing(_Container(node, "0:0", tmp_path)) as container:
-        container.start("rykte", "mirror", "add", *words, options=options)
+def test_the_child_processes_of_the_hosts_watcher_ignore_an_agent(node: Node, certs: Path, tmp_path: Path) -> None:
+    arguments = ("--certs-dir=/certs", "--registry=docker.io", "--mirror=http://127.0.0.1:5000", "--watch")
+    options = (*mount_option(certs, "/certs", mode="rw"), *options_that_inject_an_agent(tmp_path))
+
+    with closing(Container(node, user="0:0", directory=tmp_path)) as container:
+        container.start("rykte", "mirror", "add", *arguments, options=options)
         wait_until(
-            "it has run", lambda: "/certs/docker.io" in container.log() or "agent" in container.log(), timeout_s=30
+            "the first run has written the file, or has loaded the agent",
+            container.log,
+            satisfies=lambda log: "/certs/docker.io" in log or "agent" in log,
+            timeout_s=30,
         )
         container.terminate()
-        assert container.exit_code() == 0, container.log()
+        assert container.wait_for_exit_code() == 0, container.log()
+
     assert (certs / "docker.io/hosts.toml").exists()
 
 
-def test_every_library_is_there(node: Node, tmp_path: Path) -> None:
-    """All extension modules of the image can be loaded."""
-    loaded = _Container(node, "65532:65532", tmp_path).run("python3", "-c", _LOAD_ALL)
-    assert int(loaded) > 60
+def test_each_extension_module_finds_its_libraries(node: Node, tmp_path: Path) -> None:
+    container = Container(node, user="65532:65532", directory=tmp_path)
+
+    loaded_modules = int(container.run("python3", "-c", LOAD_ALL_EXTENSIONS))
+
+    assert loaded_modules > 60  # so the program has looked in the right directories
 
 
-def test_belongs_to_root(image: BuiltImage) -> None:
-    """Files belong to root, only /tmp and /var/tmp are writable for others, and none has a setuid or setgid bit."""
+def test_files_belong_to_root_and_give_other_users_no_power(image: BuiltImage) -> None:
     for name, entry in image.entries().items():
-        assert (entry.uid, entry.gid, entry.mode & 0o6000) == (0, 0, 0), name
-        assert entry.issym() or entry.mode & 0o022 == 0 or name in ("tmp", "var/tmp"), name
+        assert entry.uid == 0, name
+        assert entry.gid == 0, name
+        assert not entry.mode & (stat.S_ISUID | stat.S_ISGID), name
         assert entry.isfile() or entry.isdir() or entry.issym() or entry.islnk(), name
+        if not entry.issym() and name not in ("tmp", "var/tmp"):
+            assert not entry.mode & (stat.S_IWGRP | stat.S_IWOTH), name
 
 
-def test_no_tools(image: BuiltImage) -> None:
-    """The image has no compiler, shell, package manager, headers or tests. It has only three programs."""
+def test_the_only_programs_are_the_init_process_python_and_rykte(image: BuiltImage) -> None:
+    programs = {name for name in image.entries() if re.match(r"(usr/(local/)?)?s?bin/.", name)}
+
+    assert programs == {"usr/bin/catatonit", "usr/bin/python3", f"usr/bin/{PYTHON}", "usr/local/bin/rykte"}
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        pytest.param(r"dist-packages/(pip|setuptools)|/ensurepip", id="package managers"),
+        pytest.param(r"dist-packages/.*/tests?/", id="tests"),
+        pytest.param(r"\.(h|c|cpp|a|pyx)$", id="files for compilers"),
+        pytest.param(r"__pycache__/.*\.tmp", id="temporary files"),
+    ],
+)
+def test_the_image_has_no_needless_files(image: BuiltImage, pattern: str) -> None:
+    assert [name for name in image.entries() if re.search(pattern, name)] == []
+
+
+def test_the_unpacked_image_is_small(image: BuiltImage) -> None:
+    assert sum(entry.size for entry in image.entries().values()) < 120 * MEBIBYTE
+
+
+def test_each_module_has_bytecode_that_stays_valid_if_file_times_change(image: BuiltImage) -> None:
+    """The file system is read-only, so Python would compile a module without such bytecode at each start."""
     entries = image.entries()
-    programs = {name for name in entries if re.match(r"(usr/(local/)?)?s?bin/.", name)}
-    assert programs == {"usr/bin/catatonit", "usr/bin/python3", f"usr/bin/{_PYTHON}", "usr/local/bin/rykte"}
-    unwanted = re.compile(
-        r"dist-packages/(pip|setuptools|.*/tests?/)|/ensurepip|\.(h|c|cpp|a|pyx)$|__pycache__/.*\.tmp"
-    )
-    assert [name for name in entries if unwanted.search(name)] == []
-    assert sum(entry.size for entry in entries.values()) < 120 * MEBIBYTE
-
-
-def test_bytecode_is_valid(image: BuiltImage) -> None:
-    """Each module has bytecode that stays valid if the file's time changes, so Python never compiles anything."""
-    entries = image.entries()
+    app = f"usr/local/lib/{PYTHON}/dist-packages/app"
     modules = [
-        name for name in entries if name.endswith(".py") and f"/{_PYTHON}/" in name and not name.startswith("etc/")
+        name for name in entries if name.endswith(".py") and f"/{PYTHON}/" in name and not name.startswith("etc/")
     ]
-    assert f"usr/local/lib/{_PYTHON}/dist-packages/app/cli.py" in modules
+    assert f"{app}/cli.py" in modules
+
     suffix = f"cpython-{PYTHON_VERSION.replace('.', '')}.pyc"
-    compiled = [re.sub(r"([^/]+)\.py$", rf"__pycache__/\1.{suffix}", name) for name in modules]
-    assert [name for name in compiled if name not in entries] == []
-    flags = image.content(f"usr/local/lib/{_PYTHON}/dist-packages/app/__pycache__/cli.{suffix}")[4:8]
-    assert int.from_bytes(flags, "little") == 0b01  # PEP 552: it has a hash of the source, which Python does not check
+    bytecode_files = [re.sub(r"([^/]+)\.py$", rf"__pycache__/\1.{suffix}", name) for name in modules]
+    assert [name for name in bytecode_files if name not in entries] == []
+
+    # PEP 552: with these flags, the file has a hash of its source, which Python does not check.
+    flags = image.content(f"{app}/__pycache__/cli.{suffix}")[4:8]
+    assert int.from_bytes(flags, "little") == 0b01
 
 
-def test_licences_and_packages(image: BuiltImage) -> None:
-    """The image has all licences, and the package versions for vulnerability scanners."""
+def debian_packages(image: BuiltImage) -> set[str]:
+    return {Path(name).name for name in image.entries() if name.startswith("var/lib/dpkg/status.d/")}
+
+
+def test_the_image_has_our_licence_and_that_of_each_debian_package(image: BuiltImage) -> None:
     entries = image.entries()
+
     assert image.content("usr/share/doc/rykte/LICENSE") == (ROOT / "LICENSE").read_bytes()
     assert image.content("usr/share/doc/rykte/NOTICE") == (ROOT / "NOTICE").read_bytes()
-    packages = {Path(name).name for name in entries if name.startswith("var/lib/dpkg/status.d/")}
-    assert {"libc6", "libssl3t64", f"{_PYTHON}-minimal"} <= packages
-    assert {
-        name
-        for name in packages
-        if f"usr/share/doc/{name}/copyright" not in entries and f"usr/share/doc/{name}" not in entries
-    } == set()
-    assert f"\nVersion: {PYTHON_VERSION}.".encode() in image.content(f"var/lib/dpkg/status.d/{_PYTHON}-minimal")
+    for package in debian_packages(image):
+        # The directory can be a link to that of a related package.
+        assert f"usr/share/doc/{package}/copyright" in entries or f"usr/share/doc/{package}" in entries, package
 
 
-def test_containerfile_has_the_same_settings(image: BuiltImage) -> None:
-    """The Containerfile and `make image` set the same configuration."""
-    text = (ROOT / "Containerfile").read_text().replace("\\\n", " ")
-    assert f"/debian:{SUITE}-slim\n" in text
-    final = text[text.index("FROM scratch") :]
-    said = dict(re.findall(r"^(USER|WORKDIR|ENV|EXPOSE|STOPSIGNAL|ENTRYPOINT|CMD|LABEL) +(.+)$", final, re.MULTILINE))
-    config = image.config["config"]
-    assert config["User"] == said["USER"]
-    assert config["WorkingDir"] == said["WORKDIR"]
-    assert config["Env"] == said["ENV"].split()
-    assert sorted(config["ExposedPorts"]) == sorted(said["EXPOSE"].split())
-    assert config["StopSignal"] == said["STOPSIGNAL"]
-    assert f'["{config["Entrypoint"][0]}"]' == said["ENTRYPOINT"]
-    assert f'["{config["Cmd"][0]}"]' == said["CMD"]
-    labels = dict(re.findall(r'(\S+)="(.*?)"', said["LABEL"]))
-    assert labels.items() <= config["Labels"].items()
-    assert config["Labels"] == image.manifest["annotations"]
+def test_vulnerability_scanners_find_the_debian_packages_with_their_versions(image: BuiltImage) -> None:
+    assert {"libc6", "libssl3t64", f"{PYTHON}-minimal"} <= debian_packages(image)
+    assert f"\nVersion: {PYTHON_VERSION}.".encode() in image.content(f"var/lib/dpkg/status.d/{PYTHON}-minimal")
 
 
-def test_failed_build_leaves_nothing(tmp_path: Path) -> None:
-    """A failed build reports the reason, and leaves no archive and no layer in the cache."""
+def test_the_containerfile_has_the_same_settings_as_the_built_image(image: BuiltImage) -> None:
+    containerfile = (ROOT / "Containerfile").read_text().replace("\\\n", " ")
+    last_stage = containerfile[containerfile.index("FROM scratch") :]
+    instruction = r"^(USER|WORKDIR|ENV|EXPOSE|STOPSIGNAL|ENTRYPOINT|CMD|LABEL) +(.+)$"
+    declared = dict(re.findall(instruction, last_stage, re.MULTILINE))
+    declared_labels = dict(re.findall(r'(\S+)="(.*?)"', declared["LABEL"]))
+    built = image.config["config"]
+
+    assert f"/debian:{SUITE}-slim\n" in containerfile
+    assert built["User"] == declared["USER"]
+    assert built["WorkingDir"] == declared["WORKDIR"]
+    assert built["Env"] == declared["ENV"].split()
+    assert sorted(built["ExposedPorts"]) == sorted(declared["EXPOSE"].split())
+    assert built["StopSignal"] == declared["STOPSIGNAL"]
+    assert f'["{built["Entrypoint"][0]}"]' == declared["ENTRYPOINT"]
+    assert f'["{built["Cmd"][0]}"]' == declared["CMD"]
+    assert declared_labels.items() <= built["Labels"].items()
+    assert built["Labels"] == image.manifest["annotations"]
+
+
+def test_a_failed_build_leaves_no_archive_and_no_cached_layer(tmp_path: Path) -> None:
+    unsupported_architecture = "riscv64"
+
     with pytest.raises(subprocess.CalledProcessError):
-        build_image(tmp_path, "riscv64", tmp_path / "cache")
+        build_image(tmp_path, unsupported_architecture, cache=tmp_path / "cache")
+
     assert list(tmp_path.rglob("*.tar")) == []

@@ -1,168 +1,208 @@
-"""Content on one node's disk is damaged, and other nodes pull it with real containerds. No pull gets wrong bytes.
+"""A layer on one node's disk is damaged, and other nodes pull it with real containerds. No pull gets wrong bytes.
 
-In most tests, the mirrors run before the damage. They saw containerd download the content, so they trust it until its
-file changes.
+The node n1, the *holder*, has the layer. Its mirror hashes a layer when it first serves it, unless it *trusts* the
+layer: it has seen containerd download and verify it, and the file has not changed since. A mirror that finds wrong
+bytes reports the layer as damaged, and no longer advertises it.
 
-The wrong bytes are at the end of the layer, which a holder sends only after its check. Earlier ones would reach the
+The tests damage the end of the layer, which a holder sends only after its check. Earlier wrong bytes would reach the
 client if the check is slow, and the pull would fail.
 """
 
 import mmap
 import os
-from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
 import pytest
 
 from lab.nodes.holders import wait_until_forgotten, wait_until_known
-from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.image import MEBIBYTE, Image, Layer
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
 
+WRONG_END = b"not right!"
+
 
 @pytest.fixture
-def lab(shared_lab: Lab) -> Iterator[Lab]:
-    """A running lab whose mirrors know each other."""
+def lab(shared_lab: Lab) -> Lab:
+    """Three running nodes whose mirrors know each other."""
     shared_lab.heal()
     shared_lab.start_mirrors()
     return shared_lab
 
 
-def pulled(lab: Lab, seed: str) -> tuple[Image, str, Path]:
-    """An image that the first node has, its name, and the file of its large layer. All other nodes know this holder."""
-    image, node = Image.of(seed, 1000, 12 * MEBIBYTE), lab.nodes["n1"]
-    repository = f"team/{seed}"
-    lab.upstream.push(image, repository, "v1")
-    node.pull(f"{repository}:v1")
-    wait_until_known(image.layers[1].digest, holder=node, at=lab.nodes_except(node), timeout_s=90)
-    wait_until(
-        "all know the tag",
-        lambda: all(node.name in each.rykte.holders(f"{NAME}/{repository}:v1") for each in lab.nodes.values()),
-        timeout_s=30,
-    )
-    return image, f"{repository}:v1", node.containerd.blob(image.layers[1].digest)
+@dataclass(frozen=True)
+class HeldImage:
+    """An image that n1 has. `layer` is its large layer, and `layer_file` is where n1 stores that layer."""
+
+    image: Image
+    repository: str
+    layer: Layer
+    layer_file: Path
+
+    @property
+    def tag(self) -> str:
+        return f"{self.repository}:v1"
+
+    @property
+    def layer_url_path(self) -> str:
+        return f"{self.repository}/blobs/{self.layer.digest}"
 
 
-def write_end(path: Path, content: bytes) -> None:
-    """Change the last bytes of the file, like a failing disk."""
+def hold_new_image(lab: Lab, seed: str) -> HeldImage:
+    """Push a new image, let n1 pull it, and wait until all nodes know that."""
+    holder = lab.nodes["n1"]
+    image = Image.of(seed, 1000, 12 * MEBIBYTE)
+    layer = image.layers[1]
+    held = HeldImage(image, f"team/{seed}", layer, layer_file=holder.containerd.blob(layer.digest))
+    lab.upstream.push(image, held.repository, "v1")
+    holder.pull(held.tag)
+    wait_until_known(layer.digest, holder=holder, at=lab.nodes_except(holder), timeout_s=90)
+    wait_until_known(f"{NAME}/{held.tag}", holder=holder, at=lab.nodes.values(), timeout_s=30)
+    return held
+
+
+def hashed_bytes(node: Node) -> float:
+    """Return how many bytes of its own disk the mirror has hashed."""
+    return node.rykte.sample("rykte_verified_bytes_total", source="local")
+
+
+def hold_new_trusted_image(lab: Lab, seed: str) -> HeldImage:
+    """Like `hold_new_image`, but n1 has also served the large layer once, without hashing it.
+
+    The mirror learns a little late that containerd has accepted a download. If a request arrives before that, the layer
+    is hashed. So this may have to try several images.
+    """
+    holder = lab.nodes["n1"]
+    attempts = count()
+
+    def try_new_image() -> HeldImage | None:
+        hashed_before = hashed_bytes(holder)
+        held = hold_new_image(lab, f"{seed}-{next(attempts)}")
+        answer = holder.rykte.registry("GET", held.layer_url_path)
+        assert answer.body == b"".join(held.layer.chunks())
+        is_trusted = hashed_bytes(holder) - hashed_before < held.layer.size
+        return held if is_trusted else None
+
+    trusted = wait_until("n1 serves a new layer without hashing it", try_new_image, timeout_s=30)
+    assert trusted is not None
+    return trusted
+
+
+def overwrite_end(path: Path, content: bytes) -> None:
     with path.open("r+b") as file:
         file.seek(-len(content), os.SEEK_END)
         file.write(content)
 
 
-def damaged(node: Node) -> int:
-    """Return how many blobs the mirror has quarantined."""
+def count_damaged_blobs(node: Node) -> int:
     return int(node.rykte.api("status")["store"]["damaged"])
 
 
-def trusted(lab: Lab, seed: str) -> tuple[Image, str, Path]:
-    """Like `pulled`, but the first node has served the large layer without hashing it.
-
-    The mirror learns late that containerd has accepted a download. If a request arrives before that, the layer is
-    hashed. So this may need several images.
-    """
-    node, numbers = lab.nodes["n1"], count()
-
-    def served_without_hashing() -> tuple[Image, str, Path] | None:
-        before = node.rykte.sample("rykte_verified_bytes_total", source="local")
-        image, name, path = pulled(lab, f"{seed}-{next(numbers)}")
-        answer = node.rykte.registry("GET", f"{name.partition(':')[0]}/blobs/{image.layers[1].digest}")
-        assert answer.body == b"".join(image.layers[1].chunks())
-        hashed = node.rykte.sample("rykte_verified_bytes_total", source="local") - before
-        return (image, name, path) if hashed < image.layers[1].size else None
-
-    found = wait_until("a layer is not hashed again", served_without_hashing, timeout_s=30)
-    assert found is not None
-    return found
+def assert_pull_works_and_holder_notices_damage(held: HeldImage, *, holder: Node, puller: Node) -> None:
+    puller.pull(held.tag)
+    assert puller.has_whole(held.image)
+    puller.remove(held.tag)  # so that the holder stays the only node with the image
+    wait_until_equal("the holder's damaged blobs", lambda: count_damaged_blobs(holder), 1, timeout_s=40)
 
 
-def pull_and_notice(lab: Lab, image: Image, name: str) -> None:
-    """Let the second node pull, and wait until the first one knows of the damage."""
-    first, second = lab.nodes["n1"], lab.nodes["n2"]
-    second.pull(name)
-    assert second.has_whole(image)
-    second.remove(name)
-    wait_until_equal("the mirror knows of the damage", lambda: damaged(first), 1, timeout_s=40)
+def test_a_trusted_layer_is_served_to_a_peer_without_being_hashed(lab: Lab) -> None:
+    holder, peer, _ = lab.nodes.values()
+    held = hold_new_trusted_image(lab, "committed")
+    hashed_before = hashed_bytes(holder)
+
+    lab.pull_from_peers(peer, f"{held.tag}@{held.image.digest}")
+
+    assert peer.has_whole(held.image)
+    assert hashed_bytes(holder) - hashed_before < held.layer.size
 
 
-def test_downloaded_content_is_not_hashed_again(lab: Lab):
-    """Content that containerd downloaded while the mirror ran is not hashed again, and another node gets it."""
-    image, name, _ = trusted(lab, "committed")
-    first, second = lab.nodes["n1"], lab.nodes["n2"]
-    before = first.rykte.sample("rykte_verified_bytes_total", source="local")
-    lab.pull_from_peers(second, f"{name}@{image.digest}")
-    assert second.has_whole(image)
-    assert first.rykte.sample("rykte_verified_bytes_total", source="local") - before < image.layers[1].size
+def test_a_changed_layer_is_reported_and_withdrawn_until_it_is_repaired(lab: Lab) -> None:
+    holder, first_peer, second_peer = lab.nodes.values()
+    peers = [first_peer, second_peer]
+    held = hold_new_trusted_image(lab, "wrong-layer")
+    right_end = held.layer_file.read_bytes()[-len(WRONG_END) :]
+
+    overwrite_end(held.layer_file, WRONG_END)
+    assert_pull_works_and_holder_notices_damage(held, holder=holder, puller=first_peer)
+    assert holder.rykte.sample("rykte_verification_failures_total", source="local") == 1
+    assert "content is damaged" in holder.rykte.process.tail(1000)
+    wait_until_forgotten(held.layer.digest, holder=holder, at=peers, timeout_s=90)
+
+    overwrite_end(held.layer_file, right_end)
+    wait_until_known(held.layer.digest, holder=holder, at=peers, timeout_s=90)
+    assert count_damaged_blobs(holder) == 0
+    lab.pull_from_peers(second_peer, f"{held.tag}@{held.image.digest}")
+    assert second_peer.has_whole(held.image)
 
 
-def test_wrong_bytes_in_a_layer(lab: Lab):
-    """If a node's layer has wrong bytes, others get it from the registry. The node reports the damage until it is
-    repaired.
-    """
-    image, name, path = trusted(lab, "wrong-layer")
-    first, third = lab.nodes["n1"], lab.nodes["n3"]
-    right = path.read_bytes()[-10:]
-    write_end(path, b"not right!")
-    pull_and_notice(lab, image, name)
-    assert first.rykte.sample("rykte_verification_failures_total", source="local") == 1
-    assert "content is damaged" in first.rykte.process.tail(1000)
-    wait_until_forgotten(image.layers[1].digest, holder=first, at=lab.nodes_except(first), timeout_s=90)
-    write_end(path, right)
-    wait_until_known(image.layers[1].digest, holder=first, at=lab.nodes_except(first), timeout_s=90)
-    assert damaged(first) == 0
-    lab.pull_from_peers(third, f"{name}@{image.digest}")
-    assert third.has_whole(image)
-
-
-def test_a_byte_changes_without_a_trace(lab: Lab):
-    """If a trusted layer changes but its file's times don't, the first failed pull makes the holder find the damage."""
-    image, name, path = pulled(lab, "rotten")
-    first, second, third = lab.nodes.values()
-    before = damaged(first)
-    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as view:
-        view[-1] = view[-1]  # only the first write to a mapped page sets the times
-        assert first.rykte.registry("GET", f"team/rotten/blobs/{image.layers[1].digest}").status == 200
+def serve_layer_and_flip_its_last_byte_without_a_trace(holder: Node, held: HeldImage) -> None:
+    """Damage the layer after the mirror has accepted its file, and leave the file's times as they are."""
+    with held.layer_file.open("r+b") as file, mmap.mmap(file.fileno(), 0) as view:
+        # Only the first write to a mapped page sets the times, so let that write change nothing.
+        view[-1] = view[-1]
+        assert holder.rykte.registry("GET", held.layer_url_path).status == 200
         view[-1] ^= 0xFF
 
-    def has_failed_or_is_noticed() -> bool:
-        """A pull works if the holder has stalled or checked the layer, as after the kernel has saved the page."""
-        outcome = second.try_pull(name)
-        if outcome.ok:
-            assert second.has_whole(image)
-            second.remove(name)
-            return damaged(first) > before
-        assert "unexpected commit digest" in outcome.message
-        return True
 
-    wait_until("the second node has asked for the layer", has_failed_or_is_noticed, timeout_s=40)
-    wait_until("the holder knows of the damage", lambda: damaged(first) > before, timeout_s=30)
-    third.pull(name)
-    assert third.has_whole(image)
-    first.remove(name)
-    wait_until("the layer is deleted", lambda: damaged(first) == before, timeout_s=30)
+def test_the_first_failed_pull_makes_the_holder_find_damage_that_left_no_trace(lab: Lab) -> None:
+    holder, first_peer, second_peer = lab.nodes.values()
+    held = hold_new_image(lab, "rotten")
+    damaged_before = count_damaged_blobs(holder)
+    serve_layer_and_flip_its_last_byte_without_a_trace(holder, held)
+
+    def pull_meets_the_damage() -> bool:
+        outcome = first_peer.try_pull(held.tag)
+        if not outcome.ok:
+            assert "unexpected commit digest" in outcome.message
+            return True
+
+        # A pull can work for two reasons. The holder may have checked the layer, because the kernel has saved the page
+        # and set the times. Or it has stalled, so that the registry has sent the layer, and we need another attempt.
+        assert first_peer.has_whole(held.image)
+        first_peer.remove(held.tag)
+        return count_damaged_blobs(holder) > damaged_before
+
+    wait_until("a pull has failed, or has made the holder check the layer", pull_meets_the_damage, timeout_s=40)
+
+    wait_until(
+        f"the holder has more than {damaged_before} damaged blobs",
+        lambda: count_damaged_blobs(holder),
+        satisfies=lambda damaged: damaged > damaged_before,
+        timeout_s=30,
+    )
+    second_peer.pull(held.tag)
+    assert second_peer.has_whole(held.image)
+
+    # The report ends when the damaged layer is deleted.
+    holder.remove(held.tag)
+    wait_until_equal("the holder's damaged blobs", lambda: count_damaged_blobs(holder), damaged_before, timeout_s=30)
 
 
-def test_a_layer_that_is_damaged_before_the_mirror_starts(lab: Lab):
-    """If a layer was damaged before the mirror started, the mirror notices it when it first hashes the layer."""
-    image, name, path = pulled(lab, "damaged-before")
-    lab.nodes["n1"].rykte.process.stop()
-    write_end(path, b"not right!")
+def test_damage_from_before_the_mirrors_start_is_noticed_at_the_first_request(lab: Lab) -> None:
+    holder, peer, _ = lab.nodes.values()
+    held = hold_new_image(lab, "damaged-before")
+
+    holder.rykte.process.stop()
+    overwrite_end(held.layer_file, WRONG_END)
     lab.start_mirrors()
-    pull_and_notice(lab, image, name)
+
+    assert_pull_works_and_holder_notices_damage(held, holder=holder, puller=peer)
 
 
-@pytest.mark.parametrize("change", [-1, 1], ids=["shorter", "longer"])
-def test_a_layer_of_another_size(lab: Lab, change: int):
-    """If the file of a layer has the wrong size, the mirror reports it, and neither serves nor advertises it."""
-    image, name, path = pulled(lab, f"size{change}")
-    first, second = lab.nodes["n1"], lab.nodes["n2"]
-    os.truncate(path, path.stat().st_size + change)
-    second.pull(name)
-    assert second.has_whole(image)
-    assert first.name not in first.rykte.holders(image.layers[1].digest)
-    told = first.rykte.process.tail(1000)
-    # the mirror notices the wrong size at a request, or earlier when it lists containerd's content
-    assert "content lost" in told or "its file has the wrong size" in told
+@pytest.mark.parametrize("added_bytes", [-1, 1], ids=["shorter", "longer"])
+def test_a_layer_of_the_wrong_size_is_reported_and_neither_served_nor_advertised(lab: Lab, added_bytes: int) -> None:
+    holder, peer, _ = lab.nodes.values()
+    held = hold_new_image(lab, f"size{added_bytes}")
+
+    os.truncate(held.layer_file, held.layer.size + added_bytes)
+    peer.pull(held.tag)
+
+    assert peer.has_whole(held.image)
+    assert holder.name not in holder.rykte.holders(held.layer.digest)
+    # The mirror notices the wrong size at a request, or earlier when it lists containerd's content.
+    log = holder.rykte.process.tail(1000)
+    assert "content lost" in log or "its file has the wrong size" in log

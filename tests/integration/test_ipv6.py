@@ -1,5 +1,7 @@
 """IPv6 works completely: two nodes on ::1 gossip by datagrams and streams, and one pulls from the other."""
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -9,50 +11,54 @@ import requests
 from gossip.wire.keyring import ClusterKey
 from lab.images import build_image, write_layout
 from lab.loopback.mirrors import LoopbackNode
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 from tests.gossip.wire.encryption import SECRETS
 
 NAME = "registry.example/team/app:1.0"
 IMAGE = build_image([b"one", b"two"])
 
 
-def make_node(number: int, root: Path, key_file: Path | None) -> LoopbackNode:
-    node = LoopbackNode.make(number, root, host="::1")
-    node.key_file = key_file
-    write_layout(node.layout, {NAME: IMAGE} if number == 1 else {})
-    return node
+@contextmanager
+def two_joined_nodes(directory: Path, key_file: Path | None) -> Iterator[tuple[LoopbackNode, LoopbackNode]]:
+    """Yield two mirrors on ::1 that see each other as members. Only the first has the image."""
+    holder = LoopbackNode.make(1, directory, host="::1")
+    write_layout(holder.layout, {NAME: IMAGE})
+    other = LoopbackNode.make(2, directory, host="::1")
+    write_layout(other.layout, {})
 
-
-@pytest.mark.parametrize("closed", [False, True], ids=["open", "closed"])
-def test_two_nodes(tmp_path: Path, closed: bool) -> None:
-    """The nodes see each other as members, and get each other's datagrams. One serves an image of the other one.
-
-    In the variant `closed`, they have a key, to test that signatures work with an address in brackets.
-    """
-    keys = tmp_path / "keys"
-    keys.write_text(ClusterKey(SECRETS[0]).text())
-    nodes: list[LoopbackNode] = []
-    try:
-        for number in (1, 2):
-            node = make_node(number, tmp_path, keys if closed else None)
-            node.start(nodes[0] if nodes else None)
-            nodes.append(node)
+    with ExitStack() as cleanup:
+        for node, seed in ((holder, None), (other, holder)):
+            node.key_file = key_file
+            node.start(seed)
+            cleanup.callback(node.stop)
             wait_until(f"{node.name} is ready", node.is_ready, timeout_s=20)
-        for node in nodes:
-            wait_until(
-                f"{node.name} has both", lambda node=node: node.nodes_alive() == {"node-1", "node-2"}, timeout_s=20
-            )
-        wait_until("the second knows who holds the image", lambda: nodes[1].knows_holders(NAME), timeout_s=20)
-        url = f"{nodes[1].registry}/v2/team/app/manifests/1.0?ns=registry.example"
-        headers = {"Authorization": nodes[1].token}
-        assert requests.get(url, headers=headers, timeout=10).content == IMAGE.manifest.content
-        assert requests.get(url, timeout=10).status_code == (401 if closed else 200)
-        for sender, receiver in (nodes, nodes[::-1]):
-            write_layout(sender.layout, {f"registry.example/{sender.name}:1": build_image([sender.name.encode()])})
-            # changes of a filter are sent by datagrams only
-            arrived = partial(receiver.sample, 'rykte_directory_deltas_total{direction="received"}')
-            wait_until(f"{receiver.name} has got a datagram of {sender.name}", arrived, timeout_s=20)
-        assert [node.sample("rykte_gossip_refused_total") for node in nodes] == [0, 0]
-    finally:
-        for node in nodes:
-            node.stop()
+        for node in (holder, other):
+            wait_until_equal(f"the members that {node.name} sees", node.nodes_alive, {"node-1", "node-2"}, timeout_s=20)
+        yield holder, other
+
+
+def assert_datagram_arrives(*, sender: LoopbackNode, receiver: LoopbackNode) -> None:
+    """Give the sender a new image, since a mirror announces such a change only by datagrams."""
+    write_layout(sender.layout, {f"registry.example/{sender.name}:1": build_image([sender.name.encode()])})
+    received_changes = partial(receiver.sample, 'rykte_directory_deltas_total{direction="received"}')
+    wait_until(f"{receiver.name} has received a change from {sender.name}", received_changes, timeout_s=20)
+
+
+@pytest.mark.parametrize(
+    ("has_key", "status_without_token"), [pytest.param(False, 200, id="open"), pytest.param(True, 401, id="with a key")]
+)
+def test_two_nodes_gossip_and_share_an_image(tmp_path: Path, has_key: bool, status_without_token: int) -> None:
+    """With a key, a request's signature covers the peer's address, which is in brackets here."""
+    key_file = tmp_path / "keys"
+    key_file.write_text(ClusterKey(SECRETS[0]).text())
+
+    with two_joined_nodes(tmp_path, key_file if has_key else None) as (holder, other):
+        wait_until("the other node knows who has the image", lambda: other.knows_holders(NAME), timeout_s=20)
+        url = f"{other.registry}/v2/team/app/manifests/1.0?ns=registry.example"
+        assert requests.get(url, headers={"Authorization": other.token}, timeout=10).content == IMAGE.manifest.content
+        assert requests.get(url, timeout=10).status_code == status_without_token
+
+        assert_datagram_arrives(sender=holder, receiver=other)
+        assert_datagram_arrives(sender=other, receiver=holder)
+        assert holder.sample("rykte_gossip_refused_total") == 0
+        assert other.sample("rykte_gossip_refused_total") == 0

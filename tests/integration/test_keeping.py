@@ -1,9 +1,17 @@
-"""Nodes whose containerd discards layers, as on EKS: the mirror keeps them with their images, while there is room."""
+"""Nodes whose containerd discards layers, as on EKS: the mirror keeps them with their images, while there is room.
+
+With `discard_unpacked_layers`, containerd deletes a layer's file as soon as it has unpacked the layer, so peers could
+get nothing from the node. The mirror *keeps* such a layer by a label on the image's manifest, which containerd's
+garbage collector follows. When the disk gets full, the mirror *drops* kept layers again.
+
+The tests share their nodes and compare exact totals, so each test removes its images.
+"""
 
 import re
 import shutil
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, closing
+from typing import Any
 
 import pytest
 
@@ -21,219 +29,291 @@ from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.doctor_reports import wait_for_faults
 
-_CONTAINERD_METRICS_PORT = 1338
+CONTAINERD_METRICS_PORT = 1338
+DISK_MIB = 100
+WITHOUT_LAYERS = {"manifest", "config"}
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Two nodes that discard layers and have small disks, and the node `plain`, which does not."""
+    """The nodes n1 and n2 discard layers and have small disks. The node `plain` has neither, but serves metrics."""
     with Lab(release, ("n1", "n2", "plain")) as lab:
         for name in ("n1", "n2"):
-            lab.nodes[name].containerd.discard_layers()
-            run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=100m", "disk", str(lab.nodes[name].containerd.root))
+            containerd = lab.nodes[name].containerd
+            containerd.discard_layers()
+            run("mount", "--mkdir", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "disk", str(containerd.root))
         with lab.nodes["plain"].containerd.config.open("a") as config:
-            config.write(f'\n[metrics]\n  address = ":{_CONTAINERD_METRICS_PORT}"\n')
+            config.write(f'\n[metrics]\n  address = ":{CONTAINERD_METRICS_PORT}"\n')
         yield lab
 
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
+    """All programs run."""
     shared_lab.heal()
     shared_lab.start_mirrors()
     return shared_lab
 
 
-def _push(lab: Lab, name: str, image: Image | None = None) -> Image:
-    image = image or Image.of(name, 1000, 2 * MEBIBYTE, 3000)
-    lab.upstream.push(image, name, "v1")
+def push_new_image(lab: Lab, repository: str, layer_sizes: Sequence[int] = (1000, 2 * MEBIBYTE, 3000)) -> Image:
+    image = Image.of(repository, *layer_sizes)
+    lab.upstream.push(image, repository, "v1")
     return image
 
 
-def _pull(node: Node, name: str) -> None:
-    """Pull an image, and let containerd delete what nobody keeps."""
-    node.pull(f"{name}:v1")
+def pull_and_collect_garbage(node: Node, repository: str) -> None:
+    """Pull an image, and let containerd delete each layer that the mirror does not keep."""
+    node.pull(f"{repository}:v1")
     node.collect_garbage()
 
 
-def _pull_from(lab: Lab, holder: Node, node: Node, name: str, image: Image) -> None:
-    """Like `_pull`, but by digest and without the registry."""
-    wait_until_known(*image.digests, holder=holder, at=node)
-    lab.pull_from_peers(node, f"{name}@{image.digest}")
-    node.collect_garbage()
+def pull_from_peer_and_collect_garbage(lab: Lab, repository: str, image: Image, *, holder: Node, puller: Node) -> None:
+    """Pull by digest, while the registry is stopped."""
+    wait_until_known(*image.digests, holder=holder, at=puller)
+    lab.pull_from_peers(puller, f"{repository}@{image.digest}")
+    puller.collect_garbage()
 
 
-def _files(node: Node, image: Image) -> list[bool]:
-    """Return for the manifest, the config and each layer whether the node has it."""
-    return [node.has_file(digest) for digest in image.digests]
+def stored_parts(node: Node, image: Image) -> set[str]:
+    """Return those of `manifest`, `config`, `layer 0`, `layer 1` and so on whose file the node has."""
+    digest_by_part = {"manifest": image.digest, "config": image.config.digest}
+    digest_by_part |= {f"layer {number}": layer.digest for number, layer in enumerate(image.layers)}
+    return {part for part, digest in digest_by_part.items() if node.has_file(digest)}
 
 
-def _wait_for_status(node: Node, **wanted: int) -> None:
-    wait_until(f"the status has {wanted}", lambda: wanted.items() <= node.rykte.api("status")["store"].items())
+def wait_for_stored_parts(node: Node, image: Image, expected: set[str]) -> None:
+    wait_until_equal(f"the image's files on {node.name}", lambda: stored_parts(node, image), expected)
 
 
-def _wait_for_faults(node: Node, *checks: str) -> None:
+def layer_bytes(image: Image) -> int:
+    return sum(layer.size for layer in image.layers)
+
+
+def store_status(node: Node) -> Any:
+    return node.rykte.api("status")["store"]
+
+
+def wait_for_store_status(node: Node, **expected: int) -> None:
     wait_until(
-        str(checks), lambda: tuple(each["name"] for each in node.rykte.diagnose()["findings"]) == checks, timeout_s=30
+        f"the status of {node.name}'s store has {expected}",
+        lambda: store_status(node),
+        satisfies=lambda status: expected.items() <= status.items(),
     )
 
 
-def test_pull_from_a_node_that_discards(lab: Lab):
-    """Later pulls need no second download, and work without the registry. The layers go with the image."""
-    n1, n2, _ = lab.nodes.values()
-    image = _push(lab, "kept")
-    size = sum(layer.size for layer in image.layers)
-    _pull(n1, "kept")
-    _wait_for_status(n1, kept_bytes=size, incomplete_images=0)
-    _pull_from(lab, n1, n2, "kept", image)
-    n1.remove("kept:v1")
-    wait_until("no blob is left", lambda: not any(_files(n1, image)))
-    _wait_for_status(n1, kept_bytes=0)
+def wait_until_a_layer_is_kept(node: Node) -> None:
+    wait_until("a layer is kept", lambda: store_status(node), satisfies=lambda status: status["kept_bytes"])
 
+
+def wait_for_findings(node: Node, expected: list[str]) -> None:
+    """Wait until the doctor has exactly these findings. Unlike `wait_for_faults`, ignore the topics that it skips."""
+    wait_until_equal(
+        "the doctor's findings",
+        lambda: [finding["name"] for finding in node.rykte.diagnose()["findings"]],
+        expected,
+        timeout_s=30,
+    )
+
+
+def last_layer_delayed(lab: Lab, node: Node, image: Image) -> AbstractContextManager[None]:
+    """Let the node's pull hang: the registry sends the last layer only after a minute."""
+    delay_s = 60
+    return lab.upstream.refusing(node.namespace, delay_s, path=image.layers[-1].digest, kind="wait")
+
+
+def test_layers_are_kept_for_peers_until_their_image_is_removed(lab: Lab) -> None:
+    n1, n2, _ = lab.nodes.values()
+    image = push_new_image(lab, "kept")
+
+    # n1 keeps the layers that it gets from the registry, and serves them to n2.
+    pull_and_collect_garbage(n1, "kept")
+    wait_for_store_status(n1, kept_bytes=layer_bytes(image), incomplete_images=0)
+    pull_from_peer_and_collect_garbage(lab, "kept", image, holder=n1, puller=n2)
+
+    # The layers go with the image.
+    n1.remove("kept:v1")
+    wait_for_stored_parts(n1, image, set())
+    wait_for_store_status(n1, kept_bytes=0)
+
+    # n2 has kept the layers that it got from a peer.
     lab.upstream.process.stop()
-    _pull_from(lab, n2, n1, "kept", image)
+    pull_from_peer_and_collect_garbage(lab, "kept", image, holder=n2, puller=n1)
     assert n1.has_whole(image)
+
     for node in (n1, n2):
         node.remove(f"kept@{image.digest}")
-    _wait_for_faults(n1)
+    wait_for_findings(n1, [])
 
 
-def test_shared_layers(lab: Lab):
-    """A layer stays as long as one image has it, also if the pull of that image did not download it."""
+def test_a_shared_layer_stays_for_an_image_whose_pull_did_not_download_it(lab: Lab) -> None:
     node = lab.nodes["n1"]
-    first = _push(lab, "first")
-    second = _push(lab, "second", Image((*first.layers[:2], *Image.of("second", 1000).layers)))
-    _pull(node, "first")
-    _pull(node, "second")
+    first = push_new_image(lab, "first")
+    second = Image((first.layers[0], first.layers[1], *Image.of("second", 1000).layers))
+    lab.upstream.push(second, "second", "v1")
+    pull_and_collect_garbage(node, "first")
+    pull_and_collect_garbage(node, "second")
+
     node.remove("first:v1")
     node.collect_garbage()
-    assert _files(node, first) == [False, False, True, True, False]
+
+    assert stored_parts(node, first) == {"layer 0", "layer 1"}
     assert node.has_whole(second)
     node.remove("second:v1")
 
 
-def test_image_of_another_namespace(lab: Lab):
-    """A pull that finds all files downloads nothing. Its layers stay when the other namespace removes the image."""
+def test_layers_that_another_namespace_has_downloaded_are_kept_too(lab: Lab) -> None:
+    """containerd's namespaces share their files, so our pull finds all layers, and downloads nothing."""
     node = lab.nodes["n1"]
-    image = _push(lab, "foreign")
+    image = push_new_image(lab, "foreign")
     options = ("--hosts-dir", str(node.containerd.certs), "--snapshotter", node.containerd.snapshotter)
     node.containerd.ctr("image", "pull", *options, f"{NAME}/foreign:v1", namespace="other")
-    node.rykte.stop()  # so that the collector is surely faster than the mirror
-    _pull(node, "foreign")
+
+    node.rykte.stop()  # so that the garbage collector is surely faster than the mirror
+    pull_and_collect_garbage(node, "foreign")
     lab.start_mirrors()
-    _wait_for_status(node, kept_bytes=sum(layer.size for layer in image.layers), incomplete_images=0)
+
+    wait_for_store_status(node, kept_bytes=layer_bytes(image), incomplete_images=0)
     node.containerd.ctr("image", "remove", "--sync", f"{NAME}/foreign:v1", namespace="other")
     assert node.has_whole(image)
     node.remove("foreign:v1")
 
 
-def test_small_disk(lab: Lab):
-    """Kept layers make way for a pull that needs their room, and for other files. The doctor says so."""
+def test_kept_layers_are_dropped_when_the_disk_gets_full_and_the_doctor_says_so(lab: Lab) -> None:
     node = lab.nodes["n1"]
-    disk = node.containerd.root
-    # Without the mirror, the second pull fills the disk up to 85 MiB.
-    first, second = (_push(lab, name, Image.of(name, size * MEBIBYTE)) for name, size in (("a", 25), ("b", 30)))
-    _pull(node, "a")
+    first = push_new_image(lab, "a", layer_sizes=[25 * MEBIBYTE])
+    second = push_new_image(lab, "b", layer_sizes=[30 * MEBIBYTE])
+    pull_and_collect_garbage(node, "a")
     assert node.has_whole(first)
-    _pull(node, "b")
-    assert _files(node, first) == [True, True, False]
-    wait_until_equal("the new layer is dropped too", lambda: _files(node, second), [True, True, False])
+
+    # A pull needs the room. Even without kept layers, it fills 85 of the 100 MiB: 25 + 30 unpacked, and 30 downloaded.
+    pull_and_collect_garbage(node, "b")
+    assert stored_parts(node, first) == WITHOUT_LAYERS
+    wait_for_stored_parts(node, second, WITHOUT_LAYERS)
     node.remove("b:v1")
 
-    third = _push(lab, "c", Image.of("c", 10 * MEBIBYTE))
-    _pull(node, "c")
+    # Another program needs the room.
+    third = push_new_image(lab, "c", layer_sizes=[10 * MEBIBYTE])
+    pull_and_collect_garbage(node, "c")
     assert node.has_whole(third)
+    disk = node.containerd.root
     (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 10 * MEBIBYTE))
-    wait_until_equal("the layer makes way for the file", lambda: _files(node, third), [True, True, False])
+    wait_for_stored_parts(node, third, WITHOUT_LAYERS)
     (disk / "filler").unlink()
-    _wait_for_status(node, kept_bytes=0, dropped_layers=2)
-    _wait_for_faults(node, "layers-dropped")
-    for name in ("a", "c"):
-        node.remove(f"{name}:v1")
-    _wait_for_status(node, dropped_layers=0)
+
+    # The dropped layers of a and c are reported as long as these images exist.
+    wait_for_store_status(node, kept_bytes=0, dropped_layers=2)
+    wait_for_findings(node, ["layers-dropped"])
+    node.remove("a:v1")
+    node.remove("c:v1")
+    wait_for_store_status(node, dropped_layers=0)
 
 
-def test_cancelled_pull(lab: Lab):
-    """After a cancelled pull, no blob is left."""
+def test_a_cancelled_pull_leaves_no_kept_layer(lab: Lab) -> None:
     node = lab.nodes["n1"]
-    image = _push(lab, "cancelled")
-    with lab.upstream.refusing(node.namespace, 60, image.layers[-1].digest, kind="wait"):
+    image = push_new_image(lab, "cancelled")
+
+    with last_layer_delayed(lab, node, image):
         pull = node.start_pull("cancelled:v1")
-        wait_until("a layer is kept", lambda: node.rykte.api("status")["store"]["kept_bytes"])
+        wait_until_a_layer_is_kept(node)
         pull.cancel()
         assert not pull.outcome().ok
-    wait_until("no blob is left", lambda: node.collect_garbage() or not any(_files(node, image)))
+
+    def parts_after_garbage_collection() -> set[str]:
+        node.collect_garbage()
+        return stored_parts(node, image)
+
+    wait_until_equal("the image's files", parts_after_garbage_collection, set())
 
 
-def test_mirror_starts_during_a_pull(lab: Lab):
-    """A mirror that has seen no request of a pull keeps its layers too."""
+def test_a_mirror_that_starts_during_a_pull_keeps_its_layers(lab: Lab) -> None:
     node = lab.nodes["n1"]
-    image = _push(lab, "running")
+    image = push_new_image(lab, "running")
     node.rykte.stop()
-    with lab.upstream.refusing(node.namespace, 60, image.layers[-1].digest, kind="wait"):
+
+    with last_layer_delayed(lab, node, image):
         pull = node.start_pull("running:v1")
         wait_until("the first layer is there", lambda: node.has_file(image.layers[0].digest))
         lab.start_mirrors()
-        wait_until("it is kept", lambda: node.rykte.api("status")["store"]["kept_bytes"])
-    node.finish_pull(pull)  # it may have failed, since the registry has closed the connection
-    _pull(node, "running")
+        wait_until_a_layer_is_kept(node)
+    # The end of the delay closes the connection to the registry, so the pull may need a second attempt.
+    node.finish_pull(pull)
+    pull_and_collect_garbage(node, "running")
+
     assert node.has_whole(image)
     node.remove("running:v1")
 
 
-def test_settings_that_the_doctor_reads(lab: Lab, release: Release):
-    """The list in `config_path` is no fault on a node that discards. All but containerd 2.0 to 2.3 report that."""
+def test_a_list_in_config_path_is_no_fault_on_a_node_that_discards(lab: Lab, release: Release) -> None:
+    """The doctor must find out that this containerd discards layers, and therefore can read such a list."""
     node = lab.nodes["n1"]
-    is_reported = not (2, 0) <= parse_version(release.check()) < (2, 4)
-    options = (
-        *("--api", "http://127.0.0.1:1", "--containerd-socket", node.containerd.socket),
-        *("--containerd-config", "/nonexistent" if is_reported else node.containerd.config),
-    )
-    wait_for_faults(lambda: node.rykte.doctor(*options)[1], "node-unreachable")
+    # Only containerd 2.0 to 2.3 don't report their settings. All others must work without the file.
+    needs_config_file = (2, 0) <= parse_version(release.check()) < (2, 4)
+    config_file = node.containerd.config if needs_config_file else "/nonexistent"
+    without_mirror = ("--api", "http://127.0.0.1:1")
+
+    def run_doctor() -> Any:
+        _exit_code, report = node.rykte.doctor(
+            *without_mirror, "--containerd-socket", node.containerd.socket, "--containerd-config", config_file
+        )
+        return report
+
+    wait_for_faults(run_doctor, "node-unreachable")
 
 
-def test_no_links_to_change(lab: Lab):
-    """The client sends no update without a mask, after which containerd would delete the config and the snapshots."""
+def test_an_empty_change_of_a_manifests_labels_removes_nothing(lab: Lab) -> None:
+    """An update that names no label replaces all labels. containerd would then delete the config and the snapshots."""
     node = lab.nodes["n1"]
-    image = _push(lab, "masked")
-    _pull(node, "masked")
+    image = push_new_image(lab, "masked")
+    pull_and_collect_garbage(node, "masked")
+
     with closing(ContainerdApi(node.containerd.socket, "k8s.io")) as api:
-        api.link(Digest.parse(image.digest))
+        api.link(Digest.parse(image.digest), keep=(), drop=(), forget=())
     node.collect_garbage()
+
     assert node.has_whole(image)
     node.remove("masked:v1")
 
 
-def test_node_that_does_not_discard(lab: Lab):
-    """If containerd keeps the layers itself, the mirror writes only the confirmations of tags."""
+def called_api_methods(node: Node) -> set[str]:
+    """Return the methods of containerd's own API that were called at least once, according to its metrics."""
+    metrics = ask(node.namespace, CONTAINERD_METRICS_PORT, "GET", "/v1/metrics").body.decode()
+    counter_above_zero = r'^grpc_server_started_total{grpc_method="(\w+)",grpc_service="containerd.* [1-9]'
+    return set(re.findall(counter_above_zero, metrics, re.MULTILINE))
+
+
+def test_only_confirmations_of_tags_are_written_on_a_node_that_does_not_discard(lab: Lab) -> None:
     node = lab.nodes["plain"]
-    for name in ("plain-1", "plain-2"):
-        image = _push(lab, name)
-        node.pull(f"{name}:v1")
-        wait_until_known(*image.digests, holder=node, at=lab.nodes["n1"])
-    metrics = ask(node.namespace, _CONTAINERD_METRICS_PORT, "GET", "/v1/metrics").body.decode()
-    counters = re.findall(
-        r'^grpc_server_started_total{grpc_method="(\w+)",grpc_service="containerd.* [1-9]', metrics, re.M
-    )
     reads = {"Info", "List", "ListResources", "ListStatuses", "Get", "Read", "Subscribe", "Version", "Plugins"}
-    assert {"Info"} <= set(counters) <= {*reads, "Update"}
-    assert set(re.findall(r"rykte\.(\w+)", node.containerd.ctr("content", "list"))) <= {"confirmed"}
-    _wait_for_status(node, kept_bytes=0, incomplete_images=0)
+
+    for repository in ("plain-1", "plain-2"):
+        image = push_new_image(lab, repository)
+        node.pull(f"{repository}:v1")
+        wait_until_known(*image.digests, holder=node, at=lab.nodes["n1"])
+
+    methods = called_api_methods(node)
+    assert "Info" in methods  # so the metrics do show the mirror's calls
+    assert methods - reads <= {"Update"}
+    our_labels = set(re.findall(r"rykte\.(\w+)", node.containerd.ctr("content", "list")))
+    assert our_labels <= {"confirmed"}
+    wait_for_store_status(node, kept_bytes=0, incomplete_images=0)
 
 
-def test_turned_off(lab: Lab):
-    """Without the option, kept layers are deleted and new ones are not kept. The status and the doctor say so."""
+def test_with_keep_layers_off_old_and_new_layers_are_discarded_and_the_doctor_says_so(lab: Lab) -> None:
     node = lab.nodes["n2"]
-    before, after = _push(lab, "before"), _push(lab, "after")
-    _pull(node, "before")
+    old_image = push_new_image(lab, "before")
+    new_image = push_new_image(lab, "after")
+    pull_and_collect_garbage(node, "before")
+
     node.rykte.stop()
     node.rykte.options = ("--keep-layers", "false")
     try:
         lab.start_mirrors()
-        wait_until_equal("only the layers are deleted", lambda: _files(node, before), [True, True, False, False, False])
-        _pull(node, "after")
-        assert _files(node, after) == [True, True, False, False, False]
-        _wait_for_status(node, kept_bytes=0, incomplete_images=2)
-        _wait_for_faults(node, "layers-discarded")
+        wait_for_stored_parts(node, old_image, WITHOUT_LAYERS)
+
+        pull_and_collect_garbage(node, "after")
+        assert stored_parts(node, new_image) == WITHOUT_LAYERS
+        wait_for_store_status(node, kept_bytes=0, incomplete_images=2)
+        wait_for_findings(node, ["layers-discarded"])
     finally:
         node.rykte.stop()
         node.rykte.options = ()
