@@ -92,7 +92,6 @@ class IndexAndPlainFilters(RuleBasedStateMachine):
                 assert self.index.has(owner, key) is (key in filter_)
 
     def teardown(self) -> None:
-        """Compare all bits only in the end, since reading a whole filter from the index is slow."""
         for owner, filter_ in self.filters.items():
             assert self.index.get(owner) == filter_
 
@@ -149,20 +148,20 @@ def test_filters_stay_unchanged_while_the_matrix_grows() -> None:
 def test_a_new_slot_widens_at_most_one_block_of_the_matrix() -> None:
     """Widening all blocks at once would stall the node."""
     matrix: SlicedFilters[int] = SlicedFilters(15)
-    key_of_slot = {slot: slot * 1000 for slot in range(600)}
+    position_of_slot = {slot: slot * 1000 for slot in range(600)}
 
-    for slot, key in key_of_slot.items():
+    for slot, position in position_of_slot.items():
         old_widths = list(matrix._strides)  # in bytes, each of which has room for eight slots
         assert matrix.take_slot(slot) == slot
-        matrix.set_bits(slot, [key])
+        matrix.set_bits(slot, [position])
         matrix.set_state(slot, live=True, zone="")
 
         widened_blocks = [new for old, new in zip(old_widths, matrix._strides, strict=True) if new > old]
         assert len(widened_blocks) <= 1
         assert min(matrix._strides) * 8 > slot
 
-    for slot, key in key_of_slot.items():
-        assert matrix.match([key], matrix.live_mask) & (1 << slot)
+    for slot, position in position_of_slot.items():
+        assert matrix.match([position], matrix.live_mask) & (1 << slot)
     assert matrix.match([999], matrix.live_mask) == 0
 
 
@@ -249,7 +248,20 @@ def test_a_sample_takes_other_holders_only_after_those_in_the_own_zone(zoned_ind
     assert len(large_sample) == 32
 
 
-def test_a_sample_still_has_far_holders_after_the_near_slots_were_reused(zoned_index: FilterIndex[int]) -> None:
+def test_a_reused_slot_does_not_keep_the_zone_of_its_former_owner(zoned_index: FilterIndex[int]) -> None:
+    # Each newcomer has no zone, and takes the slot that a near owner has just left. Only one near owner stays.
+    staying_owner, *leaving_owners = sorted(NEAR_OWNERS)
+    for owner in leaving_owners:
+        zoned_index.remove(owner)
+        _put_filter(zoned_index, 200 + owner, _filter_of([KEY]))
+
+    rng = random.Random(1)
+    first_choices = {zoned_index.sample(KEY, 1, rng, "here")[0] for _ in range(20)}
+
+    assert first_choices == {staying_owner}
+
+
+def test_a_sample_has_far_holders_if_no_near_one_is_left(zoned_index: FilterIndex[int]) -> None:
     for owner in sorted(NEAR_OWNERS):
         zoned_index.remove(owner)
         _put_filter(zoned_index, 200 + owner, _filter_of([KEY]))

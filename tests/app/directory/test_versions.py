@@ -106,6 +106,11 @@ def test_a_truncated_delta_is_refused_or_has_fewer_keys_but_never_a_wrong_one() 
         assert keys == DELTA.keys[: len(keys)]
 
 
+def test_the_topic_of_deltas_is_fixed() -> None:
+    """If it changed, mirrors of different versions would ignore each other's deltas."""
+    assert TOPIC == "rykte"
+
+
 def test_only_a_refresh_has_a_topic_of_its_own() -> None:
     new_epoch = Delta(ORIGIN, epoch=2, sequence=1, revision=9, since=9)
     refresh = Delta(ORIGIN, epoch=2, sequence=1, revision=0, since=0)

@@ -210,7 +210,7 @@ def test_add_leaves_a_file_alone_if_it_would_lack_the_right_to_restore_it(certs:
     assert snapshot_tree(certs) == before
 
 
-# -- a strict registry, whose tags the mirror must not resolve, gets no directory --
+# -- the directory of a strict registry, whose tags the mirror must not resolve, can't be created --
 
 STRICT_REGISTRIES = [Registry("strict.test", server=None)]
 STRICT_MIRRORS = Mirrors((MIRROR,), strict_prefixes=("strict.test/",))

@@ -126,8 +126,11 @@ def test_when_kubectl_ends_the_same_local_port_is_forwarded_to_another_pod(kubec
         os.kill(kubectl.latest_port_forward_pid(), signal.SIGKILL)
 
         def use_tunnel_and_list_calls() -> list[str]:
-            assert run(api, "version").exit_code == ExitCode.OK
-            assert tunnel.open() == f"http://{api}"
+            assert run(api, "version").exit_code == ExitCode.OK  # this lets the process notice the end of its child
+            try:
+                assert tunnel.open() == f"http://{api}"
+            except Exception as error:  # `wait_until` would take it for "not yet"
+                raise AssertionError("the tunnel must open again without an error") from error
             return kubectl.calls("port-forward")
 
         calls = wait_until("kubectl is started again", use_tunnel_and_list_calls, satisfies=lambda seen: len(seen) > 1)

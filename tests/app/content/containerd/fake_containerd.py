@@ -34,6 +34,8 @@ class FakeContainerd:
         #: Is called once, when the next listing has read the images, but not yet the records.
         self.during_next_listing: Callable[[], None] | None = None
 
+        #: Each attempt to connect begins with a call of `version`.
+        self.attempt_count = 0
         self.subscription_count = 0
         self.record_request_count = 0
         #: The names of changed images that the store has not taken yet. None ends the stream.
@@ -72,6 +74,7 @@ class FakeContainerd:
     # -- for the store --
 
     def version(self, timeout_s: float) -> str:
+        self.attempt_count += 1
         self._raise_if_down()
         return "fake"
 

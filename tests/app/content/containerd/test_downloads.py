@@ -106,6 +106,7 @@ def test_a_ref_that_comes_after_the_last_poll_is_still_found_by_a_search(downloa
     ],
 )
 def test_an_unusable_ref_is_ignored_and_not_read_again(downloads: Downloads, tmp_path: Path, ref: str) -> None:
+    """Otherwise each search could read thousands of such files again."""
     downloads.add(_create_ingest(tmp_path / "a", ref))
 
     assert downloads.identify_new() is None

@@ -35,7 +35,7 @@ from tests.app.content.containerd.fake_containerd import REPOSITORY, FakeContain
 from tests.contracts.content_store import NAME, TIMEOUT_S, RecordingWatcher
 
 IMAGE_NAME = f"{NAME}:1"
-#: A download gets a lookup only if it has more than 1 MiB.
+#: A downloaded layer gets a lookup only if it has more than 1 MiB.
 LARGE_LAYER = b"layer" * 300_000
 SMALL_LAYER = b"layer"
 
@@ -177,11 +177,14 @@ def test_after_an_outage_the_store_subscribes_again_and_finds_what_it_has_missed
     assert node.containerd.subscription_count == 2
 
 
-def test_an_outage_is_logged_once(node: Node) -> None:
-    node.containerd.is_down = True
+def test_an_outage_is_logged_once_however_many_attempts_fail(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("app.content.containerd.store._LOOP_DELAY_S", 0.001)
+    containerd = node.containerd
+    containerd.is_down = True
 
     with capture_logs() as logs:
         node.store.start(node.watcher)
+        wait_until("three attempts to connect", lambda: containerd.attempt_count, satisfies=lambda count: count >= 3)
         node.wait_for_problem("containerd is down")
         node.store.stop()
 
@@ -284,9 +287,11 @@ def test_deleting_a_file_ends_its_lookup(node: Node) -> None:
     wait_until_equal("the running lookups", node.running_lookups, {digest})
 
     node.containerd.file_of(digest).unlink()
+    marker = node.wait_until_file_events_are_handled()
 
+    assert digest not in node.running_lookups()  # by itself, it would run for more than two seconds
     node.wait_until_lookups_end()
-    assert node.watcher.digests() == set()
+    assert node.watcher.digests() == {marker}
 
 
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])

@@ -242,6 +242,7 @@ def test_the_run_stops_at_once_when_the_quota_refuses_a_pod_of_another_workload(
 
 
 def test_a_kubectl_that_keeps_failing_ends_the_run_before_its_timeout() -> None:
+    """The timeout may be endless."""
     with pytest.raises(KubectlError):
         _play({0: Poll([N2_CREATING]), 5: None})
 
