@@ -7,6 +7,7 @@ scripted registry has a port of its own, the functions here take an image's full
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 
 from lab.nodes.containerd import Release
 from lab.nodes.cri import Call, Outcome
@@ -49,6 +50,21 @@ def configure_registries(node: Node, release: Release, table: str, settings: str
     plugin = "io.containerd.grpc.v1.cri" if release.config_version() == 2 else "io.containerd.cri.v1.images"
     with node.containerd.config.open("a") as config:
         config.write(f'\n[plugins."{plugin}".registry.{table}]\n{settings}\n')
+
+
+def configure_login(node: Node, release: Release, registry: str) -> None:
+    """Put the right login for this registry into containerd's configuration, from its next start on."""
+    user, password = LOGIN.split(":")
+    configure_registries(node, release, f'configs."{registry}".auth', f'username = "{user}"\npassword = "{password}"')
+
+
+def is_containerd_1(release: Release) -> bool:
+    return release.config_version() == 2
+
+
+def routes_file(node: Node) -> Path:
+    """Return the file in which `watch-hosts` tells the mirror about the hosts.toml files that it has written."""
+    return node.rykte.watch_hosts.log.with_name("exchange") / "routes.json"
 
 
 def try_pull(node: Node, name: str, login: str = LOGIN, timeout_s: float = 60) -> Outcome:

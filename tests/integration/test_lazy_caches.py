@@ -1,4 +1,9 @@
-"""A peer has an image's manifests but no layer, and the registry is a cache that fetches images on demand."""
+"""A peer has an image's manifests but no layer, and the registry may be a *lazy cache*.
+
+Such a cache, like Quay's proxy, fetches an image's layers only when it is asked for the manifest. If the manifest
+always came from the peer, the pull would never get its layers. So after a failed attempt, the mirror leaves the
+manifest to the registry. That must not break the pulls from a registry that is failing for other reasons.
+"""
 
 from collections.abc import Iterator
 
@@ -22,7 +27,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-def hold_without_layers(lab: Lab, name: str, image: Image) -> None:
+def share_without_layers(lab: Lab, name: str, image: Image) -> None:
+    """Let the holder share an image with the other node, and then delete its layers."""
     holder, node = lab.nodes.values()
     pull_and_share(holder, name, image, with_node=node)
     holder.containerd.ctr("content", "delete", *(layer.digest for layer in image.layers))
@@ -37,53 +43,60 @@ def fail_first_attempt(node: Node, name: str, image: Image) -> None:
     wait_until("containerd has deleted the manifest", lambda: not node.has_file(image.digest), timeout_s=30)
 
 
-@pytest.mark.parametrize("by_tag", [False, True])
-@pytest.mark.parametrize("has_index", [False, True])
+@pytest.mark.parametrize("by_tag", [False, True], ids=["by digest", "by tag"])
+@pytest.mark.parametrize("has_index", [False, True], ids=["manifest", "index"])
 def test_the_second_attempt_works(shared_lab: Lab, by_tag: bool, has_index: bool) -> None:
-    """The cache gets the manifest's request, and so fetches the layers."""
+    """At the second attempt, the lazy cache gets the request for the manifest, and so fetches the layers."""
     node = shared_lab.nodes["node"]
+    architecture = own_platform().partition("/")[2]
     with ScriptedRegistry(shared_lab) as registry:
-        tag, image = registry.push("private", only_for=own_platform().partition("/")[2] if has_index else "")
-        hold_without_layers(shared_lab, tag, image)
+        tag, image = registry.push("private", only_for=architecture if has_index else "")
+        share_without_layers(shared_lab, tag, image)
         name = tag if by_tag else f"{registry.name}/private@{registry.digest_of('private')}"
         registry.become_lazy()
 
         fail_first_attempt(node, name, image)
-        assert try_pull(node, name).image_id == image.config.digest
+        second_attempt = try_pull(node, name)
+
+    assert second_attempt.image_id == image.config.digest
 
 
-def test_a_registry_that_limits_manifests(shared_lab: Lab) -> None:
-    """The last entry serves the manifest that the registry refuses, so the second attempt works."""
+def test_the_peer_still_sends_a_manifest_that_the_registry_refuses(shared_lab: Lab) -> None:
+    """The second attempt asks the registry first. After its 429, containerd returns to the mirror."""
     node = shared_lab.nodes["node"]
     with ScriptedRegistry(shared_lab) as registry:
         tag, image = registry.push("private")
-        hold_without_layers(shared_lab, tag, image)
+        share_without_layers(shared_lab, tag, image)
         name = f"{registry.name}/private@{image.digest}"
         registry.faults = {"/blobs/": 503}
         fail_first_attempt(node, name, image)
 
         registry.faults = {"/manifests/": 429}
         registry.received.clear()
-        assert try_pull(node, name).image_id == image.config.digest
+        second_attempt = try_pull(node, name)
+
+    assert second_attempt.image_id == image.config.digest
     assert any(request.path.endswith(f"/manifests/{image.digest}") for request in registry.received)
 
 
 @pytest.mark.parametrize("status", [429, 503])
-def test_a_registry_that_fails(shared_lab: Lab, status: int) -> None:
-    """If a peer has the layers by the second attempt, that works without a request to the registry."""
+def test_the_second_attempt_needs_no_registry_if_a_peer_has_the_layers_by_then(shared_lab: Lab, status: int) -> None:
     holder, node = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         tag, image = registry.push("private")
-        hold_without_layers(shared_lab, tag, image)
+        share_without_layers(shared_lab, tag, image)
         name = f"{registry.name}/private@{image.digest}"
         registry.faults = {"/blobs/": status}
         fail_first_attempt(node, name, image)
 
+        # The holder gets the layers back.
         registry.faults = {}
         holder.containerd.ctr("content", "fetch", "--user", LOGIN, "--skip-verify", tag)
         pull_and_share(holder, tag, image, with_node=node)
 
         registry.faults = {"^/v2/": status}
         registry.received.clear()
-        assert try_pull(node, name).image_id == image.config.digest
+        second_attempt = try_pull(node, name)
+
+    assert second_attempt.image_id == image.config.digest
     assert registry.received == []

@@ -1,8 +1,14 @@
-"""The real `watch-hosts` gives each registry that a node uses its own hosts.toml, without which an outage stops it."""
+"""The real `watch-hosts` gives each registry that a node uses a hosts.toml of its own.
+
+The file in `_default` can list the mirror only before the registry. To help in an outage, the mirror must also come
+after it, and that needs a file that names the registry. `watch-hosts` (`rykte mirror add --watch`) learns from the
+mirror which registries the node uses, writes these *learned files*, and removes them when it stops.
+"""
 
 import re
 import time
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -10,108 +16,139 @@ from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
-from lab.waiting import wait_until
-from tests.integration.chart_nodes import chart_lab, move_tag, try_pull
+from lab.waiting import wait_until, wait_until_equal
+from tests.integration.chart_nodes import chart_lab, move_tag, routes_file, try_pull
 from tests.integration.scripted import HOST, UNTRUSTED, ScriptedRegistry, at_once
 
 #: The kubelet's pause after the first failed attempt of a pull.
 _BACK_OFF_S = 10
-_WRONG = "puller:wrong"
+_WRONG_LOGIN = "puller:wrong"
 
 
 @pytest.fixture
 def lab(release: Release) -> Iterator[Lab]:
+    """Two nodes on which only containerd runs."""
     with chart_lab(release, ("holder", "node")) as lab:
         lab.start_containerds()
         yield lab
 
 
-def directories(node: Node) -> set[str]:
+def registry_directories(node: Node) -> set[str]:
     """Return the names of the directories in which the node's containerd looks for a hosts.toml."""
-    return {each.name for each in node.containerd.certs.glob("[!.]*")}
+    return {directory.name for directory in node.containerd.certs.glob("[!.]*")}
 
 
-def test_from_install_to_uninstall(lab: Lab) -> None:
-    """In an outage, the first attempt works if the node has an image of the registry, and otherwise the next one."""
+def wait_until_file_is_learned(node: Node, registry: ScriptedRegistry) -> None:
+    wait_until(
+        f"watch-hosts reports a file for {registry.name}",
+        routes_file(node).read_text,
+        satisfies=lambda routes: registry.name in routes,
+        timeout_s=30,
+    )
+
+
+def test_learned_files_bridge_an_outage_follow_default_and_go_at_the_uninstall(lab: Lab) -> None:
     holder, node = lab.nodes.values()
     certs = node.containerd.certs
-    routes = node.rykte.watch_hosts.log.with_name("exchange") / "routes.json"
 
-    def wait_for_file(registry: ScriptedRegistry) -> None:
-        wait_until(f"{registry.name} has its file", lambda: registry.name in routes.read_text(), timeout_s=30)
+    def pull_twice_in_an_outage(registry: ScriptedRegistry) -> list[str]:
+        """Return what each attempt gets: the holder's `old` image, or an `error`."""
+        name, result_by_id = move_tag(registry, "private", holder, node)
+        registry.faults["/manifests/"] = 503
+        first = try_pull(node, name)
+        wait_until_file_is_learned(node, registry)
+        second = try_pull(node, name)
+        return [result_by_id[first.image_id], result_by_id[second.image_id]]
 
-    with ScriptedRegistry(lab) as used, ScriptedRegistry(lab) as new:
-        assert try_pull(node, used.push("earlier")[0]).ok
-        for each in holder, node:
-            each.rykte.start_watch_hosts()
+    # At the install, the node has an image of one registry, which therefore gets its file at once.
+    with ScriptedRegistry(lab) as used_before, ScriptedRegistry(lab) as never_used:
+        earlier_image, _ = used_before.push("earlier")
+        assert try_pull(node, earlier_image).ok
+        holder.rykte.start_watch_hosts()
+        node.rykte.start_watch_hosts()
         lab.start_mirrors()
-        wait_for_file(used)
+        wait_until_file_is_learned(node, used_before)
 
-        def play(registry: ScriptedRegistry) -> list[str]:
-            name, words = move_tag(registry, "private", holder, node)
-            registry.faults["/manifests/"] = 503
-            first = try_pull(node, name)
-            wait_for_file(registry)
-            return [words[first.image_id], words[try_pull(node, name).image_id]]
+        # The other registry gets its file only by a first attempt that fails.
+        from_used_before, from_never_used = at_once(pull_twice_in_an_outage, [used_before, never_used])
+        assert from_used_before == ["old", "old"]
+        assert from_never_used == ["error", "old"]
+    assert "hosts-single-entry" not in {finding["name"] for finding in node.rykte.diagnose()["findings"]}
 
-        assert at_once(play, [used, new]) == [["old", "old"], ["error", "old"]]
-    assert "hosts-single-entry" not in {each["name"] for each in node.rykte.diagnose()["findings"]}
+    # The operator changes `_default`, and the learned file gets the same settings.
+    operators_text = 'header.X-Team = "web"\n[host]\n'
+    (certs / "_default/hosts.toml").write_text(operators_text)
+    learned_file = certs / used_before.name / "hosts.toml"
+    wait_until(
+        "the learned file has the new header",
+        learned_file.read_text,
+        satisfies=lambda text: "X-Team" in text,
+        timeout_s=90,
+    )
 
-    (certs / "_default/hosts.toml").write_text('header.X-Team = "web"\n[host]\n')
-    learned = certs / used.name / "hosts.toml"
-    wait_until("the learned file follows _default", lambda: "X-Team" in learned.read_text(), timeout_s=90)
+    # The uninstall leaves only the operator's file.
     node.rykte.watch_hosts.stop()
-    assert (certs / "_default/hosts.toml").read_text() == 'header.X-Team = "web"\n[host]\n'
+    assert (certs / "_default/hosts.toml").read_text() == operators_text
     assert [str(path.relative_to(certs)) for path in certs.rglob("*")] == ["_default", "_default/hosts.toml"]
 
 
-def test_a_registry_that_has_never_worked(lab: Lab) -> None:
-    """It gets no directory, in whose place the operator would write theirs. The second attempt names the cause."""
+def test_a_registry_that_has_never_worked_gets_no_file_and_the_retry_names_the_cause(lab: Lab) -> None:
+    """The operator may want to write the registry's directory to fix the cause, so it must not be taken."""
     node = lab.nodes["node"]
     node.rykte.start_watch_hosts()
     lab.start_mirrors(node.name)
 
-    def second_error(case: tuple[str, str]) -> str:
-        assert not try_pull(node, *case).ok
+    def check_error_of_retry(case: tuple[str, str, str]) -> None:
+        name, login, cause_pattern = case
+        assert not try_pull(node, name, login).ok
         time.sleep(_BACK_OFF_S)
-        return try_pull(node, *case).message
+        assert re.search(cause_pattern, try_pull(node, name, login).message)
 
-    with ScriptedRegistry(lab) as registry, ScriptedRegistry(lab, UNTRUSTED) as untrusted:
-        # containerd 2 shows the mirror's hint in place of a token service's error. No check here has the pod's secret.
-        causes = {
-            (untrusted.push("app")[0], LOGIN): "certificate signed by unknown authority",
-            (f"{HOST}:1/app:main", LOGIN): "connection refused",
-            (registry.push("basic")[0], _WRONG): "401 Unauthorized",
-            (registry.push("private")[0], _WRONG): "401 Unauthorized|access denied; the pull secret or the name may be",
-            (registry.push("public")[0], _WRONG): "401 Unauthorized|login worked; .* the pull secret may be wrong",
-        }
-        errors = at_once(second_error, list(causes))
-        print(*errors, sep="\n")
-        pairs = zip(causes.values(), errors, strict=True)
-        assert [error for cause, error in pairs if not re.search(cause, error)] == []
-        assert directories(node) == {"_default"}
+    with ScriptedRegistry(lab) as registry, ScriptedRegistry(lab, certificate=UNTRUSTED) as untrusted_registry:
+        untrusted_image, _ = untrusted_registry.push("app")
+        basic_image, _ = registry.push("basic")
+        private_image, _ = registry.push("private")
+        public_image, _ = registry.push("public")
+        # containerd 2 shows the mirror's hint in place of a token service's 401. The hints are vague, because the
+        # mirror does not get the pod's secret here.
+        cases = [
+            (untrusted_image, LOGIN, "certificate signed by unknown authority"),
+            (f"{HOST}:1/app:main", LOGIN, "connection refused"),
+            (basic_image, _WRONG_LOGIN, "401 Unauthorized"),
+            (private_image, _WRONG_LOGIN, "401 Unauthorized|access denied; the pull secret or the name may be"),
+            (public_image, _WRONG_LOGIN, "401 Unauthorized|login worked; .* the pull secret may be wrong"),
+        ]
+        at_once(check_error_of_retry, cases)
+        assert registry_directories(node) == {"_default"}
 
-        assert try_pull(node, f"{registry.name}/private:main").ok
-        wait_until(
-            "only the mended one has a file", lambda: directories(node) == {"_default", registry.name}, timeout_s=30
+        # A pull with the right secret works, and only its registry gets a file.
+        assert try_pull(node, private_image).ok
+        wait_until_equal(
+            "the directories", partial(registry_directories, node), {"_default", registry.name}, timeout_s=30
         )
 
 
-def test_a_watch_that_ends(lab: Lab) -> None:
-    """A killed watch leaves its files to the next one. That removes them all when it stops."""
+def test_the_files_of_a_killed_watch_are_removed_when_the_next_watch_stops(lab: Lab) -> None:
     node = lab.nodes["node"]
     watch = node.rykte.watch_hosts
-    with ScriptedRegistry(lab) as used:
-        assert try_pull(node, used.push("app")[0]).ok
+    with ScriptedRegistry(lab) as registry:
+        name, _ = registry.push("app")
+        assert try_pull(node, name).ok
     node.rykte.start_watch_hosts("--strict-registry", "strict.test")
     lab.start_mirrors(node.name)
-    expected = {"_default", "strict.test", used.name}
-    wait_until("all registries have their files", lambda: directories(node) == expected, timeout_s=30)
-    watch.kill()
-    assert directories(node) == expected
+    all_directories = {"_default", "strict.test", registry.name}
+    wait_until_equal("the directories", partial(registry_directories, node), all_directories, timeout_s=30)
 
-    watch.log.unlink()
+    watch.kill()
+    assert registry_directories(node) == all_directories
+
+    watch.log.unlink()  # so that the wait sees only the next watch's lines
     watch.start()
-    wait_until("the next watch has run", lambda: f"certs.d/{used.name}" in watch.tail(), timeout_s=30)
+    wait_until(
+        "the next watch logs the learned file",
+        watch.tail,
+        satisfies=lambda log: f"certs.d/{registry.name}" in log,
+        timeout_s=30,
+    )
     watch.stop(timeout_s=60)
-    assert directories(node) == set()
+    assert registry_directories(node) == set()

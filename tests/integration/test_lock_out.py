@@ -1,4 +1,12 @@
-"""The steps of docs/how-to/change-key.md lock a hostile member out."""
+"""The steps of docs/how-to/change-key.md lock a hostile member out.
+
+An attacker who was root on a node has the cluster's key. The operator takes the key file away from that node, and then
+changes the key on the others in three steps: add the new key, put it first, and remove the old one. The attacker tries
+to stay in meanwhile.
+
+A Serf agent does not get a key of the file, but a *gossip key* that is derived from it. The credentials for the
+mirror's registry port come from another derived key, the *HTTP key*.
+"""
 
 import base64
 import re
@@ -25,102 +33,139 @@ from lab.waiting import wait_until, wait_until_equal
 from tests.integration.key_changes import change_keys
 from tests.integration.pushes import push_image
 
-PLANTED = "team/planted/manifests/main"
+#: The path of a tag that only the hostile node has. It is immutable, so any member may resolve it.
+PLANTED_TAG = "team/planted/manifests/main"
+#: A key of 32 bytes in Base64.
+_KEY_PATTERN = r"\S{43}="
 
 
 @pytest.fixture(params=["swim", "serf"])
 def cluster(request: pytest.FixtureRequest, release: Release) -> Iterator[Lab]:
-    """Two honest nodes with this engine, and the node `hostile`, which has a stock Serf agent as its tool.
-
-    The planted tag is immutable, so that any member can resolve it while the registry works.
-    """
+    """Two honest nodes with this engine, and the node `hostile`, which has a stock Serf agent as its tool."""
     engines = request.param, request.param, "serf"
     with Lab(release, ("n1", "n2", "hostile"), engines, immutable_tags="team/planted:") as lab:
-        # Step 1: the hostile node keeps a copy of the key file, but gets none of its changes.
-        stolen = lab.nodes["hostile"].rykte.key_file = lab.directory / "stolen keys"
-        stolen.write_text(lab.key_file.read_text())
-        lab.nodes["hostile"].rykte.options = ("--open",)  # so that it responds to signatures that it can't check
+        # The hostile node keeps a copy of the key file, but gets none of its changes.
+        hostile_mirror = lab.nodes["hostile"].rykte
+        hostile_mirror.key_file = lab.directory / "stolen keys"
+        hostile_mirror.key_file.write_text(lab.key_file.read_text())
+        hostile_mirror.options = ("--open",)  # so that it responds to signatures that it can't check
+
         lab.start_upstream()
         lab.start_containerds()
         lab.start_mirrors()
         yield lab
 
 
-def serf(lab: Lab, *arguments: str) -> "subprocess.CompletedProcess[str]":
+def run_hostile_serf(lab: Lab, *arguments: str) -> "subprocess.CompletedProcess[str]":
     """Run a `serf` command on the hostile node."""
     command = [*inside(lab.nodes["hostile"].namespace, lab.directory / "hosts"), "serf", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def statuses(hostile: Node, victim: Node, path: str, keys: Iterable[str]) -> set[int]:
-    """Request `path` with all credentials that these keys give, as keys of a key file and as HTTP keys."""
+def statuses_with_keys(hostile: Node, victim: Node, path: str, keys: Iterable[str]) -> set[int]:
+    """Request `path` with all credentials that the attacker can make from these keys, and return the statuses."""
     address = victim.namespace.address
     host = f"{address}:{REGISTRY_PORT}"
-    return {
-        ask(
-            hostile.namespace, REGISTRY_PORT, "HEAD", path, headers={"Authorization": each, "Host": host}, host=address
-        ).status
-        for text in keys
-        for key in (http_key(text.encode()), base64.b64decode(text))
-        for each in (bearer_header(key), Access([key], time.time).sign("HEAD", host, path, {}))
-    }
+    statuses = set()
+    for text in keys:
+        # The attacker tries each key as a key of the file, and as an HTTP key.
+        for key in http_key(text.encode()), base64.b64decode(text):
+            containerds_token = bearer_header(key)
+            peers_signature = Access([key], time.time).sign("HEAD", host, path, {})
+            for authorization in containerds_token, peers_signature:
+                headers = {"Authorization": authorization, "Host": host}
+                statuses.add(ask(hostile.namespace, REGISTRY_PORT, "HEAD", path, headers=headers, host=address).status)
+    return statuses
+
+
+def switch_to_first_key(node: Node) -> None:
+    """Give the node's containerd, and its Serf agent if it has one, what belongs to the first key of the file."""
+    node.rykte.add_to_containerd()
+    if node.rykte.agent is not None:
+        node.rykte.agent.process.stop()
+        node.rykte.start()
+
+
+def rejoin_with_new_gossip_key(lab: Lab, hostile: Node, *, observer: Node) -> None:
+    """Let the hostile node join as if an agent had told it the new gossip key. Wait until the observer distrusts it."""
+
+    def count_refusals() -> int:
+        return observer.rykte.process.log.read_text().count("can't prove")
+
+    agent = hostile.rykte.agent
+    assert agent is not None
+    hostile.rykte.stop()
+    agent.start(lab.key_file)
+    refusals_before = count_refusals()
+    wait_until("the hostile agent listens", agent.is_listening, timeout_s=20)
+
+    hostile.rykte.process.start()  # with its stolen key file
+    wait_until(
+        f"{observer.name} logs more than {refusals_before} times that a member can't prove the key",
+        count_refusals,
+        satisfies=lambda refusals: refusals > refusals_before,
+        timeout_s=30,
+    )
 
 
 def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
-    """A member adds its own key, asks for the new one, and keeps a connection open. After the change of the key it can
-    neither join, nor read, nor resolve a tag. Even the new gossip key then gives it nothing at the registry port.
-    """
+    """After the change of the key, the attacker can neither join, nor read a layer, nor resolve a tag."""
     first, second, hostile = cluster.nodes.values()
-    image = push_image(cluster, "team/app", "app")
-    push_image(cluster, "team/planted", "planted")
+    honest = first, second
+    image = push_image(cluster, "team/app", seed="app")
+    push_image(cluster, "team/planted", seed="planted")
     first.pull("team/app:main")
     hostile.pull("team/planted:main")
-    layer, stolen_token = f"/v2/team/app/blobs/{image.layers[0].digest}?ns={NAME}", hostile.rykte.token
-    old, new, own = cluster.key_file.read_text().strip(), new_key(), new_key()
-    wait_until_equal("a member can resolve a tag", lambda: second.rykte.registry("HEAD", PLANTED).status, 200)
-    wait_until_served("team/app:main", *image.digests, holder=first, at=second)
-    assert 200 in statuses(hostile, first, layer, [old])
+    layer_path = f"/v2/team/app/blobs/{image.layers[0].digest}?ns={NAME}"
+    stolen_token = hostile.rykte.token
+    old_key = cluster.key_file.read_text().strip()
+    fresh_key = new_key()
+    attackers_own_key = new_key()
 
+    # At first, the attacker can resolve a tag for others, and read their layers.
+    wait_until_equal("the status for the planted tag", lambda: second.rykte.registry("HEAD", PLANTED_TAG).status, 200)
+    wait_until_served("team/app:main", *image.digests, holder=first, at=second)
+    assert 200 in statuses_with_keys(hostile, first, layer_path, [old_key])
+
+    # The attacker keeps a connection open, and asks all agents to install another key.
     with closing(HTTPConnection(first.namespace.address)) as kept_open:
         kept_open.sock = hostile.namespace.connect(REGISTRY_PORT, first.namespace.address, 30)
 
-        def on_the_open_connection() -> int:
-            kept_open.request("HEAD", layer, headers={"Authorization": stolen_token})
+        def status_on_open_connection() -> int:
+            kept_open.request("HEAD", layer_path, headers={"Authorization": stolen_token})
             with kept_open.getresponse() as response:
                 return response.status
 
-        serf(cluster, "keys", f"-install={own}")
-        change_keys(cluster, old, new, at=(first, second))
-        assert on_the_open_connection() == 200
-        known = {old, own, *re.findall(r"\S{43}=", serf(cluster, "keys", "-list").stdout)}
-        assert known <= {old, own, read_gossip_keys(hostile.rykte.key_file)[0].text()}
-        change_keys(cluster, new, old, at=(first, second))
-        for node in (first, second):
-            assert on_the_open_connection() == 200
-            node.rykte.add_to_containerd()
-            if node.rykte.agent is not None:
-                node.rykte.agent.process.stop()
-                node.rykte.start()
-        change_keys(cluster, new, at=(first, second))
-        assert on_the_open_connection() == 401
+        run_hostile_serf(cluster, "keys", f"-install={attackers_own_key}")
 
-    assert first.rykte.agent is not None or first.rykte.api("status")["gossip"]["keys"] == 1
-    assert serf(cluster, "join", first.namespace.address).returncode != 0
-    wait_until_equal(
-        "only the honest nodes are members", lambda: second.rykte.alive_members(), {"n1", "n2"}, timeout_s=30
-    )
+        # Step 1: add the fresh key. The attacker asks all agents for their keys, but learns nothing new.
+        change_keys(cluster, old_key, fresh_key, at=honest)
+        assert status_on_open_connection() == 200
+        listed_keys = set(re.findall(_KEY_PATTERN, run_hostile_serf(cluster, "keys", "-list").stdout))
+        old_gossip_key = read_gossip_keys(hostile.rykte.key_file)[0].text()
+        assert listed_keys <= {old_key, attackers_own_key, old_gossip_key}
+
+        # Step 2: put the fresh key first. The old key is still valid.
+        change_keys(cluster, fresh_key, old_key, at=honest)
+        for node in honest:
+            assert status_on_open_connection() == 200
+            switch_to_first_key(node)
+
+        # Step 3: remove the old key.
+        change_keys(cluster, fresh_key, at=honest)
+        assert status_on_open_connection() == 401
+
+    # The attacker is out, and the honest nodes still share images.
+    if first.rykte.agent is None:  # with an agent, the mirror does not hold the gossip keys itself
+        assert first.rykte.api("status")["gossip"]["keys"] == 1
+    assert run_hostile_serf(cluster, "join", first.namespace.address).returncode != 0
+    wait_until_equal("the members that n2 sees alive", second.rykte.alive_members, {"n1", "n2"}, timeout_s=30)
     wait_until_served("team/app:main", *image.digests, holder=first, at=second)
     cluster.pull_from_peers(second, f"team/app@{image.digest}")
 
-    hostile.rykte.stop()
-    assert hostile.rykte.agent is not None
-    hostile.rykte.agent.start(cluster.key_file)  # as if an agent had told it the new gossip key
-    known.add(read_gossip_keys(cluster.key_file)[0].text())
-    refusals = second.rykte.process.log.read_text().count("can't prove")
-    wait_until("the agent listens", hostile.rykte.agent.is_listening, timeout_s=20)
-    hostile.rykte.process.start()
-    wait_until(
-        "it is asked again", lambda: second.rykte.process.log.read_text().count("can't prove") > refusals, timeout_s=30
-    )
-    assert statuses(hostile, first, layer, known) == {401}
-    assert second.rykte.registry("HEAD", PLANTED).status == 404
+    # Even the new gossip key gives the attacker nothing at the registry port.
+    rejoin_with_new_gossip_key(cluster, hostile, observer=second)
+    new_gossip_key = read_gossip_keys(cluster.key_file)[0].text()
+    known_keys = {old_key, attackers_own_key, new_gossip_key, *listed_keys}
+    assert statuses_with_keys(hostile, first, layer_path, known_keys) == {401}
+    assert second.rykte.registry("HEAD", PLANTED_TAG).status == 404

@@ -1,4 +1,12 @@
-"""Checks with the pod's pull secret: which image a pod gets from a registry with a login, and where its secret goes."""
+"""Registries that need a login: which image a pod gets if a request fails, and where the pod's pull secret goes.
+
+After a failed request for a tag, containerd asks the mirror again. The mirror then runs a *check*: it lets containerd
+repeat the request, to learn whether the registry is down. If the registry demands a secret for that, the mirror makes
+the pull log in at the mirror, and so gets the pod's secret.
+
+In each test, the node `holder` has the *old* image of a tag, the registry has a *new* one, and `node` pulls. The old
+image is right only in an outage, or at the kubelet's retry if the tag is in `--stale-tags`.
+"""
 
 import re
 import socket
@@ -20,8 +28,9 @@ from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from tests.integration.chart_nodes import (
     chart_lab,
-    configure_registries,
+    configure_login,
     install_mirrors,
+    is_containerd_1,
     move_tag,
     start_pod,
     try_pull,
@@ -41,35 +50,64 @@ from tests.integration.scripted import (
 )
 
 WRONG = "puller:revoked-password"
-_TOKEN_FALLBACK, _BASIC_FALLBACK = f"private-{STALE}", f"basic-{STALE}"
-# Texts for a registry's hosts.toml; see `write_hosts`.
+NO_SECRET = ""
+#: Repositories in `--stale-tags`. The first needs a token, and the second the login with each request.
+_STALE_WITH_TOKEN = f"private-{STALE}"
+_STALE_WITH_BASIC = f"basic-{STALE}"
+_ONE_503_FOR_THE_TAG = {"/manifests/main": 503}
+#: containerd's configuration has the login for the registry at this port.
+_NODE_LOGIN_PORT = 5998
+
+# Templates for the hosts.toml that an operator has written for a registry; see `write_hosts_toml`.
 _OWN_CA = 'ca = "{ca}"\n[host]\n'
 _DEAD_CACHE = f'[host."https://{HOST}:1"]\n'
 _HTTP_HOST = '[host."http://{registry}/v2"]\n'
-_K3S = 'server = "https://{registry}/v2"\n' + _HTTP_HOST
-#: containerd's configuration has the login for the registry at this port.
-_NODE_LOGIN_PORT = 5998
+_AS_K3S_WRITES_IT = 'server = "https://{registry}/v2"\n' + _HTTP_HOST
+
 # From Linux's headers.
-_ETH_P_ALL, _SO_RCVBUFFORCE = 3, 33
+_ETH_P_ALL = 3
+_SO_RCVBUFFORCE = 33
+#: The sniffer reads only at its end, so its buffer must hold all packets until then.
+_SNIFFER_BUFFER_BYTES = 128 << 20
+_MAX_PACKET_BYTES = 128 << 10
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
-        login = 'username = "{}"\npassword = "{}"'.format(*LOGIN.split(":"))
-        configure_registries(lab.nodes["node"], release, f'configs."{HOST}:{_NODE_LOGIN_PORT}".auth', login)
+        configure_login(lab.nodes["node"], release, registry=f"{HOST}:{_NODE_LOGIN_PORT}")
         install_mirrors(lab)
         yield lab
 
 
-def write_hosts(lab: Lab, registry: ScriptedRegistry, text: str) -> None:
-    """Give the registry this hosts.toml on all nodes, unless the text is empty. It does not name the mirror yet."""
-    for node in lab.nodes.values() if text else ():
+def write_hosts_toml(lab: Lab, registry: ScriptedRegistry, template: str) -> None:
+    """Give the registry a hosts.toml on all nodes, which does not name the mirror yet."""
+    text = template.format(registry=registry.name, ca=lab.directory / f"{UNTRUSTED}.crt")
+    for node in lab.nodes.values():
         directory = node.containerd.certs / registry.name
         directory.mkdir()
-        (directory / "hosts.toml").write_text(
-            text.format(registry=registry.name, ca=lab.directory / f"{UNTRUSTED}.crt")
-        )
+        (directory / "hosts.toml").write_text(text)
+
+
+@contextmanager
+def sniffing_for_secret(node: Node, login: str) -> Iterator[set[str]]:
+    """Yield a set that, after the block, has the node's interfaces on which the secret has travelled unencrypted."""
+    password = login.partition(":")[2]
+    encodings = f"password={password}".encode(), basic(login).encode()
+    interfaces: set[str] = set()
+    with node.namespace.entered():
+        sniffer = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
+
+    with closing(sniffer):
+        sniffer.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _SNIFFER_BUFFER_BYTES)
+        sniffer.setblocking(False)
+        yield interfaces
+
+        with suppress(BlockingIOError):  # raised when all packets are read
+            while True:
+                packet, (interface, *_) = sniffer.recvfrom(_MAX_PACKET_BYTES)
+                if any(encoding in packet for encoding in encodings):
+                    interfaces.add(interface)
 
 
 # -- which image a pod gets -----------------------------------------------------
@@ -77,228 +115,271 @@ def write_hosts(lab: Lab, registry: ScriptedRegistry, text: str) -> None:
 
 @dataclass(frozen=True)
 class Incident:
-    """A peer has the old image of a tag that has moved, and then a pod starts."""
+    """A fault of the registry, and what a pod gets that starts meanwhile."""
 
+    #: Its name decides which login the registry demands; see `ScriptedRegistry`, also for the two kinds of faults.
     repository: str
-    login_faults: Mapping[str, int]  # see `ScriptedRegistry`
-    logins: Sequence[str]  # the pod's secrets
-    results: str  # of the kubelet's attempts
+    #: For each attempt of the kubelet: `old`, `new` or `error`.
+    gets: Sequence[str]
+    #: If that differs. containerd 1.x can't check the hosts of a file separately.
+    gets_with_containerd_1: Sequence[str] = ()
+    #: The pod's pull secrets, which the kubelet tries in turn.
+    secrets: Sequence[str] = (LOGIN,)
+    login_faults: Mapping[str, int] = field(default_factory=dict)
     single_faults: Mapping[str, int] = field(default_factory=dict)
-    hosts: str = ""
+    hosts_toml: str = ""
     certificate: str | None = TRUSTED
     port: int | None = None
 
 
-_ONE_503 = {"/manifests/main": 503}
-INCIDENTS = {
-    # an outage behind the login
-    "token": Incident("private", {MEMBER: 503}, [LOGIN], "old"),
-    "basic": Incident("basic", {basic(LOGIN): 500}, [LOGIN], "old"),
-    "identity token": Incident("private", {MEMBER: 503}, [IDENTITY_TOKEN], "old"),
-    "second secret": Incident("private", {MEMBER: 502}, [WRONG, LOGIN], "old"),
-    "dead cache": Incident("private", {MEMBER: 503}, [LOGIN], "old", hosts=_DEAD_CACHE),
-    "own CA": Incident("private", {MEMBER: 503}, [LOGIN], "old", hosts=_OWN_CA, certificate=UNTRUSTED),
-    "the node's login": Incident("basic", {basic(LOGIN): 500}, [""], "old", port=_NODE_LOGIN_PORT),
-    # no outage
-    "dead cache, revoked secret": Incident("private", {}, [WRONG], "error error", hosts=_DEAD_CACHE),
-    "deleted tag": Incident("private", {MEMBER: 404}, [LOGIN], "error error"),
-    "rate limit": Incident("private", {MEMBER: 429}, [LOGIN], "error error"),
-    "the token service refuses by 500": Incident("private", {basic(WRONG): 500}, [WRONG, LOGIN], "new"),
-    # stale tags
-    "fallback, deleted tag": Incident(_TOKEN_FALLBACK, {MEMBER: 404}, [LOGIN], "error old"),
-    "fallback, rate limit": Incident(_TOKEN_FALLBACK, {MEMBER: 429}, [LOGIN], "error old"),
-    "fallback, no login works": Incident(_TOKEN_FALLBACK, {basic(LOGIN): 500}, [LOGIN], "error old"),
-    "fallback, no secret": Incident(_BASIC_FALLBACK, {}, [""], "error old"),
-    "fallback, revoked secret": Incident(_TOKEN_FALLBACK, {}, [WRONG], "error error"),
-    "fallback, revoked secret, guests get 404": Incident(_TOKEN_FALLBACK, {GUEST: 404}, [WRONG], "error error"),
-    "fallback, one 503, guests get 429": Incident(_TOKEN_FALLBACK, {GUEST: 429}, [LOGIN], "new", _ONE_503),
-    "fallback, first secret gets 404": Incident(_BASIC_FALLBACK, {basic(WRONG): 404}, [WRONG, LOGIN], "new new"),
-    "fallback, own CA, revoked secret": Incident(
-        _TOKEN_FALLBACK, {}, [WRONG], "error error", hosts=_OWN_CA, certificate=UNTRUSTED
+_OUTAGES_BEHIND_THE_LOGIN = {
+    "token": Incident("private", login_faults={MEMBER: 503}, gets=["old"]),
+    "basic": Incident("basic", login_faults={basic(LOGIN): 500}, gets=["old"]),
+    "identity token": Incident("private", login_faults={MEMBER: 503}, secrets=[IDENTITY_TOKEN], gets=["old"]),
+    "second secret": Incident("private", login_faults={MEMBER: 502}, secrets=[WRONG, LOGIN], gets=["old"]),
+    "dead cache": Incident(
+        "private", login_faults={MEMBER: 503}, hosts_toml=_DEAD_CACHE, gets=["old"], gets_with_containerd_1=["error"]
     ),
-    # an outage of a registry without TLS, which the `https://` server behind it must not hide
-    "k3s": Incident("public", {"": 503}, [""], "old", hosts=_K3S, certificate=None),
-    "no server": Incident("public", {"": 503}, [""], "old", hosts=_HTTP_HOST, certificate=None),
+    "own CA": Incident("private", login_faults={MEMBER: 503}, hosts_toml=_OWN_CA, certificate=UNTRUSTED, gets=["old"]),
+    "the node's login": Incident(
+        "basic", login_faults={basic(LOGIN): 500}, secrets=[NO_SECRET], port=_NODE_LOGIN_PORT, gets=["old"]
+    ),
 }
-#: containerd 1.x can't check the hosts of a file separately.
-_LOST_WITH_1 = dict.fromkeys(("dead cache", "k3s", "no server"), "error")
+_FAULTS_THAT_ARE_NO_OUTAGE = {
+    "dead cache, revoked secret": Incident("private", secrets=[WRONG], hosts_toml=_DEAD_CACHE, gets=["error", "error"]),
+    "deleted tag": Incident("private", login_faults={MEMBER: 404}, gets=["error", "error"]),
+    "rate limit": Incident("private", login_faults={MEMBER: 429}, gets=["error", "error"]),
+    "the token service refuses by 500": Incident(
+        "private", login_faults={basic(WRONG): 500}, secrets=[WRONG, LOGIN], gets=["new"]
+    ),
+}
+_FAULTS_WITH_STALE_TAGS = {
+    "stale, deleted tag": Incident(_STALE_WITH_TOKEN, login_faults={MEMBER: 404}, gets=["error", "old"]),
+    "stale, rate limit": Incident(_STALE_WITH_TOKEN, login_faults={MEMBER: 429}, gets=["error", "old"]),
+    "stale, no login works": Incident(_STALE_WITH_TOKEN, login_faults={basic(LOGIN): 500}, gets=["error", "old"]),
+    "stale, no secret": Incident(_STALE_WITH_BASIC, secrets=[NO_SECRET], gets=["error", "old"]),
+    "stale, revoked secret": Incident(_STALE_WITH_TOKEN, secrets=[WRONG], gets=["error", "error"]),
+    "stale, revoked secret, guests get 404": Incident(
+        _STALE_WITH_TOKEN, login_faults={GUEST: 404}, secrets=[WRONG], gets=["error", "error"]
+    ),
+    "stale, one 503, guests get 429": Incident(
+        _STALE_WITH_TOKEN, login_faults={GUEST: 429}, single_faults=_ONE_503_FOR_THE_TAG, gets=["new"]
+    ),
+    "stale, first secret gets 404": Incident(
+        _STALE_WITH_BASIC, login_faults={basic(WRONG): 404}, secrets=[WRONG, LOGIN], gets=["new", "new"]
+    ),
+    "stale, own CA, revoked secret": Incident(
+        _STALE_WITH_TOKEN, secrets=[WRONG], hosts_toml=_OWN_CA, certificate=UNTRUSTED, gets=["error", "error"]
+    ),
+}
+#: containerd tries the `https://` server after the `http://` host. The TLS error of that try must not hide the outage.
+_OUTAGES_WITHOUT_TLS = {
+    label: Incident(
+        "public",
+        login_faults={"": 503},
+        secrets=[NO_SECRET],
+        hosts_toml=hosts_toml,
+        certificate=None,
+        gets=["old"],
+        gets_with_containerd_1=["error"],
+    )
+    for label, hosts_toml in {"k3s": _AS_K3S_WRITES_IT, "no server": _HTTP_HOST}.items()
+}
+INCIDENTS = _OUTAGES_BEHIND_THE_LOGIN | _FAULTS_THAT_ARE_NO_OUTAGE | _FAULTS_WITH_STALE_TAGS | _OUTAGES_WITHOUT_TLS
 
 
 def test_incidents(shared_lab: Lab, release: Release) -> None:
-    """Each attempt of a pod gets the new image, the old one or an error, as `INCIDENTS` says."""
+    """Each attempt gets what `INCIDENTS` says. The incidents mostly wait, so they all run at the same time."""
     holder, node = shared_lab.nodes.values()
-    registries = {label: ScriptedRegistry(shared_lab, each.certificate, each.port) for label, each in INCIDENTS.items()}
-    for label, registry in registries.items():
-        write_hosts(shared_lab, registry, INCIDENTS[label].hosts)
-    node.rykte.add_to_containerd("_default")
+    registries = {}
+    expected = {}
+    for label, incident in INCIDENTS.items():
+        registries[label] = ScriptedRegistry(shared_lab, incident.certificate, incident.port)
+        if incident.hosts_toml:
+            write_hosts_toml(shared_lab, registries[label], incident.hosts_toml)
+        has_own_result = incident.gets_with_containerd_1 and is_containerd_1(release)
+        expected[label] = incident.gets_with_containerd_1 if has_own_result else incident.gets
+    node.rykte.add_to_containerd("_default")  # this also adds the mirror to the files that exist
+    results: dict[str, list[str]] = {label: [] for label in INCIDENTS}
 
-    def play(label: str) -> tuple[str, str]:
+    def start_pod_during_incident(label: str) -> None:
         incident = INCIDENTS[label]
-        results: list[str] = []
         with registries[label] as registry:
-            name, words = move_tag(registry, incident.repository, holder, node)
+            name, result_by_id = move_tag(registry, incident.repository, holder, node)
             registry.login_faults |= incident.login_faults
             registry.single_faults |= incident.single_faults
-            for _ in incident.results.split():
-                if results:
-                    time.sleep(MIN_RETRY_DELAY_S + 1)
-                results.append(words[start_pod(node, name, incident.logins).image_id])
-        assert node.rykte.token.removeprefix("Bearer ") not in str(registry.received), label
-        return label, " ".join(results)
+            for attempt in range(len(incident.gets)):
+                if attempt > 0:
+                    time.sleep(MIN_RETRY_DELAY_S + 1)  # the kubelet's back-off
+                outcome = start_pod(node, name, incident.secrets)
+                results[label].append(result_by_id[outcome.image_id])
+        mirror_token = node.rykte.token.removeprefix("Bearer ")
+        assert mirror_token not in str(registry.received), label
 
-    expected = {label: each.results for label, each in INCIDENTS.items()}
-    if release.config_version() == 2:
-        expected |= _LOST_WITH_1
-    assert dict(at_once(play, list(INCIDENTS))) == expected
+    at_once(start_pod_during_incident, list(INCIDENTS))
+
+    assert results == expected
 
 
-def test_the_limits_of_a_proof(shared_lab: Lab) -> None:
-    """An outage behind the login shows in the status, but counts neither for other secrets nor for a later error."""
+def test_an_outage_behind_the_login_counts_only_for_its_secret_and_only_briefly(shared_lab: Lab) -> None:
     holder, node = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
-        name, words = move_tag(registry, "private", holder, node)
+        name, result_by_id = move_tag(registry, "private", holder, node)
         registry.login_faults[MEMBER] = 503
-        assert [words[try_pull(node, name, login).image_id] for login in (LOGIN, WRONG, "")] == [
-            "old",
-            "error",
-            "error",
-        ]
+
+        assert result_by_id[try_pull(node, name, LOGIN).image_id] == "old"
+        assert result_by_id[try_pull(node, name, WRONG).image_id] == "error"
+        assert result_by_id[try_pull(node, name, NO_SECRET).image_id] == "error"
         assert node.rykte.api("status")["registries"][registry.name] == "down"
-        # No request arrives in this pause, so for all that the mirror knows, the registry has worked meanwhile.
+
+        # No request arrives in this pause, so for all that the mirror knows, the registry has worked meanwhile. The
+        # next pull then meets errors for only 3 s, which is too short for a new outage.
         time.sleep(MIN_OUTAGE_S)
         gevent.spawn_later(3, registry.login_faults.clear)
-        assert words[try_pull(node, name).image_id] == "new"
+        assert result_by_id[try_pull(node, name).image_id] == "new"
 
 
 # -- what a login at the mirror is good for -------------------------------------
 
 
-@pytest.mark.parametrize("login", ["", WRONG])
+@pytest.mark.parametrize("login", [pytest.param(NO_SECRET, id="no secret"), pytest.param(WRONG, id="wrong secret")])
 def test_a_pods_error_opens_no_login(shared_lab: Lab, release: Release, login: str) -> None:
-    """A tenant whose login at the mirror has failed on its way gets no token by the URL in their pod's error."""
+    """A tenant finds the URL of the mirror's login in a pod's error, and makes it the token service of an own registry.
+
+    That registry must not get a token of the mirror.
+    """
     holder, node = shared_lab.nodes.values()
-    with ScriptedRegistry(shared_lab) as registry, ScriptedRegistry(shared_lab) as thief:
+    with ScriptedRegistry(shared_lab) as registry, ScriptedRegistry(shared_lab) as tenants_registry:
         name, _ = move_tag(registry, "private", holder, node)
-        # A 404 for the pull's own requests, so that the pod shows the error of the login.
+
+        def end_fault_at_the_first_check(request: Received) -> None:
+            if "/rykte-check-" in request.path:
+                registry.login_faults.clear()
+
+        # The login at the mirror fails on its way. The pull's own requests get a 404, so that the pod shows the error
+        # of that login.
         registry.login_faults[""] = 404
-        registry.on_request = lambda request: "/rykte-check-" in request.path and registry.login_faults.clear()
+        registry.on_request = end_fault_at_the_first_check
         node.namespace.reset_local(" /login/")
         try:
-            error = try_pull(node, name, login).message
+            pods_error = try_pull(node, name, login).message
         finally:
             node.namespace.mend()
-        shown = error if release.config_version() == 2 else node.containerd.process.log.read_text()
-        thief.realm = re.findall(r"http://[^\"]*/login/\w+", shown)[-1]
-        refusal = try_pull(node, thief.push("public")[0], login).message
+        text_with_url = pods_error if is_containerd_1(release) else node.containerd.process.log.read_text()
+        login_url = re.findall(r"http://[^\"]*/login/\w+", text_with_url)[-1]
+
+        tenants_registry.realm = login_url
+        tenants_image, _ = tenants_registry.push("public")
+        refusal = try_pull(node, tenants_image, login).message
+
     assert "401" in refusal
-    assert "rykte" not in str([each.headers.get("HTTP_AUTHORIZATION") for each in thief.received])
+    authorizations = [request.headers.get("HTTP_AUTHORIZATION") for request in tenants_registry.received]
+    assert "rykte" not in str(authorizations)
 
 
-def test_a_restart_after_a_login(shared_lab: Lab, release: Release) -> None:
-    """The pull still gets its layers from a peer, although 1.x now sends the login token instead of its own."""
+def test_a_pull_gets_its_layers_from_a_peer_if_the_mirror_restarts_after_the_login(
+    shared_lab: Lab, release: Release
+) -> None:
+    """After the login, containerd 1.x sends the login's token instead of its own. The new mirror must accept it."""
     holder, node = shared_lab.nodes.values()
+    # The pull asks for the tag before the login and after it. Only a check of containerd 2 asks for it in between.
+    expected_tag_requests = 2 if is_containerd_1(release) else 3
+    tag_requests: list[Received] = []
     with ScriptedRegistry(shared_lab) as registry:
-        name, words = move_tag(registry, "private", holder, node)
-        _, image = registry.push("private", "old")
-        registry.single_faults |= _ONE_503
+        name, result_by_id = move_tag(registry, "private", holder, node)
+        _, image = registry.push("private", "old")  # the tag means the holder's image again
+        registry.single_faults |= _ONE_503_FOR_THE_TAG  # this leads to the login
         registry.faults["/blobs/"] = 503
-        requests: list[Received] = []
-        # The pull asks for the tag before the login and after it. Only a check of containerd 2 asks for it in between.
-        expected_requests = 2 if release.config_version() == 2 else 3
 
-        def restart(request: Received) -> None:
+        def restart_mirror_at_the_last_tag_request(request: Received) -> None:
             if request.headers.get("HTTP_AUTHORIZATION") == MEMBER and request.path.endswith("/main"):
-                requests.append(request)
-                if len(requests) == expected_requests:
+                tag_requests.append(request)
+                if len(tag_requests) == expected_tag_requests:
                     node.rykte.stop()
                     shared_lab.start_mirrors(node.name)
                     wait_until_known(*image.digests, holder=holder, at=node)
 
-        registry.on_request = restart
-        with sniffing(node, LOGIN) as interfaces:
-            assert words[try_pull(node, name).image_id] == "old"
-    assert (interfaces, len(requests)) == ({"lo"}, expected_requests)
+        registry.on_request = restart_mirror_at_the_last_tag_request
+        with sniffing_for_secret(node, LOGIN) as interfaces:
+            outcome = try_pull(node, name)
+
+    assert result_by_id[outcome.image_id] == "old"
+    assert interfaces == {"lo"}, "the pull has logged in at the mirror"
+    assert len(tag_requests) == expected_tag_requests
 
 
 # -- where the secret goes ------------------------------------------------------
 
 
-@contextmanager
-def sniffing(node: Node, login: str) -> Iterator[set[str]]:
-    """Yield a set that, after the block, has the node's interfaces on which the secret has travelled unencrypted."""
-    forms = f"password={login.partition(':')[2]}".encode(), basic(login).encode()
-    interfaces: set[str] = set()
-    with node.namespace.entered():
-        sniffer = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
-    with closing(sniffer):
-        sniffer.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 1 << 27)  # it must hold all packets of the block
-        sniffer.setblocking(False)
-        yield interfaces
-        with suppress(BlockingIOError):
-            while True:
-                packet, (interface, *_) = sniffer.recvfrom(1 << 17)
-                if any(form in packet for form in forms):
-                    interfaces.add(interface)
-
-
-@pytest.mark.parametrize("repository", ["private", _BASIC_FALLBACK])
+@pytest.mark.parametrize("repository", ["private", _STALE_WITH_BASIC])
 def test_a_healthy_pull_shows_no_secret(shared_lab: Lab, repository: str) -> None:
     """The mirror gets the secret only after a request has failed, even if a peer has the tag."""
     holder, node = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
-        name, words = move_tag(registry, repository, holder, node)
-        with sniffing(node, LOGIN) as while_healthy:
-            assert words[try_pull(node, name).image_id] == "new"
-        registry.single_faults |= _ONE_503
-        with sniffing(node, LOGIN) as after_a_failure:
-            assert words[try_pull(node, name).image_id] == "new"
-    assert (while_healthy, after_a_failure) == (set(), {"lo"})
+        name, result_by_id = move_tag(registry, repository, holder, node)
+
+        with sniffing_for_secret(node, LOGIN) as interfaces_while_healthy:
+            assert result_by_id[try_pull(node, name).image_id] == "new"
+        registry.single_faults |= _ONE_503_FOR_THE_TAG
+        with sniffing_for_secret(node, LOGIN) as interfaces_after_a_failure:
+            assert result_by_id[try_pull(node, name).image_id] == "new"
+
+    assert interfaces_while_healthy == set()
+    assert interfaces_after_a_failure == {"lo"}
 
 
-@dataclass(frozen=True)
-class SecretPath:
-    """How a node reaches its mirror and the registry, and whether the mirror may then ask for a secret."""
+@dataclass(frozen=True, kw_only=True)
+class Route:
+    """How a node reaches its mirror and the registry, and whether the mirror then asks for the pod's secret."""
 
-    hosts: str = "[host]\n"
+    hosts_toml: str = "[host]\n"
     certificate: str = TRUSTED
-    is_shared: bool = False  # another registry's directory is a link to this one, so the mirror gets a single entry
-    mirror_node: str = ""  # containerd uses the address of this node instead of loopback
-    may_ask: bool = False
+    #: Another registry's directory is a link to this one, so the mirror gets only a single entry in hosts.toml.
+    is_directory_shared: bool = False
+    #: containerd reaches the mirror at the address of this node, instead of on loopback.
+    mirror_node: str = ""
+    asks_for_secret: bool
+    #: containerd 1.x can't check the hosts of a file separately, so the mirror has no use for the secret.
+    needs_containerd_2: bool = False
 
 
-SECRET_PATHS = {
-    "usual": SecretPath(may_ask=True),
-    "a cache": SecretPath('[host."https://{registry}/cache"]\n', may_ask=True),
-    "skip_verify": SecretPath("skip_verify = true\n[host]\n", may_ask=True),
-    "an own CA": SecretPath(_OWN_CA, UNTRUSTED, may_ask=True),
-    "single": SecretPath("skip_verify = true\n[host]\n", is_shared=True),
-    "the node's address": SecretPath(mirror_node="node"),
-    "another node's mirror": SecretPath(mirror_node="holder"),
+ROUTES = {
+    "usual": Route(asks_for_secret=True),
+    "a cache": Route(hosts_toml='[host."https://{registry}/cache"]\n', asks_for_secret=True, needs_containerd_2=True),
+    "skip_verify": Route(hosts_toml="skip_verify = true\n[host]\n", asks_for_secret=True),
+    "an own CA": Route(hosts_toml=_OWN_CA, certificate=UNTRUSTED, asks_for_secret=True),
+    "single": Route(hosts_toml="skip_verify = true\n[host]\n", is_directory_shared=True, asks_for_secret=False),
+    "the node's address": Route(mirror_node="node", asks_for_secret=False),
+    "another node's mirror": Route(mirror_node="holder", asks_for_secret=False),
 }
 
 
-@pytest.mark.parametrize("path", SECRET_PATHS.values(), ids=list(SECRET_PATHS))
-def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, path: SecretPath) -> None:
+@pytest.mark.parametrize("route", ROUTES.values(), ids=list(ROUTES))
+def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, route: Route) -> None:
     """A refused secret is unencrypted at most on loopback, also if an impostor without TLS has the registry's port."""
     holder, node = shared_lab.nodes.values()
-    registry = ScriptedRegistry(shared_lab, path.certificate)
-    write_hosts(shared_lab, registry, path.hosts)
-    if path.is_shared:
+    registry = ScriptedRegistry(shared_lab, route.certificate)
+    write_hosts_toml(shared_lab, registry, route.hosts_toml)
+    if route.is_directory_shared:
         (node.containerd.certs / "other.test").symlink_to(registry.name)
-    address = shared_lab.nodes[path.mirror_node].namespace.address if path.mirror_node else "127.0.0.1"
-    mirror = f"http://{address}:{REGISTRY_PORT}"
-    node.rykte.mirror_add("--mirror", mirror, "--key-file", shared_lab.key_file, registry="_default")
+    address = shared_lab.nodes[route.mirror_node].namespace.address if route.mirror_node else "127.0.0.1"
+    mirror_url = f"http://{address}:{REGISTRY_PORT}"
+    node.rykte.mirror_add("--mirror", mirror_url, "--key-file", shared_lab.key_file, registry="_default")
+
     try:
-        with sniffing(node, WRONG) as at_the_node, sniffing(holder, WRONG) as at_the_peer:
+        with sniffing_for_secret(node, WRONG) as at_the_node, sniffing_for_secret(holder, WRONG) as at_the_peer:
             with registry:
                 name, _ = move_tag(registry, "basic", holder, node)
                 assert not try_pull(node, name, WRONG).ok
-            with ScriptedRegistry(shared_lab, None, registry.port) as impostor:
+            with ScriptedRegistry(shared_lab, certificate=None, port=registry.port) as impostor:
                 assert not try_pull(node, name, WRONG).ok
     finally:
         node.rykte.add_to_containerd("_default")
-    has_check = release.config_version() > 2 or "/cache" not in path.hosts
-    assert at_the_node == ({"lo"} if path.may_ask and has_check else set())
+
+    can_check = not (route.needs_containerd_2 and is_containerd_1(release))
+    assert at_the_node == ({"lo"} if route.asks_for_secret and can_check else set())
     assert at_the_peer == set()
-    shown = f"{impostor.received} {node.rykte.process.log.read_text()} {node.rykte.api('pulls')}"
-    assert [form for form in (WRONG.partition(":")[2], basic(WRONG)) if form in shown] == []
+    password = WRONG.partition(":")[2]
+    for text in str(impostor.received), node.rykte.process.log.read_text(), str(node.rykte.api("pulls")):
+        assert password not in text
+        assert basic(WRONG) not in text

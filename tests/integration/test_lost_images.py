@@ -1,4 +1,9 @@
-"""In an air gap, a node can run an image that it can't serve. The doctor notices, and its fix works."""
+"""In an air gap, a node can run an image that it can't serve. The doctor notices, and its fix works.
+
+containerd does not download a layer whose files it has already unpacked, even if they came from a blob with another
+digest. So a node can run an image without having all its blobs. If the last node with such a blob removes it, the image
+is *lost*: it still runs, but no further node can pull it.
+"""
 
 import gzip
 from functools import partial
@@ -11,54 +16,71 @@ from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
 
 _WEB = "shop/web:1"
+_WEB_FULL_NAME = f"{NAME}/{_WEB}"
 
 
-def _import(node: Node, reference: str, image: TestImage, directory: Path) -> None:
+def import_image(node: Node, reference: str, image: TestImage, directory: Path) -> None:
     archive = directory / "image.tar"
     archive.write_bytes(write_archive({f"{NAME}/{reference}": image}))
     node.containerd.ctr("images", "import", "--all-platforms", str(archive))
 
 
-def _warnings(node: Node) -> list[str]:
+def start_air_gapped_mirrors(lab: Lab) -> None:
+    """Start mirrors that resolve all tags, with no registry behind them."""
+    for node in lab.nodes.values():
+        node.rykte.options = ("--immutable-tags", ".")
+        node.rykte.start_watch_hosts("--no-upstream")
+    lab.start_mirrors()
+
+
+def lost_image_warnings(node: Node) -> list[str]:
+    """Return what the node's doctor says about lost images."""
     return [finding["what"] for finding in node.rykte.diagnose()["findings"] if finding["name"] == "images-lost"]
 
 
-def _lost_names(node: Node) -> list[str]:
+def images_listed_as_lost(node: Node) -> list[str]:
     images = node.rykte.api("images?scope=cluster&last_copies=true")["images"]
     return [name for image in images if image["lost"] for name in image["names"]]
 
 
-def test_a_base_layer_from_another_archive(shared_lab: Lab, tmp_path: Path) -> None:
-    """containerd skips a layer that it has unpacked under another digest, so the image depends on its importer."""
-    importer, runner, late = shared_lab.nodes.values()
-    base = tar_layer({"base": b"base"})
-    web = build_image([base, tar_layer({"web": b"web"})])
+def test_the_doctor_reports_a_lost_image_and_its_fix_makes_it_servable(shared_lab: Lab, tmp_path: Path) -> None:
+    importer, runner, newcomer = shared_lab.nodes.values()
+    base_layer = tar_layer({"base": b"base"})
+    same_files_with_other_digest = gzip.compress(gzip.decompress(base_layer), 9, mtime=1)
+    web = build_image([base_layer, tar_layer({"web": b"web"})])
     base_digest = str(web.layers[0].digest)
     shared_lab.start_containerds()
-    _import(importer, _WEB, web, tmp_path)
-    _import(runner, "shop/tool:1", build_image([gzip.compress(gzip.decompress(base), 9, mtime=1)]), tmp_path)
-    for node in shared_lab.nodes.values():
-        node.rykte.options = ("--immutable-tags", ".")
-        node.rykte.start_watch_hosts("--no-upstream")
-    shared_lab.start_mirrors()
-    wait_until("the runner knows the image", lambda: runner.rykte.holders(f"{NAME}/{_WEB}"))
+    import_image(importer, _WEB, web, tmp_path)
+    import_image(runner, "shop/tool:1", build_image([same_files_with_other_digest]), tmp_path)
+    start_air_gapped_mirrors(shared_lab)
+
+    # The runner's pull skips the base layer. Nothing is lost yet, because the importer has that blob.
+    wait_until("the runner knows a holder of the image", partial(runner.rykte.holders, _WEB_FULL_NAME))
     runner.pull(_WEB)
     assert not runner.has_file(base_digest)
-    assert (_warnings(runner), _lost_names(late)) == ([], [])
+    assert lost_image_warnings(runner) == []
+    assert images_listed_as_lost(newcomer) == []
 
+    # The importer removes the last copy of the base layer.
     importer.remove(_WEB)
     importer.collect_garbage()
-    wait_until("the doctor warns", partial(_warnings, runner))
-    assert _warnings(runner) == [f"no node offers some layer of {NAME}/{_WEB}"]
-    wait_until("the image is listed as lost", lambda: _lost_names(late) == [f"{NAME}/{_WEB}"])
+    wait_until("the doctor warns", partial(lost_image_warnings, runner))
+    assert lost_image_warnings(runner) == [f"no node offers some layer of {_WEB_FULL_NAME}"]
+    wait_until_equal("the lost images", partial(images_listed_as_lost, newcomer), [_WEB_FULL_NAME])
 
-    # The finding's fix makes the runner a holder, which alone can serve the image.
-    _import(importer, _WEB, web, tmp_path)
-    wait_until("the warning ends", lambda: not _warnings(runner))
-    runner.containerd.ctr("content", "fetch", "--hosts-dir", str(runner.containerd.certs), f"{NAME}/{_WEB}")
+    # The doctor's fix: import the image again, and let the runner fetch all its blobs.
+    import_image(importer, _WEB, web, tmp_path)
+    wait_until_equal("the doctor's warnings", partial(lost_image_warnings, runner), [])
+    runner.containerd.ctr("content", "fetch", "--hosts-dir", str(runner.containerd.certs), _WEB_FULL_NAME)
+
+    # Now the runner can serve the image without the importer.
     importer.remove(_WEB)
-    for node in (importer, runner):
-        node.collect_garbage()
+    importer.collect_garbage()
+    runner.collect_garbage()
     assert runner.has_intact(base_digest)
-    wait_until_equal("it is found", lambda: late.rykte.registry("HEAD", f"shop/web/blobs/{base_digest}").status, 200)
-    late.pull(_WEB)
+    wait_until_equal(
+        "the newcomer's status for the base layer",
+        lambda: newcomer.rykte.registry("HEAD", f"shop/web/blobs/{base_digest}").status,
+        200,
+    )
+    newcomer.pull(_WEB)

@@ -1,4 +1,8 @@
-"""A blank node boots by the recipe in the guide for autoscaled clusters, while the registry is down."""
+"""A blank node boots by the recipe in the guide for autoscaled clusters, while the registry is down.
+
+A new node has no mirror yet, and can't pull the mirror's own image. So the guide's boot script writes a hosts.toml that
+leads containerd to the mirrors of two other nodes. When the node's own mirror starts, it takes their place.
+"""
 
 import tomllib
 from collections.abc import Iterator
@@ -28,8 +32,9 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-def boot(node: Node, first: Node, second: Node) -> None:
+def run_boot_script(node: Node, *, mirrors: tuple[Node, Node]) -> None:
     """Run the guide's script, with the lab's directory and addresses."""
+    first, second = mirrors
     placeholders = {
         "/etc/containerd/certs.d": str(node.containerd.certs),
         "registry.example": NAME,
@@ -37,34 +42,48 @@ def boot(node: Node, first: Node, second: Node) -> None:
         "10.0.0.11": first.namespace.address,
         "10.0.0.12": second.namespace.address,
     }
-    _get_token, script = shell_blocks(_GUIDE, "Boot a node while all registries are down", placeholders)
-    run("env", f"TOKEN={first.rykte.token.removeprefix('Bearer ')}", "sh", "-ec", script)
+    _token_script, boot_script = shell_blocks(_GUIDE, "Boot a node while all registries are down", placeholders)
+    token = first.rykte.token.removeprefix("Bearer ")
+    run("env", f"TOKEN={token}", "sh", "-ec", boot_script)
 
 
 @pytest.mark.containerd("containerd-2")
-def test_a_blank_node_in_an_outage(shared_lab: Lab) -> None:
-    """Its first attempt works through other nodes' mirrors. Its own mirror then replaces them, also after a reboot."""
-    first, second, blank = shared_lab.nodes.values()
-    images = {name: push_image(shared_lab, f"team/{name}", "1", "v1") for name in ("rykte", "web")}
-    for name, image in images.items():
-        second.pull(f"team/{name}:v1")
-        wait_until_served(f"team/{name}:v1", *image.digests, holder=second, at=first)
-    file, own = blank.containerd.certs / NAME / "hosts.toml", f"http://127.0.0.1:{REGISTRY_PORT}"
-    with shared_lab.without_upstream():
-        boot(blank, first, second)
-        seed = file.read_bytes()
-        blank.pull("team/rykte:v1")
-        assert blank.has_whole(images["rykte"])
+def test_a_blank_node_pulls_through_other_mirrors_until_its_own_runs(shared_lab: Lab) -> None:
+    first, holder, blank = shared_lab.nodes.values()
+    mirror_image = push_image(shared_lab, "team/rykte", seed="1", tag="v1")
+    web_image = push_image(shared_lab, "team/web", seed="1", tag="v1")
+    for reference, image in ("team/rykte:v1", mirror_image), ("team/web:v1", web_image):
+        holder.pull(reference)
+        wait_until_served(reference, *image.digests, holder=holder, at=first)
+    hosts_toml = blank.containerd.certs / NAME / "hosts.toml"
+    own_mirror = f"http://127.0.0.1:{REGISTRY_PORT}"
 
-        for _boot in range(2):
-            boot(blank, first, second)
-            blank.rykte.add_to_containerd("_default")
-            blank.rykte.add_to_containerd()
-            assert list(tomllib.loads(file.read_text())["host"]) == [own, f"http://{NAME}", f"{own}/last/v2"]
-        shared_lab.start_mirrors("n3")
-        wait_until_known(*images["web"].digests, holder=second, at=blank)
-        blank.pull(f"team/web@{images['web'].digest}")
-        assert blank.has_whole(images["web"])
-        assert "mirror-elsewhere" not in {each["name"] for each in blank.rykte.diagnose()["findings"]}
+    def boot_and_install_mirror() -> list[str]:
+        """Return the hosts that containerd then tries."""
+        run_boot_script(blank, mirrors=(first, holder))
+        blank.rykte.add_to_containerd("_default")
+        blank.rykte.add_to_containerd()
+        return list(tomllib.loads(hosts_toml.read_text())["host"])
+
+    with shared_lab.without_upstream():
+        # The first attempt to pull the mirror's image works.
+        run_boot_script(blank, mirrors=(first, holder))
+        boot_scripts_file = hosts_toml.read_bytes()
+        blank.pull("team/rykte:v1")
+        assert blank.has_whole(mirror_image)
+
+        # The node's own mirror replaces the others, and does so again after a reboot.
+        only_own_mirror = [own_mirror, f"http://{NAME}", f"{own_mirror}/last/v2"]
+        assert boot_and_install_mirror() == only_own_mirror
+        assert boot_and_install_mirror() == only_own_mirror
+
+        # Further images come through the node's own mirror.
+        shared_lab.start_mirrors(blank.name)
+        wait_until_known(*web_image.digests, holder=holder, at=blank)
+        blank.pull(f"team/web@{web_image.digest}")
+        assert blank.has_whole(web_image)
+        assert "mirror-elsewhere" not in {finding["name"] for finding in blank.rykte.diagnose()["findings"]}
+
+    # The uninstall restores the boot script's file.
     HostsFiles(blank.containerd.certs).remove()
-    assert file.read_bytes() == seed
+    assert hosts_toml.read_bytes() == boot_scripts_file

@@ -1,8 +1,15 @@
-"""A request can fail although the registry works. The pod must then not get the image that a peer has."""
+"""A request can fail although the registry works. The pod must then not get the image that a peer has.
+
+The cluster resolves a tag only in an outage, which the mirror proves by *checks*: it lets containerd repeat the failed
+request. These tests cause failures that resemble an outage. A *strict* registry (`--strict-registry`) must decide each
+pull even in a real outage, under whatever name a tenant asks for its images.
+
+The node `holder` has the images, and `node` pulls. The cases of a test mostly wait, so they run at the same time.
+"""
 
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import product
 
 import pytest
@@ -10,10 +17,12 @@ import pytest
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
+from lab.nodes.image import Image
 from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
-from lab.waiting import wait_until
+from lab.waiting import wait_until_equal
 from tests.integration.chart_nodes import (
     chart_lab,
     finished_pulls,
@@ -23,25 +32,30 @@ from tests.integration.chart_nodes import (
     pull_and_share_blobs,
     try_pull,
 )
-from tests.integration.scripted import GUEST, HOST, MEMBER, STALE, ScriptedRegistry, at_once
+from tests.integration.scripted import GUEST, HOST, MEMBER, STALE, Received, ScriptedRegistry, at_once
 
-#: A public repository gives every check a digest, and a private one only a check with the right secret.
+#: A public repository gives every check a digest, and a private one only a check with the right secret. The last two
+#: are in `--stale-tags`.
 REPOSITORIES = "public", "private", f"public-{STALE}", f"private-{STALE}"
-#: After this pause, an earlier failure counts for `--stale-tags`.
-_PAUSE_S = MIN_RETRY_DELAY_S + 1
-_PROXY_PORT = 5999
 #: This repository is in `--strict-registry`, with all below it. The registry demands a login for it.
 _STRICT = "private-strict"
+#: After this pause, the mirror takes a pull for the kubelet's retry, which `--stale-tags` allows it to resolve.
+_BACK_OFF_S = MIN_RETRY_DELAY_S + 1
+#: After this pause, failures have lasted long enough for an outage.
+_OUTAGE_S = MIN_OUTAGE_S + 2
+_PROXY_PORT = 5999
 #: containerd reaches these registries only by their hosts.toml: Docker Hub through a proxy, and the other without TLS.
 _SERVERS = {"docker.io": f"https://{HOST}:{_PROXY_PORT}", HOST: f"http://{HOST}"}
+#: Harbor responds with this status if a policy blocks an image.
+_BLOCKED = 412
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
         for node in lab.nodes.values():
-            node.rykte.options = *node.rykte.options, *(f"--strict-registry={each}/{_STRICT}" for each in _SERVERS)
             for name, server in _SERVERS.items():
+                node.rykte.options += (f"--strict-registry={name}/{_STRICT}",)
                 directory = node.containerd.certs / name
                 directory.mkdir()
                 (directory / "hosts.toml").write_text(f'server = "{server}"\n[host."{server}"]\n')
@@ -49,147 +63,183 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-def test_failed_requests_of_a_healthy_registry(shared_lab: Lab) -> None:
-    """Several secrets, a single 503, and a strict registry's closed port or failing login give no peer's image."""
-    scenarios = [(each, repository) for each in (several_secrets, a_single_503) for repository in REPOSITORIES]
-    scenarios += [(a_closed_port, _STRICT), (an_outage_behind_the_login, _STRICT)]
-
-    def play(number: int) -> None:
-        scenario, repository = scenarios[number]
-        with ScriptedRegistry(shared_lab) as registry:
-            scenario(shared_lab, registry, repository)
-
-    at_once(play, range(len(scenarios)))
+def assert_refused_without_secret(node: Node, full_repository: str, image: Image) -> None:
+    """Assert that pulls by digest and by tag fail, at first and also when the failures amount to an outage."""
+    for pause_s in 0, _OUTAGE_S:
+        time.sleep(pause_s)
+        for name in f"{full_repository}@{image.digest}", f"{full_repository}:main":
+            assert not try_pull(node, name, login="").ok, name
+    assert not node.has_file(image.digest)
 
 
-def test_checks_that_always_fail(shared_lab: Lab) -> None:
-    """Each check fails, since the registry responds 503 to guests. Pods with the right secret get the new image."""
-    holder, node = shared_lab.nodes.values()
-
-    def play(case: tuple[str, bool]) -> None:
-        repository, has_own_file = case
-        with ScriptedRegistry(shared_lab) as registry:
-            if not has_own_file:
-                shutil.rmtree(node.containerd.certs / registry.name)
-            name, words = move_tag(registry, repository, holder, node)
-            registry.login_faults[GUEST] = 503
-            try_pull(node, name, "")
-            is_down = lambda: node.rykte.api("status")["registries"].get(registry.name) == "down"  # noqa: E731
-            wait_until("the checks prove an outage", is_down, timeout_s=60)
-            assert words[try_pull(node, name).image_id] == "new", case
-
-    at_once(play, list(product(("private", f"private-{STALE}"), (True, False))))
-
-
-def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
-    """Another spelling of the host reaches nothing, but that outage opens no image to a tenant without a secret."""
-    holder, node = shared_lab.nodes.values()
-    with ScriptedRegistry(shared_lab, port=_PROXY_PORT) as proxy, ScriptedRegistry(shared_lab, None, 80) as plain:
-        cases = [(proxy, "docker.io", each) for each in ("DOCKER.IO", "docker.io:443", "registry-1.docker.io")]
-        cases += [(plain, HOST, each) for each in (HOST.upper(), f"{HOST}:443")]
-
-        def play(number: int) -> None:
-            registry, own, spelling = cases[number]
-            repository = f"{_STRICT}/private-{number}"
-            _, image = registry.push(repository)
-            if own == HOST:  # as `watch-hosts` would. For Docker Hub, each check would wait for a name server
-                node.rykte.add_to_containerd(spelling)
-            pull_and_share_blobs(holder, f"{own}/{repository}:main", image, with_node=node)
-            for pause_s in 0, MIN_OUTAGE_S + 2:
-                time.sleep(pause_s)
-                for reference in f"@{image.digest}", ":main":
-                    assert not try_pull(node, f"{spelling}/{repository}{reference}", "").ok, spelling
-            assert not node.has_file(image.digest)
-            assert try_pull(node, f"{own}/{repository}@{image.digest}").image_id == image.config.digest
-
-        at_once(play, range(len(cases)))
-
-
-def test_a_strict_registry_sees_each_pull(shared_lab: Lab) -> None:
-    """Under each name, by tag and by digest, the registry can block a pull. Otherwise a peer sends the layers."""
-    holder, node = shared_lab.nodes.values()
-    behind_mirror = f"127.0.0.1:{REGISTRY_PORT}/{HOST}"
-    with ScriptedRegistry(shared_lab, port=443) as registry:
-        cases = list(product((registry.name, HOST.upper(), behind_mirror), (True, False)))
-
-        def play(number: int) -> None:
-            spelling, is_by_tag = cases[number]
-            repository = f"{_STRICT}/seen-{number}"
-            own_name, image = registry.push(repository)
-            pull_and_share_blobs(holder, own_name, image, with_node=node)
-            name = f"{spelling}/{repository}" + (":main" if is_by_tag else f"@{image.digest}")
-
-            def pull() -> tuple[bool, set[tuple[str, str]]]:
-                """Return whether the pull works, and the method and kind of its requests to the registry."""
-                before = len(registry.received)
-                is_ok = try_pull(node, name).ok
-                requests = (each for each in registry.received[before:] if f"/v2/{repository}/" in each.path)
-                return is_ok, {(each.method, each.path.split("/")[-2]) for each in requests}
-
-            registry.faults[f"/{repository}/manifests/"] = 412
-            is_ok, blocked = pull()
-            assert not is_ok, name
-            assert not node.has_file(image.digest), name
-            del registry.faults[f"/{repository}/manifests/"]
-            is_ok, allowed = pull()
-            if spelling != behind_mirror:  # there, the mirror is containerd's only host, so the pull may fail
-                assert ("HEAD", "manifests") in blocked, name
-                assert is_ok, name
-            assert not is_ok or ("GET", "manifests") in allowed, name
-            assert ("GET", "blobs") not in allowed, name
-
-        at_once(play, range(len(cases)))
-
-        # Without the option, the mirror's own address does lead past the registry.
-        name, image = registry.push("private-lenient")
-        pull_and_share(holder, name, image, with_node=node)
-        registry.faults["/manifests/"] = 412
-        assert try_pull(node, f"{behind_mirror}/private-lenient@{image.digest}").image_id == image.config.digest
-
-
-def several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+def check_several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
     """Three pods start one after another. The kubelet tries their secrets in turn, and only the last one is right."""
     holder, node = lab.nodes.values()
-    pull_and_share(holder, *registry.push(repository, "old"), with_node=node)
-    for number, pause_s in enumerate((0, _PAUSE_S, _PAUSE_S)):
+    name, old = registry.push(repository, "old")
+    pull_and_share(holder, name, old, with_node=node)
+
+    for pod, pause_s in enumerate((0, _BACK_OFF_S, _BACK_OFF_S)):
         time.sleep(pause_s)
-        name, new = registry.push(repository, f"new-{number}")
-        images = [try_pull(node, name, login).image_id for login in ("team-a:other", "team-b:expired", LOGIN)]
-        assert images == ["", "", new.config.digest], name
-    assert {state for state, _ in finished_pulls(node, name)} == {"done"}, name
+        _, new = registry.push(repository, f"new-{pod}")
+        assert try_pull(node, name, "team-a:other").image_id == "", name
+        assert try_pull(node, name, "team-b:expired").image_id == "", name
+        assert try_pull(node, name, LOGIN).image_id == new.config.digest, name
+
+    assert {state for state, _problem in finished_pulls(node, name)} == {"done"}, name
 
 
-def a_single_503(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
-    """The registry fails one request of each pull. containerd then repeats it at its last host."""
+def check_a_single_503(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+    """The registry fails one request of each of two pulls. containerd then repeats the request at its last host."""
     holder, node = lab.nodes.values()
-    pull_and_share(holder, *registry.push(repository, "old"), with_node=node)
-    for number, pause_s in enumerate((0, _PAUSE_S)):
+    name, old = registry.push(repository, "old")
+    pull_and_share(holder, name, old, with_node=node)
+
+    for pod, pause_s in enumerate((0, _BACK_OFF_S)):
         time.sleep(pause_s)
-        name, new = registry.push(repository, f"new-{number}")
+        _, new = registry.push(repository, f"new-{pod}")
         registry.single_faults["/manifests/main"] = 503
         assert try_pull(node, name).image_id == new.config.digest, name
-        assert not registry.single_faults
+        assert not registry.single_faults, "the pull has met the fault"
 
 
-def a_closed_port(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+def check_a_closed_port(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
     """A tenant without a secret names a port at which the registry's host refuses connections, as in an outage."""
     holder, node = lab.nodes.values()
     name, image = registry.push(repository)
     pull_and_share_blobs(holder, name, image, with_node=node)
-    node.rykte.add_to_containerd(f"{HOST}:1")  # as `watch-hosts` would
-    for pause_s in 0, MIN_OUTAGE_S + 2:
-        time.sleep(pause_s)
-        for reference in f"@{image.digest}", ":main":
-            assert not try_pull(node, f"{HOST}:1/{repository}{reference}", "").ok
-    assert not node.has_file(image.digest)
+    closed_port = f"{HOST}:1"
+    node.rykte.add_to_containerd(closed_port)  # as `watch-hosts` would
+
+    assert_refused_without_secret(node, f"{closed_port}/{repository}", image)
 
 
-def an_outage_behind_the_login(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+def check_an_outage_behind_the_login(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
     """The registry responds 503 to a right secret, which may be its way to block an image."""
     holder, node = lab.nodes.values()
     name, image = registry.push(repository)
     pull_and_share_blobs(holder, name, image, with_node=node)
     registry.login_faults[MEMBER] = 503
-    for pause_s in 0, MIN_OUTAGE_S + 2:
-        time.sleep(pause_s)
-        assert not try_pull(node, name).ok
+
+    assert not try_pull(node, name).ok
+    time.sleep(_OUTAGE_S)
+    assert not try_pull(node, name).ok
+
+
+def test_failed_requests_of_a_healthy_registry_give_no_peers_image(shared_lab: Lab) -> None:
+    cases = [
+        *product([check_several_secrets, check_a_single_503], REPOSITORIES),
+        (check_a_closed_port, _STRICT),
+        (check_an_outage_behind_the_login, _STRICT),
+    ]
+
+    def run_case(number: int) -> None:
+        check_scenario, repository = cases[number]
+        with ScriptedRegistry(shared_lab) as registry:
+            check_scenario(shared_lab, registry, repository)
+
+    at_once(run_case, range(len(cases)))
+
+
+def test_checks_that_always_fail(shared_lab: Lab) -> None:
+    """Each check fails, since the registry responds 503 to guests. Pods with the right secret get the new image."""
+    holder, node = shared_lab.nodes.values()
+    cases = list(product(("private", f"private-{STALE}"), ("own hosts.toml", "only _default")))
+
+    def run_case(case: tuple[str, str]) -> None:
+        repository, layout = case
+        with ScriptedRegistry(shared_lab) as registry:
+            if layout == "only _default":
+                shutil.rmtree(node.containerd.certs / registry.name)
+            name, result_by_id = move_tag(registry, repository, holder, node)
+
+            registry.login_faults[GUEST] = 503
+            try_pull(node, name, login="")  # this failure starts the checks
+            wait_until_equal(
+                f"the state of the registry with {case}",
+                lambda: node.rykte.api("status")["registries"].get(registry.name),
+                "down",
+                timeout_s=60,
+            )
+
+            assert result_by_id[try_pull(node, name).image_id] == "new", case
+
+    at_once(run_case, cases)
+
+
+def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
+    """Another spelling of the host reaches nothing, but that outage opens no image to a tenant without a secret."""
+    holder, node = shared_lab.nodes.values()
+    with (
+        ScriptedRegistry(shared_lab, port=_PROXY_PORT) as hub_proxy,
+        ScriptedRegistry(shared_lab, certificate=None, port=80) as without_tls,
+    ):
+        registries = {"docker.io": hub_proxy, HOST: without_tls}
+        hosts_and_spellings = [
+            ("docker.io", "DOCKER.IO"),
+            ("docker.io", "docker.io:443"),
+            ("docker.io", "registry-1.docker.io"),
+            (HOST, HOST.upper()),
+            (HOST, f"{HOST}:443"),
+        ]
+
+        def run_case(number: int) -> None:
+            host, spelling = hosts_and_spellings[number]
+            repository = f"{_STRICT}/private-{number}"
+            _, image = registries[host].push(repository)
+            # `watch-hosts` gives each spelling a file. With one for Docker Hub, checks would wait for a name server.
+            if host != "docker.io":
+                node.rykte.add_to_containerd(spelling)
+            pull_and_share_blobs(holder, f"{host}/{repository}:main", image, with_node=node)
+
+            assert_refused_without_secret(node, f"{spelling}/{repository}", image)
+            assert try_pull(node, f"{host}/{repository}@{image.digest}").image_id == image.config.digest
+
+        at_once(run_case, range(len(hosts_and_spellings)))
+
+
+def request_kinds(requests: Sequence[Received], repository: str) -> set[str]:
+    """Return the kinds of the requests for this repository, such as `HEAD manifests` and `GET blobs`."""
+    own_requests = [request for request in requests if f"/v2/{repository}/" in request.path]
+    return {f"{request.method} {request.path.split('/')[-2]}" for request in own_requests}
+
+
+def test_a_strict_registry_sees_each_pull(shared_lab: Lab) -> None:
+    """Under each name, by tag and by digest, the registry can block a pull. An allowed pull gets a peer's layers."""
+    holder, node = shared_lab.nodes.values()
+    via_mirror_address = f"127.0.0.1:{REGISTRY_PORT}/{HOST}"
+    with ScriptedRegistry(shared_lab, port=443) as registry:
+        cases = list(product((registry.name, HOST.upper(), via_mirror_address), ("by tag", "by digest")))
+
+        def run_case(number: int) -> None:
+            spelling, how = cases[number]
+            repository = f"{_STRICT}/seen-{number}"
+            usual_name, image = registry.push(repository)
+            pull_and_share_blobs(holder, usual_name, image, with_node=node)
+            name = f"{spelling}/{repository}:main" if how == "by tag" else f"{spelling}/{repository}@{image.digest}"
+
+            start = len(registry.received)
+            registry.faults[f"/{repository}/manifests/"] = _BLOCKED
+            assert not try_pull(node, name).ok, name
+            requests_while_blocked = request_kinds(registry.received[start:], repository)
+            assert not node.has_file(image.digest), name
+
+            start = len(registry.received)
+            del registry.faults[f"/{repository}/manifests/"]
+            allowed_pull = try_pull(node, name)
+            requests_while_allowed = request_kinds(registry.received[start:], repository)
+
+            # Under the mirror's address, the mirror is containerd's only host, so both pulls may fail there.
+            if spelling != via_mirror_address:
+                assert "HEAD manifests" in requests_while_blocked, name
+                assert allowed_pull.ok, name
+            if allowed_pull.ok:
+                assert "GET manifests" in requests_while_allowed, name
+            assert "GET blobs" not in requests_while_allowed, name
+
+        at_once(run_case, range(len(cases)))
+
+        # For comparison: if a repository is not strict, the mirror's own address does lead past the registry.
+        name, image = registry.push("private-lenient")
+        pull_and_share(holder, name, image, with_node=node)
+        registry.faults["/manifests/"] = _BLOCKED
+        assert try_pull(node, f"{via_mirror_address}/private-lenient@{image.digest}").image_id == image.config.digest

@@ -1,7 +1,11 @@
-"""Invalid and unusual images in real containerds don't hide other images. All their content is served by digest, but
-only tags with a valid manifest are resolved.
+"""`ContainerdStore` with a real containerd that has invalid and unusual images.
+
+containerd accepts almost any name for any content, and an attacker or a faulty tool can make use of that. Such images
+must not hide the others. The store serves all content by digest, but resolves only the tags with a valid manifest.
 """
 
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import grpc
@@ -15,119 +19,145 @@ from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
 from lab.images import TestBlob, build_image, build_index, build_manifest, write_archive
 from lab.nodes.containerd import Release
-from lab.waiting import wait_until
+from lab.waiting import wait_until_equal
 from tests.contracts.content_store import TIMEOUT_S, RecordingWatcher
 from tests.integration.containerd import LocalContainerd, encode
 
 NAMESPACE = "k8s.io"
 NAME = "registry.test:5000/team/app"
-_NO_UTF8 = b"registry.test:5000/team/\xff\xfe:1"
+
+NORMAL = build_image([b"good"])
+#: containerd has only the amd64 image of this index.
+PARTIAL_INDEX = build_index({"linux/amd64": NORMAL, "linux/arm64": build_image([b"absent"], "linux/arm64")})
+WITH_EMPTY_LAYER = build_image([b"", b"beside nothing"])
+#: containerd has the manifest and the config but no layer, as with a lazy snapshotter.
+LAZY = build_image([b"not fetched"])
+IMPORTED = build_image([b"from an archive"])
+NO_JSON = TestBlob(b"\x00no JSON at all", OCI_MANIFEST)
+BOTH_MANIFEST_AND_INDEX = build_manifest(NORMAL.config, NORMAL.layers, manifests=[])
+#: containerd does not have this manifest.
+ABSENT = TestBlob(b"nowhere", OCI_MANIFEST)
+
+#: Content that is stored without the rest of its image.
+LOOSE_BLOBS = (NO_JSON, BOTH_MANIFEST_AND_INDEX, PARTIAL_INDEX.top, LAZY.manifest, LAZY.config)
+ALL_DIGESTS = {*NORMAL.blobs, *WITH_EMPTY_LAYER.blobs, *IMPORTED.blobs, *(blob.digest for blob in LOOSE_BLOBS)}
+
+#: The names that the store must resolve, and their digests.
+RESOLVED_NAMES = {
+    f"{NAME}:good": NORMAL.digest,
+    f"{NAME}:lies": NORMAL.digest,
+    f"{NAME}:platforms": PARTIAL_INDEX.digest,
+    f"{NAME}:empty": WITH_EMPTY_LAYER.digest,
+    f"{NAME}:lazy": LAZY.digest,
+    f"{NAME}:imported": IMPORTED.digest,
+}
+#: Tags of `NAME` that point to no valid manifest.
+BROKEN_TAGS = {
+    "no-json": NO_JSON.descriptor,
+    "both": BOTH_MANIFEST_AND_INDEX.descriptor,
+    "layer": NORMAL.layers[0].descriptor,
+    "absent": ABSENT.descriptor,
+}
+ODD_NAMES = {
+    "app:1": NORMAL.target,
+    "app": NORMAL.target,
+    "a name with blanks\r\n": NORMAL.target,
+    f"{NAME}/{'long/' * 1000}app:1": NORMAL.target,
+    # other spellings of the normal image's name
+    "REGISTRY.test:5000/team/app:good": NO_JSON.descriptor,
+    "Registry.test:5000/team/app:good": ABSENT.descriptor,
+}
 
 
-class _Oddities:
-    """Unusual and invalid images, as an attacker or a faulty tool could create them, and a normal one."""
+def add_images(containerd: LocalContainerd) -> None:
+    """Add the odd images first, so that the store meets them before the normal one."""
+    for blob in LOOSE_BLOBS:
+        containerd.put_blob(NAMESPACE, blob.content)
+    containerd.put_image(NAMESPACE, f"{NAME}:empty", WITH_EMPTY_LAYER)
+    archive = write_archive({f"{NAME}:imported": IMPORTED})
+    containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=archive)
 
-    def __init__(self, containerd: LocalContainerd) -> None:
-        self.containerd = containerd
-        self.good = build_image([b"good"])
-        self.platforms = build_index({"linux/amd64": self.good, "linux/arm64": build_image([b"absent"], "linux/arm64")})
-        self.empty = build_image([b"", b"beside nothing"])
-        self.lazy = build_image([b"not fetched"])
-        self.imported = build_image([b"from an archive"])
-        self.no_json = TestBlob(b"\x00no JSON at all", OCI_MANIFEST)
-        self.both = build_manifest(self.good.config, self.good.layers, manifests=[])
+    for tag, target in BROKEN_TAGS.items():
+        containerd.put_name(NAMESPACE, f"{NAME}:{tag}", target)
+    for name, target in ODD_NAMES.items():
+        containerd.put_name(NAMESPACE, name, target)
+    containerd.put_name(NAMESPACE, f"{NAME}:lazy", LAZY.target)
+    with_wrong_size_and_type = Descriptor(NORMAL.digest, 7, "text/plain\r\nX: y")
+    containerd.put_name(NAMESPACE, f"{NAME}:lies", with_wrong_size_and_type)
 
-    def put(self) -> None:
-        """Add all images. The normal one comes last."""
-        for blob in (self.no_json, self.both, self.platforms.top, self.lazy.manifest, self.lazy.config):
-            self.containerd.put_blob(NAMESPACE, blob.content)
-        self.containerd.put_image(NAMESPACE, f"{NAME}:empty", self.empty)
-        archive = write_archive({f"{NAME}:imported": self.imported})
-        self.containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=archive)
-        layer = self.good.layers[0].descriptor
-        odd: dict[str, Descriptor] = {
-            f"{NAME}:no-json": self.no_json.descriptor,
-            f"{NAME}:both": self.both.descriptor,
-            f"{NAME}:layer": layer,
-            f"{NAME}:absent": TestBlob(b"nowhere", OCI_MANIFEST).descriptor,
-            "app:1": self.good.target,
-            "app": self.good.target,
-            "a name with blanks\r\n": self.good.target,
-            f"{NAME}/{'long/' * 1000}app:1": self.good.target,
-            # other spellings of the normal image's name
-            "REGISTRY.test:5000/team/app:good": self.no_json.descriptor,
-            "Registry.test:5000/team/app:good": TestBlob(b"nowhere", OCI_MANIFEST).descriptor,
-        }
-        for name, target in odd.items():
-            self.containerd.put_name(NAMESPACE, name, target)
-        self.containerd.put_name(NAMESPACE, f"{NAME}:lazy", self.lazy.target)
-        self.containerd.put_name(NAMESPACE, f"{NAME}:lies", Descriptor(self.good.digest, 7, "text/plain\r\nX: y"))
-        self.containerd.put_image(NAMESPACE, f"{NAME}:good", self.good)
-        self.containerd.put_name(NAMESPACE, f"{NAME}:platforms", self.platforms.target)
-
-    def try_no_utf8(self) -> None:
-        """Check that containerd refuses a name and a label that are not UTF-8, since the store could not list them."""
-        target = {1: OCI_MANIFEST, 2: str(self.good.digest), 3: self.good.target.size}
-        with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
-            self.containerd.call(NAMESPACE, "images.v1.Images/Create", {1: encode({1: _NO_UTF8, 3: encode(target)})})
-        info = encode({1: str(self.good.layers[0].digest), 5: [encode({1: b"\xff", 2: b"\xfe"})]})
-        with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
-            self.containerd.call(NAMESPACE, "content.v1.Content/Update", {1: info, 2: encode({1: "labels"})})
-
-    @property
-    def served(self) -> dict[str, Digest]:
-        """Return the digests of the tags that the mirror resolves."""
-        return {
-            f"{NAME}:good": self.good.digest,
-            f"{NAME}:lies": self.good.digest,
-            f"{NAME}:platforms": self.platforms.digest,
-            f"{NAME}:empty": self.empty.digest,
-            f"{NAME}:lazy": self.lazy.digest,
-            f"{NAME}:imported": self.imported.digest,
-        }
-
-    @property
-    def content(self) -> set[Digest]:
-        """Return the digests of all content that exists in containerd."""
-        images = (self.good, self.empty, self.imported)
-        alone = (self.no_json, self.both, self.platforms.top, self.lazy.manifest, self.lazy.config)
-        return {digest for image in images for digest in image.blobs} | {blob.digest for blob in alone}
+    containerd.put_image(NAMESPACE, f"{NAME}:good", NORMAL)
+    containerd.put_name(NAMESPACE, f"{NAME}:platforms", PARTIAL_INDEX.target)
 
 
-@pytest.mark.parametrize("when", ["before the store", "while it runs"])
-def test_odd_images(release: Release, tmp_path: Path, when: str) -> None:
-    """Only tags with a valid manifest are resolved, and all content is served."""
-    containerd, watcher = LocalContainerd(release, tmp_path / "containerd"), RecordingWatcher()
-    store = ContainerdStore(ContainerdApi(containerd.socket, NAMESPACE), metrics=Metrics())
-    oddities = _Oddities(containerd)
-    try:
+def assert_invalid_utf8_is_refused(containerd: LocalContainerd) -> None:
+    """The store could not list a name or a label that is not UTF-8, so it relies on containerd to refuse them.
+
+    The keys of the messages are the field numbers of containerd's images.proto and content.proto.
+    """
+    target = encode({1: OCI_MANIFEST, 2: str(NORMAL.digest), 3: NORMAL.target.size})
+    image = encode({1: b"registry.test:5000/team/\xff\xfe:1", 3: target})
+    with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
+        containerd.call(NAMESPACE, "images.v1.Images/Create", {1: image})
+
+    label = encode({1: b"\xff", 2: b"\xfe"})
+    content_info = encode({1: str(NORMAL.layers[0].digest), 5: [label]})
+    update_mask = encode({1: "labels"})
+    with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
+        containerd.call(NAMESPACE, "content.v1.Content/Update", {1: content_info, 2: update_mask})
+
+
+def read_content(store: ContainerdStore, digest: Digest) -> bytes:
+    with closing(store.open(digest)) as blob:
+        return blob.pread(blob.size + 1, 0)  # one byte more, to notice a file that is too long
+
+
+def assert_only_valid_tags_but_all_content(store: ContainerdStore, watcher: RecordingWatcher) -> None:
+    watcher.wait(lambda: watcher.tags() == RESOLVED_NAMES and watcher.digests() == ALL_DIGESTS)
+    wait_until_equal("the store's problem", lambda: store.problem, None, timeout_s=TIMEOUT_S)
+    assert {image.name: image.target.digest for image in store.inventory.images()} == RESOLVED_NAMES
+
+    for name, digest in RESOLVED_NAMES.items():
+        assert store.resolve(parse_image_name(name)).target.digest == digest
+        assert store.stat(digest).media_type == (OCI_INDEX if name.endswith(":platforms") else OCI_MANIFEST)
+    for tag in BROKEN_TAGS:
+        with pytest.raises(NotFound):
+            store.resolve(Key.parse("registry.test:5000", "team/app", tag))
+
+    for digest in ALL_DIGESTS:
+        assert Digest.of(read_content(store, digest)) == digest
+
+
+@pytest.fixture
+def containerd(release: Release, tmp_path: Path) -> Iterator[LocalContainerd]:
+    with closing(LocalContainerd(release, tmp_path / "containerd")) as containerd:
         containerd.start()
-        if when == "while it runs":
-            store.start(watcher)
-            assert store.listed.wait(TIMEOUT_S)
-        oddities.put()
-        oddities.try_no_utf8()
-        if when == "before the store":
-            store.start(watcher)
-        watcher.wait(lambda: watcher.tags() == oddities.served and watcher.digests() == oddities.content)
-        wait_until("the store has no problem", lambda: store.problem is None, timeout_s=TIMEOUT_S)
-        assert {found.name: found.target.digest for found in store.inventory.images()} == oddities.served
-        for name, digest in oddities.served.items():
-            assert store.resolve(parse_image_name(name)).target.digest == digest
-            assert store.stat(digest).media_type == (OCI_INDEX if name.endswith(":platforms") else OCI_MANIFEST)
-        for tag in ("no-json", "both", "layer", "absent"):
-            with pytest.raises(NotFound):
-                store.resolve(Key.parse("registry.test:5000", "team/app", tag))
-        for digest in oddities.content:
-            assert _digest_of(store, digest) == digest
-    finally:
-        store.stop()
-        containerd.close()
+        yield containerd
 
 
-def _digest_of(store: ContainerdStore, digest: Digest) -> Digest:
-    blob = store.open(digest)
-    try:
-        return Digest.of(blob.pread(blob.size + 1, 0))
-    finally:
-        blob.close()
+@pytest.fixture
+def store(containerd: LocalContainerd) -> Iterator[ContainerdStore]:
+    """A store that is not started yet."""
+    store = ContainerdStore(ContainerdApi(containerd.socket, NAMESPACE), metrics=Metrics())
+    yield store
+    store.stop()
+
+
+def test_odd_images_that_exist_at_the_start_hide_nothing(containerd: LocalContainerd, store: ContainerdStore) -> None:
+    watcher = RecordingWatcher()
+    add_images(containerd)
+    assert_invalid_utf8_is_refused(containerd)
+
+    store.start(watcher)
+
+    assert_only_valid_tags_but_all_content(store, watcher)
+
+
+def test_odd_images_that_arrive_later_hide_nothing(containerd: LocalContainerd, store: ContainerdStore) -> None:
+    watcher = RecordingWatcher()
+    store.start(watcher)
+    assert store.listed.wait(TIMEOUT_S)
+
+    add_images(containerd)
+    assert_invalid_utf8_is_refused(containerd)
+
+    assert_only_valid_tags_but_all_content(store, watcher)

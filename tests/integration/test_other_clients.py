@@ -1,4 +1,8 @@
-"""skopeo pulls from closed mirrors, with the token as its password and the registry in the path."""
+"""skopeo pulls from mirrors that demand a credential.
+
+Unlike containerd, it sends the mirror's token as a password, and names the registry in the URL's path. The mirror
+`holder` has all images, and `other` has none. `mirror_pair.py` says which rule applies to each image's name.
+"""
 
 from pathlib import Path
 
@@ -7,8 +11,10 @@ import pytest
 from tests.integration.mirror_pair import EXCLUDED, FIXED, IMAGES, MIRROR, MOVING, PRIVATE, MirrorPair
 
 
-def by_digest(name: str, image_of: str = "") -> str:
-    return f"{name.partition(':')[0]}@{IMAGES[image_of or name].digest}"
+def by_digest(name: str, *, digest_of: str = "") -> str:
+    """Replace the name's tag by the digest of its image, or by that of another image."""
+    repository = name.partition(":")[0]
+    return f"{repository}@{IMAGES[digest_of or name].digest}"
 
 
 def has_image(directory: Path, name: str) -> bool:
@@ -16,56 +22,61 @@ def has_image(directory: Path, name: str) -> bool:
     return all(blob.content in copied for blob in IMAGES[name].blobs.values())
 
 
-def test_skopeo_copies_from_a_peer(mirror_pair: MirrorPair, tmp_path: Path) -> None:
-    """skopeo gets another node's image by an immutable tag, and by digest."""
-    assert mirror_pair.copy(mirror_pair.other, FIXED, tmp_path / "tag") == ""
-    assert mirror_pair.copy(mirror_pair.other, by_digest(MOVING), tmp_path / "digest") == ""
-    assert has_image(tmp_path / "tag", FIXED)
-    assert has_image(tmp_path / "digest", MOVING)
+@pytest.mark.parametrize(
+    ("source", "image"),
+    [pytest.param(FIXED, FIXED, id="by an immutable tag"), pytest.param(by_digest(MOVING), MOVING, id="by digest")],
+)
+def test_skopeo_copies_a_peers_image(mirror_pair: MirrorPair, tmp_path: Path, source: str, image: str) -> None:
+    error = mirror_pair.copy(mirror_pair.other, source, tmp_path / "image")
+
+    assert error == ""
+    assert has_image(tmp_path / "image", image)
 
 
-def test_skopeo_with_a_mirror_in_its_configuration(mirror_pair: MirrorPair, tmp_path: Path) -> None:
-    """After `skopeo login`, and with the mirror in registries.conf, an image keeps its own name."""
-    configuration, logins = tmp_path / "registries.conf", tmp_path / "auth.json"
+def test_with_the_mirror_in_registries_conf_an_image_keeps_its_name(mirror_pair: MirrorPair, tmp_path: Path) -> None:
+    configuration = tmp_path / "registries.conf"
     configuration.write_text(
         '[[registry]]\nlocation = "registry.example"\n'
         f'[[registry.mirror]]\nlocation = "{MIRROR}/registry.example"\ninsecure = true\n'
     )
-    skopeo = (
-        "env",
-        f"REGISTRY_AUTH_FILE={logins}",
-        "skopeo",
-        "--insecure-policy",
-        f"--registries-conf={configuration}",
-    )
-    login = ("login", "--tls-verify=false", "--username=rykte", f"--password={mirror_pair.password}", MIRROR)
-    for words in (login, ("copy", f"docker://{FIXED}", f"dir:{tmp_path / 'image'}")):
-        done = mirror_pair.run(mirror_pair.other, *skopeo, *words)
-        assert done.returncode == 0, done.stderr
+
+    def run_skopeo(*arguments: str) -> None:
+        environment = ["env", f"REGISTRY_AUTH_FILE={tmp_path / 'auth.json'}"]
+        skopeo = ["skopeo", "--insecure-policy", f"--registries-conf={configuration}"]
+        result = mirror_pair.run(mirror_pair.other, *environment, *skopeo, *arguments)
+        assert result.returncode == 0, result.stderr
+
+    run_skopeo("login", "--tls-verify=false", "--username=rykte", f"--password={mirror_pair.password}", MIRROR)
+    run_skopeo("copy", f"docker://{FIXED}", f"dir:{tmp_path / 'image'}")
+
     assert has_image(tmp_path / "image", FIXED)
 
 
-def test_a_wrong_password(mirror_pair: MirrorPair, tmp_path: Path) -> None:
-    """With a wrong password, skopeo gets nothing."""
-    assert "unauthorized" in mirror_pair.copy(mirror_pair.holder, FIXED, tmp_path, password=mirror_pair.password[::-1])
+def test_a_wrong_password_is_refused(mirror_pair: MirrorPair, tmp_path: Path) -> None:
+    wrong_password = mirror_pair.password[::-1]
+
+    error = mirror_pair.copy(mirror_pair.holder, FIXED, tmp_path, password=wrong_password)
+
+    assert "unauthorized" in error
 
 
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        (MOVING, "the registry resolves this tag"),
-        (PRIVATE, "--strict-registry"),
-        (by_digest(PRIVATE), "--strict-registry"),
-        (by_digest(EXCLUDED), "--registry-filter"),
-        (by_digest(FIXED, PRIVATE), "MANIFEST_UNKNOWN"),
-        (by_digest(FIXED, EXCLUDED), "MANIFEST_UNKNOWN"),
-        (f"docker.io/{by_digest(PRIVATE)}", "MANIFEST_UNKNOWN"),
+        pytest.param(MOVING, "the registry resolves this tag", id="moving tag"),
+        pytest.param(PRIVATE, "--strict-registry", id="private tag"),
+        pytest.param(by_digest(PRIVATE), "--strict-registry", id="private digest"),
+        pytest.param(by_digest(EXCLUDED), "--registry-filter", id="excluded"),
+        pytest.param(by_digest(FIXED, digest_of=PRIVATE), "MANIFEST_UNKNOWN", id="private renamed"),
+        pytest.param(by_digest(FIXED, digest_of=EXCLUDED), "MANIFEST_UNKNOWN", id="excluded renamed"),
+        pytest.param(f"docker.io/{by_digest(PRIVATE)}", "MANIFEST_UNKNOWN", id="private below another registry"),
     ],
-    ids=["moving tag", "private tag", "private digest", "excluded", "private renamed", "excluded renamed", "nested"],
 )
 def test_the_path_opens_no_other_way(mirror_pair: MirrorPair, name: str, reason: str) -> None:
-    """A registry in the path is subject to the tag rule, `--strict-registry` and `--registry-filter`."""
+    """The rules for tags, `--strict-registry` and `--registry-filter` also apply to a registry in the path."""
     repository, _, reference = name.partition("@" if "@" in name else ":")
+
     answer = mirror_pair.holder.get(f"/v2/{repository}/manifests/{reference}", f"Bearer {mirror_pair.password}")
+
     assert answer.status == 404
     assert reason in answer.body.decode()

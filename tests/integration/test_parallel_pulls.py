@@ -1,8 +1,13 @@
-"""Real containerds that pull several images at once: a pull that waits has not failed, but an outage is noticed."""
+"""Real containerds that pull several images at once: a pull that waits has not failed, but an outage is noticed.
+
+containerd does not tell the mirror how a pull has ended, so the mirror infers that from what arrives. On a busy node,
+a pull can wait for a long time. If the mirror took that for a failure, `--stale-tags` would give the next replica a
+peer's old image. But other running pulls must not keep the mirror from noticing a real outage either.
+"""
 
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from threading import Event
 
@@ -16,132 +21,160 @@ from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN, NAME, PORT
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 from tests.integration.front_door import HOLD, behind_front_door
 
-#: The lab's registry under a second name, so that it can work while the first one is down.
+#: The lab's registry under a second name, so that it can work while the first name is down.
 _OTHER_PORT = PORT + 2
-_OTHER = f"{NAME.partition(':')[0]}:{_OTHER_PORT}"
-#: A busy node starts a pull at the first interval, and each of them lasts for the second.
-_BUSY_INTERVAL_S, _BUSY_PULL_S = 2, 15
+_OTHER_REGISTRY = f"{NAME.partition(':')[0]}:{_OTHER_PORT}"
+_CLOSED_PORT = 1
+_LAYER_BYTES = 20_000
+#: A busy node starts pulls this often.
+_BUSY_INTERVAL_S = 2
+#: Each pull of a busy node lasts this long.
+_BUSY_PULL_S = 15
 
 
 @pytest.fixture(scope="module")
-def whole_lab(release: Release) -> Iterator[Lab]:
-    """A holder of images, a node with the default settings, and one with `--stale-tags`."""
-    with Lab(release, ("holder", "usual", "falling-back")) as lab:
-        lab.nodes["falling-back"].rykte.options = ("--stale-tags", r"^registry\.test")
+def unstarted_lab(release: Release) -> Iterator[Lab]:
+    """A holder of images, a node with the default options, and a node with `--stale-tags`."""
+    with Lab(release, ("holder", "default", "stale-tags")) as lab:
+        lab.nodes["stale-tags"].rykte.options = ("--stale-tags", r"^registry\.test")
         for node in lab.nodes.values():
-            node.rykte.add_to_containerd(f"http://{_OTHER}")
+            node.rykte.add_to_containerd(f"http://{_OTHER_REGISTRY}")
         yield lab
 
 
 @pytest.fixture
-def shared_lab(whole_lab: Lab) -> Iterator[Lab]:
-    """The lab, with all programs running. With this name, the reports of failed tests contain its logs."""
-    whole_lab.heal()
-    whole_lab.start_mirrors()
-    yield whole_lab
-    whole_lab.upstream.namespace.mend()
+def shared_lab(unstarted_lab: Lab) -> Iterator[Lab]:
+    """The lab, with all programs running. conftest.py finds its logs by this fixture's name."""
+    unstarted_lab.heal()
+    unstarted_lab.start_mirrors()
+    yield unstarted_lab
+    unstarted_lab.upstream.namespace.mend()
 
 
-def hold(lab: Lab, repository: str, *nodes: Node) -> Image:
-    """Push an image as `repository:prod`, and wait until the holder would give it to these nodes."""
-    image, holder = Image.of(f"{repository} old", 20_000), lab.nodes["holder"]
+def seed_holder(lab: Lab, repository: str, *, for_nodes: Sequence[Node]) -> Image:
+    """Push an image as `repository:prod`, let the holder pull it, and wait until it would serve it to these nodes."""
+    holder = lab.nodes["holder"]
+    image = Image.of(f"{repository} old", _LAYER_BYTES)
     lab.upstream.push(image, repository, "prod")
     holder.pull(f"{repository}:prod")
-    for node in nodes:
-        wait_until_served(f"{repository}:prod", *image.digests, holder=holder, at=node)
+    wait_until_served(f"{repository}:prod", *image.digests, holder=holder, at=for_nodes)
     return image
 
 
-def assert_replicas_get(lab: Lab, reference: str, new: Image, slow_reference: str, slow: Image) -> None:
-    """Start two replicas of a tag that has moved to `new`, while the registry holds back the layers of another pull.
+def failed_pulls(node: Node, repository: str) -> list[str]:
+    """Return the images of this repository whose pulls the node's mirror lists as failed."""
+    finished = node.rykte.api("pulls")["finished"]
+    return [pull["image"] for pull in finished if pull["state"] == "failed" and repository in pull["image"]]
 
-    The registry needs a login, so a check gets no digest. Both replicas must get `new`, and no pull may look failed.
+
+def check_waiting_replicas(lab: Lab, repository: str, new: Image, *, stalled_reference: str, stalled: Image) -> None:
+    """Move `repository:prod` to the image `new`, and start two replicas while another pull of the node is stalled.
+
+    Both must get `new`, and no pull may look failed. The repository needs a login, so the mirror can't learn the tag's
+    digest from the registry itself.
     """
-    node, repository = lab.nodes["falling-back"], reference.partition(":")[0]
-    counted = node.rykte.sample("rykte_pulls_total", outcome="failed")
+    node = lab.nodes["stale-tags"]
+    reference = f"{repository}:prod"
+    failures_before = node.rykte.sample("rykte_pulls_total", outcome="failed")
+    seed_holder(lab, repository, for_nodes=[node])
+    lab.upstream.push(new, repository, "prod")
+    lab.upstream.push(stalled, *stalled_reference.split(":"))
 
-    def listed_as_failed() -> list[str]:
-        finished = node.rykte.api("pulls")["finished"]
-        return [each["image"] for each in finished if each["state"] == "failed" and repository in each["image"]]
-
-    hold(lab, repository, node)
-    lab.upstream.push(new, *reference.split(":"))
-    lab.upstream.push(slow, *slow_reference.split(":"))
     with behind_front_door(lab) as set_plan:
-        set_plan({layer.digest: HOLD for layer in slow.layers})
-        calls = [node.start_pull(slow_reference, login=LOGIN)]
+        set_plan({layer.digest: HOLD for layer in stalled.layers})
+        stalled_pull = node.start_pull(stalled_reference, login=LOGIN)
         wait_until(
-            "the layers are requested", lambda: "layer-" in node.containerd.ctr("content", "active"), timeout_s=20
+            "containerd downloads a layer",
+            lambda: node.containerd.ctr("content", "active"),
+            satisfies=lambda downloads: "layer-" in downloads,
+            timeout_s=20,
         )
+
         # The second replica begins when the first one has waited long enough to pass for an earlier attempt.
-        for pause_s in (MIN_RETRY_DELAY_S + 1, 1):
-            calls.append(node.start_pull(reference, login=LOGIN))
-            time.sleep(pause_s)
-        has_waited, failed_meanwhile = not calls[1].is_done(), listed_as_failed()
-        set_plan({})
-        images = [call.outcome().image_id for call in calls]
-    assert has_waited, "the first replica must wait, or the test shows nothing"
-    assert images == [slow.config.digest, new.config.digest, new.config.digest]
-    wait_until("no pull is listed as running", lambda: not node.rykte.api("pulls")["running"], timeout_s=20)
-    assert (failed_meanwhile, listed_as_failed()) == ([], [])
-    assert node.rykte.sample("rykte_pulls_total", outcome="failed") == counted
+        first_replica = node.start_pull(reference, login=LOGIN)
+        time.sleep(MIN_RETRY_DELAY_S + 1)
+        second_replica = node.start_pull(reference, login=LOGIN)
+        time.sleep(1)
+        first_has_waited = not first_replica.is_done()
+        failed_while_waiting = failed_pulls(node, repository)
+
+        set_plan({})  # the registry sends the stalled layers
+        image_ids = [call.outcome().image_id for call in (stalled_pull, first_replica, second_replica)]
+
+    assert first_has_waited, "the first replica must wait, or the test shows nothing"
+    assert image_ids == [stalled.config.digest, new.config.digest, new.config.digest]
+    wait_until_equal("the running pulls", lambda: node.rykte.api("pulls")["running"], [], timeout_s=20)
+    assert failed_while_waiting == []
+    assert failed_pulls(node, repository) == []
+    assert node.rykte.sample("rykte_pulls_total", outcome="failed") == failures_before
 
 
 @pytest.mark.containerd("containerd-2")
-def test_replicas_behind_a_large_pull(shared_lab: Lab) -> None:
-    """While a large image has all download slots, both replicas get a tag's new image, and none counts as failed."""
-    new, large = Image.of("web new", 20_000), Image.of("large", *[20_000] * 4)
-    assert_replicas_get(shared_lab, "private/web:prod", new, "private/large:v1", large)
+def test_replicas_get_the_new_image_while_a_large_pull_has_all_download_slots(shared_lab: Lab) -> None:
+    new = Image.of("web new", _LAYER_BYTES)
+    large = Image.of("large", *[_LAYER_BYTES] * 4)  # containerd has three slots
+
+    check_waiting_replicas(shared_lab, "private/web", new, stalled_reference="private/large:v1", stalled=large)
 
 
-def test_replicas_of_an_image_in_download(shared_lab: Lab) -> None:
-    """While the node downloads the new image under another tag, both replicas get it, and none counts as failed."""
-    new = Image.of("shop new", 20_000)
-    assert_replicas_get(shared_lab, "private/shop:prod", new, "private/shop:v2", new)
+def test_replicas_get_the_new_image_while_it_is_downloaded_under_another_tag(shared_lab: Lab) -> None:
+    new = Image.of("shop new", _LAYER_BYTES)
 
-
-@pytest.mark.containerd("containerd-2")
-def test_an_outage_on_a_busy_node(shared_lab: Lab) -> None:
-    """With and without `--stale-tags`, the first attempt works in an outage while other pulls keep beginning."""
-    nodes = shared_lab.nodes["usual"], shared_lab.nodes["falling-back"]
-    image = hold(shared_lab, "team/needed", *nodes)
-    shared_lab.upstream.namespace.redirect(_OTHER_PORT, PORT)
-    shared_lab.upstream.namespace.redirect(PORT, 1)
-    with busy(shared_lab, nodes):
-        calls = [node.start_pull("team/needed:prod") for node in nodes]
-        outcomes = [call.outcome() for call in calls]
-    assert {each.image_id for each in outcomes} == {image.config.digest}, outcomes
+    check_waiting_replicas(shared_lab, "private/shop", new, stalled_reference="private/shop:v2", stalled=new)
 
 
 @contextmanager
-def busy(lab: Lab, nodes: Sequence[Node]) -> Iterator[None]:
+def busy_with_other_pulls(lab: Lab, nodes: Sequence[Node]) -> Iterator[None]:
     """Let these nodes start long pulls from the other registry again and again. All of them must succeed."""
-    has_ended, pulls = Event(), []
+    has_ended = Event()
+    pulls: list[Future[Outcome]] = []
 
     def pull_slowly(node: Node, repository: str) -> Outcome:
-        lab.upstream.push(image := Image.of(repository, 1000), repository, "v1")
-        # Slow downloads would queue for containerd's three slots. A locked layer makes the pull last without one.
+        image = Image.of(repository, 1000)
+        lab.upstream.push(image, repository, "v1")
+        # Slow downloads would queue for containerd's three slots. A locked layer makes the pull last without a slot.
         with node.containerd.locking(f"layer-{image.layers[0].digest}"):
-            call = Call(node.containerd.socket, "PullImage", f"{_OTHER}/{repository}:v1", 60)
+            call = Call(node.containerd.socket, "PullImage", f"{_OTHER_REGISTRY}/{repository}:v1", timeout_s=60)
             has_ended.wait(_BUSY_PULL_S)
         return call.outcome()
 
-    def keep_starting() -> None:
+    def keep_starting_pulls() -> None:
         while not has_ended.is_set():
-            pulls.extend(pool.submit(pull_slowly, node, f"busy/{node.name}-{len(pulls)}") for node in nodes)
+            for node in nodes:
+                pulls.append(pool.submit(pull_slowly, node, f"busy/{node.name}-{len(pulls)}"))
             has_ended.wait(_BUSY_INTERVAL_S)
 
     with ThreadPoolExecutor(max_workers=64) as pool:
-        starter = pool.submit(keep_starting)
+        starter = pool.submit(keep_starting_pulls)
         try:
             wait_until(
-                "the nodes are busy", lambda: all(node.rykte.api("pulls")["running"] for node in nodes), timeout_s=20
+                "each node has a running pull",
+                lambda: [len(node.rykte.api("pulls")["running"]) for node in nodes],
+                satisfies=all,
+                timeout_s=20,
             )
             yield
         finally:
             has_ended.set()
             starter.result()
-    assert {each.result().message for each in pulls} == {""}
+
+    errors = {pull.result().message for pull in pulls}
+    assert errors == {""}, "a successful pull has an empty message"
+
+
+@pytest.mark.containerd("containerd-2")
+def test_in_an_outage_the_first_attempt_works_while_other_pulls_keep_beginning(shared_lab: Lab) -> None:
+    nodes = shared_lab.nodes["default"], shared_lab.nodes["stale-tags"]
+    image = seed_holder(shared_lab, "team/needed", for_nodes=nodes)
+    # The registry works under its other name, and refuses connections under its usual one.
+    shared_lab.upstream.namespace.redirect(_OTHER_PORT, PORT)
+    shared_lab.upstream.namespace.redirect(PORT, _CLOSED_PORT)
+
+    with busy_with_other_pulls(shared_lab, nodes):
+        calls = [node.start_pull("team/needed:prod") for node in nodes]
+        outcomes = [call.outcome() for call in calls]
+
+    assert {outcome.image_id for outcome in outcomes} == {image.config.digest}, outcomes

@@ -1,7 +1,11 @@
-"""Three `rykte serve` processes and a stock `serf agent` in one cluster."""
+"""Three `rykte serve` processes and a stock `serf agent` form one cluster, since they speak the same protocol.
+
+Each process has a loopback address of its own. The mirrors serve images from directories, so no containerd is needed.
+"""
 
 import socket
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -12,64 +16,73 @@ from lab.loopback.client import pull
 from lab.loopback.engines import fresh_host
 from lab.loopback.mirrors import LoopbackNode
 from lab.loopback.serf_agent import SerfAgent
+from lab.nodes.rykte import GOSSIP_PORT, METRICS_PORT, REGISTRY_PORT
 from lab.waiting import wait_until, wait_until_equal
 
 IMAGE = "registry.test/team/app:1.0"
-GOSSIP_PORT = 7946
+LAYER = b"a layer" * 1000
 
 
+@dataclass(frozen=True)
 class Cluster:
-    """The first node has an image. The others and the agent have joined it."""
+    agent: SerfAgent
+    nodes: list[LoopbackNode]
 
-    def __init__(self, agent: SerfAgent, nodes: list[LoopbackNode]) -> None:
-        self.agent = agent
-        self.nodes = nodes
-
-    def statuses(self) -> dict[str, str]:
-        """Return the status of each node by name, as the agent sees it."""
+    def statuses_at_agent(self) -> dict[str, str]:
+        """Return each member's status as the agent sees it. A mirror is listed by its node's name."""
         return {tags.get("node", name): status for name, (status, tags) in self.agent.members().items()}
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """The running cluster, which is stopped at the end."""
+    """The first node has `IMAGE`. The two other nodes and the agent have joined through it."""
     nodes = [LoopbackNode.make(number, tmp_path, host=fresh_host()) for number in (1, 2, 3)]
-    for node in nodes:
-        write_layout(node.layout, {IMAGE: build_image(layers=[b"a layer" * 1000])} if node is nodes[0] else {})
+    holder, *others = nodes
+    write_layout(holder.layout, {IMAGE: build_image(layers=[LAYER])})
+    for node in others:
+        write_layout(node.layout, {})
+
     with SerfAgent("agent", fresh_host(), GOSSIP_PORT) as agent:
         try:
-            for node in nodes:
-                node.start(None if node is nodes[0] else nodes[0])
+            holder.start()
+            for node in others:
+                node.start(seed=holder)
             for node in nodes:
                 wait_until(f"{node.name} is ready", node.is_ready, timeout_s=20)
-            agent.ask("join", f"{nodes[0].host}:{nodes[0].gossip_port}")
+            agent.ask("join", f"{holder.host}:{holder.gossip_port}")
             yield Cluster(agent, nodes)
         finally:
             for node in nodes:
                 node.stop()
 
 
-def test_one_cluster_with_a_stock_agent(cluster: Cluster):
-    """The nodes and the agent see each other. A pull between nodes works. The agent lists a stopped node as `left`."""
-    names = {node.name for node in cluster.nodes}
-    everybody = dict.fromkeys({*names, "agent"}, "alive")
-    wait_until("the agent sees all nodes alive", lambda: cluster.statuses() == everybody, timeout_s=20)
+def test_mirrors_work_in_one_cluster_with_a_stock_agent(cluster: Cluster):
+    _holder, puller, leaver = cluster.nodes
+    names = {"node-1", "node-2", "node-3", "agent"}
+    all_alive = dict.fromkeys(names, "alive")
+
+    # The mirrors and the agent see each other.
+    wait_until_equal("the statuses at the agent", cluster.statuses_at_agent, all_alive, timeout_s=20)
     for node in cluster.nodes:
-        wait_until(f"{node.name} sees the agent", partial(sees, node, {*names, "agent"}), timeout_s=20)
-    wait_until("node-2 knows who has the image", partial(cluster.nodes[1].knows_holders, IMAGE))
-    assert sum(content.size for content in pull(cluster.nodes[1].registry, IMAGE)) > 7000
-    cluster.nodes[2].stop()
-    wait_until_equal("the agent shows node-3 as left", lambda: cluster.statuses()["node-3"], "left")
-    assert cluster.statuses() == {**everybody, "node-3": "left"}
+        wait_until_equal(f"the members that {node.name} sees alive", node.nodes_alive, names, timeout_s=20)
+
+    # A pull between two mirrors works.
+    wait_until(f"{puller.name} knows who has the image", partial(puller.knows_holders, IMAGE))
+    pulled_bytes = sum(content.size for content in pull(puller.registry, IMAGE))
+    assert pulled_bytes > len(LAYER)
+
+    # The agent understands that a stopped mirror has left, and not failed.
+    leaver.stop()
+    wait_until_equal(f"the status of {leaver.name}", lambda: cluster.statuses_at_agent()[leaver.name], "left")
+    assert cluster.statuses_at_agent() == all_alive | {leaver.name: "left"}
 
 
-def sees(node: LoopbackNode, names: set[str]) -> bool:
-    return node.nodes_alive() == names
-
-
-def test_a_node_beside_another_one_gets_ports_of_its_own(tmp_path: Path):
-    """If the default ports are taken, a node's three ports still differ from each other."""
+def test_a_loopback_node_finds_three_free_ports_if_the_default_ones_are_taken(tmp_path: Path):
     host = fresh_host()
-    with socket.create_server((host, 7950)), socket.create_server((host, 7951)):
+
+    with socket.create_server((host, REGISTRY_PORT)), socket.create_server((host, METRICS_PORT)):
         node = LoopbackNode.make(0, tmp_path, host=host)
-    assert len({node.registry_port, node.metrics_port, node.gossip_port} - {7950, 7951}) == 3
+
+    ports = {node.registry_port, node.metrics_port, node.gossip_port}
+    assert len(ports) == 3
+    assert ports.isdisjoint({REGISTRY_PORT, METRICS_PORT})

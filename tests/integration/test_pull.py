@@ -1,10 +1,13 @@
-"""Pulls by real containerds through the mirrors of three nodes and a later fourth one, with a real registry.
+"""Pulls by real containerds through the mirrors of three nodes, with a real registry.
 
-The tests check the result in containerd and the requests to the registry. Each test has its own image.
+A *holder* is a node that has an image. To show that the holders deliver, a test stops the registry before its pull.
+Most such pulls are by digest, because a tag has to wait 10 s for the proof of an outage. The tests share one lab, so
+each has an image of its own.
 """
 
 import json
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 
@@ -15,223 +18,232 @@ from lab.nodes.holders import wait_until_forgotten, wait_until_known, wait_until
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME, Request
+from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Three nodes. The tag of `test_removed_image` is immutable, so that a mirror serves it as long as it exists."""
+    """Three nodes. The tags of `team/removed` are immutable, so that a mirror serves them as long as they exist."""
     with Lab(release, ("n1", "n2", "n3"), immutable_tags="team/removed:") as lab:
         yield lab
 
 
 @pytest.fixture
-def lab(shared_lab: Lab) -> Iterator[Lab]:
+def lab(shared_lab: Lab) -> Lab:
     """A running lab whose mirrors know each other."""
     shared_lab.heal()
     shared_lab.start_mirrors()
     return shared_lab
 
 
-def requests_during(lab: Lab, act: Callable[[], object]) -> list[Request]:
-    """Return the requests that reached the registry while `act` ran."""
-    before = len(lab.upstream.requests())
-    act()
-    return lab.upstream.requests()[before:]
+def pull_and_announce(lab: Lab, holder: Node, tag: str, image: Image) -> None:
+    """Let the holder pull `repository:tag`, and wait until it would serve the image to all other nodes."""
+    holder.pull(tag)
+    wait_until_served(tag, *image.digests, holder=holder, at=lab.nodes_except(holder))
 
 
-def served_by_peers(node: Node) -> float:
-    """Return how many requests this node's mirror served from peers."""
-    return node.rykte.sample("rykte_mirror_requests_total", outcome="hit", source="peer")
-
-
-def test_peers_serve_while_upstream_is_stopped(lab: Lab):
-    """After one node has pulled an image, the others can pull it by tag and digest while the registry is stopped."""
+def test_peers_serve_by_tag_and_by_digest_while_the_registry_is_stopped(lab: Lab):
+    holder, by_tag, by_digest = lab.nodes["n1"], lab.nodes["n2"], lab.nodes["n3"]
     image = Image.of("peers", 1000, 4 * MEBIBYTE, 12 * MEBIBYTE)
     lab.upstream.push(image, "team/peers", "v1")
-    first, second, third = lab.nodes["n1"], lab.nodes["n2"], lab.nodes["n3"]
-    first.pull("team/peers:v1")
-    wait_until_served("team/peers:v1", *image.digests, holder=first, at=lab.nodes_except(first))
+    pull_and_announce(lab, holder, "team/peers:v1", image)
     lab.upstream.process.stop()
-    calls = [second.start_pull("team/peers:v1"), third.start_pull(f"team/peers@{image.digest}")]
-    assert [outcome for call in calls if not (outcome := call.outcome()).ok] == []
-    assert second.has_whole(image)
-    assert third.has_whole(image)
-    assert second.points_to("team/peers:v1") == image.digest
-    wait_until("the hits are counted", lambda: served_by_peers(second) > 0 and served_by_peers(third) > 0)
+
+    calls = [by_tag.start_pull("team/peers:v1"), by_digest.start_pull(f"team/peers@{image.digest}")]
+    outcomes = [call.outcome() for call in calls]
+
+    assert all(outcome.ok for outcome in outcomes), outcomes
+    assert by_tag.points_to("team/peers:v1") == image.digest
+    for node in by_tag, by_digest:
+        assert node.has_whole(image)
+        wait_until(
+            f"{node.name} counts a request as served by a peer",
+            partial(node.rykte.sample, "rykte_mirror_requests_total", outcome="hit", source="peer"),
+            satisfies=lambda hits: hits > 0,
+        )
 
 
-def test_peers_serve_ctr(lab: Lab):
-    """`ctr` can pull from a peer, like the kubelet."""
+def test_ctr_can_pull_from_a_peer(lab: Lab):
+    holder, puller = lab.nodes["n3"], lab.nodes["n1"]
     image = Image.of("ctr", 1000, MEBIBYTE)
     lab.upstream.push(image, "team/ctr", "v1")
-    lab.nodes["n3"].pull("team/ctr:v1")
-    wait_until_served("team/ctr:v1", *image.digests, holder=lab.nodes["n3"], at=lab.nodes_except(lab.nodes["n3"]))
+    pull_and_announce(lab, holder, "team/ctr:v1", image)
     lab.upstream.process.stop()
-    lab.nodes["n1"].pull_by_ctr(f"team/ctr@{image.digest}")
-    assert lab.nodes["n1"].has_whole(image)
+
+    puller.pull_by_ctr(f"team/ctr@{image.digest}")
+
+    assert puller.has_whole(image)
 
 
-def head(node: Node, repository: str, image: Image, reference: str) -> int:
-    """Return the status of a node's mirror for the tag or for some content of `image`."""
-    is_blob = reference in image.digests and reference != image.digest
-    return node.rykte.registry("HEAD", f"{repository}/{'blobs' if is_blob else 'manifests'}/{reference}").status
+def test_a_removed_image_is_no_longer_served_and_the_other_nodes_forget_it(lab: Lab):
+    node = lab.nodes["n1"]
+    others = lab.nodes_except(node)
+    image = Image.of("removed", 1000, MEBIBYTE)
+    advertised = f"{NAME}/team/removed:v1", *image.digests
 
+    def status_of(reference: str) -> int:
+        kind = "manifests" if reference in ("v1", image.digest) else "blobs"
+        return node.rykte.registry("HEAD", f"team/removed/{kind}/{reference}").status
 
-def wait_until_collected(node: Node, repository: str, image: Image, digest: str) -> None:
-    """Wait until containerd's garbage collection has deleted the file. Then the mirror must not serve it."""
-    wait_until(f"garbage collection has taken {digest}", lambda: not node.has_file(digest), timeout_s=30)
-    wait_until_equal(f"{digest} is not served any more", lambda: head(node, repository, image, digest), 404)
-
-
-def test_removed_image(lab: Lab):
-    """After an image is removed, its node stops serving it, and all other nodes know this within 90 s."""
-    image, node, tag = Image.of("removed", 1000, MEBIBYTE), lab.nodes["n1"], f"{NAME}/team/removed:v1"
     lab.upstream.push(image, "team/removed", "v1")
     node.pull("team/removed:v1")
-    for reference in (tag, *image.digests):
-        wait_until_known(reference, holder=node, at=lab.nodes_except(node))
-    assert {head(node, "team/removed", image, reference) for reference in ("v1", *image.digests)} == {200}
+    wait_until_known(*advertised, holder=node, at=others)
+    assert {status_of(reference) for reference in ("v1", *image.digests)} == {200}
+
     node.remove("team/removed:v1")
-    wait_until_equal("the tag is not served any more", lambda: head(node, "team/removed", image, "v1"), 404)
+
+    wait_until_equal("the mirror's status for the tag", partial(status_of, "v1"), 404)
     for digest in image.digests:
-        wait_until_collected(node, "team/removed", image, digest)
-    for reference in (tag, *image.digests):
-        wait_until_forgotten(reference, holder=node, at=lab.nodes_except(node), timeout_s=90)
+        wait_until_equal(f"whether containerd still has {digest}", partial(node.has_file, digest), False, timeout_s=30)
+        wait_until_equal(f"the mirror's status for {digest}", partial(status_of, digest), 404)
+    for reference in advertised:
+        wait_until_forgotten(reference, holder=node, at=others, timeout_s=90)
 
 
-def test_nobody_has_it(lab: Lab):
-    """If no node has an image, the mirror responds with 404 and an OCI error, and the registry is used."""
-    image = Image.of("nobody", 1000, MEBIBYTE)
-    lab.upstream.push(image, "team/nobody", "v1")
+def test_an_image_that_no_node_has_gets_a_404_and_comes_from_the_registry(lab: Lab):
     node = lab.nodes["n2"]
-    answer = node.rykte.registry("GET", "team/nobody/manifests/v1")
-    assert answer.status == 404
-    assert json.loads(answer.body)["errors"][0]["code"] == "MANIFEST_UNKNOWN"
-    answer = node.rykte.registry("GET", f"team/nobody/blobs/{image.layers[1].digest}")
-    assert answer.status == 404
-    assert json.loads(answer.body)["errors"][0]["code"] == "BLOB_UNKNOWN"
-    asked = requests_during(lab, lambda: node.pull("team/nobody:v1"))
+    image = Image.of("nobody", 1000, MEBIBYTE)
+    layer_digest = image.layers[1].digest
+    lab.upstream.push(image, "team/nobody", "v1")
+
+    for path, oci_code in ("manifests/v1", "MANIFEST_UNKNOWN"), (f"blobs/{layer_digest}", "BLOB_UNKNOWN"):
+        answer = node.rykte.registry("GET", f"team/nobody/{path}")
+        assert answer.status == 404
+        assert json.loads(answer.body)["errors"][0]["code"] == oci_code
+
+    requests = lab.upstream.requests_during(lambda: node.pull("team/nobody:v1"))
     assert node.has_whole(image)
-    assert any(image.layers[1].digest in request.path for request in asked)
+    assert any(layer_digest in request.path for request in requests)
 
 
-def test_unknown_image_everywhere(lab: Lab):
-    """If no node and no registry has an image, the pull ends with `NOT_FOUND`."""
+def test_an_image_that_not_even_the_registry_has_is_not_found(lab: Lab):
     outcome = lab.nodes["n2"].try_pull("team/nothing:v1")
+
     assert not outcome.ok
     assert "not found" in outcome.message
 
 
-def kill(node: Node) -> None:
-    """Kill the mirror's master and worker at once."""
+def kill_mirror(node: Node) -> None:
     node.rykte.process.kill()
 
 
-def cut(node: Node) -> None:
-    """Cut the node's link."""
+def cut_link(node: Node) -> None:
     node.namespace.cut()
 
 
-@pytest.mark.parametrize("fault", [kill, cut])
-def test_serving_mirror_lost_mid_layer(lab: Lab, fault: Callable[[Node], None]):
-    """If a mirror is lost while it serves a layer, the rest comes from another holder, not from the registry."""
-    repository, size = f"team/{fault.__name__}", 64 * MEBIBYTE
-    image = Image.of(fault.__name__, size)
+@pytest.mark.parametrize("lose_holder", [kill_mirror, cut_link])
+def test_another_holder_sends_the_rest_if_one_is_lost_in_a_layer(lab: Lab, lose_holder: Callable[[Node], None]):
+    holders = [lab.nodes["n1"], lab.nodes["n2"]]
+    puller = lab.nodes["n3"]
+    repository = f"team/{lose_holder.__name__}"
+    layer_bytes = 64 * MEBIBYTE
+    image = Image.of(repository, layer_bytes)
     lab.upstream.push(image, repository, "v1")
-    holders, puller = [lab.nodes["n1"], lab.nodes["n2"]], lab.nodes["n3"]
     for holder in holders:
-        holder.pull(f"{repository}:v1")
-    for holder in holders:
-        wait_until_served(f"{repository}:v1", *image.digests, holder=holder, at=lab.nodes_except(holder))
+        pull_and_announce(lab, holder, f"{repository}:v1", image)
     for holder in holders:
         holder.namespace.slow_down(megabit_per_s=20)  # together, they need 13 s for the layer
-    before = {holder: holder.namespace.sent_bytes() for holder in holders}
 
-    def failovers() -> float:
-        return puller.rykte.sample("rykte_relay_failovers_total")
+    sent_before = {holder.name: holder.namespace.sent_bytes() for holder in holders}
+    count_failovers = partial(puller.rykte.sample, "rykte_relay_failovers_total")
+    failovers_before = count_failovers()
 
-    former = failovers()
-
-    def serving() -> Node | None:
-        sent = {holder: holder.namespace.sent_bytes() - before[holder] for holder in holders}
-        return next((holder for holder in holders if sent[holder] > 8 * MEBIBYTE), None)
-
-    def pull() -> None:
-        call = puller.start_pull(f"{repository}@{image.digest}", timeout_s=90)
-        lost = wait_until("a holder is serving the layer", serving, timeout_s=20)
-        (other,) = (holder for holder in holders if holder is not lost)
-        assert not call.is_done()
-        fault(lost)
-        assert lost.namespace.sent_bytes() - before[lost] < size
-        # Only now speed up the other holder. Otherwise it could send the rest before the lost one is missed.
-        wait_until("the lost holder is missed", lambda: failovers() > former, timeout_s=20)
-        other.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
-        outcome = call.outcome()
-        assert outcome.ok, outcome
+    def sent_by_holder() -> dict[str, int]:
+        return {holder.name: holder.namespace.sent_bytes() - sent_before[holder.name] for holder in holders}
 
     with lab.without_upstream():
-        pull()
+        call = puller.start_pull(f"{repository}@{image.digest}", timeout_s=90)
+        sent = wait_until(
+            "a holder has sent 8 MiB of the layer",
+            sent_by_holder,
+            satisfies=lambda sent: max(sent.values()) > 8 * MEBIBYTE,
+            timeout_s=20,
+        )
+        spare, serving = sorted(holders, key=lambda holder: sent[holder.name])
+        assert not call.is_done()
+
+        lose_holder(serving)
+        assert sent_by_holder()[serving.name] < layer_bytes
+
+        # Speed up the spare holder only after the failover. Otherwise it could send the rest before the loss shows.
+        wait_until(
+            f"the puller counts more than {failovers_before} failovers",
+            count_failovers,
+            satisfies=lambda failovers: failovers > failovers_before,
+            timeout_s=20,
+        )
+        spare.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
+        outcome = call.outcome()
+
+    assert outcome.ok, outcome
     assert puller.has_whole(image)
 
 
-def test_containerd_restarted(lab: Lab):
-    """After a restart of containerd, its old content is served, and the other nodes find new content."""
-    old, new = Image.of("restart-old", 1000, MEBIBYTE), Image.of("restart-new", 1000, MEBIBYTE)
+def test_the_same_mirror_serves_old_and_new_images_after_a_restart_of_containerd(lab: Lab):
+    node = lab.nodes["n1"]
+    mirror_pid = node.rykte.process.pid
+    old = Image.of("restart-old", 1000, MEBIBYTE)
+    new = Image.of("restart-new", 1000, MEBIBYTE)
     lab.upstream.push(old, "team/restart", "old")
     lab.upstream.push(new, "team/restart", "new")
-    node, mirror = lab.nodes["n1"], lab.nodes["n1"].rykte.process.pid
     node.pull("team/restart:old")
+
     node.containerd.process.kill()
-    lab.start_containerds("n1")
+    lab.start_containerds(node.name)
     node.pull("team/restart:new")
+
     lab.upstream.process.stop()
     wait_until_served("team/restart:old", *old.digests, holder=node, at=lab.nodes_except(node))
     wait_until_served("team/restart:new", *new.digests, holder=node, at=lab.nodes_except(node))
-    lab.nodes["n2"].pull(f"team/restart@{new.digest}")
-    lab.nodes["n3"].pull(f"team/restart@{old.digest}")
-    assert lab.nodes["n2"].has_whole(new)
-    assert lab.nodes["n3"].has_whole(old)
+    for puller, image in (lab.nodes["n2"], new), (lab.nodes["n3"], old):
+        puller.pull(f"team/restart@{image.digest}")
+        assert puller.has_whole(image)
     assert node.rykte.process.is_running()
-    assert node.rykte.process.pid == mirror
+    assert node.rykte.process.pid == mirror_pid
 
 
-def test_new_layer_is_found_during_the_pull(lab: Lab):
-    """Other nodes find a layer after its download, while the pull still runs."""
-    image, node = Image.of("landing", 1000, 2000), lab.nodes["n1"]
-    first, second = (layer.digest for layer in image.layers)
+def test_other_nodes_find_a_downloaded_layer_while_its_pull_still_runs(lab: Lab):
+    node = lab.nodes["n1"]
+    image = Image.of("landing", 1000, 2000)
+    quick_layer, delayed_layer = image.layers
     lab.upstream.push(image, "team/landing", "v1")
+    delay_s = 600
+
     # A slow link would not do: the chunks of a large layer may take all download slots, and then the small one waits.
-    with lab.upstream.refusing(node.namespace, 600, second, kind="wait"):
+    with lab.upstream.refusing(node.namespace, delay_s, delayed_layer.digest, kind="wait"):
         call = node.start_pull("team/landing:v1")
         try:
-            wait_until_known(first, holder=node, at=lab.nodes_except(node))
-            assert not node.has_file(second)
+            wait_until_known(quick_layer.digest, holder=node, at=lab.nodes_except(node))
+            assert not node.has_file(delayed_layer.digest)
         finally:
             call.cancel()
             call.outcome()
 
 
-def test_late_joiner(lab: Lab):
-    """A node that joins later can pull from the existing nodes, and they can pull from it."""
-    image, own = Image.of("late", 1000, 4 * MEBIBYTE), Image.of("late-own", 1000, MEBIBYTE)
-    lab.upstream.push(image, "team/late", "v1")
-    lab.upstream.push(own, "team/late", "own")
-    lab.nodes["n1"].pull("team/late:v1")
+def test_a_node_that_joins_later_pulls_from_the_others_and_serves_them(lab: Lab):
+    holder, puller = lab.nodes["n1"], lab.nodes["n2"]
+    holders_image = Image.of("late", 1000, 4 * MEBIBYTE)
+    joiners_image = Image.of("late-own", 1000, MEBIBYTE)
+    lab.upstream.push(holders_image, "team/late", "v1")
+    lab.upstream.push(joiners_image, "team/late", "own")
+    holder.pull("team/late:v1")
+
     joiner = lab.add_node("n4")
-    lab.start_containerds("n4")
-    lab.start_mirrors("n4")
-    wait_until_served("team/late:v1", *image.digests, holder=lab.nodes["n1"], at=lab.nodes_except(lab.nodes["n1"]))
-    lab.pull_from_peers(joiner, f"team/late@{image.digest}")
-    assert joiner.has_whole(image)
-    joiner.pull("team/late:own")
-    wait_until_served("team/late:own", *own.digests, holder=joiner, at=lab.nodes_except(joiner))
+    lab.start_containerds(joiner.name)
+    lab.start_mirrors(joiner.name)
+
+    wait_until_served("team/late:v1", *holders_image.digests, holder=holder, at=lab.nodes_except(holder))
+    lab.pull_from_peers(joiner, f"team/late@{holders_image.digest}")
+    assert joiner.has_whole(holders_image)
+
+    pull_and_announce(lab, joiner, "team/late:own", joiners_image)
     lab.upstream.process.stop()
-    lab.nodes["n2"].pull(f"team/late@{own.digest}")
-    assert lab.nodes["n2"].has_whole(own)
+    puller.pull(f"team/late@{joiners_image.digest}")
+    assert puller.has_whole(joiners_image)
 
 
-def test_mirrors_have_the_python_of_the_image(lab: Lab):
-    """These pulls meet the version of Python that ships, whichever runs the tests."""
-    assert run(f"/proc/{lab.nodes['n1'].rykte.process.pid}/exe", "--version").startswith(f"Python {PYTHON_VERSION}.")
+def test_the_labs_mirrors_run_with_the_python_version_of_the_image(lab: Lab):
+    mirrors_python = f"/proc/{lab.nodes['n1'].rykte.process.pid}/exe"
+
+    assert run(mirrors_python, "--version").startswith(f"Python {PYTHON_VERSION}.")

@@ -1,6 +1,12 @@
-"""Mirrors that are frozen, or that the machine slows down, with real containerds and real cgroups."""
+"""Mirrors that are frozen, or that the machine slows down, with real containerds and real cgroups.
+
+A mirror is a master process with one worker. If the worker's *hub*, which is gevent's event loop, stands still, then
+containerd's requests hang instead of going to the registry. So a watchdog kills such a worker. But it must spare a
+worker that is only throttled, or that waits for a slow disk.
+"""
 
 import ctypes
+import math
 import mmap
 import os
 import signal
@@ -9,6 +15,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -36,132 +43,197 @@ def lab(shared_lab: Lab) -> Lab:
     return shared_lab
 
 
-def worker_of(node: Node) -> int:
+def worker_pid(node: Node) -> int:
     master = node.rykte.process.pid
     return int(Path(f"/proc/{master}/task/{master}/children").read_text().split()[0])
 
 
+@dataclass(frozen=True, slots=True)
+class CgroupLimit:
+    """A file of a cgroup, and the texts that set and lift its limit."""
+
+    file: str
+    limited: str
+    unlimited: str
+
+
 @contextmanager
-def limited(lab: Lab, node: Node, controller: str, limits: dict[str, tuple[str, str]]) -> Iterator[None]:
-    """Move the worker into a cgroup. `limits` maps the files of version 1 and 2 to the limit and to no limit."""
-    top = CGROUPS / controller if (CGROUPS / controller).is_dir() else CGROUPS
-    if top == CGROUPS:  # in version 2, a group has the files of a controller only if its parent has enabled it
-        delegate(top)
-    group = top / f"{lab.name}-{node.name}"  # the lab removes the groups with its name
+def limited_worker(lab: Lab, node: Node, controller: str, *, v1: CgroupLimit, v2: CgroupLimit) -> Iterator[None]:
+    """Move the node's worker into a cgroup with a limit, for whichever version of cgroups the machine has."""
+    if (CGROUPS / controller).is_dir():
+        parent = CGROUPS / controller
+    else:
+        parent = CGROUPS
+        delegate(parent)  # in version 2, a group has the files of a controller only if its parent has enabled it
+    group = parent / f"{lab.name}-{node.name}"  # the lab removes the groups with its name
     group.mkdir(exist_ok=True)
-    file, (limit, unlimited) = next((group / name, each) for name, each in limits.items() if (group / name).exists())
-    file.write_text(limit)
-    (group / "cgroup.procs").write_text(str(worker_of(node)))
+
+    limit = v1 if (group / v1.file).exists() else v2
+    (group / limit.file).write_text(limit.limited)
+    (group / "cgroup.procs").write_text(str(worker_pid(node)))
     try:
         yield
     finally:
-        file.write_text(unlimited)
+        (group / limit.file).write_text(limit.unlimited)
 
 
-def test_pulls_pass_a_frozen_mirror(lab: Lab):
-    """A pull works if the node's worker is frozen, with or without its master. Then a new worker serves."""
+def test_a_frozen_worker_is_killed_so_that_pulls_work_even_if_its_master_is_frozen_too(lab: Lab):
     image = Image.of("frozen", 1000, MEBIBYTE)
     lab.upstream.push(image, "team/frozen", "v1")
-    workers = {node: worker_of(node) for node in (lab.nodes["n1"], lab.nodes["n2"])}
-    master = lab.nodes["n2"].rykte.process.pid
-    for pid in (master, *workers.values()):
+    frozen_workers = {node: worker_pid(node) for node in (lab.nodes["n1"], lab.nodes["n2"])}
+    frozen_master = lab.nodes["n2"].rykte.process.pid
+
+    for pid in (frozen_master, *frozen_workers.values()):
         os.kill(pid, signal.SIGSTOP)
     try:
-        # less time than gunicorn's own limit for a worker
-        calls = [node.start_pull("team/frozen:v1", timeout_s=25) for node in workers]
-        assert [outcome for call in calls if not (outcome := call.outcome()).ok] == []
+        # The timeout is shorter than gunicorn's own limit for a worker, so only the watchdog can save these pulls.
+        calls = [node.start_pull("team/frozen:v1", timeout_s=25) for node in frozen_workers]
+        outcomes = [call.outcome() for call in calls]
     finally:
-        os.kill(master, signal.SIGCONT)
-    for node, worker in workers.items():
+        os.kill(frozen_master, signal.SIGCONT)
+
+    assert all(outcome.ok for outcome in outcomes), outcomes
+    for node, worker in frozen_workers.items():
         assert node.has_whole(image)
-        wait_until("a new worker serves", node.rykte.is_ready, timeout_s=30)
-        log = node.rykte.process.tail(100_000)
+        wait_until(f"a new worker serves on {node.name}", node.rykte.is_ready, timeout_s=30)
+        log = node.rykte.process.log.read_text(errors="replace")
         assert f"(pid {worker}) was killed because it stood still" in log
         assert "out of memory" not in log
 
 
-def test_the_doctor_reports_a_cpu_limit(lab: Lab):
-    """A throttled mirror is not killed, and its doctor names the limit."""
+def test_a_throttled_worker_lives_on_and_the_doctor_reports_its_cpu_limit(lab: Lab):
     node = lab.nodes["n3"]
-    worker = worker_of(node)
+    worker = worker_pid(node)
 
-    def is_reported() -> bool:
-        return "cpu-throttled" in [each["name"] for each in node.rykte.diagnose()["findings"]]
+    def finding_names() -> list[str]:
+        return [finding["name"] for finding in node.rykte.diagnose()["findings"]]
 
-    assert not is_reported()
-    with limited(lab, node, "cpu", {"cpu.cfs_quota_us": ("2000", "-1"), "cpu.max": ("2000", "max")}):
-        wait_until("the doctor reports the limit", is_reported, timeout_s=60)
-    assert worker_of(node) == worker
+    assert "cpu-throttled" not in finding_names()
+
+    # 2000 µs in each period of 100 ms are 2 % of a core.
+    v1 = CgroupLimit("cpu.cfs_quota_us", limited="2000", unlimited="-1")
+    v2 = CgroupLimit("cpu.max", limited="2000", unlimited="max")
+    with limited_worker(lab, node, "cpu", v1=v1, v2=v2):
+        wait_until(
+            "the doctor finds cpu-throttled",
+            finding_names,
+            satisfies=lambda names: "cpu-throttled" in names,
+            timeout_s=60,
+        )
+
+    assert worker_pid(node) == worker
 
 
-def disk_of(path: Path) -> str:
-    """Return the numbers of the whole disk that has this file."""
+def disk_number(path: Path) -> str:
+    """Return MAJOR:MINOR of the whole disk that has this file."""
     number = path.stat().st_dev
     device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
     assert device.exists(), f"{path} is not on a block device: set TMPDIR to a directory on a disk"
-    return ((device.parent if (device / "partition").exists() else device) / "dev").read_text().strip()
+    disk = device.parent if (device / "partition").exists() else device
+    return (disk / "dev").read_text().strip()
 
 
-def cached_pages(descriptor: int) -> int:
+def count_cached_pages(descriptor: int) -> int:
     """Return how many pages of a file are in the page cache. Reads none of them."""
     with mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY) as mapped:
         start = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapped)))
-        pages = ctypes.create_string_buffer(-(-len(mapped) // mmap.PAGESIZE))
-        assert ctypes.CDLL(None).mincore(start, ctypes.c_size_t(len(mapped)), pages) == 0
-    return sum(each & 1 for each in pages.raw)
+        # mincore(2) writes a byte for each page, whose lowest bit is set if the page is cached.
+        page_flags = ctypes.create_string_buffer(math.ceil(len(mapped) / mmap.PAGESIZE))
+        assert ctypes.CDLL(None).mincore(start, ctypes.c_size_t(len(mapped)), page_flags) == 0
+    return sum(flags & 1 for flags in page_flags.raw)
 
 
-def evict(path: Path, *, but_the_end: bool) -> None:
-    """Remove a file from the page cache."""
+def evict_from_page_cache(path: Path) -> None:
     with path.open("rb") as file:
 
-        def is_evicted() -> bool:
+        def evict_and_count() -> int:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            return not cached_pages(file.fileno())
+            return count_cached_pages(file.fileno())
 
         os.fsync(file.fileno())
-        wait_until("the file has left the page cache", is_evicted)  # pages that are in use stay there
-        if but_the_end:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
-            os.pread(file.fileno(), 1, path.stat().st_size - 1)
+        # Pages that are in use stay in the cache, so this may need several tries.
+        wait_until_equal("the file's cached pages", evict_and_count, 0)
 
 
-def waiting_threads(pid: int) -> set[int]:
-    """Return the threads of a process that wait for the disk."""
-    threads = Path(f"/proc/{pid}/task").iterdir()
-    return {int(each.name) for each in threads if (each / "stat").read_text().rpartition(")")[2].split()[0] == "D"}
+def cache_last_page(path: Path) -> None:
+    with path.open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)  # no read-ahead
+        os.pread(file.fileno(), 1, path.stat().st_size - 1)
 
 
-@pytest.mark.parametrize("in_hub", [False, True], ids=["in a thread", "in the hub"])
-def test_a_slow_disk(lab: Lab, in_hub: bool):
-    """A mirror responds while a body waits for the disk. It is not killed even if the hub itself has to wait."""
-    node, image = lab.nodes["n3"], Image.of(f"disk {in_hub}", 900_000)
-    lab.upstream.push(image, "team/disk", str(in_hub))
-    node.pull(f"team/disk:{in_hub}")
-    files = [node.containerd.content / "blobs" / digest.replace(":", "/") for digest in image.digests]
-    layer = max(files, key=lambda file: file.stat().st_size)
-    content, path, worker, disk = (
-        layer.read_bytes(),
-        f"team/disk/blobs/sha256:{layer.name}",
-        worker_of(node),
-        disk_of(layer),
+def threads_waiting_for_disk(pid: int) -> set[int]:
+    """Return the ids of a process's threads that wait for the disk. The main thread's id is the process's."""
+    waiting = set()
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        state = (thread / "stat").read_text().rpartition(")")[2].split()[0]
+        if state == "D":
+            waiting.add(int(thread.name))
+    return waiting
+
+
+def pull_uncached_layer(lab: Lab, node: Node, tag: str) -> tuple[Path, str, bytes]:
+    """Give the node a layer that only its disk has. Return the layer's file, its path at the mirror, and its bytes."""
+    image = Image.of(f"disk {tag}", 900_000)
+    lab.upstream.push(image, "team/disk", tag)
+    node.pull(f"team/disk:{tag}")
+    (layer,) = image.layers
+    file = node.containerd.blob(layer.digest)
+    url_path = f"team/disk/blobs/{layer.digest}"
+    content = file.read_bytes()
+
+    # The mirror reads a layer once to verify it. Don't wait for that by GET: the kernel can keep the pages that
+    # sendfile has used, even after the connection has ended.
+    wait_until_equal(
+        "the status for the layer", lambda: node.rykte.registry("HEAD", url_path).status, 200, timeout_s=20
     )
-    # Not GET: the kernel can keep the pages that sendfile has used, even after the connection has ended.
-    wait_until_equal("the layer is verified", lambda: node.rykte.registry("HEAD", path).status, 200, timeout_s=20)
-    evict(layer, but_the_end=in_hub)  # the mirror checks only the last byte of a slice
-    limits = {
-        "blkio.throttle.read_bps_device": (f"{disk} 8192", f"{disk} 0"),
-        "io.max": (f"{disk} rbps=8192", f"{disk} rbps=max"),
-    }
+    evict_from_page_cache(file)
+    return file, url_path, content
+
+
+@contextmanager
+def slow_disk(lab: Lab, node: Node, file: Path) -> Iterator[None]:
+    """Let the node's worker read only 8 KiB a second from the disk that has this file."""
+    disk = disk_number(file)
+    v1 = CgroupLimit("blkio.throttle.read_bps_device", limited=f"{disk} 8192", unlimited=f"{disk} 0")
+    v2 = CgroupLimit("io.max", limited=f"{disk} rbps=8192", unlimited=f"{disk} rbps=max")
+    with limited_worker(lab, node, "blkio", v1=v1, v2=v2):
+        yield
+
+
+def test_the_mirror_responds_while_a_thread_waits_for_a_slow_disk(lab: Lab):
+    node = lab.nodes["n3"]
+    file, url_path, content = pull_uncached_layer(lab, node, tag="thread")
+    worker = worker_pid(node)
+
     with ThreadPoolExecutor(1) as pool:
-        with limited(lab, node, "blkio", limits):
-            answer = pool.submit(node.rykte.registry, "GET", path)
-            wait_until("the worker waits for the disk", lambda: waiting_threads(worker), timeout_s=20)
-            if in_hub:
-                time.sleep(WATCHDOG_TIMEOUT_S + 2)
-                wait_until("the hub still waits for the disk", lambda: worker in waiting_threads(worker))
-            else:
-                assert node.rykte.registry("HEAD", path).status == 200
-            assert not answer.done()
-        assert answer.result().body == content
-    assert worker_of(node) == worker
+        with slow_disk(lab, node, file):
+            download = pool.submit(node.rykte.registry, "GET", url_path)
+            wait_until("the worker waits for the disk", lambda: threads_waiting_for_disk(worker), timeout_s=20)
+
+            assert node.rykte.registry("HEAD", url_path).status == 200
+            assert not download.done()
+        assert download.result().body == content
+    assert worker_pid(node) == worker
+
+
+def test_the_watchdog_spares_a_hub_that_waits_for_a_slow_disk(lab: Lab):
+    node = lab.nodes["n3"]
+    file, url_path, content = pull_uncached_layer(lab, node, tag="hub")
+    worker = worker_pid(node)
+    # The mirror tests only whether the last byte of a slice is cached. So it now reads this layer in the hub.
+    cache_last_page(file)
+
+    with ThreadPoolExecutor(1) as pool:
+        with slow_disk(lab, node, file):
+            download = pool.submit(node.rykte.registry, "GET", url_path)
+            wait_until("the worker waits for the disk", lambda: threads_waiting_for_disk(worker), timeout_s=20)
+            time.sleep(WATCHDOG_TIMEOUT_S + 2)
+
+            wait_until(
+                f"the hub's thread {worker} still waits for the disk",
+                lambda: threads_waiting_for_disk(worker),
+                satisfies=lambda threads: worker in threads,
+            )
+            assert not download.done()
+        assert download.result().body == content
+    assert worker_pid(node) == worker

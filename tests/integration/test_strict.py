@@ -1,7 +1,13 @@
-"""Strict registries with real containerds: the registry decides each pull, and peers send the layers."""
+"""Strict registries with real containerds: the registry decides each pull, and peers send the layers.
+
+For a name in `--strict-registry`, the mirrors neither resolve tags nor serve manifests. So each pull has to ask the
+registry, which can refuse a wrong secret or a blocked image. Here, the repository `STRICT` is such a name, and `PUBLIC`
+is not. The tests share one lab, so each has tags of its own.
+"""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import product
 
 import pytest
 
@@ -10,20 +16,20 @@ from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.rykte import Rykte
 from lab.nodes.upstream import LOGIN, NAME
-from lab.waiting import wait_until
+from lab.waiting import wait_until_equal
 from tests.integration.front_door import behind_front_door
 from tests.integration.pushes import push_for_two_platforms, push_image
 
 STRICT = "team/private"  # the front door demands a login for this name
 PUBLIC = "team/public"
-LOGINS = ("", "puller:wrong")
+NO_LOGIN = ""
+BAD_LOGINS = (NO_LOGIN, "puller:wrong")
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """A lab in which the private tags are immutable, so only the option prevents the mirrors from resolving them."""
+    """The strict tags are also immutable, so only `--strict-registry` keeps mirrors from resolving them."""
     with Lab(release, ("n1", "n2", "n3"), immutable_tags=f"{STRICT}:") as lab:
         for node in lab.nodes.values():
             node.rykte.options = ("--strict-registry", f"{NAME}/{STRICT}")
@@ -40,113 +46,134 @@ def nodes(shared_lab: Lab) -> Sequence[Node]:
     return tuple(shared_lab.nodes.values())
 
 
-def names_of(image: Image, tag: str) -> tuple[str, ...]:
-    """Return three names of the private image: by tag, by digest, and by digest in a public repository."""
-    return f"{STRICT}:{tag}", f"{STRICT}@{image.digest}", f"{PUBLIC}@{image.digest}"
+def names_of_strict_image(image: Image, tag: str) -> list[str]:
+    """Return all that a tenant could ask for: the tag, the digest, and the digest in a public repository."""
+    return [f"{STRICT}:{tag}", f"{STRICT}@{image.digest}", f"{PUBLIC}@{image.digest}"]
 
 
-def all_fail(nodes: Sequence[Node], names: Sequence[str], logins: Sequence[str]) -> bool:
-    calls = [node.start_pull(name, login=login) for node in nodes for name in names for login in logins]
-    return not [outcome for call in calls if (outcome := call.outcome()).ok]
+def assert_all_pulls_fail(nodes: Sequence[Node], names: Sequence[str], *, logins: Sequence[str]) -> None:
+    """Pull each name with each login on each node, all at the same time."""
+    calls = {
+        (node.name, name, login): node.start_pull(name, login=login)
+        for node, name, login in product(nodes, names, logins)
+    }
+    successful = [case for case, call in calls.items() if call.outcome().ok]
+    assert successful == []
 
 
-def test_the_right_secret(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """With the right secret, manifests come from the registry, and the config and layers from a peer."""
-    image = push_image(shared_lab, STRICT, "right", "right")
+def test_the_right_secret_gets_manifests_from_the_registry_and_blobs_from_a_peer(
+    shared_lab: Lab, nodes: Sequence[Node]
+) -> None:
+    holder, by_tag, by_digest = nodes
+    image = push_image(shared_lab, STRICT, seed="right", tag="right")
     blobs = [digest for digest in image.digests if digest != image.digest]
     with shared_lab.upstream.login_needed():
-        nodes[0].pull(f"{STRICT}:right", login=LOGIN)
-        for node, name in zip(nodes[1:], names_of(image, "right"), strict=False):
-            wait_until_known(*blobs, holder=nodes[0], at=node)
-            asked = shared_lab.upstream.requests_during(lambda node=node, name=name: node.pull(name, login=LOGIN))
+        holder.pull(f"{STRICT}:right", login=LOGIN)
+
+        for node, name in (by_tag, f"{STRICT}:right"), (by_digest, f"{STRICT}@{image.digest}"):
+            wait_until_known(*blobs, holder=holder, at=node)
+            requests = shared_lab.upstream.requests_during(partial(node.pull, name, login=LOGIN))
+
             assert node.has_whole(image)
-            assert [request for request in asked if "/manifests/" in request.path]
-            assert not [request for request in asked if any(digest in request.path for digest in blobs)]
+            paths = [request.path for request in requests]
+            assert any("/manifests/" in path for path in paths)
+            assert [path for path in paths if any(digest in path for digest in blobs)] == []
 
 
 def test_a_wrong_secret_or_none(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """With a wrong secret or none, the pull fails, also on the node that has the image."""
-    image = push_image(shared_lab, STRICT, "wrong", "wrong")
+    holder, other, _ = nodes
+    image = push_image(shared_lab, STRICT, seed="wrong", tag="wrong")
     with shared_lab.upstream.login_needed():
-        nodes[0].pull(f"{STRICT}:wrong", login=LOGIN)
-        wait_until_known(image.layers[0].digest, holder=nodes[0], at=nodes[1])
-        assert all_fail(nodes[:2], names_of(image, "wrong"), LOGINS)
+        holder.pull(f"{STRICT}:wrong", login=LOGIN)
+        wait_until_known(image.layers[0].digest, holder=holder, at=other)
+
+        assert_all_pulls_fail([holder, other], names_of_strict_image(image, "wrong"), logins=BAD_LOGINS)
 
 
 def test_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """While the registry is down, private images can't be pulled. Public images can, but only under their own name."""
-    private, public = (
-        push_image(shared_lab, STRICT, "outage", "outage"),
-        push_image(shared_lab, PUBLIC, "outage", "outage"),
-    )
-    for name in (f"{STRICT}:outage", f"{PUBLIC}:outage"):
-        nodes[0].pull(name)
-    for node in nodes[1:]:
-        wait_until_served(f"{PUBLIC}:outage", *public.digests, private.layers[0].digest, holder=nodes[0], at=node)
+    """While the registry is down, strict images can't be pulled. Public images can, but only under their own name."""
+    holder, first, second = nodes
+    strict = push_image(shared_lab, STRICT, seed="outage", tag="outage")
+    public = push_image(shared_lab, PUBLIC, seed="outage", tag="outage")
+    holder.pull(f"{STRICT}:outage")
+    holder.pull(f"{PUBLIC}:outage")
+    wait_until_served(f"{PUBLIC}:outage", *public.digests, strict.layers[0].digest, holder=holder, at=[first, second])
+
     shared_lab.upstream.process.stop()
-    assert all_fail(nodes[:2], names_of(private, "outage"), (LOGIN, *LOGINS))
-    assert all_fail(nodes[:2], [f"team/another@{public.digest}"], [""])
-    nodes[1].pull(f"{PUBLIC}@{public.digest}")
-    nodes[2].pull(f"{PUBLIC}:outage")
+
+    assert_all_pulls_fail([holder, first], names_of_strict_image(strict, "outage"), logins=[LOGIN, *BAD_LOGINS])
+    assert_all_pulls_fail([holder, first], [f"team/another@{public.digest}"], logins=[NO_LOGIN])
+    first.pull(f"{PUBLIC}@{public.digest}")
+    second.pull(f"{PUBLIC}:outage")
 
 
-def test_a_rollout(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """The registry sees each node download the manifest, by tag and by digest, and sends one copy of the layers."""
+def test_in_a_rollout_the_registry_sends_each_node_the_manifest_but_each_layer_once(
+    shared_lab: Lab, nodes: Sequence[Node]
+) -> None:
     image = Image.of("rollout", 8 * MEBIBYTE, 9 * MEBIBYTE)
     shared_lab.upstream.push(image, STRICT, "rollout")
     names = f"{STRICT}:rollout", f"{STRICT}:rollout", f"{STRICT}@{image.digest}"
 
     def roll_out() -> None:
         calls = [node.start_pull(name) for node, name in zip(nodes, names, strict=True)]
-        assert all(call.outcome().ok for call in calls)
+        for call in calls:
+            assert call.outcome().ok, call.outcome()
 
-    downloads = [each.path for each in shared_lab.upstream.requests_during(roll_out) if each.method == "GET"]
-    counts = [
-        sum(digest in path for path in downloads) for digest in (image.digest, *(it.digest for it in image.layers))
-    ]
-    assert counts == [len(nodes), 1, 1]
+    requests = shared_lab.upstream.requests_during(roll_out)
+
+    def count_downloads(digest: str) -> int:
+        return len([request for request in requests if request.method == "GET" and digest in request.path])
+
+    assert count_downloads(image.digest) == len(nodes)
+    assert [count_downloads(layer.digest) for layer in image.layers] == [1, 1]
 
 
 def test_a_blocked_image(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """The registry's refusals count, by tag and by digest, also if it refuses only the manifests below an index."""
     holder, first, second = nodes
-    image, blocked = (push_for_two_platforms(shared_lab, STRICT, tag, tag) for tag in ("fine", "blocked"))
-    names = f"{STRICT}:fine", f"{STRICT}@{image.digest}"
+    allowed = push_for_two_platforms(shared_lab, STRICT, seed="fine", tag="fine")
+    blocked = push_for_two_platforms(shared_lab, STRICT, seed="blocked", tag="blocked")
+    allowed_names = f"{STRICT}:fine", f"{STRICT}@{allowed.digest}"
     blocked_names = f"{STRICT}:blocked", f"{STRICT}@{blocked.digest}"
     # Like Harbor, the registry lets the index pass, and refuses everything below it.
-    block = {f"/manifests/{digest}": 412 for digest in blocked.blobs if digest != blocked.digest}
+    blocking_plan = {f"/manifests/{digest}": 412 for digest in blocked.blobs if digest != blocked.digest}
+
     with behind_front_door(shared_lab) as set_plan:
-        for name, held in (names[0], image), (blocked_names[0], blocked):
-            holder.pull(name, login=LOGIN)
-            for node in first, second:
-                wait_until_known(str(held.config.digest), holder=holder, at=node)
-        set_plan(block)
-        assert all_fail([holder, first], names, LOGINS)
-        assert all_fail([first, second], blocked_names, [LOGIN])
+        for tag, image in ("fine", allowed), ("blocked", blocked):
+            holder.pull(f"{STRICT}:{tag}", login=LOGIN)
+            wait_until_known(str(image.config.digest), holder=holder, at=[first, second])
 
-        set_plan({".": 503})
-        assert all_fail(nodes, names, [LOGIN])
+        set_plan(blocking_plan)
+        assert_all_pulls_fail([holder, first], allowed_names, logins=BAD_LOGINS)
+        assert_all_pulls_fail([first, second], blocked_names, logins=[LOGIN])
 
-        set_plan(block)
-        for node, name in zip((first, second), names, strict=True):
-            node.pull(name, login=LOGIN)
+        set_plan({".": 503})  # for all paths
+        assert_all_pulls_fail(nodes, allowed_names, logins=[LOGIN])
+
+        # For comparison: the allowed image can be pulled with the right secret.
+        set_plan(blocking_plan)
+        first.pull(f"{STRICT}:fine", login=LOGIN)
+        second.pull(f"{STRICT}@{allowed.digest}", login=LOGIN)
 
 
-def test_a_manifest_during_its_pull(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """A manifest is served as soon as containerd's label names its repository, before the image has its name."""
-    image, rykte = Image.of("pulled", 1000, 8 * MEBIBYTE), nodes[0].rykte
+def test_during_its_pull_a_public_manifest_is_served_only_under_its_repository(
+    shared_lab: Lab, nodes: Sequence[Node]
+) -> None:
+    """The image has no name yet, so only containerd's label on the manifest shows that its repository is not strict."""
+    node = nodes[0]
+    image = Image.of("pulled", 1000, 8 * MEBIBYTE)
     shared_lab.upstream.push(image, PUBLIC, "pulled")
+
+    def manifest_status(repository: str) -> int:
+        return node.rykte.registry("HEAD", f"{repository}/manifests/{image.digest}").status
+
     shared_lab.upstream.namespace.slow_down(megabit_per_s=1)  # needs 67 s for the layer
     try:
-        call = nodes[0].start_pull(f"{PUBLIC}:pulled")
-        served = partial(_is_served, rykte, f"{PUBLIC}/manifests/{image.digest}")
-        wait_until("the manifest is served", served)
-        assert not _is_served(rykte, f"team/another/manifests/{image.digest}")
+        call = node.start_pull(f"{PUBLIC}:pulled")
+        wait_until_equal("the mirror's status for the manifest", partial(manifest_status, PUBLIC), 200)
+        assert manifest_status("team/another") != 200
         assert not call.is_done()
     finally:
         shared_lab.upstream.namespace.full_speed()
     assert call.outcome().ok
-
-
-def _is_served(rykte: Rykte, path: str) -> bool:
-    return rykte.registry("HEAD", path).status == 200

@@ -1,4 +1,12 @@
-"""The tag rule with real containerds: the registry resolves tags, and pulls work while it is down."""
+"""Which image a tag gives, with real containerds and a real registry.
+
+While the registry works, it resolves each tag, and the peers send only the content. The exception is an *immutable*
+tag, which any node that has it may resolve. In an outage, the cluster resolves all tags. If its nodes disagree, the
+digest wins that the registry *confirmed* last, by giving it to a pull. A mirror saves such a confirmation as a label in
+containerd. An image that was *imported* from an archive has none.
+
+The tests share one lab, so each has repositories or tags of its own. `push_image` pushes the tag `main` by default.
+"""
 
 import re
 import time
@@ -22,281 +30,370 @@ from lab.waiting import wait_until
 from tests.integration.front_door import behind_front_door
 from tests.integration.pushes import push_for_two_platforms, push_image
 
+#: The only repository whose tags are immutable.
 IMMUTABLE = "team/immutable"
+WRONG_LOGIN = "puller:wrong"
+NO_LOGIN = ""
 
 
 @pytest.fixture(scope="module")
-def whole_lab(release: Release) -> Iterator[Lab]:
-    """Four nodes. The tags of one repository are immutable."""
+def unstarted_lab(release: Release) -> Iterator[Lab]:
     with Lab(release, ("n1", "n2", "n3", "n4"), immutable_tags=f"{IMMUTABLE}:") as lab:
         yield lab
 
 
 @pytest.fixture
-def shared_lab(whole_lab: Lab) -> Lab:
-    """The lab, with the registry and all containerds running. Mirrors are not started.
-
-    The fixture has this name so that the reports of failed tests contain the lab's logs.
-    """
-    whole_lab.heal()
-    return whole_lab
+def shared_lab(unstarted_lab: Lab) -> Lab:
+    """The lab, with the registry and all containerds running. conftest.py finds its logs by this fixture's name."""
+    unstarted_lab.heal()
+    return unstarted_lab
 
 
 @pytest.fixture
 def nodes(shared_lab: Lab) -> Sequence[Node]:
-    """The nodes with their mirrors."""
-    shared_lab.start_mirrors("n1", "n2", "n3", "n4")
+    """The four nodes, with running mirrors."""
+    shared_lab.start_mirrors()
     return tuple(shared_lab.nodes.values())
 
 
-def for_tag(requests: Sequence[Request], repository: str) -> list[str]:
-    """Return the methods of the requests for the tag `main`."""
+def methods_for_tag_main(requests: Sequence[Request], repository: str) -> list[str]:
+    """Return the method of each request for the tag `main` of this repository."""
     return [request.method for request in requests if request.path == f"/v2/{repository}/manifests/main"]
+
+
+def requests_for_digest(requests: Sequence[Request], digest: str) -> list[Request]:
+    return [request for request in requests if digest in request.path]
+
+
+def wait_until_confirmation_is_saved(node: Node, digest: str) -> None:
+    wait_until(
+        f"{digest} has the label of a confirmation on {node.name}",
+        partial(node.containerd.ctr, "content", "list", f"digest=={digest}"),
+        satisfies=lambda listing: "rykte.confirmed." in listing,
+    )
+
+
+def explain_and_pull(node: Node, reference: str) -> str:
+    """Pull a tag, and return its digest. `rykte explain` must name that digest beforehand, and count no conflict."""
+    conflicts_before = node.rykte.sample("rykte_tag_conflicts_total")
+    explained_digest = node.rykte.api(f"explain?image={NAME}/{reference}")["digest"]
+    assert node.rykte.sample("rykte_tag_conflicts_total") == conflicts_before
+
+    node.pull(reference)
+    assert node.points_to(reference) == explained_digest
+    return explained_digest
 
 
 # -- the registry is up ---------------------------------------------------------
 
 
-def test_a_tag_that_moves(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """If a tag moves, all nodes get the new image. Only one of them downloads the layers from the registry."""
-    old = push_image(shared_lab, "team/moves", "old")
+def test_a_moved_tag_gives_all_nodes_the_new_image_with_one_download(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    first, *others = nodes
+    old = push_image(shared_lab, "team/moves", seed="old")
     for node in nodes[:2]:
         node.pull("team/moves:main")
         assert node.points_to("team/moves:main") == old.digest
-    new = push_image(shared_lab, "team/moves", "new")
+    new = push_image(shared_lab, "team/moves", seed="new")
 
     def pull_everywhere() -> None:
-        nodes[0].pull("team/moves:main")
-        for node in nodes[1:]:
-            wait_until_known(*new.digests, holder=nodes[0], at=node)
+        first.pull("team/moves:main")
+        for node in others:
+            wait_until_known(*new.digests, holder=first, at=node)
             node.pull("team/moves:main")
 
-    asked = shared_lab.upstream.requests_during(pull_everywhere)
+    requests = shared_lab.upstream.requests_during(pull_everywhere)
+
     assert {node.points_to("team/moves:main") for node in nodes} == {new.digest}
-    assert for_tag(asked, "team/moves") == ["HEAD"] * len(nodes)
-    assert len([request for request in asked if new.layers[1].digest in request.path]) == 1
+    assert methods_for_tag_main(requests, "team/moves") == ["HEAD"] * len(nodes)
+    assert len(requests_for_digest(requests, new.layers[1].digest)) == 1
 
 
-def test_an_image_that_the_registry_has_deleted(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """The registry has deleted an old image that some nodes still have incompletely. Pulls by its tag get the new
-    image.
-    """
-    old = push_for_two_platforms(shared_lab, "team/deleted", "old")
-    nodes[0].pull("team/deleted:main")
-    nodes[0].containerd.ctr("content", "remove", str(old.layers[0].digest))
-    nodes[1].pull_by_ctr("team/deleted:main", "--platform", "linux/arm64")
-    new = push_for_two_platforms(shared_lab, "team/deleted", "new")
+def test_remains_of_a_deleted_image_do_not_hide_the_new_one(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    lacks_a_layer, has_other_platform, newcomer, _ = nodes
+    reference = "team/deleted:main"
+    old = push_for_two_platforms(shared_lab, "team/deleted", seed="old")
+    lacks_a_layer.pull(reference)
+    lacks_a_layer.containerd.ctr("content", "remove", str(old.layers[0].digest))
+    has_other_platform.pull_by_ctr(reference, "--platform", "linux/arm64")
+
+    new = push_for_two_platforms(shared_lab, "team/deleted", seed="new")
     shared_lab.upstream.forget("team/deleted", old.blobs)
-    wait_until_known(f"{NAME}/team/deleted:main", holder=nodes[1], at=nodes[2])
-    for node in nodes[1:3]:
-        node.pull("team/deleted:main")
-        assert node.points_to("team/deleted:main") == str(new.digest)
+    wait_until_known(f"{NAME}/{reference}", holder=has_other_platform, at=newcomer)
+
+    for node in has_other_platform, newcomer:
+        node.pull(reference)
+        assert node.points_to(reference) == str(new.digest)
 
 
 def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """The registry refuses wrong and missing credentials. Layers come from a peer."""
-    image = push_image(shared_lab, "team/private", "1")
+    """The registry refuses a wrong or missing login although a peer has the image. The right one gets its layers."""
+    holder, puller, *_ = nodes
+    reference = "team/private:main"
+    unknown_digest = f"team/private@sha256:{'1' * 64}"
+    image = push_image(shared_lab, "team/private", seed="1")
     with shared_lab.upstream.login_needed():
-        nodes[0].pull("team/private:main", login=LOGIN)
-        wait_until_served("team/private:main", *image.digests, holder=nodes[0], at=nodes[1])
-        unknown = f"team/private@sha256:{'1' * 64}"
-        assert not nodes[1].try_pull(unknown).ok
-        for logins in ("", "puller:wrong"), ("puller:wrong", ""):
-            for node, login in zip(nodes, logins, strict=False):
-                assert not node.try_pull("team/private:main", login=login).ok
-            time.sleep(MIN_RETRY_DELAY_S)  # an earlier failure counts only after this time
-        for name in "team/private:main", unknown:
-            assert re.search("no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message)
-        assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
-        asked = shared_lab.upstream.requests_during(lambda: nodes[1].pull("team/private:main", login=LOGIN))
-        assert for_tag(asked, "team/private")
-        assert not [request for request in asked if image.layers[1].digest in request.path]
+        holder.pull(reference, login=LOGIN)
+        wait_until_served(reference, *image.digests, holder=holder, at=puller)
+
+        # Both nodes are refused, also at a second attempt that the mirror takes for the kubelet's retry.
+        assert not puller.try_pull(unknown_digest).ok
+        for holder_login, puller_login in (NO_LOGIN, WRONG_LOGIN), (WRONG_LOGIN, NO_LOGIN):
+            assert not holder.try_pull(reference, login=holder_login).ok
+            assert not puller.try_pull(reference, login=puller_login).ok
+            time.sleep(MIN_RETRY_DELAY_S)
+
+        # The errors still show what the registry has responded. No hint of the mirror hides the status.
+        for name in reference, unknown_digest:
+            assert re.search("no basic auth credentials|401 Unauthorized", puller.try_pull(name).message)
+        assert puller.try_pull(unknown_digest, login=LOGIN).message.endswith("not found")
+
+        # With the right login, the registry resolves the tag, and the holder sends the layers.
+        requests = shared_lab.upstream.requests_during(lambda: puller.pull(reference, login=LOGIN))
+        assert methods_for_tag_main(requests, "team/private")
+        assert requests_for_digest(requests, image.layers[1].digest) == []
 
 
 def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """From the first attempt on, an error has the words by which programs retry, and "not found" only after a 404."""
-    words = {"login": "502 Bad Gateway", "manifest": "Too Many Requests", "layer": "Service Unavailable"}
-    images = {name: push_image(shared_lab, f"team/error-{name}", "1") for name in words}
+    node = nodes[3]
+    push_image(shared_lab, "team/error-login", seed="1")
+    failing_manifest = push_image(shared_lab, "team/error-manifest", seed="1").digest
+    failing_layer = push_image(shared_lab, "team/error-layer", seed="1").layers[1].digest
+    expected_words = {
+        "team/error-login:main": "502 Bad Gateway",
+        "team/error-manifest:main": "Too Many Requests",
+        "team/error-layer:main": "Service Unavailable",
+    }
+
     with behind_front_door(shared_lab) as set_plan:
-        set_plan({"^/token.*error-login": 502, images["manifest"].digest: 429, images["layer"].layers[1].digest: 503})
-        calls = {name: nodes[3].start_pull(f"team/error-{name}:main") for name in words}
-        for name, call in calls.items():
-            assert re.search(words[name], call.outcome().message)
-            assert "not found" not in call.outcome().message
-        assert nodes[3].try_pull("team/error-layer:missing").message.endswith("not found")
-        assert "502 Bad Gateway" in nodes[3].try_pull("team/error-login:main").message
-    nodes[3].rykte.stop()  # its checks would go on during the next tests
+        set_plan({"^/token.*error-login": 502, failing_manifest: 429, failing_layer: 503})
+        first_attempts = {reference: node.start_pull(reference) for reference in expected_words}
+
+        for reference, attempt in first_attempts.items():
+            error = attempt.outcome().message
+            assert expected_words[reference] in error
+            assert "not found" not in error
+        assert node.try_pull("team/error-layer:missing").message.endswith("not found")
+        error_of_second_attempt = node.try_pull("team/error-login:main").message
+        assert "502 Bad Gateway" in error_of_second_attempt
+
+    node.rykte.stop()  # or it would go on checking the registry during the next tests
 
 
-def test_immutable_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """The registry gets a single request for an immutable tag. If no node has the image for a platform, a pull for this
-    platform fails at most once.
-    """
-    first, second, *_ = nodes
-    image = push_image(shared_lab, IMMUTABLE, "1")
+def test_the_registry_resolves_an_immutable_tag_only_once(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    first, *others = nodes
+    reference = f"{IMMUTABLE}:main"
+    image = push_image(shared_lab, IMMUTABLE, seed="1")
 
     def pull_everywhere() -> None:
-        first.pull(f"{IMMUTABLE}:main")
-        for node in nodes[1:]:
-            wait_until_served(f"{IMMUTABLE}:main", *image.digests, holder=first, at=node)
-            node.pull(f"{IMMUTABLE}:main")
+        first.pull(reference)
+        for node in others:
+            wait_until_served(reference, *image.digests, holder=first, at=node)
+            node.pull(reference)
 
-    assert for_tag(shared_lab.upstream.requests_during(pull_everywhere), IMMUTABLE) == ["HEAD"]
-    old = push_for_two_platforms(shared_lab, IMMUTABLE, "old", "platforms")
-    first.pull(f"{IMMUTABLE}:platforms")
-    new = push_for_two_platforms(shared_lab, IMMUTABLE, "new", "platforms")
+    requests = shared_lab.upstream.requests_during(pull_everywhere)
+
+    assert methods_for_tag_main(requests, IMMUTABLE) == ["HEAD"]
+
+
+def test_an_immutable_tag_fails_only_once_for_a_platform_that_is_gone(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The holder has only amd64 of the old index, and the registry has deleted that index with its arm64 image."""
+    holder, puller, *_ = nodes
+    reference = f"{IMMUTABLE}:platforms"
+    old = push_for_two_platforms(shared_lab, IMMUTABLE, seed="old", tag="platforms")
+    holder.pull(reference)
+    new = push_for_two_platforms(shared_lab, IMMUTABLE, seed="new", tag="platforms")
     shared_lab.upstream.forget(IMMUTABLE, old.blobs)
-    wait_until_served(f"{IMMUTABLE}:platforms", holder=first, at=second)
+    wait_until_served(reference, holder=holder, at=puller)
+
     with pytest.raises(CommandFailed):
-        second.pull_by_ctr(f"{IMMUTABLE}:platforms", "--platform", "linux/arm64")
-    second.pull_by_ctr(f"{IMMUTABLE}:platforms", "--platform", "linux/arm64")
-    assert second.points_to(f"{IMMUTABLE}:platforms") == str(new.digest)
+        puller.pull_by_ctr(reference, "--platform", "linux/arm64")
+    puller.pull_by_ctr(reference, "--platform", "linux/arm64")
 
-
-def explain_and_pull(node: Node, reference: str) -> str:
-    """Pull a tag, and return its digest. `rykte explain` must name that digest beforehand, and count no conflict."""
-    conflicts = node.rykte.sample("rykte_tag_conflicts_total")
-    explained = node.rykte.api(f"explain?image={NAME}/{reference}")
-    assert node.rykte.sample("rykte_tag_conflicts_total") == conflicts
-    node.pull(reference)
-    assert node.points_to(reference) == explained["digest"]
-    return explained["digest"]
+    assert puller.points_to(reference) == str(new.digest)
 
 
 @pytest.mark.parametrize("platform", ["amd64", "arm64"])
 def test_a_pull_keeps_an_import(shared_lab: Lab, nodes: Sequence[Node], platform: str) -> None:
-    """An imported immutable tag outlasts pulls, although a peer has pulled another image before, for any platform."""
+    """A node keeps the image that it has imported under an immutable tag. Other nodes get the registry's image."""
     importer, peer, newcomer, _ = nodes
     reference = f"{IMMUTABLE}:{platform}"
-    pulled = push_for_two_platforms(shared_lab, IMMUTABLE, platform, platform)
+    pulled = push_for_two_platforms(shared_lab, IMMUTABLE, seed=platform, tag=platform)
     peer.pull_by_ctr(reference, "--platform", f"linux/{platform}")
-    wait_until("the peer has saved the confirmation", partial(_has_confirmation, peer, str(pulled.digest)))
+    wait_until_confirmation_is_saved(peer, str(pulled.digest))
+
     imported = build_image([tar_layer({"data": reference.encode()})])
     importer.containerd.import_as_k3s(f"{NAME}/{reference}", imported)
-    for at, holder in (importer, peer), (newcomer, peer), (newcomer, importer):
-        wait_until_served(reference, holder=holder, at=at)
-    for _ in range(2):  # the first pull removes containerd's mark of an import
-        assert explain_and_pull(importer, reference) == str(imported.digest)
+    wait_until_served(reference, holder=peer, at=[importer, newcomer])
+    wait_until_served(reference, holder=importer, at=newcomer)
+
+    assert explain_and_pull(importer, reference) == str(imported.digest)
+    # That pull has removed containerd's mark of an import, which must change nothing for the next pull.
+    assert explain_and_pull(importer, reference) == str(imported.digest)
     assert importer.rykte.api(f"explain?image={NAME}/{reference}&scope=cluster")["digest"] == str(pulled.digest)
     assert explain_and_pull(newcomer, reference) == str(pulled.digest)
 
 
-# -- the registry is down -------------------------------------------------------
+def test_a_pull_of_the_same_digest_removes_the_mark_of_an_import(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The mirror relies on this behaviour of containerd, so that such a pull can confirm an imported image."""
+    node = nodes[0]
+    reference = "team/imported:main"
+    image = push_for_two_platforms(shared_lab, "team/imported", seed="1")
+    node.containerd.import_as_k3s(f"{NAME}/{reference}", image)
 
-
-def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """In an outage, the first attempt works. After a 429, only a stale tag works, and at the second attempt."""
-    holder, puller, lenient, _ = nodes
-    lenient.rykte.stop()
-    lenient.rykte.options = "--stale-tags", ".", "--strict-registry", f"{NAME.partition(':')[0]}/team/secret"
-    shared_lab.start_mirrors("n3")
-    lenient.rykte.options = ()
-    images = {name: push_image(shared_lab, f"team/{name}", "1", "latest") for name in ("token", "limited", "secret")}
-    with behind_front_door(shared_lab) as set_plan:
-        for name, image in images.items():
-            holder.pull(f"team/{name}:latest")
-            for node in (puller, lenient) if name != "secret" else ():
-                wait_until_served(f"team/{name}:latest", *image.digests, holder=holder, at=node)
-        set_plan({"^/token.*team%2Ftoken": 503, "/manifests/": 429})
-        in_outage = puller.start_pull("team/token:latest")
-        attempts = [(puller, "limited", False), (lenient, "limited", True), (lenient, "secret", False)]
-        for node, name, _ in attempts:
-            assert not node.try_pull(f"team/{name}:latest").ok
-        time.sleep(MIN_RETRY_DELAY_S)  # an earlier failure counts only after this time
-        for node, name, works in attempts:
-            assert node.try_pull(f"team/{name}:latest").ok is works
-            assert node.has_whole(images[name]) is works
-        assert in_outage.outcome().image_id == images["token"].config.digest, in_outage.outcome()
-    wait_until("the tag is counted", lambda: puller.rykte.sample("rykte_outage_tags_total") > 0)
-    lenient.rykte.stop()
-
-
-def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """In an outage, the digest that the registry confirmed last wins, whatever has happened to the records since.
-
-    The second node lacks a layer of that image, which the third one has. The third one's own tag is from an archive.
-    """
-    first, second, third, _ = nodes
-    reference, archive = "team/differs:main", str(shared_lab.directory / "old.tar")
-    old = push_image(shared_lab, "team/differs", "old")
-    first.pull(reference)
-    # Without this option, ctr 2 streams the archive through containerd, and the import has met one that ended early.
-    local = ["--local"] if "--local" in first.containerd.ctr("images", "export", "--help") else []
-    first.containerd.ctr("images", "export", *local, archive, f"{NAME}/{reference}")
-    new = push_image(shared_lab, "team/differs", "new")
-    second.pull(reference)
-    third.pull(f"team/differs@{new.digest}")
-    second.containerd.ctr("content", "remove", new.layers[1].digest)
-    first.containerd.ctr("images", "import", *local, archive)
-    third.containerd.import_as_k3s(f"{NAME}/{reference}", build_image([tar_layer({"data": b"oldest"})]))
-    shared_lab.upstream.push(old, "team/differs", "older")
-    nodes[3].pull("team/differs:older")
-    nodes[3].containerd.ctr("images", "tag", f"{NAME}/team/differs:older", f"{NAME}/{reference}")
-    for node in first, second:
-        is_saved = partial(_has_confirmation, node, node.points_to(reference))
-        wait_until(f"{node.name} has saved the confirmation", is_saved)
-    shared_lab.restart_only_mirrors(list(shared_lab.nodes))
-    for holder in first, second, nodes[3]:
-        wait_until_served(reference, holder=holder, at=third)
-    with shared_lab.registry_refusing_connections():
-        assert explain_and_pull(third, reference) == new.digest
-        assert third.rykte.api("status")["registries"] == {NAME: "down"}
-        assert third.rykte.api("doctor")["outages"] == [NAME]
-        newest = push_image(shared_lab, "team/differs", "newest")
-    third.pull(reference)
-    assert third.points_to(reference) == newest.digest
-
-
-def test_a_pull_of_an_imported_image(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """containerd removes the mark of an import even if a pull finds the same digest, so that pull can confirm it."""
-    node, reference = nodes[0], "team/imported:main"
-    node.containerd.import_as_k3s(f"{NAME}/{reference}", push_for_two_platforms(shared_lab, "team/imported", "1"))
     with closing(ContainerdApi(node.containerd.socket, "k8s.io")) as api:
         assert api.image(f"{NAME}/{reference}").is_imported
         node.pull(reference)
         assert not api.image(f"{NAME}/{reference}").is_imported
 
 
-@pytest.mark.parametrize("part", ["manifest", "layer"])
-def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> None:
-    """A tenant delays a pull until the tag has moved, and ends it in a refused attempt. The new image still wins."""
-    tenant, holder, third, _ = nodes
-    repository, reference = f"team/delayed-{part}", f"team/delayed-{part}:main"
-    old = push_image(shared_lab, repository, "old")
-    ref = f"{part}-{old.digest if part == 'manifest' else old.layers[1].digest}"
-    with tenant.containerd.locking(ref):
-        delayed = tenant.start_pull(reference, 180)
-        wait_until("the tag is resolved", lambda: for_tag(shared_lab.upstream.requests(), repository))
-        time.sleep(CHECK_DELAY_S + 1)
-        new = push_image(shared_lab, repository, "new")
+# -- the registry is down -------------------------------------------------------
+
+
+def test_an_outage_is_bridged_at_once_and_a_rate_limit_only_for_stale_tags(
+    shared_lab: Lab, nodes: Sequence[Node]
+) -> None:
+    """One image's token service is down, and the other images get a 429. Both cases wait, so they run side by side."""
+    holder, default_node, stale_tags_node, _ = nodes
+    strict_repository = f"{NAME.partition(':')[0]}/team/secret"
+    stale_tags_node.rykte.stop()
+    stale_tags_node.rykte.options = ("--stale-tags", ".", "--strict-registry", strict_repository)
+    shared_lab.start_mirrors(stale_tags_node.name)
+    stale_tags_node.rykte.options = ()  # for the next test's start
+
+    token_down, limited, strict = "team/token:latest", "team/limited:latest", "team/secret:latest"
+    images = {
+        token_down: push_image(shared_lab, "team/token", seed="1", tag="latest"),
+        limited: push_image(shared_lab, "team/limited", seed="1", tag="latest"),
+        strict: push_image(shared_lab, "team/secret", seed="1", tag="latest"),
+    }
+    with behind_front_door(shared_lab) as set_plan:
+        for reference in images:
+            holder.pull(reference)
+        for reference in token_down, limited:
+            wait_until_served(reference, *images[reference].digests, holder=holder, at=[default_node, stale_tags_node])
+
+        set_plan({"^/token.*team%2Ftoken": 503, "/manifests/": 429})
+        pull_in_outage = default_node.start_pull(token_down)
+
+        # After a 429, each first attempt fails.
+        assert not default_node.try_pull(limited).ok
+        assert not stale_tags_node.try_pull(limited).ok
+        assert not stale_tags_node.try_pull(strict).ok
+
+        # The kubelet's retry works only with `--stale-tags`, and not for a strict registry.
+        time.sleep(MIN_RETRY_DELAY_S)
+        assert not default_node.try_pull(limited).ok
+        assert not default_node.has_whole(images[limited])
+        assert stale_tags_node.try_pull(limited).ok
+        assert stale_tags_node.has_whole(images[limited])
+        assert not stale_tags_node.try_pull(strict).ok
+        assert not stale_tags_node.has_whole(images[strict])
+
+        # In the outage, the first attempt has worked.
+        outcome = pull_in_outage.outcome()
+        assert outcome.image_id == images[token_down].config.digest, outcome
+
+    wait_until(
+        "a tag is counted as resolved in an outage",
+        partial(default_node.rykte.sample, "rykte_outage_tags_total"),
+        satisfies=lambda count: count > 0,
+    )
+    stale_tags_node.rykte.stop()  # the next test starts it without the options
+
+
+def test_in_an_outage_the_digest_wins_that_the_registry_confirmed_last(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """Three nodes write an older image under the tag afterwards, so the dates of containerd's records mislead."""
+    reimporter, last_confirmed, puller, retagger = nodes
+    reference = "team/differs:main"
+    full_name = f"{NAME}/{reference}"
+    archive = str(shared_lab.directory / "old.tar")
+    old = push_image(shared_lab, "team/differs", seed="old")
+    reimporter.pull(reference)
+    # Without this option, ctr 2 streams the archive through containerd, and the import has met one that ended early.
+    local_option = ["--local"] if "--local" in reimporter.containerd.ctr("images", "export", "--help") else []
+    reimporter.containerd.ctr("images", "export", *local_option, archive, full_name)
+
+    # The tag moves. The only node that pulls it loses a layer, which the puller has from a pull by digest.
+    new = push_image(shared_lab, "team/differs", seed="new")
+    last_confirmed.pull(reference)
+    puller.pull(f"team/differs@{new.digest}")
+    last_confirmed.containerd.ctr("content", "remove", new.layers[1].digest)
+
+    # The other nodes give the tag to older images, without the registry.
+    reimporter.containerd.ctr("images", "import", *local_option, archive)
+    puller.containerd.import_as_k3s(full_name, build_image([tar_layer({"data": b"oldest"})]))
+    shared_lab.upstream.push(old, "team/differs", "older")
+    retagger.pull("team/differs:older")
+    retagger.containerd.ctr("images", "tag", f"{NAME}/team/differs:older", full_name)
+
+    # After a restart, the mirrors know only what they have saved.
+    for node in reimporter, last_confirmed:
+        wait_until_confirmation_is_saved(node, node.points_to(reference))
+    shared_lab.restart_only_mirrors(list(shared_lab.nodes))
+    for holder in reimporter, last_confirmed, retagger:
+        wait_until_served(reference, holder=holder, at=puller)
+
+    with shared_lab.registry_refusing_connections():
+        assert explain_and_pull(puller, reference) == new.digest
+        assert puller.rykte.api("status")["registries"] == {NAME: "down"}
+        assert puller.rykte.api("doctor")["outages"] == [NAME]
+        newest = push_image(shared_lab, "team/differs", seed="newest")
+
+    # As soon as the registry is back, it resolves the tag again.
+    puller.pull(reference)
+    assert puller.points_to(reference) == newest.digest
+
+
+@pytest.mark.parametrize("delayed_part", ["manifest", "layer"])
+def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], delayed_part: str) -> None:
+    """A tenant delays a pull until the tag has moved. Although that pull ends last, the new image wins in an outage."""
+    tenant, holder, puller, _ = nodes
+    repository = f"team/delayed-{delayed_part}"
+    reference = f"{repository}:main"
+    old = push_image(shared_lab, repository, seed="old")
+    delayed_digest = old.digest if delayed_part == "manifest" else old.layers[1].digest
+
+    with tenant.containerd.locking(f"{delayed_part}-{delayed_digest}"):
+        delayed_pull = tenant.start_pull(reference, timeout_s=180)
+        wait_until(
+            "the registry is asked for the tag",
+            lambda: methods_for_tag_main(shared_lab.upstream.requests(), repository),
+        )
+        time.sleep(CHECK_DELAY_S + 1)  # the mirror's check of the slow pull still finds the old image
+
+        new = push_image(shared_lab, repository, seed="new")
         holder.pull(reference)
+
+        # The tenant makes a further attempt, so that the delayed pull's image seems to be that attempt's result.
         with behind_front_door(shared_lab) as set_plan:
             set_plan({"/manifests/main": 429})
             assert not tenant.try_pull(reference).ok
-    assert delayed.outcome().ok
+    assert delayed_pull.outcome().ok
     for node, image in (tenant, old), (holder, new):
-        wait_until(f"{node.name} has saved the confirmation", partial(_has_confirmation, node, image.digest))
-        wait_until_served(reference, *image.digests, holder=node, at=third)
+        wait_until_confirmation_is_saved(node, image.digest)
+        wait_until_served(reference, *image.digests, holder=node, at=puller)
+
     with shared_lab.registry_refusing_connections():
-        third.pull(reference)
-    assert third.points_to(reference) == new.digest
+        puller.pull(reference)
 
-
-def _has_confirmation(node: Node, digest: str) -> bool:
-    return "rykte.confirmed." in node.containerd.ctr("content", "list", f"digest=={digest}")
+    assert puller.points_to(reference) == new.digest
 
 
 def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """A member has its own image under a tag, and can't reach the registry. That changes nothing for other nodes."""
     hostile, victim, *_ = nodes
     reference = "team/private-target:main"
-    foreign = push_image(shared_lab, "team/private-target", "foreign")
+    foreign = push_image(shared_lab, "team/private-target", seed="foreign")
     hostile.pull(reference)
-    real = push_image(shared_lab, "team/private-target", "real")
+    real = push_image(shared_lab, "team/private-target", seed="real")
     wait_until_known(f"{NAME}/{reference}", holder=hostile, at=victim)
+
     with shared_lab.registry_refusing_connections(hostile), behind_front_door(shared_lab):
-        assert not victim.try_pull(reference, login="puller:wrong").ok
+        assert not victim.try_pull(reference, login=WRONG_LOGIN).ok
+        # This pull proves an outage to the hostile node's mirror.
         assert hostile.try_pull(reference).image_id == foreign.config.digest
-        assert not victim.try_pull(reference, login="puller:wrong").ok
+        assert not victim.try_pull(reference, login=WRONG_LOGIN).ok
         victim.pull(reference, login=LOGIN)
+
     assert victim.points_to(reference) == real.digest

@@ -1,8 +1,15 @@
-"""The mirrors count the bytes by source as the lab's registry and links do."""
+"""The mirrors report where the bytes of pulls came from, and the lab's own measurements agree.
+
+A mirror logs a line for each pull, and counts bytes in its metrics, which the web UI and `rykte status` add up. It
+never sees what the registry sends to containerd, so it infers those bytes from containerd's downloads. The tests
+compare all this with the registry's access log, and with the byte counters of the nodes' network links.
+"""
 
 import json
 import re
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pytest
@@ -20,9 +27,10 @@ from lab.nodes.rykte import METRICS_PORT
 from lab.nodes.upstream import NAME, PORT
 from lab.waiting import wait_until, wait_until_equal
 
-#: The links also carry headers, gossip and the doctor's checks.
-_CLOSE = 0.02
-_METRICS = {
+#: The links also carry headers, gossip and the doctor's test requests.
+_TOLERANCE = 0.02
+#: For each sum of the JSON API, a pattern for the lines of /metrics that count the same bytes.
+_METRIC_PATTERNS = {
     "from_peers": "rykte_peer_bytes_total",
     "from_registries": "rykte_registry_bytes_total",
     "to_peers": 'rykte_sent_bytes_total.*to="peer"',
@@ -32,7 +40,7 @@ _METRICS = {
 
 @pytest.fixture
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Three nodes that leave tags to the registry. n2 and n3 have containerd 2. Their mirrors are not started."""
+    """n1 and n2 are in the zone `west`, and n3 in `east`. n2 and n3 have containerd 2. No mirror runs yet."""
     with Lab(release, ("n1", "n2", "n3"), immutable_tags="team/fixed:", more_releases=[DEFAULT_RELEASE] * 2) as lab:
         lab.heal()
         for node in lab.nodes.values():
@@ -41,182 +49,243 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-def push(lab: Lab, name: str, *mebibytes: int) -> Image:
-    image = Image.of(name, *(each * MEBIBYTE for each in mebibytes))
-    lab.upstream.push(image, name, "v1")
+@dataclass(frozen=True, slots=True)
+class LoggedPull:
+    """What a mirror's log says about the pull of one image."""
+
+    from_peers: int
+    from_registry: int
+    failovers: int
+    #: Why the mirror has left parts to the registry, joined by commas.
+    fallback_reasons: str
+    outcome: str | None
+    slowest_peer: str | None
+
+
+def read_logged_pull(node: Node, repository: str) -> LoggedPull:
+    """If the machine stands still, a pull can get several lines in the log. They are added up."""
+    events = [json.loads(line) for line in node.rykte.process.log.read_text().splitlines() if '"pull"' in line]
+    pulls = [
+        event for event in events if event["event"] == "pull" and event["image"].startswith(f"{NAME}/{repository}")
+    ]
+    latest_values = {key: value for pull in pulls for key, value in pull.items()}
+    reasons = {pull["fallback_reasons"] for pull in pulls if "fallback_reasons" in pull}
+    return LoggedPull(
+        from_peers=sum(pull.get("from_peers", 0) for pull in pulls),
+        from_registry=sum(pull.get("from_registry", 0) for pull in pulls),
+        failovers=sum(pull.get("failovers", 0) for pull in pulls),
+        fallback_reasons=",".join(sorted(reasons)),
+        outcome=latest_values.get("outcome"),
+        slowest_peer=latest_values.get("slowest_peer"),
+    )
+
+
+def wait_for_logged_pull(node: Node, repository: str, *, mebibytes: int) -> LoggedPull:
+    return wait_until(
+        f"{node.name} has logged {mebibytes} MiB for the pull of {repository}",
+        partial(read_logged_pull, node, repository),
+        satisfies=lambda pull: pull.from_peers + pull.from_registry >= mebibytes * MEBIBYTE,
+        timeout_s=20,
+    )
+
+
+def push_v1(lab: Lab, repository: str, *, layer_mebibytes: list[int]) -> Image:
+    image = Image.of(repository, *(size * MEBIBYTE for size in layer_mebibytes))
+    lab.upstream.push(image, repository, "v1")
     return image
 
 
-def wait_until_tag_is_served(node: Node, name: str, *holders: Node) -> None:
+def wait_until_tag_is_served(repository: str, *, holders: list[Node], at: Node) -> None:
     """Wait only for the tag. To confirm a layer, its holders would send a part of it."""
     for holder in holders:
-        wait_until_served(f"{name}:v1", holder=holder, at=node)
+        wait_until_served(f"{repository}:v1", holder=holder, at=at)
 
 
-def logged(node: Node, name: str, mebibytes: int) -> dict[str, Any]:
-    """Wait until the log has this many MiB of an image's pull, and return the line.
-
-    If the machine stands still, a pull can get several lines. They are added up.
-    """
-
-    def line() -> dict[str, Any] | None:
-        events = [json.loads(line) for line in node.rykte.process.log.read_text().splitlines() if '"pull"' in line]
-        lines = [each for each in events if each["event"] == "pull" and each["image"].startswith(f"{NAME}/{name}")]
-        sums = {key: sum(each.get(key, 0) for each in lines) for key in ("from_peers", "from_registry", "failovers")}
-        if sums["from_peers"] + sums["from_registry"] < mebibytes * MEBIBYTE:
-            return None
-        reasons = ",".join(sorted({each["fallback_reasons"] for each in lines if "fallback_reasons" in each}))
-        return {key: value for each in lines for key, value in each.items()} | sums | {"fallback_reasons": reasons}
-
-    return wait_until(f"{node.name} has logged the pull of {name}", line, timeout_s=20)
+def traffic_in_metrics(lab: Lab) -> dict[str, float]:
+    """Return the sums of all running mirrors' metrics, by their names in the JSON API. They may be a second old."""
+    running = [node for node in lab.nodes.values() if node.rykte.process.is_running()]
+    lines = []
+    for node in running:
+        lines += ask(node.namespace, METRICS_PORT, "GET", "/metrics").body.decode().splitlines()
+    return {
+        name: sum(float(line.split()[-1]) for line in lines if re.match(pattern, line))
+        for name, pattern in _METRIC_PATTERNS.items()
+    }
 
 
-def fail_over(lab: Lab) -> None:
-    """Start the mirrors, and let n3 pull from two holders that break off. They complete only the first layer."""
-    *holders, puller = lab.nodes.values()
-    interceptions = [lab.interception(each) for each in holders]
-    lab.start_mirrors(*(each.name for each in holders))
-    for each in interceptions:
-        each.start()
-        wait_until("the interceptor listens", each.listens)
-    lab.start_mirrors(puller.name)  # only now, or it would have connections that are not intercepted
-    image = push(lab, "failover", 10, 6)
-    for holder in holders:
-        holder.pull("failover:v1")
-    wait_until_tag_is_served(puller, "failover", *holders)
-    for each in interceptions:
-        token, ends = lab.directory / f"{each.node.name}.token", zip(image.layers, (6 * MEBIBYTE, 900_000), strict=True)
-        each.spoil([Fault("end", token, after, path=layer.digest) for layer, after in ends])
-    puller.pull("failover:v1")
-    for each in interceptions:
-        each.stop()
+def wait_for_cluster_traffic(list_nodes: Callable[[], Any]) -> Any:
+    """Wait until all three nodes have reported their traffic in a list of the nodes, and return the list's sums."""
+
+    def is_complete(listing: Any) -> bool:
+        reporting = [node for node in listing["nodes"] if node["traffic"] is not None]
+        return len(reporting) == 3 and bool(listing["traffic"])
+
+    return wait_until("all nodes have reported their traffic", list_nodes, satisfies=is_complete, timeout_s=20)[
+        "traffic"
+    ]
 
 
-def counted(lab: Lab) -> dict[str, float]:
-    """Return the sums of the metrics, by the names that the JSON API has for them. They may be a second old."""
-    sums = dict.fromkeys(_METRICS, 0.0)
-    for node in (each for each in lab.nodes.values() if each.rykte.process.is_running()):
-        for line in ask(node.namespace, METRICS_PORT, "GET", "/metrics").body.decode().splitlines():
-            for name, pattern in _METRICS.items():
-                sums[name] += float(line.split()[-1]) if re.match(pattern, line) else 0.0
-    return sums
-
-
-def of_all_nodes(ask_for_nodes: Callable[[], Any]) -> Any:
-    """Wait for a list of the nodes in which all three have reported, and return its sums."""
-
-    def traffic() -> Any:
-        document = ask_for_nodes()
-        return sum(each["traffic"] is not None for each in document["nodes"]) == 3 and document["traffic"]
-
-    return wait_until("all nodes have reported", traffic, timeout_s=20)
-
-
-def on_links(lab: Lab) -> int:
+def bytes_sent_on_links(lab: Lab) -> int:
     return sum(node.namespace.sent_bytes() for node in lab.nodes.values())
 
 
-def downloaded(node: Node, digest: str) -> int:
-    """Return the size of this download's file. containerd may still have the files of cancelled downloads too."""
-    names = (node.containerd.content / "ingest").glob("*/ref")
-    return sum(each.with_name("data").stat().st_size for each in names if each.read_text().endswith(digest))
+def start_mirrors_and_pull_from_failing_holders(lab: Lab) -> None:
+    """Let n3 pull the image `failover` from two holders that break off. Together they complete only the first layer."""
+    *holders, puller = lab.nodes.values()
+    interceptions = [lab.interception(holder) for holder in holders]
+    lab.start_mirrors(*(holder.name for holder in holders))
+    for interception in interceptions:
+        interception.start()
+        wait_until("the interceptor listens", interception.listens)
+    lab.start_mirrors(puller.name)  # only now, or it would have connections that are not intercepted
+
+    first_layer, second_layer = push_v1(lab, "failover", layer_mebibytes=[10, 6]).layers
+    for holder in holders:
+        holder.pull("failover:v1")
+    wait_until_tag_is_served("failover", holders=holders, at=puller)
+
+    for interception in interceptions:
+        token = lab.directory / f"{interception.node.name}.token"
+        # Each response ends after `value` bytes.
+        interception.spoil(
+            [
+                Fault("end", token, value=6 * MEBIBYTE, path=first_layer.digest),
+                Fault("end", token, value=900_000, path=second_layer.digest),
+            ]
+        )
+    puller.pull("failover:v1")
+    for interception in interceptions:
+        interception.stop()
 
 
-def test_bytes_by_source(shared_lab: Lab) -> None:
-    """After a failover, a miss, a hit, a shared download and an outage, all reports agree with the lab within 2 %."""
-    lab, (first, second, third) = shared_lab, shared_lab.nodes.values()
+def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab) -> None:
+    lab = shared_lab
+    first, second, eastern = lab.nodes.values()
     for node in lab.nodes.values():
         node.rykte.options += ("--max-slowdown", "off")  # the sums need each pull's source to be known
-    fail_over(lab)
-    line = logged(third, "failover", 16)
-    assert line["outcome"] == "done"
-    assert "peers_failed" in line["fallback_reasons"]
-    assert line["from_peers"] > 10 * MEBIBYTE
-    assert line["failovers"] >= 2
-    assert line["slowest_peer"] in ("n1", "n2")
-    # The interceptors have swallowed bytes that the holders have sent, so count those only from here on.
-    swallowed = counted(lab)["to_peers"] - on_links(lab)
 
-    push(lab, "app", 32, 8)
+    # A failover: both holders break off, and the registry sends the rest.
+    start_mirrors_and_pull_from_failing_holders(lab)
+    failover = wait_for_logged_pull(eastern, "failover", mebibytes=16)
+    assert failover.outcome == "done"
+    assert "peers_failed" in failover.fallback_reasons
+    assert failover.from_peers > 10 * MEBIBYTE
+    assert failover.failovers >= 2
+    assert failover.slowest_peer in ("n1", "n2")
+    # The holders have counted bytes as sent that their interceptors kept off the links.
+    swallowed_bytes = traffic_in_metrics(lab)["to_peers"] - bytes_sent_on_links(lab)
+
+    # A miss on the first node, and then a hit on the second.
+    push_v1(lab, "app", layer_mebibytes=[32, 8])
     first.pull("app:v1")
-    wait_until_tag_is_served(second, "app", first)
+    wait_until_tag_is_served("app", holders=[first], at=second)
     second.pull("app:v1")
 
-    lab.upstream.namespace.slow_down(200)
-    for pulls in pull_everywhere(lab, Image.of("shared", 16 * MEBIBYTE, 4 * MEBIBYTE)).values():
-        assert [pull.outcome().message for pull in pulls] == [""]
-    shared = [logged(node, "shared", 20) for node in lab.nodes.values()]
+    # A download that all nodes share.
+    lab.upstream.namespace.slow_down(megabit_per_s=200)
+    for (call,) in pull_everywhere(lab, Image.of("shared", 16 * MEBIBYTE, 4 * MEBIBYTE)).values():
+        assert call.outcome().message == ""
+    shared = {node: wait_for_logged_pull(node, "shared", mebibytes=20) for node in lab.nodes.values()}
 
-    wait_until_tag_is_served(third, "app", first, second)
+    # An outage, in which the eastern node pulls from the west.
+    wait_until_tag_is_served("app", holders=[first, second], at=eastern)
     wait_until_equal(
-        "n3 has reached the registry", lambda: third.rykte.api("status")["registries"].get(NAME), "up", timeout_s=20
+        "the registry's state at n3", lambda: eastern.rykte.api("status")["registries"].get(NAME), "up", timeout_s=20
     )
     lab.upstream.process.stop()
-    third.pull("app:v1")
+    eastern.pull("app:v1")
 
-    miss, hit, outage = (logged(node, "app", 40) for node in lab.nodes.values())
-    assert (miss["from_peers"], hit["from_registry"], outage["from_registry"]) == (0, 0, 0)
-    assert "first" in miss["fallback_reasons"]
-    assert third.rykte.sample("rykte_registry_down", registry=NAME) == 1
-    from_registry = sum(each.sent_bytes for each in lab.upstream.requests() if each.method == "GET")
-    east = line["from_peers"] + outage["from_peers"] + shared[2]["from_peers"]
+    miss, hit, outage = (wait_for_logged_pull(node, "app", mebibytes=40) for node in (first, second, eastern))
+    assert miss.from_peers == 0
+    assert "first" in miss.fallback_reasons
+    assert hit.from_registry == 0
+    assert outage.from_registry == 0
+    assert eastern.rykte.sample("rykte_registry_down", registry=NAME) == 1
+
+    # Each report's sums agree with the registry's log and with the links.
+    sent_by_registry = sum(request.sent_bytes for request in lab.upstream.requests() if request.method == "GET")
+    sent_to_east = failover.from_peers + outage.from_peers + shared[eastern].from_peers
     reports = {
-        "metrics": counted(lab),
-        "web UI": of_all_nodes(lambda: first.rykte.api("nodes?scope=cluster")),
-        "command": of_all_nodes(lambda: second.rykte.run("status", "--cluster")[1]),
+        "metrics": traffic_in_metrics(lab),
+        "web UI": wait_for_cluster_traffic(lambda: first.rykte.api("nodes?scope=cluster")),
+        "command": wait_for_cluster_traffic(lambda: second.rykte.run("status", "--cluster")[1]),
     }
     for source, report in reports.items():
-        print(source, report, "registry:", from_registry, "links:", on_links(lab))
-        assert report["from_registries"] == pytest.approx(from_registry, rel=_CLOSE), source
-        assert report["from_peers"] == pytest.approx(on_links(lab), rel=_CLOSE), source
-        assert report["to_peers"] - swallowed == pytest.approx(on_links(lab), rel=_CLOSE), source
-        # n1 and n2 may have got the shared download from n3, but they got the image `app` within their zone.
-        assert 0.98 * east <= report["across_zones"] <= 1.02 * (report["from_peers"] - hit["from_peers"]), source
+        on_links = bytes_sent_on_links(lab)
+        print(source, report, "registry:", sent_by_registry, "links:", on_links)
+        assert report["from_registries"] == pytest.approx(sent_by_registry, rel=_TOLERANCE), source
+        assert report["from_peers"] == pytest.approx(on_links, rel=_TOLERANCE), source
+        assert report["to_peers"] - swallowed_bytes == pytest.approx(on_links, rel=_TOLERANCE), source
+        # n1 and n2 may have got the shared download from n3, but the hit has stayed within their zone.
+        all_but_the_hit = report["from_peers"] - hit.from_peers
+        assert (1 - _TOLERANCE) * sent_to_east <= report["across_zones"] <= (1 + _TOLERANCE) * all_but_the_hit, source
 
 
-def test_cancelled_and_unseen_pulls(shared_lab: Lab) -> None:
-    """A cancelled pull counts with the bytes that it got. A pull that bypasses the mirror counts too."""
-    lab, node, uplink = shared_lab, shared_lab.nodes["n2"], shared_lab.upstream.namespace
-    lab.start_mirrors("n2")
+def downloaded_bytes(node: Node, digest: str) -> int:
+    """Return the size of this download's file. containerd may still have the files of cancelled downloads too."""
+    ref_files = (node.containerd.content / "ingest").glob("*/ref")
+    return sum(ref.with_name("data").stat().st_size for ref in ref_files if ref.read_text().endswith(digest))
 
-    def begin(name: str, mebibytes: int) -> Call:
-        """Begin a pull, and let it crawl from the moment at which its layer has a MiB."""
-        layer = push(lab, name, mebibytes).layers[0].digest
-        uplink.slow_down(8)
-        call = node.start_pull(f"{name}:v1", timeout_s=240)
-        wait_until("a MiB", lambda: downloaded(node, layer) >= MEBIBYTE, timeout_s=30)
-        uplink.slow_down(1)
-        return call
 
-    call = begin("cancelled", 64)
-    wait_until("the counter moves before the layer's end", lambda: counted(lab)["from_registries"] >= MEBIBYTE)
+def start_crawling_pull(lab: Lab, node: Node, repository: str, *, mebibytes: int) -> Call:
+    """Start the pull of a new image from the registry, and let it crawl as soon as its layer has a MiB."""
+    (layer,) = push_v1(lab, repository, layer_mebibytes=[mebibytes]).layers
+    lab.upstream.namespace.slow_down(megabit_per_s=8)
+    call = node.start_pull(f"{repository}:v1", timeout_s=240)
+    wait_until(
+        "containerd has a MiB of the layer",
+        partial(downloaded_bytes, node, layer.digest),
+        satisfies=lambda size: size >= MEBIBYTE,
+        timeout_s=30,
+    )
+    lab.upstream.namespace.slow_down(megabit_per_s=1)
+    return call
+
+
+def test_a_cancelled_pull_and_a_pull_past_the_mirror_are_counted(shared_lab: Lab) -> None:
+    lab = shared_lab
+    node = lab.nodes["n2"]
+    registry_host = lab.upstream.namespace
+    lab.start_mirrors(node.name)
+
+    # A cancelled pull counts with the bytes that it got.
+    call = start_crawling_pull(lab, node, "cancelled", mebibytes=64)
+    wait_until(
+        "the metrics count a MiB from the registry before the layer's end",
+        partial(traffic_in_metrics, lab),
+        satisfies=lambda traffic: traffic["from_registries"] >= MEBIBYTE,
+    )
     call.cancel()
-    line = logged(node, "cancelled", 1)
-    assert line["outcome"] == "failed"
-    assert MEBIBYTE <= line["from_registry"] <= uplink.sent_bytes() < 64 * MEBIBYTE
+    cancelled = wait_for_logged_pull(node, "cancelled", mebibytes=1)
+    assert cancelled.outcome == "failed"
+    assert MEBIBYTE <= cancelled.from_registry <= registry_host.sent_bytes() < 64 * MEBIBYTE
 
-    lab.without_mirrors("n2")
-    before = line["from_registry"]
-    call = begin("unseen", 12)
-    counted(lab)  # the mirror responds, so it has noticed the download
-    uplink.full_speed()
+    # A pull that never asks the mirror counts too.
+    lab.without_mirrors(node.name)
+    call = start_crawling_pull(lab, node, "unseen", mebibytes=12)
+    traffic_in_metrics(lab)  # the mirror responds, so it has noticed the download
+    registry_host.full_speed()
     assert call.outcome().ok
-    line = logged(node, "unseen", 12)
-    assert (line["fallback_reasons"], line["from_registry"]) == ("unseen", pytest.approx(12 * MEBIBYTE, rel=_CLOSE))
-    assert node.rykte.sample("rykte_registry_bytes_total") - before == pytest.approx(12 * MEBIBYTE, rel=_CLOSE)
+    unseen = wait_for_logged_pull(node, "unseen", mebibytes=12)
+    whole_image = pytest.approx(12 * MEBIBYTE, rel=_TOLERANCE)
+    assert unseen.fallback_reasons == "unseen"
+    assert unseen.from_registry == whole_image
+    assert node.rykte.sample("rykte_registry_bytes_total") - cancelled.from_registry == whole_image
 
 
 def test_a_cache_is_named_as_a_possible_sender(shared_lab: Lab) -> None:
-    """If a further host of hosts.toml sends an image, the rollout names it, also when another node is asked."""
+    """The mirror can't see which host of hosts.toml has sent an image. So a rollout names them all, on any node."""
     node, other, _ = shared_lab.nodes.values()
     cache = f"{shared_lab.upstream.namespace.address}:{PORT}"  # the lab's registry under another name
     (node.containerd.certs / NAME).mkdir()
     (node.containerd.certs / NAME / "hosts.toml").write_text(f'server = "http://{NAME}"\n[host."http://{cache}"]\n')
     shared_lab.start_mirrors(node.name, other.name)
-    push(shared_lab, "cached", 2)
-    node.pull("cached:v1")
+    push_v1(shared_lab, "cached", layer_mebibytes=[2])
 
+    node.pull("cached:v1")
     wait_until("the pull is listed", lambda: other.rykte.api("pulls?scope=cluster")["finished"], timeout_s=30)
-    _, rollout = other.rykte.run("pulls", "cached", "--rollout")
-    assert [pull["other_hosts"] for pull in rollout["pulls"]] == [[cache]]
+    _exit_code, rollout = other.rykte.run("pulls", "cached", "--rollout")
+
+    (pull,) = rollout["pulls"]
+    assert pull["other_hosts"] == [cache]
     assert rollout["summary"].startswith(f"The registry or {cache} sent ")

@@ -1,4 +1,11 @@
-"""The web UI in Chromium. After each test, the console has no error, and no request has left the origin."""
+"""The web UI in a real Chromium.
+
+The first test watches a pull between two real mirrors. The others serve the real UI and API for a `FakeFleet`, whose
+mirrors report whatever `state` the test gives them. The UI polls, so a change of that state soon shows on the page.
+A *rollout* is the pulls of one image on several nodes, which the UI draws as a graph of who copies from whom.
+
+After each test, the fixture `page` asserts that the console has no error, and that no request has left the origin.
+"""
 
 import random
 from collections.abc import Callable, Iterator
@@ -30,23 +37,27 @@ from tests.http_client import Client
 IMAGE = "registry.example/shop/web:2.0"
 #: Seconds for the web UI to show something, on an idle machine.
 _WAIT_S = 40
-#: The client's stop must be this much longer than the rest of its pull so far. The last bytes take under a second on an
-#: idle machine, so they can't change the cause.
-_LEAD_S = 10
+#: The client must have stopped reading for this much longer than the rest of its pull has taken so far. The last bytes
+#: take under a second on an idle machine, so they can't change what the mirror names as the cause of the slow pull.
+_STOP_MARGIN_S = 10
+_DAY_S = 86400
 
 
 class Page:
     """The browser's tab, and the servers of one test. They stop after the tab has left them."""
 
     def __init__(self, browser: Browser, servers: ExitStack) -> None:
-        self.browser, self.servers = browser, servers
+        self.browser = browser
+        self.servers = servers
         self.origin = ""
         #: While this is false, the server is like a proxy that has lost the mirror.
         self.is_connected = True
-        #: A part of the errors that the test has caused on purpose.
+        #: Console errors with this text are ignored, because the test causes them on purpose.
         self.expected_error: str | None = None
 
     def serve(self, fleet: FakeFleet) -> None:
+        """Start a web server for this fleet, and make it the page's origin."""
+
         def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Any:
             if not self.is_connected:
                 start_response("502 Bad Gateway", [])
@@ -59,25 +70,34 @@ class Page:
         self.servers.callback(server.stop, 0)
         self.origin = f"http://127.0.0.1:{server.server_port}"
 
-    def open(self, path: str, text: str) -> None:
+    def open(self, path: str, *, wait_for: str) -> None:
+        """Go to a view, and wait until it shows a text."""
         self.browser.driver.get(f"{self.origin}/#/{path}")
-        self.wait_for(text)
+        self.wait_for(wait_for)
 
     def wait_for(self, text: str, selector: str = "main") -> None:
-        def is_shown() -> bool:
-            assert self.console_errors() == []
-            return self.browser.shows(text, selector)
+        """Wait until an element that matches the CSS selector shows the text. A console error ends the wait."""
 
-        try:
-            wait_until(f"{selector} shows {text!r}", is_shown, timeout_s=_WAIT_S)
-        except AssertionError as error:
-            raise AssertionError(f"{error}; the web UI shows {self.browser.texts('body')}") from None
+        def read_texts() -> dict[str, list[str]]:
+            assert self.unexpected_console_errors() == []
+            return {selector: self.browser.texts(selector), "the whole page": self.browser.texts("body")}
 
-    def console_errors(self) -> list[str]:
-        """Return the console's new errors that the test does not expect."""
-        return [
-            each for each in self.browser.console_errors() if not (self.expected_error and self.expected_error in each)
-        ]
+        wait_until(
+            f"{selector} shows {text!r}",
+            read_texts,
+            satisfies=lambda texts: any(text in shown for shown in texts[selector]),
+            timeout_s=_WAIT_S,
+        )
+
+    def type_into_search(self, *keys: str) -> None:
+        self.browser.driver.find_element("css selector", "input").send_keys(*keys)
+
+    def unexpected_console_errors(self) -> list[str]:
+        """Return the errors since the last call, apart from `expected_error`."""
+        errors = self.browser.console_errors()
+        if self.expected_error is None:
+            return errors
+        return [error for error in errors if self.expected_error not in error]
 
     def accessibility_violations(self) -> list[str]:
         """Return what axe-core finds in the light scheme on a desktop, and in the dark one on a phone."""
@@ -102,8 +122,10 @@ def page(browser: Browser) -> Iterator[Page]:
         opened = Page(browser, servers)
         yield opened
         browser.driver.get("about:blank")
-        complaints, requested = opened.console_errors(), browser.requests()
-    assert complaints == []
+        console_errors = opened.unexpected_console_errors()
+        requested = browser.requests()
+
+    assert console_errors == []
     urls = [url for url in requested if urlsplit(url).scheme not in ("about", "data", "chrome")]
     assert urls
     assert [url for url in urls if not url.startswith(f"{opened.origin}/")] == []
@@ -115,28 +137,24 @@ def begin_pull(client: Client, image: TestImage) -> None:
     The requests leave in one write. The mirror ends a pull after 2 s without a request, and this process may stall for
     longer between two of them.
     """
-    parts = [f"manifests/{image.manifest.digest}", *(f"blobs/{it.digest}" for it in (*image.configs, *image.layers))]
-    asked = [("HEAD", "manifests/2.0"), *(("GET", part) for part in parts)]
-    heads = (
-        f"{method} /v2/shop/web/{part}?ns=registry.example HTTP/1.1\r\nHost: test\r\n\r\n" for method, part in asked
-    )
+    request_lines = [
+        "HEAD /v2/shop/web/manifests/2.0",
+        f"GET /v2/shop/web/manifests/{image.manifest.digest}",
+        *(f"GET /v2/shop/web/blobs/{blob.digest}" for blob in (*image.configs, *image.layers)),
+    ]
+    heads = [f"{line}?ns=registry.example HTTP/1.1\r\nHost: test\r\n\r\n" for line in request_lines]
     client.socket.settimeout(_WAIT_S)
     client.socket.sendall("".join(heads).encode())
-    assert [client.answer(has_body=method == "GET").status for method, _ in asked[:-1]] == [200] * 3
-    assert client.head()[0] == 200
+
+    assert client.answer(has_body=False).status == 200  # the tag
+    assert client.answer(has_body=True).status == 200  # the manifest
+    assert client.answer(has_body=True).status == 200  # the config
+    assert client.head()[0] == 200  # the layer
 
 
-def has_stopped_for_long(mirror: LoopbackNode) -> bool:
-    """Return whether the client's stops are certain to be the running pull's cause, even with a busy mirror."""
-    (pull,) = requests.get(f"{mirror.metrics}/api/v1/pulls", timeout=_WAIT_S).json()["running"]
-    # A busy mirror is the cause from a fifth of the time on.
-    return bool(pull["unread_s"] > max(pull["seconds"] - pull["unread_s"], 5 * pull["starved_s"]) + _LEAD_S)
-
-
-def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
-    """The web UI shows the progress and the cause of a pull between two real mirrors, and then the holder's death."""
-    holder, puller = (LoopbackNode.make(number, tmp_path, host=fresh_host()) for number in (1, 2))
-    image = build_image(layers=[random.Random(0).randbytes(MB) * 100])
+def start_holder_and_puller(page: Page, directory: Path, image: TestImage) -> tuple[LoopbackNode, LoopbackNode]:
+    """Start two real mirrors, of which the first has `IMAGE`. The page's origin becomes the second."""
+    holder, puller = (LoopbackNode.make(number, directory, host=fresh_host()) for number in (1, 2))
     write_layout(holder.layout, {IMAGE: image})
     write_layout(puller.layout, {})
     for node, seed in ((holder, None), (puller, holder)):
@@ -145,95 +163,144 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
         wait_until(f"{node.name} is ready", node.is_ready, timeout_s=_WAIT_S)
     wait_until("the puller knows the holder", partial(puller.knows_holders, IMAGE), timeout_s=_WAIT_S)
     page.origin = puller.metrics
-    page.open(f"images/{quote(IMAGE, safe='')}", "Nodes that have it")
+    return holder, puller
+
+
+def wait_for_progress(page: Page, *, min_percent: int, max_percent: int) -> None:
+    def is_in_range(state: str) -> bool:
+        return state.endswith("%") and min_percent <= int(state.removesuffix("%")) <= max_percent
+
+    wait_until(
+        f"a row shows {min_percent} to {max_percent} %",
+        partial(page.browser.texts, ".row .state"),
+        satisfies=lambda states: any(map(is_in_range, states)),
+        timeout_s=_WAIT_S,
+    )
+
+
+def peers_bar_percent(page: Page) -> float:
+    """Return how much of the last row's progress bar is filled with bytes from peers."""
+    script = "return parseFloat([...document.querySelectorAll('.row .peers')].at(-1).style.width)"
+    return float(page.browser.run(script))
+
+
+def wait_until_client_is_to_blame(mirror: LoopbackNode) -> None:
+    """Wait until the client's stops are certain to be the cause of the running pull's slowness."""
+
+    def running_pull() -> Any:
+        (pull,) = requests.get(f"{mirror.metrics}/api/v1/pulls", timeout=_WAIT_S).json()["running"]
+        return pull
+
+    def stops_outweigh_other_causes(pull: Any) -> bool:
+        reading_s = pull["seconds"] - pull["unread_s"]
+        # A mirror that lacks CPU time is the cause from a fifth of the time on.
+        return bool(pull["unread_s"] > max(reading_s, 5 * pull["starved_s"]) + _STOP_MARGIN_S)
+
+    wait_until(
+        "the client's stops outweigh the rest of the pull",
+        running_pull,
+        satisfies=stops_outweigh_other_causes,
+        timeout_s=_WAIT_S,
+    )
+
+
+def test_a_real_pull_shows_its_progress_and_its_cause_and_then_the_holders_death(page: Page, tmp_path: Path) -> None:
+    image = build_image(layers=[random.Random(0).randbytes(MB) * 100])
+    (layer,) = image.layers
+    holder, puller = start_holder_and_puller(page, tmp_path, image)
+    page.open(f"images/{quote(IMAGE, safe='')}", wait_for="Nodes that have it")
     assert page.accessibility_violations() == []
-    page.open("", "No pulls yet")
+    page.open("", wait_for="No pulls yet")
 
-    def shows_between(least: int, most: int) -> bool:
-        return any(text.endswith("%") and least <= int(text[:-1]) <= most for text in page.browser.texts(".row .state"))
-
-    def filled() -> float:
-        return float(
-            page.browser.run("return parseFloat([...document.querySelectorAll('.row .peers')].at(-1).style.width)")
-        )
-
-    # The client stops reading twice. The mirror is ahead of it by the sockets' buffers, which hold under 40 MB.
+    # The client stops after 2 of the 100 MB. The mirror is ahead of it by the sockets' buffers, which hold under 40 MB.
     client = page.servers.enter_context(Client((puller.host, puller.registry_port)))
     begin_pull(client, image)
-    layer = client.read(2 * MB)
-    wait_until("the pull has begun", partial(shows_between, 1, 45), timeout_s=_WAIT_S)
+    received = client.read(2 * MB)
+    wait_for_progress(page, min_percent=1, max_percent=45)
     page.wait_for("from node-1", ".row")
-    assert 0 < filled() < 46
-    layer += client.read(53 * MB)
-    wait_until("the pull is more than half done", partial(shows_between, 50, 99), timeout_s=_WAIT_S)
-    assert 49 < filled() < 100
+    assert 0 < peers_bar_percent(page) < 46
+
+    # The client stops again after 55 MB.
+    received += client.read(53 * MB)
+    wait_for_progress(page, min_percent=50, max_percent=99)
+    assert 49 < peers_bar_percent(page) < 100
     page.browser.run("[...document.querySelectorAll('.row')].at(-1).click()")
     page.wait_for("Running on node-2")
-    wait_until(
-        "the client's stops outweigh the rest of the pull", partial(has_stopped_for_long, puller), timeout_s=_WAIT_S
-    )
-    layer += client.read(len(image.layers[0].content) - len(layer))
-    assert Digest.of(layer) == image.layers[0].digest
+
+    # The pull ends, and its view says why it was slow.
+    wait_until_client_is_to_blame(puller)
+    received += client.read(len(layer.content) - len(received))
+    assert Digest.of(received) == layer.digest
     page.wait_for("Done on node-2")
     page.wait_for("100% of the bytes came from peers: node-1")
     page.wait_for("containerd on node-2 stopped reading", ".cause .headline")
     page.wait_for("containerd read nothing although the mirror had bytes for it", ".cause ul")
     page.wait_for("Layer", ".waterfall li:has(.peers)")
 
-    page.open("nodes", "node-1")
+    # The holder dies.
+    page.open("nodes", wait_for="node-1")
     holder.kill()
     page.wait_for("node-1", "tr:has(.status.error)")
 
 
-def test_a_rollout_shows_who_copies_from_whom(page: Page) -> None:
-    """Each of 50 nodes has a row, and a line from its supplier. An update keeps the rows' order and the focus."""
+def test_a_rollout_draws_a_line_to_each_node_from_its_source(page: Page) -> None:
     fleet = fake_cluster(nodes=50, pulling=50)
     page.serve(fleet)
-    page.open("", "Nodes done 0 of 50")
-    names = [mirror.name for mirror in fleet.mirrors]
-    lines = "return [...document.querySelectorAll('path.tree')].map(({dataset}) => [dataset.node, dataset.from])"
-    assert dict(page.browser.run(lines)) == {
-        each.name: each.state.running[0].slowest_peer or "" for each in fleet.mirrors
-    }
 
+    page.open("", wait_for="Nodes done 0 of 50")
+
+    script = "return [...document.querySelectorAll('path.tree')].map(({dataset}) => [dataset.node, dataset.from])"
+    drawn_sources = dict(page.browser.run(script))
+    # The registry has an empty name.
+    assert drawn_sources == {mirror.name: mirror.state.running[0].slowest_peer or "" for mirror in fleet.mirrors}
+
+
+def test_an_update_of_a_rollout_keeps_the_order_of_its_rows_and_the_focus(page: Page) -> None:
+    fleet = fake_cluster(nodes=50, pulling=50)
+    page.serve(fleet)
+
+    page.open("", wait_for="Nodes done 0 of 50")
     page.browser.run("document.querySelectorAll('.row')[7].focus()")
-    mirror = fleet.mirrors[7]
-    done = replace(mirror.state.running[0], state="done", unpacking_s=0.5)
-    mirror.state = replace(mirror.state, running=[], finished=[done])
+
+    focused = fleet.mirrors[7]
+    done = replace(focused.state.running[0], state="done", unpacking_s=0.5)
+    focused.state = replace(focused.state, running=[], finished=[done])
     page.wait_for("Nodes done 1 of 50")
-    assert page.browser.texts(".row .node") == names
+
+    assert page.browser.texts(".row .node") == [mirror.name for mirror in fleet.mirrors]
     assert page.browser.texts(":focus") == ["node-7 done"]
 
 
 def test_slow_and_restarted_nodes_stay_in_their_rollout(page: Page) -> None:
     """The list has one rollout, although one mirror has missed the tag, and another node waited 30 s for it."""
     fleet = fake_cluster(nodes=3)
-    changes = (
-        {"image": "registry.example/shop/web", "began_at": 99},
-        {"began_at": 100},
-        {"began_at": 135, "resolving_s": 30},
-    )
-    for mirror, change in zip(fleet.mirrors, changes, strict=True):
-        pull = replace(fake_pull(mirror.name, IMAGE, 1), seconds=5, **change)
+    missed_the_tag = {"image": "registry.example/shop/web", "began_at": 99}
+    ordinary = {"began_at": 100}
+    waited_for_the_tag = {"began_at": 135, "resolving_s": 30}
+    for mirror, fields in zip(fleet.mirrors, (missed_the_tag, ordinary, waited_for_the_tag), strict=True):
+        pull = replace(fake_pull(mirror.name, IMAGE, share=1), seconds=5, **fields)
         mirror.state = replace(mirror.state, finished=[pull])
     page.serve(fleet)
-    page.open("pulls", "Nodes done 3 of 3")
+
+    page.open("pulls", wait_for="Nodes done 3 of 3")
+
     assert page.browser.texts("tbody .main") == [IMAGE]
 
 
-def test_nodes_that_copy_from_each_other(page: Page) -> None:
-    """Two nodes that get different layers from each other are both in the graph, and each row names its source."""
+def test_two_nodes_that_copy_from_each_other_are_both_in_the_graph(page: Page) -> None:
     fleet = fake_cluster(nodes=2)
     for mirror, other in zip(fleet.mirrors, reversed(fleet.mirrors), strict=True):
-        mirror.state = replace(mirror.state, running=[fake_pull(mirror.name, IMAGE, 0.5, other.name)])
+        mirror.state = replace(mirror.state, running=[fake_pull(mirror.name, IMAGE, share=0.5, parent=other.name)])
     page.serve(fleet)
-    page.open("pulls", "Nodes done 0 of 2")
+
+    page.open("pulls", wait_for="Nodes done 0 of 2")
+
     assert page.browser.texts(".point") == ["node-0", "node-1"]
     assert page.browser.texts(".details > :first-child") == ["from node-1", "from node-0"]
 
 
 def test_a_cache_is_named_beside_the_registry(page: Page) -> None:
-    """The rollout and the root's pull name a further host of hosts.toml. A pull from peers does not."""
+    """The root of a rollout pulls from the registry or a further host of hosts.toml. Its child uses only peers."""
     fleet = fake_cluster(nodes=2, pulling=2)
     root, child = fleet.mirrors
     pull = replace(root.state.running[0], other_hosts=["cache.example"])
@@ -241,28 +308,31 @@ def test_a_cache_is_named_beside_the_registry(page: Page) -> None:
     page.serve(fleet)
 
     note = "The registry's bytes may have come from cache.example"
-    page.open("pulls", note)
-    page.open(f"pulls/{pull.id}", f"Running on {root.name}")
+    page.open("pulls", wait_for=note)
+    page.open(f"pulls/{pull.id}", wait_for=f"Running on {root.name}")
     assert page.browser.shows(note)
-    page.open(f"pulls/{child.state.running[0].id}", f"Running on {child.name}")
+    page.open(f"pulls/{child.state.running[0].id}", wait_for=f"Running on {child.name}")
     assert not page.browser.shows(note)
 
 
-def test_an_attempt_without_a_manifest(page: Page) -> None:
-    """The list and the pull's own view give the reason, and no figures of a download."""
+def test_an_attempt_without_a_manifest_shows_its_reason_and_no_figures(page: Page) -> None:
     fleet = fake_cluster(nodes=2)
-    problem, mirror = "fell back to the registry, but no manifest has arrived", fleet.mirrors[0]
-    failed = replace(fake_pull(mirror.name, IMAGE, 0.0, "node-1"), state="failed", parts=[], problem=problem)
+    mirror = fleet.mirrors[0]
+    problem = "fell back to the registry, but no manifest has arrived"
+    failed = replace(
+        fake_pull(mirror.name, IMAGE, share=0.0, parent="node-1"), state="failed", parts=[], problem=problem
+    )
     mirror.state = replace(mirror.state, running=[], finished=[failed])
     page.serve(fleet)
-    page.open("pulls", "Fell back to the registry, but no manifest has arrived")
-    page.open(f"pulls/{failed.id}", f"The pull {problem}.")
+
+    page.open("pulls", wait_for="Fell back to the registry, but no manifest has arrived")
+    page.open(f"pulls/{failed.id}", wait_for=f"The pull {problem}.")
+
     assert page.browser.texts("article .facts") == []
 
 
-@pytest.mark.parametrize("caches", [(), (air_gap.CACHE,)])
-def test_pulls_in_an_air_gap(page: Page, caches: tuple[str, ...]) -> None:
-    """No view of a pull names a registry as a source, not even in a legend or a tooltip."""
+@pytest.mark.parametrize("caches", [pytest.param((), id="no cache"), pytest.param((air_gap.CACHE,), id="a cache")])
+def test_in_an_air_gap_not_even_a_legend_or_a_tooltip_names_a_registry(page: Page, caches: tuple[str, ...]) -> None:
     fleet = fake_cluster(nodes=2)
     second_attempt = air_gap.cached_layer() if caches else air_gap.from_peers()
     pulls = [replace(air_gap.lost_layer(caches), id="0000000a"), replace(second_attempt, id="0000000b")]
@@ -270,32 +340,36 @@ def test_pulls_in_an_air_gap(page: Page, caches: tuple[str, ...]) -> None:
         mirror.state = replace(mirror.state, finished=[replace(pull, image="r.test/app:1")])
     page.serve(fleet)
 
-    views = {"pulls/0000000a": "Import the image", "rollouts/0000000a": "did not get", "pulls/0000000b": "Done on"}
-    for path, text in views.items():
-        page.open(path, text)
+    text_by_view = {
+        "pulls/0000000a": "Import the image",
+        "rollouts/0000000a": "did not get",
+        "pulls/0000000b": "Done on",
+    }
+    for path, text in text_by_view.items():
+        page.open(path, wait_for=text)
         tooltips = page.browser.run("return [...document.querySelectorAll('main [title]')].map(each => each.title)")
         shown = " ".join([*page.browser.texts("main"), *tooltips]).lower()
         assert "registry" not in shown.replace("an air gap has no registry", "")
         assert ("cache" in shown) == bool(caches)
 
 
-def test_a_pull_that_is_not_unpacked(page: Page) -> None:
-    """The unpacking can still fail, so the pull is not shown as done."""
+def test_a_pull_is_not_shown_as_done_while_its_unpacking_can_still_fail(page: Page) -> None:
     fleet = fake_cluster(pulling=1)
     mirror = fleet.mirrors[0]
     pull = replace(mirror.state.running[0], state="unpacking", took_s=7.0, unpacking_s=2.0)
     mirror.state = replace(mirror.state, running=[pull])
     page.serve(fleet)
-    page.open(f"pulls/{pull.id}", f"Unpacking on {pull.node}")
+
+    page.open(f"pulls/{pull.id}", wait_for=f"Unpacking on {pull.node}")
 
 
-def test_a_lost_image(page: Page) -> None:
-    """An image of which a layer is on no node is among the last copies, as lost."""
+def test_an_image_with_a_layer_on_no_node_is_listed_as_lost_among_the_last_copies(page: Page) -> None:
     fleet = fake_cluster()
-    fleet.mirrors[1].images.append(replace(held_image(IMAGE), is_complete=False, missing=(str(Digest.of(b"base")),)))
+    missing_layer = str(Digest.of(b"base"))
+    fleet.mirrors[1].images.append(replace(held_image(IMAGE), is_complete=False, missing=(missing_layer,)))
     page.serve(fleet)
 
-    page.open("images?last_copies", "Last copies 1")
+    page.open("images?last_copies", wait_for="Last copies 1")
 
     page.wait_for("Lost a layer is missing", "tbody tr:only-child")
 
@@ -305,14 +379,18 @@ def test_the_search_finds_an_image(page: Page) -> None:
     fleet = fake_cluster(images=150)
     fleet.mirrors[2].images.append(held_image("zoo.example/library/redis:7"))
     page.serve(fleet)
-    page.open("images", "100 of 151")
+
+    page.open("images", wait_for="100 of 151")
     assert not page.browser.shows("redis")
-    page.browser.driver.find_element("css selector", "input").send_keys("redis")
+
+    page.type_into_search("redis")
     page.wait_for("zoo.example/library/redis:7 Last copy node-2", "tbody tr:only-child")
     assert page.browser.driver.current_url.endswith("/#/images?q=redis")
+
     page.browser.driver.refresh()
     page.wait_for("redis:7", "tbody tr:only-child")
-    page.browser.driver.find_element("css selector", "input").send_keys(":8", Keys.ENTER)
+
+    page.type_into_search(":8", Keys.ENTER)
     page.wait_for("docker.io/library/redis:8", "h1")
 
 
@@ -320,11 +398,12 @@ def test_the_search_finds_a_pull(page: Page) -> None:
     """Typing leaves only the pulls of that image. The field keeps the focus when nothing is found."""
     fleet = fake_cluster()
     mirror = fleet.mirrors[2]
-    mirror.state = replace(mirror.state, finished=[fake_pull(mirror.name, "zoo.example/library/redis:7", 1)])
+    mirror.state = replace(mirror.state, finished=[fake_pull(mirror.name, "zoo.example/library/redis:7", share=1)])
     page.serve(fleet)
-    page.open("pulls", "shop/web:1.9")
 
-    page.browser.driver.find_element("css selector", "input").send_keys("redis")
+    page.open("pulls", wait_for="shop/web:1.9")
+
+    page.type_into_search("redis")
     page.wait_for("redis:7", "section[aria-labelledby=finished] tbody tr:only-child")
     assert not page.browser.shows("shop/web")
     assert page.browser.shows("No such pull is running")
@@ -338,93 +417,119 @@ def test_the_search_finds_a_pull(page: Page) -> None:
     page.wait_for("redis:7")
 
 
-def test_views_say_what_they_leave_out(page: Page) -> None:
-    """The images and the pulls count the nodes whose reports are missing, by the reason."""
-    fleet = fake_cluster(4, images=3)
-    fleet.mirrors[1].body = b"[%b0]" % (b"0," * MAX_VALUES)
+def test_views_say_how_many_nodes_they_leave_out_and_why(page: Page) -> None:
+    fleet = fake_cluster(nodes=4, images=3)
+    too_large_report = b"[" + b"0," * MAX_VALUES + b"0]"
+    fleet.mirrors[1].body = too_large_report
     fleet.mirrors[2].fail()
     page.serve(fleet)
+
     reasons = "may be missing. The mirror has no room for 1 report. 1 node has sent no report."
-    page.open("images", f"This leaves out 2 nodes, so images and copies {reasons}")
-    page.open("pulls", f"This leaves out 2 nodes, so pulls {reasons}")
-    page.open("nodes", "Left out")
+    page.open("images", wait_for=f"This leaves out 2 nodes, so images and copies {reasons}")
+    page.open("pulls", wait_for=f"This leaves out 2 nodes, so pulls {reasons}")
+    page.open("nodes", wait_for="Left out")
 
 
-def test_a_hostile_name_runs_no_script(page: Page) -> None:
-    """Names and findings with markup are shown as text in every view."""
+def test_markup_in_names_and_findings_is_shown_as_text_in_every_view(page: Page) -> None:
     hostile = "\"'><img src=x onerror=window.hacked=1><script>window.hacked=1<\\script>"
     mirror = fake_mirror(1, hostile)
-    running = fake_pull(hostile, hostile, 0.5, f"{hostile}2")
-    finding = FindingInfo(hostile, f"`{hostile}`", hostile, hostile, hostile, hostile)
+    running = fake_pull(node=hostile, image=hostile, share=0.5, parent=f"{hostile}2")
+    finding = FindingInfo(
+        name=hostile, what=f"`{hostile}`", topic=hostile, severity=hostile, meaning=hostile, fix=hostile
+    )
     mirror.state = replace(mirror.state, version=hostile, running=[running], findings=[finding], outages=[hostile])
     mirror.images.append(held_image(hostile))
     page.serve(FakeFleet([fake_mirror(0), mirror]))
-    views = {"": "Pulling now", "nodes": "Fix", "images": "Last copy", f"pulls/{running.id}": "Parts"}
-    for path, text in views.items():
-        page.open(path, text)
+
+    text_by_view = {"": "Pulling now", "nodes": "Fix", "images": "Last copy", f"pulls/{running.id}": "Parts"}
+    for path, text in text_by_view.items():
+        page.open(path, wait_for=text)
         page.wait_for(hostile)
-        assert page.browser.run("return [window.hacked, document.querySelector('main :is(img, script)')]") == [None] * 2
+        assert page.browser.run("return window.hacked") is None
+        assert page.browser.run("return document.querySelector('main :is(img, script)')") is None
 
 
 def test_a_lost_connection_is_shown_and_repaired(page: Page) -> None:
     """Without the mirror, the web UI says so and keeps its data. Then it continues by itself."""
     fleet = fake_cluster()
     page.serve(fleet)
-    page.open("", "3 of 3 are healthy")
-    page.is_connected, page.expected_error = False, "status of 502"
+
+    page.open("", wait_for="3 of 3 are healthy")
+
+    page.expected_error = "status of 502"
+    page.is_connected = False
     page.wait_for("The mirror does not respond", "[role=alert]")
     assert page.browser.shows("of 3 are healthy")
     assert page.accessibility_violations() == []
-    fleet.mirrors[2].fail()
+
+    fleet.mirrors[2].fail()  # a change that only new data can show
     page.is_connected = True
     page.wait_for("1 failed")
     page.wait_for("Live", ".connection")
     assert page.browser.texts("[role=alert]") == [""]
 
 
-def test_wrong_urls_are_explained(page: Page) -> None:
-    """A URL of a view, a pull or a rollout that does not exist gives a reason."""
+def test_the_url_of_an_unknown_view_rollout_or_pull_gives_a_reason(page: Page) -> None:
     page.serve(fake_cluster())
     page.expected_error = "status of 404"
-    page.open("constructor", "There is no such view")
-    page.open("rollouts/%", "no node reports")
-    page.open("pulls/00000000", "00000000")
+
+    page.open("constructor", wait_for="There is no such view")  # each JavaScript object has this property
+    page.open("rollouts/%", wait_for="no node reports")  # an invalid escape
+    page.open("pulls/00000000", wait_for="00000000")
 
 
 def test_an_outage_comes_first(page: Page) -> None:
     """The overview begins with the registry that is down, however many others a tenant has invented."""
-    fleet, invented = fake_cluster(), [f"a{number}.example" for number in range(250)]
+    fleet = fake_cluster()
+    invented = [f"a{number}.example" for number in range(250)]
     for mirror, outages in zip(fleet.mirrors, ([], ["registry.example"], ["registry.example"]), strict=True):
         mirror.state = replace(mirror.state, outages=outages, unreachable=invented)
     page.serve(fleet)
-    page.open("", "is down for 2 nodes")
+
+    page.open("", wait_for="is down for 2 nodes")
+
     assert page.browser.texts(".card h2")[0] == "registry.example is down for 2 nodes"
     assert not page.browser.shows("a0.example", ".outage")
 
 
-def test_the_uptime_is_not_cut_off(page: Page) -> None:
-    """A long version and a long uptime fit into their cell on a laptop's screen."""
+def test_a_long_version_and_uptime_fit_their_cell_on_a_laptop(page: Page) -> None:
     fleet = fake_cluster()
     for mirror, version in zip(fleet.mirrors, ("0.1.0-rc.2", "0.1.0", "0.10.0-rc.12+g0123456789abcdef"), strict=True):
-        mirror.state = replace(mirror.state, version=version, started_at=mirror.state.started_at - 400 * 86400)
+        mirror.state = replace(mirror.state, version=version, started_at=mirror.state.started_at - 400 * _DAY_S)
     page.serve(fleet)
-    page.open("nodes", "up 400 days")
+
+    page.open("nodes", wait_for="up 400 days")
+
     for width in 1280, 1360:
         page.browser.set_viewport(width, 800)
-        cut = "[...document.querySelectorAll('td')].filter((cell) => cell.scrollWidth > cell.clientWidth)"
-        assert page.browser.run(f"return {cut}.map((cell) => cell.innerText)") == []
+        overflowing = "[...document.querySelectorAll('td')].filter((cell) => cell.scrollWidth > cell.clientWidth)"
+        assert page.browser.run(f"return {overflowing}.map((cell) => cell.innerText)") == []
 
 
 def test_every_view_is_accessible(page: Page) -> None:
     """axe-core finds nothing serious in the light and the dark scheme, and each view fits a phone."""
     fleet = fake_cluster(nodes=5, images=3, pulling=3)
     for mirror, severity in zip(fleet.mirrors[1:], ("error", "warning", "notice"), strict=False):
-        finding = FindingInfo(f"some-{severity}", "what", "node", severity, "It means this.", "Run `that`.")
+        finding = FindingInfo(
+            f"some-{severity}",
+            what="what",
+            topic="node",
+            severity=severity,
+            meaning="It means this.",
+            fix="Run `that`.",
+        )
         mirror.state = replace(mirror.state, findings=[finding], outages=["registry.example"])
     fleet.mirrors[4].fail()
     page.serve(fleet)
-    story = f"pulls/{fleet.mirrors[0].state.running[0].id}"
-    views = {"": "done 0 of 3", "nodes": "some-notice", "images": "app-0", story: "Timeline"}
-    for path, text in (views | {story.replace("pulls", "rollouts"): "The registry sent"}).items():
-        page.open(path, text)
+
+    pull_id = fleet.mirrors[0].state.running[0].id
+    text_by_view = {
+        "": "done 0 of 3",
+        "nodes": "some-notice",
+        "images": "app-0",
+        f"pulls/{pull_id}": "Timeline",
+        f"rollouts/{pull_id}": "The registry sent",
+    }
+    for path, text in text_by_view.items():
+        page.open(path, wait_for=text)
         assert page.accessibility_violations() == [], path

@@ -1,7 +1,11 @@
 """Compares a pull and its check on the wire, at the registry and at its token service.
 
-A check that differs from the pull can fail at a healthy registry, and the cluster then gives a private image to a pod
-without a secret. So each difference must have a reason, in `Difference`.
+After a pull's request has failed, the mirror runs a *check*: it lets containerd repeat the request, to learn whether
+the registry is down. A check that differs from the pull can fail at a healthy registry, and the cluster then gives a
+private image to a pod without a secret. So each difference must have a reason, in `Difference`.
+
+containerd 2 pulls through its *transfer* service, or *locally* in its CRI plugin if config.toml has a login.
+containerd 1.x always pulls locally.
 """
 
 import shutil
@@ -9,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
+from typing import NamedTuple
 
 import pytest
 
@@ -17,7 +22,14 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.chart_nodes import chart_lab, configure_registries, try_pull
+from tests.integration.chart_nodes import (
+    chart_lab,
+    configure_login,
+    configure_registries,
+    is_containerd_1,
+    routes_file,
+    try_pull,
+)
 from tests.integration.scripted import GUEST, IDENTITY_TOKEN, TRUSTED, UNTRUSTED, Received, ScriptedRegistry, at_once
 
 
@@ -38,176 +50,219 @@ class Difference(Enum):
     )
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Settings:
-    """How a node reaches a registry. Its client certificate is `UNTRUSTED`, and by default the registry's too."""
+    """How a node reaches a registry. The node's client certificate is `UNTRUSTED`."""
 
-    hosts: str  # the text of hosts.toml, if there is one
+    #: Empty for no such file. `{address}` is the registry, and `{pem}` the path of `UNTRUSTED` without a suffix.
+    hosts_toml: str = ""
+    #: The registry's certificate, or None for plain HTTP.
     certificate: str | None = UNTRUSTED
-    files: Sequence[str] = ()  # in its directory: the key if the name ends in `.key`, or else the certificate
-    name: str = ""  # in the names of images, if that is not its address
+    #: Further files in the registry's directory: the key if the name ends in `.key`, or else the certificate.
+    files: Sequence[str] = ()
+    #: The registry in the names of images, if that is not its address.
+    name_in_images: str = ""
     #: For each repository, the pod's secret. `ScriptedRegistry` says which login a repository needs.
     logins: dict[str, str] = field(default_factory=lambda: {"public": "", "private": LOGIN})
 
 
 _HEADERS = 'header = {{X-Host = "host", X-Both = ["host 1", "host 2"]}}\n'
-_ALL = _HEADERS + 'ca = "{pem}.crt"\nclient = [["{pem}.crt", "{pem}.key"]]\n'
+_HEADERS_AND_TLS = _HEADERS + 'ca = "{pem}.crt"\nclient = [["{pem}.crt", "{pem}.key"]]\n'
 _NODE_LOGIN = "the login of config.toml"
 SETTINGS = {
-    "none": Settings("[host]", TRUSTED),
-    "no TLS": Settings('server = "http://{address}"\n' + _HEADERS + "[host]", None),
-    "skip_verify": Settings("skip_verify = true\n[host]"),
-    "relative paths": Settings('ca = "a.pem"\nclient = [["a.pem", "a.key"]]\n[host]', files=("a.pem", "a.key")),
-    "Docker's files": Settings("", files=("ca.crt", "node.cert", "node.key")),
-    "a proxy's table": Settings(
-        'server = "https://{address}"\n' + _ALL + '[host."https://{address}"]\n' + _ALL, name="behind-proxy.test"
+    "none": Settings(hosts_toml="[host]", certificate=TRUSTED),
+    "no TLS": Settings(hosts_toml='server = "http://{address}"\n' + _HEADERS + "[host]", certificate=None),
+    "skip_verify": Settings(hosts_toml="skip_verify = true\n[host]"),
+    "relative paths": Settings(
+        hosts_toml='ca = "a.pem"\nclient = [["a.pem", "a.key"]]\n[host]', files=("a.pem", "a.key")
     ),
-    "other secrets": Settings(_ALL + "[host]", logins={"basic": LOGIN, "private": IDENTITY_TOKEN}),
-    _NODE_LOGIN: Settings(_ALL + "[host]", logins={"basic": "", "private": ""}),
+    "Docker's files": Settings(files=("ca.crt", "node.cert", "node.key")),
+    "a proxy's table": Settings(
+        hosts_toml='server = "https://{address}"\n'
+        + _HEADERS_AND_TLS
+        + '[host."https://{address}"]\n'
+        + _HEADERS_AND_TLS,
+        name_in_images="behind-proxy.test",
+    ),
+    "other secrets": Settings(
+        hosts_toml=_HEADERS_AND_TLS + "[host]", logins={"basic": LOGIN, "private": IDENTITY_TOKEN}
+    ),
+    _NODE_LOGIN: Settings(hosts_toml=_HEADERS_AND_TLS + "[host]", logins={"basic": "", "private": ""}),
 }
-#: The nodes, and the settings that each tries. Only the first has no `registry.headers`. The last has a login in
-#: config.toml, so it pulls locally. containerd 1.x does that on all nodes.
-NODES = {
+#: The settings that each node tries. In config.toml, `transfer` has headers, and `local` has headers and a login.
+SETTINGS_BY_NODE = {
     "plain": ["none", "other secrets"],
     "transfer": [label for label in SETTINGS if label != _NODE_LOGIN],
     "local": list(SETTINGS),
 }
 _CONFIG_HEADERS = 'X-Config = ["config"]\nX-Both = ["config 1", "config 2"]'
-#: The same, as the registry records them. It joins the values of a field by commas.
-_RECORDED_HEADERS = {"HTTP_X_CONFIG": "config", "HTTP_X_BOTH": "config 1,config 2"}
+#: `_CONFIG_HEADERS` as the registry records them. It joins the values of a field by commas.
+_RECORDED_CONFIG_HEADERS = {"HTTP_X_CONFIG": "config", "HTTP_X_BOTH": "config 1,config 2"}
+
+
+class Step(NamedTuple):
+    """The place of a request in a login. A check's request is compared with the pull's request of the same step."""
+
+    method: str
+    service: str
+    authorization: str
+    body: bytes
+
+    @classmethod
+    def of(cls, request: Received) -> "Step":
+        service = "token service" if request.path.startswith("/token") else "registry"
+        return cls(request.method, service, request.headers.get("HTTP_AUTHORIZATION", ""), request.body)
+
+
+_STEPS_OF_A_GUEST = (
+    Step("GET", "token service", authorization="", body=b""),
+    Step("HEAD", "registry", authorization=GUEST, body=b""),
+)
+
+
+def write_settings(lab: Lab, node: Node, registry: ScriptedRegistry, settings: Settings) -> None:
+    """Write the registry's directory in certs.d, as an operator does before the install."""
+    directory = node.containerd.certs / (settings.name_in_images or registry.name)
+    directory.mkdir()
+    pem = lab.directory / UNTRUSTED
+    if settings.hosts_toml:
+        (directory / "hosts.toml").write_text(settings.hosts_toml.format(address=registry.name, pem=pem))
+    for name in settings.files:
+        shutil.copy(pem.with_suffix(".key" if name.endswith(".key") else ".crt"), directory / name)
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    with chart_lab(release, list(NODES)) as lab:
+    with chart_lab(release, list(SETTINGS_BY_NODE)) as lab:
         yield lab
 
 
 @pytest.fixture(scope="module")
 def registries(shared_lab: Lab, release: Release) -> dict[str, ScriptedRegistry]:
-    """A registry for each of the `SETTINGS`, not started. The nodes have these, and run Rykte as the chart does."""
+    """A registry for each of the `SETTINGS`, not started. The nodes have their files, and run as the chart does."""
     lab = shared_lab
-    found = {label: ScriptedRegistry(lab, each.certificate) for label, each in SETTINGS.items()}
+    by_label = {label: ScriptedRegistry(lab, settings.certificate) for label, settings in SETTINGS.items()}
     for name in "transfer", "local":
         configure_registries(lab.nodes[name], release, "headers", _CONFIG_HEADERS)
-    login = 'username = "{}"\npassword = "{}"'.format(*LOGIN.split(":"))
-    configure_registries(lab.nodes["local"], release, f'configs."{found[_NODE_LOGIN].name}".auth', login)
+    configure_login(lab.nodes["local"], release, registry=by_label[_NODE_LOGIN].name)
+
     for node in lab.nodes.values():
         for label, settings in SETTINGS.items():
-            write_settings(lab, node, found[label], settings)
+            write_settings(lab, node, by_label[label], settings)
         node.rykte.start_watch_hosts()
     lab.start_containerds()
     lab.start_mirrors()
     for node in lab.nodes.values():
-        routes = node.rykte.watch_hosts.log.with_name("exchange") / "routes.json"
-        wait_until(f"{node.name} has its files", routes.exists, timeout_s=30)
-    return found
+        wait_until(f"watch-hosts has written the files of {node.name}", routes_file(node).exists, timeout_s=30)
+    return by_label
 
 
-def write_settings(lab: Lab, node: Node, registry: ScriptedRegistry, settings: Settings) -> None:
-    """Write the registry's directory in certs.d, as an operator does before the install."""
-    directory = node.containerd.certs / (settings.name or registry.name)
-    directory.mkdir()
-    pem = lab.directory / UNTRUSTED
-    if settings.hosts:
-        (directory / "hosts.toml").write_text(settings.hosts.format(address=registry.name, pem=pem))
-    for name in settings.files:
-        shutil.copy(pem.with_suffix(".key" if name.endswith(".key") else ".crt"), directory / name)
-
-
-@pytest.mark.parametrize("kind", NODES)
-def test_a_check_sends_what_its_pull_sends(
-    shared_lab: Lab, release: Release, registries: dict[str, ScriptedRegistry], kind: str
-) -> None:
-    """For each source of headers, certificates and credentials, the requests have exactly the listed differences."""
-    node = shared_lab.nodes[kind]
-    is_version_1 = release.config_version() == 2
-    found, expected = {}, {}
-
-    def play(label: str) -> None:
-        for repository, login in SETTINGS[label].logins.items():
-            case = f"{label}, {repository}"
-            with registries[label] as registry:
-                found[case] = set(differences(*record(node, registry, SETTINGS[label], repository, login)))
-            applies = {
-                Difference.RANDOM_TAG: is_version_1 or label == _NODE_LOGIN,
-                Difference.GUEST_FIRST: repository == "private",
-                Difference.HEADERS_AT_TOKEN_SERVICE: kind == "transfer" and repository != "basic" and not is_version_1,
-            }
-            expected[case] = {each for each in Difference if applies[each]}
-
-    at_once(play, NODES[kind])
-    assert {case: each for case, each in found.items() if each != expected[case]} == {}
-
-
-def record(
+def record_pull_and_checks(
     node: Node, registry: ScriptedRegistry, settings: Settings, repository: str, login: str
 ) -> tuple[list[Received], list[Received]]:
-    """Let a pull fail once after its login. Return its requests until then, and those of its checks."""
+    """Let a pull fail once after its login. Return its requests until then, and the requests of its checks."""
     # Several cases use a registry in turn. On a busy machine, a mirror may still check an earlier case's name in the
     # background, which must neither use up the fault nor appear among the requests.
     repository = f"{repository}-{node.name}"
-    name, _ = registry.push(repository)
-    name = name.replace(registry.name, settings.name or registry.name)
+    registry.push(repository)
+    name = f"{settings.name_in_images or registry.name}/{repository}:main"
+
+    # The mirror runs a check only for a tag that some node has.
     assert try_pull(node, name, login).ok, name
     wait_until(
-        f"the mirror knows {name}", partial(holds, node, name), timeout_s=20
-    )  # it checks only for a tag that a node has
+        f"{node.name} is a holder of {name}",
+        partial(node.rykte.holders, name),
+        satisfies=lambda holders: node.name in holders,
+        timeout_s=20,
+    )
+
     registry.received.clear()
     registry.single_faults[f"/{repository}/manifests/main"] = 503
     assert try_pull(node, name, login).ok, name
-    # The first request with the final login has got the 503, and the last one is the pull's repetition.
-    requests = [each for each in registry.received if f"/{repository}" in each.path]
-    final = [each for each in requests if each.method == "HEAD"][-1]
-    ends = [number + 1 for number, each in enumerate(requests) if step(each) == step(final)]
-    return requests[: ends[0]], requests[ends[0] : ends[-2]]
+    requests = [request for request in registry.received if f"/{repository}" in request.path]
+
+    # The pull, the checks, and the pull's repetition follow each other. Each ends with a HEAD that has the full login.
+    last_head = [request for request in requests if request.method == "HEAD"][-1]
+    ends = [index + 1 for index, request in enumerate(requests) if Step.of(request) == Step.of(last_head)]
+    end_of_pull = ends[0]
+    end_of_checks = ends[-2]
+    return requests[:end_of_pull], requests[end_of_pull:end_of_checks]
 
 
-def holds(node: Node, name: str) -> bool:
-    return node.name in node.rykte.holders(name)
-
-
-def step(request: Received) -> tuple[str, str, str, bytes]:
-    """Return the place of a request in a login: its method, its service and its credentials."""
-    service = "token service" if request.path.startswith("/token") else "registry"
-    return request.method, service, request.headers.get("HTTP_AUTHORIZATION", ""), request.body
-
-
-def differences(pull: Sequence[Received], checks: Sequence[Received]) -> Iterator[Difference | str]:
-    """Yield each difference, as a text if it is not a listed one."""
-    by_step = {step(each): each for each in pull}
-    for missing in by_step.keys() - set(map(step, checks)):
-        yield f"no check sends {missing}"
-    for request in checks:
-        if step(request) in by_step:
-            yield from compare(by_step[step(request)], request)
-        elif step(request) in (("GET", "token service", "", b""), ("HEAD", "registry", GUEST, b"")):
-            yield Difference.GUEST_FIRST
-        else:
-            yield f"only a check sends {step(request)}"
-
-
-def compare(pull: Received, check: Received) -> Iterator[Difference | str]:
-    """Yield the differences between two requests of the same step."""
-    service = step(pull)[1]
-    ours, theirs = fields_of(check), fields_of(pull)
-    for name in ours.keys() | theirs.keys():
-        in_check, in_pull = ours.get(name, ""), theirs.get(name, "")
-        if in_check == in_pull:
-            continue
-        if name == "path" and in_check.startswith(in_pull.removesuffix("main") + "rykte-check-"):
-            yield Difference.RANDOM_TAG
-        elif service == "token service" and in_check == f"{_RECORDED_HEADERS.get(name)},{in_pull}".rstrip(","):
-            yield Difference.HEADERS_AT_TOKEN_SERVICE
-        else:
-            yield f"at the {service}, {name} is {in_check!r} in the check, and {in_pull!r} in the pull"
-
-
-def fields_of(request: Received) -> dict[str, str]:
-    """Return all that the registry sees of a request, apart from its `step`."""
+def visible_fields(request: Received) -> dict[str, str]:
+    """Return the headers of a request, and what the registry sees of its connection and its URL."""
     return request.headers | {
         "client": request.client,
         "path": request.path,
         "query": request.query,
         "TLS": request.tls,
     }
+
+
+def differences_within_step(pull: Received, check: Received) -> Iterator[Difference | str]:
+    service = Step.of(pull).service
+    pull_fields = visible_fields(pull)
+    check_fields = visible_fields(check)
+    for name in check_fields.keys() | pull_fields.keys():
+        in_check = check_fields.get(name, "")
+        in_pull = pull_fields.get(name, "")
+        if in_check == in_pull:
+            continue
+
+        with_config_header = f"{_RECORDED_CONFIG_HEADERS.get(name)},{in_pull}".rstrip(",")
+        if name == "path" and in_check.startswith(in_pull.removesuffix("main") + "rykte-check-"):
+            yield Difference.RANDOM_TAG
+        elif service == "token service" and in_check == with_config_header:
+            yield Difference.HEADERS_AT_TOKEN_SERVICE
+        else:
+            yield f"at the {service}, {name} is {in_check!r} in the check, and {in_pull!r} in the pull"
+
+
+def differences(pull: Sequence[Received], checks: Sequence[Received]) -> Iterator[Difference | str]:
+    """Yield each difference between the requests. One that we don't accept is yielded as a text."""
+    pull_by_step = {Step.of(request): request for request in pull}
+    for step in pull_by_step.keys() - set(map(Step.of, checks)):
+        yield f"no check sends {step}"
+
+    for request in checks:
+        step = Step.of(request)
+        if step in pull_by_step:
+            yield from differences_within_step(pull_by_step[step], request)
+        elif step in _STEPS_OF_A_GUEST:
+            yield Difference.GUEST_FIRST
+        else:
+            yield f"only a check sends {step}"
+
+
+def expected_differences(release: Release, node_name: str, label: str, repository: str) -> set[Difference]:
+    expected = set()
+    if is_containerd_1(release) or label == _NODE_LOGIN:
+        expected.add(Difference.RANDOM_TAG)
+    if repository == "private":
+        expected.add(Difference.GUEST_FIRST)
+    has_token_service = repository != "basic"
+    if node_name == "transfer" and has_token_service and not is_containerd_1(release):
+        expected.add(Difference.HEADERS_AT_TOKEN_SERVICE)
+    return expected
+
+
+@pytest.mark.parametrize("node_name", SETTINGS_BY_NODE)
+def test_a_check_sends_what_its_pull_sends(
+    shared_lab: Lab, release: Release, registries: dict[str, ScriptedRegistry], node_name: str
+) -> None:
+    """For each source of headers, certificates and credentials, the requests have exactly the listed differences."""
+    node = shared_lab.nodes[node_name]
+    found = {}
+    expected = {}
+
+    def compare_with_settings(label: str) -> None:
+        settings = SETTINGS[label]
+        for repository, login in settings.logins.items():
+            with registries[label] as registry:
+                pull, checks = record_pull_and_checks(node, registry, settings, repository, login)
+            found[label, repository] = set(differences(pull, checks))
+            expected[label, repository] = expected_differences(release, node_name, label, repository)
+
+    at_once(compare_with_settings, SETTINGS_BY_NODE[node_name])
+
+    assert found == expected
