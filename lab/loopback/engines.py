@@ -73,7 +73,8 @@ def fresh_host() -> str:
 def wait(condition: Callable[[], bool]) -> None:
     """Wait until `condition` holds. Raises `AssertionError` after `TIMEOUT_S`.
 
-    Tests should prefer `lab.waiting`, whose error says what they have waited for.
+    Tests should prefer `lab.waiting`, whose error says what they have waited for. But that ignores most exceptions of
+    the condition, so use this function if they must fail the test.
     """
     give_up_at = time.monotonic() + TIMEOUT_S
     while not condition():
