@@ -46,4 +46,4 @@ def _has_layer_bytes(pull: Pull) -> bool:
 
 def _count_parts(pull: Pull) -> int:
     """Return the size of a pull's record. The children of an index take room too, although they are no parts."""
-    return max(len(pull.parts), len(pull.children or ()))
+    return max(len(pull.parts), len(pull.children or ()), len(pull.index_children))
