@@ -123,9 +123,11 @@ def test_stop_ends_a_running_call_and_is_harmless_at_other_times() -> None:
 
 
 def test_in_turns_lets_other_greenlets_run_during_a_long_list() -> None:
-    other_greenlet = gevent.spawn(lambda: None)
+    items = in_turns(range(1200))
+    first_item = next(items)
+    other_greenlet = gevent.spawn(lambda: None)  # only now, since a pause before the first item is not enough
 
-    items = list(in_turns(range(1200)))
+    later_items = list(items)
 
-    assert items == list(range(1200))
+    assert [first_item, *later_items] == list(range(1200))
     assert other_greenlet.ready()

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from lab.images import TestBlob, replace_file
-from lab.waiting import wait_until, wait_until_equal
 from tests.app.node.cluster import IMAGE, RunningNode, run_cluster
+from tests.app.strict_waiting import strict_wait_until, strict_wait_until_equal
 
 SMALL_LAYER, LARGE_LAYER = IMAGE.layers
 
@@ -34,7 +34,7 @@ def test_a_layer_that_is_damaged_on_its_only_holder_is_missing_until_the_repair(
 ) -> None:
     layer_path = f"blobs/{layer.digest}"
     with run_cluster(tmp_path, [IMAGE, None]) as (holder, relay):
-        wait_until_equal(
+        strict_wait_until_equal(
             "the status of an intact layer",
             lambda: relay.request(f"blobs/{SMALL_LAYER.digest}", method="HEAD").status,
             200,
@@ -53,7 +53,7 @@ def test_a_layer_that_is_damaged_on_its_only_holder_is_missing_until_the_repair(
 
         replace_file(file, layer.content)
 
-        wait_until(
+        strict_wait_until(
             "the repaired layer is served",
             lambda: relay.request(layer_path),
             satisfies=lambda response: response.body == layer.content,
@@ -64,7 +64,9 @@ def test_a_layer_that_is_damaged_on_its_only_holder_is_missing_until_the_repair(
 @pytest.mark.parametrize("layer", [SMALL_LAYER, LARGE_LAYER], ids=["small", "large"])
 def test_if_one_of_two_holders_is_damaged_the_first_request_succeeds(tmp_path: Path, layer: TestBlob) -> None:
     with run_cluster(tmp_path, [IMAGE, IMAGE, None]) as (_, _, relay):
-        wait_until_equal("the holders that the relay knows", lambda: known_holders(relay, layer), ["node-1", "node-2"])
+        strict_wait_until_equal(
+            "the holders that the relay knows", lambda: known_holders(relay, layer), ["node-1", "node-2"]
+        )
 
         damage_on_first_node(tmp_path, layer)
 

@@ -22,8 +22,8 @@ from lab.fakes.agent import FakeAgents
 from lab.fakes.kubernetes import FakeKubernetes
 from lab.images import build_image, write_layout
 from lab.loopback.engines import fresh_host
-from lab.waiting import wait_until_equal
 from tests.app.server.parser_config import parser_config
+from tests.app.strict_waiting import strict_wait_until_equal
 from tests.gossip.wire.encryption import KEYS
 from tests.http_client import Answer, Client
 
@@ -153,4 +153,4 @@ def member_names(node: Node) -> list[str]:
 
 
 def wait_until_ready(node: Node) -> None:
-    wait_until_equal("why the node is not ready", node.why_not_ready, None)
+    strict_wait_until_equal("why the node is not ready", node.why_not_ready, None)

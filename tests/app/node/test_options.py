@@ -26,7 +26,6 @@ from app.peers.tags import zone
 from app.server.worker import StartError
 from lab.fakes.agent import RPC_PORT
 from lab.simulation.pulls.scenario import MB, Host, Image, Pull, RegistryFault, Scenario
-from lab.waiting import wait_until
 from tests.app.node.loopback_nodes import (
     LARGE_LAYER_PATH,
     LAYER_PATH,
@@ -41,6 +40,7 @@ from tests.app.node.loopback_nodes import (
     wait_until_ready,
 )
 from tests.app.node.simulated_nodes import ANY_DISK, SMALL_IMAGE, Simulate
+from tests.app.strict_waiting import strict_wait_until
 from tests.http_client import Client
 
 
@@ -84,7 +84,7 @@ def name_and_zone_seen_by_peer(nodes: LoopbackNodes, options: Options) -> tuple[
     peer = nodes.start(
         {"node_name": "peer", "bootstrap": "static", "bootstrap_peers": nodes.host}, host=nodes.other_host
     )
-    wait_until("the peer knows both nodes", peer.membership.members, satisfies=lambda members: len(members) == 2)
+    strict_wait_until("the peer knows both nodes", peer.membership.members, satisfies=lambda members: len(members) == 2)
 
     (member,) = (member for member in api_document(peer, "members")["members"] if member["node"] != "peer")
     return member["node"], member["zone"]
@@ -101,7 +101,7 @@ def zone_in_pod(nodes: LoopbackNodes, options: Options) -> str:
     node = nodes.start(options)
 
     if options.get("node_labels_from_api"):
-        wait_until("the node has read its zone", lambda: zone(node.membership.local()))
+        strict_wait_until("the node has read its zone", lambda: zone(node.membership.local()))
     return zone(node.membership.local())
 
 
@@ -234,7 +234,9 @@ def peers_when_ready(nodes: LoopbackNodes, options: Options) -> list[str]:
 
     is_told_about_seed = "{other_host}" in options.values()
     if is_told_about_seed:
-        wait_until("the node has joined the seed", node.membership.members, satisfies=lambda members: len(members) > 1)
+        strict_wait_until(
+            "the node has joined the seed", node.membership.members, satisfies=lambda members: len(members) > 1
+        )
     wait_until_ready(node)
     return [name for name in member_names(node) if name != "node"]
 
@@ -242,7 +244,7 @@ def peers_when_ready(nodes: LoopbackNodes, options: Options) -> list[str]:
 def leases_written(nodes: LoopbackNodes, options: Options) -> list[str]:
     api_server = nodes.pretend_to_be_in_pod()
     nodes.start(options)
-    paths = wait_until("the node has written a Lease", lambda: list(api_server.objects))
+    paths = strict_wait_until("the node has written a Lease", lambda: list(api_server.objects))
     return [path.rpartition("/")[2] for path in paths]
 
 
@@ -299,7 +301,7 @@ def _start_in_background(nodes: LoopbackNodes, options: Options) -> Node:
     node = nodes.build(options)
     starting = gevent.spawn(node.start)
     nodes.cleanup.callback(starting.kill)
-    wait_until(
+    strict_wait_until(
         "the store misses its socket, or has listed its content",
         lambda: node.store.problem or "",
         satisfies=lambda problem: ".sock" in problem or node.store.listed.is_set(),

@@ -30,7 +30,6 @@ from app.telemetry.metrics import sum_series
 from lab.fakes.agent import RPC_PORT
 from lab.images import build_index, write_layout
 from lab.loopback.engines import TIMEOUT_S, fresh_host
-from lab.waiting import wait_until, wait_until_equal
 from tests.app.node.loopback_nodes import (
     IMAGE,
     IMAGE_NAME,
@@ -45,6 +44,7 @@ from tests.app.node.loopback_nodes import (
     api_document,
     registry_get,
 )
+from tests.app.strict_waiting import strict_wait_until, strict_wait_until_equal
 from tests.gossip.wire.encryption import KEYS
 from tests.http_client import Client
 
@@ -62,7 +62,7 @@ def read_metric(node: Node, name: str, /, **labels: str) -> float | None:
 def start_holder_and_empty_node(nodes: LoopbackNodes, *, holder: Options, empty: Options) -> tuple[Node, Node]:
     """Start a node with the image and one without, and wait until the second one knows the content of the first."""
     holder_node = nodes.start(holder)
-    wait_until("the holder advertises its content", lambda: read_metric(holder_node, "advertised_keys"))
+    strict_wait_until("the holder advertises its content", lambda: read_metric(holder_node, "advertised_keys"))
 
     joins_holder = {
         "node_name": "empty",
@@ -72,7 +72,9 @@ def start_holder_and_empty_node(nodes: LoopbackNodes, *, holder: Options, empty:
     }
     empty_node = nodes.start({**joins_holder, **empty}, host=nodes.other_host)
     layer_fingerprint = IMAGE.layers[0].digest.fingerprint
-    wait_until("the empty node knows a holder of the layer", lambda: empty_node.directory.sample(layer_fingerprint, 1))
+    strict_wait_until(
+        "the empty node knows a holder of the layer", lambda: empty_node.directory.sample(layer_fingerprint, 1)
+    )
     return holder_node, empty_node
 
 
@@ -81,7 +83,7 @@ def damage_first_layer(nodes: LoopbackNodes) -> None:
 
 
 def wait_for_finding(node: Node, name: str) -> None:
-    wait_until(
+    strict_wait_until(
         f"the doctor reports {name}", lambda: str(api_document(node, "doctor")), satisfies=lambda report: name in report
     )
 
@@ -116,7 +118,7 @@ def test_a_leaving_node_releases_the_lease(nodes: LoopbackNodes) -> None:
     """New nodes join the holder of the Lease, and must not try that with a node that drains."""
     api_server = nodes.pretend_to_be_in_pod()
     node = nodes.start({"bootstrap": "lease", "bootstrap_lease_name": "a"})
-    (lease_path,) = wait_until("the node has written a Lease", lambda: list(api_server.objects))
+    (lease_path,) = strict_wait_until("the node has written a Lease", lambda: list(api_server.objects))
     assert api_server.objects[lease_path]["spec"]["holderIdentity"]
 
     node.leave()
@@ -157,7 +159,7 @@ def test_a_strict_tag_and_manifest_are_not_advertised(nodes: LoopbackNodes) -> N
         return {"public": read_metric(public, "advertised_keys"), "strict": read_metric(strict, "advertised_keys")}
 
     # Both advertise the two layers and the config. Only the public node adds the manifest and the tag.
-    wait_until_equal("the numbers of advertised keys", count_advertised_keys, {"public": 5, "strict": 3})
+    strict_wait_until_equal("the numbers of advertised keys", count_advertised_keys, {"public": 5, "strict": 3})
 
 
 def test_a_strict_manifest_is_not_served_as_a_blob(nodes: LoopbackNodes) -> None:
@@ -183,7 +185,7 @@ def test_an_immutable_tag_is_resolved_only_if_its_index_has_this_platform(
         nodes, holder={"layout_path": "{folder}/index"}, empty={"immutable_tags": "."}
     )
     tag_fingerprint = parse_image_name(IMAGE_NAME).fingerprint
-    wait_until("the node knows a holder of the tag", lambda: node.directory.has_candidate(tag_fingerprint))
+    strict_wait_until("the node knows a holder of the tag", lambda: node.directory.has_candidate(tag_fingerprint))
 
     assert registry_get(node, TAG_PATH).status == status
 
@@ -194,7 +196,9 @@ def test_an_immutable_tag_is_resolved_only_if_its_index_has_this_platform(
 def test_nodes_with_a_key_serve_each_other_and_refuse_strangers(nodes: LoopbackNodes) -> None:
     _, node = start_holder_and_empty_node(nodes, holder=NEEDS_KEY, empty=NEEDS_KEY)
 
-    wait_until_equal("the status with the token", lambda: registry_get(node, LAYER_PATH, TOKEN_HEADER).status, 200)
+    strict_wait_until_equal(
+        "the status with the token", lambda: registry_get(node, LAYER_PATH, TOKEN_HEADER).status, 200
+    )
     assert registry_get(node, LAYER_PATH).status == 401
     assert read_metric(node, "access_refused_total", reason="no_credential") == 1
 
@@ -216,7 +220,7 @@ def test_a_running_node_reads_a_new_key_from_its_key_file(nodes: LoopbackNodes) 
 
     (nodes.folder / "other-key").write_text(f"{KEYS[1].text()}\n{KEYS[0].text()}")
 
-    wait_until_equal("the number of keys", lambda: api_document(node, "status")["gossip"]["keys"], 2)
+    strict_wait_until_equal("the number of keys", lambda: api_document(node, "status")["gossip"]["keys"], 2)
     assert registry_get(node, LAYER_PATH, TOKEN_HEADER).status == 200
 
 
@@ -359,7 +363,9 @@ def test_the_registry_port_repeats_a_recent_diagnosis_but_the_api_makes_a_new_on
 def test_an_explanation_says_that_the_cluster_resolves_an_immutable_tag(nodes: LoopbackNodes) -> None:
     node = nodes.start({"immutable_tags": "."})
 
-    wait_until_equal("the resolver", lambda: api_document(node, "explain", image=IMAGE_NAME)["resolver"], "cluster")
+    strict_wait_until_equal(
+        "the resolver", lambda: api_document(node, "explain", image=IMAGE_NAME)["resolver"], "cluster"
+    )
 
 
 def test_an_explanation_names_a_missing_hosts_toml_and_later_the_doctors_findings(nodes: LoopbackNodes) -> None:
@@ -379,7 +385,7 @@ def test_the_notices_of_the_gossip_engine_are_logged(nodes: LoopbackNodes) -> No
     with capture_logs() as lines:
         nodes.start({"bootstrap": "static", "bootstrap_peers": "{other_host}"})  # no node runs there
 
-        wait_until(
+        strict_wait_until(
             "the failed join is logged",
             lambda: [line["event"] for line in lines],
             satisfies=lambda events: "gossip: join failed" in events,

@@ -8,6 +8,13 @@ import pytest
 from app.oci.entry import Entry
 
 
+def test_the_prefixes_are_fixed() -> None:
+    """They are in the hosts.toml files that earlier releases have written."""
+    prefixes = {entry: entry.value for entry in Entry}
+
+    assert prefixes == {Entry.PLAIN: "", Entry.SINGLE: "/single", Entry.LAST: "/last"}
+
+
 @pytest.mark.parametrize("mirror", ["http://127.0.0.1:7950", "http://[fd00::1]:7950", "http://last"])
 @pytest.mark.parametrize("entry", Entry)
 def test_an_entry_is_recognized_in_its_url_and_in_the_paths_that_containerd_requests(entry: Entry, mirror: str) -> None:

@@ -2,7 +2,7 @@
 
 After a failure, a peer is in a *back-off*, during which others are preferred. Its state is then `FAILING`, or
 `UNRESPONSIVE` if we can't connect or have waited long in vain. A *response* is only the status and the headers, which
-may get through a bad link. So only a *delivery*, which is a good part of a body, ends the back-off.
+may get through a bad link. So only a *delivery*, which is a good part of a body, resets the back-off.
 """
 
 from random import Random

@@ -77,10 +77,12 @@ def test_a_deferred_call_that_fails_does_not_prevent_the_next() -> None:
 
 
 def test_after_a_miss_only_a_configured_registry_has_its_own_label() -> None:
-    recorder = RequestRecorder(Metrics(), ["docker.io"])
+    metrics = Metrics()
+    recorder = RequestRecorder(metrics, ["docker.io"])
 
     record_request(recorder, "docker.io", is_hit=False)
     record_request(recorder, "quay.io", is_hit=False)
+    scrape(metrics)  # before that, even a hit gives no label
 
     assert recorder.registry_label("docker.io") == "docker.io"
     assert recorder.registry_label("quay.io") == "other"
@@ -90,6 +92,7 @@ def test_after_a_hit_a_registry_gets_its_label_once_prometheus_has_seen_its_seri
     metrics = Metrics()
     recorder = RequestRecorder(metrics, ["docker.io"])
 
+    record_request(recorder, "quay.io", is_hit=False)  # an earlier miss must not keep it from getting a label
     record_request(recorder, "quay.io", is_hit=True)
     assert recorder.registry_label("quay.io") == "other"
     labels = {"registry": "quay.io", "kind": "blob", "outcome": "hit", "source": "peer"}

@@ -15,8 +15,8 @@ from gevent import socket
 from app.server.connection import Connection
 from app.source import Interrupted
 from app.wsgi_contract import CLIENT_LEFT, WsgiApp
-from lab.waiting import wait_until, wait_until_equal
 from tests.app.server.parser_config import parser_config
+from tests.app.strict_waiting import strict_wait_until, strict_wait_until_equal
 from tests.http_client import Client
 
 StartResponse = Callable[..., Any]
@@ -232,7 +232,7 @@ def test_a_body_with_send_to_gets_the_socket_and_is_closed_after_each_response()
 
 
 def test_an_interrupted_body_ends_the_connection_without_a_reset() -> None:
-    """The second request is still unread then, so a plain `close` would send a reset."""
+    """This also holds if the client has sent another request, which gets no response."""
     body = SelfSendingBody(b"half", Interrupted("no holder is left"))
 
     with serving(lambda _environ, start: respond(start, body, content_length=8)) as client:
@@ -295,13 +295,15 @@ def test_the_app_can_find_out_whether_the_client_has_left() -> None:
         has_client_left = environ[CLIENT_LEFT]
         observations.append(has_client_left())
         client.socket.close()
-        observations.append(wait_until("the app notices that the client has left", has_client_left))
+        observations.append(strict_wait_until("the app notices that the client has left", has_client_left))
         return echo(environ, start_response)
 
     with serving(observing_app) as client:
         client.send("GET / HTTP/1.1", "Host: test")
 
-        wait_until_equal("whether the client has left, before and after closing", lambda: observations, [False, True])
+        strict_wait_until_equal(
+            "whether the client has left, before and after closing", lambda: observations, [False, True]
+        )
 
 
 def test_the_response_to_head_has_a_length_but_no_body() -> None:

@@ -22,8 +22,8 @@ from app.server.worker import Worker, bind_metrics_port
 from app.transfer.sockets import bind
 from lab.fakes.service import FakeService, blob_of
 from lab.loopback.engines import fresh_host
-from lab.waiting import wait_until
 from tests.app.server.parser_config import parser_config
+from tests.app.strict_waiting import strict_wait_until
 from tests.http_client import Answer, Client
 
 #: Larger than the buffers of a connection, so that the body keeps running if the client does not read.
@@ -52,7 +52,15 @@ class RunningWorker:
         return Client(self.service.registry_addr if port == "registry" else self.service.metrics_addr)
 
     def connect_when_open(self, port: Port) -> Client:
-        return wait_until(f"the {port} port accepts a connection", lambda: self.connect(port))
+        def connect_unless_refused() -> Client | None:
+            try:
+                return self.connect(port)
+            except ConnectionRefusedError:
+                return None
+
+        client = strict_wait_until(f"the {port} port accepts a connection", connect_unless_refused)
+        assert client is not None
+        return client
 
     def wait_until_open(self, port: Port) -> None:
         self.connect_when_open(port).socket.close()
@@ -170,7 +178,9 @@ def test_a_running_response_is_completed_before_the_worker_stops() -> None:
         client.head()
 
         running.send_sigterm()
-        wait_until("the service has left", lambda: running.service.diary, satisfies=lambda diary: "leave" in diary)
+        strict_wait_until(
+            "the service has left", lambda: running.service.diary, satisfies=lambda diary: "leave" in diary
+        )
         assert running.get_from_metrics_port("/readyz").status == 503
         assert client.read(LARGE_BYTES) == running.service.blob
         assert client.ended()

@@ -288,3 +288,27 @@ def test_a_node_is_no_longer_busy_when_an_upload_has_ended() -> None:
     bodies[0].close()
 
     assert mirror.client().get(LARGE_PATH, headers=FROM_PEER).status_code == 200
+
+
+def test_each_request_to_a_busy_node_is_judged_by_the_present_uploads() -> None:
+    """Earlier requests, whether they were refused or served, no longer count as running."""
+    waiting_uploads = MIN_UPLOADS_WHEN_BUSY - 1
+    mirror = RegistryApp()
+    mirror.store.put_blob(LARGE)
+    mirror.uploads = uploads_with(slots=UNLIMITED, can_share=lambda _peer: True, caught_up=lambda: waiting_uploads)
+    bodies = open_uploads(mirror.uploads, LARGE, count=MIN_UPLOADS_WHEN_BUSY)
+    client = mirror.client()
+
+    def status_with(headers: dict[str, str]) -> int:
+        return client.get(LARGE_PATH, headers=FROM_PEER | headers).status_code
+
+    assert status_with({}) == 503
+    assert status_with({"Rykte-Force": "1"}) == 200
+    assert status_with({"Range": "bytes=5-9"}) == 206
+
+    waiting_uploads = MIN_UPLOADS_WHEN_BUSY
+    assert status_with({}) == 200
+
+    waiting_uploads = 0
+    bodies[0].close()
+    assert status_with({}) == 200
