@@ -15,65 +15,71 @@ import yaml
 from lab.docs.formatting import formatted
 
 CHART = Path(__file__).parents[2] / "helm"
-_KEY = re.compile(r"(?P<indent> *)(?P<key>[A-Za-z]+):")
 _INTRODUCTION = CHART / "files/introduction.md"
+_KEY_LINE = re.compile(r"(?P<indent> *)(?P<name>[A-Za-z]+):")
 
 
 @dataclass(frozen=True, slots=True)
-class Value:
-    """A documented value. `path` has the names of the keys, separated by dots."""
-
+class DocumentedValue:
+    #: The names of the keys that lead to the value, such as `image.tag`.
     path: str
     default: Any
     comment: str
 
 
-def values() -> Iterator[Value]:
-    """Yield the documented values in the order of the file."""
-    document = yaml.safe_load((CHART / "values.yaml").read_text())
-    keys: list[tuple[int, str]] = []
-    comment: list[str] | None = None
-    for line in (CHART / "values.yaml").read_text().splitlines():
+def value_at(values: Any, path: str) -> Any:
+    """Return the value at a path such as `image.tag`. Raises `KeyError` if there is none."""
+    for name in path.split("."):
+        values = values[name]
+    return values
+
+
+def documented_values() -> Iterator[DocumentedValue]:
+    """Yield the values that have a comment, in the order of the file.
+
+    The YAML parser drops comments, so this reads the lines, and derives each key's path from the indentation.
+    """
+    source = (CHART / "values.yaml").read_text()
+    defaults = yaml.safe_load(source)
+
+    names_by_indent: dict[int, str] = {}  # the latest key and its parents
+    comment_lines: list[str] = []  # the comment that waits for its key
+    for line in source.splitlines():
         text = line.strip()
+        key = _KEY_LINE.match(line)
         if text.startswith("# -- "):
-            comment = [text.removeprefix("# -- ")]
-        elif text.startswith("#") and comment is not None:
-            comment.append(text.removeprefix("#").strip())
-        elif found := _KEY.match(line):
-            indent = len(found["indent"])
-            keys = [each for each in keys if each[0] < indent] + [(indent, found["key"])]
-            if comment is not None:
-                names = [name for _, name in keys]
-                yield Value(".".join(names), at(document, names), " ".join(comment))
-            comment = None
+            comment_lines = [text.removeprefix("# -- ")]
+        elif text.startswith("#") and comment_lines:
+            comment_lines.append(text.removeprefix("#").strip())
+        elif key:
+            key_indent = len(key["indent"])
+            parents = {indent: name for indent, name in names_by_indent.items() if indent < key_indent}
+            names_by_indent = parents | {key_indent: key["name"]}
+            if comment_lines:
+                path = ".".join(names_by_indent.values())
+                yield DocumentedValue(path, default=value_at(defaults, path), comment=" ".join(comment_lines))
+            comment_lines = []
 
 
-def at(document: Any, names: list[str]) -> Any:
-    """Return the value at a path."""
-    for name in names:
-        document = document[name]
-    return document
-
-
-def undocumented(document: Any, documented: set[str], prefix: str = "") -> Iterator[str]:
-    """Yield the paths of all values that have no comment, and are not part of a value with a comment."""
-    for key, value in document.items():
-        path = f"{prefix}{key}"
-        if path in documented:
+def undocumented_paths(values: Any, documented_paths: set[str], prefix: str = "") -> Iterator[str]:
+    """Yield the paths of the values that the README would leave out. tests/chart/test_readme.py demands none."""
+    for name, value in values.items():
+        path = f"{prefix}{name}"
+        if path in documented_paths:
             continue
         if isinstance(value, dict) and value:
-            yield from undocumented(value, documented, f"{path}.")
+            yield from undocumented_paths(value, documented_paths, prefix=f"{path}.")
         else:
             yield path
 
 
 def readme() -> str:
-    """Return the content of helm/README.md."""
-    rows = [
-        f"| `{each.path}` | `{json.dumps(each.default, ensure_ascii=False)}` | {each.comment} |" for each in values()
-    ]
-    head = ["| value | default | what it does |", "| -- | -- | -- |"]
-    return formatted("\n".join([_INTRODUCTION.read_text(), *head, *rows]))
+    """Return the content of helm/README.md: a hand-written introduction, and the table of the values."""
+    lines = [_INTRODUCTION.read_text(), "| value | default | what it does |", "| -- | -- | -- |"]
+    for value in documented_values():
+        default = json.dumps(value.default, ensure_ascii=False)
+        lines.append(f"| `{value.path}` | `{default}` | {value.comment} |")
+    return formatted("\n".join(lines))
 
 
 if __name__ == "__main__":

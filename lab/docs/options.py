@@ -6,7 +6,7 @@ from app.config.config import OPTIONS
 from app.config.option import Option
 from lab.docs.formatting import formatted
 
-_HEAD = """\
+_INTRODUCTION = """\
 # Options of `rykte serve`
 
 <!-- Made by `make reference` from app/config/config.py: edit there. -->
@@ -24,17 +24,18 @@ white space. If there are mistakes, the program reports all of them and ends wit
 
 def page() -> str:
     """Return the content of docs/reference/options.md."""
-    parts = [_HEAD]
-    for section, options in groupby(OPTIONS.values(), key=lambda each: each.section):
-        parts += [f"## {section}\n", *map(_entry, options)]
+    parts = [_INTRODUCTION]
+    for section, options in groupby(OPTIONS.values(), key=lambda option: option.section):
+        parts.append(f"## {section}\n")
+        parts += [_describe_option(option) for option in options]
     return formatted("\n".join(parts))
 
 
-def _entry(each: Option) -> str:
-    default = f"`{each.default}`" if each.default else each.shown_default
-    repeated = ", may be given repeatedly" if each.repeatable else ""
-    origin = f"`{each.variable}`, default: {default}{repeated}."
-    return f"### `{each.usage}`\n\n{origin}\n\n{each.description}\n"
+def _describe_option(option: Option) -> str:
+    default = f"`{option.default}`" if option.default else option.shown_default
+    repetition = ", may be given repeatedly" if option.repeatable else ""
+    summary = f"`{option.variable}`, default: {default}{repetition}."
+    return f"### `{option.usage}`\n\n{summary}\n\n{option.description}\n"
 
 
 if __name__ == "__main__":

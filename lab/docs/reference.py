@@ -1,174 +1,290 @@
-"""Generates pages of the docs from the code: `make reference`."""
+"""Generates the pages of the docs that only repeat what the code knows: `make reference`.
+
+The pages about the commands and the API are generated as a whole. Those about the metrics, the findings and the
+distributions are written by hand, except for one table or list, which this module replaces in the existing file.
+`options.py` and `chart_readme.py` generate two more pages.
+"""
 
 import inspect
 import json
 import re
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 import click
+from prometheus_client import Metric
 
 from app.admin.http.openapi import openapi_document
 from app.cli import cli
 from app.doctor.diagnosis import FAULTS
 from app.telemetry.metrics import Metrics
 from lab.docs.formatting import formatted
-from lab.profiles.profile import PROFILES
+from lab.profiles.profile import PROFILES, Profile
 
-FOLDER = Path(__file__).parents[2] / "docs/reference"
-_DISTRIBUTIONS = FOLDER.parent / "how-to/distributions.md"
+_DOCS = Path(__file__).parents[2] / "docs"
+_METRICS_PAGE = _DOCS / "reference/metrics.md"
+_FINDINGS_PAGE = _DOCS / "reference/findings.md"
+_DISTRIBUTIONS_PAGE = _DOCS / "how-to/distributions.md"
 
+#: An option that so many commands have is explained once, at the top of the page.
+_MIN_COMMANDS_OF_A_COMMON_OPTION = 3
 
-def commands() -> Iterator[str]:
-    """Yield the paragraphs of the page about the commands."""
-    yield "# Commands"
-    yield "<!-- Made by `make reference` from app/plugin and app/commands: edit there. -->"
-    yield (
-        "For a Kubernetes cluster, [install the commands](../how-to/watch.md) on your machine, and run them as "
-        "`kubectl rykte status`. They also work in a mirror's pod: `kubectl -n rykte exec POD -- rykte status`."
-    )
-    root = click.Context(cli, info_name="rykte", terminal_width=1000, **cli.context_settings)
-    contexts = list(_leaves(root, re.findall(r"^  (\S+)  ", root.get_help().partition("Commands:")[2], re.MULTILINE)))
-    uses = Counter(row for context in contexts for row in _options(context))
-    common = [row for row, count in uses.items() if count >= 3]
-    yield "Several commands have these options:"
-    yield _table(("Option", "Meaning"), common)
-    for context in contexts:
-        yield from _command(context, common)
+#: The cells of one line of a table.
+Row = tuple[str, ...]
 
 
-def _leaves(parent: click.Context, names: Iterable[str]) -> Iterator[click.Context]:
-    """Yield a context for each of these commands, or for its subcommands if it has some."""
-    for name in names:
-        context = click.Context(parent.command.get_command(parent, name), parent, name)
-        if isinstance(context.command, click.Group):
-            yield from _leaves(context, context.command.list_commands(context))
-        elif not context.command.hidden:
-            yield context
+# -- Markdown -----------------------------------------------------------------
 
 
-def _options(context: click.Context) -> list[tuple[str, str]]:
-    records = [each.get_help_record(context) for each in context.command.params if isinstance(each, click.Option)]
-    usages = [(re.sub(r" (FLOAT|INTEGER) RANGE", " NUMBER", usage), text) for usage, text in filter(None, records)]
-    return [(f"`{usage.replace('|', ' or ')}`", text) for usage, text in usages]
+def _page(paragraphs: Iterable[str]) -> str:
+    return formatted("\n\n".join(paragraphs))
 
 
-def _command(context: click.Context, common: list[tuple[str, str]]) -> Iterator[str]:
-    command = context.command
-    arguments = [each for each in command.collect_usage_pieces(context) if each != command.options_metavar]
-    yield f"## `{' '.join([context.command_path, *arguments])}`"
-    if command.name == "serve":
-        yield "Run the mirror of this node. [Its options](options.md) have a page of their own."
-        return
-    yield inspect.cleandoc(command.help or "")
-    options = _options(context)
-    if shared := [row[0] for row in options if row in common]:
-        yield f"Common options: {', '.join(shared)}."
-    if own := [row for row in options if row not in common]:
-        yield _table(("Option", "Meaning"), own)
-
-
-def api() -> Iterator[str]:
-    """Yield the paragraphs of the page about the JSON API."""
-    openapi = openapi_document()
-    yield "# JSON API"
-    yield "<!-- Made by `make reference` from the OpenAPI document of app/admin: edit there. -->"
-    yield openapi["info"]["description"]
-    yield "```sh\ncurl 'http://127.0.0.1:7951/api/v1/pulls?scope=cluster'\n```"
-    yield "`/api/v1/openapi.json` is the OpenAPI document, with the type and the meaning of the fields."
-    requests, parameters = [], {}
-    for path, methods in openapi["paths"].items():
-        operation = methods["get"]
-        response = operation["responses"]["200"]["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2]
-        names = [each["name"] for each in operation["parameters"]]
-        fields = openapi["components"]["schemas"][response]["properties"]
-        requests.append((f"`GET {path}`", operation["summary"], _names(names), _names(fields)))
-        for each in operation["parameters"]:
-            values = _names(each["schema"].get("enum", ())) or each["schema"]["type"]
-            default = "required" if each["required"] else f"`{json.dumps(each['schema']['default'])}`"
-            row = (f"`{each['name']}`", each["description"], values)
-            parameters.setdefault(row, {}).setdefault(default, operation["operationId"])
-    yield _table(("Request", "Returns", "Parameters", "Fields"), requests)
-    rows = [(*row, _defaults(defaults)) for row, defaults in parameters.items()]
-    yield _table(("Parameter", "Meaning", "Values", "Default"), rows)
-
-
-def _defaults(operations: dict[str, str]) -> str:
-    """Return a parameter's default. If it has several, name the operation of each."""
-    return ", ".join(f"{value} for {name}" if len(operations) > 1 else value for value, name in operations.items())
-
-
-def metrics() -> Iterator[str]:
-    """Yield the paragraphs of the page about the metrics. Only its first table is generated."""
-    head = ("Metric", "Type", "Labels", "Meaning")
-    before, _, rest = (FOLDER / "metrics.md").read_text().partition(_table(head, []))
-    rows = []
-    for family in sorted(_all_metrics().registry.collect(), key=lambda each: each.name):
-        name = f"{family.name}_total" if family.type == "counter" else family.name
-        labels = []
-        for label in (each for each in family.samples[0].labels if each != "le"):
-            values = ", ".join(dict.fromkeys(sample.labels[label] for sample in family.samples))
-            labels.append(f"`{label}` ({values})" if values else f"`{label}`")
-        rows.append((f"`{name}`", family.type, ", ".join(labels), family.documentation))
-    yield from (before.rstrip(), _table(head, rows), rest.partition("\n\n")[2].rstrip())
-
-
-def _all_metrics() -> Metrics:
-    """Return metrics that all have a sample. A label whose values come from outside is empty."""
-    found = Metrics()
-    found.create_request_series("")
-    found.doctor_findings.labels("")
-    found.register_node_info(lambda: ("", "", ""))
-    found.register_registry_states(lambda: {"": "up"})
-    found.register_gossip_refusals(lambda: {"": 0})
-    found.register_member_counts(lambda: [("", 0)])
-    found.register_filter_statistics(lambda: ([], []))
-    return found
-
-
-def findings() -> Iterator[str]:
-    """Yield the paragraphs of the page about the doctor. Only its list of findings is generated."""
-    yield "".join((FOLDER / "findings.md").read_text().partition("\n## Findings")[:2])
-    for name, fault in sorted(FAULTS.items()):
-        yield from (f"### `{name}`", f"*{fault.severity.capitalize()}.* {fault.meaning}", f"**Fix.** {fault.fix}")
-
-
-def distributions() -> Iterator[str]:
-    """Yield the paragraphs of the page about the distributions. Only its first table is generated."""
-    settings = "containerd", "Discards layers", "Pulls at once"
-    head = ("Distribution", "Works", *settings, "What to set", "Limit, and its finding")
-    before, _, rest = _DISTRIBUTIONS.read_text().partition(_table(head, []))
-    rows = [
-        (
-            f"[{each.title}]({each.sources[0]})",
-            "after setup" if each.needs_node_setup else "yes",
-            each.containerd,
-            "yes" if each.discards_layers else "no",
-            str(each.max_parallel_pulls),
-            each.setup,
-            ". ".join(f"{text}: [`{name}`](../reference/findings.md#{name})" for name, text in each.limits.items()),
-        )
-        for each in sorted(PROFILES.values(), key=lambda each: each.title.lower())
-    ]
-    yield from (before.rstrip(), _table(head, rows), rest.partition("\n\n")[2].rstrip())
-
-
-def _names(names: Iterable[str]) -> str:
+def _code_list(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    lines = [head, ("--",) * len(head), *rows]
-    return "\n".join("| " + " | ".join(" ".join(cell.split()) for cell in line) + " |" for line in lines)
+def _table(head: Row, rows: Iterable[Row]) -> str:
+    rule = ("--",) * len(head)
+    lines = []
+    for row in (head, rule, *rows):
+        single_line_cells = [" ".join(cell.split()) for cell in row]
+        lines.append(f"| {' | '.join(single_line_cells)} |")
+    return "\n".join(lines)
 
 
-def pages() -> dict[Path, str]:
-    """Return the text of each generated page."""
-    paths = {FOLDER / f"{page.__name__}.md": page for page in (commands, api, metrics, findings)}
-    return {path: formatted("\n\n".join(page())) for path, page in (paths | {_DISTRIBUTIONS: distributions}).items()}
+def _page_with_new_rows(path: Path, head: Row, rows: Iterable[Row]) -> str:
+    """Return the text of a hand-written page, in which the table with this `head` has these `rows`."""
+    before_table, _, after_head = path.read_text().partition(_table(head, rows=[]))
+    _old_rows, _, after_table = after_head.partition("\n\n")
+    return _page([before_table.rstrip(), _table(head, rows), after_table.rstrip()])
 
+
+# -- Commands -----------------------------------------------------------------
+
+
+def commands_page() -> str:
+    """Return a section for each command, with the texts of its `--help`."""
+    # A wide terminal keeps click from wrapping the help.
+    root = click.Context(cli, info_name="rykte", terminal_width=1000, **cli.context_settings)
+    commands = list(_runnable_commands(root, _command_names_in_help_order(root)))
+
+    commands_per_option = Counter(row for command in commands for row in _option_rows(command))
+    common_options = [row for row, count in commands_per_option.items() if count >= _MIN_COMMANDS_OF_A_COMMON_OPTION]
+
+    paragraphs = [
+        "# Commands",
+        "<!-- Made by `make reference` from app/plugin and app/commands: edit there. -->",
+        "For a Kubernetes cluster, [install the commands](../how-to/watch.md) on your machine, and run them as "
+        "`kubectl rykte status`. They also work in a mirror's pod: `kubectl -n rykte exec POD -- rykte status`.",
+        "Several commands have these options:",
+        _table(("Option", "Meaning"), common_options),
+    ]
+    for command in commands:
+        paragraphs += _command_section(command, common_options)
+    return _page(paragraphs)
+
+
+def _command_names_in_help_order(root: click.Context) -> list[str]:
+    """Return the commands that `rykte --help` lists, in lines such as `  status  Show the state…`."""
+    _, _, command_list = root.get_help().partition("Commands:")
+    return re.findall(r"^  (\S+)  ", command_list, re.MULTILINE)
+
+
+def _runnable_commands(parent: click.Context, names: Iterable[str]) -> Iterator[click.Context]:
+    """Yield a context for each visible command. A group, such as `mirror`, is replaced by its subcommands."""
+    for name in names:
+        command = parent.command.get_command(parent, name)
+        context = click.Context(command, parent, info_name=name)
+        if isinstance(command, click.Group):
+            yield from _runnable_commands(context, command.list_commands(context))
+        elif not command.hidden:
+            yield context
+
+
+def _option_rows(context: click.Context) -> list[Row]:
+    """Return the usage and the meaning of each visible option of a command."""
+    options = [parameter for parameter in context.command.params if isinstance(parameter, click.Option)]
+    rows = []
+    for option in options:
+        help_record = option.get_help_record(context)
+        if help_record is None:  # the option is hidden
+            continue
+        usage, meaning = help_record
+        usage = re.sub(r" (FLOAT|INTEGER) RANGE", " NUMBER", usage)
+        usage = usage.replace("|", " or ")  # a bar between choices would end the table's cell
+        rows.append((f"`{usage}`", meaning))
+    return rows
+
+
+def _command_section(context: click.Context, common_options: list[Row]) -> list[str]:
+    command = context.command
+    arguments = [piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar]
+    heading = f"## `{' '.join([context.command_path, *arguments])}`"
+    if command.name == "serve":
+        return [heading, "Run the mirror of this node. [Its options](options.md) have a page of their own."]
+
+    options = _option_rows(context)
+    common_usages = [usage for usage, meaning in options if (usage, meaning) in common_options]
+    own_options = [row for row in options if row not in common_options]
+
+    paragraphs = [heading, inspect.cleandoc(command.help or "")]
+    if common_usages:
+        paragraphs.append(f"Common options: {', '.join(common_usages)}.")
+    if own_options:
+        paragraphs.append(_table(("Option", "Meaning"), own_options))
+    return paragraphs
+
+
+# -- JSON API -----------------------------------------------------------------
+
+
+def api_page() -> str:
+    """Return a summary of the OpenAPI document. All operations of the API are GET requests."""
+    openapi = openapi_document()
+    operations = {path: methods["get"] for path, methods in openapi["paths"].items()}
+    return _page(
+        [
+            "# JSON API",
+            "<!-- Made by `make reference` from the OpenAPI document of app/admin: edit there. -->",
+            openapi["info"]["description"],
+            "```sh\ncurl 'http://127.0.0.1:7951/api/v1/pulls?scope=cluster'\n```",
+            "`/api/v1/openapi.json` is the OpenAPI document, with the type and the meaning of the fields.",
+            _request_table(operations, schemas=openapi["components"]["schemas"]),
+            _parameter_table(operations.values()),
+        ]
+    )
+
+
+def _request_table(operations: dict[str, Any], schemas: dict[str, Any]) -> str:
+    rows = []
+    for path, operation in operations.items():
+        parameter_names = [parameter["name"] for parameter in operation["parameters"]]
+        schema_reference = operation["responses"]["200"]["content"]["application/json"]["schema"]["$ref"]
+        schema_name = schema_reference.removeprefix("#/components/schemas/")
+        field_names = schemas[schema_name]["properties"]
+        rows.append((f"`GET {path}`", operation["summary"], _code_list(parameter_names), _code_list(field_names)))
+    return _table(("Request", "Returns", "Parameters", "Fields"), rows)
+
+
+def _parameter_table(operations: Iterable[Any]) -> str:
+    """Return one row for each parameter, even if several operations have it, perhaps with different defaults."""
+    # For each parameter: its defaults, each with the first operation that has this default.
+    defaults_by_parameter: dict[Row, dict[str, str]] = defaultdict(dict)
+    for operation in operations:
+        for parameter in operation["parameters"]:
+            schema = parameter["schema"]
+            allowed_values = _code_list(schema.get("enum", ())) or schema["type"]
+            cells = (f"`{parameter['name']}`", parameter["description"], allowed_values)
+            default = "required" if parameter["required"] else f"`{json.dumps(schema['default'])}`"
+            defaults_by_parameter[cells].setdefault(default, operation["operationId"])
+
+    rows = [(*cells, _defaults_cell(defaults)) for cells, defaults in defaults_by_parameter.items()]
+    return _table(("Parameter", "Meaning", "Values", "Default"), rows)
+
+
+def _defaults_cell(operation_by_default: dict[str, str]) -> str:
+    if len(operation_by_default) == 1:
+        (default,) = operation_by_default
+        return default
+    return ", ".join(f"{default} for {operation}" for default, operation in operation_by_default.items())
+
+
+# -- Metrics ------------------------------------------------------------------
+
+
+def metrics_page() -> str:
+    families = sorted(_metrics_with_samples().registry.collect(), key=lambda family: family.name)
+    rows = [_metric_row(family) for family in families]
+    return _page_with_new_rows(_METRICS_PAGE, ("Metric", "Type", "Labels", "Meaning"), rows)
+
+
+def _metrics_with_samples() -> Metrics:
+    """Return metrics that each have a sample, since only a sample shows the labels.
+
+    A label whose values are not known in advance, such as a registry's name, gets the empty value.
+    """
+    metrics = Metrics()
+    metrics.create_request_series("")
+    metrics.doctor_findings.labels("")
+    metrics.register_node_info(lambda: ("", "", ""))
+    metrics.register_registry_states(lambda: {"": "up"})
+    metrics.register_gossip_refusals(lambda: {"": 0})
+    metrics.register_member_counts(lambda: [("", 0)])
+    metrics.register_filter_statistics(lambda: ([], []))
+    return metrics
+
+
+def _metric_row(family: Metric) -> Row:
+    exported_name = f"{family.name}_total" if family.type == "counter" else family.name
+
+    labels = []
+    for label in family.samples[0].labels:
+        if label == "le":  # the upper bound of a histogram's bucket
+            continue
+        distinct_values = dict.fromkeys(sample.labels[label] for sample in family.samples)
+        value_list = ", ".join(distinct_values)
+        labels.append(f"`{label}` ({value_list})" if value_list else f"`{label}`")
+
+    return f"`{exported_name}`", family.type, ", ".join(labels), family.documentation
+
+
+# -- Findings -----------------------------------------------------------------
+
+
+def findings_page() -> str:
+    """Return the hand-written introduction, and then a section for each fault that `rykte doctor` can report."""
+    introduction, heading, _old_sections = _FINDINGS_PAGE.read_text().partition("\n## Findings")
+    paragraphs = [introduction + heading]
+    for name, fault in sorted(FAULTS.items()):
+        paragraphs += [f"### `{name}`", f"*{fault.severity.capitalize()}.* {fault.meaning}", f"**Fix.** {fault.fix}"]
+    return _page(paragraphs)
+
+
+# -- Distributions ------------------------------------------------------------
+
+
+def distributions_page() -> str:
+    """Return the page with a row for each file in lab/profiles, which has the settings of one distribution."""
+    head = (
+        "Distribution",
+        "Works",
+        "containerd",
+        "Discards layers",
+        "Pulls at once",
+        "What to set",
+        "Limit, and its finding",
+    )
+    profiles = sorted(PROFILES.values(), key=lambda profile: profile.title.lower())
+    return _page_with_new_rows(_DISTRIBUTIONS_PAGE, head, [_distribution_row(profile) for profile in profiles])
+
+
+def _distribution_row(profile: Profile) -> Row:
+    limits = [
+        f"{limit}: [`{finding}`](../reference/findings.md#{finding})" for finding, limit in profile.limits.items()
+    ]
+    return (
+        f"[{profile.title}]({profile.sources[0]})",
+        "after setup" if profile.needs_node_setup else "yes",
+        profile.containerd,
+        "yes" if profile.discards_layers else "no",
+        str(profile.max_parallel_pulls),
+        profile.setup,
+        ". ".join(limits),
+    )
+
+
+#: Each page, and the function that returns its text.
+GENERATORS: dict[Path, Callable[[], str]] = {
+    _DOCS / "reference/commands.md": commands_page,
+    _DOCS / "reference/api.md": api_page,
+    _METRICS_PAGE: metrics_page,
+    _FINDINGS_PAGE: findings_page,
+    _DISTRIBUTIONS_PAGE: distributions_page,
+}
 
 if __name__ == "__main__":
-    for path, text in pages().items():
-        path.write_text(text)
+    for path, generate in GENERATORS.items():
+        path.write_text(generate())

@@ -19,81 +19,114 @@ from markdown_it import MarkdownIt
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 _MARKDOWN = MarkdownIt("commonmark").enable("table")
+#: An item of a list that begins with a link: `- [Title](page.md)` or `1. [Title](page.md)`.
+_LISTED_LINK = re.compile(r"^(?:-|\d+\.) \[(.+?)\]\((.+?)\)", re.MULTILINE)
 
 
 class DocsError(Exception):
     """A page has a mistake."""
 
 
-def build(root: Path, output: Path) -> Path:
-    """Build the site of the repository `root` in `output`, and return its first page. Raises `DocsError`."""
+def build(repository: Path, output: Path) -> Path:
+    """Build the site of a repository in `output`, and return its first page. Raises `DocsError`."""
     shutil.rmtree(output, ignore_errors=True)
     if output.exists():
         raise DocsError(f"can't delete the old site; if root has built it, run: sudo rm -r {output}")
-    for file in _linked_files(root):
-        copy = output / "source" / file.relative_to(root)
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        copy.write_bytes(_for_zensical(file.read_text()).encode() if file.suffix == ".md" else file.read_bytes())
-    shutil.copy(HERE / "site.css", output / "source")
+
+    _copy_sources(repository, output / "source")
+
     settings = tomllib.loads((HERE / "zensical.toml").read_text())
-    settings["project"]["nav"] = _navigation(root)
+    settings["project"]["nav"] = _navigation(repository)
     (output / "zensical.toml").write_text(tomli_w.dumps(settings))
+
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
-    done = subprocess.run(command, cwd=output, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise DocsError(done.stdout + done.stderr)
+    zensical = subprocess.run(command, cwd=output, capture_output=True, text=True, check=False)
+    if zensical.returncode != 0:
+        raise DocsError(zensical.stdout + zensical.stderr)
     return output / "site/index.html"
 
 
-def _linked_files(root: Path) -> set[Path]:
+def _copy_sources(repository: Path, destination: Path) -> None:
+    for file in _reachable_files(repository):
+        copy = destination / file.relative_to(repository)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        if file.suffix == ".md":
+            copy.write_text(_convert_lists_for_zensical(file.read_text()), encoding="utf-8")
+        else:
+            shutil.copyfile(file, copy)
+    shutil.copy(HERE / "site.css", destination)
+
+
+def _reachable_files(repository: Path) -> set[Path]:
     """Return README.md, and all files that links lead to from there."""
-    found, unread = {root / "README.md"}, [root / "README.md"]
-    for page in unread:
-        for target in _targets(page):
-            if not (target.is_file() and target.is_relative_to(root)):
+    readme = repository / "README.md"
+    reached = {readme}
+    unread_pages = [readme]
+    while unread_pages:
+        page = unread_pages.pop(0)
+        for target in _link_targets(page):
+            if not (target.is_file() and target.is_relative_to(repository)):
                 raise DocsError(f"{page} links to {target}, which is not a file of the repository")
-            if target not in found and target.suffix == ".md":
-                unread.append(target)
-            found.add(target)
-    return found
+            if target not in reached and target.suffix == ".md":
+                unread_pages.append(target)
+            reached.add(target)
+    return reached
 
 
-def _targets(page: Path) -> Iterator[Path]:
-    """Yield the files that the links and pictures of a page name."""
-    for token in (child for block in _MARKDOWN.parse(page.read_text()) for child in block.children or ()):
-        url = urlsplit(str(token.attrs.get("href") or token.attrs.get("src") or ""))
-        if url.netloc and token.type == "image":
-            raise DocsError(f"{page} loads a picture from {url.netloc}; put it into docs/images")
-        if url.path and not url.scheme and not url.netloc:
-            yield (page.parent / unquote(url.path)).resolve()
+def _link_targets(page: Path) -> Iterator[Path]:
+    """Yield the local files that the links and pictures of a page name."""
+    for block in _MARKDOWN.parse(page.read_text()):
+        for token in block.children or ():
+            url = urlsplit(str(token.attrs.get("href") or token.attrs.get("src") or ""))
+            if url.netloc and token.type == "image":
+                raise DocsError(f"{page} loads a picture from {url.netloc}; put it into docs/images")
+            if url.path and not url.scheme and not url.netloc:
+                yield (page.parent / unquote(url.path)).resolve()
 
 
-def _navigation(root: Path) -> list[dict[str, object]]:
+def _navigation(repository: Path) -> list[dict[str, object]]:
     """Return a section for each heading of docs/index.md, with the pages that its list names."""
-    index = root / "docs/index.md"
+    index = repository / "docs/index.md"
+    _introduction, *sections = index.read_text().split("\n## ")
+
     navigation: list[dict[str, object]] = [{"Rykte": "README.md"}, {"All pages": "docs/index.md"}]
-    unlisted = set(index.parent.rglob("*.md")) - {index}
-    for section in index.read_text().split("\n## ")[1:]:
-        links = re.findall(r"^(?:-|\d+\.) \[(.+?)\]\((.+?)\)", section, re.MULTILINE)
-        pages = {title.replace("`", ""): (index.parent / path).resolve() for title, path in links}
-        unlisted -= set(pages.values())
-        navigation.append({section.partition("\n")[0]: [{k: str(v.relative_to(root))} for k, v in pages.items()]})
-    if unlisted:
-        raise DocsError(f"add these pages to docs/index.md: {', '.join(map(str, sorted(unlisted)))}")
+    unlisted_pages = set(index.parent.rglob("*.md")) - {index}
+    for section in sections:
+        heading, _, body = section.partition("\n")
+        entries = []
+        for title, link in _LISTED_LINK.findall(body):
+            page = (index.parent / link).resolve()
+            unlisted_pages.discard(page)
+            entries.append({title.replace("`", ""): str(page.relative_to(repository))})
+        navigation.append({heading: entries})
+
+    if unlisted_pages:
+        raise DocsError(f"add these pages to docs/index.md: {', '.join(map(str, sorted(unlisted_pages)))}")
     return navigation
 
 
-def _for_zensical(text: str) -> str:
-    """Convert the lists of a page from CommonMark: Zensical needs a blank line before an item, and 4 spaces in it."""
+def _convert_lists_for_zensical(text: str) -> str:
+    """Put a blank line before each item of a list, and indent the item's further lines by four spaces.
+
+    CommonMark, which GitHub renders, only indents them by the width of the marker: two for `- `, three for `1. `.
+    """
     lines = text.splitlines()
-    starts = set()
+    first_lines_of_items = set()
     for token in _MARKDOWN.parse(text):
-        if token.type == "list_item_open" and token.map:
-            first, end = token.map
-            starts.add(first)
-            missing = " " * (4 - len(f"{token.info}{token.markup} "))
-            lines[first + 1 : end] = [line and missing + line for line in lines[first + 1 : end]]
-    return "".join(f"\n{line}\n" if number in starts else f"{line}\n" for number, line in enumerate(lines))
+        if token.type != "list_item_open" or not token.map:
+            continue
+        first_line, end_line = token.map
+        first_lines_of_items.add(first_line)
+
+        marker = f"{token.info}{token.markup} "  # `info` is the item's number, if any, and `markup` is "." or "-"
+        missing_indent = " " * (4 - len(marker))
+        for number in range(first_line + 1, min(end_line, len(lines))):
+            if lines[number]:
+                lines[number] = missing_indent + lines[number]
+
+    for number in first_lines_of_items:
+        lines[number] = "\n" + lines[number]
+    return "".join(f"{line}\n" for line in lines)
 
 
 if __name__ == "__main__":
