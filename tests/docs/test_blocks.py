@@ -1,4 +1,4 @@
-"""The reader of the docs' shell blocks."""
+"""Other tests run the commands of the docs, which `shell_blocks` reads from one section of a page."""
 
 from pathlib import Path
 
@@ -39,25 +39,31 @@ after LATER
 
 
 @pytest.fixture
-def page(tmp_path: Path) -> str:
-    (tmp_path / "page.md").write_text(PAGE)
-    return str(tmp_path / "page.md")
+def page_path(tmp_path: Path) -> str:
+    path = tmp_path / "page.md"
+    path.write_text(PAGE)
+    return str(path)
 
 
-def test_the_blocks_of_a_heading(page: str) -> None:
-    """Only the shell blocks of one section are returned, without their indentation and their placeholders."""
-    assert shell_blocks(page, "Install", {"NAME": "n1"}) == ["# a comment\none n1\n", "two\n"]
+def test_the_shell_blocks_of_a_section_are_dedented_and_their_placeholders_filled_in(page_path: str) -> None:
+    blocks = shell_blocks(page_path, "Install", placeholders={"NAME": "n1"})
+
+    assert blocks == ["# a comment\none n1\n", "two\n"]
 
 
-@pytest.mark.parametrize(("heading", "placeholders"), [("a comment", {}), ("Install", {"LATER": ""})])
-def test_a_page_that_has_changed(page: str, heading: str, placeholders: dict[str, str]) -> None:
-    """A missing heading or placeholder is an error, so that no test passes without running its commands."""
+def test_a_missing_heading_is_an_error(page_path: str) -> None:
+    """After a section is renamed, its test must not pass without running any command."""
     with pytest.raises(LookupError):
-        shell_blocks(page, heading, placeholders)
+        shell_blocks(page_path, "a comment")  # looks like a heading, but is a comment in a shell block
 
 
-def test_issue_template_asks_for_what_troubleshoot_names() -> None:
-    """The template for bug reports has the same commands as the page."""
-    documented = shell_blocks("docs/how-to/troubleshoot.md", "Report a bug")
+def test_a_placeholder_that_only_another_section_has_is_an_error(page_path: str) -> None:
+    with pytest.raises(LookupError):
+        shell_blocks(page_path, "Install", placeholders={"LATER": ""})
 
-    assert shell_blocks(".github/ISSUE_TEMPLATE/bug.md", "Files") == documented
+
+def test_the_template_for_bug_reports_has_the_commands_of_the_troubleshooting_page() -> None:
+    on_the_page = shell_blocks("docs/how-to/troubleshoot.md", "Report a bug")
+    in_the_template = shell_blocks(".github/ISSUE_TEMPLATE/bug.md", "Files")
+
+    assert in_the_template == on_the_page

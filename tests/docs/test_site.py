@@ -8,51 +8,81 @@ import pytest
 from lab.docs.formatting import formatted
 from lab.docs.site import DocsError, build
 
+NESTED_LISTS = """\
+Do:
+1. [a](../README.md#set-config_path)
+   - [b](../values.yaml)
+2. c
 
-def site(root: Path, text: str, *, listed: bool = True) -> str:
-    """Build a site whose only page in docs/ has this text, and return the page's HTML."""
-    (root / "docs").mkdir()
-    (root / "README.md").write_text("# Home\n\n[Docs](docs/index.md)\n\n## Set `config_path`\n")
-    (root / "values.yaml").write_text("a: 1\n")
-    (root / "docs/index.md").write_text("# Docs\n\n## Start\n\n" + "- [Page](page.md)\n" * listed)
-    (root / "docs/page.md").write_text(f"# Page\n\n{text}\n")
-    return build(root, root / "build").with_name("docs").joinpath("page.html").read_text()
+   ```sh
+   ls
+   ```"""
 
 
-def test_a_page_looks_as_in_the_repository(tmp_path):
-    """Lists are nested, linked files are part of the site, and the page loads nothing from another origin."""
-    text = "Do:\n1. [a](../README.md#set-config_path)\n   - [b](../values.yaml)\n2. c\n\n   ```sh\n   ls\n   ```"
-    html = site(tmp_path, text)
-    article = html.partition("<article")[2].partition("</article>")[0]
-    tags = " ".join(re.findall(r"<(/?(?:ol|ul|li|pre))\b", article))
-    assert tags == "ol li ul li /li /ul /li li pre /pre /li /ol"
-    assert (tmp_path / "build/site/values.yaml").is_file()
-    assert re.findall(r"<(?:link|script|img)\b[^>]*//[^>]*>", html) == []
+def build_site(repository: Path, page_text: str, *, is_in_index: bool = True) -> Path:
+    """Create a repository whose docs/page.md has this text, build its site, and return the site's directory."""
+    index_entry = "- [Page](page.md)\n" if is_in_index else ""
+    (repository / "docs").mkdir()
+    (repository / "README.md").write_text("# Home\n\n[Docs](docs/index.md)\n\n## Set `config_path`\n")
+    (repository / "values.yaml").write_text("a: 1\n")
+    (repository / "docs/index.md").write_text(f"# Docs\n\n## Start\n\n{index_entry}")
+    (repository / "docs/page.md").write_text(f"# Page\n\n{page_text}\n")
+    return build(repository, output=repository / "build").parent
+
+
+def page_html(site: Path) -> str:
+    return (site / "docs/page.html").read_text()
+
+
+@pytest.fixture(scope="module")
+def site_with_lists(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_site(tmp_path_factory.mktemp("repository"), NESTED_LISTS)
+
+
+def test_lists_are_nested_as_on_github(site_with_lists):
+    article = page_html(site_with_lists).partition("<article")[2].partition("</article>")[0]
+
+    list_and_code_tags = re.findall(r"<(/?(?:ol|ul|li|pre))\b", article)
+
+    assert " ".join(list_and_code_tags) == "ol li ul li /li /ul /li li pre /pre /li /ol"
+
+
+def test_a_linked_file_is_part_of_the_site(site_with_lists):
+    assert (site_with_lists / "values.yaml").is_file()
+
+
+def test_a_page_loads_nothing_from_another_origin(site_with_lists):
+    tags_with_a_full_url = re.findall(r"<(?:link|script|img)\b[^>]*//[^>]*>", page_html(site_with_lists))
+
+    assert tags_with_a_full_url == []
 
 
 @pytest.mark.parametrize(
-    ("text", "named"),
+    ("link", "named_in_error"),
     [
-        ("[link](gone.md)", "gone.md"),
-        ("[link](../README.md#gone)", "#gone"),
-        ("[link](#gone)", "#gone"),
-        ("![picture](gone.svg)", "gone.svg"),
-        ("![picture](https://other.example/a.svg)", "other.example"),
+        pytest.param("[link](gone.md)", "gone.md", id="missing page"),
+        pytest.param("[link](../README.md#gone)", "#gone", id="missing heading of another page"),
+        pytest.param("[link](#gone)", "#gone", id="missing heading of this page"),
+        pytest.param("![picture](gone.svg)", "gone.svg", id="missing picture"),
+        pytest.param("![picture](https://other.example/a.svg)", "other.example", id="picture from another origin"),
     ],
 )
-def test_a_wrong_link_fails_the_build(tmp_path, text, named):
-    """The error names the link."""
+def test_a_wrong_link_fails_the_build(tmp_path, link, named_in_error):
     with pytest.raises(DocsError) as error:
-        site(tmp_path, text)
-    assert named in re.sub(r"\x1b\[[\d;]*m", "", str(error.value))
+        build_site(tmp_path, link)
+
+    message_without_colours = re.sub(r"\x1b\[[\d;]*m", "", str(error.value))
+    assert named_in_error in message_without_colours
 
 
-def test_a_page_must_be_in_the_index(tmp_path):
-    """A page that docs/index.md does not list fails the build."""
+def test_a_page_that_the_index_does_not_list_fails_the_build(tmp_path):
     with pytest.raises(DocsError, match=r"page\.md"):
-        site(tmp_path, "text", listed=False)
+        build_site(tmp_path, "text", is_in_index=False)
 
 
-def test_escapes_of_the_formatter(tmp_path):
-    """A page shows the same text after `make format` has escaped it."""
-    assert "1&lt;=x, _default" in site(tmp_path, formatted("1<=x, _default"))
+def test_the_backslashes_that_make_format_adds_are_not_shown(tmp_path):
+    escaped_text = formatted("1<=x, _default")
+
+    site = build_site(tmp_path, escaped_text)
+
+    assert "1&lt;=x, _default" in page_html(site)
