@@ -1,6 +1,6 @@
-"""Rules that no other tool checks: randomness, docstrings and sleeps.
+"""Rules for the source code that neither ruff nor mypy can check.
 
-It also checks the import rules of setup.cfg, so that running `pytest` alone finds violations.
+`make lint` checks the import rules of setup.cfg too. They are repeated here, so that `pytest` alone finds violations.
 """
 
 import ast
@@ -13,71 +13,101 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PRODUCT = sorted(
+PRODUCT_FILES = sorted(
     path
     for path in [*ROOT.glob("app/**/*.py"), *ROOT.glob("gossip/**/*.py"), ROOT / "wsgi.py"]
-    if not path.name.endswith("_pb2.py")
+    if not path.name.endswith("_pb2.py")  # generated
 )
-MAX_TURN_S = 0.05  # longest sleep in a unit test: enough to let other greenlets run, or to simulate a slow client
+TEST_FILES = sorted(ROOT.glob("tests/**/test_*.py"))
+
+#: The tests in these folders run real programs, and so have to wait for them.
+FOLDERS_THAT_MAY_SLEEP = {
+    ROOT / "tests" / name for name in ("integration", "e2e", "golden", "serf", "stress", "versions")
+}
+#: The longest sleep in any other test. It is enough to let other greenlets run, or to simulate a slow client.
+MAX_SLEEP_S = 0.05
 
 
-def relative(path: Path) -> str:
+def relative_path(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-def test_import_contracts():
-    """The imports follow the rules in setup.cfg."""
+def parse_module(path: Path) -> ast.Module:
+    return ast.parse(path.read_text())
+
+
+def test_imports_follow_the_rules_of_setup_cfg():
     command = [Path(sys.executable).with_name("lint-imports"), "--cache-dir", ".import_linter_cache"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+
+    linter = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert linter.returncode == 0, linter.stdout + linter.stderr
 
 
-@pytest.mark.parametrize("path", PRODUCT, ids=relative)
-def test_no_global_randomness(path: Path):
+def test_no_file_imports_from_a_test_file():
+    """Code that several files share belongs in a module of its own, where its readers look for it."""
+    # Finds `import a.test_b`, `from a.test_b import c` and `from a import test_b`. Parsing would take seconds.
+    import_of_a_test = re.compile(
+        r"^ *(?:from [\w.]*\btest_\w+ import|(?:from [\w.]+ )?import (?:\([^)]*|[\w., ]*)\btest_\w+).*", re.MULTILINE
+    )
+    paths = [path for folder in ("tests", "lab", "bench", "demo", "release") for path in (ROOT / folder).rglob("*.py")]
+
+    imports = [
+        f"{relative_path(path)}: {line}" for path in paths for line in import_of_a_test.findall(path.read_text())
+    ]
+
+    assert imports == []
+
+
+@pytest.mark.parametrize("path", PRODUCT_FILES, ids=relative_path)
+def test_the_product_uses_no_global_randomness(path: Path):
     """Random choices use a source that the caller passes, so that a run can be repeated."""
-    calls = [
-        f"line {node.lineno}: random.{node.attr}"
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random"
-        if node.attr not in ("Random", "SystemRandom")
+    attributes = [node for node in ast.walk(parse_module(path)) if isinstance(node, ast.Attribute)]
+    of_random = [node for node in attributes if isinstance(node.value, ast.Name) and node.value.id == "random"]
+
+    global_uses = [
+        f"line {node.lineno}: random.{node.attr}" for node in of_random if node.attr not in ("Random", "SystemRandom")
     ]
-    assert calls == []
+
+    assert global_uses == []
 
 
-def test_module_docstrings():
-    """Each product module has a docstring."""
-    silent = [
-        relative(path) for path in PRODUCT if path.stat().st_size and not ast.get_docstring(ast.parse(path.read_text()))
-    ]
-    assert silent == []
+def test_each_product_module_has_a_docstring():
+    non_empty_files = [path for path in PRODUCT_FILES if path.stat().st_size > 0]
+
+    without_docstring = [relative_path(path) for path in non_empty_files if not ast.get_docstring(parse_module(path))]
+
+    assert without_docstring == []
 
 
-def test_a_class_name_has_one_meaning():
-    """No two modules of the product define a class of the same name, not even a private one."""
-    names = Counter(
-        node.name.lstrip("_")
-        for path in PRODUCT
-        for node in ast.parse(path.read_text()).body
+def test_no_two_product_classes_have_the_same_name():
+    class_names = Counter(
+        node.name.lstrip("_")  # private classes count too
+        for path in PRODUCT_FILES
+        for node in parse_module(path).body
         if isinstance(node, ast.ClassDef)
     )
-    assert [name for name, count in names.items() if count > 1] == []
+
+    assert [name for name, count in class_names.items() if count > 1] == []
 
 
-def test_named_cases_exist():
-    """If a rule's comment names the test that needs it, there is such a test."""
-    tests = {name for path in ROOT.glob("tests/**/test_*.py") for name in re.findall(r"def (\w+)", path.read_text())}
-    named = {name for path in PRODUCT for name in re.findall(r"`(test_\w+)[`\[]", path.read_text())}
-    assert named - tests == set()
+def test_each_test_that_a_product_comment_cites_exists():
+    """The comment of a heuristic ends with "Case: `test_name`", which names the test that needs it."""
+    defined = {name for path in TEST_FILES for name in re.findall(r"def (\w+)", path.read_text())}
+    cited = {name for path in PRODUCT_FILES for name in re.findall(r"`(test_\w+)[`\[]", path.read_text())}
+
+    assert cited - defined == set()
 
 
-def test_no_sleep_in_unit_tests():
-    """Only tests with real programs may wait for time to pass."""
-    with_real_parts = {ROOT / "tests" / name for name in ("integration", "e2e", "golden", "serf", "stress", "versions")}
-    sleeping = [
-        f"{relative(path)}:{number}"
-        for path in sorted((ROOT / "tests").glob("**/test_*.py"))
-        if not with_real_parts.intersection(path.parents)
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        if (call := re.search(r"^\s*\w*\.?sleep\((\d[\d.]*)\)", line)) and float(call[1]) > MAX_TURN_S
-    ]
-    assert sleeping == []
+def test_only_tests_with_real_programs_sleep():
+    sleep_call = re.compile(r"^\s*\w*\.?sleep\((?P<seconds>\d[\d.]*)\)")
+    paths = [path for path in TEST_FILES if FOLDERS_THAT_MAY_SLEEP.isdisjoint(path.parents)]
+
+    long_sleeps = []
+    for path in paths:
+        for number, line in enumerate(path.read_text().splitlines(), start=1):
+            call = sleep_call.search(line)
+            if call and float(call["seconds"]) > MAX_SLEEP_S:
+                long_sleeps.append(f"{relative_path(path)}:{number}")
+
+    assert long_sleeps == []

@@ -8,25 +8,38 @@ from bench.peers.table import BEGIN, END, with_table
 ROOT = Path(__file__).parents[2]
 
 
-def table(runs: dict[str, list[dict[str, float | str]]], busy: float = 0.0) -> str:
-    record = {"title": "A case", "figures": ["seconds"], "conditions": "Here.", "image": "1 MB"}
-    record |= {"busy": [busy] * 3, "runs": runs}
-    return with_table(BEGIN + END, {"case": record})
+def draw_table(runs_by_tool: dict[str, list[dict[str, float | str]]], busy_share: float = 0.0) -> str:
+    """Return the table for one case. `busy_share` says how much other programs have used the CPUs meanwhile."""
+    case = {
+        "title": "A case",
+        "figures": ["seconds"],
+        "conditions": "Here.",
+        "image": "1 MB",
+        "busy": [busy_share] * 3,
+        "runs": runs_by_tool,
+    }
+    empty_page = BEGIN + END
+    return with_table(empty_page, {"case": case})
 
 
-def test_page_has_the_saved_results():
-    """Nobody has edited the table by hand; `make bench NAME=peers ARGS=--draw` writes it."""
+def test_the_page_shows_the_saved_results():
+    """Nobody may edit the table by hand; `make bench NAME=peers ARGS=--draw` writes it."""
     page = (ROOT / "docs/explanation/comparison.md").read_text()
-    assert with_table(page, json.loads((ROOT / "bench/peers/results.json").read_text())) == page
+    results = json.loads((ROOT / "bench/peers/results.json").read_text())
+
+    assert with_table(page, results) == page
 
 
-def test_failed_pulls_are_shown():
-    """A cell has the median and the range of the runs that worked, and says how many failed."""
-    runs = {"A": [{"seconds": 1}, {"remark": "fails"}, {"seconds": 3}], "B": [{"remark": "fails"}] * 3}
-    assert "| seconds | 2.00 (1.00 to 3.00); fails in 1 of 3 runs | fails |" in table(runs)
+def test_a_cell_has_the_median_and_range_of_the_good_runs_and_counts_the_failed_ones():
+    failed = {"remark": "fails"}
+
+    table = draw_table({"A": [{"seconds": 1}, failed, {"seconds": 3}], "B": [failed, failed, failed]})
+
+    assert "| seconds | 2.00 (1.00 to 3.00); fails in 1 of 3 runs | fails |" in table
 
 
-def test_busy_machine_is_named():
-    """The table warns if other programs used the CPUs."""
-    assert "busy machine" in table({"A": [{"seconds": 1}]}, busy=0.9)
-    assert "busy machine" not in table({"A": [{"seconds": 1}]})
+def test_the_table_warns_only_if_other_programs_used_the_cpus():
+    runs = {"A": [{"seconds": 1}]}
+
+    assert "busy machine" in draw_table(runs, busy_share=0.9)
+    assert "busy machine" not in draw_table(runs, busy_share=0.0)

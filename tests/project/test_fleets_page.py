@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from bench.fleet.cases import fleet_rows, with_table
 from bench.fleet.clouds import cloud_rows
 from bench.fleet.large import large_rows
@@ -11,15 +13,22 @@ from bench.fleet.outages import outage_rows
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_tables_show_the_saved_results() -> None:
-    """Nobody has edited the tables by hand; `make bench NAME=fleet ARGS=--draw` writes them."""
+@pytest.mark.parametrize(
+    ("table_name", "make_rows", "results_file"),
+    [
+        pytest.param("fleets", fleet_rows, "results.json", id="fleets"),
+        pytest.param("large", large_rows, "large.json", id="large"),
+        pytest.param("outages", outage_rows, "outages.json", id="outages"),
+        pytest.param("clouds", cloud_rows, "clouds.json", id="clouds"),
+    ],
+)
+def test_a_table_shows_the_saved_results(table_name, make_rows, results_file) -> None:
+    """Nobody may edit the tables by hand; `make bench NAME=fleet ARGS=--draw` writes them."""
     page = (ROOT / "docs/explanation/fleets.md").read_text()
-    tables = (
-        ("fleets", fleet_rows, "results.json"),
-        ("large", large_rows, "large.json"),
-        ("outages", outage_rows, "outages.json"),
-        ("clouds", cloud_rows, "clouds.json"),
-    )
-    for name, rows_of, file in tables:
-        results = json.loads((ROOT / "bench/fleet" / file).read_text())
-        assert with_table(page, name, rows_of(results)) == page != with_table(page, name, ())
+    results = json.loads((ROOT / "bench/fleet" / results_file).read_text())
+
+    redrawn_page = with_table(page, table_name, make_rows(results))
+    emptied_page = with_table(page, table_name, ())
+
+    assert redrawn_page == page
+    assert emptied_page != page, "the page has no table of this name"

@@ -1,4 +1,7 @@
-"""The lab changes the product's constants only in a way that notices a rename."""
+"""The lab sometimes shrinks a limit of the product, and must do that with `set_constant`.
+
+After a rename, a plain assignment would create an unused name, and the lab would run with the real limit.
+"""
 
 import ast
 from pathlib import Path
@@ -11,23 +14,35 @@ from lab.constants import set_constant
 _ROOT = Path(__file__).parents[2]
 
 
-def test_an_unknown_name_is_refused() -> None:
-    """A known name gets the value, and an unknown one is not created."""
+@pytest.fixture
+def settings() -> ModuleType:
     module = ModuleType("settings")
     module.MAX_NODES = 500
-    set_constant(module, "MAX_NODES", 3)
+    return module
+
+
+def test_a_known_constant_gets_the_value(settings) -> None:
+    set_constant(settings, "MAX_NODES", 3)
+
+    assert settings.MAX_NODES == 3
+
+
+def test_an_unknown_constant_is_refused_and_not_created(settings) -> None:
     with pytest.raises(AttributeError, match="settings has no constant MAX_HOSTS"):
-        set_constant(module, "MAX_HOSTS", 3)
-    assert (module.MAX_NODES, hasattr(module, "MAX_HOSTS")) == (3, False)
+        set_constant(settings, "MAX_HOSTS", 3)
+
+    assert not hasattr(settings, "MAX_HOSTS")
 
 
-def test_nothing_assigns_to_a_constant() -> None:
-    """No file of the lab, the benchmarks or the demos has a line such as `cells.MAX_CELL_NODES = 3`."""
+def test_nothing_assigns_to_a_constant_of_another_module() -> None:
+    """Finds lines such as `cells.MAX_CELL_NODES = 3`."""
     paths = [path for folder in ("lab", "bench", "demo") for path in (_ROOT / folder).rglob("*.py")]
+
     assignments = [
         f"{path}:{node.lineno}"
         for path in paths
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr.isupper()
     ]
+
     assert assignments == []

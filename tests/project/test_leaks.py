@@ -1,4 +1,7 @@
-"""The search for leaks finds greenlets, threads and descriptors, and ignores those that end by themselves."""
+"""After each test, the suite looks for leaks: greenlets, threads and file descriptors that the test has left behind.
+
+`tests/leaks.py` takes a *census* of them before the test, and reports in one line each what is new afterwards.
+"""
 
 import os
 
@@ -8,63 +11,82 @@ from gevent import monkey
 
 from tests.leaks import Census, GreenletRegister
 
-_start_thread = monkey.get_original("_thread", "start_new_thread")
-_allocate_lock = monkey.get_original("_thread", "allocate_lock")
+# gevent has patched these functions, so that they would start a greenlet instead of a native thread.
+_start_native_thread = monkey.get_original("_thread", "start_new_thread")
+_new_native_lock = monkey.get_original("_thread", "allocate_lock")
 
 
 @pytest.fixture
-def census(greenlet_register: GreenletRegister):
+def find_leaks(greenlet_register: GreenletRegister):
     """Take a census, and return a function that lists what is new since then."""
-    before = Census.take(greenlet_register)
-    return lambda timeout_s=0.0: before.what_is_new(greenlet_register, timeout_s)
+    census = Census.take(greenlet_register)
+    return lambda timeout_s=0.0: census.what_is_new(greenlet_register, timeout_s)
 
 
-def test_nothing_is_left(census):
-    """Without a leak, nothing is reported."""
-    assert census() == []
+def test_nothing_is_reported_without_a_leak(find_leaks):
+    assert find_leaks() == []
 
 
-def test_greenlet(census):
-    """A waiting greenlet is reported with the place where it waits."""
+def test_a_waiting_greenlet_is_reported_with_the_place_where_it_waits(find_leaks):
     greenlet = gevent.spawn(gevent.sleep, 60)
-    gevent.idle()
-    (line,) = census()
-    assert line.startswith("greenlet")
-    assert "sleep" in line
+    gevent.idle()  # lets it start
+
+    (leak,) = find_leaks()
     greenlet.kill()
 
+    assert leak.startswith("greenlet")
+    assert "sleep" in leak
 
-def test_ending_greenlet(census):
-    """A greenlet that ends by itself in time is not a leak."""
+
+def test_a_greenlet_that_ends_within_the_timeout_is_no_leak(find_leaks):
     greenlet = gevent.spawn(gevent.sleep, 0)
-    assert census(timeout_s=1.0) == []
+
+    leaks = find_leaks(timeout_s=1.0)
     greenlet.join()
 
-
-def test_descriptor(census):
-    """An open descriptor is reported with its file."""
-    readable, writable = os.pipe()
-    lines = census()
-    os.close(readable)
-    os.close(writable)
-    assert len(lines) == 2
-    assert all("pipe:" in line for line in lines)
+    assert leaks == []
 
 
-def test_native_thread(census):
-    """A thread that `threading` does not know is reported with its function."""
-    running, release, ended = _allocate_lock(), _allocate_lock(), _allocate_lock()
-    for lock in (running, release, ended):
-        lock.acquire()
+def test_an_open_descriptor_is_reported_with_its_file(find_leaks):
+    read_end, write_end = os.pipe()
 
-    def stays() -> None:
-        running.release()
-        release.acquire()
-        ended.release()
+    leaks = find_leaks()
+    os.close(read_end)
+    os.close(write_end)
 
-    _start_thread(stays, ())
-    running.acquire()
-    (line,) = census()
-    release.release()
-    ended.acquire()
-    assert "stays" in line
+    assert len(leaks) == 2
+    assert all("pipe:" in leak for leak in leaks)
+
+
+class NativeEvent:
+    """An event between native threads, for one use. gevent has patched `threading.Event`."""
+
+    def __init__(self) -> None:
+        self._lock = _new_native_lock()
+        self._lock.acquire()
+
+    def set(self) -> None:
+        self._lock.release()
+
+    def wait(self) -> None:
+        self._lock.acquire()
+
+
+def test_a_thread_that_threading_does_not_know_is_reported_with_its_function(find_leaks):
+    has_started = NativeEvent()
+    may_end = NativeEvent()
+    has_ended = NativeEvent()
+
+    def leaked_function() -> None:
+        has_started.set()
+        may_end.wait()
+        has_ended.set()
+
+    _start_native_thread(leaked_function, ())
+    has_started.wait()
+
+    (leak,) = find_leaks()
+    may_end.set()
+    has_ended.wait()
+
+    assert "leaked_function" in leak

@@ -2,7 +2,6 @@
 
 import configparser
 import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -11,112 +10,155 @@ from click import ClickException
 from click.testing import CliRunner
 
 from app import __version__
-from app.oci.key import Digest
-from release.build import ROOT, main, prepare_chart, release_notes
+from release.build import ROOT, main, release_notes
+from tests.released_chart import IMAGE_DIGEST, NOTES, make_released_chart
 
-DIGEST = Digest.parse("sha256:" + "a" * 64)
-URL = "https://git.example/team/rykte"
-NOTES = "### Added\n\n**Pulls**\n\n- One: a long\n  entry.\n- Two.\n\n### Fixed\n\n- Three.\n"
-CHANGELOG = f"## [1.2.0] - unreleased\n\n- New.\n\n## [1.1.0] - 2027-01-31\n\n{NOTES}\n## [1.0.0] - 2027-01-01\n"
+SOURCE_URL = "https://git.example/team/rykte"
+CHANGELOG = f"""\
+## [1.2.0] - unreleased
+
+- New.
+
+## [1.1.0] - 2027-01-31
+
+{NOTES}
+## [1.0.0] - 2027-01-01
+"""
+CHANGELOG_WITH_A_CANDIDATE = """\
+## [1.0.0] - 2027-02-01
+
+- Final.
+
+## [1.0.0-rc.1] - 2027-01-01
+
+- First.
+"""
 
 
-def test_the_chart_has_the_version():
-    """Chart.yaml has the version of app/__init__.py. If this fails, run `make version`."""
-    chart = yaml.safe_load((ROOT / "helm/Chart.yaml").read_text())
-    assert (chart["version"], chart["appVersion"]) == (__version__, __version__)
+def read_yaml(path: Path):
+    return yaml.safe_load(path.read_text())
+
+
+# -- The version --------------------------------------------------------------
+
+
+def test_the_chart_has_the_version_of_the_program():
+    """If this fails, run `make version`."""
+    chart = read_yaml(ROOT / "helm/Chart.yaml")
+
+    assert chart["version"] == __version__
+    assert chart["appVersion"] == __version__
 
 
 @pytest.mark.parametrize("file", ["Containerfile", "docs/how-to/build-image.md"])
-def test_the_docs_build_the_version(file):
-    """The documented commands build the tag that the chart installs. If this fails, run `make version`."""
-    assert set(re.findall(r"registry.example/rykte:(\d[-.\w]*)", (ROOT / file).read_text())) == {__version__}
+def test_the_documented_commands_build_the_tag_that_the_chart_installs(file):
+    """If this fails, run `make version`."""
+    tags = re.findall(r"registry.example/rykte:(\d[-.\w]*)", (ROOT / file).read_text())
+
+    assert set(tags) == {__version__}
 
 
-def test_the_version_suits_all_tools():
-    """The version has a form that Helm, pip and registries all accept."""
+def test_the_version_has_a_form_that_helm_pip_and_registries_accept():
     assert re.fullmatch(r"\d+\.\d+\.\d+(-(alpha|beta|rc)\.\d+)?", __version__)
 
 
-def test_notes_of_a_release_candidate():
-    """A release and its candidate each have their own notes and their own tag."""
-    changelog = "## [1.0.0] - 2027-02-01\n\n- Final.\n\n## [1.0.0-rc.1] - 2027-01-01\n\n- First.\n"
-    assert release_notes(changelog, "1.0.0-rc.1", "v1.0.0-rc.1") == "- First.\n"
-    assert release_notes(changelog, "1.0.0", "v1.0.0") == "- Final.\n"
+def test_the_classifiers_name_the_oldest_and_the_newest_tested_python():
+    setup_cfg = configparser.ConfigParser()
+    setup_cfg.read(ROOT / "setup.cfg")
+    oldest = setup_cfg["options"]["python_requires"].removeprefix(">=")
+    (newest,) = re.findall(r"^NEWEST_PYTHON := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+
+    assert re.findall(r"Python :: (3\.\d+)", setup_cfg["metadata"]["classifiers"]) == [oldest, newest]
+
+
+# -- The notes ----------------------------------------------------------------
+
+
+def test_the_notes_are_the_changelogs_section_about_the_version():
+    assert release_notes(CHANGELOG, version="1.1.0", tag="v1.1.0") == NOTES
+
+
+def test_a_build_without_a_tag_needs_no_date_in_the_changelog():
+    assert release_notes(CHANGELOG, version="1.2.0", tag="") == "- New.\n"
+
+
+def test_a_release_and_its_candidate_have_their_own_notes():
+    assert release_notes(CHANGELOG_WITH_A_CANDIDATE, version="1.0.0-rc.1", tag="v1.0.0-rc.1") == "- First.\n"
+    assert release_notes(CHANGELOG_WITH_A_CANDIDATE, version="1.0.0", tag="v1.0.0") == "- Final.\n"
+
+
+def test_a_candidate_cannot_have_the_tag_of_its_release():
     with pytest.raises(ClickException, match="the tag is"):
-        release_notes(changelog, "1.0.0-rc.1", "v1.0.0")
+        release_notes(CHANGELOG_WITH_A_CANDIDATE, version="1.0.0-rc.1", tag="v1.0.0")
 
 
-def test_classifiers():
-    """The classifiers name the versions of Python that the tests run with."""
-    metadata = configparser.ConfigParser()
-    metadata.read(ROOT / "setup.cfg")
-    newest = re.findall(r"^NEWEST_PYTHON := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    oldest = metadata["options"]["python_requires"].removeprefix(">=")
-    assert re.findall(r"Python :: (3\.\d+)", metadata["metadata"]["classifiers"]) == [oldest, *newest]
+def test_the_notes_of_this_version_have_headings():
+    """Artifact Hub lists only the entries below a heading."""
+    changelog = (ROOT / "CHANGELOG.md").read_text()
 
-
-def test_notes():
-    """The notes are the changelog's section about the version. It needs a date only for a tag."""
-    assert release_notes(CHANGELOG, "1.1.0", "v1.1.0") == NOTES
-    assert release_notes(CHANGELOG, "1.2.0", "") == "- New.\n"
-    # Artifact Hub lists only the entries below a heading.
-    assert "### " in release_notes((ROOT / "CHANGELOG.md").read_text(), __version__, "")
+    assert "### " in release_notes(changelog, version=__version__, tag="")
 
 
 @pytest.mark.parametrize(
     ("version", "tag", "error"),
     [
-        ("1.1.0", "v1.2.0", "the tag is v1.2.0, but app/__init__.py has the version 1.1.0"),
-        ("1.2.0", "v1.2.0", "1.2.0 is 'unreleased'; write the date"),
-        ("1.3.0", "", r"no section '## \[1.3.0\]"),
+        pytest.param("1.1.0", "v1.2.0", "the tag is v1.2.0, but app/__init__.py has the version 1.1.0", id="other tag"),
+        pytest.param("1.2.0", "v1.2.0", "1.2.0 is 'unreleased'; write the date", id="no date"),
+        pytest.param("1.3.0", "", r"no section '## \[1.3.0\]", id="no section"),
     ],
 )
-def test_not_ready(version, tag, error):
-    """A release is refused if its tag, its version and the changelog disagree."""
+def test_a_release_is_refused_if_its_tag_its_version_and_the_changelog_disagree(version, tag, error):
     with pytest.raises(ClickException, match=error):
         release_notes(CHANGELOG, version, tag)
 
 
+# -- The chart ----------------------------------------------------------------
+
+
 @pytest.mark.parametrize("registry", ["", "team", "https://registry.example", "registry.example/", "a.example/b:1"])
-def test_bad_registry(registry, tmp_path: Path):
-    """A registry that is not a host with a path is refused."""
+def test_a_registry_that_is_not_a_host_with_a_path_is_refused(registry, tmp_path: Path):
     result = CliRunner().invoke(main, [f"--registry={registry}", f"--output={tmp_path}"])
+
     assert result.exit_code == 1
     assert f"REGISTRY={registry} must be a host" in result.output
 
 
-def prepared(directory: Path, url: str) -> Path:
-    chart = shutil.copytree(ROOT / "helm", directory / "helm")
-    prepare_chart(chart, "registry.example/team", DIGEST, url, NOTES)
-    return chart
-
-
-def test_released_values(tmp_path: Path):
-    """A release sets only the image's repository, because `--reuse-values` would keep a tag or a digest."""
-    values = yaml.safe_load((ROOT / "helm/values.yaml").read_text())
+def test_a_release_changes_no_value_but_the_images_repository(tmp_path: Path):
+    """`helm upgrade --reuse-values` would keep a tag or a digest, and so the old image."""
+    values = read_yaml(ROOT / "helm/values.yaml")
     assert values["image"]["repository"] == ""
+
+    chart = make_released_chart(tmp_path, source_url=SOURCE_URL)
+
     values["image"]["repository"] = "registry.example/team/rykte"
-    assert yaml.safe_load((prepared(tmp_path, URL) / "values.yaml").read_text()) == values
+    assert read_yaml(chart / "values.yaml") == values
 
 
-def test_artifact_hub(tmp_path: Path):
-    """Artifact Hub finds the image, the changes, and a README that works outside the repository."""
-    chart = prepared(tmp_path, URL)
-    metadata = yaml.safe_load((chart / "Chart.yaml").read_text())
-    assert (metadata["home"], metadata["sources"]) == (URL, [URL])
+def test_artifact_hub_finds_the_source_the_image_and_the_changes(tmp_path: Path):
+    chart = make_released_chart(tmp_path, source_url=SOURCE_URL)
+
+    metadata = read_yaml(chart / "Chart.yaml")
+    assert metadata["home"] == SOURCE_URL
+    assert metadata["sources"] == [SOURCE_URL]
     (image,) = yaml.safe_load(metadata["annotations"]["artifacthub.io/images"])
-    assert image["image"] == f"registry.example/team/rykte:{__version__}@{DIGEST}"
-    assert yaml.safe_load(metadata["annotations"]["artifacthub.io/changes"]) == [
+    assert image["image"] == f"registry.example/team/rykte:{__version__}@{IMAGE_DIGEST}"
+    assert yaml.safe_load(metadata["annotations"]["artifacthub.io/changes"]) == [  # the entries of `NOTES`
         {"kind": "added", "description": "One: a long entry."},
         {"kind": "added", "description": "Two."},
         {"kind": "fixed", "description": "Three."},
     ]
+
+
+def test_the_readme_of_a_released_chart_works_outside_the_repository(tmp_path: Path):
+    chart = make_released_chart(tmp_path, source_url=SOURCE_URL)
+
     readme = (chart / "README.md").read_text()
     assert f"helm install rykte oci://registry.example/team/charts/rykte --version {__version__} " in readme
-    assert f"]({URL}/blob/v{__version__}/docs/" in readme
+    assert f"]({SOURCE_URL}/blob/v{__version__}/docs/" in readme
     assert "](.." not in readme
 
 
-def test_no_invented_address(tmp_path: Path):
-    """Without the repository's address, the chart has no links."""
-    assert "://" not in (prepared(tmp_path, "") / "Chart.yaml").read_text()
+def test_without_a_source_url_the_chart_has_no_links(tmp_path: Path):
+    chart = make_released_chart(tmp_path, source_url="")
+
+    assert "://" not in (chart / "Chart.yaml").read_text()

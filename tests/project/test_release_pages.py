@@ -1,4 +1,8 @@
-"""`make release-docs`, which switches the pages to a release. `make release-check` runs their Helm commands."""
+"""`make release-docs` *switches* the users' pages to a release.
+
+Before the first release, the pages tell users to build the image and to install the chart from a checkout. The switch
+makes them name the published image and chart. `make release-check` runs the Helm commands of the switched pages.
+"""
 
 import re
 
@@ -8,49 +12,69 @@ from app import __version__
 from lab.docs.blocks import for_checkout, shell_blocks
 from release.pages import ROOT, switched, users_pages
 
-FIRST = ("first.example/team", "https://git.example/team/first", "1.0.0-rc.1")
-SECOND = ("second.example/team", "https://git.example/team/second", "1.1.0")
+FIRST_RELEASE = {"registry": "first.example/team", "url": "https://git.example/team/first", "version": "1.0.0-rc.1"}
+SECOND_RELEASE = {"registry": "second.example/team", "url": "https://git.example/team/second", "version": "1.1.0"}
+
 NEEDS_A_CHECKOUT = re.compile(
-    r"(?<!\.)\./helm|[ =](?:helm|examples|requirements|dist)/|install (?:--\S+ )*\.|image\.(?:repository|tag)="
-    r"|Containerfile|make image|registry\.example/(?:rykte|charts)|checkout|published\s+yet"
+    r"(?<!\.)\./helm|[ =](?:helm|examples|requirements|dist)/"  # a path in the repository
+    r"|install (?:--\S+ )*\."  # `pip install .`
+    r"|image\.(?:repository|tag)=|Containerfile|make image|registry\.example/(?:rykte|charts)"  # an own build
+    r"|checkout|published\s+yet"  # sentences about that
 )
 
 
-def test_no_page_needs_a_checkout() -> None:
-    """No switched page needs a checkout. If this fails, adapt the rules in release/pages.py to the page."""
+def test_no_switched_page_needs_a_checkout() -> None:
+    """If this fails, adapt the rules in release/pages.py to the page."""
     for page in users_pages():
-        assert not NEEDS_A_CHECKOUT.findall(switched(page.read_text(), *FIRST)), page
+        text = switched(page.read_text(), **FIRST_RELEASE)
+
+        assert NEEDS_A_CHECKOUT.findall(text) == [], page
 
 
-def test_the_second_release() -> None:
-    """The next release leaves nothing of the previous one in the pages."""
+def test_the_next_release_leaves_nothing_of_the_previous_one() -> None:
     for page in users_pages():
-        text = page.read_text()
-        assert switched(switched(text, *FIRST), *SECOND) == switched(text, *SECOND), page
+        original = page.read_text()
+        after_first_release = switched(original, **FIRST_RELEASE)
+
+        assert switched(after_first_release, **SECOND_RELEASE) == switched(original, **SECOND_RELEASE), page
 
 
-def test_the_pages_have_the_version() -> None:
-    """No page installs another release than this one. If this fails, run `make release-docs`."""
+def test_no_page_installs_another_version_than_this_one() -> None:
+    """If this fails, run `make release-docs`."""
     for page in users_pages():
-        assert set(re.findall(r"/charts/rykte --version (\d[\w.-]+)", page.read_text())) <= {__version__}, page
+        versions = re.findall(r"/charts/rykte --version (\d[\w.-]+)", page.read_text())
+
+        assert set(versions) <= {__version__}, page
 
 
-def test_only_the_upgrade_changes_the_version() -> None:
-    """The pages that only change a value, such as the runbooks, keep the installed version."""
-    upgrade = re.compile(r'helm upgrade rykte \S+ (?!--version "\$\(helm get)')
-    assert [page.name for page in users_pages() if upgrade.search(switched(page.read_text(), *FIRST))] == ["upgrade.md"]
+def test_only_the_page_about_upgrades_changes_the_installed_version() -> None:
+    """Pages that only change a value, such as the runbooks, ask `helm get` for the installed version."""
+    changes_the_version = re.compile(r'helm upgrade rykte \S+ (?!--version "\$\(helm get)')
+
+    names = [
+        page.name for page in users_pages() if changes_the_version.search(switched(page.read_text(), **FIRST_RELEASE))
+    ]
+
+    assert names == ["upgrade.md"]
+
+
+def helm_commands_in_the_lab(page_text: str) -> list[str]:
+    """Return the Helm commands of a page as the cluster tests run them. They skip the recipe for kind."""
+    return re.findall(r"^ *helm (?!.*--create-namespace).*", for_checkout(page_text), re.MULTILINE)
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/start/kubernetes.md", "docs/how-to/runbooks.md"])
-def test_the_lab_runs_the_same_commands_after_the_switch(page: str) -> None:
-    """The cluster tests that paste these pages still install the checkout's chart after a release."""
+def test_the_cluster_tests_still_install_the_checkouts_chart_after_the_switch(page: str) -> None:
     before = (ROOT / page).read_text()
-    after = switched(before, *FIRST)
-    command = re.compile(r"^ *helm (?!.*--create-namespace).*", re.MULTILINE)  # the lab does not run kind's recipe
-    assert command.findall(for_checkout(after)) == command.findall(for_checkout(before))
+
+    after = switched(before, **FIRST_RELEASE)
+
+    assert helm_commands_in_the_lab(after) == helm_commands_in_the_lab(before)
 
 
-def test_the_start_page_has_the_tested_build() -> None:
-    """As long as the start page builds the image, it has the commands that the cluster tests run."""
+def test_the_start_page_builds_the_image_with_the_commands_that_the_cluster_tests_run() -> None:
+    tested_build = shell_blocks("docs/how-to/build-image.md", "Build the image")[-1]
+
     *builds, _install = shell_blocks("docs/start/kubernetes.md", "Install")
-    assert set(builds) <= {shell_blocks("docs/how-to/build-image.md", "Build the image")[-1]}
+
+    assert set(builds) <= {tested_build}  # a switched page has no build

@@ -1,4 +1,7 @@
-"""The lock files pin the requirements of setup.cfg with hashes, and name no package index."""
+"""The lock files in requirements/ *pin* file package: they give its exact version and its hashes.
+
+`make lock` makes them from setup.cfg. run.txt has what users install, and test.txt adds what the tests need.
+"""
 
 import re
 from pathlib import Path
@@ -10,31 +13,35 @@ from packaging.utils import canonicalize_name
 from tests.requirements import metadata, names, pins
 
 ROOT = Path(__file__).parents[2]
-LOCKS = sorted(each.name for each in (ROOT / "requirements").iterdir())
+LOCK_FILES = sorted(file.name for file in (ROOT / "requirements").iterdir())
 
 
-@pytest.mark.parametrize("lock", LOCKS)
-def test_lock_files_name_no_index(lock):
-    """A lock file names no package index, so each machine uses its own."""
+@pytest.mark.parametrize("lock", LOCK_FILES)
+def test_a_lock_file_names_no_package_index(lock):
+    """Each machine must be free to use its own index."""
     text = (ROOT / "requirements" / lock).read_text()
+
     assert "://" not in text
     assert "--find-links" not in text
 
 
-@pytest.mark.parametrize("lock", LOCKS)
+@pytest.mark.parametrize("lock", LOCK_FILES)
 def test_every_pin_has_a_hash(lock):
-    """Each pin has a hash. pip refuses the whole file if one is missing."""
-    entries = re.split(r"\n(?=[a-z0-9])", (ROOT / "requirements" / lock).read_text())
+    """pip refuses the whole file if one hash is missing."""
+    text = (ROOT / "requirements" / lock).read_text()
+    entries = re.split(r"\n(?=[a-z0-9])", text)  # an entry's further lines are indented
+
     assert [entry.split()[0] for entry in entries if "--hash=sha256:" not in entry] == []
 
 
-def test_run_covers_setup_cfg():
-    """run.txt pins each run-time requirement of setup.cfg."""
-    assert names(metadata()["options"]["install_requires"]) - pins("run.txt").keys() == set()
+def test_run_txt_pins_each_requirement_of_the_program():
+    required = names(metadata()["options"]["install_requires"])
+
+    assert required - pins("run.txt").keys() == set()
 
 
 def test_pins_are_within_the_bounds_of_setup_cfg():
-    """Otherwise the image would have a version that `pip install rykte` refuses."""
+    """The image must not have a version that `pip install rykte` refuses."""
     requirements = map(Requirement, metadata()["options"]["install_requires"].strip().splitlines())
     pinned = pins("run.txt")
 
@@ -48,12 +55,14 @@ def test_pins_are_within_the_bounds_of_setup_cfg():
     assert outside == []
 
 
-def test_test_covers_setup_cfg():
-    """test.txt pins each requirement of the extra `test`."""
-    assert names(metadata()["options.extras_require"]["test"]) - pins("test.txt").keys() == set()
+def test_test_txt_pins_each_requirement_of_the_tests():
+    required = names(metadata()["options.extras_require"]["test"])
+
+    assert required - pins("test.txt").keys() == set()
 
 
 def test_tests_use_the_same_versions_as_users():
-    """The tests use the same versions as users."""
-    test = pins("test.txt")
-    assert {name: test.get(name) for name in pins("run.txt")} == pins("run.txt")
+    pins_of_users = pins("run.txt")
+    pins_of_tests = pins("test.txt")
+
+    assert {name: pins_of_tests.get(name) for name in pins_of_users} == pins_of_users

@@ -1,46 +1,63 @@
-"""SECURITY.md and decision 11 name tests that exist, and SECURITY.md the calls that the mirror makes."""
+"""SECURITY.md and decision 11 back their claims with tests and code, which must exist under the cited names.
+
+SECURITY.md has tables with a row for each attack: what the attacker tries, what stops it, and the tests that show that.
+"""
 
 import re
+from pathlib import Path
 
 import pytest
 
-from tests.project.test_architecture import ROOT
-
-_SECTION = (ROOT / "SECURITY.md").read_text().partition("## Attackers")[2].partition("\n## ")[0]
-_CELLS = [line.strip("| ").split("|") for line in _SECTION.splitlines() if line[:1] == "|"]
-ROWS = [cells for cells in _CELLS if cells[-1].strip() not in ("Test", "--")]
+ROOT = Path(__file__).parents[2]
 
 
-def test_there_are_rows():
-    """The tables are found."""
-    assert len(ROWS) > 10
+def security_section(heading: str) -> str:
+    _, _, after_heading = (ROOT / "SECURITY.md").read_text().partition(f"## {heading}")
+    section, _, _ = after_heading.partition("\n## ")
+    return section
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row[0][:40])
-def test_each_protection_names_its_test(row: list[str]):
-    """Each row names tests as `file::function`, unless it says that nothing stops the attack."""
-    named = re.findall(r"`(tests/\S+\.py)::(test_\w+)`", row[-1])
-    assert named or row[1].strip().startswith("**Nothing")
-    for file, function in named:
+def attack_rows() -> list[list[str]]:
+    """Return the cells of each row, without the tables' heads."""
+    table_lines = [line for line in security_section("Attackers").splitlines() if line.startswith("|")]
+    rows = [line.strip("| ").split("|") for line in table_lines]
+    return [cells for cells in rows if cells[-1].strip() not in ("Test", "--")]
+
+
+def test_the_tables_of_attacks_are_found():
+    """Without rows, the next test would check nothing."""
+    assert len(attack_rows()) > 10
+
+
+@pytest.mark.parametrize("cells", attack_rows(), ids=lambda cells: cells[0][:40])
+def test_each_protection_cites_tests_that_exist(cells: list[str]):
+    protection = cells[1].strip()
+    cited_tests = re.findall(r"`(tests/\S+\.py)::(test_\w+)`", cells[-1])
+
+    assert cited_tests or protection.startswith("**Nothing")
+    for file, function in cited_tests:
         assert f"\ndef {function}(" in (ROOT / file).read_text()
 
 
-def test_the_calls_of_containerd():
-    """The page lists exactly the calls that the mirror's client of containerd has."""
-    source = "".join(path.read_text() for path in ROOT.glob("app/content/containerd/*.py"))
-    made = set(re.findall(r'\.v1\.(\w+/\w+)"', source))
-    section = (ROOT / "SECURITY.md").read_text().partition("## What the mirror asks")[2].partition("\n## ")[0]
-    assert set(re.findall(r"`([A-Z]\w+/[A-Z]\w+)`", section)) == made
-    assert f"these {len(made)} calls" in section
+def test_the_page_lists_exactly_the_grpc_calls_that_the_mirror_makes_to_containerd():
+    client_source = "".join(path.read_text() for path in ROOT.glob("app/content/containerd/*.py"))
+    calls_in_the_code = set(re.findall(r'\.v1\.(\w+/\w+)"', client_source))  # such as Images/List
+
+    section = security_section("What the mirror asks")
+
+    assert set(re.findall(r"`([A-Z]\w+/[A-Z]\w+)`", section)) == calls_in_the_code
+    assert f"these {len(calls_in_the_code)} calls" in section
 
 
-def test_the_tests_of_undocumented_behaviour():
-    """Each row of decision 11's table names tests that exist, and that run with a real containerd."""
-    rows = re.findall(r"^\|.*", (ROOT / "docs/decisions/0011-tags.md").read_text(), re.MULTILINE)[2:]
+def test_each_undocumented_behaviour_of_containerd_cites_tests_with_a_real_containerd():
+    """Decision 11 has a table of the behaviours on which the mirror relies."""
+    decision = (ROOT / "docs/decisions/0011-tags.md").read_text()
+    _head, _rule, *rows = re.findall(r"^\|.*", decision, re.MULTILINE)
     files = [*ROOT.glob("tests/integration/test_*.py"), *ROOT.glob("tests/versions/test_*.py")]
-    tests = {name for file in files for name in re.findall(r"def (test_\w+)", file.read_text())}
+    tests_with_containerd = {name for file in files for name in re.findall(r"def (test_\w+)", file.read_text())}
+
     assert rows
     for row in rows:
-        named = set(re.findall(r"`(test_\w+)`", row))
-        assert named, row
-        assert named <= tests
+        cited_tests = set(re.findall(r"`(test_\w+)`", row))
+        assert cited_tests, row
+        assert cited_tests <= tests_with_containerd
