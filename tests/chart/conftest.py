@@ -1,18 +1,13 @@
-"""Renders the chart with Helm."""
+"""The fixture `render`, which runs `helm template`. `manifests.py` finds things in its result."""
 
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
 import yaml
 
-from lab.kubernetes.helm import CHART, NEWEST, helm, rendered
-
-__all__ = ["CHART", "NEWEST", "Objects", "Render", "helm", "only"]
-
-Objects = list[dict[str, Any]]
-Render = Callable[..., Objects]
+from lab.kubernetes.helm import NEWEST, rendered
+from tests.chart.manifests import Objects, Render
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -24,18 +19,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def render() -> Render:
-    """Return a function that renders the chart; see `rendered`."""
+    """Return a function that renders the chart. Its values have paths as their keys: `{"image.tag": "v1"}`."""
 
     def render(values: Mapping[str, Any] | None = None, kubernetes: str = NEWEST) -> Objects:
-        # several times faster than `safe_load_all`
-        documents = yaml.load_all(rendered(values or {}, kubernetes), yaml.CSafeLoader)
+        text = rendered(values or {}, kubernetes)
+        documents = yaml.load_all(text, yaml.CSafeLoader)  # several times faster than `safe_load_all`
         return [document for document in documents if document]
 
     return render
-
-
-def only(objects: Objects, kind: str, suffix: str = "") -> dict[str, Any]:
-    """Return the only object of this kind whose name is `rykte` with this suffix. Ignores the hash of a Pod or Job."""
-    name = re.compile(f"rykte{suffix}(-[0-9a-f]{{8}})?")
-    (found,) = (each for each in objects if each["kind"] == kind and name.fullmatch(each["metadata"]["name"]))
-    return found

@@ -13,13 +13,16 @@ def panels() -> list[dict[str, Any]]:
 
 
 def expressions(rate_interval: str, span: str) -> dict[str, str]:
-    """Return the dashboard's queries by panel title and letter (`Requests A`). The arguments are PromQL durations."""
+    """Return the queries with Grafana's variables filled in. A query's key is its panel's title and its letter.
+
+    For example, `Requests A`. The arguments are PromQL durations; `span` is the time that the dashboard shows.
+    """
     variables = {"$__rate_interval": rate_interval, "$__range": span, "$job": ".*", "$instance": ".*"}
-    found = {}
+    queries = {}
     for panel in panels():
         for target in panel["targets"]:
             expression = target["expr"]
-            for name, text in variables.items():
-                expression = expression.replace(name, text)
-            found[f"{panel['title']} {target['refId']}"] = expression
-    return found
+            for variable, value in variables.items():
+                expression = expression.replace(variable, value)
+            queries[f"{panel['title']} {target['refId']}"] = expression
+    return queries

@@ -1,4 +1,7 @@
-"""Sets of values for the chart, each with the oldest Kubernetes version that it supports."""
+"""Sets of values for the chart, and parts of the objects that several tests expect.
+
+The *matrix* has enough sets to turn on every part of the templates. Rules for all objects are checked with each set.
+"""
 
 from typing import Any
 
@@ -8,7 +11,7 @@ from lab.kubernetes.helm import CHART
 
 #: Kinds of custom resources. The schemas of Kubernetes don't contain them.
 FOREIGN = {"ServiceMonitor", "PrometheusRule", "GrafanaDashboard"}
-#: How the kinds without a namespace begin.
+#: The prefixes of the kinds that have no namespace.
 CLUSTER_WIDE = ("Cluster", "ValidatingAdmission")
 #: The annotations that keep the webhooks of Istio, Linkerd, OpenTelemetry and CloudWatch away from a pod.
 NO_INJECTION = {
@@ -16,6 +19,7 @@ NO_INJECTION = {
     "linkerd.io/inject": "disabled",
     **{f"instrumentation.opentelemetry.io/inject-{each}": "false" for each in ("dotnet", "java", "nodejs", "python")},
 }
+#: The key of an affinity's hard requirements.
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 #: The term of a node affinity that leaves out the nodes that can't run a mirror.
 SUPPORTED_NODES = {
@@ -27,8 +31,10 @@ SUPPORTED_NODES = {
 
 GKE = yaml.safe_load((CHART / "distributions/gke.yaml").read_text())
 NODE_PORT = {"access.kind": "nodePort", "networkPolicy.nodeCIDRs": ["10.0.0.0/16", "fd00::/64"]}
+#: The content of helm/values-autoscaled.yaml.
 AUTOSCALED = {"access.kind": "hostNetwork", "startupTaint.enabled": True}
 SERF = {"gossip.engine": "serf", "gossip.serf.image.repository": "registry.example/serf"}
+#: Two entries for the value `prePull`: one for all GPU nodes, and one for three nodes.
 PRE_PULL = [
     {
         "images": ["vllm/vllm-openai:v0.23.0", "redis"],
@@ -38,12 +44,14 @@ PRE_PULL = [
     },
     {"images": [f"registry.example/vault@sha256:{'0' * 64}"], "copies": 3},
 ]
+#: For each set's name: the oldest Kubernetes that supports it, and its values.
 MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
     "default": ("1.25", {}),
     "bare": (
         "1.25",
         {
-            **{f"{part}.enabled": False for part in ("networkPolicy", "uninstall")},
+            "networkPolicy.enabled": False,
+            "uninstall.enabled": False,
             "containerd.hosts.write": False,
             "priorityClassName": "",
             "tolerations": [],
@@ -54,7 +62,8 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
     "everything": (
         "1.25",
         {
-            **{f"{part}.enabled": True for part in ("serviceMonitor", "prometheusRule")},
+            "serviceMonitor.enabled": True,
+            "prometheusRule.enabled": True,
             "grafanaDashboard.enabled": True,
             "grafanaDashboard.annotations": {"a": "b"},
             "commonLabels": {"team": "x"},
@@ -97,3 +106,8 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
     "node port": ("1.34", NODE_PORT),
     "surge": ("1.34", {**NODE_PORT, "updateStrategy.maxSurge": "25%"}),
 }
+
+
+def matrix_values(name: str) -> dict[str, Any]:
+    _oldest_kubernetes, values = MATRIX[name]
+    return values

@@ -1,4 +1,9 @@
-"""The mirrors in the host's network, and the remover of the start-up taint."""
+"""The values for a cluster whose nodes come and go: helm/values-autoscaled.yaml.
+
+A new node's first pods should already pull through the mirror. So the mirror runs in the host's network, and the node
+starts with a *start-up taint* that keeps other pods away. The *remover*, a Deployment that runs `rykte untaint`, takes
+the taint off when the node's mirror is ready.
+"""
 
 import pytest
 import yaml
@@ -6,77 +11,110 @@ import yaml
 from app.commands.untaint import untaint
 from app.config.config import Config
 from app.kubernetes.taints import KEY_SUFFIX
-from lab.kubernetes.helm import refusal
-from tests.chart.conftest import CHART, only
+from lab.kubernetes.helm import CHART, refusal
+from tests.chart.manifests import (
+    Spec,
+    find_object,
+    find_pod_spec,
+    hosts_writer,
+    mirror_container,
+    mirror_pod,
+    names_of,
+    objects_of_kind,
+)
 from tests.chart.matrix import AUTOSCALED
 
-KEY = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
+TAINT_KEY = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
 
 
-def test_the_values_file_turns_all_on():
-    """The values file has the values that these tests use."""
-    values = yaml.safe_load((CHART / "values-autoscaled.yaml").read_text())
-    assert {f"{part}.{name}": value for part in values for name, value in values[part].items()} == AUTOSCALED
+def environment_on_node(container: Spec, node_address: str) -> dict[str, str]:
+    """Return a container's variables as the kubelet of the node `n1` would set them."""
+    pod_fields = {"status.hostIP": node_address, "spec.nodeName": "n1"}
+    variables: dict[str, str] = {}
+    for variable in container["env"]:
+        field_path = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
+        value = pod_fields.get(field_path, variable.get("value", ""))
+
+        # The kubelet replaces only variables that come earlier in the list.
+        advertised_address = variables.get("RYKTE_ADVERTISE_ADDR", "unknown")
+        variables[variable["name"]] = value.replace("$(RYKTE_ADVERTISE_ADDR)", advertised_address)
+    return variables
 
 
-@pytest.mark.parametrize("address", ["10.0.0.7", "fd00::7"])
-def test_mirror_listens_on_the_nodes_address(render, address):
-    """In the host's network, no port is open on all interfaces, and containerd uses loopback."""
+def test_the_values_file_has_the_values_of_these_tests():
+    groups = yaml.safe_load((CHART / "values-autoscaled.yaml").read_text())
+
+    values_by_path = {f"{group}.{name}": value for group in groups for name, value in groups[group].items()}
+
+    assert values_by_path == AUTOSCALED
+
+
+@pytest.mark.parametrize("node_address", ["10.0.0.7", "fd00::7"])
+def test_the_mirror_listens_on_the_nodes_address_instead_of_all_interfaces(render, node_address):
+    mirror = mirror_container(mirror_pod(render({**AUTOSCALED, "ports.registry": 5001})))
+
+    config = Config.from_options({}, environment_on_node(mirror, node_address))
+
+    assert config.registry_addr == (node_address, 5001)
+    assert config.metrics_addr == (node_address, 7951)
+    assert config.gossip_addr == (node_address, 7946)
+
+
+def test_the_mirror_is_in_the_hosts_network_and_containerd_uses_loopback(render):
     objects = render({**AUTOSCALED, "ports.registry": 5001})
-    pod = only(objects, "DaemonSet")["spec"]["template"]["spec"]
-    environ: dict[str, str] = {}
-    for each in pod["containers"][0]["env"]:  # the kubelet replaces only variables that come earlier in the list
-        known = environ.get("RYKTE_ADVERTISE_ADDR", "unknown")
-        field = each.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-        value = {"status.hostIP": address, "spec.nodeName": "n1"}.get(field, each.get("value", ""))
-        environ[each["name"]] = value.replace("$(RYKTE_ADVERTISE_ADDR)", known)
-    config = Config.from_options({}, environ)
-    assert [config.registry_addr, config.metrics_addr, config.gossip_addr] == [(address, n) for n in (5001, 7951, 7946)]
-    assert (pod["hostNetwork"], pod["dnsPolicy"]) == (True, "ClusterFirstWithHostNet")
-    assert "--mirror=http://127.0.0.1:5001" in pod["containers"][1]["args"]
-    assert pod["containers"][0]["ports"] == [
+
+    pod = mirror_pod(objects)
+    assert pod["hostNetwork"] is True
+    assert pod["dnsPolicy"] == "ClusterFirstWithHostNet"
+    assert "--mirror=http://127.0.0.1:5001" in hosts_writer(pod)["args"]
+    assert mirror_container(pod)["ports"] == [
         {"name": "registry", "containerPort": 5001},
         {"name": "metrics", "containerPort": 7951},
     ]
-    assert "NetworkPolicy" not in {each["kind"] for each in objects}
+    assert objects_of_kind(objects, "NetworkPolicy") == []
 
 
 def test_only_the_remover_may_change_nodes(render):
-    """The mirrors get no token for the taint."""
     objects = render(AUTOSCALED)
-    assert not only(objects, "DaemonSet")["spec"]["template"]["spec"]["automountServiceAccountToken"]
-    role, binding = (each for each in objects if each["kind"].startswith("ClusterRole"))
-    assert [each["name"] for each in binding["subjects"]] == ["rykte-untaint"]
-    rules = [*role["rules"], *only(objects, "Role", "-untaint")["rules"]]
-    assert [(each["resources"], each["verbs"]) for each in rules] == [
+
+    assert not mirror_pod(objects)["automountServiceAccountToken"]
+    (binding,) = objects_of_kind(objects, "ClusterRoleBinding")
+    assert names_of(binding["subjects"]) == ["rykte-untaint"]
+
+    (cluster_role,) = objects_of_kind(objects, "ClusterRole")
+    rules = cluster_role["rules"] + find_object(objects, "Role", "rykte-untaint")["rules"]
+    assert [(rule["resources"], rule["verbs"]) for rule in rules] == [
         (["nodes"], ["list", "watch", "patch"]),
         (["events"], ["create"]),
         (["pods", "events"], ["list", "watch"]),
     ]
 
 
-def test_remover_finds_the_mirrors(render):
-    """The command accepts the chart's arguments, which select the pods of the DaemonSet."""
+def test_the_remover_accepts_its_arguments_and_selects_the_mirror_pods(render):
     objects = render(AUTOSCALED)
-    (container,) = only(objects, "Deployment", "-untaint")["spec"]["template"]["spec"]["containers"]
-    given = untaint.make_context("untaint", container["args"]).params
-    assert (given["taint_key"], given["namespace"], given["timeout"]) == (KEY, "mirrors", 60)
-    assert container["readinessProbe"]["tcpSocket"] == {"port": given["ready_port"]}
-    selector = only(objects, "DaemonSet")["spec"]["selector"]["matchLabels"]
-    assert dict(each.split("=") for each in given["labels"]) == selector
+    (remover,) = find_pod_spec(objects, "Deployment", "rykte-untaint")["containers"]
+
+    options = untaint.make_context("untaint", remover["args"]).params
+
+    assert options["taint_key"] == TAINT_KEY
+    assert options["namespace"] == "mirrors"
+    assert options["timeout"] == 60
+    assert remover["readinessProbe"]["tcpSocket"] == {"port": options["ready_port"]}
+    selected_labels = dict(label.split("=") for label in options["labels"])
+    assert selected_labels == find_object(objects, "DaemonSet")["spec"]["selector"]["matchLabels"]
 
 
-@pytest.mark.parametrize(("kind", "suffix"), [("DaemonSet", ""), ("Deployment", "-untaint")])
-def test_the_taint_is_always_tolerated(render, kind, suffix):
-    """The mirror and the remover run on a tainted node, whatever tolerations the operator has set."""
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [pytest.param("DaemonSet", "rykte", id="mirror"), pytest.param("Deployment", "rykte-untaint", id="remover")],
+)
+def test_the_taint_is_tolerated_even_if_the_values_have_no_tolerations(render, kind, name):
     objects = render({**AUTOSCALED, "tolerations": [], "startupTaint.tolerations": []})
-    assert only(objects, kind, suffix)["spec"]["template"]["spec"]["tolerations"] == [
-        {"key": KEY, "operator": "Exists"}
-    ]
+
+    assert find_pod_spec(objects, kind, name)["tolerations"] == [{"key": TAINT_KEY, "operator": "Exists"}]
 
 
 @pytest.mark.helm
-def test_only_keys_that_the_doctor_knows():
-    """The chart refuses a key by which neither the doctor nor the alert would find a blocked node."""
+def test_the_taints_key_must_have_the_suffix_by_which_the_doctor_and_the_alert_find_a_blocked_node():
     assert f"must end in {KEY_SUFFIX}" in refusal({"startupTaint.key": "example.org/mirror"})
-    assert not refusal({"startupTaint.key": f"readiness.k8s.io{KEY_SUFFIX}"})
+    assert refusal({"startupTaint.key": f"readiness.k8s.io{KEY_SUFFIX}"}) == ""

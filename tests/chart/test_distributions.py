@@ -1,48 +1,102 @@
 """The values files in helm/distributions, and the table in docs/how-to/distributions.md that names them."""
 
 import re
+from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 import pytest
 import yaml
 
-from tests.chart.conftest import CHART, Render, only
+from lab.kubernetes.helm import CHART
+from tests.chart.manifests import (
+    Render,
+    Spec,
+    environment,
+    mirror_container,
+    mirror_pod,
+)
 
-#: For each file: containerd's socket, its root directory, and where the chart writes hosts.toml.
-PATHS = {
-    "bottlerocket": ("/run/containerd/containerd.sock", "/var/lib/containerd", None),
-    "gke": ("/run/containerd/containerd.sock", "/var/lib/containerd", "/etc/containerd/hosts.d"),
-    "k0s": ("/run/k0s/containerd.sock", "/var/lib/k0s/containerd", "/etc/containerd/certs.d"),
-    "talos": ("/run/containerd/containerd.sock", "/var/lib/containerd", "/etc/cri/conf.d/hosts"),
-    **{
-        name: (
-            "/run/k3s/containerd/containerd.sock",
-            f"/var/lib/rancher/{name}/agent/containerd",
-            f"/var/lib/rancher/{name}/agent/etc/containerd/certs.d",
-        )
-        for name in ("k3s", "rke2")
-    },
+
+@dataclass(frozen=True, kw_only=True)
+class NodePaths:
+    """Where a distribution keeps containerd's files."""
+
+    socket: str = "/run/containerd/containerd.sock"
+    root_dir: str = "/var/lib/containerd"
+    #: The directory of the hosts.toml files, or None if the chart can't write them.
+    certs_dir: str | None
+
+
+PATHS_BY_DISTRIBUTION = {
+    "bottlerocket": NodePaths(certs_dir=None),
+    "gke": NodePaths(certs_dir="/etc/containerd/hosts.d"),
+    "k0s": NodePaths(
+        socket="/run/k0s/containerd.sock", root_dir="/var/lib/k0s/containerd", certs_dir="/etc/containerd/certs.d"
+    ),
+    "talos": NodePaths(certs_dir="/etc/cri/conf.d/hosts"),
+    "k3s": NodePaths(
+        socket="/run/k3s/containerd/containerd.sock",
+        root_dir="/var/lib/rancher/k3s/agent/containerd",
+        certs_dir="/var/lib/rancher/k3s/agent/etc/containerd/certs.d",
+    ),
+    "rke2": NodePaths(
+        socket="/run/k3s/containerd/containerd.sock",
+        root_dir="/var/lib/rancher/rke2/agent/containerd",
+        certs_dir="/var/lib/rancher/rke2/agent/etc/containerd/certs.d",
+    ),
 }
 
 
-@pytest.mark.parametrize("name", PATHS)
-def test_values_file(render: Render, name: str) -> None:
-    """The chart accepts the file, and the mirror sees the distribution's files at the paths of its options."""
-    values = yaml.safe_load((CHART / "distributions" / f"{name}.yaml").read_text())
-    pod = only(render(values), "DaemonSet")["spec"]["template"]["spec"]
-    mirror = pod["containers"][0]
-    variables = {each["name"]: each.get("value") for each in mirror["env"]}
-    volumes = {each["name"]: each["hostPath"]["path"] for each in pod["volumes"] if "hostPath" in each}
-    mounted = [each["mountPath"] for each in mirror["volumeMounts"] if volumes.get(each["name"]) == each["mountPath"]]
-    socket, content, config = (variables[f"RYKTE_CONTAINERD_{each}"] for each in ("SOCKET", "CONTENT_PATH", "CONFIG"))
-    assert (socket, content.removesuffix("/io.containerd.content.v1.content"), volumes.get("certs")) == PATHS[name]
-    assert all(any(map(PurePosixPath(path).is_relative_to, mounted)) for path in (socket, content, config))
+@pytest.fixture(params=PATHS_BY_DISTRIBUTION)
+def distribution(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def pod(render: Render, distribution: str) -> Spec:
+    """The mirror pod with the distribution's values file."""
+    values = yaml.safe_load((CHART / f"distributions/{distribution}.yaml").read_text())
+    return mirror_pod(render(values))
+
+
+def host_paths_by_volume(pod: Spec) -> dict[str, str]:
+    return {volume["name"]: volume["hostPath"]["path"] for volume in pod["volumes"] if "hostPath" in volume}
+
+
+def test_the_mirror_uses_the_distributions_paths(pod: Spec, distribution: str) -> None:
+    variables = environment(mirror_container(pod))
+
+    paths = NodePaths(
+        socket=variables["RYKTE_CONTAINERD_SOCKET"],
+        root_dir=variables["RYKTE_CONTAINERD_CONTENT_PATH"].removesuffix("/io.containerd.content.v1.content"),
+        certs_dir=host_paths_by_volume(pod).get("certs"),
+    )
+
+    assert paths == PATHS_BY_DISTRIBUTION[distribution]
+
+
+def test_the_mirror_sees_containerds_files_at_the_same_paths_as_the_node(pod: Spec) -> None:
+    mirror = mirror_container(pod)
+    host_paths = host_paths_by_volume(pod)
+    same_as_on_the_node = [
+        mount["mountPath"] for mount in mirror["volumeMounts"] if mount["mountPath"] == host_paths.get(mount["name"])
+    ]
+
+    for variable in ("RYKTE_CONTAINERD_SOCKET", "RYKTE_CONTAINERD_CONTENT_PATH", "RYKTE_CONTAINERD_CONFIG"):
+        path = PurePosixPath(environment(mirror)[variable])
+        assert any(path.is_relative_to(directory) for directory in same_as_on_the_node), path
+
+
+def test_the_pod_is_in_group_0_but_does_not_run_as_root(pod: Spec) -> None:
     assert 0 in pod["securityContext"]["supplementalGroups"]
     assert pod["securityContext"]["runAsNonRoot"]
 
 
-def test_every_file_is_tested_and_documented() -> None:
-    """The table of distributions links to every values file."""
+def test_every_values_file_is_tested_and_linked_in_the_table() -> None:
+    files = {file.stem for file in (CHART / "distributions").iterdir()}
     page = (CHART.parent / "docs/how-to/distributions.md").read_text()
-    linked = re.findall(r"\(\.\./\.\./helm/distributions/(\w+)\.yaml\)", page)
-    assert {file.stem for file in (CHART / "distributions").iterdir()} == PATHS.keys() == set(linked)
+
+    linked_files = re.findall(r"\(\.\./\.\./helm/distributions/(\w+)\.yaml\)", page)
+
+    assert files == PATHS_BY_DISTRIBUTION.keys()
+    assert files == set(linked_files)

@@ -1,20 +1,25 @@
-"""The pod has everything that `rykte doctor` needs: the directories are mounted, and read-only."""
+"""`rykte doctor` runs in the mirror's container and reads containerd's files, which must be mounted read-only."""
 
 from pathlib import PurePosixPath
-from typing import Any
 
 import pytest
 
-from tests.chart.conftest import Render, only
-from tests.chart.matrix import MATRIX
+from tests.chart.manifests import (
+    Spec,
+    environment,
+    mirror_container,
+    mirror_pod,
+    names_of,
+)
+from tests.chart.matrix import MATRIX, matrix_values
 
-_K3S = "/var/lib/rancher/k3s/agent"
-K3S = {
+K3S_VALUES = {
     "containerd.socket": "/run/k3s/containerd/containerd.sock",
-    "containerd.contentPath": f"{_K3S}/containerd/io.containerd.content.v1.content",
-    "containerd.hosts.certsDir": f"{_K3S}/etc/containerd/certs.d",
+    "containerd.contentPath": "/var/lib/rancher/k3s/agent/containerd/io.containerd.content.v1.content",
+    "containerd.hosts.certsDir": "/var/lib/rancher/k3s/agent/etc/containerd/certs.d",
 }
-PLACES = (
+VALUE_SETS = {name: matrix_values(name) for name in MATRIX} | {"k3s": K3S_VALUES}
+PATH_VARIABLES = (
     "RYKTE_CONTAINERD_SOCKET",
     "RYKTE_CONTAINERD_CONFIG",
     "RYKTE_CONTAINERD_CONTENT_PATH",
@@ -22,29 +27,36 @@ PLACES = (
 )
 
 
-def mirror(render: Render, values: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the mirrors' pod, and its container in which the mirror and `rykte doctor` run."""
-    pod = only(render(values), "DaemonSet")["spec"]["template"]["spec"]
-    return pod, pod["containers"][0]
+def volumes_by_mount_path(pod: Spec) -> dict[PurePosixPath, Spec]:
+    """Return the volumes that the mirror's container mounts."""
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    mounts = mirror_container(pod)["volumeMounts"]
+    by_path = {PurePosixPath(mount["mountPath"]): volumes[mount["name"]] for mount in mounts}
+    assert len(by_path) == len(mounts), "two mounts have the same path"
+    return by_path
 
 
-@pytest.mark.parametrize("values", [*(values for _, values in MATRIX.values()), K3S], ids=[*MATRIX, "k3s"])
-def test_paths_are_the_same_as_on_the_node(render, values):
-    """Each directory has the same path in the pod as on the node, so the doctor's findings name the right files."""
-    pod, container = mirror(render, values)
-    volumes = {each["name"]: each for each in pod["volumes"]}
-    mounts = {PurePosixPath(each["mountPath"]): each for each in container["volumeMounts"]}
-    writable = [volumes[each["name"]] for each in container["volumeMounts"] if not each.get("readOnly")]
+@pytest.mark.parametrize("name", VALUE_SETS)
+def test_each_path_is_the_same_as_on_the_node_so_that_findings_name_the_right_files(render, name):
+    pod = mirror_pod(render(VALUE_SETS[name]))
+
+    volumes = volumes_by_mount_path(pod)
+    for variable in PATH_VARIABLES:
+        path = PurePosixPath(environment(mirror_container(pod))[variable])
+        innermost_mount = next(directory for directory in (path, *path.parents) if directory in volumes)
+        assert volumes[innermost_mount]["hostPath"]["path"] == str(innermost_mount)
+
+
+@pytest.mark.parametrize("name", VALUE_SETS)
+def test_no_volume_is_writable_but_one_in_memory(render, name):
+    pod = mirror_pod(render(VALUE_SETS[name]))
+
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    writable = [volumes[mount["name"]] for mount in mirror_container(pod)["volumeMounts"] if not mount.get("readOnly")]
     assert writable in ([], [{"name": "exchange", "emptyDir": {"medium": "Memory"}}])
-    variables = {each["name"]: each.get("value") for each in container["env"]}
-    for name in PLACES:
-        place = PurePosixPath(variables[name])
-        where = next(each for each in (place, *place.parents) if each in mounts)
-        assert volumes[mounts[where]["name"]]["hostPath"]["path"] == str(where)
-    assert len(mounts) == len(container["volumeMounts"])
 
 
-def test_no_directory_is_created_without_hosts_write(render):
-    """If the chart does not write hosts.toml files, it does not create a missing directory for them either."""
-    pod, _ = mirror(render, {"containerd.hosts.write": False})
-    assert "certs" not in {each["name"] for each in pod["volumes"]}
+def test_without_hosts_write_the_directory_for_hosts_toml_is_not_created(render):
+    pod = mirror_pod(render({"containerd.hosts.write": False}))
+
+    assert "certs" not in names_of(pod["volumes"])

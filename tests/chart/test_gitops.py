@@ -7,55 +7,95 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.chart.conftest import CHART, NEWEST, helm, only
+from lab.kubernetes.helm import CHART, NEWEST, helm
+from tests.chart.manifests import (
+    find_object,
+    mirror_container,
+    mirror_pod,
+)
 
 EXAMPLES = CHART.parent / "examples"
-METADATA = yaml.safe_load((CHART / "Chart.yaml").read_text())
+CHART_METADATA = yaml.safe_load((CHART / "Chart.yaml").read_text())
 
 
 @dataclass(frozen=True)
 class Install:
-    """What a tool gives to Helm, and the labels of the namespace."""
+    """The release that an example asks its tool to install."""
 
     release: str
     namespace: str
-    labels: dict[str, str]
+    namespace_labels: dict[str, str]
     chart: str
-    versions: str
+    version_range: str
     values: dict[str, Any]
 
 
-def flux() -> Install:
+def read_flux_example() -> Install:
     namespace, repository, release = yaml.safe_load_all((EXAMPLES / "flux.yaml").read_text())
-    chart, name = release["spec"]["chart"]["spec"], namespace["metadata"]["name"]
+    chart = release["spec"]["chart"]["spec"]
+    namespace_name = namespace["metadata"]["name"]
+
+    # The three objects must refer to each other.
     assert chart["sourceRef"] == {"kind": repository["kind"], "name": repository["metadata"]["name"]}
-    assert repository["metadata"]["namespace"] == release["metadata"]["namespace"] == name
-    labels, values = namespace["metadata"]["labels"], release["spec"]["values"]
-    return Install(release["metadata"]["name"], name, labels, chart["chart"], chart["version"], values)
+    assert repository["metadata"]["namespace"] == namespace_name
+    assert release["metadata"]["namespace"] == namespace_name
+
+    return Install(
+        release=release["metadata"]["name"],
+        namespace=namespace_name,
+        namespace_labels=namespace["metadata"]["labels"],
+        chart=chart["chart"],
+        version_range=chart["version"],
+        values=release["spec"]["values"],
+    )
 
 
-def argo_cd() -> Install:
+def read_argo_cd_example() -> Install:
     application = yaml.safe_load((EXAMPLES / "argocd.yaml").read_text())
-    source, policy = application["spec"]["source"], application["spec"]["syncPolicy"]
-    assert policy["syncOptions"] == ["CreateNamespace=true"]
-    names = application["metadata"]["name"], application["spec"]["destination"]["namespace"]
-    labels, values = policy["managedNamespaceMetadata"]["labels"], source["helm"]["valuesObject"]
-    return Install(*names, labels, source["chart"], source["targetRevision"], values)
+    source = application["spec"]["source"]
+    sync_policy = application["spec"]["syncPolicy"]
+
+    # Argo CD only labels a namespace that it may create.
+    assert sync_policy["syncOptions"] == ["CreateNamespace=true"]
+
+    return Install(
+        release=application["metadata"]["name"],
+        namespace=application["spec"]["destination"]["namespace"],
+        namespace_labels=sync_policy["managedNamespaceMetadata"]["labels"],
+        chart=source["chart"],
+        version_range=source["targetRevision"],
+        values=source["helm"]["valuesObject"],
+    )
+
+
+@pytest.fixture(params=[read_flux_example, read_argo_cd_example], ids=["Flux", "Argo CD"])
+def install(request: pytest.FixtureRequest) -> Install:
+    read_example = request.param
+    return read_example()
+
+
+def test_an_example_selects_this_minor_version_of_the_chart(install):
+    major, minor, *_ = CHART_METADATA["version"].split(".")
+
+    assert install.chart == CHART_METADATA["name"]
+    assert install.version_range == f"~{major}.{minor}.0-0"  # without "-0", a range matches no release candidate
+
+
+def test_an_examples_namespace_allows_host_paths(install):
+    assert install.namespace_labels["pod-security.kubernetes.io/enforce"] == "privileged"
 
 
 @pytest.mark.helm
-@pytest.mark.parametrize("example", [flux, argo_cd])
-def test_an_example(example):
-    """The example selects this version of the chart, and gives mirrors in a namespace that allows host paths."""
-    install = example()
-    major, minor, *_ = METADATA["version"].split(".")
-    # Without "-0", a range matches no release candidate.
-    assert (install.chart, install.versions) == (METADATA["name"], f"~{major}.{minor}.0-0")
-    assert install.labels["pod-security.kubernetes.io/enforce"] == "privileged"
-    options = f"--namespace={install.namespace}", f"--kube-version={NEWEST}", f"--set-json={json.dumps(install.values)}"
-    done = helm("template", install.release, str(CHART), *options)
-    assert done.returncode == 0, done.stderr
-    mirrors = only([each for each in yaml.load_all(done.stdout, yaml.CSafeLoader) if each], "DaemonSet")
-    assert mirrors["metadata"]["namespace"] == install.namespace
-    image = mirrors["spec"]["template"]["spec"]["containers"][0]["image"]
-    assert image.startswith(install.values["image"]["repository"])
+def test_the_chart_renders_mirrors_with_an_examples_namespace_and_image(install):
+    options = [
+        f"--namespace={install.namespace}",
+        f"--kube-version={NEWEST}",
+        f"--set-json={json.dumps(install.values)}",
+    ]
+
+    result = helm("template", install.release, str(CHART), *options)
+
+    assert result.returncode == 0, result.stderr
+    objects = [document for document in yaml.load_all(result.stdout, yaml.CSafeLoader) if document]
+    assert find_object(objects, "DaemonSet")["metadata"]["namespace"] == install.namespace
+    assert mirror_container(mirror_pod(objects))["image"].startswith(install.values["image"]["repository"])

@@ -7,7 +7,7 @@ from tests.chart.matrix import NODE_PORT, SERF
 
 pytestmark = pytest.mark.helm
 
-VENDORS = (
+VERSIONS_WITH_A_SUFFIX = (
     "v1.25.16-eks-4c6f25a",
     "v1.25.0-0",
     "v1.29.0-rc.1",
@@ -19,26 +19,34 @@ VENDORS = (
 )
 
 
-@pytest.mark.parametrize("version", VENDORS)
-def test_version_suffix_is_accepted(version):
-    """The chart accepts a version with a vendor's suffix, although semantic versioning treats it as a pre-release."""
+@pytest.mark.parametrize("version", VERSIONS_WITH_A_SUFFIX)
+def test_a_version_with_a_vendors_suffix_is_accepted(version):
+    """Semantic versioning treats such a version as a pre-release, which an ordinary range does not match."""
     assert refusal({}, version) == ""
 
 
-def test_old_cluster_is_refused():
-    """Helm refuses a Kubernetes version that is too old, even if it has a vendor's suffix."""
-    assert "kubeVersion: >=1.25.0-0 which is incompatible with Kubernetes v1.24.17" in refusal({}, "v1.24.17-eks-1")
+def test_a_too_old_version_is_refused_even_with_a_suffix():
+    error = refusal({}, "v1.24.17-eks-1")
+
+    assert "kubeVersion: >=1.25.0-0 which is incompatible with Kubernetes v1.24.17" in error
 
 
 @pytest.mark.parametrize(
-    ("values", "enough", "too_old"),
+    ("values", "new_enough_versions", "too_old_versions"),
     [
-        (NODE_PORT, ("v1.34.1-gke.100", "v1.34.0+k3s1", "v1.34.0-eks-1"), ("v1.33.9-gke.100", "v1.33.9+k3s1")),
-        (SERF, ("v1.29.0-eks-1", "v1.29.3+k3s1"), ("v1.28.15-eks-1", "v1.28.9+rke2r1")),
+        pytest.param(
+            NODE_PORT,
+            ["v1.34.1-gke.100", "v1.34.0+k3s1", "v1.34.0-eks-1"],
+            ["v1.33.9-gke.100", "v1.33.9+k3s1"],
+            id="a node port needs 1.34",
+        ),
+        pytest.param(
+            SERF, ["v1.29.0-eks-1", "v1.29.3+k3s1"], ["v1.28.15-eks-1", "v1.28.9+rke2r1"], id="Serf needs 1.29"
+        ),
     ],
-    ids=["node port", "serf"],
 )
-def test_values_for_later_versions_are_refused(values, enough, too_old):
-    """Helm refuses values that need a later version of Kubernetes than the cluster has."""
-    assert [refusal(values, version) for version in enough] == ["", *("" for _ in enough[1:])]
-    assert all("needs Kubernetes 1." in refusal(values, version) for version in too_old)
+def test_values_that_need_a_later_kubernetes_are_refused(values, new_enough_versions, too_old_versions):
+    for version in new_enough_versions:
+        assert refusal(values, version) == "", version
+    for version in too_old_versions:
+        assert "needs Kubernetes 1." in refusal(values, version), version

@@ -1,11 +1,14 @@
-"""The alerts and the dashboard are valid PromQL, and use only existing metrics."""
+"""The chart's alerts and its dashboard are valid PromQL, use only existing metrics, and show what they should.
+
+`promtool` is Prometheus's own checker. alerts_test.yaml has its test cases: invented series, and the expected alerts.
+A *finding* is a result of `rykte doctor`, which the mirror exports with its name as the label `name`.
+"""
 
 import json
 import re
 import shutil
 import subprocess
 from contextlib import closing
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,209 +16,267 @@ import pytest
 import yaml
 
 from app.doctor.diagnosis import FAULTS, Severity
-from app.telemetry.metrics import Metrics
+from lab.kubernetes.helm import CHART
 from lab.programs import program
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Outcome, Pull, Scenario
-from tests.chart.conftest import CHART, Render, only
 from tests.chart.dashboard import DASHBOARD, expressions, panels
+from tests.chart.exported_metrics import exported_metrics
+from tests.chart.manifests import (
+    Render,
+    find_object,
+    names_of,
+)
 
-ALERTS = CHART / "files/alerts.yaml"
-_METRIC = re.compile(r"\brykte_\w+")
-
-
-@cache
-def exported() -> dict[str, set[str]]:
-    """Return the names of all exported samples, with the names of their labels."""
-    metrics = Metrics()
-    metrics.register_member_counts(lambda: [("alive", 1)])
-    metrics.register_gossip_refusals(lambda: {"foreign": 1})
-    metrics.register_node_info(lambda: ("n1", "", "1"))
-    metrics.register_registry_states(lambda: {"docker.io": "up"})
-    samples: dict[str, set[str]] = {}
-    for attribute in vars(metrics).values():
-        if labels := getattr(attribute, "_labelnames", ()):
-            attribute.labels(*labels)  # a metric with labels has no sample before one of them is used
-    for family in metrics.registry.collect():
-        for sample in family.samples:
-            samples.setdefault(sample.name, set()).update(sample.labels)
-    return samples
+ALERTS_FILE = CHART / "files/alerts.yaml"
+ALERT_TESTS_FILE = Path(__file__).with_name("alerts_test.yaml")
+METRIC_NAME = re.compile(r"\brykte_\w+")
 
 
 def alert_rules() -> list[dict[str, Any]]:
-    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
+    (group,) = yaml.safe_load(ALERTS_FILE.read_text())["groups"]
     return group["rules"]
 
 
-def promtool(*arguments: str | Path, cwd: Path) -> None:
-    done = subprocess.run([program("promtool"), *arguments], cwd=cwd, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def assert_promtool_passes(*arguments: str, cwd: Path) -> None:
+    result = subprocess.run([program("promtool"), *arguments], cwd=cwd, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def unknown(expression: str) -> list[str]:
-    """Return the metrics and labels in an expression that no node exports."""
-    wrong = [name for name in _METRIC.findall(expression) if name not in exported()]
-    for name, selector in re.findall(r"\b(rykte_\w+)\{([^}]*)\}", expression):
-        labels = set(re.findall(r"(\w+)\s*(?:=|!=|=~|!~)\s*\"", selector)) - {"job", "instance"}
-        wrong += sorted(labels - exported().get(name, set()))
-    return wrong
+DASHBOARD_QUERIES = expressions(rate_interval="5m", span="6h")
+ALL_QUERIES = DASHBOARD_QUERIES | {rule["alert"]: rule["expr"] for rule in alert_rules()}
 
 
-EXPRESSIONS = expressions("5m", "6h") | {rule["alert"]: rule["expr"] for rule in alert_rules()}
+# -- Names in the queries -----------------------------------------------------
 
 
-@pytest.mark.parametrize("name", EXPRESSIONS)
-def test_queries_use_existing_metrics(name):
-    """The alerts and the dashboard use only existing metrics and labels. A query for any other would return no data."""
-    assert _METRIC.search(EXPRESSIONS[name]) or name == "RykteNodeBlocked"  # it must work without any pod of ours
-    assert unknown(EXPRESSIONS[name]) == []
+def unknown_metrics_and_labels(query: str) -> list[str]:
+    """Return the names in a query that no mirror exports."""
+    unknown = [metric for metric in METRIC_NAME.findall(query) if metric not in exported_metrics()]
+    for metric, selector in re.findall(r"\b(rykte_\w+)\{([^}]*)\}", query):
+        used_labels = set(re.findall(r'(\w+)\s*(?:=|!=|=~|!~)\s*"', selector))
+        known_labels = exported_metrics().get(metric, set()) | {"job", "instance"}  # Prometheus adds these two
+        unknown += sorted(used_labels - known_labels)
+    return unknown
 
 
-def test_alerts_use_existing_findings():
-    """The alerts use only existing findings of the doctor."""
-    named = {
-        check
-        for expression in EXPRESSIONS.values()
-        for checks in re.findall(r'name\s*(?:=~|!~|!=|=)\s*"([^"]+)"', expression)
-        for check in checks.split("|")
-    }
-    assert "mirror-not-asked" in named
-    assert named <= FAULTS.keys()
+def test_the_search_for_unknown_names_finds_metrics_and_labels():
+    query = 'rate(rykte_nothing_total[5m]) / rykte_members{state="x", colour="y"}'
+
+    assert unknown_metrics_and_labels(query) == ["rykte_nothing_total", "colour"]
 
 
-def test_unknown_finds_metrics_and_labels():
-    """The function `unknown` finds missing metrics and labels."""
-    assert unknown('rate(rykte_nothing_total[5m]) / rykte_members{state="x", colour="y"}') == [
-        "rykte_nothing_total",
-        "colour",
-    ]
+@pytest.mark.parametrize("name", ALL_QUERIES)
+def test_a_query_uses_only_existing_metrics_and_labels(name):
+    """Prometheus reports no error for an unknown name. It just returns no data."""
+    query = ALL_QUERIES[name]
+
+    if name != "RykteNodeBlocked":  # this alert must work without any pod of ours
+        assert METRIC_NAME.search(query)
+    assert unknown_metrics_and_labels(query) == []
+
+
+def test_the_queries_name_only_existing_findings():
+    findings = set()
+    for query in ALL_QUERIES.values():
+        for alternatives in re.findall(r'name\s*(?:=~|!~|!=|=)\s*"([^"]+)"', query):
+            findings.update(alternatives.split("|"))
+
+    assert "mirror-not-asked" in findings  # shows that the search works
+    assert findings <= FAULTS.keys()
+
+
+@pytest.mark.parametrize("name", ["RykteDoctorFinding", "Nodes with a finding A", "Nodes by name B"])
+def test_a_query_for_faults_leaves_out_the_findings_that_are_only_notices(name):
+    notices = {finding for finding, fault in FAULTS.items() if fault.severity is Severity.NOTICE}
+
+    (excluded_findings,) = re.findall(r'name!~"([^"]+)"', ALL_QUERIES[name])
+
+    assert notices <= set(excluded_findings.split("|"))
+
+
+# -- Alerts -------------------------------------------------------------------
 
 
 @pytest.mark.helm
-def test_alerts_fire(tmp_path):
-    """Prometheus accepts the file, and each alert fires when it should."""
-    shutil.copy(ALERTS, tmp_path)
-    shutil.copy(Path(__file__).with_name("alerts_test.yaml"), tmp_path)
-    promtool("check", "rules", "alerts.yaml", cwd=tmp_path)
-    promtool("test", "rules", "alerts_test.yaml", cwd=tmp_path)
+def test_prometheus_accepts_the_alerts_and_each_fires_when_it_should(tmp_path):
+    shutil.copy(ALERTS_FILE, tmp_path)
+    shutil.copy(ALERT_TESTS_FILE, tmp_path)
+
+    assert_promtool_passes("check", "rules", "alerts.yaml", cwd=tmp_path)
+    assert_promtool_passes("test", "rules", "alerts_test.yaml", cwd=tmp_path)
 
 
-_NODES = range(4)
-#: An image is rolled out every 30 s. Prometheus scrapes before the first rollout, and after each.
-_ROLLOUTS_S = 5, 35, 65, 95
-_SCRAPES_S = 1, 30, 60, 90, 120
+def test_each_alert_has_a_runbook():
+    page = (CHART.parent / "docs/how-to/runbooks.md").read_text()
+
+    headings_with_text = re.findall(r"^## (\w+)\n\n\w", page, re.MULTILINE)
+
+    assert headings_with_text == [rule["alert"] for rule in alert_rules()]
 
 
-def _waits(outcome: Outcome) -> list[dict[str, str]]:
-    """Return the counts of each mirror's waits as promtool's series. The last value stays for an hour."""
-    series: dict[str, list[str]] = {}
+@pytest.mark.parametrize("rule", alert_rules(), ids=lambda rule: rule["alert"])
+def test_an_alert_has_a_test_a_severity_a_summary_and_a_description(rule):
+    assert rule["alert"] in ALERT_TESTS_FILE.read_text()
+    assert rule["labels"]["severity"] in ("warning", "critical")
+    assert rule["annotations"].keys() == {"summary", "description"}
+
+
+# -- The alert for shared downloads, with the metrics of simulated mirrors ----
+#
+# Nodes that pull the same layer share one download. Each asks a *coordinator* whom to wait for, and counts its waits.
+
+NODES = range(4)
+#: All nodes pull a new image every 30 s. Prometheus scrapes before the first rollout, and after each.
+ROLLOUTS_S = (5, 35, 65, 95)
+SCRAPES_S = (1, 30, 60, 90, 120)
+
+
+def simulate_rollouts(trouble: dict[str, Any]) -> Outcome:
+    """Run the rollouts. `trouble` has further fields for the `Scenario`."""
+    images = [Image(f"app{at_s}", [3 * MB, 2 * MB, 1000]) for at_s in ROLLOUTS_S]
+    pulls = [Pull(node, f"app{at_s}", at_s) for at_s in ROLLOUTS_S for node in NODES]
+    scenario = Scenario([Host()] * len(NODES), images, pulls, uplink=5 * MB, looks_s=SCRAPES_S, **trouble)
+    with closing(Simulator()) as simulator:
+        return simulator.run(scenario)
+
+
+def wait_count_series(outcome: Outcome) -> list[dict[str, str]]:
+    """Return each mirror's counts of waits in promtool's notation: `_` is no sample, and `7x60` repeats 7 60 times."""
+    wait_count_line = re.compile(r"^(rykte_herd_wait_seconds_count{.*)} (\S+)", re.MULTILINE)
+    samples_by_series: dict[str, list[str]] = {}
     for (at_s, node), documents in outcome.inspected.items():
-        for name, value in re.findall(
-            r"^(rykte_herd_wait_seconds_count{.*)} (\S+)", documents["metrics"], re.MULTILINE
-        ):
-            values = series.setdefault(f'{name},job="rykte",instance="{node}"}}', ["_"] * len(_SCRAPES_S))
-            values[_SCRAPES_S.index(at_s)] = value
-    return [{"series": name, "values": " ".join(values) + "x60"} for name, values in series.items()]
+        for name_and_labels, count in wait_count_line.findall(documents["metrics"]):
+            series = f'{name_and_labels},job="rykte",instance="{node}"}}'
+            samples = samples_by_series.setdefault(series, ["_"] * len(SCRAPES_S))
+            samples[SCRAPES_S.index(at_s)] = count
+    return [{"series": series, "values": " ".join(samples) + "x60"} for series, samples in samples_by_series.items()]
+
+
+def expect_after_40_minutes(query: str, value: int) -> dict[str, Any]:
+    return {"expr": query, "eval_time": "40m", "exp_samples": [{"labels": "{}", "value": value}]}
 
 
 @pytest.mark.helm
 @pytest.mark.parametrize(
-    ("trouble", "fires"),
+    ("trouble", "firing_alerts"),
     [
-        ({"damages_herd_messages": True}, True),
-        ({"faults": [Fault(Mishap.RESTART, _ROLLOUTS_S[node] + 0.3, 3, node) for node in _NODES]}, False),
-        ({"faults": [Fault(Mishap.CUT, _ROLLOUTS_S[0] + 0.3, 120)]}, False),
+        pytest.param({"damages_herd_messages": True}, 1, id="coordinators refuse"),
+        # Each fault comes 0.3 s into a rollout, while the download runs.
+        pytest.param(
+            {"faults": [Fault(Mishap.RESTART, at_s=ROLLOUTS_S[node] + 0.3, for_s=3, host=node) for node in NODES]},
+            0,
+            id="rolling restart",
+        ),
+        pytest.param({"faults": [Fault(Mishap.CUT, at_s=ROLLOUTS_S[0] + 0.3, for_s=120)]}, 0, id="lost node"),
     ],
-    ids=["coordinators refuse", "rolling restart", "lost node"],
 )
-def test_alert_for_shared_downloads(tmp_path: Path, trouble: dict[str, Any], fires: bool) -> None:
-    """With the metrics of simulated mirrors, the alert fires if coordinators refuse them, but not for usual faults."""
-    images = [Image(f"app{at_s}", [3 * MB, 2 * MB, 1000]) for at_s in _ROLLOUTS_S]
-    pulls = [Pull(node, f"app{at_s}", at_s) for at_s in _ROLLOUTS_S for node in _NODES]
-    with closing(Simulator()) as simulator:
-        scenario = Scenario([Host()] * len(_NODES), images, pulls, uplink=5 * MB, looks_s=_SCRAPES_S, **trouble)
-        outcome = simulator.run(scenario)
+def test_the_alert_for_shared_downloads_fires_for_refusals_but_not_for_usual_faults(
+    tmp_path: Path, trouble: dict[str, Any], firing_alerts: int
+) -> None:
+    outcome = simulate_rollouts(trouble)
     assert not outcome.errors
-    print(*(series := _waits(outcome)), sep="\n")  # pytest shows it if the test fails
-    expected = {
-        "sum(increase(rykte_herd_wait_seconds_count[1h])) > bool 30": 1,
-        'count(ALERTS{alertname="RykteDownloadsNotShared", alertstate="firing"}) or vector(0)': fires,
-    }
-    checks = [
-        {"expr": query, "eval_time": "40m", "exp_samples": [{"labels": "{}", "value": int(value)}]}
-        for query, value in expected.items()
+    series = wait_count_series(outcome)
+    print(*series, sep="\n")  # pytest shows it if the test fails
+
+    # Without enough waits, the alert would be silent for that reason alone.
+    has_enough_waits = "sum(increase(rykte_herd_wait_seconds_count[1h])) > bool 30"
+    count_of_alerts = 'count(ALERTS{alertname="RykteDownloadsNotShared", alertstate="firing"}) or vector(0)'
+    expectations = [
+        expect_after_40_minutes(has_enough_waits, 1),
+        expect_after_40_minutes(count_of_alerts, firing_alerts),
     ]
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
-    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": [test]}))
-    promtool("test", "rules", "test.yaml", cwd=tmp_path)
+    case = {"interval": "1m", "input_series": series, "promql_expr_test": expectations}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS_FILE)], "tests": [case]}))
+
+    assert_promtool_passes("test", "rules", "test.yaml", cwd=tmp_path)
 
 
-def test_alerts_are_tested_and_documented():
-    """Each alert is tested, and has a runbook, a severity, a summary and a description."""
-    tested = Path(__file__).with_name("alerts_test.yaml").read_text()
-    page = (CHART.parent / "docs/how-to/runbooks.md").read_text()
-    assert re.findall(r"^## (\w+)\n\n\w", page, re.MULTILINE) == [rule["alert"] for rule in alert_rules()]
-    for rule in alert_rules():
-        assert rule["alert"] in tested
-        assert rule["labels"]["severity"] in ("warning", "critical")
-        assert rule["annotations"].keys() == {"summary", "description"}
+# -- The dashboard ------------------------------------------------------------
 
 
 @pytest.mark.helm
-def test_dashboard_queries_are_valid(tmp_path):
-    """The dashboard's queries are valid. promtool checks them as recording rules."""
-    rules = [
-        {"record": f"panel:{number}", "expr": text} for number, text in enumerate(expressions("5m", "6h").values())
-    ]
+def test_the_dashboards_queries_are_valid_promql(tmp_path):
+    # promtool can't read a dashboard, so each query becomes a recording rule.
+    rules = [{"record": f"panel:{number}", "expr": query} for number, query in enumerate(DASHBOARD_QUERIES.values())]
     (tmp_path / "panels.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
-    promtool("check", "rules", "panels.yaml", cwd=tmp_path)
+
+    assert_promtool_passes("check", "rules", "panels.yaml", cwd=tmp_path)
 
 
-def test_dashboard_panels():
-    """Each panel uses the selected data source and has a description. No panels overlap."""
-    names = {each["name"] for each in DASHBOARD["templating"]["list"]}
-    used = set(re.findall(r"\$\{?(\w+)\}?", json.dumps(DASHBOARD))) - {"__rate_interval", "__range", "__all"}
-    assert used == names
-    taken: set[tuple[int, int]] = set()
+def test_the_dashboard_defines_exactly_the_variables_that_it_uses():
+    defined = set(names_of(DASHBOARD["templating"]["list"]))
+    built_into_grafana = {"__rate_interval", "__range", "__all"}
+
+    used = set(re.findall(r"\$\{?(\w+)\}?", json.dumps(DASHBOARD)))
+
+    assert used - built_into_grafana == defined
+
+
+def test_the_panels_fit_grafanas_24_columns_and_do_not_overlap():
+    taken_cells: set[tuple[int, int]] = set()
     for panel in DASHBOARD["panels"]:
-        place = panel["gridPos"]
-        cells = {(place["x"] + x, place["y"] + y) for x in range(place["w"]) for y in range(place["h"])}
-        assert not cells & taken
-        assert max(x for x, _ in cells) < 24
-        taken |= cells
+        position = panel["gridPos"]
+        cells = {(position["x"] + x, position["y"] + y) for x in range(position["w"]) for y in range(position["h"])}
+
+        assert cells.isdisjoint(taken_cells), panel["title"]
+        assert max(x for x, _ in cells) < 24, panel["title"]
+        taken_cells |= cells
+
+
+def test_each_panel_has_a_description_and_uses_the_selected_data_source():
     for panel in panels():
-        assert panel["description"]
-        assert panel["datasource"]["uid"] == "${datasource}"
-        assert all(target["datasource"]["uid"] == "${datasource}" for target in panel["targets"])
-    assert len({panel["id"] for panel in DASHBOARD["panels"]}) == len(DASHBOARD["panels"])
+        assert panel["description"], panel["title"]
+        for panel_or_query in (panel, *panel["targets"]):
+            assert panel_or_query["datasource"]["uid"] == "${datasource}", panel["title"]
 
 
-def test_stat_panels_have_thresholds():
-    """Each number has its own colours. By default, Grafana shows numbers from 80 on in red, and others in green."""
-    stats = {panel["title"]: panel["fieldConfig"]["defaults"] for panel in panels() if panel["type"] == "stat"}
-    steps = {title: [(it["value"], it["color"]) for it in each["thresholds"]["steps"]] for title, each in stats.items()}
-    assert next(iter(steps)) == "Traffic saved"
-    assert steps["Traffic saved"][-1][1] == "green"
-    assert steps["Nodes with a finding"] == [(None, "green"), (1, "orange")]
+def test_no_two_panels_have_the_same_id():
+    ids = [panel["id"] for panel in DASHBOARD["panels"]]
+
+    assert len(set(ids)) == len(ids)
 
 
-def test_notices_are_no_faults():
-    """Neither the alert nor the dashboard counts a notice of the doctor as a fault."""
-    notices = {name for name, fault in FAULTS.items() if fault.severity is Severity.NOTICE}
-    for name in ("RykteDoctorFinding", "Nodes with a finding A", "Nodes by name B"):
-        (excluded,) = re.findall(r'name!~"([^"]+)"', EXPRESSIONS[name])
-        assert notices <= set(excluded.split("|"))
+def test_each_panel_with_a_single_number_has_its_own_colours():
+    """By default, Grafana shows numbers from 80 on in red, so a saving of 90 % would look like a fault."""
+    colours_by_title = {}
+    for panel in panels():
+        if panel["type"] == "stat":
+            steps = panel["fieldConfig"]["defaults"]["thresholds"]["steps"]
+            colours_by_title[panel["title"]] = [(step["value"], step["color"]) for step in steps]
+
+    first_title = next(iter(colours_by_title))
+    _threshold, colour_of_the_highest_saving = colours_by_title["Traffic saved"][-1]
+    assert first_title == "Traffic saved"
+    assert colour_of_the_highest_saving == "green"
+    assert colours_by_title["Nodes with a finding"] == [(None, "green"), (1, "orange")]
 
 
-def test_chart_contains_alerts_and_dashboard(render: Render) -> None:
-    """The chart's objects contain the dashboard, and the alerts with the additional labels."""
-    common = {"prometheusRule.enabled": True, "prometheusRule.alertLabels": {"team": "x"}}
-    objects = render({**common, "grafanaDashboard.enabled": True})
-    (group,) = only(objects, "PrometheusRule")["spec"]["groups"]
-    wanted = [{**rule, "labels": {**rule["labels"], "team": "x"}} for rule in alert_rules()]
-    assert group["rules"] == wanted
-    assert json.loads(only(objects, "ConfigMap", "-dashboard")["data"]["rykte.json"]) == DASHBOARD
-    operator = {"grafanaDashboard.mode": "operator", "grafanaDashboard.operator.instanceSelector": {"a": "b"}}
-    dashboard = only(render({"grafanaDashboard.enabled": True, **operator}), "GrafanaDashboard", "-dashboard")
-    assert json.loads(dashboard["spec"]["json"]) == DASHBOARD
-    assert dashboard["spec"]["instanceSelector"] == {"matchLabels": {"a": "b"}}
+# -- The chart's objects ------------------------------------------------------
+
+
+def test_the_prometheus_rule_has_the_alerts_with_the_additional_labels(render: Render) -> None:
+    objects = render({"prometheusRule.enabled": True, "prometheusRule.alertLabels": {"team": "x"}})
+
+    (group,) = find_object(objects, "PrometheusRule")["spec"]["groups"]
+    assert group["rules"] == [{**rule, "labels": {**rule["labels"], "team": "x"}} for rule in alert_rules()]
+
+
+def test_a_config_map_has_the_dashboard(render: Render) -> None:
+    objects = render({"grafanaDashboard.enabled": True})
+
+    config_map = find_object(objects, "ConfigMap", "rykte-dashboard")
+    assert json.loads(config_map["data"]["rykte.json"]) == DASHBOARD
+
+
+def test_for_grafanas_operator_a_custom_resource_has_the_dashboard(render: Render) -> None:
+    values = {
+        "grafanaDashboard.enabled": True,
+        "grafanaDashboard.mode": "operator",
+        "grafanaDashboard.operator.instanceSelector": {"a": "b"},
+    }
+
+    spec = find_object(render(values), "GrafanaDashboard", "rykte-dashboard")["spec"]
+
+    assert json.loads(spec["json"]) == DASHBOARD
+    assert spec["instanceSelector"] == {"matchLabels": {"a": "b"}}

@@ -1,6 +1,11 @@
-"""The chart's values match the options of `rykte serve`."""
+"""The chart's values match the options of `rykte serve`.
+
+A *value* is a key of values.yaml, such as `log.level`. The chart passes it to the mirror in an environment *variable*,
+`RYKTE_LOG_LEVEL`, which sets an *option*, `--log-level`. A new option needs a row in one of the first two tables.
+"""
 
 import json
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -8,39 +13,57 @@ import yaml
 
 from app.config.config import OPTIONS, Config
 from app.config.option import Option
-from lab.docs.chart_readme import at
-from tests.chart.conftest import CHART, Render, only
+from lab.docs.chart_readme import value_at
+from lab.kubernetes.helm import CHART
+from tests.chart.manifests import (
+    Objects,
+    mirror_container,
+    mirror_pod,
+)
 from tests.chart.matrix import NODE_PORT, SERF
 
-#: For each option: the chart's value, an example that is not the default, and the text that the program then gets.
-VALUES: dict[str, tuple[str, Any, str]] = {
-    "--registry-addr": ("ports.registry", 5001, ":5001"),
-    "--metrics-addr": ("ports.metrics", 9091, ":9091"),
-    "--gossip-addr": ("ports.gossip", 7947, ":7947"),
-    "--node-labels-from-api": ("topology.fromAPI", True, "true"),
-    "--containerd-socket": ("containerd.socket", "/run/k3s/containerd.sock", "/run/k3s/containerd.sock"),
-    "--containerd-content-path": ("containerd.contentPath", "/data/content", "/data/content"),
-    "--containerd-config": ("containerd.configFile", "/srv/containerd/config.toml", "/srv/containerd/config.toml"),
-    "--certs-dir": ("containerd.hosts.certsDir", "/srv/certs.d", "/srv/certs.d"),
-    "--engine": ("gossip.engine", "serf", "serf"),
-    "--bootstrap": ("bootstrap.kind", "lease", "lease"),
-    "--bootstrap-dns-name": ("bootstrap.dnsName", "a.example.", "a.example."),
-    "--open": ("access.open", True, "true"),
-    "--resolve-tags": ("resolveTags", False, "false"),
-    "--immutable-tags": ("immutableTags", ":v", ":v"),
-    "--stale-tags": ("staleTags", ":v", ":v"),
-    "--check-with-secret": ("checkWithSecret", False, "false"),
-    "--mirrored-registry": ("mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"),
-    "--registry-filter": ("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),
-    "--strict-registry": ("strictRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
-    "--min-free-disk": ("containerd.minFreeDisk", 0, "0"),
-    "--keep-layers": ("containerd.keepLayers", False, "false"),
-    "--max-slowdown": ("maxSlowdown", 1.5, "1.5"),
-    "--upload-rate": ("upload.rate", "50MB", "50MB"),
-    "--log-level": ("log.level", "debug", "debug"),
+
+@dataclass(frozen=True)
+class ChartValue:
+    path: str
+    #: A setting that is not the default.
+    example: Any
+    #: The text of the variable for that example.
+    text: str
+
+
+VALUE_OF_OPTION = {
+    "--registry-addr": ChartValue("ports.registry", 5001, ":5001"),
+    "--metrics-addr": ChartValue("ports.metrics", 9091, ":9091"),
+    "--gossip-addr": ChartValue("ports.gossip", 7947, ":7947"),
+    "--node-labels-from-api": ChartValue("topology.fromAPI", True, "true"),
+    "--containerd-socket": ChartValue("containerd.socket", "/run/k3s/containerd.sock", "/run/k3s/containerd.sock"),
+    "--containerd-content-path": ChartValue("containerd.contentPath", "/data/content", "/data/content"),
+    "--containerd-config": ChartValue(
+        "containerd.configFile", "/srv/containerd/config.toml", "/srv/containerd/config.toml"
+    ),
+    "--certs-dir": ChartValue("containerd.hosts.certsDir", "/srv/certs.d", "/srv/certs.d"),
+    "--engine": ChartValue("gossip.engine", "serf", "serf"),
+    "--bootstrap": ChartValue("bootstrap.kind", "lease", "lease"),
+    "--bootstrap-dns-name": ChartValue("bootstrap.dnsName", "a.example.", "a.example."),
+    "--open": ChartValue("access.open", True, "true"),
+    "--resolve-tags": ChartValue("resolveTags", False, "false"),
+    "--immutable-tags": ChartValue("immutableTags", ":v", ":v"),
+    "--stale-tags": ChartValue("staleTags", ":v", ":v"),
+    "--check-with-secret": ChartValue("checkWithSecret", False, "false"),
+    "--mirrored-registry": ChartValue(
+        "mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"
+    ),
+    "--registry-filter": ChartValue("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),
+    "--strict-registry": ChartValue("strictRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
+    "--min-free-disk": ChartValue("containerd.minFreeDisk", 0, "0"),
+    "--keep-layers": ChartValue("containerd.keepLayers", False, "false"),
+    "--max-slowdown": ChartValue("maxSlowdown", 1.5, "1.5"),
+    "--upload-rate": ChartValue("upload.rate", "50MB", "50MB"),
+    "--log-level": ChartValue("log.level", "debug", "debug"),
 }
 #: Options without a value in the chart, and the reasons.
-WITHOUT_VALUE = {
+OPTIONS_WITHOUT_VALUE = {
     "--node-name": "the chart sets it to the name of the pod's node",
     "--advertise-addr": "the chart sets it to the pod's address",
     "--zone": "the chart sets it to the label of the pod's node",
@@ -56,153 +79,193 @@ WITHOUT_VALUE = {
     "--key-file": "the chart mounts the Secret with the keys",
 }
 #: Options whose default in the chart is different, and the reasons.
-OTHER_DEFAULT = {
+OPTIONS_WITH_OTHER_DEFAULT = {
     "--bootstrap": "the chart has a headless Service for DNS",
     "--bootstrap-dns-name": "the chart has a headless Service for DNS",
     "--containerd-content-path": "the chart must know which directory to mount",
     "--certs-dir": "the chart must know which directory to mount",
 }
-NEEDED_BESIDE = {"--engine": SERF}
-DEFAULTS = yaml.safe_load((CHART / "values.yaml").read_text())
+#: Further values without which the chart would refuse an option's example.
+VALUES_NEEDED_BY_EXAMPLE = {"--engine": SERF}
+
+DEFAULT_VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 
 
-def variables(render: Render, values: dict[str, Any]) -> dict[str, str | None]:
+def mirror_variables(objects: Objects) -> dict[str, str | None]:
     """Return the mirror's environment. Variables that the kubelet fills in are None."""
-    container = only(render(values), "DaemonSet")["spec"]["template"]["spec"]["containers"][0]
-    return {each["name"]: each.get("value") for each in container["env"]}
+    return {variable["name"]: variable.get("value") for variable in mirror_container(mirror_pod(objects))["env"]}
+
+
+def parse_mirror_config(objects: Objects) -> Config:
+    """Return the configuration of a mirror that starts with the rendered environment. Raises `ConfigError`."""
+    variables = {name: text or "" for name, text in mirror_variables(objects).items()}
+    from_the_kubelet = {"RYKTE_NODE_NAME": "n1", "RYKTE_ADVERTISE_ADDR": "10.0.0.7"}
+    return Config.from_options({}, variables | from_the_kubelet)
+
+
+def schema_of_value(path: str) -> dict[str, Any]:
+    schema = SCHEMA
+    for name in path.split("."):
+        schema = schema["properties"][name]
+    if "$ref" in schema:
+        return SCHEMA["$defs"][schema["$ref"].removeprefix("#/$defs/")]
+    return schema
 
 
 def is_useless_in_a_pod(option: Option) -> bool:
     """Return whether the option only works with a choice that the chart does not offer, such as `--store layout`."""
-    flag, _, choice = (option.only_with or option.needed_by).partition(" ")
-    return bool(choice) and choice not in (schema_at(VALUES[flag][0]).get("enum", [choice]) if flag in VALUES else ())
+    other_flag, _, needed_choice = (option.only_with or option.needed_by).partition(" ")
+    if not needed_choice:
+        return False
+    if other_flag not in VALUE_OF_OPTION:
+        return True
+    schema = schema_of_value(VALUE_OF_OPTION[other_flag].path)
+    return "enum" in schema and needed_choice not in schema["enum"]
 
 
-def test_every_option_has_a_value_or_a_reason():
-    """Each option has a value, or a reason why there is none."""
-    assert not VALUES.keys() & WITHOUT_VALUE.keys()
-    left_out = OPTIONS.keys() - VALUES.keys() - WITHOUT_VALUE.keys()
-    assert [flag for flag in sorted(left_out) if not is_useless_in_a_pod(OPTIONS[flag])] == []
+# -- From values to options ---------------------------------------------------
 
 
-@pytest.mark.parametrize("flag", VALUES)
-def test_a_value_reaches_the_program(render, flag):
-    """A value in the chart sets the variable of its option, and the program can read it."""
-    path, value, text = VALUES[flag]
-    found = variables(render, {**NEEDED_BESIDE.get(flag, {}), path: value})
-    assert found[OPTIONS[flag].variable] == text
-    for part in text.split() if OPTIONS[flag].repeatable else [text]:
-        OPTIONS[flag].parse(part)
+def test_every_option_has_either_a_value_or_a_reason():
+    in_both_tables = VALUE_OF_OPTION.keys() & OPTIONS_WITHOUT_VALUE.keys()
+    in_neither_table = OPTIONS.keys() - VALUE_OF_OPTION.keys() - OPTIONS_WITHOUT_VALUE.keys()
+
+    assert in_both_tables == set()
+    assert [flag for flag in sorted(in_neither_table) if not is_useless_in_a_pod(OPTIONS[flag])] == []
 
 
-@pytest.mark.parametrize("flag", sorted(VALUES.keys() - OTHER_DEFAULT.keys()))
-def test_defaults_are_the_same(render, flag):
-    """The chart and the program have the same defaults."""
+@pytest.mark.parametrize("flag", VALUE_OF_OPTION)
+def test_a_value_sets_its_options_variable_to_a_text_that_the_program_accepts(render, flag):
     option = OPTIONS[flag]
-    text = variables(render, {}).get(option.variable) or None
-    if text is None:
-        assert not option.default
+    value = VALUE_OF_OPTION[flag]
+
+    objects = render({**VALUES_NEEDED_BY_EXAMPLE.get(flag, {}), value.path: value.example})
+
+    assert mirror_variables(objects)[option.variable] == value.text
+    arguments = value.text.split() if option.repeatable else [value.text]
+    for argument in arguments:
+        option.parse(argument)  # raises ValueError if it is invalid
+
+
+@pytest.mark.parametrize("flag", sorted(VALUE_OF_OPTION.keys() - OPTIONS_WITH_OTHER_DEFAULT.keys()))
+def test_the_chart_and_the_program_have_the_same_default(render, flag):
+    option = OPTIONS[flag]
+
+    charts_default = mirror_variables(render()).get(option.variable)
+
+    if charts_default:
+        assert option.parse(charts_default) == option.parse(option.default)
     else:
-        assert option.parse(text) == option.parse(option.default)
+        assert not option.default
 
 
-@pytest.mark.parametrize("kind", SCHEMA["properties"]["access"]["properties"]["kind"]["enum"])
+@pytest.mark.parametrize("access_kind", schema_of_value("access.kind")["enum"])
 @pytest.mark.parametrize(
-    ("values", "asking_kinds"),
+    ("values", "kinds_that_ask"),
     [
-        ({}, ("hostPort", "hostNetwork")),
-        ({"checkWithSecret": False}, ()),
-        ({"containerd.hosts.mirrorURL": "http://127.0.0.1:8000"}, ()),
+        pytest.param({}, ("hostPort", "hostNetwork"), id="default"),
+        pytest.param({"checkWithSecret": False}, (), id="turned off"),
+        pytest.param({"containerd.hosts.mirrorURL": "http://127.0.0.1:8000"}, (), id="behind a proxy"),
     ],
 )
-def test_a_secret_stays_on_its_node(render, kind, values, asking_kinds):
-    """A mirror asks for no pull secret if that is turned off, or if a NodePort or a proxy could pass the secret on."""
-    access = NODE_PORT if kind == "nodePort" else {"access.kind": kind}
-    found = variables(render, access | values)
-    assert found["RYKTE_CHECK_WITH_SECRET"] == ("true" if kind in asking_kinds else "false")
+def test_a_mirror_asks_containerd_for_a_pull_secret_only_if_that_stays_on_the_node(
+    render, access_kind, values, kinds_that_ask
+):
+    """A NodePort or a proxy could pass the secret on to another node."""
+    access_values = NODE_PORT if access_kind == "nodePort" else {"access.kind": access_kind}
+
+    variables = mirror_variables(render(access_values | values))
+
+    assert variables["RYKTE_CHECK_WITH_SECRET"] == ("true" if access_kind in kinds_that_ask else "false")
 
 
-def test_default_host_port_is_not_5000():
-    """The default hostPort is not 5000. Many nodes have their own registry there, and would lose its connections."""
-    assert DEFAULTS["access"]["hostPort"] == OPTIONS["--registry-addr"].default_value[1]
-    assert DEFAULTS["access"]["hostPort"] not in (80, 443, 5000, 5001)
+def test_the_default_host_port_is_the_programs_and_not_a_usual_one_of_registries():
+    """Many nodes have their own registry on port 5000, and would lose its connections."""
+    _host, programs_port = OPTIONS["--registry-addr"].default_value
+    host_port = DEFAULT_VALUES["access"]["hostPort"]
+
+    assert host_port == programs_port
+    assert host_port not in (80, 443, 5000, 5001)
 
 
-def test_all_variables_are_known(render):
-    """All variables in the chart belong to options or commands."""
-    for values in ({}, SERF):
-        assert variables(render, values).keys() <= {each.variable for each in OPTIONS.values()} | {"RYKTE_API"}
+@pytest.mark.parametrize("values", [{}, SERF], ids=["default", "serf"])
+def test_the_chart_sets_no_unknown_variable(render, values):
+    known = {option.variable for option in OPTIONS.values()} | {"RYKTE_API"}  # for commands such as `rykte status`
+
+    assert mirror_variables(render(values)).keys() <= known
 
 
-def test_complete_environment_is_accepted(render):
-    """The program accepts the complete rendered environment."""
-    for values in ({}, SERF, {"bootstrap.kind": "lease"}):
-        environ = {name: text or "" for name, text in variables(render, values).items()}
-        Config.from_options({}, environ | {"RYKTE_NODE_NAME": "n1", "RYKTE_ADVERTISE_ADDR": "10.0.0.7"})
+@pytest.mark.parametrize("values", [{}, SERF, {"bootstrap.kind": "lease"}], ids=["default", "serf", "lease"])
+def test_the_program_accepts_the_whole_environment(render, values):
+    parse_mirror_config(render(values))
 
 
-def test_variables_in_values_are_escaped(render):
-    """`$(NAME)` in a value is escaped, because the kubelet would replace it."""
-    assert variables(render, {"immutableTags": "a$(HOME)"})["RYKTE_IMMUTABLE_TAGS"] == "a$$(HOME)"
+def test_a_variable_reference_in_a_value_is_escaped_since_the_kubelet_would_replace_it(render):
+    variables = mirror_variables(render({"immutableTags": "a$(HOME)"}))
+
+    assert variables["RYKTE_IMMUTABLE_TAGS"] == "a$$(HOME)"
 
 
-def test_numbers_and_removed_values(render):
-    """A large number is written with all digits. The variable of a removed value is empty, which counts as unset."""
-    found = variables(render, {"upload.rate": 25_000_000, "log.level": None})
-    assert (found["RYKTE_UPLOAD_RATE"], found["RYKTE_LOG_LEVEL"]) == ("25000000", "")
+def test_a_large_number_is_written_with_all_digits(render):
+    assert mirror_variables(render({"upload.rate": 25_000_000}))["RYKTE_UPLOAD_RATE"] == "25000000"
 
 
-def test_an_option_without_a_value(render):
-    """The example of `extraEnv` sets its option."""
-    found = variables(render, {"extraEnv": [{"name": "RYKTE_HERD", "value": "false"}]})
-    environ = {name: text or "" for name, text in found.items()}
-    assert not Config.from_options({"node_name": "n1", "advertise_addr": "10.0.0.7"}, environ).herd
+def test_a_removed_value_gives_an_empty_variable_which_counts_as_unset(render):
+    assert mirror_variables(render({"log.level": None}))["RYKTE_LOG_LEVEL"] == ""
 
 
-def test_all_tags_are_fixed_without_upstream(render):
-    """If containerd may not ask the registry, all tags are immutable, unless `immutableTags` is set."""
-    closed = {"containerd.hosts.upstream": False}
-    assert variables(render, closed)["RYKTE_IMMUTABLE_TAGS"] == "."
-    assert variables(render, {**closed, "immutableTags": ":v"})["RYKTE_IMMUTABLE_TAGS"] == ":v"
+def test_extra_env_sets_an_option_that_has_no_value(render):
+    config = parse_mirror_config(render({"extraEnv": [{"name": "RYKTE_HERD", "value": "false"}]}))
+
+    assert not config.herd
 
 
-def schema_at(path: str) -> dict[str, Any]:
-    """Return the schema of a value, with references resolved."""
-    found = SCHEMA
-    for name in path.split("."):
-        found = found["properties"][name]
-    return SCHEMA["$defs"][found["$ref"].rpartition("/")[2]] if "$ref" in found else found
+def test_without_upstream_all_tags_are_immutable_unless_the_value_says_which(render):
+    by_default = mirror_variables(render({"containerd.hosts.upstream": False}))
+    with_value = mirror_variables(render({"containerd.hosts.upstream": False, "immutableTags": ":v"}))
+
+    assert by_default["RYKTE_IMMUTABLE_TAGS"] == "."  # a regular expression that matches any tag
+    assert with_value["RYKTE_IMMUTABLE_TAGS"] == ":v"
 
 
-def test_choices_in_the_schema_are_accepted():
-    """The program accepts each word that the schema offers."""
-    offered = {flag: schema_at(path).get("enum", []) for flag, (path, *_) in VALUES.items()}
-    assert {"--engine", "--bootstrap", "--log-level"} <= {flag for flag, words in offered.items() if words}
-    for flag, words in offered.items():
-        for word in words:
-            OPTIONS[flag].parse(word)
+# -- The schema of the values -------------------------------------------------
 
 
-def test_numbers_in_the_schema_are_accepted():
-    """The program accepts the smallest and the largest number that the schema allows."""
-    numbers = {flag: schema_at(path) for flag, (path, value, text) in VALUES.items() if text == str(value)}
-    limited = {flag: found for flag, found in numbers.items() if "maximum" in found}
-    assert {"--upload-rate", "--min-free-disk"} == limited.keys()
-    for flag, found in limited.items():
-        for number in (found["minimum"], found["maximum"]):
-            OPTIONS[flag].parse(str(number))
+def test_the_program_accepts_each_choice_that_the_schema_offers():
+    schemas = {flag: schema_of_value(value.path) for flag, value in VALUE_OF_OPTION.items()}
+    choices_by_flag = {flag: schema["enum"] for flag, schema in schemas.items() if schema.get("enum")}
+    assert {"--engine", "--bootstrap", "--log-level"} <= choices_by_flag.keys()
+
+    for flag, choices in choices_by_flag.items():
+        for choice in choices:
+            OPTIONS[flag].parse(choice)
 
 
-def test_the_schema_has_every_value():
-    """The schema has the same keys as values.yaml, so it accepts all values and finds mistyped ones."""
+def test_the_program_accepts_the_smallest_and_the_largest_number_that_the_schema_allows():
+    # This leaves out the ports, for example, which become a part of an address.
+    passed_unchanged = {flag: value for flag, value in VALUE_OF_OPTION.items() if value.text == str(value.example)}
+    schemas = {flag: schema_of_value(value.path) for flag, value in passed_unchanged.items()}
+    schemas_with_limits = {flag: schema for flag, schema in schemas.items() if "maximum" in schema}
+    assert schemas_with_limits.keys() == {"--upload-rate", "--min-free-disk"}
 
-    def compare(schema: Any, value: Any, path: str) -> None:
-        if schema.get("additionalProperties") is False:
-            assert schema["properties"].keys() == value.keys(), path
-            for key, inner in value.items():
-                compare(schema["properties"][key], inner, f"{path}.{key}")
+    for flag, schema in schemas_with_limits.items():
+        OPTIONS[flag].parse(str(schema["minimum"]))
+        OPTIONS[flag].parse(str(schema["maximum"]))
 
+
+def assert_same_keys(schema: Any, values: Any, path: str = "") -> None:
+    """Compare the keys at each level at which the schema allows no others."""
+    if schema.get("additionalProperties") is False:
+        assert schema["properties"].keys() == values.keys(), path
+        for key in values:
+            assert_same_keys(schema["properties"][key], values[key], f"{path}.{key}")
+
+
+def test_the_schema_has_the_keys_of_values_yaml_and_refuses_mistyped_ones():
     assert SCHEMA["additionalProperties"] is False
-    compare(SCHEMA, DEFAULTS, "")
-    assert at(DEFAULTS, ["containerd", "hosts", "write"]) is True
+    assert_same_keys(SCHEMA, DEFAULT_VALUES)
+
+
+def test_the_chart_writes_hosts_toml_by_default():
+    assert value_at(DEFAULT_VALUES, "containerd.hosts.write") is True

@@ -106,19 +106,19 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_refused(name):
-    """Helm's error says which values are wrong."""
+def test_the_error_says_which_values_are_wrong(name):
     values, message = REFUSED[name]
+
     assert re.search(message, refusal(values))
 
 
-def test_a_surge_of_no_pod():
-    """The chart accepts `maxSurge: 0%`, because it means an update without surge."""
+def test_a_surge_of_zero_percent_counts_as_no_surge():
     assert refusal({"updateStrategy.maxSurge": "0%"}) == ""
 
 
-def test_removed_values():
-    """Helm removes values that are null. The chart then works without them."""
+def test_the_chart_works_without_optional_values():
+    """Helm removes a value that is set to null."""
     removed = ("immutableTags", "gossip.key", "gossip.serf", "upload.rate", "serviceMonitor.interval")
+
     assert refusal({"serviceMonitor.enabled": True, **dict.fromkeys(removed)}) == ""
     assert refusal({"serviceMonitor": None}) == ""

@@ -1,63 +1,75 @@
-"""The nodes that the chart's pods may run on, and the quotas that allow their priority."""
+"""The nodes that the chart's pods may run on, and the quotas that allow their priority.
 
-from typing import Any
+Some nodes can't run a mirror, such as the virtual ones of Fargate. So the chart adds `SUPPORTED_NODES` to the node
+affinity that the user gives. Kubernetes joins the *terms* of an affinity with "or", so each term needs the addition.
+"""
 
 import pytest
 
-from tests.chart.conftest import Objects, only
+from tests.chart.manifests import all_pods, find_object, find_pod_spec, objects_of_kind
 from tests.chart.matrix import AUTOSCALED, GKE, PRE_PULL, REQUIRED, SUPPORTED_NODES
 
-POOL = {"key": "pool", "operator": "In", "values": ["a"]}
-BY_NAME = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["node-7"]}]}
-PREFERRED = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": BY_NAME}]}
+IN_POOL_A = {"key": "pool", "operator": "In", "values": ["a"]}
+NOT_NODE_7 = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["node-7"]}]}
+#: An empty term matches no node, and must stay that way.
+NO_NODE = {}
 
-
-def pods(objects: Objects) -> list[dict[str, Any]]:
-    """Return the specs of all pods and pod templates."""
-    specs = (each.get("spec", {}).get("template", each).get("spec", {}) for each in objects)
-    return [each for each in specs if "containers" in each]
+DAEMON_SETS = ["rykte", "rykte-uninstall"]
 
 
 @pytest.mark.parametrize(
-    ("given", "terms"),
+    ("users_node_affinity", "expected_terms"),
     [
-        (None, [SUPPORTED_NODES]),
-        (PREFERRED, [SUPPORTED_NODES]),
-        (
-            {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [POOL]}, BY_NAME, {}]}},
-            [{"matchExpressions": [POOL, *SUPPORTED_NODES["matchExpressions"]]}, BY_NAME | SUPPORTED_NODES, {}],
+        pytest.param(None, [SUPPORTED_NODES], id="no affinity"),
+        pytest.param(
+            {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": NOT_NODE_7}]},
+            [SUPPORTED_NODES],
+            id="only a preference",
+        ),
+        pytest.param(
+            {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [IN_POOL_A]}, NOT_NODE_7, NO_NODE]}},
+            [
+                {"matchExpressions": [IN_POOL_A, *SUPPORTED_NODES["matchExpressions"]]},
+                NOT_NODE_7 | SUPPORTED_NODES,
+                NO_NODE,
+            ],
+            id="three terms",
         ),
     ],
 )
-def test_no_pod_runs_on_a_virtual_node(render, given, terms):
-    """Each pod keeps the user's node affinity, and each term that can match a node leaves out the virtual ones."""
-    objects = render({**AUTOSCALED, "prePull": PRE_PULL, "affinity.nodeAffinity": given})
-    expected = (given or {}) | {REQUIRED: {"nodeSelectorTerms": terms}}
-    assert [pod["affinity"]["nodeAffinity"] for pod in pods(objects)] == [expected] * 8
+def test_every_pod_keeps_the_users_node_affinity_and_avoids_virtual_nodes(render, users_node_affinity, expected_terms):
+    objects = render({**AUTOSCALED, "prePull": PRE_PULL, "affinity.nodeAffinity": users_node_affinity})
+
+    pods = all_pods(objects)
+    expected = (users_node_affinity or {}) | {REQUIRED: {"nodeSelectorTerms": expected_terms}}
+    assert len(pods) == 8  # mirror, remover of the taint, key, test, two for the pre-pull, two for the uninstall
+    for pod in pods:
+        assert pod["spec"]["affinity"]["nodeAffinity"] == expected, pod["metadata"]["labels"]
 
 
-@pytest.mark.parametrize("suffix", ["", "-uninstall"])
-def test_rules_about_other_pods_stay(render, suffix):
-    """The mirrors and the uninstall also keep the rest of the user's affinity."""
-    given = {"podAntiAffinity": {REQUIRED: [{"topologyKey": "a", "labelSelector": {"matchLabels": {"b": "1"}}}]}}
-    pod = only(render({"affinity": given}), "DaemonSet", suffix)["spec"]["template"]["spec"]
-    assert pod["affinity"] == given | {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [SUPPORTED_NODES]}}}
+@pytest.mark.parametrize("name", DAEMON_SETS)
+def test_a_daemon_set_also_keeps_the_users_rules_about_other_pods(render, name):
+    affinity = {"podAntiAffinity": {REQUIRED: [{"topologyKey": "a", "labelSelector": {"matchLabels": {"b": "1"}}}]}}
+
+    pod = find_pod_spec(render({"affinity": affinity}), "DaemonSet", name)
+
+    assert pod["affinity"] == affinity | {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [SUPPORTED_NODES]}}}
 
 
-def test_critical_priority_on_gke(render):
-    """The mirrors and the uninstall are critical, and each has a quota that exists as long as its account."""
+@pytest.mark.parametrize("name", DAEMON_SETS)
+def test_on_gke_a_daemon_set_has_a_quota_that_allows_its_critical_priority(render, name):
     objects = render(GKE)
+
+    assert find_pod_spec(objects, "DaemonSet", name)["priorityClassName"] == "system-node-critical"
+    quota = find_object(objects, "ResourceQuota", name)
     scope = {"scopeName": "PriorityClass", "operator": "In", "values": ["system-node-critical"]}
-    for suffix in ("", "-uninstall"):
-        pod = only(objects, "DaemonSet", suffix)["spec"]["template"]["spec"]
-        assert pod["priorityClassName"] == "system-node-critical"
-        quota = only(objects, "ResourceQuota", suffix)
-        assert quota["spec"] == {"scopeSelector": {"matchExpressions": [scope]}}
-        account = only(objects, "ServiceAccount", suffix)
-        assert quota["metadata"].get("annotations") == account["metadata"].get("annotations")
+    assert quota["spec"] == {"scopeSelector": {"matchExpressions": [scope]}}
+
+    # With the same annotations for Helm's hooks, the quota exists as long as the pods' account.
+    account = find_object(objects, "ServiceAccount", name)
+    assert quota["metadata"].get("annotations") == account["metadata"].get("annotations")
 
 
-@pytest.mark.parametrize("values", [{}, GKE | {"priorityClassName": ""}])
-def test_no_needless_quota(render, values):
-    """There is no quota by default or without a class, since a namespace's admin may not create one."""
-    assert "ResourceQuota" not in {each["kind"] for each in render(values)}
+@pytest.mark.parametrize("values", [{}, GKE | {"priorityClassName": ""}], ids=["default", "GKE without a priority"])
+def test_there_is_no_needless_quota_since_a_namespaces_admin_may_not_create_one(render, values):
+    assert objects_of_kind(render(values), "ResourceQuota") == []

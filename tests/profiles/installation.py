@@ -30,7 +30,7 @@ from lab.nodes.rykte import COMMAND, PYTHON
 from lab.nodes.upstream import PASSWORDS
 from lab.profiles.profile import PROFILES
 from lab.waiting import wait_until
-from tests.chart.conftest import only
+from tests.chart.manifests import mirror_pod
 
 #: A registry that needs no settings, and one with a login and a CA of its own. Both have the lab's images.
 PUBLIC, COMPANY = "public.test", "company.test:5443"
@@ -53,7 +53,7 @@ class Installation(Lab):
         values = yaml.safe_load(file.read_text()) if file.exists() else {}
         values |= {"image.repository": f"{PUBLIC}/rykte", "image.tag": "v1"}
         self._objects = list(filter(None, yaml.load_all(rendered(values), yaml.CSafeLoader)))
-        self.pod: Spec = only(self._objects, "DaemonSet")["spec"]["template"]["spec"]
+        self.pod: Spec = mirror_pod(self._objects)
 
     def boot(self) -> None:
         """Start the registries and the containerds."""

@@ -1,0 +1,98 @@
+"""The notes that Helm prints after an install (NOTES.txt) tell the operator what the chosen values still need."""
+
+import re
+import shutil
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import yaml
+
+from lab.kubernetes.helm import CHART, NEWEST, rendered
+from tests.chart.matrix import PRE_PULL
+
+pytestmark = pytest.mark.helm
+
+
+@pytest.fixture(scope="module")
+def render_notes(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., str]:
+    # `helm template` omits NOTES.txt, so a copy of the chart includes it in an ordinary template.
+    chart = shutil.copytree(CHART, tmp_path_factory.mktemp("chart") / "rykte")
+    (chart / "templates/notes.yaml").write_text('notes: {{ include "rykte/templates/NOTES.txt" . | toJson }}')
+
+    def render_notes(values: dict[str, Any] | None = None, kubernetes: str = NEWEST) -> str:
+        documents = yaml.safe_load_all(rendered(values or {}, kubernetes, chart))
+        (notes,) = (document["notes"] for document in documents if "notes" in document)
+        return str(notes)
+
+    return render_notes
+
+
+def test_the_notes_say_how_to_prepare_and_test_the_cluster_and_where_the_key_is(render_notes):
+    notes = render_notes()
+
+    assert "kubectl label namespace mirrors pod-security.kubernetes.io/enforce=privileged" in notes
+    assert re.search(r"config_path. It must be the directory\n +/etc/containerd/certs.d", notes)
+    assert "helm test rykte -n mirrors --logs" in notes
+    assert "kubectl -n mirrors exec daemonset/rykte -- rykte status --cluster\n" in notes
+    assert "Secret rykte-gossip" in notes
+    assert "does not write hosts.toml files" not in notes
+
+
+def test_the_notes_suggest_strict_registries_until_one_is_listed(render_notes):
+    assert "--set strictRegistries=" in render_notes()
+    assert "Registries" not in render_notes({"strictRegistries": ["reg.test"]})
+
+
+def test_the_notes_warn_if_containerd_may_not_ask_a_strict_registry(render_notes):
+    notes = render_notes({"strictRegistries": ["reg.test"], "containerd.hosts.upstream": False})
+
+    assert "images of strictRegistries can't be pulled" in notes
+
+
+def test_only_in_an_air_gap_the_notes_have_the_pre_pull_for_the_next_upgrade_and_the_rollback(render_notes):
+    in_air_gap = render_notes({"containerd.hosts.upstream": False, "fullnameOverride": "p2p"})
+
+    assert "kubectl rykte pre-pull daemonset/p2p -n mirrors NEW_IMAGE --require-all" in in_air_gap
+    assert "helm rollback rykte -n mirrors" in in_air_gap
+    assert "--require-all" not in render_notes()
+
+
+def test_the_default_values_give_no_warning(render_notes):
+    assert "WARNING" not in render_notes()
+
+
+def test_in_a_cluster_too_old_for_admission_policies_the_notes_say_what_to_check(render_notes):
+    notes = render_notes(kubernetes="1.28.0")
+
+    assert "--service-node-port-range" in notes
+    assert "LoadBalancers" in notes
+    assert "DenyServiceExternalIPs" not in notes  # it does not help a hostPort on loopback
+
+
+def test_in_the_hosts_network_without_admission_policies_the_notes_advise_against_external_ips(render_notes):
+    notes = render_notes({"access.kind": "hostNetwork", "admissionPolicies.enabled": False})
+
+    assert "DenyServiceExternalIPs" in notes
+
+
+def test_the_notes_have_a_command_that_waits_for_each_entry_of_pre_pull(render_notes):
+    notes = render_notes({"prePull": PRE_PULL})
+
+    awaited_workloads = re.findall(r"kubectl -n mirrors rollout status (\S+-pull-\S+)", notes)
+    assert awaited_workloads == ["daemonset/rykte-pull-vllm-openai", "deployment/rykte-pull-vault"]
+    assert "prePull" not in render_notes()
+
+
+def test_the_notes_warn_of_open_mirrors(render_notes):
+    notes = render_notes({"access.open": True})
+
+    assert "The mirrors are open" in notes
+    assert "Secret" not in notes
+
+
+def test_without_hosts_write_the_notes_say_how_to_write_hosts_toml(render_notes):
+    notes = render_notes({"containerd.hosts.write": False})
+
+    assert "does not write hosts.toml files" in notes
+    assert "rykte mirror add --key-file" in notes
