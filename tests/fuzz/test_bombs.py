@@ -1,9 +1,13 @@
-"""Invariant: no input makes a decoder use much more memory than its limits allow."""
+"""Invariant: no input makes a decoder use much more memory than its limits allow.
+
+A *bomb* is a hand-made input that tries that: it decompresses to a huge size, announces a huge length, never ends, or
+has many values that are small on the wire and large in memory. A decoder may accept or refuse it.
+"""
 
 import struct
-import tracemalloc
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgpack
 import pytest
@@ -18,112 +22,137 @@ from gossip.wire.messages import PushPull
 from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
 from lab.fakes.streams import encode_stream
+from tests.fuzz.hostile_bytes import (
+    ALIVE,
+    ARRAY_16,
+    ARRAY_32,
+    ARRAY_OF_ONE,
+    EMPTY_ARRAY,
+    EMPTY_MAP,
+    ENCRYPTED,
+    LARGEST_LENGTH,
+    MAP_32,
+    MAP_OF_ONE,
+    PUSH_PULL,
+    SERF_STATE,
+    SERF_TAGS,
+    STRING_32,
+    USER,
+    start_of_field,
+)
+from tests.fuzz.pieces import split_into_pieces
 from tests.gossip.wire.compression import compress, compressed
 from tests.gossip.wire.encryption import encryption
+from tests.memory import growth
 
 #: The limit for one message in these tests.
 LIMIT_BYTES = 1 << 20
-ALLOWED_BYTES = 6 * LIMIT_BYTES
 LIMITS = StreamLimits(nodes=1000, message_bytes=LIMIT_BYTES, compressed_bytes=LIMIT_BYTES)
-SEALED = Security(encryption())
+WITH_KEY = Security(encryption())
+PIECE_BYTES = 1 << 16
 
 
-def compressed_zeros(kind: int, count: int) -> bytes:
-    return compressed(bytes((kind,)) + bytes(count))
-
-
-def many_empty(opening: bytes, count: int) -> bytes:
-    """Return a field with `count` empty arrays. Each takes one byte on the wire and 56 in memory."""
-    return b"\x81\xa4Node" + opening + b"\x90" * count
-
-
-def datagram(data: bytes) -> None:
+def decode_datagram(data: bytes) -> None:
     for part in codec.unpack(data):
         codec.decode(part)
 
 
-def stream(data: bytes) -> None:
-    for decoder in (StreamDecoder(LIMITS, security=PLAIN), StreamDecoder(LIMITS, security=SEALED)):
-        try:
-            for at in range(0, len(data), 1 << 16):
-                decoder.feed(data[at : at + (1 << 16)])
-        except WireError:
-            pass
+def decode_stream_without_and_with_key(data: bytes) -> None:
+    for security in (PLAIN, WITH_KEY):
+        decoder = StreamDecoder(LIMITS, security=security)
+        with suppress(WireError):
+            for piece in split_into_pieces(data, PIECE_BYTES):
+                decoder.feed(piece)
 
 
-def sealed_stream(data: bytes) -> None:
-    StreamDecoder(LIMITS, security=SEALED).feed(SEALED.wrap_stream(data))
+def encrypt_and_decode_stream(data: bytes) -> None:
+    StreamDecoder(LIMITS, security=WITH_KEY).feed(WITH_KEY.wrap_stream(data))
 
 
-def agent(data: bytes) -> None:
+def decode_agents_reply(data: bytes) -> None:
     conversation = AgentRpc()
     conversation.request("members", {})
-    for at in range(0, len(data), 1 << 16):
-        list(conversation.feed(data[at : at + (1 << 16)]))
+    for piece in split_into_pieces(data, PIECE_BYTES):
+        list(conversation.feed(piece))
 
 
-def filters(data: bytes) -> None:
+def decode_filters(data: bytes) -> None:
     list(antientropy.decode_filters(data))
 
 
+def empty_arrays(count: int) -> bytes:
+    """Each takes one byte on the wire and 56 in memory."""
+    return EMPTY_ARRAY * count
+
+
 ZEROS = bytes(40 << 20)
-TWICE_THE_LIMIT = compressed_zeros(8, 2 * LIMIT_BYTES)
-A_DATAGRAM = compressed_zeros(8, 60_000)
-ARRAY_32, MAP_32, RAW_32 = b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff"
-BOMBS: dict[str, tuple[Callable[[bytes], object], bytes]] = {
-    "compressed datagram": (datagram, TWICE_THE_LIMIT),
-    "datagram with many compressed ones": (datagram, codec.pack([A_DATAGRAM] * 255)),
-    "compressed datagrams in a compressed datagram": (datagram, compressed(codec.pack([A_DATAGRAM] * 90))),
-    "array with a false length": (datagram, b"\x04\x81\xa4Node" + ARRAY_32),
-    "map with a false length": (datagram, b"\x04" + MAP_32),
-    "bytes with a false length": (datagram, b"\x04\x81\xa4Node" + RAW_32),
-    "nested arrays": (datagram, b"\x04\x81\xa4Node" + b"\x91" * 60_000),
-    "many empty arrays": (datagram, b"\x04" + many_empty(b"\xdc\x04\x00", 1024)),
-    "compressed stream": (stream, TWICE_THE_LIMIT),
-    "encrypted compressed stream": (sealed_stream, TWICE_THE_LIMIT),
-    "stream that is compressed twice": (stream, compressed(TWICE_THE_LIMIT)),
-    "push/pull with a false number of members": (stream, b"\x06" + pack({"Nodes": 2**31}) + ZEROS[: 1 << 20]),
-    "push/pull with empty members": (stream, b"\x06" + pack({"Nodes": 1000}) + b"\x80" * (1 << 20)),
-    "push/pull with a false length of the user state": (
-        stream,
-        b"\x06" + pack({"UserStateLen": 2**31}) + ZEROS[: 2 << 20],
-    ),
-    "user message without an end": (stream, b"\x08" + pack({"UserMsgLen": LIMIT_BYTES}) + ZEROS),
-    "map key with a false length": (stream, b"\x06\x81" + RAW_32 + ZEROS),
-    "encrypted message with a false length": (stream, b"\x0a\xff\xff\xff\xff" + ZEROS),
-    "zeros": (stream, ZEROS),
-    "many empty events": (serf.decode_serf, b"\x02\x81\xa6Events\xdd\x00\x00\xff\xff" + b"\x90" * 0xFFFF),
-    "events with a false length": (serf.decode_serf, b"\x02\x81\xa6Events" + ARRAY_32),
-    "tags with a false length": (serf.decode_tags, b"\xff" + MAP_32),
-    "agent's reply without an end": (agent, msgpack.packb({"Seq": 1, "Error": ""}) + b"\xdb\x7f\xff\xff\xff" + ZEROS),
-    "agent's array with a false length": (agent, msgpack.packb({"Seq": 1, "Error": ""}) + ARRAY_32),
-    "compressed filter": (Bloom.decode, bytes((14, 4)) + zlib.compress(ZEROS)),
-    "compressed filters": (filters, b"\x01" + zlib.compress(ZEROS)),
-    "compressed filters with a false length": (filters, b"\x01" + struct.pack(">I", 2**32 - 1) + zlib.compress(ZEROS)),
+INFLATES_TO_TWICE_THE_LIMIT = compressed(USER + bytes(2 * LIMIT_BYTES))
+INFLATES_TO_A_FULL_DATAGRAM = compressed(USER + bytes(60_000))
+ALIVE_UP_TO_ITS_NAME = ALIVE + start_of_field("Node")
+STATE_UP_TO_ITS_EVENTS = SERF_STATE + start_of_field("Events")
+AGENTS_HEADER = msgpack.packb({"Seq": 1, "Error": ""})
+FILTER_HEAD = bytes([14, 4])
+FILTERS_HEAD = b"\x01"  # the version of the format
+
+BOMBS_BY_DECODER: dict[Callable[[bytes], object], dict[str, bytes]] = {
+    decode_datagram: {
+        "compressed datagram": INFLATES_TO_TWICE_THE_LIMIT,
+        "datagram with many compressed ones": codec.pack([INFLATES_TO_A_FULL_DATAGRAM] * 255),
+        "compressed datagrams in a compressed datagram": compressed(codec.pack([INFLATES_TO_A_FULL_DATAGRAM] * 90)),
+        "array with a false length": ALIVE_UP_TO_ITS_NAME + ARRAY_32 + LARGEST_LENGTH,
+        "map with a false length": ALIVE + MAP_32 + LARGEST_LENGTH,
+        "bytes with a false length": ALIVE_UP_TO_ITS_NAME + STRING_32 + LARGEST_LENGTH,
+        "nested arrays": ALIVE_UP_TO_ITS_NAME + ARRAY_OF_ONE * 60_000,
+        "many empty arrays": ALIVE_UP_TO_ITS_NAME + ARRAY_16 + struct.pack(">H", 1024) + empty_arrays(1024),
+    },
+    decode_stream_without_and_with_key: {
+        "compressed stream": INFLATES_TO_TWICE_THE_LIMIT,
+        "stream that is compressed twice": compressed(INFLATES_TO_TWICE_THE_LIMIT),
+        "push/pull with a false number of members": PUSH_PULL + pack({"Nodes": 2**31}) + bytes(LIMIT_BYTES),
+        "push/pull with empty members": PUSH_PULL + pack({"Nodes": 1000}) + EMPTY_MAP * LIMIT_BYTES,
+        "push/pull with a false length of the user state": PUSH_PULL + pack({"UserStateLen": 2**31}) + bytes(2 << 20),
+        "user message without an end": USER + pack({"UserMsgLen": LIMIT_BYTES}) + ZEROS,
+        "map key with a false length": PUSH_PULL + MAP_OF_ONE + STRING_32 + LARGEST_LENGTH + ZEROS,
+        "encrypted message with a false length": ENCRYPTED + LARGEST_LENGTH + ZEROS,
+        "zeros": ZEROS,
+    },
+    encrypt_and_decode_stream: {"encrypted compressed stream": INFLATES_TO_TWICE_THE_LIMIT},
+    serf.decode_serf: {
+        "many empty events": STATE_UP_TO_ITS_EVENTS + ARRAY_32 + struct.pack(">I", 65_535) + empty_arrays(65_535),
+        "events with a false length": STATE_UP_TO_ITS_EVENTS + ARRAY_32 + LARGEST_LENGTH,
+    },
+    serf.decode_tags: {"tags with a false length": SERF_TAGS + MAP_32 + LARGEST_LENGTH},
+    decode_agents_reply: {
+        "agent's reply without an end": AGENTS_HEADER + STRING_32 + struct.pack(">I", 2**31 - 1) + ZEROS,
+        "agent's array with a false length": AGENTS_HEADER + ARRAY_32 + LARGEST_LENGTH,
+    },
+    Bloom.decode: {"compressed filter": FILTER_HEAD + zlib.compress(ZEROS)},
+    decode_filters: {
+        "compressed filters": FILTERS_HEAD + zlib.compress(ZEROS),
+        "compressed filters with a false length": FILTERS_HEAD + LARGEST_LENGTH + zlib.compress(ZEROS),
+    },
 }
+CASES = [
+    pytest.param(decode, bomb, id=name) for decode, bombs in BOMBS_BY_DECODER.items() for name, bomb in bombs.items()
+]
 
 
-@pytest.mark.parametrize("name", BOMBS)
-def test_memory_is_bounded(name: str) -> None:
-    """No decoder needs more than a small multiple of the limit for a message."""
-    decode, data = BOMBS[name]
-    tracemalloc.start()
-    try:
-        tracemalloc.reset_peak()
-        before, _ = tracemalloc.get_traced_memory()
-        try:
-            decode(data)
-        except (WireError, DirectoryError):
-            pass
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    allowed = 3 * MAX_OBJECT_BYTES if decode is agent else ALLOWED_BYTES
-    assert peak - before < allowed, f"{peak - before} bytes for an input of {len(data)}"
+@pytest.mark.parametrize(("decode", "bomb"), CASES)
+def test_a_bomb_takes_only_a_small_multiple_of_the_limit(decode: Callable[[bytes], object], bomb: bytes) -> None:
+    # The RPC of a Serf agent has a limit of its own.
+    allowed_bytes = 3 * MAX_OBJECT_BYTES if decode is decode_agents_reply else 6 * LIMIT_BYTES
+
+    def decode_or_refuse() -> None:
+        with suppress(WireError, DirectoryError):
+            decode(bomb)
+
+    assert growth(decode_or_refuse) < allowed_bytes
 
 
-def test_message_within_the_limits() -> None:
-    """Messages within the limits are accepted. So the inputs above are refused only because of their size."""
-    message = PushPull(False, (), bytes(LIMIT_BYTES // 2))
-    assert StreamDecoder(LIMITS, security=PLAIN).feed(encode_stream(message)) == message
-    assert lzw.decompress(compress(bytes(LIMIT_BYTES // 8)), LIMIT_BYTES) == bytes(LIMIT_BYTES // 8)
+def test_large_messages_within_the_limits_are_accepted() -> None:
+    """This shows that the bombs are not harmless merely because the decoders refuse everything large."""
+    push_pull = PushPull(join=False, nodes=(), user_state=bytes(LIMIT_BYTES // 2))
+    zeros = bytes(LIMIT_BYTES // 8)
+
+    assert StreamDecoder(LIMITS, security=PLAIN).feed(encode_stream(push_pull)) == push_pull
+    assert lzw.decompress(compress(zeros), LIMIT_BYTES) == zeros

@@ -8,31 +8,37 @@ from app.config.option import ConfigError, Option
 
 _OPTIONS = tuple(OPTIONS.values())
 _FLAGS = tuple(OPTIONS)
-_SIGNS = tuple("|:[],.-/(*0é٣\0\n ")
+_SPECIAL_CHARACTERS = tuple("|:[],.-/(*0é٣\0\n ")
 _WORDS = ("", "5000", "65536", "127.0.0.1", "::1", "fe80::1%lo", "1s", "ms", "docker.io", "static", "layout", "true")
-_PIECES = st.sampled_from((*_SIGNS, *_WORDS, "{1,99999999999}", "a" * 300))
+#: The last two are a regular expression that is too large to compile, and a name that is too long.
+_PIECES = st.sampled_from((*_SPECIAL_CHARACTERS, *_WORDS, "{1,99999999999}", "a" * 300))
 _TEXT = st.one_of(st.lists(_PIECES, max_size=4).map("".join), st.text(max_size=20))
-_GIVEN = st.fixed_dictionaries(
-    {}, optional={each.name: st.lists(_TEXT, max_size=3) if each.repeatable else _TEXT for each in _OPTIONS}
+_COMMAND_LINES = st.fixed_dictionaries(
+    {}, optional={option.name: st.lists(_TEXT, max_size=3) if option.repeatable else _TEXT for option in _OPTIONS}
 )
-_ENVIRON = st.fixed_dictionaries({}, optional={each.variable: _TEXT for each in _OPTIONS})
+_ENVIRONMENTS = st.fixed_dictionaries({}, optional={option.variable: _TEXT for option in _OPTIONS})
 
 
-@given(_GIVEN, _ENVIRON)
-def test_errors_name_the_option(given_: dict[str, str | list[str]], environ: dict[str, str]) -> None:
-    """Any text gives a `Config` or a `ConfigError`, and each line of the error names an option."""
+@given(_COMMAND_LINES, _ENVIRONMENTS)
+def test_any_text_gives_a_valid_config_or_an_error_whose_lines_each_name_an_option(
+    command_line: dict[str, str | list[str]], environ: dict[str, str]
+) -> None:
     try:
-        config = Config.from_options(given_, environ, host_name=lambda: "n", route_address=lambda **_: "10.0.0.1")
+        config = Config.from_options(command_line, environ, host_name=lambda: "n", route_address=lambda **_: "10.0.0.1")
     except ConfigError as error:
-        unnamed = [line for line in error.mistakes if not line.startswith(_FLAGS)]
-        assert not unnamed and error.mistakes, unnamed  # noqa: PT017, PT018 - either outcome is right here
+        mistakes = error.mistakes
     else:
-        assert all(0 < port < 65536 for _, port in (config.registry_addr, config.metrics_addr, config.gossip_addr))
+        for _host, port in (config.registry_addr, config.metrics_addr, config.gossip_addr):
+            assert 0 < port < 65536
+        return
+
+    assert mistakes
+    assert [line for line in mistakes if not line.startswith(_FLAGS)] == []
 
 
 @given(st.sampled_from(_OPTIONS), _TEXT)
-def test_each_parser_alone_returns_or_raises_value_error(option: Option, text: str) -> None:
-    """Each parser returns or raises ValueError, so that one bad value can't hide other mistakes."""
+def test_each_parser_returns_or_raises_value_error_with_a_message(option: Option, text: str) -> None:
+    """Any other exception would hide the mistakes in the remaining options."""
     try:
         option.parse(text)
     except ValueError as error:

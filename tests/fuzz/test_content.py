@@ -12,60 +12,65 @@ from app.oci.key import Digest
 from lab.images import build_image
 
 TARGET = Descriptor(Digest.of(b"target"), 1, "")
+#: The first two let a document list itself and the other manifest of a walk. The rest are invalid.
 _DIGESTS = [str(Digest.of(b"target")), str(Digest.of(b"other")), "sha256:short", "", 7]
-_TYPES = ["application/vnd.oci.image.index.v1+json", "application/vnd.oci.image.manifest.v1+json", "", "x", None]
+_MEDIA_TYPES = ["application/vnd.oci.image.index.v1+json", "application/vnd.oci.image.manifest.v1+json", "", "x", None]
 
-_anything = st.recursive(
+_ANY_JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(max_size=8),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
     max_leaves=8,
 )
-_descriptor = _anything | st.fixed_dictionaries(
+# Random JSON is refused at once, so most documents have the right fields, with values that may be wrong.
+_DESCRIPTORS = _ANY_JSON | st.fixed_dictionaries(
     {
         "digest": st.sampled_from(_DIGESTS),
-        "size": st.integers(-1, 10) | _anything,
-        "mediaType": st.sampled_from(_TYPES),
-        "annotations": _anything | st.dictionaries(st.just(REF_NAME), st.text(max_size=20) | _anything),
+        "size": st.integers(-1, 10) | _ANY_JSON,
+        "mediaType": st.sampled_from(_MEDIA_TYPES),
+        "annotations": _ANY_JSON | st.dictionaries(st.just(REF_NAME), st.text(max_size=20) | _ANY_JSON),
     }
 )
-_document = _anything | st.fixed_dictionaries(
+_DOCUMENTS = _ANY_JSON | st.fixed_dictionaries(
     {},
     optional={
-        "mediaType": st.sampled_from(_TYPES) | _anything,
-        "manifests": st.lists(_descriptor, max_size=4) | _anything,
-        "config": _descriptor,
-        "layers": st.lists(_descriptor, max_size=4) | _anything,
-        "subject": _anything,
+        "mediaType": st.sampled_from(_MEDIA_TYPES) | _ANY_JSON,
+        "manifests": st.lists(_DESCRIPTORS, max_size=4) | _ANY_JSON,
+        "config": _DESCRIPTORS,
+        "layers": st.lists(_DESCRIPTORS, max_size=4) | _ANY_JSON,
+        "subject": _ANY_JSON,
     },
 )
-_content = st.binary(max_size=200) | _document.map(lambda document: json.dumps(document).encode())
+_CONTENTS = st.binary(max_size=200) | _DOCUMENTS.map(lambda document: json.dumps(document).encode())
 
 
-@given(_content, _content)
-def test_walk(content: bytes, child: bytes) -> None:
-    """`walk` begins with the manifest itself, whatever its bytes are."""
+@given(_CONTENTS, _CONTENTS)
+def test_the_first_part_of_an_image_is_its_top_manifest_whatever_its_bytes_are(content: bytes, child: bytes) -> None:
     manifests = {Digest.of(b"target"): to_manifest(content), Digest.of(b"other"): to_manifest(child)}
-    assert next(iter(walk(TARGET, manifests.get).parts)) == TARGET.digest
+
+    first_part, *_ = walk(TARGET, manifests.get).parts
+
+    assert first_part == TARGET.digest
 
 
-@given(_content)
-def test_media_type(content: bytes) -> None:
-    """The media type of any content is a text."""
+@given(_CONTENTS)
+def test_the_media_type_of_any_content_is_a_text(content: bytes) -> None:
     assert isinstance(media_type_of(content), str)
 
 
-@given(_content)
-def test_index(content: bytes) -> None:
-    """Each name with a valid descriptor is returned as a complete image name, or the index is refused."""
+@given(_CONTENTS)
+def test_a_layouts_index_is_refused_or_gives_complete_image_names(content: bytes) -> None:
     try:
         names = parse_index(content)
     except MalformedManifest:
         return
-    assert all("/" in full for full, target in names.items() if isinstance(target, Descriptor))
+
+    valid_names = [name for name, target in names.items() if isinstance(target, Descriptor)]
+    assert all("/" in name for name in valid_names)
 
 
 @given(st.integers(0, 400))
-def test_cut_manifest(length: int) -> None:
-    """A truncated manifest has no media type."""
+def test_a_truncated_manifest_has_no_media_type(length: int) -> None:
     content = build_image([b"a", b"b"]).manifest.content
-    assert media_type_of(content[: min(length, len(content) - 1)]) == ""
+    truncated = content[: min(length, len(content) - 1)]
+
+    assert media_type_of(truncated) == ""

@@ -1,142 +1,104 @@
 """Invariant: for any bytes from a peer, the directory's decoders return values or raise `DirectoryError`.
 
-`DirectoryProtocol`, which uses the decoders, still works after any invalid input.
+`DirectoryProtocol`, which uses the decoders, still works after any invalid input. `directory_targets.py` explains the
+messages, and has a valid example of each.
 """
 
-import random
 import zlib
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from app.directory import DirectoryError, antientropy
-from app.directory.antientropy import KINDS
 from app.directory.bloom import MAX_LOG2, MIN_LOG2, Bloom
-from app.directory.protocol import DirectoryProtocol, DirectoryRequest
-from app.directory.sync_schedule import SyncReason
-from app.directory.versions import Delta, FilterSnapshot, Version, decode_delta, encode_delta, origin_of
-from app.telemetry.metrics import Metrics
-from lab.simulation.gossip.directory_cluster import member
+from app.directory.versions import decode_delta
+from tests.fuzz.directory_targets import (
+    COMPARE_REQUEST,
+    COMPARE_RESPONSE,
+    DELTA,
+    FILTER,
+    FILTERS_REQUEST,
+    FILTERS_RESPONSE,
+    VECTOR,
+    Channel,
+    protocol_after,
+    snapshot_of,
+)
 
-HERE, PEER = member("here"), member("peer")
-METRICS = Metrics()
-VECTOR = {origin_of("peer"): Version(3, 4)}
 
+def variations_of(valid: bytes) -> st.SearchStrategy[bytes]:
+    """Return random bytes, or a valid message that was truncated, extended, changed, or given a random body."""
 
-def vary(good: bytes) -> st.SearchStrategy[bytes]:
-    """Return random bytes, or valid bytes that were truncated, extended or changed in one place."""
-
-    def change(at: int, value: int) -> bytes:
-        changed = bytearray(good)
-        changed[at % len(good)] = value
+    def with_byte(position: int, value: int) -> bytes:
+        changed = bytearray(valid)
+        changed[position] = value
         return bytes(changed)
 
+    bodies = st.binary(max_size=300)
     return st.one_of(
         st.binary(max_size=600),
-        st.integers(0, len(good)).map(lambda length: good[:length]),
-        st.binary(min_size=1, max_size=20).map(lambda junk: good + junk),
-        st.builds(change, st.integers(0, len(good) - 1), st.integers(0, 255)),
-        st.binary(max_size=300).map(lambda body: good[:1] + body),
-        st.binary(max_size=300).map(lambda body: good[:1] + zlib.compress(body)),
-        st.binary(max_size=300).map(lambda body: good[:2] + zlib.compress(body)),
+        st.integers(0, len(valid)).map(lambda length: valid[:length]),
+        st.binary(min_size=1, max_size=20).map(lambda junk: valid + junk),
+        st.builds(with_byte, st.integers(0, len(valid) - 1), st.integers(0, 255)),
+        # A message has a head of one or two bytes. Its body may be compressed.
+        bodies.map(lambda body: valid[:1] + body),
+        bodies.map(lambda body: valid[:1] + zlib.compress(body)),
+        bodies.map(lambda body: valid[:2] + zlib.compress(body)),
     )
 
 
-def held(origin: bytes) -> FilterSnapshot:
-    return FilterSnapshot(origin, Version(3, 4), 2, Bloom.of([1, 2, 3], 14))
-
-
-DELTA = encode_delta(Delta(origin_of("peer"), 3, 2, 10, 8, (1, 2)))
-FILTER = Bloom.of(range(0, 2**60, 2**55), 14).encode()
-COMPARE = antientropy.encode_compare(VECTOR, origin_of("peer"))
-COMPARISON = antientropy.answer_compare(antientropy.encode_compare({}, origin_of("peer")), VECTOR)[0]
-WANTED = antientropy.encode_wanted(VECTOR, everything=True)
-FILTERS = b"".join(antientropy.answer_filters(antientropy.encode_wanted({}, True), VECTOR, held))
-
-
-def answer(protocol: DirectoryProtocol, what: str, body: bytes) -> bytes:
-    return b"".join(protocol.answer(what, body, 0.0))
-
-
-def returns_or_refuses(decode: Callable[[], object]) -> None:
+@given(variations_of(DELTA))
+def test_a_delta_is_decoded_or_refused(data: bytes) -> None:
     with suppress(DirectoryError):
-        decode()
+        decode_delta(data)
 
 
-@given(vary(DELTA))
-def test_deltas(payload: bytes) -> None:
-    """Any bytes are decoded as a delta with a limited number of keys, or refused."""
-    returns_or_refuses(lambda: decode_delta(payload))
-
-
-@given(vary(FILTER))
-def test_filters(data: bytes) -> None:
-    """Any bytes are decoded as a filter of an allowed size, or refused."""
+@given(variations_of(FILTER))
+def test_a_filter_is_refused_or_has_an_allowed_size_and_the_same_encoding(data: bytes) -> None:
     try:
-        filter_ = Bloom.decode(data)
+        bloom = Bloom.decode(data)
     except DirectoryError:
         return
-    assert MIN_LOG2 <= filter_.log2 <= MAX_LOG2
-    assert filter_.encode() == data
+
+    assert MIN_LOG2 <= bloom.log2 <= MAX_LOG2
+    assert bloom.encode() == data
 
 
-@given(vary(COMPARE))
-def test_comparison_requests(body: bytes) -> None:
-    """A peer's request to compare directories gets a response, or is refused, whatever it contains."""
-    returns_or_refuses(lambda: antientropy.answer_compare(body, VECTOR))
+@given(variations_of(COMPARE_REQUEST))
+def test_a_request_to_compare_is_answered_or_refused(request: bytes) -> None:
+    with suppress(DirectoryError):
+        antientropy.answer_compare(request, VECTOR)
 
 
-@given(vary(COMPARISON))
-def test_comparison_answers(answer: bytes) -> None:
-    """A peer's response to a comparison is decoded as a version vector or as "equal", or refused."""
-    returns_or_refuses(lambda: antientropy.decode_comparison(answer))
+@given(variations_of(COMPARE_RESPONSE))
+def test_the_response_to_a_comparison_is_decoded_or_refused(response: bytes) -> None:
+    with suppress(DirectoryError):
+        antientropy.decode_comparison(response)
 
 
-@given(vary(WANTED))
-def test_requests_for_filters(body: bytes) -> None:
-    """A peer's request for filters gets a response that can be decoded, or is refused."""
-    returns_or_refuses(
-        lambda: list(antientropy.decode_filters(b"".join(antientropy.answer_filters(body, VECTOR, held))))
-    )
+@given(variations_of(FILTERS_REQUEST))
+def test_a_request_for_filters_is_answered_or_refused(request: bytes) -> None:
+    with suppress(DirectoryError):
+        response = b"".join(antientropy.answer_filters(request, VECTOR, snapshot_of))
+        list(antientropy.decode_filters(response))
 
 
-@given(vary(FILTERS))
-def test_answers_with_filters(answer: bytes) -> None:
-    """A peer's response with filters is decoded up to the first error."""
-    returns_or_refuses(lambda: list(antientropy.decode_filters(answer)))
+@given(variations_of(FILTERS_RESPONSE))
+def test_a_response_with_filters_is_decoded_up_to_the_first_error(response: bytes) -> None:
+    with suppress(DirectoryError):
+        list(antientropy.decode_filters(response))
 
 
-@given(
-    st.lists(
-        st.one_of(
-            st.tuples(st.just("delta"), vary(DELTA)),
-            st.tuples(st.just("answer"), st.one_of(vary(FILTERS), vary(COMPARISON))),
-            st.tuples(st.just("question"), st.one_of(vary(WANTED), vary(COMPARE))),
-        ),
-        max_size=20,
-    )
+MESSAGES = st.one_of(
+    st.tuples(st.just(Channel.BROADCAST), variations_of(DELTA)),
+    st.tuples(st.just(Channel.RESPONSE), variations_of(FILTERS_RESPONSE) | variations_of(COMPARE_RESPONSE)),
+    st.tuples(st.just(Channel.REQUEST), variations_of(FILTERS_REQUEST) | variations_of(COMPARE_REQUEST)),
 )
-def test_protocol_after_invalid_input(inputs: list[tuple[str, bytes]]) -> None:
-    """After any mix of invalid broadcasts, responses and requests, the protocol still works."""
-    now = 0.0
-    protocol = DirectoryProtocol(HERE, 1, random.Random(1), METRICS, now)
-    protocol.add_member(PEER, now)
-    for kind, data in inputs:
-        now += 1.0
-        protocol.tick(now)
-        if kind == "delta":
-            protocol.receive_delta(data, now)
-        elif kind == "answer":
-            for what in KINDS:
-                reason = protocol.schedule.running.get(origin_of(PEER.name), SyncReason.COMPARISON)
-                list(protocol.handle_response(DirectoryRequest(PEER, reason, what, b""), data, now))
-        else:
-            for what in KINDS:
-                returns_or_refuses(partial(answer, protocol, what, data))
-        protocol.take_effects()
-    protocol.add_key(77, now)
-    assert 77 in protocol.own.filter
-    assert protocol.directory.cluster_size == 2
+
+
+@given(st.lists(MESSAGES, max_size=20))
+def test_the_protocol_still_works_after_any_mix_of_invalid_messages(messages: list[tuple[Channel, bytes]]) -> None:
+    protocol = protocol_after(messages)
+
+    assert protocol.directory.cluster_size == 2  # the node and its peer

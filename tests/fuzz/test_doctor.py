@@ -1,4 +1,4 @@
-"""The doctor can read any response of a peer."""
+"""Invariant: whatever headers a peer's response has, `rykte doctor` can read the peer's name, version and clock."""
 
 from email.message import Message
 
@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 
 from app.doctor.network import read_identity
 
+MAX_CHARACTERS = 128
+#: Texts in the form of a `Date` header, whose numbers are often out of range.
 DATES = st.from_regex(
     r"(Thu, )?[0-9]{1,3} (Jan|Feb|x) [0-9]{1,12} [0-9]{1,3}:[0-9]{1,3}:[0-9]{1,3} (GMT|[+-][0-9]{1,20})", fullmatch=True
 )
@@ -16,12 +18,13 @@ DATES = st.from_regex(
 @example({"date": "Thu, 01 Jan 1970 00:00:00 +99999999999999999999"})
 @example({"date": "Mon, 01 Jan 0001 00:00:00 -0000"})
 @example({"date": ""})
-def test_any_headers(headers: dict[str, str]) -> None:
-    """For any response headers, the doctor returns a short name and version, and a clock difference or None."""
+def test_any_headers_give_a_short_name_and_version_and_perhaps_a_clock_difference(headers: dict[str, str]) -> None:
     message = Message()
     for name, value in headers.items():
         message[name] = value
-    found = read_identity(200, message, 1e9)
-    assert len(found.node or "") <= 128
-    assert len(found.version or "") <= 128
-    assert found.our_clock_ahead_s is None or isinstance(found.our_clock_ahead_s, float)
+
+    identity = read_identity(status=200, headers=message, now=1e9)
+
+    assert len(identity.node or "") <= MAX_CHARACTERS
+    assert len(identity.version or "") <= MAX_CHARACTERS
+    assert identity.our_clock_ahead_s is None or isinstance(identity.our_clock_ahead_s, float)

@@ -1,4 +1,4 @@
-"""Any bytes from a peer are a head, an incomplete head, or a `MessageError`."""
+"""Invariant: any response of a peer is a head, an incomplete head, or a `MessageError`, however TCP splits it."""
 
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -10,25 +10,28 @@ FRAGMENTS = st.sampled_from(
 )
 
 
-def outcome(pieces: list[bytes]) -> tuple[ResponseHead, bytes] | str | None:
-    """Return the head and all bytes after it, if the response arrives in these pieces. None: the head is incomplete."""
+def read_in_pieces(pieces: list[bytes]) -> tuple[ResponseHead, bytes] | str | None:
+    """Return the head and all bytes after it, "refused" for an invalid head, or None for an incomplete one."""
     received = b""
     for position, piece in enumerate(pieces):
         received += piece
         try:
-            found = read_head(received)
+            head_and_rest = read_head(received)
         except MessageError:
             return "refused"
-        if found is not None:
-            return found[0], found[1] + b"".join(pieces[position + 1 :])
+        if head_and_rest is not None:
+            head, rest = head_and_rest
+            return head, rest + b"".join(pieces[position + 1 :])
     return None
 
 
 @given(st.lists(FRAGMENTS | st.binary(max_size=20), max_size=20))
 @example([b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r", b"\nabc"])
-def test_any_bytes_are_read_or_refused(pieces: list[bytes]) -> None:
-    """The result for a response does not depend on the pieces in which it arrives."""
-    joined = b"".join(pieces)
-    whole = outcome([joined])
-    assert outcome(pieces) == whole
-    assert outcome([bytes([byte]) for byte in joined]) == whole
+def test_the_result_does_not_depend_on_the_pieces(pieces: list[bytes]) -> None:
+    response = b"".join(pieces)
+    single_bytes = [bytes([byte]) for byte in response]
+
+    result_in_one_piece = read_in_pieces([response])
+
+    assert read_in_pieces(pieces) == result_in_one_piece
+    assert read_in_pieces(single_bytes) == result_in_one_piece

@@ -9,26 +9,33 @@ from gossip.wire.keyring import MAX_KEYS, ClusterKey
 SECRETS = st.sampled_from((16, 24, 32)).flatmap(lambda size: st.binary(min_size=size, max_size=size))
 LINES = (
     st.text(max_size=60)
-    | st.text("ABCabc019+/=", min_size=8, max_size=60)
-    | SECRETS.map(lambda s: ClusterKey(s).text())
+    | st.text("ABCabc019+/=", min_size=8, max_size=60)  # looks like base64
+    | SECRETS.map(lambda secret: ClusterKey(secret).text())
 )
 
 
 @given(st.lists(LINES, max_size=6))
 @example(["A" * 42 + "\ud800"])
-def test_errors_contain_no_key(lines: list[str]) -> None:
-    """The error does not contain a line of the file, because it could be a key, and errors are logged."""
-    told = ""
+def test_a_file_gives_keys_or_an_error_that_quotes_no_line(lines: list[str]) -> None:
+    """Any line could be a key, and errors are logged."""
     try:
         keys = parse_keys("\n".join(lines))
     except ValueError as error:
-        told = str(error)
-    assert told or 1 <= len(keys) <= len(lines)
-    assert not any(line in told for line in lines if len(line) > 16)
+        message = str(error)
+    else:
+        assert 1 <= len(keys) <= len(lines)
+        return
+
+    long_lines = [line for line in lines if len(line) > 16]  # a short one may be in the message by chance
+    assert message
+    assert not any(line in message for line in long_lines)
 
 
 @given(st.lists(SECRETS, min_size=1, max_size=MAX_KEYS), st.sampled_from(("\n", "\r\n", "\n\n", " # why\n")))
-def test_keys_are_returned_in_order(secrets: list[bytes], separator: str) -> None:
-    """Keys are returned in the order of the file. Comments and blank lines between them are ignored."""
+def test_keys_are_returned_in_order_whatever_comments_and_blank_lines_are_between_them(
+    secrets: list[bytes], separator: str
+) -> None:
     keys = tuple(map(ClusterKey, secrets))
-    assert parse_keys(separator.join(key.text() for key in keys)) == keys
+    text = separator.join(key.text() for key in keys)
+
+    assert parse_keys(text) == keys

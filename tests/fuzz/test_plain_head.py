@@ -1,4 +1,8 @@
-"""Invariant: if the fast parser reads a request, gunicorn's parser reads the same request."""
+"""Invariant: if the fast parser reads a request, gunicorn's parser reads the same request.
+
+`parse_plain_head` is a shortcut for simple requests without a body. For any other, it returns None, and gunicorn's
+parser takes over. If the two ever disagreed, a client could smuggle a request past gunicorn's checks.
+"""
 
 from typing import Any
 
@@ -11,12 +15,15 @@ from hypothesis import strategies as st
 from app.server.connection import PARSER_SETTINGS
 from app.server.plain_head import base_environ, parse_plain_head
 
-CLIENT, SERVER = ("127.0.0.2", 40000), ("127.0.0.1", 5000)
-BASE = base_environ(CLIENT, SERVER)
-SETTINGS = GunicornConfig()
+CLIENT = ("127.0.0.2", 40000)
+SERVER = ("127.0.0.1", 5000)
+BASE_ENVIRON = base_environ(CLIENT, SERVER)
+GUNICORN_SETTINGS = GunicornConfig()
 for name, value in PARSER_SETTINGS.items():
-    SETTINGS.set(name, value)
-METHODS = ["GET", "HEAD", "POST", "get", "GET ", ""]
+    GUNICORN_SETTINGS.set(name, value)
+
+ORDINARY_METHODS = ["GET", "HEAD"]
+ODD_METHODS = ["POST", "get", "GET ", ""]
 TARGETS = [
     "/v2/library/nginx/blobs/sha256:00",
     "/v2/",
@@ -33,7 +40,7 @@ TARGETS = [
     "*",
 ]
 VERSIONS = [" HTTP/1.1", " HTTP/1.0", " HTTP/1.1 ", "HTTP/1.1", ""]
-NAMES = [
+HEADER_NAMES = [
     "Host",
     "Accept",
     "accept",
@@ -45,78 +52,73 @@ NAMES = [
     "Connection",
     "Expect",
 ]
-ODD_NAMES = ["Content-Length", "Transfer-Encoding", "If_Range", "Cookie", "Host ", " Host", "", "X" * 40]
-VALUES = [
-    "t",
-    "bytes=0-1",
-    "close",
-    "100-continue",
-    "0",
-    "chunked",
-    "a, b",
-    " a ",
-    "",
-    "ü",
-    "\t",
-    "a\tb",
-    "a\x00",
-    "é" * 9,
-]
-FIELDS = st.builds(
+ODD_HEADER_NAMES = ["Content-Length", "Transfer-Encoding", "If_Range", "Cookie", "Host ", " Host", "", "X" * 40]
+ORDINARY_VALUES = ["t", "bytes=0-1", "close", "100-continue", "0", "chunked", "a, b", " a ", ""]
+ODD_VALUES = ["ü", "\t", "a\tb", "a\x00", "é" * 9]
+
+HEADER_LINES = st.builds(
     lambda field, colon, value: f"{field}{colon}{value}",
-    st.sampled_from([*NAMES, *ODD_NAMES]),
+    st.sampled_from([*HEADER_NAMES, *ODD_HEADER_NAMES]),
     st.sampled_from([": ", ":", " : ", ":  "]),
-    st.sampled_from(VALUES),
+    st.sampled_from(ORDINARY_VALUES + ODD_VALUES),
 )
-LINES = st.builds(
+REQUEST_LINES = st.builds(
     lambda method, target, version: f"{method} {target}{version}",
-    st.sampled_from(METHODS),
+    st.sampled_from(ORDINARY_METHODS + ODD_METHODS),
     st.sampled_from(TARGETS),
     st.sampled_from(VERSIONS),
 )
-ENDS = st.sampled_from(["\r\n", "\r\n", "\r\n", "\n", "\r", "\r\n\r\n"])
-HEADS = st.builds(
-    lambda lines, end, rest: "".join(f"{line}{end}" for line in [*lines, ""]) + rest,
-    st.builds(lambda line, fields: [line, *fields], LINES, st.lists(FIELDS, max_size=5)),
-    ENDS,
-    st.sampled_from(["", "", "", "x", "GET /v2/ HTTP/1.1\r\n\r\n"]),
-).map(lambda text: text.encode("latin-1"))
+LINE_ENDS = st.sampled_from(["\r\n", "\r\n", "\r\n", "\n", "\r", "\r\n\r\n"])
+BYTES_AFTER_THE_HEAD = st.sampled_from(["", "", "", "x", "GET /v2/ HTTP/1.1\r\n\r\n"])
 
-#: Ordinary requests. The fast parser can read most of them.
-ORDINARY = st.builds(
-    lambda method, target, fields: "\r\n".join([f"{method} {target} HTTP/1.1", *fields, "", ""]).encode("latin-1"),
-    st.sampled_from(METHODS[:2]),
-    st.sampled_from(TARGETS),
-    st.lists(st.builds("{}: {}".format, st.sampled_from(NAMES), st.sampled_from(VALUES[:9])), unique=True, max_size=4),
+
+def encode_request(request_line: str, header_lines: list[str], line_end: str = "\r\n", rest: str = "") -> bytes:
+    head = line_end.join([request_line, *header_lines]) + line_end + line_end
+    return (head + rest).encode("latin-1")
+
+
+ODD_REQUESTS = st.builds(
+    encode_request, REQUEST_LINES, st.lists(HEADER_LINES, max_size=5), LINE_ENDS, BYTES_AFTER_THE_HEAD
+)
+
+#: The fast parser can read most of these, but few of the odd ones.
+ORDINARY_REQUESTS = st.builds(
+    encode_request,
+    st.builds("{} {} HTTP/1.1".format, st.sampled_from(ORDINARY_METHODS), st.sampled_from(TARGETS)),
+    st.lists(
+        st.builds("{}: {}".format, st.sampled_from(HEADER_NAMES), st.sampled_from(ORDINARY_VALUES)),
+        unique=True,
+        max_size=4,
+    ),
 )
 
 
-def by_gunicorn(received: bytes) -> dict[str, Any]:
+def parse_with_gunicorn(received: bytes) -> dict[str, Any]:
     """Return the environment that gunicorn's parser creates. Fails if a body or other bytes remain."""
-    parser = RequestParser(SETTINGS, iter([received]), CLIENT)
+    parser = RequestParser(GUNICORN_SETTINGS, iter([received]), CLIENT)
     request = next(parser)
-    _, environ = wsgi.create(request, None, CLIENT, SERVER, SETTINGS)
+    _, environ = wsgi.create(request, None, CLIENT, SERVER, GUNICORN_SETTINGS)
     assert not request.should_close()
     assert environ["wsgi.input"].read() == b""
     assert parser.unreader.take_buffered() == b""
     return dict(environ)
 
 
-@given(received=st.one_of(ORDINARY, HEADS, st.binary(max_size=60)))
+@given(received=st.one_of(ORDINARY_REQUESTS, ODD_REQUESTS, st.binary(max_size=60)))
 @example(
     received=b"GET /v2/a/blobs/sha256:0?ns=docker.io HTTP/1.1\r\nHost: t\r\nAccept: */*\r\nRange: bytes=1-\r\n\r\n"
 )
 @example(received=b"GET /v2/ HTTP/1.1\r\n\r\n")
 @example(received=b"HEAD /v2/a? HTTP/1.1\r\nHost: t\r\n\r\n")
 def test_gunicorn_reads_the_same_request(received: bytes) -> None:
-    """gunicorn's parser finds the same request as ours: without a body, on a connection that stays open, with the same
-    environment.
-    """
-    plain = parse_plain_head(received, BASE)
-    if plain is None:
+    fast_environ = parse_plain_head(received, BASE_ENVIRON)
+    if fast_environ is None:
         return
-    theirs = by_gunicorn(received)
-    ours = {key: value for key, value in plain.items() if key not in ("wsgi.input", "wsgi.errors")}
-    assert ours == {key: theirs[key] for key in ours}
-    assert {key for key in theirs if key.startswith(("HTTP_", "CONTENT_"))} <= set(ours)
-    assert plain["wsgi.input"].read() == b""
+
+    gunicorns_environ = parse_with_gunicorn(received)
+
+    without_streams = {key: value for key, value in fast_environ.items() if key not in ("wsgi.input", "wsgi.errors")}
+    assert without_streams == {key: gunicorns_environ[key] for key in without_streams}
+    gunicorns_headers = {key for key in gunicorns_environ if key.startswith(("HTTP_", "CONTENT_"))}
+    assert gunicorns_headers <= fast_environ.keys()
+    assert fast_environ["wsgi.input"].read() == b""

@@ -1,4 +1,7 @@
-"""Any report of another mirror is refused, or gives responses that the commands can decode."""
+"""Invariant: any report of another mirror is refused, or gives responses that the commands can decode.
+
+A mirror merges the *reports* of its peers for commands such as `rykte status`. `fuzz_report` has the assertions.
+"""
 
 import json
 from collections.abc import Iterator
@@ -7,9 +10,9 @@ from typing import Any
 import pytest
 
 from app.admin.documents import MAX_NUMBER, Document, to_json
-from tests.fuzz.targets import REPORTS, report
+from tests.fuzz.document_targets import REPORTS, fuzz_report
 
-VALUES = (
+EXTREME_VALUES = (
     None,
     True,
     -1,
@@ -29,17 +32,19 @@ VALUES = (
 )
 
 
-def changed(value: Any) -> Iterator[Any]:
-    """Yield copies in which one value, at any depth, is one of `VALUES`."""
-    yield from VALUES
+def with_one_extreme_value(value: Any) -> Iterator[Any]:
+    """Yield copies in which one value, at any depth, is one of `EXTREME_VALUES`."""
+    yield from EXTREME_VALUES
     if isinstance(value, dict):
-        yield from (value | {name: other} for name in value for other in changed(value[name]))
+        for name, field in value.items():
+            for variant in with_one_extreme_value(field):
+                yield value | {name: variant}
     elif isinstance(value, list) and value:
-        yield from ([other, *value] for other in changed(value[0]))
+        for variant in with_one_extreme_value(value[0]):
+            yield [variant, *value]
 
 
-@pytest.mark.parametrize("valid", REPORTS, ids=lambda each: type(each).__name__)
-def test_any_value_in_any_field(valid: Document) -> None:
-    """No value at the edge of its type breaks the merged responses."""
-    for document in changed(json.loads(to_json(valid))):
-        report(json.dumps(document).encode())
+@pytest.mark.parametrize("valid", REPORTS, ids=lambda report: type(report).__name__)
+def test_no_extreme_value_in_any_field_breaks_the_merged_responses(valid: Document) -> None:
+    for document in with_one_extreme_value(json.loads(to_json(valid))):
+        fuzz_report(json.dumps(document).encode())

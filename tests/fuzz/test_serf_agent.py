@@ -1,7 +1,12 @@
-"""Invariant: for any data from the agent, only `WireError` is raised.
+"""Invariant: for any data from a Serf agent's RPC, only `WireError` is raised.
 
+A reply is a header in msgpack, and perhaps a body.
 The inputs are random bytes, and valid replies with random values, which reach more code.
 """
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
 import msgpack
 import pytest
@@ -11,15 +16,18 @@ from hypothesis import strategies as st
 from gossip.errors import WireError
 from gossip.serf_agent import rpc
 from gossip.serf_agent.rpc import AgentRpc
+from tests.fuzz.pieces import split_into_pieces
 
 _ANYTHING = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.binary(max_size=20) | st.text(),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5) | st.binary(max_size=5), inner),
     max_leaves=12,
 )
-_SEQ = st.integers(0, 4) | _ANYTHING
-_HEADER = st.fixed_dictionaries({}, optional={"Seq": _SEQ, "Error": st.sampled_from(["", "no"]) | _ANYTHING})
-_ROW = st.fixed_dictionaries(
+_SEQUENCE_NUMBER = st.integers(0, 4) | _ANYTHING
+_HEADER = st.fixed_dictionaries(
+    {}, optional={"Seq": _SEQUENCE_NUMBER, "Error": st.sampled_from(["", "no"]) | _ANYTHING}
+)
+_MEMBER = st.fixed_dictionaries(
     {},
     optional={
         "Name": st.text() | _ANYTHING,
@@ -29,12 +37,12 @@ _ROW = st.fixed_dictionaries(
         "Status": st.sampled_from(["alive", "left", "failed", "none"]) | _ANYTHING,
     },
 )
-_KINDS = ["user", "member-join", "member-leave", "member-failed", "member-update", "member-reap", "query"]
+_EVENT_KINDS = ["user", "member-join", "member-leave", "member-failed", "member-update", "member-reap", "query"]
 _BODY = st.fixed_dictionaries(
     {},
     optional={
-        "Event": st.sampled_from(_KINDS) | _ANYTHING,
-        "Members": st.lists(_ROW, max_size=3) | _ANYTHING,
+        "Event": st.sampled_from(_EVENT_KINDS) | _ANYTHING,
+        "Members": st.lists(_MEMBER, max_size=3) | _ANYTHING,
         "Name": _ANYTHING,
         "Payload": st.binary() | _ANYTHING,
         "Num": _ANYTHING,
@@ -42,31 +50,26 @@ _BODY = st.fixed_dictionaries(
     },
 )
 _OBJECTS = st.lists(_HEADER | _BODY | _ANYTHING, max_size=6)
+_STREAMS = st.binary(max_size=300) | _OBJECTS.map(lambda objects: b"".join(map(msgpack.packb, objects)))
 
 
-@given(
-    st.binary(max_size=300) | _OBJECTS.map(lambda objects: b"".join(map(msgpack.packb, objects))), st.integers(1, 50)
-)
-def test_conversation(data: bytes, cut: int) -> None:
-    """Any bytes give replies and events, or a `WireError`."""
+@given(stream=_STREAMS, piece_bytes=st.integers(1, 50))
+def test_any_stream_gives_replies_and_events_or_a_wire_error(stream: bytes, piece_bytes: int) -> None:
     conversation = AgentRpc()
     for command in ("stream", "members", "join", "tags"):
         conversation.request(command, {})
-    try:
-        for at in range(0, len(data), cut):
-            for item in conversation.feed(data[at : at + cut]):
-                if item.body is not None:
-                    rpc.read_user_event(item.body)
-    except WireError:
-        pass
+
+    with suppress(WireError):
+        for piece in split_into_pieces(stream, piece_bytes):
+            for reply in conversation.feed(piece):
+                if reply.body is not None:
+                    rpc.read_user_event(reply.body)
 
 
 @pytest.mark.parametrize("read", [rpc.read_members, rpc.read_user_event, rpc.read_agent_name])
 @given(body=_BODY)
-def test_values(read: object, body: dict[str, object]) -> None:
-    """Any body gives a value, or a `WireError`."""
-    received = msgpack.unpackb(msgpack.packb(body), raw=True, strict_map_key=False)
-    try:
-        read(received)  # type: ignore[operator]
-    except WireError:
-        pass
+def test_any_body_gives_a_value_or_a_wire_error(read: Callable[[Any], object], body: dict[str, object]) -> None:
+    body_as_received = msgpack.unpackb(msgpack.packb(body), raw=True, strict_map_key=False)  # texts become bytes
+
+    with suppress(WireError):
+        read(body_as_received)

@@ -7,16 +7,20 @@ import pytest
 from tests.fuzz.targets import TARGETS
 
 
+def with_three_random_bytes(seed: bytes, rng: Random) -> bytes:
+    changed = bytearray(seed)
+    for position in rng.sample(range(len(seed)), min(3, len(seed))):
+        changed[position] = rng.randrange(256)
+    return bytes(changed)
+
+
 @pytest.mark.parametrize("name", TARGETS)
-def test_seeds(name: str) -> None:
-    """No target fails with its seeds, and the seeds have the allowed length."""
+def test_a_target_survives_its_seeds_whole_truncated_and_changed(name: str) -> None:
     target = TARGETS[name]
     rng = Random(name)
+
     for seed in (b"", *target.seeds):
-        assert len(seed) <= target.most
+        assert len(seed) <= target.max_input_bytes
         target.run(seed)
         target.run(seed[: len(seed) // 2])
-        changed = bytearray(seed)
-        for at in rng.sample(range(len(seed)), min(3, len(seed))):
-            changed[at] = rng.randrange(256)
-        target.run(bytes(changed))
+        target.run(with_three_random_bytes(seed, rng))

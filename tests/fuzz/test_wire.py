@@ -1,6 +1,7 @@
 """Invariant: for any bytes, a wire decoder returns a value or raises WireError. It can decode what we encode."""
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgpack
 import pytest
@@ -9,11 +10,13 @@ from hypothesis import strategies as st
 
 from gossip.errors import WireError
 from gossip.wire import codec, lzw, serf
+from gossip.wire.codec import MessageType
 from gossip.wire.keyring import ClusterKey
 from gossip.wire.messages import Alive, NodeEntry, PushPull, UserEvent, WireState
 from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
 from lab.fakes.streams import encode_stream
+from tests.fuzz.pieces import read_stream_in_pieces
 from tests.gossip.wire.compression import compress
 from tests.gossip.wire.encryption import KEYS, encryption
 
@@ -24,7 +27,7 @@ FIELD_NAMES = st.sampled_from(
     Flags RelayFactor Timeout DestAddr DestName IP
     """.split()  # noqa: SIM905 (forty quoted names would hide the list)
 )
-VALUES = st.recursive(
+MSGPACK_VALUES = st.recursive(
     st.none()
     | st.booleans()
     | st.integers(-(2**63), 2**64 - 1)
@@ -34,40 +37,38 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=4) | FIELD_NAMES, inner, max_size=4),
     max_leaves=8,
 )
-#: Bytes that look like a message: a type byte and a map with known names and any values, perhaps with more data after
-#: it.
-PLAUSIBLE = st.builds(
+#: Random bytes are refused at once. These get further: a type byte, a map with known names, and perhaps some junk.
+PLAUSIBLE_MESSAGES = st.builds(
     lambda kind, fields, new_format, junk: bytes((kind,)) + msgpack.packb(fields, use_bin_type=new_format) + junk,
     st.integers(0, 14),
-    st.dictionaries(FIELD_NAMES, VALUES, max_size=8),
+    st.dictionaries(FIELD_NAMES, MSGPACK_VALUES, max_size=8),
     st.booleans(),
     st.binary(max_size=20),
 )
-BYTES = st.binary(max_size=200) | PLAUSIBLE
+BYTES = st.binary(max_size=200) | PLAUSIBLE_MESSAGES
 NAMES = st.text(st.characters(codec="utf-8"), min_size=1, max_size=40)
 ADDRESSES = st.binary(min_size=4, max_size=4)
 META = st.binary(max_size=100)
 
-KEY = encryption()
+KEYRING = encryption()
 
-SMALL = StreamLimits(nodes=100, message_bytes=1 << 16)
+SMALL_LIMITS = StreamLimits(nodes=100, message_bytes=1 << 16)
 
 
-def all_leaves(data: bytes) -> None:
+def decode_datagram(data: bytes) -> None:
     for message in codec.unpack(data):
         codec.decode(message)
 
 
-def sealed_leaves(data: bytes) -> None:
-    for part in codec.unpack(KEY.decrypt(data)):
-        codec.decode(part)
+def decrypt_and_decode_datagram(data: bytes) -> None:
+    decode_datagram(KEYRING.decrypt(data))
 
 
-def leaves_of_sealed(data: bytes) -> None:
-    sealed_leaves(KEY.encrypt(data))
+def decode_datagram_of_a_member(data: bytes) -> None:
+    decrypt_and_decode_datagram(KEYRING.encrypt(data))
 
 
-def limited_lzw(data: bytes) -> None:
+def decompress_within_a_limit(data: bytes) -> None:
     assert len(lzw.decompress(data, 10_000)) <= 10_000
 
 
@@ -76,82 +77,80 @@ def limited_lzw(data: bytes) -> None:
     [
         codec.decode,
         codec.unpack,
-        all_leaves,
-        sealed_leaves,
-        leaves_of_sealed,
+        decode_datagram,
+        decrypt_and_decode_datagram,
+        decode_datagram_of_a_member,
         serf.decode_serf,
         serf.filter_names,
         serf.decode_tags,
-        limited_lzw,
+        decompress_within_a_limit,
     ],
 )
 @given(BYTES)
 def test_a_decoder_returns_or_raises_wire_error(decoder: Callable[[bytes], object], data: bytes) -> None:
-    """For any bytes, a decoder returns a value or raises `WireError`."""
-    try:
+    with suppress(WireError):
         decoder(data)
-    except WireError:
-        pass
 
 
-def outcome(data: bytes, step: int, security: Security) -> object:
-    """Return the message of a stream that arrives in pieces of `step` bytes. Return `WireError` if it is refused, and
-    None if it is incomplete.
-    """
-    decoder = StreamDecoder(SMALL, security=security)
-    message = None
-    try:
-        for at in range(0, len(data), step):
-            message = decoder.feed(data[at : at + step]) or message
-    except WireError:
-        return WireError
-    return message
-
-
-@pytest.mark.parametrize("security", [PLAIN, Security(KEY)])
+@pytest.mark.parametrize("security", [PLAIN, Security(KEYRING)], ids=["plain", "encrypted"])
 @given(BYTES, st.booleans(), st.integers(1, 7))
-def test_stream_in_pieces(security: Security, data: bytes, ours: bool, step: int) -> None:
-    """The result does not depend on how a stream is split, with or without encryption."""
-    if ours:
+def test_the_result_does_not_depend_on_how_a_stream_is_split(
+    security: Security, data: bytes, is_from_a_member: bool, piece_bytes: int
+) -> None:
+    if is_from_a_member:
         data = security.wrap_stream(data)
-    assert outcome(data, len(data) + 1, security) == outcome(data, step, security)
+
+    at_once = read_stream_in_pieces(data, SMALL_LIMITS, security, piece_bytes=len(data) + 1)
+    in_pieces = read_stream_in_pieces(data, SMALL_LIMITS, security, piece_bytes=piece_bytes)
+
+    assert in_pieces == at_once
 
 
 @given(st.binary(max_size=2000), st.binary(max_size=40), st.sampled_from(KEYS))
-def test_encrypt_and_decrypt(message: bytes, associated: bytes, key: ClusterKey) -> None:
-    """Only a keyring with the right key can decrypt a message, and only with the same associated data."""
+def test_decrypting_needs_the_right_key_and_the_same_associated_data(
+    message: bytes, associated: bytes, key: ClusterKey
+) -> None:
     data = encryption(key).encrypt(message, associated)
+    other_keys = [other for other in KEYS if other != key]
+
     assert encryption(*KEYS).decrypt(data, associated) == message
-    others = [other for other in KEYS if other != key]
-    for opener, context in ((encryption(*others), associated), (encryption(key), associated + b"x")):
-        with pytest.raises(WireError):
-            opener.decrypt(data, context)
+    with pytest.raises(WireError):
+        encryption(*other_keys).decrypt(data, associated)
+    with pytest.raises(WireError):
+        encryption(key).decrypt(data, associated + b"x")
 
 
 @given(st.binary(max_size=200), st.integers(0), st.integers(1, 255))
-def test_changed_message_is_refused(message: bytes, at: int, change: int) -> None:
-    """An encrypted message with a changed byte is refused."""
-    data = bytearray(KEY.encrypt(message))
-    data[at % len(data)] ^= change
+def test_an_encrypted_message_with_a_changed_byte_is_refused(message: bytes, position: int, flipped_bits: int) -> None:
+    data = bytearray(KEYRING.encrypt(message))
+    data[position % len(data)] ^= flipped_bits
+
     with pytest.raises(WireError):
-        KEY.decrypt(bytes(data))
+        KEYRING.decrypt(bytes(data))
 
 
-@given(st.binary(max_size=3000) | st.builds(bytes.__mul__, st.binary(max_size=7), st.integers(0, 5000)))
-def test_lzw_round_trip(data: bytes) -> None:
-    """Compressing and decompressing with LZW gives the same data. A limit of exactly the data's length is enough."""
+REPETITIVE_BYTES = st.builds(lambda unit, count: unit * count, st.binary(max_size=7), st.integers(0, 5000))
+
+
+@given(st.binary(max_size=3000) | REPETITIVE_BYTES)
+def test_decompressing_undoes_compressing_with_a_limit_of_exactly_the_length(data: bytes) -> None:
     assert lzw.decompress(compress(data), len(data)) == data
 
 
-@given(st.lists(st.binary(min_size=1, max_size=300).filter(lambda m: m[0] not in (7, 9, 12)), min_size=1, max_size=30))
-def test_packed_messages_are_unpacked(messages: list[bytes]) -> None:
-    """The messages of a datagram come back in order."""
+#: `unpack` would also open a message of these types.
+CONTAINER_TYPES = (MessageType.COMPOUND, MessageType.COMPRESSED, MessageType.CRC)
+SIMPLE_MESSAGES = st.binary(min_size=1, max_size=300).filter(lambda message: message[0] not in CONTAINER_TYPES)
+
+
+@given(st.lists(SIMPLE_MESSAGES, min_size=1, max_size=30))
+def test_packed_messages_are_unpacked_in_order(messages: list[bytes]) -> None:
     assert codec.unpack(codec.pack(messages)) == messages
 
 
 @given(st.integers(0, 2**32 - 1), NAMES, ADDRESSES, st.integers(0, 65535), META)
-def test_alive_round_trip(incarnation: int, name: str, addr: bytes, port: int, meta: bytes) -> None:
-    """Any valid `Alive` is decoded as it was encoded."""
+def test_any_alive_message_is_decoded_as_it_was_encoded(
+    incarnation: int, name: str, addr: bytes, port: int, meta: bytes
+) -> None:
     message = Alive(incarnation, name, addr, port, meta)
     assert codec.decode(codec.encode(message)) == message
 
@@ -163,22 +162,19 @@ def test_alive_round_trip(incarnation: int, name: str, addr: bytes, port: int, m
         )
     )
 )
-def test_push_pull_round_trip(nodes: list[NodeEntry]) -> None:
-    """Any member table is decoded as it was encoded."""
-    message = PushPull(False, tuple(nodes), b"state")
+def test_any_member_table_is_decoded_as_it_was_encoded(nodes: list[NodeEntry]) -> None:
+    message = PushPull(join=False, nodes=tuple(nodes), user_state=b"state")
     assert StreamDecoder(security=PLAIN).feed(encode_stream(message)) == message
 
 
 @given(st.integers(0, 2**64 - 1), NAMES, st.binary(max_size=500), st.booleans())
-def test_user_event_round_trip(ltime: int, name: str, payload: bytes, coalesce: bool) -> None:
-    """Any event is decoded as it was encoded."""
+def test_any_user_event_is_decoded_as_it_was_encoded(ltime: int, name: str, payload: bytes, coalesce: bool) -> None:
     message = UserEvent(ltime, name, payload, coalesce)
     assert serf.decode_serf(serf.encode_serf(message)) == message
 
 
 @given(st.dictionaries(NAMES, NAMES, max_size=4))
-def test_tags_round_trip(tags: dict[str, str]) -> None:
-    """Any small set of tags is decoded as it was encoded."""
-    assert serf.decode_tags(serf.encode_tags({key[:20]: value[:20] for key, value in tags.items()})) == {
-        key[:20]: value[:20] for key, value in tags.items()
-    }
+def test_any_small_set_of_tags_is_decoded_as_it_was_encoded(tags: dict[str, str]) -> None:
+    short_tags = {key[:20]: value[:20] for key, value in tags.items()}  # all tags together have a size limit
+
+    assert serf.decode_tags(serf.encode_tags(short_tags)) == short_tags

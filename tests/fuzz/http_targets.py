@@ -1,0 +1,146 @@
+"""The fuzz targets for HTTP from peers and clients, each with its seeds. `targets.py` explains these terms."""
+
+from base64 import b64decode, b64encode
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from app.access.access import Access, bearer_header, client_token, http_key
+from app.access.headers import CONTENT_DIGEST
+from app.access.layer import AccessLayer
+from app.oci.key import Digest
+from app.peers.http_message import MessageError, read_head
+from app.registry.oci import OciError, parse_path, requested_span
+from app.server.plain_head import base_environ, parse_plain_head
+from app.telemetry.metrics import Metrics
+
+# -- Parsers ------------------------------------------------------------------
+
+
+def fuzz_http_parsers(data: bytes) -> None:
+    """Parse the input as the head of a response, the head of a request, a registry's path, and a `Range` header."""
+    with suppress(MessageError):
+        read_head(data)
+    parse_plain_head(data, base_environ(("127.0.0.2", 40000), ("127.0.0.1", 5000)))
+
+    text = data.decode("latin-1")
+    with suppress(OciError):
+        parse_path(text, [], default_registry="docker.io")
+    with suppress(OciError):
+        requested_span(text, None, Digest.of(b""), 1000)
+
+
+HTTP_SEEDS = [
+    b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\nContent-Range: bytes 0-2/9\r\n\r\nabc",
+    b"HTTP/1.1 200 OK\r\nRykte-Node: a\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\n\r\n",
+    b"library/nginx/manifests/1.27",
+    b"HEAD /v2/library/nginx/manifests/1.27?ns=docker.io HTTP/1.1\r\nHost: a\r\nAccept: */*\r\n\r\n",
+    f"a/blobs/{Digest.of(b'')}".encode(),
+    b"bytes=5-9",
+]
+
+
+# -- Access -------------------------------------------------------------------
+#
+# A mirror accepts three credentials, which are all derived from the cluster's key: a peer's signature of the request,
+# and a client's token, either as a bearer token or as the password of a login.
+
+_HTTP_KEY = http_key(b"MTExMTExMTExMTExMTExMQ==")
+_ACCESS = Access([_HTTP_KEY], lambda: 1000.0)
+
+
+class _Request(NamedTuple):
+    """The parts of a request that decide about access. In a fuzzer's input, each is one line."""
+
+    method: str = ""
+    host: str = ""
+    path: str = ""
+    query: str = ""
+    content_digest: str = ""
+    authorization: str = ""
+
+    def environ(self) -> dict[str, Any]:
+        return {
+            "REQUEST_METHOD": self.method,
+            "HTTP_HOST": self.host,
+            "PATH_INFO": self.path,
+            "QUERY_STRING": self.query,
+            "HTTP_CONTENT_DIGEST": self.content_digest,
+            "HTTP_AUTHORIZATION": self.authorization,
+            "SERVER_NAME": "10.0.0.1",
+            "SERVER_PORT": "7950",
+            "REMOTE_ADDR": "10.0.0.2",
+        }
+
+
+def _signed(request: _Request) -> _Request:
+    signature = _ACCESS.sign(
+        request.method, request.host, f"{request.path}?{request.query}", {CONTENT_DIGEST: request.content_digest}
+    )
+    return request._replace(authorization=signature)
+
+
+_UNSIGNED_REQUEST = _Request("GET", "10.0.0.1:7950", "/v2/a/manifests/1", "ns=docker.io", "sha-256=:AA==:")
+_SIGNED_REQUEST = _signed(_UNSIGNED_REQUEST)
+
+
+def _is_login_with_the_token(authorization: str) -> bool:
+    scheme, _, encoded_login = authorization.partition(" ")
+    try:
+        login = b64decode(encoded_login, validate=True)
+    except ValueError:
+        return False
+    _user, _, password = login.partition(b":")
+    return scheme.lower() == "basic" and password == client_token(_HTTP_KEY).encode()
+
+
+def _has_valid_credential(request: _Request) -> bool:
+    # A fuzzer can't forge a signature, so the only valid one is that of the seed.
+    return (
+        request == _SIGNED_REQUEST
+        or request.authorization == bearer_header(_HTTP_KEY)
+        or _is_login_with_the_token(request.authorization)
+    )
+
+
+def _protected_app(_environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+    start_response("200 OK", [])
+    return [b"secret"]
+
+
+_ACCESS_LAYER = AccessLayer(
+    _ACCESS, _protected_app, Metrics(), clock=lambda: 0.0, own_address=lambda: "", node_name="node", is_open=False
+)
+
+
+def fuzz_access_layer(data: bytes) -> None:
+    """Send a request to a mirror, which must reveal its content exactly if the credential is valid."""
+    lines = data.decode("latin-1").split("\n")
+    request = _Request(*lines[: len(_Request._fields)])
+    response_heads = []
+
+    def start_response(status: str, headers: list[tuple[str, str]], _exc_info: object = None) -> None:
+        response_heads.append((status, headers))
+
+    body = list(_ACCESS_LAYER(request.environ(), start_response))
+
+    if _has_valid_credential(request):
+        assert body == [b"secret"]
+        return
+
+    # Other clients are asked to log in, but not containerd, which is recognized by its parameter `ns`.
+    expected_headers = [("Content-Length", "0")]
+    if not any(parameter.startswith("ns=") for parameter in request.query.split("&")):
+        expected_headers.append(("WWW-Authenticate", 'Basic realm="rykte"'))
+    assert body == []
+    assert response_heads == [("401 Unauthorized", expected_headers)]
+
+
+_LOGIN = "Basic " + b64encode(f"me:{client_token(_HTTP_KEY)}".encode()).decode()
+_SEED_REQUESTS = [
+    _SIGNED_REQUEST,
+    _UNSIGNED_REQUEST,
+    _UNSIGNED_REQUEST._replace(authorization=bearer_header(_HTTP_KEY)),
+    _UNSIGNED_REQUEST._replace(authorization=_LOGIN),
+]
+ACCESS_SEEDS = ["\n".join(request).rstrip("\n").encode() for request in _SEED_REQUESTS]
