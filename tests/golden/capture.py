@@ -1,8 +1,8 @@
 """Records the messages of stock `serf agent`s. README.md explains how to run it; its output is committed.
 
-It starts three agents on 127.0.9.1 to .3 and a listener on 127.0.9.9. The listener responds to pings and push/pulls
-until it is told to look dead. The first datagram of each kind and every stream are written to a file, in hex. If the
-command line has a key after the folder, the agents and the listener use it.
+It starts three agents on 127.0.9.1 to .3, and a *recorder* on 127.0.9.9. The recorder poses as a fourth member: it
+responds to pings and push/pulls. Then the agents are made to send each kind of message, and the recorder writes the
+first of each kind to a file, in hex. If the command line has a key after the folder, all four use it.
 """
 
 import signal
@@ -10,23 +10,31 @@ import socket
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 from gossip.wire.codec import MessageType, decode, encode, unpack
 from gossip.wire.keyring import ClusterKey, Keyring
 from gossip.wire.messages import Ack, Message, NodeEntry, Ping, PushPull, WireState
 from gossip.wire.security import Security
+from gossip.wire.serf import encode_tags
 from gossip.wire.stream import StreamDecoder
 from lab.fakes.streams import encode_stream
+from lab.waiting import wait_until
 
-EAR = "127.0.9.9"
+RECORDER_HOST = "127.0.9.9"
 PORT = 7946
-DEADLINE_S = 30
+#: The name of the recorder in the recorded files.
+RECORDER_NAME = "ear"
+#: A type byte and the checksum.
+CRC_HEADER_BYTES = 5
+
+# The names of Serf's messages in the names of the files.
+LEAVE_INTENT = "user0"
+USER_EVENT = "user3"
+QUERY = "user4"
 
 
-class Ear:
+class Recorder:
     """A member that records its received messages."""
 
     def __init__(self, folder: Path, key: str) -> None:
@@ -35,51 +43,62 @@ class Ear:
         self._security = Security(Keyring([ClusterKey.parse(key)]) if key else None)
         self.answers_datagrams = True
         self._udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self._udp.bind((EAR, PORT))
-        self._tcp = socket.create_server((EAR, PORT))
-        for loop in (self._hear_datagrams, self._hear_streams):
+        self._udp.bind((RECORDER_HOST, PORT))
+        self._tcp = socket.create_server((RECORDER_HOST, PORT))
+        for loop in (self._record_datagrams, self._record_streams):
             threading.Thread(target=loop, daemon=True).start()
 
-    def has(self, name: str) -> bool:
-        return any(name in path.stem for path in self._folder.glob("*.hex"))
+    def wait_for(self, kind: str) -> None:
+        """Wait until the name of a recorded file contains this text."""
+        wait_until(
+            f"a recorded message of the kind {kind}",
+            lambda: sorted(path.stem for path in self._folder.glob("*.hex")),
+            satisfies=lambda names: any(kind in name for name in names),
+        )
 
     def join(self, host: str) -> None:
-        with socket.create_connection((host, PORT), 5) as stream:
-            stream.sendall(self._on_stream(self._table(join=True)))
-            self._save("stream-push-pull-reply", self._read_message(stream)[1])
+        with socket.create_connection((host, PORT), timeout=5) as stream:
+            stream.sendall(self._encode_for_stream(self._own_member_table(join=True)))
+            _reply, data = self._read_message(stream)
+            self._save("stream-push-pull-reply", data)
 
-    def _on_stream(self, message: Message) -> bytes:
+    def _encode_for_stream(self, message: Message) -> bytes:
         return self._security.wrap_stream(encode_stream(message))
 
-    def _table(self, *, join: bool) -> PushPull:
-        row = NodeEntry("ear", socket.inet_aton(EAR), PORT, b"\xff\x81\xa4role\xa3ear", 1, WireState.ALIVE)
+    def _own_member_table(self, *, join: bool) -> PushPull:
+        tags = encode_tags({"role": "ear"})
+        row = NodeEntry(
+            RECORDER_NAME, socket.inet_aton(RECORDER_HOST), PORT, tags, incarnation=1, state=WireState.ALIVE
+        )
         return PushPull(join, (row,))
 
-    def _hear_datagrams(self) -> None:
+    def _record_datagrams(self) -> None:
         while True:
             data, sender = self._udp.recvfrom(65536)
             plain = self._security.unwrap(data)
-            self._save(f"datagram-{contents(plain)}", data)
+            self._save(f"datagram-{describe_datagram(plain)}", data)
             for message in map(decode, unpack(plain)):
-                if isinstance(message, Ping) and message.node in ("", "ear") and self.answers_datagrams:
+                if isinstance(message, Ping) and message.node in ("", RECORDER_NAME) and self.answers_datagrams:
                     self._udp.sendto(self._security.wrap(encode(Ack(message.seq_no))), sender)
 
-    def _hear_streams(self) -> None:
+    def _record_streams(self) -> None:
         while True:
             stream, _ = self._tcp.accept()
             with stream:
                 message, data = self._read_message(stream)
                 self._save(f"stream-{type(message).__name__.lower()}", data)
                 if isinstance(message, PushPull):
-                    stream.sendall(self._on_stream(self._table(join=message.join)))
+                    stream.sendall(self._encode_for_stream(self._own_member_table(join=message.join)))
                 elif isinstance(message, Ping):
-                    stream.sendall(self._on_stream(Ack(message.seq_no)))
+                    stream.sendall(self._encode_for_stream(Ack(message.seq_no)))
 
     def _read_message(self, stream: socket.socket) -> tuple[object, bytes]:
-        decoder, data = StreamDecoder(security=self._security), b""
+        decoder = StreamDecoder(security=self._security)
+        data = b""
         while piece := stream.recv(65536):
             data += piece
-            if (message := decoder.feed(piece)) is not None:
+            message = decoder.feed(piece)
+            if message is not None:
                 return message, data
         return None, data
 
@@ -90,70 +109,78 @@ class Ear:
             path.write_text("\n".join(text[at : at + 120] for at in range(0, len(text), 120)) + "\n")
 
 
-def contents(data: bytes) -> str:
+def describe_datagram(data: bytes) -> str:
     """Return the types of the nested messages in a datagram, outermost first: `crc-compound-ping-alive`."""
     words = []
     if data[0] == MessageType.CRC:
         words.append("crc")
-        data = data[5:]
+        data = data[CRC_HEADER_BYTES:]
     if data[0] in (MessageType.COMPOUND, MessageType.COMPRESSED):
         words.append(MessageType(data[0]).name.lower())
     for message in unpack(data):
         kind = MessageType(message[0]).name.lower().replace("_", "-")
-        words.append(f"user{message[1]}" if kind == "user" else kind)
+        if kind == "user":
+            kind += str(message[1])  # the type of the Serf message inside
+        words.append(kind)
     return "-".join(words)
 
 
-def start(number: int, key: str) -> "subprocess.Popen[bytes]":
-    host = f"127.0.9.{number}"
-    agent = subprocess.Popen(
-        ["serf", "agent", f"-node=stock{number}", f"-bind={host}:{PORT}", f"-rpc-addr={host}:7373", "-tag=role=web"]
-        + [f"-encrypt={key}"] * bool(key),
-        stdout=subprocess.DEVNULL,
+def agent_host(number: int) -> str:
+    return f"127.0.9.{number}"
+
+
+def tell_agent(number: int, command: str, *arguments: str) -> "subprocess.CompletedProcess[bytes]":
+    return subprocess.run(["serf", command, f"-rpc-addr={agent_host(number)}:7373", *arguments], capture_output=True)
+
+
+def start_agent(number: int, key: str) -> "subprocess.Popen[bytes]":
+    host = agent_host(number)
+    options = [f"-node=stock{number}", f"-bind={host}:{PORT}", f"-rpc-addr={host}:7373", "-tag=role=web"]
+    if key:
+        options.append(f"-encrypt={key}")
+
+    agent = subprocess.Popen(["serf", "agent", *options], stdout=subprocess.DEVNULL)
+    wait_until(
+        f"agent {number} answers",
+        lambda: tell_agent(number, "members"),
+        satisfies=lambda result: result.returncode == 0,
     )
-    wait(lambda: ask(number, "members").returncode == 0, f"agent {number} answers")
     return agent
 
 
-def ask(number: int, *command: str) -> "subprocess.CompletedProcess[bytes]":
-    verb, *rest = command
-    return subprocess.run(["serf", verb, f"-rpc-addr=127.0.9.{number}:7373", *rest], capture_output=True)
-
-
-def wait(condition: Callable[[], bool], what: str) -> None:
-    give_up = time.monotonic() + DEADLINE_S
-    while not condition():
-        if time.monotonic() > give_up:
-            sys.exit(f"not within {DEADLINE_S} s: {what}")
-        time.sleep(0.1)
-
-
 def main(folder: Path, key: str = "") -> None:
-    ear = Ear(folder, key)
-    agents = [start(number, key) for number in (1, 2, 3)]
+    recorder = Recorder(folder, key)
+    agents = {number: start_agent(number, key) for number in (1, 2, 3)}
     try:
-        ear.join("127.0.9.1")
-        ask(1, "join", EAR, "127.0.9.2", "127.0.9.3")
-        wait(lambda: ear.has("alive"), "an alive")
-        ask(1, "event", "deploy", "version 7")
-        wait(lambda: ear.has("user3"), "a user event")
-        ask(1, "event", "zeros", "0" * 400)  # repeated text, so the agent sends it compressed
-        wait(lambda: ear.has("compressed"), "a compressed datagram")
-        ask(1, "query", "-timeout=500ms", "uptime", "-")
-        wait(lambda: ear.has("user4"), "a query")
+        recorder.join(agent_host(1))
+        tell_agent(1, "join", RECORDER_HOST, agent_host(2), agent_host(3))
+        recorder.wait_for("alive")
+
+        tell_agent(1, "event", "deploy", "version 7")
+        recorder.wait_for(USER_EVENT)
+        tell_agent(1, "event", "zeros", "0" * 400)  # repeated text, so the agent sends it compressed
+        recorder.wait_for("compressed")
+        tell_agent(1, "query", "-timeout=500ms", "uptime", "-")
+        recorder.wait_for(QUERY)
+
         if key:
-            ask(1, "keys", f"-install={key}")
-        ask(1, "tags", "-set", "zone=north")
-        ask(3, "leave")
-        wait(lambda: ear.has("user0"), "a leave intent")
-        agents[1].send_signal(signal.SIGSTOP)
-        wait(lambda: ear.has("indirect-ping"), "an indirect ping")
-        wait(lambda: ear.has("suspect") and ear.has("dead"), "a suspicion and a death")
-        agents[1].send_signal(signal.SIGCONT)
-        ear.answers_datagrams = False
-        wait(lambda: ear.has("stream-ping"), "the stream's ping")
+            tell_agent(1, "keys", f"-install={key}")
+        tell_agent(1, "tags", "-set", "zone=north")
+        tell_agent(3, "leave")
+        recorder.wait_for(LEAVE_INTENT)
+
+        # Agent 1 asks the recorder to ping the frozen agent, and then suspects that agent.
+        agents[2].send_signal(signal.SIGSTOP)
+        recorder.wait_for("indirect-ping")
+        recorder.wait_for("suspect")
+        recorder.wait_for("dead")
+        agents[2].send_signal(signal.SIGCONT)
+
+        # An agent only pings over TCP if its datagram gets no ack.
+        recorder.answers_datagrams = False
+        recorder.wait_for("stream-ping")
     finally:
-        for agent in agents:
+        for agent in agents.values():
             agent.kill()
             agent.wait()
 

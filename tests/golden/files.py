@@ -10,6 +10,6 @@ def golden(name: str) -> bytes:
     return bytes.fromhex("".join((_FOLDER / f"{name}.hex").read_text().split()))
 
 
-def golden_names(kind: str) -> list[str]:
+def golden_names(prefix: str) -> list[str]:
     """Return the names of all files with this folder and prefix, such as `serf-0.9.4/datagram`."""
-    return sorted(str(path.relative_to(_FOLDER).with_suffix("")) for path in _FOLDER.glob(f"{kind}*.hex"))
+    return sorted(str(path.relative_to(_FOLDER).with_suffix("")) for path in _FOLDER.glob(f"{prefix}*.hex"))
