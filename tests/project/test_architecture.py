@@ -56,7 +56,7 @@ def test_no_file_imports_from_a_test_file():
         f"{relative_path(path)}: {line}" for path in paths for line in import_of_a_test.findall(path.read_text())
     ]
 
-    assert imports == []
+    assert imports == [], "\n".join(imports)
 
 
 @pytest.mark.parametrize("path", PRODUCT_FILES, ids=relative_path)
