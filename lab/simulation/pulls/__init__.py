@@ -5,14 +5,17 @@ the node's parts. It replaces only what is outside:
 
 - `kernel.py`: the clock, the event loop and processes
 - `network.py`: sockets and links
-- `containerd.py` with `client.py`, and `registry.py`: the two other programs of a pull; `hosts.py` has the hosts.toml
+- `containerd.py`: containerd's pulls, with its HTTP client (`client.py`), its hosts.toml files (`hosts.py`) and its
+  gRPC API (`containerd_api.py`)
+- `registry.py`: the registry and its images
 - `membership.py`: the gossip engine, since the real one needs a thread
 
-`scenario.py` describes a run, and `world.py` carries it out. Code takes no time here.
-`truth.py` compares the images that the pulls have got, and the mirrors' lists of pulls, with what has really happened.
-`judge.py` adds the limits on time and copies, and decides whether a run of seeds has passed.
-`fleet.py` and `fleet_world.py` describe and run rollouts on many hosts, `cloud.py` for clouds, and `moved_tag.py` for
-outages. `load.py` has what their requests cost.
+`scenario.py` describes a run, and `world.py` carries it out. Code takes no time here, and a scenario always gives the
+same run. `truth.py` compares the images that the pulls have got, and the mirrors' lists of pulls, with what has really
+happened. `judge.py` adds the limits on time and copies, and decides whether a run of seeds has passed.
+
+Three modules build larger scenarios from a few figures: `fleet.py` for rollouts on many hosts, `cloud.py` for rollouts
+in a cloud, and `moved_tag.py` for outages. `fleet_world.py` runs them, and `load.py` has what their requests cost.
 """
 
 import os
@@ -26,6 +29,7 @@ from pathlib import Path
 from lab.simulation.pulls.judge import Judgement, judge_outcome
 from lab.simulation.pulls.scenario import Outcome, Scenario
 
+#: The type of the tests' `run` fixture.
 Run = Callable[[Scenario], Outcome]
 
 

@@ -13,11 +13,11 @@ from lab.simulation.pulls.judge import Judgement, SeedRun
 from lab.simulation.pulls.scenario import Outcome, scenario_of
 
 #: A run without a first seed starts below this number, so that two runs almost never share a seed.
-_SEEDS = 1_000_000_000
+_MAX_RANDOM_SEED = 1_000_000_000
 
 
 @click.command()
-@click.argument("first", type=click.IntRange(0), default=lambda: random.randrange(_SEEDS))
+@click.argument("first", type=click.IntRange(0), default=lambda: random.randrange(_MAX_RANDOM_SEED))
 @click.option("--count", type=click.IntRange(1, 100_000), default=1, help="Run this many seeds.")
 @click.option("--log", is_flag=True, help="Print the scenario, the log of all mirrors, and each pull's time and bytes.")
 @click.option("--mirrors/--no-mirrors", default=True, help="Without mirrors, the same pulls go to the registry.")
@@ -42,11 +42,14 @@ def main(first: int, count: int, log: bool, mirrors: bool, options: tuple[tuple[
             outcome = simulator.run_with_options(scenario, dict(options))
             if log:
                 print(pformat(scenario, width=120), *outcome.log, *outcome.pulls, sep="\n")
-            judgement = simulator.judge(outcome) if mirrors else Judgement(outcome.errors)
+
+            # The judge compares with a run without mirrors. Such a run itself can only fail by an error.
+            judgement = simulator.judge(outcome) if mirrors else Judgement(failures=outcome.errors)
             _print_seed(outcome, judgement)
             run.record(seed, judgement)
             if not run.can_pass:
                 break
+
     print(*run.summary(), sep="\n", flush=True)
     if not run.can_pass:
         sys.exit(f"the run from seed {first} has failed; run one of the listed seeds with --log")

@@ -1,4 +1,7 @@
-"""The HTTP client of the model of containerd. Pulls and checks both use it, as in the real releases.
+"""The HTTP client of the model of containerd. Pulls and registry checks both use it, as in the real releases.
+
+A *host* is here what containerd calls so: an entry of the hosts.toml, such as the mirror or the registry. The mirror
+depends on the following habits of containerd, so the model copies them:
 
 - It follows redirects, but the run fails if one leads to another host or scheme, which the mirror must never ask for.
   A `Location` that is no URL is only an error of that request. The model has no TLS.
@@ -32,9 +35,9 @@ from lab.simulation.pulls.scenario import Host, Secret, repository_of
 _MAX_REQUESTS = 5
 _MAX_REDIRECTS = 10
 #: containerd asks the next host if the head of a response takes this long.
-_HEAD_S = 30.0
+_RESPONSE_TIMEOUT_S = 30.0
 #: The time limit of containerd's dialer.
-_CONNECT_S = 30.0
+_DIAL_TIMEOUT_S = 30.0
 _DENIED = "pull access denied, repository does not exist or may require authorization"
 
 
@@ -48,11 +51,13 @@ class _RequestFailed(Exception):
 
 @dataclass
 class Response:
+    """The head of a response. Its body is still unread in `connection`."""
+
     connection: socket
     address: tuple[str, int]
     head: str
-    #: Takes the connection back after the body.
-    idle: list[socket]
+    #: The client's pool, to which `release` returns the connection.
+    idle_connections: list[socket]
 
     @property
     def status(self) -> int:
@@ -63,13 +68,14 @@ class Response:
         """The status with its reason phrase."""
         return self.head.splitlines()[0].partition(" ")[2]
 
-    def field(self, name: str) -> str:
+    def header(self, name: str) -> str:
+        """Return the value of a header, or "" if there is none."""
         found = re.search(f"\n{name}: ([^\r]*)", self.head, re.IGNORECASE)
         return found[1] if found else ""
 
     def release(self) -> None:
         """Keep the connection for the attempt's next request."""
-        self.idle.append(self.connection)
+        self.idle_connections.append(self.connection)
 
 
 class HostClient:
@@ -82,141 +88,177 @@ class HostClient:
         #: The token of each host at which the mirror has asked for the secret.
         self.tokens: dict[HostEntry, str] = {}
         self._host = host
-        self._is_2 = host.release >= (2, 0)
+        self._is_containerd_2 = host.release >= (2, 0)
         self._registry, _, self._repository = repository_of(name).partition("/")
         self._name = name
         self._errors: list[_RequestFailed] = []
         self._secret = secret
         # The hosts at which the registry has asked for the secret.
-        self._logins: set[HostEntry] = set()
+        self._entries_with_login: set[HostEntry] = set()
         # The open connections, by the host that was asked and the address that they lead to.
-        self._idle: defaultdict[tuple[HostEntry, tuple[str, int]], list[socket]] = defaultdict(list)
+        self._idle_connections: defaultdict[tuple[HostEntry, tuple[str, int]], list[socket]] = defaultdict(list)
 
     def close(self) -> None:
-        for connections in self._idle.values():
-            for each in connections:
-                each.close()
+        for connections in self._idle_connections.values():
+            for connection in connections:
+                connection.close()
 
     @property
     def error(self) -> str:
         """The error that containerd reports if no host resolves the name."""
-        priorities = {None: 1, 404: 2} if self._is_2 else {404: 0}
-        return str(max(self._errors, key=lambda each: priorities.get(each.status, 3)))
+        # An error without a response has the status None. Of several errors with the highest priority, the first wins.
+        priority_by_status = {None: 1, 404: 2} if self._is_containerd_2 else {404: 0}
+        highest_priority = 3
+        return str(max(self._errors, key=lambda error: priority_by_status.get(error.status, highest_priority)))
 
-    def places(self) -> Iterator[tuple[HostEntry, str]]:
-        """Yield each host and path at which containerd tries to resolve the name."""
-        reference = self._name[len(repository_of(self._name)) + 1 :]
+    def places_to_resolve(self) -> Iterator[tuple[HostEntry, str]]:
+        """Yield each host and path at which containerd tries to resolve the name.
+
+        Later places depend on the errors at earlier ones, so request each place before you take the next.
+        """
+        tag_or_digest = self._name[len(repository_of(self._name)) + 1 :]
         is_digest = "@" in self._name
-        yield from ((each, f"manifests/{reference}") for each in self.entries if each.resolves or is_digest)
-        has_status = any(each.status not in (None, 404) for each in self._errors)
-        if is_digest and not (self._is_2 and has_status):
-            yield from ((each, f"blobs/{reference}") for each in self.entries)
+        for entry in self.entries:
+            if entry.resolves_tags or is_digest:
+                yield entry, f"manifests/{tag_or_digest}"
 
-    def request(self, entry: HostEntry, method: str, path: str, fields: str = "") -> Response | None:
+        # A digest that no host has as a manifest may still be a blob.
+        was_refused = any(error.status not in (None, 404) for error in self._errors)
+        if is_digest and not (self._is_containerd_2 and was_refused):
+            for entry in self.entries:
+                yield entry, f"blobs/{tag_or_digest}"
+
+    def request(self, entry: HostEntry, method: str, path: str, header_lines: str = "") -> Response | None:
         """Ask one host, and read the head of the response. Return None unless the host has the content."""
-        query = "" if self._registry in entry.api else f"?ns={self._registry}"
+        query = "" if self._registry in entry.api_url else f"?ns={self._registry}"
         try:
-            return self._repeat(entry, method, f"{entry.api}/{self._repository}/{path}{query}", fields)
+            return self._request_with_retries(
+                entry, method, f"{entry.api_url}/{self._repository}/{path}{query}", header_lines
+            )
         except _RequestFailed as error:
             self._errors.append(error.with_traceback(None))
             return None
 
-    def _repeat(self, entry: HostEntry, method: str, url: str, fields: str) -> Response:
-        previous = None
+    def _request_with_retries(self, entry: HostEntry, method: str, url: str, header_lines: str) -> Response:
+        """Return a 2xx response, or raise `_RequestFailed`."""
+        repeats_server_errors = self._is_containerd_2 and entry is self.entries[-1]
+        last_server_error = None
         for _ in range(_MAX_REQUESTS):
-            response = self._follow(entry, method, url, fields)
-            if (status := response.status) < 300:
+            response = self._follow_redirects(entry, method, url, header_lines)
+            status = response.status
+            if status < 300:
                 return response
-            if status == 401 and (challenge := response.field("WWW-Authenticate")):
+
+            challenge = response.header("WWW-Authenticate")
+            if status == 401 and challenge:
                 self._log_in(entry, challenge)
-            elif status in (500, 503, 504) and self._is_2 and entry is self.entries[-1] and status != previous:
-                previous = status
+            elif status in (500, 503, 504) and repeats_server_errors and status != last_server_error:
+                last_server_error = status
             elif status != 429:
                 break
+
         if status == 404:
             raise _RequestFailed(f"{self._name}: not found", status)
         raise _RequestFailed(f"unexpected status from {method} request to {url}: {response.status_text}", status)
 
     def _log_in(self, entry: HostEntry, challenge: str) -> None:
+        """Prepare the answer to a 401. The mirror sends a Bearer challenge, and the registry a Basic one."""
         if realm := re.match('Bearer realm="([^"]*)"', challenge):
             self.tokens[entry] = self.tokens.get(entry) or self._fetch_token(entry, realm[1])
         elif self._secret is Secret.NONE:
             raise _RequestFailed(f"{_DENIED}: authorization failed: no basic auth credentials")
         else:
-            self._logins.add(entry)
+            self._entries_with_login.add(entry)
 
     def _fetch_token(self, entry: HostEntry, realm: str) -> str:
+        """Exchange the pull's secret for a token. Go sends the "user:password@" of the realm's URL as a header."""
         user_info, _, place = realm.removeprefix("http://").partition("@")
         realm = f"http://{place}"
-        fields = f"Authorization: Basic {b64encode(user_info.encode()).decode()}\r\n"
+        header_lines = f"Authorization: Basic {b64encode(user_info.encode()).decode()}\r\n"
         if self._secret is Secret.NONE:
-            response = self._send(entry, "GET", realm, fields)
+            response = self._send(entry, "GET", realm, header_lines)
         else:
             form = urlencode({"grant_type": "password", "username": registry.USER, "password": self._secret.value})
-            fields += f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(form)}\r\n"
-            response = self._send(entry, "POST", realm, fields, form)
+            header_lines += f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(form)}\r\n"
+            response = self._send(entry, "POST", realm, header_lines, form)
+
         if response.status != 200:
             raise _RequestFailed(f"failed to authorize: unexpected status: {response.status}")
         with response.connection as connection:
             try:
-                document = json.loads(connection.recv(int(response.field("Content-Length"))))
+                document = json.loads(connection.recv(int(response.header("Content-Length"))))
             except (OSError, ValueError) as error:
                 raise _RequestFailed("failed to authorize: unable to decode token response") from error
         return document["token" if self._secret is Secret.NONE else "access_token"]
 
-    def _follow(self, entry: HostEntry, method: str, url: str, fields: str) -> Response:
+    def _follow_redirects(self, entry: HostEntry, method: str, url: str, header_lines: str) -> Response:
         """Send a request, and follow its redirects."""
-        fields = entry.fields + fields
+        header_lines = entry.header_lines + header_lines
         if token := self.tokens.get(entry):
-            fields = re.sub("Authorization: .*\n", "", fields) + f"Authorization: Bearer {token}\r\n"
+            header_lines = re.sub("Authorization: .*\n", "", header_lines)
+            header_lines += f"Authorization: Bearer {token}\r\n"
+
         for _ in range(_MAX_REDIRECTS):
-            response = self._send(entry, method, url, fields)
+            response = self._send(entry, method, url, header_lines)
             if response.status // 100 != 3:
                 return response
-            location = response.field("Location")
-            if location.startswith(":"):
+            location = response.header("Location")
+            if location.startswith(":"):  # Go can't parse this as a URL
                 reason = f'failed to parse Location header "{location}": parse ":": missing protocol scheme'
                 raise _no_response(method, url, reason)
             url = urljoin(url, location)
-            assert urlsplit(url)[:2] == urlsplit(entry.api)[:2], f"a redirect to another host or scheme: {url}"
+            assert urlsplit(url)[:2] == urlsplit(entry.api_url)[:2], f"a redirect to another host or scheme: {url}"
         raise _no_response(method, url, f"stopped after {_MAX_REDIRECTS} redirects")
 
-    def _send(self, entry: HostEntry, method: str, url: str, fields: str, body: str = "") -> Response:
+    def _send(self, entry: HostEntry, method: str, url: str, header_lines: str, body: str = "") -> Response:
         """Send one request. After a 2xx, the caller owns the connection."""
-        name, _, target = url.partition("://")[2].partition("/")
-        host, _, port = name.partition(":")
-        address = self.last_asked = host, int(port)
-        lines = f"{method} /{target} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: containerd/v{self._host.containerd}\r\n"
-        if address == registry.ADDRESS and entry in self._logins:
-            lines += registry.login_field(self._secret)
-        idle = self._idle[entry, address]
-        is_reused = bool(idle)
-        with ExitStack() as ending:
-            connection = ending.enter_context(idle.pop() if is_reused else socket())
-            try:
-                if not is_reused:
-                    connection.settimeout((self._is_2 and entry.dial_timeout_s) or _CONNECT_S)
+        authority, _, target = url.partition("://")[2].partition("/")
+        ip, _, port = authority.partition(":")
+        address = ip, int(port)
+        self.last_asked = address
+
+        head = f"{method} /{target} HTTP/1.1\r\nHost: {authority}\r\n"
+        head += f"User-Agent: containerd/v{self._host.containerd}\r\n"
+        if address == registry.ADDRESS and entry in self._entries_with_login:
+            head += registry.login_header(self._secret)
+
+        idle_connections = self._idle_connections[entry, address]
+        is_reused = bool(idle_connections)
+        with ExitStack() as cleanup:
+            connection = cleanup.enter_context(idle_connections.pop() if is_reused else socket())
+            if not is_reused:
+                try:
+                    connection.settimeout(self._dial_timeout_s(entry))
                     connection.connect(address)
-            except OSError as error:
-                reason = "i/o timeout" if isinstance(error, TimeoutError) else "connect: connection refused"
-                raise _no_response(method, url, f"dial tcp {name}: {reason}") from error
+                except OSError as error:
+                    reason = "i/o timeout" if isinstance(error, TimeoutError) else "connect: connection refused"
+                    raise _no_response(method, url, f"dial tcp {authority}: {reason}") from error
+
             try:
-                connection.settimeout(_HEAD_S if self._host.release >= (2, 3) else None)
-                connection.setsockopt(SOL_SOCKET, SO_RCVLOWAT, 1)
-                connection.sendall(f"{lines}{fields}\r\n{body}".encode())
-                response = Response(connection, address, registry.read_head(connection), idle)
+                connection.settimeout(_RESPONSE_TIMEOUT_S if self._host.release >= (2, 3) else None)
+                connection.setsockopt(SOL_SOCKET, SO_RCVLOWAT, 1)  # reading the previous body has raised this mark
+                connection.sendall(f"{head}{header_lines}\r\n{body}".encode())
+                response = Response(connection, address, registry.read_head(connection), idle_connections)
             except TimeoutError as error:
                 raise _no_response(method, url, "net/http: timeout awaiting response headers") from error
             except OSError as error:
+                # The server may have closed an idle connection, so Go tries again on another one.
                 if is_reused:
-                    return self._send(entry, method, url, fields, body)
+                    return self._send(entry, method, url, header_lines, body)
                 raise _no_response(method, url, "EOF") from error
+
+            # The connection stays open for the body of a success, or for reuse if there is no body to skip.
             if response.status < 300:
-                ending.pop_all()
-            elif method == "HEAD" or response.field("Content-Length") == "0":
-                ending.pop_all()
+                cleanup.pop_all()
+            elif method == "HEAD" or response.header("Content-Length") == "0":
+                cleanup.pop_all()
                 response.release()
         return response
+
+    def _dial_timeout_s(self, entry: HostEntry) -> float:
+        if self._is_containerd_2 and entry.dial_timeout_s:
+            return entry.dial_timeout_s
+        return _DIAL_TIMEOUT_S
 
 
 def _no_response(method: str, url: str, reason: str) -> _RequestFailed:

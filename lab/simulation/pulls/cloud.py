@@ -18,7 +18,7 @@ USUAL = Host(NEW, link=10 * GBIT, disk=131 * MB, cached=800 * MB, unpack_rate=90
 NVME = replace(USUAL, disk=1000 * MB, cached=4000 * MB, unpack_rate=250 * MB)
 #: A small machine that has used up its credits for bursts.
 THIN = replace(USUAL, link=0.75 * GBIT)
-#: The layers of three images, in MB.
+#: The layers of three images, in MB: a web application of 100 MB, and images of 1 GB and 10 GB.
 WEB_MB = 29, 3, 12, 0.5, 40, 0.002, 14, 1.5
 GB_MB = 30, 120, 15, 450, 0.3, 260, 100, 25
 TEN_GB_MB = 30, 60, 1400, 0.01, 2600, 700, 3900, 1100, 200, 10
@@ -30,9 +30,9 @@ _FIRST_BYTE_S = 0.05
 _UPLINK = 4000 * GBIT
 #: The sockets between mirrors have buffers for this speed.
 _BUFFERED_FOR = 200 * MB
-#: A new node pulls these before its first workload, which follows after `_AGENTS_S`.
+#: A new node first pulls the images of the cluster's agents, and its first workload a few seconds later.
 _AGENTS_MB = {"cni": (30, 12), "proxy": (25, 3), "logs": (40, 20, 0.2)}
-_AGENTS_S = 5.0
+_WORKLOAD_DELAY_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -46,12 +46,13 @@ class PodStarts:
 
 @dataclass(frozen=True)
 class CloudRollout:
-    """The first `holders` hosts have the image. Of the others, the first one begins first, and so is the root."""
+    """Builds the scenario of a rollout, and measures its outcome."""
 
     hosts: Sequence[Host]
     layers_mb: Sequence[float] = GB_MB
+    #: So many of the first hosts have the image already. The next host begins to pull before all others.
     holders: int = 0
-    #: The hosts begin within this time. A rolling update has several waves.
+    #: The hosts of one wave begin within this time. A rolling update has several waves.
     spread_s: float = 1.0
     waves: int = 1
     #: The pulling hosts have just joined, so they need the images of the cluster's agents too.
@@ -61,46 +62,69 @@ class CloudRollout:
     seed: int = 0
 
     def scenario(self) -> Scenario:
-        """The last host has pulled another image before, so that the mirrors know a speed of the registry."""
-        layers_mb = {**(_AGENTS_MB if self.are_new else {}), "app": self.layers_mb}
+        layers_mb = {**_AGENTS_MB, "app": self.layers_mb} if self.are_new else {"app": self.layers_mb}
         images = [Image(name, [round(mb * MB) for mb in sizes], has_index=True) for name, sizes in layers_mb.items()]
-        earlier = Image("earlier", [150 * MB, 90 * MB, 40 * MB])
+
+        # The last host pulls another image first, so that the mirrors know a speed of the registry.
+        earlier = Image("earlier", layers=[150 * MB, 90 * MB, 40 * MB])
         pulls = [Pull(len(self.hosts) - 1, earlier.name, by_tag=True)]
-        pulls += [Pull(host, image.name, 5.0, by_tag=True) for host in range(self.holders) for image in images]
-        at_s = 12.0
+        rollout_at_s = 12.0
+
+        # Then the holders pull. They get 25 s, and a further second for each 25 MB.
         if self.holders:
-            at_s += 25 + sum(map(sum, layers_mb.values())) / 25
-        for host, start_s in self._starts_s().items():
+            pulls += [Pull(host, image.name, 5.0, by_tag=True) for host in range(self.holders) for image in images]
+            total_mb = sum(map(sum, layers_mb.values()))
+            rollout_at_s += 25 + total_mb / 25
+
+        for host, start_s in self._start_times_s().items():
             for image in images:
-                delay_s = _AGENTS_S if self.are_new and image.name == "app" else 0.0
-                pulls.append(Pull(host, image.name, at_s + start_s + delay_s, by_tag=True))
-        hosts = [
-            replace(host, options={"bootstrap_peers": "10.0.0.1", "zone": f"zone{number % _ZONES}"})
-            for number, host in enumerate(self.hosts)
-        ]
-        fields = {"uplink": _UPLINK, "stream": _STREAM, "first_byte_s": _FIRST_BYTE_S, "rollout_at_s": at_s}
-        fields |= {"hosts": hosts, "images": [earlier, *images], "pulls": pulls, "patience_s": 900, "seed": self.seed}
+                delay_s = _WORKLOAD_DELAY_S if self.are_new and image.name == "app" else 0.0
+                pulls.append(Pull(host, image.name, rollout_at_s + start_s + delay_s, by_tag=True))
+
+        settings = {
+            "hosts": [
+                replace(host, options={"bootstrap_peers": "10.0.0.1", "zone": f"zone{number % _ZONES}"})
+                for number, host in enumerate(self.hosts)
+            ],
+            "images": [earlier, *images],
+            "pulls": pulls,
+            "uplink": _UPLINK,
+            "stream": _STREAM,
+            "first_byte_s": _FIRST_BYTE_S,
+            "rollout_at_s": rollout_at_s,
+            "patience_s": 900,
+            "seed": self.seed,
+        }
         if self.vanishes is None:
-            return FleetScenario(**fields, buffered_for=_BUFFERED_FOR)
-        host, after_s = self.vanishes
-        return Scenario(
-            **fields, faults=[Fault(Mishap.REBOOT, at_s + after_s, 60.0, host)]
-        )  # its gossip finds failures
+            return FleetScenario(**settings, buffered_for=_BUFFERED_FOR)
+
+        # The cheaper gossip of a `FleetScenario` would not notice the loss.
+        lost_host, after_s = self.vanishes
+        power_loss = Fault(Mishap.REBOOT, at_s=rollout_at_s + after_s, for_s=60.0, host=lost_host)
+        return Scenario(**settings, faults=[power_loss])
 
     def measured(self, outcome: Outcome) -> PodStarts:
         """Return the figures of the hosts that stay. Raises `AssertionError` after a failure."""
-        failures = [*outcome.errors, *(failure for each in outcome.pulls for failure in each.failures)]
+        failures = [*outcome.errors, *(failure for result in outcome.pulls for failure in result.failures)]
         assert not failures, failures[:3]
-        scenario, lost = outcome.scenario, self.vanishes and self.vanishes[0]
-        timed = [it for it in outcome.pulls if it.pull.at_s >= scenario.rollout_at_s and it.pull.host != lost]
-        copies = sum(each.registry_bytes for each in timed) / sum(sum(image.layers) for image in scenario.images[1:])
-        seconds = [each.seconds for each in timed if each.pull.image == "app"]
-        return PodStarts(copies, median(seconds), max(seconds))
 
-    def _starts_s(self) -> dict[int, float]:
-        rng, pulling = Random(self.seed), range(self.holders, len(self.hosts))
-        wave_s = 5 + sum(self.layers_mb) / 40
-        starts_s = {pulling[0]: 0.0}
-        for number, host in enumerate(pulling[1:], 1):
-            starts_s[host] = number * self.waves // len(pulling) * wave_s + rng.uniform(0.05, self.spread_s)
-        return starts_s
+        lost_host = self.vanishes[0] if self.vanishes else None
+        in_rollout = [result for result in outcome.pulls if result.pull.at_s >= outcome.scenario.rollout_at_s]
+        results = [result for result in in_rollout if result.pull.host != lost_host]
+
+        _earlier, *images = outcome.scenario.images
+        copies = sum(result.registry_bytes for result in results) / sum(sum(image.layers) for image in images)
+        seconds = [result.seconds for result in results if result.pull.image == "app"]
+        return PodStarts(copies, median_s=median(seconds), last_s=max(seconds))
+
+    def _start_times_s(self) -> dict[int, float]:
+        """Return when each pulling host begins, counted from the start of the rollout."""
+        rng = Random(self.seed)
+        pulling_hosts = range(self.holders, len(self.hosts))
+        wave_interval_s = 5 + sum(self.layers_mb) / 40  # a wave gets 5 s, and a further second for each 40 MB
+
+        start_times_s = {pulling_hosts[0]: 0.0}
+        for position, host in enumerate(pulling_hosts[1:], start=1):
+            wave = position * self.waves // len(pulling_hosts)
+            start_times_s[host] = wave * wave_interval_s + rng.uniform(0.05, self.spread_s)
+        return start_times_s

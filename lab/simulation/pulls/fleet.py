@@ -1,7 +1,11 @@
-"""Rollouts in fleets: many hosts pull the same image at about the same time. Speeds are in bytes per second."""
+"""Builds and measures rollouts in fleets: many hosts pull the same image at about the same time.
+
+A `Fleet` has a few figures, such as the number of nodes and the speed of their links. `Fleet.scenario` turns them into
+hosts and pulls, and `Fleet.measured` turns the outcome into a `Rollout`. Speeds are in bytes per second.
+"""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from random import Random
 
@@ -9,7 +13,9 @@ from app.peers.cells import MAX_CELL_NODES
 from lab.simulation.pulls.scenario import MB, NEW, Fault, Host, Image, Mishap, Outcome, Pull, PullResult, Scenario
 
 #: The pulls of `Fleet.first` begin at this interval.
-_TURN_S = 0.2
+_FIRST_PULLS_INTERVAL_S = 0.2
+#: The hosts have time until then to learn the registry's speed from an earlier image.
+_WARM_UP_S = 6.0
 
 
 @dataclass(frozen=True)
@@ -26,15 +32,16 @@ class FleetScenario(Scenario):
 
 @dataclass(frozen=True)
 class Rollout:
-    """What was measured. `copies` of the image came from the registry, and `crossed` copies from other zones.
+    """What was measured in one rollout."""
 
-    The times are those of the last node, of the last one with full speed and no fault, and of a single download.
-    """
-
+    #: How often the registry has sent the image.
     copies: float
+    #: How often the image has crossed the border of a zone. With several rollouts, this is the mean of all.
     crossed: float
+    #: The longest pull, and the longest pull of a host that has full speed and no fault.
     last_s: float
     last_fast_s: float
+    #: For comparison: the time of a single download from the registry.
     alone_s: float
 
 
@@ -44,12 +51,15 @@ class Fleet:
 
     nodes: int
     layers_mb: Sequence[float] = (150, 80, 40, 20, 10)
+    #: The speed of each node's link, in each direction.
     sends: float = 125 * MB
     receives: float = 125 * MB
+    #: The speed of the registry, which all nodes share.
     uplink: float = 125 * MB
     zones: int = 1
-    #: Each tenth node has this share of the speed, and the last node receives this many times as fast.
+    #: Each tenth node (5, 15, 25, ...) has this share of the usual speed.
     tenth: float = 1.0
+    #: The last node receives this many times as fast as the others.
     larger: float = 1.0
     #: In the rollouts, the registry has this share of `uplink`.
     registry_share: float = 1.0
@@ -72,39 +82,54 @@ class Fleet:
 
     @property
     def hosts(self) -> int:
+        """The number of simulated hosts."""
         return self.stand_ins or self.nodes
 
     @property
     def size(self) -> float:
+        """The bytes of one image."""
         return sum(self.layers_mb) * MB
 
     @property
     def alone_s(self) -> float:
+        """How long a single node needs to download the image from the registry."""
         return self.size / min(self.receives, self.uplink * self.registry_share)
 
     @property
     def without_s(self) -> float:
         """How long a rollout takes at least without mirrors."""
-        return max(self.size / self.receives / self.tenth, self.nodes * self.size / self.uplink / self.registry_share)
+        slowest_link_s = self.size / self.receives / self.tenth
+        shared_uplink_s = self.nodes * self.size / self.uplink / self.registry_share
+        return max(slowest_link_s, shared_uplink_s)
 
     def scenario(self) -> FleetScenario:
-        rng, layers = Random(self.seed), [round(each * MB) for each in self.layers_mb]
+        rng = Random(self.seed)
+        layers = [round(size_mb * MB) for size_mb in self.layers_mb]
         images = [Image(f"app{self.seed}-{number}", layers) for number in range(self.rollouts)]
-        earlier = Image("earlier", [round(0.8 * min(self.larger * self.receives, self.uplink))] * 2)
-        pulls, at_s = [Pull(self.hosts - 1, earlier.name, by_tag=True)], 6.0
+
+        # The last host needs 0.8 s for each of the earlier image's two layers.
+        last_hosts_speed = min(self.larger * self.receives, self.uplink)
+        earlier = Image("earlier", layers=[round(0.8 * last_hosts_speed)] * 2)
+        pulls = [Pull(self.hosts - 1, earlier.name, by_tag=True)]
+
+        at_s = _WARM_UP_S
+        pulling_hosts = range(self.hosts)
         if self.is_held:
             pulls += [Pull(0, image.name, at_s, by_tag=True) for image in images]
-            at_s += self.rollouts * self.alone_s + 12
+            at_s += self.rollouts * self.alone_s + 12  # the holder's downloads, and a pause
+            pulling_hosts = range(1, self.hosts)
+
+        rollout_interval_s = 4 * self.alone_s + 10  # enough for one rollout to end before the next
         for number, image in enumerate(images):
-            begin_s = at_s + number * (4 * self.alone_s + 10)
-            hosts = range(self.is_held, self.hosts)
-            pulls += [Pull(host, image.name, begin_s + self._start_s(host, rng), self.by_tag) for host in hosts]
+            begin_s = at_s + number * rollout_interval_s
+            pulls += [Pull(host, image.name, begin_s + self._start_s(host, rng), self.by_tag) for host in pulling_hosts]
+
         return FleetScenario(
-            [self._host(number) for number in range(self.hosts)],
-            [earlier, *images],
-            pulls,
-            [Fault(each.mishap, at_s + each.at_s, each.for_s, each.host) for each in self.faults],
-            self.uplink,
+            hosts=[self._host(number) for number in range(self.hosts)],
+            images=[earlier, *images],
+            pulls=pulls,
+            faults=[replace(fault, at_s=at_s + fault.at_s) for fault in self.faults],
+            uplink=self.uplink,
             seed=self.seed,
             later_uplink=self.uplink * self.registry_share,
             rollout_at_s=at_s,
@@ -113,36 +138,47 @@ class Fleet:
         )
 
     def measured(self, outcome: Outcome) -> list[Rollout]:
-        """Return the figures of each rollout. `crossed` is the mean of all. Raises `AssertionError` after a failure."""
-        failures = [*outcome.errors, *(failure for each in outcome.pulls for failure in each.failures)]
+        """Return the figures of each rollout. Raises `AssertionError` after a failure."""
+        failures = [*outcome.errors, *(failure for result in outcome.pulls for failure in result.failures)]
         assert not failures, failures[:3]
 
-        # Without anti-entropy, a new mirror knows no holders. So its copy says nothing about the product.
-        rebooted = {each.host for each in self.faults if each.mishap is Mishap.REBOOT}
-
-        def rollout(pulls: list[PullResult]) -> Rollout:
-            copies = sum(each.registry_bytes for each in pulls if each.pull.host not in rebooted) / self.size
-            last_fast_s = max(each.seconds for each in pulls if self._is_fast(each.pull.host))
-            crossed = outcome.crossed_bytes / self.size / self.rollouts
-            return Rollout(copies, crossed, max(each.seconds for each in pulls), last_fast_s, self.alone_s)
-
         began_s = self.scenario().rollout_at_s
-        timed = [each for each in outcome.pulls if each.pull.at_s >= began_s]
-        images = outcome.scenario.images[1:]
-        return [rollout([each for each in timed if each.pull.image == image.name]) for image in images]
+        timed = [result for result in outcome.pulls if result.pull.at_s >= began_s]
+        _earlier, *images = outcome.scenario.images
+        return [
+            self._measure_rollout(outcome, [result for result in timed if result.pull.image == image.name])
+            for image in images
+        ]
+
+    def _measure_rollout(self, outcome: Outcome, results: list[PullResult]) -> Rollout:
+        # A `FleetWorld` has no anti-entropy, so a new mirror knows no holders. Its copy says nothing about the product.
+        rebooted = {fault.host for fault in self.faults if fault.mishap is Mishap.REBOOT}
+        registry_bytes = sum(result.registry_bytes for result in results if result.pull.host not in rebooted)
+        return Rollout(
+            copies=registry_bytes / self.size,
+            crossed=outcome.crossed_bytes / self.size / self.rollouts,
+            last_s=max(result.seconds for result in results),
+            last_fast_s=max(result.seconds for result in results if self._is_fast(result.pull.host)),
+            alone_s=self.alone_s,
+        )
 
     def _start_s(self, number: int, rng: Random) -> float:
+        """Return when this host begins to pull, counted from the start of the rollout."""
         if number in self.first:
-            return _TURN_S * self.first.index(number)
-        return rng.uniform(_TURN_S * len(self.first), self.spread_s)
+            return _FIRST_PULLS_INTERVAL_S * self.first.index(number)
+        return rng.uniform(_FIRST_PULLS_INTERVAL_S * len(self.first), self.spread_s)
 
     def _is_fast(self, number: int) -> bool:
-        return self._share(number) == 1 and all(each.host != number for each in self.faults)
+        return self._speed_share(number) == 1 and all(fault.host != number for fault in self.faults)
 
-    def _share(self, number: int) -> float:
+    def _speed_share(self, number: int) -> float:
         return self.tenth if number % 10 == 5 else 1.0
 
     def _host(self, number: int) -> Host:
-        share, larger = self._share(number), self.larger if number == self.hosts - 1 else 1.0
-        options = {"bootstrap_peers": "10.0.0.1"} | ({"zone": f"zone{number % self.zones}"} if self.zones > 1 else {})
+        options = {"bootstrap_peers": "10.0.0.1"}
+        if self.zones > 1:
+            options["zone"] = f"zone{number % self.zones}"
+
+        share = self._speed_share(number)
+        larger = self.larger if number == self.hosts - 1 else 1.0
         return Host(self.containerd, link=share * self.sends, receives=share * larger * self.receives, options=options)

@@ -1,4 +1,9 @@
-"""The hosts.toml of each `Layout`, and those of checks. The model reads the files that the real code writes."""
+"""Writes and reads the hosts.toml files of the simulated containerds.
+
+A hosts.toml lists the servers that containerd asks for a registry's images, in order. Each of them is an *entry* here,
+because a `Host` is a simulated machine. The product's own code writes the files, and the model reads them as containerd
+does, so a mistake in a file shows in the simulation. The files for the mirror's registry checks are read likewise.
+"""
 
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -14,48 +19,69 @@ from app.hosts.registries import Registry
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.scenario import Host, Layout
 
+#: The address at which each containerd reaches the mirror of its own machine.
 MIRROR = "127.0.0.1", 7950
 _MIRROR_URL = "http://{}:{}".format(*MIRROR)
 #: Bottlerocket writes this file itself, and none for checks; see `lab/profiles/bottlerocket.toml`.
 _SINGLE_FILE = f'[host."{_MIRROR_URL}/single/v2"]\ncapabilities = ["pull", "resolve"]\noverride_path = true\n'
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False)  # a client keeps a login for each entry, even for two that look the same
 class HostEntry:
-    """A host of a hosts.toml. `api` is its URL up to `/v2`, and `fields` are its lines in the head of a request."""
+    """One server of a hosts.toml."""
 
-    api: str
-    resolves: bool = True
-    fields: str = ""
+    #: Its URL up to and including `/v2`.
+    api_url: str
+    #: Whether containerd may ask it for the digest of a tag.
+    resolves_tags: bool = True
+    #: The lines that containerd adds to the head of each request.
+    header_lines: str = ""
     dial_timeout_s: float | None = None
 
 
-def write_hosts(certs_dir: Path, host: Host, token: str) -> Sequence[HostEntry]:
-    """Write the files unless they exist. Return a pull's hosts in containerd's order; the last one is the registry."""
-    if not certs_dir.exists():
-        certs_dir.mkdir(parents=True)
-        if host.layout is Layout.SINGLE:
-            (certs_dir / "_default").mkdir()
-            (certs_dir / "_default/hosts.toml").write_text(_SINGLE_FILE)
-        else:
-            mirrors = Mirrors((_MIRROR_URL,), containerd=host.release[0], token=token)
-            HostsFiles(certs_dir).add([Registry.parse(f"https://{registry.NAME}")], mirrors, with_checks=True)
-    return read_hosts(str(certs_dir), registry.NAME)
+def ensure_hosts_files(certs_dir: Path, host: Host, token: str) -> None:
+    """Write the files for this host's layout, unless another host that shares `certs_dir` has done so."""
+    if certs_dir.exists():
+        return
+
+    certs_dir.mkdir(parents=True)
+    if host.layout is Layout.SINGLE:
+        (certs_dir / "_default").mkdir()
+        (certs_dir / "_default/hosts.toml").write_text(_SINGLE_FILE)
+    else:
+        mirrors = Mirrors((_MIRROR_URL,), containerd=host.release[0], token=token)
+        HostsFiles(certs_dir).add([Registry.parse(f"https://{registry.NAME}")], mirrors, with_checks=True)
 
 
-@cache
-def read_hosts(host_dir: str, name: str) -> Sequence[HostEntry]:
-    """Return a registry's hosts in containerd's order. Like containerd, ignore a `host_dir` that does not exist."""
-    files = [Path(host_dir, each, "hosts.toml") for each in (f"{name.replace(':', '_')}_", name, "_default")]
-    document = tomllib.loads(next((each.read_text() for each in files if host_dir and each.exists()), "[host]"))
-    tables = [*document["host"].items(), (document.get("server", f"https://{name}"), document)]
-    return [_entry(url, table) for url, table in tables]
+@cache  # the files don't change during a run, and a fleet would parse them a thousand times
+def read_entries(certs_dir: str, registry_name: str) -> Sequence[HostEntry]:
+    """Return a registry's entries in the order in which containerd asks them. The last one is the registry itself."""
+    file = _find_hosts_file(certs_dir, registry_name)
+    document = tomllib.loads(file.read_text()) if file else {"host": {}}
+
+    entries = [_parse_entry(url, settings) for url, settings in document["host"].items()]
+    # The file's `server` comes last, and has its settings at the top level.
+    server_url = document.get("server", f"https://{registry_name}")
+    return [*entries, _parse_entry(server_url, document)]
 
 
-def _entry(url: str, table: Mapping[str, Any]) -> HostEntry:
+def _find_hosts_file(certs_dir: str, registry_name: str) -> Path | None:
+    """Return the file that containerd would use. Like containerd, ignore a directory that does not exist."""
+    if not certs_dir:
+        return None
+
+    escaped_name = registry_name.replace(":", "_") + "_"  # containerd looks for "a.test:5000" in "a.test_5000_" first
+    for directory in escaped_name, registry_name, "_default":
+        file = Path(certs_dir, directory, "hosts.toml")
+        if file.exists():
+            return file
+    return None
+
+
+def _parse_entry(url: str, settings: Mapping[str, Any]) -> HostEntry:
     return HostEntry(
-        url if table.get("override_path") else f"{url.removesuffix('/v2')}/v2",
-        "resolve" in table.get("capabilities", ["resolve"]),
-        "".join(f"{name}: {value}\r\n" for name, value in table.get("header", {}).items()),
-        seconds(table["dial_timeout"]) if "dial_timeout" in table else None,
+        api_url=url if settings.get("override_path") else f"{url.removesuffix('/v2')}/v2",
+        resolves_tags="resolve" in settings.get("capabilities", ["resolve"]),
+        header_lines="".join(f"{name}: {value}\r\n" for name, value in settings.get("header", {}).items()),
+        dial_timeout_s=seconds(settings["dial_timeout"]) if "dial_timeout" in settings else None,
     )

@@ -29,24 +29,31 @@ from gevent._hub_local import set_hub
 
 #: Each event takes this long, so that a loop that waits for a deadline reaches it.
 _EVENT_S = 1e-6
+#: The wall clock is this far ahead of the monotonic one.
 _EPOCH_S = 1_800_000_000
-READ, WRITE = 1, 2
+#: gevent's codes for what an `IoWatcher` waits for.
+READ = 1
+WRITE = 2
 
 
 @dataclass(eq=False)
 class Process:
+    """A simulated program, such as a mirror or a containerd. All of them run in one real process."""
+
     name: str
     #: The `Machine` whose network it uses.
     machine: Any = None
     runs: bool = True
     #: The callbacks that became due while it did not run.
-    held: list[tuple["Watcher", int]] = field(default_factory=list)
+    postponed: list[tuple["Watcher", int]] = field(default_factory=list)
     #: What the kernel closes when the process ends.
     sockets: dict[Any, None] = field(default_factory=dict)
 
     @contextmanager
     def current(self) -> Iterator[None]:
-        before, LOOP.process = LOOP.process, self
+        """Let the timers, greenlets and sockets that the `with` block creates belong to this process."""
+        before = LOOP.process
+        LOOP.process = self
         try:
             yield
         finally:
@@ -66,47 +73,59 @@ class Process:
 
     def thaw(self) -> None:
         self.runs = True
-        LOOP.ready.extend(self.held)
-        self.held.clear()
+        LOOP.ready.extend(self.postponed)
+        self.postponed.clear()
 
     def kill(self) -> None:
         """End the process like SIGKILL: none of its code runs any more."""
         self.runs = False
-        for each in list(self.sockets):
-            each.close()
+        for endpoint in list(self.sockets):
+            endpoint.close()
 
 
 class Watcher:
     """A callback or timer of the event loop, with the interface that gevent expects."""
 
-    ref, active, pending = True, False, False
+    # gevent reads these three.
+    ref = True
+    active = False
+    pending = False
 
     def __init__(self, after_s: float = 0.0) -> None:
         self.after_s = after_s
         self.callback: Callable[..., object] | None = None
         self.args: tuple[object, ...] = ()
         #: Changes with each `start` and `stop`, which makes the older entries in the loop's queues invalid.
-        self.turn = 0
+        self.generation = 0
 
     def arm(self, callback: Callable[..., object], args: tuple[object, ...]) -> None:
-        self.callback, self.args, self.active, self.process = callback, args, True, LOOP.process
-        self.turn += 1
+        """Set the callback, which belongs to the current process, without scheduling it."""
+        self.callback = callback
+        self.args = args
+        self.active = True
+        self.process = LOOP.process
+        self.generation += 1
 
     def start(self, callback: Callable[..., object], *args: object, update: object = None) -> None:
         self.arm(callback, args)
         self.schedule()
 
     def schedule(self) -> None:
-        heapq.heappush(LOOP.timers, (LOOP.time + max(self.after_s, _EVENT_S), next(LOOP.order), self, self.turn))
+        due_at = LOOP.time + max(self.after_s, _EVENT_S)
+        heapq.heappush(LOOP.timers, (due_at, next(LOOP.order), self, self.generation))
 
     def fire(self) -> None:
-        callback, self.active, self.pending = self.callback, False, False
-        self.turn += 1
-        callback(*self.args)
+        self.active = False
+        self.pending = False
+        self.generation += 1
+        self.callback(*self.args)
 
     def stop(self) -> None:
-        self.callback, self.args, self.active, self.pending = None, (), False, False
-        self.turn += 1
+        self.callback = None
+        self.args = ()
+        self.active = False
+        self.pending = False
+        self.generation += 1
 
     def close(self) -> None:
         self.stop()
@@ -121,15 +140,18 @@ class Watcher:
 class IoWatcher(Watcher):
     """Waits until a simulated socket, or a real descriptor of inotify, is ready."""
 
-    def __init__(self, number: int, events: int) -> None:
+    def __init__(self, descriptor: int, events: int) -> None:
         super().__init__()
-        self.number, self.events, self.socket = number, events, LOOP.sockets.get(number)
+        self.descriptor = descriptor
+        self.events = events
+        #: None if the descriptor is a real one.
+        self.socket = LOOP.sockets.get(descriptor)
 
     def start(self, callback: Callable[..., object], *args: object, update: object = None) -> None:
         self.arm(callback, args)
         if self.socket is None:
-            LOOP.polled[self.number] = self
-            LOOP.poll.register(self.number, select.POLLIN)
+            LOOP.polled[self.descriptor] = self
+            LOOP.poll.register(self.descriptor, select.POLLIN)
         else:
             self.socket.watchers[self] = None
             self.socket.notify()
@@ -138,23 +160,35 @@ class IoWatcher(Watcher):
         super().stop()
         if self.socket is not None:
             self.socket.watchers.pop(self, None)
-        elif LOOP.polled.get(self.number) is self:
-            del LOOP.polled[self.number]
-            LOOP.poll.unregister(self.number)
+        elif LOOP.polled.get(self.descriptor) is self:
+            del LOOP.polled[self.descriptor]
+            LOOP.poll.unregister(self.descriptor)
 
 
 class Loop:
-    """An event loop for gevent that never waits."""
+    """An event loop for gevent that never waits: if no callback is ready, it sets the clock to the next timer.
 
-    default, error_handler, approx_timer_resolution = False, None, _EVENT_S
+    gevent dictates the names and the arguments of the public methods.
+    """
+
+    default = False
+    error_handler = None
+    approx_timer_resolution = _EVENT_S
 
     def __init__(self) -> None:
-        self.time, self.iteration, self.order = 1000.0, 0, count()
+        self.time = 1000.0
+        self.iteration = 0
+        #: Numbers the timers, so that two with the same time fire in the order of their starts.
+        self.order = count()
+        #: The process whose code is running.
         self.process = KERNEL
+        #: The watchers that are due, each with its generation at the time when it was queued.
         self.ready: deque[tuple[Watcher, int]] = deque()
+        #: A heap of time, order, watcher and generation.
         self.timers: list[tuple[float, int, Watcher, int]] = []
         #: The simulated sockets by their descriptors.
         self.sockets: dict[int, Any] = {}
+        #: The real descriptors that a watcher waits for.
         self.poll = select.poll()
         self.polled: dict[int, IoWatcher] = {}
 
@@ -164,48 +198,51 @@ class Loop:
     def update_now(self) -> None:
         pass
 
-    def closing_fd(self, number: int) -> bool:
+    def closing_fd(self, descriptor: int) -> bool:
         return False
 
     def timer(self, after: float, repeat: float = 0.0, ref: bool = True, priority: object = None) -> Watcher:
         return Watcher(after)
 
-    def io(self, number: int, events: int, ref: bool = True, priority: object = None) -> IoWatcher:
-        return IoWatcher(number, events)
+    def io(self, descriptor: int, events: int, ref: bool = True, priority: object = None) -> IoWatcher:
+        return IoWatcher(descriptor, events)
 
     def run_callback(self, callback: Callable[..., object], *args: object) -> Watcher:
         watcher = _Callback()
         watcher.arm(callback, args)
         watcher.pending = True
-        self.ready.append((watcher, watcher.turn))
+        self.ready.append((watcher, watcher.generation))
         return watcher
 
     run_callback_threadsafe = run_callback
 
     def run(self) -> None:
-        while self.ready or self._advance():
-            watcher, turn = entry = self.ready.popleft()
-            if turn != watcher.turn:
+        while self.ready or self._advance_clock():
+            watcher, generation = self.ready.popleft()
+            if generation != watcher.generation:  # stopped or restarted since it was queued
                 continue
             if not watcher.process.runs:
-                watcher.process.held.append(entry)
+                watcher.process.postponed.append((watcher, generation))
                 continue
+
             self.process = watcher.process
             try:
                 watcher.fire()
             except Exception:  # noqa: BLE001 - as gevent's own loop does
                 self.error_handler.handle_error(watcher, *sys.exc_info())
 
-    def _advance(self) -> bool:
+    def _advance_clock(self) -> bool:
         """Make the next event ready. Return False if there is none."""
-        for number, _ in self.poll.poll(0):
-            self.poll.unregister(number)
-            self.polled.pop(number).schedule()
+        for descriptor, _ in self.poll.poll(0):
+            self.poll.unregister(descriptor)
+            self.polled.pop(descriptor).schedule()
+
         while self.timers:
-            at, _, watcher, turn = heapq.heappop(self.timers)
-            if turn == watcher.turn:
-                self.time, self.iteration = at, self.iteration + 1
-                self.ready.append((watcher, turn))
+            due_at, _, watcher, generation = heapq.heappop(self.timers)
+            if generation == watcher.generation:
+                self.time = due_at
+                self.iteration += 1
+                self.ready.append((watcher, generation))
                 return True
         return False
 
@@ -223,6 +260,8 @@ class _Callback(Watcher):
 
 
 class _OrderedSet(dict[object, None]):
+    """A set that keeps its order of insertion. Elsewhere, a `dict[..., None]` serves the same purpose."""
+
     def add(self, item: object) -> None:
         self[item] = None
 
@@ -240,20 +279,26 @@ def install() -> None:
     hub = gevent.hub.Hub(loop=LOOP)
     set_hub(hub)
     hub.threadpool = SimpleNamespace(apply=lambda function, args=(), kwds=None: function(*args, **kwds or {}))
-    time.monotonic, time.sleep = LOOP.now, gevent.sleep
+
+    time.monotonic = LOOP.now
+    time.sleep = gevent.sleep
     time.perf_counter = lambda: LOOP.time + next(LOOP.order) * 1e-12  # the real one never returns a value twice
     time.time = lambda: _EPOCH_S + LOOP.time
+
     # The collector would end the greenlets of a killed process, and so run their code.
     gc.disable()
-    # Every file counts as cached: RWF_NOWAIT would show the state of the real machine.
-    read = os.preadv
-    os.preadv = lambda file, buffers, offset, flags=0: read(file, buffers, offset)
+
+    # Every file counts as cached: the flag RWF_NOWAIT would show the state of the real machine.
+    real_preadv = os.preadv
+    os.preadv = lambda file, buffers, offset, flags=0: real_preadv(file, buffers, offset)
+
     # Nothing may depend on the order of a directory, or on the addresses of greenlets.
-    list_directory, new_group = os.listdir, gevent.pool.Group.__init__
-    os.listdir = lambda path=".": sorted(list_directory(path))
+    real_listdir = os.listdir
+    os.listdir = lambda path=".": sorted(real_listdir(path))
+    real_group_init = gevent.pool.Group.__init__
 
     def new_ordered_group(group: gevent.pool.Group) -> None:
-        new_group(group)
+        real_group_init(group)
         group.greenlets = _OrderedSet()
 
     gevent.pool.Group.__init__ = new_ordered_group
@@ -262,4 +307,6 @@ def install() -> None:
 def seed_randomness(seed: int) -> None:
     """Let the seed decide what the product takes from the system's random source."""
     rng = random.Random(f"system {seed}")
-    secrets.randbits, os.urandom, secrets.token_bytes = rng.getrandbits, rng.randbytes, rng.randbytes
+    secrets.randbits = rng.getrandbits
+    secrets.token_bytes = rng.randbytes
+    os.urandom = rng.randbytes

@@ -2,6 +2,9 @@
 
 A small message takes the machines' latency. Other bytes move in steps, in which all connections share each link fairly.
 Bytes are passed on as views and not copied, so the cost of a transfer does not depend on its size.
+
+From the top down: gevent's socket wraps a `Socket`, which has the interface of the system calls. Its `Endpoint` has
+what the kernel would keep: the buffers and the state of the connection. `NETWORK` moves bytes between the endpoints.
 """
 
 import _socket
@@ -23,13 +26,16 @@ from lab.simulation.pulls.kernel import KERNEL, LOOP, READ, IoWatcher
 _STEP_S = 0.02
 #: Number of rounds in which a step's bandwidth is divided. Each round divides what the last one left.
 _ROUNDS = 3
+#: The size of a socket's buffer, in each direction; see also `allow_speed`.
 _BUFFER_BYTES = 3 << 20
+#: Up to this size, unsent bytes count as a message, which does not wait for the next step.
 _MESSAGE_BYTES = 16 << 10
 #: Only this many bytes at the end of a file may be other than zero; see `Blob`.
 TAIL_BYTES = 8 << 10
+#: All layers are sent as views of this buffer, except for their tails.
 ZEROS = memoryview(bytes(128 << 20))
 #: The descriptors of simulated sockets are larger than all real ones.
-NUMBERS = count(1_000_000)
+DESCRIPTORS = count(1_000_000)
 _PORTS = count(20_000)
 
 
@@ -82,8 +88,9 @@ class Buffer:
         self.size += count
         return count
 
-    def take(self, most: int) -> list[memoryview]:
-        taken, left = [], min(most, self.size)
+    def take(self, max_bytes: int) -> list[memoryview]:
+        taken = []
+        left = min(max_bytes, self.size)
         self.size -= left
         while left:
             piece = self._pieces.popleft()
@@ -94,37 +101,52 @@ class Buffer:
             left -= len(piece)
         return taken
 
-    def peek(self, most: int) -> bytes:
-        return b"".join(self._pieces)[:most]
+    def peek(self, max_bytes: int) -> bytes:
+        return b"".join(self._pieces)[:max_bytes]
 
 
 class Endpoint:
     """The kernel's side of a socket."""
 
     def __init__(self, machine: Machine) -> None:
-        self.machine, self.number = machine, next(NUMBERS)
+        self.machine = machine
+        self.descriptor = next(DESCRIPTORS)
         self.address = machine.address, next(_PORTS)
         self.process = KERNEL
+        #: The other end of the connection, once that is established.
         self.peer: Endpoint | None = None
+        #: Of a listening socket: the connections that nobody has accepted yet.
         self.backlog: deque[Endpoint] = deque()
         self.max_backlog = 0
-        self.unsent, self.arrived = Buffer(), Buffer()
+
+        self.unsent = Buffer()
+        self.arrived = Buffer()
         self.watchers: dict[IoWatcher, None] = {}
-        self.wakes_at = 1
+        #: A reader wakes up only when so many bytes have arrived (`SO_RCVLOWAT`).
+        self.min_readable_bytes = 1
+
+        #: An `errno`, or 0.
         self.error = 0
-        self.is_connecting = self.is_closed = self.sends_fin = self.sends_rst = self.at_end = False
-        LOOP.sockets[self.number] = self
+        self.is_connecting = False
+        self.is_closed = False
+        self.sends_fin = False
+        self.sends_rst = False
+        #: Nothing more will arrive.
+        self.is_at_eof = False
+        LOOP.sockets[self.descriptor] = self
 
     def notify(self) -> None:
         """Wake the greenlets that wait for what is possible now."""
-        for watcher in [each for each in self.watchers if self._is_ready(each.events)]:
+        for watcher in [watcher for watcher in self.watchers if self._is_ready(watcher.events)]:
             del self.watchers[watcher]
             watcher.schedule()
 
     def _is_ready(self, events: int) -> bool:
         if events == READ:
-            return bool(self.error or self.at_end or self.backlog) or self.arrived.size >= self.wakes_at
-        return bool(self.error or self.sends_fin) or (self.peer is not None and self.unsent.size < _BUFFER_BYTES // 2)
+            return bool(self.error or self.is_at_eof or self.backlog) or self.arrived.size >= self.min_readable_bytes
+
+        has_room = self.peer is not None and self.unsent.size < _BUFFER_BYTES // 2
+        return bool(self.error or self.sends_fin) or has_room
 
     def connect(self, host: str, port: int) -> None:
         """Send a SYN. Like the kernel, repeat it each second until it arrives."""
@@ -138,14 +160,19 @@ class Endpoint:
             KERNEL.call_later(1.0, self.connect, host, port)
 
     def _establish(self, other: Machine, address: tuple[str, int]) -> None:
-        if (listener := other.listeners.get(address[1])) is None:
+        """Complete the handshake, if the other machine listens at this address and its backlog has room."""
+        ip, port = address
+        listener = other.listeners.get(port)
+        if listener is None:
             self.error = errno.ECONNREFUSED
         elif other is not self.machine and other.unaccepted > listener.max_backlog:
-            KERNEL.call_later(1.0, self.connect, *address)
+            KERNEL.call_later(1.0, self.connect, ip, port)
         elif not self.is_closed:
             self.peer = Endpoint(other)
-            self.peer.peer, self.peer.address = self, address
-            self.address = address[0] if other is self.machine else self.machine.address, self.address[1]
+            self.peer.peer = self
+            self.peer.address = address
+            own_ip = ip if other is self.machine else self.machine.address  # a local client comes from 127.0.0.1
+            self.address = own_ip, self.address[1]
             listener.backlog.append(self.peer)
             listener.notify()
         self.notify()
@@ -163,41 +190,44 @@ class Endpoint:
 
     def send(self, pieces: list[memoryview]) -> int:
         count = self.unsent.put(pieces)
-        self._push()
+        self._start_transmission()
         return count
 
-    def take(self, most: int) -> list[memoryview]:
+    def take(self, max_bytes: int) -> list[memoryview]:
         """Remove received bytes; none at the end of the stream. Raises `OSError`."""
         self.check_readable()
-        pieces = self.arrived.take(most)
+        pieces = self.arrived.take(max_bytes)
+        # A connection within one machine has no steps, so the sender fills the free room at once.
         if self.peer.machine is self.machine and self.peer.unsent.size:
             self.peer.transmit(_BUFFER_BYTES)
         return pieces
 
     def check_readable(self) -> None:
-        if not (self.arrived.size or self.at_end):
+        if not (self.arrived.size or self.is_at_eof):
             raise OSError(self.error or errno.EAGAIN, os.strerror(self.error or errno.EAGAIN))
 
     def shut_down(self, how: int) -> None:
-        self.at_end |= how != socket.SHUT_WR
+        if how != socket.SHUT_WR:
+            self.is_at_eof = True
         if how != socket.SHUT_RD and self.peer is not None:
             self.sends_fin = True
-            self._push()
+            self._start_transmission()
         self.notify()
 
     def close(self) -> None:
         """Close by FIN after the unsent bytes, or by RST if input is unread."""
         if self.is_closed:
             return
-        self.is_closed, self.sends_rst = True, self.arrived.size > 0
+        self.is_closed = True
+        self.sends_rst = self.arrived.size > 0
         self.process.sockets.pop(self, None)
         if self.machine.listeners.get(self.address[1]) is self:
             del self.machine.listeners[self.address[1]]
-        for each in self.backlog:
-            each.close()
+        for unaccepted in self.backlog:
+            unaccepted.close()
         self.shut_down(socket.SHUT_WR)
 
-    def _push(self) -> None:
+    def _start_transmission(self) -> None:
         if self.peer.machine is self.machine:
             self.transmit(_BUFFER_BYTES)
             return
@@ -205,28 +235,35 @@ class Endpoint:
         if self.unsent.size <= _MESSAGE_BYTES:
             KERNEL.call_later(self._latency_s(self.peer.machine), self.transmit, _MESSAGE_BYTES)
 
-    def movable(self) -> int:
+    def movable_bytes(self) -> int:
         return min(self.unsent.size, _BUFFER_BYTES - self.peer.arrived.size)
 
-    def transmit(self, most: int) -> None:
-        """Move up to `most` bytes to the peer, and then a FIN or RST."""
+    def transmit(self, max_bytes: int) -> None:
+        """Move up to `max_bytes` to the peer, and then a FIN or RST."""
         peer = self.peer
         if not self.machine.reaches(peer.machine):
             return
+
         if self.sends_rst or (peer.is_closed and self.unsent.size):
-            for each in self, peer:
-                each.error, each.unsent = errno.ECONNRESET, Buffer()
-        moved = peer.arrived.put(self.unsent.take(min(most, self.movable())))
+            for endpoint in self, peer:
+                endpoint.error = errno.ECONNRESET
+                endpoint.unsent = Buffer()
+
+        moved_bytes = peer.arrived.put(self.unsent.take(min(max_bytes, self.movable_bytes())))
         if self.machine.zone and peer.machine.zone not in ("", self.machine.zone):
-            NETWORK.crossed_bytes += moved
+            NETWORK.crossed_bytes += moved_bytes
+
         if not self.unsent.size:
-            peer.at_end |= self.sends_fin and not peer.error
+            if self.sends_fin and not peer.error:
+                peer.is_at_eof = True
             NETWORK.senders.pop(self, None)
         peer.notify()
         self.notify()
 
 
 class Network:
+    """Moves bytes between machines, in one step each `_STEP_S` for as long as any endpoint has something to send."""
+
     def __init__(self) -> None:
         self.machines: dict[str, Machine] = {}
         #: The endpoints that have something to send to another machine.
@@ -242,30 +279,48 @@ class Network:
             KERNEL.call_later(_STEP_S, self._step)
 
     def _step(self) -> None:
-        links = {
-            each: ((each.machine, "out"), (each.peer.machine, "in"))
-            for each in self.senders
-            if each.machine.reaches(each.peer.machine)
-        }
-        left = {link: int(_STEP_S * link[0].rate(link[1])) for both in links.values() for link in both}
-        shares = dict.fromkeys(links, 0)
-        wanted = {each: int(min(each.movable(), _STEP_S * each.machine.stream)) for each in links}
-        for _ in range(_ROUNDS):
-            active = [each for each, (out, into) in links.items() if wanted[each] and left[out] and left[into]]
-            users = Counter(link for each in active for link in links[each])
-            fair = {link: left[link] // number for link, number in users.items()}
-            for each in active:
-                out, into = links[each]
-                share = min(wanted[each], fair[out], fair[into])
-                shares[each] += share
-                wanted[each] -= share
-                left[out] -= share
-                left[into] -= share
-        for each, share in shares.items():
-            each.transmit(share)
+        for sender, granted_bytes in self._divide_bandwidth().items():
+            sender.transmit(granted_bytes)
+
         self._is_running = bool(self.senders)
         if self._is_running:
             KERNEL.call_later(_STEP_S, self._step)
+
+    def _divide_bandwidth(self) -> dict[Endpoint, int]:
+        """Return how many bytes each sender may move in this step.
+
+        A connection uses two links: the way out of its own machine, and the way into its peer's. In each round, it gets
+        an equal share of what is left of the tighter one.
+        """
+        links_of = {
+            sender: ((sender.machine, "out"), (sender.peer.machine, "in"))
+            for sender in self.senders
+            if sender.machine.reaches(sender.peer.machine)
+        }
+        free_bytes = {
+            (machine, direction): int(_STEP_S * machine.rate(direction))
+            for links in links_of.values()
+            for machine, direction in links
+        }
+        wanted = {sender: int(min(sender.movable_bytes(), _STEP_S * sender.machine.stream)) for sender in links_of}
+        granted = dict.fromkeys(links_of, 0)
+
+        for _ in range(_ROUNDS):
+            competing = [
+                sender
+                for sender, (way_out, way_in) in links_of.items()
+                if wanted[sender] and free_bytes[way_out] and free_bytes[way_in]
+            ]
+            users_by_link = Counter(link for sender in competing for link in links_of[sender])
+            fair_share = {link: free_bytes[link] // users for link, users in users_by_link.items()}
+            for sender in competing:
+                way_out, way_in = links_of[sender]
+                share = min(wanted[sender], fair_share[way_out], fair_share[way_in])
+                granted[sender] += share
+                wanted[sender] -= share
+                free_bytes[way_out] -= share
+                free_bytes[way_in] -= share
+        return granted
 
 
 NETWORK = Network()
@@ -280,19 +335,21 @@ class Socket:
     def __init__(
         self, family: int = socket.AF_INET, kind: int = socket.SOCK_STREAM, proto: int = 0, fileno: int | None = None
     ) -> None:
-        self.family, self.type, self.proto = family, kind, proto
+        self.family = family
+        self.type = kind
+        self.proto = proto
         if fileno is None:
-            fileno = self._own(Endpoint(LOOP.process.machine))
-        self._end: Endpoint = LOOP.sockets[fileno]
+            fileno = self._give_to_current_process(Endpoint(LOOP.process.machine))
+        self._endpoint: Endpoint = LOOP.sockets[fileno]
 
     @staticmethod
-    def _own(end: Endpoint) -> int:
+    def _give_to_current_process(end: Endpoint) -> int:
         end.process = LOOP.process
         end.process.sockets[end] = None
-        return end.number
+        return end.descriptor
 
     def fileno(self) -> int:
-        return self._end.number
+        return self._endpoint.descriptor
 
     detach = fileno
 
@@ -301,86 +358,99 @@ class Socket:
 
     def setsockopt(self, level: int, name: int, value: int) -> None:
         if (level, name) == (socket.SOL_SOCKET, socket.SO_RCVLOWAT):
-            self._end.wakes_at = value
+            self._endpoint.min_readable_bytes = value
 
     def getsockopt(self, level: int, name: int) -> int:
-        return {socket.SO_ERROR: self._end.error, socket.SO_SNDBUF: _BUFFER_BYTES}[name]
+        return {socket.SO_ERROR: self._endpoint.error, socket.SO_SNDBUF: _BUFFER_BYTES}[name]
 
     def getsockname(self) -> tuple[str, int]:
-        return self._end.address
+        return self._endpoint.address
 
     def bind(self, address: tuple[str, int]) -> None:
-        self._end.address = address[0], address[1] or self._end.address[1]
+        self._endpoint.address = address[0], address[1] or self._endpoint.address[1]
 
     def listen(self, backlog: int = 0) -> None:
-        self._end.max_backlog = backlog
-        self._end.machine.listeners[self._end.address[1]] = self._end
+        self._endpoint.max_backlog = backlog
+        self._endpoint.machine.listeners[self._endpoint.address[1]] = self._endpoint
 
     def _accept(self) -> tuple[int, tuple[str, int]]:
-        if not self._end.backlog:
+        if not self._endpoint.backlog:
             raise BlockingIOError(errno.EAGAIN, "no client waits")
-        accepted = self._end.backlog.popleft()
-        return self._own(accepted), accepted.peer.address
+        accepted = self._endpoint.backlog.popleft()
+        return self._give_to_current_process(accepted), accepted.peer.address
 
     def connect_ex(self, address: tuple[str, int]) -> int:
-        if self._end.peer is not None or self.family == socket.AF_UNIX or self.type != socket.SOCK_STREAM:
+        if self._endpoint.peer is not None or self.family == socket.AF_UNIX or self.type != socket.SOCK_STREAM:
             return 0
-        if not self._end.is_connecting:
-            self._end.connect(*address[:2])
+        if not self._endpoint.is_connecting:
+            self._endpoint.connect(*address[:2])
         return errno.EINPROGRESS
 
     def send(self, data: bytes | memoryview, flags: int = 0) -> int:
-        view = memoryview(data)[: self._end.room()]
-        return self._end.send([view if isinstance(view.obj, bytes) else memoryview(bytes(view))] if view else [])
+        view = memoryview(data)[: self._endpoint.room()]
+        if not view:
+            return self._endpoint.send([])
+        if not isinstance(view.obj, bytes):  # the caller may change its buffer before the peer has read it
+            view = memoryview(bytes(view))
+        return self._endpoint.send([view])
 
-    def recv(self, most: int, flags: int = 0) -> bytes:
+    def recv(self, max_bytes: int, flags: int = 0) -> bytes:
         if flags & socket.MSG_PEEK:
-            self._end.check_readable()
-            return self._end.arrived.peek(most)
-        return b"".join(self._end.take(most))
+            self._endpoint.check_readable()
+            return self._endpoint.arrived.peek(max_bytes)
+        return b"".join(self._endpoint.take(max_bytes))
 
     def recv_into(self, buffer: memoryview) -> int:
         return _readv(self.fileno(), [buffer])
 
     def shutdown(self, how: int) -> None:
-        self._end.shut_down(how)
+        self._endpoint.shut_down(how)
 
     def close(self) -> None:
-        self._end.close()
+        self._endpoint.close()
 
 
-def _readv(number: int, buffers: list[memoryview]) -> int:
-    (buffer,), size = buffers, 0
-    for piece in LOOP.sockets[number].take(len(buffer)):
+def _readv(descriptor: int, buffers: list[memoryview]) -> int:
+    (buffer,) = buffers
+    size = 0
+    for piece in LOOP.sockets[descriptor].take(len(buffer)):
         buffer[size : size + len(piece)] = piece
         size += len(piece)
     return size
 
 
-def _sendfile(target: int, file: int, offset: int, most: int) -> int:
-    end = LOOP.sockets[target]
-    size = max(0, min(most, end.room(), os.fstat(file).st_size - offset))
+def _sendfile(target: int, file: int, offset: int, max_bytes: int) -> int:
+    """Replaces `os.sendfile`. It reads only the end of the range, because a blob has only zeros before its tail."""
+    endpoint = LOOP.sockets[target]
+    size = max(0, min(max_bytes, endpoint.room(), os.fstat(file).st_size - offset))
     zeros = max(0, size - TAIL_BYTES)
     tail = os.pread(file, size - zeros, offset + zeros)
-    if end.machine.lies and tail and offset + size == os.fstat(file).st_size and tail[-1]:
+
+    # A blob's last byte is never zero. That tells it from the present end of a file that is still growing.
+    if endpoint.machine.lies and tail and offset + size == os.fstat(file).st_size and tail[-1] != 0:
         tail = tail[:-1] + b"?"
+
     pieces = ZEROS[:zeros], memoryview(tail)
-    return end.send([each for each in pieces if each])
+    return endpoint.send([piece for piece in pieces if piece])
 
 
 #: What was spliced into each real pipe, by its inode. It follows the bytes that were written to the pipe.
 _PIPES: dict[int, Buffer] = {}
 
 
-def _splice(source: int, target: int, most: int, flags: int = 0) -> int:
-    pipe = _PIPES.setdefault(os.fstat(min(source, target)).st_ino, Buffer())
+def _splice(source: int, target: int, max_bytes: int, flags: int = 0) -> int:
+    """Replaces `os.splice`, from a simulated socket into a real pipe, or the other way round."""
+    pipe_descriptor = min(source, target)  # real descriptors are the smaller ones
+    pipe = _PIPES.setdefault(os.fstat(pipe_descriptor).st_ino, Buffer())
     if source in LOOP.sockets:
-        return pipe.put(LOOP.sockets[source].take(most))
+        return pipe.put(LOOP.sockets[source].take(max_bytes))
+
+    # What the mirror has really written into the pipe comes first.
     end = LOOP.sockets[target]
-    most = min(most, end.room())
+    max_bytes = min(max_bytes, end.room())
     with suppress(BlockingIOError):
-        return end.send([memoryview(os.read(source, min(most, _MESSAGE_BYTES)))])
-    return end.send(pipe.take(most))
+        return end.send([memoryview(os.read(source, min(max_bytes, _MESSAGE_BYTES)))])
+    return end.send(pipe.take(max_bytes))
 
 
 def _look_up(host: str, port: int | None, *_: object, **__: object) -> list[tuple[object, ...]]:
@@ -398,4 +468,6 @@ def install() -> None:
     gevent.monkey.patch_socket()
     _socket.socket = gevent.socket.socket._gevent_sock_class = Socket
     gevent.get_hub().resolver = SimpleNamespace(getaddrinfo=_look_up)
-    os.readv, os.sendfile, os.splice = _readv, _sendfile, _splice
+    os.readv = _readv
+    os.sendfile = _sendfile
+    os.splice = _splice

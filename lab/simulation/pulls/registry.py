@@ -1,4 +1,8 @@
-"""The simulated registry, and the images in it."""
+"""The simulated registry, and the images in it.
+
+The registry speaks real HTTP on the simulated sockets, and fails as the scenario's `RegistryFault`s say. Its layers
+have real digests, since the mirrors verify them. To keep that cheap, a layer is all zeros except for a short *tail*.
+"""
 
 import base64
 import hashlib
@@ -20,24 +24,26 @@ ADDRESS = "10.1.0.1", 5000
 NAME = "{}:{}".format(*ADDRESS)
 USER = "puller"
 _OCI = "application/vnd.oci.image."
-INDEX, MANIFEST = f"{_OCI}index.v1+json", f"{_OCI}manifest.v1+json"
+INDEX = f"{_OCI}index.v1+json"
+MANIFEST = f"{_OCI}manifest.v1+json"
 _CONFIG = f"{_OCI}config.v1+json"
 _MIB = 1 << 20
 #: The states of SHA-256 after 0, 1, 2, … MiB of zeros.
-_HASHES = [hashlib.sha256()]
+_HASHES_OF_ZEROS = [hashlib.sha256()]
 
 
-def login_field(secret: Secret) -> str:
+def login_header(secret: Secret) -> str:
     """Return the header field with which containerd logs in."""
     credential = base64.b64encode(f"{USER}:{secret.value}".encode()).decode()
     return f"Authorization: Basic {credential}\r\n"
 
 
 def hash_of_zeros(count: int) -> "hashlib._Hash":
-    while len(_HASHES) <= count // _MIB:
-        _HASHES.append(_HASHES[-1].copy())
-        _HASHES[-1].update(ZEROS[:_MIB])
-    state = _HASHES[count // _MIB].copy()
+    """Return the state of SHA-256 after this many zeros. It starts from the cached state of the last whole MiB."""
+    while len(_HASHES_OF_ZEROS) <= count // _MIB:
+        _HASHES_OF_ZEROS.append(_HASHES_OF_ZEROS[-1].copy())
+        _HASHES_OF_ZEROS[-1].update(ZEROS[:_MIB])
+    state = _HASHES_OF_ZEROS[count // _MIB].copy()
     state.update(ZEROS[: count % _MIB])
     return state
 
@@ -75,10 +81,15 @@ class Blob:
         kinds = {INDEX: "index", MANIFEST: "manifest", _CONFIG: "config"}
         return f"{kinds.get(self.media_type, 'layer')}-{self.digest}"
 
+    @property
+    def is_layer(self) -> bool:
+        return self.ref.startswith("layer-")
+
     def descriptor(self) -> dict[str, object]:
         return {"mediaType": self.media_type, "digest": self.digest, "size": self.size}
 
     def walk(self) -> Iterator["Blob"]:
+        """Yield this blob, and all blobs that it lists directly or indirectly."""
         yield self
         for child in self.children:
             yield from child.walk()
@@ -103,7 +114,8 @@ def build(image: Image) -> Blob:
         return manifest(PLATFORMS[0])
     manifests = {platform: manifest(platform) for platform in PLATFORMS}
     listed = [
-        each.descriptor() | {"platform": {"os": "linux", "architecture": name}} for name, each in manifests.items()
+        blob.descriptor() | {"platform": {"os": "linux", "architecture": platform}}
+        for platform, blob in manifests.items()
     ]
     return document(INDEX, list(manifests.values()), manifests=listed)
 
@@ -158,7 +170,7 @@ class Registry:
             while True:
                 self._respond(client, read_head(client))
 
-    def _fetch(self, method: str, path: str) -> Blob | None:
+    def _look_up(self, method: str, path: str) -> Blob | None:
         """Return the content of a request. A lazy cache also gets what that content lists."""
         blob = self._paths.get(path)
         if blob is None or self._cached is None:
@@ -175,43 +187,70 @@ class Registry:
         assert "rykte_" not in request, "the registry has received the mirror's token"
         if self._first_byte_s:
             gevent.sleep(self._first_byte_s)
+
+        is_logged_in = not self._needs_login or login_header(Secret.RIGHT) in request
         stall = None
-        is_admitted = not self._needs_login or login_field(Secret.RIGHT) in request
-        faults = [each for each in self.faults if is_admitted or not each.is_behind_login]
-        for fault in [each for each in faults if re.search(each.path, path)]:
-            self.faults[fault] += 1
-            if (self.faults[fault] - 1) % fault.every == 0:
-                if fault.status == STALLS_BODY:
-                    stall = fault
-                    continue
-                while fault.status is None and fault in self.faults:
-                    gevent.sleep(0.1)
-                client.sendall(b"HTTP/1.1 %d Fault\r\nContent-Length: 0\r\n\r\n" % (fault.status or 504))
-                return
-        if not is_admitted:
-            client.sendall(b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic\r\nContent-Length: 0\r\n\r\n")
+        for fault in self._count_request_for_faults(path, is_logged_in=is_logged_in):
+            if fault.status == STALLS_BODY:
+                stall = fault
+                continue
+            if fault.status is None:  # the request hangs, and then ends like a gateway's timeout
+                self._wait_until_healed(fault)
+            _send_empty_response(client, f"{fault.status or 504} Fault")
             return
-        blob = self._fetch(method, path)
+
+        if not is_logged_in:
+            _send_empty_response(client, "401 Unauthorized", header_lines="WWW-Authenticate: Basic\r\n")
+            return
+
+        blob = self._look_up(method, path)
         if blob is None and path.replace("/manifests/", "/blobs/") in self._paths:
             # Like distribution 2.8, it tries to read this layer or config as a manifest.
-            client.sendall(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n")
-            return
-        if blob is None:
-            client.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % (b"200 OK" if path == "/v2/" else b"404 No"))
-            return
-        if "/blobs/" in path and LOOP.sockets[client.fileno()].peer.machine.is_refused:
-            client.sendall(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n")
-            return
-        wanted = re.search(r"Range: bytes=(\d+)-", request)
-        start, status = (int(wanted[1]), "206 Partial Content") if wanted else (0, "200 OK")
-        fields = f"Content-Length: {blob.size - start}\r\nDocker-Content-Digest: {blob.digest}\r\n"
-        client.sendall(f"HTTP/1.1 {status}\r\n{fields}\r\n".encode())
-        if method == "GET":
-            breaks = self.breaks
-            while start < blob.zeros:
-                if self.breaks > breaks:
-                    raise ConnectionAbortedError("the body ends early")
-                start += client.send(ZEROS[: blob.zeros - start])
-            while stall in self.faults:
-                gevent.sleep(0.1)
-            client.sendall(blob.tail[start - blob.zeros :])
+            _send_empty_response(client, "500 Internal Server Error")
+        elif blob is None:
+            _send_empty_response(client, "200 OK" if path == "/v2/" else "404 No")
+        elif "/blobs/" in path and LOOP.sockets[client.fileno()].peer.machine.is_refused:
+            _send_empty_response(client, "403 Forbidden")
+        else:
+            offset = _send_head(client, blob, request)
+            if method == "GET":
+                self._send_body(client, blob, offset, stall)
+
+    def _count_request_for_faults(self, path: str, *, is_logged_in: bool) -> Iterator[RegistryFault]:
+        """Count a request for each fault that it matches, and yield the faults whose turn it is (`every`)."""
+        reached = [fault for fault in self.faults if is_logged_in or not fault.is_behind_login]
+        for fault in reached:
+            if re.search(fault.path, path):
+                earlier_requests = self.faults[fault]
+                self.faults[fault] += 1
+                if earlier_requests % fault.every == 0:
+                    yield fault
+
+    def _send_body(self, client: socket, blob: Blob, offset: int, stall: RegistryFault | None) -> None:
+        breaks_before = self.breaks
+        while offset < blob.zeros:
+            if self.breaks > breaks_before:
+                raise ConnectionAbortedError("the body ends early")
+            offset += client.send(ZEROS[: blob.zeros - offset])
+
+        if stall is not None:
+            self._wait_until_healed(stall)
+        client.sendall(blob.tail[offset - blob.zeros :])
+
+    def _wait_until_healed(self, fault: RegistryFault) -> None:
+        while fault in self.faults:
+            gevent.sleep(0.1)
+
+
+def _send_empty_response(client: socket, status: str, header_lines: str = "") -> None:
+    client.sendall(f"HTTP/1.1 {status}\r\n{header_lines}Content-Length: 0\r\n\r\n".encode())
+
+
+def _send_head(client: socket, blob: Blob, request: str) -> int:
+    """Send the head of a successful response. Return the offset in the blob at which its body begins."""
+    wanted_range = re.search(r"Range: bytes=(\d+)-", request)
+    offset = int(wanted_range[1]) if wanted_range else 0
+    status = "206 Partial Content" if wanted_range else "200 OK"
+    header_lines = f"Content-Length: {blob.size - offset}\r\nDocker-Content-Digest: {blob.digest}\r\n"
+    client.sendall(f"HTTP/1.1 {status}\r\n{header_lines}\r\n".encode())
+    return offset

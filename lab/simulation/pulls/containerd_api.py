@@ -1,0 +1,208 @@
+"""The gRPC API of the simulated containerd, as far as the mirror uses it.
+
+The mirror's real client gets a `Channel` in place of a gRPC channel. Each call reads or changes the `Containerd` of the
+same machine directly, so nothing is serialized, and a call takes no time.
+
+The exception is a *registry check*: the mirror lets containerd begin a pull or a transfer that must fail, and learns
+from the error what the registry has responded. A check sends real requests, so it runs in containerd's process.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import gevent
+import grpc
+from gevent.event import AsyncResult
+from gevent.queue import Queue
+from google.protobuf.any_pb2 import Any as Packed
+from google.protobuf.wrappers_pb2 import StringValue
+
+from app.content.containerd import containerd_pb2 as pb
+from lab.simulation.pulls import registry
+from lab.simulation.pulls.containerd import NAMESPACE, Containerd, Lease, timestamp_now
+from lab.simulation.pulls.kernel import LOOP
+from lab.simulation.pulls.scenario import Secret
+
+
+class _RpcError(grpc.RpcError):
+    """A failed call. As in gRPC, `code` and `details` are methods."""
+
+    def __init__(self, code: grpc.StatusCode, details: str) -> None:
+        self.code = lambda: code
+        self.details = lambda: details
+
+
+grpc.Call.register(_RpcError)
+
+
+@dataclass
+class Channel:
+    """Replaces the gRPC channel to a containerd. Its methods run in the mirror's process."""
+
+    containerd: Containerd
+    _streams: dict[str, "_AuthStream"] = field(default_factory=dict)
+
+    def unary_unary(self, method: str, **_: object) -> Callable[..., Any]:
+        def call(request: Any, metadata: Sequence[tuple[str, str]] = (), **_: object) -> Any:
+            # All images are in Kubernetes' namespace.
+            if method.endswith("Images/List") and ("containerd-namespace", NAMESPACE) not in metadata:
+                return pb.ListImagesResponse()
+            return self._respond(method.rpartition(".")[2], request)
+
+        # The mirror asks for a future only when it starts a check.
+        call.future = self._start_check
+        return call
+
+    unary_stream = unary_unary
+
+    def close(self) -> None:
+        pass
+
+    def stream_stream(self, *_: object) -> Callable[..., "_AuthStream"]:
+        return lambda messages, **_: _AuthStream(messages, self._streams)
+
+    def _prepare_check(self, request: pb.CriPullRequest | pb.TransferRequest) -> Callable[[], str]:
+        """Get the check's secret. Return a function that runs the check, and returns its error."""
+        if isinstance(request, pb.CriPullRequest):
+            secret = _secret_of(request.auth.username, request.auth.password)
+            return partial(self.containerd.check_by_pull, request.image.value, secret)
+        source = pb.OCIRegistry.FromString(request.source.value)
+        stream = source.resolver.auth_stream
+        secret = self._streams[stream].ask() if stream else Secret.NONE
+        return partial(self.containerd.check_by_transfer, source.reference, source.resolver.host_dir, secret)
+
+    def _start_check(
+        self, request: pb.CriPullRequest | pb.TransferRequest, timeout: float, **_: object
+    ) -> SimpleNamespace:
+        """Return the future of a pull or a transfer, which will fail.
+
+        It runs in containerd's process. Otherwise a killed mirror would keep a pull's lease for ever.
+        """
+        containerd = self.containerd
+        mirror_process = LOOP.process
+        final_error = AsyncResult()
+        check = self._prepare_check(request)
+
+        def run() -> None:
+            error = _RpcError(grpc.StatusCode.DEADLINE_EXCEEDED, "")
+            with gevent.Timeout(timeout, False):
+                error = _RpcError(grpc.StatusCode.UNKNOWN, check())
+            mirror_process.call_later(0.0, final_error.set, error)
+
+        def result() -> None:
+            raise final_error.get()
+
+        def cancel() -> None:
+            containerd.process.call_later(0.0, lambda: pull.kill(block=False))
+
+        pull = containerd.process.spawn(run)
+        return SimpleNamespace(
+            result=result,
+            code=lambda: final_error.get().code(),
+            details=lambda: final_error.get().details(),
+            cancel=cancel,
+        )
+
+    def _respond(self, method: str, request: Any) -> Any:
+        """Return the response to a call. Our protobuf file uses one message type for all that have the same bytes."""
+        containerd = self.containerd
+        match method:
+            case "Version/Version":
+                return StringValue(value=containerd.host.containerd)
+            case "Namespaces/List":
+                return pb.ListNamespacesResponse(namespaces=[StringValue(value=NAMESPACE)])
+            case "Introspection/Plugins":
+                return pb.PluginsResponse(plugins=[{"id": containerd.host.snapshotter}])
+            case "ImageService/ImageFsInfo":
+                directory = f"/var/lib/containerd/io.containerd.snapshotter.v1.{containerd.host.snapshotter}"
+                return pb.CriFilesystemsResponse(image_filesystems=[{"fs_id": {"value": directory}}])
+            case "Images/List":
+                return pb.ListImagesResponse(images=containerd.images.values())
+            case "Images/Get" if request.value in containerd.images:
+                return pb.ListImagesResponse(images=[containerd.images[request.value]])
+            case "Leases/Create":
+                containerd.leases[request.id] = Lease(timestamp_now())
+                return None
+            case "Leases/Delete" if request.id in containerd.leases:
+                del containerd.leases[request.id]
+                return None
+            case "Leases/List":
+                leases = [{"id": name, "created_at": lease.created_at} for name, lease in containerd.leases.items()]
+                return pb.ListLeasesResponse(leases=leases)
+            case "Leases/ListResources" if request.value in containerd.leases:
+                resources = containerd.leases[request.value].resources
+                return pb.ListResourcesResponse(resources=[{"value": resource} for resource in resources])
+            case "Content/List":
+                return [pb.ListContentResponse(info=containerd.contents.values())]
+            case "Content/ListStatuses":
+                pattern = re.fullmatch('ref~="(.*)"', request.filters[0])[1]
+                refs = [ref for ref in containerd.ingests if re.search(pattern, ref)]
+                return pb.ListStatusesResponse(statuses=[{"ref": ref} for ref in refs])
+            case "Content/Info" if request.value in containerd.contents:
+                return pb.ListContentResponse(info=[containerd.contents[request.value]])
+            case "Content/Update" if request.info.digest in containerd.contents:
+                info = containerd.contents[request.info.digest]
+                kept = [label for label in info.labels if f"labels.{label.key}" not in request.update_mask.paths]
+                new = pb.Info(digest=info.digest, size=info.size, created_at=info.created_at)
+                new.labels.extend([*kept, *request.info.labels])
+                containerd.contents[info.digest] = new
+                return None
+            case "Content/Update":
+                raise _RpcError(grpc.StatusCode.NOT_FOUND, request.info.digest)
+            case "Images/Get" | "Content/Info" | "Leases/ListResources":
+                raise _RpcError(grpc.StatusCode.NOT_FOUND, request.value)
+            case "Events/Subscribe":
+                return _ImageEvents(containerd)
+        raise _RpcError(grpc.StatusCode.UNIMPLEMENTED, method)
+
+
+def _secret_of(user: str, password: str) -> Secret:
+    return Secret(password) if user == registry.USER else Secret.NONE
+
+
+class _AuthStream:
+    """The stream on which a transfer asks the mirror for its secret. It is in `streams` until it is cancelled."""
+
+    def __init__(self, messages: Iterator[Packed], streams: dict[str, "_AuthStream"]) -> None:
+        self._messages = messages
+        self._streams = streams
+        self._name = StringValue.FromString(next(messages).value).value
+        self._to_mirror: Queue[Any] = Queue()
+        self._to_mirror.put(Packed())  # confirms the stream
+        streams[self._name] = self
+
+    def ask(self) -> Secret:
+        """Ask the mirror for the registry's secret, and wait for the response."""
+        self._to_mirror.put(Packed(value=StringValue(value=registry.NAME).SerializeToString()))
+        response = pb.AuthResponse.FromString(next(self._messages).value)
+        return _secret_of(response.username, response.secret)
+
+    def __iter__(self) -> Iterator[Packed]:
+        return self
+
+    def __next__(self) -> Packed:
+        return next(self._to_mirror)
+
+    def cancel(self) -> None:
+        del self._streams[self._name]
+        self._to_mirror.put(StopIteration)
+
+
+class _ImageEvents:
+    """The stream of events about images."""
+
+    def __init__(self, containerd: Containerd) -> None:
+        self._names: Queue[str] = Queue()
+        process = LOOP.process
+        containerd.subscribers.append(lambda name: process.call_later(0.0, self._names.put, name))
+
+    def __iter__(self) -> Iterator[pb.Envelope]:
+        for name in self._names:
+            yield pb.Envelope(namespace=NAMESPACE, event={"value": StringValue(value=name).SerializeToString()})
+
+    def cancel(self) -> None:
+        pass
