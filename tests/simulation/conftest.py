@@ -1,4 +1,4 @@
-"""Fixtures for the simulation of pulls."""
+"""Fixtures for the simulation of pulls. `lab/simulation/pulls/scenario.py` describes what goes in and comes out."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,12 +16,25 @@ def simulator() -> Iterator[Simulator]:
 
 
 @pytest.fixture
-def run(simulator: Simulator) -> Run:
-    def run(scenario: Scenario) -> Outcome:
+def run_allowing_failures(simulator: Simulator) -> Run:
+    """Runs a scenario, and asserts that each pull has ended and no mirror has had an error. Attempts may fail."""
+
+    def run_scenario(scenario: Scenario) -> Outcome:
         outcome = simulator.run(scenario)
         print(*outcome.log, sep="\n")  # pytest shows it if the test fails
         assert not outcome.errors
-        assert not any(each.failures for each in outcome.pulls)
         return outcome
 
-    return run
+    return run_scenario
+
+
+@pytest.fixture
+def run(run_allowing_failures: Run) -> Run:
+    """Runs a scenario, and also asserts that no attempt of any pull has failed."""
+
+    def run_scenario(scenario: Scenario) -> Outcome:
+        outcome = run_allowing_failures(scenario)
+        assert not any(result.failures for result in outcome.pulls)
+        return outcome
+
+    return run_scenario

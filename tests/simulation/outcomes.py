@@ -5,8 +5,18 @@ from lab.simulation.pulls.scenario import Outcome, PullResult
 
 def pull_of(outcome: Outcome, host: int, image: str = "app") -> PullResult:
     """Return the result of this host's only pull of this image."""
-    (result,) = (each for each in outcome.pulls if each.pull.host == host and each.pull.image == image)
+    (result,) = (result for result in outcome.pulls if result.pull.host == host and result.pull.image == image)
     return result
+
+
+def received_images(result: PullResult) -> list[str]:
+    """Return the image to which each attempt of this pull has resolved its name, or "" if it has got no digest."""
+    return [attempt.image for attempt in result.attempts]
+
+
+def has_logged(outcome: Outcome, text: str) -> bool:
+    """Return whether a line of the log contains this text. Lines look like "12.3456 n1 info: message key=value"."""
+    return any(text in line for line in outcome.log)
 
 
 def count_requests(outcome: Outcome) -> int:

@@ -1,4 +1,12 @@
-"""Fleets that are divided into cells. `make bench NAME=fleet` runs 5,000 nodes with more stand-ins and layers."""
+"""Simulated rollouts in fleets that are divided into cells.
+
+For each blob, one mirror, its *coordinator*, tells all others where to get it. That mirror can't serve thousands of
+nodes. So a large cluster is divided into *cells*, each with coordinators of its own. One node of a cell, its *gate*,
+fetches the blob from outside. The *root* downloads it from the registry, unless a *holder* has it already.
+
+Most tests shrink the cells with `cell_nodes`. `copies` counts how often the registry has sent the image, and `alone_s`
+is the time of a single download. `make bench NAME=fleet` runs 5,000 nodes with more simulated hosts and layers.
+"""
 
 from dataclasses import replace
 from math import inf
@@ -10,12 +18,11 @@ from lab.simulation.pulls.fleet import Fleet, Rollout
 from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Pull, Scenario
 
 #: Four cells. Host 0 is the root, and host 1 the gate of its cell. One download takes 6 s.
-_FLEET = Fleet(16, [150], sends=50 * MB, receives=50 * MB, uplink=25 * MB, first=[0, 1], cell_nodes=4)
-_THOUSANDS = Fleet(5000, [8, 4], stand_ins=50)
+_FLEET = Fleet(nodes=16, cell_nodes=4, layers_mb=[150], sends=50 * MB, receives=50 * MB, uplink=25 * MB, first=[0, 1])
 
 
-def measure(run: Run, fleet: Fleet, scenario: Scenario | None = None) -> Rollout:
-    (rollout,) = fleet.measured(run(scenario or fleet.scenario()))
+def measure_rollout(run: Run, fleet: Fleet) -> Rollout:
+    (rollout,) = fleet.measured(run(fleet.scenario()))
     return rollout
 
 
@@ -33,31 +40,43 @@ def test_thousands_of_nodes(run: Run, by_tag: bool) -> None:
     assert not false_alarms
 
 
-def test_thousands_of_nodes_without_cells(run: Run) -> None:
-    """The simulation shows what cells are for: one coordinator can't serve them all."""
-    assert measure(run, replace(_THOUSANDS, stand_ins=20, cell_nodes=inf)).copies > 5
+def test_without_cells_thousands_of_nodes_overwhelm_the_coordinator(run: Run) -> None:
+    """This shows what cells are for, and that the simulated load is heavy enough to matter."""
+    fleet = Fleet(nodes=5000, stand_ins=20, layers_mb=[8, 4], cell_nodes=inf)
+
+    rollout = measure_rollout(run, fleet)
+
+    assert rollout.copies > 5
 
 
-@pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
-def test_cells_in_zones(run: Run, is_held: bool) -> None:
-    """Each layer enters each other zone once, although each zone has two cells."""
-    rollout = measure(run, replace(_FLEET, nodes=18, layers_mb=[50, 30, 20], first=(), zones=3, is_held=is_held))
-    assert 1.99 < rollout.crossed < 2.1
-    assert rollout.copies < (0.01 if is_held else 1.01)
+@pytest.mark.parametrize(("is_held", "max_copies"), [(False, 1.01), (True, 0.01)], ids=["new", "held"])
+def test_a_layer_enters_each_zone_once_although_each_has_two_cells(run: Run, is_held: bool, max_copies: float) -> None:
+    fleet = replace(_FLEET, nodes=18, zones=3, layers_mb=[50, 30, 20], first=(), is_held=is_held)
+
+    rollout = measure_rollout(run, fleet)
+
+    assert 1.99 < rollout.crossed < 2.1  # one copy for each of the two other zones
+    assert rollout.copies < max_copies
 
 
-def test_few_pods_in_many_cells(run: Run) -> None:
-    """Hosts that are alone in their cells share one download."""
-    scenario = replace(_FLEET, layers_mb=[20, 10], cell_nodes=1).scenario()
-    pulls = scenario.pulls[:6]
-    assert measure(run, replace(_FLEET, layers_mb=[20, 10]), replace(scenario, pulls=pulls)).copies < 1.01
+def test_hosts_that_are_alone_in_their_cells_share_one_download(run: Run) -> None:
+    fleet = replace(_FLEET, layers_mb=[20, 10], cell_nodes=1)
+    scenario = fleet.scenario()
+    earlier_pull, *rollout_pulls = scenario.pulls
+    only_five_pods = replace(scenario, pulls=[earlier_pull, *rollout_pulls[:5]])
 
+    (rollout,) = fleet.measured(run(only_five_pods))
 
-def test_the_gate_of_a_cell_vanishes(run: Run) -> None:
-    """Another host of its cell takes over."""
-    rollout = measure(run, replace(_FLEET, faults=[Fault(Mishap.REBOOT, 2, 20, host=1)]))
     assert rollout.copies < 1.01
-    assert rollout.last_fast_s < 2.5 * rollout.alone_s
+
+
+def test_another_host_of_the_cell_takes_over_if_its_gate_vanishes(run: Run) -> None:
+    gate_loses_power = Fault(Mishap.REBOOT, at_s=2, for_s=20, host=1)
+
+    rollout = measure_rollout(run, replace(_FLEET, faults=[gate_loses_power]))
+
+    assert rollout.copies < 1.01
+    assert rollout.last_fast_s < 2.5 * rollout.alone_s  # 15 s, while the gate is away for 20 s
 
 
 @pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
@@ -76,7 +95,7 @@ def test_a_slow_gate_of_a_cell(run: Run, is_held: bool) -> None:
         faults=[Fault(Mishap.SLOW, at_s=0, for_s=60, host=slow_gate)],
     )
 
-    rollout = measure(run, fleet)
+    rollout = measure_rollout(run, fleet)
 
     # A new image costs one copy. The slow gate itself becomes late, and takes another 0.35 from the registry.
     assert rollout.copies < (0.5 if is_held else 1.5)
@@ -93,7 +112,7 @@ def test_the_root_skips_its_cell(run: Run) -> None:
     base = [8 * MB] * 3
     scenario = Scenario(
         hosts=[Host(link=25 * MB)] * 6,
-        cell_hosts=2.9,
+        cell_hosts=2.9,  # a cluster is divided only if it has more hosts than two cells
         images=[Image("base", layers=[1 * MB], base=base), Image("app", layers=[8 * MB], base=base)],
         pulls=[
             *(Pull(host, "base") for host in others),
@@ -110,7 +129,10 @@ def test_the_root_skips_its_cell(run: Run) -> None:
     assert slowest_pull_s < 2.3
 
 
-def test_the_root_of_cells_restarts(run: Run) -> None:
-    """The new mirror does not know that it is the root, and so asks its cell. That delays nobody for long."""
-    fleet = replace(_FLEET, nodes=9, layers_mb=[30] * 5, faults=[Fault(Mishap.CRASH, 1, 0.5, host=0)])
-    assert measure(run, fleet).last_s < 3 * fleet.alone_s
+def test_a_restart_of_the_roots_mirror_delays_nobody_for_long(run: Run) -> None:
+    """The new mirror does not know that it is the root, and so asks its cell for the remaining layers."""
+    restart = Fault(Mishap.CRASH, at_s=1, for_s=0.5, host=0)
+
+    rollout = measure_rollout(run, replace(_FLEET, nodes=9, layers_mb=[30] * 5, faults=[restart]))
+
+    assert rollout.last_s < 3 * rollout.alone_s

@@ -1,4 +1,11 @@
-"""Real mirrors in simulated clouds: machines that vanish, and peers that only look as if they had."""
+"""Simulated pulls in a cloud, where a machine can vanish without closing its connections.
+
+Its peers only see silence. They should soon give it up, but not if it is merely slow to respond.
+
+A *holder* has the image already. If there is none, the *root* downloads it from the registry. Other hosts copy from
+these, and from each other, in a *chain*. A *gate* brings a layer into its zone. A scenario always gives the same run,
+so a limit can be close to the figure that its comment gives as "measured". `run` asserts that no attempt has failed.
+"""
 
 from dataclasses import replace
 
@@ -12,20 +19,22 @@ from tests.simulation.outcomes import pull_of
 #: The holder has pulled the image by this time, and the other hosts begin.
 _AT_S = 30.0
 #: One download takes 6 s, from the registry as from a peer.
-_IMAGE = Image("app", [20 * MB] * 3)
+_IMAGE = Image("app", layers=[20 * MB] * 3)
 _HOST = Host(NEW, link=10 * MB)
 #: Manifests and configs have fewer bytes.
 _NO_LAYER = 10_000
 
 
-def in_zones(zones: str) -> list[Host]:
+def hosts_in_zones(*zones: str) -> list[Host]:
     return [replace(_HOST, options={"zone": zone}) for zone in zones]
 
 
-def rollout(hosts: list[Host], *faults: Fault, is_held: bool = False, image: Image = _IMAGE) -> Scenario:
+def rollout(hosts: list[Host], *faults: Fault, is_held: bool = False) -> Scenario:
     """Return a scenario in which the hosts begin in turn, and so form a chain. The first one may have the image."""
-    pulls = [Pull(host, "app", _AT_S + 0.2 * (host - is_held), by_tag=True) for host in range(is_held, len(hosts))]
-    return Scenario(hosts, [image], [Pull(0, "app", by_tag=True)] * is_held + pulls, faults, 1000 * MB)
+    holders_pulls = [Pull(0, "app", by_tag=True)] if is_held else []
+    clients = range(len(holders_pulls), len(hosts))
+    clients_pulls = [Pull(host, "app", at_s=_AT_S + 0.2 * turn, by_tag=True) for turn, host in enumerate(clients)]
+    return Scenario(hosts, [_IMAGE], [*holders_pulls, *clients_pulls], faults, uplink=1000 * MB)
 
 
 @pytest.mark.parametrize(
@@ -33,13 +42,13 @@ def rollout(hosts: list[Host], *faults: Fault, is_held: bool = False, image: Ima
     [
         pytest.param([replace(_HOST, containerd=OLD)] * 2, 8.5, id=OLD),
         pytest.param([_HOST] * 2, 8.5, id=NEW),
-        pytest.param(in_zones("abb"), 10.5, id="zones"),
+        pytest.param(hosts_in_zones("a", "b", "b"), 10.5, id="zones"),
     ],
 )
 def test_the_only_holder_vanishes(run: Run, hosts: list[Host], max_s: float) -> None:
     """The only holder's machine vanishes 2 s into a rollout. The pulls soon notice, and the registry sends the rest."""
     holder_vanishes = Fault(Mishap.CUT, at_s=_AT_S + 2, for_s=60, host=0)
-    scenario = rollout(hosts, holder_vanishes, is_held=True, image=Image("app", layers=[20 * MB] * 3))
+    scenario = rollout(hosts, holder_vanishes, is_held=True)
 
     _holder_pull, *client_pulls = run(scenario).pulls
 
@@ -50,17 +59,15 @@ def test_the_only_holder_vanishes(run: Run, hosts: list[Host], max_s: float) -> 
 
 
 @pytest.mark.parametrize("lost_host", [0, 1], ids=["root", "child"])
-def test_a_machine_vanishes(run: Run, lost_host: int) -> None:
-    """A machine in a chain of four loses its power. The hosts below it soon continue, and share one download."""
+def test_a_chain_soon_continues_without_a_host_that_has_lost_its_power(run: Run, lost_host: int) -> None:
     power_loss = Fault(Mishap.REBOOT, at_s=_AT_S + 2, for_s=20, host=lost_host)
-    scenario = rollout([Host(link=10 * MB)] * 4, power_loss, image=Image("app", layers=[20 * MB] * 3))
 
-    outcome = run(scenario)
+    outcome = run(rollout([_HOST] * 4, power_loss))
 
-    other_pulls = [each for each in outcome.pulls if each.pull.host != lost_host]
+    other_pulls = [result for result in outcome.pulls if result.pull.host != lost_host]
     # One download takes 6 s. Measured: 8.5 s if the root vanishes, and 8.7 s if its child does.
     assert max(pull.seconds for pull in other_pulls) < 9.5
-    # One copy has 60 MB.
+    # The hosts still share one copy, which has 60 MB.
     assert sum(pull.registry_bytes for pull in other_pulls) < 61 * MB
 
 
@@ -76,18 +83,26 @@ def test_a_holder_behind_a_long_queue(run: Run) -> None:
     assert client_pull.registry_bytes < _NO_LAYER
 
 
-@pytest.mark.parametrize(("gap_s", "max_bytes"), [(1.2, _NO_LAYER), (3.0, 50 * MB)])
-def test_a_gap_in_the_network(run: Run, gap_s: float, max_bytes: int) -> None:
-    """A short gap costs nothing. A longer one costs the rest of the image, once for all hosts."""
-    outcome = run(rollout([_HOST] * 4, Fault(Mishap.CUT, _AT_S + 2, gap_s, host=0), is_held=True))
-    assert sum(each.registry_bytes for each in outcome.pulls[1:]) < max_bytes
+@pytest.mark.parametrize(
+    ("gap_s", "max_registry_bytes"),
+    [
+        pytest.param(1.2, _NO_LAYER, id="a short gap costs nothing"),
+        pytest.param(3.0, 50 * MB, id="a longer one costs the remaining 40 MB once"),
+    ],
+)
+def test_a_gap_in_the_holders_network_costs_at_most_one_copy(run: Run, gap_s: float, max_registry_bytes: int) -> None:
+    gap = Fault(Mishap.CUT, at_s=_AT_S + 2, for_s=gap_s, host=0)
+
+    _holder_pull, *client_pulls = run(rollout([_HOST] * 4, gap, is_held=True)).pulls
+
+    assert sum(pull.registry_bytes for pull in client_pulls) < max_registry_bytes
 
 
 def test_a_gate_below_a_holder(run: Run) -> None:
     """A holder with a thin link sends the layer once, although two zones need it."""
     holder = Host(link=10 * MB, options={"zone": "a"})
     clients = [Host(link=25 * MB, options={"zone": zone}) for zone in ("b", "a", "b")]
-    # By then, the coordinator has forgotten the holder's own download, and so knows no speed of the holder.
+    # By then, the mirror that assigns the parents has forgotten the holder's own download, and with it its speed.
     start_s = 60
     pulls = [Pull(0, "app"), *(Pull(host, "app", at_s=start_s + 0.2 * host) for host in (1, 2, 3))]
     scenario = Scenario([holder, *clients], [Image("app", layers=[120 * MB])], pulls, uplink=1000 * MB)
@@ -118,10 +133,14 @@ def test_a_root_waits_for_its_disk(run: Run) -> None:
     assert outcome.copies < 1.01
 
 
-def test_usual_machines(run: Run) -> None:
-    """With unpacking and default disks, pods start no later than without mirrors, from one copy."""
+def test_on_usual_machines_pods_start_as_soon_as_without_mirrors_but_from_one_copy(run: Run) -> None:
     cloud = CloudRollout([USUAL] * 3, WEB_MB)
-    own, without = (cloud.measured(run(replace(cloud.scenario(), has_mirrors=each))) for each in (True, False))
-    assert without.last_s > sum(WEB_MB) * MB / USUAL.unpack_rate
-    assert (own.copies, without.copies) == pytest.approx((1, 3), abs=0.01)
-    assert own.last_s < 1.05 * without.last_s
+
+    with_mirrors = cloud.measured(run(cloud.scenario()))
+    without_mirrors = cloud.measured(run(replace(cloud.scenario(), has_mirrors=False)))
+
+    unpacking_s = sum(WEB_MB) * MB / USUAL.unpack_rate
+    assert without_mirrors.last_s > unpacking_s  # so the times really include the unpacking
+    assert with_mirrors.last_s < 1.05 * without_mirrors.last_s
+    assert with_mirrors.copies == pytest.approx(1, abs=0.01)
+    assert without_mirrors.copies == pytest.approx(3, abs=0.01)

@@ -1,10 +1,16 @@
-"""Real mirrors and a slow holder: only a pull's own evidence and a proved outage keep it from the registry."""
+"""Simulated pulls from a very slow holder: which evidence may keep a late pull from falling back to the registry?
+
+At its deadline, a pull leaves its peers for the registry, and so takes no longer than `promised_s`. But if the registry
+then fails, the pull fails too. So the mirror first lets containerd *check* the registry, and stays with the holder if
+that fails. Only evidence about this very pull, or a proved outage, may count. In particular, a *broken pod* on the same
+node, which fails again and again with a wrong name or secret, must not cost other pulls their deadline.
+"""
 
 from dataclasses import replace
 
 import pytest
 
-from lab.simulation.pulls import Run, Simulator, registry
+from lab.simulation.pulls import Run, registry
 from lab.simulation.pulls.scenario import (
     MB,
     NEW,
@@ -21,7 +27,7 @@ from lab.simulation.pulls.scenario import (
     promised_s,
     with_broken_pod,
 )
-from tests.simulation.outcomes import pull_of
+from tests.simulation.outcomes import has_logged, pull_of
 
 HOLDER, CLIENT = range(2)
 #: The holder has the image by this time, and the client begins.
@@ -50,10 +56,12 @@ def with_slow_holder(client: Host, *, by_tag: bool, clients: int = 1) -> Scenari
 @pytest.mark.parametrize("by_tag", [True, False], ids=["by tag", "by digest"])
 @pytest.mark.parametrize("mistake", list(Mistake), ids=lambda mistake: mistake.name)
 def test_a_broken_pod_leaves_others_their_deadline(run: Run, release: str, by_tag: bool, mistake: Mistake) -> None:
-    """The broken pod fails before the pull, and again just after the pull has begun."""
-    scenario = with_slow_holder(Host(release), by_tag=by_tag)
 
-    outcome = run(with_broken_pod(scenario, CLIENT, mistake, at_s=AT_S - 19.5))
+    scenario = with_slow_holder(Host(release), by_tag=by_tag)
+    # The broken pod tries every 10 s, so its third attempt fails just after the pull has begun.
+    scenario = with_broken_pod(scenario, CLIENT, mistake, at_s=AT_S - 19.5)
+
+    outcome = run(scenario)
 
     (broken_pull,) = outcome.broken_pulls
     assert len(broken_pull.failures) >= 3
@@ -69,12 +77,12 @@ def test_a_broken_repository_leaves_others_their_deadline(run: Run, release: str
 
     outcome = run(replace(scenario, registry_faults=[server_errors]))
 
-    assert any("n1 warning: registry is down" in line for line in outcome.log)
+    assert has_logged(outcome, "n1 warning: registry is down")
     assert pull_of(outcome, CLIENT).seconds < PROMISED_S
 
 
 def test_a_registry_that_hides_the_repository(run: Run) -> None:
-    """Checks have no secret and get a 404, but the registry has resolved the pull's tag."""
+    """Some registries give a check without a secret a 404. The pull still falls back, as it has got its tag there."""
     client = Host(check_error=f"{registry.NAME}/app: not found")
 
     outcome = run(with_slow_holder(client, by_tag=True))
@@ -83,7 +91,10 @@ def test_a_registry_that_hides_the_repository(run: Run) -> None:
 
 
 def test_a_mirror_starts_during_the_pull(run: Run) -> None:
-    """The new mirror has not seen the manifest. It must not check a layer instead, for which the registry gives 500."""
+    """A mirror that has not seen the pull's manifest must not check with a layer's digest instead.
+
+    The registry responds to that with a 500, which would look like an outage, and keep the pull with the slow holder.
+    """
     scenario = replace(with_slow_holder(Host(), by_tag=True), needs_login=False)
     # containerd gets the manifest without a mirror, and the new mirror meets the holder while the config is late.
     absence = Fault(Mishap.CRASH, at_s=AT_S - 1, for_s=1.5, host=CLIENT)
@@ -91,8 +102,8 @@ def test_a_mirror_starts_during_the_pull(run: Run) -> None:
 
     outcome = run(replace(scenario, faults=[*scenario.faults, absence], registry_faults=[late_config]))
 
-    assert not any("registry is down" in line for line in outcome.log)
-    assert any("n1 info: pull fell back to the registry" in line for line in outcome.log)
+    assert not has_logged(outcome, "registry is down")
+    assert has_logged(outcome, "n1 info: pull fell back to the registry")
     assert pull_of(outcome, CLIENT).seconds < late_config.for_s + PROMISED_S
 
 
@@ -105,14 +116,11 @@ def test_a_mirror_starts_during_the_pull(run: Run) -> None:
         pytest.param(NEW, 404, id="image lost, 2.4"),
     ],
 )
-def test_no_pull_by_digest_leaves_for_a_registry_that_just_failed(
-    simulator: Simulator, release: str, status: int | None
-) -> None:
+def test_no_pull_by_digest_leaves_for_a_registry_that_just_failed(run: Run, release: str, status: int | None) -> None:
     """No outage is proved yet, so each of the late pulls has only its own check."""
     scenario = with_slow_holder(Host(release), by_tag=False, clients=6)
     failure = RegistryFault(status, at_s=AT_S + 1, for_s=1000)
 
-    outcome = simulator.run(replace(scenario, registry_faults=[failure], needs_login=False))
+    outcome = run(replace(scenario, registry_faults=[failure], needs_login=False))
 
-    assert outcome.errors == []
-    assert [failure for each in outcome.pulls for failure in each.failures] == []
+    assert [failure for result in outcome.pulls for failure in result.failures] == []

@@ -1,7 +1,15 @@
-"""Small simulated cases for the heuristics of `app/fetch`. Each fails without the rule whose comment names it.
+"""A simulated case for each rule of `app/fetch` that only saves time or traffic.
 
-Sizes are in bytes, and speeds in bytes per second. A scenario always gives the same run, so a bound can be close to the
-figure that its comment gives as "measured".
+The rule's comment ends with "Case: `test_name`", so a search for a test's name finds the rule without which it fails.
+
+A *client* gets a layer from a *holder*, which has all of it. It finds the holders by *probes* of the *candidates*, the
+peers that may have the layer, and can take a large layer from several holders in *stripes*. If there is no free holder,
+the client joins the *herd*: a *coordinator* gives it a *parent*, whose growing file it copies as a *child*. The *root*
+is the parent that downloads from the registry. containerd downloads three layers at once, each in a download *slot*.
+
+A plain `Host` has a *deadline*, at which a late pull leaves for the registry. That would hide most rules, so most cases
+use a `patient_host`. `uplink` is the registry's speed, and `stream` that of one connection to it. `run` asserts that no
+attempt has failed. A scenario always gives the same run, so a limit can be close to the figure given as "measured".
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -40,14 +48,14 @@ _BACKWARDS = range(40)[::-1]
 _FIRST_LAYERS_LAST = ORDERS[11]
 
 
-def host(*, sends: float = _FAST, options: Mapping[str, str] | None = None, **fields: Any) -> Host:
+def patient_host(*, sends: float = _FAST, options: Mapping[str, str] | None = None, **fields: Any) -> Host:
     """Return a host without a deadline, which would hide what a rule does."""
     return replace(Host(link=sends, receives=_FAST, options={**NO_DEADLINE, **(options or {})}), **fields)
 
 
 def host_without_herd(*, zone: str = "", **fields: Any) -> Host:
-    """Return a `host` that shares no running downloads. It asks the holders of its own zone first."""
-    return host(options={"herd": "false", "zone": zone}, **fields)
+    """Return a `patient_host` that shares no running downloads. It asks the holders of its own zone first."""
+    return patient_host(options={"herd": "false", "zone": zone}, **fields)
 
 
 def pull_from_holders(
@@ -85,12 +93,12 @@ def last_hosts_pull(outcome: Outcome) -> PullResult:
     return pull_of(outcome, host=len(outcome.scenario.hosts) - 1)
 
 
-# -- the search --
+# -- the search for holders --
 
 
 def test_a_single_candidate(run: Run) -> None:
     """The client asks the only holder without a probe, so each blob takes one round trip, and not two."""
-    scenario = pull_from_holders(holders=[host(latency_s=0.02)], clients=[host()], layers=[2000] * 9)
+    scenario = pull_from_holders(holders=[patient_host(latency_s=0.02)], clients=[patient_host()], layers=[2000] * 9)
 
     client_pull = last_hosts_pull(run(scenario))
 
@@ -100,7 +108,8 @@ def test_a_single_candidate(run: Run) -> None:
 
 def test_frozen_candidates(run: Run) -> None:
     """The three best candidates don't respond. The search hardly waits for them before it probes the fourth."""
-    near, far = host_without_herd(), host_without_herd(zone="b")
+    near = host_without_herd()
+    far = host_without_herd(zone="b")
     scenario = pull_from_holders(
         holders=[near, near, near, far],
         clients=[near],
@@ -117,7 +126,7 @@ def test_frozen_candidates(run: Run) -> None:
 def test_holders_behind_a_firewall(run: Run) -> None:
     """Holders that are known to be unreachable are neither probed nor awaited for each layer."""
     unreachable = host_without_herd(has_firewall=True)
-    scenario = pull_from_holders(holders=[unreachable] * 2, clients=[host()], layers=[1 * MB] * 9)
+    scenario = pull_from_holders(holders=[unreachable] * 2, clients=[patient_host()], layers=[1 * MB] * 9)
 
     client_pull = last_hosts_pull(run(scenario))
 
@@ -130,7 +139,7 @@ def test_a_better_holder_appears(run: Run) -> None:
     fast_holder_is_away = Fault(Mishap.RESTART, at_s=_START_S - 3, for_s=5, host=1)
     scenario = pull_from_holders(
         holders=[host_without_herd(sends=60_000), host_without_herd(sends=_FAST)],
-        clients=[host()],
+        clients=[patient_host()],
         layers=[2 * MB],
         faults=[fast_holder_is_away],
     )
@@ -141,12 +150,13 @@ def test_a_better_holder_appears(run: Run) -> None:
     assert client_pull.seconds < 5
 
 
-# -- the rounds --
+# -- holders that are slow, silent or in another zone --
 
 
 def test_holders_freeze(run: Run) -> None:
     """Five holders freeze during the pull. Each costs a second, however many have failed before it."""
-    near, far = host_without_herd(sends=5 * MB), host_without_herd(zone="b")
+    near = host_without_herd(sends=5 * MB)
+    far = host_without_herd(zone="b")
     scenario = pull_from_holders(
         holders=[near] * 5 + [far],
         clients=[host_without_herd()],
@@ -164,7 +174,7 @@ def test_only_a_slow_holder_delivers(run: Run) -> None:
     """A request stays with a slow holder that delivers, and does not try a frozen one again and again."""
     scenario = pull_from_holders(
         holders=[host_without_herd(sends=100_000)] * 2,
-        clients=[host()],
+        clients=[patient_host()],
         layers=[1 * MB],
         faults=freeze_for_a_minute(hosts=[0], at_s=_START_S - 0.1),
     )
@@ -196,8 +206,8 @@ def test_a_congested_holder(simulator: Simulator) -> None:
     start_s = 30
     client_loses_registry = Fault(Mishap.BLOCK, at_s=start_s - 1, for_s=300, host=1)
     scenario = pull_from_holders(
-        holders=[host(latency_s=1.2)],
-        clients=[host()],
+        holders=[patient_host(latency_s=1.2)],
+        clients=[patient_host()],
         layers=[1 * MB],
         start_s=start_s,
         faults=[client_loses_registry],
@@ -212,7 +222,8 @@ def test_a_congested_holder(simulator: Simulator) -> None:
 
 def test_the_own_download_has_the_upload_slot(run: Run) -> None:
     """The holder's only upload slot sends one layer for about 25 s. The client's other layer waits that long."""
-    one_slot = host(sends=1 * MB, options=ONE_SLOT | {"herd": "false"})
+    # So the holder refuses the second layer only because of the client's own first one.
+    one_slot = patient_host(sends=1 * MB, options=ONE_SLOT | {"herd": "false"})
     scenario = pull_from_holders(holders=[one_slot], clients=[one_slot], layers=[25 * MB, 24 * MB])
 
     client_pull = last_hosts_pull(run(scenario))
@@ -223,8 +234,8 @@ def test_the_own_download_has_the_upload_slot(run: Run) -> None:
 def test_a_holder_in_another_zone(run: Run) -> None:
     """Three clients of one zone need a layer that only another zone has. It crosses the border once."""
     scenario = pull_from_holders(
-        holders=[host(options={"zone": "a"})],
-        clients=[host(options={"zone": "b"})] * 3,
+        holders=[patient_host(options={"zone": "a"})],
+        clients=[patient_host(options={"zone": "b"})] * 3,
         layers=[20 * MB],
     )
 
@@ -237,8 +248,8 @@ def test_a_holder_in_another_zone(run: Run) -> None:
 def test_small_layers_from_another_zone(run: Run) -> None:
     """A small layer from another zone takes two round trips to the holder, and none to a coordinator."""
     scenario = pull_from_holders(
-        holders=[host(options={"zone": "a"}, latency_s=0.02)],
-        clients=[host(options={"zone": "b"})],
+        holders=[patient_host(options={"zone": "a"}, latency_s=0.02)],
+        clients=[patient_host(options={"zone": "b"})],
         layers=[2000] * 9,
     )
 
@@ -250,7 +261,8 @@ def test_small_layers_from_another_zone(run: Run) -> None:
 
 def test_the_near_holder_freezes(run: Run) -> None:
     """If the holder in the client's zone freezes during the pull, one in another zone takes over."""
-    near, far = host(sends=10 * MB, options={"zone": "a"}), host(options={"zone": "b"})
+    near = patient_host(sends=10 * MB, options={"zone": "a"})
+    far = patient_host(options={"zone": "b"})
     scenario = pull_from_holders(
         holders=[near, far],
         clients=[near],
@@ -267,8 +279,8 @@ def test_the_near_holder_freezes(run: Run) -> None:
 def test_the_only_holder_is_killed_in_another_zone(run: Run) -> None:
     """A client stops naming a dead holder to the coordinator, which would assign it as the parent again and again."""
     scenario = pull_from_holders(
-        holders=[host(sends=10 * MB, options={"zone": "a"})],
-        clients=[host(options={"zone": "b"})],
+        holders=[patient_host(sends=10 * MB, options={"zone": "a"})],
+        clients=[patient_host(options={"zone": "b"})],
         layers=[20 * MB],
         faults=[Fault(Mishap.CRASH, at_s=_START_S + 1, for_s=60, host=0)],
     )
@@ -284,7 +296,7 @@ def test_the_only_holder_is_killed_in_another_zone(run: Run) -> None:
 
 def test_hosts_wait_in_line(run: Run) -> None:
     """Clients that a busy holder refuses copy from each other."""
-    slow = host(sends=2 * MB)
+    slow = patient_host(sends=2 * MB)
     scenario = pull_from_holders(holders=[slow], clients=[slow] * 4, layers=[5 * MB] * 3, start_s=40)
 
     slowest_pull_s = max(run(scenario).seconds)
@@ -306,7 +318,7 @@ def test_children_of_a_holder(run: Run) -> None:
 
 def test_one_upload_slot(run: Run) -> None:
     """Clients that the holder keeps refusing don't flood it with requests, and ask it directly in the end."""
-    one_slot = host(sends=2 * MB, options=ONE_SLOT)
+    one_slot = patient_host(sends=2 * MB, options=ONE_SLOT)
     scenario = pull_from_holders(holders=[one_slot], clients=[one_slot] * 2, layers=[12 * MB] * 3)
 
     outcomes = [run(replace(scenario, seed=seed)) for seed in range(5)]
@@ -323,9 +335,10 @@ def test_one_upload_slot(run: Run) -> None:
 def test_a_parent_replaces_a_frozen_holder(run: Run) -> None:
     """The only holder freezes. When one client falls back to the registry, the other one copies the growing layer."""
     start_s = 20
-    with_deadline, without_deadline = Host(), host(receives=10 * MB)
+    with_deadline = Host()
+    without_deadline = patient_host(receives=10 * MB)
     scenario = pull_from_holders(
-        holders=[host(sends=10 * MB)],
+        holders=[patient_host(sends=10 * MB)],
         clients=[with_deadline, without_deadline],
         layers=[60 * MB],
         start_s=start_s,
@@ -344,7 +357,7 @@ def test_a_holder_thaws(run: Run) -> None:
     """The only holder pauses, and the request begins to wait for a parent. It still returns to the holder."""
     holder_pauses = Fault(Mishap.FREEZE, at_s=_START_S + 0.05, for_s=2.5, host=0)
     scenario = pull_from_holders(
-        holders=[host_without_herd()], clients=[host()], layers=[20 * MB], faults=[holder_pauses]
+        holders=[host_without_herd()], clients=[patient_host()], layers=[20 * MB], faults=[holder_pauses]
     )
 
     client_pull = last_hosts_pull(run(scenario))
@@ -357,7 +370,7 @@ def test_a_holder_outside_the_herd(run: Run) -> None:
     """While the root is stuck, its child finds a new holder that no coordinator knows."""
     root, holder, child = range(3)
     scenario = Scenario(
-        hosts=[host(receives=2 * MB), host_without_herd(), host()],
+        hosts=[patient_host(receives=2 * MB), host_without_herd(), patient_host()],
         images=[Image("app", layers=[5 * MB] * 3)],
         pulls=[Pull(root, "app"), Pull(holder, "app", at_s=1), Pull(child, "app", at_s=0.1)],
         faults=[Fault(Mishap.BLOCK, at_s=0.5, for_s=12, host=root)],
@@ -372,7 +385,9 @@ def test_a_holder_outside_the_herd(run: Run) -> None:
 
 def test_a_root_behind_a_firewall(run: Run) -> None:
     """A child that can't connect to the root soon goes to the registry, although the coordinator keeps naming it."""
-    scenario = pull_from_root(root=host(has_firewall=True), children=[host()], layers=[20 * MB], stream=1 * MB)
+    scenario = pull_from_root(
+        root=patient_host(has_firewall=True), children=[patient_host()], layers=[20 * MB], stream=1 * MB
+    )
 
     child_pull = last_hosts_pull(run(scenario))
 
@@ -381,10 +396,13 @@ def test_a_root_behind_a_firewall(run: Run) -> None:
 
 
 def test_the_same_image_in_two_repositories(run: Run) -> None:
-    """The root will never send its manifest under the other repository's name, and the child soon stops asking."""
+    """Two hosts pull the same content from different repositories. The child soon stops asking for the root's manifest.
+
+    The root will never send it under the other repository's name.
+    """
     root, child = range(2)
     scenario = Scenario(
-        hosts=[host()] * 2,
+        hosts=[patient_host()] * 2,
         images=[Image("a", layers=[2 * MB]), Image("b", layers=[2 * MB], copy_of="a")],
         pulls=[Pull(root, "a"), Pull(child, "b", at_s=0.005)],
     )
@@ -397,7 +415,7 @@ def test_the_same_image_in_two_repositories(run: Run) -> None:
 
 def test_a_registry_with_long_gaps(run: Run) -> None:
     """The children learn that the root's file grows only every 7 s, by 1 MiB, and stop breaking off their bodies."""
-    scenario = pull_from_root(root=host(), children=[host()] * 2, layers=[5 * MB], uplink=0.15 * MB)
+    scenario = pull_from_root(root=patient_host(), children=[patient_host()] * 2, layers=[5 * MB], uplink=0.15 * MB)
 
     outcome = run(scenario)
 
@@ -410,7 +428,7 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
     """A host's three download slots wait for a stuck root. It still gets another image, of which it is the root."""
     stuck_root, waiting_host = range(2)
     scenario = Scenario(
-        hosts=[host(), host(chunks=chunks)],
+        hosts=[patient_host(), patient_host(chunks=chunks)],
         images=[Image("a", layers=[5 * MB] * 3), Image("b", layers=[20 * MB], has_index=True)],
         pulls=[Pull(stuck_root, "a"), Pull(waiting_host, "a", at_s=0.24), Pull(waiting_host, "b", at_s=0.2)],
         faults=[Fault(Mishap.BLOCK, at_s=0.07, for_s=14, host=stuck_root)],
@@ -424,7 +442,10 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
 
 
 def test_a_busy_holder_refuses(run: Run) -> None:
-    """The only holder may refuse hosts while it is busy. If all forced it, its link would feed none of them in time."""
+    """The only holder may refuse hosts while its link is full.
+
+    A request can also *force* a busy peer to serve it. If all hosts did that, the holder would feed none in time.
+    """
     fleet = Fleet(nodes=6, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
 
     slowest_pull_s = max(run(fleet.scenario()).seconds)
@@ -441,9 +462,13 @@ def test_all_slots_wait_for_minutes(run: Run) -> None:
     meanwhile, unlike in the next case.
     """
     # The large layers take the root over 3 minutes.
-    large_layers, small_layers = [19 * MB] * 3, [1_500_000] * 6
+    large_layers = [19 * MB] * 3
+    small_layers = [1_500_000] * 6
     scenario = pull_from_root(
-        root=host(), children=[host(order=_BACKWARDS)], layers=large_layers + small_layers, uplink=0.3 * MB
+        root=patient_host(),
+        children=[patient_host(order=_BACKWARDS)],
+        layers=large_layers + small_layers,
+        uplink=0.3 * MB,
     )
 
     outcome = run(scenario)
@@ -454,12 +479,13 @@ def test_all_slots_wait_for_minutes(run: Run) -> None:
 
 def test_a_starved_pull(run: Run) -> None:
     """All slots of a child wait for layers that the root begins minutes later. It frees them, and copies others."""
-    # The large layers take the root over 3 minutes. The child requests the small ones first, and only those that are
-    # far ahead of their turn are requeued.
-    large_layers, small_layers = [19 * MB] * 3, [1_500_000] * 11
+    # The large layers take the root over 3 minutes. The child requests the small ones first. Its mirror reorders only
+    # the requests that are far ahead of their turn (see below), so the others stay in the slots.
+    large_layers = [19 * MB] * 3
+    small_layers = [1_500_000] * 11
     scenario = pull_from_root(
-        root=host(order=_FORWARDS),
-        children=[host(order=_BACKWARDS)],
+        root=patient_host(order=_FORWARDS),
+        children=[patient_host(order=_BACKWARDS)],
         layers=large_layers + small_layers,
         uplink=0.28 * MB,
     )
@@ -472,6 +498,10 @@ def test_a_starved_pull(run: Run) -> None:
 
 
 # -- the order of the layers --
+#
+# containerd 2 requests the layers in an arbitrary order. If the root begins with the last ones, a child that needs the
+# first ones has nothing to copy. So a mirror *reorders* a large pull: a layer that is requested much too early gets an
+# empty response, and containerd moves it to the end of its queue.
 
 
 @pytest.mark.parametrize(
@@ -484,7 +514,10 @@ def test_a_starved_pull(run: Run) -> None:
 def test_first_layers_last(run: Run, root_order: Sequence[int], layers: list[int], max_s: float) -> None:
     """A child that requests the layers in order keeps up with a root whose containerd has drawn a bad order."""
     scenario = pull_from_root(
-        root=host(sends=25 * MB, order=root_order), children=[host(order=_FORWARDS)], layers=layers, uplink=25 * MB
+        root=patient_host(sends=25 * MB, order=root_order),
+        children=[patient_host(order=_FORWARDS)],
+        layers=layers,
+        uplink=25 * MB,
     )
 
     child_pull = last_hosts_pull(run(scenario))
@@ -496,7 +529,7 @@ def test_first_layers_last(run: Run, root_order: Sequence[int], layers: list[int
 @pytest.mark.parametrize("layers", [[1 * MB] * 12, [15 * MB] * 5], ids=["few bytes", "few layers"])
 def test_a_small_pull(run: Run, layers: list[int]) -> None:
     """A small pull is not reordered, however bad its order is. So containerd requests no layer twice."""
-    scenario = pull_from_root(root=host(order=_BACKWARDS), children=[], layers=layers, uplink=_FAST)
+    scenario = pull_from_root(root=patient_host(order=_BACKWARDS), children=[], layers=layers, uplink=_FAST)
 
     outcome = run(scenario)
 
@@ -508,7 +541,7 @@ def test_a_larger_pull_follows(run: Run) -> None:
     """A pull is not reordered if a larger one follows on the same host, since its layers would move behind that."""
     holder, client = range(2)
     scenario = Scenario(
-        hosts=[host(sends=25 * MB), host(order=_FIRST_LAYERS_LAST)],
+        hosts=[patient_host(sends=25 * MB), patient_host(order=_FIRST_LAYERS_LAST)],
         # The index delays "small" by one request. So containerd queues the layers of "large" right behind its layers.
         images=[Image("small", layers=[6 * MB] * 12, has_index=True), Image("large", layers=[50 * MB] * 4)],
         pulls=[
@@ -530,7 +563,7 @@ def test_an_earlier_pull(run: Run) -> None:
     """An earlier pull is ahead in the root's queue anyway. So the next one is reordered, and the child keeps up."""
     root, child = range(2)
     scenario = Scenario(
-        hosts=[host(sends=25 * MB, order=_FIRST_LAYERS_LAST), host()],
+        hosts=[patient_host(sends=25 * MB, order=_FIRST_LAYERS_LAST), patient_host()],
         images=[Image("a", layers=[30 * MB]), Image("b", layers=[8 * MB] * 9)],
         pulls=[Pull(root, "a"), Pull(root, "b", at_s=0.1), Pull(child, "b", at_s=0.15)],
         uplink=25 * MB,
@@ -542,12 +575,12 @@ def test_an_earlier_pull(run: Run) -> None:
     assert child_pull.seconds < 5.2
 
 
-# -- bodies --
+# -- passing on a body, and stripes --
 
 
 def test_a_small_layer_in_a_chain(run: Run) -> None:
     """Each host of a chain passes a small layer on before it has all of it."""
-    slow = host(sends=2 * MB)
+    slow = patient_host(sends=2 * MB)
     scenario = pull_from_root(root=slow, children=[slow] * 3, layers=[4 * MB], uplink=2 * MB)
 
     slowest_pull_s = max(run(scenario).seconds)
@@ -558,7 +591,7 @@ def test_a_small_layer_in_a_chain(run: Run) -> None:
 
 def test_a_small_layer_takes_long(run: Run) -> None:
     """A small layer takes 40 s. containerd 2 gets the headers earlier, since it would go to the registry after 30 s."""
-    scenario = pull_from_holders(holders=[host_without_herd(sends=100_000)], clients=[host()], layers=[4 * MB])
+    scenario = pull_from_holders(holders=[host_without_herd(sends=100_000)], clients=[patient_host()], layers=[4 * MB])
 
     client_pull = last_hosts_pull(run(scenario))
 
@@ -568,9 +601,12 @@ def test_a_small_layer_takes_long(run: Run) -> None:
 @pytest.mark.parametrize(
     ("near_mb_per_s", "far_mb_per_s", "max_s"),
     [
-        (60, 60, 0.58),  # Either holder alone would need 0.67 s. Measured: 0.47 s.
-        (1, 25, 6),  # The near holder alone would need 40 s, and the far one 1.6 s. Measured: 3.9 s.
-        (125, 5, 0.45),  # The near holder alone needs 0.32 s. Measured: 0.33 s.
+        # Either holder alone would need 0.67 s. Measured: 0.47 s.
+        pytest.param(60, 60, 0.58, id="equal holders"),
+        # The near holder alone would need 40 s, and the far one 1.6 s. Measured: 3.9 s.
+        pytest.param(1, 25, 6, id="the near one is slow"),
+        # The near holder alone needs 0.32 s. Measured: 0.33 s.
+        pytest.param(125, 5, 0.45, id="the far one is slow"),
     ],
 )
 def test_two_holders(run: Run, near_mb_per_s: int, far_mb_per_s: int, max_s: float) -> None:
@@ -585,8 +621,9 @@ def test_two_holders(run: Run, near_mb_per_s: int, far_mb_per_s: int, max_s: flo
 
 
 def test_a_holder_is_not_judged_by_its_first_bytes(run: Run) -> None:
-    """When its speed is known, too little of a layer is left for stripes. So a much slower holder gets none."""
-    near, far = host_without_herd(sends=60 * MB), host_without_herd(sends=1 * MB, zone="b")
+    """By the time that the near holder's speed is known, too little is left for stripes. So a slow holder gets none."""
+    near = host_without_herd(sends=60 * MB)
+    far = host_without_herd(sends=1 * MB, zone="b")
     scenario = pull_from_holders(holders=[near, far], clients=[host_without_herd()], layers=[12 * MB])
 
     client_pull = last_hosts_pull(run(scenario))
@@ -597,7 +634,9 @@ def test_a_holder_is_not_judged_by_its_first_bytes(run: Run) -> None:
 
 def test_a_slow_client(run: Run) -> None:
     """If the client's disk is the limit, a second holder can't help. So no stripes are requested."""
-    scenario = pull_from_holders(holders=[host_without_herd()] * 2, clients=[host(disk=10 * MB)], layers=[40 * MB])
+    scenario = pull_from_holders(
+        holders=[host_without_herd()] * 2, clients=[patient_host(disk=10 * MB)], layers=[40 * MB]
+    )
 
     outcome = run(scenario)
 

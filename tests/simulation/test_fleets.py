@@ -1,7 +1,15 @@
-"""Real mirrors in small simulated fleets. `make bench NAME=fleet` runs large ones."""
+"""Simulated rollouts in fleets of about a dozen nodes. `make bench NAME=fleet` runs large ones.
 
-from collections.abc import Callable, Iterator
-from contextlib import closing
+The *root* downloads a new image from the registry, unless a *holder* has it already. The other nodes copy it in a tree,
+or in a *chain*, where each has only one child. A *zone gate* brings a layer into its zone. If nodes are late, one of
+them, the *canary*, tries the registry, and the others follow only if it does clearly better there.
+
+The limits are in copies from the registry, and in multiples of `alone_s`, the time of a single download. `last_s` is
+the longest pull, and `last_fast_s` the longest on a node with full speed and no fault. `first` lists the nodes that
+begin first, so its first one is the root.
+"""
+
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -9,68 +17,71 @@ import pytest
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.fleet import Fleet, Rollout
 from lab.simulation.pulls.scenario import MB, Fault, Mishap
+from tests.simulation.outcomes import has_logged
 
-Run = Callable[[Fleet], list[Rollout]]
-_SLOW = Fleet(16, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)
-_FAST = Fleet(12, [50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB)
-_LARGER = replace(_FAST, nodes=16, uplink=125 * MB, larger=4)
-_MIXED = replace(_FAST, nodes=16, tenth=1 / 3)
-_NO_LIMIT = 1e6 * MB
-_CHAIN = Fleet(9, [150], sends=10 * MB, receives=10 * MB, uplink=20 * MB, first=[0, 1, 2])
+RunFleet = Callable[[Fleet], list[Rollout]]
 
-
-@pytest.fixture(scope="module")
-def simulator() -> Iterator[Simulator]:
-    with closing(Simulator()) as simulator:
-        yield simulator
+_SLOW_LINKS = Fleet(nodes=16, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)
+#: A single download takes 4 s.
+_USUAL = Fleet(nodes=12, layers_mb=[50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB)
+#: Node 15 receives four times as fast as the others. It has pulled earlier, so the mirrors expect its speed.
+_ONE_LARGER_NODE = replace(_USUAL, nodes=16, uplink=125 * MB, larger=4)
+#: Nodes 5 and 15 have a third of the speed.
+_TWO_SLOW_NODES = replace(_USUAL, nodes=16, tenth=1 / 3)
 
 
 @pytest.fixture
-def run(simulator: Simulator) -> Run:
+def run_fleet(simulator: Simulator) -> RunFleet:
+    """Runs a fleet, asserts that no attempt has failed, and returns the figures of each of its rollouts."""
     return lambda fleet: fleet.measured(simulator.run(fleet.scenario()))
 
 
 @pytest.mark.parametrize(
     "fleet",
-    [_SLOW, replace(_LARGER, first=[0]), replace(_MIXED, first=[0])],
-    ids=["slow links", "one larger machine", "each tenth node is slow"],
+    [
+        pytest.param(_SLOW_LINKS, id="slow links"),
+        pytest.param(replace(_ONE_LARGER_NODE, first=[0]), id="one larger machine"),
+        pytest.param(replace(_TWO_SLOW_NODES, first=[0]), id="each tenth node is slow"),
+    ],
 )
-def test_one_download(run: Run, fleet: Fleet) -> None:
+def test_one_download(run_fleet: RunFleet, fleet: Fleet) -> None:
     """The registry sends the image once, although the tree is slower than the speed that the mirrors know."""
-    (rollout,) = run(fleet)
+    (rollout,) = run_fleet(fleet)
+
     assert rollout.copies < 1.15
     assert rollout.last_fast_s < 3 * fleet.alone_s
 
 
-def test_the_larger_machine_is_the_root(run: Run) -> None:
-    """All other nodes look late, but at most the first canary gets the rest of the image from the registry."""
-    (rollout,) = run(replace(_LARGER, first=[15]))
-    assert rollout.copies < 2.1
+def test_only_one_canary_leaves_if_a_fast_root_makes_all_others_look_late(run_fleet: RunFleet) -> None:
+    (rollout,) = run_fleet(replace(_ONE_LARGER_NODE, first=[15]))
+
+    assert rollout.copies < 2.1  # the root's copy, and at most one for the canary
     assert rollout.last_s < 3 * rollout.alone_s
 
 
-def test_a_slow_node_is_the_root(run: Run) -> None:
-    """The root stays, so the registry sends one copy. The other nodes get almost the root's speed."""
-    (rollout,) = run(replace(_MIXED, first=[5]))
+def test_a_root_with_a_third_of_the_speed_stays_and_sets_the_pace(run_fleet: RunFleet) -> None:
+    (rollout,) = run_fleet(replace(_TWO_SLOW_NODES, first=[5]))
+
     assert rollout.copies < 1.15
-    assert rollout.last_s < 1.5 * rollout.alone_s / _MIXED.tenth
+    roots_download_s = rollout.alone_s / _TWO_SLOW_NODES.tenth
+    assert rollout.last_s < 1.5 * roots_download_s
 
 
-def test_one_holder_on_slow_links(run: Run) -> None:
+def test_one_holder_on_slow_links(run_fleet: RunFleet) -> None:
     """The tree needs seconds to grow. Meanwhile, the nodes that wait leave the holder's link to its first children."""
     fleet = Fleet(nodes=16, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
 
-    (rollout,) = run(fleet)
+    (rollout,) = run_fleet(fleet)
 
     assert rollout.copies == 0  # the registry sends nothing
     # A single download (`alone_s`) takes 5.6 s. Measured: 12.0 s for the last node.
     assert rollout.last_s < 3 * rollout.alone_s
 
 
-def test_a_slow_node_becomes_a_leaf(run: Run) -> None:
-    """A node with a tenth of the speed hardly delays the others."""
-    (rollout,) = run(replace(_FAST, layers_mb=[150], tenth=0.1))
-    assert rollout.last_fast_s < 3 * rollout.alone_s
+def test_a_node_with_a_tenth_of_the_speed_hardly_delays_the_others(run_fleet: RunFleet) -> None:
+    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], tenth=0.1))
+
+    assert rollout.last_fast_s < 3 * rollout.alone_s  # a child of the slow node would need ten downloads
 
 
 @pytest.mark.parametrize(
@@ -81,8 +92,8 @@ def test_a_slow_node_becomes_a_leaf(run: Run) -> None:
         pytest.param(9, 3, [], 1.5, id="three zones"),  # 20.2 s.
     ],
 )
-def test_a_chain(run: Run, nodes: int, zones: int, faults: list[Fault], max_downloads: float) -> None:
-    """A large layer passes through a chain, in which no fork stays."""
+def test_a_chain(run_fleet: RunFleet, nodes: int, zones: int, faults: list[Fault], max_downloads: float) -> None:
+    """A large layer passes through a chain, and no node keeps two children for long."""
     fleet = Fleet(
         nodes=nodes,
         zones=zones,
@@ -94,21 +105,34 @@ def test_a_chain(run: Run, nodes: int, zones: int, faults: list[Fault], max_down
         faults=faults,
     )
 
-    (rollout,) = run(fleet)
+    (rollout,) = run_fleet(fleet)
 
     # A single download (`alone_s`) takes 15 s, and a node with two children would need the time of two.
     assert rollout.last_fast_s < max_downloads * rollout.alone_s
 
 
 @pytest.mark.parametrize("seed", range(3))  # the seed decides which node is the coordinator
-def test_a_node_of_a_chain_dies(simulator: Simulator, seed: int) -> None:
-    """The chain closes the gap. That takes longer if the dead node was also the coordinator, which knew the chain."""
-    fleet = replace(_CHAIN, faults=[Fault(Mishap.REBOOT, 3, 15, 2)], seed=seed)
+def test_a_chain_closes_the_gap_of_a_dead_node(simulator: Simulator, seed: int) -> None:
+    """That takes longer if the dead node was also the coordinator, which assigns the parents and so knew the chain."""
+    power_loss = Fault(Mishap.REBOOT, at_s=3, for_s=15, host=2)
+    fleet = Fleet(
+        nodes=9,
+        layers_mb=[150],
+        sends=10 * MB,
+        receives=10 * MB,
+        uplink=20 * MB,
+        first=[0, 1, 2],
+        faults=[power_loss],
+        seed=seed,
+    )
+
     outcome = simulator.run(fleet.scenario())
+
     (rollout,) = fleet.measured(outcome)
-    was_coordinator = any("coordinator does not respond, asking the next peer=n2-" in line for line in outcome.log)
     assert rollout.copies < 1.01
-    assert rollout.last_fast_s < (2 if was_coordinator else 1.35) * rollout.alone_s
+    was_coordinator = has_logged(outcome, "coordinator does not respond, asking the next peer=n2-")
+    max_downloads = 2 if was_coordinator else 1.35
+    assert rollout.last_fast_s < max_downloads * rollout.alone_s
 
 
 def test_a_slow_sender_in_a_chain(simulator: Simulator) -> None:
@@ -127,13 +151,13 @@ def test_a_slow_sender_in_a_chain(simulator: Simulator) -> None:
 
 
 @pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
-def test_zones(run: Run, is_held: bool) -> None:
+def test_zones(run_fleet: RunFleet, is_held: bool) -> None:
     """Each layer enters each other zone once, whether it comes from the registry or from a holder."""
     fleet = Fleet(
         nodes=12, zones=3, layers_mb=[50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB, is_held=is_held
     )
 
-    (rollout,) = run(fleet)
+    (rollout,) = run_fleet(fleet)
 
     # Both figures count copies of the image: two cross a border, and at most one comes from the registry.
     assert 1.99 < rollout.crossed < 2.1
@@ -141,21 +165,31 @@ def test_zones(run: Run, is_held: bool) -> None:
 
 
 @pytest.mark.parametrize("mishap", [Mishap.CRASH, Mishap.SLOW], ids=["dies", "is slow"])
-def test_the_zone_gate_fails(run: Run, mishap: Mishap) -> None:
-    """One other node of its zone takes over. Only the old zone gate needs the registry."""
-    (rollout,) = run(replace(_FAST, layers_mb=[150], zones=3, first=[0, 1], faults=[Fault(mishap, 2, 60, host=1)]))
-    assert rollout.crossed < 2.5
-    assert rollout.copies < 2
+def test_one_node_takes_over_from_a_zone_gate_that_fails(run_fleet: RunFleet, mishap: Mishap) -> None:
+    root, gate = range(2)
+    fault = Fault(mishap, at_s=2, for_s=60, host=gate)
+
+    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], zones=3, first=[root, gate], faults=[fault]))
+
+    assert rollout.crossed < 2.5  # one copy for each of the two other zones, and a part for the change of the gate
+    assert rollout.copies < 2  # besides the root, only the old gate needs the registry
     assert rollout.last_fast_s < 3 * rollout.alone_s
 
 
-def test_the_registry_becomes_slower(run: Run) -> None:
-    """The mirrors learn the new speed in one rollout, so the next one is shared again."""
-    _, second = run(replace(_FAST, nodes=4, sends=125 * MB, receives=125 * MB, registry_share=1 / 3, rollouts=2))
-    assert second.copies < 1.01
+def test_the_mirrors_learn_in_one_rollout_that_the_registry_has_become_slower(run_fleet: RunFleet) -> None:
+    """Measured against the old speed, each node would look late, and leave for the registry."""
+    fleet = replace(_USUAL, nodes=4, sends=125 * MB, receives=125 * MB, registry_share=1 / 3, rollouts=2)
+
+    _first_rollout, second_rollout = run_fleet(fleet)
+
+    assert second_rollout.copies < 1.01
 
 
-def test_a_slow_holder(run: Run) -> None:
-    """If the registry can feed all nodes, they follow the canaries there. The holder alone would need over 40 s."""
-    (rollout,) = run(replace(_FAST, uplink=_NO_LIMIT, is_held=True, faults=[Fault(Mishap.SLOW, -1, 60, host=0)]))
-    assert rollout.last_s < 2.6 * rollout.alone_s + 10  # the promise for 12 nodes
+def test_all_nodes_follow_the_canaries_from_a_slow_holder_to_a_registry_that_can_feed_them(run_fleet: RunFleet) -> None:
+    holder_is_slow = Fault(Mishap.SLOW, at_s=-1, for_s=60, host=0)  # from a second before the rollout
+    unlimited = 1e6 * MB
+
+    (rollout,) = run_fleet(replace(_USUAL, uplink=unlimited, is_held=True, faults=[holder_is_slow]))
+
+    # This is what the deadline promises for 12 nodes. The holder alone would need over 40 s.
+    assert rollout.last_s < 2.6 * rollout.alone_s + 10

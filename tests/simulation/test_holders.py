@@ -1,11 +1,20 @@
-"""Real mirrors in simulated clusters: pulls of an image that some hosts have already."""
+"""Simulated pulls of an image that some hosts have already.
+
+These *holders* pull first, and the *clients* then copy from them. If a holder is slow or fails, a client must choose
+between waiting and the registry. It *falls back* to the registry at its *deadline*, which is set so that the pull keeps
+its *promise*: at most twice its time without mirrors, plus 10 s. But before it leaves, the mirror lets containerd
+*check* that the registry works. containerd downloads three layers at once, each in a download *slot*.
+
+`Mishap.SLOW` leaves a link a tenth of its speed, and `CRAWL` a hundredth. A scenario always gives the same run, so a
+limit can be close to the figure that its comment gives as "measured". `run` also asserts that no attempt has failed.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
 
-from lab.simulation.pulls import Run, Simulator
+from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     BREAKS_BODIES,
     MB,
@@ -28,42 +37,62 @@ from tests.simulation.outcomes import pull_of
 AT_S = 30.0
 #: Manifests and configs have fewer bytes.
 NO_LAYER = 10_000
-_IMAGE = Image("app", [10 * MB] * 6)
+IMAGE = Image("app", layers=[10 * MB] * 6)
+#: The numbers of the hosts if there is one of each kind.
+HOLDER, CLIENT = range(2)
 
 
-def held(holders: Sequence[Host], others: Sequence[Host], *faults: Fault, image: Image = _IMAGE) -> Scenario:
-    """Return a scenario in which the `holders` pull first. The registry needs 6 s for the usual image."""
-    hosts = [*holders, *others]
-    pulls = [Pull(host, image.name, AT_S * (host >= len(holders))) for host in range(len(hosts))]
-    return Scenario(hosts, [image], pulls, faults, 10 * MB)
+def pull_from_holders(
+    *, holders: Sequence[Host], clients: Sequence[Host], faults: Sequence[Fault] = (), image: Image = IMAGE
+) -> Scenario:
+    """Return a scenario in which the holders pull first, and the clients at `AT_S`. The registry needs 6 s for `IMAGE`.
+
+    The hosts are numbered from 0, beginning with the holders.
+    """
+    hosts = [*holders, *clients]
+    pulls = [Pull(number, image.name) for number in range(len(holders))]
+    pulls += [Pull(number, image.name, at_s=AT_S) for number in range(len(holders), len(hosts))]
+    return Scenario(hosts, [image], pulls, faults, uplink=10 * MB)
+
+
+# -- slow holders and the deadline --
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_no_deadline_without_a_registry(run: Run, release: str) -> None:
-    """A pull stays with a slow holder if the registry can't be reached."""
-    faults = Fault(Mishap.SLOW, AT_S - 1, 60, host=0), Fault(Mishap.BLOCK, AT_S - 9, 90, host=1)
-    assert run(held([Host(link=25 * MB)], [Host(release)], *faults)).pulls[1].seconds < 26
+def test_a_pull_stays_with_a_slow_holder_if_the_registry_is_unreachable(run: Run, release: str) -> None:
+    holder_is_slow = Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=60, host=HOLDER)
+    client_loses_registry = Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=CLIENT)
+    scenario = pull_from_holders(
+        holders=[Host(link=25 * MB)], clients=[Host(release)], faults=[holder_is_slow, client_loses_registry]
+    )
+
+    client_pull = pull_of(run(scenario), CLIENT)
+
+    assert client_pull.seconds < 26  # the slow holder needs 24 s
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_a_slow_holder_occupies_all_download_slots(run: Run, release: str) -> None:
-    """The check before the fallback does not wait for one of them."""
-    outcome = run(held([Host(link=10 * MB)], [Host(release)], Fault(Mishap.SLOW, AT_S - 1, 60, host=0)))
-    assert outcome.pulls[1].seconds < promised_s(6)
+def test_a_pull_falls_back_in_time_although_a_slow_holder_occupies_all_slots(run: Run, release: str) -> None:
+    """The check before the fallback needs no download slot."""
+    holder_is_slow = Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=60, host=HOLDER)
+    scenario = pull_from_holders(holders=[Host(link=10 * MB)], clients=[Host(release)], faults=[holder_is_slow])
+
+    client_pull = pull_of(run(scenario), CLIENT)
+
+    assert client_pull.seconds < promised_s(without_s=6)  # the slow holder would need 60 s
 
 
 def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
     """An earlier pull with one huge layer takes only one slot. So its size is no reason to stay with a slow holder."""
-    holder, client = range(2)
     scenario = Scenario(
         hosts=[Host(link=10 * MB), Host()],
         images=[Image("app", layers=[10 * MB] * 6), Image("huge", layers=[700 * MB])],
-        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=AT_S), Pull(client, "huge", at_s=AT_S - 2)],
-        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=holder)],
+        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S), Pull(CLIENT, "huge", at_s=AT_S - 2)],
+        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
     )
 
-    app_pull = pull_of(run(scenario), client, image="app")
+    app_pull = pull_of(run(scenario), CLIENT, image="app")
 
     # At half of the uplink, "app" takes 12 s, for which 34 s are promised. The slow holder would need 60 s.
     # Measured: 30.6 s.
@@ -73,21 +102,20 @@ def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
 @pytest.mark.parametrize("by_tag", [False, True])
 def test_a_queued_pull(run: Run, by_tag: bool) -> None:
     """A pull gets its first download slot only when the pull before it leaves a slow holder. That wait counts."""
-    holder, client = range(2)
     scenario = Scenario(
         hosts=[Host(link=10 * MB), Host()],
         images=[Image("first", layers=[4 * MB] * 3), Image("queued", layers=[4 * MB] * 3)],
         pulls=[
-            Pull(holder, "first"),
-            Pull(holder, "queued"),
-            Pull(client, "first", at_s=AT_S),
-            Pull(client, "queued", at_s=AT_S + 0.5, by_tag=by_tag),
+            Pull(HOLDER, "first"),
+            Pull(HOLDER, "queued"),
+            Pull(CLIENT, "first", at_s=AT_S),
+            Pull(CLIENT, "queued", at_s=AT_S + 0.5, by_tag=by_tag),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=holder)],
+        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
     )
 
-    queued_pull = pull_of(run(scenario), client, image="queued")
+    queued_pull = pull_of(run(scenario), CLIENT, image="queued")
 
     # Without mirrors, the queued pull takes about 2 s, for which 14 s are promised. Measured: 10.3 s, of which it
     # waits 7 s for its first slot.
@@ -95,7 +123,7 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
 
 
 @pytest.mark.parametrize("by_tag", [False, True])
-def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool) -> None:
+def test_a_queued_pull_with_a_fast_holder(run_allowing_failures: Run, by_tag: bool) -> None:
     """A small pull is late already when a large one leaves its slow holder. But its own holder beats the registry."""
     slow_holder, client, fast_holder = range(3)
     scenario = Scenario(
@@ -111,9 +139,10 @@ def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool) ->
         uplink=10 * MB,
     )
 
-    queued_pull = pull_of(simulator.run(scenario), client, image="queued")
+    queued_pull = pull_of(run_allowing_failures(scenario), client, image="queued")
 
-    assert (queued_pull.failures, queued_pull.registry_bytes) == ([], 0)
+    assert queued_pull.failures == []
+    assert queued_pull.registry_bytes == 0
     # The registry needs 1.2 s for the small image, and 6 s for the large one. The lower bound (12.4 s) shows that the
     # pull really was late, and the upper one (22 s) is the promise for the large image. Measured: 18.2 s.
     assert promised_s(without_s=1.2) < queued_pull.seconds < promised_s(without_s=6)
@@ -122,9 +151,13 @@ def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool) ->
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("holder", [0, 1])
 def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
-    """A download counts although its pull ends before the next report is due. So a slow period is forgotten."""
+    """The deadline follows the registry's latest speed, so a client soon leaves a crawling holder.
+
+    The only fast download ends before the holder's next report of its speed is due. It must be reported all the same.
+    """
     client = 2
-    slow_download, fast_download = Pull(holder, "before"), Pull(holder, "app", at_s=15)
+    slow_download = Pull(holder, "before")
+    fast_download = Pull(holder, "app", at_s=15)  # the registry has become 400 times as fast by then
     scenario = Scenario(
         hosts=[Host(link=100 * MB)] * 3,
         images=[Image("before", layers=[2 * MB]), Image("app", layers=[10 * MB] * 3)],
@@ -142,35 +175,53 @@ def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
     assert client_pull.seconds < promised_s(without_s=0.4)
 
 
-def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scenario:
+# -- a registry that refuses the fallback --
+
+REGISTRY_REFUSES_LAYERS = Fault(Mishap.REFUSE, at_s=AT_S - 1, for_s=120, host=CLIENT)
+
+
+def private_image_with_slow_holder(*faults: Fault, release: str = NEW, wrong_secrets: int = 0) -> Scenario:
     """Return a scenario with a private image that takes 6 s from the registry, and 60 s from its holder."""
-    pulls = [Pull(0, "app"), Pull(1, "app", AT_S, wrong_secrets=wrong_secrets)]
-    faults += (Fault(Mishap.SLOW, AT_S - 1, 90, host=0),)
-    hosts = [Host(link=10 * MB), Host(release)]
-    return Scenario(hosts, [Image("app", [10 * MB] * 6)], pulls, faults, 10 * MB, needs_login=True)
+    return Scenario(
+        hosts=[Host(link=10 * MB), Host(release)],
+        images=[IMAGE],
+        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S, wrong_secrets=wrong_secrets)],
+        faults=[*faults, Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=HOLDER)],
+        uplink=10 * MB,
+        needs_login=True,
+    )
 
 
 @pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD, 1), (NEW, 3)])
-def test_a_wrong_secret_fails_no_pull(simulator: Simulator, release: str, wrong_secrets: int) -> None:
+def test_a_wrong_secret_fails_no_pull(run: Run, release: str, wrong_secrets: int) -> None:
     """A pull by digest first needs its secret when it falls back. If that is wrong, the slow holder sends the rest."""
-    result = simulator.run(_with_slow_holder(release, wrong_secrets)).pulls[1]
-    assert not result.failures
-    assert result.seconds < 70
+    scenario = private_image_with_slow_holder(release=release, wrong_secrets=wrong_secrets)
+
+    client_pull = pull_of(run(scenario), CLIENT)
+
+    assert client_pull.seconds < 70  # the holder needs 60 s
 
 
-def test_all_secrets_are_refused(simulator: Simulator) -> None:
-    """The registry refuses the first secret, so the attempt with the next one stays with the slow holder."""
-    result = simulator.run(_with_slow_holder(NEW, 2, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))).pulls[1]
-    assert (len(result.failures), result.registry_bytes) == (0, 0)
-    assert result.seconds < 90
+def test_the_next_secret_stays_with_the_holder_after_the_registry_has_refused_one(run: Run) -> None:
+    scenario = private_image_with_slow_holder(REGISTRY_REFUSES_LAYERS, wrong_secrets=2)
+
+    client_pull = pull_of(run(scenario), CLIENT)
+
+    assert client_pull.registry_bytes == 0
+    assert client_pull.seconds < 90  # the holder needs 60 s
 
 
-def test_a_refusal_fails_only_one_pod(simulator: Simulator) -> None:
+def test_a_refusal_fails_only_one_pod(run_allowing_failures: Run) -> None:
     """The registry resolves the tag, but refuses the layers. So a second pod goes back to the holder at once."""
-    scenario = _with_slow_holder(NEW, 0, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))
-    pulls = [Pull(0, "app"), Pull(1, "app", AT_S, by_tag=True), Pull(1, "app", AT_S + 1, by_tag=True)]
-    results = simulator.run(replace(scenario, pulls=pulls)).pulls
-    assert sum(len(each.failures) for each in results) == 1
+    two_pods = [Pull(CLIENT, "app", at_s=at_s, by_tag=True) for at_s in (AT_S, AT_S + 1)]
+    scenario = replace(private_image_with_slow_holder(REGISTRY_REFUSES_LAYERS), pulls=[Pull(HOLDER, "app"), *two_pods])
+
+    outcome = run_allowing_failures(scenario)
+
+    assert sum(len(result.failures) for result in outcome.pulls) == 1
+
+
+# -- what follows a fallback, and what causes none --
 
 
 def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
@@ -194,43 +245,84 @@ def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
     assert pull_of(outcome, second_client).registry_bytes < NO_LAYER
 
 
-@pytest.mark.parametrize(("mishap", "hosts"), [(Mishap.SLOW, 1), (Mishap.FREEZE, 2)])
-def test_the_registry_breaks_a_body_after_the_fallback(run: Run, mishap: Mishap, hosts: int) -> None:
-    """The hosts continue at the registry. They neither stay with the slow holder, nor wait for each other."""
-    fault, image = Fault(mishap, AT_S + 0.3, 90, host=0), Image("app", [60 * MB])
-    scenario = held([Host(link=10 * MB)], [Host(NEW)] * hosts, fault, image=image)
-    outcome = run(replace(scenario, registry_faults=[RegistryFault(BREAKS_BODIES, AT_S + 16, 0)]))
-    assert 16 < outcome.seconds[-1] < promised_s(6 * hosts)
+@pytest.mark.parametrize(("mishap", "clients"), [(Mishap.SLOW, 1), (Mishap.FREEZE, 2)])
+def test_clients_stay_with_the_registry_if_it_breaks_a_body_after_the_fallback(
+    run: Run, mishap: Mishap, clients: int
+) -> None:
+    """They neither return to the bad holder, nor wait for each other."""
+    breaks_after_s = 16
+    scenario = pull_from_holders(
+        holders=[Host(link=10 * MB)],
+        clients=[Host()] * clients,
+        faults=[Fault(mishap, at_s=AT_S + 0.3, for_s=90, host=HOLDER)],
+        image=Image("app", layers=[60 * MB]),
+    )
+    broken_bodies = RegistryFault(BREAKS_BODIES, at_s=AT_S + breaks_after_s, for_s=0)
+
+    slowest_pull_s = max(run(replace(scenario, registry_faults=[broken_bodies])).seconds)
+
+    # The lower limit shows that a download was still running at the break. Each client needs the uplink for 6 s.
+    assert breaks_after_s < slowest_pull_s < promised_s(without_s=6 * clients)
 
 
-@pytest.mark.parametrize("holders", [1, 2], ids=["spliced", "in stripes"])
+@pytest.mark.parametrize("holders", [1, 2], ids=["from one holder", "in stripes from two"])
 def test_a_slow_disk(run: Run, holders: int) -> None:
     """The time in which containerd does not read makes no pull late, since the registry would be no faster."""
-    slow = Host(NEW, disk=3 * MB, cached=30 * MB)
-    scenario = held([Host(link=25 * MB)] * holders, [slow], image=Image("app", [100 * MB]))
-    assert run(replace(scenario, uplink=125 * MB)).pulls[-1].registry_bytes < NO_LAYER
+    # The disk needs over 20 s for the layer, while the registry could send it in less than one.
+    scenario = pull_from_holders(
+        holders=[Host(link=25 * MB)] * holders,
+        clients=[Host(disk=3 * MB, cached=30 * MB)],
+        image=Image("app", layers=[100 * MB]),
+    )
+
+    *_, client_pull = run(replace(scenario, uplink=125 * MB)).pulls
+
+    assert client_pull.registry_bytes < NO_LAYER
 
 
-def test_the_aggregator_passes_on_the_speeds(run: Run) -> None:
-    """After the only host that knows the registry's speed has restarted, a slow root is still noticed."""
-    images, faults = [Image("earlier", [20 * MB]), Image("app", [5 * MB] * 8)], [Fault(Mishap.RESTART, 6, 1, host=0)]
-    pulls = [Pull(0, "earlier"), Pull(1, "app", 10), Pull(2, "app", 10.1), Pull(3, "app", 10.1)]
-    outcome = run(Scenario([Host(), Host(link=MB), Host(), Host()], images, pulls, faults, 10 * MB))
-    assert max(each.seconds for each in outcome.pulls[2:]) < promised_s(8)
+def test_the_registrys_speed_outlives_the_mirror_that_has_measured_it(run: Run) -> None:
+    """The mirrors need that speed to notice a slow root, which is the host that downloads a new image for all."""
+    witness, slow_root, *children = range(4)
+    scenario = Scenario(
+        hosts=[Host(), Host(link=1 * MB), Host(), Host()],
+        images=[Image("earlier", layers=[20 * MB]), Image("app", layers=[5 * MB] * 8)],
+        pulls=[
+            Pull(witness, "earlier"),
+            Pull(slow_root, "app", at_s=10),
+            *(Pull(child, "app", at_s=10.1) for child in children),
+        ],
+        faults=[Fault(Mishap.RESTART, at_s=6, for_s=1, host=witness)],
+        uplink=10 * MB,
+    )
+
+    outcome = run(scenario)
+
+    # The registry needs 8 s for both children, and the slow root would need 40 s.
+    assert max(pull_of(outcome, child).seconds for child in children) < promised_s(without_s=8)
+
+
+# -- which holder sends --
 
 
 def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
-    """The whole image comes from the only holder in the zone of the pulling host."""
-    hosts = [Host(options={"zone": zone}) for zone in ("", "", "b", "a", "b", "a")]
-    outcome = run(held(hosts[:-1], hosts[-1:], image=Image("app", [500_000])))
-    served = [line for line in outcome.log if "n5 info: request method=GET" in line and "source=peer" in line]
-    assert len(served) == 3
-    assert all("peer=n3-" in line for line in served)
+    holders = [Host(options={"zone": zone}) for zone in ("", "", "b", "a", "b")]  # n3 is in the client's zone
+    client = Host(options={"zone": "a"})  # n5
+
+    outcome = run(pull_from_holders(holders=holders, clients=[client], image=Image("app", layers=[500_000])))
+
+    from_peers = [line for line in outcome.log if "n5 info: request method=GET" in line and "source=peer" in line]
+    assert len(from_peers) == 3  # the manifest, the config and the layer
+    assert all("peer=n3-" in line for line in from_peers)
 
 
-@pytest.mark.parametrize("mishap", [Mishap.REMOVE, Mishap.RESTART, Mishap.CRASH, Mishap.CUT], ids=lambda it: it.name)
+@pytest.mark.parametrize(
+    "mishap", [Mishap.REMOVE, Mishap.RESTART, Mishap.CRASH, Mishap.CUT], ids=lambda mishap: mishap.name
+)
 def test_the_zone_gate_is_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
-    """The coordinator still knows that a lost gate had the image. The next host of its zone does not wait for it."""
+    """The gate has brought the image into zone b, and then loses it or fails. Its neighbour does not wait for it.
+
+    The coordinator, which tells the neighbour where to get each layer, still remembers that the gate had the image.
+    """
     holder, gate, neighbour = range(3)
     scenario = Scenario(
         hosts=[Host(options={"zone": zone, **NO_DEADLINE}) for zone in ("a", "b", "b")],
@@ -249,89 +341,136 @@ def test_the_zone_gate_is_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
 
 def test_a_filtered_download_is_not_shared(run: Run) -> None:
     """A mirror does not send the growing layer of an image that its filter excludes, whatever name a peer gives it."""
-    images = [Image(name, [], base=[60 * MB]) for name in ("secret", "app")]
-    hosts = [Host(options={"registry_filter": ["/secret$"]})] * 2
-    pulls, faults = [Pull(0, "secret"), Pull(1, "app", 3)], [Fault(Mishap.RESTART, 0.5, 0.3, host=0)]
-    assert run(Scenario(hosts, images, pulls, faults, 10 * MB)).pulls[1].registry_bytes > 60 * MB
+    secret_host, client = range(2)
+    shared_layer = [60 * MB]
+    scenario = Scenario(
+        hosts=[Host(options={"registry_filter": ["/secret$"]})] * 2,
+        images=[Image("secret", layers=[], base=shared_layer), Image("app", layers=[], base=shared_layer)],
+        pulls=[Pull(secret_host, "secret"), Pull(client, "app", at_s=3)],
+        # The new mirror finds a running download whose request it has not seen.
+        faults=[Fault(Mishap.RESTART, at_s=0.5, for_s=0.3, host=secret_host)],
+        uplink=10 * MB,
+    )
+
+    client_pull = pull_of(run(scenario), client)
+
+    assert client_pull.registry_bytes > 60 * MB
+
+
+# -- holders that fail --
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-@pytest.mark.parametrize("has_registry", [True, False])
-@pytest.mark.parametrize(("after_s", "for_s"), [(-0.1, 1.5), (0.005, 1.5), (0.3, 5.0)])
-def test_the_only_holder_pauses(run: Run, release: str, has_registry: bool, after_s: float, for_s: float) -> None:
-    """A pause that is shorter than the deadline costs no layer from the registry, and fails no pull in an outage."""
-    outage = [] if has_registry else [Fault(Mishap.BLOCK, AT_S - 9, 90, host=1)]
-    pull = run(held([Host()], [Host(release)], Fault(Mishap.FREEZE, AT_S + after_s, for_s, host=0), *outage)).pulls[1]
-    assert pull.registry_bytes < NO_LAYER
-    assert pull.seconds < for_s + 1.5
+@pytest.mark.parametrize(
+    "outage",
+    [
+        pytest.param([], id="with a registry"),
+        pytest.param([Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=CLIENT)], id="in an outage"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("after_s", "for_s"),
+    [
+        pytest.param(-0.1, 1.5, id="before the pull"),
+        pytest.param(0.005, 1.5, id="at its start"),
+        pytest.param(0.3, 5.0, id="during the layers"),
+    ],
+)
+def test_a_pull_waits_for_a_holder_whose_pause_ends_before_the_deadline(
+    run: Run, release: str, outage: list[Fault], after_s: float, for_s: float
+) -> None:
+    pause = Fault(Mishap.FREEZE, at_s=AT_S + after_s, for_s=for_s, host=HOLDER)
+    scenario = pull_from_holders(holders=[Host()], clients=[Host(release)], faults=[pause, *outage])
+
+    client_pull = pull_of(run(scenario), CLIENT)
+
+    assert client_pull.registry_bytes < NO_LAYER
+    assert client_pull.seconds < for_s + 1.5  # the copy itself takes 0.5 s
 
 
 @pytest.mark.parametrize(
     ("mishap", "after_s", "for_s"),
-    [(Mishap.FREEZE, 0.1, 8), (Mishap.CUT, 0.1, 8), (Mishap.CUT, -0.1, 1.5), (Mishap.CRASH, 0.1, 1.5)],
+    [
+        pytest.param(Mishap.FREEZE, 0.1, 8, id="a long pause"),
+        pytest.param(Mishap.CUT, 0.1, 8, id="a long gap in the network"),
+        pytest.param(Mishap.CUT, -0.1, 1.5, id="a short gap at the start"),
+        pytest.param(Mishap.CRASH, 0.1, 1.5, id="a restart"),
+    ],
 )
 def test_the_only_holder_fails_in_an_outage(run: Run, mishap: Mishap, after_s: float, for_s: float) -> None:
     """Without a registry, the first attempt waits for the holder, even if the gossip has given it up."""
-    holder, client = range(2)
-    holder_is_away = Fault(mishap, at_s=AT_S + after_s, for_s=for_s, host=holder)
-    client_loses_registry = Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=client)
+    holder_is_away = Fault(mishap, at_s=AT_S + after_s, for_s=for_s, host=HOLDER)
+    client_loses_registry = Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=CLIENT)
     scenario = Scenario(
         hosts=[Host(), Host()],
         images=[Image("app", layers=[10 * MB] * 6)],
-        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=AT_S)],
+        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S)],
         faults=[holder_is_away, client_loses_registry],
         uplink=10 * MB,
     )
 
-    client_pull = pull_of(run(scenario), client)  # `run` asserts that no attempt has failed
+    client_pull = pull_of(run(scenario), CLIENT)  # `run` asserts that no attempt has failed
 
     # The copy itself takes 0.5 s. Measured: 0.4 to 0.9 s longer than the holder is away.
     assert client_pull.seconds < for_s + 2.5
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize(("mishap", "lost_s"), [(Mishap.CRASH, 0.2), (Mishap.REBOOT, 2.2)])
-def test_a_dead_holder_is_replaced(run: Run, mishap: Mishap, lost_s: float, seed: int) -> None:
-    """If a holder dies, the other one sends the rest. The pull loses time only until it notices a silent death."""
-    scenario = held([Host(link=25 * MB)] * 2, [Host()], Fault(mishap, AT_S + 0.6, 30, host=0))
-    pull = run(replace(scenario, seed=seed)).pulls[2]
-    assert pull.registry_bytes < NO_LAYER
-    assert pull.seconds < 60 / 25 + lost_s
+@pytest.mark.parametrize(
+    ("mishap", "max_lost_s"),
+    [pytest.param(Mishap.CRASH, 0.2, id="its port closes"), pytest.param(Mishap.REBOOT, 2.2, id="it falls silent")],
+)
+def test_another_holder_sends_the_rest_if_one_dies(run: Run, mishap: Mishap, max_lost_s: float, seed: int) -> None:
+    death = Fault(mishap, at_s=AT_S + 0.6, for_s=30, host=0)
+    scenario = pull_from_holders(holders=[Host(link=25 * MB)] * 2, clients=[Host()], faults=[death])
+
+    *_, client_pull = run(replace(scenario, seed=seed)).pulls
+
+    assert client_pull.registry_bytes < NO_LAYER
+    from_one_holder_s = 60 / 25
+    assert client_pull.seconds < from_one_holder_s + max_lost_s
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_the_only_holder_is_killed(run: Run, release: str) -> None:
-    """The registry sends the rest as soon as the holder's port is closed, however lately it has delivered."""
-    pull = run(held([Host(link=10 * MB)], [Host(release)], Fault(Mishap.CRASH, AT_S + 2.5, 30, host=0))).pulls[1]
-    assert pull.seconds < 6 + 1
+def test_the_registry_takes_over_at_once_if_the_only_holder_is_killed(run: Run, release: str) -> None:
+    """A closed port is reason enough, even though the holder has delivered a moment ago."""
+    death = Fault(Mishap.CRASH, at_s=AT_S + 2.5, for_s=30, host=HOLDER)
+    scenario = pull_from_holders(holders=[Host(link=10 * MB)], clients=[Host(release)], faults=[death])
+
+    client_pull = pull_of(run(scenario), CLIENT)
+
+    assert client_pull.seconds < 6 + 1  # the image takes 6 s from either source
 
 
 @pytest.mark.parametrize(
     ("options", "max_s"),
     [
-        ({}, promised_s(without_s=6)),  # 22 s. Measured: 18.5 s.
-        (NO_DEADLINE, 20 + 6 + 6),  # One wait, the download, and a margin. Measured: 25.6 s.
+        pytest.param({}, promised_s(without_s=6), id="deadline"),  # 22 s. Measured: 18.5 s.
+        # One wait, the download, and a margin. Measured: 25.6 s.
+        pytest.param(NO_DEADLINE, 20 + 6 + 6, id="no deadline"),
     ],
 )
 def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], max_s: float) -> None:
     """The registry takes over at the deadline. Without one, the pull waits for 20 s once, and not for each layer."""
-    holder, client = range(2)
     scenario = Scenario(
         hosts=[Host(), Host(options=options)],
         images=[Image("app", layers=[10 * MB] * 6)],
-        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=AT_S)],
-        faults=[Fault(Mishap.FREEZE, at_s=AT_S + 0.1, for_s=60, host=holder)],
+        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S)],
+        faults=[Fault(Mishap.FREEZE, at_s=AT_S + 0.1, for_s=60, host=HOLDER)],
         uplink=10 * MB,
     )
 
-    client_pull = pull_of(run(scenario), client)
+    client_pull = pull_of(run(scenario), CLIENT)
 
     # The registry needs 6 s for the whole image, so the lower bound shows that the pull has waited for the holder.
     assert 6 < client_pull.seconds < max_s
 
 
-def test_busy_holders_without_a_deadline(run: Run) -> None:
-    """With `--max-slowdown off`, hosts wait for an upload slot, however much faster the registry would be."""
+def test_without_a_deadline_clients_wait_for_an_upload_slot_however_fast_the_registry_is(run: Run) -> None:
+    # Without shared downloads, the clients can't copy from each other while they wait.
     host = Host(link=12 * MB, options=NO_DEADLINE | ONE_SLOT | {"herd": "false"})
-    outcome = run(replace(held([host], [host] * 2), uplink=125 * MB))
-    assert max(each.registry_bytes for each in outcome.pulls[1:]) < NO_LAYER
+    scenario = replace(pull_from_holders(holders=[host], clients=[host] * 2), uplink=125 * MB)
+
+    _holder_pull, *client_pulls = run(scenario).pulls
+
+    assert max(pull.registry_bytes for pull in client_pulls) < NO_LAYER

@@ -1,7 +1,13 @@
-"""The judge of the seeds: what fails at once, and what counts towards a rate."""
+"""Tests for the judge of the simulation's seeds, `lab/simulation/pulls/judge.py` and `truth.py`.
+
+The judge compares a run with its *baseline*, which is the same scenario without mirrors. A *failure*, such as a wrong
+image, fails the seed. A *miss* only costs time or copies, and counts towards a rate. Most tests here make up an outcome
+instead of running a scenario. In their baseline, each pull takes one second.
+"""
 
 from dataclasses import replace
 from math import comb
+from typing import NamedTuple
 
 import pytest
 
@@ -10,6 +16,7 @@ from lab.simulation.pulls.judge import Judgement, MissKind, SeedRun, judge_outco
 from lab.simulation.pulls.scenario import (
     MB,
     NO_DEADLINE,
+    AppliedFault,
     Attempt,
     Ending,
     Fault,
@@ -23,138 +30,228 @@ from lab.simulation.pulls.scenario import (
     PullResult,
     RegistryFault,
     Scenario,
-    Suffering,
     with_broken_pod,
 )
 from lab.simulation.pulls.truth import wrong_digests
 
-_IMAGE = Image("app", [10 * MB])
-_HERD = Scenario([Host(link=12 * MB)] * 4, [_IMAGE], [Pull(host, "app") for host in range(4)], uplink=10 * MB)
-_SLOW_HOLDER = replace(_HERD, pulls=[Pull(0, "app"), Pull(1, "app", 5)], faults=[Fault(Mishap.CRAWL, 4, 90, 0)])
+_IMAGE = Image("app", layers=[10 * MB])
+#: Four hosts pull a new image at once. A single download takes a second.
+_ROLLOUT = Scenario([Host(link=12 * MB)] * 4, [_IMAGE], [Pull(host, "app") for host in range(4)], uplink=10 * MB)
+#: Host 1 pulls an image that only host 0 has, whose link has become very slow.
+_SLOW_HOLDER = replace(
+    _ROLLOUT,
+    pulls=[Pull(0, "app"), Pull(1, "app", at_s=5)],
+    faults=[Fault(Mishap.CRAWL, at_s=4, for_s=90, host=0)],
+)
 
 
-def _outcome(scenario: Scenario, **last_pull: object) -> Outcome:
-    """Return an outcome in which each pull takes a second, but the last one has these fields."""
+class Verdict(NamedTuple):
+    misses: set[MissKind]
+    fails: bool
+
+
+_PASSES = Verdict(misses=set(), fails=False)
+_FAILS = Verdict(misses=set(), fails=True)
+
+
+def _made_up_outcome(scenario: Scenario, **fields_of_last_pull: object) -> Outcome:
+    """Return an outcome in which each pull takes a second, and nothing goes wrong but what the last pull is given."""
     *others, last = (PullResult(pull, seconds=1) for pull in scenario.pulls)
-    return Outcome(scenario, [*others, replace(last, **last_pull)])
+    return Outcome(scenario, [*others, replace(last, **fields_of_last_pull)])
 
 
-def _judge(outcome: Outcome) -> tuple[set[MissKind], bool]:
-    """Return the kinds of the misses, and whether the seed fails."""
-    judgement = judge_outcome(outcome, _outcome(outcome.scenario))
-    return {kind for kind, _ in judgement.misses}, bool(judgement.failures)
+def _verdict_on(outcome: Outcome) -> Verdict:
+    judgement = judge_outcome(outcome, baseline=_made_up_outcome(outcome.scenario))
+    return Verdict(misses={kind for kind, _ in judgement.misses}, fails=bool(judgement.failures))
 
 
-def test_a_broken_pod_must_get_no_image() -> None:
-    """Its failed attempts don't count, but an image does."""
-    scenario = with_broken_pod(_HERD, host=0, mistake=Mistake.MISSING_TAG)
-    broken_pull = PullResult(scenario.broken_pulls[0], failures=["not found"])
-    outcome = replace(_outcome(scenario), broken_pulls=[broken_pull])
-    assert _judge(outcome) == (set(), False)
+# -- one seed --
 
-    broken_pull.attempts.append(Attempt("app:broken", began_s=1, image="app"))
 
-    assert _judge(outcome) == (set(), True)
+@pytest.mark.parametrize(
+    ("attempts", "expected"),
+    [
+        pytest.param([], _PASSES, id="it only fails"),
+        pytest.param([Attempt("app:broken", began_s=1, image="app")], _FAILS, id="it gets an image"),
+    ],
+)
+def test_a_broken_pod_may_fail_but_must_get_no_image(attempts: list[Attempt], expected: Verdict) -> None:
+    scenario = with_broken_pod(_ROLLOUT, host=0, mistake=Mistake.MISSING_TAG)
+    broken_pull = PullResult(scenario.broken_pulls[0], failures=["not found"], attempts=attempts)
+
+    outcome = replace(_made_up_outcome(scenario), broken_pulls=[broken_pull])
+
+    assert _verdict_on(outcome) == expected
 
 
 @pytest.mark.parametrize(
     ("scenario", "field", "limit", "kind"),
     [
-        (_SLOW_HOLDER, "seconds", 12, MissKind.TIME),
-        (_HERD, "seconds", 5, MissKind.TIME),
-        (_HERD, "registry_bytes", 10.5 * MB, MissKind.COPIES),
+        pytest.param(_SLOW_HOLDER, "seconds", 12, MissKind.TIME, id="twice the baseline plus 10 s"),
+        pytest.param(_ROLLOUT, "seconds", 5, MissKind.TIME, id="two downloads plus 3 s without a fault"),
+        pytest.param(_ROLLOUT, "registry_bytes", 10.5 * MB, MissKind.COPIES, id="1.05 copies without a fault"),
     ],
 )
-def test_limits(scenario: Scenario, field: str, limit: float, kind: MissKind) -> None:
-    """A value above its limit is a miss, and one above three times the limit also fails the seed."""
-    results = [_judge(_outcome(scenario, **{field: factor * limit})) for factor in (1, 1.1, 3, 3.1)]
-    assert results == [(set(), False), ({kind}, False), ({kind}, False), ({kind}, True)]
+def test_a_value_above_its_limit_is_a_miss_and_fails_above_three_times_the_limit(
+    scenario: Scenario, field: str, limit: float, kind: MissKind
+) -> None:
+    def verdict_at(value: float) -> Verdict:
+        return _verdict_on(_made_up_outcome(scenario, **{field: value}))
+
+    assert verdict_at(limit) == _PASSES
+    assert verdict_at(1.1 * limit) == Verdict(misses={kind}, fails=False)
+    assert verdict_at(3 * limit) == Verdict(misses={kind}, fails=False)
+    assert verdict_at(3.1 * limit) == Verdict(misses={kind}, fails=True)
 
 
-def test_a_wrong_listing() -> None:
-    """A wrong list of pulls is only a miss."""
-    outcome = replace(_outcome(_HERD), listings={0: Listing(entries=[], counted_failures=1)})
-    assert _judge(outcome) == ({MissKind.LISTING}, False)
+def test_a_wrong_list_of_pulls_is_only_a_miss() -> None:
+    counts_a_failure_that_never_was = Listing(entries=[], counted_failures=1)
 
+    outcome = replace(_made_up_outcome(_ROLLOUT), listings={0: counts_a_failure_that_never_was})
 
-def test_failures() -> None:
-    """A wrong image, a failed pull and an error in a mirror each fail the seed."""
-    assert _judge(_outcome(_HERD, attempts=[Attempt("app", 0, image="other")])) == (set(), True)
-    assert _judge(_outcome(_HERD, failures=["unexpected EOF"])) == (set(), True)
-    assert _judge(replace(_outcome(_HERD), errors=["KeyError"])) == (set(), True)
+    assert _verdict_on(outcome) == Verdict(misses={MissKind.LISTING}, fails=False)
 
 
 @pytest.mark.parametrize(
-    ("held", "away", "right"),
-    [(["old", "new"], [], {"new"}), (["old", "new", "old"], [], {"old"}), (["old", "new"], [1], {"old", "new"})],
-    ids=["moved", "moved back", "the new holder is away"],
+    "outcome",
+    [
+        pytest.param(_made_up_outcome(_ROLLOUT, attempts=[Attempt("app", began_s=0, image="other")]), id="wrong image"),
+        pytest.param(_made_up_outcome(_ROLLOUT, failures=["unexpected EOF"]), id="failed attempt"),
+        pytest.param(replace(_made_up_outcome(_ROLLOUT), errors=["KeyError"]), id="error in a mirror"),
+    ],
 )
-def test_the_image_of_an_outage(held: list[str], away: list[int], right: set[str]) -> None:
-    """Only the latest confirmation among the holders that can respond is right, and only after a failed request."""
-
-    def pull(host: int, image: str, at_s: float) -> PullResult:
-        attempt = Attempt("a.test/app:v1", at_s, resolved_s=at_s, ended_s=at_s, ending=Ending.DONE, image=image)
-        if host == 3:
-            attempt = replace(attempt, refused_s=at_s, is_resolved_by_mirror=True)
-        return PullResult(Pull(host, "app", at_s, True), attempts=[attempt])
-
-    pushed = [replace(_IMAGE, name=name, pushed_to="app", pushed_at_s=at_s) for at_s, name in enumerate(held)]
-    scenario = replace(_HERD, images=[_IMAGE, *pushed], registry_faults=[RegistryFault(503, 20, 100)])
-    earlier = [pull(host, image, host) for host, image in enumerate(held)]
-    sufferings = [Suffering(Mishap.CRASH, host, 40) for host in away]
-    for image in "old", "new", "never pushed":
-        outcome = Outcome(scenario, [*earlier, pull(3, image, 50)], sufferings=sufferings)
-        assert any(wrong_digests(outcome)) is (image not in right)
-        outcome.pulls[-1].attempts[0].refused_s = float("inf")
-        assert any(wrong_digests(outcome))
+def test_a_failure_fails_the_seed(outcome: Outcome) -> None:
+    assert _verdict_on(outcome) == _FAILS
 
 
-@pytest.mark.parametrize(("cut_at_s", "failures", "fails"), [(2, 1, False), (2, 2, True), (0.5, 1, True), (4, 1, True)])
-def test_a_failure_without_a_network(cut_at_s: float, failures: int, fails: bool) -> None:
-    """An attempt may fail only if its machine has lost its network since the pull without mirrors ended."""
-    outcome = _outcome(_HERD, failures=["timeout"] * failures, attempts=[Attempt("app", 3, ending=Ending.FAILED)])
-    outcome.sufferings.append(Suffering(Mishap.CUT, 3, cut_at_s))
-    assert _judge(outcome) == (set(), fails)
+@pytest.mark.parametrize(
+    ("cut_at_s", "failed_attempts", "expected"),
+    [
+        pytest.param(2, 1, _PASSES, id="the cut explains the failure"),
+        pytest.param(2, 2, _FAILS, id="it explains only one of two"),
+        pytest.param(0.5, 1, _FAILS, id="the baseline has met the cut too"),
+        pytest.param(4, 1, _FAILS, id="the cut comes after the attempt"),
+    ],
+)
+def test_an_attempt_may_fail_if_its_machine_has_lost_the_network_after_the_baselines_pull(
+    cut_at_s: float, failed_attempts: int, expected: Verdict
+) -> None:
+    attempt = Attempt("app", began_s=3, ending=Ending.FAILED)
+    outcome = _made_up_outcome(_ROLLOUT, failures=["timeout"] * failed_attempts, attempts=[attempt])
+    outcome.applied_faults.append(AppliedFault(Mishap.CUT, host=3, from_s=cut_at_s))
+
+    assert _verdict_on(outcome) == expected
 
 
-@pytest.mark.parametrize(("image", "fails"), [("app", False), ("", True)])
-def test_a_slow_pull_after_a_wrong_secret(image: str, fails: bool) -> None:
-    """It is only a miss if the wrong secret has cost the deadline, which needs an attempt with a digest."""
-    attempt = Attempt("app", 5, ending=Ending.NEXT_SECRET, image=image)
-    assert _judge(_outcome(_SLOW_HOLDER, seconds=60, attempts=[attempt])) == ({MissKind.TIME}, fails)
+@pytest.mark.parametrize(
+    ("image", "fails"),
+    [pytest.param("app", False, id="it has failed in a fallback"), pytest.param("", True, id="it has got no digest")],
+)
+def test_a_very_slow_pull_is_only_a_miss_if_a_wrong_secret_has_cost_it_the_deadline(image: str, fails: bool) -> None:
+    with_wrong_secret = Attempt("app", began_s=5, ending=Ending.NEXT_SECRET, image=image)
+
+    outcome = _made_up_outcome(_SLOW_HOLDER, seconds=60, attempts=[with_wrong_secret])
+
+    assert _verdict_on(outcome) == Verdict(misses={MissKind.TIME}, fails=fails)
 
 
-@pytest.mark.parametrize("count", [200, 500, 1000])
-def test_chances_of_a_run(count: int) -> None:
-    """A run practically always passes if one seed in 200 misses, and nearly always fails if one in 20 does."""
+@pytest.mark.parametrize(
+    ("scenario", "options"),
+    [
+        pytest.param(_SLOW_HOLDER, NO_DEADLINE, id="deadline"),
+        pytest.param(_ROLLOUT, {"herd": "false"}, id="shared downloads"),
+    ],
+)
+def test_the_judge_notices_a_feature_that_is_turned_off(
+    simulator: Simulator, scenario: Scenario, options: dict[str, str]
+) -> None:
+    with_feature = simulator.run(scenario)
+    without_feature = simulator.run_with_options(scenario, options)
 
-    def chance_to_pass(rate: float) -> float:
-        return sum(comb(count, k) * rate**k * (1 - rate) ** (count - k) for k in range(max_misses(count) + 1))
-
-    assert chance_to_pass(0.005) > 0.999
-    assert chance_to_pass(0.05) < 0.1
+    assert not simulator.problems(with_feature)
+    assert simulator.judge(without_feature).failures
 
 
-def test_a_run_counts_seeds_by_kind() -> None:
-    """Several misses of a seed count once, each kind has its own limit, and one seed too many fails the run."""
-    run = SeedRun(200)
+# -- the right image in an outage --
+
+
+def _pull_of_tag(host: int, image: str, at_s: float, **attempt_fields: object) -> PullResult:
+    """Return a pull that has got this image at its first attempt, and has taken no time."""
+    attempt = Attempt("a.test/app:v1", began_s=at_s, resolved_s=at_s, ended_s=at_s, ending=Ending.DONE, image=image)
+    return PullResult(Pull(host, "app", at_s, by_tag=True), attempts=[replace(attempt, **attempt_fields)])
+
+
+def _outage_after_moves(history: list[str], crashed_hosts: list[int], last_pull: PullResult) -> Outcome:
+    """Return an outcome in which the tag moves each second, and another host pulls each of its images.
+
+    The registry fails at 20 s, and the hosts crash at 40 s.
+    """
+    pushed = [replace(_IMAGE, name=name, pushed_to="app", pushed_at_s=at_s) for at_s, name in enumerate(history)]
+    scenario = replace(_ROLLOUT, images=[_IMAGE, *pushed], registry_faults=[RegistryFault(503, at_s=20, for_s=100)])
+    holders_pulls = [_pull_of_tag(host, image, at_s=host) for host, image in enumerate(history)]
+    crashes = [AppliedFault(Mishap.CRASH, host, from_s=40) for host in crashed_hosts]
+    return Outcome(scenario, [*holders_pulls, last_pull], applied_faults=crashes)
+
+
+@pytest.mark.parametrize("image", ["old", "new", "never pushed"])
+@pytest.mark.parametrize(
+    ("history", "crashed_hosts", "right_images"),
+    [
+        pytest.param(["old", "new"], [], {"new"}, id="moved"),
+        pytest.param(["old", "new", "old"], [], {"old"}, id="moved back"),
+        pytest.param(["old", "new"], [1], {"old", "new"}, id="the new holder is away"),
+    ],
+)
+def test_the_cluster_must_give_the_latest_image_of_a_running_holder_and_only_after_the_registry_has_failed(
+    history: list[str], crashed_hosts: list[int], right_images: set[str], image: str
+) -> None:
+    after_failed_request = _pull_of_tag(3, image, at_s=50, is_resolved_by_mirror=True, refused_s=50)
+    without_failed_request = _pull_of_tag(3, image, at_s=50, is_resolved_by_mirror=True)
+
+    is_accepted = not any(wrong_digests(_outage_after_moves(history, crashed_hosts, after_failed_request)))
+
+    assert is_accepted is (image in right_images)
+    assert any(wrong_digests(_outage_after_moves(history, crashed_hosts, without_failed_request)))
+
+
+# -- a run of many seeds --
+
+
+@pytest.mark.parametrize("seeds", [200, 500, 1000])
+def test_a_run_passes_if_misses_are_rare_and_fails_if_they_are_common(seeds: int) -> None:
+    def chance_to_pass(miss_rate: float) -> float:
+        """Sum the binomial distribution up to the allowed number of misses."""
+        allowed = range(max_misses(seeds) + 1)
+        return sum(comb(seeds, misses) * miss_rate**misses * (1 - miss_rate) ** (seeds - misses) for misses in allowed)
+
+    assert chance_to_pass(miss_rate=0.005) > 0.999
+    assert chance_to_pass(miss_rate=0.05) < 0.1
+
+
+def _run_at_its_limits() -> SeedRun:
+    """Return a run that allows five seeds for each kind of miss. Five have missed both time and copies."""
+    run = SeedRun(count=200)
     for seed in range(5):
         run.record(seed, Judgement(misses=[(MissKind.TIME, "a"), (MissKind.TIME, "b"), (MissKind.COPIES, "c")]))
-    assert run.can_pass
+    return run
+
+
+def test_a_seed_counts_once_for_each_kind_of_miss() -> None:
+    assert _run_at_its_limits().can_pass
+
+
+def test_one_seed_too_many_of_one_kind_fails_a_run() -> None:
+    run = _run_at_its_limits()
+
     run.record(5, Judgement(misses=[(MissKind.TIME, "a")]))
+
     assert not run.can_pass
     assert "copies: missed in 5 of 6 seeds (83.3%), the limit is 5 of 200: [0, 1, 2, 3, 4]" in run.summary()
 
 
 def test_one_failure_fails_a_run() -> None:
-    """No rate applies to failures."""
-    run = SeedRun(1000)
+    run = SeedRun(count=1000)
+
     run.record(7, Judgement(failures=["wrong image"]))
+
     assert not run.can_pass
-
-
-@pytest.mark.parametrize(("scenario", "options"), [(_SLOW_HOLDER, NO_DEADLINE), (_HERD, {"herd": "false"})])
-def test_changed_options(simulator: Simulator, scenario: Scenario, options: dict[str, str]) -> None:
-    """The limits stay when the deadline or shared downloads are turned off, so a scenario that needs them fails."""
-    assert not simulator.problems(simulator.run(scenario))
-    assert simulator.judge(simulator.run_with_options(scenario, options)).failures

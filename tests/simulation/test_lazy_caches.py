@@ -1,11 +1,19 @@
-"""A peer has an image's manifests but no layer, and the registry may refuse the layers. No seed draws this."""
+"""Simulated pulls of an image of which a peer has the manifests, but no layer.
+
+That is so on nodes whose containerd has discarded the unpacked layers. The peer then serves the manifest, and the
+layers must come from the registry. But a *lazy cache*, such as Quay's proxy, has a layer only after it has been asked
+for the manifest, and so refuses. After such a failure, the mirror leaves the next attempt's manifest to the registry.
+
+With `Layout.WRAP`, containerd asks the mirror once more if the registry fails. With `Layout.SINGLE`, it does not.
+The random seeds of the simulation have no lazy caches, so these tests are the only ones.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
 
-from lab.simulation.pulls import Simulator
+from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     BACK_OFF_S,
     MB,
@@ -16,7 +24,6 @@ from lab.simulation.pulls.scenario import (
     Image,
     Layout,
     Mishap,
-    Outcome,
     Pull,
     RegistryFault,
     Scenario,
@@ -29,7 +36,7 @@ _DISCARD_AT_S = 5.0
 _PULL_AT_S = 10.0
 
 
-def without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_index: bool = False) -> Scenario:
+def peer_without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_index: bool = False) -> Scenario:
     """Return a scenario in which these hosts pull an image of which host 0 has all but the layers."""
     pulling = [replace(host, deletes_unused_blobs=True) for host in hosts]
     later_pulls = [Pull(number, "app", _PULL_AT_S, by_tag) for number in range(1, len(hosts) + 1)]
@@ -42,68 +49,67 @@ def without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_index: bo
     )
 
 
-def run_to_end(simulator: Simulator, scenario: Scenario) -> Outcome:
-    outcome = simulator.run(scenario)
-    print(*outcome.log, sep="\n")  # pytest shows it if the test fails
-    assert not outcome.errors
-    return outcome
-
-
 @pytest.mark.parametrize("release", [OLD, NEW])
 @pytest.mark.parametrize("layout", list(Layout))
 @pytest.mark.parametrize("by_tag", [False, True])
 @pytest.mark.parametrize("has_index", [False, True])
-def test_a_lazy_cache(simulator: Simulator, release: str, layout: Layout, by_tag: bool, has_index: bool) -> None:
-    """A pull from a lazy cache works at its second attempt, by tag and by digest, and also below an index.
-
-    The cache has a layer only after a request for its manifest. In the first attempt, a peer that lacks the layers
-    serves the manifest, so the cache refuses them. In the second, the mirror leaves the manifest to the cache.
-    """
+def test_a_lazy_cache(run_allowing_failures: Run, release: str, layout: Layout, by_tag: bool, has_index: bool) -> None:
+    """A pull from a lazy cache works at its second attempt: by tag and by digest, and with or without an index."""
     client = 1
-    scenario = without_layers([Host(containerd=release, layout=layout)], by_tag=by_tag, has_index=has_index)
+    scenario = peer_without_layers([Host(containerd=release, layout=layout)], by_tag=by_tag, has_index=has_index)
 
-    outcome = run_to_end(simulator, replace(scenario, lazy_from_s=_DISCARD_AT_S))
+    outcome = run_allowing_failures(replace(scenario, lazy_from_s=_DISCARD_AT_S))
 
     assert len(pull_of(outcome, client).failures) == 1
 
 
-def test_the_retries_share_the_layers(simulator: Simulator) -> None:
-    """After a failed attempt, each node downloads its own manifest, but the registry sends each layer only once."""
-    scenario = without_layers([Host()] * 5, has_index=True)
-    pulls = run_to_end(simulator, replace(scenario, lazy_from_s=_DISCARD_AT_S)).pulls[1:]
-    assert [len(pull.failures) for pull in pulls] == [1] * 5
-    assert sum(pull.registry_bytes for pull in pulls) < 2.1 * _LAYER_BYTES
+def test_the_retries_share_the_layers_although_each_downloads_its_own_manifest(run_allowing_failures: Run) -> None:
+    scenario = peer_without_layers([Host()] * 5, has_index=True)
+
+    _peer_pull, *client_pulls = run_allowing_failures(replace(scenario, lazy_from_s=_DISCARD_AT_S)).pulls
+
+    assert [len(pull.failures) for pull in client_pulls] == [1] * 5
+    # One copy of the two layers, and some room for the manifests.
+    assert sum(pull.registry_bytes for pull in client_pulls) < 2.1 * _LAYER_BYTES
 
 
-def test_a_registry_that_has_the_layers(simulator: Simulator) -> None:
-    """Without a fault, the registry sends no manifest that a peer has. Here it would refuse to."""
-    pull_limit = RegistryFault(429, _DISCARD_AT_S, for_s=1000, path="/manifests/")
-    scenario = without_layers([Host(), Host(layout=Layout.SINGLE)], has_index=True)
-    outcome = run_to_end(simulator, replace(scenario, registry_faults=[pull_limit]))
-    assert [pull.failures for pull in outcome.pulls] == [[], [], []]
-    assert sum(pull.registry_bytes for pull in outcome.pulls[1:]) == 2 * _LAYER_BYTES
+def test_a_usual_registry_sends_only_the_layers(run: Run) -> None:
+    # Docker Hub's limit counts manifests. Here it would fail any pull that asked the registry for one.
+    pull_limit = RegistryFault(429, at_s=_DISCARD_AT_S, for_s=1000, path="/manifests/")
+    scenario = peer_without_layers([Host(), Host(layout=Layout.SINGLE)], has_index=True)
+
+    _peer_pull, *client_pulls = run(replace(scenario, registry_faults=[pull_limit])).pulls
+
+    assert sum(pull.registry_bytes for pull in client_pulls) == 2 * _LAYER_BYTES
 
 
 @pytest.mark.parametrize("status", [429, 503])
-@pytest.mark.parametrize(("layout", "failed_attempts"), [(Layout.WRAP, 1), (Layout.SINGLE, 2)])
-def test_a_registry_that_refuses_manifests(
-    simulator: Simulator, status: int, layout: Layout, failed_attempts: int
+@pytest.mark.parametrize(
+    ("layout", "failed_attempts"),
+    [
+        pytest.param(Layout.WRAP, 1, id="in the second attempt"),
+        pytest.param(Layout.SINGLE, 2, id="in the third attempt, with a single entry"),
+    ],
+)
+def test_the_peer_serves_the_manifest_after_all_if_the_registry_refuses_it(
+    run_allowing_failures: Run, status: int, layout: Layout, failed_attempts: int
 ) -> None:
-    """If the layers have failed for another reason, the last entry serves the manifest. Without one, a retry does."""
-    faults = [
-        RegistryFault(status, _DISCARD_AT_S, for_s=10, path="/blobs/"),
-        RegistryFault(status, _DISCARD_AT_S, for_s=1000, path="/manifests/"),
-    ]
-    scenario = without_layers([Host(layout=layout)], has_index=True)
-    outcome = run_to_end(simulator, replace(scenario, registry_faults=faults))
-    assert len(outcome.pulls[-1].failures) == failed_attempts
+    """The registry only looks like a lazy cache, since its layers fail during the first attempt."""
+    client = 1
+    layers_fail = RegistryFault(status, at_s=_DISCARD_AT_S, for_s=10, path="/blobs/")
+    manifests_fail = RegistryFault(status, at_s=_DISCARD_AT_S, for_s=1000, path="/manifests/")
+    scenario = peer_without_layers([Host(layout=layout)], has_index=True)
+
+    outcome = run_allowing_failures(replace(scenario, registry_faults=[layers_fail, manifests_fail]))
+
+    assert len(pull_of(outcome, client).failures) == failed_attempts
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_a_silent_registry(simulator: Simulator, release: str) -> None:
-    """If a peer has the layers by the second attempt, that does not wait for a registry that has begun to hang."""
-    client, full_holder = 1, 2
-    scenario = without_layers([Host(containerd=release)])
+def test_a_silent_registry(run_allowing_failures: Run, release: str) -> None:
+    """If a peer has the layers by then, the second attempt does not leave its manifest to a registry that hangs."""
+    _peer, client, full_holder = range(3)
+    scenario = peer_without_layers([Host(containerd=release)])
     # The first attempt fails, since neither the only host with the layers nor the registry sends them.
     holder_restarts = Fault(Mishap.RESTART, at_s=_PULL_AT_S - 2, for_s=5, host=full_holder)
     registry_fails = RegistryFault(status=503, at_s=_PULL_AT_S - 1, for_s=3)
@@ -116,7 +122,7 @@ def test_a_silent_registry(simulator: Simulator, release: str) -> None:
         registry_faults=[registry_fails, registry_hangs],
     )
 
-    client_pull = pull_of(run_to_end(simulator, scenario), client)
+    client_pull = pull_of(run_allowing_failures(scenario), client)
 
     assert len(client_pull.failures) == 1
     # The kubelet's back-off takes 10 s, so both attempts together must take less than 2 s. Measured: 10.2 s.

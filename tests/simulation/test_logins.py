@@ -1,4 +1,13 @@
-"""Real mirrors and a registry with a login: checks with the pod's secret, and their time limits."""
+"""Simulated pulls by tag from a registry that needs a login, and fails only after it.
+
+If the registry is down, the mirrors resolve a tag themselves, to an image that some node has. A mirror first wants a
+*proof* of the outage: it lets containerd repeat the pod's request (a *check*), and the checks must fail for 10 s.
+But a registry that fails *behind the login* looks healthy to a check without a secret, which only gets a 401. So after
+a failed request, the mirror asks containerd for the pod's secret, and checks with that.
+
+All tests have two hosts. The holder has pulled the image "old", and then the tag has moved to "new". The pods run on
+the client. So a pod that gets "new" was served by the registry, and one that gets "old" by the cluster.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -6,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from lab.simulation.pulls import Simulator, registry
+from lab.simulation.pulls import Run, Simulator, registry
 from lab.simulation.pulls.scenario import (
     NEW,
     OLD,
@@ -21,196 +30,296 @@ from lab.simulation.pulls.scenario import (
     Secret,
 )
 from lab.simulation.pulls.truth import wrong_digests
+from tests.simulation.outcomes import has_logged, received_images
 
-#: When the second host begins to pull. By then, the first one has the old image, and the tag has moved.
+HOLDER, CLIENT = range(2)
+#: When the client's first pod begins to pull.
 AT_S = 200.0
 FOREVER_S = 2000.0
-IMAGES = Image("old", [1000], pushed_to="app"), Image("new", [1000], pushed_to="app", pushed_at_s=AT_S - 10)
-POD = Pull(1, "new", AT_S, by_tag=True, max_failures=3)
-OUTAGE = RegistryFault(500, AT_S - 1, FOREVER_S, is_behind_login=True)
-#: For `images`: the registry has refused all attempts.
-REFUSED = ["", "", ""]
+OLD_IMAGE = Image("old", layers=[1000], pushed_to="app")
+NEW_IMAGE = Image("new", layers=[1000], pushed_to="app", pushed_at_s=AT_S - 10)
+HOLDERS_PULL = Pull(HOLDER, "old", by_tag=True)
+#: A pod with the right secret. It is deleted after three failed attempts.
+POD = Pull(CLIENT, "new", at_s=AT_S, by_tag=True, max_failures=3)
+#: Each request that passes the login gets a server error.
+OUTAGE = RegistryFault(500, at_s=AT_S - 1, for_s=FOREVER_S, is_behind_login=True)
+#: The result of an attempt that has got no image, and that of a pod whose three attempts all have got none.
+NO_IMAGE = ""
+REFUSED = [NO_IMAGE] * 3
 
 both_releases = pytest.mark.parametrize("release", [OLD, NEW])
 
 
-def run(simulator: Simulator, host: Host, pods: Sequence[Pull], *faults: RegistryFault, **settings: Any) -> Outcome:
-    """Return an outcome that has only the pulls of `pods`. No run may give a wrong image, or show a password."""
-    pulls = [Pull(0, "old", by_tag=True), *pods]
-    scenario = Scenario([host] * 2, IMAGES, pulls, patience_s=600, registry_faults=faults, needs_login=True)
-    outcome = simulator.run(replace(scenario, **settings))
+def run_pods(
+    simulator: Simulator, host: Host, pods: Sequence[Pull], *faults: RegistryFault, **scenario_fields: Any
+) -> Outcome:
+    """Run the pods on a cluster of two such hosts. Return an outcome whose `pulls` are only those of the pods.
+
+    Asserts that no pod has got a wrong image, and that no password shows in the log or the API.
+    """
+    scenario = Scenario(
+        hosts=[host] * 2,
+        images=[OLD_IMAGE, NEW_IMAGE],
+        pulls=[HOLDERS_PULL, *pods],
+        registry_faults=faults,
+        needs_login=True,
+        patience_s=600,
+    )
+    outcome = simulator.run(replace(scenario, **scenario_fields))
     print(*outcome.log, sep="\n")  # pytest shows it if the test fails
-    assert [*outcome.errors, *wrong_digests(outcome)] == []
-    assert outcome.pulls[0].seconds < AT_S
+
+    assert outcome.errors == []
+    assert list(wrong_digests(outcome)) == []
+    holders_pull, *pods_pulls = outcome.pulls
+    assert holders_pull.seconds < AT_S
+
     shown = str([outcome.log, outcome.seen, outcome.inspected])
     assert Secret.RIGHT.value not in shown
     assert Secret.WRONG.value not in shown
-    return replace(outcome, pulls=outcome.pulls[1:])
+    return replace(outcome, pulls=pods_pulls)
 
 
-def images(outcome: Outcome) -> list[list[str]]:
-    """Return the image of each attempt of each pod, or "" if it has got none. Only the cluster gives the old one."""
-    return [[attempt.image for attempt in each.attempts] for each in outcome.pulls]
+def images_by_pod(outcome: Outcome) -> list[list[str]]:
+    """Return for each pod the image that each of its attempts has got."""
+    return [received_images(result) for result in outcome.pulls]
 
 
-def states(outcome: Outcome) -> list[str]:
-    """Return the registry's state in the second host's status, at each look."""
-    return [outcome.inspected[at_s, "n1"]["status"]["registries"][registry.NAME] for at_s in outcome.scenario.looks_s]
+def registry_states(outcome: Outcome) -> list[str]:
+    """Return what the client's status says about the registry at each of the scenario's `looks_s`."""
+    statuses = [outcome.inspected[at_s, f"n{CLIENT}"]["status"] for at_s in outcome.scenario.looks_s]
+    return [status["registries"][registry.NAME] for status in statuses]
+
+
+# -- a healthy registry --
 
 
 @both_releases
-@pytest.mark.parametrize("layout", list(Layout))
-def test_a_healthy_pull_keeps_its_secret(simulator: Simulator, release: str, layout: Layout) -> None:
-    """A pull that works never logs in at the mirror, not even just after another pod was refused."""
-    pods = [POD, replace(POD, at_s=AT_S + 10, secret=Secret.WRONG), replace(POD, at_s=AT_S + 21)]
-    outcome = run(simulator, Host(release, layout=layout, options=STALE_TAGS), pods)
-    assert images(outcome) == [["new"], REFUSED, ["new"]]
-    assert [each.attempts[0].has_mirror_login for each in outcome.pulls] == [False, layout is not Layout.SINGLE, False]
+@pytest.mark.parametrize(
+    ("layout", "asks_refused_pod"),
+    [
+        pytest.param(Layout.WRAP, True, id="the mirror also follows the registry"),
+        pytest.param(Layout.SINGLE, False, id="the mirror never hears of the refusal"),
+    ],
+)
+def test_a_pull_that_works_never_gives_the_mirror_its_secret(
+    simulator: Simulator, release: str, layout: Layout, asks_refused_pod: bool
+) -> None:
+    refused_pod = replace(POD, at_s=AT_S + 10, secret=Secret.WRONG)
+    just_after_a_refusal = replace(POD, at_s=AT_S + 21)
+    host = Host(release, layout=layout, options=STALE_TAGS)
+
+    outcome = run_pods(simulator, host, [POD, refused_pod, just_after_a_refusal])
+
+    assert images_by_pod(outcome) == [["new"], REFUSED, ["new"]]
+    was_asked_for_secret = [result.attempts[0].has_mirror_login for result in outcome.pulls]
+    assert was_asked_for_secret == [False, asks_refused_pod, False]
 
 
 @pytest.mark.parametrize(
     "host",
     [
-        Host(OLD, check_error="unexpected status: 503 Service Unavailable"),
-        Host(NEW, check_error=f"dial tcp {registry.NAME}: connect: connection refused"),
-        Host(NEW, check_error=f"dial tcp {registry.NAME}: i/o timeout", options=STALE_TAGS),
+        pytest.param(Host(OLD, check_error="unexpected status: 503 Service Unavailable"), id="server error"),
+        pytest.param(Host(NEW, check_error=f"dial tcp {registry.NAME}: connect: connection refused"), id="refused"),
+        pytest.param(
+            Host(NEW, check_error=f"dial tcp {registry.NAME}: i/o timeout", options=STALE_TAGS),
+            id="timeout, with stale tags",
+        ),
     ],
 )
-def test_every_check_fails(simulator: Simulator, host: Host) -> None:
-    """Pods with the right secret get the new image, even after a tenant's failed pulls have proved a false outage."""
-    pods = [replace(POD, at_s=at_s) for at_s in (5, 40, 45)]
-    # The tag moves before each pod, or the node would have the new image from the previous one.
-    moves = [replace(IMAGES[1], name=f"new at {it.at_s}", pushed_at_s=it.at_s - 1) for it in pods]
-    tenant = [replace(POD, image=name, at_s=10, secret=Secret.WRONG) for name in ("old", "other")]
-    pulls = [*pods, *tenant, Pull(0, "old", by_tag=True)]
-    scenario = Scenario([host] * 2, [*IMAGES, *moves, Image("other", [1000])], pulls, needs_login=True, looks_s=[39])
-    outcome = simulator.run(scenario)
-    print(*outcome.log, sep="\n")
-    assert (outcome.errors, states(outcome)) == ([], ["down"])
-    assert images(outcome)[: len(pods)] == [[each.name] for each in moves]
+def test_a_false_outage_gives_no_pod_an_old_image(run_allowing_failures: Run, host: Host) -> None:
+    """On these hosts each check fails, although the registry works. So two pods with a wrong secret prove an outage."""
+    good_pods = [replace(POD, at_s=at_s) for at_s in (5, 40, 45)]
+    # The tag moves before each good pod, or the node would have the new image from the previous one.
+    moves = [replace(NEW_IMAGE, name=f"new at {pod.at_s}", pushed_at_s=pod.at_s - 1) for pod in good_pods]
+    refused_pods = [replace(POD, image=name, at_s=10, secret=Secret.WRONG) for name in ("old", "other")]
+    scenario = Scenario(
+        hosts=[host] * 2,
+        images=[OLD_IMAGE, NEW_IMAGE, *moves, Image("other", layers=[1000])],
+        pulls=[*good_pods, *refused_pods, HOLDERS_PULL],
+        needs_login=True,
+        looks_s=[39],
+    )
+
+    outcome = run_allowing_failures(scenario)
+
+    assert registry_states(outcome) == ["down"]
+    assert images_by_pod(outcome)[: len(good_pods)] == [["new at 5"], ["new at 40"], ["new at 45"]]
+
+
+# -- errors behind the login --
 
 
 @both_releases
-def test_an_outage_behind_the_login(simulator: Simulator, release: str) -> None:
-    """The first attempt gets the cluster's image, and the status shows the outage until a pull works."""
-    pods = [POD, replace(POD, at_s=AT_S + 60)]
-    host = Host(release)
-    outcome = run(simulator, host, pods, replace(OUTAGE, for_s=30), looks_s=[AT_S + 12, AT_S + 55, AT_S + 65])
-    assert images(outcome) == [["old"], ["new"]]
-    assert 10 < outcome.pulls[0].seconds < 12
-    assert states(outcome) == ["down", "down", "up"]
+def test_the_first_attempt_works_in_an_outage_behind_the_login(simulator: Simulator, release: str) -> None:
+    """The status shows the outage until a pull has worked again."""
+    short_outage = replace(OUTAGE, for_s=30)
+    later_pod = replace(POD, at_s=AT_S + 60)
+    looks_s = [AT_S + 12, later_pod.at_s - 5, later_pod.at_s + 5]
+
+    outcome = run_pods(simulator, Host(release), [POD, later_pod], short_outage, looks_s=looks_s)
+
+    assert images_by_pod(outcome) == [["old"], ["new"]]
+    assert 10 < outcome.pulls[0].seconds < 12  # the proof takes 10 s
+    assert registry_states(outcome) == ["down", "down", "up"]
 
 
-@pytest.mark.parametrize("host", [Host(layout=Layout.SINGLE), Host(options={"check_with_secret": "false"})])
-def test_a_mirror_that_does_not_ask(simulator: Simulator, host: Host) -> None:
-    """With a single entry, or without the option, the mirror sees neither the secret nor the outage."""
-    outcome = run(simulator, host, [POD], OUTAGE)
-    assert images(outcome) == [REFUSED]
-    assert not any(each.has_mirror_login for each in outcome.pulls[0].attempts)
+@pytest.mark.parametrize(
+    "host",
+    [
+        pytest.param(Host(layout=Layout.SINGLE), id="its only entry comes before the registry"),
+        pytest.param(Host(options={"check_with_secret": "false"}), id="the option is off"),
+    ],
+)
+def test_a_mirror_that_does_not_ask_for_the_secret_misses_the_outage(simulator: Simulator, host: Host) -> None:
+    outcome = run_pods(simulator, host, [POD], OUTAGE)
+
+    assert images_by_pod(outcome) == [REFUSED]
+    assert not any(attempt.has_mirror_login for attempt in outcome.pulls[0].attempts)
 
 
 @both_releases
 @pytest.mark.parametrize("secret", [Secret.WRONG, Secret.NONE])
 def test_a_proof_holds_only_for_its_secret(simulator: Simulator, release: str, secret: Secret) -> None:
-    """Other pods are refused at once, both while an outage behind the login is being proven and afterwards."""
-    outcome = run(simulator, Host(release), [POD, replace(POD, at_s=AT_S + 2, secret=secret)], OUTAGE)
-    assert images(outcome) == [["old"], REFUSED]
-    assert all(each.has_mirror_login and each.mirror_wait_s < 1 for each in outcome.pulls[1].attempts)
+    """The other pod's first attempt comes during the proof, and its later ones after it. Each is refused at once."""
+    other_pod = replace(POD, at_s=AT_S + 2, secret=secret)
+
+    outcome = run_pods(simulator, Host(release), [POD, other_pod], OUTAGE)
+
+    assert images_by_pod(outcome) == [["old"], REFUSED]
+    for attempt in outcome.pulls[1].attempts:
+        assert attempt.has_mirror_login
+        assert attempt.mirror_wait_s < 1
 
 
-def test_pulls_share_one_proof(simulator: Simulator) -> None:
-    """Of 20 pulls with one secret, only one repeats its check. The others check once before and once after that."""
-    outcome = run(simulator, Host(NEW), [replace(POD, at_s=AT_S + number / 10) for number in range(20)], OUTAGE)
-    assert images(outcome) == [["old"]] * 20
-    assert max(outcome.seconds) < 12
+def test_pulls_with_the_same_secret_share_one_proof(simulator: Simulator) -> None:
+    pods = [replace(POD, at_s=AT_S + number / 10) for number in range(20)]
+
+    outcome = run_pods(simulator, Host(NEW), pods, OUTAGE)
+
+    assert images_by_pod(outcome) == [["old"]] * 20
+    assert max(outcome.seconds) < 12  # one proof takes 10 s
+    # One pull makes the six checks of the proof. The other 19 check once before it, and once after it.
     assert outcome.checks_with_secret == 6 + 19 * 2
 
 
-@pytest.mark.parametrize(("later_s", "image"), [(19, "old"), (22, "new")])
-def test_a_proof_expires(simulator: Simulator, later_s: float, image: str) -> None:
-    """A short error counts as part of an outage only for 10 s after the last check of its proof."""
-    faults = replace(OUTAGE, for_s=13), replace(OUTAGE, at_s=AT_S + later_s - 1, for_s=5)
-    outcome = run(simulator, Host(NEW), [POD, replace(POD, at_s=AT_S + later_s)], *faults)
-    assert images(outcome) == [["old"], [image]]
+@pytest.mark.parametrize(
+    ("later_s", "expected_image"),
+    [pytest.param(19, "old", id="the proof still holds"), pytest.param(22, "new", id="the proof has expired")],
+)
+def test_a_proof_holds_for_ten_seconds(simulator: Simulator, later_s: float, expected_image: str) -> None:
+    """The first pod's proof is complete after 10 s. A later pod meets errors that are too short to be an outage."""
+    outage = replace(OUTAGE, for_s=13)
+    later_pod = replace(POD, at_s=AT_S + later_s)
+    short_errors = replace(OUTAGE, at_s=later_pod.at_s - 1, for_s=5)
+
+    outcome = run_pods(simulator, Host(NEW), [POD, later_pod], outage, short_errors)
+
+    assert images_by_pod(outcome) == [["old"], [expected_image]]
+
+
+# -- `--stale-tags`, with which the cluster resolves a tag when the registry fails a second attempt too --
 
 
 @both_releases
 @pytest.mark.parametrize("status", [401, 403])
-def test_a_revoked_secret_with_stale_tags(simulator: Simulator, release: str, status: int) -> None:
-    """A revoked secret stays refused, even if its first attempt has met a rate limit, which would allow a retry."""
-    faults = replace(OUTAGE, status=429, for_s=5), replace(OUTAGE, status=status, at_s=AT_S + 4)
-    assert images(run(simulator, Host(release, options=STALE_TAGS), [POD], *faults)) == [REFUSED]
+def test_a_revoked_secret_gets_no_stale_tag(simulator: Simulator, release: str, status: int) -> None:
+    """The first attempt meets a rate limit, after which the cluster could serve the second."""
+    rate_limit = replace(OUTAGE, status=429, for_s=5)
+    revocation = replace(OUTAGE, status=status, at_s=AT_S + 4)
+
+    outcome = run_pods(simulator, Host(release, options=STALE_TAGS), [POD], rate_limit, revocation)
+
+    assert images_by_pod(outcome) == [REFUSED]
 
 
 @pytest.mark.parametrize("status", [404, 429])
-def test_stale_tags_behind_the_login(simulator: Simulator, status: int) -> None:
-    """The second attempt works, but not with the pod's wrong first secret. After the incident, the image is new."""
+def test_only_the_right_secret_gets_a_stale_tag(simulator: Simulator, status: int) -> None:
+    """Each time that the kubelet pulls for these pods, it tries a wrong secret first, and then the right one."""
+    incident = replace(OUTAGE, status=status, for_s=15)
     pods = [replace(POD, at_s=at_s, wrong_secrets=1) for at_s in (AT_S, AT_S + 20)]
-    outcome = run(simulator, Host(NEW, options=STALE_TAGS), pods, replace(OUTAGE, status=status, for_s=15))
-    assert images(outcome) == [["", "", "", "old"], ["", "new"]]
+
+    outcome = run_pods(simulator, Host(NEW, options=STALE_TAGS), pods, incident)
+
+    during_incident, after_incident = images_by_pod(outcome)
+    assert during_incident == [NO_IMAGE, NO_IMAGE, NO_IMAGE, "old"]  # wrong, right, and after the back-off again
+    assert after_incident == [NO_IMAGE, "new"]
+
+
+# -- slow responses and hangs --
 
 
 @both_releases
 @pytest.mark.parametrize("response_s", [15, 22])
 def test_a_slow_registry_is_not_down(simulator: Simulator, release: str, response_s: float) -> None:
-    """Pods get the new image although each response is slow: after a single error, and after a wrong secret."""
+    """Both a single error and a wrong secret make the mirror check. The slow checks prove no outage."""
+    single_error = replace(OUTAGE, every=1000)
     pods = [POD, replace(POD, at_s=AT_S + 1, wrong_secrets=1), replace(POD, at_s=AT_S + 40)]
-    outcome = run(simulator, Host(release), pods, replace(OUTAGE, every=1000), first_byte_s=response_s)
-    assert images(outcome) == [["new"], ["", "new"], ["new"]]
-    assert outcome.pulls[0].attempts[0].has_mirror_login
+
+    outcome = run_pods(simulator, Host(release), pods, single_error, first_byte_s=response_s)
+
+    assert images_by_pod(outcome) == [["new"], [NO_IMAGE, "new"], ["new"]]
+    assert outcome.pulls[0].attempts[0].has_mirror_login  # so the first pod really has met the error
 
 
 @both_releases
-def test_the_longest_wait(simulator: Simulator, release: str) -> None:
-    """If the checks take longer, the mirror declines after 120 s. Its redirects keep containerd waiting until then."""
-    outcome = run(simulator, Host(release), [replace(POD, secret=Secret.WRONG, max_failures=1)], first_byte_s=22)
-    assert images(outcome) == [[""]]
+def test_the_mirror_waits_for_its_checks_for_two_minutes(simulator: Simulator, release: str) -> None:
+    """containerd 2 would wait only 30 s for a response, so the mirror keeps it busy with redirects."""
+    refused_pod = replace(POD, secret=Secret.WRONG, max_failures=1)
+
+    outcome = run_pods(simulator, Host(release), [refused_pod], first_byte_s=22)
+
+    assert images_by_pod(outcome) == [[NO_IMAGE]]
     assert outcome.pulls[0].attempts[0].mirror_wait_s == pytest.approx(120, abs=0.1)
 
 
-def test_a_hang_behind_the_login(simulator: Simulator) -> None:
-    """Each pull waits 30 s for the registry, and 30 s for its check. The status shows the hang until a pull works."""
-    pods = [replace(POD, at_s=AT_S + later_s) for later_s in (0, 70, 200)]
+def test_a_hang_behind_the_login_costs_each_pull_a_minute(simulator: Simulator) -> None:
+    """The status shows the hang until a pull has worked again."""
     hang = replace(OUTAGE, status=None, for_s=150)
-    outcome = run(simulator, Host(NEW), pods, hang, looks_s=[AT_S + 65, AT_S + 195, AT_S + 205])
-    assert images(outcome) == [["old"], ["old"], ["new"]]
-    assert max(outcome.seconds) < 61
-    assert states(outcome) == ["down", "down", "up"]
+    pods = [replace(POD, at_s=AT_S + later_s) for later_s in (0, 70, 200)]
+
+    outcome = run_pods(simulator, Host(NEW), pods, hang, looks_s=[AT_S + 65, AT_S + 195, AT_S + 205])
+
+    assert images_by_pod(outcome) == [["old"], ["old"], ["new"]]
+    assert max(outcome.seconds) < 61  # 30 s for the registry, and 30 s for the check
+    assert registry_states(outcome) == ["down", "down", "up"]
 
 
-def test_a_hang_behind_the_login_with_an_old_containerd(simulator: Simulator) -> None:
-    """The pull waits for as long as the registry hangs. The status shows that, until the pull works."""
+def test_containerd_1_waits_for_the_end_of_a_hang_behind_the_login(simulator: Simulator) -> None:
+    """It has no time limit for a response. The status shows the hang until the pull works."""
     hang = replace(OUTAGE, status=None, for_s=500)
-    outcome = run(simulator, Host(OLD), [POD], hang, looks_s=[AT_S + 105, AT_S + 490, AT_S + 510])
-    assert images(outcome) == [["new"]]
-    assert states(outcome) == ["down", "down", "up"]
+
+    outcome = run_pods(simulator, Host(OLD), [POD], hang, looks_s=[AT_S + 105, AT_S + 490, AT_S + 510])
+
+    assert images_by_pod(outcome) == [["new"]]
+    assert registry_states(outcome) == ["down", "down", "up"]
 
 
-#: These tests fail if a request's check is short in a hang. The model's check without a secret needs one response, so
-#: 3 s would catch only a limit below today's `SHORT_CHECK_TIMEOUT_S`. A real login with a token needs three responses.
+#: The next two tests fail if the mirror shortens a pod's check while it knows of a hang. In the model, a check without
+#: a secret needs one response, so 3 s would catch only a limit below today's `SHORT_CHECK_TIMEOUT_S`. The 7 s stand for
+#: a real login with a token, which needs three responses.
 slow_responses = pytest.mark.parametrize("response_s", [3, 7])
 
 
 @slow_responses
 def test_a_tenants_hanging_repository(simulator: Simulator, response_s: float) -> None:
     """While one repository of a slow registry hangs, others give their new image, and only to pods with a secret."""
+    hang = RegistryFault(status=None, at_s=AT_S - 1, for_s=FOREVER_S, path="/tenant/")
+    tenant = Pull(CLIENT, "tenant", at_s=AT_S, by_tag=True, max_failures=1)
     # Both pods come after the hang has been proved. They come together, since any response of the registry ends it.
-    tenant = Pull(host=1, image="tenant", at_s=AT_S, by_tag=True, max_failures=1)
     without_secret = replace(POD, at_s=AT_S + 50, secret=Secret.NONE, max_failures=1)
     neighbour = replace(POD, at_s=AT_S + 50)
-    hang = RegistryFault(status=None, at_s=AT_S - 1, for_s=FOREVER_S, path="/tenant/")
 
-    outcome = run(
+    outcome = run_pods(
         simulator,
         Host(NEW),
         [tenant, without_secret, neighbour],
         hang,
-        images=[*IMAGES, Image("tenant", layers=[1000])],
+        images=[OLD_IMAGE, NEW_IMAGE, Image("tenant", layers=[1000])],
         first_byte_s=response_s,
     )
 
-    assert any("registry is down" in line for line in outcome.log)
-    assert images(outcome) == [[""], [""], ["new"]]
+    assert has_logged(outcome, "registry is down")
+    assert images_by_pod(outcome) == [[NO_IMAGE], [NO_IMAGE], ["new"]]
 
 
 @slow_responses
@@ -220,9 +329,9 @@ def test_a_hang_ends_and_the_registry_is_slow(simulator: Simulator, response_s: 
     ends_at_s = hang.at_s + hang.for_s
     later_pods = [replace(POD, at_s=ends_at_s + 1 + 5 * number) for number in range(8)]
 
-    outcome = run(simulator, Host(NEW), [POD, *later_pods], hang, first_byte_s=response_s, looks_s=[ends_at_s - 1])
+    outcome = run_pods(simulator, Host(NEW), [POD, *later_pods], hang, first_byte_s=response_s, looks_s=[ends_at_s - 1])
 
-    assert states(outcome) == ["down"]
-    during_hang, *after_hang = images(outcome)
+    assert registry_states(outcome) == ["down"]
+    during_hang, *after_hang = images_by_pod(outcome)
     assert during_hang == ["old"]
     assert after_hang == [["new"]] * len(later_pods)

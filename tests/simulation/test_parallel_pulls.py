@@ -1,11 +1,20 @@
-"""Nodes that pull several images at once: each pull gets the right image, and the mirror lists it truthfully."""
+"""Simulated nodes that pull several images at once: each pull gets the right image, and the mirror lists it truthfully.
+
+containerd does not tell a mirror whether a pull has failed, so the mirror must infer that from requests and leases. On
+a busy node, a healthy pull can look dead: it waits for one of containerd's three download *slots*, or for a blob that
+another pull is downloading. A mirror that took it for failed would list it wrongly. With `--stale-tags`, it would also
+give the next *replica*, which is another pod with the same tag, the cluster's old image.
+
+Most tests have a holder with the old image of `web:prod`, and a client that pulls the tag after it has moved.
+Each run is compared with what has really happened (`truth.py`), so a test needs few assertions of its own.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import pytest
 
-from lab.simulation.pulls import Simulator
+from lab.simulation.pulls import Run, Simulator
 from lab.simulation.pulls.scenario import (
     MB,
     NEW,
@@ -22,183 +31,258 @@ from lab.simulation.pulls.scenario import (
     Scenario,
 )
 from lab.simulation.pulls.truth import wrong_digests, wrong_listings
+from tests.simulation.outcomes import pull_of, received_images
 
-#: When the second host begins to pull. By then, the first one has the old image, and its tag has moved.
+HOLDER, CLIENT = range(2)
+#: When the client begins to pull. By then, the holder has the old image, and its tag has moved.
 AT_S = 10.0
-_OLD_WEB = Image("old", [100_000], pushed_to="web", tags=["prod"])
-_NEW_WEB = Image("new", [100_000], pushed_to="web", tags=["prod", "v2"], pushed_at_s=AT_S - 1)
-#: It takes all download slots for 45 s.
-_LARGE = Image("large", [7 * MB + MB // 2] * 6)
-_OLD_PULL = Pull(0, "old", by_tag=True)
+OLD_WEB = Image("old", layers=[100_000], pushed_to="web", tags=["prod"])
+NEW_WEB = Image("new", layers=[100_000], pushed_to="web", tags=["prod", "v2"], pushed_at_s=AT_S - 1)
+LARGE = Image("large", layers=[7_500_000] * 6)
+HOLDERS_PULL = Pull(HOLDER, "old", by_tag=True)
+#: It takes all of the client's download slots for 45 s.
+LARGE_PULL = Pull(CLIENT, "large", at_s=AT_S, by_tag=True)
+#: The result of an attempt that has got no digest.
+NO_IMAGE = ""
 
 both_settings = pytest.mark.parametrize("options", [{}, STALE_TAGS], ids=["default", "stale-tags"])
 both_releases = pytest.mark.parametrize("release", [OLD, NEW])
 
 
-def private(
-    images: Sequence[Image], pulls: Sequence[Pull], release: str = NEW, options: Mapping[str, str] = {}
-) -> Scenario:
-    """Return a scenario with two hosts, and a slow registry that needs a login."""
-    return Scenario([Host(release, options=options)] * 2, images, pulls, uplink=MB, needs_login=True, is_watched=True)
+def private_registry(images: Sequence[Image], pulls: Sequence[Pull], host: Host) -> Scenario:
+    """Return a scenario with two such hosts, and a registry that needs a login and sends 1 MB/s."""
+    return Scenario([host] * 2, images, pulls, uplink=1 * MB, needs_login=True, is_watched=True)
 
 
-def run_truthfully(simulator: Simulator, scenario: Scenario) -> Outcome:
-    """Run a scenario, and assert the properties of `truth.py`."""
-    outcome = simulator.run(scenario)
-    print(*outcome.log, sep="\n")  # pytest shows it if the test fails
-    assert not outcome.errors
-    assert [*wrong_digests(outcome), *wrong_listings(outcome)] == []
-    return outcome
+@pytest.fixture
+def run_truthfully(run_allowing_failures: Run) -> Run:
+    """Runs a scenario, and asserts that each pull has got the right image, and is listed truthfully."""
+
+    def run_scenario(scenario: Scenario) -> Outcome:
+        outcome = run_allowing_failures(scenario)
+        assert list(wrong_digests(outcome)) == []
+        assert list(wrong_listings(outcome)) == []
+        return outcome
+
+    return run_scenario
 
 
-def images_of_attempts(outcome: Outcome) -> list[list[str]]:
-    """Return for each pull what its attempts have got by resolving the name. A failure to resolve it gives ""."""
-    return [[attempt.image for attempt in result.attempts] for result in outcome.pulls]
+# -- pulls that only look as if they had failed --
 
 
 @both_settings
-def test_replicas_behind_a_large_pull(simulator: Simulator, options: Mapping[str, str]) -> None:
+def test_replicas_behind_a_large_pull(run_truthfully: Run, options: Mapping[str, str]) -> None:
     """A pull that waits for a download slot has not failed, so the next replica also gets the tag's new image."""
-    replicas = [Pull(1, "new", AT_S + after_s, by_tag=True) for after_s in (2, 9)]
-    pulls = [_OLD_PULL, Pull(1, "large", AT_S, by_tag=True), *replicas]
-    outcome = run_truthfully(simulator, private([_OLD_WEB, _NEW_WEB, _LARGE], pulls, options=options))
-    assert images_of_attempts(outcome)[2:] == [["new"], ["new"]]
-    assert outcome.pulls[2].seconds > 15
+    replicas = [Pull(CLIENT, "new", at_s=AT_S + after_s, by_tag=True) for after_s in (2, 9)]
+    scenario = private_registry([OLD_WEB, NEW_WEB, LARGE], [HOLDERS_PULL, LARGE_PULL, *replicas], Host(options=options))
+
+    *_, first_replica, second_replica = run_truthfully(scenario).pulls
+
+    assert received_images(first_replica) == ["new"]
+    assert received_images(second_replica) == ["new"]
+    assert first_replica.seconds > 15  # so it was still waiting when the second one began
 
 
-def test_a_pull_that_waits_for_a_slot_for_long(simulator: Simulator) -> None:
-    """A pull is neither listed nor counted as failed, although it waits for longer than a registry may take."""
-    pulls = [_OLD_PULL, Pull(1, "large", AT_S, by_tag=True), Pull(1, "new", AT_S + 2, by_tag=True)]
-    outcome = run_truthfully(simulator, private([_OLD_WEB, _NEW_WEB, _LARGE], pulls))
-    assert outcome.pulls[2].seconds > 40
+def test_a_pull_that_waits_long_for_a_slot_is_not_listed_as_failed(run_truthfully: Run) -> None:
+    waiting_pull = Pull(CLIENT, "new", at_s=AT_S + 2, by_tag=True)
+    scenario = private_registry([OLD_WEB, NEW_WEB, LARGE], [HOLDERS_PULL, LARGE_PULL, waiting_pull], Host())
+
+    outcome = run_truthfully(scenario)
+
+    assert pull_of(outcome, CLIENT, image="new").seconds > 40  # longer than a registry may take for a response
 
 
 @both_releases
 @both_settings
-def test_replicas_of_an_image_in_download(simulator: Simulator, release: str, options: Mapping[str, str]) -> None:
+def test_replicas_of_an_image_in_download(run_truthfully: Run, release: str, options: Mapping[str, str]) -> None:
     """A pull that sends no request, as the node downloads its image under another tag, has not failed."""
-    new = replace(_NEW_WEB, layers=[10 * MB] * 2)
-    replicas = [Pull(1, "new", AT_S + after_s, by_tag=True) for after_s in (2, 9)]
-    pulls = [_OLD_PULL, Pull(1, "new", AT_S, by_tag=True, tag_number=1), *replicas]
-    outcome = run_truthfully(simulator, private([_OLD_WEB, new], pulls, release, options))
-    assert images_of_attempts(outcome)[1:] == [["new"]] * 3
+    takes_20_s = replace(NEW_WEB, layers=[10 * MB] * 2)
+    under_other_tag = Pull(CLIENT, "new", at_s=AT_S, by_tag=True, tag_number=1)
+    replicas = [Pull(CLIENT, "new", at_s=AT_S + after_s, by_tag=True) for after_s in (2, 9)]
+    pulls = [HOLDERS_PULL, under_other_tag, *replicas]
+
+    outcome = run_truthfully(private_registry([OLD_WEB, takes_20_s], pulls, Host(release, options=options)))
+
+    _holder_pull, *client_pulls = outcome.pulls
+    assert [received_images(pull) for pull in client_pulls] == [["new"]] * 3
 
 
 @both_settings
-def test_replicas_behind_a_locked_manifest(simulator: Simulator, options: Mapping[str, str]) -> None:
-    """A pull whose lease lists nothing, as another pull has locked its manifest, has not failed."""
-    replicas = [Pull(1, "new", AT_S + after_s, by_tag=True) for after_s in (8, 15)]
-    pulls = [_OLD_PULL, Pull(1, "large", AT_S, by_tag=True), Pull(1, "new", AT_S + 1, True, tag_number=1), *replicas]
-    outcome = run_truthfully(simulator, private([_OLD_WEB, _NEW_WEB, _LARGE], pulls, options=options))
-    assert images_of_attempts(outcome)[2:] == [["new"]] * 3
+def test_a_pull_whose_manifest_is_locked_by_another_has_not_failed(
+    run_truthfully: Run, options: Mapping[str, str]
+) -> None:
+    """The pull under the other tag locks the manifest while it waits for a slot. So the replicas' leases stay empty."""
+    under_other_tag = Pull(CLIENT, "new", at_s=AT_S + 1, by_tag=True, tag_number=1)
+    replicas = [Pull(CLIENT, "new", at_s=AT_S + after_s, by_tag=True) for after_s in (8, 15)]
+    pulls = [HOLDERS_PULL, LARGE_PULL, under_other_tag, *replicas]
+
+    outcome = run_truthfully(private_registry([OLD_WEB, NEW_WEB, LARGE], pulls, Host(options=options)))
+
+    _holder_pull, _large_pull, *web_pulls = outcome.pulls
+    assert [received_images(pull) for pull in web_pulls] == [["new"]] * 3
+
+
+# -- failures for which the registry is not to blame --
 
 
 @pytest.mark.parametrize("layout", list(Layout))
-@pytest.mark.parametrize(("rejections", "verifies_s"), [(0, 0.05), (1, 0.05), (1, 8.0)])
-def test_replicas_with_several_secrets(
-    simulator: Simulator, layout: Layout, rejections: int, verifies_s: float
+@pytest.mark.parametrize(
+    ("rejections", "verifies_s"),
+    [
+        pytest.param(0, 0.05, id="the verifier accepts"),
+        pytest.param(1, 0.05, id="it rejects once"),
+        pytest.param(1, 8.0, id="it rejects once, and is slow"),
+    ],
+)
+def test_wrong_secrets_of_replicas_lead_to_no_stale_tag(
+    run_truthfully: Run, layout: Layout, rejections: int, verifies_s: float
 ) -> None:
-    """A wrong secret and a verifier's rejection are no failures of the registry, so no stale tag gets old."""
-    pull = Pull(1, "new", by_tag=True, wrong_secrets=2, rejections=rejections)
-    replicas = [replace(pull, at_s=AT_S + after_s) for after_s in (0, 0.01, 6, 13)]
-    scenario = private([_OLD_WEB, _NEW_WEB], [_OLD_PULL, *replicas], options=STALE_TAGS)
-    hosts = [replace(each, layout=layout, verifies_s=verifies_s) for each in scenario.hosts]
-    outcome = run_truthfully(simulator, replace(scenario, hosts=hosts))
-    assert images_of_attempts(outcome)[1:] == [["", "", "new"] * (1 + rejections)] * 4
+    pod = Pull(CLIENT, "new", by_tag=True, wrong_secrets=2, rejections=rejections)
+    replicas = [replace(pod, at_s=AT_S + after_s) for after_s in (0, 0.01, 6, 13)]
+    host = Host(options=STALE_TAGS, layout=layout, verifies_s=verifies_s)
+
+    outcome = run_truthfully(private_registry([OLD_WEB, NEW_WEB], [HOLDERS_PULL, *replicas], host))
+
+    # The kubelet tries all three secrets, and does so again after a rejection.
+    expected_images = [NO_IMAGE, NO_IMAGE, "new"] * (1 + rejections)
+    _holder_pull, *replica_pulls = outcome.pulls
+    assert [received_images(pull) for pull in replica_pulls] == [expected_images] * 4
 
 
 @both_releases
 @both_settings
 @pytest.mark.parametrize("needs_login", [False, True], ids=["public", "private"])
-def test_a_verifier_rejects_the_new_image(
-    simulator: Simulator, release: str, options: Mapping[str, str], needs_login: bool
+def test_rejections_by_an_image_verifier_never_lead_to_the_old_image(
+    run_truthfully: Run, release: str, options: Mapping[str, str], needs_login: bool
 ) -> None:
-    """Pulls that fail after they have their digest never lead to the old image."""
-    pulls = [_OLD_PULL, Pull(1, "new", AT_S, by_tag=True, rejections=3)]
-    scenario = private([_OLD_WEB, _NEW_WEB], pulls, release, options)
-    hosts = [replace(each, verifies_s=0.05) for each in scenario.hosts]
-    outcome = run_truthfully(simulator, replace(scenario, hosts=hosts, needs_login=needs_login))
-    assert images_of_attempts(outcome)[1] == ["new"] * 4
+    rejected_three_times = Pull(CLIENT, "new", at_s=AT_S, by_tag=True, rejections=3)
+    host = Host(release, options=options, verifies_s=0.05)
+    scenario = private_registry([OLD_WEB, NEW_WEB], [HOLDERS_PULL, rejected_three_times], host)
+
+    outcome = run_truthfully(replace(scenario, needs_login=needs_login))
+
+    assert received_images(pull_of(outcome, CLIENT, image="new")) == ["new"] * 4
+
+
+# -- the list of pulls --
 
 
 @both_releases
-def test_many_pods_on_a_new_node(simulator: Simulator, release: str) -> None:
-    """Thirty pods with fifteen images start on a slow node, and all of their pulls are listed as successes."""
-    bases = [[MB + number, 300_000] for number in range(3)]
-    images = [Image(f"app{number}", [MB, 2_000], bases[number % 3], has_index=True) for number in range(15)]
-    # The kubelet starts five pulls a second, after a burst of ten.
-    pulls = [Pull(1, image.name, max(0, number - 9) / 5, by_tag=True) for number, image in enumerate(images * 2)]
-    scenario = private(images, pulls, release)
-    outcome = run_truthfully(simulator, replace(scenario, hosts=[replace(it, unpacks_s=6) for it in scenario.hosts]))
-    assert not any(each.failures for each in outcome.pulls)
+def test_thirty_pods_on_a_new_node_are_all_listed_as_successes(run_truthfully: Run, release: str) -> None:
+    bases = [[MB + number, 300_000] for number in range(3)]  # their first layers differ, since their sizes do
+    images = [Image(f"app{number}", [MB, 2_000], base=bases[number % 3], has_index=True) for number in range(15)]
+    # Each image has two pods. The kubelet starts five pulls a second, after a burst of ten.
+    pulls = [
+        Pull(CLIENT, image.name, at_s=max(0, number - 9) / 5, by_tag=True) for number, image in enumerate(images * 2)
+    ]
+
+    outcome = run_truthfully(private_registry(images, pulls, Host(release, unpacks_s=6)))
+
+    assert not any(result.failures for result in outcome.pulls)
 
 
 @both_releases
-@pytest.mark.parametrize("before_s", [10, 0], ids=["restarted", "together"])
-def test_two_tags_of_a_repository(simulator: Simulator, release: str, before_s: float) -> None:
-    """A pull keeps its name and counts for its rollout, although the node has just asked for another tag."""
-    images = [Image(tag, [2 * MB], pushed_to="app", tags=[tag]) for tag in ("v1", "v2")]
-    pulls = [Pull(0, "v1", 20 - before_s, True), Pull(0, "v2", 20, True), Pull(1, "v2", 25, True)]
-    if before_s:  # so the later pull of v1 downloads nothing, as for a pod with `imagePullPolicy: Always`
-        pulls.append(Pull(0, "v1", 0, True))
-    outcome = run_truthfully(simulator, replace(private(images, pulls, release), looks_s=[35]))
-    rollout = outcome.seen[35, "n1"]["rollout"]
-    assert sorted(each["node"] for each in rollout["pulls"]) == ["n0", "n1"]
-    assert rollout["copies"] == pytest.approx(1, abs=0.01)
+@pytest.mark.parametrize(
+    ("v1_at_s", "earlier_pulls"),
+    [
+        # The second pull of v1 downloads nothing, as for a pod with `imagePullPolicy: Always`.
+        pytest.param(10, [Pull(HOLDER, "v1", by_tag=True)], id="a pod with v1 has restarted"),
+        pytest.param(20, [], id="both tags at once"),
+    ],
+)
+def test_a_pull_counts_for_its_own_tag_although_the_node_has_just_asked_for_another(
+    run_truthfully: Run, release: str, v1_at_s: float, earlier_pulls: list[Pull]
+) -> None:
+    images = [Image(tag, layers=[2 * MB], pushed_to="app", tags=[tag]) for tag in ("v1", "v2")]
+    pulls = [
+        Pull(HOLDER, "v1", at_s=v1_at_s, by_tag=True),
+        Pull(HOLDER, "v2", at_s=20, by_tag=True),
+        Pull(CLIENT, "v2", at_s=25, by_tag=True),
+        *earlier_pulls,
+    ]
+
+    outcome = run_truthfully(replace(private_registry(images, pulls, Host(release)), looks_s=[35]))
+
+    rollout_of_v2 = outcome.seen[35, "n1"]["rollout"]
+    assert sorted(pull["node"] for pull in rollout_of_v2["pulls"]) == ["n0", "n1"]
+    assert rollout_of_v2["copies"] == pytest.approx(1, abs=0.01)
 
 
 @both_releases
-@pytest.mark.parametrize("for_s", [0.3, 10])
-def test_a_cancelled_pull_and_its_retry(simulator: Simulator, release: str, for_s: float) -> None:
-    """The cancelled attempt stays listed as failed, and the retry is listed as a success."""
-    scenario = private([Image("app", [4 * MB] * 2)], [Pull(1, "app", by_tag=True)], release)
-    outcome = run_truthfully(simulator, replace(scenario, faults=[Fault(Mishap.CANCEL, 4, for_s, host=1)]))
-    assert sorted(each["state"] for each in outcome.listings[1].entries) == ["done", "failed"]
+@pytest.mark.parametrize("retry_after_s", [0.3, 10])
+def test_a_cancelled_pull_stays_listed_beside_its_retry(
+    run_truthfully: Run, release: str, retry_after_s: float
+) -> None:
+    takes_8_s = Image("app", layers=[4 * MB] * 2)
+    scenario = private_registry([takes_8_s], [Pull(CLIENT, "app", by_tag=True)], Host(release))
+    cancellation = Fault(Mishap.CANCEL, at_s=4, for_s=retry_after_s, host=CLIENT)
+
+    outcome = run_truthfully(replace(scenario, faults=[cancellation]))
+
+    assert sorted(entry["state"] for entry in outcome.listings[CLIENT].entries) == ["done", "failed"]
 
 
-def test_attempts_without_a_digest(simulator: Simulator) -> None:
-    """The attempts that the registry refuses get no image, and only the success is listed."""
-    scenario = private([_OLD_WEB], [Pull(1, "old", 1, by_tag=True)])
-    outcome = run_truthfully(simulator, replace(scenario, registry_faults=[RegistryFault(404, 0, 28)], patience_s=60))
-    assert images_of_attempts(outcome) == [["", "", "", "old"]]
-    assert sorted(each["state"] for each in outcome.listings[1].entries) == ["done"]
+def test_attempts_that_get_no_digest_are_not_listed(run_truthfully: Run) -> None:
+    scenario = private_registry([OLD_WEB], [Pull(CLIENT, "old", at_s=1, by_tag=True)], Host())
+    refuses_three_attempts = RegistryFault(404, at_s=0, for_s=28)
+
+    outcome = run_truthfully(replace(scenario, registry_faults=[refuses_three_attempts], patience_s=60))
+
+    (client_pull,) = outcome.pulls
+    assert received_images(client_pull) == [NO_IMAGE, NO_IMAGE, NO_IMAGE, "old"]
+    assert [entry["state"] for entry in outcome.listings[CLIENT].entries] == ["done"]
 
 
-def _outage(pulls: Sequence[Pull], images: Sequence[Image], release: str, options: Mapping[str, str]) -> Scenario:
-    """Return a scenario in which the second host needs `web:prod` while the registry fails for that repository."""
-    pulls = [Pull(1, "old", AT_S + 20, by_tag=True), _OLD_PULL, *pulls]
-    scenario = private([_OLD_WEB, *images], pulls, release, options)
-    return replace(scenario, registry_faults=[RegistryFault(503, AT_S, 1000, "/web/")], patience_s=100)
+# -- outages --
+
+
+def outage_of_web(host: Host, *, other_images: Sequence[Image] = (), other_pulls: Sequence[Pull] = ()) -> Scenario:
+    """Return a scenario in which the client needs `web:prod` while the registry fails for that repository."""
+    pulls = [Pull(CLIENT, "old", at_s=AT_S + 20, by_tag=True), HOLDERS_PULL, *other_pulls]
+    outage = RegistryFault(503, at_s=AT_S, for_s=1000, path="/web/")
+    return replace(private_registry([OLD_WEB, *other_images], pulls, host), registry_faults=[outage], patience_s=100)
 
 
 @both_releases
 @both_settings
-def test_an_outage_on_an_idle_node(simulator: Simulator, release: str, options: Mapping[str, str]) -> None:
-    """An outage costs no attempt."""
-    outcome = run_truthfully(simulator, _outage([], [], release, options))
-    assert images_of_attempts(outcome)[0] == ["old"]
+def test_an_outage_costs_an_idle_node_no_attempt(run_truthfully: Run, release: str, options: Mapping[str, str]) -> None:
+    outcome = run_truthfully(outage_of_web(Host(release, options=options)))
+
+    assert received_images(pull_of(outcome, CLIENT, image="old")) == ["old"]
 
 
 @both_settings
 @pytest.mark.parametrize("lead_s", [0.01, 0.5, 1.9])
-def test_an_outage_on_a_busy_node(simulator: Simulator, options: Mapping[str, str], lead_s: float) -> None:
+def test_an_outage_on_a_busy_node(run_truthfully: Run, options: Mapping[str, str], lead_s: float) -> None:
     """An outage costs no attempt, although the node starts a pull of 15 s every two seconds.
 
     One of these begins `lead_s` before the first attempt.
     """
-    images = [Image(f"busy{number}", [1000]) for number in range(35)]
-    pulls = [Pull(1, image.name, AT_S - lead_s + 2 * number, by_tag=True) for number, image in enumerate(images)]
-    scenario = _outage(pulls, images, NEW, options)
-    holder, busy = scenario.hosts
-    outcome = run_truthfully(simulator, replace(scenario, hosts=[holder, replace(busy, unpacks_s=15)]))
-    assert images_of_attempts(outcome)[0] == ["old"]
+    images = [Image(f"busy{number}", layers=[1000]) for number in range(35)]
+    pulls = [
+        Pull(CLIENT, image.name, at_s=AT_S - lead_s + 2 * number, by_tag=True) for number, image in enumerate(images)
+    ]
+    holder = Host(options=options)
+    busy_client = replace(holder, unpacks_s=15)
+    scenario = outage_of_web(holder, other_images=images, other_pulls=pulls)
+
+    outcome = run_truthfully(replace(scenario, hosts=[holder, busy_client]))
+
+    assert received_images(pull_of(outcome, CLIENT, image="old")) == ["old"]
+
+
+# -- shared downloads --
 
 
 @pytest.mark.parametrize("delay_s", [0.002, 0.02, 0.05])
-def test_two_roots_with_one_base(simulator: Simulator, delay_s: float) -> None:
-    """Each host is the root of one image, and they request the base in opposite orders. It is downloaded once."""
+def test_two_roots_with_one_base(simulator: Simulator, run_truthfully: Run, delay_s: float) -> None:
+    """Each host is the root of one image, and so downloads it for both. Their common base is still downloaded once.
+
+    The two request the layers of the base in opposite orders.
+    """
     web_root, api_root = range(2)
-    forwards, backwards = range(8), range(7, -1, -1)
+    forwards = range(8)
+    backwards = forwards[::-1]
     base = [3 * MB + number for number in range(8)]
     scenario = Scenario(
         hosts=[Host(order=forwards), Host(order=backwards)],
@@ -213,7 +297,7 @@ def test_two_roots_with_one_base(simulator: Simulator, delay_s: float) -> None:
         is_watched=True,
     )
 
-    outcome = run_truthfully(simulator, scenario)
+    outcome = run_truthfully(scenario)
 
     assert outcome.copies < 1.01
     # The limits that hold for every seed are met too. Measured: 12 s, against 24 s without mirrors.

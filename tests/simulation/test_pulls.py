@@ -1,4 +1,11 @@
-"""Real mirrors in simulated clusters: the scenarios of some seeds, and cases with tighter limits."""
+"""Simulated rollouts of new images: the scenarios of some seeds, and named cases with tighter limits.
+
+If several hosts pull a new image at once, one of them, the *root*, downloads it from the registry. Its *children* copy
+the layers while these still grow. If the root fails, a *successor* continues the download.
+
+`outcome.copies` says how often the registry has sent the images, where 1 is ideal, and `scenario.fastest_s` is the time
+of a single download. `OLD` and `NEW` are releases of containerd. `run` also asserts that no attempt has failed.
+"""
 
 from collections.abc import Sequence
 from contextlib import closing
@@ -18,36 +25,61 @@ from lab.simulation.pulls.scenario import (
     Image,
     Mishap,
     Pull,
+    PullResult,
     Scenario,
     promised_s,
     scenario_of,
 )
 from tests.simulation.outcomes import pull_of
 
-_IMAGE = Image("app", [5 * MB] * 8)
-#: Hosts without a deadline, so that the tests show what the herd itself does.
-_OLD, _NEW = Host(OLD, options=NO_DEADLINE), Host(NEW, options=NO_DEADLINE)
-_CHUNKS = replace(_NEW, chunks=True)
+_IMAGE = Image("app", layers=[5 * MB] * 8)
+#: A late pull would fall back to the registry at its deadline, and so hide what the shared download itself does.
+#: These *patient* hosts have no deadline, unlike a plain `Host()`.
+_PATIENT_OLD = Host(OLD, options=NO_DEADLINE)
+_PATIENT_NEW = Host(NEW, options=NO_DEADLINE)
+_PATIENT_CHUNKS = replace(_PATIENT_NEW, chunks=True)
+#: The children begin so much later than the root.
+_HEAD_START_S = 0.05
+
+both_releases = pytest.mark.parametrize("host", [_PATIENT_OLD, _PATIENT_NEW], ids=[OLD, NEW])
 
 
-def herd(
-    hosts: Sequence[Host], *faults: Fault, images: Sequence[Image] = (_IMAGE,), uplink: float = 10 * MB
-) -> Scenario:
-    """Return a scenario in which all hosts pull all images. The first host begins a moment before the others."""
-    pulls = [Pull(host, image.name, 0.05 * bool(host)) for host in range(len(hosts)) for image in images]
-    return Scenario(hosts, images, pulls, faults, uplink)
+def rollout(hosts: Sequence[Host], *faults: Fault, image: Image = _IMAGE, uplink: float = 10 * MB) -> Scenario:
+    """Return a scenario in which all hosts pull an image, with host 0 as the root. By default, a download takes 4 s."""
+    childrens_pulls = [Pull(child, image.name, at_s=_HEAD_START_S) for child in range(1, len(hosts))]
+    return Scenario(hosts, [image], [Pull(0, image.name), *childrens_pulls], faults, uplink)
 
 
-# 12: replicas of a moved tag wait for a slot, with stale tags. 37 and 38: many pulls wait, with a login.
-# 26: the holders crawl. 54: so do they, and most hosts have a broken pod.
-# 374: a holder sends several wrong layers. 770676068: slow disks, and each node wants other layers first.
-# 513177259: the retries of two images begin with a blob that both have. 600001410: the root's disk is slow.
-# 622310804: a lone node joins two that are leaving, and one has old news of the other.
-# 959577329: a root lacks only a base layer, which the root of another image downloads.
-# 212129925, 600004628: roots of several images wait for each other with some of their download slots.
+def fault_of_root(mishap: Mishap, *, at_s: float, for_s: float) -> Fault:
+    """Return a fault of the host that is the root at that time."""
+    return Fault(mishap, at_s, for_s, host=None)
+
+
+def count_downloaders(results: Sequence[PullResult]) -> int:
+    """Return how many of these pulls have got more than manifests and configs from the registry."""
+    return sum(result.registry_bytes > MB for result in results)
+
+
+# -- seeds, and the simulation itself --
+
+
 @pytest.mark.parametrize(
     "seed",
-    [*range(24), 26, 37, 38, 54, 374, 770676068, 513177259, 600001410, 622310804, 959577329, 212129925, 600004628],
+    [
+        *range(24),  # in seed 12, replicas of a moved tag wait for a download slot, with `--stale-tags`
+        26,  # the holders crawl
+        37,  # many pulls wait, with a login
+        38,  # the same
+        54,  # the holders crawl, and most hosts have a broken pod
+        374,  # a holder sends several wrong layers
+        770676068,  # slow disks, and each node wants other layers first
+        513177259,  # the retries of two images begin with a blob that both have
+        600001410,  # the root's disk is slow
+        622310804,  # a lone node joins two that are leaving, and one has old news of the other
+        959577329,  # a root lacks only a base layer, which the root of another image downloads
+        212129925,  # roots of several images wait for each other with some of their download slots
+        600004628,  # the same
+    ],
 )
 def test_seed(simulator: Simulator, seed: int) -> None:
     """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults.
@@ -55,39 +87,58 @@ def test_seed(simulator: Simulator, seed: int) -> None:
     Each pull also gets the right image, and is listed truthfully.
     """
     problems = simulator.problems(simulator.run(scenario_of(seed)))
+
     assert not problems, f"to see the log, run: .venv/bin/python -m lab.simulation.pulls {seed} --log"
 
 
-def test_a_run_can_be_repeated(simulator: Simulator) -> None:
-    """A scenario gives the same log in another interpreter. With another seed, the log differs."""
-    scenario = herd([_OLD, _NEW, _CHUNKS], Fault(Mishap.RESTART, 0.5, 0.3), uplink=25 * MB)
-    with closing(Simulator()) as other:
-        assert other.run(scenario).log == (log := simulator.run(scenario).log)
+def test_only_the_scenario_and_its_seed_decide_the_log(simulator: Simulator) -> None:
+    scenario = rollout(
+        [_PATIENT_OLD, _PATIENT_NEW, _PATIENT_CHUNKS],
+        fault_of_root(Mishap.RESTART, at_s=0.5, for_s=0.3),
+        uplink=25 * MB,
+    )
+
+    log = simulator.run(scenario).log
+
+    with closing(Simulator()) as other_interpreter:
+        assert other_interpreter.run(scenario).log == log
     assert simulator.run(replace(scenario, seed=1)).log != log
 
 
-def test_without_mirrors(run: Run) -> None:
-    """The measurements are right: without mirrors, each host downloads the image, and they share the uplink."""
-    outcome = run(replace(herd([_OLD, _NEW, _CHUNKS]), has_mirrors=False))
-    assert [each.registry_bytes for each in outcome.pulls] == pytest.approx([40 * MB] * 3, rel=0.001)
-    assert outcome.seconds[-1] == pytest.approx(12, rel=0.1)
+def test_without_mirrors_each_host_downloads_the_image_through_the_shared_uplink(run: Run) -> None:
+    outcome = run(replace(rollout([_PATIENT_OLD, _PATIENT_NEW, _PATIENT_CHUNKS]), has_mirrors=False))
+
+    assert [result.registry_bytes for result in outcome.pulls] == pytest.approx([40 * MB] * 3, rel=0.001)
+    assert max(outcome.seconds) == pytest.approx(3 * 4, rel=0.1)
+
+
+# -- healthy rollouts --
 
 
 @pytest.mark.parametrize("uplink", [10 * MB, 250 * MB])
-def test_one_image(run: Run, uplink: float) -> None:
-    """The registry sends an image once. The last host has it only a little later than a host that pulls alone."""
-    outcome = run(herd([_OLD, _NEW, _CHUNKS, _OLD], uplink=uplink))
+def test_a_rollout_takes_one_copy_and_hardly_longer_than_a_single_pull(run: Run, uplink: float) -> None:
+    scenario = rollout([_PATIENT_OLD, _PATIENT_NEW, _PATIENT_CHUNKS, _PATIENT_OLD], uplink=uplink)
+
+    outcome = run(scenario)
+
     assert outcome.copies < 1.01
-    assert outcome.seconds[-1] < outcome.scenario.fastest_s + 1
+    assert max(outcome.seconds) < scenario.fastest_s + 1
 
 
-def test_several_images_at_once(run: Run) -> None:
-    """If each image has another root, the waiting requests never occupy all download slots."""
-    images = [Image(f"app{number}", [5 * MB] * 4) for number in range(3)]
-    pulls = [Pull(host, image.name, 0.02 * (host != root)) for host in range(3) for root, image in enumerate(images)]
-    outcome = run(Scenario([_NEW] * 3, images, pulls))
+def test_roots_of_different_images_do_not_block_each_other(run: Run) -> None:
+    """A host has three download slots. Its requests that wait for the other roots must not take all of them."""
+    images = [Image(f"app{number}", layers=[5 * MB] * 4) for number in range(3)]
+    pulls = [
+        Pull(host, image.name, at_s=0 if host == root else 0.02)
+        for host in range(3)
+        for root, image in enumerate(images)
+    ]
+    scenario = Scenario([_PATIENT_NEW] * 3, images, pulls)
+
+    outcome = run(scenario)
+
     assert outcome.copies < 1.05
-    assert outcome.seconds[-1] < 1.5 * outcome.scenario.fastest_s
+    assert max(outcome.seconds) < 1.5 * scenario.fastest_s
 
 
 def test_images_with_the_same_base(run: Run) -> None:
@@ -118,9 +169,9 @@ def test_images_with_the_same_base(run: Run) -> None:
 @pytest.mark.parametrize("has_index", [False, True])
 def test_nobody_waits_for_a_remote_snapshotter(run: Run, has_index: bool) -> None:
     """A host whose snapshotter gets the layers itself is no root, although it begins first."""
-    soci_host = replace(_NEW, snapshotter="soci")
+    soci_host = replace(_PATIENT_NEW, snapshotter="soci")
     image = Image("app", layers=[5 * MB] * 8, has_index=has_index)
-    scenario = herd([soci_host, _NEW, _OLD], images=[image], uplink=250 * MB)
+    scenario = rollout([soci_host, _PATIENT_NEW, _PATIENT_OLD], image=image, uplink=250 * MB)
 
     outcome = run(scenario)
 
@@ -131,33 +182,43 @@ def test_nobody_waits_for_a_remote_snapshotter(run: Run, has_index: bool) -> Non
     assert slowest_pull_s < scenario.fastest_s + 0.7
 
 
-def test_a_remote_snapshotter_with_a_usual_image(run: Run) -> None:
-    """If the snapshotters leave the layers to containerd, the hosts still share one download."""
-    outcome = run(herd([replace(each, snapshotter="stargz") for each in (_NEW, _NEW, _OLD)]))
+def test_hosts_share_a_download_if_their_remote_snapshotter_leaves_the_layers_to_containerd(run: Run) -> None:
+    scenario = rollout([replace(host, snapshotter="stargz") for host in (_PATIENT_NEW, _PATIENT_NEW, _PATIENT_OLD)])
+
+    outcome = run(scenario)
+
     assert outcome.copies < 1.01
-    assert outcome.seconds[-1] < outcome.scenario.fastest_s + 1
+    assert max(outcome.seconds) < scenario.fastest_s + 1
 
 
-def test_a_long_download(run: Run) -> None:
-    """containerd 2 stays with its mirror, although it waits for some layers for longer than 30 s."""
-    outcome = run(herd([_OLD, _NEW], images=[Image("app", [5 * MB] * 3 + [100_000] * 3)], uplink=0.4 * MB))
-    assert outcome.copies < 1.005
+def test_containerd_2_stays_with_its_mirror_although_layers_take_over_30_seconds_to_begin(run: Run) -> None:
+    # The root needs 37 s for the large layers, and only then begins the small ones.
+    image = Image("app", layers=[5 * MB] * 3 + [100_000] * 3)
+
+    outcome = run(rollout([_PATIENT_OLD, _PATIENT_NEW], image=image, uplink=0.4 * MB))
+
+    assert outcome.copies < 1.005  # a second copy of one small layer would add 0.0065
 
 
-@pytest.mark.parametrize("host", [_OLD, _NEW], ids=[OLD, NEW])
+# -- roots that fail --
+
+
+@both_releases
 def test_the_root_dies(run: Run, host: Host) -> None:
-    """If the host that downloads the image from the registry dies, another one continues the download."""
-    outcome = run(herd([host] * 3, Fault(Mishap.REBOOT, 1, 20)))
-    assert outcome.copies < 1.3  # the bytes of the dead host are lost
-    assert outcome.seconds[-2] < outcome.scenario.fastest_s + 8
+    """The root's machine loses its power 1 s into a download of 4 s. A successor continues for the other host."""
+    scenario = rollout([host] * 3, fault_of_root(Mishap.REBOOT, at_s=1, for_s=20))
+
+    outcome = run(scenario)
+
+    assert outcome.copies < 1.3  # the dead root's quarter of the image may be lost
+    *_, slowest_survivor_s, _dead_root_s = outcome.seconds  # the shortest comes first
+    assert slowest_survivor_s < scenario.fastest_s + 8  # the gossip gives up a silent host after 6 s
 
 
-@pytest.mark.parametrize("seed", range(4))  # the seed decides which hosts are the coordinators
+@pytest.mark.parametrize("seed", range(4))  # the seed decides which hosts assign the parents
 def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
     """The root's containerd goes on while its mirror restarts, so no other host downloads the image."""
-    # A fault without a host hits the root, here 1 s into a download of 4 s.
-    roots_mirror_restarts = Fault(Mishap.CRASH, at_s=1, for_s=1)
-    scenario = herd([_NEW] * 3, roots_mirror_restarts, images=[Image("app", layers=[5 * MB] * 8)], uplink=10 * MB)
+    scenario = rollout([_PATIENT_NEW] * 3, fault_of_root(Mishap.CRASH, at_s=1, for_s=1))
 
     outcome = run(replace(scenario, seed=seed))
 
@@ -168,10 +229,9 @@ def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
 @pytest.mark.parametrize("restart_s", [5, 11])
 def test_the_mirror_of_the_root_restarts_slowly(run: Run, restart_s: float) -> None:
     """A long download waits for the root's mirror, even after the gossip has given that up."""
-    # A fault without a host hits the root, here 6 s into a download of 31 s.
-    roots_mirror_restarts = Fault(Mishap.CRASH, at_s=6, for_s=restart_s)
-    image = Image("app", layers=[15 * MB, 9 * MB, 5 * MB, 2 * MB])
-    scenario = herd([Host()] * 3, roots_mirror_restarts, images=[image], uplink=1 * MB)
+    takes_31_s = Image("app", layers=[15 * MB, 9 * MB, 5 * MB, 2 * MB])
+    restart = fault_of_root(Mishap.CRASH, at_s=6, for_s=restart_s)
+    scenario = rollout([Host()] * 3, restart, image=takes_31_s, uplink=1 * MB)
 
     # With the seeds 0 and 2, a host estimates the registry's speed too high, and so waits for less than 11 s.
     outcome = run(replace(scenario, seed=1))
@@ -181,36 +241,50 @@ def test_the_mirror_of_the_root_restarts_slowly(run: Run, restart_s: float) -> N
 
 
 def test_a_short_download_does_not_await_a_restart(run: Run) -> None:
-    """Another host takes over after some seconds, even without a deadline."""
-    assert run(herd([_NEW] * 3, Fault(Mishap.CRASH, 1, 30))).seconds[-1] < 12
+    """A successor takes over after some seconds, even without a deadline."""
+    outcome = run(rollout([_PATIENT_NEW] * 3, fault_of_root(Mishap.CRASH, at_s=1, for_s=30)))
+
+    assert max(outcome.seconds) < 12  # the download takes 4 s, and the root's mirror returns after 31 s
 
 
-@pytest.mark.parametrize("seed", [4, 5])  # with these, each host takes over some layers
-def test_two_successors_on_a_thin_uplink(run: Run, seed: int) -> None:
-    """Their downloads show no byte for many seconds. They still wait for each other, and don't both get all layers."""
-    scenario = herd([_NEW] * 3, Fault(Mishap.CRASH, 8, 60), images=[Image("app", [4 * MB] * 3)], uplink=MB / 2)
-    assert run(replace(scenario, seed=seed)).copies < 2
+@pytest.mark.parametrize("seed", [4, 5])  # with these, each child takes over some layers
+def test_two_successors_on_a_thin_uplink_still_share_their_layers(run: Run, seed: int) -> None:
+    """Their files show no byte for many seconds. They still wait for each other, and don't both get all layers."""
+    crash = fault_of_root(Mishap.CRASH, at_s=8, for_s=60)
+    scenario = rollout([_PATIENT_NEW] * 3, crash, image=Image("app", layers=[4 * MB] * 3), uplink=MB / 2)
+
+    outcome = run(replace(scenario, seed=seed))
+
+    assert outcome.copies < 2
 
 
-def test_the_mirror_of_the_root_pauses(run: Run) -> None:
-    """The root's containerd goes on meanwhile, so a pause of some seconds costs no second copy."""
-    scenario = herd([Host(NEW)] * 6, Fault(Mishap.FREEZE, 0.5, 4, host=0), images=[Image("app", [10 * MB] * 6)])
-    assert run(scenario).copies < 1.01
+def test_a_short_pause_of_the_roots_mirror_costs_no_second_copy(run: Run) -> None:
+    """The root's containerd goes on meanwhile."""
+    pause = Fault(Mishap.FREEZE, at_s=0.5, for_s=4, host=0)
+
+    outcome = run(rollout([Host()] * 6, pause, image=Image("app", layers=[10 * MB] * 6)))
+
+    assert outcome.copies < 1.01
 
 
-def test_one_large_layer_on_a_slow_connection(run: Run) -> None:
-    """The known speed is that of three connections, so all hosts look late. Only one tries the registry."""
-    images = [Image("earlier", [10 * MB] * 3), Image("app", [120 * MB])]
-    pulls = [Pull(0, "earlier"), *(Pull(host, "app", 6 + host / 10) for host in range(4))]
-    outcome = run(Scenario([Host(NEW)] * 4, images, pulls, stream=3 * MB))
-    assert sum(each.registry_bytes > MB for each in outcome.pulls[2:]) == 1
+def test_only_one_child_tries_the_registry_if_all_look_late(run: Run) -> None:
+    """The registry limits each connection. The mirrors expect the speed of three, but the image has only one layer."""
+    shows_registry_speed = Pull(0, "earlier")
+    scenario = Scenario(
+        hosts=[Host()] * 4,
+        images=[Image("earlier", layers=[10 * MB] * 3), Image("app", layers=[120 * MB])],
+        pulls=[shows_registry_speed, *(Pull(host, "app", at_s=6 + host / 10) for host in range(4))],
+        stream=3 * MB,
+    )
+
+    _earlier_pull, _root_pull, *childrens_pulls = run(scenario).pulls
+
+    assert count_downloaders(childrens_pulls) == 1
 
 
 def test_the_root_loses_the_registry(run: Run) -> None:
-    """A child gives up all downloads of a root at once if that has got no byte for 15 s."""
-    # A fault without a host hits the root.
-    root_loses_registry = Fault(Mishap.BLOCK, at_s=1, for_s=40)
-    scenario = herd([_NEW] * 2, root_loses_registry, images=[Image("app", layers=[5 * MB] * 8)], uplink=10 * MB)
+    """A child gives up all downloads of a root at once if that root has got no byte for 15 s."""
+    scenario = rollout([_PATIENT_NEW] * 2, fault_of_root(Mishap.BLOCK, at_s=1, for_s=40))
 
     child_s, _root_s = run(scenario).seconds  # the shortest comes first
 
@@ -219,24 +293,35 @@ def test_the_root_loses_the_registry(run: Run) -> None:
     assert child_s < scenario.fastest_s + 20
 
 
-@pytest.mark.parametrize("host", [_OLD, _NEW], ids=[OLD, NEW])
+@both_releases
 def test_a_silent_root_has_one_successor(run: Run, host: Host) -> None:
-    """The new root has got no byte for as long as the old one. That is no reason to give it up too."""
-    scenario = herd([host] * 4, Fault(Mishap.BLOCK, 1, 20), images=[Image("app", [8 * MB])], uplink=2 * MB)
-    assert sum(each.registry_bytes > MB for each in run(scenario).pulls[1:]) == 1
+    """The successor has got no byte for as long as the old root. That is no reason to give it up too."""
+    loses_registry = fault_of_root(Mishap.BLOCK, at_s=1, for_s=20)
+    scenario = rollout([host] * 4, loses_registry, image=Image("app", layers=[8 * MB]), uplink=2 * MB)
+
+    _root_pull, *childrens_pulls = run(scenario).pulls
+
+    assert count_downloaders(childrens_pulls) == 1
 
 
-def test_two_roots_are_cancelled(run: Run) -> None:
-    """Cancelled pulls are not taken for refusals by the registry: the remaining hosts still share one download."""
-    scenario = herd([_NEW] * 5, Fault(Mishap.CANCEL, 0.7, 8), Fault(Mishap.CANCEL, 2.2, 8))
-    assert run(scenario).copies < 1.2
+def test_hosts_still_share_a_download_after_two_roots_were_cancelled(run: Run) -> None:
+    """A cancelled pull is not taken for a refusal by the registry, after which each host would try for itself."""
+    first_root_is_cancelled = fault_of_root(Mishap.CANCEL, at_s=0.7, for_s=8)
+    successor_is_cancelled = fault_of_root(Mishap.CANCEL, at_s=2.2, for_s=8)
+
+    outcome = run(rollout([_PATIENT_NEW] * 5, first_root_is_cancelled, successor_is_cancelled))
+
+    assert outcome.copies < 1.2
+
+
+# -- slow hosts --
 
 
 def test_a_slow_child(run: Run) -> None:
     """If a host in the middle of a chain becomes slow, the host behind it soon gets another parent."""
     root, middle, last = range(3)
     scenario = Scenario(
-        hosts=[_OLD, replace(_OLD, link=12 * MB), _OLD],
+        hosts=[_PATIENT_OLD, replace(_PATIENT_OLD, link=12 * MB), _PATIENT_OLD],
         images=[Image("app", layers=[60 * MB])],
         pulls=[Pull(root, "app"), Pull(middle, "app", at_s=0.3), Pull(last, "app", at_s=0.6)],
         faults=[Fault(Mishap.SLOW, at_s=1, for_s=15, host=middle)],
@@ -249,58 +334,114 @@ def test_a_slow_child(run: Run) -> None:
     assert last_hosts_pull.seconds < scenario.fastest_s + 1
 
 
-@pytest.mark.parametrize("host", [_OLD, _NEW], ids=[OLD, NEW])
+@both_releases
 @pytest.mark.parametrize("layers", [[6 * MB], [4 * MB] * 3, [200_000] * 9], ids=["large", "buffered", "many"])
-def test_a_slow_holder_without_a_deadline(run: Run, host: Host, layers: list[int]) -> None:
-    """With `--max-slowdown off`, the registry is not used while a peer delivers."""
-    hosts, at_s = [replace(host, link=100_000), host], sum(layers) / 100_000 + 10
-    outcome = run(Scenario(hosts, [Image("app", layers)], [Pull(0, "app"), Pull(1, "app", at_s)], patience_s=60))
-    assert outcome.pulls[1].registry_bytes < 10_000
+def test_without_a_deadline_the_registry_is_not_used_while_a_peer_delivers(
+    run: Run, host: Host, layers: list[int]
+) -> None:
+    holder, client = range(2)
+    slow_link = 100_000
+    holder_is_done_s = sum(layers) / slow_link + 10
+    scenario = Scenario(
+        hosts=[replace(host, link=slow_link), host],
+        images=[Image("app", layers)],
+        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=holder_is_done_s)],
+        patience_s=60,
+    )
+
+    client_pull = pull_of(run(scenario), client)
+
+    assert client_pull.registry_bytes < 10_000  # less than any layer
 
 
-def test_a_slow_root(run: Run) -> None:
-    """If the root is much slower than an earlier download, the other hosts lose only some seconds."""
-    images = [Image("earlier", [20 * MB]), _IMAGE]
-    pulls = [Pull(1, "earlier"), Pull(0, "app", 5), Pull(1, "app", 5.1), Pull(2, "app", 5.1)]
-    outcome = run(Scenario([Host(link=MB), Host(), Host()], images, pulls, uplink=10 * MB))
-    assert max(each.seconds for each in outcome.pulls[2:]) < promised_s(8)
+def test_children_keep_the_promise_of_the_deadline_behind_a_slow_root(run: Run) -> None:
+    root, *children = range(3)
+    shows_registry_speed = Pull(children[0], "earlier")
+    scenario = Scenario(
+        hosts=[Host(link=1 * MB), Host(), Host()],
+        images=[Image("earlier", layers=[20 * MB]), _IMAGE],
+        pulls=[shows_registry_speed, Pull(root, "app", at_s=5), *(Pull(child, "app", at_s=5.1) for child in children)],
+        uplink=10 * MB,
+    )
+
+    outcome = run(scenario)
+
+    # The registry needs 8 s for both children, and the root would need 40 s.
+    assert max(pull_of(outcome, child).seconds for child in children) < promised_s(without_s=8)
 
 
-def _at_once(hosts: Sequence[Host], *sizes: int, uplink: float) -> Scenario:
-    """Return a scenario in which all hosts pull images of 12 layers with these sizes in MB, in the same order."""
-    images = [Image(f"app{number}", [size * MB // 12] * 12) for number, size in enumerate(sizes)]
-    pulls = [Pull(n, image.name, n / 100 + k / 500) for n in range(len(hosts)) for k, image in enumerate(images)]
+# -- several images at once, and the order of the layers --
+
+
+def several_images(hosts: Sequence[Host], *, sizes_mb: Sequence[int], uplink: float) -> Scenario:
+    """Return a scenario in which all hosts pull images of 12 layers, in the same order. Host 0 is the root of all."""
+    images = [Image(f"app{number}", layers=[size_mb * MB // 12] * 12) for number, size_mb in enumerate(sizes_mb)]
+    pulls = [
+        Pull(host, image.name, at_s=host / 100 + position / 500)
+        for host in range(len(hosts))
+        for position, image in enumerate(images)
+    ]
     return Scenario(hosts, images, pulls, uplink=uplink)
 
 
 @pytest.mark.parametrize(
-    ("releases", "sizes"),
-    [([NEW] * 4, (60, 60)), ([NEW] * 3, (24, 72, 18)), ([OLD] * 3, (60, 12, 24)), ([NEW, OLD, NEW], (30, 60))],
+    ("releases", "sizes_mb"),
+    [
+        pytest.param([NEW] * 4, [60, 60], id="two equal images"),
+        pytest.param([NEW] * 3, [24, 72, 18], id="a large image between two small ones"),
+        pytest.param([OLD] * 3, [60, 12, 24], id="containerd 1"),
+        pytest.param([NEW, OLD, NEW], [30, 60], id="mixed releases"),
+    ],
 )
-def test_several_images_behind_a_thin_uplink(run: Run, releases: list[str], sizes: tuple[int, ...]) -> None:
-    """While the root downloads one image, the others wait: neither is the root too slow, nor is a pull late."""
-    outcome = run(_at_once([Host(each) for each in releases], *sizes, uplink=6 * MB))
+def test_images_that_queue_behind_a_thin_uplink_are_still_shared(
+    run: Run, releases: list[str], sizes_mb: list[int]
+) -> None:
+    """While the root downloads one image, the others wait. That makes neither the root look slow, nor a pull late."""
+    scenario = several_images([Host(release) for release in releases], sizes_mb=sizes_mb, uplink=6 * MB)
+
+    outcome = run(scenario)
+
     assert outcome.copies < 1.01
-    assert outcome.seconds[-1] < outcome.scenario.fastest_s + 2
+    assert max(outcome.seconds) < scenario.fastest_s + 2
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_several_images_from_a_root_without_registry(run: Run, release: str) -> None:
-    """The delays of several pulls don't add up, although some of them wait for a download slot."""
-    scenario = _at_once([Host(release, link=12 * MB)] * 3, 24, 24, 24, uplink=125 * MB)
-    pulls = [Pull(2, "earlier"), *(replace(each, at_s=each.at_s + 4) for each in scenario.pulls)]
-    images = [Image("earlier", [12 * MB]), *scenario.images]
-    scenario = replace(scenario, images=images, pulls=pulls, faults=[Fault(Mishap.BLOCK, 4.5, 25, host=0)])
-    assert max(each.seconds for each in run(scenario).pulls[4:]) < promised_s(6)
+def test_the_waits_of_several_pulls_for_a_stuck_root_do_not_add_up(run: Run, release: str) -> None:
+    """That holds although some of the pulls get a download slot only when the others have left the root."""
+    root = 0
+    three_images = several_images([Host(release, link=12 * MB)] * 3, sizes_mb=[24, 24, 24], uplink=125 * MB)
+    shows_registry_speed = Pull(2, "earlier")
+    scenario = replace(
+        three_images,
+        images=[Image("earlier", layers=[12 * MB]), *three_images.images],
+        pulls=[shows_registry_speed, *(replace(pull, at_s=pull.at_s + 4) for pull in three_images.pulls)],
+        faults=[Fault(Mishap.BLOCK, at_s=4.5, for_s=25, host=root)],
+    )
+
+    _earlier_pull, *results = run(scenario).pulls
+
+    # A host's link needs 6 s for all three images.
+    slowest_child_s = max(result.seconds for result in results if result.pull.host != root)
+    assert slowest_child_s < promised_s(without_s=6)
 
 
-def test_the_root_requests_the_first_layers_last(run: Run) -> None:
-    """The child keeps up with the root instead of beginning at its end, also when the image is pulled again."""
-    image, link, rollouts = Image("app", [4 * MB] * 18), 25 * MB, 3
-    hosts = [Host(NEW, link=link, order=ORDERS[11]), Host(OLD, link=link)]
-    turns = [(host, 20 * number) for number in range(rollouts) for host in range(len(hosts))]
-    pulls = [Pull(host, image.name, at_s + 0.05 * bool(host)) for host, at_s in turns]
-    removals = [Fault(Mishap.REMOVE, at_s - 10, 0, host) for host, at_s in turns if at_s]
-    outcome = run(Scenario(hosts, [image], pulls, removals, uplink=link))
-    assert outcome.copies < 1.01 * rollouts
-    assert outcome.seconds[-1] < 1.5 * outcome.scenario.fastest_s
+def test_a_child_keeps_up_with_a_root_that_requests_the_first_layers_last(run: Run) -> None:
+    """The child needs the first layers first, and would begin only at the root's end. The image is pulled thrice."""
+    root, child = range(2)
+    first_layers_last = ORDERS[11]  # recorded from a real containerd
+    starts_s = [0, 20, 40]
+    pulls = []
+    for at_s in starts_s:
+        pulls += [Pull(root, "app", at_s), Pull(child, "app", at_s + _HEAD_START_S)]
+    scenario = Scenario(
+        hosts=[Host(NEW, link=25 * MB, order=first_layers_last), Host(OLD, link=25 * MB)],
+        images=[Image("app", layers=[4 * MB] * 18)],
+        pulls=pulls,
+        faults=[Fault(Mishap.REMOVE, at_s, for_s=0, host=host) for at_s in (10, 30) for host in (root, child)],
+        uplink=25 * MB,
+    )
+
+    outcome = run(scenario)
+
+    assert outcome.copies < 1.01 * len(starts_s)
+    assert max(outcome.seconds) < 1.5 * scenario.fastest_s

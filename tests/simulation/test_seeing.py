@@ -1,15 +1,20 @@
-"""What an operator sees of a simulated cluster with one fault."""
+"""What the mirrors' API tells an operator about a simulated cluster in which something has gone wrong.
+
+At each of a scenario's `looks_s`, an operator asks each mirror about the whole cluster. `outcome.seen[at_s, "n1"]` has
+the response of host 1: the state of all `nodes`, the `traffic` figures, the `finished` pulls, and the latest `rollout`.
+A slow pull has a `cause`, which says in words where its time has gone. The tests compare all that with what the
+scenario has really done. The *root* is the host that downloads a new image from the registry for all others.
+"""
 
 import re
-from collections.abc import Iterator
-from contextlib import closing
 from dataclasses import replace
+from itertools import product
 from random import Random
 from typing import Any
 
 import pytest
 
-from lab.simulation.pulls import Simulator
+from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     MB,
     NEW,
@@ -20,114 +25,189 @@ from lab.simulation.pulls.scenario import (
     Image,
     Layout,
     Mishap,
+    Outcome,
     Pull,
     RegistryFault,
     Scenario,
 )
 
-_BEGIN_S = 10.0
-#: The model of containerd can't check registries. Without this option, each doctor would warn of that.
-_HEALTHY = Host(options={"stale_tags": "."})
+# -- the state of the nodes --
+
+#: With these, the other mirrors can't reach the mirror of the broken node, and so must notice the fault.
+_SILENCING_MISHAPS = Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.REBOOT
 
 
-@pytest.fixture(scope="module")
-def simulator() -> Iterator[Simulator]:
-    with closing(Simulator()) as simulator:
-        yield simulator
+def _unhealthy_nodes(outcome: Outcome, at_s: float, asked: str) -> dict[str, object]:
+    """Return the nodes that this mirror shows with a bad state or a finding of their doctor, by their names."""
+    nodes = outcome.seen[at_s, asked]["nodes"]
+    return {node["node"]: node for node in nodes if node["state"] != "healthy" or node["findings"]}
 
 
-@pytest.mark.parametrize(("hosts", "for_s"), [(2, 30), (3, 8)])
+@pytest.mark.parametrize(
+    ("hosts", "for_s"), [pytest.param(2, 30, id="2 hosts, long"), pytest.param(3, 8, id="3 hosts, short")]
+)
 @pytest.mark.parametrize("mishap", Mishap, ids=lambda mishap: mishap.name.lower())
-def test_only_the_broken_node_is_blamed(simulator: Simulator, mishap: Mishap, hosts: int, for_s: float) -> None:
-    """During a fault of n1, the other mirrors show no other node as not healthy. Soon after it, all nodes are healthy.
-
-    Each look makes all doctors run. The first one comes before the gossip has noticed the fault.
-    """
-    during, after = [_BEGIN_S + 0.1, _BEGIN_S + for_s - 2.5], _BEGIN_S + for_s + 30
-    pulls, fault = [Pull(host, "app") for host in range(hosts)], Fault(mishap, _BEGIN_S, for_s, host=1)
-    outcome = simulator.run(
-        Scenario([_HEALTHY] * hosts, [Image("app", [MB])], pulls, [fault], looks_s=[*during, after])
+def test_only_the_broken_node_is_blamed(run_allowing_failures: Run, mishap: Mishap, hosts: int, for_s: float) -> None:
+    """During a fault of n1, the other mirrors show no other node as unhealthy. Soon after it, all nodes are healthy."""
+    fault = Fault(mishap, at_s=10.0, for_s=for_s, host=1)
+    # Each look makes all doctors run. The first one comes before the gossip has noticed the fault.
+    looks_during_s = [fault.at_s + 0.1, fault.at_s + for_s - 2.5]
+    look_after_s = fault.at_s + for_s + 30
+    scenario = Scenario(
+        hosts=[Host(options={"stale_tags": "."})] * hosts,
+        images=[Image("app", layers=[MB])],
+        pulls=[Pull(host, "app") for host in range(hosts)],
+        faults=[fault],
+        looks_s=[*looks_during_s, look_after_s],
     )
-    assert not outcome.errors
+
+    outcome = run_allowing_failures(scenario)
+
     names = {f"n{host}" for host in range(hosts)}
-
-    def blamed(at_s: float, asked: str) -> dict[str, object]:
-        nodes = outcome.seen[at_s, asked]["nodes"]
-        return {each["node"]: each for each in nodes if each["state"] != "healthy" or each["findings"]}
-
-    is_lost = mishap in (Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.REBOOT)
-    for asked in names - {"n1"}:
-        for at_s in during:
-            found = blamed(at_s, asked)
-            assert found.keys() == {"n1"} if is_lost else found.keys() <= {"n1"}, found
+    for asked, at_s in product(names - {"n1"}, looks_during_s):
+        blamed = _unhealthy_nodes(outcome, at_s, asked)
+        assert blamed.keys() <= {"n1"}, blamed
+        if mishap in _SILENCING_MISHAPS:
+            assert "n1" in blamed
     for asked in names:
-        assert blamed(after, asked) == {}
-        assert {each["node"] for each in outcome.seen[after, asked]["nodes"]} == names
+        assert _unhealthy_nodes(outcome, look_after_s, asked) == {}
+        assert {node["node"] for node in outcome.seen[look_after_s, asked]["nodes"]} == names
 
 
-@pytest.mark.parametrize(("hosts", "at_once", "apart_s"), [(2, 1, 3), (4, 1, 1.5), (8, 4, 1.5)])
-def test_the_figures_outlive_the_mirrors(simulator: Simulator, hosts: int, at_once: int, apart_s: float) -> None:
+# -- the figures, across restarts of the mirrors --
+#
+# A node is "incomplete" if it may have pulled while no mirror was counting.
+
+
+def _rollout_from_host_0(hosts: int) -> list[Pull]:
+    """Return a pull of "app" for each host. Host 0 begins a moment earlier, and so is the root."""
+    return [Pull(0, "app"), *(Pull(host, "app", at_s=0.05) for host in range(1, hosts))]
+
+
+def _two_rolling_upgrades(hosts: int, *, at_once: int, apart_s: float) -> list[Fault]:
+    """Return two restarts of each mirror, in batches of `at_once`."""
+    restarts = []
+    for number in range(2 * hosts):
+        batch, place_in_batch = divmod(number, at_once)
+        # In the model of the gossip, mirrors that start within 0.15 s may never meet. So they return 0.2 s apart.
+        down_s = 0.1 + place_in_batch / 5
+        restarts.append(Fault(Mishap.RESTART, at_s=8 + batch * apart_s, for_s=down_s, host=number % hosts))
+    return restarts
+
+
+@pytest.mark.parametrize(
+    ("hosts", "at_once", "apart_s"),
+    [
+        pytest.param(2, 1, 3, id="two hosts in turn"),
+        pytest.param(4, 1, 1.5, id="four hosts in turn"),
+        pytest.param(8, 4, 1.5, id="half of eight hosts at once"),
+    ],
+)
+def test_the_figures_outlive_the_mirrors(run_allowing_failures: Run, hosts: int, at_once: int, apart_s: float) -> None:
     """After two upgrades of all mirrors and the loss of the root, the figures are still those of the registry."""
-    pulls = [Pull(host, "app", 0.05 * bool(host)) for host in range(hosts)]
-    # In the model of the gossip, mirrors that start within 0.15 s may never meet.
-    restarts = [
-        Fault(Mishap.RESTART, 8 + n // at_once * apart_s, 0.1 + n % at_once / 5, n % hosts) for n in range(2 * hosts)
-    ]
-    lost_at = restarts[-1].at_s + 12
-    faults = [*restarts, Fault(Mishap.REBOOT, lost_at, 60, host=0)]
-    looks = [lost_at - 6, lost_at + 1, lost_at + 10]
-    outcome = simulator.run(Scenario([Host()] * hosts, [Image("app", [5 * MB] * 2)], pulls, faults, looks_s=looks))
-    assert not outcome.errors
-    upgraded, silent, lost = (outcome.seen[at_s, "n1"] for at_s in looks)
-    for seen in (upgraded, lost):
-        assert seen["traffic"]["from_registries"] == sum(each.registry_bytes for each in outcome.pulls)
+    restarts = _two_rolling_upgrades(hosts, at_once=at_once, apart_s=apart_s)
+    root_is_lost = Fault(Mishap.REBOOT, at_s=restarts[-1].at_s + 12, for_s=60, host=0)
+    looks_s = [root_is_lost.at_s - 6, root_is_lost.at_s + 1, root_is_lost.at_s + 10]
+    scenario = Scenario(
+        hosts=[Host()] * hosts,
+        images=[Image("app", layers=[5 * MB] * 2)],
+        pulls=_rollout_from_host_0(hosts),
+        faults=[*restarts, root_is_lost],
+        looks_s=looks_s,
+    )
+
+    outcome = run_allowing_failures(scenario)
+
+    after_upgrades, while_root_is_silent, after_loss = (outcome.seen[at_s, "n1"] for at_s in looks_s)
+    for seen in after_upgrades, after_loss:
+        assert seen["traffic"]["from_registries"] == sum(result.registry_bytes for result in outcome.pulls)
         assert seen["traffic"]["saved_share"] == pytest.approx(1 - outcome.copies / hosts, abs=0.001)
-        assert seen["now_at"] - seen["since_at"] > looks[0]
-    assert sorted(each["node"] for each in upgraded["finished"]) == sorted(f"n{host}" for host in range(hosts))
-    assert sum(each["from_registries"] for each in upgraded["history"]) == upgraded["traffic"]["from_registries"]
-    assert [each["incomplete_nodes"] for each in (upgraded, silent, lost)] == [0, 1, 1]
+        assert seen["now_at"] - seen["since_at"] > looks_s[0]  # the figures reach back to the start
+
+    assert sorted(pull["node"] for pull in after_upgrades["finished"]) == [f"n{host}" for host in range(hosts)]
+    bytes_in_history = sum(period["from_registries"] for period in after_upgrades["history"])
+    assert bytes_in_history == after_upgrades["traffic"]["from_registries"]
+
+    assert after_upgrades["incomplete_nodes"] == 0
+    assert while_root_is_silent["incomplete_nodes"] == 1
+    assert after_loss["incomplete_nodes"] == 1
 
 
 @pytest.mark.parametrize("loss", [Mishap.CRASH, Mishap.RESTART], ids=["killed", "stopped"])
-@pytest.mark.parametrize("missed", ["nothing", "during the upgrade", "after the loss"])
-def test_the_share_is_right_or_incomplete(simulator: Simulator, missed: str, loss: Mishap) -> None:
-    """After an upgrade of all mirrors and the loss of one, the share is within 5 points of the registry's log.
+@pytest.mark.parametrize(
+    ("unseen_pulls", "is_share_right", "incomplete_at_each_look"),
+    [
+        pytest.param([], True, [0, 1, 0], id="no pull is missed"),
+        pytest.param([Pull(2, "other", at_s=22)], False, [1, 2, 1], id="n2 pulls during its upgrade"),
+        pytest.param([Pull(0, "other", at_s=47)], False, [0, 1, 1], id="n0 pulls while its mirror is lost"),
+    ],
+)
+def test_the_saved_share_is_right_unless_a_node_counts_as_incomplete(
+    run_allowing_failures: Run,
+    loss: Mishap,
+    unseen_pulls: list[Pull],
+    is_share_right: bool,
+    incomplete_at_each_look: list[int],
+) -> None:
+    """All mirrors are upgraded, and then that of n0 is lost for 30 s. Meanwhile, nobody knows what n0 pulls."""
+    upgrade = [Fault(Mishap.RESTART, at_s=8 + 6 * host, for_s=4, host=host) for host in range(4)]
+    after_upgrade_s, during_loss_s, after_return_s = looks_s = [40, 60, 90]
+    image_bytes = 5 * MB
+    scenario = Scenario(
+        hosts=[Host()] * 4,
+        images=[Image("app", layers=[image_bytes]), Image("other", layers=[image_bytes])],
+        pulls=[*_rollout_from_host_0(4), *unseen_pulls],
+        faults=[*upgrade, Fault(loss, at_s=after_upgrade_s + 5, for_s=30, host=0)],
+        looks_s=looks_s,
+    )
 
-    If a node has pulled while its mirror was down, it is not. Then that node counts as incomplete.
-    """
-    upgrade = [Fault(Mishap.RESTART, 8 + 6 * host, 4, host) for host in range(4)]
-    unseen = {"nothing": [], "during the upgrade": [Pull(2, "other", 22)], "after the loss": [Pull(0, "other", 47)]}
-    pulls = [*(Pull(host, "app", 0.05 * bool(host)) for host in range(4)), *unseen[missed]]
-    images, faults = [Image("app", [5 * MB]), Image("other", [5 * MB])], [*upgrade, Fault(loss, 45, 30, host=0)]
-    outcome = simulator.run(Scenario([Host()] * 4, images, pulls, faults, looks_s=[40, 60, 90]))
-    assert not outcome.errors
-    upgraded, lost, back = (outcome.seen[at_s, "n1"] for at_s in (40, 60, 90))
-    logged = 1 - sum(each.registry_bytes for each in outcome.pulls) / (5 * MB * len(pulls))
-    for seen in (lost, back):
-        assert (abs(seen["traffic"]["saved_share"] - logged) < 0.05) == (missed == "nothing")
-    assert upgraded["incomplete_nodes"] == (missed == "during the upgrade")
-    assert lost["incomplete_nodes"] == 1 + (missed == "during the upgrade")  # nobody knows what n0 pulls
-    assert back["incomplete_nodes"] == (missed != "nothing")
+    outcome = run_allowing_failures(scenario)
+
+    true_share = 1 - sum(result.registry_bytes for result in outcome.pulls) / (image_bytes * len(outcome.pulls))
+    for at_s in during_loss_s, after_return_s:
+        error = abs(outcome.seen[at_s, "n1"]["traffic"]["saved_share"] - true_share)
+        assert (error < 0.05) is is_share_right
+    assert [outcome.seen[at_s, "n1"]["incomplete_nodes"] for at_s in looks_s] == incomplete_at_each_look
 
 
-def test_a_restart_right_after_a_pull(simulator: Simulator) -> None:
-    """The pull is kept, although the mirror has stopped before it was sure that no further request would come."""
-    faults = [Fault(Mishap.RESTART, 1, 1, host=0)]
-    seen = simulator.run(Scenario([Host()] * 2, [Image("app", [MB])], [Pull(0, "app")], faults, looks_s=[15])).seen
-    assert [(each["node"], each["state"]) for each in seen[15, "n1"]["finished"]] == [("n0", "done")]
+def test_a_pull_stays_listed_if_its_mirror_restarts_right_after_it(run_allowing_failures: Run) -> None:
+    """The mirror stops before it is sure that no further request will come."""
+    scenario = Scenario(
+        hosts=[Host()] * 2,
+        images=[Image("app", layers=[MB])],
+        pulls=[Pull(0, "app")],
+        faults=[Fault(Mishap.RESTART, at_s=1, for_s=1, host=0)],
+        looks_s=[15],
+    )
+
+    (pull,) = run_allowing_failures(scenario).seen[15, "n1"]["finished"]
+
+    assert pull["node"] == "n0"
+    assert pull["state"] == "done"
 
 
 @pytest.mark.parametrize("mishap", [Mishap.RESTART, Mishap.CRASH])
-def test_a_restart_during_a_pull(simulator: Simulator, mishap: Mishap) -> None:
-    """The figures say that they are incomplete, and the pull has no time, since the mirror has seen only its end."""
-    faults = [Fault(mishap, 9, 1, host=0)]
-    scenario = Scenario([Host()] * 2, [Image("app", [30 * MB])], [Pull(0, "app")], faults, 2 * MB, looks_s=[30])
-    seen = simulator.run(scenario).seen[30, "n1"]
+def test_a_restart_during_a_pull_makes_the_node_incomplete(run_allowing_failures: Run, mishap: Mishap) -> None:
+    scenario = Scenario(
+        hosts=[Host()] * 2,
+        images=[Image("app", layers=[30 * MB])],  # its download takes 15 s
+        pulls=[Pull(0, "app")],
+        faults=[Fault(mishap, at_s=9, for_s=1, host=0)],
+        uplink=2 * MB,
+        looks_s=[30],
+    )
+
+    seen = run_allowing_failures(scenario).seen[30, "n1"]
+
     assert seen["incomplete_nodes"] == 1
-    assert [each["took_s"] for each in seen["finished"]] == [None]
+    (pull,) = seen["finished"]
+    assert pull["took_s"] is None  # the new mirror has seen only its end
 
 
-def _text(cause: dict[str, Any]) -> str:
+# -- the cause of a slow pull --
+
+
+def _text_of_cause(cause: dict[str, Any]) -> str:
     """Return the kind and all texts of a cause, in one line."""
     return " ".join([f"{cause['kind']}: {cause['headline']}.", *cause["evidence"], cause["hint"] or ""])
 
@@ -135,8 +215,15 @@ def _text(cause: dict[str, Any]) -> str:
 _PATIENT = Host(options=NO_DEADLINE)
 _SLOW = replace(_PATIENT, link=2 * MB)
 #: n0 has the image. Then n1 pulls it.
-_LATER = Scenario([_PATIENT] * 2, [Image("app", [20 * MB])], [Pull(0, "app"), Pull(1, "app", 15)], looks_s=[45])
-_TOGETHER = replace(_LATER, pulls=[Pull(0, "app"), Pull(1, "app", 0.05)], uplink=2 * MB)
+_LATER = Scenario(
+    hosts=[_PATIENT] * 2,
+    images=[Image("app", layers=[20 * MB])],
+    pulls=[Pull(0, "app"), Pull(1, "app", at_s=15)],
+    looks_s=[45],
+)
+#: n0 is the root, and n1 copies from it. The registry needs 10 s.
+_TOGETHER = replace(_LATER, pulls=_rollout_from_host_0(2), uplink=2 * MB)
+#: For each reason why the pull of n1 is slow: a scenario, and a pattern for the text of its cause.
 _CAUSES = {
     "slow registry": (
         replace(_TOGETHER, pulls=[Pull(1, "app")]),
@@ -148,18 +235,20 @@ _CAUSES = {
     ),
     "wait for the root": (_TOGETHER, r"^shared_download: .* from n0. The registry sent 20.0 MB at 2.\d MB/s to n0"),
     "killed holder": (
-        replace(_LATER, hosts=[_SLOW, _PATIENT], faults=[Fault(Mishap.CRASH, 17, 60, host=0)], uplink=2 * MB),
+        replace(
+            _LATER, hosts=[_SLOW, _PATIENT], faults=[Fault(Mishap.CRASH, at_s=17, for_s=60, host=0)], uplink=2 * MB
+        ),
         r"^failover: .* n0 to n1 broke off after [23].\ds. Then the registry sent 1[3-6].\d MB of that layer",
     ),
     "fallback": (
-        replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
+        replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, at_s=14, for_s=60, host=0)]),
         r"^deadline: .* it had received .* from n0\b.* The registry sent .* to n1",
     ),
     "slower registry": (
         replace(
             _LATER,
             images=[Image("old", [20 * MB]), Image("app", [20 * MB])],
-            pulls=[Pull(0, "old"), Pull(0, "app", 15), Pull(1, "app", 15.05)],
+            pulls=[Pull(0, "old"), Pull(0, "app", at_s=15), Pull(1, "app", at_s=15.05)],
             uplink=10 * MB,
             later_uplink=2 * MB,
             rollout_at_s=10,
@@ -174,36 +263,51 @@ _CAUSES = {
 
 
 @pytest.mark.parametrize(("scenario", "pattern"), _CAUSES.values(), ids=_CAUSES)
-def test_the_true_cause_is_named(simulator: Simulator, scenario: Scenario, pattern: str) -> None:
-    """The pull of n1 is slow for one reason. Its cause names that, and its time is the one that containerd took."""
-    outcome = simulator.run(scenario)
-    (pull,) = (each for each in outcome.seen[45, "n1"]["finished"] if each["node"] == "n1")
-    assert re.search(pattern, _text(pull["cause"])), pull["cause"]
+def test_the_true_cause_is_named(run_allowing_failures: Run, scenario: Scenario, pattern: str) -> None:
+    outcome = run_allowing_failures(scenario)
+
+    (pull,) = (pull for pull in outcome.seen[45, "n1"]["finished"] if pull["node"] == "n1")
+    assert re.search(pattern, _text_of_cause(pull["cause"])), pull["cause"]
     assert pull["took_s"] == pytest.approx(outcome.pulls[-1].seconds, abs=0.5)
 
 
 @pytest.mark.parametrize("layout", list(Layout))
-def test_the_cause_in_an_outage(simulator: Simulator, layout: Layout) -> None:
-    """It says that the cluster has resolved the tag, and how old the digest is."""
-    pulls, outage = [Pull(0, "app", by_tag=True), Pull(1, "app", 15, by_tag=True)], RegistryFault(503, 10, 100)
-    hosts = [Host(NEW, layout=layout)] * 2
-    scenario = Scenario(hosts, [Image("app", [MB])], pulls, registry_faults=[outage], looks_s=[45])
-    rollout = simulator.run(scenario).seen[45, "n0"]["rollout"]
+def test_the_cause_in_an_outage_names_the_cluster_and_the_age_of_the_digest(
+    run_allowing_failures: Run, layout: Layout
+) -> None:
+    scenario = Scenario(
+        hosts=[Host(layout=layout)] * 2,
+        images=[Image("app", layers=[MB])],
+        pulls=[Pull(0, "app", by_tag=True), Pull(1, "app", at_s=15, by_tag=True)],
+        registry_faults=[RegistryFault(503, at_s=10, for_s=100)],
+        looks_s=[45],
+    )
+
+    rollout = run_allowing_failures(scenario).seen[45, "n0"]["rollout"]
+
+    cause = _text_of_cause(rollout["cause"])
+    assert re.search(r"was down for this node, so the cluster resolved the tag.* digest [23]\ds earlier", cause), cause
+    assert "registry resolves" not in cause
     # At a single entry, only the retry is listed, and it comes too late to be in one rollout with the pull of n0.
-    assert layout is Layout.SINGLE or rollout["summary"].endswith("The slowest pull is that of n1.")
-    said = _text(rollout["cause"])
-    assert re.search(r"was down for this node, so the cluster resolved the tag.* digest [23]\ds earlier", said), said
-    assert "registry resolves" not in said
+    if layout is not Layout.SINGLE:
+        assert rollout["summary"].endswith("The slowest pull is that of n1.")
 
 
 @pytest.mark.parametrize("for_s", [1, 15, 100], ids=["back at once", "back later", "gone"])
-def test_a_rollout_whose_root_is_killed(simulator: Simulator, for_s: float) -> None:
-    """The cause names the root, and the summary says that the sum lacks its bytes."""
-    pulls, fault = [Pull(host, "app", 0.05 * host, by_tag=True) for host in range(3)], Fault(Mishap.CRASH, 3, for_s, 0)
-    scenario = Scenario([Host()] * 3, [Image("app", [8 * MB])], pulls, [fault], MB, looks_s=[35])
-    rollout = simulator.run(scenario).seen[35, "n1"]["rollout"]
+def test_a_rollout_names_its_killed_root_and_the_gap_in_its_figures(run_allowing_failures: Run, for_s: float) -> None:
+    scenario = Scenario(
+        hosts=[Host()] * 3,
+        images=[Image("app", layers=[8 * MB])],
+        pulls=[Pull(host, "app", at_s=0.05 * host, by_tag=True) for host in range(3)],
+        faults=[Fault(Mishap.CRASH, at_s=3, for_s=for_s, host=0)],
+        uplink=1 * MB,
+        looks_s=[35],
+    )
+
+    rollout = run_allowing_failures(scenario).seen[35, "n1"]["rollout"]
+
     assert re.search(r"at least \S+ copies: the records of n0 have a gap", rollout["summary"]), rollout["summary"]
-    assert re.search(r"from n0 to n\d broke off", _text(rollout["cause"])), rollout["cause"]
+    assert re.search(r"from n0 to n\d broke off", _text_of_cause(rollout["cause"])), rollout["cause"]
 
 
 #: None stands for a registry that gets ten times slower.
@@ -215,43 +319,59 @@ _BLAME = re.compile(
 )
 
 
-# `case` chooses the cluster and the fault, and `seed` the mirrors' own draws. In case 20, the root loses the registry,
-# and the seed decides whether one node takes over all its layers.
-@pytest.mark.parametrize(
-    ("case", "seed"), [*((each, each) for each in (*range(len(_PLANTED)), 20, 40)), (20, 0), (20, 3)]
-)
-def test_a_random_fault_is_named(simulator: Simulator, case: int, seed: int) -> None:
-    """If one fault costs a pull of another node much time, its cause names that fault. None blames a healthy node.
+def _rollout_with_random_fault(rng: Random, mishap: Mishap | None) -> tuple[Scenario, str]:
+    """Return a scenario with this mishap, and its culprit: the name of a node, or "registry".
 
     Without the fault, each pull takes about 3 s. n0 is the root, or has the image already.
     """
-    rng, mishap = Random(case), _PLANTED[case % len(_PLANTED)]
-    hosts = [Host(rng.choice([OLD, NEW]), link=8 * MB, options=rng.choice([{}, NO_DEADLINE]))] * rng.randint(3, 4)
-    images = [Image("old", [5 * MB]), Image("app", rng.choice([[12 * MB], [6 * MB, 5 * MB, MB]]))]
-    pulls = [Pull(0, "old"), Pull(0, "app", rng.choice([3, 10, 10]) if mishap else 10)]
-    pulls += [Pull(host, "app", rng.uniform(10.05, 10.3)) for host in range(1, len(hosts))]
-    host, at_s = rng.choice([0, 0, 1]), rng.uniform(10.1, 11.5)
-    scenario = Scenario(hosts, images, pulls, uplink=5 * MB, looks_s=[70], seed=seed)
+    host = Host(rng.choice([OLD, NEW]), link=8 * MB, options=rng.choice([{}, NO_DEADLINE]))
+    hosts = [host] * rng.randint(3, 4)
+    images = [Image("old", layers=[5 * MB]), Image("app", layers=rng.choice([[12 * MB], [6 * MB, 5 * MB, MB]]))]
+
+    shows_registry_speed = Pull(0, "old")
+    first_pull = Pull(0, "app", at_s=rng.choice([3, 10, 10]) if mishap else 10)
+    other_pulls = [Pull(number, "app", at_s=rng.uniform(10.05, 10.3)) for number in range(1, len(hosts))]
+    scenario = Scenario(hosts, images, [shows_registry_speed, first_pull, *other_pulls], uplink=5 * MB, looks_s=[70])
+
+    broken_host = rng.choice([0, 0, 1])
+    at_s = rng.uniform(10.1, 11.5)
     if mishap is None:
-        culprit, scenario = "registry", replace(scenario, later_uplink=MB / 2, rollout_at_s=at_s)
-    else:
-        culprit, scenario = f"n{host}", replace(scenario, faults=[Fault(mishap, at_s, 20, host)])
-    outcome = simulator.run(scenario)
-    assert not outcome.errors
-    explained = [each for each in outcome.seen[70, "n2"]["finished"] if each["cause"] and "/app" in each["image"]]
-    print(mishap, culprit, *(f"{it['node']} {it['took_s']}: {_text(it['cause'])}" for it in explained), sep="\n")
-    assert len(explained) >= len(hosts) - 1
-    successors = [each for each in outcome.pulls[2:] if each.registry_bytes > MB / 2]
+        return replace(scenario, later_uplink=MB / 2, rollout_at_s=at_s), "registry"
+    return replace(scenario, faults=[Fault(mishap, at_s, for_s=20, host=broken_host)]), f"n{broken_host}"
+
+
+# `case` chooses the cluster and the fault, and `seed` the mirrors' own draws. In case 20, the root loses the registry,
+# and the seed decides whether one node takes over all its layers.
+@pytest.mark.parametrize(
+    ("case", "seed"), [*((case, case) for case in range(len(_PLANTED))), (20, 20), (40, 40), (20, 0), (20, 3)]
+)
+def test_a_random_fault_is_named(run_allowing_failures: Run, case: int, seed: int) -> None:
+    """If one fault costs a pull of another node much time, its cause names that fault. None blames a healthy node."""
+    mishap = _PLANTED[case % len(_PLANTED)]
+    scenario, culprit = _rollout_with_random_fault(Random(case), mishap)
+
+    outcome = run_allowing_failures(replace(scenario, seed=seed))
+
+    explained = [pull for pull in outcome.seen[70, "n2"]["finished"] if pull["cause"] and "/app" in pull["image"]]
+    assert len(explained) >= len(scenario.hosts) - 1
+
+    # A successor is a node that has continued a download for the root.
+    successors = [result for result in outcome.pulls if result.pull.host != 0 and result.registry_bytes > MB / 2]
+    names_the_fault = culprit if mishap else "slow_registry: "
     for pull in explained:
-        said = _text(pull["cause"])
-        assert all(culprit in words for words in _BLAME.findall(said))
+        cause = _text_of_cause(pull["cause"])
+        print(mishap, culprit, pull["node"], pull["took_s"], cause)  # pytest shows it if the test fails
+        assert all(culprit in words for words in _BLAME.findall(cause))
+
         if mishap and pull["cause"]["kind"] == "slow_registry":
             # A known limit: successors that share the uplink are each too slow to show that the registry was fast.
             assert mishap is Mishap.BLOCK
             assert len(successors) > 1
-            assert f"to {culprit}. That download stalled" in said
-        if pull["took_s"] > 6 and pull["node"] != culprit:
-            assert (culprit if mishap else "slow_registry: ") in said
+            assert f"to {culprit}. That download stalled" in cause
+
+        has_lost_much_time = pull["took_s"] > 6
+        if has_lost_much_time and pull["node"] != culprit:
+            assert names_the_fault in cause
 
 
 @pytest.mark.parametrize(
@@ -262,7 +382,7 @@ def test_a_random_fault_is_named(simulator: Simulator, case: int, seed: int) -> 
     ],
 )
 def test_a_slower_registry_is_not_blamed_on_a_root(
-    simulator: Simulator, containerd: str, layers: list[int], slowdown: int, slow_from_s: float
+    run_allowing_failures: Run, containerd: str, layers: list[int], slowdown: int, slow_from_s: float
 ) -> None:
     """If the registry gets so slow that healthy roots are replaced, each cause names the registry, and no node."""
     look_at_s = 150  # all pulls have finished by then
@@ -280,17 +400,16 @@ def test_a_slower_registry_is_not_blamed_on_a_root(
         seed=106,
     )
 
-    outcome = simulator.run(scenario)
+    outcome = run_allowing_failures(scenario)
 
-    assert not outcome.errors
     # An operator asks the mirror of host 1 for the finished pulls of all hosts.
     finished_pulls = outcome.seen[look_at_s, "n1"]["finished"]
     app_pulls = [pull for pull in finished_pulls if "/app" in pull["image"]]
 
     # A root really has been replaced, so there is a node that could be blamed.
-    failovers = [each for pull in app_pulls for part in pull["parts"] for each in part["latest_failovers"]]
+    failovers = [failover for pull in app_pulls for part in pull["parts"] for failover in part["latest_failovers"]]
     assert any(failover["reason"] == "replaced" for failover in failovers)
 
-    blamed_nodes = [_BLAME.findall(_text(pull["cause"])) for pull in app_pulls]
+    blamed_nodes = [_BLAME.findall(_text_of_cause(pull["cause"])) for pull in app_pulls]
     assert blamed_nodes == [[]] * 4
     assert [pull["cause"]["kind"] for pull in app_pulls] == ["slow_registry"] * 4

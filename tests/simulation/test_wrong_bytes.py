@@ -1,6 +1,11 @@
-"""One host of a rollout receives wrong bytes. That may cost the healthy hosts one attempt, but not each of them.
+"""Simulated rollouts in which one host receives wrong bytes. That may cost the others one attempt, but not each one.
 
-The bad host begins first, as it also does in each retry: its pull fails a moment before those of its children.
+The *root* downloads a new image for all hosts, and its *children* copy the layers while these still grow. So they copy
+wrong bytes too, and all pulls fail. The bad host's pull fails a moment before the others, so it also retries first, and
+would be the root again. To prevent that, a mirror whose containerd has rejected a download hands its role over, and
+logs a warning.
+
+`Mishap.GARBLE` damages only what a host gets from the registry, and `Mishap.DAMAGE` all that it gets.
 """
 
 from collections.abc import Sequence
@@ -8,7 +13,7 @@ from dataclasses import replace
 
 import pytest
 
-from lab.simulation.pulls import Simulator
+from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     BACK_OFF_S,
     MB,
@@ -26,43 +31,43 @@ from lab.simulation.pulls.scenario import (
 
 #: A host that handles rejected bytes as a real containerd does.
 HOST = Host(writes_wrong_bytes=True, deletes_unused_blobs=True)
-APP = Image("app", [20 * MB])
-WARNING = "containerd did not store its download"
+APP = Image("app", layers=[20 * MB])
 #: Long enough for four attempts.
 BAD_FOR_S = 50
 
 
-def run_rollout(
-    simulator: Simulator, faults: Sequence[Fault], host: Host = HOST, image: Image = APP, hosts: int = 4
-) -> Outcome:
-    """Let the hosts begin to pull in the order of their numbers."""
-    pulls = [Pull(number, image.name, at_s=0.2 * number) for number in range(hosts)]
-    return run_scenario(simulator, Scenario([host] * hosts, [image], pulls, faults, uplink=10 * MB))
+def rollout(hosts: Sequence[Host], *faults: Fault, image: Image = APP) -> Scenario:
+    """Return a scenario in which the hosts begin in the order of their numbers. So they form a chain below host 0."""
+    pulls = [Pull(number, image.name, at_s=0.2 * number) for number in range(len(hosts))]
+    return Scenario(hosts, [image], pulls, faults, uplink=10 * MB, patience_s=60)
 
 
-def run_scenario(simulator: Simulator, scenario: Scenario) -> Outcome:
-    outcome = simulator.run(replace(scenario, patience_s=60))
-    print(*outcome.log, sep="\n")  # pytest shows it if the test fails
-    assert not outcome.errors
-    return outcome
+def garbled_registry(*, host: int) -> Fault:
+    return Fault(Mishap.GARBLE, at_s=0, for_s=BAD_FOR_S, host=host)
 
 
-def failures(outcome: Outcome) -> list[int]:
-    return [len(each.failures) for each in outcome.pulls]
+def failures_by_host(outcome: Outcome) -> list[int]:
+    return [len(result.failures) for result in outcome.pulls]
 
 
-def complaints_in_retries(outcome: Outcome, about: int) -> list[str]:
+def complaints_in_retries(outcome: Outcome, *, about_host: int) -> list[str]:
     """Return the warnings that name this host as a peer, after the first attempts have ended.
 
-    In the model, only a layer's last byte is wrong, and a wary child can still get the right one elsewhere. A real
-    child has long written the wrong bytes by then, and fails. So a count of the failed attempts would be too mild.
+    There are none if no host has copied from it again. A count of the failed attempts would not show that: the model
+    damages only a layer's last byte, which a child can still get elsewhere. A real child would fail.
     """
-    lines = (line for line in outcome.log if " warning: " in line and f"n{about}-" in line)
-    return [line for line in lines if float(line.split()[0]) > BACK_OFF_S]
+    complaints = []
+    for line in outcome.log:
+        if " warning: " in line and f"n{about_host}-" in line:
+            at_s = float(line.split()[0])
+            if at_s > BACK_OFF_S:
+                complaints.append(line)
+    return complaints
 
 
-def warnings(outcome: Outcome) -> list[str]:
-    return [line for line in outcome.log if WARNING in line]
+def hosts_that_hand_over(outcome: Outcome) -> list[str]:
+    """Return the name of the host for each warning that containerd has rejected a download."""
+    return [line.split()[1] for line in outcome.log if "containerd did not store its download" in line]
 
 
 @pytest.mark.parametrize("containerd", [OLD, NEW])
@@ -72,82 +77,89 @@ def warnings(outcome: Outcome) -> list[str]:
     [APP, replace(APP, has_index=True), Image("app", [8 * MB] * 5), Image("app", [20 * MB, 5 * MB, 300_000])],
     ids=["one layer", "an index", "many layers", "mixed sizes"],
 )
-def test_a_root_gets_wrong_bytes(simulator: Simulator, image: Image, deletes_manifest: bool, containerd: str) -> None:
+def test_a_root_gets_wrong_bytes(
+    run_allowing_failures: Run, image: Image, deletes_manifest: bool, containerd: str
+) -> None:
     """The root leads no further attempt, and says so in its log."""
     host = replace(HOST, containerd=containerd, deletes_unused_blobs=deletes_manifest)
 
-    outcome = run_rollout(simulator, [Fault(Mishap.GARBLE, 0, BAD_FOR_S, host=0)], host, image)
+    outcome = run_allowing_failures(rollout([host] * 4, garbled_registry(host=0), image=image))
 
-    _bad, *healthy = failures(outcome)
+    _bad, *healthy = failures_by_host(outcome)
     assert max(healthy) <= 1
-    assert complaints_in_retries(outcome, about=0) == []
-    assert warnings(outcome)
-    assert all(" n0 " in line for line in warnings(outcome))
+    assert complaints_in_retries(outcome, about_host=0) == []
+    assert set(hosts_that_hand_over(outcome)) == {"n0"}
 
 
-def test_a_later_root_gets_wrong_bytes(simulator: Simulator) -> None:
-    """The bad host replaces a root that is lost. It hands over too, although it is not the image's first root."""
-    faults = [Fault(Mishap.REBOOT, 1, BAD_FOR_S, host=0), Fault(Mishap.GARBLE, 0, BAD_FOR_S, host=1)]
+def test_a_bad_host_that_has_replaced_a_lost_root_hands_over_too(run_allowing_failures: Run) -> None:
+    root_is_lost = Fault(Mishap.REBOOT, at_s=1, for_s=BAD_FOR_S, host=0)
+    hosts = [replace(HOST, deletes_unused_blobs=False)] * 4
 
-    outcome = run_rollout(simulator, faults, replace(HOST, deletes_unused_blobs=False))
+    outcome = run_allowing_failures(rollout(hosts, root_is_lost, garbled_registry(host=1)))
 
-    _lost, _bad, *healthy = failures(outcome)
+    _lost, _bad, *healthy = failures_by_host(outcome)
     assert healthy == [1, 1]
-    assert complaints_in_retries(outcome, about=1) == []
+    assert complaints_in_retries(outcome, about_host=1) == []
 
 
-def test_two_bad_hosts(simulator: Simulator) -> None:
-    """Each of them costs the healthy hosts one attempt at most."""
-    outcome = run_rollout(simulator, [Fault(Mishap.GARBLE, 0, BAD_FOR_S, host=bad) for bad in (0, 1)])
+def test_each_of_two_bad_hosts_costs_the_others_one_attempt_at_most(run_allowing_failures: Run) -> None:
+    outcome = run_allowing_failures(rollout([HOST] * 4, garbled_registry(host=0), garbled_registry(host=1)))
 
-    assert max(failures(outcome)[2:]) <= 2
-    assert {line.split()[1] for line in warnings(outcome)} == {"n0", "n1"}
+    _first_bad, _second_bad, *healthy = failures_by_host(outcome)
+    assert max(healthy) <= 2
+    assert set(hosts_that_hand_over(outcome)) == {"n0", "n1"}
 
 
-@pytest.mark.parametrize("image", [APP, Image("app", [8 * MB] * 5)], ids=["one layer", "many layers"])
-def test_a_parent_damages_what_it_copies(simulator: Simulator, image: Image) -> None:
+@pytest.mark.parametrize("image", [APP, Image("app", layers=[8 * MB] * 5)], ids=["one layer", "many layers"])
+def test_a_parent_damages_what_it_copies(run_allowing_failures: Run, image: Image) -> None:
     """The hosts behind it in the chain lose one attempt. Neither they nor the sound root are blamed."""
-    outcome = run_rollout(simulator, [Fault(Mishap.DAMAGE, 0, BAD_FOR_S, host=1)], image=image)
+    bad_memory = Fault(Mishap.DAMAGE, at_s=0, for_s=BAD_FOR_S, host=1)
 
-    root, _bad, *behind = failures(outcome)
-    assert (root, max(behind)) == (0, 1)
-    assert complaints_in_retries(outcome, about=1) == []
-    assert {line.split()[1] for line in warnings(outcome)} == {"n1"}
+    outcome = run_allowing_failures(rollout([HOST] * 4, bad_memory, image=image))
+
+    root, _bad, *behind = failures_by_host(outcome)
+    assert root == 0
+    assert max(behind) == 1
+    assert complaints_in_retries(outcome, about_host=1) == []
+    assert set(hosts_that_hand_over(outcome)) == {"n1"}
 
 
-def test_the_healthy_hosts_still_share(simulator: Simulator) -> None:
+def test_the_healthy_hosts_still_share(run_allowing_failures: Run) -> None:
     """They have rejected the same bytes as the root, but those came from a peer. So one of them can be the new root."""
-    outcome = run_rollout(simulator, [Fault(Mishap.GARBLE, 0, BAD_FOR_S, host=0)], hosts=6)
+    outcome = run_allowing_failures(rollout([HOST] * 6, garbled_registry(host=0)))
 
     _bad, *healthy = outcome.pulls
-    assert sum(each.registry_bytes for each in healthy) == pytest.approx(20 * MB, rel=0.01)
+    assert sum(result.registry_bytes for result in healthy) == pytest.approx(20 * MB, rel=0.01)  # one copy
 
 
-def test_a_repaired_host_shares_again(simulator: Simulator) -> None:
-    """The hand-over holds only for retries. When all pull the image anew, the same host is the root, for one copy."""
-    pulls = [Pull(number, "app", at_s + 0.2 * number) for at_s in (0, 150) for number in range(3)]
-    faults = [Fault(Mishap.GARBLE, 0, 5, host=0), *(Fault(Mishap.REMOVE, 40, 1, number) for number in range(3))]
+def test_a_repaired_host_can_be_the_root_of_a_later_rollout(run_allowing_failures: Run) -> None:
+    garbles_first_attempt = Fault(Mishap.GARBLE, at_s=0, for_s=5, host=0)
+    removals = [Fault(Mishap.REMOVE, at_s=40, for_s=1, host=host) for host in range(3)]
+    scenario = rollout([HOST] * 3, garbles_first_attempt, *removals)
+    later_pulls = [replace(pull, at_s=150 + pull.at_s) for pull in scenario.pulls]
 
-    outcome = run_scenario(simulator, Scenario([HOST] * 3, [APP], pulls, faults, uplink=10 * MB))
+    outcome = run_allowing_failures(replace(scenario, pulls=[*scenario.pulls, *later_pulls]))
 
-    assert len(warnings(outcome)) == 1
-    assert sum(each.registry_bytes for each in outcome.pulls[3:]) == pytest.approx(20 * MB, rel=0.01)
+    assert len(hosts_that_hand_over(outcome)) == 1
+    later_results = [result for result in outcome.pulls if result.pull in later_pulls]
+    assert sum(result.registry_bytes for result in later_results) == pytest.approx(20 * MB, rel=0.01)  # one copy
 
 
 @pytest.mark.parametrize(
     ("root", "faults", "registry_faults"),
     [
         pytest.param(replace(HOST, disk=1 * MB, cached=20 * MB, waits_for_fsync=True), [], [], id="slow fsync"),
-        pytest.param(HOST, [Fault(Mishap.CANCEL, 1, 1, host=0)], [], id="cancelled"),
-        pytest.param(HOST, [Fault(Mishap.REBOOT, 1, 1, host=0)], [], id="reboot"),
-        pytest.param(HOST, [], [RegistryFault(503, 0, 25, "blobs")], id="the registry fails"),
+        pytest.param(HOST, [Fault(Mishap.CANCEL, at_s=1, for_s=1, host=0)], [], id="cancelled"),
+        pytest.param(HOST, [Fault(Mishap.REBOOT, at_s=1, for_s=1, host=0)], [], id="reboot"),
+        pytest.param(HOST, [], [RegistryFault(503, at_s=0, for_s=25, path="blobs")], id="the registry fails"),
     ],
 )
 def test_a_sound_root_is_not_blamed(
-    simulator: Simulator, root: Host, faults: list[Fault], registry_faults: list[RegistryFault]
+    run_allowing_failures: Run, root: Host, faults: list[Fault], registry_faults: list[RegistryFault]
 ) -> None:
     """A download that is slow to be stored, or ends before its last byte, is no reason to hand over."""
-    pulls = [Pull(number, "app", at_s=0.2 * number) for number in range(3)]
-    scenario = Scenario([root, HOST, HOST], [APP], pulls, faults, uplink=10 * MB, registry_faults=registry_faults)
+    scenario = replace(rollout([root, HOST, HOST], *faults), registry_faults=registry_faults)
 
-    assert warnings(run_scenario(simulator, scenario)) == []
+    outcome = run_allowing_failures(scenario)
+
+    assert hosts_that_hand_over(outcome) == []
