@@ -1,11 +1,15 @@
-"""A fake Serf agent with an RPC port. It responds like a Serf agent, and a test can make it misbehave.
+"""A fake `serf agent`, for tests of the engine `serf`. It has the real RPC port, but does not gossip.
+
+The RPC protocol is a stream of msgpack objects. A request is a header with a `Command` and a number `Seq`, and for some
+commands a body. A reply is a header with that `Seq` and an `Error`, and again maybe a body. After the command `stream`,
+the agent also sends each *event*, such as a new member or a broadcast, as a further reply with that command's `Seq`.
 
 The agents of one `FakeAgents` know each other after a join. An event on one agent reaches all others at once. With fake
 agents, the engine passes `tests/contracts/membership.py`, as it does with real ones.
 """
 
 import ipaddress
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,14 +21,16 @@ from gevent.server import StreamServer
 RPC_PORT = 7373
 GOSSIP_PORT = 7946
 _MAX_META_BYTES = 512
-#: Requests that have a body.
-_WITH_BODY = frozenset({"handshake", "auth", "event", "join", "tags", "stream"})
+#: Go keeps an IPv4 address as an IPv6 address with this prefix, and Serf sends it so.
+_IPV4_PREFIX = bytes(10) + b"\xff\xff"
+_COMMANDS_WITH_BODY = frozenset({"handshake", "auth", "event", "join", "tags", "stream"})
 
 
 class FakeAgents:
     """The network between fake agents."""
 
     def __init__(self) -> None:
+        #: The agents by their hosts.
         self.running: dict[str, FakeAgent] = {}
 
     def agent(self, name: str, host: str, **more: Any) -> "FakeAgent":
@@ -42,14 +48,34 @@ class _Session:
     """One RPC connection, on the agent's side."""
 
     socket: socket.socket
-    shaken: bool = False
-    trusted: bool = False
+    has_handshake: bool = False
+    is_authenticated: bool = False
+    #: The `Seq` of each command `stream`.
     streams: list[int] = field(default_factory=list)
 
-    def send(self, *objects: Any) -> None:
+    def reply(self, seq: int, body: dict[str, Any] | None = None, *, error: str = "") -> None:
         packer = msgpack.Packer(use_bin_type=True)  # like Serf agents, which use different types for bytes and text
+        data = packer.pack({"Seq": seq, "Error": error})
+        if body is not None:
+            data += packer.pack(body)
         with suppress(OSError):  # the client has disconnected
-            self.socket.sendall(b"".join(packer.pack(each) for each in objects))
+            self.socket.sendall(data)
+
+
+def _read_requests(client: socket.socket) -> Iterator[tuple[dict[str, Any], Any]]:
+    """Yield the header of each request and its body or None, until the client disconnects."""
+    unpacker = msgpack.Unpacker(raw=False, unicode_errors="surrogateescape")
+    pending_header: dict[str, Any] | None = None
+    while data := client.recv(65536):
+        unpacker.feed(data)
+        for item in unpacker:
+            if pending_header is not None:
+                yield pending_header, item
+                pending_header = None
+            elif item["Command"] in _COMMANDS_WITH_BODY:
+                pending_header = item
+            else:
+                yield item, None
 
 
 class FakeAgent:
@@ -60,15 +86,16 @@ class FakeAgent:
         self.host = host
         self.auth_key = auth_key
         self.tags: dict[str, str] = {}
+        #: Commands that get no reply.
         self.silent: set[str] = set()
-        """Commands that get no reply."""
+        #: Commands that get this error.
         self.refusals: dict[str, str] = {}
-        """Commands that get this error."""
+        #: Commands that get these bytes instead of a reply.
         self.garbage: dict[str, bytes] = {}
-        """Commands that get these bytes instead of a reply."""
+        #: The command and the body of each request so far.
         self.asked: list[tuple[str, Any]] = []
-        """All received requests, with their bodies."""
         self._network = network
+        #: The members that it knows, by name.
         self._rows: dict[str, dict[str, Any]] = {}
         self._sessions: list[_Session] = []
         self._server = StreamServer((host, RPC_PORT), self._serve)
@@ -83,7 +110,7 @@ class FakeAgent:
         address = ipaddress.ip_address(self.host).packed
         return {
             "Name": self.name,
-            "Addr": bytes(10) + b"\xff\xff" + address if len(address) == 4 else address,
+            "Addr": _IPV4_PREFIX + address if len(address) == 4 else address,
             "Port": GOSSIP_PORT,
             "Tags": dict(self.tags),
             "Status": status,
@@ -123,7 +150,7 @@ class FakeAgent:
         """Send an event to all clients that subscribed to events."""
         for session in list(self._sessions):
             for seq in session.streams:
-                session.send({"Seq": seq, "Error": ""}, body)
+                session.reply(seq, body)
 
     def say(self, data: bytes) -> None:
         """Send these bytes to all clients."""
@@ -136,24 +163,16 @@ class FakeAgent:
     # -- the agent --
 
     def _others(self) -> "list[FakeAgent]":
+        """Return the other running agents of its cluster."""
         return [agent for agent in self._network.running.values() if agent is not self and agent.knows(self.name)]
 
     def _serve(self, client: socket.socket, _address: object) -> None:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # like Go's listeners
         session = _Session(client)
         self._sessions.append(session)
-        unpacker = msgpack.Unpacker(raw=False, unicode_errors="surrogateescape")
-        wanted: dict[str, Any] | None = None
         with suppress(OSError):
-            while data := client.recv(65536):
-                unpacker.feed(data)
-                for item in unpacker:
-                    if wanted is None and item["Command"] in _WITH_BODY:
-                        wanted = item
-                        continue
-                    header, body = (item, None) if wanted is None else (wanted, item)
-                    wanted = None
-                    self._answer(session, header["Command"], header["Seq"], body)
+            for header, body in _read_requests(client):
+                self._answer(session, header["Command"], header["Seq"], body)
         if session in self._sessions:
             self._sessions.remove(session)
 
@@ -164,10 +183,12 @@ class FakeAgent:
         if command in self.garbage:
             session.socket.sendall(self.garbage[command])
             return
-        error = self._barred(session, command) or self.refusals.get(command, "")
+
+        error = self._access_error(session, command) or self.refusals.get(command, "")
         if error:
-            session.send({"Seq": seq, "Error": error})
+            session.reply(seq, error=error)
             return
+
         handlers: dict[str, Callable[[_Session, int, Any], None]] = {
             "handshake": self._handshake,
             "auth": self._auth,
@@ -180,43 +201,44 @@ class FakeAgent:
         }
         handlers[command](session, seq, body)
 
-    def _barred(self, session: _Session, command: str) -> str:
-        if not session.shaken and command != "handshake":
+    def _access_error(self, session: _Session, command: str) -> str:
+        """Return why this session may not send the command yet, or an empty text."""
+        if not session.has_handshake and command != "handshake":
             return "Handshake required"
-        if self.auth_key and not session.trusted and command not in ("handshake", "auth"):
+        if self.auth_key and not session.is_authenticated and command not in ("handshake", "auth"):
             return "Authentication required"
         return ""
 
     def _handshake(self, session: _Session, seq: int, body: Any) -> None:
-        session.shaken = body["Version"] == 1
-        session.send({"Seq": seq, "Error": "" if session.shaken else "Unsupported IPC version"})
+        session.has_handshake = body["Version"] == 1
+        session.reply(seq, error="" if session.has_handshake else "Unsupported IPC version")
 
     def _auth(self, session: _Session, seq: int, body: Any) -> None:
-        session.trusted = body["AuthKey"] == self.auth_key
-        session.send({"Seq": seq, "Error": "" if session.trusted else "Invalid authentication token"})
+        session.is_authenticated = body["AuthKey"] == self.auth_key
+        session.reply(seq, error="" if session.is_authenticated else "Invalid authentication token")
 
     def _stats(self, session: _Session, seq: int, _body: Any) -> None:
-        session.send({"Seq": seq, "Error": ""}, {"agent": {"name": self.name}, "serf": {"members": "1"}})
+        session.reply(seq, {"agent": {"name": self.name}, "serf": {"members": "1"}})
 
     def _members(self, session: _Session, seq: int, _body: Any) -> None:
-        session.send({"Seq": seq, "Error": ""}, {"Members": list(self._rows.values())})
+        session.reply(seq, {"Members": list(self._rows.values())})
 
     def _event(self, session: _Session, seq: int, body: Any) -> None:
         payload = body["Payload"].encode(errors="surrogateescape")  # the client sends bytes and text as the same type
-        told = {"Event": "user", "LTime": 1, "Name": body["Name"], "Payload": payload, "Coalesce": False}
-        self.emit(told)
-        session.send({"Seq": seq, "Error": ""})
+        event = {"Event": "user", "LTime": 1, "Name": body["Name"], "Payload": payload, "Coalesce": False}
+        self.emit(event)
+        session.reply(seq)
         for other in self._others():
-            other.emit(told)
+            other.emit(event)
 
     def _set_tags(self, session: _Session, seq: int, body: Any) -> None:
         tags = {name: value for name, value in self.tags.items() if name not in body["DeleteTags"]} | body["Tags"]
         if len(msgpack.packb(tags)) >= _MAX_META_BYTES:
-            session.send({"Seq": seq, "Error": "Encoded length of tags exceeds limit of 512 bytes"})
+            session.reply(seq, error="Encoded length of tags exceeds limit of 512 bytes")
             return
         self.tags = tags
         self._rows[self.name] = self.row()
-        session.send({"Seq": seq, "Error": ""})
+        session.reply(seq)
         for agent in (self, *self._others()):
             agent.learn(self.row(), "member-update")
 
@@ -228,10 +250,12 @@ class FakeAgent:
                 reached += 1
                 self._meet(other)
         failed = len(body["Existing"]) - reached
-        session.send({"Seq": seq, "Error": f"{failed} nodes don't answer" if failed else ""}, {"Num": reached})
+        session.reply(seq, {"Num": reached}, error=f"{failed} nodes don't answer" if failed else "")
 
     def _meet(self, peer: "FakeAgent") -> None:
-        mine, theirs = (self, *self._others()), (peer, *peer._others())
+        """Merge the clusters of two agents."""
+        mine = [self, *self._others()]
+        theirs = [peer, *peer._others()]
         for here in mine:
             for there in theirs:
                 if here is not there:
@@ -241,4 +265,4 @@ class FakeAgent:
     def _stream(self, session: _Session, seq: int, body: Any) -> None:
         assert "user" in body["Type"]
         session.streams.append(seq)
-        session.send({"Seq": seq, "Error": ""})
+        session.reply(seq)

@@ -1,4 +1,4 @@
-"""A fake API server in memory. It is as strict as the real one about mistakes that a client could make.
+"""A fake Kubernetes API server. It is as strict as the real one about mistakes that a client could make.
 
 It refuses times in another format than MicroTime (400), writes without a resource version (422) or with an old one
 (409), and names that exist already (409). A write that changes nothing creates no new version. RBAC rules are checked
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -20,7 +20,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 _MICRO_TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d\d:\d\d)", re.ASCII)
 _VERBS = {"GET": "get", "POST": "create", "PUT": "update", "DELETE": "delete"}
 _MAX_BODY_BYTES = 1024 * 1024
-_Identity = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
+_TOKEN = "good"
+
+
+class _Identity(NamedTuple):
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
 
 
 def lease_path(namespace: str, name: str) -> str:
@@ -31,44 +36,60 @@ def lease_path(namespace: str, name: str) -> str:
 def write_account(
     folder: Path, *, is_intermediate: bool = False, has_key_ids: bool = True, host: str = "127.0.0.1"
 ) -> None:
-    """Write the `token` that the fake accepts, a new `ca.crt`, and `server.crt` with `server.key` for this host."""
-    company = _issue("company", None, has_key_ids) if is_intermediate else None
-    authority = _issue("kubernetes", company, has_key_ids)
-    certificate, key = _issue("kube-apiserver", authority, has_key_ids, host)
+    """Write the files of a pod's service account, and those with which a test serves the fake by TLS.
+
+    The former are `token` and a new `ca.crt`, the latter `server.crt` and `server.key` for this host. Two arguments
+    imitate real clusters: with `is_intermediate`, a company's CA has signed that of the cluster; without `has_key_ids`,
+    the certificates lack the extensions that a strict verification demands.
+    """
+    company_ca = _issue("company", issuer=None, has_key_ids=has_key_ids) if is_intermediate else None
+    cluster_ca = _issue("kubernetes", issuer=company_ca, has_key_ids=has_key_ids)
+    server = _issue("kube-apiserver", issuer=cluster_ca, has_key_ids=has_key_ids, host=host)
+
     pem = serialization.Encoding.PEM
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    (folder / "token").write_text("good\n")
-    (folder / "ca.crt").write_bytes(authority[0].public_bytes(pem))
-    (folder / "server.crt").write_bytes(certificate.public_bytes(pem))
-    (folder / "server.key").write_bytes(private)
+    server_key = server.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (folder / "token").write_text(f"{_TOKEN}\n")
+    (folder / "ca.crt").write_bytes(cluster_ca.certificate.public_bytes(pem))
+    (folder / "server.crt").write_bytes(server.certificate.public_bytes(pem))
+    (folder / "server.key").write_bytes(server_key)
 
 
-def _issue(name: str, issuer: _Identity | None, has_key_ids: bool, host: str = "") -> _Identity:
-    """Return a certificate and its key: that of a server if `host` is given, and otherwise that of a CA."""
+def _issue(name: str, *, issuer: _Identity | None, has_key_ids: bool, host: str = "") -> _Identity:
+    """Create the certificate of a server at `host`, or else of a CA. Without an `issuer`, it is self-signed."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
-    signer_name, signer = (issuer[0].subject, issuer[1]) if issuer else (subject, key)
-    validity = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
-    builder = x509.CertificateBuilder(signer_name, subject, key.public_key(), x509.random_serial_number(), *validity)
+    signing_key = issuer.key if issuer else key
+    builder = x509.CertificateBuilder(
+        issuer_name=issuer.certificate.subject if issuer else subject,
+        subject_name=subject,
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=datetime(2000, 1, 1, tzinfo=UTC),
+        not_valid_after=datetime(2100, 1, 1, tzinfo=UTC),
+    )
     builder = builder.add_extension(x509.BasicConstraints(ca=not host, path_length=None), critical=True)
-    extensions = [x509.SubjectAlternativeName([x509.IPAddress(ip_address(host))])] if host else []
+
+    extensions: list[x509.ExtensionType] = []
+    if host:
+        extensions.append(x509.SubjectAlternativeName([x509.IPAddress(ip_address(host))]))
     if has_key_ids:
         extensions.append(x509.SubjectKeyIdentifier.from_public_key(key.public_key()))
-        extensions.append(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()))
-    for each in extensions:
-        builder = builder.add_extension(each, critical=False)
-    return builder.sign(signer, hashes.SHA256()), key
+        extensions.append(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()))
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=False)
+    return _Identity(builder.sign(signing_key, hashes.SHA256()), key)
 
 
 class FakeKubernetes:
-    """The API server. `objects` has the objects by path, `verbs` are the RBAC verbs of `token`, and `asked` counts the
-    requests by method.
-    """
+    """The API server, in memory. A test calls `answer` directly, or serves `wsgi`."""
 
     def __init__(self) -> None:
+        #: The stored objects, by their API path.
         self.objects: dict[str, dict[str, Any]] = {}
+        #: The only valid token, and the RBAC verbs that it allows.
+        self.token = _TOKEN
         self.verbs = {"get", "create", "update"}
-        self.token = "good"
+        #: The number of requests so far, by HTTP method.
         self.asked: dict[str, int] = {}
         self._version = 0
 
@@ -77,25 +98,16 @@ class FakeKubernetes:
         self.asked[method] = self.asked.get(method, 0) + 1
         if _VERBS[method] not in self.verbs:
             return _status(403, f"{path} is forbidden: cannot {_VERBS[method]}")
+
         if method == "POST":
-            path = f"{path}/{body['metadata']['name']}"
-            return _status(409, "AlreadyExists") if path in self.objects else self._write(path, body, 201)
-        found = self.objects.get(path)
-        inside = [each for known, each in self.objects.items() if known.rpartition("/")[0] == path]
-        if method == "GET" and found is None and inside:
-            return 200, {"items": inside}
-        if found is None:
-            return _status(404, "not found")
+            return self._create(path, body)
         if method == "GET":
-            return 200, found
+            return self._get(path)
+        if path not in self.objects:
+            return _status(404, "not found")
         if method == "DELETE":
             return 200, self.objects.pop(path)
-        version = body["metadata"].get("resourceVersion")
-        if version is None:
-            return _status(422, "metadata.resourceVersion: must be specified for an update")
-        if version != found["metadata"]["resourceVersion"]:
-            return _status(409, "the object has been modified")
-        return self._write(path, body, 200)
+        return self._update(path, body)
 
     def wsgi(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         """The WSGI application, which also checks tokens."""
@@ -107,20 +119,43 @@ class FakeKubernetes:
         start_response(f"{status} X", [("Content-Type", "application/json")])
         return [json.dumps(document).encode()]
 
+    def _create(self, collection_path: str, document: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        path = f"{collection_path}/{document['metadata']['name']}"
+        if path in self.objects:
+            return _status(409, "AlreadyExists")
+        return self._write(path, document, status=201)
+
+    def _get(self, path: str) -> tuple[int, dict[str, Any]]:
+        """Return the object at this path, or else the list of those directly below it."""
+        if path in self.objects:
+            return 200, self.objects[path]
+        items = [item for item_path, item in self.objects.items() if item_path.rpartition("/")[0] == path]
+        if items:
+            return 200, {"items": items}
+        return _status(404, "not found")
+
+    def _update(self, path: str, document: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        version = document["metadata"].get("resourceVersion")
+        if version is None:
+            return _status(422, "metadata.resourceVersion: must be specified for an update")
+        if version != self.objects[path]["metadata"]["resourceVersion"]:
+            return _status(409, "the object has been modified")
+        return self._write(path, document, status=200)
+
     def _write(self, path: str, document: dict[str, Any], status: int) -> tuple[int, dict[str, Any]]:
         for name in ("acquireTime", "renewTime"):
             time = document.get("spec", {}).get(name)
             if time is not None and not _MICRO_TIME.fullmatch(time):
                 return _status(400, f"{name} can't be parsed as MicroTime")
-        before = self.objects.get(path)
-        metadata = dict(document["metadata"])
-        written = {**document, "metadata": metadata}
-        if before is None or written != before:
+
+        stored = json.loads(json.dumps(document))  # a copy, with only the types that JSON has
+        if document != self.objects.get(path):
             self._version += 1
-            metadata["resourceVersion"] = str(self._version)
-        self.objects[path] = json.loads(json.dumps(written))
+            stored["metadata"]["resourceVersion"] = str(self._version)
+        self.objects[path] = stored
         return status, self.objects[path]
 
 
 def _status(code: int, message: str) -> tuple[int, dict[str, Any]]:
+    """Return an error in the form of Kubernetes."""
     return code, {"kind": "Status", "code": code, "message": message}

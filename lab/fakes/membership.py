@@ -1,28 +1,30 @@
-"""A fake membership engine for tests of the directory and the tracker: a cluster in memory.
+"""A gossip cluster in memory, for tests of code that uses a `gossip.membership.Membership`.
 
-Messages arrive immediately and in order. When a call returns, all listeners have been called. It passes
-`tests/contracts/membership.py`.
+There is no network and no delay: when a call on one node returns, the listeners of all nodes have been called, in the
+order of the events. The fake passes `tests/contracts/membership.py`, like the real engines.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import count
 
 from gossip.errors import Unreachable, UsageError
 from gossip.membership import MAX_PAYLOAD_BYTES, Member, MembershipListener, MemberState
 
+_PORT = 7946
 _MAX_TAG_BYTES = 512
 
 
 class FakeCluster:
-    """The network of the fake nodes. A test can cause events on it."""
+    """Creates fake nodes, and is the network between them."""
 
     def __init__(self) -> None:
         self._running: dict[tuple[str, int], FakeMembership] = {}
         self._hosts = count(1)
         self._pending: list[Callable[[], None]] = []
         self._delivering = False
+        #: All broadcasts so far, as (sender, topic, payload).
         self.broadcasts: list[tuple[str, str, bytes]] = []
-        """All broadcasts so far, as (sender, topic, payload)."""
 
     def node(self, name: str, tags: Mapping[str, str] | None = None, *, host: str = "") -> "FakeMembership":
         """Return a node that has not been started."""
@@ -35,7 +37,10 @@ class FakeCluster:
         node.join([address for address in self._running if address != node.address])
         return node
 
+    # -- for `FakeMembership` --
+
     def at(self, address: tuple[str, int]) -> "FakeMembership | None":
+        """Return the node that runs at this address."""
         return self._running.get(address)
 
     def attach(self, node: "FakeMembership") -> None:
@@ -51,8 +56,8 @@ class FakeCluster:
         present = [member.name for member in node.members() if not member.state.absent]
         return [other for other in self._running.values() if other is not node and other.name in present]
 
-    def tell(self, call: Callable[[], None]) -> None:
-        """Call a listener after the calls that are in progress. Calls are never nested."""
+    def enqueue(self, call: Callable[[], None]) -> None:
+        """Call a listener now, or else after the running call. As with a real engine, calls are never nested."""
         self._pending.append(call)
         if self._delivering:
             return
@@ -69,10 +74,12 @@ class FakeMembership:
 
     def __init__(self, cluster: FakeCluster, name: str, host: str, tags: dict[str, str]) -> None:
         self.name = name
-        self.address = (host, 7946)
+        self.address = (host, _PORT)
         self._cluster = cluster
         self._listener: MembershipListener | None = None
-        self._members = {name: Member(name, host, 7946, MemberState.ALIVE, tags)}
+        self._members = {name: Member(name, host, _PORT, MemberState.ALIVE, tags)}
+
+    # -- the methods of `Membership` --
 
     def start(self, listener: MembershipListener) -> None:
         self._cluster.attach(self)
@@ -96,10 +103,11 @@ class FakeMembership:
             other.tell(lambda listener: listener.received(topic, payload))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        if sum(len(text.encode()) + 1 for pair in tags.items() for text in pair) > _MAX_TAG_BYTES:
+        # In the encoding, each name and each value has at least one more byte, for its length.
+        encoded_size = sum(len(name.encode()) + len(value.encode()) + 2 for name, value in tags.items())
+        if encoded_size > _MAX_TAG_BYTES:
             raise UsageError(f"the tags take more than {_MAX_TAG_BYTES} bytes; shorten or drop some")
-        mine = self.local()
-        self._members[self.name] = Member(mine.name, mine.host, mine.port, mine.state, dict(tags))
+        self._members[self.name] = replace(self.local(), tags=dict(tags))
         self._show_to_others()
 
     def members(self) -> tuple[Member, ...]:
@@ -119,10 +127,11 @@ class FakeMembership:
                 self._become(MemberState.FAILED)
             self._cluster.detach(self)
 
+    # -- for tests, to cause what a real network would --
+
     def suspect(self, name: str) -> None:
         """Make this node suspect a member."""
-        known = self._members[name]
-        self.learn(Member(name, known.host, known.port, MemberState.SUSPECT, known.tags))
+        self.learn(replace(self._members[name], state=MemberState.SUSPECT))
 
     def lose(self) -> None:
         """Report to this node's listener that it missed broadcasts."""
@@ -132,9 +141,10 @@ class FakeMembership:
         """Update this node's entry for a member, and report a change to the listener."""
         before = self._members.get(member.name)
         self._members[member.name] = member
-        was_absent = before is None or before.state.absent
         if before == member:
             return
+
+        was_absent = before is None or before.state.absent
         if member.state is MemberState.LEFT:
             self.tell(lambda listener: listener.left(member))
         elif member.state is MemberState.FAILED:
@@ -151,7 +161,9 @@ class FakeMembership:
             if self._listener is not None:
                 call(self._listener)
 
-        self._cluster.tell(deliver)
+        self._cluster.enqueue(deliver)
+
+    # -- how nodes learn of each other --
 
     def _meet(self, peer: "FakeMembership") -> None:
         """Let two nodes and everyone they know see each other."""
@@ -164,8 +176,7 @@ class FakeMembership:
                     there.learn(here.local())
 
     def _become(self, state: MemberState) -> None:
-        mine = self.local()
-        self._members[self.name] = Member(mine.name, mine.host, mine.port, state, mine.tags)
+        self._members[self.name] = replace(self.local(), state=state)
         self._show_to_others()
 
     def _show_to_others(self) -> None:

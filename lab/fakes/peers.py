@@ -1,8 +1,12 @@
-"""Fake peers on loopback, which behave correctly or misbehave in one way.
+"""Fake peers: small HTTP servers on loopback that stand in for other mirrors, and can misbehave in many ways.
 
-They use real sockets with ephemeral ports. A behaviour is a function that responds to one request on a connection, and
-returns whether the connection stays open. `FakePeer` counts the connections and keeps the requests. `stop` ends all
-behaviours that still wait.
+Each peer has a *behaviour*, a function that responds to one request, and returns whether the connection stays open:
+
+    with fake_peers(silent, status(503), good(b"layer")) as peers:
+        ...  # let the code under test fetch `query_for(b"layer")` from `members(peers)`
+        assert len(peers[0].requests) == 1
+
+The peers use real sockets, and write HTTP by hand, so that they can also send what no HTTP library would.
 """
 
 import re
@@ -40,19 +44,25 @@ class Request:
     def span(self) -> tuple[int, int | None] | None:
         """The start and the exclusive end of the Range header. The end is None if the header names none."""
         match = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))
-        return None if match is None else (int(match[1]), int(match[2]) + 1 if match[2] else None)
+        if match is None:
+            return None
+        first, last = match.groups()
+        stop = int(last) + 1 if last else None
+        return int(first), stop
 
 
 Behaviour = Callable[["FakePeer", socket.socket, Request], bool]
 
 
 class FakePeer:
-    """A server; use it as a context manager. `member` is its entry in the member list."""
+    """A server that runs from its creation until `stop`, or until the end of a `with` block."""
 
     def __init__(self, behave: Behaviour, name: str = "peer-a", zone: str = "") -> None:
         self.behave = behave
         self.requests: list[Request] = []
+        #: The number of connections that it has ever accepted.
         self.connections = 0
+        #: Set by `stop`. A behaviour that hangs waits for this.
         self.stopping = Event()
         #: Set when a request has arrived.
         self.asked = Event()
@@ -61,6 +71,7 @@ class FakePeer:
         self._server = StreamServer(("127.0.0.1", 0), self._handle, spawn=self._handlers)
         self._server.start()
         tags = {"http": str(self._server.server_port), "node": name, "zone": zone}
+        #: Its entry in the gossip's list of members, by which the code under test finds it.
         self.member = Member(name, "127.0.0.1", 7946, MemberState.ALIVE, tags)
 
     def __enter__(self) -> "FakePeer":
@@ -90,7 +101,7 @@ class FakePeer:
         self.connections += 1
         self._open.add(connection)
         try:
-            for request in _requests(connection):
+            for request in _read_requests(connection):
                 self.requests.append(request)
                 self.asked.set()
                 if not self.behave(self, connection, request):
@@ -102,7 +113,8 @@ class FakePeer:
             connection.close()
 
 
-def _requests(connection: socket.socket) -> Iterator[Request]:
+def _read_requests(connection: socket.socket) -> Iterator[Request]:
+    """Yield each request on this connection, until the client closes it."""
     buffered = b""
     while True:
         while b"\r\n\r\n" not in buffered:
@@ -110,14 +122,20 @@ def _requests(connection: socket.socket) -> Iterator[Request]:
             if not piece:
                 return
             buffered += piece
-        block, _, buffered = buffered.partition(b"\r\n\r\n")
-        first, *lines = block.decode("ascii").split("\r\n")
-        method, target, _ = first.split(" ")
-        headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        length = int(headers.get("content-length", "0"))
-        while len(buffered) < length:
+
+        head, _, buffered = buffered.partition(b"\r\n\r\n")
+        request_line, *header_lines = head.decode("ascii").split("\r\n")
+        method, target, _ = request_line.split(" ")
+        headers = {}
+        for line in header_lines:
+            name, _, value = line.partition(":")
+            headers[name.lower()] = value.strip()
+
+        body_length = int(headers.get("content-length", "0"))
+        while len(buffered) < body_length:
             buffered += connection.recv(65536)
-        body, buffered = buffered[:length], buffered[length:]
+        body = buffered[:body_length]
+        buffered = buffered[body_length:]
         yield Request(method, target, headers, body)
 
 
@@ -129,16 +147,19 @@ def write_head(status: int, headers: Mapping[str, object]) -> bytes:
 
 @dataclass(frozen=True)
 class Served:
-    """The content that a holder serves at every path, and how it responds."""
+    """The content that a correct peer serves at every path."""
 
     content: bytes
+    #: The digest that the peer claims. By default, it is the true one.
     digest: Digest | None = None
     media_type: str = "application/octet-stream"
+    #: Further headers of each response.
     extra: Mapping[str, str] = field(default_factory=dict)
 
     def answer(self, request: Request) -> tuple[bytes, bytes]:
         """Return the head and the body of the response. Supports Range."""
-        start, stop = 0, len(self.content)
+        start = 0
+        stop = len(self.content)
         status = 200
         headers: dict[str, object] = {
             "Content-Type": self.media_type,
@@ -146,13 +167,17 @@ class Served:
             **self.extra,
         }
         if request.span is not None:
-            status, start = 206, request.span[0]
-            stop = min(stop, request.span[1] or stop)
+            status = 206
+            start, requested_stop = request.span
+            stop = min(stop, requested_stop or stop)
             headers["Content-Range"] = f"bytes {start}-{stop - 1}/{len(self.content)}"
         headers["Content-Length"] = stop - start
+
+        # The response to a message between mirrors has a checksum of its body.
         if request.method == "POST":
             headers[CONTENT_DIGEST] = content_digest(self.content)
-        return write_head(status, headers), b"" if request.method == "HEAD" else self.content[start:stop]
+        body = b"" if request.method == "HEAD" else self.content[start:stop]
+        return write_head(status, headers), body
 
 
 def good(content: bytes, **details: object) -> Behaviour:
@@ -179,7 +204,7 @@ def status(number: int) -> Behaviour:
 
 
 def raw(answer: bytes, *, stays: bool = True) -> Behaviour:
-    """Return a behaviour that responds to everything with these bytes."""
+    """Return a behaviour that responds to everything with these bytes. Unless it `stays`, it then disconnects."""
 
     def behave(_peer: FakePeer, connection: socket.socket, _request: Request) -> bool:
         connection.sendall(answer)
@@ -216,20 +241,23 @@ def slow_head(peer: FakePeer, connection: socket.socket, _request: Request) -> b
 
 
 class Breaking:
-    """Break the first `cuts` bodies: send `after` bytes, then call `end`. Serve all later requests correctly."""
+    """A behaviour that sends only the first `after` bytes of a body, and then goes on with the behaviour `end`.
+
+    That can be `closing`, `reset`, `silent` or `trickle`. After `cuts` broken bodies, the later ones are whole.
+    """
 
     def __init__(self, content: bytes, *, after: int, end: Behaviour, cuts: int = 1_000_000) -> None:
         self._content = content
         self._after = after
         self._end = end
-        self._cuts = cuts
+        self._cuts_left = cuts
 
     def __call__(self, peer: FakePeer, connection: socket.socket, request: Request) -> bool:
         head, body = Served(self._content).answer(request)
-        if request.method == "HEAD" or not self._cuts or len(body) <= self._after:
+        if request.method == "HEAD" or not self._cuts_left or len(body) <= self._after:
             connection.sendall(head + body)
             return True
-        self._cuts -= 1
+        self._cuts_left -= 1
         connection.sendall(head + body[: self._after])
         return self._end(peer, connection, request)
 

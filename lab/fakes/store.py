@@ -1,7 +1,8 @@
-"""A fake content store in memory. It passes `tests/contracts/content_store.py`.
+"""A content store in memory, in place of containerd's. It passes `tests/contracts/content_store.py`.
 
-Tests change it with `put_blob`, `put_image`, `drop_blob` and `drop_image`. These return after the watcher has been
-called. Blobs are memory files, so they have a file descriptor for sendfile.
+A store has *blobs* by their digests, and *images*, which are names for a manifest. Tests change it with the `put_…` and
+`drop_…` methods, which return after the store's watcher has been called. Only the bytes and containerd's running pulls
+are faked: the indexes are those of the real base class.
 """
 
 import os
@@ -20,6 +21,11 @@ from lab.images import TestImage
 _UNREAD_METRICS = Metrics()
 
 
+def _state_of(content: bytes) -> tuple[int, ...]:
+    """Return a value that changes with the content, as the inode and the times of a real blob's file do."""
+    return (hash(content),)
+
+
 class MemoryBlob:
     """Content without a file. `fileno` is None, as if the bytes had to be requested from a daemon."""
 
@@ -32,7 +38,7 @@ class MemoryBlob:
 
     @property
     def state(self) -> tuple[int, ...]:
-        return (hash(self._content),)
+        return _state_of(self._content)
 
     def fileno(self) -> None:
         return None
@@ -61,15 +67,17 @@ class MemoryContents:
             raise NotFound(f"{digest} is not in this store with {size} bytes")
         if not self._has_files:
             return MemoryBlob(content)
+
+        # A file in memory has a descriptor, which sendfile needs.
         descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR)  # conda's Python has no memfd_create
         written = 0
         while written < len(content):
             written += os.write(descriptor, content[written:])
-        return FileBlob(descriptor, len(content), (hash(content),))
+        return FileBlob(descriptor, len(content), _state_of(content))
 
     def state(self, digest: Digest) -> tuple[int, ...] | None:
         content = self.contents.get(digest)
-        return None if content is None else (hash(content),)
+        return None if content is None else _state_of(content)
 
     def place(self, digest: Digest) -> str:
         return f"{digest} in memory"
@@ -88,9 +96,11 @@ class FakeStore(ContentStore):
         self._memory = MemoryContents(has_files=has_files)
         super().__init__(self._memory, _UNREAD_METRICS)
         self.problem = None
+        #: The blobs that containerd is downloading.
         self.downloads: dict[Digest, Ingest] = {}
         #: The leases of running pulls: when each was created, and what it holds.
         self.pulls: dict[str, tuple[float, set[Digest]]] = {}
+        #: The results of `locked_manifests` and `is_unshared`.
         self.locked: set[Digest] = set()
         self.unshared: set[Digest] = set()
 
@@ -128,25 +138,6 @@ class FakeStore(ContentStore):
         self.put_name(name, image.target, updated_at)
         return image.digest
 
-    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
-        if (content := self.contents.get(manifest)) is not None:
-            confirmations = dict(content.confirmations) | {tag.fingerprint: at}
-            self.inventory.put_blob(manifest, replace(content, confirmations=confirmations))
-
-    def is_unshared(self, digest: Digest) -> bool:
-        return digest in self.unshared
-
-    def leases(self) -> dict[str, float]:
-        return {lease: at for lease, (at, _) in self.pulls.items()}
-
-    def digests_of_lease(self, lease: str) -> set[Digest]:
-        if lease not in self.pulls:
-            raise NotFound(f"there is no lease {lease}")
-        return set(self.pulls[lease][1])
-
-    def locked_manifests(self) -> set[Digest]:
-        return set(self.locked)
-
     def put_name(self, name: str, target: Descriptor, updated_at: float = 0.0) -> None:
         """Add only a name. Its content may be missing."""
         self.inventory.put_image(Image(name, target, updated_at))
@@ -168,6 +159,27 @@ class FakeStore(ContentStore):
     def start(self, watcher: StoreWatcher) -> None:
         super().start(watcher)
         self.listed.set()
+
+    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
+        content = self.contents.get(manifest)
+        if content is not None:
+            confirmations = dict(content.confirmations) | {tag.fingerprint: at}
+            self.inventory.put_blob(manifest, replace(content, confirmations=confirmations))
+
+    def is_unshared(self, digest: Digest) -> bool:
+        return digest in self.unshared
+
+    def leases(self) -> dict[str, float]:
+        return {lease: created_at for lease, (created_at, _) in self.pulls.items()}
+
+    def digests_of_lease(self, lease: str) -> set[Digest]:
+        if lease not in self.pulls:
+            raise NotFound(f"there is no lease {lease}")
+        _, digests = self.pulls[lease]
+        return set(digests)
+
+    def locked_manifests(self) -> set[Digest]:
+        return set(self.locked)
 
     def ingest(self, digest: Digest) -> Ingest | None:
         return self.downloads.get(digest)
