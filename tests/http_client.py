@@ -9,11 +9,13 @@ from gevent import socket
 
 @dataclass(frozen=True)
 class Answer:
-    """A response: status, headers in lower case, and body. `whole` is False if the body is incomplete."""
+    """A response."""
 
     status: int
+    #: Both names and values are in lower case.
     headers: dict[str, str]
     body: bytes
+    #: False if the connection has ended before the body had its announced length.
     whole: bool
 
 
@@ -23,7 +25,8 @@ class Client:
     def __init__(self, address: tuple[Any, ...], source: str = "") -> None:
         """`source` is the client's own address. By default the system chooses it."""
         self.socket = socket.create_connection(address[:2], timeout=10, source_address=(source, 0) if source else None)
-        self._held = bytearray()
+        #: Bytes that have arrived, and that no method has returned yet.
+        self._unread = bytearray()
 
     def __enter__(self) -> Self:
         return self
@@ -47,32 +50,33 @@ class Client:
         status, headers = self.head()
         length = int(headers.get("content-length", 0)) if has_body else 0
         body = self.read(length)
-        return Answer(status, headers, body, len(body) == length)
+        return Answer(status, headers, body, whole=len(body) == length)
 
     def head(self) -> tuple[int, dict[str, str]]:
         """Return the status and headers of the next response."""
-        while b"\r\n\r\n" not in self._held:
+        while b"\r\n\r\n" not in self._unread:
             received = self.socket.recv(65536)
             if not received:
-                raise EOFError(f"the connection ended after {bytes(self._held)!r}")
-            self._held += received
-        head, _, rest = bytes(self._held).partition(b"\r\n\r\n")
-        self._held = bytearray(rest)
-        status, *lines = head.decode("latin-1").split("\r\n")
-        headers = dict(line.lower().split(": ", 1) for line in lines)
-        return int(status.split()[1]), headers
+                raise EOFError(f"the connection ended after {bytes(self._unread)!r}")
+            self._unread += received
+
+        head, _, rest = bytes(self._unread).partition(b"\r\n\r\n")
+        self._unread = bytearray(rest)
+        status_line, *header_lines = head.decode("latin-1").split("\r\n")
+        headers = dict(line.lower().split(": ", 1) for line in header_lines)
+        return int(status_line.split()[1]), headers
 
     def read(self, count: int) -> bytes:
         """Return `count` bytes, or fewer if the connection ends."""
-        while len(self._held) < count:
+        while len(self._unread) < count:
             received = self.socket.recv(65536)
             if not received:
                 break
-            self._held += received
-        taken = bytes(self._held[:count])
-        del self._held[:count]
+            self._unread += received
+        taken = bytes(self._unread[:count])
+        del self._unread[:count]
         return taken
 
     def ended(self) -> bool:
         """Wait for the end of the connection. Return whether no more data came before it."""
-        return not self._held and self.socket.recv(1) == b""
+        return not self._unread and self.socket.recv(1) == b""

@@ -12,18 +12,18 @@ import traceback
 import weakref
 from dataclasses import dataclass
 from pathlib import Path
-from types import FrameType
 from typing import Self
 
 import gevent
 from gevent import Greenlet
 
-# Threads that belong to the process instead of a test. gevent's thread pool grows when needed, and gRPC has its own
-# threads.
-_SHARED_THREADS = ("gevent/threadpool.py", "gevent/_threading.py", "grpc/", "pytest_timeout.py")
-# gRPC's own greenlet, which all channels share. It may outlive the last one. An open channel is found by its socket.
-_SHARED_GREENLET = ": spawn_greenlets>"
-# gevent closes descriptors only in a later turn of its loop. A few turns cost much less than a garbage collection.
+#: Threads that start in these files belong to the process, and not to a test. gevent's thread pool grows when needed,
+#: and gRPC has its own threads.
+_SHARED_THREAD_FILES = ("gevent/threadpool.py", "gevent/_threading.py", "grpc/", "pytest_timeout.py")
+#: The end of the `repr` of gRPC's own greenlet, which all channels share, and which may outlive them all. A channel
+#: that is left open is still found, by its socket.
+_SHARED_GREENLET_SUFFIX = ": spawn_greenlets>"
+#: gevent closes descriptors only in a later turn of its loop. A few turns cost much less than a garbage collection.
 _TURNS_BEFORE_GC = 3
 
 
@@ -35,15 +35,15 @@ class GreenletRegister:
         self._hub = gevent.get_hub()
 
     def install(self) -> None:
-        Greenlet.add_spawn_callback(self._note)
+        Greenlet.add_spawn_callback(self._record_spawn)
 
     def uninstall(self) -> None:
-        Greenlet.remove_spawn_callback(self._note)
+        Greenlet.remove_spawn_callback(self._record_spawn)
 
     def alive(self) -> set[Greenlet]:
         return {greenlet for greenlet in list(self._spawned) if not greenlet.dead}
 
-    def _note(self, greenlet: Greenlet) -> None:
+    def _record_spawn(self, greenlet: Greenlet) -> None:
         # greenlets of another thread end with that thread, and a thread that does not end is a leak of its own
         if greenlet.parent is self._hub:
             self._spawned.add(greenlet)
@@ -53,56 +53,63 @@ class GreenletRegister:
 class Census:
     """The greenlets, threads and descriptors at one moment."""
 
-    greenlets: frozenset[int]
-    threads: frozenset[int]
+    greenlet_ids: frozenset[int]
+    thread_ids: frozenset[int]
+    #: The device and inode of each descriptor's file. The number alone is not enough, since numbers are reused.
     descriptors: dict[int, tuple[int, int]]
 
     @classmethod
     def take(cls, register: GreenletRegister) -> Self:
         return cls(
-            frozenset(map(id, register.alive())),
-            frozenset(_threads()),
-            _descriptors(),
+            greenlet_ids=frozenset(map(id, register.alive())),
+            thread_ids=frozenset(_threads()),
+            descriptors=_descriptors(),
         )
 
     def what_is_new(self, register: GreenletRegister, timeout_s: float) -> list[str]:
-        """Return a line for each leak: new since this census, and still there after `timeout_s`."""
-        gevent.sleep(0)
-        found = self._compare(register)
-        for _ in range(_TURNS_BEFORE_GC):
-            if found:
-                gevent.sleep(0.001)
-                found = self._compare(register)
-        if found:
-            gc.collect()  # sockets and greenlets that are only left in a reference cycle are no leaks
-            found = self._compare(register)
-        deadline = time.monotonic() + timeout_s
-        while found and time.monotonic() < deadline:
-            gevent.sleep(0.01)
-            found = self._compare(register)
-        return found
+        """Wait up to `timeout_s` for the end of all that is new since this census. Return a line for each leak.
 
-    def _compare(self, register: GreenletRegister) -> list[str]:
-        new = [g for g in register.alive() if id(g) not in self.greenlets and not repr(g).endswith(_SHARED_GREENLET)]
-        lines = [f"greenlet {_told(g)}" for g in new]
-        lines += [f"thread in {where}" for ident, where in _threads().items() if ident not in self.threads]
-        lines += [
-            f"file descriptor {number}: {_target(number)}"
-            for number, what in _descriptors().items()
-            if self.descriptors.get(number) != what
-        ]
+        This runs after each test, so it tries the cheapest ways first, and returns as soon as nothing is left.
+        """
+        gevent.sleep(0)
+        leaks = self._describe_new(register)
+        for _ in range(_TURNS_BEFORE_GC):
+            if not leaks:
+                break
+            gevent.sleep(0.001)
+            leaks = self._describe_new(register)
+
+        # Sockets and greenlets that are only left in a reference cycle are no leaks.
+        if leaks:
+            gc.collect()
+            leaks = self._describe_new(register)
+
+        deadline = time.monotonic() + timeout_s
+        while leaks and time.monotonic() < deadline:
+            gevent.sleep(0.01)
+            leaks = self._describe_new(register)
+        return leaks
+
+    def _describe_new(self, register: GreenletRegister) -> list[str]:
+        lines = []
+        for greenlet in register.alive():
+            if id(greenlet) not in self.greenlet_ids and not repr(greenlet).endswith(_SHARED_GREENLET_SUFFIX):
+                lines.append(f"greenlet {_describe_greenlet(greenlet)}")
+        for thread_id, function in _threads().items():
+            if thread_id not in self.thread_ids:
+                lines.append(f"thread in {function}")
+        for descriptor, file_identity in _descriptors().items():
+            if self.descriptors.get(descriptor) != file_identity:
+                lines.append(f"file descriptor {descriptor}: {_descriptor_path(descriptor)}")
         return lines
 
 
-def _told(greenlet: Greenlet) -> str:
-    place = ""
-    if greenlet.gr_frame is not None:
-        place = " at " + _place(greenlet.gr_frame)
-    return f"{greenlet!r}{place}"
-
-
-def _place(frame: FrameType) -> str:
-    return traceback.format_stack(frame, limit=1)[-1].strip().replace("\n", " ")
+def _describe_greenlet(greenlet: Greenlet) -> str:
+    """Return the greenlet's function, and the line at which it waits, if it has begun."""
+    if greenlet.gr_frame is None:
+        return repr(greenlet)
+    location = traceback.format_stack(greenlet.gr_frame, limit=1)[-1].strip().replace("\n", " ")
+    return f"{greenlet!r} at {location}"
 
 
 def _threads() -> dict[int, str]:
@@ -112,12 +119,12 @@ def _threads() -> dict[int, str]:
         root = frame
         while root.f_back is not None:
             root = root.f_back
-        if not any(part in root.f_code.co_filename for part in _SHARED_THREADS):
+        if not any(part in root.f_code.co_filename for part in _SHARED_THREAD_FILES):
             found[ident] = f"{root.f_code.co_qualname} ({root.f_code.co_filename})"
     return found
 
 
-def _target(descriptor: int) -> str:
+def _descriptor_path(descriptor: int) -> str:
     try:
         return str(Path(f"/proc/self/fd/{descriptor}").readlink())
     except FileNotFoundError:
@@ -129,8 +136,8 @@ def _descriptors() -> dict[int, tuple[int, int]]:
     found = {}
     for entry in list(os.scandir("/proc/self/fd")):
         try:
-            about = entry.stat()
+            stat = entry.stat()
         except FileNotFoundError:
             continue  # the descriptor of `scandir` itself
-        found[int(entry.name)] = (about.st_dev, about.st_ino)
+        found[int(entry.name)] = (stat.st_dev, stat.st_ino)
     return found

@@ -3,7 +3,8 @@
 import tracemalloc
 from collections.abc import Callable
 
-#: No message may make a node grow by 50 MB. This is less, since Python's count leaves out what the allocator wastes.
+#: However hostile a message is, it must not make a node grow by 50 MB. This limit for `growth` is lower, because
+#: Python's count leaves out what the allocator wastes.
 ALLOWED_BYTES = 42_000_000
 
 
@@ -12,6 +13,7 @@ def growth(work: Callable[[], object]) -> int:
     tracemalloc.start()
     try:
         work()
-        return tracemalloc.get_traced_memory()[1]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        return peak_bytes
     finally:
         tracemalloc.stop()

@@ -23,14 +23,16 @@ class MountedSecret:
 
     def write(self, files: Mapping[str, str]) -> None:
         """Replace the content of the files. Their names can't change."""
-        data, before = self._directory / "..data", None
-        if data.is_symlink():
-            before = data.resolve()
-        folder = self._directory / f"..2026_11_25_04_20_00.{next(self._numbers)}"
-        folder.mkdir()
+        data_link = self._directory / "..data"
+        old_folder = data_link.resolve() if data_link.is_symlink() else None
+
+        new_folder = self._directory / f"..2026_11_25_04_20_00.{next(self._numbers)}"
+        new_folder.mkdir()
         for name, text in files.items():
-            (folder / name).write_text(text)
-        (self._directory / "..data_tmp").symlink_to(folder.name)
-        (self._directory / "..data_tmp").rename(data)
-        if before is not None:
-            shutil.rmtree(before)
+            (new_folder / name).write_text(text)
+
+        new_link = self._directory / "..data_tmp"
+        new_link.symlink_to(new_folder.name)
+        new_link.rename(data_link)
+        if old_folder is not None:
+            shutil.rmtree(old_folder)

@@ -5,11 +5,12 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
+#: Matches a line such as `requests[socks]==2.32.0 ; python_version …`, and captures the name and the version.
 _PIN = re.compile(r"^([a-z0-9-]+)(?:\[[^\]]*\])?==([^\s;\\]+)", re.MULTILINE)
 
 
 def pins(lock: str) -> dict[str, set[str]]:
-    """Return the pinned versions of each package. A package can have several, for different platforms."""
+    """Return each package's versions in this file of `requirements/`. Platforms can have different ones."""
     found: dict[str, set[str]] = {}
     for name, version in _PIN.findall((ROOT / "requirements" / lock).read_text()):
         found.setdefault(name, set()).add(version)
@@ -17,12 +18,14 @@ def pins(lock: str) -> dict[str, set[str]]:
 
 
 def names(requirements: str) -> set[str]:
-    """Return the normalised names in a list of setup.cfg."""
-    words = (re.match(r"[A-Za-z0-9._-]+", line) for line in requirements.splitlines())
-    return {re.sub(r"[-_.]+", "-", word[0]).lower() for word in words if word}
+    """Return the package names in a list of setup.cfg, normalised as in the lock files: `Foo_Bar>=1` is `foo-bar`."""
+    matches = [re.match(r"[A-Za-z0-9._-]+", line) for line in requirements.splitlines()]
+    written_names = [match[0] for match in matches if match]
+    return {re.sub(r"[-_.]+", "-", name).lower() for name in written_names}
 
 
 def metadata() -> configparser.ConfigParser:
+    """Return the content of setup.cfg."""
     parser = configparser.ConfigParser()
     parser.read(ROOT / "setup.cfg")
     return parser
