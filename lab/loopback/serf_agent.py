@@ -44,7 +44,7 @@ class MemberlistLog:
         serious = [line for line in self.log().splitlines() if re.search(r"\[WARN\]|\[ERR|Suspect", line)]
         return [line for line in serious if "agent.ipc: " not in line]
 
-    def refusals(self) -> list[str]:
+    def serious_complaints(self) -> list[str]:
         """Return the complaints that a busy machine does not cause, such as a message that can't be decoded."""
         return [line for line in self.complaints() if not _AFTER_A_PAUSE.search(line)]
 

@@ -1,4 +1,18 @@
-"""A node with HashiCorp's memberlist on a loopback address, controlled by tests. See `lab/setup/memberlist`."""
+"""Runs the Go program of `lab/setup/memberlist`, a member that uses HashiCorp's memberlist, on a loopback address.
+
+The program reads *commands* from its input, and prints *reports*. Each is one line of JSON, with bytes in base64.
+
+    Commands   join       join the member at the address `to`
+               broadcast  gossip the payload
+               send       send the payload on a stream to the member with the name `to`
+               meta       make the payload its own meta
+               members    list the members
+               leave      leave the cluster
+    Reports    ready      the program listens
+               done       a command has ended
+               join, update, gone   about another member; the first two have its meta as payload
+               message, state       a user message or a state has arrived, and is the payload
+"""
 
 import base64
 import json
@@ -8,13 +22,17 @@ from pathlib import Path
 from typing import IO, Any, Self
 
 from gossip.wire.keyring import ClusterKey
-from lab.loopback.engines import PORT, wait
+from lab.loopback.engines import PORT
 from lab.loopback.serf_agent import MemberlistLog
 from lab.programs import program
+from lab.waiting import wait_until
+
+#: Only ends a test that hangs.
+_REPORT_TIMEOUT_S = 30.0
 
 
 class MemberlistNode(MemberlistLog):
-    """One process, which runs during a `with` block. Each report that it prints becomes a dictionary."""
+    """One process, which runs during a `with` block. The base class finds the complaints in its log."""
 
     def __init__(
         self,
@@ -25,10 +43,13 @@ class MemberlistNode(MemberlistLog):
         state: bytes = b"",
         key: ClusterKey | None = None,
         protocol: int = 2,
-        serf: int = 5,
+        serf_protocol: int = 5,
     ) -> None:
-        """`meta` and `state` are the node's meta and user state. `serf` is the protocol version of Serf that it
-        announces (0: none).
+        """Prepare a node that is not started yet.
+
+        `meta` is sent along with its name, and `state` to each member with which it exchanges its list of members.
+        `protocol` is the version of memberlist's protocol that it speaks. It also announces `serf_protocol` as its
+        version of Serf's, where 0 means none.
 
         Raises `RuntimeError` if the program has not been built.
         """
@@ -38,11 +59,13 @@ class MemberlistNode(MemberlistLog):
             str(program("memberlist")),
             f"-name={name}",
             f"-bind={host}",
-            f"-meta={_text(meta)}",
-            f"-state={_text(state)}",
+            f"-meta={_to_base64(meta)}",
+            f"-state={_to_base64(state)}",
+            f"-protocol={protocol}",
+            f"-serf={serf_protocol}",
         ]
-        self._command += [f"-protocol={protocol}", f"-serf={serf}"]
-        self._command += [f"-key={key.text()}"] if key else []
+        if key:
+            self._command.append(f"-key={key.text()}")
         self._folder = tempfile.TemporaryDirectory(prefix="memberlist-")
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -62,8 +85,7 @@ class MemberlistNode(MemberlistLog):
         """Start or restart the node, and wait until it is ready."""
         with self._path("reports").open("wb") as reports, self._path("log").open("ab") as log:
             self._process = subprocess.Popen(self._command, stdin=subprocess.PIPE, stdout=reports, stderr=log)
-        wait(lambda: bool(self.reports("ready")) or self._has_ended())
-        assert not self._has_ended(), self.log()
+        self._wait_for_report("ready", earlier_count=0)
 
     def kill(self) -> None:
         """Kill the node without leaving. Idempotent."""
@@ -73,41 +95,41 @@ class MemberlistNode(MemberlistLog):
             self._process.wait()
             self._process = None
 
-    def do(self, what: str, to: str = "", payload: bytes = b"") -> dict[str, Any]:
-        """Send a command and return its report, which has an `error` if it failed."""
-        before = len(self.reports("done"))
-        line = json.dumps({"do": what, "to": to, "payload": _text(payload)})
+    def send_command(self, command: str, *, to: str = "", payload: bytes = b"") -> dict[str, Any]:
+        """Run a command and return its report, which has an `error` if it failed."""
+        earlier_count = len(self.reports("done"))
+        line = json.dumps({"do": command, "to": to, "payload": _to_base64(payload)})
         self._input.write(line.encode() + b"\n")
         self._input.flush()
-        wait(lambda: len(self.reports("done")) > before or self._has_ended())
-        assert not self._has_ended(), self.log()
-        return self.reports("done")[-1]
+        return self._wait_for_report("done", earlier_count)
 
     def join(self, host: str) -> bool:
-        """Return whether joining the node at that address succeeded."""
-        return bool(self.do("join", f"{host}:{PORT}")["count"] == 1)
+        """Join the member at that address, and return whether this has succeeded."""
+        reached_count = self.send_command("join", to=f"{host}:{PORT}")["count"]
+        return bool(reached_count == 1)
 
     def members(self) -> set[str]:
         """Return the names of the members that this node sees as alive or suspect."""
-        return set(self.do("members")["names"])
+        return set(self.send_command("members")["names"])
 
-    def health(self) -> int:
-        """Return the node's health score (`count` in its response to `members`), which is 0 if all probes succeeded."""
-        return int(self.do("members")["count"])
+    def is_healthy(self) -> bool:
+        """Return whether all recent probes succeeded."""
+        health_score = self.send_command("members")["count"]
+        return bool(health_score == 0)
 
-    def reports(self, event: str, node: str = "") -> list[dict[str, Any]]:
-        """Return all reports of this kind since the start, or those about one `node`. Payloads are decoded."""
+    def reports(self, kind: str, *, about: str = "") -> list[dict[str, Any]]:
+        """Return the reports of this kind since the latest start, optionally only those `about` one member."""
         lines = self._path("reports").read_text().splitlines(keepends=True)
-        found = [json.loads(line) for line in lines if line.endswith("\n")]
-        return [
-            {**report, "payload": base64.b64decode(report.get("payload", ""))}
-            for report in found
-            if report["event"] == event and node in ("", report.get("node"))
-        ]
+        # The program may be in the middle of its last line.
+        all_reports = [json.loads(line) for line in lines if line.endswith("\n")]
+        reports = [report for report in all_reports if report["event"] == kind]
+        if about:
+            return [report for report in reports if report.get("node") == about]
+        return reports
 
-    def payloads(self, event: str) -> list[bytes]:
-        """Return the payloads of all reports of this kind."""
-        return [report["payload"] for report in self.reports(event)]
+    def payloads(self, kind: str, *, about: str = "") -> list[bytes]:
+        """Return the decoded payloads of these `reports`."""
+        return [base64.b64decode(report.get("payload", "")) for report in self.reports(kind, about=about)]
 
     def log(self) -> str:
         return self._path("log").read_text()
@@ -118,6 +140,17 @@ class MemberlistNode(MemberlistLog):
         assert self._process.stdin is not None
         return self._process.stdin
 
+    def _wait_for_report(self, kind: str, earlier_count: int) -> dict[str, Any]:
+        """Return the next report of this kind. Fails with the log if the program ends."""
+        new_reports = wait_until(
+            f"{self.name} reports {kind!r}",
+            lambda: self.reports(kind)[earlier_count:],
+            satisfies=lambda reports: reports or self._has_ended(),
+            timeout_s=_REPORT_TIMEOUT_S,
+        )
+        assert not self._has_ended(), self.log()
+        return new_reports[-1]
+
     def _has_ended(self) -> bool:
         return self._process is None or self._process.poll() is not None
 
@@ -125,5 +158,5 @@ class MemberlistNode(MemberlistLog):
         return Path(self._folder.name) / name
 
 
-def _text(data: bytes) -> str:
+def _to_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()

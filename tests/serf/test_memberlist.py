@@ -1,202 +1,211 @@
-"""Our engine and a Go program with current memberlist form one cluster. The program forwards Serf's messages without
-decoding them.
+"""Our nodes form a cluster with the *Go node*, a program that uses HashiCorp's current memberlist without Serf.
 
-The Go node announces Serf's protocol versions. The last test shows what happens without them.
+memberlist carries three kinds of bytes for the layer above it, without decoding them: a member's *meta*, which holds
+Serf's tags; the *state* that two members exchange when one joins; and *user messages*, which hold Serf's events. So
+these tests encode and decode for the Go node, and see exactly what our nodes send. `serf_cluster.py` has further terms.
 """
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 
 import pytest
 
 from gossip.membership import MemberState
-from gossip.wire.keyring import ClusterKey, Keyring
-from gossip.wire.messages import SerfMessage, SerfState, UserEvent
+from gossip.wire.keyring import ClusterKey
+from gossip.wire.messages import SerfState, UserEvent
 from gossip.wire.serf import decode_serf, encode_serf, encode_tags
-from lab.loopback.engines import fresh_host, wait
+from lab.loopback.engines import fresh_host
+from lab.waiting import wait_until
 from tests.contracts.membership import states
 from tests.gossip.wire.encryption import KEYS
 from tests.serf.memberlist_node import MemberlistNode
-from tests.serf.serf_cluster import RykteNode
+from tests.serf.serf_cluster import (
+    GOSSIP_TIMEOUT_S,
+    RykteNode,
+    assert_no_serious_complaints,
+    wait_at_each,
+    wait_for_gossip,
+    wait_until_nodes_see,
+)
 
-#: The Lamport times of the Go node at the start. Our nodes have to continue from there.
-STATE = SerfState(ltime=700, status_ltimes={"go": 600}, event_ltime=800, query_ltime=900)
+ALL_MEMBERS = {"go", "rykte1", "rykte2"}
+#: Serf orders its messages by counters, the *Lamport times*. Our nodes have to continue from these of the Go node.
+GO_STATE = SerfState(ltime=700, status_ltimes={"go": 600}, event_ltime=800, query_ltime=900)
 
 
 @dataclass(frozen=True)
-class Variant:
-    """The settings of the Go node and ours. The Go node compresses all messages on streams (memberlist's default)."""
+class GoSettings:
+    """The settings of a Go node. It also compresses all messages on streams, which is memberlist's default."""
 
-    id: str
     protocol: int = 2
+    serf_protocol: int = 5
     key: ClusterKey | None = None
 
 
-VARIANTS = (
-    Variant("plain"),
-    Variant("lowest-protocol", protocol=1),  # not encrypted: its first encryption is not supported
-    Variant("sealed", key=KEYS[0]),
-    Variant("highest-protocol", protocol=5),
+def make_go_node(name: str, settings: GoSettings) -> MemberlistNode:
+    return MemberlistNode(
+        name,
+        fresh_host(),
+        meta=encode_tags({"node": name}),
+        state=encode_serf(GO_STATE),
+        key=settings.key,
+        protocol=settings.protocol,
+        serf_protocol=settings.serf_protocol,
+    )
+
+
+@dataclass
+class GoCluster:
+    go: MemberlistNode
+    nodes: list[RykteNode]
+
+
+@contextmanager
+def running_go_cluster(settings: GoSettings) -> Iterator[GoCluster]:
+    """Yield the Go node and two of our nodes with its key, after they have joined it and all know each other."""
+    nodes = [RykteNode("rykte1", key=settings.key), RykteNode("rykte2", key=settings.key)]
+    with make_go_node("go", settings) as go:
+        try:
+            for node in nodes:
+                node.start()
+                assert node.membership.join([go.address]) == 1
+            wait_for_gossip("the Go node's members", go.members, ALL_MEMBERS)
+            wait_at_each(nodes, "the known members", RykteNode.known_names, ALL_MEMBERS)
+            yield GoCluster(go, nodes)
+        finally:
+            for node in nodes:
+                node.stop()
+
+
+@pytest.fixture(
+    params=[
+        pytest.param(GoSettings(), id="plain"),
+        pytest.param(GoSettings(key=KEYS[0]), id="encrypted"),
+        # Version 1 has an older kind of encryption, which our nodes don't support.
+        pytest.param(GoSettings(protocol=1), id="lowest-protocol"),
+        pytest.param(GoSettings(protocol=5), id="highest-protocol"),
+    ]
 )
-
-
-class Cluster:
-    """The Go node and two of our nodes that join it."""
-
-    def __init__(self, variant: Variant) -> None:
-        self.variant = variant
-        self.go = self.another("go")
-        self.ours = [self.node(f"rykte{number}") for number in (1, 2)]
-        self._started: list[RykteNode] = []
-
-    def another(self, name: str, **changes: object) -> MemberlistNode:
-        """Return another Go node for this cluster, not started."""
-        settings = {"protocol": self.variant.protocol, "key": self.variant.key} | changes
-        meta = encode_tags({"node": name})
-        return MemberlistNode(name, fresh_host(), meta=meta, state=encode_serf(STATE), **settings)  # type: ignore[arg-type]
-
-    def node(self, name: str) -> RykteNode:
-        """Return one of our nodes, not started."""
-        keyring = Keyring([self.variant.key]) if self.variant.key else None
-        return RykteNode(name, keyring)
-
-    def start(self, node: RykteNode) -> None:
-        """Start a node, which stops with the cluster."""
-        node.membership.start(node.recorder)
-        self._started.append(node)
-
-    def form(self) -> None:
-        self.go.start()
-        for node in self.ours:
-            self.start(node)
-            assert node.membership.join([self.go.address]) == 1
-        wait(lambda: self.go.members() == {"go", "rykte1", "rykte2"})
-        wait(lambda: all({node.name, *node.recorder.members} == self.go.members() for node in self.ours))
-
-    def assert_untroubled(self) -> None:
-        """Check that neither the Go node nor ours have refused a message, and that no member has failed."""
-        assert [each for member in (self.go, *self.ours) for each in member.refusals()] == []
-
-    def stop(self) -> None:
-        for node in self._started:
-            node.membership.stop()
-        self.go.__exit__()
-
-
-@pytest.fixture(params=VARIANTS, ids=lambda variant: variant.id)
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """The cluster in each variant."""
-    yield from formed(request.param)
-
-
-@pytest.fixture
-def plain_cluster() -> Iterator[Cluster]:
-    """The cluster with default settings."""
-    yield from formed(VARIANTS[0])
-
-
-def formed(variant: Variant) -> Iterator[Cluster]:
-    cluster = Cluster(variant)
-    try:
-        cluster.form()
+def cluster(request: pytest.FixtureRequest) -> Iterator[GoCluster]:
+    with running_go_cluster(request.param) as cluster:
         yield cluster
-    finally:
-        cluster.stop()
 
 
-def serf_messages(node: MemberlistNode, event: str) -> list[SerfMessage]:
-    """Return the decoded messages that the Go node got from our nodes."""
-    return [decode_serf(payload) for payload in node.payloads(event)]
+def events_received_by(go: MemberlistNode) -> set[UserEvent]:
+    messages = [decode_serf(payload) for payload in go.payloads("message")]
+    return {message for message in messages if isinstance(message, UserEvent)}
 
 
-def event_of(topic: str, payload: bytes, ltime: int = STATE.event_ltime) -> bytes:
-    return encode_serf(UserEvent(ltime, topic, payload))
+def encode_event(topic: str, payload: bytes, *, number: int) -> bytes:
+    """Encode the Go node's event with this number, counted from 0."""
+    return encode_serf(UserEvent(GO_STATE.event_ltime + number, topic, payload))
 
 
-def everybody(condition: Callable[[RykteNode], bool], nodes: list[RykteNode]) -> None:
-    wait(lambda: all(condition(node) for node in nodes))
+def test_our_tags_are_the_go_nodes_meta_and_changes_arrive_both_ways(cluster: GoCluster) -> None:
+    go = cluster.go
+    first = cluster.nodes[0]
+    assert go.payloads("join", about="rykte1")[0] == encode_tags({"node": "rykte1", "zone": "a"})
+    assert first.tags_of("go") == {"node": "go"}
 
-
-def test_meta_both_ways(cluster: Cluster):
-    """Our nodes see the Go node's `meta` as tags, and the Go node sees our tags as `meta`. Changes arrive too."""
-    first = cluster.ours[0]
-    assert cluster.go.reports("join", "rykte1")[0]["payload"] == encode_tags({"node": "rykte1", "zone": "a"})
-    assert dict(first.recorder.members["go"].tags) == {"node": "go"}
     first.membership.set_tags({"zone": "b"})
-    wait(lambda: [each["payload"] for each in cluster.go.reports("update", "rykte1")] == [encode_tags({"zone": "b"})])
-    assert "error" not in cluster.go.do("meta", payload=encode_tags({"role": "new"}))
-    everybody(lambda node: dict(node.recorder.members["go"].tags) == {"role": "new"}, cluster.ours)
-    cluster.assert_untroubled()
+    wait_for_gossip(
+        "the new meta of rykte1", lambda: go.payloads("update", about="rykte1"), [encode_tags({"zone": "b"})]
+    )
+
+    assert "error" not in go.send_command("meta", payload=encode_tags({"role": "new"}))
+    wait_at_each(cluster.nodes, "the Go node's tags", lambda node: node.tags_of("go"), {"role": "new"})
+
+    assert_no_serious_complaints([go, *cluster.nodes])
 
 
-def test_state_exchange(cluster: Cluster):
-    """Each join exchanges Serf's state. The Go node gets ours, and our Lamport clocks continue from its times."""
-    told = serf_messages(cluster.go, "state")
-    exchanged = [state for state in told if isinstance(state, SerfState)]
-    assert len(exchanged) == len(told) >= 2
-    assert {name for state in exchanged for name in state.status_ltimes} >= {"rykte1", "rykte2"}
-    cluster.ours[0].membership.broadcast("delta", b"after")
-    wait(lambda: any(isinstance(each, UserEvent) for each in serf_messages(cluster.go, "message")))
-    (event,) = {each for each in serf_messages(cluster.go, "message") if isinstance(each, UserEvent)}
-    assert (event.name, event.payload) == ("delta", b"after")
-    assert event.ltime >= STATE.event_ltime
-    cluster.assert_untroubled()
+def test_each_node_sends_its_serf_state_when_it_joins(cluster: GoCluster) -> None:
+    received_states = [decode_serf(payload) for payload in cluster.go.payloads("state")]
+
+    assert len(received_states) >= len(cluster.nodes)
+    named_members: set[str] = set()
+    for state in received_states:
+        assert isinstance(state, SerfState)
+        named_members.update(state.status_ltimes)
+    assert named_members >= {"rykte1", "rykte2"}
 
 
-def test_user_messages(cluster: Cluster):
-    """Our nodes get each broadcast of the Go node once. A small event that it sends to one node reaches both."""
-    first, second = cluster.ours
-    large = b"two" * 2500
-    cluster.go.do("broadcast", payload=event_of("gossiped", b"one"))
-    for number, (topic, payload) in enumerate((("large", large), ("small", b"three")), 1):
-        done = cluster.go.do("send", first.name, event_of(topic, payload, STATE.event_ltime + number))
-        assert "error" not in done
-    wait(lambda: len(first.recorder.payloads) >= 3 and len(second.recorder.payloads) >= 2)
-    gossiped, small = ("gossiped", b"one"), ("small", b"three")
-    assert sorted(first.recorder.payloads) == sorted([gossiped, small, ("large", large)])
-    assert sorted(second.recorder.payloads) == sorted([gossiped, small])
+def test_our_events_continue_from_the_lamport_time_of_the_go_node(cluster: GoCluster) -> None:
+    cluster.nodes[0].membership.broadcast("delta", b"after")
+
+    (event,) = wait_until(
+        "the Go node has an event", lambda: events_received_by(cluster.go), timeout_s=GOSSIP_TIMEOUT_S
+    )
+    assert event.name == "delta"
+    assert event.payload == b"after"
+    assert event.ltime >= GO_STATE.event_ltime
+    assert_no_serious_complaints([cluster.go, *cluster.nodes])
 
 
-def test_leaves(cluster: Cluster):
-    """If one of our nodes or the Go node leaves, the other members report that it left, not that it failed."""
-    leaver, other = cluster.ours
-    assert leaver.membership.leave(5.0)
-    leaver.membership.stop()
-    wait(lambda: len(cluster.go.reports("gone", leaver.name)) == 1)
-    assert "error" not in cluster.go.do("leave")
-    wait(lambda: other.state_of("go") is MemberState.LEFT)
+def test_each_event_arrives_once_and_is_passed_on_if_it_fits_into_a_packet(cluster: GoCluster) -> None:
+    first, second = cluster.nodes
+    gossiped = ("gossiped", b"one")
+    too_large = ("large", b"two" * 2500)
+    small = ("small", b"three")
+
+    cluster.go.send_command("broadcast", payload=encode_event(*gossiped, number=0))
+    assert "error" not in cluster.go.send_command("send", to=first.name, payload=encode_event(*too_large, number=1))
+    assert "error" not in cluster.go.send_command("send", to=first.name, payload=encode_event(*small, number=2))
+
+    wait_for_gossip(
+        "the events at the first node, and those at the second",
+        lambda: [sorted(first.recorder.payloads), sorted(second.recorder.payloads)],
+        [[gossiped, too_large, small], [gossiped, small]],
+    )
+
+
+def test_a_member_that_leaves_is_not_seen_as_failed(cluster: GoCluster) -> None:
+    go = cluster.go
+    leaver, other = cluster.nodes
+
+    leaver.leave_and_stop()
+    wait_for_gossip("the Go node's reports of the leave", lambda: len(go.reports("gone", about=leaver.name)), 1)
+    assert "error" not in go.send_command("leave")
+    wait_until_nodes_see([other], "go", MemberState.LEFT)
+
     assert other.state_of(leaver.name) is MemberState.LEFT
-    assert other.recorder.count("failed", "go") == other.recorder.count("failed", leaver.name) == 0
-    assert "as failed, suspect timeout reached" not in cluster.go.log()
+    assert other.recorder.count("failed", "go") == 0
+    assert other.recorder.count("failed", leaver.name) == 0
+    assert "as failed, suspect timeout reached" not in go.log()
 
 
-def test_crash_and_restart(plain_cluster: Cluster):
-    """If the Go node is killed, our nodes report it as failed. It can return with the same name."""
-    crashed, other = plain_cluster.ours
-    crashed.membership.stop()
-    plain_cluster.go.kill()
-    wait(lambda: other.state_of("go") is MemberState.FAILED)
-    plain_cluster.go.start()
-    wait(lambda: other.state_of("go") is MemberState.ALIVE)
-    wait(lambda: plain_cluster.go.members() == {"go", other.name})
+def test_a_killed_go_node_is_failed_until_it_restarts() -> None:
+    with running_go_cluster(GoSettings()) as cluster:
+        crashed, survivor = cluster.nodes
+
+        crashed.stop()
+        cluster.go.kill()
+        wait_until_nodes_see([survivor], "go", MemberState.FAILED)
+
+        cluster.go.start()
+        wait_until_nodes_see([survivor], "go", MemberState.ALIVE)
+        wait_for_gossip("the Go node's members", cluster.go.members, {"go", survivor.name})
+
+
+ENCRYPTED = GoSettings(key=KEYS[1])
 
 
 @pytest.mark.parametrize(
-    "change",
-    [{"key": KEYS[2]}, {"key": None}, {"serf": 0}],
-    ids=["other-key", "no-key", "no-serf"],
+    "strangers_settings",
+    [
+        pytest.param(replace(ENCRYPTED, key=KEYS[2]), id="another key"),
+        pytest.param(replace(ENCRYPTED, key=None), id="no key"),
+        pytest.param(replace(ENCRYPTED, serf_protocol=0), id="announces no version of Serf"),
+    ],
 )
-def test_nodes_without_the_key_are_ignored(change: dict[str, object]):
-    """A Go node with another key, or without Serf's protocol versions, can't become a member."""
-    cluster = Cluster(Variant("sealed", key=KEYS[1]))
-    with cluster.another("stranger", **change) as stranger:
-        try:
-            cluster.form()
-            first = cluster.ours[0]
-            assert not stranger.join(first.host)
-            assert first.membership.join([stranger.address]) == 0
-            assert stranger.members() == {"stranger"}
-            assert cluster.go.members() == {"go", "rykte1", "rykte2"}
-            assert all("stranger" not in states(node.membership) for node in cluster.ours)
-        finally:
-            cluster.stop()
+def test_a_go_node_that_does_not_fit_can_neither_join_nor_be_joined(strangers_settings: GoSettings) -> None:
+    with make_go_node("stranger", strangers_settings) as stranger, running_go_cluster(ENCRYPTED) as cluster:
+        member = cluster.nodes[0]
+
+        assert not stranger.join(member.host)
+        assert member.membership.join([stranger.address]) == 0
+
+        assert stranger.members() == {"stranger"}
+        assert cluster.go.members() == ALL_MEMBERS
+        for node in cluster.nodes:
+            assert "stranger" not in states(node.membership)

@@ -1,4 +1,8 @@
-"""Three `rykte serve` processes in one cluster: two with the engine `swim`, one with `serf` and a Serf agent."""
+"""Mirrors with different gossip engines form one cluster.
+
+Each of the three mirrors is a real `rykte serve`, and starts with one image of its own. Two have the built-in engine
+`swim`. The third has the engine `serf`, which leaves the gossip to a Serf agent at the same address.
+"""
 
 import os
 import signal
@@ -8,126 +12,151 @@ from pathlib import Path
 
 import pytest
 
-from lab.images import TestImage, build_image, write_layout
+from lab.images import build_image, write_layout
 from lab.loopback.client import pull
 from lab.loopback.engines import PORT, fresh_host
 from lab.loopback.mirrors import LoopbackNode
 from lab.loopback.serf_agent import SerfAgent
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 
 #: An agent reports members up to 3 s late, and finds a dead one after about 5 s.
-SEEN_S = 20
+TIMEOUT_S = 20
+#: The image that each mirror has at the start, by the mirror's name.
+OWN_IMAGES = {f"node-{number}": build_image(layers=[b"a layer of %d" % number * 1000]) for number in (1, 2, 3)}
 
 
-def name_of(number: int) -> str:
-    return f"registry.test/team/app-{number}:1.0"
+def own_image_name(mirror: LoopbackNode) -> str:
+    return f"registry.test/team/app-of-{mirror.name}:1.0"
 
 
-class Mixed:
-    """Three nodes, each with its own image. The third one has an agent at the same address."""
+def assert_serves_image(mirror: LoopbackNode, *, of: LoopbackNode) -> None:
+    """Pull the own image of the mirror `of` through `mirror`. The client checks the digests."""
+    pulled_bytes = sum(content.size for content in pull(mirror.registry, own_image_name(of)))
+    assert pulled_bytes == sum(len(blob.content) for blob in OWN_IMAGES[of.name].blobs.values())
 
+
+def wait_until_ready(mirror: LoopbackNode) -> None:
+    wait_until(f"{mirror.name} is ready", mirror.is_ready, timeout_s=TIMEOUT_S)
+
+
+def wait_until_sees_all_alive(mirror: LoopbackNode) -> None:
+    wait_until_equal(f"the living members at {mirror.name}", mirror.nodes_alive, set(OWN_IMAGES), timeout_s=TIMEOUT_S)
+
+
+def wait_until_knows_holder(mirror: LoopbackNode, image_name: str) -> None:
+    knows_holder = partial(mirror.knows_holders, image_name)
+    wait_until(f"{mirror.name} knows who has {image_name}", knows_holder, timeout_s=TIMEOUT_S)
+
+
+def wait_until_logged(mirror: LoopbackNode, text: str) -> None:
+    what = f"{mirror.name} logs {text!r}"
+    wait_until(what, mirror.log.read_text, satisfies=lambda log: text in log, timeout_s=TIMEOUT_S)
+
+
+class MirrorCluster:
     def __init__(self, folder: Path, agent: SerfAgent) -> None:
         self.agent = agent
-        hosts = (fresh_host(), fresh_host(), agent.host)
-        self.nodes = [LoopbackNode.make(number, folder, host=host) for number, host in enumerate(hosts, 1)]
-        self.images: list[TestImage] = []
-        for number, node in enumerate(self.nodes, 1):
-            self.images.append(build_image(layers=[b"a layer of %d" % number * 1000]))
-            write_layout(node.layout, {name_of(number): self.images[-1]})
-        self.nodes[2].options = ("--engine", "serf", "--serf-rpc-addr", f"{agent.host}:{agent.rpc_port}")
+        #: The others join through this mirror.
+        self.seed = LoopbackNode.make(1, folder, host=fresh_host())
+        second = LoopbackNode.make(2, folder, host=fresh_host())
+        self.with_agent = LoopbackNode.make(3, folder, host=agent.host)
+        self.with_agent.options = ("--engine", "serf", "--serf-rpc-addr", f"{agent.host}:{agent.rpc_port}")
+        self.mirrors = [self.seed, second, self.with_agent]
+        for mirror in self.mirrors:
+            write_layout(mirror.layout, {own_image_name(mirror): OWN_IMAGES[mirror.name]})
 
     def start(self) -> None:
-        for node in self.nodes:
-            node.start(None if node is self.nodes[0] else self.nodes[0])
-        for node in self.nodes:
-            wait_until(f"{node.name} is ready", node.is_ready, timeout_s=SEEN_S)
+        self.seed.start()
+        for mirror in self.mirrors[1:]:
+            mirror.start(self.seed)
+        for mirror in self.mirrors:
+            wait_until_ready(mirror)
 
-    def all_know_all(self) -> None:
-        """Wait until each node sees all nodes alive and knows a holder of every image."""
-        names = {node.name for node in self.nodes}
-        for node in self.nodes:
-            wait_until(f"{node.name} sees everybody alive", partial(self._sees, node, names), timeout_s=SEEN_S)
-            for number in (1, 2, 3):
-                wait_until(
-                    f"{node.name} knows who has {number}",
-                    partial(node.knows_holders, name_of(number)),
-                    timeout_s=SEEN_S,
-                )
+    def wait_until_all_know_each_other(self) -> None:
+        """Wait until each mirror sees all mirrors alive, and knows a holder of each one's image."""
+        for mirror in self.mirrors:
+            wait_until_sees_all_alive(mirror)
+            for holder in self.mirrors:
+                wait_until_knows_holder(mirror, own_image_name(holder))
 
-    def pull_all(self) -> None:
-        """Pull every image from every node. The client checks the digests."""
-        for node in self.nodes:
-            for number, image in enumerate(self.images, 1):
-                got = sum(content.size for content in pull(node.registry, name_of(number)))
-                assert got == sum(len(blob.content) for blob in image.blobs.values())
-
-    @staticmethod
-    def _sees(node: LoopbackNode, names: set[str]) -> bool:
-        return node.nodes_alive() == names
+    def assert_all_serve_all_images(self) -> None:
+        for mirror in self.mirrors:
+            for holder in self.mirrors:
+                assert_serves_image(mirror, of=holder)
 
 
 @pytest.fixture
-def mixed(tmp_path: Path) -> Iterator[Mixed]:
-    """The running cluster, which is stopped at the end."""
+def cluster(tmp_path: Path) -> Iterator[MirrorCluster]:
+    """The running cluster, after all mirrors know each other."""
     with SerfAgent("agent", fresh_host(), PORT) as agent:
-        mixed = Mixed(tmp_path, agent)
+        cluster = MirrorCluster(tmp_path, agent)
         try:
-            mixed.start()
-            yield mixed
+            cluster.start()
+            cluster.wait_until_all_know_each_other()
+            yield cluster
         finally:
-            for node in mixed.nodes:
-                node.stop()
+            for mirror in cluster.mirrors:
+                mirror.stop()
 
 
-def test_one_cluster_of_both_engines(mixed: Mixed) -> None:
-    """All nodes can pull all images, learn of new content, and notice when a node leaves."""
-    mixed.all_know_all()
-    mixed.pull_all()
-    late = build_image(layers=[b"late" * 500])
-    for number, node in enumerate(mixed.nodes, 1):
-        write_layout(node.layout, {name_of(number): mixed.images[number - 1], f"registry.test/late-{number}:1": late})
-        for other in mixed.nodes:
-            wait_until(
-                f"late of {node.name}", partial(other.knows_holders, f"registry.test/late-{number}:1"), timeout_s=SEEN_S
-            )
-    first, _, third = mixed.nodes
-    third.stop()
-    wait_until("node-3 is not a holder any more", lambda: not first.knows_holders(name_of(3)), timeout_s=SEEN_S)
-    assert mixed.agent.members()["agent"] == ("alive", {"bye": "1"})
-    third.start(first)
-    wait_until("node-3 is ready again", third.is_ready, timeout_s=SEEN_S)
-    mixed.all_know_all()
+def test_content_and_departures_are_seen_across_both_engines(cluster: MirrorCluster) -> None:
+    cluster.assert_all_serve_all_images()
 
+    # Each mirror gets a further image, and all mirrors learn of it.
+    late_image = build_image(layers=[b"late" * 500])
+    for holder in cluster.mirrors:
+        late_name = f"registry.test/late-of-{holder.name}:1"
+        write_layout(holder.layout, {own_image_name(holder): OWN_IMAGES[holder.name], late_name: late_image})
+        for mirror in cluster.mirrors:
+            wait_until_knows_holder(mirror, late_name)
 
-def test_the_agent_is_killed_and_restarted(mixed: Mixed) -> None:
-    """A mirror serves content while its agent is dead. When the agent is back, all nodes know each other again."""
-    mixed.all_know_all()
-    first, _, third = mixed.nodes
-    mixed.agent.kill()
-    wait_until("the loss is logged", lambda: "agent lost" in third.log.read_text(), timeout_s=SEEN_S)
-    assert sum(content.size for content in pull(third.registry, name_of(3))) > 10_000
-    assert sum(content.size for content in pull(third.registry, name_of(1))) > 10_000
-    wait_until("the others find the agent failed", lambda: third.name not in first.nodes_alive(), timeout_s=SEEN_S)
-    mixed.agent.start()
-    wait_until("the return is logged", lambda: "agent is back" in third.log.read_text(), timeout_s=SEEN_S)
-    mixed.all_know_all()
-    mixed.pull_all()
-    assert mixed.agent.members()["agent"][1]["node"] == third.name
-
-
-def test_a_mirror_that_crashes_beside_its_agent(mixed: Mixed) -> None:
-    """If a mirror crashes, its agent keeps running. After a restart, the node is listed once, with its new content."""
-    mixed.all_know_all()
-    first, _, third = mixed.nodes
-    for pid in third.processes():
-        os.kill(pid, signal.SIGKILL)
-    third.stop()
-    write_layout(third.layout, {"registry.test/other:1": build_image(layers=[b"other" * 500])})
-    third.start(first)
-    wait_until("node-3 is ready again", third.is_ready, timeout_s=SEEN_S)
-    wait_until("node-1 knows the new content", partial(first.knows_holders, "registry.test/other:1"), timeout_s=SEEN_S)
+    # The agent outlives its mirror, so the mirror announces its departure with the agent's tag `bye`.
+    leaver = cluster.with_agent
+    leaver.stop()
     wait_until(
-        "node-1 sees all nodes alive",
-        partial(mixed._sees, first, {node.name for node in mixed.nodes}),
-        timeout_s=SEEN_S,
+        "the seed has forgotten the image of the stopped mirror",
+        lambda: not cluster.seed.knows_holders(own_image_name(leaver)),
+        timeout_s=TIMEOUT_S,
     )
+    assert cluster.agent.members()["agent"] == ("alive", {"bye": "1"})
+
+    # The mirror can return.
+    leaver.start(cluster.seed)
+    wait_until_ready(leaver)
+    cluster.wait_until_all_know_each_other()
+
+
+def test_a_mirror_serves_while_its_agent_is_dead_and_rejoins_when_it_is_back(cluster: MirrorCluster) -> None:
+    mirror = cluster.with_agent
+
+    cluster.agent.kill()
+    wait_until_logged(mirror, "agent lost")
+    assert_serves_image(mirror, of=mirror)
+    assert_serves_image(mirror, of=cluster.seed)
+    wait_until(
+        f"the seed no longer sees {mirror.name} alive",
+        cluster.seed.nodes_alive,
+        satisfies=lambda names: mirror.name not in names,
+        timeout_s=TIMEOUT_S,
+    )
+
+    cluster.agent.start()
+    wait_until_logged(mirror, "agent is back")
+    cluster.wait_until_all_know_each_other()
+    cluster.assert_all_serve_all_images()
+    _, agents_tags = cluster.agent.members()["agent"]
+    assert agents_tags["node"] == mirror.name
+
+
+def test_a_mirror_that_crashes_beside_its_running_agent_returns_with_its_new_content(cluster: MirrorCluster) -> None:
+    mirror = cluster.with_agent
+    for pid in mirror.processes():
+        os.kill(pid, signal.SIGKILL)
+    mirror.stop()  # only collects the dead process
+
+    write_layout(mirror.layout, {"registry.test/other:1": build_image(layers=[b"other" * 500])})
+    mirror.start(cluster.seed)
+
+    wait_until_ready(mirror)
+    wait_until_knows_holder(cluster.seed, "registry.test/other:1")
+    wait_until_sees_all_alive(cluster.seed)

@@ -1,4 +1,8 @@
-"""All implementations in one encrypted cluster: Debian's agent, the current agent, memberlist, and our engine."""
+"""All implementations of the gossip work in one encrypted cluster. `serf_cluster.py` explains the terms.
+
+The members are Debian's old Serf agent (`debian`), the current agent (`current`), a Go program that uses only
+memberlist (`go`), and two of our nodes.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -6,91 +10,115 @@ from dataclasses import dataclass
 import pytest
 
 from gossip.membership import MemberState
-from gossip.wire.keyring import Keyring
 from gossip.wire.messages import SerfState
 from gossip.wire.serf import encode_serf, encode_tags
-from lab.loopback.engines import PORT, fresh_host, wait
+from lab.loopback.engines import PORT, fresh_host
 from lab.loopback.serf_agent import SerfAgent
 from lab.programs import program
+from lab.waiting import wait_until
 from tests.gossip.wire.encryption import KEYS
 from tests.serf.memberlist_node import MemberlistNode
-from tests.serf.serf_cluster import RykteNode, wait_for_a_calm_minute
+from tests.serf.serf_cluster import (
+    GOSSIP_TIMEOUT_S,
+    RykteNode,
+    send_event,
+    wait_at_each,
+    wait_for_a_calm_minute,
+    wait_for_gossip,
+    wait_until_nodes_see,
+)
 
-KEY, NEW = KEYS[:2]
-DEBIAN = "/usr/bin/serf"
+KEY = KEYS[0]
+DEBIAN_SERF = "/usr/bin/serf"
+ALL_MEMBERS = {"debian", "current", "go", "rykte1", "rykte2"}
 
 
 @dataclass
-class Cluster:
-    """Two agents, a memberlist node and two of our nodes. Each has joined a node of another kind."""
-
+class MixedCluster:
     debian: SerfAgent
     current: SerfAgent
     go: MemberlistNode
-    ours: list[RykteNode]
+    nodes: list[RykteNode]
 
     @property
     def agents(self) -> tuple[SerfAgent, SerfAgent]:
         return self.debian, self.current
 
     def form(self) -> None:
-        first, second = self.ours
-        for node in self.ours:
-            node.membership.start(node.recorder)
+        """Let each member join one of another kind, and wait until all know each other."""
+        first, second = self.nodes
+        first.start()
+        second.start()
+
         assert first.membership.join([self.debian.address]) == 1
         self.current.ask("join", f"{first.host}:{PORT}")
         assert self.go.join(self.current.host)
         assert second.membership.join([self.go.address]) == 1
-        names = {"debian", "current", "go", *(node.name for node in self.ours)}
-        wait(lambda: all(agent.statuses() == dict.fromkeys(names, "alive") for agent in self.agents))
-        wait(lambda: all({node.name, *node.recorder.members} == names for node in self.ours))
-        wait(lambda: self.go.members() == names)
 
-    def without_go(self) -> None:
-        """Stop the memberlist node, because it does not respond to queries."""
-        assert "error" not in self.go.do("leave")
-        # The memberlist node left without Serf's leave intent. So the agents see it as failed, until a push/pull with
-        # one of our nodes says that it left.
-        wait(lambda: all(agent.statuses()["go"] in ("failed", "left") for agent in self.agents))
-        wait(lambda: all(node.state_of("go") is MemberState.LEFT for node in self.ours))
+        all_alive = dict.fromkeys(ALL_MEMBERS, "alive")
+        wait_for_gossip("the agents' members", lambda: [agent.statuses() for agent in self.agents], [all_alive] * 2)
+        wait_at_each(self.nodes, "the known members", RykteNode.known_names, ALL_MEMBERS)
+        wait_for_gossip("the Go node's members", self.go.members, ALL_MEMBERS)
+
+    def let_go_node_leave(self) -> None:
+        assert "error" not in self.go.send_command("leave")
+
+        # The Go node does not announce its leave in Serf's way. So the agents see it as failed, until a push/pull with
+        # one of our nodes says that it has left.
+        wait_until(
+            "both agents see the Go node as failed or left",
+            lambda: {agent.statuses()["go"] for agent in self.agents},
+            satisfies=lambda statuses: statuses <= {"failed", "left"},
+            timeout_s=GOSSIP_TIMEOUT_S,
+        )
+        wait_until_nodes_see(self.nodes, "go", MemberState.LEFT)
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
+def cluster() -> Iterator[MixedCluster]:
     """The cluster, after all members know each other."""
-    current = str(program("serf"))
-    told = {"meta": encode_tags({"node": "go"}), "state": encode_serf(SerfState(1, {"go": 1}))}
-    ours = [RykteNode(f"rykte{number}", Keyring([KEY])) for number in (1, 2)]
+    go_meta = encode_tags({"node": "go"})
+    go_state = encode_serf(SerfState(ltime=1, status_ltimes={"go": 1}))
+    nodes = [RykteNode("rykte1", key=KEY), RykteNode("rykte2", key=KEY)]
     with (
-        SerfAgent("debian", fresh_host(), PORT, key=KEY.text(), program=DEBIAN) as debian,
-        SerfAgent("current", fresh_host(), PORT, key=KEY.text(), program=current) as agent,
-        MemberlistNode("go", fresh_host(), key=KEY, **told) as go,
+        SerfAgent("debian", fresh_host(), PORT, key=KEY.text(), program=DEBIAN_SERF) as debian,
+        SerfAgent("current", fresh_host(), PORT, key=KEY.text(), program=str(program("serf"))) as current,
+        MemberlistNode("go", fresh_host(), key=KEY, meta=go_meta, state=go_state) as go,
     ):
-        cluster = Cluster(debian, agent, go, ours)
+        cluster = MixedCluster(debian, current, go, nodes)
         try:
             cluster.form()
             yield cluster
         finally:
-            for node in ours:
-                node.membership.stop()
+            for node in nodes:
+                node.stop()
 
 
-def test_no_suspicions_for_a_minute(cluster: Cluster):
-    """For a minute, no member is suspected, no warning is logged, and all health scores are good."""
-    members = (*cluster.agents, cluster.go, *cluster.ours)
+def test_an_idle_cluster_has_no_suspicion_and_no_warning_for_a_minute(cluster: MixedCluster) -> None:
     wait_for_a_calm_minute(
-        lambda: [each for member in members for each in member.complaints()],
-        lambda: cluster.go.health() == 0 and all(node.is_healthy() for node in cluster.ours),
+        [*cluster.agents, cluster.go, *cluster.nodes],
+        are_healthy=lambda: cluster.go.is_healthy() and all(node.is_healthy() for node in cluster.nodes),
     )
 
 
-def test_events_reach_all(cluster: Cluster):
-    """Events from each agent and from our nodes reach all others."""
-    cluster.without_go()
-    cluster.debian.ask("event", "-coalesce=false", "news", "of debian")
-    cluster.current.ask("event", "-coalesce=false", "news", "of current")
-    cluster.ours[0].membership.broadcast("news", b"of ours")
-    everything = {"of debian", "of current", "of ours"}
-    wait(lambda: all(set(agent.payloads("news").splitlines()) == everything for agent in cluster.agents))
-    wait(lambda: len(cluster.ours[0].recorder.payloads) == 2 and len(cluster.ours[1].recorder.payloads) == 3)
-    assert {payload.decode() for _, payload in cluster.ours[1].recorder.payloads} == everything
+def test_events_of_each_agent_and_of_a_node_reach_all_others(cluster: MixedCluster) -> None:
+    cluster.let_go_node_leave()  # it does not take part in Serf's own protocol
+    sender, receiver = cluster.nodes
+
+    send_event(cluster.debian, "news", "of debian")
+    send_event(cluster.current, "news", "of current")
+    sender.membership.broadcast("news", b"of ours")
+
+    all_payloads = {"of debian", "of current", "of ours"}
+    wait_for_gossip(
+        "the events at both agents",
+        lambda: [set(agent.payloads("news").splitlines()) for agent in cluster.agents],
+        [all_payloads, all_payloads],
+    )
+    # A node does not receive its own event.
+    wait_for_gossip(
+        "the number of events at each node",
+        lambda: {node.name: len(node.recorder.payloads) for node in cluster.nodes},
+        {sender.name: 2, receiver.name: 3},
+    )
+    assert {payload.decode() for _, payload in receiver.recorder.payloads} == all_payloads

@@ -9,12 +9,12 @@ from lab.nodes.lab import Lab
 from tests.integration.engine_suite import EngineSuite
 
 
-@pytest.fixture(scope="module", params=[("serf",), ("swim", "serf")], ids=["serf", "mixed"])
+@pytest.fixture(scope="module", params=[pytest.param(("serf",), id="serf"), pytest.param(("swim", "serf"), id="mixed")])
 def shared_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """A lab of three nodes with these engines, which is not started yet."""
+    """A lab of three nodes that is not started yet. The nodes take the engines of the parameter in turn."""
     with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3"), request.param) as created:
         yield created
 
 
 class TestSerfAgents(EngineSuite):
-    pass
+    """Inherits all tests, which use the `shared_lab` above."""

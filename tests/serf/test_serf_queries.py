@@ -1,67 +1,80 @@
-"""Our nodes respond to the queries of a Serf agent, and to its vote on duplicate names."""
+"""Our nodes respond to the queries of a Serf agent. `serf_cluster.py` explains the terms.
+
+A *query* is a broadcast that each receiver acknowledges to the sender. Rykte sends none, but Serf's tools do. An agent
+also sends one if another member has its name: the members vote on whose name it is, and an agent that loses stops.
+"""
 
 import json
 from collections.abc import Iterator
 
 import pytest
 
-from lab.loopback.engines import PORT, fresh_host, wait
+from lab.loopback.engines import PORT, fresh_host
 from lab.loopback.serf_agent import SerfAgent
-from tests.serf.serf_cluster import Cluster, RykteNode
+from lab.waiting import wait_until
+from tests.serf.serf_cluster import GOSSIP_TIMEOUT_S, AgentCluster, RykteNode, running_agent_cluster
 
-EVERYBODY = {"agent", "rykte1", "rykte2", "rykte3"}
+ALL_MEMBERS = {"agent", "rykte1", "rykte2", "rykte3"}
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    """An agent and three engines, in two zones."""
-    with SerfAgent("agent", fresh_host(), PORT, {"zone": "b"}) as agent:
-        cluster = Cluster(agent, [RykteNode(f"rykte{number}") for number in (1, 2, 3)])
-        try:
-            cluster.form()
-            yield cluster
-        finally:
-            cluster.stop()
+def cluster() -> Iterator[AgentCluster]:
+    """An agent with the tag `zone=b`, and three nodes with `zone=a`."""
+    with running_agent_cluster(agent_tags={"zone": "b"}) as cluster:
+        yield cluster
 
 
-def acknowledged(agent: SerfAgent, *options: str) -> set[str]:
-    """Return the members that acknowledge a query with these options, as the agent counts them."""
-    found = json.loads(agent.ask("query", "-format=json", "-timeout=5s", *options, "uptime", "now"))
-    return set(found["Acks"] or [])
+def send_query(agent: SerfAgent, *options: str) -> set[str]:
+    """Run `serf query` with these options, and return the names of the members that have acknowledged it."""
+    result = json.loads(agent.ask("query", "-format=json", "-timeout=5s", *options, "any-name", "any-payload"))
+    return set(result["Acks"] or [])
 
 
-def test_queries_are_acknowledged(cluster: Cluster) -> None:
-    """All members acknowledge a query, directly and through two other members (`-relay-factor`)."""
-    assert acknowledged(cluster.agent) == EVERYBODY
-    assert acknowledged(cluster.agent, "-relay-factor=2") == EVERYBODY
-    assert acknowledged(cluster.agent, "-no-ack") == set()
-    assert cluster.agent.refusals() == []
+@pytest.mark.parametrize(
+    ("options", "acknowledged_by"),
+    [
+        pytest.param([], ALL_MEMBERS, id="plain"),
+        pytest.param(["-relay-factor=2"], ALL_MEMBERS, id="responses also travel through two other members"),
+        pytest.param(["-no-ack"], set(), id="no acknowledgement is wanted"),
+        pytest.param(["-node=rykte2", "-node=agent"], {"rykte2", "agent"}, id="only for the named members"),
+        pytest.param(["-tag", "zone=[ab]"], {"agent"}, id="our nodes ignore a query with a tag filter that they match"),
+    ],
+)
+def test_which_members_acknowledge_a_query(
+    cluster: AgentCluster, options: list[str], acknowledged_by: set[str]
+) -> None:
+    assert send_query(cluster.agent, *options) == acknowledged_by
+    assert cluster.agent.serious_complaints() == []
 
 
-def test_filters(cluster: Cluster) -> None:
-    """Our nodes respond to a query that names them, as an agent does, but not to queries with a tag filter."""
-    agent = cluster.agent
-    assert acknowledged(agent, "-node=rykte2", "-node=agent") == {"rykte2", "agent"}
-    assert acknowledged(agent, "-tag", "zone=[ab]") == {"agent"}
-    assert agent.refusals() == []
+def test_an_agent_with_the_name_of_our_node_loses_the_vote(cluster: AgentCluster) -> None:
+    namesake = cluster.nodes[0]
 
-
-def test_an_agent_with_our_name_stops(cluster: Cluster) -> None:
-    """If an agent has the name of one of our nodes, it asks the other members about the name, and stops."""
-    with SerfAgent("rykte1", fresh_host(), PORT) as impostor:
+    with SerfAgent(namesake.name, fresh_host(), PORT) as impostor:
         impostor.ask("join", f"{cluster.agent.host}:{PORT}")
-        wait(lambda: "minority in name conflict resolution" in impostor.log())
-    assert cluster.nodes[0].membership.alive
-    assert cluster.agent.statuses() == dict.fromkeys(EVERYBODY, "alive")
+        wait_until(
+            "the impostor logs that it has lost the vote",
+            impostor.log,
+            satisfies=lambda log: "minority in name conflict resolution" in log,
+            timeout_s=GOSSIP_TIMEOUT_S,
+        )
+
+    assert namesake.membership.alive
+    assert cluster.agent.statuses() == dict.fromkeys(ALL_MEMBERS, "alive")
 
 
-def test_a_node_with_the_agents_name(cluster: Cluster) -> None:
-    """A node that joins with the agent's name logs the conflict, and the agent stays in the cluster."""
+def test_a_node_with_the_name_of_the_agent_logs_the_conflict_and_displaces_nobody(cluster: AgentCluster) -> None:
     impostor = RykteNode("agent")
-    impostor.membership.start(impostor.recorder)
+    impostor.start()
     try:
         impostor.membership.join([(cluster.nodes[0].host, PORT)])
-        wait(lambda: "two nodes have the same name" in impostor.notices.events())
-        assert cluster.agent.statuses() == dict.fromkeys(EVERYBODY, "alive")
+
+        wait_until(
+            "the impostor logs the conflict",
+            impostor.notices.events,
+            satisfies=lambda events: "two nodes have the same name" in events,
+            timeout_s=GOSSIP_TIMEOUT_S,
+        )
+        assert cluster.agent.statuses() == dict.fromkeys(ALL_MEMBERS, "alive")
     finally:
-        impostor.membership.stop()
+        impostor.stop()
