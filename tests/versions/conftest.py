@@ -1,4 +1,7 @@
-"""Provides the fixtures and reports of `tests/integration`."""
+"""These tests use real containerds like those of `tests/integration`, and so reuse its fixtures and hooks.
+
+They take too long for each change, so only the periodic job `versions` runs them.
+"""
 
 from tests.integration.conftest import (
     mirror_pair,

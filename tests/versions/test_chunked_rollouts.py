@@ -1,29 +1,46 @@
-"""Rollouts with the parallel chunks that docs/how-to/large-images.md advises, from a registry with slow connections."""
+"""Rollouts work with the parallel chunks that docs/how-to/large-images.md advises.
+
+Some registries limit the speed of each connection. containerd can then download a layer in *chunks*, which are ranges
+on several connections at once. In a *rollout*, all nodes pull the same new image at the same time. The mirrors choose
+one node, the *root*, whose containerd downloads a layer from the registry, and the other nodes get its bytes from peers
+while it is still arriving. So the registry should send about one copy, although it sends it in chunks.
+"""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from http import HTTPStatus
 from pathlib import Path
 
 import pytest
 
 from lab.nodes.containerd import ADVISED_CHUNKS, ADVISED_CRI_CHUNKS, Release
+from lab.nodes.cri import Call, Outcome
 from lab.nodes.herd import pull_everywhere
 from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
+from lab.nodes.upstream import Request
 from lab.waiting import wait_until
 
 pytestmark = pytest.mark.containerd("containerd-2.4")
 
-#: A chunk then takes 2 s, which is the longest that the page advises.
+NODE_NAMES = ("n1", "n2", "n3")
+#: The speed of each connection to the registry. A chunk of 8 MiB then takes 2 s, the longest that the page advises.
 CONNECTION_MBIT = 32
+#: How many copies of the layers the registry may send. This leaves room for manifests and the headers of packets.
+MAX_COPIES = 1.1
+#: A third of the largest layer. A containerd that kept the chunks of a layer in memory would need more.
+MAX_CONTAINERD_MB = 1000
 
 
 @pytest.fixture
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Three running nodes with the default options. Each test has new ones, which know no speed of the registry."""
-    with Lab(release, ("n1", "n2", "n3")) as lab:
+    """Three running nodes whose containerds have the advised chunks, and whose mirrors have the default options.
+
+    Unlike in other files, each test gets a new lab, because mirrors remember the speed of the registry.
+    """
+    with Lab(release, NODE_NAMES) as lab:
         for node in lab.nodes.values():
             node.containerd.use_chunks()
         lab.heal()
@@ -31,14 +48,51 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-def peak_bytes(node: Node) -> int:
-    """Return the most memory that the node's containerd has had."""
-    return 1024 * int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{node.containerd.process.pid}/status").read_text())[1])
+@pytest.fixture
+def discarding_lab(release: Release) -> Iterator[Lab]:
+    """Like `shared_lab`, with the page's settings for containerds that delete each layer after unpacking it."""
+    with Lab(release, NODE_NAMES) as lab:
+        for node in lab.nodes.values():
+            node.containerd.discard_layers_and_use_chunks()
+        lab.heal()
+        lab.start_mirrors()
+        yield lab
 
 
-def test_the_page_advises_these_settings() -> None:
-    """The tests of this file are about the settings that users copy."""
+def finish_successfully(pulls: Iterable[Call]) -> list[Outcome]:
+    """Wait for the end of all pulls, and check that none has failed."""
+    outcomes = [pull.outcome() for pull in pulls]
+    assert all(outcome.ok for outcome in outcomes), outcomes
+    return outcomes
+
+
+def chunk_requests(lab: Lab) -> list[Request]:
+    """Return the requests to which the registry has responded with a range."""
+    return [request for request in lab.upstream.requests() if request.status == HTTPStatus.PARTIAL_CONTENT]
+
+
+def copies_sent(lab: Lab, *images: Image) -> float:
+    """Return all bytes that the registry has sent, as a multiple of the size of these images' layers."""
+    layer_bytes = sum(layer.size for image in images for layer in image.layers)
+    return lab.upstream.namespace.sent_bytes() / layer_bytes
+
+
+def containerd_peak_mb(node: Node) -> int:
+    """Return the most memory that the node's containerd has used since its start."""
+    status = Path(f"/proc/{node.containerd.process.pid}/status").read_text()
+    (kibibytes,) = re.findall(r"VmHWM:\s+(\d+) kB", status)
+    return int(kibibytes) * 1024 // 1_000_000
+
+
+def find_root(lab: Lab, layer_digest: str) -> Node:
+    """Return the node that got the first chunk of this layer from the registry."""
+    first_request = next(request for request in lab.upstream.requests() if layer_digest in request.path)
+    return next(node for node in lab.nodes.values() if node.namespace.address == first_request.client)
+
+
+def test_the_page_advises_the_settings_that_are_tested_here() -> None:
     page = (Path(__file__).parents[2] / "docs/how-to/large-images.md").read_text()
+
     assert ADVISED_CHUNKS in page
     assert ADVISED_CRI_CHUNKS in page
 
@@ -52,79 +106,87 @@ def test_the_page_advises_these_settings() -> None:
         pytest.param([Image.of(name, 70 * MEBIBYTE, 20 * MEBIBYTE, MEBIBYTE) for name in "abc"], id="three images"),
     ],
 )
-def test_one_download(shared_lab: Lab, images: list[Image]) -> None:
-    """No pull fails, the registry sends about one copy in chunks, and containerd keeps no huge layer in memory."""
-    upstream = shared_lab.upstream
-    layers = [layer for image in images for layer in image.layers]
-    with upstream.slow_connections(CONNECTION_MBIT):
-        calls = pull_everywhere(shared_lab, *images, timeout_s=800)
-        outcomes = [call.outcome() for each in calls.values() for call in each]
-    copies = upstream.namespace.sent_bytes() / sum(layer.size for layer in layers)
-    peaks_mb = [peak_bytes(node) // 1_000_000 for node in calls]
-    print(f"{max(each.seconds for each in outcomes):.0f} s, {copies:.2f} copies, containerds with {peaks_mb} MB")
-    assert all(each.ok for each in outcomes), outcomes
-    assert sum(each.status == 206 for each in upstream.requests()) > 1.5 * len(layers)
-    assert copies <= 1.1
-    assert max(peaks_mb) < 1000
+def test_a_rollout_costs_the_registry_one_copy_and_containerd_little_memory(
+    shared_lab: Lab, images: list[Image]
+) -> None:
+    with shared_lab.upstream.slow_connections(CONNECTION_MBIT):
+        pulls_by_node = pull_everywhere(shared_lab, *images, timeout_s=800)
+        outcomes = finish_successfully(pull for pulls in pulls_by_node.values() for pull in pulls)
+
+    copies = copies_sent(shared_lab, *images)
+    peaks_mb = [containerd_peak_mb(node) for node in shared_lab.nodes.values()]
+    slowest_s = max(outcome.seconds for outcome in outcomes)
+    print(f"{slowest_s:.0f} s, {copies:.2f} copies, containerds with {peaks_mb} MB")
+    assert copies <= MAX_COPIES
+    assert max(peaks_mb) < MAX_CONTAINERD_MB
+
+    # Without chunks, there would be at most one range for each layer. The smallest layers fit into a single chunk.
+    layer_count = sum(len(image.layers) for image in images)
+    assert len(chunk_requests(shared_lab)) > 1.5 * layer_count
 
 
-def test_nodes_that_discard_layers(release: Release) -> None:
-    """With the CRI plugin's settings, the registry sends about one copy in chunks, and a later node needs none."""
+def test_nodes_that_discard_layers_share_one_copy_also_with_a_later_node(discarding_lab: Lab) -> None:
+    lab = discarding_lab
+    *early_nodes, late_node = lab.nodes.values()
     image = Image.of("discarded", 70 * MEBIBYTE)
     (layer,) = image.layers
-    with Lab(release, ("n1", "n2", "n3")) as lab:
-        *first_nodes, later = lab.nodes.values()
-        for node in lab.nodes.values():
-            node.containerd.discard_layers_and_use_chunks()
-        lab.heal()
-        lab.start_mirrors()
-        lab.upstream.push(image, "discarded", "v1")
+    lab.upstream.push(image, "discarded", "v1")
 
-        with lab.upstream.slow_connections(CONNECTION_MBIT):
-            calls = [node.start_pull("discarded:v1", timeout_s=120) for node in first_nodes]
-            outcomes = [call.outcome() for call in calls]
-        assert all(each.ok for each in outcomes), outcomes
-        assert sum(each.status == 206 and layer.digest in each.path for each in lab.upstream.requests()) >= 8
-        assert lab.upstream.namespace.sent_bytes() <= 1.1 * layer.size
+    # Two nodes pull at the same time.
+    with lab.upstream.slow_connections(CONNECTION_MBIT):
+        pulls = [node.start_pull("discarded:v1", timeout_s=120) for node in early_nodes]
+        finish_successfully(pulls)
+    chunks = [request for request in chunk_requests(lab) if layer.digest in request.path]
+    assert len(chunks) >= 8  # the layer has eight whole chunks of 8 MiB
+    assert copies_sent(lab, image) <= MAX_COPIES
 
-        for node in first_nodes:
-            node.collect_garbage()
-        wait_until_known(*image.digests, holder=first_nodes[0], at=later)
-        lab.pull_from_peers(later, f"discarded@{image.digest}")
+    # Their mirrors keep the layer from the garbage collector, so the third node does not need the registry.
+    for node in early_nodes:
+        node.collect_garbage()
+    wait_until_known(*image.digests, holder=early_nodes[0], at=late_node)
+    lab.pull_from_peers(late_node, f"discarded@{image.digest}")
 
 
-@pytest.mark.parametrize("is_silent", [False, True], ids=["its processes are killed", "its machine vanishes"])
-def test_the_root_dies(shared_lab: Lab, is_silent: bool) -> None:
-    """The other nodes finish a layer of which the root has passed on some chunks."""
+@pytest.mark.parametrize(
+    "cuts_network", [pytest.param(False, id="its processes are killed"), pytest.param(True, id="its machine vanishes")]
+)
+def test_the_other_nodes_finish_a_layer_whose_root_dies(shared_lab: Lab, cuts_network: bool) -> None:
     image = Image.of("orphan", 200 * MEBIBYTE)
-    upstream = shared_lab.upstream
-    with upstream.slow_connections(CONNECTION_MBIT):
-        calls = pull_everywhere(shared_lab, image)
+    (layer,) = image.layers
+
+    with shared_lab.upstream.slow_connections(CONNECTION_MBIT):
+        pulls_by_node = pull_everywhere(shared_lab, image)
         wait_until(
-            "the layer is shared", lambda: any(it.namespace.sent_bytes() > 30 * MEBIBYTE for it in calls), timeout_s=60
+            "a node has passed on a few chunks",
+            lambda: {node.name: node.namespace.sent_bytes() for node in pulls_by_node},
+            satisfies=lambda sent_bytes: max(sent_bytes.values()) > 30 * MEBIBYTE,
+            timeout_s=60,
         )
-        address = next(each.client for each in upstream.requests() if image.layers[0].digest in each.path)
-        root = next(node for node in calls if node.namespace.address == address)
-        if is_silent:
-            root.namespace.cut()
+
+        root = find_root(shared_lab, layer.digest)
+        if cuts_network:
+            root.namespace.cut()  # the peers then don't even see their connections end
         root.rykte.process.kill()
         root.containerd.process.kill()
-        outcomes = {node: call.outcome() for node, (call,) in calls.items()}
-    print(f"{upstream.namespace.sent_bytes() / image.layers[0].size:.2f} copies")
-    assert not outcomes.pop(root).ok
-    assert all(outcome.ok and node.has_whole(image) for node, outcome in outcomes.items()), outcomes
+        outcomes = {node: pull.outcome() for node, (pull,) in pulls_by_node.items()}
+
+    print(f"{copies_sent(shared_lab, image):.2f} copies")
+    assert not outcomes[root].ok, "the root had finished before it was killed"
+    for survivor in shared_lab.nodes_except(root):
+        assert outcomes[survivor].ok, outcomes[survivor]
+        assert survivor.has_whole(image)
 
 
-def test_an_outage(shared_lab: Lab) -> None:
-    """While the registry is down, two nodes get a tag's layers of several chunks from the third."""
+def test_layers_of_several_chunks_come_from_a_peer_while_the_registry_is_down(shared_lab: Lab) -> None:
     image = Image.of("held", 70 * MEBIBYTE, 20 * MEBIBYTE)
     holder, *others = shared_lab.nodes.values()
     shared_lab.upstream.push(image, "held", "v1")
     holder.pull("held:v1")
-    for node in others:
-        wait_until_known(*image.digests, holder=holder, at=node)
+    wait_until_known(*image.digests, holder=holder, at=others)
     shared_lab.upstream.process.stop()
-    calls = [node.start_pull("held:v1", timeout_s=120) for node in others]
-    outcomes = [call.outcome() for call in calls]
-    assert all(each.ok for each in outcomes), outcomes
-    assert all(node.has_whole(image) for node in others)
+
+    pulls = [node.start_pull("held:v1", timeout_s=120) for node in others]
+
+    finish_successfully(pulls)
+    for node in others:
+        assert node.has_whole(image)

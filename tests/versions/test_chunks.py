@@ -2,11 +2,17 @@
 
 If a chunk fails, the whole pull fails, and containerd asks no other host. So the mirror responds to the first request,
 for `bytes=0-`, with the whole layer. containerd then uses a single stream, which it can resume from another host.
+
+A *holder* is a node that has the image. The tests share one lab, so each has an image and a tag of its own.
 """
+
+import math
+from http import HTTPStatus
 
 import pytest
 
 from lab.nodes.containerd import CHUNK_BYTES
+from lab.nodes.cri import Call
 from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
@@ -17,7 +23,8 @@ from lab.waiting import wait_until
 pytestmark = pytest.mark.containerd("containerd-2.4-chunks")
 
 LAYER_BYTES = 24 * MEBIBYTE
-MIRROR_GAVE_THE_WHOLE = "remote host ignored content range, forcing parallelism to 1"
+#: containerd logs this if it has asked for the first chunk, and got the whole layer.
+SINGLE_STREAM_MESSAGE = "remote host ignored content range, forcing parallelism to 1"
 
 
 @pytest.fixture
@@ -28,77 +35,100 @@ def lab(shared_lab: Lab) -> Lab:
     return shared_lab
 
 
-def chunks(requests: list[Request], image: Image) -> list[Request]:
-    """Return the requests for parts of the image's layer."""
-    return [request for request in requests if request.path.endswith(image.layers[0].digest) and request.status == 206]
+def push_image(lab: Lab, *, tag: str) -> Image:
+    """Push a new image with one layer to the repository `team/chunks`."""
+    image = Image.of(f"chunks-{tag}", LAYER_BYTES)
+    lab.upstream.push(image, "team/chunks", tag)
+    return image
 
 
-def chunks_refused(node: Node) -> int:
+def count_chunks(requests: list[Request], image: Image) -> int:
+    """Return for how many of these requests the registry has sent a range of the image's layer."""
+    (layer,) = image.layers
+    layer_requests = [request for request in requests if request.path.endswith(layer.digest)]
+    return len([request for request in layer_requests if request.status == HTTPStatus.PARTIAL_CONTENT])
+
+
+def count_single_streams(node: Node) -> int:
     """Return how often this node's containerd got a whole layer instead of the first chunk."""
-    return node.containerd.process.log.read_text().count(MIRROR_GAVE_THE_WHOLE)
+    return node.containerd.process.log.read_text().count(SINGLE_STREAM_MESSAGE)
 
 
-def test_chunks_are_used(lab: Lab):
-    """Without a mirror, this containerd does download a layer from the registry in chunks."""
-    image = Image.of("chunks-upstream", LAYER_BYTES)
-    lab.upstream.push(image, "team/chunks", "upstream")
+def start_slow_pull(puller: Node, reference: str, *, holder: Node) -> Call:
+    """Slow the holder down, start a pull, and return it when the holder has sent the first 4 MiB of the layer."""
+    holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
+    sent_before = holder.namespace.sent_bytes()
+    pull = puller.start_pull(reference)
+    wait_until(
+        "the holder has sent 4 MiB",
+        lambda: holder.namespace.sent_bytes() - sent_before,
+        satisfies=lambda sent_bytes: sent_bytes > 4 * MEBIBYTE,
+        timeout_s=20,
+    )
+    return pull
+
+
+def test_a_layer_that_no_peer_has_comes_from_the_registry_in_chunks(lab: Lab) -> None:
+    """This shows that the containerd of the other tests really uses chunks."""
+    image = push_image(lab, tag="upstream")
     node = lab.nodes["n1"]
+
     node.pull("team/chunks:upstream")
+
     assert node.has_whole(image)
-    assert len(chunks(lab.upstream.requests(), image)) == -(-image.layers[0].size // CHUNK_BYTES)
+    assert count_chunks(lab.upstream.requests(), image) == math.ceil(image.layers[0].size / CHUNK_BYTES)
 
 
-def test_a_peer_serves_in_one_stream(lab: Lab):
-    """A peer sends the layer in one stream, and nothing comes from the registry."""
-    image = Image.of("chunks-peer", LAYER_BYTES)
-    lab.upstream.push(image, "team/chunks", "peer")
-    first, second = lab.nodes["n1"], lab.nodes["n2"]
-    first.pull("team/chunks:peer")
-    wait_until_served("team/chunks:peer", *image.digests, holder=first, at=second)
+def test_a_peer_sends_a_layer_in_one_stream(lab: Lab) -> None:
+    image = push_image(lab, tag="peer")
+    holder = lab.nodes["n1"]
+    puller = lab.nodes["n2"]
+    holder.pull("team/chunks:peer")
+    wait_until_served("team/chunks:peer", *image.digests, holder=holder, at=puller)
     lab.upstream.process.stop()
-    before = chunks_refused(second)
-    second.pull(f"team/chunks@{image.digest}")
-    assert second.has_whole(image)
-    assert chunks_refused(second) > before
+    single_streams_before = count_single_streams(puller)
+
+    puller.pull(f"team/chunks@{image.digest}")
+
+    assert puller.has_whole(image)
+    assert count_single_streams(puller) > single_streams_before
 
 
-def test_the_only_holder_is_lost(lab: Lab):
-    """If the only holder stops while sending a layer, the rest comes from the registry in chunks. The pull succeeds."""
-    image = Image.of("chunks-lost", LAYER_BYTES)
-    lab.upstream.push(image, "team/chunks", "lost")
-    holder, puller = lab.nodes["n1"], lab.nodes["n3"]
+def test_the_rest_of_a_layer_comes_from_the_registry_in_chunks_if_its_only_holder_dies(lab: Lab) -> None:
+    image = push_image(lab, tag="lost")
+    holder = lab.nodes["n1"]
+    puller = lab.nodes["n3"]
+    # By default, the puller's mirror would give up the slow holder before it dies.
     puller.rykte.stop()
-    puller.rykte.options = ("--max-slowdown", "off")  # or else the registry would take over before the holder stops
+    puller.rykte.options = ("--max-slowdown", "off")
     lab.start_mirrors(puller.name)
     holder.pull("team/chunks:lost")
     wait_until_known(*image.digests, holder=holder, at=puller)
-    holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
-    seen, sent = len(lab.upstream.requests()), holder.namespace.sent_bytes()
-    call = puller.start_pull("team/chunks:lost")
-    wait_until(
-        "the holder is serving the layer", lambda: holder.namespace.sent_bytes() > sent + 4 * MEBIBYTE, timeout_s=20
-    )
+    earlier_request_count = len(lab.upstream.requests())
+
+    pull = start_slow_pull(puller, "team/chunks:lost", holder=holder)
     holder.rykte.process.kill()
-    assert call.outcome().ok
+
+    assert pull.outcome().ok
     assert puller.has_whole(image)
-    assert 1 < len(chunks(lab.upstream.requests()[seen:], image)) < LAYER_BYTES // CHUNK_BYTES
+    new_requests = lab.upstream.requests()[earlier_request_count:]
+    chunks_of_whole_layer = LAYER_BYTES // CHUNK_BYTES
+    assert 1 < count_chunks(new_requests, image) < chunks_of_whole_layer
 
 
-def test_an_interrupted_layer_while_the_registry_is_down(lab: Lab):
-    """A peer sends the rest of an interrupted layer, again in one stream."""
-    image = Image.of("chunks-down", LAYER_BYTES)
-    lab.upstream.push(image, "team/chunks", "down")
-    holder, puller, reference = lab.nodes["n1"], lab.nodes["n2"], f"team/chunks@{image.digest}"
+def test_a_peer_completes_the_layer_of_a_cancelled_pull_while_the_registry_is_down(lab: Lab) -> None:
+    image = push_image(lab, tag="down")
+    reference = f"team/chunks@{image.digest}"
+    holder = lab.nodes["n1"]
+    puller = lab.nodes["n2"]
     holder.pull(reference)
     wait_until_known(*image.digests, holder=holder, at=puller)
     lab.upstream.process.stop()
-    holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
-    sent, call = holder.namespace.sent_bytes(), puller.start_pull(reference)
-    wait_until(
-        "the holder is serving the layer", lambda: holder.namespace.sent_bytes() > sent + 4 * MEBIBYTE, timeout_s=20
-    )
-    call.cancel()
-    call.outcome()
+
+    first_pull = start_slow_pull(puller, reference, holder=holder)
+    first_pull.cancel()
+    first_pull.outcome()  # waits for its end
     holder.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
     puller.pull(reference)
+
     assert puller.has_whole(image)

@@ -1,6 +1,11 @@
-"""Two hosts with Docker Engine and the containerd image store, set up as in docs/how-to/docker.md."""
+"""The mirror works with Docker Engine and its containerd image store, set up as in docs/how-to/docker.md.
+
+Docker uses containerd's hosts.toml and content store, but pulls by itself and not through CRI. The tests share two
+hosts: the *holder*, whose Docker gets each image first, and the *puller*, which should then get it from the holder.
+"""
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -10,117 +15,157 @@ from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import NAME as REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 
 pytestmark = pytest.mark.containerd("containerd-2")
 
-Hosts = dict[Node, Docker]
-Use = Callable[[Docker, str], str]
+#: The only repository whose tags the mirrors resolve themselves if the registry fails.
+STALE_REPOSITORY = "fallback"
 
 
-def pull(docker: Docker, name: str) -> str:
-    return docker.run("pull", f"{NAME}/{name}:v1")
+@dataclass
+class DockerHost:
+    node: Node
+    docker: Docker
 
 
-def build(docker: Docker, name: str) -> str:
-    return docker.run("build", "--tag", f"built-on-{name}", "-", text=f"FROM {NAME}/{name}:v1\nCOPY <<END /a\nb\nEND\n")
+def pull(host: DockerHost, repository: str) -> str:
+    return host.docker.run("pull", f"{REGISTRY}/{repository}:v1")
+
+
+def build(host: DockerHost, repository: str) -> str:
+    """Build an image on top of the repository's image, which Docker has to download for that."""
+    dockerfile = f"FROM {REGISTRY}/{repository}:v1\nCOPY <<END /a\nb\nEND\n"
+    return host.docker.run("build", "--tag", f"built-on-{repository}", "-", text=dockerfile)
+
+
+#: One of the two ways in which Docker downloads the image of a repository: `pull` or `build`.
+Download = Callable[[DockerHost, str], str]
+
+
+@dataclass
+class HostPair:
+    lab: Lab
+    holder: DockerHost
+    puller: DockerHost
+
+    def share_new_image(self, repository: str, *, by: Download = pull, mebibytes: int = 5) -> Image:
+        """Push a new image, let the holder download it, and wait until the puller's mirror knows that."""
+        image = Image.of(repository, mebibytes * MEBIBYTE, 1000)
+        self.lab.upstream.push(image, repository, "v1")
+        by(self.holder, repository)
+        wait_until_known(*image.digests, holder=self.holder.node, at=self.puller.node)
+        return image
 
 
 @pytest.fixture(scope="module")
-def hosts(shared_lab: Lab) -> Iterator[Hosts]:
-    """Two hosts whose mirrors allow stale tags for one repository."""
-    hosts = {node: shared_lab.docker(node) for node in (shared_lab.nodes["n1"], shared_lab.nodes["n2"])}
+def hosts(shared_lab: Lab) -> Iterator[HostPair]:
+    nodes = [shared_lab.nodes["n1"], shared_lab.nodes["n2"]]
+    holder, puller = (DockerHost(node, shared_lab.docker(node)) for node in nodes)
     try:
-        for node, docker in hosts.items():
-            docker.start(**{"insecure-registries": [NAME]})
-            node.rykte.options = ("--containerd-namespace", "moby", "--docker-socket", str(docker.socket))
-            node.rykte.options += ("--stale-tags", "/fallback")
+        for host in (holder, puller):
+            host.docker.start(**{"insecure-registries": [REGISTRY]})
+            host.node.rykte.options = (
+                "--containerd-namespace=moby",
+                f"--docker-socket={host.docker.socket}",
+                f"--stale-tags=/{STALE_REPOSITORY}",
+            )
         shared_lab.start_upstream()
         shared_lab.start_mirrors("n1", "n2")
-        for docker in hosts.values():
-            wait_until("Docker responds", docker.answers, timeout_s=30)
-        yield hosts
+        for host in (holder, puller):
+            wait_until(f"Docker responds on {host.node.name}", host.docker.answers, timeout_s=30)
+        yield HostPair(shared_lab, holder, puller)
     finally:
-        for docker in hosts.values():
-            docker.process.stop()
+        for host in (holder, puller):
+            host.docker.process.stop()
 
 
-def held(lab: Lab, hosts: Hosts, use: Use, name: str, mebibytes: int = 5) -> Image:
-    """Return a new image that the first host has used."""
-    (holder, docker), (other, _) = hosts.items()
-    image = Image.of(name, mebibytes * MEBIBYTE, 1000)
-    lab.upstream.push(image, name, "v1")
-    use(docker, name)
-    wait_until_known(*image.digests, holder=holder, at=other)
-    return image
+def wait_for_findings(node: Node, expected: set[str]) -> None:
+    """Wait until the node's doctor finds exactly these faults, apart from its general notice about Docker's outages."""
+
+    def finding_names() -> set[str]:
+        return {finding["name"] for finding in node.rykte.diagnose()["findings"]} - {"docker-outages-unnoticed"}
+
+    wait_until_equal("the doctor's findings", finding_names, expected, timeout_s=30)
 
 
-def found(node: Node) -> set[str]:
-    return {each["name"] for each in node.rykte.diagnose()["findings"]} - {"docker-outages-unnoticed"}
+@pytest.mark.parametrize("download", [pull, build])
+def test_layers_come_from_the_peer(hosts: HostPair, download: Download) -> None:
+    repository = download.__name__
+    image = hosts.share_new_image(repository, by=download)
+    bytes_from_peers = partial(hosts.puller.node.rykte.sample, "rykte_peer_bytes_total")
+    bytes_before = bytes_from_peers()
+
+    download(hosts.puller, repository)
+
+    assert hosts.puller.node.has_whole(image)
+    assert bytes_from_peers() > bytes_before
 
 
-@pytest.mark.parametrize("use", [pull, build])
-def test_layers_come_from_the_peer(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
-    """The second host gets the image through its mirror, which counts the bytes from the peer."""
-    image, node = held(shared_lab, hosts, use, use.__name__), shared_lab.nodes["n2"]
-    before = node.rykte.sample("rykte_peer_bytes_total")
-    use(hosts[node], use.__name__)
-    assert node.has_whole(image)
-    assert node.rykte.sample("rykte_peer_bytes_total") > before
+def test_a_push_reaches_the_registry_although_the_mirror_is_first_in_hosts_toml(hosts: HostPair) -> None:
+    image = hosts.share_new_image("pushed")
+    hosts.holder.docker.run("tag", f"{REGISTRY}/pushed:v1", f"{REGISTRY}/copy:v1")
+
+    output = hosts.holder.docker.run("push", f"{REGISTRY}/copy:v1")
+
+    assert image.manifest.digest in output
 
 
-def test_push(shared_lab: Lab, hosts: Hosts) -> None:
-    """A push goes to the registry, although the mirror comes first in hosts.toml."""
-    image, docker = held(shared_lab, hosts, pull, "pushed"), hosts[shared_lab.nodes["n1"]]
-    docker.run("tag", f"{NAME}/pushed:v1", f"{NAME}/copy:v1")
-    assert image.manifest.digest in docker.run("push", f"{NAME}/copy:v1")
+@pytest.mark.parametrize("download", [pull, build])
+def test_the_rest_comes_from_the_registry_if_the_holder_is_much_too_slow(hosts: HostPair, download: Download) -> None:
+    repository = f"late-{download.__name__}"
+    image = hosts.share_new_image(repository, by=download, mebibytes=30)
+    count_fallbacks = partial(hosts.puller.node.rykte.sample, "rykte_pulls_total", outcome="done", fell_back="yes")
+    fallbacks_before = count_fallbacks()
 
-
-@pytest.mark.parametrize("use", [pull, build])
-def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
-    """The deadline applies to Docker: it gets the rest from the registry if the holder is much too slow."""
-    holder, node = hosts
-    fell_back = partial(node.rykte.sample, "rykte_pulls_total", outcome="done", fell_back="yes")
-    image, before = held(shared_lab, hosts, use, name := f"late-{use.__name__}", 30), fell_back()
-    holder.namespace.slow_down(8)
+    hosts.holder.node.namespace.slow_down(megabit_per_s=8)  # needs 30 s for the image
     try:
-        use(hosts[node], name)
+        download(hosts.puller, repository)
     finally:
-        holder.namespace.full_speed()
-    assert node.has_whole(image)
-    wait_until("the pull is counted as a fallback", lambda: fell_back() > before, timeout_s=30)
+        hosts.holder.node.namespace.full_speed()
+
+    assert hosts.puller.node.has_whole(image)
+    wait_until(
+        f"more than {fallbacks_before} pulls are counted as fallbacks",
+        count_fallbacks,
+        satisfies=lambda count: count > fallbacks_before,
+        timeout_s=30,
+    )
 
 
-def test_stale_tags(shared_lab: Lab, hosts: Hosts) -> None:
-    """Without CRI, a repeated pull gets a stale tag from the peer while the registry is down."""
-    holder, node = hosts
-    image = held(shared_lab, hosts, pull, "fallback", 1)
-    wait_until_known(f"{NAME}/fallback:v1", holder=holder, at=node)
-    shared_lab.upstream.process.kill()
+def test_a_repeated_pull_gets_a_stale_tag_from_the_peer_while_the_registry_is_down(hosts: HostPair) -> None:
+    image = hosts.share_new_image(STALE_REPOSITORY, mebibytes=1)
+    wait_until_known(f"{REGISTRY}/{STALE_REPOSITORY}:v1", holder=hosts.holder.node, at=hosts.puller.node)
+
+    hosts.lab.upstream.process.kill()
     try:
-        wait_until("the cluster resolves the tag", partial(pull, hosts[node], "fallback"), timeout_s=20)
+        wait_until("one of Docker's pulls succeeds", partial(pull, hosts.puller, STALE_REPOSITORY), timeout_s=20)
     finally:
-        shared_lab.start_upstream()
-    assert node.has_whole(image)
+        hosts.lab.start_upstream()
+
+    assert hosts.puller.node.has_whole(image)
 
 
-def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
-    """With Docker's test pull, the doctor finds a missing file, an ignored setting and the classic store."""
-    node = shared_lab.nodes["n1"]
-    held(shared_lab, hosts, build, "inspected", 1)  # Docker names the built image as one of Docker Hub
+def test_the_doctor_finds_each_mistake_in_the_set_up_of_docker(hosts: HostPair) -> None:
+    """This test is the last one, because it leaves the holder's Docker misconfigured."""
+    node = hosts.holder.node
+    docker = hosts.holder.docker
+
+    # A built image has no registry in its name, so it counts as one of Docker Hub, which lacks a hosts.toml of its own.
+    hosts.share_new_image("inspected", by=build, mebibytes=1)
     node.rykte.add_to_containerd("_default")
-    wait_until_equal(
-        "the registry without its own file is found", lambda: found(node), {"hosts-single-entry"}, timeout_s=30
-    )
+    wait_for_findings(node, {"hosts-single-entry"})
+
+    # With that file, all is well. There is not even the notice about outages, since the mirror has `--stale-tags`.
     node.rykte.add_to_containerd("docker.io")
-    wait_until_equal(
-        "the doctor has checked everything, and found nothing", lambda: node.rykte.doctor()[0], 0, timeout_s=30
-    )
-    assert node.rykte.diagnose()["findings"] == []  # no notice about outages, since the mirror has stale tags
-    hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})
-    wait_until_equal("the setting is found", lambda: found(node), {"docker-settings-ignored"}, timeout_s=30)
-    hosts[node].start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})
-    wait_until_equal(
-        "the store is found", lambda: found(node), {"docker-store-classic", "mirror-not-asked"}, timeout_s=30
-    )
+    wait_until("`rykte doctor` exits with 0", node.rykte.doctor, satisfies=lambda result: result[0] == 0, timeout_s=30)
+    assert node.rykte.diagnose()["findings"] == []
+
+    # Docker has a setting for a registry that it ignores in favour of hosts.toml.
+    docker.start(**{"insecure-registries": ["plain.test:5000"]})
+    wait_for_findings(node, {"docker-settings-ignored"})
+
+    # With its classic image store, Docker does not read hosts.toml at all.
+    docker.start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})
+    wait_for_findings(node, {"docker-store-classic", "mirror-not-asked"})

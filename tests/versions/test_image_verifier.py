@@ -1,9 +1,16 @@
-"""containerd's image verifier refuses an image after the registry has given its digest. That is no outage."""
+"""An image that containerd's verifier refuses is not mistaken for an outage of the registry.
+
+An *image verifier* is a program that containerd runs after the registry has resolved a tag, for example to demand a
+signature. If the mirror took a refusal for an outage, it would resolve the tag itself, and the pod would silently get
+the old, signed image. The verifier also runs during a *check*, the request that the mirror lets containerd send in
+order to learn whether a registry works.
+"""
 
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -13,62 +20,97 @@ from app.oci.key import parse_image_name
 from app.upstream.check import RegistryChecker
 from app.upstream.result import UNKNOWN, WORKS
 from lab.nodes.containerd import Release
+from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, pull_and_share, try_pull
 from tests.integration.scripted import STALE, ScriptedRegistry, at_once
 
-#: Its arguments are `-name NAME -digest DIGEST`. It takes so long to refuse an image that the mirror checks the
-#: registry meanwhile, and its reason sounds like an outage.
-_VERIFIER = """#!/bin/sh
-grep -q "$4" {signed} || {{ sleep 7; echo "no signatures found: dial tcp: lookup rekor.test: no such host"; exit 1; }}
+pytestmark = pytest.mark.containerd("containerd-2", "containerd-2.4")
+
+#: The verifier takes so long to refuse an image that the mirror checks the registry meanwhile.
+REFUSAL_S = 7
+#: containerd calls it with `-name NAME -digest DIGEST`. Its reason for a refusal sounds like an outage on purpose.
+VERIFIER_SCRIPT = """#!/bin/sh
+grep -q "$4" {signed_digests} && exit 0
+sleep {refusal_s}
+echo "no signatures found: dial tcp: lookup rekor.test: no such host"
+exit 1
 """
-_SETTINGS = '[plugins."io.containerd.image-verifier.v1.bindir"]\nbin_dir = "{}"\nper_verifier_timeout = "60s"\n'
-#: The kubelet's pause before each attempt.
-_BACK_OFFS_S = 0, 10, 20
+VERIFIER_SETTINGS = """[plugins."io.containerd.image-verifier.v1.bindir"]
+bin_dir = "{directory}"
+per_verifier_timeout = "60s"
+"""
+#: The kubelet's pause before each attempt to pull an image.
+KUBELET_BACK_OFFS_S = (0, 10, 20)
+
+
+def signed_digests_file(lab: Lab) -> Path:
+    return lab.directory / "signed"
+
+
+def sign(lab: Lab, *images: Image) -> None:
+    """Let the verifier accept these images."""
+    with signed_digests_file(lab).open("a") as file:
+        file.writelines(f"{image.digest}\n" for image in images)
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """A holder, and a node with a verifier."""
+    """Two nodes that are set up as by the chart: `node` has the verifier, and `holder` has none."""
     with chart_lab(release, ("holder", "node")) as lab:
-        verifier, config = lab.directory / "verifiers/verify", lab.nodes["node"].containerd.config
+        verifier = lab.directory / "verifiers/verify"
         verifier.parent.mkdir()
-        verifier.write_text(_VERIFIER.format(signed=lab.directory / "signed"))
+        verifier.write_text(VERIFIER_SCRIPT.format(signed_digests=signed_digests_file(lab), refusal_s=REFUSAL_S))
         verifier.chmod(0o755)
-        config.write_text(config.read_text() + _SETTINGS.format(verifier.parent))
+
+        config = lab.nodes["node"].containerd.config
+        config.write_text(config.read_text() + VERIFIER_SETTINGS.format(directory=verifier.parent))
         install_mirrors(lab)
         yield lab
 
 
-@pytest.mark.containerd("containerd-2", "containerd-2.4")
-def test_a_tag_moves_to_an_unsigned_image(shared_lab: Lab) -> None:
-    """No attempt gets the old image, another tag follows the registry, and nothing blames the registry or a secret."""
+def move_tag_to_unsigned_image_and_pull(lab: Lab, repository: str) -> None:
+    holder = lab.nodes["holder"]
+    node = lab.nodes["node"]
+    with ScriptedRegistry(lab) as registry:
+        # The holder has the old images of two tags. Then both tags move, but only the other tag's new image is signed.
+        other_repository = f"{repository}-web"
+        name, old = registry.push(repository, "old")
+        other_name, other_old = registry.push(other_repository, "old")
+        pull_and_share(holder, name, old, with_node=node)
+        pull_and_share(holder, other_name, other_old, with_node=node)
+        registry.push(repository, "new")
+        _, other_new = registry.push(other_repository, "new")
+        sign(lab, old, other_old, other_new)
 
-    holder, node = shared_lab.nodes.values()
+        # No attempt gets the old image.
+        for pause_s in KUBELET_BACK_OFFS_S:
+            time.sleep(pause_s)
+            assert "no signatures found" in try_pull(node, name).message, repository
 
-    def play(repository: str) -> None:
-        with ScriptedRegistry(shared_lab) as registry:
-            olds = dict(registry.push(each, "old") for each in (repository, f"{repository}-web"))
-            for name, old in olds.items():
-                pull_and_share(holder, name, old, with_node=node)
-            (name, _), (web_name, web) = (registry.push(each, "new") for each in (repository, f"{repository}-web"))
-            with (shared_lab.directory / "signed").open("a") as signed:
-                signed.writelines(f"{image.digest}\n" for image in (*olds.values(), web))
-            for pause_s in _BACK_OFFS_S:
-                time.sleep(pause_s)
-                assert "no signatures found" in try_pull(node, name).message, repository
-            assert try_pull(node, web_name).image_id == web.config.digest, repository
-            assert node.rykte.api("status")["registries"].get(registry.name) != "down", repository
-        assert not finished_pulls(node, name), repository
+        # The other tag still follows the registry, which does not count as down.
+        assert try_pull(node, other_name).image_id == other_new.config.digest, repository
+        assert node.rykte.api("status")["registries"].get(registry.name) != "down", repository
 
-    at_once(play, ["public", "private", f"private-{STALE}"])
+    # The mirror lists no failed pull, whose problem would blame the registry or a secret.
+    assert not finished_pulls(node, name), repository
 
 
-@pytest.mark.containerd("containerd-2", "containerd-2.4")
+def test_a_tag_that_moves_to_an_unsigned_image_never_yields_the_old_one(shared_lab: Lab) -> None:
+    repositories = ["public", "private", f"private-{STALE}"]
+
+    at_once(partial(move_tag_to_unsigned_image_and_pull, shared_lab), repositories)
+
+
 def test_checks_run_the_verifier(shared_lab: Lab) -> None:
-    """Its verdict shows that the registry works, and a check that ends before the verdict is no failure."""
+    """A refusal shows that the registry works, and a check that times out before the refusal shows nothing."""
     containerd = shared_lab.nodes["node"].containerd
     with ScriptedRegistry(shared_lab) as registry, closing(ContainerdApi(containerd.socket, "k8s.io")) as api:
         check = RegistryChecker(api, partial(find_routes, containerd.certs, containerd.config))
-        name = parse_image_name(registry.push("public")[0])
-        assert at_once(partial(check, name), [60, 6]) == [WORKS, UNKNOWN]
+        unsigned_name, _ = registry.push("public")
+        check_with_timeout = partial(check, parse_image_name(unsigned_name))
+
+        patient_report, impatient_report = at_once(check_with_timeout, [60, REFUSAL_S - 1])
+
+    assert patient_report == WORKS
+    assert impatient_report == UNKNOWN

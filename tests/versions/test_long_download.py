@@ -1,4 +1,9 @@
-"""Nodes share a download even if it takes longer than containerd waits for the head of a response."""
+"""Nodes share a download even if it takes longer than containerd waits for the head of a response.
+
+When all nodes pull a new image at once, one of them downloads it from the registry, three layers at a time. Meanwhile,
+the other nodes' containerds already wait at their mirrors for the later layers. If a mirror stayed silent for that
+long, its containerd would give up, and download a copy of its own.
+"""
 
 import time
 
@@ -13,17 +18,21 @@ _HEAD_TIMEOUT_S = 30
 
 
 @pytest.mark.containerd("containerd-2.4")
-def test_long_wait_for_a_layer(shared_lab: Lab) -> None:
-    """The nodes stay with their mirrors, although the downloading node begins some layers only after the timeout."""
+def test_nodes_stay_with_their_mirrors_for_layers_whose_download_begins_after_the_timeout(shared_lab: Lab) -> None:
     shared_lab.heal()
     shared_lab.start_mirrors()
-    image, uplink = Image.of("herd/long", *[13 * MEBIBYTE] * 6), shared_lab.upstream.namespace
-    uplink.slow_down(megabit_per_s=8)  # needs 41 s for the first three layers
-    pulls = pull_everywhere(shared_lab, image)
+    image = Image.of("herd/long", *[13 * MEBIBYTE] * 6)
+    registry_host = shared_lab.upstream.namespace
+    registry_host.slow_down(megabit_per_s=8)  # needs 41 s for the first three layers
+
+    pulls_by_node = pull_everywhere(shared_lab, image)
     time.sleep(_HEAD_TIMEOUT_S + 4)
-    uplink.slow_down(megabit_per_s=100)
-    for node, (pull,) in pulls.items():
+    registry_host.slow_down(megabit_per_s=100)  # the timeout has passed, so the rest may be quick
+
+    for node, (pull,) in pulls_by_node.items():
         assert pull.outcome().message == ""
         assert node.has_whole(image)
-    # A stall may cost some layers twice. If all nodes had left, the last three would be sent three times.
-    assert sum(download_counts(shared_lab, image).values()) < 3 + 3 * 3
+    # The ideal is six downloads, but a stalled machine may cause a few more. If the nodes had given up, the first three
+    # layers would be sent once, and the last three to each of the three nodes.
+    downloads_if_all_give_up = 3 + 3 * 3
+    assert sum(download_counts(shared_lab, image).values()) < downloads_if_all_give_up

@@ -1,4 +1,8 @@
-"""Real containerds judge hundreds of generated hosts.toml files; see tests/integration/judge.py."""
+"""Adding the mirror to an operator's hosts.toml does not change how containerd uses the operator's own hosts.
+
+Each seed generates another hosts.toml. `tests/integration/judge.py` lets a real containerd pull with it, with and
+without the mirror's blocks, and compares the requests.
+"""
 
 from contextlib import closing
 from pathlib import Path
@@ -9,15 +13,16 @@ from lab.nodes.containerd import Release
 from tests.integration.hosts_shapes import generate_case
 from tests.integration.judge import Judge
 
-#: The presubmit has the seeds below 20. A file takes about 0.25 s.
+#: `tests/integration` has the seeds below 20. A file takes about 0.25 s.
 _SEEDS = range(20, 420)
-_BATCH = 50
+_SEEDS_PER_TEST = 50
 
 
 @pytest.mark.containerd("containerd-1.7", "containerd-2")
-@pytest.mark.parametrize("first", _SEEDS[::_BATCH])
-def test_generated_files(release: Release, tmp_path: Path, first: int) -> None:
-    """With our blocks, containerd asks the operator's hosts as before, and the last entry only after them."""
+@pytest.mark.parametrize("first_seed", _SEEDS[::_SEEDS_PER_TEST])
+def test_containerd_asks_the_operators_hosts_as_before_and_the_mirrors_last_entry_after_them(
+    release: Release, tmp_path: Path, first_seed: int
+) -> None:
     with closing(Judge(release, tmp_path)) as judge:
-        for seed in range(first, first + _BATCH):
+        for seed in range(first_seed, first_seed + _SEEDS_PER_TEST):
             judge.check(generate_case(seed, needs_host_table=judge.is_version_1))

@@ -16,92 +16,129 @@ from lab.nodes.herd import download_counts
 from lab.nodes.holders import wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 from lab.nodes.rykte import COMMAND, PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.pushes import push_image
 
-#: The oldest commit that today's mirror must work with. It stands in until a release contains it.
+#: The oldest commit that today's mirror must work with. It is used while no release contains it.
 _FIRST_COMPATIBLE = "a14acdd0b572ca9d368c88a125961a0352b2f36e"
 _GIT = "git", "-C", str(Path(__file__).parents[2])
 
 pytestmark = pytest.mark.containerd("containerd-2")
-in_both_directions = pytest.mark.parametrize("names", [("previous", "today"), ("today", "previous")], ids="-to-".join)
+in_both_directions = pytest.mark.parametrize(
+    ("sender_name", "receiver_name"),
+    [
+        pytest.param("previous", "today", id="previous-to-today"),
+        pytest.param("today", "previous", id="today-to-previous"),
+    ],
+)
 
 
-def previous_release() -> str:
-    """Return the newest tag of a release before this commit, which may have a tag itself."""
+def find_previous_release() -> str:
+    """Return the tag of the newest compatible release before the current commit, or else `_FIRST_COMPATIBLE`."""
     is_shallow = run(*_GIT, "rev-parse", "--is-shallow-repository").strip() == "true"
     assert not is_shallow, "this test needs the history: run `git fetch --unshallow --tags`"
-    earlier = "--merged=HEAD", "--no-contains=HEAD", f"--contains={_FIRST_COMPATIBLE}"
+
+    # The current commit may have a tag itself, which does not count.
+    filters = ("--merged=HEAD", "--no-contains=HEAD", f"--contains={_FIRST_COMPATIBLE}")
     # Without the suffix, git would take v1.0.0-rc.1 for newer than v1.0.0.
-    tags = run(*_GIT, "-c", "versionsort.suffix=-", "tag", "--list", "--sort=-version:refname", *earlier, "v*").split()
+    list_newest_first = ("-c", "versionsort.suffix=-", "tag", "--list", "--sort=-version:refname")
+    tags = run(*_GIT, *list_newest_first, *filters, "v*").split()
     return tags[0] if tags else _FIRST_COMPATIBLE
+
+
+def export_previous_source(folder: Path) -> None:
+    commit = os.environ.get("RYKTE_TEST_PREVIOUS") or find_previous_release()
+    run(*_GIT, "archive", f"--output={folder}/source.tar", commit, "app", "gossip")
+    run("tar", "-xf", f"{folder}/source.tar", "-C", str(folder))
+
+
+def start_previous_mirror(lab: Lab, source: Path) -> None:
+    """Start the mirror of the node `previous` from this source. It writes its own hosts.toml, as in the chart."""
+    with_previous_source = ("env", f"PYTHONPATH={source}")
+    imported_file = run(*with_previous_source, str(PYTHON), "-Pc", "import app; print(app.__file__)")
+    assert imported_file.startswith(str(source)), "Python still imports today's code"
+
+    node = lab.nodes["previous"]
+    add_mirror = f"mirror add --registry http://{NAME} --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
+    add_mirror += [f"--certs-dir={node.containerd.certs}", f"--key-file={lab.key_file}"]
+    run(*with_previous_source, str(COMMAND), *add_mirror)
+
+    node.rykte.launcher = with_previous_source
+    node.rykte.start()
+    wait_until("the previous release is compiled and ready", node.rykte.is_ready, timeout_s=60)
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Two nodes. Each release writes its own hosts.toml, as in the chart."""
+    """The running nodes `previous` and `today`. The argument `release` is that of their containerds."""
     source = tmp_path_factory.mktemp("previous")
-    commit = os.environ.get("RYKTE_TEST_PREVIOUS") or previous_release()
-    run(*_GIT, "archive", f"--output={source}/source.tar", commit, "app", "gossip")
-    run("tar", "-xf", f"{source}/source.tar", "-C", str(source))
-    launcher = "env", f"PYTHONPATH={source}"
-    assert run(*launcher, str(PYTHON), "-Pc", "import app; print(app.__file__)").startswith(str(source))
+    export_previous_source(source)
     with Lab(release, ("previous", "today")) as lab:
         lab.start_upstream()
         lab.start_containerds()
-        previous = lab.nodes["previous"]
-        words = f"mirror add --registry http://{NAME} --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
-        run(*launcher, str(COMMAND), *words, f"--certs-dir={previous.containerd.certs}", f"--key-file={lab.key_file}")
-        previous.rykte.launcher = launcher
-        previous.rykte.start()
-        wait_until("the previous release is compiled and ready", previous.rykte.is_ready, timeout_s=60)
+        start_previous_mirror(lab, source)
         lab.start_mirrors()
         yield lab
 
 
+def nodes_with_report(at: Node) -> set[str]:
+    """Return the nodes whose report this node's mirror has read. Only a report tells the version of a node."""
+    rows = at.rykte.api("nodes?scope=cluster")["nodes"]
+    return {row["node"] for row in rows if row["version"]}
+
+
 @in_both_directions
-def test_one_download(shared_lab: Lab, names: tuple[str, str]) -> None:
-    """A node joins the running download of the other release, so the registry sends the layer once."""
-    first, second = (shared_lab.nodes[name] for name in names)
-    repository = f"team/rollout-{first.name}"
+def test_a_node_joins_the_running_download_of_the_other_release(
+    shared_lab: Lab, sender_name: str, receiver_name: str
+) -> None:
+    sender = shared_lab.nodes[sender_name]
+    receiver = shared_lab.nodes[receiver_name]
+    repository = f"team/rollout-{sender.name}"
     image = Image.of(repository, 40 * MEBIBYTE)
     shared_lab.upstream.push(image, repository, "v1")
-    shared_lab.upstream.namespace.slow_down(40)
+
+    shared_lab.upstream.namespace.slow_down(megabit_per_s=40)  # needs 8 s for the layer
     try:
-        pulls = [first.start_pull(f"{repository}:v1", timeout_s=240)]
-        wait_until("the first node has begun", lambda: first.has_file(image.config.digest), timeout_s=60)
-        pulls.append(second.start_pull(f"{repository}:v1", timeout_s=240))
-        assert [pull.outcome().message for pull in pulls] == ["", ""]
+        senders_pull = sender.start_pull(f"{repository}:v1", timeout_s=240)
+        wait_until("the sender has the image's config", lambda: sender.has_file(image.config.digest), timeout_s=60)
+        receivers_pull = receiver.start_pull(f"{repository}:v1", timeout_s=240)
+        error_messages = [senders_pull.outcome().message, receivers_pull.outcome().message]
     finally:
         shared_lab.upstream.namespace.full_speed()
-    assert second.has_whole(image)
+
+    assert error_messages == ["", ""]
+    assert receiver.has_whole(image)
     assert download_counts(shared_lab, image) == {image.layers[0].digest: 1}
 
 
 @in_both_directions
-def test_the_latest_image_in_an_outage(shared_lab: Lab, names: tuple[str, str]) -> None:
-    """A node with a tag's old image gets the new one from the other release."""
-    holder, node = (shared_lab.nodes[name] for name in names)
-    repository = f"team/outage-{holder.name}"
+def test_in_an_outage_a_node_with_the_old_image_gets_the_new_one_from_the_other_release(
+    shared_lab: Lab, sender_name: str, receiver_name: str
+) -> None:
+    sender = shared_lab.nodes[sender_name]
+    receiver = shared_lab.nodes[receiver_name]
+    repository = f"team/outage-{sender.name}"
     reference = f"{repository}:main"
     push_image(shared_lab, repository, "old")
-    node.pull(reference)
-    new = push_image(shared_lab, repository, "new")
-    holder.pull(reference)
-    wait_until_served(reference, *new.digests, holder=holder, at=node)
+    receiver.pull(reference)
+    new_image = push_image(shared_lab, repository, "new")
+    sender.pull(reference)
+    wait_until_served(reference, *new_image.digests, holder=sender, at=receiver)
+
     with shared_lab.registry_refusing_connections():
-        node.pull(reference)
-    assert node.points_to(reference) == new.digest
-    assert node.has_whole(new)
+        receiver.pull(reference)
+
+    assert receiver.points_to(reference) == new_image.digest
+    assert receiver.has_whole(new_image)
 
 
-def test_reports(shared_lab: Lab) -> None:
-    """Each release can read the other one's report, so that `rykte status` shows all nodes."""
-
-    def reporting() -> list[set[str]]:
-        lists = [node.rykte.api("nodes?scope=cluster")["nodes"] for node in shared_lab.nodes.values()]
-        return [{each["node"] for each in nodes if each["version"]} for nodes in lists]
-
-    wait_until_equal("both nodes have both reports", lambda: reporting(), [{"previous", "today"}] * 2, timeout_s=30)
+def test_each_release_reads_the_report_of_the_other_so_that_rykte_status_shows_both(shared_lab: Lab) -> None:
+    wait_until_equal(
+        "the reports that each node has",
+        lambda: {name: nodes_with_report(at=node) for name, node in shared_lab.nodes.items()},
+        {"previous": {"previous", "today"}, "today": {"previous", "today"}},
+        timeout_s=30,
+    )

@@ -5,34 +5,45 @@ import pytest
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.waiting import wait_until
+from lab.waiting import wait_until_equal
 
-_REPOSITORY, _BLOBS = "team/asked-twice", 144
+REPOSITORY = "team/asked-twice"
+#: Many small layers, so that a rare failure shows too.
+IMAGE = Image.of("asked-twice", *range(1000, 1144))
+
+
+def wait_until_holders_are_known(asker: Node, holders: list[Node]) -> None:
+    """Wait until the asker's directory names exactly these holders for each layer."""
+    names = {holder.name for holder in holders}
+
+    def first_other_holders() -> set[str]:
+        # The last layer is likely to be announced last, so starting there saves requests.
+        known_holders = (asker.rykte.holders(layer.digest) for layer in reversed(IMAGE.layers))
+        return next((known for known in known_holders if known != names), names)
+
+    wait_until_equal("the known holders of each layer", first_other_holders, names, timeout_s=15)
+
+
+def download_status(asker: Node, digest: str) -> int:
+    """Download a whole blob from the node's mirror, and return the response's status."""
+    return asker.rykte.registry("GET", f"{REPOSITORY}/blobs/{digest}").status
 
 
 @pytest.mark.containerd("containerd-1.7", "containerd-2")
-def test_repeated_requests(shared_lab: Lab):
-    """144 blobs with one, two and three holders are each requested twice in a row, and are found each time."""
-    lab, image = shared_lab, Image.of("asked-twice", *range(1000, 1000 + _BLOBS))
-    asker, *holders = [*lab.nodes.values(), lab.add_node("n4")]
-    lab.heal()
-    lab.start_mirrors()
-    lab.upstream.push(image, _REPOSITORY, "v1")
-    for number, holder in enumerate(holders, 1):
-        holder.pull(f"{_REPOSITORY}:v1")
-        wait_until(f"{number} holders are known", lambda: knows(asker, image, set(holders[:number])), timeout_s=15)  # noqa: B023
-        answers = [ask_twice(asker, layer.digest) for layer in image.layers]
-        print(f"{lab.release.label}, {number} holders: {answers.count((200, 200))} of {_BLOBS} both times")
-        assert answers == [(200, 200)] * _BLOBS
+def test_a_blob_is_found_twice_in_a_row_with_one_two_and_three_holders(shared_lab: Lab) -> None:
+    shared_lab.add_node("n4")
+    asker, *others = shared_lab.nodes.values()
+    shared_lab.heal()
+    shared_lab.start_mirrors()
+    shared_lab.upstream.push(IMAGE, REPOSITORY, "v1")
 
+    holders: list[Node] = []
+    for new_holder in others:
+        new_holder.pull(f"{REPOSITORY}:v1")
+        holders.append(new_holder)
+        wait_until_holders_are_known(asker, holders)
 
-def knows(asker: Node, image: Image, holders: set[Node]) -> bool:
-    """Return whether the node's directory names these holders for all layers."""
-    names = {holder.name for holder in holders}
-    return all(asker.rykte.holders(layer.digest) == names for layer in reversed(image.layers))
-
-
-def ask_twice(asker: Node, digest: str) -> tuple[int, int]:
-    """Request a blob twice, and return both statuses. The bodies are read completely."""
-    first, second = (asker.rykte.registry("GET", f"{_REPOSITORY}/blobs/{digest}").status for _ in range(2))
-    return first, second
+        statuses = [
+            (download_status(asker, layer.digest), download_status(asker, layer.digest)) for layer in IMAGE.layers
+        ]
+        assert statuses == [(200, 200)] * len(IMAGE.layers), f"with {len(holders)} holders"
