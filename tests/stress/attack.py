@@ -23,6 +23,8 @@ from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
 
 #: An attack holds this many connections, which is more than the usual limit of 1024 descriptors.
 _HELD_CONNECTIONS = 1100
+#: Decoding the versions of this many members costs the mirror far more than sending them costs the attacker.
+_MEMBERS_IN_HUGE_REQUEST = 131_000
 _TIMEOUT_S = 5.0
 
 
@@ -44,7 +46,7 @@ def stay_silent(host: str, _blob: str) -> Iterator[None]:
 
 
 def send_huge_vectors(host: str, _blob: str) -> Iterator[None]:
-    """Ask for filters, and send a version vector of 131,000 members."""
+    """Ask for the directory's filters as a peer does, but list far more members than any cluster has."""
     body = _huge_filter_request()
     head = f"POST /_rykte/v1/directory/filters HTTP/1.1\r\nHost: {host}\r\nContent-Length: {len(body)}\r\n\r\n"
     while True:
@@ -75,7 +77,8 @@ ATTACKS: dict[str, tuple[Callable[[str, str], Iterator[None]], int]] = {
 
 @cache
 def _huge_filter_request() -> bytes:
-    return encode_wanted({os.urandom(8): Version(1, number) for number in range(131_000)}, everything=False)
+    versions = {os.urandom(8): Version(1, number) for number in range(_MEMBERS_IN_HUGE_REQUEST)}
+    return encode_wanted(versions, everything=False)
 
 
 def _hold_connections(host: str, port: int, request: str) -> Iterator[None]:

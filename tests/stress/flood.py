@@ -49,7 +49,7 @@ def main() -> None:
                 out.sendto(next(source), (host, port))
                 sent += 1
             time.sleep(_PAUSE_BETWEEN_BURSTS_S)
-    print(f"{sent} packets in {elapsed:.1f} s", flush=True)
+    print(f"flood finished: {sent} packets in {elapsed:.1f} s", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,13 @@
-"""A pod without any permission floods a node with requests. containerd and the kubelet are served as before."""
+"""While a pod without any permission floods a mirror with requests, containerd and the kubelet are served as before.
+
+`attack.py` has the kinds of floods. The test itself sends the requests of containerd and of the kubelet.
+"""
 
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -12,142 +16,145 @@ import pytest
 from app.commands.keygen import new_key
 from lab.images import build_image, write_layout
 from lab.loopback.mirrors import LoopbackNode
-from lab.nodes import leftovers
 from lab.nodes.http import ask
 from lab.nodes.network import Namespace, Switch
 from lab.nodes.process import Process
-from lab.nodes.runname import RunName
-from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
-from lab.waiting import wait_until
+from lab.nodes.rykte import GOSSIP_PORT, METRICS_PORT, REGISTRY_PORT
+from lab.waiting import wait_until_equal
 from tests.stress.attack import ATTACKS
+from tests.stress.isolated_network import isolated_network, write_etc_hosts
 
-#: The second layer is larger than the buffers of a connection, so that a client that reads nothing keeps the mirror
-#: busy.
+LOOPBACK = "127.0.0.1"
+NODE_ADDRESS = "10.77.0.1"
+POD_ADDRESS = "10.77.0.2"
+#: The second layer has 64 MiB. That is more than the buffers of a connection hold, so that a client that reads nothing
+#: keeps the mirror busy.
 IMAGE = build_image([b"small", bytes(range(256)) * 4096 * 64])
-SMALL, LARGE = (f"/v2/app/blobs/{layer.digest}?ns=registry.example" for layer in IMAGE.layers)
+SMALL_BLOB, LARGE_BLOB = (f"/v2/app/blobs/{layer.digest}?ns=registry.example" for layer in IMAGE.layers)
 ATTACK_S = 3
-#: Pause between two rounds of requests. Without it, they would take as much CPU time as the attack.
+#: Pause between two rounds of the test's own requests. Without it, they would take as much CPU time as the attack.
 PAUSE_S = 0.05
-#: During a flood, the mirror waits 0.5 s for the request of a new connection.
-_PROMPT_S = 0.25
+#: During a flood, the mirror closes a new connection that sends no request for 0.5 s. Half of that is safe.
+MAX_SEND_DELAY_S = 0.25
 
 
 class AttackedMirror:
-    """A mirror, and a pod on another address of its network.
+    """A mirror on a node, and a pod at another address of its network. The mirror is not started yet.
 
-    The closed mirror listens only on loopback and the node's address, as with the chart's `hostNetwork`. The open one
-    listens on all interfaces, as in a pod.
+    A *closed* mirror demands a credential, and listens only on loopback and on the node's address, as with the chart's
+    `hostNetwork`. An *open* one serves everybody, and listens on all interfaces, as in a pod.
     """
 
     def __init__(self, folder: Path, switch: Switch, *, is_open: bool) -> None:
-        self.folder = folder
-        self.node, self.pod = switch.plug_in("node", "10.77.0.1"), switch.plug_in("pod", "10.77.0.2")
-        self.hosts = folder / "hosts"
-        self.hosts.write_text("127.0.0.1 localhost\n")
-        keys = folder / "keys"
-        keys.write_text(f"{new_key()}\n")
-        write_layout(folder / "layout", {"registry.example/app:1": IMAGE})
-        command = LoopbackNode(
-            *(
-                "node",
-                "" if is_open else self.node.address,
-                REGISTRY_PORT,
-                METRICS_PORT,
-                7946,
-                folder / "layout",
-                folder / "log",
-            ),
-            key_file=None if is_open else keys,
+        self._folder = folder
+        self._etc_hosts = write_etc_hosts(folder)
+        self.node = switch.plug_in("node", NODE_ADDRESS)
+        self.pod = switch.plug_in("pod", POD_ADDRESS)
+
+        key_file = folder / "keys"
+        key_file.write_text(f"{new_key()}\n")
+        # This object only supplies the command line and the token. It can't start a process in a network namespace.
+        settings = LoopbackNode(
+            name="node",
+            host="" if is_open else NODE_ADDRESS,
+            registry_port=REGISTRY_PORT,
+            metrics_port=METRICS_PORT,
+            gossip_port=GOSSIP_PORT,
+            layout=folder / "layout",
+            log=folder / "mirror.log",
+            options=("--advertise-addr", NODE_ADDRESS),
+            key_file=None if is_open else key_file,
         )
-        self._token = {"Authorization": command.token} if command.token else {}
-        words = [*command.command(None), "--advertise-addr", self.node.address]
-        self.mirror = Process(words, self.node, self.hosts, folder / "mirror.log")
+        write_layout(settings.layout, {"registry.example/app:1": IMAGE})
+        self._containerd_headers = {} if is_open else {"Authorization": settings.token}
+        self.process = Process(settings.command(seed=None), self.node, self._etc_hosts, settings.log)
 
-    def registry(self, method: str, path: str) -> int:
-        """The status that the local containerd gets."""
-        return self._status("127.0.0.1", REGISTRY_PORT, method, path, self._token)
+    def start_attack(self, kind: str, *, source: Namespace, target_address: str) -> Process:
+        command = [sys.executable, "-m", "tests.stress.attack", kind, target_address, LARGE_BLOB, str(ATTACK_S)]
+        attack = Process(command, source, self._etc_hosts, self._folder / f"{kind}.log")
+        attack.start("nice", "-n", "19")  # other tests run at the same time
+        return attack
 
-    def health(self, path: str) -> int:
-        """The status that the kubelet gets."""
-        return self._status(self.node.address, METRICS_PORT, "GET", path, {})
+    def status_for_containerd(self, method: str, path: str) -> int:
+        return self._request_status(LOOPBACK, REGISTRY_PORT, method, path, self._containerd_headers)
 
-    def _status(self, host: str, port: int, method: str, path: str, headers: dict[str, str]) -> int:
-        """Return the status of a request. Start again if this process has stalled, and looked like a silent client."""
+    def status_for_kubelet(self, path: str) -> int:
+        return self._request_status(NODE_ADDRESS, METRICS_PORT, "GET", path, headers={})
+
+    def _request_status(self, host: str, port: int, method: str, path: str, headers: dict[str, str]) -> int:
+        """Send a request from the node, and return the status of the response.
+
+        On a busy machine, this process may stall between connecting and sending. The mirror then rightly takes it for
+        an attacker, so such an attempt does not count, and is repeated.
+        """
         while True:
             with closing(HTTPConnection(host, port)) as connection:
-                began = time.monotonic()
-                connection.sock = self.node.connect(port, host, 30)
-                with suppress(ConnectionError):  # `getresponse` fails too
+                began_at = time.monotonic()
+                connection.sock = self.node.connect(port, host, timeout_s=30)
+                with suppress(ConnectionError):  # if the attempt counts, `getresponse` fails too
                     connection.request(method, path, headers=headers)
-                if time.monotonic() - began < _PROMPT_S:
+
+                if time.monotonic() - began_at < MAX_SEND_DELAY_S:
                     response = connection.getresponse()
                     response.read()
                     return response.status
 
-    def is_ready(self) -> bool:
-        try:
-            return self.health("/readyz") == 200
-        except OSError:
-            return False
-
 
 @pytest.fixture(scope="module", params=["closed", "open"])
-def attacked(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedMirror]:
-    name = RunName.own()
-    leftovers.remove(name)
-    try:
-        attacked = AttackedMirror(
-            tmp_path_factory.mktemp("attacked"), Switch.create(name), is_open=request.param == "open"
-        )
-        attacked.mirror.start()
-        wait_until("the mirror is ready", attacked.is_ready, timeout_s=30)
-        yield attacked
-        attacked.mirror.stop()
-    finally:
-        leftovers.remove(name)
+def mirror(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedMirror]:
+    with isolated_network() as switch:
+        mirror = AttackedMirror(tmp_path_factory.mktemp("attacked"), switch, is_open=request.param == "open")
+        mirror.process.start()
+        wait_until_equal("the status of /readyz", lambda: mirror.status_for_kubelet("/readyz"), 200, timeout_s=30)
+        yield mirror
+        mirror.process.stop()
 
 
-@pytest.mark.parametrize("kind", ATTACKS)
-def test_flood_from_a_pod(attacked: AttackedMirror, kind: str) -> None:
-    """During a flood, all requests of the local containerd and all health checks succeed."""
-    _flood(attacked, attacked.pod, attacked.node.address, kind)
-
-
-@pytest.mark.parametrize("attacked", ["closed"], indirect=True)
-@pytest.mark.parametrize(
-    ("kind", "host"),
-    [("silent", "127.0.0.1"), ("unread", "127.0.0.1"), ("metrics", "10.77.0.1"), ("unread_metrics", "10.77.0.1")],
-)
-def test_flood_from_the_nodes_address(attacked: AttackedMirror, kind: str, host: str) -> None:
-    """A flood from the node's own address, as with address translation, blocks neither containerd nor the kubelet."""
-    _flood(attacked, attacked.node, host, kind)
-
-
-def _flood(attacked: AttackedMirror, client: Namespace, host: str, kind: str) -> None:
-    words = [sys.executable, "-m", "tests.stress.attack", kind, host, LARGE, str(ATTACK_S)]
-    attack = Process(words, client, attacked.hosts, attacked.folder / f"{kind}.log")
-    attack.start("nice", "-n", "19")  # other tests run at the same time
+def assert_node_is_served_during(attack: Process, mirror: AttackedMirror) -> None:
+    """Check that all requests of containerd and all health checks succeed, until the attack ends."""
     try:
         while attack.is_running():
-            assert attacked.registry("GET", SMALL) == 200
-            assert attacked.registry("HEAD", LARGE) == 200
-            assert attacked.health("/livez") == 200
+            assert mirror.status_for_containerd("GET", SMALL_BLOB) == 200
+            assert mirror.status_for_containerd("HEAD", LARGE_BLOB) == 200
+            assert mirror.status_for_kubelet("/livez") == 200
             time.sleep(PAUSE_S)
-        assert "attack finished" in attack.tail()
+        assert "attack finished" in attack.tail(), "the attacker has crashed"
     finally:
         attack.stop()
 
 
-def test_api_serves_only_the_node(attacked: AttackedMirror) -> None:
-    """Clients at other addresses can read the metrics, but not the API. The response says where the API can be used."""
+@pytest.mark.parametrize("kind", ATTACKS)
+def test_flood_from_a_pod(mirror: AttackedMirror, kind: str) -> None:
+    attack = mirror.start_attack(kind, source=mirror.pod, target_address=NODE_ADDRESS)
 
-    def ask_from(client: Namespace, path: str) -> tuple[int, bytes]:
-        answer = ask(client, METRICS_PORT, "GET", path, host=attacked.node.address)
-        return answer.status, answer.body
+    assert_node_is_served_during(attack, mirror)
 
-    assert ask_from(attacked.node, "/api/v1/status")[0] == 200
-    assert ask_from(attacked.pod, "/metrics")[0] == 200
+
+@pytest.mark.parametrize("mirror", ["closed"], indirect=True)
+@pytest.mark.parametrize(
+    ("kind", "target_address"),
+    [
+        pytest.param("silent", LOOPBACK, id="silent connections from containerd's address"),
+        pytest.param("unread", LOOPBACK, id="unread layers from containerd's address"),
+        pytest.param("metrics", NODE_ADDRESS, id="requests for metrics from the kubelet's address"),
+        pytest.param("unread_metrics", NODE_ADDRESS, id="unread metrics from the kubelet's address"),
+    ],
+)
+def test_flood_from_the_nodes_address(mirror: AttackedMirror, kind: str, target_address: str) -> None:
+    """With address translation, a pod's requests seem to come from the node, so a limit by address does not help."""
+    attack = mirror.start_attack(kind, source=mirror.node, target_address=target_address)
+
+    assert_node_is_served_during(attack, mirror)
+
+
+def test_api_serves_only_the_node(mirror: AttackedMirror) -> None:
+    """A pod can read the metrics, but not the API on the same port. The refusal says where the API can be used."""
+    get_from_node = partial(ask, mirror.node, METRICS_PORT, "GET", host=NODE_ADDRESS)
+    get_from_pod = partial(ask, mirror.pod, METRICS_PORT, "GET", host=NODE_ADDRESS)
+
+    assert get_from_node("/api/v1/status").status == 200
+    assert get_from_pod("/metrics").status == 200
     for path in ("/api/v1/status", "/api/v1/explain?image=registry.example/app:1"):
-        status, body = ask_from(attacked.pod, path)
-        assert status == 403
-        assert b"kubectl rykte" in body
+        refusal = get_from_pod(path)
+        assert refusal.status == 403
+        assert b"kubectl rykte" in refusal.body
