@@ -24,10 +24,13 @@ from gossip.swim.settings import LAN, Settings
 from gossip.wire.keyring import Keyring
 from gossip.wire.security import PLAIN
 from gossip.wire.stream import StreamDecoder
+from lab.waiting import wait_until
 
 PORT = 7946
 #: Only ends a test that hangs, so it leaves much room for a busy machine.
 TIMEOUT_S = 90.0
+#: The same limit for `lab.waiting`, which triples it.
+_WAIT_TIMEOUT_S = TIMEOUT_S / 3
 #: To show that something does not happen, a test waits this long. It is several gossip rounds of `FAST`.
 SETTLE_S = 0.3
 
@@ -126,7 +129,8 @@ class Harness:
         return node
 
     def wait(self, condition: Callable[[], bool]) -> None:
-        wait(condition)
+        # The suite adds to a failure what it has waited for, and what it saw last.
+        wait_until("the condition of a test of all engines", condition, timeout_s=_WAIT_TIMEOUT_S)
 
     def settle(self) -> None:
         gevent.sleep(self._settle_s)

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 import requests
 
@@ -21,12 +22,15 @@ from app.access.access import bearer_header
 from app.access.key_file import read_http_keys
 from app.net.address import host_port
 
+T = TypeVar("T")
+
 _DEFAULT_GOSSIP_PORT = 7946
 _DEFAULT_REGISTRY_PORT = 7950
 #: Nodes that share a host look for free ports this far apart, so that they don't choose the same ones.
 _PORTS_PER_NODE = 10
 _MAX_PORTS_TRIED = 200
 _STOP_TIMEOUT_S = 15
+_POLL_INTERVAL_S = 0.02
 
 
 class NodeFailed(Exception):
@@ -176,11 +180,20 @@ def free_port(host: str, wanted: int) -> int:
     raise NodeFailed(f"no free port from {wanted} to {candidates[-1]} on {host}: end what listens there")
 
 
-def wait_for(what: str, condition: Callable[[], bool], timeout_s: float = 60.0) -> float:
-    """Wait until the condition holds. Return the seconds that this took. Raises `NodeFailed` after `timeout_s`."""
+def wait_for(
+    what: str, observe: Callable[[], T], timeout_s: float = 60.0, *, satisfies: Callable[[T], object] = bool
+) -> float:
+    """Call `observe` until its result `satisfies` the condition, or by default is true. Return the seconds this took.
+
+    This wait is for measurements: unlike those of `lab.waiting`, it polls at a steady rate, and any exception of
+    `observe` ends it. Raises `NodeFailed` after `timeout_s`.
+    """
     started_at = time.monotonic()
-    while not condition():
-        if time.monotonic() - started_at > timeout_s:
-            raise NodeFailed(f"not within {timeout_s:.0f} s: {what}")
-        time.sleep(0.02)
-    return time.monotonic() - started_at
+    while True:
+        last_seen = observe()
+        waited_s = time.monotonic() - started_at
+        if satisfies(last_seen):
+            return waited_s
+        if waited_s > timeout_s:
+            raise NodeFailed(f"not within {timeout_s:.0f} s: {what}\nlast seen: {last_seen!r}")
+        time.sleep(_POLL_INTERVAL_S)
