@@ -5,7 +5,6 @@ cluster. Linux accepts any address in 127.0.0.0/8 as its own, so `fresh_host` ca
 """
 
 import os
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -71,18 +70,6 @@ _offsets_in_block = count(1)
 def fresh_host() -> str:
     """Return a loopback address that no other test uses, not even in another process."""
     return str(_own_block + next(_offsets_in_block))
-
-
-def wait(condition: Callable[[], bool]) -> None:
-    """Wait until `condition` holds. Raises `AssertionError` after `TIMEOUT_S`.
-
-    Tests should prefer `lab.waiting`, whose error says what they have waited for. But that ignores most exceptions of
-    the condition, so use this function if they must fail the test.
-    """
-    give_up_at = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < give_up_at, f"not within {TIMEOUT_S:g} s"
-        gevent.sleep(0.005)
 
 
 class Notices:
