@@ -1,8 +1,16 @@
-"""Tests for what the aggregator concludes from the reports of the pulling nodes.
+"""Tests for the aggregator, which tells the nodes how fast a registry is, and which of them may go there.
 
-A node that downloads from the registry reports a *sample*: so many bytes in so much time. From these, the aggregator
-computes the *expected rate*, which is the speed that a node would get there. A node whose peers are too slow is *late*,
-and the aggregator lets a few late nodes try the registry as *canaries*.
+A node normally gets an image from other nodes, its *peers*. If they are much slower than the registry would be, the
+node is *late*, and wants to switch to the registry. To judge that, it must know the registry's speed without trying. So
+each node that is pulling reports every 0.4 s to one chosen node, the *aggregator*, whose reply says two things:
+
+- The *expected rate* is the speed that a node would get at the registry. The aggregator computes it from the *samples*
+  in the reports, such as "I have got 40 MB from the registry in 2 s".
+- A *canary* is a late node that may switch. If a hundred late nodes switched at once, they could fill the cluster's
+  uplink, so one goes first, and others follow only if that one is fast.
+
+The fixture `nodes` has a new aggregator and a fake clock. Most tests begin with one download at 20 MB/s, which sets the
+expected rate to that speed.
 """
 
 from collections.abc import Callable
@@ -18,6 +26,8 @@ MB = 1_000_000
 REGISTRY = "r"
 #: A little more than the pause that a node must keep between two reports.
 ROUND_S = RATE_REPORT_PAUSE_S + 0.001
+#: A late node wants to switch only if the canaries get at least this speed.
+WANTED_SPEED = 5 * MB
 
 
 def _sample_report(
@@ -47,7 +57,7 @@ class ReportingNodes:
         return self.aggregator.reply_to(RateReport(node, REGISTRY)).expected_rate
 
     def download(self, *speeds: float, seconds: float = 4.0) -> float:
-        """Let one node for each speed download at the same time. Return the expected rate 10 s after their end."""
+        """Let one node for each speed download at the same time, and return the expected rate afterwards."""
         self._sample_number += 1
         last_round = round(seconds / RATE_REPORT_PAUSE_S)
         for rounds in range(1, last_round + 1):
@@ -64,7 +74,7 @@ class ReportingNodes:
             if rounds == last_round - 1:
                 self.rate_during_download = self.ask_for_expected_rate()
 
-        self.clock.now += 10
+        self.clock.now += 10  # by now, the aggregator no longer counts these nodes as downloading
         return self.ask_for_expected_rate()
 
     def count_canaries(self, *, late_nodes: int, speed_of_each: Callable[[int], float], seconds: float) -> int:
@@ -80,7 +90,7 @@ class ReportingNodes:
                     speed = speed_of_each(len(seconds_at_registry))
                     report = _sample_report(node, speed=speed, seconds=seconds_at_registry[node])
                 else:
-                    report = RateReport(node, REGISTRY, wanted_speed=5 * MB)
+                    report = RateReport(node, REGISTRY, wanted_speed=WANTED_SPEED)
                 if self.aggregator.reply_to(report).is_canary:
                     seconds_at_registry.setdefault(node, 0.0)
         return len(seconds_at_registry)
@@ -91,14 +101,17 @@ def nodes() -> ReportingNodes:
     return ReportingNodes()
 
 
-# -- the expected rate --
+# -- The expected rate falls only on good evidence, because too low a rate would keep nodes with slow peers. --
 
 
 def test_without_a_sample_the_expected_rate_is_10_mb_per_second(nodes: ReportingNodes) -> None:
-    assert nodes.download() == 10 * MB
+    rate = nodes.download()  # without any speed, only time passes
+
+    assert rate == 10 * MB
 
 
-def test_it_takes_three_slower_downloads_to_lower_the_expected_rate(nodes: ReportingNodes) -> None:
+def test_only_the_third_slow_download_lowers_the_expected_rate(nodes: ReportingNodes) -> None:
+    """One or two nodes may just have slow links."""
     nodes.download(20 * MB)
 
     rates = [nodes.download(2 * MB) for _ in range(3)]
@@ -115,19 +128,32 @@ def test_short_downloads_do_not_lower_the_expected_rate(nodes: ReportingNodes) -
     assert rates == pytest.approx([20 * MB] * 5, rel=0.01)
 
 
+def test_two_slow_nodes_at_once_do_not_lower_the_expected_rate(nodes: ReportingNodes) -> None:
+    nodes.download(20 * MB)
+
+    rate_afterwards = nodes.download(2 * MB, 2 * MB)
+
+    assert nodes.rate_during_download == pytest.approx(20 * MB, rel=0.05)
+    assert rate_afterwards == pytest.approx(20 * MB, rel=0.05)
+
+
 @pytest.mark.parametrize(
     ("speeds_mb", "during_mb", "afterwards_mb"),
     [
-        pytest.param([5] * 4, 5, 20, id="shared uplink"),
-        pytest.param([20, 20, 20, 2], 20, 20, id="fast registry"),
-        pytest.param([2, 2], 20, 20, id="two slow nodes are too few to count"),
-        pytest.param([2] * 3, 2, 6, id="slower registry"),
-        pytest.param([1] * 20, 1, 20, id="many nodes"),
+        pytest.param([5] * 4, 5, 20, id="four nodes share the uplink"),
+        pytest.param([1] * 20, 1, 20, id="twenty nodes share the uplink"),
+        pytest.param([2] * 3, 2, 6, id="the registry has become slower"),
+        pytest.param([20, 20, 20, 2], 20, 20, id="one of four nodes has a slow link"),
     ],
 )
-def test_the_expected_rate_is_what_concurrent_nodes_get_each_and_afterwards_what_they_got_together(
+def test_concurrent_downloads_count_singly_while_they_run_and_together_afterwards(
     nodes: ReportingNodes, speeds_mb: list[int], during_mb: int, afterwards_mb: int
 ) -> None:
+    """Three or more nodes that download at once may be slow only because they share the uplink.
+
+    While they download, a further node can expect what the fastest of them gets. Afterwards it would have the uplink to
+    itself, and can expect the sum of their speeds, though no more than the 20 MB/s that a single node has shown.
+    """
     nodes.download(20 * MB)
 
     rate_afterwards = nodes.download(*(speed * MB for speed in speeds_mb))
@@ -137,28 +163,33 @@ def test_the_expected_rate_is_what_concurrent_nodes_get_each_and_afterwards_what
 
 
 @pytest.mark.parametrize(
-    ("names", "apart_s", "expected_rate"),
+    ("slow_nodes", "apart_s", "expected_rate"),
     [
-        pytest.param(["a", "b", "c"], 4, 3 * MB, id="three nodes"),
-        pytest.param(["a", "b", "a"], 4, 20 * MB, id="only two different nodes"),
-        pytest.param(["a", "b", "c"], 30, 20 * MB, id="too far apart"),
+        pytest.param(["a", "b", "c"], 4, 3 * MB, id="three nodes: the best of their speeds"),
+        pytest.param(["a", "b", "a"], 4, 20 * MB, id="only two different nodes: unchanged"),
+        pytest.param(["a", "b", "c"], 30, 20 * MB, id="too far apart: unchanged"),
     ],
 )
-def test_three_slow_nodes_in_quick_succession_lower_the_expected_rate_to_the_best_of_theirs(
-    nodes: ReportingNodes, names: list[str], apart_s: float, expected_rate: int
+def test_three_slow_nodes_in_quick_succession_lower_the_expected_rate(
+    nodes: ReportingNodes, slow_nodes: list[str], apart_s: float, expected_rate: int
 ) -> None:
+    """Canaries go one after another, so a download still counts as concurrent for about 9 s after its last report."""
     nodes.download(20 * MB)
 
-    for name, speed in zip(names, (3 * MB, 2 * MB, MB), strict=True):
+    for name, speed in zip(slow_nodes, (3 * MB, 2 * MB, MB), strict=True):
         nodes.clock.now += apart_s
         nodes.aggregator.reply_to(_sample_report(name, speed=speed, seconds=3))
-    nodes.clock.now += 0.5
+    nodes.clock.now += 0.5  # the aggregator computes the rate anew only every 0.4 s
 
     assert nodes.ask_for_expected_rate("late") == pytest.approx(expected_rate, rel=0.01)
 
 
 def test_a_sample_that_ends_without_bytes_is_forgotten(nodes: ReportingNodes) -> None:
-    """The registry has refused this download. `alone` is the measured rate for a single node."""
+    """A download that ends without a byte was refused by the registry, and says nothing about its speed.
+
+    While a download runs, `received` includes the 3 MB that containerd may have buffered. The reply's `alone` is the
+    speed that was measured for a single node, or 0 if there is no sample.
+    """
     running = RateReport("n1", REGISTRY, sample=1, received=3 * MB, sample_ms=9000, is_downloading=True)
     ended = RateReport("n1", REGISTRY, sample=1, received=0, sample_ms=9000)
 
@@ -166,18 +197,19 @@ def test_a_sample_that_ends_without_bytes_is_forgotten(nodes: ReportingNodes) ->
     assert not nodes.aggregator.reply_to(ended).alone
 
 
-# -- canaries --
+# -- One late node becomes a canary at once. Three more may follow each canary that gets the speed they want. --
 
 
 @pytest.mark.parametrize(
     ("node_link", "shared_uplink", "expected_canaries"),
     [
+        # The first canary gets 16 MB/s, so three follow. These four get 4 MB/s each, which is below `WANTED_SPEED`.
         pytest.param(20 * MB, 16 * MB, 4, id="the uplink fills up"),
         pytest.param(20 * MB, 10_000 * MB, 100, id="wide uplink"),
-        pytest.param(6 * MB, 10_000 * MB, 100, id="wide uplink, and a faster machine has pulled before"),
+        pytest.param(6 * MB, 10_000 * MB, 100, id="wide uplink, and links far below the expected rate"),
     ],
 )
-def test_late_nodes_follow_the_first_canary_only_until_the_downloads_become_too_slow(
+def test_late_nodes_follow_the_canaries_until_the_uplink_is_full(
     nodes: ReportingNodes, node_link: int, shared_uplink: int, expected_canaries: int
 ) -> None:
     nodes.download(20 * MB)
@@ -189,11 +221,14 @@ def test_late_nodes_follow_the_first_canary_only_until_the_downloads_become_too_
     assert canaries == expected_canaries
 
 
-@pytest.mark.parametrize(("wanted_speed", "follows"), [(5 * MB, True), (7 * MB, False)])
-def test_a_node_follows_a_canary_only_if_its_certain_speed_is_enough(
+@pytest.mark.parametrize(
+    ("wanted_speed", "follows"),
+    [pytest.param(5 * MB, True, id="wants less than 6 MB/s"), pytest.param(7 * MB, False, id="wants more")],
+)
+def test_a_canary_is_judged_only_by_the_bytes_in_its_files(
     nodes: ReportingNodes, wanted_speed: int, follows: bool
 ) -> None:
-    # The canary may have got 9 MB in this second, but its files show only 6.
+    """containerd buffers what it receives. So up to 9 MB have arrived in this second, but only 6 MB are certain."""
     nodes.aggregator.reply_to(
         RateReport("canary", REGISTRY, sample=1, received=9 * MB, sample_ms=1000, unseen=3 * MB, wanted_speed=20 * MB)
     )
@@ -205,17 +240,19 @@ def test_a_node_follows_a_canary_only_if_its_certain_speed_is_enough(
 
 
 def test_a_canary_that_gets_nothing_is_replaced_after_some_seconds(nodes: ReportingNodes) -> None:
+    """A canary without bytes loses its place after about 4 s, so 6 s are enough for exactly one successor."""
     nodes.download(20 * MB)
 
     assert nodes.count_canaries(late_nodes=100, speed_of_each=lambda _count: 0, seconds=6) == 2
 
 
-# -- the load on the aggregator --
+# -- Thousands of nodes could overload the aggregator, so each reply says how long the node must pause. --
 
 
-def test_thousands_of_nodes_are_counted_although_they_send_only_about_500_reports_a_second(
+def test_3000_nodes_send_only_about_500_reports_a_second(
     nodes: ReportingNodes,
 ) -> None:
+    """The aggregator hands out turns that are 2 ms apart. It must not forget a node that waits for its turn."""
     next_report_at = {str(number): 0.0 for number in range(3000)}
 
     def report_when_due(seconds: int) -> list[RegistryRate]:
@@ -232,6 +269,7 @@ def test_thousands_of_nodes_are_counted_although_they_send_only_about_500_report
     report_when_due(seconds=10)  # until the pauses have settled
     replies = report_when_due(seconds=20)
 
-    assert len(replies) / 20 < 550
+    reports_per_second = len(replies) / 20
+    assert reports_per_second < 550
     assert replies[-1].nodes == 3000
     assert replies[-1].pause_ms <= 1000 * MAX_PAUSE_S

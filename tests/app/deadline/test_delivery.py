@@ -1,11 +1,19 @@
-"""Tests that a late pull leaves its peers only for a registry that can deliver.
+"""Tests for the question "can the registry deliver this image?", which a node asks before it gives up on slow peers.
 
-`check_delivery` never blocks. Its first call starts a *check* of the manifest in the background, which has no pull
-secret, and a later call has the result. `gevent.idle()` lets the check end. If the result says too little, it counts
-whether the registry has resolved the tag of this same pull, and when: that time is `resolved_at`.
+A node normally gets an image from other nodes, its *peers*. If they are too slow, it sends containerd to the registry
+instead. But at a dead registry the pull would fail, although the slow peers have the image. So the node first asks
+`check_delivery`, which goes by two kinds of evidence:
+
+- A *check* is a request to the registry for the image's manifest. It has no pull secret, so a healthy private registry
+  responds with 401 or 404.
+- `resolved_at` is when the registry resolved this pull's tag to a digest. That request had the pull secret.
+
+`check_delivery` never blocks. Its first call starts the check in the background, and False may then mean "not known
+yet". The fixture `upstream` is a fake registry with a fake clock. Each check there ends at the next `gevent.idle()`,
+with the result that the test has put into `upstream.result`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from math import inf
 
 import gevent
@@ -19,8 +27,9 @@ from lab.fakes.upstream import FakeUpstream
 
 TAG = parse_image_name("a.test/app:v1")
 MANIFEST = Key("a.test", "app", Digest.of(b"manifest"))
+#: The `resolved_at` of a pull whose tag the registry has not resolved.
 NEVER = -inf
-#: For this long, a resolved tag stands in for a check that is still running.
+#: While the check is still running, a tag that was resolved less than this long ago is enough for a yes.
 FRESH_TAG_S = 5
 
 
@@ -38,52 +47,86 @@ def delivery(upstream: FakeUpstream) -> Iterator[DeliveryChecks]:
     delivery.stop()
 
 
-@pytest.mark.parametrize("has_another_pull_failed", [False, True])
+# -- The pull's own check and its own tag decide. The failure of another pull must not count, or one pod with a typo in
+# its tag would keep all pulls of its node with their slow peers. So each of these tests runs with and without one. --
+
+
+@pytest.fixture(params=[False, True], ids=["only pull", "another pull has failed"])
+def answer_after_check(
+    request: pytest.FixtureRequest, upstream: FakeUpstream, delivery: DeliveryChecks
+) -> Callable[..., bool]:
+    """A function that lets one check end with the given result, and returns what `check_delivery` says then."""
+    has_another_pull_failed = request.param
+
+    def answer(result: CheckResult, *, is_tag_resolved: bool) -> bool:
+        resolved_at = upstream.clock() if is_tag_resolved else NEVER
+        upstream.clock.now += FRESH_TAG_S  # so the tag alone is no longer enough
+        if has_another_pull_failed:
+            upstream.result = CheckResult.FAILS
+            upstream.registries.check_unresolved_pull(TAG, upstream.clock())
+        upstream.result = result
+
+        # Nothing is known while the check runs, and the second call must not start another check.
+        assert not delivery.check_delivery(MANIFEST, resolved_at)
+        assert not delivery.check_delivery(MANIFEST, resolved_at)
+        gevent.idle()
+
+        can_deliver = delivery.check_delivery(MANIFEST, resolved_at)
+        assert upstream.checked.count(MANIFEST) == 1
+        return can_deliver
+
+    return answer
+
+
+def test_a_registry_that_has_the_manifest_can_deliver(answer_after_check: Callable[..., bool]) -> None:
+    assert answer_after_check(CheckResult.WORKS, is_tag_resolved=False) is True
+
+
 @pytest.mark.parametrize(
-    ("result", "is_tag_resolved", "can_deliver"),
+    ("result", "is_tag_resolved"),
     [
-        pytest.param(CheckResult.WORKS, False, True, id="a digest"),
-        # Such a response says nothing about the content, and no pull could fall back to a private registry otherwise.
-        pytest.param(CheckResult.DENIES, False, True, id="401"),
-        pytest.param(CheckResult.DENIES, True, True, id="401, tag resolved"),
-        pytest.param(CheckResult.ERRS, False, True, id="an unknown error"),
-        # Some registries hide private repositories behind a 404.
-        pytest.param(CheckResult.LACKS, False, False, id="404"),
-        pytest.param(CheckResult.LACKS, True, True, id="404, tag resolved"),
-        pytest.param(CheckResult.UNKNOWN, False, False, id="no result"),
-        pytest.param(CheckResult.UNKNOWN, True, True, id="no result, tag resolved"),
-        pytest.param(CheckResult.LIMITS, True, False, id="429"),
-        pytest.param(CheckResult.UNTRUSTED, True, False, id="an untrusted certificate"),
-        *(pytest.param(result, True, False, id=result.name) for result in CheckResult if result.is_failure),
+        pytest.param(CheckResult.DENIES, False, id="401"),
+        pytest.param(CheckResult.DENIES, True, id="401, tag resolved"),
+        pytest.param(CheckResult.ERRS, False, id="an error that we don't understand"),
     ],
 )
-def test_one_check_and_the_own_tag_decide_whatever_has_happened_to_other_pulls(
-    upstream: FakeUpstream,
-    delivery: DeliveryChecks,
-    result: CheckResult,
-    is_tag_resolved: bool,
-    can_deliver: bool,
-    has_another_pull_failed: bool,
+def test_a_registry_that_turns_the_check_away_is_assumed_to_deliver(
+    answer_after_check: Callable[..., bool], result: CheckResult, is_tag_resolved: bool
 ) -> None:
-    resolved_at = upstream.clock() if is_tag_resolved else NEVER
-    upstream.clock.now += FRESH_TAG_S
-    if has_another_pull_failed:
-        upstream.result = CheckResult.FAILS
-        upstream.registries.check_unresolved_pull(TAG, upstream.clock())
-    upstream.result = result
-
-    assert not delivery.check_delivery(MANIFEST, resolved_at)  # starts the check
-    assert not delivery.check_delivery(MANIFEST, resolved_at)  # must not start another
-    gevent.idle()
-
-    assert delivery.check_delivery(MANIFEST, resolved_at) is can_deliver
-    assert upstream.checked.count(MANIFEST) == 1
+    """A private registry turns every check away. If that meant no, a pull could never leave its peers for one."""
+    assert answer_after_check(result, is_tag_resolved=is_tag_resolved) is True
 
 
-def test_an_outage_behind_the_login_keeps_a_pull_with_its_peers(
+@pytest.mark.parametrize("is_tag_resolved", [False, True], ids=["tag not resolved", "tag resolved"])
+@pytest.mark.parametrize("result", [CheckResult.LACKS, CheckResult.UNKNOWN], ids=["404", "no result"])
+def test_after_an_inconclusive_check_the_resolved_tag_decides(
+    answer_after_check: Callable[..., bool], result: CheckResult, is_tag_resolved: bool
+) -> None:
+    """A 404 may mean that the image is gone, but some registries also hide private repositories behind a 404."""
+    assert answer_after_check(result, is_tag_resolved=is_tag_resolved) is is_tag_resolved
+
+
+@pytest.mark.parametrize(
+    "result",
+    [
+        pytest.param(CheckResult.LIMITS, id="429"),
+        pytest.param(CheckResult.UNTRUSTED, id="an untrusted certificate"),
+        # An expired certificate, a 5xx, no connection, and no response.
+        *(pytest.param(result, id=result.name) for result in CheckResult if result.is_failure),
+    ],
+)
+def test_a_failed_check_outweighs_a_resolved_tag(answer_after_check: Callable[..., bool], result: CheckResult) -> None:
+    """No pull secret would help against these failures."""
+    assert answer_after_check(result, is_tag_resolved=True) is False
+
+
+# -- Sometimes the check of the manifest is misleading, impossible, or not over yet. --
+
+
+def test_a_registry_known_to_fail_after_the_login_cannot_deliver(
     upstream: FakeUpstream, delivery: DeliveryChecks
 ) -> None:
-    """The registry fails only requests that have a pull secret, so the pull's own check gets the usual 401."""
+    """The check has no pull secret, and gets the usual 401. But requests with a secret are known to get a 5xx."""
     upstream.result = CheckResult.DENIES
     upstream.registries.record_login_outage(TAG, CheckReport(CheckResult.FAILS), upstream.clock())
 
@@ -93,27 +136,33 @@ def test_an_outage_behind_the_login_keeps_a_pull_with_its_peers(
     assert not delivery.check_delivery(MANIFEST, resolved_at=NEVER)
 
 
-@pytest.mark.parametrize(("result", "can_deliver"), [(CheckResult.LACKS, True), (CheckResult.UNREACHABLE, False)])
-def test_for_a_blob_whose_manifest_is_unknown_a_404_shows_a_healthy_registry(
+@pytest.mark.parametrize(
+    ("result", "can_deliver"),
+    [pytest.param(CheckResult.LACKS, True, id="404"), pytest.param(CheckResult.UNREACHABLE, False, id="no connection")],
+)
+def test_a_404_for_an_invented_manifest_shows_a_healthy_registry(
     upstream: FakeUpstream, delivery: DeliveryChecks, result: CheckResult, can_deliver: bool
 ) -> None:
-    """containerd can check only manifests, so the check asks for one that does not exist."""
-    upstream.result = result
-    stand_in = unknown_manifest_in(Key("a.test", "app", Digest.of(b"layer")))
+    """After a restart, the node may see the request for a layer without knowing the layer's manifest.
 
-    delivery.check_delivery(stand_in, resolved_at=NEVER)
+    Only manifests can be checked, so the node invents one, and a 404 is the best response that it can get.
+    """
+    upstream.result = result
+    invented_manifest = unknown_manifest_in(Key("a.test", "app", Digest.of(b"layer")))
+
+    delivery.check_delivery(invented_manifest, resolved_at=NEVER)
     gevent.idle()
 
-    assert delivery.check_delivery(stand_in, resolved_at=NEVER) is can_deliver
+    assert delivery.check_delivery(invented_manifest, resolved_at=NEVER) is can_deliver
 
 
 @pytest.mark.parametrize("own_tag_age_s", [inf, ATTEMPT_TTL_S], ids=["never resolved", "resolved minutes ago"])
-def test_without_a_result_neither_another_pull_nor_an_old_tag_shows_that_the_registry_is_up(
+def test_a_check_without_a_result_needs_a_recent_tag_of_the_same_pull(
     upstream: FakeUpstream, delivery: DeliveryChecks, own_tag_age_s: float
 ) -> None:
-    """Checks have no result during an upgrade, for example."""
+    """Checks have no result during an upgrade, for example. A resolved tag then counts for `ATTEMPT_TTL_S`."""
     upstream.result = CheckResult.UNKNOWN
-    upstream.registries.record_pull(TAG, upstream.clock())  # another pull works
+    upstream.registries.record_pull(TAG, upstream.clock())  # another pull has just worked, which must not count
     resolved_at = upstream.clock() - own_tag_age_s
 
     assert not delivery.check_delivery(MANIFEST, resolved_at)
@@ -121,17 +170,19 @@ def test_without_a_result_neither_another_pull_nor_an_old_tag_shows_that_the_reg
     assert not delivery.check_delivery(MANIFEST, resolved_at)
 
 
-def test_a_tag_that_was_just_resolved_counts_for_its_own_pull_until_a_check_fails(
-    upstream: FakeUpstream, delivery: DeliveryChecks
-) -> None:
+def test_a_freshly_resolved_tag_is_enough_until_a_check_fails(upstream: FakeUpstream, delivery: DeliveryChecks) -> None:
+    """A distant registry takes a second to check, and a small pull can't afford to wait for that."""
     upstream.result = CheckResult.FAILS
     resolved_at = upstream.clock()
 
+    # The check is running. The tag counts, but only for the pull that has resolved it.
     assert delivery.check_delivery(MANIFEST, resolved_at)
-    assert not delivery.check_delivery(MANIFEST, resolved_at=NEVER)  # another pull
+    assert not delivery.check_delivery(MANIFEST, resolved_at=NEVER)
 
+    # The check fails.
     gevent.idle()
     assert not delivery.check_delivery(MANIFEST, resolved_at)
 
-    upstream.clock.now += CHECK_INTERVAL_S  # the next check starts, and the tag does not stand in for it
+    # The next check is running. The tag is still younger than `FRESH_TAG_S`, but the failure is more recent.
+    upstream.clock.now += CHECK_INTERVAL_S
     assert not delivery.check_delivery(MANIFEST, resolved_at)

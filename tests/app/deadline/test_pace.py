@@ -1,7 +1,11 @@
-"""Tests for `RegistryPace`, which says whether a node downloads so slowly from the registry that another one should.
+"""Tests for `RegistryPace`, which says whether a node downloads too slowly from the registry.
 
-A download loses time while it gets less than a quarter of the expected rate, which is 10 MB/s here. It is slow when it
-has lost about 3 s, plus 5 % of its expected duration.
+If many nodes need a new image, one of them downloads it from the registry and passes it on. All others depend on that
+download, so another node takes over if it is *slow*.
+
+The registry is expected to deliver 10 MB/s here, and a quarter of that is the minimum. Below the minimum, a download
+*loses time*: a whole second for each second without bytes, and 0.6 s for each second at 1 MB/s. The download is slow
+when it has lost about 3.3 s, plus 5 % of its expected duration.
 """
 
 from dataclasses import replace
@@ -14,38 +18,52 @@ from app.pulls.record import Part, Pull
 
 MB = 1_000_000
 EXPECTED_RATE = 10 * MB
+NEVER = None
 
 
 def _make_pull(size: int, name: str = "app") -> Pull:
     digest = Digest.of(name.encode())
-    return Pull(Key("registry.example", name, digest), name, None, 0.0, id="1", parts={digest: Part(size=size)})
+    return Pull(
+        Key("registry.example", name, digest),
+        name,
+        manifest=None,
+        began_at=0.0,
+        id="1",
+        parts={digest: Part(size=size)},
+    )
 
 
 @pytest.mark.parametrize(
     ("speed", "slow_after_s"),
-    [pytest.param(MB, 6, id="a tenth of the expected rate"), pytest.param(2_500_000, None, id="a quarter is enough")],
+    [
+        # A pull of 50 MB may lose about 3.5 s, and loses 0.6 s in each second.
+        pytest.param(MB, 6, id="a tenth of the expected rate"),
+        pytest.param(2_500_000, NEVER, id="a quarter is enough"),
+    ],
 )
-def test_a_download_becomes_slow_below_a_quarter_of_the_expected_rate_however_fast_it_was(
-    speed: int, slow_after_s: int | None
-) -> None:
+def test_a_download_becomes_slow_below_a_quarter_of_the_expected_rate(speed: int, slow_after_s: int | None) -> None:
+    """The download begins with 10 s at full speed, which must earn no credit for later."""
     pace = RegistryPace(_make_pull(50 * MB))
-    pace.record_download(10, {pace.pull: 100 * MB}, EXPECTED_RATE)
+    pace.record_download(seconds=10, new_bytes={pace.pull: 100 * MB}, expected_rate=EXPECTED_RATE)
 
     slow_seconds = []
     for second in range(1, 99):
-        pace.record_download(1, {pace.pull: speed}, EXPECTED_RATE)
+        pace.record_download(seconds=1, new_bytes={pace.pull: speed}, expected_rate=EXPECTED_RATE)
         if pace.is_slow(EXPECTED_RATE):
             slow_seconds.append(second)
 
-    assert min(slow_seconds, default=None) == slow_after_s
+    assert min(slow_seconds, default=NEVER) == slow_after_s
 
 
-@pytest.mark.parametrize(("size", "is_slow"), [(100 * MB, True), (10_000 * MB, False)])
-def test_a_pause_of_some_seconds_makes_only_a_short_download_slow(size: int, is_slow: bool) -> None:
+@pytest.mark.parametrize(
+    ("size", "is_slow"),
+    [pytest.param(100 * MB, True, id="may lose 3.8 s"), pytest.param(10_000 * MB, False, id="may lose 53 s")],
+)
+def test_a_pause_of_8_seconds_makes_only_a_short_download_slow(size: int, is_slow: bool) -> None:
     """The node that takes over a long download would have to download much of it again."""
     pace = RegistryPace(_make_pull(size))
 
-    pace.record_download(8, {pace.pull: 0}, EXPECTED_RATE)
+    pace.record_download(seconds=8, new_bytes={pace.pull: 0}, expected_rate=EXPECTED_RATE)
 
     assert pace.is_slow(EXPECTED_RATE) is is_slow
 
@@ -54,21 +72,24 @@ def test_a_pause_of_some_seconds_makes_only_a_short_download_slow(size: int, is_
     ("requests_at_peers", "is_slow"),
     [pytest.param(0, False, id="bytes from the registry"), pytest.param(1, True, id="bytes from peers")],
 )
-def test_only_bytes_that_another_pull_gets_from_the_registry_excuse_a_pause(
-    requests_at_peers: int, is_slow: bool
-) -> None:
+def test_another_pull_excuses_a_pause_only_with_bytes_from_the_registry(requests_at_peers: int, is_slow: bool) -> None:
+    """containerd may be busy with another image, whose bytes show that the connection to the registry is healthy.
+
+    A pull with open requests to other nodes (peers) gets its bytes from there, and so shows nothing of the kind.
+    """
     pace = RegistryPace(_make_pull(100 * MB))
     other_pull = replace(_make_pull(900 * MB, "other"), waiting_requests=requests_at_peers)
 
-    pace.record_download(20, {pace.pull: 0, other_pull: 200 * MB}, EXPECTED_RATE)
+    pace.record_download(seconds=20, new_bytes={pace.pull: 0, other_pull: 200 * MB}, expected_rate=EXPECTED_RATE)
 
     assert pace.is_slow(EXPECTED_RATE) is is_slow
 
 
-def test_an_expected_rate_that_is_much_too_high_for_a_moment_makes_no_download_slow() -> None:
+def test_a_brief_spike_of_the_expected_rate_makes_no_download_slow() -> None:
+    """Only 1.2 s are lost. If the loss were counted in bytes, the spike would leave a deficit of 100 MB."""
     pace = RegistryPace(_make_pull(100 * MB))
 
     for expected_rate in 1000 * MB, 6 * MB, 6 * MB:
-        pace.record_download(0.4, {pace.pull: 0}, expected_rate)
+        pace.record_download(seconds=0.4, new_bytes={pace.pull: 0}, expected_rate=expected_rate)
 
         assert not pace.is_slow(expected_rate)

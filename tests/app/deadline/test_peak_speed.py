@@ -1,4 +1,9 @@
-"""Tests for `PeakSpeed`: a node can't expect more from a registry than the best speed that its own link has shown."""
+"""Tests for `PeakSpeed`, which limits the speed that a node expects from a registry to what its own link has carried.
+
+A node leaves other nodes for the registry if it expects the registry to be much faster. That expectation comes from the
+fastest nodes of the cluster, so a node with a slow link would switch in vain. But a low peak may also be the fault of
+slow senders. So the limit applies only for an hour after a real download from that registry (a `SpeedSample`).
+"""
 
 from math import inf
 
@@ -10,6 +15,7 @@ from app.deadline.samples import SpeedSample
 MB = 1_000_000
 REGISTRY = "r"
 TWO_HOURS_S = 7200
+NO_LIMIT = inf
 
 
 @pytest.fixture
@@ -22,14 +28,16 @@ def peak_speed() -> PeakSpeed:
 
 
 def test_a_download_with_hardly_any_bytes_sets_no_limit(peak_speed: PeakSpeed) -> None:
-    peak_speed.record_sample(REGISTRY, SpeedSample(0, began_at=0.0, measured_at=3.0, written_bytes=1000))
+    """Such a download shows an outage of the registry, and says nothing about the link."""
+    peak_speed.record_sample(REGISTRY, SpeedSample(number=0, began_at=0.0, measured_at=3.0, written_bytes=1000))
 
-    assert peak_speed.max_expected_rate(REGISTRY, now=3) == inf
+    assert peak_speed.max_expected_rate(REGISTRY, now=3) == NO_LIMIT
 
 
-def test_the_best_speed_is_the_limit_for_a_registry_that_the_node_has_recently_tried(peak_speed: PeakSpeed) -> None:
-    peak_speed.record_sample(REGISTRY, SpeedSample(1, began_at=0.0, measured_at=3.0, written_bytes=30 * MB))
+def test_the_peak_is_the_limit_only_for_a_recently_tried_registry(peak_speed: PeakSpeed) -> None:
+    peak_speed.record_sample(REGISTRY, SpeedSample(number=1, began_at=0.0, measured_at=3.0, written_bytes=30 * MB))
 
+    # The peak is a little above 50 MB/s, since it allows for 3 MB that containerd may not have written yet.
     assert peak_speed.max_expected_rate(REGISTRY, now=3) == pytest.approx(50 * MB, rel=0.1)
-    assert peak_speed.max_expected_rate("other", now=3) == inf
-    assert peak_speed.max_expected_rate(REGISTRY, now=TWO_HOURS_S) == inf
+    assert peak_speed.max_expected_rate("other", now=3) == NO_LIMIT
+    assert peak_speed.max_expected_rate(REGISTRY, now=TWO_HOURS_S) == NO_LIMIT

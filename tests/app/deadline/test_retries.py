@@ -1,7 +1,12 @@
 """Tests for when the retry of a failed pull has no deadline.
 
-A pull whose peers are too slow *falls back* to the registry. If the registry then sends nothing, the pull fails, and
-its retry would fail in the same way. So the retry's deadline is *waived*: it stays with its peers, however slow.
+A node normally gets an image from other nodes, its *peers*. If they miss the pull's *deadline*, the node lets
+containerd *fall back* to the registry. Suppose that the registry then sends nothing: the pull fails, the kubelet
+retries it, and the retry would fall back and fail in the same way for ever. So the retry's deadline is *waived*, and it
+stays with its peers, however slow they are.
+
+The tests play containerd on a `PullingNode`. `begin_pull` downloads the manifest and the config, and returns the node's
+record of this attempt. `discard_pulls` is containerd's clean-up after a failure.
 """
 
 import pytest
@@ -13,8 +18,10 @@ from lab.images import TestImage, build_index
 from tests.app.pulls.pulling_node import IMAGE, MB, PullingNode
 
 LAYER = IMAGE.layers[0]
-#: A retry can come before the table has noticed the failure, or after that.
-with_and_without_pause = pytest.mark.parametrize("pause_s", [0, 10])
+NO_FALLBACK = None
+#: The node notices a failure after about 2 s. A retry can come before that, or after this pause.
+LONG_PAUSE_S = 10
+with_and_without_pause = pytest.mark.parametrize("pause_s", [0, LONG_PAUSE_S])
 
 
 class NodeWithRetries(PullingNode):
@@ -36,38 +43,37 @@ class NodeWithRetries(PullingNode):
 @pytest.mark.parametrize(
     ("fallback_reason", "received_bytes", "is_waived"),
     [
-        pytest.param(None, MB, False, id="cancelled"),
+        pytest.param(NO_FALLBACK, MB, False, id="cancelled"),
         pytest.param(FallbackReason.DEADLINE, MB, False, id="fell back, got bytes, and was cancelled"),
         pytest.param(FallbackReason.DEADLINE, 0, True, id="fell back, and got nothing"),
     ],
 )
-def test_a_retry_has_its_own_record_and_no_deadline_if_the_registry_has_sent_nothing(
+def test_a_retry_has_no_deadline_only_if_the_registry_has_sent_nothing(
     fallback_reason: FallbackReason | None, received_bytes: int, is_waived: bool, image: TestImage, pause_s: float
 ) -> None:
     node = NodeWithRetries()
     first_attempt = node.begin_pull(image)
     node.request_layer(first_attempt, fallback_reason)
     node.set_progress(LAYER, received_bytes)
-    node.pass_time(0.2)
+    node.pass_time(0.2)  # the node notices the bytes
     node.discard_pulls()
     node.pass_time(pause_s)
 
     retry = node.begin_pull(image)
 
     assert first_attempt.state == PullState.FAILED
-    assert node.pulls.running == [retry]
+    assert node.pulls.running == [retry]  # a new record, which must inherit the waiver
     assert node.is_waived(retry) is is_waived
 
 
 @pytest.mark.parametrize("reason", list(FallbackReason))
 @with_and_without_pause
-def test_the_deadline_is_waived_only_if_a_peer_may_have_the_refused_layer(
-    reason: FallbackReason, pause_s: float
-) -> None:
+def test_the_deadline_is_waived_only_if_a_peer_may_have_the_layer(reason: FallbackReason, pause_s: float) -> None:
+    """A layer also falls back if no peer has it, for example. To wait for the peers would then be of no use."""
     peer_may_have_it = reason in (FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY)
     node = NodeWithRetries()
     node.request_layer(node.begin_pull(), reason)
-    node.discard_pulls()  # before the layer has got a byte
+    node.discard_pulls()  # before the registry has sent a byte
     node.pass_time(pause_s)
 
     retry = node.begin_pull()
@@ -77,10 +83,10 @@ def test_the_deadline_is_waived_only_if_a_peer_may_have_the_refused_layer(
 
 def test_the_waiver_outlasts_a_retry_that_fails_without_falling_back() -> None:
     node = NodeWithRetries()
-    for fallback_reason in FallbackReason.DEADLINE, None:
+    for fallback_reason in FallbackReason.DEADLINE, NO_FALLBACK:
         node.request_layer(node.begin_pull(), fallback_reason)
         node.discard_pulls()
-        node.pass_time(10)
+        node.pass_time(LONG_PAUSE_S)
 
     third_attempt = node.begin_pull()
 
