@@ -1,7 +1,11 @@
 """Examples of what the API says about pulls in an air gap, for the tests of the kubectl plugin and of the web UI.
 
-In an air gap there is no registry. Content that no peer delivers *falls back* to a cache if the operator has named one
-in `caches`, and otherwise fails the pull. Each public function plays one pull, and returns the API's document of it.
+In an air gap there is no registry, so a node gets its images from other nodes, its *peers*. If no peer delivers a
+manifest or a layer, containerd *falls back* to the cache registries that the operator has named in `caches`. Without a
+cache, or if the cache lacks the content too, the pull fails.
+
+Each public function plays one pull of `IMAGE` (three layers of 10 MB) on the node "n1", whose only peer is "n2". It
+returns the API's document of that pull.
 """
 
 from app.admin.documents import PullInfo
@@ -17,8 +21,10 @@ from tests.app.pulls.pulling_node import IMAGE, MB, PullingNode
 
 CACHE = "cache.example"
 _FIRST_LAYER, _SECOND_LAYER, _LAST_LAYER = IMAGE.layers
-#: By this time, the table has noticed that a pull is over.
+#: The node needs about 2 s to notice that a pull is over, so this is ample.
 _END_IS_NOTICED_S = 10
+#: This node is the first of the cluster to need the layer.
+_NO_NODE_HAS_IT = FallbackReason.FIRST
 
 
 def _node_in_air_gap(caches: tuple[str, ...]) -> PullingNode:
@@ -31,6 +37,7 @@ def _describe_only_pull(node: PullingNode) -> PullInfo:
 
 
 def _get_from_peer(node: PullingNode, blob: TestBlob, kind: Kind = Kind.BLOB) -> None:
+    """Request the blob, record by hand that "n2" has sent all of it, and store it."""
     node.request(blob, kind=kind)
     pull = node.pulls.running[-1]
     part = pull.parts[blob.digest]
@@ -69,7 +76,8 @@ def _end_as_done(node: PullingNode) -> PullInfo:
 def lost_layer(caches: tuple[str, ...], *, has_holder: bool = False) -> PullInfo:
     """A pull that fails at its last layer. With `has_holder`, a peer has the layer but could not deliver it."""
     node = _pull_all_but_the_last_layer(caches)
-    _fall_back(node, _LAST_LAYER, FallbackReason.PEERS_FAILED if has_holder else FallbackReason.FIRST)
+    reason = FallbackReason.PEERS_FAILED if has_holder else _NO_NODE_HAS_IT
+    _fall_back(node, _LAST_LAYER, reason)
     return _end_as_failed(node)
 
 
@@ -98,7 +106,7 @@ def from_peers() -> PullInfo:
 
 def _get_8_mb_of_the_last_layer_from_the_cache() -> PullingNode:
     node = _pull_all_but_the_last_layer(caches=(CACHE,))
-    _fall_back(node, _LAST_LAYER, FallbackReason.FIRST)
+    _fall_back(node, _LAST_LAYER, _NO_NODE_HAS_IT)
     for megabytes in range(1, 9):
         node.set_progress(_LAST_LAYER, megabytes * MB)
         node.pass_time(1)

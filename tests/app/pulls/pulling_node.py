@@ -1,7 +1,11 @@
 """A node with a real table of pulls, on which the test plays containerd.
 
-containerd does not report its pulls, so the table pieces them together from requests, leases, files and images. A
-*lease* protects a pull's content from garbage collection, and *holds* the digests that the pull has begun to download.
+The *mirror* is our process on each node, which containerd asks for content before it asks the registry. The mirror
+keeps a *table* with one record for each image pull. containerd does not report its pulls, so the table pieces them
+together from four signs: the requests, containerd's growing files, the images that it stores, and its leases.
+
+containerd creates a *lease* for each pull, and deletes it when the pull ends. The lease *holds* the digests that the
+pull has begun to download, to protect them from garbage collection.
 """
 
 from random import Random
@@ -25,6 +29,8 @@ REGISTRY = "registry.test"
 TAG = Key(REGISTRY, "app", Tag("v1"))
 #: Three layers of 10 MB each.
 IMAGE = build_image([bytes([number]) * 10 * MB for number in range(3)])
+#: The table ends a pull that has neither a lease nor an image after this long without a sign of life.
+END_DELAY_S = 2
 
 
 def query(kind: Kind, reference: Digest | Tag, start: int | None = 0, registry: str = REGISTRY) -> Query:
@@ -33,7 +39,7 @@ def query(kind: Kind, reference: Digest | Tag, start: int | None = 0, registry: 
 
 
 def wide_image(number: int, layers: int = 999) -> TestImage:
-    """Return an image with many layers that no other has."""
+    """Return an image with many tiny layers. Images with different numbers share none of them."""
     return build_image([b"%d %d" % (number, each) for each in range(layers)])
 
 
@@ -57,7 +63,7 @@ class PullingNode:
         air_gaps = air_gaps or make_air_gaps()
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission, air_gaps, Random(1), wall_clock=self.clock)
 
-    # -- the calls of the table. A subclass can route them through a `PullMonitor` --
+    # -- how the table is driven. A subclass can override these two, to route them through a `PullMonitor` --
 
     def record_request(self, request: Query) -> None:
         self.pulls.record_request(request)
@@ -68,7 +74,8 @@ class PullingNode:
     # -- containerd's leases, which the fake store keeps in its field `pulls` --
 
     def create_lease(self, lease: str, *digests: Digest, age_s: float = 0.0) -> None:
-        self.store.pulls[lease] = self.clock() - age_s, set(digests)
+        created_at = self.clock() - age_s
+        self.store.pulls[lease] = (created_at, set(digests))
 
     def add_to_lease(self, lease: str, digest: Digest) -> None:
         _created_at, digests = self.store.pulls[lease]
@@ -86,7 +93,10 @@ class PullingNode:
     # -- the steps of a pull --
 
     def resolve(self, name: Key, lease: str | None = None) -> ResolveRequest:
-        """Ask which digest the name has, after creating `lease` if one is given. Return the record of this request."""
+        """Send the HEAD request that begins a pull and asks for a name's digest. Return the table's record of it.
+
+        With a `lease`, first create an empty lease with this ID, as containerd does.
+        """
         if lease is not None:
             self.create_lease(lease)
         self.record_request(Query(Kind.MANIFEST, name, begins_pull=True))
@@ -137,7 +147,7 @@ class PullingNode:
     # -- time and metrics --
 
     def pass_time(self, seconds: float) -> None:
-        """Advance the clock tick by tick. Each time, the table polls the leases and reads containerd's files."""
+        """Advance the clock in ticks of 0.2 s. At each, the table polls the leases and reads containerd's files."""
         for _ in range(round(seconds / TICK_INTERVAL_S)):
             self.clock.now += TICK_INTERVAL_S
             self.pulls.poll_leases()

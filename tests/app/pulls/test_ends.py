@@ -1,7 +1,18 @@
-"""Tests for how the table notices the end of a pull, and whether the pull has succeeded.
+"""Tests for how the mirror notices that an image pull has ended, and whether the pull has succeeded.
 
-containerd reports neither. A pull is done when its image is stored, and has failed when its lease ends without an
-image. The table waits a moment before it says so, so the tests let a few seconds pass after the last step.
+The *mirror* is our process on each node, and keeps a table of the node's pulls for users. containerd tells it of no
+failure, and silence proves nothing, since a healthy pull may queue for minutes. But containerd keeps a *lease* for as
+long as a pull runs. So a pull is done when its image is stored, and has failed when its lease ends without an image.
+The news of the image can be late, so the table waits `END_DELAY_S` before it declares a failure.
+
+With the fixture `node`, a test plays containerd's pull of `IMAGE`, which has three layers:
+
+    node.resolve(TAG, lease="own")  # optional: creates a lease, and asks for the tag's digest
+    node.begin_pull()               # gets the manifest and the config, under a new lease if none holds the manifest
+    node.request(layer)             # begins a layer's download, which `commit` completes
+    node.store_image()              # stores the image and ends its lease; `discard_pulls` cleans up after a failure
+
+The table looks at the leases and at containerd's files only during `node.pass_time`.
 """
 
 import pytest
@@ -12,9 +23,10 @@ from app.pulls.settings import ABANDONED_TIMEOUT_S
 from app.source import Kind
 from app.telemetry.metrics import sum_series
 from lab.images import TestBlob, build_index
-from tests.app.pulls.pulling_node import IMAGE, MB, TAG, PullingNode, query
+from tests.app.pulls.pulling_node import END_DELAY_S, IMAGE, MB, TAG, PullingNode, query
 
 FIRST_LAYER, _, LAST_LAYER = IMAGE.layers
+#: An index whose only manifest is that of `IMAGE`.
 ARM_IMAGE = build_index({"linux/arm64": IMAGE})
 
 
@@ -31,8 +43,11 @@ def _download_all_layers(node: PullingNode) -> None:
         node.commit(layer)
 
 
+# -- A pull runs as long as its lease, and only the stored image makes it a success. --
+
+
 @pytest.mark.parametrize(("is_image_stored", "final_state"), [(True, "done"), (False, "failed")])
-def test_a_pull_with_all_its_bytes_is_done_only_if_its_image_appears(
+def test_a_fully_downloaded_pull_is_done_only_if_its_image_appears(
     node: PullingNode, is_image_stored: bool, final_state: str
 ) -> None:
     node.begin_pull()
@@ -41,42 +56,17 @@ def test_a_pull_with_all_its_bytes_is_done_only_if_its_image_appears(
     _assert_states(node, "running")
 
     node.end_all_leases()
-    node.pass_time(1)  # the news of the image may come a little after the end of the lease
+    node.pass_time(END_DELAY_S / 2)  # the news of the image may come a little after the end of the lease
     _assert_states(node, "running")
 
     if is_image_stored:
         node.store_image()
-    node.pass_time(5)
+    node.pass_time(END_DELAY_S + 3)
     _assert_states(node, final_state)
     assert not node.pulls.needs_poll
 
 
-def _write_file_without_record(node: PullingNode, blob: TestBlob) -> None:
-    node.store.damage(blob.digest, blob.content)  # writes the file, and tells nobody
-
-
-@pytest.mark.parametrize(("is_layer_stored", "final_state"), [(True, "done"), (False, "failed")])
-def test_the_files_decide_about_a_pull_into_another_namespace(
-    node: PullingNode, is_layer_stored: bool, final_state: str
-) -> None:
-    """The mirror sees no lease, image or progress in other namespaces of containerd."""
-    for kind, blob in (Kind.MANIFEST, IMAGE.manifest), (Kind.BLOB, IMAGE.config):
-        node.record_request(query(kind, blob.digest))
-        _write_file_without_record(node, blob)
-    node.record_request(query(Kind.BLOB, LAST_LAYER.digest))
-    node.store.unshared = {LAST_LAYER.digest}  # the download exists, but the mirror can't read it
-    node.pass_time(20)
-    _assert_states(node, "running")
-
-    node.store.unshared.clear()
-    if is_layer_stored:
-        _write_file_without_record(node, LAST_LAYER)
-    node.pass_time(3)
-
-    _assert_states(node, final_state)
-
-
-def test_a_pull_fails_with_its_lease_although_its_download_stays_and_the_retry_has_its_own_record(
+def test_a_pull_fails_with_its_lease_although_its_partial_download_stays(
     node: PullingNode,
 ) -> None:
     node.create_lease("first", IMAGE.digest)
@@ -86,66 +76,73 @@ def test_a_pull_fails_with_its_lease_although_its_download_stays_and_the_retry_h
     _assert_states(node, "running")
 
     node.end_all_leases()
-    node.pass_time(10)
+    node.pass_time(5 * END_DELAY_S)
     _assert_states(node, "failed")
     assert pull.state == PullState.FAILED
-    assert pull.seconds(node.clock()) == pytest.approx(30)
+    assert pull.seconds(node.clock()) == pytest.approx(30)  # its time ends with the lease
 
+    # The retry resumes the download, and gets a record of its own.
     _download_all_layers(node)
     node.store_image()
-    node.pass_time(5)
+    node.pass_time(END_DELAY_S + 3)
     _assert_states(node, "failed", "done")
 
 
 def test_a_pull_without_progress_runs_as_long_as_its_lease(node: PullingNode) -> None:
-    """The pull may be waiting for one of containerd's download slots."""
+    """containerd downloads only three blobs at a time, so the pull may just be waiting for its turn."""
     pull = node.begin_pull()
     node.request(FIRST_LAYER)
     node.pass_time(100)
     assert pull.state is PullState.RUNNING
 
     node.discard_pulls()
-    node.pass_time(3)
+    node.pass_time(END_DELAY_S + 1)
     assert pull.state is PullState.FAILED
 
 
-def test_the_pull_of_a_remote_snapshotter_fails_if_its_lease_ends_without_an_image(node: PullingNode) -> None:
+def test_a_pull_with_a_remote_snapshotter_fails_with_its_lease_too(node: PullingNode) -> None:
+    """A remote snapshotter, such as SOCI, fetches the layers itself. They are counted only if the pull succeeds."""
     node.store.remote_snapshotter = "soci"
     pull = node.begin_pull()
     node.pass_time(10)
 
     node.discard_pulls()
-    node.pass_time(3)
+    node.pass_time(END_DELAY_S + 1)
 
     assert pull.state == PullState.FAILED
-    assert pull.from_registry < MB  # no layer is counted
+    assert pull.from_registry < MB  # only the manifest and the config, since a layer has 10 MB
 
 
-def test_an_image_that_was_stored_before_a_pull_does_not_end_it(node: PullingNode) -> None:
-    """Each listing of the store repeats all names, also that of an image whose layers are being pulled again."""
+def test_an_image_stored_before_the_pull_began_does_not_end_the_pull(node: PullingNode) -> None:
+    """Now and then the table hears again of all stored images, even of one whose layers are being pulled anew."""
     pull = node.begin_pull()
     node.pulls.record_image(TAG, Image(TAG.image_name, IMAGE.target, updated_at=node.clock() - 60))
 
-    node.pass_time(5)
+    node.pass_time(END_DELAY_S + 3)
 
     assert pull.state is PullState.RUNNING
 
 
-def test_containerd_is_asked_for_the_image_if_the_lease_ends_before_the_store_reports_it(node: PullingNode) -> None:
+def test_a_pull_is_done_although_the_event_for_its_image_is_missing(node: PullingNode) -> None:
+    """On a busy node that event can be seconds late. So the table looks the image up when the lease ends."""
     node.resolve(TAG, lease="own")
     node.begin_pull()
 
     node.store.put_image(TAG.image_name, IMAGE, updated_at=node.clock())  # the table is not told
     node.end_all_leases()
-    node.pass_time(5)
+    node.pass_time(END_DELAY_S + 3)
 
     _assert_states(node, "done")
 
 
-def test_an_immediate_retry_has_its_own_record_although_it_requests_no_manifest(node: PullingNode) -> None:
+# -- The kubelet retries a failed pull, and each attempt is a pull of its own. --
+
+
+def test_an_immediate_retry_ends_the_first_attempt_and_gets_its_own_record(node: PullingNode) -> None:
+    """containerd still has the manifest, so the request for the tag is the only sign that a new attempt begins."""
     node.resolve(TAG, lease="first")
     first_attempt = node.begin_pull()
-    node.pass_time(1)
+    node.pass_time(1)  # the table sees the lease
     node.end_all_leases()
 
     node.resolve(TAG, lease="second")
@@ -155,21 +152,8 @@ def test_an_immediate_retry_has_its_own_record_although_it_requests_no_manifest(
     assert [pull.name for pull in node.pulls.running] == [TAG.image_name]
 
 
-def test_the_pull_of_a_killed_client_ends_after_a_timeout_and_then_the_polls_stop(node: PullingNode) -> None:
-    """The client's lease stays for a day."""
-    node.resolve(TAG, lease="left behind")
-    node.begin_pull()
-
-    node.clock.now += ABANDONED_TIMEOUT_S - 5
-    node.pass_time(1)
-    _assert_states(node, "running")
-
-    node.pass_time(5)
-    _assert_states(node, "failed")
-    assert not node.pulls.needs_poll
-
-
-def test_of_several_attempts_without_a_manifest_the_latest_is_listed_with_its_cause(node: PullingNode) -> None:
+def test_of_several_attempts_that_get_no_manifest_only_one_is_listed(node: PullingNode) -> None:
+    """The kubelet retries for ever, so these attempts would fill the list. The metric still counts each of them."""
     for backoff_s in 10, 40:
         node.request(IMAGE.top, kind=Kind.MANIFEST)
         node.end_all_leases()
@@ -180,7 +164,50 @@ def test_of_several_attempts_without_a_manifest_the_latest_is_listed_with_its_ca
     assert "no manifest has arrived" in pull.problem
 
 
-# -- containerd downloads an index, and then requests no manifest --
+# -- Where no lease shows the end, the table goes by the files and by the silence. --
+
+
+def _store_in_other_namespace(node: PullingNode, blob: TestBlob) -> None:
+    node.store.damage(blob.digest, blob.content)  # only writes the file, without an event for the mirror
+
+
+@pytest.mark.parametrize(("is_layer_stored", "final_state"), [(True, "done"), (False, "failed")])
+def test_a_pull_into_another_namespace_is_judged_by_its_files(
+    node: PullingNode, is_layer_stored: bool, final_state: str
+) -> None:
+    """containerd's namespaces share their blob files, but the mirror sees the leases and images of only one."""
+    for kind, blob in (Kind.MANIFEST, IMAGE.manifest), (Kind.BLOB, IMAGE.config):
+        node.record_request(query(kind, blob.digest))
+        _store_in_other_namespace(node, blob)
+    node.record_request(query(Kind.BLOB, LAST_LAYER.digest))
+    node.store.unshared = {LAST_LAYER.digest}  # the download exists, but the mirror can't read it
+    node.pass_time(20)
+    _assert_states(node, "running")
+
+    node.store.unshared.clear()  # the download is gone
+    if is_layer_stored:
+        _store_in_other_namespace(node, LAST_LAYER)
+    node.pass_time(END_DELAY_S + 1)
+
+    _assert_states(node, final_state)
+
+
+def test_the_pull_of_a_killed_client_fails_after_a_timeout(node: PullingNode) -> None:
+    """A killed client leaves its lease behind for a day. The table must not poll that lease for so long."""
+    node.resolve(TAG, lease="left behind")
+    node.begin_pull()
+
+    node.clock.now += ABANDONED_TIMEOUT_S - 5
+    node.pass_time(1)
+    _assert_states(node, "running")
+
+    node.pass_time(5)  # to 1 s after the timeout
+    _assert_states(node, "failed")
+    assert not node.pulls.needs_poll
+
+
+# -- After an index, containerd requests the manifest for its platform. If it never does, the image probably lacks
+# that platform, and the pull's `problem` tells the user so. --
 
 
 def _download_index(node: PullingNode) -> None:
@@ -188,43 +215,45 @@ def _download_index(node: PullingNode) -> None:
     node.commit(ARM_IMAGE.top)
 
 
-def _end_only_pull(node: PullingNode) -> Pull:
+def _end_lease_and_get_finished_pull(node: PullingNode) -> Pull:
     node.end_all_leases()
-    node.pass_time(3)
+    node.pass_time(END_DELAY_S + 1)
     (pull,) = node.pulls.finished
     return pull
 
 
 @pytest.mark.parametrize("is_image_stored", [False, True], ids=["no image", "containerd 2.1 stores the image anyway"])
-def test_a_pull_that_ends_at_its_index_has_failed_for_its_platform(node: PullingNode, is_image_stored: bool) -> None:
+def test_a_pull_that_ends_after_the_index_fails_for_lack_of_its_platform(
+    node: PullingNode, is_image_stored: bool
+) -> None:
     _download_index(node)
     if is_image_stored:
         node.store_image(ARM_IMAGE)
 
-    pull = _end_only_pull(node)
+    pull = _end_lease_and_get_finished_pull(node)
 
     assert pull.state is PullState.FAILED
     assert "platform" in pull.problem
 
 
-def test_a_pull_that_ends_at_its_index_has_not_failed_if_the_node_has_the_manifest(node: PullingNode) -> None:
+def test_a_pull_need_not_request_a_manifest_that_the_node_has(node: PullingNode) -> None:
     _download_index(node)
     node.store.put_blob(IMAGE.manifest.content)
     node.store_image(ARM_IMAGE)
 
-    pull = _end_only_pull(node)
+    pull = _end_lease_and_get_finished_pull(node)
 
     assert pull.state is not PullState.FAILED
     assert "platform" not in (pull.problem or "")
 
 
-def test_a_pull_has_not_failed_if_it_requests_its_manifest_long_after_the_index(node: PullingNode) -> None:
+def test_a_pull_may_request_its_manifest_long_after_the_index(node: PullingNode) -> None:
     _download_index(node)
     node.pass_time(60)
     node.begin_pull(IMAGE)
     node.store_image(ARM_IMAGE)
 
-    pull = _end_only_pull(node)
+    pull = _end_lease_and_get_finished_pull(node)
 
     assert pull.state is not PullState.FAILED
     assert "platform" not in (pull.problem or "")

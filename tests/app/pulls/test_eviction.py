@@ -1,4 +1,13 @@
-"""Tests for the limits of the table of pulls. Any pod can start pulls, and must not push the usual ones out."""
+"""Tests for the size limits of a node's table of image pulls.
+
+The table has a list of running pulls and a list of finished ones, which users can look at. Each record has a *part* for
+the pull's manifest, its config and each layer. Any pod can start pulls, so both the records and the parts are limited.
+If a full list simply dropped its oldest record, one tenant's flood would push out the *ordinary* pulls of all others.
+So the table evicts the pulls that take the most room: the one with the most parts, or one of many that are alike.
+
+With the fixture `node`, a test plays containerd. `begin_pull` downloads an image's manifest and config and returns the
+record, and `store_image` completes the pull. Ordinary pulls are of the repository `app` in `REGISTRY`.
+"""
 
 from dataclasses import replace
 
@@ -10,26 +19,27 @@ from app.pulls.record import Part, Pull
 from app.pulls.settings import MAX_RUNNING_PULLS
 from app.source import Kind
 from lab.images import build_image
-from tests.app.pulls.pulling_node import IMAGE, MB, REGISTRY, PullingNode, query, wide_image
+from tests.app.pulls.pulling_node import END_DELAY_S, IMAGE, MB, REGISTRY, PullingNode, query, wide_image
 
 FIRST_LAYER, SECOND_LAYER, _ = IMAGE.layers
 SMALL_IMAGE = build_image([b"small"])
 
 
-def _begin_pull_of_invented_manifest(node: PullingNode, number: int, registry: str, repository: str) -> Pull:
+def _begin_pull_of_invented_manifest(node: PullingNode, number: int, *, registry: str, repository: str) -> Pull:
     key = Key(registry, repository, Digest.of(b"%d" % number))
     node.record_request(replace(query(Kind.MANIFEST, key.reference), key=key))
     pull = node.pulls.running[-1]
-    node.pulls.record_pull_fallback(pull)  # without that, the table does not keep a finished pull that has no bytes
+    # The table forgets a finished pull without bytes, unless the pull was sent on to the registry.
+    node.pulls.record_pull_fallback(pull)
     return pull
 
 
 def test_the_table_keeps_256_running_pulls_and_64_finished_ones(node: PullingNode) -> None:
-    for number in range(300):
-        _begin_pull_of_invented_manifest(node, number, REGISTRY, "app")
+    for number in range(300):  # more than either list takes
+        _begin_pull_of_invented_manifest(node, number, registry=REGISTRY, repository="app")
     assert len(node.pulls.running) == 256
 
-    node.pass_time(3)  # they have no leases, and so they end
+    node.pass_time(END_DELAY_S + 1)  # containerd knows nothing of these pulls, and so they end
     assert len(node.pulls.finished) == 64
 
 
@@ -38,54 +48,61 @@ def test_a_pull_records_about_a_thousand_parts_at_most(node: PullingNode) -> Non
 
     pull = node.begin_pull(image)
 
-    assert len(pull.parts) < 1010
+    assert len(pull.parts) < 1010  # 1,000 of the 1,100 layers, give or take the manifest and the config
 
 
-def test_pulls_with_many_layers_evict_each_other_and_no_usual_pull(node: PullingNode) -> None:
-    usual_finished = node.begin_pull(SMALL_IMAGE)
+def test_pulls_with_many_layers_evict_only_each_other(node: PullingNode) -> None:
+    ordinary_finished = node.begin_pull(SMALL_IMAGE)
     node.store_image(SMALL_IMAGE)
-    node.pass_time(3)
-    usual_running = node.begin_pull(IMAGE)
+    node.pass_time(END_DELAY_S + 1)
+    ordinary_running = node.begin_pull(IMAGE)
     node.request(FIRST_LAYER)
 
-    for number in range(14):  # six of these images fill the running pulls, and six more the finished ones
+    # Each image has about 1,000 parts, and each list takes 6,000. An evicted running pull moves to the finished ones,
+    # so twelve images fill both lists, and 14 overflow them.
+    for number in range(14):
         image = wide_image(number)
         node.begin_pull(image)
         node.request(image.layers[0])
-        node.pass_time(0.2)
+        node.pass_time(0.2)  # the table enforces its limits
 
-    assert usual_running in node.pulls.running
-    assert usual_finished in node.pulls.finished
+    assert ordinary_running in node.pulls.running
+    assert ordinary_finished in node.pulls.finished
     for pulls in node.pulls.running, node.pulls.finished:
         total_parts = sum(len(pull.parts) for pull in pulls)
-        assert MAX_TOTAL_PARTS / 2 < total_parts <= MAX_TOTAL_PARTS
+        assert MAX_TOTAL_PARTS / 2 < total_parts <= MAX_TOTAL_PARTS  # within the limit, but not emptied
+
+
+#: Enough pulls to overflow both lists.
+FLOOD = range(MAX_RUNNING_PULLS + MAX_FINISHED_PULLS + 10)
 
 
 @pytest.mark.parametrize(
-    ("registry_pattern", "repository_pattern", "received_bytes"),
+    ("repositories", "layer_bytes"),
     [
-        pytest.param("r{}.test", "a{}", 0, id="pulls without bytes"),
-        pytest.param("tenant.test", "a{}", 1, id="pulls of one registry"),
-        pytest.param(REGISTRY, "own", 1, id="pulls of one repository"),
+        pytest.param([f"r{number}.test/a{number}" for number in FLOOD], 0, id="alike in having no bytes"),
+        pytest.param([f"tenant.test/a{number}" for number in FLOOD], 1, id="alike in their registry"),
+        pytest.param([f"{REGISTRY}/own" for _ in FLOOD], 1, id="alike in their repository"),
     ],
 )
-def test_a_flood_of_pulls_evicts_only_its_own(
-    node: PullingNode, registry_pattern: str, repository_pattern: str, received_bytes: int
+def test_a_flood_of_similar_pulls_evicts_no_ordinary_pull(
+    node: PullingNode, repositories: list[str], layer_bytes: int
 ) -> None:
-    usual_finished = node.begin_pull(SMALL_IMAGE)
+    # The two ordinary pulls are the oldest of their lists, and both have bytes of a layer.
+    ordinary_finished = node.begin_pull(SMALL_IMAGE)
     node.request(SMALL_IMAGE.layers[0])
     node.commit(SMALL_IMAGE.layers[0])
     node.store_image(SMALL_IMAGE)
-    node.pass_time(3)
-    usual_running = node.begin_pull(IMAGE)
+    node.pass_time(END_DELAY_S + 1)
+    ordinary_running = node.begin_pull(IMAGE)
     node.request(FIRST_LAYER, start=MB)
 
-    for number in range(MAX_RUNNING_PULLS + MAX_FINISHED_PULLS + 10):
-        pull = _begin_pull_of_invented_manifest(
-            node, number, registry_pattern.format(number), repository_pattern.format(number)
-        )
-        pull.children = ()  # as if its manifest had been read
-        pull.parts[SECOND_LAYER.digest] = Part(offset=received_bytes, is_layer=True)
+    for number, full_name in enumerate(repositories):
+        registry, repository = full_name.split("/")
+        pull = _begin_pull_of_invented_manifest(node, number, registry=registry, repository=repository)
+        # The manifest does not exist, so fill in the record as if the table had read it and found one layer.
+        pull.children = ()
+        pull.parts[SECOND_LAYER.digest] = Part(offset=layer_bytes, is_layer=True)
 
-    assert node.pulls.running[0] is usual_running
-    assert node.pulls.finished[0] is usual_finished
+    assert node.pulls.running[0] is ordinary_running
+    assert node.pulls.finished[0] is ordinary_finished

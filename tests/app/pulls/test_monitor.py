@@ -1,4 +1,12 @@
-"""Tests for `PullMonitor`, which counts the bytes of requests that wait for peers, and records who has delayed them."""
+"""Tests for `PullMonitor`, which records who has kept a pull waiting.
+
+The *mirror* on each node relays layers from other nodes, its *peers*, to containerd. If a pull is slow, the peers must
+not get the blame for two delays on this node: `starved_s` is the time in which the mirror itself did not run, and
+`unread_s` the time in which containerd did not read what the mirror had ready.
+
+A response runs inside `track_wait`. The monitor wakes up for a *tick* every 0.2 s, and asks the response for its
+`position` in the layer, and for the number of bytes that are still `unread`.
+"""
 
 import pytest
 
@@ -25,12 +33,12 @@ class MonitoredNode(PullingNode):
         self.monitor.tick()
 
 
-def test_a_pull_records_how_long_its_own_mirror_has_stood_still() -> None:
+def test_missed_ticks_count_as_time_in_which_the_mirror_did_not_run() -> None:
     node = MonitoredNode()
 
     with node.monitor.track_wait(node.pull, node.layer, position=lambda: 0, unread=lambda: 0):
         node.pass_time(2)
-        node.clock.now += 3  # without a tick
+        node.clock.now += 3  # no tick runs, as when the mirror gets no CPU
         node.pass_time(1)
 
     assert node.pull.starved_s == pytest.approx(3)
@@ -40,7 +48,7 @@ def test_a_pull_records_how_long_its_own_mirror_has_stood_still() -> None:
     ("unread_bytes", "unread_s"),
     [pytest.param(0, 0, id="the mirror has nothing to send"), pytest.param(MB, 2, id="containerd does not read")],
 )
-def test_a_pause_counts_as_containerds_only_if_the_mirror_has_bytes_ready(unread_bytes: int, unread_s: float) -> None:
+def test_containerd_is_blamed_for_a_pause_only_if_bytes_are_ready(unread_bytes: int, unread_s: float) -> None:
     node = MonitoredNode()
 
     with node.monitor.track_wait(node.pull, node.layer, position=lambda: MB, unread=lambda: unread_bytes):
@@ -49,4 +57,4 @@ def test_a_pause_counts_as_containerds_only_if_the_mirror_has_bytes_ready(unread
         assert node.layer.from_peers == MB
 
     assert node.pull.unread_s == pytest.approx(unread_s)
-    assert not node.monitor.waits_for_containerd(node.pull)
+    assert not node.monitor.waits_for_containerd(node.pull)  # the response is over
