@@ -1,8 +1,12 @@
-"""A containerd that makes the mirror's checks of a registry, and the errors that it reports for them.
+"""A fake of the containerd through which the mirror checks a registry, with the errors that the real one reports.
 
-A *check* lets containerd ask the registry for an image, and reads the result from containerd's error. There are two
-ways. A *transfer* (containerd 2 only) asks one host of the hosts.toml for the real name, and then fails to unpack it.
-A *pull* asks all hosts for a random name in the same repository.
+The mirror (Rykte on this node) must know whether a registry is down. Its own pod has other proxies and certificates
+than containerd, so it lets containerd ask the registry: a *check*. A check must download nothing, so it always ends in
+an error, and the text of that error tells the result. containerd offers two ways:
+
+- A *transfer* (containerd 2 only) asks one host for the image's real name, and then fails to unpack the image.
+  containerd reads that host's settings from a directory that `rykte mirror add` has prepared.
+- A *pull* goes through CRI, and asks all hosts of the real hosts.toml for a random name in the same repository.
 """
 
 import tomllib
@@ -47,7 +51,7 @@ class Reply(Enum):
     BROKEN_CONNECTION = f"{_FAILED}: EOF"
     NO_HEADERS_IN_TIME = f"{_FAILED}: net/http: timeout awaiting response headers"
     CHECK_TIMED_OUT = OWN_TIMEOUT
-    # These two errors are not the registry's. The dead end is the closed port with which a check's hosts.toml ends.
+    # These two errors are not the registry's. The "dead end" is a closed port, the last host in a transfer's settings.
     NO_CONNECTION_TO_MIRROR = _connection_refused(f"http://{MIRROR_ADDRESS}/v2")
     NO_CONNECTION_TO_DEAD_END = _connection_refused(DEAD_END)
 
@@ -72,13 +76,16 @@ class FakeContainerd:
         self.routes = Routes(str(certs_dir), read_routes(certs_dir), knows_headers=True)
         self.checker = RegistryChecker(self, lambda: self.routes)
 
+        #: What a transfer of `TAG` gets from each host.
         self.replies_for_tag = {REGISTRY_API: Reply.HTTP_502, CACHE_API: Reply.HTTP_502}
         self.reply_for_random_name = Reply.HTTP_404
+        #: False if containerd uses a hosts.toml that does not list the mirror.
         self.pulls_reach_mirror = True
         self.has_cri = True
 
         #: The host and the secret of each transfer of `TAG`.
         self.transfers: list[tuple[str, PullSecret | None]] = []
+        #: The random name and the secret of each pull.
         self.pulls: list[tuple[Key, PullSecret | None]] = []
 
     def try_resolve(self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
@@ -93,7 +100,8 @@ class FakeContainerd:
             return self.replies_for_tag[api].value
 
         assert secret is None, "a transfer of another name must not have the pod's secret"
-        if registry == CONTROL_REGISTRY:  # the host in this error shows the mirror whether containerd reads `host_dir`
+        # The mirror tests whether containerd reads `host_dir`: only that sends this made-up registry to the dead end.
+        if registry == CONTROL_REGISTRY:
             return _connection_refused(api)
         return self.reply_for_random_name.value
 
@@ -104,7 +112,7 @@ class FakeContainerd:
         key = parse_image_name(name)
         self.pulls.append((key, secret))
 
-        # The pull's request comes to the mirror, which must tell it from that of a pod.
+        # The pull's request comes to the mirror, which must recognize the random name, but not a pod's real name.
         assert not self.checker.recognize_own_request(TAG, MIRROR_ADDRESS)
         if self.pulls_reach_mirror:
             assert self.checker.recognize_own_request(key, MIRROR_ADDRESS)

@@ -1,8 +1,18 @@
-"""A node with a real `TagRule`, on which the test plays containerd and the registry.
+"""A node whose mirror has a real `TagRule`, while the test plays containerd and the registry.
 
-In one *attempt* of a pull, containerd asks the mirror for the tag (`Entry.PLAIN`), then the registry, and after an
-error the mirror again (`Entry.LAST`). The mirror then *checks* the registry, and gets `upstream.result`. The steps
-return the tag's *resolver*: "registry" if the mirror declines, or else its reason: "outage", "immutable" or "stale".
+containerd asks the hosts of its hosts.toml in order, and the mirror (Rykte on this node) is listed twice. So in one
+*attempt* of the kubelet to pull an image, the request for the tag takes this way, until some host gives a digest:
+
+    the mirror (Entry.PLAIN)  ->  the registry  ->  the mirror again (Entry.LAST)
+
+At `LAST`, the mirror knows that the registry gave no digest, but not why. So it has containerd ask the registry again.
+That is a *check*, and the test chooses its result with `node.upstream.result`.
+
+The steps below return the tag's *resolver*. That is "registry" if the mirror declines the request. If the cluster
+resolves the tag, it is the reason: "outage", "immutable" or "stale".
+
+containerd holds a *lease* while an attempt runs, and adds the manifest to the lease when it has the digest. The mirror
+watches the leases to learn how far each attempt has come.
 """
 
 from collections.abc import Callable
@@ -28,7 +38,7 @@ UNHELD_TAG = parse_image_name("docker.io/library/nginx:new")
 #: The node has the old image under `TAG`.
 OLD_IMAGE = build_image([b"one"])
 NEW_IMAGE = build_image([b"two"])
-#: When the cluster resolves a tag, the registry has confirmed its digest so long ago.
+#: The cluster takes a digest from a *holder*, a node that has the image. The registry gave it that digest so long ago.
 HOLDER_AGE_S = 50.0
 #: The kubelet's first pause between two attempts.
 RETRY_PAUSE_S = 10.0
@@ -38,7 +48,7 @@ ALL_TAGS = "."
 
 @dataclass
 class Pod:
-    """Gives the mirror its pull secret on request. An empty password stands for a pod without a secret."""
+    """Gives the mirror its pull secret on request, as containerd does for a pod."""
 
     password: str
     #: The address at which containerd has reached the mirror.
@@ -48,6 +58,10 @@ class Pod:
     def ask_for_secret(self) -> PullSecret:
         self.was_asked = True
         return PullSecret(f"id of {self.password}", "user", self.password)
+
+
+#: The `Pod.password` of a pod that has no pull secret.
+NO_PASSWORD = ""
 
 
 class ResolvingNode:
@@ -60,13 +74,15 @@ class ResolvingNode:
         self.clock = self.upstream.clock
         self.store = FakeStore()
         self.store.put_image(NAME, OLD_IMAGE)
-        manifest = replace(self.store.contents[OLD_IMAGE.digest], committed_at=self.clock.now - 99)
+        before_any_pull = self.clock.now - 99
+        manifest = replace(self.store.contents[OLD_IMAGE.digest], committed_at=before_any_pull)
         self.store.inventory.put_blob(OLD_IMAGE.digest, manifest)
 
         self.rule = make_tag_rule(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **rule_options)
         self.pulls = self.rule.pulls
         self._lease_numbers = count()
         self._brief_leases: list[str] = []
+        self._stored_record: Image | None = None
 
     def stop(self) -> None:
         self.rule.watcher.stop()
@@ -74,6 +90,7 @@ class ResolvingNode:
 
     def create_lease(self, *images: TestImage, is_lasting: bool = False) -> None:
         """Create a pull's lease, which holds these manifests. Unless it is lasting, it ends in `pass_time`."""
+        # The fake store keeps containerd's leases in its field `pulls`.
         lease = f"lease {next(self._lease_numbers)}"
         self.store.pulls[lease] = self.clock.now, {image.digest for image in images}
         if not is_lasting:
@@ -114,14 +131,14 @@ class ResolvingNode:
             return resolver
         return self.request_tag(tag, Entry.LAST, pod)
 
-    def begin_slow_pull(self, tag: Key, image: TestImage | None = None) -> None:
-        """Begin a lasting attempt in a second, and let it run for 10 s. With an image, it requests the manifest."""
-        self.clock.now += 1
+    def begin_slow_pull(self, tag: Key, image: TestImage | None = None, *, run_for_s: float) -> None:
+        """Begin a lasting attempt, and let it run for a while. With an image, the attempt requests its manifest."""
+        self.clock.now += 1  # so that this pull begins after all earlier steps
         self.begin_attempt(tag, is_lasting=True)
         if image:
             self._add_to_latest_lease(image)
             self.request_manifest(image)
-        self.pass_time(10)
+        self.pass_time(run_for_s)
 
     def request_manifest(self, image: TestImage) -> Query:
         """Request the manifest by its digest. The latest lease then holds it, unless another one does."""
@@ -134,12 +151,17 @@ class ResolvingNode:
         self.pulls.poll_leases()
         return query
 
-    def store_tag(self, image: TestImage, *, is_imported: bool = False) -> float | None:
-        """Let containerd store the image under `TAG`. Return the age of the tag's confirmation, if it has one."""
+    def store_tag(self, image: TestImage, *, is_imported: bool = False) -> None:
+        """Let containerd store the image under `TAG`, as it does at the end of a pull or of an import."""
         record = Image(NAME, image.target, self.clock.now, is_imported=is_imported)
         self.pulls.record_image(TAG, record)
         self.rule.record_image(TAG, record)
-        return self.rule.confirmations.age_s(TAG, record)
+        self._stored_record = record
+
+    def confirmation_age_s(self) -> float | None:
+        """Return how long ago, as the mirror thinks, the registry resolved `TAG` to the image of `store_tag`."""
+        assert self._stored_record is not None, "call `store_tag` first"
+        return self.rule.confirmations.age_s(TAG, self._stored_record)
 
     def pass_time(self, seconds: float = RETRY_PAUSE_S) -> None:
         """End the attempts that are not lasting, advance the clock, and let the watcher make its checks."""

@@ -1,7 +1,15 @@
-"""Tests for the age of a tag's *confirmation*: the moment when the registry last resolved the tag to this digest.
+"""Tests for `Confirmations`, which knows when the registry last resolved a tag to the digest that this node has.
 
-In an outage, the image with the latest confirmation wins. The mirror saves each one in containerd's store. For a pull
-that no mirror has seen, it guesses the time from the download of the manifest. An age of None means "never confirmed".
+That moment is the tag's *confirmation*. While a registry is down, nodes may have different images for `app:stable`, and
+the image with the latest confirmation wins. An age of None means "never confirmed", as for an imported image.
+
+The mirror (Rykte on this node) saves each confirmation in containerd's store, where it survives a restart. For an image
+that was pulled while no mirror ran, it *guesses* that the confirmation is the download of the manifest. It trusts that
+guess only if the tag is the image's first name, and if the manifest has the tag's repository as a *source*: a label
+that containerd sets in a pull.
+
+In all tests, the store has had `IMAGE` under `TAG` since `STORED_AT`, and the clock stands at `NOW`. So an age of
+`AGE_OF_MANIFEST_S` shows that the mirror has used the manifest's time.
 """
 
 from collections import UserDict
@@ -23,7 +31,7 @@ IMAGE = build_image([b"layer"])
 STORED_AT = 100.0
 NOW = 1000.0
 AGE_OF_MANIFEST_S = NOW - STORED_AT
-#: containerd's record of the tag.
+#: containerd's record of the tag. Its `created_at` is 0, as in the store, so the tag is the image's first name.
 RECORD = Image(NAME, IMAGE.target, updated_at=NOW)
 IMPORTED_RECORD = replace(RECORD, is_imported=True)
 NO_AIR_GAP = make_air_gaps()
@@ -47,8 +55,11 @@ def _start_mirror(store: FakeStore, *, now: float = NOW, air_gaps: AirGaps = NO_
     return Confirmations(store, lambda: now, air_gaps)
 
 
-@pytest.mark.parametrize("age_s", [30.0, None])
-def test_a_restarted_mirror_knows_what_was_recorded_whatever_the_time_of_the_image_is(age_s: float | None) -> None:
+# -- recorded confirmations --
+
+
+@pytest.mark.parametrize("age_s", [30.0, None], ids=["confirmed 30 s ago", "never confirmed"])
+def test_a_recorded_confirmation_survives_a_restart_and_beats_the_guess(age_s: float | None) -> None:
     store = _make_store(pulled_from="app")
     _start_mirror(store).record_confirmation(TAG, IMAGE.digest, age_s)
 
@@ -57,13 +68,16 @@ def test_a_restarted_mirror_knows_what_was_recorded_whatever_the_time_of_the_ima
     assert restarted.age_s(TAG, RECORD) == age_s
 
 
+# -- the guess: only a pull of this very tag may count as a confirmation --
+
+
 @pytest.mark.parametrize(
     ("pulled_from", "tag_created_at", "age_s"),
     [
-        pytest.param("app", 0.0, AGE_OF_MANIFEST_S, id="pulled under this name"),
-        pytest.param(None, 0.0, None, id="imported"),
-        pytest.param("other", 0.0, None, id="pulled from another repository"),
-        pytest.param("app", 500.0, None, id="the tag was added later"),
+        pytest.param("app", RECORD.created_at, AGE_OF_MANIFEST_S, id="pulled under this name"),
+        pytest.param(None, RECORD.created_at, None, id="imported"),
+        pytest.param("other", RECORD.created_at, None, id="pulled from another repository"),
+        pytest.param("app", RECORD.created_at + 500, None, id="the tag was added later"),
     ],
 )
 def test_a_pull_that_no_mirror_has_seen_counts_from_its_download(
@@ -74,8 +88,8 @@ def test_a_pull_that_no_mirror_has_seen_counts_from_its_download(
     assert confirmations.age_s(TAG, replace(RECORD, created_at=tag_created_at)) == age_s
 
 
-def test_an_import_is_no_confirmation_even_with_a_source_and_does_not_undo_an_earlier_one() -> None:
-    """k3s labels its imports with a source, as if they had been pulled."""
+def test_an_import_does_not_change_whether_a_tag_is_confirmed() -> None:
+    """k3s labels its imports with a source, as if they had been pulled, so the store here has a source too."""
     confirmations = _start_mirror(_make_store(pulled_from="app"))
     assert confirmations.age_s(TAG, IMPORTED_RECORD) is None
 
@@ -84,7 +98,11 @@ def test_an_import_is_no_confirmation_even_with_a_source_and_does_not_undo_an_ea
     assert confirmations.age_s(TAG, IMPORTED_RECORD) == 30.0
 
 
-def test_a_pull_by_digest_does_not_confirm_an_imported_tag_even_after_a_restart() -> None:
+def test_a_pull_by_digest_does_not_confirm_an_imported_tag() -> None:
+    """The pull makes the manifest look downloaded, although the registry has never named it for this tag.
+
+    So the mirror saves its guess ("never") before the pull changes the store, and a restarted mirror finds that.
+    """
     store = _make_store(pulled_from=None)
 
     _start_mirror(store).settle_guess(IMAGE.digest)  # the mirror sees the pull begin
@@ -93,8 +111,8 @@ def test_a_pull_by_digest_does_not_confirm_an_imported_tag_even_after_a_restart(
     assert _start_mirror(store).age_s(TAG, RECORD) is None
 
 
-def test_an_old_tag_that_is_moved_to_a_pulled_image_by_hand_is_not_confirmed() -> None:
-    """The moved tag has the image's oldest record, and so looks like the one that was pulled."""
+def test_a_tag_moved_to_a_pulled_image_by_hand_is_not_confirmed() -> None:
+    """A moved tag keeps its old creation time, and so looks like the first name of the pulled image."""
     store = _make_store(pulled_from="app")
     _start_mirror(store).record_confirmation(parse_image_name("a.test:5000/app:v1"), IMAGE.digest, age_s=0.0)
     moved = replace(RECORD, name="a.test:5000/app:moved")
@@ -102,11 +120,11 @@ def test_an_old_tag_that_is_moved_to_a_pulled_image_by_hand_is_not_confirmed() -
     restarted = _start_mirror(store)
 
     assert restarted.age_s(parse_image_name(moved.name), moved) is None
-    assert restarted.age_s(TAG, RECORD) == AGE_OF_MANIFEST_S  # this tag was there before the confirmation
+    assert restarted.age_s(TAG, RECORD) == AGE_OF_MANIFEST_S  # the guess for `TAG` was saved before `v1` came
 
 
-def test_a_pull_of_an_image_with_many_tags_reads_each_saved_time_twice_at_most() -> None:
-    """Quadratic work would let the watchdog end the worker."""
+def test_settling_the_guess_takes_linear_time_in_the_number_of_tags() -> None:
+    """An image can have thousands of tags. Quadratic work would block the mirror until its watchdog ends it."""
     reads = []
 
     class CountingDict(UserDict[int, float]):
@@ -125,15 +143,24 @@ def test_a_pull_of_an_image_with_many_tags_reads_each_saved_time_twice_at_most()
     assert 0 < len(reads) <= 2 * len(saved_times)
 
 
-@pytest.mark.parametrize(("clock_set_back_s", "age_s"), [(1.0, 0.0), (600.0, None)])
+# -- a clock that was set back --
+
+
+@pytest.mark.parametrize(
+    ("clock_set_back_s", "age_s"),
+    [pytest.param(1.0, 0.0, id="a small error is tolerated"), pytest.param(600.0, None, id="far in the future")],
+)
 def test_a_confirmation_far_in_the_future_has_no_age(clock_set_back_s: float, age_s: float | None) -> None:
-    """With the age 0, its image would win every outage."""
+    """If such a confirmation counted as brand new, its image would win every outage."""
     store = _make_store(pulled_from="app")
     _start_mirror(store).record_confirmation(TAG, IMAGE.digest, age_s=0.0)
 
     restarted = _start_mirror(store, now=NOW - clock_set_back_s)
 
     assert restarted.age_s(TAG, RECORD) == age_s
+
+
+# -- air gaps: without any registry, the time at which an image came to the cluster counts instead --
 
 
 @pytest.mark.parametrize(
@@ -146,10 +173,11 @@ def test_an_import_counts_from_its_arrival_only_in_an_air_gap(air_gaps: AirGaps,
     assert confirmations.age_s(TAG, IMPORTED_RECORD) == age_s
 
 
-def test_a_copy_in_an_air_gap_keeps_the_arrival_of_its_source() -> None:
-    """If the time of the copy counted, an old image without a date would beat a newer import."""
+def test_a_copy_in_an_air_gap_keeps_the_age_of_the_original() -> None:
+    """If the time of copying counted, a fresh copy of an old image would beat a newer import."""
     confirmations = _start_mirror(_make_store(pulled_from="app"), air_gaps=AIR_GAP)
+    age_of_original_s = AGE_OF_MANIFEST_S + 50  # another node had the image before this one
 
-    confirmations.record_confirmation(TAG, IMAGE.digest, age_s=950.0)
+    confirmations.record_confirmation(TAG, IMAGE.digest, age_s=age_of_original_s)
 
-    assert confirmations.age_s(TAG, RECORD) == 950.0
+    assert confirmations.age_s(TAG, RECORD) == age_of_original_s

@@ -1,8 +1,19 @@
-"""Tests for which pulls *confirm* a tag, and at what time. They drive `rule.py`, `confirmations.py` and the leases.
+"""Tests for which pulls confirm a tag, and at what time. They drive `rule.py` and `confirmations.py`.
 
-In an outage, the image whose tag the registry has resolved most recently wins. The mirror sees only that containerd
-stores a tag, which an import does too. So it must find the pull that has led to it, and use that pull's beginning.
-`store_tag` returns the age of the confirmation in seconds, or None. `resolving_node.py` explains the other steps.
+While a registry is down, two nodes may have different images for `nginx:main`. The cluster then picks the image that
+the registry has named most recently. So each node's mirror (Rykte) notes when the registry resolved the tag to its
+image: the tag's *confirmation*. If a pull begins at 12:00 and ends at 12:05, the confirmation is 12:00, because the tag
+may have moved during the download.
+
+The mirror never sees the registry's response. It sees only that containerd stores the tag, which an import does
+too, and not always with a mark. So the mirror must find the pull, if any, that has led to the stored image.
+
+The node starts with `OLD_IMAGE` under `TAG`, never confirmed. The tests play containerd with these steps:
+
+- `begin_attempt`: a pull asks the mirror for the tag, and is sent on to the registry.
+- `request_manifest`: the pull has got a digest and asks for the manifest. A pull of a present image skips this step.
+- `store_tag`: a pull or an import ends. `confirmation_age_s` then gives seconds, or None for "never confirmed".
+- `pass_time`: time passes, and all pulls end unless they are slow or `is_lasting`. `clock.now += 1` ends no pull.
 """
 
 from dataclasses import replace
@@ -31,7 +42,10 @@ def node(make_node: MakeNode) -> ResolvingNode:
     return make_node()
 
 
-def test_a_pull_confirms_its_image_from_its_beginning_and_an_import_meanwhile_confirms_nothing(
+# -- one pull: a stored image is confirmed only if a running pull has brought it --
+
+
+def test_a_running_pull_confirms_only_its_own_image_and_from_its_beginning(
     node: ResolvingNode,
 ) -> None:
     node.begin_attempt(is_lasting=True)
@@ -39,17 +53,22 @@ def test_a_pull_confirms_its_image_from_its_beginning_and_an_import_meanwhile_co
 
     node.pass_time(100)
 
-    assert node.store_tag(OLD_IMAGE) is None
-    assert node.store_tag(NEW_IMAGE) == 100
+    node.store_tag(OLD_IMAGE)  # an import, while the pull still runs
+    assert node.confirmation_age_s() is None
+
+    node.store_tag(NEW_IMAGE)  # the end of the pull
+    assert node.confirmation_age_s() == 100
 
 
-def test_a_pull_that_needs_no_download_confirms_the_tag_and_a_later_import_does_not(node: ResolvingNode) -> None:
-    node.begin_attempt()
+def test_a_later_import_does_not_renew_the_confirmation_by_a_pull(node: ResolvingNode) -> None:
+    node.begin_attempt()  # needs no download, since the node has the image
     node.clock.now += 1
-    assert node.store_tag(OLD_IMAGE) == 1
+    node.store_tag(OLD_IMAGE)
+    assert node.confirmation_age_s() == 1
 
     node.pass_time(100)
-    assert node.store_tag(OLD_IMAGE) == 101
+    node.store_tag(OLD_IMAGE)  # the import
+    assert node.confirmation_age_s() == 1 + 100
 
 
 @pytest.mark.parametrize(
@@ -58,41 +77,45 @@ def test_a_pull_that_needs_no_download_confirms_the_tag_and_a_later_import_does_
         pytest.param(CheckResult.LACKS, OLD_IMAGE, id="404, the same image"),
         pytest.param(CheckResult.LACKS, NEW_IMAGE, id="404, a new image"),
         pytest.param(CheckResult.DENIES, OLD_IMAGE, id="a wrong password"),
-        pytest.param(CheckResult.WORKS, OLD_IMAGE, id="a single error"),
+        pytest.param(CheckResult.WORKS, OLD_IMAGE, id="only the pull gets an error, and the registry works again"),
     ],
 )
 def test_an_import_after_a_failed_pull_confirms_nothing(
     node: ResolvingNode, result: CheckResult, image: TestImage
 ) -> None:
-    node.upstream.result = result
+    node.upstream.result = result  # what the mirror finds when it checks the registry after the failed pull
     node.failing_attempt()
 
     node.pass_time()
 
-    assert node.store_tag(image) is None
+    node.store_tag(image)  # the import
+    assert node.confirmation_age_s() is None
 
 
-def test_an_import_that_ends_while_a_pull_waits_is_not_taken_for_its_result(node: ResolvingNode) -> None:
+def test_a_marked_import_is_not_mistaken_for_the_end_of_a_running_pull(node: ResolvingNode) -> None:
     node.begin_attempt()
 
     node.clock.now += 1
 
-    assert node.store_tag(OLD_IMAGE, is_imported=True) is None
+    node.store_tag(OLD_IMAGE, is_imported=True)
+    assert node.confirmation_age_s() is None
 
 
-# -- outages --
+# -- outages: the cluster takes the digest from a node that has the image (a holder), not from the registry --
+# The copy inherits the holder's confirmation, which is `HOLDER_AGE_S` old. Otherwise copying would rejuvenate an image.
 
 
-def test_a_pull_that_the_cluster_resolves_keeps_the_confirmation_of_the_holder(node: ResolvingNode) -> None:
+def test_a_pull_in_an_outage_inherits_the_confirmation_of_the_holder(node: ResolvingNode) -> None:
     node.upstream.go_down(TAG)
     assert node.failing_attempt() == "outage"
 
     node.pass_time(5)
 
-    assert node.store_tag(OLD_IMAGE) == HOLDER_AGE_S + 5
+    node.store_tag(OLD_IMAGE)
+    assert node.confirmation_age_s() == HOLDER_AGE_S + 5
 
 
-def test_a_slow_download_that_the_cluster_has_resolved_keeps_the_confirmation_of_the_holder(
+def test_a_download_in_an_outage_inherits_the_confirmation_of_the_holder(
     node: ResolvingNode,
 ) -> None:
     node.upstream.go_down(TAG)
@@ -101,54 +124,63 @@ def test_a_slow_download_that_the_cluster_has_resolved_keeps_the_confirmation_of
     node.request_manifest(OLD_IMAGE)
     node.pass_time(10)
 
-    assert node.store_tag(OLD_IMAGE) == HOLDER_AGE_S + 10
+    node.store_tag(OLD_IMAGE)
+    assert node.confirmation_age_s() == HOLDER_AGE_S + 10
 
 
-# -- several pulls at once. A manifest in `store.locked` is being downloaded, and other pulls wait for it --
+# -- several pulls at once: a tag is confirmed from the beginning of the pull that has brought its image --
+# containerd downloads each manifest only once. While it does, the manifest is in `store.locked`, and other pulls wait.
 
 
-def test_a_pull_without_a_download_confirms_its_tag_while_another_tag_is_downloaded(node: ResolvingNode) -> None:
+def test_the_download_of_another_tag_does_not_prevent_the_confirmation(node: ResolvingNode) -> None:
     node.begin_attempt(TAG)
     node.begin_attempt(UNHELD_TAG)
-    node.request_manifest(NEW_IMAGE)
+    node.request_manifest(NEW_IMAGE)  # for `UNHELD_TAG`; the pull of `TAG` needs no download
 
     node.clock.now += 1
 
-    assert node.store_tag(OLD_IMAGE) == 1
+    node.store_tag(OLD_IMAGE)
+    assert node.confirmation_age_s() == 1
 
 
-def test_a_pull_that_waits_for_the_same_image_under_another_tag_confirms_from_its_own_beginning(
+def test_the_second_tag_of_one_image_is_confirmed_by_its_own_pull(
     node: ResolvingNode,
 ) -> None:
-    node.begin_slow_pull(UNHELD_TAG, NEW_IMAGE)
-    node.begin_slow_pull(TAG, NEW_IMAGE)  # 10 s
+    node.begin_slow_pull(UNHELD_TAG, NEW_IMAGE, run_for_s=10)
+    node.begin_slow_pull(TAG, NEW_IMAGE, run_for_s=10)
 
     node.pass_time(50)
 
-    assert node.store_tag(NEW_IMAGE) == 10 + 50
+    node.store_tag(NEW_IMAGE)
+    assert node.confirmation_age_s() == 10 + 50
 
 
 def test_a_pull_by_digest_at_the_same_time_does_not_prevent_the_confirmation(node: ResolvingNode) -> None:
     node.begin_attempt(is_lasting=True)
-    node.rule.record_request(Query(Kind.MANIFEST, replace(TAG, reference=NEW_IMAGE.digest), begins_pull=True))
+    name_with_digest = replace(TAG, reference=NEW_IMAGE.digest)
+    node.rule.record_request(Query(Kind.MANIFEST, name_with_digest, begins_pull=True))
     node.request_manifest(NEW_IMAGE)
 
     node.pass_time(10)
 
-    assert node.store_tag(NEW_IMAGE) == 10
+    node.store_tag(NEW_IMAGE)
+    assert node.confirmation_age_s() == 10
 
 
-def test_a_pull_whose_manifest_another_pull_brings_late_confirms_from_its_own_beginning(node: ResolvingNode) -> None:
+def test_a_pull_that_waits_for_a_locked_manifest_confirms_from_its_own_beginning(node: ResolvingNode) -> None:
     node.store.locked = {NEW_IMAGE.digest}
-    node.begin_slow_pull(TAG)  # 10 s
+    node.begin_slow_pull(TAG, run_for_s=10)
     node.pass_time(90)
 
+    # Another pull finishes the download, so the pull of `TAG` never requests the manifest.
     node.store.put_blob(NEW_IMAGE.manifest.content, [(TAG.registry, TAG.repository)], committed_at=node.clock.now)
 
-    assert node.store_tag(NEW_IMAGE) == 10 + 90
+    node.store_tag(NEW_IMAGE)
+    assert node.confirmation_age_s() == 10 + 90
 
 
-def _flood_with_more_tags_than_the_tables_hold(node: ResolvingNode) -> None:
+def _request_many_other_tags(node: ResolvingNode) -> None:
+    """Request more tags than the 1,024 that the mirror remembers. Any pod can do so, and must displace no real pull."""
     queries = [Query(Kind.MANIFEST, parse_image_name(f"{NAME}{number}"), begins_pull=True) for number in range(1100)]
     gevent.joinall([gevent.spawn(node.pulls.record_request, query) for query in queries])
 
@@ -157,22 +189,29 @@ def _flood_with_more_tags_than_the_tables_hold(node: ResolvingNode) -> None:
 def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
     node: ResolvingNode, requested_image: TestImage | None
 ) -> None:
-    """The tag may have moved meanwhile, and the later attempts may have a wrong password."""
+    """The tag may have moved since the slow pull began, and the later attempt may have a wrong password.
+
+    So the later attempt does not prove that the registry still names this image.
+    """
+    # A slow pull runs for 100 s.
     node.store.locked = {OLD_IMAGE.digest}
-    node.begin_slow_pull(TAG, requested_image)  # 10 s
-    _flood_with_more_tags_than_the_tables_hold(node)
+    node.begin_slow_pull(TAG, requested_image, run_for_s=10)
+    _request_many_other_tags(node)
     node.pass_time(90)
 
+    # A second attempt begins. The image that is stored a second later may be the result of either.
     node.begin_attempt()
     node.request_manifest(OLD_IMAGE)
     node.clock.now += 1
-    assert node.store_tag(OLD_IMAGE) == 10 + 90 + 1
+    node.store_tag(OLD_IMAGE)
+    assert node.confirmation_age_s() == 10 + 90 + 1
 
-    # When the slow pull is over, the next one counts again.
+    # When the slow pull is over, the next attempt confirms the tag anew.
     node.end_all_leases()
     node.pass_time(1)
     node.begin_attempt()
-    assert node.store_tag(OLD_IMAGE) == 0
+    node.store_tag(OLD_IMAGE)
+    assert node.confirmation_age_s() == 0
 
 
 @pytest.mark.parametrize(
@@ -186,12 +225,14 @@ def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
 def test_an_earlier_slow_pull_does_not_make_a_new_image_look_old(
     node: ResolvingNode, slow_tag: Key, slow_image: TestImage | None
 ) -> None:
-    node.begin_slow_pull(slow_tag, slow_image)
+    node.begin_slow_pull(slow_tag, slow_image, run_for_s=10)
     node.pass_time(90)
 
+    # A second pull gets the new image within 3 s, while the slow pull still runs.
     node.begin_attempt(is_lasting=True)
     node.request_manifest(NEW_IMAGE)
     node.store.locked = {NEW_IMAGE.digest}
     node.pass_time(3)
 
-    assert node.store_tag(NEW_IMAGE) == 3
+    node.store_tag(NEW_IMAGE)
+    assert node.confirmation_age_s() == 3

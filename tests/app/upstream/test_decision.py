@@ -1,9 +1,20 @@
-"""Tests for the rules that say who resolves a tag: an example of each rule, and what holds for all inputs.
+"""Tests for the rules that say whether the registry or the cluster resolves a tag to a digest.
 
-containerd asks the mirror before the registry (`Entry.PLAIN`), and again if the registry has given no digest
-(`Entry.LAST`). Some nodes can have only one entry (`Entry.SINGLE`). The mirror decides when a request arrives, and
-again after each *check* of the registry. To *decline* is to leave the tag to the registry. The cluster may resolve a
-*stale* tag for a retry even without an outage.
+containerd asks the mirror (Rykte on this node) before the registry, at `Entry.PLAIN`. If the registry gives no digest,
+it asks the mirror again, at `Entry.LAST`. Some nodes can't list the mirror twice, and have only `Entry.SINGLE`, before
+the registry.
+
+`decide_on_arrival` gives the first action. The mirror may *decline*, so that containerd asks its next host, or resolve
+the tag from a *holder*, a node that has it. Or it may first *check* the registry, by letting containerd ask again, and
+`decide_after_check` then gives the next action. For example, a request at `LAST` is checked, the checks get 503 for 10
+s, and the cluster resolves the tag because of this *outage*.
+
+A check's result is `WORKS` (a digest), `DENIES` (401), `LACKS` (404), `RESPONDS` (404 for a random name), `LIMITS`
+(429), or a *failure* such as `FAILS` (5xx) or `SILENT` (a timeout). The first check has no pull secret.
+
+Two options need no outage: the cluster resolves an *immutable* tag at once, and a *stale* tag when the kubelet retries.
+By default, a `TagRequest` begins a pull of an ordinary tag that has a holder, and nothing is known against the
+registry.
 """
 
 from collections.abc import Iterator
@@ -28,19 +39,24 @@ from app.upstream.rule import RESOLVER_BY_ACTION
 
 FAILED_PULL = TagRequest(Entry.LAST)
 FAILED_PULL_OF_STALE_TAG = TagRequest(Entry.LAST, TagSetting.STALE)
+#: `real_names_are_failing` means that checks for the names of earlier pulls have failed.
 BEFORE_HANGING_REGISTRY = TagRequest(Entry.PLAIN, real_names_are_failing=True, registry_hangs=True)
-#: An earlier attempt must be this old. A younger one may be that of another replica.
+#: A request is a retry if a failed attempt is at least this old. A request that comes sooner may be another pod's.
 RETRY_AGE_S = 8.0
 
 
 def _facts(
     result: CheckResult, secret: SecretState = SecretState.NOT_ASKED, *, has_failing_host: bool = False, **fields: Any
 ) -> CheckFacts:
+    """Return what the mirror knows after a check with this result: by default no outage, and no earlier attempt."""
     return CheckFacts(CheckReport(result, has_failing_host=has_failing_host), secret, **fields)
 
 
 def _facts_of_retry(result: CheckResult, secret: SecretState = SecretState.NOT_ASKED, **fields: Any) -> CheckFacts:
     return _facts(result, secret, earlier_attempt_age_s=RETRY_AGE_S, **fields)
+
+
+# -- an example of each rule --
 
 
 @pytest.mark.parametrize(
@@ -75,7 +91,8 @@ def _facts_of_retry(result: CheckResult, secret: SecretState = SecretState.NOT_A
         ),
     ],
 )
-def test_the_action_when_a_request_arrives(tag_request: TagRequest, action: TagAction) -> None:
+def test_a_request_is_checked_only_after_a_sign_of_trouble(tag_request: TagRequest, action: TagAction) -> None:
+    """Before the registry, a check is made only if containerd would hang there, or would never come back."""
     assert decide_on_arrival(tag_request) is action
 
 
@@ -111,7 +128,10 @@ def test_the_action_when_a_request_arrives(tag_request: TagRequest, action: TagA
         ),
     ],
 )
-def test_the_action_after_a_check(tag_request: TagRequest, facts: CheckFacts, action: TagAction) -> None:
+def test_a_check_leads_to_the_cluster_only_in_an_outage(
+    tag_request: TagRequest, facts: CheckFacts, action: TagAction
+) -> None:
+    """A registry may fail only behind its login, so a check that is turned away is repeated with the pod's secret."""
     assert decide_after_check(tag_request, facts) is action
 
 
@@ -146,23 +166,37 @@ def test_the_action_after_a_check(tag_request: TagRequest, facts: CheckFacts, ac
         ),
     ],
 )
-def test_the_action_after_a_check_of_a_stale_tag(facts: CheckFacts, action: TagAction) -> None:
+def test_the_retry_of_a_stale_tag_is_resolved_even_without_an_outage(facts: CheckFacts, action: TagAction) -> None:
+    """A pod whose own secret was refused must not get the image from the cluster.
+
+    But if another host of the hosts.toml is down, the secret may be meant for that host, and the refusal says nothing.
+    """
     assert decide_after_check(FAILED_PULL_OF_STALE_TAG, facts) is action
 
 
-# -- all inputs --
+# -- safety rules that hold for every possible input --
 
 
 def _all_decisions() -> Iterator[tuple[TagRequest, CheckFacts | None, TagAction]]:
-    """Yield each possible request with its action, and if that is a check, with the action after each possible one."""
+    """Yield the request, the facts and the action of every possible decision. On arrival, the facts are None."""
     booleans = (False, True)
     all_reports = [
         CheckReport(result, has_failing_host=is_failing) for result, is_failing in product(CheckResult, booleans)
     ]
-    all_facts = [CheckFacts(*fields) for fields in product(all_reports, SecretState, booleans, (0.0, RETRY_AGE_S))]
+    all_facts = [
+        CheckFacts(report, secret, has_outage=has_outage, earlier_attempt_age_s=age_s)
+        for report, secret, has_outage, age_s in product(all_reports, SecretState, booleans, (0.0, RETRY_AGE_S))
+    ]
+    flag_names = (
+        "begins_pull",
+        "has_holder",
+        "real_names_are_failing",
+        "registry_hangs",
+        "is_single_entry_with_one_host",
+    )
 
-    for fields in product(Entry, TagSetting, *[booleans] * 5):
-        request = TagRequest(*fields)
+    for entry, setting, flags in product(Entry, TagSetting, product(booleans, repeat=len(flag_names))):
+        request = TagRequest(entry, setting, **dict(zip(flag_names, flags, strict=True)))
         action = decide_on_arrival(request)
         yield request, None, action
         if action is TagAction.CHECK:
@@ -172,18 +206,19 @@ def _all_decisions() -> Iterator[tuple[TagRequest, CheckFacts | None, TagAction]
 
 def _inputs_that_lead_to(*actions: TagAction) -> list[tuple[TagRequest, CheckFacts | None]]:
     inputs = [(request, facts) for request, facts, action in _all_decisions() if action in actions]
-    assert inputs
+    assert inputs, "no input leads to these actions, so the test would check nothing"
     return inputs
 
 
-def test_the_cluster_never_resolves_a_tag_whose_check_got_a_digest_or_whose_secret_was_refused() -> None:
+def test_the_cluster_never_overrules_a_digest_or_the_refusal_of_a_secret() -> None:
     for _, facts in _inputs_that_lead_to(TagAction.RESOLVE_OUTAGE, TagAction.RESOLVE_STALE):
         assert facts.report.result is not CheckResult.WORKS
         if facts.report.result is CheckResult.DENIES and not facts.report.has_failing_host:
+            # The 401 was not for the pod's secret: the pod has none, or the mirror may not ask for it.
             assert facts.secret_state in (SecretState.ABSENT, SecretState.OFF_LIMITS)
 
 
-def test_resolving_for_an_outage_needs_both_the_outage_and_the_failure_of_the_own_check() -> None:
+def test_resolving_for_an_outage_also_needs_a_failure_of_the_latest_check() -> None:
     for _, facts in _inputs_that_lead_to(TagAction.RESOLVE_OUTAGE):
         assert facts.has_outage
         assert facts.report.result.is_failure
@@ -197,16 +232,17 @@ def test_resolving_without_an_outage_needs_its_option(action: TagAction, setting
     assert {request.setting for request, _ in _inputs_that_lead_to(action)} == {setting}
 
 
-def test_only_a_failed_pull_is_asked_for_its_secret_once_and_after_a_check_without_it_was_refused() -> None:
+def test_a_secret_is_requested_only_when_the_check_of_a_failed_pull_needs_one() -> None:
     for request, facts in _inputs_that_lead_to(TagAction.ASK_FOR_SECRET):
         assert request.entry is Entry.LAST
         assert request.begins_pull
         assert request.has_holder
-        assert facts.secret_state is SecretState.NOT_ASKED
+        assert facts.secret_state is SecretState.NOT_ASKED  # so the mirror never asks twice
         assert facts.report.result in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.RESPONDS, CheckResult.LIMITS)
 
 
-def test_a_mutable_tag_is_resolved_before_the_registry_only_in_an_outage_that_hangs_or_at_a_single_entry() -> None:
+def test_a_mutable_tag_skips_the_registry_only_in_two_kinds_of_outage() -> None:
+    """Either containerd would hang at the registry, or it would fail there and never come back to the mirror."""
     for request, facts in _inputs_that_lead_to(*RESOLVER_BY_ACTION):
         was_at_registry = request.entry is Entry.LAST and request.begins_pull
         if was_at_registry or request.setting is TagSetting.IMMUTABLE:

@@ -1,7 +1,21 @@
-"""Tests for reading the result of a check from the text of containerd's error.
+"""Tests for reading what a registry has done from the text of containerd's error.
 
-`FAILS` (5xx), `UNREACHABLE`, `SILENT` and `EXPIRED` are *failures*, which count towards an outage. `ERRS` is an error
-that we don't understand. It is no failure, since a false outage would give a pod an old image.
+To learn whether a registry is down, the mirror (Rykte on this node) lets containerd ask it for an image: a *check*. All
+that comes back is a text, which names the steps and then the *cause*:
+
+    failed to resolve image: failed to do request: dial tcp 10.0.0.1:443: connect: connection refused
+
+`read_result` turns such a text into a result, and `make_report` adds the words that a pod's events may show. Four
+results are *failures*, which count towards an outage:
+
+- `FAILS` is a 5xx, and `EXPIRED` an expired certificate.
+- `UNREACHABLE` is no connection or a broken one, and `SILENT` no response in time.
+
+In an outage, pods get possibly old images from other nodes. So a text must never be a failure unless we are sure:
+
+- `WORKS` is a digest, `DENIES` a 401 or 403, `LACKS` a 404, `LIMITS` a 429, and `UNTRUSTED` a bad certificate.
+- `ERRS` is a cause that we don't understand. `UNKNOWN` is a text that does not even show a request to the registry.
+
 `tests/integration/test_check.py` has the errors that the lab can cause in a real containerd.
 """
 
@@ -12,124 +26,98 @@ from app.upstream.error_texts import OWN_TIMEOUT, make_report, may_deny_secret, 
 from app.upstream.result import CheckReport, CheckResult
 
 # Pieces of containerd's errors.
+# `_request_error` puts the tag in place of the `{}`. Where the tag does not matter, the braces may stay.
 FAILED_REQUEST = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
 DNS_LOOKUP = "dial tcp: lookup a.test on [::1]:53"
 UNEXPECTED_STATUS = "unexpected status from HEAD request to https://a.test/v2/app/manifests/v1"
 ACCESS_DENIED = "pull access denied, repository does not exist or may require authorization"
 INVALID_DATES = "x509: certificate has expired or is not yet valid: current time 2026-06-01T00:00:00Z"
-#: How the error of a transfer begins, and that of a pull.
+#: The first steps in the text depend on the API that makes the check: containerd's transfer service, or a pull by CRI.
 PREFIXES = ["failed to resolve image", 'failed to pull and unpack image "x": failed to resolve reference "x"']
 
 
 def _request_error(cause: str, tag: str = "v1") -> str:
+    """Return containerd's whole text for a request that has failed with this cause."""
     return f"{FAILED_REQUEST.format(tag)}: {cause}"
 
 
+# -- the result of each known cause --
+
+
 @pytest.mark.parametrize(
-    ("error", "result"),
+    "cause",
     [
-        ("net/http: TLS handshake timeout", CheckResult.UNREACHABLE),
-        ("net/http: timeout awaiting response headers", CheckResult.SILENT),
-        ("dial tcp 10.0.0.1:443: i/o timeout", CheckResult.SILENT),
-        ("proxyconnect tcp: dial tcp 10.0.0.1:3128: connect: connection refused", CheckResult.UNREACHABLE),
-        ("Service Unavailable", CheckResult.UNREACHABLE),
-        ("read tcp 10.0.0.2:1->10.0.0.1:443: read: connection reset by peer", CheckResult.UNREACHABLE),
-        ("unexpected status: 522 ", CheckResult.FAILS),
+        "dial tcp [fd00::1]:443: connect: network is unreachable",
+        "read tcp 10.0.0.2:1->10.0.0.1:443: read: connection reset by peer",
+        "net/http: TLS handshake timeout",  # the connection never became usable
+        # DNS.
+        "dial tcp: lookup a.test: no such host",
+        "dial tcp: lookup a.test: Temporary failure in name resolution",
+        f"{DNS_LOOKUP}: server misbehaving",
+        f"{DNS_LOOKUP}: read udp [::1]:4->[::1]:53: read: connection refused",
+        f"{DNS_LOOKUP}: dial udp [::1]:53: connect: network is unreachable",
+        # The node's proxy can't be reached.
+        "proxyconnect tcp: dial tcp 10.0.0.1:3128: connect: connection refused",
+        f"proxyconnect tcp: {DNS_LOOKUP}: no such host",
+        # The proxy refuses the CONNECT, of which Go reports only the reason phrase.
+        "Service Unavailable",
+        "Forbidden",
+    ],
+)
+def test_a_missing_or_broken_connection_means_unreachable(cause: str) -> None:
+    assert read_result(_request_error(cause)) is CheckResult.UNREACHABLE
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        "net/http: timeout awaiting response headers",
+        "http2: timeout awaiting response headers",
+        "dial tcp 10.0.0.1:443: i/o timeout",
+        "dial tcp: lookup a.test: i/o timeout",
+        f"{DNS_LOOKUP}: read udp [::1]:4->[::1]:53: i/o timeout",
+        "proxyconnect tcp: dial tcp 10.0.0.1:3128: i/o timeout",
+    ],
+)
+def test_a_timeout_in_dns_connecting_or_responding_means_silent(cause: str) -> None:
+    assert read_result(_request_error(cause)) is CheckResult.SILENT
+
+
+@pytest.mark.parametrize(
+    ("cause", "result"),
+    [
+        ("unexpected status: 522 ", CheckResult.FAILS),  # a status of Cloudflare, which has no standard words
         ("unexpected status: 403 Forbidden - Server message: upstream: 502 Bad Gateway", CheckResult.DENIES),
-        ("dial tcp [fd00::1]:443: connect: network is unreachable", CheckResult.UNREACHABLE),
-        ("dial tcp: lookup a.test: no such host", CheckResult.UNREACHABLE),
-        ("dial tcp: lookup a.test: Temporary failure in name resolution", CheckResult.UNREACHABLE),
-        ("dial tcp: lookup a.test: i/o timeout", CheckResult.SILENT),
-        (f"{DNS_LOOKUP}: server misbehaving", CheckResult.UNREACHABLE),
-        (f"{DNS_LOOKUP}: read udp [::1]:4->[::1]:53: read: connection refused", CheckResult.UNREACHABLE),
-        (f"{DNS_LOOKUP}: dial udp [::1]:53: connect: network is unreachable", CheckResult.UNREACHABLE),
-        (f"{DNS_LOOKUP}: read udp [::1]:4->[::1]:53: i/o timeout", CheckResult.SILENT),
-        (f"proxyconnect tcp: {DNS_LOOKUP}: no such host", CheckResult.UNREACHABLE),
-        ("proxyconnect tcp: dial tcp 10.0.0.1:3128: i/o timeout", CheckResult.SILENT),
-        ("http2: timeout awaiting response headers", CheckResult.SILENT),
+    ],
+)
+def test_the_status_of_the_response_decides_and_not_its_message(cause: str, result: CheckResult) -> None:
+    assert read_result(_request_error(cause)) is result
+
+
+@pytest.mark.parametrize(
+    ("cause", "result"),
+    [
         (f"tls: failed to verify certificate: {INVALID_DATES} is after 2026-01-01T00:00:00Z", CheckResult.EXPIRED),
-        ("Forbidden", CheckResult.UNREACHABLE),
-        ("remote error: tls: certificate required", CheckResult.ERRS),
-        ("http: server gave HTTP response to HTTPS client", CheckResult.ERRS),
         (f"{INVALID_DATES} is after 2026-01-01T00:00:00Z", CheckResult.EXPIRED),
         (f"{INVALID_DATES} is before 2027-01-01T00:00:00Z", CheckResult.UNTRUSTED),
         ("x509: certificate signed by unknown authority", CheckResult.UNTRUSTED),
-        ("words of a later release", CheckResult.ERRS),
     ],
 )
-def test_a_broken_way_to_the_registry_is_a_failure_and_an_unknown_error_is_not(error: str, result: CheckResult) -> None:
-    assert read_result(_request_error(error)) is result
+def test_a_bad_certificate_is_a_failure_only_if_it_has_expired(cause: str, result: CheckResult) -> None:
+    """A certificate that is not valid yet points to a wrong clock, and an unknown authority to a wrong setting."""
+    assert read_result(_request_error(cause)) is result
 
 
 @pytest.mark.parametrize(
-    ("error", "reported"),
+    "cause",
     [
-        ("unexpected status: 502 Visit evil.test", "502 Bad Gateway"),
-        ("unexpected status: 522 ", "522"),
-        ("unexpected status: 403 Forbidden - Server message: upstream: 502 Bad Gateway", "403 Forbidden"),
-        ("Proxy Authentication Required", "Proxy Authentication Required"),
-        ("unexpected status: 304 Visit evil", "304 Not Modified"),
-        ("failed to authorize: failed to fetch anonymous token: unexpected status: 404 Not Found", "status 404"),
-        ("a.test/app:v1: not found", ""),
-        (f"{ACCESS_DENIED}: server message: insufficient_scope: authorization failed", "pull access denied"),
-        (f"{ACCESS_DENIED}: authorization failed: no basic auth credentials", "no basic auth credentials"),
-        ("EOF", "EOF"),
-        ("net/http: TLS handshake timeout", "net/http: TLS handshake timeout"),
-        ("dial tcp 10.0.0.1:443: connect: connection refused", "dial tcp ... connect: connection refused"),
-        ("words of a later release", "words of a later release"),
-        ("a limit of a later release: 100 redirects", "a limit of a later release: 100 redirects"),
+        "remote error: tls: certificate required",
+        "http: server gave HTTP response to HTTPS client",
+        "words of a later release",
     ],
 )
-def test_a_report_has_the_standard_words_of_a_status_or_the_plain_words_of_the_cause(error: str, reported: str) -> None:
-    text = _request_error(error)
-
-    assert make_report(read_result(text), text, secret=None).error == reported
-
-
-@pytest.mark.parametrize(
-    "words",
-    [
-        "connection refused",
-        "connection timed out",
-        "no route to host",
-        "host is down",
-        "network is unreachable",
-        "network is down",
-        "machine is not on the network",
-        "protocol not available",
-        "operation not permitted",
-        "invalid argument",
-        "permission denied",
-    ],
-)
-@pytest.mark.parametrize("step", ["dial tcp 10.0.0.1:443", "proxyconnect tcp: dial tcp 10.0.0.1:3128"])
-def test_an_errno_that_means_no_route_is_a_failure_only_if_it_comes_from_connect(step: str, words: str) -> None:
-    text = _request_error(f"{step}: connect: {words}")
-
-    assert read_result(text) is CheckResult.UNREACHABLE
-    assert make_report(CheckResult.UNREACHABLE, text, secret=None).error.endswith(words)
-    assert read_result(_request_error(f"{step}: socket: {words}")) is CheckResult.ERRS
-
-
-@pytest.mark.parametrize(
-    "error",
-    [
-        "dial tcp 10.0.0.1:443: connect: cannot assign requested address",
-        "dial tcp 10.0.0.1:443: connect: resource temporarily unavailable",
-        "dial tcp 10.0.0.1:443: connect: no buffer space available",
-        "dial tcp 10.0.0.1:443: socket: too many open files",
-        f"{DNS_LOOKUP}: write udp [::1]:4->[::1]:53: write: operation not permitted",
-        f"{DNS_LOOKUP}: write udp [::1]:4->[::1]:53: write: invalid argument",
-        "Unable to connect",
-    ],
-)
-def test_a_shortage_on_the_node_and_the_own_words_of_a_proxy_are_no_failure(error: str) -> None:
-    assert read_result(_request_error(error)) is CheckResult.ERRS
-
-
-@pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])
-def test_a_tenant_cannot_choose_the_result_by_the_name_of_an_image(tag: str) -> None:
-    assert read_result(_request_error(f"a.test:{tag}/app:{tag}", tag)) is CheckResult.ERRS
+def test_a_wrong_tls_setting_or_an_unknown_cause_is_no_failure(cause: str) -> None:
+    assert read_result(_request_error(cause)) is CheckResult.ERRS
 
 
 @pytest.mark.parametrize("prefix", PREFIXES)
@@ -151,33 +139,88 @@ def test_a_tenant_cannot_choose_the_result_by_the_name_of_an_image(tag: str) -> 
         ("a.test:5000/app:v1: not found", CheckResult.LACKS),
     ],
 )
-def test_responses_of_the_registry_and_its_token_service_mean_the_same_in_a_transfer_and_a_pull(
+def test_a_response_means_the_same_through_both_apis_of_containerd(
     prefix: str, error: str, result: CheckResult
 ) -> None:
     assert read_result(f"{prefix}: {error}") is result
+
+
+# -- texts that only look like a failure --
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "connection refused",
+        "connection timed out",
+        "no route to host",
+        "host is down",
+        "network is unreachable",
+        "network is down",
+        "machine is not on the network",
+        "protocol not available",
+        "operation not permitted",  # an eBPF load balancer without backends
+        "invalid argument",  # a `blackhole` route
+        "permission denied",  # a `prohibit` route
+    ],
+)
+@pytest.mark.parametrize("step", ["dial tcp 10.0.0.1:443", "proxyconnect tcp: dial tcp 10.0.0.1:3128"])
+def test_these_errnos_are_a_failure_from_connect_but_not_from_socket(step: str, words: str) -> None:
+    """From `connect`, each means that something blocks the way to the host. `socket` involves only the node."""
+    text = _request_error(f"{step}: connect: {words}")
+
+    assert read_result(text) is CheckResult.UNREACHABLE
+    assert make_report(CheckResult.UNREACHABLE, text, secret=None).error.endswith(words)
+    assert read_result(_request_error(f"{step}: socket: {words}")) is CheckResult.ERRS
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "dial tcp 10.0.0.1:443: connect: cannot assign requested address",
+        "dial tcp 10.0.0.1:443: connect: resource temporarily unavailable",
+        "dial tcp 10.0.0.1:443: connect: no buffer space available",
+        "dial tcp 10.0.0.1:443: socket: too many open files",
+        # A write gets these two errors if the node's conntrack or neighbour table is full.
+        f"{DNS_LOOKUP}: write udp [::1]:4->[::1]:53: write: operation not permitted",
+        f"{DNS_LOOKUP}: write udp [::1]:4->[::1]:53: write: invalid argument",
+        "Unable to connect",  # a proxy's reason phrase that is not a standard one
+    ],
+)
+def test_a_shortage_on_the_node_or_an_odd_proxy_error_is_no_failure(error: str) -> None:
+    """Any pod can use up the node's ports or files, and so could fake an outage while the registry works."""
+    assert read_result(_request_error(error)) is CheckResult.ERRS
+
+
+@pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])
+def test_a_pod_cannot_choose_the_result_by_the_name_of_its_image(tag: str) -> None:
+    """The text quotes the image's name, whose port and tag here look like a status or an error."""
+    assert read_result(_request_error(f"a.test:{tag}/app:{tag}", tag)) is CheckResult.ERRS
 
 
 @pytest.mark.parametrize("prefix", [*PREFIXES, FAILED_REQUEST, f"{PREFIXES[0]}: failed to do request"])
 @pytest.mark.parametrize(
     "error",
     [
-        # The first two are from containerd's docs/destination-policy.md.
+        # containerd's own policy ("callscreen") blocks the request. The first two are from its documentation.
         'destination policy: Head "http://127.0.0.1:1/x?token=%5BREDACTED%5D": callscreen: blocked'
         " http://127.0.0.1:1/x?token=%5BREDACTED%5D: scheme not permitted",
         'destination policy: Head "http://10.0.0.1/x?token=%5BREDACTED%5D": dial tcp 10.0.0.1:80: callscreen: blocked'
         " 10.0.0.1 port 80 (private): class not permitted",
         "dial tcp 10.0.0.1:80: callscreen: blocked 10.0.0.1 port 80 (private): class not permitted",
+        # A known cause with other words in it, behind it, or before it.
         "dial tcp 10.0.0.1:80: socket: too many open files",
         "dial tcp 10.0.0.1:80: connect: connection refused by a new policy",
         "a new step: dial tcp 10.0.0.1:80: connect: connection refused",
         "a new step: context deadline exceeded",
         "a new step: 503 Service Unavailable",
+        # Causes that sound like the trouble of a server.
         "Proxy Authentication Required",
         "stream error: stream ID 1; INTERNAL_ERROR; received from peer",
         f"{UNEXPECTED_STATUS}: 400 Bad Request - Server message: {UNEXPECTED_STATUS}: 503 Service Unavailable",
     ],
 )
-def test_an_unknown_cause_is_no_failure_even_if_it_contains_the_words_of_a_known_one(prefix: str, error: str) -> None:
+def test_an_unknown_cause_that_resembles_a_known_one_is_no_failure(prefix: str, error: str) -> None:
     assert read_result(f"{prefix}: {error}") is CheckResult.ERRS
 
 
@@ -187,21 +230,63 @@ def test_an_unknown_cause_is_no_failure_even_if_it_contains_the_words_of_a_known
         ("unable to initialize unpacker: no unpack platforms defined: invalid argument", CheckResult.WORKS),
         ("image verifier bindir blocked pull of x with digest sha256:0 for reason: no such host", CheckResult.WORKS),
         ("blocking pull of x with digest sha256:0: image verifier bindir returned error: EOF", CheckResult.WORKS),
+        # These texts don't begin with the step of resolving, so nothing shows that our registry was asked.
         (
             f"failed to verify image: failed to resolve image: {UNEXPECTED_STATUS}: 503 Service Unavailable",
             CheckResult.UNKNOWN,
         ),
         ("dial tcp 10.0.0.1:443: connect: connection refused", CheckResult.UNKNOWN),
         ("", CheckResult.UNKNOWN),
+        # The registry's response only quotes the unpacker's words.
         (
             f"{PREFIXES[0]}: {UNEXPECTED_STATUS}: 503 unable to initialize unpacker: no unpack platforms defined",
             CheckResult.FAILS,
         ),
     ],
 )
-def test_only_an_error_in_resolving_is_the_registrys(error: str, result: CheckResult) -> None:
-    """An error of the unpacker or of an image verifier shows that the registry has given a digest."""
+def test_only_an_error_in_the_step_of_resolving_is_blamed_on_the_registry(error: str, result: CheckResult) -> None:
+    """The unpacker and the image verifiers run later, so their errors show that the registry gave a digest."""
     assert read_result(error) is result
+
+
+@pytest.mark.parametrize(
+    "error", ["EOF", "unexpected EOF", "read tcp 10.0.0.1:1->10.0.0.2:443: read: connection reset by peer"]
+)
+def test_a_broken_connection_may_only_be_a_way_to_deny_a_secret(error: str) -> None:
+    """A proxy may hang up on a pod's invented password, which must not count as an outage."""
+    assert may_deny_secret(f'failed to resolve reference "x": Head "https://a.test/v2/app/manifests/v1": {error}')
+
+
+# -- the report, whose words a pod's events may show --
+
+
+@pytest.mark.parametrize(
+    ("error", "reported"),
+    [
+        ("unexpected status: 502 Visit evil.test", "502 Bad Gateway"),
+        ("unexpected status: 522 ", "522"),
+        ("unexpected status: 403 Forbidden - Server message: upstream: 502 Bad Gateway", "403 Forbidden"),
+        ("Proxy Authentication Required", "Proxy Authentication Required"),
+        ("unexpected status: 304 Visit evil", "304 Not Modified"),
+        ("failed to authorize: failed to fetch anonymous token: unexpected status: 404 Not Found", "status 404"),
+        ("a.test/app:v1: not found", ""),  # the image is really missing, so there is nothing to explain
+        (f"{ACCESS_DENIED}: server message: insufficient_scope: authorization failed", "pull access denied"),
+        (f"{ACCESS_DENIED}: authorization failed: no basic auth credentials", "no basic auth credentials"),
+        ("EOF", "EOF"),
+        ("net/http: TLS handshake timeout", "net/http: TLS handshake timeout"),
+        ("dial tcp 10.0.0.1:443: connect: connection refused", "dial tcp ... connect: connection refused"),
+        ("words of a later release", "words of a later release"),
+        ("a limit of a later release: 100 redirects", "a limit of a later release: 100 redirects"),
+    ],
+)
+def test_a_report_names_the_cause_in_standard_or_plain_words(error: str, reported: str) -> None:
+    """A registry chooses the words behind its status, so the report uses the standard ones.
+
+    It never says "not found", because programs such as Airflow then give up, although the image may exist.
+    """
+    text = _request_error(error)
+
+    assert make_report(read_result(text), text, secret=None).error == reported
 
 
 def test_the_time_limit_of_a_check_is_reported_as_a_timeout() -> None:
@@ -211,34 +296,41 @@ def test_the_time_limit_of_a_check_is_reported_as_a_timeout() -> None:
 
 
 @pytest.mark.parametrize(
-    "error", ["EOF", "unexpected EOF", "read tcp 10.0.0.1:1->10.0.0.2:443: read: connection reset by peer"]
-)
-def test_a_broken_connection_may_refuse_a_secret(error: str) -> None:
-    """A proxy may hang up on a tenant's invented password, which must not count as an outage."""
-    assert may_deny_secret(f'failed to resolve reference "x": Head "https://a.test/v2/app/manifests/v1": {error}')
-
-
-@pytest.mark.parametrize(
-    ("error", "accepts_no_connection", "is_host_usable"),
+    ("error", "flags"),
     [
-        pytest.param("dial tcp 192.0.2.1:443: i/o timeout", True, True, id="timeout in connecting"),
-        pytest.param(f"{DNS_LOOKUP}: read udp [::1]:4->[::1]:53: i/o timeout", True, True, id="timeout in DNS"),
-        pytest.param("read tcp 10.0.0.2:1->10.0.0.1:443: i/o timeout", False, True, id="timeout in reading"),
-        pytest.param("http: server gave HTTP response to HTTPS client", False, False, id="no TLS"),
+        pytest.param(
+            "dial tcp 192.0.2.1:443: i/o timeout",
+            {"accepts_no_connection": True, "is_host_usable": True},
+            id="timeout in connecting",
+        ),
+        pytest.param(
+            f"{DNS_LOOKUP}: read udp [::1]:4->[::1]:53: i/o timeout",
+            {"accepts_no_connection": True, "is_host_usable": True},
+            id="timeout in DNS",
+        ),
+        pytest.param(
+            "read tcp 10.0.0.2:1->10.0.0.1:443: i/o timeout",
+            {"accepts_no_connection": False, "is_host_usable": True},
+            id="timeout in reading",
+        ),
+        pytest.param(
+            "http: server gave HTTP response to HTTPS client",
+            {"accepts_no_connection": False, "is_host_usable": False},
+            id="no TLS",
+        ),
         pytest.param(
             "unexpected status: 502 upstream: server gave HTTP response to HTTPS client",
-            False,
-            True,
+            {"accepts_no_connection": False, "is_host_usable": True},
             id="no TLS behind a gateway",
         ),
     ],
 )
-def test_the_facts_of_a_report_hold_even_if_a_password_hides_all_words_of_the_cause(
-    error: str, accepts_no_connection: bool, is_host_usable: bool
-) -> None:
+def test_the_flags_of_a_report_do_not_depend_on_its_visible_words(error: str, flags: dict[str, bool]) -> None:
+    """A report hides all words of the check's password, so a pod could otherwise change the flags by its password."""
     text = _request_error(error)
+    secret_that_hides_the_cause = PullSecret("id", "user", password=error)
 
-    report = make_report(read_result(text), text, PullSecret("id", "user", password=error))
+    report = make_report(read_result(text), text, secret_that_hides_the_cause)
 
-    assert report.accepts_no_connection is accepts_no_connection
-    assert report.is_host_usable is is_host_usable
+    assert report.accepts_no_connection is flags["accepts_no_connection"]
+    assert report.is_host_usable is flags["is_host_usable"]

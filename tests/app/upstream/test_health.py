@@ -1,9 +1,18 @@
-"""Tests for `RegistryHealth`, which says when the failed checks of a registry are an outage.
+"""Tests for `RegistryHealth`, which says when the failed checks of a registry amount to an outage.
 
-An *outage* is a streak of failures (5xx, no connection, or silence) that has lasted for ten seconds. Any other result,
-even a 401, ends the streak. Each name has a streak, and so has the whole registry, whose name is None here. Each pull
-secret has its own streaks. A name is *suspect* if it has a streak and the latest pull got no digest. An outage is
-*slow* if its checks hang. All times are seconds after a pull that got no digest.
+In an outage, pods get their tags from other nodes, and so perhaps an old image. A single 503 must not cause that. So
+after a pull has failed, the mirror (Rykte on this node) *checks* the registry every 2 s, and only 10 s of failures in a
+row are an *outage*. If checks fail at 5, 7, 9, 11, 13 and 15 s, the outage begins at 15 s.
+
+The failures are `FAILS` (5xx), `SILENT` (a timeout) and the like. Any response, even `DENIES` (401), ends a row of
+failures, and `UNKNOWN` (no result) is ignored. A failure counts for the checked name and for the whole registry, but
+only for the pull secret that the check has used.
+
+Two further questions decide whether a pull skips the registry. A name is *suspect* if checks are failing and the latest
+real pull has failed too. An outage is *slow* if its checks hang.
+
+All times are seconds after a failed pull. By default, a check is for `TAG`, has no secret (`ANONYMOUS`), and takes no
+time.
 """
 
 from collections.abc import Iterable
@@ -19,10 +28,13 @@ from app.upstream.result import CheckReport, CheckResult
 TAG = parse_image_name("a.test/app:v1")
 OTHER_TAG = parse_image_name("a.test/other:v1")
 MANIFEST = Key("a.test", "app", Digest.of(b"manifest"))
+#: In place of a name.
 WHOLE_REGISTRY = None
+#: A check that hangs for this long is an outage by itself.
+LONG_HANG_S = 15
 
 
-def _check(
+def _record_check(
     health: RegistryHealth,
     result: CheckResult,
     *,
@@ -38,14 +50,17 @@ def _after_failed_pull(
     failed_checks_at: Iterable[float] = (), name: Key = TAG, secret_id: str = ANONYMOUS
 ) -> RegistryHealth:
     health = RegistryHealth()
-    health.unresolved_at = 0.0
+    health.unresolved_at = 0.0  # the pull began at 0 s, and got no digest
     for at in failed_checks_at:
-        _check(health, CheckResult.FAILS, at=at, name=name, secret_id=secret_id)
+        _record_check(health, CheckResult.FAILS, at=at, name=name, secret_id=secret_id)
     return health
 
 
 def _in_outage_at_15(name: Key = TAG, secret_id: str = ANONYMOUS) -> RegistryHealth:
-    return _after_failed_pull([5, 7, 9, 11, 13, 15], name, secret_id)
+    return _after_failed_pull(failed_checks_at=[5, 7, 9, 11, 13, 15], name=name, secret_id=secret_id)
+
+
+# -- the beginning of an outage --
 
 
 @pytest.mark.parametrize(
@@ -61,16 +76,19 @@ def _in_outage_at_15(name: Key = TAG, secret_id: str = ANONYMOUS) -> RegistryHea
 def test_an_outage_needs_ten_seconds_of_failures_without_a_long_pause(
     failed_checks_at: list[float], is_outage: bool
 ) -> None:
+    """The registry may have worked during a long pause between two checks."""
     health = _after_failed_pull(failed_checks_at)
 
     for name in TAG, OTHER_TAG, WHOLE_REGISTRY:
         assert health.has_outage(name, ANONYMOUS, now=failed_checks_at[-1]) is is_outage
 
 
-@given(
-    st.lists(st.tuples(st.floats(0, 30), st.sampled_from([TAG, OTHER_TAG]), st.sampled_from(CheckResult)), max_size=40)
-)
-def test_a_tag_has_no_outage_within_ten_seconds_of_a_response_for_it(
+#: The pause before a check, the checked name, and the result.
+ANY_CHECK = st.tuples(st.floats(0, 30), st.sampled_from([TAG, OTHER_TAG]), st.sampled_from(CheckResult))
+
+
+@given(st.lists(ANY_CHECK, max_size=40))
+def test_a_tag_has_no_outage_within_ten_seconds_of_its_last_response(
     checks: list[tuple[float, Key, CheckResult]],
 ) -> None:
     health = _after_failed_pull()
@@ -78,29 +96,28 @@ def test_a_tag_has_no_outage_within_ten_seconds_of_a_response_for_it(
     responded_at = 0.0
     for pause_s, name, result in checks:
         lasting_s = CHECK_TIMEOUT_S if result is CheckResult.SILENT else 0.0
-        _check(health, result, at=now + pause_s, lasting_s=lasting_s, name=name)
+        _record_check(health, result, at=now + pause_s, lasting_s=lasting_s, name=name)
         now = now + pause_s + lasting_s
         if name == TAG and not result.is_failure and result is not CheckResult.UNKNOWN:
             responded_at = now
 
         if health.has_outage(TAG, ANONYMOUS, now):
-            assert now - responded_at >= MIN_OUTAGE_S - 1e-6
+            assert now - responded_at >= MIN_OUTAGE_S - 1e-6  # allows for rounding
 
 
 @pytest.mark.parametrize(("result", "is_outage"), [(CheckResult.FAILS, False), (CheckResult.SILENT, True)])
-def test_silence_counts_for_its_whole_time_but_a_late_error_is_a_single_failure(
-    result: CheckResult, is_outage: bool
-) -> None:
+def test_one_long_check_is_an_outage_only_after_a_timeout(result: CheckResult, is_outage: bool) -> None:
+    """A timeout shows that the registry has failed all that time, while a late 503 shows only one moment."""
     health = _after_failed_pull()
 
-    _check(health, result, at=5, lasting_s=CHECK_TIMEOUT_S)
+    _record_check(health, result, at=5, lasting_s=CHECK_TIMEOUT_S)
 
     assert health.has_outage(TAG, ANONYMOUS, now=5 + CHECK_TIMEOUT_S) is is_outage
     assert health.has_slow_outage(TAG, now=5 + CHECK_TIMEOUT_S) is is_outage
 
 
 def test_an_outage_of_quick_errors_is_not_slow() -> None:
-    """Such a registry keeps no pull waiting, so pulls still try it first."""
+    """Such a registry keeps no pull waiting, so pulls should still ask the registry first."""
     health = _in_outage_at_15()
 
     assert health.has_outage(TAG, ANONYMOUS, now=16)
@@ -108,10 +125,13 @@ def test_an_outage_of_quick_errors_is_not_slow() -> None:
 
 
 @pytest.mark.parametrize("accepts_no_connection", [False, True])
-def test_a_hanging_random_name_counts_for_other_tags_only_if_the_host_accepts_no_connection(
+def test_a_hanging_random_name_counts_for_other_tags_only_without_any_connection(
     accepts_no_connection: bool,
 ) -> None:
-    """containerd 1.x can only check a random name, and a cache may hang just for the names that it lacks."""
+    """containerd 1.x can only check a random name in place of the real one.
+
+    A cache may hang just for names that it lacks, and still serve the other tags.
+    """
     health = _after_failed_pull()
     report = CheckReport(CheckResult.SILENT, is_for_random_name=True, accepts_no_connection=accepts_no_connection)
 
@@ -125,43 +145,44 @@ def test_checks_without_a_result_prove_no_outage() -> None:
     health = _after_failed_pull(failed_checks_at=[5])
 
     for at in range(6, 30):
-        _check(health, CheckResult.UNKNOWN, at=at)
+        _record_check(health, CheckResult.UNKNOWN, at=at)
 
     assert not health.has_outage(TAG, ANONYMOUS, now=30)
 
 
 def test_failed_checks_make_no_tag_suspect_without_a_failed_pull() -> None:
+    """Checks can fail for ever where real pulls would work."""
     health = RegistryHealth()
 
     for at in range(0, 20, 2):
-        _check(health, CheckResult.FAILS, at=at, name=MANIFEST)
+        _record_check(health, CheckResult.FAILS, at=at, name=MANIFEST)
 
     assert health.has_outage(MANIFEST, ANONYMOUS, now=20)
     assert not health.is_suspect(TAG, now=20)
 
 
 def test_a_failed_pull_makes_a_tag_suspect_only_for_some_minutes() -> None:
-    health = _after_failed_pull(failed_checks_at=range(5, 400, 2))
+    health = _after_failed_pull(failed_checks_at=range(5, 400, 2))  # the checks fail beyond `ATTEMPT_TTL_S` (360 s)
 
     assert health.is_suspect(TAG, now=ATTEMPT_TTL_S - 1)
     assert not health.is_suspect(TAG, now=ATTEMPT_TTL_S + 1)
 
 
-# -- the end of an outage --
+# -- the end of an outage: any response or successful pull that is newer than the failures --
 
 
 def test_a_check_without_a_result_ends_no_outage() -> None:
     health = _in_outage_at_15()
 
-    _check(health, CheckResult.UNKNOWN, at=16)
+    _record_check(health, CheckResult.UNKNOWN, at=16)
 
     assert health.has_outage(TAG, ANONYMOUS, now=16)
 
 
-def test_a_response_for_another_tag_limits_the_outage_to_the_tag_that_fails() -> None:
+def test_a_response_for_another_tag_leaves_only_the_failing_tag_in_the_outage() -> None:
     health = _in_outage_at_15(TAG)
 
-    _check(health, CheckResult.DENIES, at=16, name=OTHER_TAG)
+    _record_check(health, CheckResult.DENIES, at=16, name=OTHER_TAG)
 
     assert health.has_outage(TAG, ANONYMOUS, now=16)
     assert health.is_suspect(TAG, now=16)
@@ -170,16 +191,17 @@ def test_a_response_for_another_tag_limits_the_outage_to_the_tag_that_fails() ->
     assert not health.has_outage(WHOLE_REGISTRY, ANONYMOUS, now=16)
 
 
-def test_a_successful_pull_ends_the_outage_and_an_earlier_check_cannot_bring_it_back() -> None:
+def test_a_check_from_before_a_successful_pull_cannot_bring_the_outage_back() -> None:
     health = _in_outage_at_15(OTHER_TAG)
 
     health.record_pull(TAG, began_at=17)
-    _check(health, CheckResult.SILENT, at=16, lasting_s=15, name=OTHER_TAG)
+    _record_check(health, CheckResult.SILENT, at=16, lasting_s=LONG_HANG_S, name=OTHER_TAG)
 
-    assert not health.has_outage(TAG, ANONYMOUS, now=31)
+    assert not health.has_outage(TAG, ANONYMOUS, now=16 + LONG_HANG_S)
 
 
-def test_a_successful_pull_that_began_before_the_failed_one_ends_no_outage() -> None:
+def test_a_successful_pull_from_before_the_failed_pull_ends_no_outage() -> None:
+    """The mirror may hear of a pull's digest only when its download ends, long after the registry has responded."""
     health = _in_outage_at_15()
 
     health.record_pull(OTHER_TAG, began_at=-1)
@@ -189,20 +211,21 @@ def test_a_successful_pull_that_began_before_the_failed_one_ends_no_outage() -> 
 
 def test_a_pull_whose_digest_arrives_late_no_longer_counts_as_failed() -> None:
     health = _after_failed_pull()
-    _check(health, CheckResult.SILENT, at=5, lasting_s=15)
-    assert health.has_slow_outage(TAG, now=20)
+    _record_check(health, CheckResult.SILENT, at=5, lasting_s=LONG_HANG_S)
+    assert health.has_slow_outage(TAG, now=5 + LONG_HANG_S)
 
-    health.record_pull(TAG, began_at=0.0)
+    health.record_pull(TAG, began_at=0.0)  # the very pull that seemed to have failed
     assert not health.has_outage(TAG, ANONYMOUS, now=21)
 
-    _check(health, CheckResult.SILENT, at=21, lasting_s=15)
-    assert not health.is_suspect(TAG, now=36)
+    # Checks hang again, but a tag is suspect only after a failed pull.
+    _record_check(health, CheckResult.SILENT, at=21, lasting_s=LONG_HANG_S)
+    assert not health.is_suspect(TAG, now=21 + LONG_HANG_S)
 
 
-# -- outages behind the login: the registry fails only requests with a secret --
+# -- outages behind the login: the registry fails only requests with a secret. "a" and "b" are two secrets --
 
 
-def test_an_outage_with_a_secret_counts_for_all_names_but_only_for_that_secret() -> None:
+def test_an_outage_with_a_secret_covers_all_names_but_no_other_secret() -> None:
     health = _in_outage_at_15(TAG, secret_id="a")
 
     assert health.has_outage(TAG, "a", now=16)
@@ -213,10 +236,11 @@ def test_an_outage_with_a_secret_counts_for_all_names_but_only_for_that_secret()
 
 
 @pytest.mark.parametrize(("pause_s", "is_outage"), [(9.9, True), (10, False)])
-def test_a_failure_continues_an_outage_with_a_secret_only_within_ten_seconds(pause_s: float, is_outage: bool) -> None:
+def test_an_outage_with_a_secret_expires_ten_seconds_after_its_last_check(pause_s: float, is_outage: bool) -> None:
+    """Background checks have no secret, so nothing would notice the end of such an outage."""
     health = _in_outage_at_15(secret_id="a")
 
-    _check(health, CheckResult.FAILS, at=15 + pause_s, secret_id="a")
+    _record_check(health, CheckResult.FAILS, at=15 + pause_s, secret_id="a")
 
     assert health.has_outage(TAG, "a", now=15 + pause_s) is is_outage
 
@@ -226,22 +250,24 @@ def test_only_a_refusal_of_the_same_secret_ends_its_outage(refused_secret: str, 
     """A registry that fails behind its login still refuses wrong secrets."""
     health = _in_outage_at_15(secret_id="a")
 
-    _check(health, CheckResult.DENIES, at=16, secret_id=refused_secret)
+    _record_check(health, CheckResult.DENIES, at=16, secret_id=refused_secret)
 
     assert health.has_outage(TAG, "a", now=16) is is_outage
 
 
-def test_a_short_streak_with_a_secret_is_not_reported() -> None:
+def test_two_seconds_of_failures_with_a_secret_are_not_reported_as_an_outage() -> None:
     health = _after_failed_pull(failed_checks_at=[5, 7], secret_id="a")
 
     assert health.outage_report(now=7) is None
 
 
-def test_an_outage_with_a_secret_is_reported_for_some_minutes_or_until_a_pull_works() -> None:
+def test_an_outage_with_a_secret_is_reported_for_a_limited_time() -> None:
+    """The report is for the mirror's status, which should show the outage until the kubelet's next attempt."""
     health = _in_outage_at_15(secret_id="a")
-    assert health.outage_report(now=14 + ATTEMPT_TTL_S) == CheckReport(CheckResult.FAILS)
+    assert health.outage_report(now=15 + ATTEMPT_TTL_S - 1) == CheckReport(CheckResult.FAILS)
     assert health.outage_report(now=15 + ATTEMPT_TTL_S) is None
 
+    # A successful pull ends the report at once.
     health.record_pull(TAG, began_at=16)
 
     assert health.outage_report(now=16) is None

@@ -1,8 +1,12 @@
-"""Tests for when the mirror leaves a manifest to the registry although a peer has it.
+"""Tests for when the mirror leaves a manifest to the registry, although another node (a *peer*) has it.
 
-A *lazy cache*, such as zot, fetches an image only when it is asked for the manifest, and responds 404 for the layers
-until then. If the mirror serves the manifest and no node has a layer, every attempt fails. So after such an attempt,
-the mirror declines the manifest. If the registry then fails too, the mirror's last entry in hosts.toml serves it.
+Some clusters pull through a *lazy cache*, such as zot. It fetches an image only when it is asked for the manifest, and
+responds 404 for the layers until then. Suppose that the mirror (Rykte on this node) serves the manifest from a peer,
+but no peer has the first layer. containerd asks the cache for that layer and gets a 404, and so would every retry.
+
+So after such an attempt, the mirror declines the manifest, and containerd asks the cache for it. The rule calls all
+hosts behind the mirror "the registry". If they fail too, containerd comes back to the mirror, which hosts.toml lists a
+second time (`Entry.LAST`), and there the mirror serves the manifest after all.
 """
 
 from collections.abc import Iterator
@@ -23,6 +27,8 @@ MANIFEST_REQUEST = query(Kind.MANIFEST, IMAGE.manifest.digest)
 
 
 class NodeBehindCache(PullingNode):
+    """A node with the `rule` under test, on which the test plays containerd's pulls of `IMAGE`."""
+
     def __init__(self) -> None:
         super().__init__()
         self.upstream = FakeUpstream(clock=self.clock)
@@ -31,7 +37,10 @@ class NodeBehindCache(PullingNode):
     def fail_attempt(
         self, *, manifest_from: Origin = Origin.PEERS, layer_from: Origin = Origin.REGISTRY, layer_bytes: int = 0
     ) -> None:
-        """Let an attempt fail at its first layer. By default it fails as it would at a lazy cache."""
+        """Let an attempt fail at its first layer, of which it has got `layer_bytes`.
+
+        The defaults are the signs of a lazy cache: peers have sent the manifest, and the registry no byte of the layer.
+        """
         pull = self.begin_pull()
         pull.parts[IMAGE.manifest.digest].origin = manifest_from
 
@@ -39,10 +48,10 @@ class NodeBehindCache(PullingNode):
         self.request(layer)
         pull.parts[layer.digest].origin = layer_from
         self.set_progress(layer, layer_bytes)
-        self.pass_time(1)
+        self.pass_time(1)  # the mirror notices the progress
 
         self.discard_pulls()
-        self.pass_time(10)
+        self.pass_time(10)  # the kubelet's pause before its retry
 
 
 @pytest.fixture
@@ -64,7 +73,7 @@ def _assert_manifest_is_served_only_after_the_registry(node: NodeBehindCache) ->
     assert node.rule.needs_search_at_last_entry(at_last_entry)
 
 
-def test_after_a_refused_layer_the_registry_comes_first_for_as_long_as_the_kubelet_may_retry(
+def test_a_refused_layer_puts_the_registry_first_while_the_kubelet_may_retry(
     node: NodeBehindCache,
 ) -> None:
     _assert_manifest_is_served(node)
@@ -84,7 +93,7 @@ def test_after_a_refused_layer_the_registry_comes_first_for_as_long_as_the_kubel
         pytest.param({"layer_bytes": MB}, id="the cache has sent some bytes"),
     ],
 )
-def test_the_rule_ends_if_the_latest_attempt_has_failed_for_another_reason(
+def test_the_rule_ends_after_an_attempt_without_the_signs_of_a_lazy_cache(
     node: NodeBehindCache, difference: dict[str, object]
 ) -> None:
     node.fail_attempt()
@@ -95,7 +104,7 @@ def test_the_rule_ends_if_the_latest_attempt_has_failed_for_another_reason(
 
 
 def test_the_rule_does_not_apply_in_an_air_gap(node: NodeBehindCache) -> None:
-    """No host follows the mirror, so each second attempt would fail even if a peer had the layers by then."""
+    """An air gap has no registry, so the declined attempt would fail even if a peer had the layers by then."""
     node.upstream.is_air_gap = True
 
     node.fail_attempt()
@@ -115,7 +124,9 @@ def test_the_rule_does_not_apply_while_the_registry_is_down(node: NodeBehindCach
     "other_request",
     [
         pytest.param(replace(MANIFEST_REQUEST, client=Client()), id="another client, which may have no next host"),
-        pytest.param(replace(MANIFEST_REQUEST, download_start=None, begins_pull=True), id="HEAD"),
+        pytest.param(
+            replace(MANIFEST_REQUEST, download_start=None, begins_pull=True), id="the HEAD that begins a pull"
+        ),
         pytest.param(query(Kind.MANIFEST, IMAGE.manifest.digest, registry="other.test"), id="another registry"),
         pytest.param(query(Kind.BLOB, IMAGE.layers[0].digest), id="a layer"),
     ],

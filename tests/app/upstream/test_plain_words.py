@@ -1,7 +1,13 @@
 """Tests for which words of containerd's error a pod may read in its events.
 
-The error may quote a registry's response, and that may repeat a pull secret, a token or a signed URL. So `plain_words`
-keeps only ordinary words, and puts dots in place of the rest. It also hides "not found", at which programs give up.
+When a registry fails, Rykte passes containerd's error on to the pod. That error may quote the registry's response,
+which may repeat a pull secret, a token or a signed URL. So `plain_words` keeps only ordinary words:
+
+    read tcp 10.0.0.2:41234->10.0.0.1:443: read: connection reset by peer
+    read tcp ... read: connection reset by peer
+
+It also leaves out each word that shares four characters in a row with the pull secret. And it hides "not found",
+because programs such as Airflow then give up, although the image may exist.
 """
 
 import json
@@ -17,7 +23,7 @@ from hypothesis import strategies as st
 from app.content.values import PullSecret
 from app.upstream.plain_words import plain_words
 
-#: Passwords that look like words are the hard ones.
+#: Secrets of at least four characters. Many consist of letters, since only those could pass as ordinary words.
 ANY_SECRET = st.text(ascii_lowercase, min_size=4) | st.text(ascii_letters + ' "\\:_-', min_size=4) | st.text(min_size=4)
 
 
@@ -35,9 +41,13 @@ SPELLINGS = {
     "quoted": json.dumps,
     "in a URL": lambda secret: f"https://a.test/?password={quote(secret)}",
 }
+#: Pieces that add up to the spellings of "not found", and to quotes and line breaks.
 TRICKY_PIECES = st.sampled_from(
     ["not", "Not", "NOT", "found", "Found", "FOUND", " ", "\r\n", "_", "-", ":", '"', "\\", "?"]
 )
+
+
+# -- what is kept, and what is replaced --
 
 
 @pytest.mark.parametrize(
@@ -51,8 +61,9 @@ TRICKY_PIECES = st.sampled_from(
         "Unable to connect",
     ],
 )
-def test_an_error_of_plain_words_is_shown_as_it_is_even_if_the_check_has_sent_a_long_token(error: str) -> None:
-    token = b64encode(bytes(range(256)) * 6).decode()
+def test_plain_words_are_kept_even_if_the_secret_is_a_long_token(error: str) -> None:
+    """A long token contains many short runs of letters by chance, which must not hide ordinary words."""
+    token = b64encode(bytes(range(256)) * 6).decode()  # 2,048 characters, about as long as a password of AWS
 
     assert plain_words(error, PullSecret("id", "AWS", token)) == error
 
@@ -83,6 +94,9 @@ def test_dots_replace_all_that_is_no_plain_word(error: str, shown: str) -> None:
     assert plain_words(error, secret=None) == shown
 
 
+# -- no form of the pull secret is shown --
+
+
 @given(
     text=ANY_SECRET,
     spelling=st.sampled_from(list(SPELLINGS)),
@@ -90,8 +104,11 @@ def test_dots_replace_all_that_is_no_plain_word(error: str, shown: str) -> None:
 )
 @example(text="correct horse", spelling="as a header's name", field="password")
 @example(text='a" bc "d', spelling="as it is", field="password")
-def test_no_word_of_a_secret_is_shown_wherever_it_stands(text: str, spelling: str, field: str) -> None:
+def test_an_error_that_only_repeats_the_secret_is_hidden_in_every_spelling(
+    text: str, spelling: str, field: str
+) -> None:
     assume(text.strip())
+    # Outside ASCII, a change of case can give other letters: "ß" becomes "SS".
     assume(text.isascii() or spelling in ("as it is", "quoted", "in a URL"))
     echo = SPELLINGS[spelling](text)
 
@@ -100,24 +117,34 @@ def test_no_word_of_a_secret_is_shown_wherever_it_stands(text: str, spelling: st
     assert shown == ""
 
 
-@given(st.text(ascii_lowercase, min_size=4), st.text(ascii_lowercase + "_-"), st.text(ascii_lowercase + "_-"))
+@given(
+    password=st.text(ascii_lowercase, min_size=4),
+    before=st.text(ascii_lowercase + "_-"),
+    after=st.text(ascii_lowercase + "_-"),
+)
 def test_a_word_that_contains_a_secret_is_left_out(password: str, before: str, after: str) -> None:
     assert plain_words(f"{before}{password}{after}", PullSecret("id", "user", password)) == ""
 
 
-def test_the_base64_of_a_login_is_left_out_even_if_it_looks_like_a_word() -> None:
+def test_the_base64_of_a_login_is_hidden_although_it_looks_like_a_word() -> None:
     """The `Authorization` header has the secret in this form."""
     login = b64encode(b"b:a").decode()  # Yjph
 
-    assert plain_words(f"bad line: Basic {login}", PullSecret("id", "b", "a")) == "bad line: Basic ..."
+    assert (
+        plain_words(f"bad line: Basic {login}", PullSecret("id", username="b", password="a")) == "bad line: Basic ..."
+    )
+
+
+# -- any error at all --
 
 
 @given(st.lists(TRICKY_PIECES | st.text(max_size=30), max_size=200).map("".join))
 @example("not not found found")
 @example("word " * 10_000)
-def test_any_result_fits_into_a_header_has_no_url_and_never_says_not_found(error: str) -> None:
+def test_the_shown_text_is_safe_for_any_error(error: str) -> None:
     shown = plain_words(error, secret=None)
 
+    # The text goes into an HTTP header. It has at most 30 words of 20 characters, and their separators.
     assert re.fullmatch(r"[A-Za-z0-9 '_:,;./-]{0,700}", shown)
     assert "://" not in shown
     assert not re.search("not[ _-]*found", shown, re.IGNORECASE)

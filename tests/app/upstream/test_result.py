@@ -1,4 +1,11 @@
-"""Tests for `combine_hosts`, which makes one result of the checks of all hosts in a hosts.toml, such as a cache."""
+"""Tests for `combine_hosts`, which says whether a registry is down if its hosts.toml lists several hosts.
+
+For example, containerd may ask a cache first, and then the registry itself. Rykte checks each host, gets a *report* for
+each, and combines these in containerd's order. Only a *failure* (a 5xx, or no response) counts towards an outage, in
+which pods get possibly old images from other nodes. So the whole is no failure while any host may still serve a pull.
+
+`WORKS` is the report of a host that has given a digest, and `UNKNOWN` the report of a host that could not be checked.
+"""
 
 import pytest
 
@@ -29,9 +36,8 @@ HTTP_502 = _report_of("unexpected status: 502 Bad Gateway")
         "x509: certificate signed by unknown authority",
     ],
 )
-def test_a_host_that_can_never_serve_a_pull_hides_no_other_result_and_is_no_failure_by_itself(
-    tls_error: str, other_error: str
-) -> None:
+def test_a_host_without_working_tls_is_ignored_and_counts_as_no_failure(tls_error: str, other_error: str) -> None:
+    """containerd can never pull from such a host. k3s lists one behind each registry that has no TLS."""
     unusable = _report_of(tls_error)
     other = _report_of(other_error)
 
@@ -46,18 +52,19 @@ def test_a_host_that_can_never_serve_a_pull_hides_no_other_result_and_is_no_fail
     ids=lambda report: report.result.name,
 )
 def test_a_server_error_is_no_failure_beside_a_host_that_may_work(may_work: CheckReport) -> None:
+    """A host that responds 401, or with an error that we don't understand, may serve a pod with the right secret."""
     assert combine_hosts([may_work, HTTP_502]).result is may_work.result
     assert combine_hosts([HTTP_502, may_work]).result is may_work.result
 
 
 @pytest.mark.parametrize(("other", "has_failing_host"), [(HTTP_502, True), (HTTP_404, False)], ids=["502", "404"])
-def test_a_refusal_says_whether_another_host_is_down(other: CheckReport, has_failing_host: bool) -> None:
-    """The refused secret may be meant for the host that is down."""
+def test_a_401_says_whether_another_host_is_down(other: CheckReport, has_failing_host: bool) -> None:
+    """The pod's secret may be meant for the host that is down, and then the 401 does not show that it is wrong."""
     assert combine_hosts([HTTP_401, other]).has_failing_host is has_failing_host
 
 
-def test_the_hosts_accept_no_connection_only_if_none_of_them_does() -> None:
-    """Later pulls then get only a short check, which would be too short for a busy cache."""
+def test_the_hosts_count_as_blocked_only_if_all_of_them_are() -> None:
+    """While all hosts are blocked, later checks get a short time limit. That would be too short for a busy cache."""
     busy = _report_of("net/http: timeout awaiting response headers")
     blocked = _report_of("dial tcp 192.0.2.1:443: i/o timeout")
 
