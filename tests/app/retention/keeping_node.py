@@ -1,9 +1,13 @@
 """A node with a real `LayerRetention`, on which the test plays a containerd that discards layers after unpacking.
 
+The mirror (Rykte on this node) can serve a layer to other nodes only while containerd still has the layer's blob.
 containerd's garbage collector keeps a blob only while a label of a manifest refers to it. Such a label is a *link*, and
-the labels are in the manifest's *record*. This containerd links only the config, so the mirror links the layers, which
-are then *kept*. To *drop* a layer is to remove its links, which frees its space. `retention.catch_up()` is one round of
-the background task, and returns the seconds until the next.
+the labels are in the manifest's *record* in containerd's database. With `discard_unpacked_layers`, containerd links
+only the config. So the mirror links the layers, which are then *kept*. To *drop* a layer is to remove those links
+again, which frees its space.
+
+The mirror's background task does not run here. The test calls `retention.catch_up()` for one round of it, which returns
+the seconds until the next round.
 """
 
 from collections.abc import Collection
@@ -32,7 +36,9 @@ LAYERS = frozenset(layer.digest for layer in IMAGE.layers)
 #: One percent of the disk, in bytes.
 PERCENT = 10_000
 DISK_BYTES = 100 * PERCENT
+#: Below this, the kubelet evicts pods. The mirror drops layers half a percent earlier, below 25.5 % free.
 MIN_FREE_PERCENT = 25
+#: This node, as a member of the cluster.
 _MEMBER = SimpleNamespace(name="node")
 
 
@@ -43,7 +49,7 @@ class StoreOnDisk(FakeStore):
         super().__init__()
         #: What else is on the disk. None if the disk can't be measured.
         self.other_bytes: int | None = 0
-        #: The files to which the mirror has given a record in its namespace.
+        #: The blobs that only another namespace of containerd had, and to which the mirror has given a record in ours.
         self.adopted: set[Digest] = set()
 
     def adopt(self, digest: Digest, _size: int) -> None:
@@ -63,10 +69,12 @@ class StoreOnDisk(FakeStore):
 
 
 class FakeContainerdApi:
+    """The calls with which the mirror reads links (`links`), writes them (`link`), and frees unlinked blobs."""
+
     def __init__(self, store: FakeStore) -> None:
         self._store = store
         self.records: dict[Digest, Links] = {}
-        #: The name of each call so far.
+        #: The calls so far: "read_links", "write_links" or "collect_garbage".
         self.calls: list[str] = []
         #: The names of the calls that fail.
         self.failing_calls: Collection[str] = ()
@@ -75,7 +83,7 @@ class FakeContainerdApi:
         self.is_responding.set()
 
     def links(self, manifest: Digest) -> Links:
-        self._begin_call("links")
+        self._begin_call("read_links")
         if manifest not in self.records:
             raise NotFound(str(manifest))
         return self.records[manifest]
@@ -88,7 +96,8 @@ class FakeContainerdApi:
         drop: Collection[Digest] = (),
         forget: Collection[Digest] = (),
     ) -> None:
-        self._begin_call("link")
+        """Link the layers of `keep`, mark those of `drop` as dropped, and remove both labels from those of `forget`."""
+        self._begin_call("write_links")
         record = self.records[manifest]
         changed = {*keep, *drop, *forget}
         kept = (record.by_mirror - changed).union(keep)
@@ -111,6 +120,8 @@ class FakeContainerdApi:
 
 
 class KeepingNode:
+    """A running mirror on an empty disk. By default, it may serve all images, and no other node has any layer."""
+
     def __init__(self) -> None:
         self.store = StoreOnDisk()
         self.clock = FakeClock()
@@ -119,7 +130,10 @@ class KeepingNode:
         self.start_mirror()
 
     def start_mirror(self, admission: Admission | None = None, *, is_on: bool = True) -> None:
-        """Start or restart the mirror, which then looks at all blobs of the store."""
+        """Start or restart the mirror, which then looks at all blobs of the store.
+
+        `admission` says which repositories it may serve, and `is_on` is the option `--keep-layers`.
+        """
         self.pulls = Pulls(self.store, self.clock, Metrics(), make_admission(), make_air_gaps(), Random(1), self.clock)
         directory = SimpleNamespace(candidates=self._list_holders, membership=SimpleNamespace(local=lambda: _MEMBER))
         self.retention = LayerRetention(
@@ -193,7 +207,7 @@ class KeepingNode:
             self.pulls.record_blob(digest)
         self.pulls.record_image(parse_image_name(name), Image(name, image.target, self.clock.now))
 
-        self.clock.now += 10
+        self.clock.now += 10  # long enough for the mirror to regard the pull as over
         self.pulls.update()
         self.retention.catch_up()
         return image

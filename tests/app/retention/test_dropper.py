@@ -1,7 +1,18 @@
-"""Tests for which kept layers the mirror drops when the disk fills up. `keeping_node.py` explains the terms.
+"""Tests for which layers the mirror gives up when the disk fills.
 
-The mirror keeps a *reserve* of 25.5 % of the disk free, and a layer takes 10 % unless a test says otherwise. So with
-20 % free, exactly one layer must go. An image is *replaced* if a later one was pulled from the same repository.
+The mirror (Rykte on this node) *keeps* layers that containerd would delete after unpacking, so that it can serve them
+to other nodes. These layers must not make the kubelet evict pods, which it does below 25 % free in these tests. So
+below 25.5 % free, the *reserve*, the mirror *drops* kept layers: it lets containerd delete them. It drops them in this
+order:
+
+- First the layers of *replaced* images, after which a later image was pulled from the same repository.
+- Then the layers of the other images, and last the layers of running pulls.
+- Within each group, first the layers with the most *holders*: other nodes that have the layer too.
+
+Unless a test says otherwise, an image has a repository of its own and one layer, which takes 10 % of the disk and has
+no holder. So with 20 % free, exactly one layer must go. `fill_disk` adds other files until only so much is free, so a
+second call with 20 % takes away the room that the first drop has made. `catch_up` runs the mirror's background task
+once, and returns the seconds until its next run.
 """
 
 import pytest
@@ -21,69 +32,76 @@ def _fill_disk_and_catch_up(node: KeepingNode, *, free_percent: int) -> None:
     node.retention.catch_up()
 
 
-def _remaining(node: KeepingNode, *images: TestImage) -> list[TestImage]:
+def _images_with_layer(node: KeepingNode, *images: TestImage) -> list[TestImage]:
+    """Return those of the images whose layer is still on the disk."""
     return [image for image in images if node.has_layer_of(image)]
 
 
 # -- the order --
 
 
-def test_only_as_many_layers_go_as_the_reserve_needs_and_those_with_the_most_holders_first(node: KeepingNode) -> None:
+def test_layers_with_more_holders_go_first_until_the_reserve_is_free(node: KeepingNode) -> None:
     rare = node.pull(_layer(b"a"), other_holders=1)
     common = node.pull(_layer(b"b"), other_holders=5)
     last_copy = node.pull(_layer(b"c"), other_holders=0)
 
-    _fill_disk_and_catch_up(node, free_percent=26)
-    assert _remaining(node, rare, common, last_copy) == [rare, common, last_copy]
+    _fill_disk_and_catch_up(node, free_percent=26)  # above the reserve
+    assert _images_with_layer(node, rare, common, last_copy) == [rare, common, last_copy]
 
-    _fill_disk_and_catch_up(node, free_percent=24)
-    assert _remaining(node, rare, common, last_copy) == [rare, last_copy]
+    _fill_disk_and_catch_up(node, free_percent=24)  # one layer makes that 34 %
+    assert _images_with_layer(node, rare, common, last_copy) == [rare, last_copy]
 
-    _fill_disk_and_catch_up(node, free_percent=16)
-    assert _remaining(node, rare, common, last_copy) == [last_copy]
+    _fill_disk_and_catch_up(node, free_percent=16)  # one layer makes that 26 %
+    assert _images_with_layer(node, rare, common, last_copy) == [last_copy]
 
     _fill_disk_and_catch_up(node, free_percent=0)
-    assert _remaining(node, rare, common, last_copy) == []
+    assert _images_with_layer(node, rare, common, last_copy) == []
 
 
-def test_a_replaced_image_goes_before_an_older_one_with_more_holders_and_is_not_reported(node: KeepingNode) -> None:
+def test_a_replaced_image_goes_before_an_older_image_with_more_holders(node: KeepingNode) -> None:
+    """A replaced image is meant to lose its layers, so the metric `dropped_layers` does not count them."""
     without_successor = node.pull(_layer(b"a"), other_holders=5)
     replaced = node.pull(_layer(b"b"), repository="shop")
     latest = node.pull(_layer(b"c"), repository="shop")
 
     _fill_disk_and_catch_up(node, free_percent=20)
-    assert _remaining(node, without_successor, replaced, latest) == [without_successor, latest]
+    assert _images_with_layer(node, without_successor, replaced, latest) == [without_successor, latest]
     assert node.retention.summary()["dropped_layers"] == 0
 
     _fill_disk_and_catch_up(node, free_percent=20)
-    assert _remaining(node, without_successor, replaced, latest) == [latest]
+    assert _images_with_layer(node, without_successor, replaced, latest) == [latest]
     assert node.retention.summary()["dropped_layers"] == 1
 
 
 def test_an_old_release_that_is_pulled_again_is_no_longer_replaced(node: KeepingNode) -> None:
     old_release = node.pull(_layer(b"a"), repository="shop")
     rolled_back = node.pull(_layer(b"b"), repository="shop")
-    node.pull(_layer(b"a"), repository="shop")
+    node.pull(_layer(b"a"), repository="shop")  # the old release again
 
     _fill_disk_and_catch_up(node, free_percent=20)
 
-    assert _remaining(node, old_release, rolled_back) == [old_release]
+    assert _images_with_layer(node, old_release, rolled_back) == [old_release]
 
 
-def test_a_small_layer_goes_first_if_the_disk_then_stays_full_enough_for_the_kubelet_to_clean_up(
+def test_a_small_layer_goes_first_so_that_the_kubelet_still_removes_unused_images(
     node: KeepingNode,
 ) -> None:
-    """The kubelet removes unused images only below 26 % free. Without the large layer, 35 % would be free."""
+    """The kubelet removes unused images only below 26 % free, so a drop should leave less than that.
+
+    From 25 %, dropping the small layer leads to 25.7 %, which is enough for the reserve. Dropping the large layer,
+    although it has more holders, would lead to 35 %.
+    """
     large = node.pull(_layer(b"a"), other_holders=5, repository="shop")
     small = node.pull(_layer(b"b", percent_of_disk=0.7), repository="shop")
     latest = node.pull(_layer(b"c", percent_of_disk=0.7), repository="shop")
 
     _fill_disk_and_catch_up(node, free_percent=25)
 
-    assert _remaining(node, large, small, latest) == [large, latest]
+    assert _images_with_layer(node, large, small, latest) == [large, latest]
 
 
-# -- running pulls. A download needs room for twice its size, because of the unpacked files --
+# -- running pulls: the mirror makes room for their downloads in advance --
+# A download needs twice its size because of the unpacked files, so a layer of 10 % needs 20 % of the disk.
 
 
 def test_concurrent_pulls_get_their_room_before_they_download_a_layer(node: KeepingNode) -> None:
@@ -97,38 +115,40 @@ def test_concurrent_pulls_get_their_room_before_they_download_a_layer(node: Keep
     assert not node.has_layer_of(old_image)
 
 
-def test_an_unpacked_base_needs_no_room_although_its_blob_was_dropped(node: KeepingNode) -> None:
+def test_a_base_layer_that_is_unpacked_already_needs_no_room(node: KeepingNode) -> None:
+    """containerd does not download an unpacked layer again, even if the layer's blob was dropped."""
     base_layer = _layer(b"a", percent_of_disk=20)
     base = node.pull(base_layer, other_holders=1)
     other = node.pull(_layer(b"b"))
-    _fill_disk_and_catch_up(node, free_percent=24)  # drops the base
+    _fill_disk_and_catch_up(node, free_percent=24)  # drops the base, which leaves 44 % free
 
     node.begin_pull(build_image([base_layer, b"new"]))
 
-    assert _remaining(node, base, other) == [other]
+    # A download of the base would need 40 %, and so the other layer would have gone too.
+    assert _images_with_layer(node, base, other) == [other]
 
 
-def test_no_layer_of_a_running_pull_is_dropped_to_make_room_for_its_downloads(node: KeepingNode) -> None:
-    """containerd would free the layer only when the pull ends."""
-    image = build_image([_layer(b"a"), _layer(b"b", percent_of_disk=50)])
+def test_a_running_pull_loses_no_layer_to_make_room_for_its_downloads(node: KeepingNode) -> None:
+    """containerd would free the layer only when the pull ends, which is too late for the downloads."""
+    image = build_image([_layer(b"a"), _layer(b"b", percent_of_disk=50)])  # the second layer needs the whole disk
     node.begin_pull(image)
     node.store_layer(_layer(b"a"))
 
     node.retention.catch_up()
 
-    assert len(node.kept_layers(image)) == 2
+    assert len(node.kept_layers(image)) == len(image.layers)
 
 
-def test_the_layer_of_a_running_pull_goes_last_even_if_it_has_more_holders(node: KeepingNode) -> None:
+def test_the_layer_of_a_running_pull_goes_last_despite_more_holders(node: KeepingNode) -> None:
     finished = node.pull(_layer(b"a"))
     running = build_image([_layer(b"b")])
-    node.set_other_holders(running, 5)
+    node.set_other_holders(running, count=5)
     node.begin_pull(running)
     node.store_layer(_layer(b"b"))
 
     _fill_disk_and_catch_up(node, free_percent=20)
     assert not node.kept_layers(finished)
-    assert len(node.kept_layers(running)) == 1
+    assert len(node.kept_layers(running)) == len(running.layers)
 
     _fill_disk_and_catch_up(node, free_percent=20)
     assert not node.kept_layers(finished)
@@ -136,29 +156,31 @@ def test_the_layer_of_a_running_pull_goes_last_even_if_it_has_more_holders(node:
 
 
 @pytest.mark.parametrize("is_image_stored", [False, True], ids=["the pull runs", "the pull is just ending"])
-def test_a_drop_that_frees_nothing_yet_is_not_followed_by_more(node: KeepingNode, is_image_stored: bool) -> None:
-    node.api.collect_garbage = lambda: None  # the pull's lease still protects all layers
+def test_a_drop_that_frees_nothing_yet_causes_no_further_drops(node: KeepingNode, is_image_stored: bool) -> None:
+    """containerd deletes no layer of a pull until it has ended, so each round still measures only 20 % free."""
+    node.api.collect_garbage = lambda: None  # frees nothing
     layers = [_layer(b"a"), _layer(b"b"), _layer(b"c")]
     image = build_image(layers)
     node.begin_pull(image)
     for layer in layers:
         node.store_layer(layer)
     if is_image_stored:
-        node.pulls.record_image(Key(*REPOSITORY, image.digest), Image("", image.target, node.clock.now))
+        record = Image(name="", target=image.target, updated_at=node.clock.now)
+        node.pulls.record_image(Key(*REPOSITORY, image.digest), record)
     node.store.fill_disk(free_percent=20)
 
     for _ in range(3):
         node.retention.catch_up()
 
-    assert len(node.kept_layers(image)) == 2
+    assert len(node.kept_layers(image)) == len(layers) - 1  # three rounds have dropped only one layer
 
 
-# -- the report of dropped layers --
+# -- the metrics tell the operator of a dropped layer for as long as an image lacks it --
 
 
-def test_a_shared_layer_counts_as_dropped_across_a_restart_until_its_images_are_removed(node: KeepingNode) -> None:
+def test_a_dropped_layer_is_reported_across_restarts_until_its_images_are_removed(node: KeepingNode) -> None:
     images = [node.pull(_layer(b"a"), top_layer) for top_layer in (b"1", b"2")]
-    _fill_disk_and_catch_up(node, free_percent=20)
+    _fill_disk_and_catch_up(node, free_percent=20)  # drops the shared layer, and keeps the two top layers of 1 byte
 
     node.start_mirror()
     assert node.retention.summary() == {"kept_bytes": 2, "dropped_layers": 1, "incomplete_images": 2}
@@ -168,16 +190,16 @@ def test_a_shared_layer_counts_as_dropped_across_a_restart_until_its_images_are_
     assert node.retention.summary()["dropped_layers"] == 0
 
 
-def test_a_dropped_base_is_still_reported_for_a_new_release_after_the_old_one_is_removed(node: KeepingNode) -> None:
-    """containerd does not download an unpacked layer again."""
+def test_a_dropped_base_layer_is_still_reported_after_the_old_release_is_removed(node: KeepingNode) -> None:
+    """containerd does not download an unpacked layer again, so the new release lacks the base layer too."""
     old_release = node.pull(_layer(b"a"))
     new_release = build_image([_layer(b"a"), b"new"])
     node.store.fill_disk(free_percent=20)
-    node.begin_pull(new_release)
-    node.store.put_name("registry.test/team/app:2", new_release.target)
+    node.begin_pull(new_release)  # the mirror makes room, and drops the base layer
+    node.store.put_name("registry.test/team/app:2", new_release.target)  # the pull ends
     node.retention.catch_up()
 
-    node.store.drop_blob(old_release.digest)
+    node.store.drop_blob(old_release.digest)  # its manifest, whose labels have recorded the drop
     node.start_mirror()
 
     assert node.retention.summary()["dropped_layers"] == 1
@@ -186,7 +208,8 @@ def test_a_dropped_base_is_still_reported_for_a_new_release_after_the_old_one_is
 # -- measuring the disk, and errors --
 
 
-def test_a_small_disk_is_measured_often_but_only_while_there_is_something_to_drop(node: KeepingNode) -> None:
+def test_a_small_disk_is_measured_often_only_while_some_layer_is_kept(node: KeepingNode) -> None:
+    """The fake disk has 1 MB, and could be full at any moment. With nothing left to drop, the task pauses for 30 s."""
     node.pull(_layer(b"a"))
     next_round_in_s = node.retention.catch_up()
     assert next_round_in_s < 0.1
@@ -197,6 +220,7 @@ def test_a_small_disk_is_measured_often_but_only_while_there_is_something_to_dro
 
 
 def test_no_layer_is_kept_on_a_disk_that_cannot_be_measured(node: KeepingNode) -> None:
+    """Any kept layer might be the one that fills the disk."""
     node.store.other_bytes = None
 
     image = node.pull(b"one")
@@ -204,7 +228,7 @@ def test_no_layer_is_kept_on_a_disk_that_cannot_be_measured(node: KeepingNode) -
     assert not node.has_layer_of(image)
 
 
-@pytest.mark.parametrize("failing_call", ["link", "collect_garbage"])
+@pytest.mark.parametrize("failing_call", ["write_links", "collect_garbage"])
 def test_a_drop_that_containerd_refuses_is_tried_again_within_a_second(node: KeepingNode, failing_call: str) -> None:
     image = node.pull(_layer(b"a"))
     node.store.fill_disk(free_percent=0)

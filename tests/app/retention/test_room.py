@@ -1,7 +1,12 @@
-"""Tests for the rules that say how much of the disk the kept layers may take, and which layer goes first.
+"""Tests for the rules that say how many of the kept layers must go when the disk fills, and which go first.
 
-The disk has 100 GB. The kubelet removes unused images below 16 GB free, and evicts pods below 15 GB. The mirror keeps a
-*reserve* of 15.5 GB free, and the *shortage* is what it must drop for that.
+Rykte keeps layers that containerd would delete, so that it can serve them to other nodes. They must not make the
+kubelet evict pods, which it does below `MIN_FREE_PERCENT`: 15 GB of the 100 GB disk in these tests. So Rykte leaves
+half a percent more free, a *reserve* of 15.5 GB. The *shortage* is what it must drop for that, and is negative if there
+is room to spare.
+
+A layer's *spareness* says how well the cluster can do without this node's copy, given the other nodes that have it (its
+*holders*). The layer with the greatest spareness is dropped first.
 """
 
 import pytest
@@ -12,6 +17,7 @@ from app.retention.room import measurement_interval_s, shortage_bytes, spareness
 
 GB = 10**9
 MIN_FREE_PERCENT = 15
+RESERVE_GB = 15.5
 
 
 def _disk(free_gb: int) -> Disk:
@@ -21,13 +27,15 @@ def _disk(free_gb: int) -> Disk:
 @pytest.mark.parametrize(
     ("free_gb", "download_gb", "shortage_gb"),
     [
-        pytest.param(16, 0, -0.5, id="above the reserve"),
-        pytest.param(15, 0, 0.5, id="below the reserve"),
-        pytest.param(15, 0.05, 0.6, id="a download counts twice, for its unpacked files"),
-        pytest.param(16, 1e6, -0.3, id="a huge download counts only 0.2 GB"),
+        pytest.param(16, 0, RESERVE_GB - 16, id="above the reserve"),
+        pytest.param(15, 0, RESERVE_GB - 15, id="below the reserve"),
+        pytest.param(15, 0.05, RESERVE_GB + 2 * 0.05 - 15, id="a download counts twice, for its unpacked files"),
+        pytest.param(
+            16, 1e6, RESERVE_GB + 0.2 - 16, id="a manifest can claim any size, so downloads count 0.2 GB at most"
+        ),
     ],
 )
-def test_the_shortage_is_what_is_missing_for_the_reserve_and_the_downloads(
+def test_the_shortage_is_the_reserve_plus_the_downloads_minus_the_free_space(
     free_gb: int, download_gb: float, shortage_gb: float
 ) -> None:
     shortage = shortage_bytes(_disk(free_gb), MIN_FREE_PERCENT, download_bytes=int(download_gb * GB))
@@ -36,28 +44,35 @@ def test_the_shortage_is_what_is_missing_for_the_reserve_and_the_downloads(
 
 
 @pytest.mark.parametrize("free_gb", [16, 30, 100])
-def test_a_disk_that_fills_at_2_gb_per_second_is_measured_again_just_when_pods_would_be_evicted(free_gb: int) -> None:
+def test_the_next_measurement_comes_just_before_the_fastest_writer_causes_evictions(free_gb: int) -> None:
     interval_s = measurement_interval_s(_disk(free_gb), MIN_FREE_PERCENT)
 
-    free_gb_at_next_measurement = free_gb - 2 * interval_s
+    fastest_writer_gb_per_s = 2
+    free_gb_at_next_measurement = free_gb - fastest_writer_gb_per_s * interval_s
     assert free_gb_at_next_measurement == pytest.approx(15)
 
 
-def test_each_layer_keeps_a_copy_if_equal_nodes_all_drop_half_of_their_layers_at_once() -> None:
+def test_no_layer_is_lost_if_all_nodes_drop_half_their_layers_at_once() -> None:
+    """Nodes with the same images fill their disks together, and must not all drop the same layers.
+
+    So each layer ranks its holders by a hash, and is least spare on the first. Each of the 20 nodes comes first for
+    about 5 of the 100 layers, and these are well within the 50 that it keeps.
+    """
     nodes = {f"n{number}" for number in range(20)}
     layers = [Digest.of(b"%d" % number) for number in range(100)]
 
     remaining = set()
     for node in nodes:
-        least_spare_first = sorted(layers, key=lambda layer: spareness(layer, node, holders=nodes - {node}))
+        least_spare_first = sorted(layers, key=lambda layer: spareness(layer, own_name=node, holders=nodes - {node}))
         remaining.update(least_spare_first[:50])
 
     assert remaining == set(layers)
 
 
-def test_a_layer_with_another_holder_is_dropped_before_a_last_copy_on_both_of_its_nodes() -> None:
+def test_a_layer_with_two_copies_is_more_spare_than_a_last_copy() -> None:
+    """That must hold on both nodes, also on the one that the layer's hash ranks first."""
     layer = Digest.of(b"layer")
-    last_copy = spareness(layer, "a", holders=[])
+    last_copy = spareness(layer, own_name="a", holders=[])
 
-    assert spareness(layer, "a", holders=["b"]) > last_copy
-    assert spareness(layer, "b", holders=["a"]) > last_copy
+    assert spareness(layer, own_name="a", holders=["b"]) > last_copy
+    assert spareness(layer, own_name="b", holders=["a"]) > last_copy
