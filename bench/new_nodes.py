@@ -62,7 +62,7 @@ def main() -> int:
         without = [name for name, kind in nodes.items() if kind == "without"]
         terms = [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "NotIn", "values": without}]}]
         affinity = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
-        mirrors.install_plain(AUTOSCALED, affinity__nodeAffinity=affinity)
+        mirrors.install({"affinity.nodeAffinity": affinity}, file=AUTOSCALED)
         mirrors.kubectl("rollout", "status", "deployment/rykte-untaint")
         for registry in (cluster.upstream, cluster.system):
             registry.namespace.slow_down(_REGISTRY_MEGABIT_PER_S)

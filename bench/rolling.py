@@ -77,7 +77,7 @@ def main() -> int:
     results: dict[str, list[tuple[float, float, float]]] = {kind: [] for kind in _KINDS}
     with Cluster([f"n{number + 1}" for number in range(options.nodes)]) as cluster:
         mirrors = Release(cluster, build_rykte(cluster.directory))
-        mirrors.install_plain()
+        mirrors.install()
         for number in range(options.rounds):
             mirrors.turn_off()
             for kind in _KINDS:

@@ -11,20 +11,26 @@ from lab.nodes.command import run
 from lab.nodes.containerd import snapshotter_for
 from lab.nodes.upstream import NAME as REGISTRY
 
-SOCKET = "/run/containerd/containerd.sock"
-CERTS = "etc/containerd/certs.d"
+CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
+#: containerd's directory of hosts.toml files.
+CERTS_DIRECTORY = "etc/containerd/certs.d"
 #: The files in this directory override the kubelet's configuration from kubeadm.
-KUBELET_SETTINGS = "etc/kubernetes/kubelet.conf.d"
+KUBELET_DROP_IN_DIRECTORY = "etc/kubernetes/kubelet.conf.d"
 #: Without this hosts.toml, containerd would use HTTPS for the workloads' registry.
-PLAIN_HTTP = f'server = "http://{REGISTRY}"\n\n[host."http://{REGISTRY}"]\n  capabilities = ["pull", "resolve"]\n'
+PLAIN_HTTP_HOSTS_TOML = (
+    f'server = "http://{REGISTRY}"\n\n[host."http://{REGISTRY}"]\n  capabilities = ["pull", "resolve"]\n'
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The settings in which nodes differ. The defaults are those of containerd and kubeadm, but with `config_path`."""
 
-    config_path: str = f"/{CERTS}"
+    #: Where containerd looks for hosts.toml files. Empty: nowhere.
+    config_path: str = f"/{CERTS_DIRECTORY}"
+    #: Whether containerd deletes a layer's blob once it has unpacked the layer.
     discards_layers: bool = False
+    #: Further fields of the kubelet's configuration.
     kubelet: Mapping[str, object] = field(default_factory=dict)
     #: The size of a separate disk for /var/lib. 0: the node shares the machine's disk.
     disk_mebibytes: int = 0
@@ -32,9 +38,11 @@ class Settings:
 
 KUBEADM = Settings()
 #: The settings of EKS with Amazon Linux 2023.
-EKS = Settings(f"/{CERTS}:/etc/docker/certs.d", discards_layers=True, kubelet={"serializeImagePulls": False})
+EKS = Settings(
+    config_path=f"/{CERTS_DIRECTORY}:/etc/docker/certs.d", discards_layers=True, kubelet={"serializeImagePulls": False}
+)
 
-_CONTAINERD = """\
+_CONTAINERD_CONFIG = """\
 version = 3
 
 [plugins."io.containerd.cri.v1.images"]
@@ -61,8 +69,8 @@ version = 3
   options.SystemdCgroup = true
 """
 
-#: All units of the node. It does not see those of the machine, since some of them would change the kernel's settings.
-_UNITS = {
+#: A node has only these units, since some of the machine's would change the kernel's settings.
+_SYSTEMD_UNITS = {
     "sysinit.target": "[Unit]\n",
     "default.target": "[Unit]\nWants=containerd.service kubelet.service\nAllowIsolate=yes\n",
     "containerd.service": """\
@@ -84,7 +92,7 @@ StartLimitIntervalSec=0
 
 [Service]
 EnvironmentFile=/var/lib/kubelet/kubeadm-flags.env
-ExecStart=/usr/local/bin/kubelet --config=/var/lib/kubelet/config.yaml --config-dir=/{KUBELET_SETTINGS} \\
+ExecStart=/usr/local/bin/kubelet --config=/var/lib/kubelet/config.yaml --config-dir=/{KUBELET_DROP_IN_DIRECTORY} \\
   --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf --kubeconfig=/etc/kubernetes/kubelet.conf \\
   $KUBELET_KUBEADM_ARGS
 Restart=always
@@ -94,19 +102,22 @@ StandardOutput=append:/var/log/kubelet.log
 }
 
 
-def install(root: Path, name: str, settings: Settings, dns: str, authority: Path) -> None:
+def create_root(root: Path, name: str, settings: Settings, *, dns_server: str, authority: Path) -> None:
     """Create a node's root directory. The node trusts the certificate in `authority`, and gets /usr when it boots."""
-    for folder in ("dev", "proc", "root", "run", "sys", "tmp", "usr", "var/lib", "var/log", KUBELET_SETTINGS):
+    for folder in ("dev", "proc", "root", "run", "sys", "tmp", "usr", "var/lib", "var/log", KUBELET_DROP_IN_DIRECTORY):
         (root / folder).mkdir(parents=True)
     for folder in ("bin", "sbin", "lib", "lib64"):
         (root / folder).symlink_to(f"usr/{folder}")
     (root / "var/run").symlink_to("../run")  # seen from outside, an absolute link would lead to the machine's /run
+
     if settings.disk_mebibytes:
         run("mount", "-t", "tmpfs", "-o", f"size={settings.disk_mebibytes}m", "disk", str(root / "var/lib"))
+
     for file in ("passwd", "group", "os-release"):
         shutil.copy(Path("/etc", file), root / "etc")
-    shutil.copytree("/etc/alternatives", root / "etc/alternatives", symlinks=True)  # they select the kind of iptables
-    containerd = _CONTAINERD.format(
+    shutil.copytree("/etc/alternatives", root / "etc/alternatives", symlinks=True)  # these select the kind of iptables
+
+    containerd_config = _CONTAINERD_CONFIG.format(
         snapshotter=snapshotter_for(root / "var/lib"),
         discards_layers=str(settings.discards_layers).lower(),
         sandbox=SANDBOX_IMAGE,
@@ -116,11 +127,11 @@ def install(root: Path, name: str, settings: Settings, dns: str, authority: Path
         "etc/hostname": f"{name}\n",
         "etc/hosts": "127.0.0.1 localhost\n",
         "etc/machine-id": f"{uuid4().hex}\n",
-        "etc/resolv.conf": f"nameserver {dns}\n",
+        "etc/resolv.conf": f"nameserver {dns_server}\n",
         "etc/ssl/certs/ca-certificates.crt": authority.read_text(),
-        "etc/containerd/config.toml": containerd,
-        f"{CERTS}/{REGISTRY}/hosts.toml": PLAIN_HTTP,
-        **{f"etc/systemd/system/{unit}": text for unit, text in _UNITS.items()},
+        "etc/containerd/config.toml": containerd_config,
+        f"{CERTS_DIRECTORY}/{REGISTRY}/hosts.toml": PLAIN_HTTP_HOSTS_TOML,
+        **{f"etc/systemd/system/{unit}": text for unit, text in _SYSTEMD_UNITS.items()},
     }
     for file, text in files.items():
         (root / file).parent.mkdir(parents=True, exist_ok=True)

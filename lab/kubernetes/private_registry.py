@@ -12,11 +12,12 @@ from gevent.pool import Pool
 from gevent.pywsgi import WSGIServer
 
 from lab.images import TestImage
-from lab.kubernetes.registry import SYSTEM, SystemRegistry
+from lab.kubernetes.registry import SYSTEM_REGISTRY, SystemRegistry
 from lab.nodes.upstream import LOGIN
 
 _PORT = 8443
-PRIVATE = f"{SYSTEM}:{_PORT}"
+PRIVATE_REGISTRY = f"{SYSTEM_REGISTRY}:{_PORT}"
+_RIGHT_AUTHORIZATION = f"Basic {base64.b64encode(LOGIN.encode()).decode()}"
 
 
 @dataclass
@@ -28,11 +29,12 @@ class PrivateRegistry:
 
     @contextmanager
     def serving(self, system: SystemRegistry) -> Iterator[None]:
-        """Listen at `PRIVATE`, with the certificate of the system's registry, which the nodes trust."""
+        """Listen at `PRIVATE_REGISTRY`: on the host of the system's registry, whose certificate the nodes trust."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(system.certificate, system.certificate.with_suffix(".key"))
+        context.load_cert_chain(system.certificate, system.key)
         with system.namespace.entered():
             listener = socket.create_server((system.namespace.address, _PORT))
+
         server = WSGIServer(listener, self._respond, spawn=Pool(), log=None, ssl_context=context)
         server.start()
         try:
@@ -41,14 +43,22 @@ class PrivateRegistry:
             server.stop()
 
     def _respond(self, environ: Mapping[str, Any], start_response: Callable[..., object]) -> list[bytes]:
-        if environ.get("HTTP_AUTHORIZATION") != f"Basic {base64.b64encode(LOGIN.encode()).decode()}":
+        if environ.get("HTTP_AUTHORIZATION") != _RIGHT_AUTHORIZATION:
             start_response("401 Unauthorized", [("WWW-Authenticate", 'Basic realm="test"')])
             return []
         if self.is_down:
             start_response("500 Internal Server Error", [])
             return []
-        blobs = {str(digest): blob for digest, blob in self.image.blobs.items()}
-        blob = blobs.get(environ["PATH_INFO"].rpartition("/")[2], self.image.top)
-        headers = [("Content-Type", blob.media_type), ("Docker-Content-Digest", str(blob.digest))]
-        start_response("200 OK", [*headers, ("Content-Length", str(len(blob.content)))])
+
+        # The path ends with a digest or a tag. Each tag leads to the image's manifest.
+        reference = environ["PATH_INFO"].rpartition("/")[2]
+        blobs_by_digest = {str(digest): blob for digest, blob in self.image.blobs.items()}
+        blob = blobs_by_digest.get(reference, self.image.top)
+
+        headers = [
+            ("Content-Type", blob.media_type),
+            ("Docker-Content-Digest", str(blob.digest)),
+            ("Content-Length", str(len(blob.content))),
+        ]
+        start_response("200 OK", headers)
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [blob.content]

@@ -9,12 +9,13 @@ from lab.nodes.process import Process
 from lab.nodes.upstream import Upstream
 from lab.waiting import wait_until
 
-#: The registry has two names, so that a test can keep a node from pulling only Rykte's image.
-SYSTEM, VENDOR = "system.test", "vendor.test"
-SANDBOX_IMAGE = f"{SYSTEM}/pause:1"
+#: The registry has two names. Only Rykte's image uses the second, so that a test can block just that image.
+SYSTEM_REGISTRY = "system.test"
+VENDOR_REGISTRY = "vendor.test"
+SANDBOX_IMAGE = f"{SYSTEM_REGISTRY}/pause:1"
 TLS_PORT = 443
 
-_CONFIG = """\
+_TLS_CONFIG = """\
 version: 0.1
 log:
   level: warn
@@ -30,22 +31,33 @@ http:
 
 
 class SystemRegistry(Upstream):
-    """A registry that also serves its images by HTTPS. So a node needs no hosts.toml for it, as for a public one."""
+    """Two registry processes with one storage: tests push by HTTP, and nodes pull by HTTPS.
+
+    All nodes trust `certificate`, so they need no hosts.toml for this registry, just as for a public registry.
+    """
 
     def __init__(self, home: Path, namespace: Namespace, hosts: Path) -> None:
         super().__init__(home, namespace, hosts)
+
         self.certificate = home / "tls.crt"
+        self.key = home / "tls.key"
         run(
             *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
-            *("-subj", f"/CN={SYSTEM}", "-addext", f"subjectAltName=DNS:{SYSTEM},DNS:{VENDOR}"),
-            *("-keyout", str(home / "tls.key"), "-out", str(self.certificate)),
+            *(
+                "-subj",
+                f"/CN={SYSTEM_REGISTRY}",
+                "-addext",
+                f"subjectAltName=DNS:{SYSTEM_REGISTRY},DNS:{VENDOR_REGISTRY}",
+            ),
+            *("-keyout", str(self.key), "-out", str(self.certificate)),
         )
+
         config = home / "tls.yml"
-        config.write_text(_CONFIG.format(home=home, port=TLS_PORT))
-        self._secure = Process(["docker-registry", "serve", config], namespace, hosts, self.process.log)
+        config.write_text(_TLS_CONFIG.format(home=home, port=TLS_PORT))
+        self._tls_process = Process(["docker-registry", "serve", config], namespace, hosts, self.process.log)
 
     def start(self) -> None:
         self.process.start()
-        self._secure.start()
+        self._tls_process.start()
         wait_until("the system's registry answers", self.answers, timeout_s=20)
         wait_until("the system's registry listens for HTTPS", partial(self.listens, TLS_PORT), timeout_s=20)

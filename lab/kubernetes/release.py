@@ -1,9 +1,15 @@
-"""The chart, installed in the cluster as users do it, and its mirrors."""
+"""Rykte's Helm release in a cluster: installed as users do it, and inspected through its mirrors.
+
+Values are given by their paths, as with Helm's `--set`: `install({"access.kind": "nodePort"})`.
+
+A cluster takes a minute to start, so the tests of a file share one. Each test begins with `ensure_installed` or
+`ensure_uninstalled`, which say what it needs, and cost next to nothing if the release is in that state already.
+"""
 
 import json
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,256 +21,340 @@ from app.hosts.schema import WRITTEN_BY_RYKTE
 from app.oci.key import Digest
 from lab.built_image import BuiltImage
 from lab.docs.blocks import shell_blocks
-from lab.kubernetes.api import APPS, CORE
+from lab.kubernetes.api import APPS, CORE, has_ready_condition
 from lab.kubernetes.cluster import Cluster
-from lab.kubernetes.helm import CHART
-from lab.kubernetes.registry import VENDOR
+from lab.kubernetes.helm import CHART, set_options
+from lab.kubernetes.node import Node
+from lab.kubernetes.registry import VENDOR_REGISTRY
 from lab.nodes.command import CommandFailed, run
 from lab.nodes.upstream import NAME as REGISTRY
-from lab.waiting import wait_until
+from lab.waiting import wait_until, wait_until_equal
 
-NAMESPACE, NAME = "rykte", "rykte"
-REPOSITORY, TAG = "rykte/rykte", __version__
-IMAGE = f"{VENDOR}/{REPOSITORY}:{TAG}"
-#: Replaces the placeholder in the docs' `helm install`. `_arguments` says why there is a second value.
-OWN_IMAGE = {
-    "image.repository=registry.example/rykte": f"image.repository={VENDOR}/{REPOSITORY},containerd.minFreeDisk=1"
+NAME = "rykte"
+NAMESPACE = "rykte"
+#: The API's path for the objects in that namespace.
+NAMESPACE_PATH = f"{CORE}/namespaces/{NAMESPACE}"
+_DAEMON_SETS_PATH = f"{APPS}/namespaces/{NAMESPACE}/daemonsets"
+_DAEMON_SET_PATH = f"{_DAEMON_SETS_PATH}/{NAME}"
+
+REPOSITORY = "rykte/rykte"
+TAG = __version__
+IMAGE = f"{VENDOR_REGISTRY}/{REPOSITORY}:{TAG}"
+
+#: The values that each install in the lab needs. The nodes share the machine's disk, however full it is.
+_LAB_VALUES = {"image.repository": f"{VENDOR_REGISTRY}/{REPOSITORY}", "image.tag": TAG, "containerd.minFreeDisk": 1}
+#: The same for `shell_blocks`: replaces the placeholder in a `helm install` of the docs.
+LAB_VALUES_FOR_DOCS = {
+    "image.repository=registry.example/rykte": (
+        f"image.repository={VENDOR_REGISTRY}/{REPOSITORY},containerd.minFreeDisk=1"
+    )
 }
-#: The values for autoscaled clusters, and the key of the start-up taint that they remove.
+
+#: The values file for autoscaled clusters. With it, the mirrors run in the host's network, and the Deployment
+#: `rykte-untaint` removes the start-up taint `TAINT` from each new node.
 AUTOSCALED = CHART / "values-autoscaled.yaml"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
-#: Prints a response of the JSON API, which serves only clients in the mirror's pod.
-_GET = (
-    "import http.client, os, sys; api = http.client.HTTPConnection(os.environ['RYKTE_API'].removeprefix('http://'));"
-    "api.request('GET', sys.argv[1]); print(api.getresponse().read().decode())"
-)
-_TURN_IT_OFF = "docs/how-to/turn-it-off.md"
-_PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
-#: Because of the `http://` registry, the blocks stay in hosts.toml when a pod stops. With `install_plain`, they go.
-_FOR_TESTS = {
-    "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR}"],
-    "log__level": "debug",
-}
+
+_TURN_IT_OFF_PAGE = "docs/how-to/turn-it-off.md"
+#: Prints a response of the mirror's JSON API, which serves only clients in the mirror's pod.
+_API_CLIENT = """
+import http.client, os, sys
+connection = http.client.HTTPConnection(os.environ["RYKTE_API"].removeprefix("http://"))
+connection.request("GET", sys.argv[1])
+print(connection.getresponse().read().decode())
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Pod:
-    """The pod of a mirror, as the API server knows it."""
+class MirrorPod:
+    """The pod of a mirror, as the API server knows it. A text is empty while Kubernetes has not yet assigned it."""
 
     name: str
     node: str
     address: str
     is_ready: bool
-    #: The id of the mirror's container in containerd. Empty before it exists.
-    container: str
+    #: containerd's id for the container `mirror`.
+    container_id: str
 
     @classmethod
-    def of(cls, document: dict[str, Any]) -> Self:
-        status = document["status"]
-        ready = any(each["type"] == "Ready" and each["status"] == "True" for each in status.get("conditions", ()))
-        spec, metadata = document["spec"], document["metadata"]
-        ends = "deletionTimestamp" in metadata
-        ids = [each.get("containerID", "") for each in status.get("containerStatuses", ()) if each["name"] == "mirror"]
-        container = "".join(ids).removeprefix("containerd://")
-        return cls(metadata["name"], spec.get("nodeName", ""), status.get("podIP", ""), ready and not ends, container)
+    def from_document(cls, document: dict[str, Any]) -> Self:
+        containers = {container["name"]: container for container in document["status"].get("containerStatuses", ())}
+        is_terminating = "deletionTimestamp" in document["metadata"]
+        return cls(
+            name=document["metadata"]["name"],
+            node=document["spec"].get("nodeName", ""),
+            address=document["status"].get("podIP", ""),
+            is_ready=has_ready_condition(document) and not is_terminating,
+            container_id=containers.get("mirror", {}).get("containerID", "").removeprefix("containerd://"),
+        )
 
 
 class Release:
-    """The chart's Helm release in a cluster."""
+    """The Helm release `rykte`. Creating the object does not install it. Commands that fail raise `CommandFailed`."""
 
-    def __init__(self, cluster: Cluster, image: BuiltImage, *, is_pushed: bool = False) -> None:
-        """`image` is the image that `make image` has built. Unless `is_pushed`, it goes to the system's registry."""
+    def __init__(self, cluster: Cluster, image: BuiltImage, *, push_image: bool = True) -> None:
+        """`image` is Rykte's own, as `make image` builds it. With `push_image`, the nodes can pull it as `IMAGE`."""
         self._cluster = cluster
-        self.first_layer = Digest.parse(image.manifest["layers"][0]["digest"])
-        if not is_pushed:
+        self.first_layer_of_image = Digest.parse(image.manifest["layers"][0]["digest"])
+        #: Helm's arguments in the last `install`, and the revisions that existed after it.
+        self._last_arguments: list[str] = []
+        self._last_revisions: set[str] = set()
+
+        if push_image:
             layout = cluster.directory / "layouts" / REPOSITORY
             layout.mkdir(parents=True, exist_ok=True)
             # Debian's Python 3.11.2 has no safe `extractall`.
             run("tar", "-xf", str(image.archive), "-C", str(layout))
             cluster.system.push_layout(layout, REPOSITORY, TAG)
-        self._is_off = False
-        self._values: dict[str, Any] = {}
-        self._files: tuple[Path, ...] = ()
 
-    def install(self, **values: Any) -> None:
-        """Like `install_plain`, with the values that most tests need."""
-        self.install_plain(**_FOR_TESTS | values)
+    # --- What a test needs
 
-    def install_plain(self, *files: Path, **values: Any) -> None:
-        """Install the chart or upgrade it, with only the image, these files of values, and these values.
+    def ensure_installed(self, values: Mapping[str, Any] | None = None, *, file: Path | None = None) -> None:
+        """Make sure that the release has just these values, and that all mirrors are ready and know each other."""
+        has_these_values = _helm_arguments(values, file) == self._last_arguments
+        # A test can also run Helm by itself, for example in a block of the docs.
+        has_changed_since = self._read_revisions() != self._last_revisions
 
-        Waits until it is ready. `__` means a dot in a name.
-        """
-        self._files = files
-        self._values = values
-        self.upgrade()
+        if self._is_turned_off():
+            self.turn_on()
+        if has_these_values and not has_changed_since:
+            self.wait_until_ready()
+        else:
+            self.install(values, file=file)
 
-    def upgrade(self) -> None:
-        """Install or upgrade the chart with the values of the last `install`, and wait until it is ready or off."""
-        self.create_namespace()
-        files = [f"--values={file}" for file in self._files]
-        self._cluster.helm("upgrade", "--install", *_arguments(self._values), *files)
-        if not self._is_off:
-            wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
+    def ensure_uninstalled(self) -> None:
+        """Make sure that the release's namespace exists, but not the release."""
+        self._ensure_namespace()
+        if self._read_revisions():
+            self.uninstall()
 
-    def create_namespace(self) -> None:
-        """Create the release's namespace, unless it exists."""
-        if not self._cluster.api.items(f"{CORE}/namespaces?fieldSelector=metadata.name={NAMESPACE}"):
-            labels = {"pod-security.kubernetes.io/enforce": "privileged"}
-            self._cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
+    # --- Helm and kubectl
 
-    def turn_off(self) -> None:
-        """Stop all mirrors with the command of the docs. Wait until they are gone, and containerd reaches none."""
-        (block,) = shell_blocks(_TURN_IT_OFF, "Stop all mirrors")
-        started = time.monotonic()
-        self._cluster.paste(block)
-        self._is_off = True
-        wait_until(
-            "containerd reaches no mirror", lambda: all(map(self._is_bypassed, self._cluster.nodes)), timeout_s=60
-        )
-        print(f"containerd reaches no mirror after {time.monotonic() - started:.1f} s")
-        wait_until("all mirrors are gone", lambda: not self.pods(), timeout_s=60)
-        print(f"all mirrors are gone after {time.monotonic() - started:.1f} s")
+    def install(self, values: Mapping[str, Any] | None = None, *, file: Path | None = None) -> None:
+        """Install or upgrade the chart with just these values. Wait for the mirrors, unless they are turned off."""
+        self._last_arguments = _helm_arguments(values, file)
+        self.repeat_install()
 
-    def turn_on(self) -> None:
-        """Start the mirrors again with the commands of the docs, and wait until they know each other."""
-        (block,) = shell_blocks(_TURN_IT_OFF, "Turn it on again")
-        self._cluster.paste(block)
-        self._is_off = False
-        wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
+    def repeat_install(self) -> None:
+        """Upgrade to the values of the last `install`, which also restores objects that a test has deleted."""
+        self._ensure_namespace()
+        self._cluster.helm("upgrade", "--install", *self._last_arguments)
+        self._last_revisions = self._read_revisions()
+        if not self._is_turned_off():
+            self.wait_until_ready()
 
-    def _is_bypassed(self, name: str) -> bool:
-        """Return whether the node's hosts.toml names no mirror that takes connections. Raises `TimeoutError`."""
-        node = self._cluster.nodes[name]
-        hosts = tomllib.loads((node.certs / REGISTRY / "hosts.toml").read_text())["host"]
-        first_host = next(iter(hosts))
-        if WRITTEN_BY_RYKTE not in hosts[first_host]:
-            return True
+    def start_upgrade(self, *options: str) -> None:
+        """Run `helm upgrade` with only these options, and don't wait for the mirrors."""
+        self._cluster.helm("upgrade", NAME, str(CHART), f"--namespace={NAMESPACE}", *options)
 
-        # With some values, the blocks stay without the pod.
-        mirror = urlsplit(first_host)
-        try:
-            node.namespace.connect(mirror.port, mirror.hostname, 1.0).close()
-        except ConnectionRefusedError:
-            return True
-        return False
+    def uninstall(self) -> None:
+        """Uninstall the release. That fails if a node's hosts.toml files were not restored."""
+        self._cluster.helm("uninstall", NAME, f"--namespace={NAMESPACE}", "--timeout=200s")
 
-    def rendered(self, *options: str, **values: Any) -> str:
-        """Return the output of `helm template` with these options and values."""
-        return self._cluster.helm("template", *options, *_arguments(values))
+    def helm_template(self, *options: str) -> str:
+        return self._cluster.helm("template", *_helm_arguments(values=None, file=None), *options)
 
-    def kubectl(self, *words: str, text: str = "") -> str:
-        """Run kubectl in the release's namespace, and return its output. Raises `CommandFailed`."""
-        return self._cluster.run("kubectl", f"--namespace={NAMESPACE}", *words, text=text)
-
-    def restart(self) -> None:
-        """Restart all mirrors, as `kubectl rollout restart` does, and wait until they are ready."""
-        template = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": str(time.time())}}}
-        path = f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}"
-        self._cluster.api.patch(path, {"spec": {"template": template}})
-        wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
-
-    @contextmanager
-    def away_from(self, node: str) -> Iterator[None]:
-        """Remove this node's mirror, and start it again afterwards. The other mirrors keep running."""
-        path = f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}"
-        daemon_set = self._cluster.api.get(path)
-        before = daemon_set["spec"]
-        terms = [{"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]}]}]
-        affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
-        away = {"updateStrategy": {"type": "OnDelete"}, "template": {"spec": {"affinity": affinity}}}
-        self._cluster.api.patch(path, {"spec": away})
-        try:
-            wait_until(f"{node} has no mirror", lambda: all(pod.node != node for pod in self.pods()), timeout_s=60)
-            yield
-        finally:
-            affinity = before["template"]["spec"]["affinity"]
-            back = {"updateStrategy": before["updateStrategy"], "template": {"spec": {"affinity": affinity}}}
-            self._cluster.api.patch(path, {"spec": back})
-            # Give the fields back to Helm. Its server-side apply would otherwise refuse to change the affinity.
-            self._cluster.api.patch(path, {"metadata": {"managedFields": daemon_set["metadata"]["managedFields"]}})
-
-    def present(self) -> None:
-        """Call `install`, unless the release comes from an earlier such call. Wait until it is ready."""
-        if not _FOR_TESTS.keys() <= self._values.keys():
-            self.install()
-        wait_until("all mirrors are ready and know each other", self.stands, timeout_s=120)
+    def helm_test(self, helm: str = "helm") -> str:
+        """Run `helm test --logs` with this version of Helm, and return its output."""
+        return self._cluster.run_shell(f"helm test {NAME} --namespace={NAMESPACE} --timeout=200s --logs", helm=helm)
 
     def notes(self) -> str:
         """Return the release's NOTES.txt."""
         return self._cluster.helm("get", "notes", NAME, f"--namespace={NAMESPACE}")
 
-    def test(self, helm: str = "helm") -> str:
-        """Run `helm test --logs` with this version of Helm, and return its output. Raises `CommandFailed`."""
-        return self._cluster.paste(f"helm test {NAME} --namespace={NAMESPACE} --timeout=200s --logs", helm=helm)
+    def kubectl(self, *arguments: str, stdin: str = "") -> str:
+        """Run kubectl in the release's namespace, and return its output."""
+        return self._cluster.kubectl(f"--namespace={NAMESPACE}", *arguments, stdin=stdin)
 
-    def uninstall(self) -> None:
-        """Uninstall the release. Raises `CommandFailed`, also if a node's hosts.toml files were not restored."""
-        self._values = {}
-        self._is_off = False
-        self._cluster.helm("uninstall", NAME, f"--namespace={NAMESPACE}", "--timeout=200s")
+    def read_gossip_keys(self) -> str:
+        """Return the file of keys in the release's Secret, in base64."""
+        return self.kubectl("get", "secret/rykte-gossip", "--output=jsonpath={.data.keys}")
 
-    def pods(self) -> list[Pod]:
+    def _ensure_namespace(self) -> None:
+        if not self._cluster.api.items(f"{CORE}/namespaces?fieldSelector=metadata.name={NAMESPACE}"):
+            labels = {"pod-security.kubernetes.io/enforce": "privileged"}
+            self._cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
+
+    def _read_revisions(self) -> set[str]:
+        """Return the UIDs of the Secrets in which Helm stores the revisions. Each upgrade or rollback adds one."""
+        secrets = self._cluster.api.items(f"{NAMESPACE_PATH}/secrets?labelSelector=owner=helm,name={NAME}")
+        return {secret["metadata"]["uid"] for secret in secrets}
+
+    # --- Stopping and starting mirrors
+
+    def turn_off(self) -> None:
+        """Stop all mirrors with the command of the docs. Wait until they are gone, and containerd reaches none."""
+        (block,) = shell_blocks(_TURN_IT_OFF_PAGE, "Stop all mirrors")
+        started_at = time.monotonic()
+        self._cluster.run_shell(block)
+
+        def nodes_that_reach_a_mirror() -> list[str]:
+            return [node.name for node in self._cluster.nodes.values() if _reaches_a_mirror(node)]
+
+        wait_until_equal("the nodes whose containerd reaches a mirror", nodes_that_reach_a_mirror, [], timeout_s=60)
+        print(f"containerd reaches no mirror after {time.monotonic() - started_at:.1f} s")
+        self.wait_until_mirrors_are_gone()
+        print(f"all mirrors are gone after {time.monotonic() - started_at:.1f} s")
+
+    def turn_on(self) -> None:
+        """Start the mirrors again with the commands of the docs, and wait until they know each other."""
+        (block,) = shell_blocks(_TURN_IT_OFF_PAGE, "Turn it on again")
+        self._cluster.run_shell(block)
+        self.wait_until_ready()
+
+    def _is_turned_off(self) -> bool:
+        """Return whether the DaemonSet exists, and is bound to the made-up node of the docs' command."""
+        daemon_sets = self._cluster.api.items(f"{_DAEMON_SETS_PATH}?fieldSelector=metadata.name={NAME}")
+        return any("nodeName" in daemon_set["spec"]["template"]["spec"] for daemon_set in daemon_sets)
+
+    def restart_mirrors(self) -> None:
+        """Restart all mirrors, as `kubectl rollout restart` does, and wait until they are ready."""
+        template = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": str(time.time())}}}
+        self._cluster.api.patch(_DAEMON_SET_PATH, {"spec": {"template": template}})
+        self.wait_until_ready()
+
+    @contextmanager
+    def without_mirror_on(self, node: str) -> Iterator[None]:
+        """Remove this node's mirror during the block. The other mirrors keep running."""
+        original = self._cluster.api.get(_DAEMON_SET_PATH)
+
+        def patch_daemon_set(update_strategy: dict[str, Any], affinity: dict[str, Any]) -> None:
+            spec = {"updateStrategy": update_strategy, "template": {"spec": {"affinity": affinity}}}
+            self._cluster.api.patch(_DAEMON_SET_PATH, {"spec": spec})
+
+        # With `OnDelete`, the new affinity restarts no other mirror.
+        patch_daemon_set({"type": "OnDelete"}, affinity_that_avoids(node))
+        try:
+            wait_until_equal(
+                f"the mirrors on {node}",
+                lambda: [pod for pod in self.mirror_pods() if pod.node == node],
+                [],
+                timeout_s=60,
+            )
+            yield
+        finally:
+            patch_daemon_set(original["spec"]["updateStrategy"], original["spec"]["template"]["spec"]["affinity"])
+            # Give the fields back to Helm. Its server-side apply would otherwise refuse to change the affinity.
+            field_owners = original["metadata"]["managedFields"]
+            self._cluster.api.patch(_DAEMON_SET_PATH, {"metadata": {"managedFields": field_owners}})
+
+    # --- The mirrors
+
+    def mirror_pods(self) -> list[MirrorPod]:
         """Return the pods of all mirrors, including those that start or stop."""
-        selector = "app.kubernetes.io/component=mirror"
-        return [Pod.of(each) for each in self._cluster.api.items(f"{_PODS}?labelSelector={selector}")]
+        documents = self._cluster.api.items(f"{NAMESPACE_PATH}/pods?labelSelector=app.kubernetes.io/component=mirror")
+        return [MirrorPod.from_document(document) for document in documents]
 
-    def pod(self, node: str) -> Pod:
-        """Return the ready pod on this node. Raises `StopIteration` if there is none."""
-        return next(pod for pod in self.pods() if pod.node == node and pod.is_ready)
+    def mirror_pod_names(self) -> set[str]:
+        return {pod.name for pod in self.mirror_pods()}
 
-    def log(self, node: str) -> str:
-        """Return the log of this node's ready mirror."""
-        folders = self._cluster.nodes[node].pod_logs.glob(f"{NAMESPACE}_{self.pod(node).name}_*/mirror/*.log")
-        return "".join(file.read_text(errors="replace") for file in sorted(folders))
+    def ready_pod_on(self, node: str) -> MirrorPod:
+        """Return the pod of this node's mirror. Raises `LookupError` if none is ready."""
+        for pod in self.mirror_pods():
+            if pod.node == node and pod.is_ready:
+                return pod
+        raise LookupError(f"{node} has no ready mirror")
 
-    def rolled_out(self) -> bool:
-        """Return whether every node has a ready mirror with the newest values, and no older mirror is left."""
-        daemon_set = self._cluster.api.get(f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}")
-        status, count = daemon_set["status"], len(self._cluster.nodes)
-        numbers = [status.get(each, 0) for each in ("updatedNumberScheduled", "numberReady", "numberAvailable")]
-        is_seen = status.get("observedGeneration") == daemon_set["metadata"]["generation"]
-        return is_seen and numbers == [count] * 3 and len(self.pods()) == count
+    def mirror_log(self, node: str) -> str:
+        pod = self.ready_pod_on(node)
+        files = self._cluster.nodes[node].pod_logs_dir.glob(f"{NAMESPACE}_{pod.name}_*/mirror/*.log")
+        return "".join(file.read_text(errors="replace") for file in sorted(files))
 
-    def stands(self) -> bool:
-        """Return whether the release is rolled out, and each mirror sees all others and no former ones."""
-        if not self.rolled_out():
-            return False
-        everybody = {pod.node: {pod.address} for pod in self.pods()}
-        return all(self.alive(node) == everybody for node in everybody)
+    def run_in_mirror(self, node: str, *command: str) -> str:
+        """Run a command in the container of this node's ready mirror, and return its output."""
+        return self._cluster.nodes[node].run_in_container(self.ready_pod_on(node).container_id, *command)
 
-    def alive(self, node: str) -> dict[str, set[str]]:
-        """Return the addresses of the nodes that this node's mirror sees alive. Empty if it does not respond."""
-        try:
-            members = self.ask(node, "members")["members"]
-        except (CommandFailed, StopIteration):
-            return {}
-        found: dict[str, set[str]] = {}
-        for member in members:
-            if member["state"] == "alive":
-                found.setdefault(member["node"], set()).add(member["host"])
-        return found
-
-    def knows(self, node: str, image: str) -> bool:
-        """Return whether this node's mirror knows a node that has the image, and confirms that."""
-        try:
-            return any(each["confirmed"] for each in self.ask(node, f"explain?image={image}")["holders"])
-        except CommandFailed:
-            return False
-
-    def ask(self, node: str, path: str) -> Any:
-        """Return the response of this node's mirror for `/api/v1/<path>`. Raises `CommandFailed`."""
-        container = self.pod(node).container
-        return json.loads(self._cluster.nodes[node].execute(container, "python3", "-c", _GET, f"/api/v1/{path}"))
+    def ask_mirror(self, node: str, path: str) -> Any:
+        """Return the response of this node's mirror for `/api/v1/<path>`."""
+        return json.loads(self.run_in_mirror(node, "python3", "-c", _API_CLIENT, f"/api/v1/{path}"))
 
     def bytes_from_peers(self, node: str) -> int:
-        """Return how many bytes this node's containerd has got from peers."""
-        return int(self.ask(node, "status")["traffic"]["from_peers"])
+        """Return how many bytes this node's containerd has received from peers."""
+        return int(self.ask_mirror(node, "status")["traffic"]["from_peers"])
+
+    def members_seen_alive_by(self, node: str) -> dict[str, set[str]]:
+        """Return the addresses of the live members, by their node. Empty if this node's mirror does not respond."""
+        try:
+            members = self.ask_mirror(node, "members")["members"]
+        except (CommandFailed, LookupError):
+            return {}
+
+        addresses: dict[str, set[str]] = {}
+        for member in members:
+            if member["state"] == "alive":
+                addresses.setdefault(member["node"], set()).add(member["host"])
+        return addresses
+
+    # --- Waits
+
+    def wait_until_holder_is_known(self, node: str, image: str) -> None:
+        """Wait until this node's mirror knows a holder of the image: a node that confirms that it has the image."""
+        wait_until(
+            f"the mirror of {node} knows a holder of {image}",
+            lambda: self.ask_mirror(node, f"explain?image={image}")["holders"],
+            satisfies=lambda holders: any(holder["confirmed"] for holder in holders),
+            timeout_s=60,
+        )
+
+    def wait_until_mirrors_are_gone(self) -> None:
+        wait_until_equal("the pods of the mirrors", self.mirror_pods, [], timeout_s=60)
+
+    def wait_until_ready(self) -> None:
+        """Wait until each node has a ready mirror with the newest values, which sees all others and no former ones."""
+        wait_until(
+            "all mirrors are ready and know each other",
+            self._find_reason_to_wait,
+            satisfies=lambda reason: reason is None,
+            timeout_s=120,
+        )
+
+    def _find_reason_to_wait(self) -> str | None:
+        daemon_set = self._cluster.api.get(_DAEMON_SET_PATH)
+        status = daemon_set["status"]
+        if status.get("observedGeneration") != daemon_set["metadata"]["generation"]:
+            return "the controller has not yet seen the DaemonSet's last change"
+
+        node_count = len(self._cluster.nodes)
+        for counter in ("updatedNumberScheduled", "numberReady", "numberAvailable"):
+            if status.get(counter, 0) != node_count:
+                return f"there are {node_count} nodes, but the DaemonSet's status is {status}"
+
+        pods = self.mirror_pods()
+        if len(pods) != node_count:
+            return f"there are {node_count} nodes, but these mirrors: {pods}"
+
+        all_members = {pod.node: {pod.address} for pod in pods}
+        for node in all_members:
+            seen_members = self.members_seen_alive_by(node)
+            if seen_members != all_members:
+                return f"{node} sees {seen_members} instead of {all_members}"
+        return None
 
 
-def _arguments(values: dict[str, Any]) -> list[str]:
-    """Return Helm's arguments for the release with its image and these values."""
-    # The nodes share the machine's disk, however full it is. So the kubelets' limits are low too.
-    values = {"image__repository": f"{VENDOR}/{REPOSITORY}", "image__tag": TAG, "containerd__minFreeDisk": 1} | values
-    settings = [f"--set-json={name.replace('__', '.')}={json.dumps(value)}" for name, value in values.items()]
-    return [NAME, str(CHART), f"--namespace={NAMESPACE}", *settings]
+def affinity_that_avoids(node: str) -> dict[str, Any]:
+    """Return a pod's affinity for all nodes but this one."""
+    terms = [{"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]}]}]
+    return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
+
+
+def _helm_arguments(values: Mapping[str, Any] | None, file: Path | None) -> list[str]:
+    arguments = [NAME, str(CHART), f"--namespace={NAMESPACE}", *set_options({**_LAB_VALUES, **(values or {})})]
+    if file is not None:
+        arguments.append(f"--values={file}")
+    return arguments
+
+
+def _reaches_a_mirror(node: Node) -> bool:
+    """Return whether the node's hosts.toml begins with a mirror that takes connections. Raises `TimeoutError`."""
+    hosts = tomllib.loads((node.certs_dir / REGISTRY / "hosts.toml").read_text())["host"]
+    first_url = next(iter(hosts))
+    if WRITTEN_BY_RYKTE not in hosts[first_url]:
+        return False
+
+    # With some values, the mirror stays in hosts.toml when its pod is gone.
+    mirror = urlsplit(first_url)
+    try:
+        node.namespace.connect(mirror.port, mirror.hostname, 1.0).close()
+    except ConnectionRefusedError:
+        return False
+    return True

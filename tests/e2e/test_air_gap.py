@@ -1,12 +1,15 @@
-"""A kubeadm cluster that reaches no registry, run as docs/how-to/air-gap.md says, from the install to the uninstall.
+"""A kubeadm cluster that reaches no registry, run with the commands of docs/how-to/air-gap.md ("the page").
 
-The tests build on each other. Only one of the two nodes imports the workload, so the other must get it from its peer.
+Images arrive as archives, which an operator imports on a node. Only the `IMPORTER` imports a workload's image, so the
+`PULLER` must get it from its peer. If several builds have the same tag, the mirrors choose the newest.
+
+The tests share one cluster with the installed chart. Each uses image names of its own. The tests that upgrade and
+uninstall Rykte come last, since they can't be undone without a registry.
 """
 
 import json
 import tarfile
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import pytest
@@ -14,104 +17,115 @@ import pytest
 from lab.built_image import BuiltImage, build_image
 from lab.docs.blocks import shell_blocks
 from lab.images import OCI_CONFIG, TestBlob, TestImage, build_manifest, write_archive
-from lab.kubernetes.api import CORE
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.helm import CHART
 from lab.kubernetes.images import data_image, pause_image
 from lab.kubernetes.node import Node
 from lab.kubernetes.release import Release
-from lab.waiting import wait_until
-from tests.e2e.test_cluster import assert_nothing_is_left, files, wait_for_pull_error
-from tests.e2e.test_day_two import error_of
+from lab.waiting import wait_until, wait_until_equal
+from tests.e2e.certs_dirs import CertsDirs, assert_uninstall_left_nothing
+from tests.e2e.workloads import ALWAYS_PULL, pull, running_digest, wait_for_pull_error
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster and the image
 
 PAGE = "docs/how-to/air-gap.md"
-#: The importer's kubelet deletes unused images, so that node is not the control plane.
-PULLER, IMPORTER = "n1", "n2"
-#: The names that the page uses.
-APP, RYKTE = "registry.example/app:1", "site.example/rykte"
-OLD_VERSION, NEW_VERSION = "1.0", "2.0"
+PULLER = "n1"
+#: A test lets this node's kubelet delete all unused images, so it must not be the control plane.
+IMPORTER = "n2"
+
+#: The page's name for Rykte's own image.
+RYKTE_REPOSITORY = "site.example/rykte"
+OLD_VERSION = "1.0"
+NEW_VERSION = "2.0"
+NEW_RYKTE_IMAGE = f"{RYKTE_REPOSITORY}:{NEW_VERSION}"
 
 
-def image_of(config: Mapping[str, Any], layers: Sequence[TestBlob]) -> TestImage:
+def assemble_image(config: Mapping[str, Any], layers: Sequence[TestBlob]) -> TestImage:
     config_blob = TestBlob(json.dumps(config).encode(), OCI_CONFIG)
     manifest = build_manifest(config_blob, layers)
     blobs = {blob.digest: blob for blob in (manifest, config_blob, *layers)}
     return TestImage(manifest, (manifest,), (config_blob,), tuple(layers), blobs)
 
 
-def app_built_on(day: str) -> TestImage:
-    image = pause_image(day.encode())
-    return image_of({**json.loads(image.config.content), "created": f"{day}T00:00:00Z"}, image.layers)
+def run_as_root(node: Node, block: str, files: Mapping[str, bytes] | None = None) -> None:
+    """Run a shell block on the node, in a directory that has these files."""
+    for name, content in (files or {}).items():
+        (node.root / "root" / name).write_bytes(content)
+    node.run("bash", "-ec", f"cd /root\n{block}")
 
 
-def rykte_archive(built: BuiltImage, version: str) -> bytes:
-    """Return an archive of Rykte's image, with a top layer that only this version has."""
+def import_image(node: Node, name: str, image: TestImage) -> None:
+    (block,) = shell_blocks(PAGE, "Import an image")
+    run_as_root(node, block, {"app.tar": write_archive({name: image})})
+
+
+def import_rykte(node: Node, built_image: BuiltImage, version: str) -> None:
+    """Import Rykte's image with a further layer on top, which only this version has."""
     layers = []
-    with tarfile.open(built.archive) as archive:
-        for descriptor in built.manifest["layers"]:
+    with tarfile.open(built_image.archive) as archive:
+        for descriptor in built_image.manifest["layers"]:
             file = archive.extractfile(f"./blobs/{descriptor['digest'].replace(':', '/')}")
             assert file is not None
             layers.append(TestBlob(file.read(), descriptor["mediaType"]))
 
     top = data_image(version.encode())
-    config = built.config
+    config = built_image.config
     config["rootfs"]["diff_ids"] += json.loads(top.config.content)["rootfs"]["diff_ids"]
-    return write_archive({f"{RYKTE}:{version}": image_of(config, [*layers, *top.layers])})
+    image = assemble_image(config, [*layers, *top.layers])
 
-
-def paste_on(node: Node, block: str, archives: Mapping[str, bytes] | None = None) -> None:
-    """Run a shell block as root on the node, in a directory that has these files."""
-    for name, content in (archives or {}).items():
-        (node.root / "root" / name).write_bytes(content)
-    node.run("bash", "-ec", f"cd /root\n{block}")
-
-
-def import_rykte(node: Node, built: BuiltImage, version: str) -> None:
     (block,) = shell_blocks(PAGE, "What each node needs", {"TAG": version})
-    paste_on(node, block, {"rykte.tar": rykte_archive(built, version)})
+    run_as_root(node, block, {"rykte.tar": write_archive({f"{RYKTE_REPOSITORY}:{version}": image})})
 
 
-def import_image(node: Node, name: str, image: TestImage) -> None:
-    (block,) = shell_blocks(PAGE, "Import an image")
-    paste_on(node, block, {"app.tar": write_archive({name: image})})
+class App:
+    """A workload with two builds for the same tag. It takes the place of the page's `registry.example/app:1`."""
+
+    def __init__(self, repository: str) -> None:
+        self._repository = repository
+        self.tag = f"registry.example/{repository}:1"
+        self.rollback_tag = f"{self.tag}-rollback"
+        self.old_build = self._build_on("2024-01-01")
+        self.new_build = self._build_on("2024-02-01")
+
+    def page_blocks(self, heading: str) -> list[str]:
+        return shell_blocks(PAGE, heading, {"/app:1": f"/{self._repository}:1"})
+
+    def import_and_pin(self, node: Node, build: TestImage) -> None:
+        import_image(node, self.tag, build)
+        (pin,) = self.page_blocks("Pin an image")
+        run_as_root(node, pin)
+
+    def _build_on(self, day: str) -> TestImage:
+        image = pause_image(f"{self._repository} {day}".encode())
+        config = json.loads(image.config.content) | {"created": f"{day}T00:00:00Z"}
+        return assemble_image(config, image.layers)
 
 
-def import_and_pin_app(node: Node, image: TestImage) -> None:
-    (pin,) = shell_blocks(PAGE, "Pin an image")
-    import_image(node, APP, image)
-    paste_on(node, pin)
-
-
-def wait_for_tag(mirrors: Release, node: str, name: str, image: TestImage) -> None:
+def wait_until_tag_resolves(rykte: Release, node: str, tag: str, build: TestImage) -> None:
     """Wait until the gossip has brought the news of an import to this node."""
-
-    def would_choose_image() -> bool:
-        explanation = mirrors.ask(node, f"explain?image={name}")
-        if explanation["digest"] != str(image.digest):
-            raise LookupError(explanation)  # for the report of a failure
-        return True
-
-    wait_until(f"{node} would choose {image.digest} for {name}", would_choose_image, timeout_s=30)
+    wait_until(
+        f"the mirror of {node} would choose {build.digest} for {tag}",
+        lambda: rykte.ask_mirror(node, f"explain?image={tag}"),
+        satisfies=lambda explanation: explanation["digest"] == str(build.digest),
+        timeout_s=30,
+    )
 
 
-def digest_of_new_pod(cluster: Cluster, node: str, image: str) -> str:
-    """Start a pod with the pull policy `Always`, delete it again, and return the digest that it ran."""
-    cluster.run_pod("workload", node, image, container={"imagePullPolicy": "Always"})
+def bring_to_both_nodes(cluster: Cluster, rykte: Release, app: App, build: TestImage) -> None:
+    app.import_and_pin(cluster.nodes[IMPORTER], build)
+    wait_until_tag_resolves(rykte, PULLER, app.tag, build)
+    pull(cluster.nodes[PULLER], app.tag)
+
+
+def run_pod_and_read_digest(cluster: Cluster, node: str, tag: str) -> str:
+    """Start the pod `workload` with the pull policy `Always`, delete it again, and return the digest that it ran."""
+    cluster.run_pod("workload", node, tag, container=ALWAYS_PULL)
     try:
-        wait_until(f"{image} runs on {node}", partial(cluster.pod_runs, "workload"), timeout_s=30)
-        (status,) = cluster.api.get(f"{CORE}/namespaces/default/pods/workload")["status"]["containerStatuses"]
+        cluster.wait_for_pod("workload", timeout_s=30)
+        return running_digest(cluster.pod_status("workload"))
     finally:
-        cluster.run("kubectl", "delete", "pod/workload")
-    return str(status["imageID"].partition("@")[2])
-
-
-def upgrade_commands() -> list[str]:
-    """Return the pre-pull and the upgrade of upgrade.md."""
-    placeholders = {"IMAGE": f"{RYKTE}:{NEW_VERSION}", "TAG": NEW_VERSION}
-    return shell_blocks("docs/how-to/upgrade.md", "Upgrade", placeholders)
+        cluster.kubectl("delete", "pod/workload")
 
 
 @pytest.fixture(scope="module")
@@ -124,152 +138,178 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def built(cluster: Cluster) -> BuiltImage:
+def built_image(cluster: Cluster) -> BuiltImage:
     return build_image(cluster.directory)
 
 
 @pytest.fixture(scope="module")
-def certs_before(cluster: Cluster) -> dict[str, object]:
-    """The hosts.toml files of each node before the chart was installed."""
-    return {name: files(node.certs) for name, node in cluster.nodes.items()}
-
-
-@pytest.fixture(scope="module")
-def mirrors(cluster: Cluster, built: BuiltImage, certs_before: object) -> Release:
-    """The chart, installed by the page's commands, which include `helm test`."""
+def rykte(cluster: Cluster, built_image: BuiltImage, original_certs_dirs: CertsDirs) -> Release:
+    """The release with `OLD_VERSION`, installed by the page's commands, which include `helm test`."""
     for node in cluster.nodes.values():
-        import_rykte(node, built, OLD_VERSION)
+        import_rykte(node, built_image, OLD_VERSION)
 
     # The nodes share the machine's disk, however full it is.
     chart = f"{CHART} --set containerd.minFreeDisk=1"
     (install,) = shell_blocks(PAGE, "Install", {"TAG": OLD_VERSION, "CHART": chart})
-    cluster.paste(install, directory=cluster.directory)
+    cluster.run_shell(install, directory=cluster.directory)
 
-    release = Release(cluster, built, is_pushed=True)
-    wait_until("all mirrors know each other", release.stands, timeout_s=120)
+    release = Release(cluster, built_image, push_image=False)
+    release.wait_until_ready()
     return release
 
 
-@pytest.fixture(scope="module")
-def old_build() -> TestImage:
-    return app_built_on("2024-01-01")
+# --- The images of workloads
 
 
-@pytest.fixture(scope="module")
-def new_build() -> TestImage:
-    return app_built_on("2024-02-01")
-
-
-def test_a_pod_waits_for_the_import(cluster: Cluster, mirrors: Release, old_build: TestImage) -> None:
-    """A pod's events ask for the import. After it, the image runs on a node that has not imported it."""
-    cluster.run_pod("early", PULLER, APP)
-    wait_for_pull_error(cluster, "early", "424 rykte: no node has delivered this tag; import the image")
-    cluster.run("kubectl", "delete", "pod/early")
-
-    import_and_pin_app(cluster.nodes[IMPORTER], old_build)
-    wait_for_tag(mirrors, PULLER, APP, old_build)
-
-    assert digest_of_new_pod(cluster, PULLER, APP) == str(old_build.digest)
-
-
-def test_a_copy_is_completed(cluster: Cluster, mirrors: Release, old_build: TestImage) -> None:
-    """The page's command fetches a layer that a node's copy lacks, and the page's checks then pass."""
-    check, complete = shell_blocks(PAGE, "Check the copies")
-    node = cluster.nodes[PULLER]
-    (layer,) = old_build.layers
-    node.run("ctr", "--namespace=k8s.io", "content", "delete", str(layer.digest))
-    wait_until("containerd has deleted the layer", lambda: not node.has_blob(layer.digest), timeout_s=30)
-
-    paste_on(node, complete)
-
-    assert node.has_blob(layer.digest)
-    print(cluster.paste(check))
-
-
-def test_a_tag_is_replaced(cluster: Cluster, mirrors: Release, new_build: TestImage) -> None:
-    """A node that has the old build gets the new one, which its peer has imported under the same tag."""
-    import_and_pin_app(cluster.nodes[IMPORTER], new_build)
-    wait_for_tag(mirrors, PULLER, APP, new_build)
-
-    assert digest_of_new_pod(cluster, PULLER, APP) == str(new_build.digest)
-
-
-def test_a_rollback_needs_its_own_tag(
-    cluster: Cluster, mirrors: Release, old_build: TestImage, new_build: TestImage
+def test_a_pods_events_ask_for_an_import_after_which_the_image_runs_on_another_node(
+    cluster: Cluster, rykte: Release
 ) -> None:
-    """An old archive loses under its tag, even on the node that has imported it. It runs under a new tag."""
-    (roll_back,) = shell_blocks(PAGE, "Replace an image")
+    app = App("awaited")
 
-    paste_on(cluster.nodes[IMPORTER], roll_back, {"app-old.tar": write_archive({APP: old_build})})
-    wait_for_tag(mirrors, PULLER, f"{APP}-rollback", old_build)
+    cluster.run_pod("early", PULLER, app.tag)
+    wait_for_pull_error(cluster, "early", "424 rykte: no node has delivered this tag; import the image")
+    cluster.kubectl("delete", "pod/early")
 
-    assert digest_of_new_pod(cluster, PULLER, f"{APP}-rollback") == str(old_build.digest)
-    assert digest_of_new_pod(cluster, IMPORTER, APP) == str(new_build.digest)
+    app.import_and_pin(cluster.nodes[IMPORTER], app.old_build)
+    wait_until_tag_resolves(rykte, PULLER, app.tag, app.old_build)
+    assert run_pod_and_read_digest(cluster, PULLER, app.tag) == str(app.old_build.digest)
 
 
-def test_the_kubelet_spares_a_pinned_image(cluster: Cluster, mirrors: Release, new_build: TestImage) -> None:
-    """After a pull with `Always`, the page's pin still holds, but one on the image's own name is as good as none."""
-    node = cluster.nodes[IMPORTER]
-    unpinned, own_name_pinned = "registry.example/unpinned:1", "registry.example/own-name:1"
-    for name in (unpinned, own_name_pinned):
-        import_image(node, name, pause_image(name.encode()))
-    node.run("ctr", "--namespace=k8s.io", "images", "label", own_name_pinned, "io.cri-containerd.pinned=pinned")
-    for name in (APP, own_name_pinned):
-        digest_of_new_pod(cluster, IMPORTER, name)
+def test_the_pages_command_fetches_a_layer_that_a_copy_lacks(cluster: Cluster, rykte: Release) -> None:
+    app = App("incomplete")
+    bring_to_both_nodes(cluster, rykte, app, app.old_build)
+    puller = cluster.nodes[PULLER]
+    (layer,) = app.old_build.layers
+    puller.ctr("content", "delete", str(layer.digest))
+    wait_until("containerd has deleted the layer", lambda: not puller.has_blob(layer.digest), timeout_s=30)
+    check_copies, complete_copy = app.page_blocks("Check the copies")
 
+    run_as_root(puller, complete_copy)
+
+    assert puller.has_blob(layer.digest)
+    print(cluster.run_shell(check_copies))  # raises if a check fails
+
+
+def test_a_node_with_the_old_build_gets_the_new_build_of_the_tag(cluster: Cluster, rykte: Release) -> None:
+    app = App("replaced")
+    bring_to_both_nodes(cluster, rykte, app, app.old_build)
+
+    app.import_and_pin(cluster.nodes[IMPORTER], app.new_build)
+
+    wait_until_tag_resolves(rykte, PULLER, app.tag, app.new_build)
+    assert run_pod_and_read_digest(cluster, PULLER, app.tag) == str(app.new_build.digest)
+
+
+@pytest.fixture(scope="module")
+def rolled_back_app(cluster: Cluster, rykte: Release) -> App:
+    """An app whose new build has replaced the old one on both nodes, after which the importer ran the page's rollback.
+
+    The rollback imports the old archive again, under the same tag, and then gives it the `rollback_tag` too.
+    """
+    app = App("rolled-back")
+    app.import_and_pin(cluster.nodes[IMPORTER], app.old_build)
+    bring_to_both_nodes(cluster, rykte, app, app.new_build)
+
+    (roll_back,) = app.page_blocks("Replace an image")
+    run_as_root(cluster.nodes[IMPORTER], roll_back, {"app-old.tar": write_archive({app.tag: app.old_build})})
+    wait_until_tag_resolves(rykte, PULLER, app.rollback_tag, app.old_build)
+    return app
+
+
+def test_an_old_build_runs_only_under_a_tag_of_its_own(cluster: Cluster, rolled_back_app: App) -> None:
+    app = rolled_back_app
+
+    assert run_pod_and_read_digest(cluster, PULLER, app.rollback_tag) == str(app.old_build.digest)
+    # Under the usual tag, the old build loses even on the node that has just imported it.
+    assert run_pod_and_read_digest(cluster, IMPORTER, app.tag) == str(app.new_build.digest)
+
+
+def test_the_kubelet_spares_only_an_image_that_is_pinned_as_the_page_says(
+    cluster: Cluster, rykte: Release, rolled_back_app: App
+) -> None:
+    """The page pins a second name, because a pull with `Always` removes a pin on the image's own name."""
+    app = rolled_back_app
+    importer = cluster.nodes[IMPORTER]
+    wait_until_tag_resolves(rykte, IMPORTER, app.tag, app.new_build)
+
+    unpinned = "registry.example/unpinned:1"
+    pinned_by_own_name = "registry.example/own-name:1"
+    for name in (unpinned, pinned_by_own_name):
+        import_image(importer, name, pause_image(name.encode()))
+    importer.ctr("images", "label", pinned_by_own_name, "io.cri-containerd.pinned=pinned")
+    for name in (app.tag, pinned_by_own_name):
+        run_pod_and_read_digest(cluster, IMPORTER, name)
     # The kubelet removes ended containers only every minute, and keeps their images until then.
-    wait_until("no container uses the images", lambda: not node.has_containers("workload"), timeout_s=60)
+    wait_until_equal("the containers of the deleted pods", lambda: importer.container_ids("workload"), [], timeout_s=60)
 
-    def image_names() -> set[str]:
-        return set(node.run("ctr", "--namespace=k8s.io", "images", "list", "--quiet").split())
+    # The old build has lost its pin to the new build, so the kubelet deletes it too.
+    unprotected = {unpinned, pinned_by_own_name, app.rollback_tag}
+    with importer.kubelet_deleting_unused_images():
+        wait_until(
+            f"the kubelet has deleted {unprotected}",
+            importer.image_names,
+            satisfies=unprotected.isdisjoint,
+            timeout_s=30,
+        )
 
-    # The old build, which has the tag for the rollback, must have lost its pin to the new one.
-    node.collect_images(until=lambda: image_names().isdisjoint({unpinned, own_name_pinned, f"{APP}-rollback"}))
-
-    assert APP in image_names()
-    assert [digest for digest in new_build.blobs if not node.has_blob(digest)] == []
+    assert app.tag in importer.image_names()
+    assert [digest for digest in app.new_build.blobs if not importer.has_blob(digest)] == []
 
 
-def test_an_upgrade_without_the_pre_pull(cluster: Cluster, mirrors: Release, built: BuiltImage) -> None:
-    """The node that lacks the new image is locked out. The doctor names the rollback, and that frees the node."""
-    _, upgrade = upgrade_commands()
+# --- Rykte's own upgrade and uninstall
+
+
+def ensure_only_the_importer_has_the_new_version(cluster: Cluster, built_image: BuiltImage) -> None:
+    if NEW_RYKTE_IMAGE not in cluster.nodes[IMPORTER].image_names():
+        import_rykte(cluster.nodes[IMPORTER], built_image, NEW_VERSION)
+    assert NEW_RYKTE_IMAGE not in cluster.nodes[PULLER].image_names(), "this test must run before the upgrade"
+
+
+def pre_pull_and_upgrade_blocks() -> list[str]:
+    return shell_blocks("docs/how-to/upgrade.md", "Upgrade", {"IMAGE": NEW_RYKTE_IMAGE, "TAG": NEW_VERSION})
+
+
+def test_an_upgrade_without_the_pre_pull_locks_a_node_out_until_the_rollback(
+    cluster: Cluster, rykte: Release, built_image: BuiltImage
+) -> None:
+    """The upgrade stops a node's mirror, which is the only way for the node to get the new mirror's image."""
+    ensure_only_the_importer_has_the_new_version(cluster, built_image)
+    _pre_pull, upgrade = pre_pull_and_upgrade_blocks()
     (roll_back,) = shell_blocks(PAGE, "If a node is locked out")
-    import_rykte(cluster.nodes[IMPORTER], built, NEW_VERSION)
 
-    def diagnosis_of_lockout() -> str:
-        report = error_of(cluster, "rykte", "doctor")
-        if f"error: node-locked-out: {PULLER}" not in report:
-            raise LookupError(report)  # for the report of a failure
-        return report
-
-    cluster.paste(upgrade)
-    print(report := wait_until("the doctor finds the locked-out node", diagnosis_of_lockout, timeout_s=60))
+    cluster.run_shell(upgrade)
+    report = wait_until(
+        "the doctor finds the locked-out node",
+        lambda: cluster.kubectl_error("rykte", "doctor"),
+        satisfies=lambda error: f"error: node-locked-out: {PULLER}" in error,
+        timeout_s=60,
+    )
+    print(report)
     assert "helm rollback" in report
 
-    cluster.paste(roll_back)
-    wait_until("all mirrors are back", mirrors.stands, timeout_s=120)
+    cluster.run_shell(roll_back)
+    rykte.wait_until_ready()
 
 
-def test_an_upgrade_with_the_pre_pull(cluster: Cluster, mirrors: Release) -> None:
-    """After the pre-pull, each node runs the new image, which only one of them has imported."""
-    pre_pull, upgrade = upgrade_commands()
-    new_image = f"{RYKTE}:{NEW_VERSION}"
-    wait_until(
-        "the restarted mirrors have exchanged their filters", partial(mirrors.knows, PULLER, new_image), timeout_s=60
-    )
+def test_an_upgrade_with_the_pre_pull_brings_the_new_version_to_each_node(
+    cluster: Cluster, rykte: Release, built_image: BuiltImage
+) -> None:
+    ensure_only_the_importer_has_the_new_version(cluster, built_image)
+    rykte.wait_until_holder_is_known(PULLER, NEW_RYKTE_IMAGE)
+    pre_pull, upgrade = pre_pull_and_upgrade_blocks()
 
-    cluster.paste(pre_pull + upgrade)
+    cluster.run_shell(pre_pull + upgrade)
 
-    wait_until("all mirrors are upgraded", mirrors.stands, timeout_s=120)
+    rykte.wait_until_ready()
     selector = "--selector=app.kubernetes.io/component=mirror"
-    images = mirrors.kubectl("get", "pods", selector, "--output=jsonpath={.items[*].spec.containers[*].image}")
-    assert set(images.split()) == {new_image}
+    images = rykte.kubectl("get", "pods", selector, "--output=jsonpath={.items[*].spec.containers[*].image}")
+    assert set(images.split()) == {NEW_RYKTE_IMAGE}
 
 
-def test_the_uninstall(cluster: Cluster, mirrors: Release, certs_before: dict[str, object]) -> None:
-    """The uninstall needs no registry either, and leaves certs.d as it was."""
+@pytest.mark.usefixtures("rykte")
+def test_the_uninstall_needs_no_registry_and_leaves_nothing(cluster: Cluster, original_certs_dirs: CertsDirs) -> None:
     (uninstall,) = shell_blocks(PAGE, "Uninstall")
 
-    cluster.paste(uninstall)
+    cluster.run_shell(uninstall)
 
-    assert_nothing_is_left(cluster, certs_before)
+    assert_uninstall_left_nothing(cluster, original_certs_dirs)

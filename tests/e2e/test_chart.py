@@ -1,4 +1,7 @@
-"""A real API server accepts the chart's objects with strict validation, and admits its pods."""
+"""A real API server accepts the chart's objects with strict validation, and admits its pods.
+
+There are no kubelets, so no pod runs. `MATRIX` has the sets of values that `tests/chart` checks without a server.
+"""
 
 import json
 import re
@@ -10,89 +13,132 @@ from typing import Any
 import pytest
 import yaml
 
-from lab.kubernetes.helm import CHART, NEEDED, rendered
+from lab.kubernetes.api import APPS, CORE
+from lab.kubernetes.helm import CHART, MINIMAL_VALUES, rendered, set_options
 from lab.programs import program
 from lab.waiting import wait_until
-from tests.chart.matrix import CLUSTER_WIDE, FOREIGN, GKE, MATRIX, PRE_PULL, REQUIRED
+from tests.chart.matrix import CLUSTER_WIDE, FOREIGN, GKE, MATRIX, PRE_PULL
 from tests.e2e.api_server import ApiServer
+
+#: The namespace of the objects that `rendered` returns.
+NAMESPACE = "mirrors"
+DAEMON_SETS = f"{APPS}/namespaces/{NAMESPACE}/daemonsets"
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[ApiServer]:
-    """An API server with the release's namespace and its default account."""
     with ApiServer() as server:
-        server.admin("POST", "/api/v1/namespaces", {"metadata": {"name": "mirrors"}})
-        server.account("mirrors", "default")  # a controller creates it in a cluster, and pods are refused without it
+        # In a cluster, a controller creates this account. Without it, pods are refused.
+        server.create_account(NAMESPACE, "default")
         yield server
 
 
-def collection(document: str) -> str | None:
-    """Return the API path for creating the object in this document, or None for a custom resource."""
-    version = re.search(r"^apiVersion: (\S+)$", document, re.MULTILINE)
-    kind = re.search(r"^kind: (\S+)$", document, re.MULTILINE)
-    assert version is not None, document
-    assert kind is not None, document
-    if kind[1] in FOREIGN:
-        return None
-    root = f"/apis/{version[1]}" if "/" in version[1] else f"/api/{version[1]}"
-    plural = re.sub("ys$", "ies", f"{kind[1].lower()}s")
-    return f"{root}/{plural}" if kind[1].startswith(CLUSTER_WIDE) else f"{root}/namespaces/mirrors/{plural}"
+def pod_manifest(spec: dict[str, Any]) -> str:
+    return json.dumps({"metadata": {"name": "a"}, "spec": spec})
 
 
-@pytest.mark.parametrize("name", MATRIX)
-def test_every_object_is_accepted(server: ApiServer, name: str) -> None:
-    """The API server accepts every object with strict validation, as a dry run."""
+# --- Strict validation
+
+
+def top_level_field(manifest: str, name: str) -> str:
+    match = re.search(rf"^{name}: (\S+)$", manifest, re.MULTILINE)
+    assert match is not None, manifest
+    return match[1]
+
+
+def path_for_creating(manifest: str) -> str:
+    """Return the API's path for this kind of object, such as `/apis/apps/v1/namespaces/mirrors/daemonsets`."""
+    api_version = top_level_field(manifest, "apiVersion")
+    group_path = CORE if api_version == "v1" else f"/apis/{api_version}"
+
+    kind = top_level_field(manifest, "kind")
+    plural = re.sub("ys$", "ies", f"{kind.lower()}s")
+    if kind.startswith(CLUSTER_WIDE):
+        return f"{group_path}/{plural}"
+    return f"{group_path}/namespaces/{NAMESPACE}/{plural}"
+
+
+@pytest.mark.parametrize("values_name", MATRIX)
+def test_the_server_accepts_every_object(server: ApiServer, values_name: str) -> None:
+    _oldest_kubernetes, values = MATRIX[values_name]
     # A pod is refused if its account does not exist, and a dry run creates none.
-    chart = re.sub(r"(?m)^  serviceAccountName: .*$", "  serviceAccountName: default", rendered(MATRIX[name][1]))
-    documents = [each for each in re.split(r"^---$", chart, flags=re.MULTILINE) if "kind:" in each]
-    assert len(documents) > 4
-    places = [(place, text) for text in documents if (place := collection(text)) is not None]
-    assert [problem for place, text in places if (problem := server.check(place, text))] == []
+    chart = re.sub(r"(?m)^  serviceAccountName: .*$", "  serviceAccountName: default", rendered(values))
+    manifests = [document for document in re.split(r"(?m)^---$", chart) if "kind:" in document]
+    assert len(manifests) > 4, "even the smallest release has more objects"
+
+    # The server does not know the custom resources of other projects.
+    built_in = [manifest for manifest in manifests if top_level_field(manifest, "kind") not in FOREIGN]
+    errors = [server.dry_run_error(path_for_creating(manifest), manifest) for manifest in built_in]
+
+    assert [error for error in errors if error] == []
 
 
-def test_the_check_finds_errors(server: ApiServer) -> None:
-    """The API server refuses an unknown field and an invalid port, so its check is effective."""
-    text = next(each for each in rendered({}).split("\n---\n") if "kind: DaemonSet" in each)
-    place = "/apis/apps/v1/namespaces/mirrors/daemonsets"
-    assert "unknown field" in server.check(place, text.replace("hostPort: 7950", "hostPorts: 7950"))
-    assert "must be between 1 and 65535" in server.check(
-        place, text.replace("containerPort: 7950", "containerPort: 70000")
-    )
+@pytest.mark.parametrize(
+    ("right", "wrong", "error"),
+    [
+        pytest.param("hostPort: 7950", "hostPorts: 7950", "unknown field", id="unknown field"),
+        pytest.param("containerPort: 7950", "containerPort: 70000", "must be between 1 and 65535", id="invalid port"),
+    ],
+)
+def test_the_dry_run_does_find_mistakes(server: ApiServer, right: str, wrong: str, error: str) -> None:
+    daemon_set = next(manifest for manifest in rendered({}).split("\n---\n") if "kind: DaemonSet" in manifest)
+
+    assert error in server.dry_run_error(DAEMON_SETS, daemon_set.replace(right, wrong))
 
 
-def test_pre_pull_pods_are_restricted(server: ApiServer) -> None:
-    """A namespace with the Pod Security Standard `restricted` accepts the pre-pull pods, but not the mirrors."""
+# --- Pod Security
+
+
+def test_a_restricted_namespace_admits_the_pre_pull_pods_but_not_the_mirrors(server: ApiServer) -> None:
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-    server.admin("POST", "/api/v1/namespaces", {"metadata": {"name": "strict", "labels": labels}})
-    for account in ("default", "rykte"):
-        server.account("strict", account)
-    problems = {
-        each["metadata"]["name"]: server.check(
-            "/api/v1/namespaces/strict/pods",
-            json.dumps({"metadata": {"name": "a"}, "spec": each["spec"]["template"]["spec"]}),
-        )
-        for each in yaml.safe_load_all(rendered({"prePull": PRE_PULL}))
-        if each and each["kind"] in ("DaemonSet", "Deployment")
-    }
-    assert "violates PodSecurity" in problems["rykte"]
-    assert problems["rykte-pull-vllm-openai"] == problems["rykte-pull-vault"] == ""
+    server.request("POST", f"{CORE}/namespaces", {"metadata": {"name": "strict", "labels": labels}})
+    server.create_account("strict", "default")
+    server.create_account("strict", "rykte")
+    objects = filter(None, yaml.safe_load_all(rendered({"prePull": PRE_PULL})))
+    workloads = {item["metadata"]["name"]: item for item in objects if item["kind"] in ("DaemonSet", "Deployment")}
+
+    def error_for_pod_of(workload: str) -> str:
+        pod = pod_manifest(workloads[workload]["spec"]["template"]["spec"])
+        return server.dry_run_error(f"{CORE}/namespaces/strict/pods", pod)
+
+    assert "violates PodSecurity" in error_for_pod_of("rykte")
+    assert error_for_pod_of("rykte-pull-vllm-openai") == ""
+    assert error_for_pod_of("rykte-pull-vault") == ""
 
 
-#: The labels of an ordinary node, and of those that can't run a mirror.
-NODES = {
-    "real": {},
+# --- A managed cluster, as a cloud provider runs it
+
+MANAGED_NAMESPACE = f"{CORE}/namespaces/managed"
+REQUIRED_AFFINITY = "requiredDuringSchedulingIgnoredDuringExecution"
+#: One ordinary node, and three kinds of nodes that can't run a mirror.
+LABELS_BY_NODE = {
+    "ordinary": {},
     "fargate": {"eks.amazonaws.com/compute-type": "fargate"},
     "auto-mode": {"eks.amazonaws.com/compute-type": "auto"},
     "virtual": {"type": "virtual-kubelet"},
 }
-MANAGED = "/api/v1/namespaces/managed"
+
+
+@pytest.fixture
+def managed_cluster(server: ApiServer) -> ApiServer:
+    """The server with those nodes, the controllers that create pods, and the namespace `managed`."""
+    server.start_controllers("daemonset", "deployment", "replicaset", "job")
+    server.create_account("managed", "default")
+    for name, labels in LABELS_BY_NODE.items():
+        metadata = {"name": name, "labels": {"kubernetes.io/os": "linux", **labels}}
+        server.request("POST", f"{CORE}/nodes", {"metadata": metadata})
+
+    # `ApiServer` has GKE's rule: a critical pod needs a ResourceQuota that allows it. So the chart must bring one.
+    critical_pod = {"priorityClassName": "system-node-critical", "containers": [{"name": "a", "image": "a"}]}
+    assert "insufficient quota" in server.dry_run_error(f"{MANAGED_NAMESPACE}/pods", pod_manifest(critical_pod))
+    return server
 
 
 @contextmanager
-def helm_running(server: ApiServer, *words: str) -> Iterator[None]:
+def helm_running(server: ApiServer, *arguments: str) -> Iterator[None]:
     """Run Helm in the namespace `managed` during the block, and then wait until it has succeeded."""
-    variables = {"KUBECONFIG": str(server.kubeconfig), "HOME": str(server.kubeconfig.parent)}
-    with subprocess.Popen([program("helm"), "--namespace=managed", *words], env=variables) as process:
+    environment = {"KUBECONFIG": str(server.kubeconfig), "HOME": str(server.kubeconfig.parent)}
+    with subprocess.Popen([program("helm"), "--namespace=managed", *arguments], env=environment) as process:
         try:
             yield
             assert process.wait() == 0
@@ -100,60 +146,61 @@ def helm_running(server: ApiServer, *words: str) -> Iterator[None]:
             process.kill()
 
 
-def admitted_pod(server: ApiServer, component: str) -> dict[str, Any]:
-    """Wait until this component has a pod, and return it."""
-    path = f"{MANAGED}/pods?labelSelector=app.kubernetes.io/component={component}"
-    return wait_until(f"a pod of {component} is admitted", lambda: server.admin("GET", path)["items"][0], timeout_s=30)
+def wait_for_admitted_pod(server: ApiServer, component: str) -> dict[str, Any]:
+    path = f"{MANAGED_NAMESPACE}/pods?labelSelector=app.kubernetes.io/component={component}"
+    pods = wait_until(f"a pod of {component} is admitted", lambda: server.request("GET", path)["items"], timeout_s=30)
+    return pods[0]
 
 
-def finish_pod(server: ApiServer, component: str) -> None:
-    """Report that this component's pod has succeeded, as its kubelet would."""
-    pod = admitted_pod(server, component)
-    server.admin("PUT", f"{MANAGED}/pods/{pod['metadata']['name']}/status", pod | {"status": {"phase": "Succeeded"}})
+def let_pod_succeed(server: ApiServer, component: str) -> None:
+    """Wait for this component's pod, and report its success as a kubelet would."""
+    pod = wait_for_admitted_pod(server, component)
+    path = f"{MANAGED_NAMESPACE}/pods/{pod['metadata']['name']}/status"
+    server.request("PUT", path, pod | {"status": {"phase": "Succeeded"}})
 
 
-def assert_critical_on_the_real_node(server: ApiServer, daemon_set: str, component: str) -> None:
-    """The DaemonSet has a critical pod for the ordinary node, and wants no others."""
-    pod = admitted_pod(server, component)["spec"]
-    assert pod["priorityClassName"] == "system-node-critical"
-    assert pod["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0]["matchFields"][0]["values"] == ["real"]
-    path = f"/apis/apps/v1/namespaces/managed/daemonsets/{daemon_set}"
-    assert (
-        wait_until(
-            "it has a status", lambda: server.admin("GET", path)["status"]["desiredNumberScheduled"], timeout_s=30
-        )
-        == 1
+def assert_one_critical_pod_for_the_ordinary_node(server: ApiServer, *, daemon_set: str, component: str) -> None:
+    pod_spec = wait_for_admitted_pod(server, component)["spec"]
+    assert pod_spec["priorityClassName"] == "system-node-critical"
+
+    # The controller binds each pod to its node by an affinity.
+    node_term = pod_spec["affinity"]["nodeAffinity"][REQUIRED_AFFINITY]["nodeSelectorTerms"][0]
+    assert node_term["matchFields"][0]["values"] == ["ordinary"]
+
+    status = wait_until(
+        f"the controller has counted the nodes of {daemon_set}",
+        lambda: server.request("GET", f"{APPS}/namespaces/managed/daemonsets/{daemon_set}")["status"],
+        satisfies=lambda status: status["desiredNumberScheduled"] > 0,
+        timeout_s=30,
     )
+    assert status["desiredNumberScheduled"] == 1
 
 
-def test_a_managed_cluster(server: ApiServer) -> None:
-    """With GKE's rule for priorities, all pods from install to uninstall are admitted, and virtual nodes get none."""
-    server.start_controllers("daemonset", "deployment", "replicaset", "job")
-    server.account("managed", "default")
-    for name, labels in NODES.items():
-        metadata = {"name": name, "labels": {"kubernetes.io/os": "linux", **labels}}
-        server.admin("POST", "/api/v1/nodes", {"metadata": metadata})
-    critical = {"priorityClassName": "system-node-critical", "containers": [{"name": "a", "image": "a"}]}
-    refusal = server.check(f"{MANAGED}/pods", json.dumps({"metadata": {"name": "a"}, "spec": critical}))
-    assert "insufficient quota" in refusal
-
-    terms = [{"matchExpressions": [{"key": key, "operator": "Exists"}]} for key in ("type", "kubernetes.io/os")]
+def test_a_managed_cluster_admits_all_pods_from_install_to_uninstall_and_only_ordinary_nodes_get_any(
+    managed_cluster: ApiServer,
+) -> None:
+    server = managed_cluster
+    # A node must match only one of a user's terms, and each of these two matches the virtual node. So the chart has to
+    # add its exclusions to both.
+    users_terms = [{"matchExpressions": [{"key": key, "operator": "Exists"}]} for key in ("type", "kubernetes.io/os")]
     values = {
-        **NEEDED,
+        **MINIMAL_VALUES,
         **GKE,
-        "affinity.nodeAffinity": {REQUIRED: {"nodeSelectorTerms": terms}},
+        "affinity.nodeAffinity": {REQUIRED_AFFINITY: {"nodeSelectorTerms": users_terms}},
         "startupTaint.enabled": True,
         "prePull": PRE_PULL,
         "admissionPolicies.enabled": False,  # they would apply to the other tests too
     }
-    settings = [f"--set-json={name}={json.dumps(value)}" for name, value in values.items()]
-    with helm_running(server, "install", "rykte", str(CHART), *settings):
-        assert_critical_on_the_real_node(server, "rykte", "mirror")
-        admitted_pod(server, "untaint")
-        admitted_pod(server, "pre-pull")
+
+    with helm_running(server, "install", "rykte", str(CHART), *set_options(values)):
+        assert_one_critical_pod_for_the_ordinary_node(server, daemon_set="rykte", component="mirror")
+        wait_for_admitted_pod(server, "untaint")
+        wait_for_admitted_pod(server, "pre-pull")
+
     with helm_running(server, "test", "rykte"):
-        finish_pod(server, "test")
+        let_pod_succeed(server, "test")
+
     with helm_running(server, "uninstall", "rykte"):
-        assert_critical_on_the_real_node(server, "rykte-uninstall", "uninstall")
-        finish_pod(server, "uninstall-wait")
-    assert server.admin("GET", f"{MANAGED}/resourcequotas")["items"] == []
+        assert_one_critical_pod_for_the_ordinary_node(server, daemon_set="rykte-uninstall", component="uninstall")
+        let_pod_succeed(server, "uninstall-wait")
+    assert server.request("GET", f"{MANAGED_NAMESPACE}/resourcequotas")["items"] == []

@@ -1,11 +1,16 @@
-"""An autoscaled kubeadm cluster in its first week: tenants, a scale-down, an outage, bad upgrades and a quota.
+"""What happens to a kubeadm cluster after the install: an outage, a scale-down, tenants, bad upgrades and quotas.
 
-The tests build on each other, and the last one deletes the namespace.
+The tests share one cluster, and each begins by asking for the values of the chart that it needs. Two terms:
+
+- The *remover* is the Deployment `rykte-untaint`, which only the values for autoscaled clusters have. It takes the
+  start-up taint off a new node once the node's mirror is ready.
+- The *tenant* is a user with the role `edit` in the namespace `default`. A Service of the tenant could take the
+  mirror's port, and so receive containerd's requests. The chart's admission policies refuse such Services.
 """
 
 import json
 from collections.abc import Iterator
-from functools import partial
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -15,307 +20,447 @@ from lab.docs.blocks import shell_blocks
 from lab.kubernetes.api import CORE
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
-from lab.kubernetes.helm import CHART
 from lab.kubernetes.images import pause_image
-from lab.kubernetes.registry import VENDOR
-from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
+from lab.kubernetes.registry import VENDOR_REGISTRY
+from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, NAMESPACE_PATH, TAINT, Release
 from lab.nodes.command import CommandFailed
 from lab.nodes.http import ask
-from lab.nodes.puller import Puller
-from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.rykte import REGISTRY_PORT as MIRROR_PORT
 from lab.waiting import wait_until, wait_until_equal
-from tests.e2e.test_cluster import files, push_data, upstream_blocked
+from tests.e2e.certs_dirs import CertsDirs, read_certs_dirs, wait_for_hosts_toml
+from tests.e2e.workloads import (
+    failures_among,
+    finish_pulling,
+    list_pods,
+    pulling_repeatedly,
+    push_data_image,
+    registry_refusing,
+    running_digest,
+)
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
-AT_ONCE = {"updateStrategy__maxUnavailable": "100%"}
-OTHER_TAINT = {"key": "gpu", "effect": "NoSchedule"}
-#: A memory limit that is enough for the master, but not for its worker.
-TINY = "40Mi"
-FREE_PORT = 8000
-PORT_IN_NODE_PORT_RANGE = 30020
+#: The chart's defaults, except that an upgrade replaces all mirrors at once, which is faster.
+BASE_VALUES = {"updateStrategy.maxUnavailable": "100%"}
+HOST_PORT_ON_ALL_ADDRESSES = BASE_VALUES | {"access.hostIP": ""}
+#: containerd may ask only the mirror, and never a registry.
+AIR_GAP = BASE_VALUES | {"containerd.hosts.upstream": False}
+#: The port of the tenant's web server. Rykte does not use it.
+TENANT_PORT = 8000
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """A cluster with a user `tenant`, who has the role `edit` in the namespace `default`."""
+    """The nodes n1, n2 and n3. A test deletes n3, so tests that need this node call `ensure_third_node`."""
     with Cluster(("n1", "n2", "n3"), KUBEADM) as cluster:
-        cluster.run("kubectl", "create", "rolebinding", "tenant", "--clusterrole=edit", "--user=tenant")
+        cluster.kubectl("create", "rolebinding", "tenant", "--clusterrole=edit", "--user=tenant")
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def certs_before(cluster: Cluster) -> dict[str, object]:
-    """The hosts.toml files of each node before the chart was installed."""
-    return {name: files(node.certs) for name, node in cluster.nodes.items()}
-
-
-@pytest.fixture(scope="module")
-def mirrors(cluster: Cluster, certs_before: object) -> Release:
-    """The chart. Revision 1 has a hostPort on all addresses, and revision 2 the values for autoscaled clusters."""
+def rykte(cluster: Cluster, original_certs_dirs: CertsDirs) -> Release:
+    """The release. Its revision 1 has a hostPort on all addresses, and no remover."""
     release = Release(cluster, build_image(cluster.directory))
-    release.install_plain(access__hostIP="", **AT_ONCE)
-    release.install_plain(AUTOSCALED, **AT_ONCE)
-    release.kubectl("rollout", "status", "deployment/rykte-untaint")
+    release.install(HOST_PORT_ON_ALL_ADDRESSES)
     return release
 
 
-def error_of(cluster: Cluster, *words: str) -> str:
-    """Run kubectl. Return its output if it fails, or else an empty text."""
-    try:
-        cluster.run("kubectl", *words)
-    except CommandFailed as error:
-        return str(error)
-    return ""
+def ensure_third_node(cluster: Cluster) -> None:
+    if "n3" not in cluster.nodes:
+        cluster.add("n3", KUBEADM)
+        cluster.join("n3")
+        cluster.wait_for_node("n3")
 
 
-def apply_service(cluster: Cluster, name: str, port: int, **more: Any) -> None:
-    """Create or change a Service of the tenant. Raises `CommandFailed`."""
-    spec = {"selector": {"app": "tenant"}, "ports": [{"port": port, "targetPort": FREE_PORT}], **more}
-    service = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
-    cluster.run("kubectl", "--as=tenant", "apply", "--filename=-", text=json.dumps(service))
+def ensure_autoscaled_values(rykte: Release) -> None:
+    """Make sure that the mirrors run in the host's network, and that the remover is ready."""
+    rykte.ensure_installed(BASE_VALUES, file=AUTOSCALED)
+    rykte.kubectl("rollout", "status", "deployment/rykte-untaint")
 
 
-def test_after_an_outage(cluster: Cluster, mirrors: Release) -> None:
-    """With `IfNotPresent`, an old image outlasts the outage. The runbook finds just its nodes, and updates them."""
-    old, new = pause_image(b"before the push"), pause_image(b"after the push")
-    image = cluster.push(old, "test/moved")
-    placeholders = {"registry.example/app:main": image, "skopeo inspect": "skopeo inspect --tls-verify=false"}
-    list_tags, ask_registry, find_nodes, update, restart = shell_blocks(
-        "docs/how-to/runbooks.md", "After an outage", placeholders
+def wait_until_plugin_fails_with(cluster: Cluster, command: str, text: str, timeout_s: float) -> None:
+    """Wait until `kubectl rykte COMMAND` fails, and has this text in its output."""
+    wait_until(
+        f"`kubectl rykte {command}` fails with: {text}",
+        lambda: cluster.kubectl_error("rykte", *command.split()),
+        satisfies=lambda error: text in error,
+        timeout_s=timeout_s,
     )
 
-    def paste(*blocks: str) -> list[str]:
-        return cluster.paste("".join(blocks), directory=cluster.directory).split()
 
-    def running_digests() -> list[str]:
-        pods = cluster.api.items(f"{CORE}/namespaces/default/pods?labelSelector=app=app")
-        living = (pod for pod in pods if "deletionTimestamp" not in pod["metadata"])
-        return [pod["status"]["containerStatuses"][0]["imageID"].partition("@")[2] for pod in living]
+# --- An outage and a scale-down
 
+
+def deploy_app_on(cluster: Cluster, node: str, image: str) -> None:
+    """Create the Deployment `app`, whose pod pulls its image only if the node lacks it. Wait until the pod runs."""
+    manifest = cluster.kubectl("create", "deployment", "app", f"--image={image}", "--dry-run=client", "--output=json")
+    deployment = json.loads(manifest)
+    pod_spec = deployment["spec"]["template"]["spec"]
+    pod_spec["nodeName"] = node
+    pod_spec["containers"][0]["imagePullPolicy"] = "IfNotPresent"
+
+    cluster.kubectl("create", "--filename=-", stdin=json.dumps(deployment))
+    cluster.kubectl("rollout", "status", "deployment/app")
+
+
+def digest_of_app(cluster: Cluster) -> str:
+    (pod,) = (pod for pod in list_pods(cluster, "app=app") if "deletionTimestamp" not in pod["metadata"])
+    return running_digest(pod["status"])
+
+
+class AfterAnOutageRunbook:
+    """The steps of "After an outage" in docs/how-to/runbooks.md, for one image and the Deployment `app`."""
+
+    def __init__(self, cluster: Cluster, image: str) -> None:
+        self._cluster = cluster
+        placeholders = {"registry.example/app:main": image, "skopeo inspect": "skopeo inspect --tls-verify=false"}
+        blocks = shell_blocks("docs/how-to/runbooks.md", "After an outage", placeholders)
+        # The second block sets shell variables, which the third and the fourth need.
+        self._list_tags, self._set_variables, self._find_nodes, self._update_nodes, self._restart_app = blocks
+
+    def list_tags_resolved_by_the_cluster(self) -> list[str]:
+        return self._run(self._list_tags).split()
+
+    def find_outdated_nodes(self) -> list[str]:
+        return self._run(self._set_variables + self._find_nodes).split()
+
+    def update_outdated_nodes(self) -> None:
+        self._run(self._set_variables + self._update_nodes)
+
+    def restart_app(self) -> None:
+        self._run(self._restart_app)
+
+    def _run(self, script: str) -> str:
+        return self._cluster.run_shell(script, directory=self._cluster.directory)
+
+
+def test_the_runbook_updates_just_the_nodes_that_kept_an_old_image(cluster: Cluster, rykte: Release) -> None:
+    ensure_third_node(cluster)
+    ensure_autoscaled_values(rykte)
+    old_build = pause_image(b"before the push")
+    new_build = pause_image(b"after the push")
+    image = cluster.push(old_build, "test/moved")
+    runbook = AfterAnOutageRunbook(cluster, image)
+
+    # n1 pulls the old build, and the tag moves. In an outage, n2 then gets the old build from n1.
     cluster.run_pod("holder", "n1", image)
-    wait_until("n2 knows who has the image", partial(mirrors.knows, "n2", image), timeout_s=60)
-    cluster.push(new, "test/moved")
-    deployment = json.loads(
-        cluster.run("kubectl", "create", "deployment", "app", f"--image={image}", "--dry-run=client", "--output=json")
-    )
-    spec = deployment["spec"]["template"]["spec"]
-    spec["nodeName"] = "n2"
-    spec["containers"][0]["imagePullPolicy"] = "IfNotPresent"
-    with upstream_blocked(cluster, refusing=tuple(cluster.nodes)):
-        cluster.run("kubectl", "create", "--filename=-", text=json.dumps(deployment))
-        cluster.run("kubectl", "rollout", "status", "deployment/app")
+    rykte.wait_until_holder_is_known("n2", image)
+    cluster.push(new_build, "test/moved")
+    with registry_refusing(cluster, cluster.nodes):
+        deploy_app_on(cluster, "n2", image)
+
+    # After the outage, n3 gets the new build. But on n2, even a new pod runs the old build.
     cluster.run_pod("latecomer", "n3", image)
-    wait_until("n3 has the new image", partial(cluster.pod_runs, "latecomer"), timeout_s=60)
-    paste(restart)
-    assert running_digests() == [str(old.digest)]
+    cluster.wait_for_pod("latecomer")
+    runbook.restart_app()
+    assert digest_of_app(cluster) == str(old_build.digest)
 
-    assert image in paste(list_tags)
-    assert paste(ask_registry, find_nodes) == ["n1", "n2"]
-    paste(ask_registry, update)
-    assert paste(ask_registry, find_nodes) == []
-    paste(restart)
-    assert running_digests() == [str(new.digest)]
-    cluster.run("kubectl", "delete", "deployment/app", "pod/holder", "pod/latecomer")
+    assert image in runbook.list_tags_resolved_by_the_cluster()
+    assert runbook.find_outdated_nodes() == ["n1", "n2"]
+
+    runbook.update_outdated_nodes()
+    assert runbook.find_outdated_nodes() == []
+
+    runbook.restart_app()
+    assert digest_of_app(cluster) == str(new_build.digest)
+
+    cluster.kubectl("delete", "deployment/app", "pod/holder", "pod/latecomer")
 
 
-def test_a_scale_down(cluster: Cluster, mirrors: Release) -> None:
-    """After a node was drained and deleted, all checks pass, although the gossip lists a failed member."""
-    cluster.run("kubectl", "drain", "n3", "--ignore-daemonsets")
+def test_all_checks_pass_after_a_node_was_drained_and_deleted(cluster: Cluster, rykte: Release) -> None:
+    ensure_third_node(cluster)
+    ensure_autoscaled_values(rykte)
+
+    cluster.kubectl("drain", "n3", "--ignore-daemonsets")
     cluster.delete("n3")
-    assert [error_of(cluster, "rykte", command) for command in ("status", "doctor")] == ["", ""]
-    wait_until("the gossip has lost n3", mirrors.stands, timeout_s=60)
-    assert "n3" in {each["node"] for each in mirrors.ask("n1", "members")["members"] if each["state"] == "failed"}
-    assert [error_of(cluster, "rykte", command) for command in ("status", "doctor")] == ["", ""]
-    mirrors.test()
+
+    # The checks pass before the gossip has noticed the loss.
+    assert cluster.kubectl_error("rykte", "status") == ""
+    assert cluster.kubectl_error("rykte", "doctor") == ""
+
+    # They also pass when the gossip lists n3 as a failed member.
+    rykte.wait_until_ready()
+    members = rykte.ask_mirror("n1", "members")["members"]
+    assert "n3" in {member["node"] for member in members if member["state"] == "failed"}
+    assert cluster.kubectl_error("rykte", "status") == ""
+    assert cluster.kubectl_error("rykte", "doctor") == ""
+    rykte.helm_test()
 
 
-def test_a_tenant_cannot_take_a_nodes_port(cluster: Cluster, mirrors: Release) -> None:
-    """A tenant's Service gets the connections to any other port of a node, but the API server refuses it ours."""
-    first, second = (node.namespace for node in cluster.nodes.values())
-    cluster.run_pod("tenant", "n2", IMAGE, container={"command": ["python3", "-m", "http.server", str(FREE_PORT)]})
-    cluster.run("kubectl", "label", "pod/tenant", "app=tenant")
-    apply_service(cluster, "external", FREE_PORT, externalIPs=[first.address])
-    request = partial(ask, second, method="GET", path="/", host=first.address)
-    wait_until_equal("the tenant has a port of the node", lambda: request(FREE_PORT).status, 200, timeout_s=60)
-    apply_service(cluster, "internal", REGISTRY_PORT)
+# --- The rights of the tenant and the remover
 
+
+def apply_tenants_service(cluster: Cluster, name: str, port: int, **spec_fields: Any) -> None:
+    """As the tenant, create or change a Service that leads to the tenant's web server. Raises `CommandFailed`."""
+    spec = {"selector": {"app": "tenant"}, "ports": [{"port": port, "targetPort": TENANT_PORT}], **spec_fields}
+    service = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
+    cluster.kubectl("--as=tenant", "apply", "--filename=-", stdin=json.dumps(service))
+
+
+def test_a_tenant_cannot_take_a_nodes_port(cluster: Cluster, rykte: Release) -> None:
+    """A Service can take any port of a node's address, except for the ports of a mirror in the host's network."""
+    ensure_autoscaled_values(rykte)
+    n1_address = cluster.nodes["n1"].namespace.address
+    cluster.run_pod("tenant", "n2", IMAGE, container={"command": ["python3", "-m", "http.server", str(TENANT_PORT)]})
+    cluster.kubectl("label", "pod/tenant", "app=tenant")
+
+    def status_from_n1(port: int) -> int:
+        return ask(cluster.nodes["n2"].namespace, port, "GET", "/", host=n1_address).status
+
+    # The attack works on another port.
+    apply_tenants_service(cluster, "external", TENANT_PORT, externalIPs=[n1_address])
+    wait_until_equal("the status of the tenant's server", lambda: status_from_n1(TENANT_PORT), 200, timeout_s=60)
+
+    # A Service may have the mirror's port on its own cluster IP.
+    apply_tenants_service(cluster, "internal", MIRROR_PORT)
+
+    # But neither a new Service nor a changed one gets that port on a node's address.
+    refusal = r"Rykte uses the ports \[7950,7951,7946\]"
     for name in ("new", "external", "internal"):
-        for more in ({"externalIPs": [first.address]}, {"type": "LoadBalancer"}):
-            with pytest.raises(CommandFailed, match=r"Rykte uses the ports \[7950,7951,7946\]"):
-                apply_service(cluster, name, REGISTRY_PORT, **more)
-    assert request(REGISTRY_PORT).status == 401
-    assert "DenyServiceExternalIPs" not in mirrors.notes()
+        with pytest.raises(CommandFailed, match=refusal):
+            apply_tenants_service(cluster, name, MIRROR_PORT, externalIPs=[n1_address])
+        with pytest.raises(CommandFailed, match=refusal):
+            apply_tenants_service(cluster, name, MIRROR_PORT, type="LoadBalancer")
+    assert status_from_n1(MIRROR_PORT) == 401  # the mirror's response to a stranger
+
+    # The notes recommend this admission plugin only to clusters without the policy.
+    assert "DenyServiceExternalIPs" not in rykte.notes()
+
+    cluster.kubectl("delete", "pod/tenant", "service/external", "service/internal", "--wait=false")
 
 
-def test_the_remover_may_only_remove_its_taint(cluster: Cluster, mirrors: Release) -> None:
-    """With the remover's token, nobody can delete, cordon or label a Node, or change another taint."""
-    taints = [OTHER_TAINT, {"key": TAINT, "effect": "NoSchedule"}]
-    cluster.api.post(
-        f"{CORE}/nodes", {"metadata": {"name": "victim", "labels": {"a": "b"}}, "spec": {"taints": taints}}
-    )
-    # `kubectl patch` reads the object first.
+#: What an attacker with the remover's token would like to do to a Node: the path and the value of a JSON patch.
+FORBIDDEN_NODE_CHANGES: dict[str, tuple[str, Any]] = {
+    "have the Node deleted, by an owner that does not exist": (
+        "/metadata/ownerReferences",
+        [{"apiVersion": "v1", "kind": "Namespace", "name": "none", "uid": "1"}],
+    ),
+    "add a label": ("/metadata/labels/trusted", "yes"),
+    "remove all labels": ("/metadata/labels", None),
+    "add a finalizer": ("/metadata/finalizers", ["a.test/b"]),
+    "cordon the Node": ("/spec/unschedulable", True),
+    "change another taint": ("/spec/taints/0/effect", "NoExecute"),
+    "remove all taints": ("/spec/taints", None),
+}
+
+
+def test_the_remover_may_only_remove_its_taint(cluster: Cluster, rykte: Release) -> None:
+    ensure_autoscaled_values(rykte)
+    taints = [{"key": "gpu", "effect": "NoSchedule"}, {"key": TAINT, "effect": "NoSchedule"}]
+    victim = {"metadata": {"name": "victim", "labels": {"a": "b"}}, "spec": {"taints": taints}}
+    cluster.api.post(f"{CORE}/nodes", victim)
+    remove_start_up_taint = {"op": "remove", "path": "/spec/taints/1"}
+
+    # `kubectl patch` reads the object first, which the remover itself does not need to do.
     account = f"{NAMESPACE}:rykte-untaint"
-    cluster.run("kubectl", "create", "clusterrole", "get-nodes", "--verb=get", "--resource=nodes")
-    mirrors.kubectl(
-        "create", "clusterrolebinding", "get-nodes", "--clusterrole=get-nodes", f"--serviceaccount={account}"
-    )
+    cluster.kubectl("create", "clusterrole", "get-nodes", "--verb=get", "--resource=nodes")
+    rykte.kubectl("create", "clusterrolebinding", "get-nodes", "--clusterrole=get-nodes", f"--serviceaccount={account}")
 
-    def remove_taint(*more: dict[str, Any]) -> str:
-        patch = json.dumps([{"op": "remove", "path": "/spec/taints/1"}, *more])
-        return error_of(
-            cluster, f"--as=system:serviceaccount:{account}", "patch", "node/victim", "--type=json", "-p", patch
-        )
+    def error_of_patch(*operations: dict[str, Any]) -> str:
+        as_remover = f"--as=system:serviceaccount:{account}"
+        return cluster.kubectl_error(as_remover, "patch", "node/victim", "--type=json", "-p", json.dumps(operations))
 
-    for path, value in {
-        "/metadata/ownerReferences": [{"apiVersion": "v1", "kind": "Namespace", "name": "none", "uid": "1"}],
-        "/metadata/labels/trusted": "yes",
-        "/metadata/labels": None,
-        "/metadata/finalizers": ["a.test/b"],
-        "/spec/unschedulable": True,
-        "/spec/taints/0/effect": "NoExecute",
-        "/spec/taints": None,
-    }.items():
-        assert "may only remove the taint" in remove_taint({"op": "add", "path": path, "value": value}), path
-    assert remove_taint() == ""
-    cluster.run("kubectl", "delete", "node/victim")
-    mirrors.kubectl("delete", "pods", "--field-selector=status.phase=Pending", "--force")
+    for attack, (path, value) in FORBIDDEN_NODE_CHANGES.items():
+        forbidden_change = {"op": "add", "path": path, "value": value}
+        assert "may only remove the taint" in error_of_patch(remove_start_up_taint, forbidden_change), attack
+    assert error_of_patch(remove_start_up_taint) == ""
+
+    # The Node has no kubelet, so a mirror's pod that was created for it would stay.
+    cluster.kubectl("delete", "node/victim", "clusterrole/get-nodes", "clusterrolebinding/get-nodes")
+    rykte.kubectl("delete", "pods", "--field-selector=status.phase=Pending", "--force")
 
 
-def test_a_remover_without_rights_is_not_rolled_out(cluster: Cluster, mirrors: Release) -> None:
-    """A new replica that can't list the nodes never gets ready, so the old ones stay."""
-    cluster.run("kubectl", "delete", "clusterrolebinding/rykte-rykte-untaint")
-    mirrors.kubectl("rollout", "restart", "deployment/rykte-untaint")
-    with pytest.raises(CommandFailed, match=r"timed out|deadline exceeded"):
-        mirrors.kubectl("rollout", "status", "deployment/rykte-untaint", "--timeout=20s")
-    status = json.loads(mirrors.kubectl("get", "deployment/rykte-untaint", "--output=json"))["status"]
-    assert (status["replicas"], status["updatedReplicas"], status["readyReplicas"]) == (3, 1, 2)
-    assert "nodes is forbidden" in mirrors.kubectl("logs", "--selector=app.kubernetes.io/component=untaint")
+# --- Upgrades that go wrong
 
 
-def test_a_mirror_with_too_little_memory(cluster: Cluster, mirrors: Release) -> None:
-    """The pod shows a crash, the commands and `helm test` name its node, and pulls go on."""
-    # With `OnDelete`, only the pod that we delete gets the new limit.
-    values = f"--set=updateStrategy.type=OnDelete,resources.requests.memory={TINY},resources.limits.memory={TINY}"
-    cluster.helm("upgrade", "rykte", str(CHART), f"--namespace={NAMESPACE}", "--reuse-values", values)
-    puller = Puller(cluster.nodes["n2"].socket, [push_data(cluster, "starved")[0]])
+def test_a_new_remover_without_rights_does_not_replace_the_old_ones(cluster: Cluster, rykte: Release) -> None:
+    ensure_autoscaled_values(rykte)
+    cluster.kubectl("delete", "clusterrolebinding/rykte-rykte-untaint")
+
     try:
-        mirrors.kubectl("delete", "pod", mirrors.pod("n2").name)
-        last_ends = partial(mirrors.kubectl, "get", "pods", "--output=jsonpath={..lastState.terminated.reason}")
-        wait_until("the pod shows a crash", lambda: "OOMKilled" in last_ends(), timeout_s=120)
-        puller.wait_for_pulls(2)
-        outcomes = puller.finish()
+        rykte.kubectl("rollout", "restart", "deployment/rykte-untaint")
+        with pytest.raises(CommandFailed, match=r"timed out|deadline exceeded"):
+            rykte.kubectl("rollout", "status", "deployment/rykte-untaint", "--timeout=20s")
+        status = json.loads(rykte.kubectl("get", "deployment/rykte-untaint", "--output=json"))["status"]
+        logs = rykte.kubectl("logs", "--selector=app.kubernetes.io/component=untaint")
     finally:
-        puller.kill()
-    assert [each for each in outcomes if not each.ok] == []
+        rykte.repeat_install()  # restores the binding
 
-    for command in ("doctor", "status", "doctor --node=n2", "status --node=n2"):
-        print(said := cluster.paste(f"kubectl rykte {command} || echo exit code $?"))
-        assert "error: container-out-of-memory: " in said
-        assert "--node" in command or "error: container-out-of-memory: n2" in said
-        assert f"Its memory limit is {TINY}." in said
-        assert "exit code 1" in said.splitlines()
+    # The two old replicas are ready, and the new replica is not.
+    assert status["replicas"] == 3
+    assert status["readyReplicas"] == 2
+    assert status["updatedReplicas"] == 1
+    assert "nodes is forbidden" in logs
+
+
+def assert_plugin_reports_lack_of_memory(cluster: Cluster, command: str, *, finding: str, limit: str) -> None:
+    output = cluster.run_shell(f"kubectl rykte {command} || echo exit code $?")
+    print(output)
+
+    assert finding in output
+    assert f"Its memory limit is {limit}." in output
+    assert "exit code 1" in output.splitlines()
+
+
+def test_a_mirror_with_too_little_memory_is_reported_and_fails_no_pull(cluster: Cluster, rykte: Release) -> None:
+    ensure_autoscaled_values(rykte)
+    limit = "40Mi"  # enough for the mirror's master process, but not for its worker
+    # With `OnDelete`, only the pod that we delete gets the new limit.
+    new_values = f"updateStrategy.type=OnDelete,resources.requests.memory={limit},resources.limits.memory={limit}"
+    rykte.start_upgrade("--reuse-values", f"--set={new_values}")
+
+    with pulling_repeatedly(cluster.nodes["n2"], push_data_image(cluster, "starved").name) as puller:
+        rykte.kubectl("delete", "pod", rykte.ready_pod_on("n2").name)
+        wait_until(
+            "the new pod has run out of memory",
+            lambda: rykte.kubectl("get", "pods", "--output=jsonpath={..lastState.terminated.reason}"),
+            satisfies=lambda reasons: "OOMKilled" in reasons,
+            timeout_s=120,
+        )
+        outcomes = finish_pulling(puller)
+
+    assert failures_among(outcomes) == []
+    for command in ("doctor", "status"):
+        finding = "error: container-out-of-memory: "
+        assert_plugin_reports_lack_of_memory(cluster, command, finding=f"{finding}n2", limit=limit)
+        assert_plugin_reports_lack_of_memory(cluster, f"{command} --node=n2", finding=finding, limit=limit)
     with pytest.raises(CommandFailed, match="\nerror: node-unreachable: n2\n") as failure:
-        mirrors.test()
+        rykte.helm_test()
     print(failure.value)
 
-    mirrors.upgrade()
+    # The usual limit brings the mirror back.
+    rykte.repeat_install()
 
 
-def test_a_mistake_in_hosts_toml(cluster: Cluster, mirrors: Release) -> None:
-    """If an upgrade can't write hosts.toml, no new mirror gets ready, and the plugin and the pod's status say why."""
-    wrong = 'containerd.hosts.additionalMirrors=["https://cache.test {typo}"]'
-    cluster.helm("upgrade", "rykte", str(CHART), f"--namespace={NAMESPACE}", "--reuse-values", f"--set-json={wrong}")
-    waits = partial(error_of, cluster, "rykte", "status", "--node=n1")
-    wait_until(
-        "the new mirror runs, and says what it waits for", lambda: "hosts.toml is not written" in waits(), timeout_s=90
-    )
-    wait_until(
-        "the doctor names the crash", lambda: "CrashLoopBackOff" in error_of(cluster, "rykte", "doctor"), timeout_s=60
-    )
-    assert "typo" in mirrors.kubectl("get", "pods", "--output=jsonpath={..terminated.message}")
-    assert not any(pod.is_ready for pod in mirrors.pods())
+def test_an_upgrade_that_cannot_write_hosts_toml_stays_unready_and_says_why(cluster: Cluster, rykte: Release) -> None:
+    ensure_autoscaled_values(rykte)
+    invalid_value = 'containerd.hosts.additionalMirrors=["https://cache.test {typo}"]'
+
+    rykte.start_upgrade("--reuse-values", f"--set-json={invalid_value}")
+
+    wait_until_plugin_fails_with(cluster, "status --node=n1", "hosts.toml is not written", timeout_s=90)
+    wait_until_plugin_fails_with(cluster, "doctor", "CrashLoopBackOff", timeout_s=60)
+    assert "typo" in rykte.kubectl("get", "pods", "--output=jsonpath={..terminated.message}")
+    assert [pod for pod in rykte.mirror_pods() if pod.is_ready] == []
 
 
-def test_a_rollback_that_deletes_the_remover(cluster: Cluster, mirrors: Release) -> None:
-    """A node that keeps the start-up taint fails `status` and the doctor. The old revision's hostPort is protected."""
+def test_after_a_rollback_that_deletes_the_remover_a_tainted_node_is_reported(cluster: Cluster, rykte: Release) -> None:
+    # Any revision with the remover will do, even a broken one, since that is what operators roll back from.
+    if "rykte-untaint" not in rykte.kubectl("get", "deployments"):
+        ensure_autoscaled_values(rykte)
+
     cluster.helm("rollback", "rykte", "1", f"--namespace={NAMESPACE}")
-    wait_until("all mirrors are ready and know each other", mirrors.stands, timeout_s=120)
-    assert error_of(cluster, "rykte", "doctor") == ""
-    cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}:NoSchedule")
-    wait_until("status fails", lambda: "blocked: n2" in error_of(cluster, "rykte", "status"), timeout_s=90)
-    print(said := error_of(cluster, "rykte", "doctor"))
-    assert "error: node-blocked: n2" in said
-    cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}-")
+    rykte.wait_until_ready()
+    assert cluster.kubectl_error("rykte", "doctor") == ""
+
+    cluster.kubectl("taint", "node", "n2", f"{TAINT}:NoSchedule")
+    try:
+        wait_until_plugin_fails_with(cluster, "status", "blocked: n2", timeout_s=90)
+        report = cluster.kubectl_error("rykte", "doctor")
+    finally:
+        cluster.kubectl("taint", "node", "n2", f"{TAINT}-")
+    print(report)
+    assert "error: node-blocked: n2" in report
+
+    # The admission policy was rolled back too, and protects the hostPort of revision 1.
     with pytest.raises(CommandFailed, match=r"Rykte uses the ports \[7950\]"):
-        apply_service(cluster, "new", REGISTRY_PORT, externalIPs=[cluster.nodes["n2"].namespace.address])
+        apply_tenants_service(cluster, "new", MIRROR_PORT, externalIPs=[cluster.nodes["n2"].namespace.address])
 
 
-def test_a_tenant_cannot_take_the_port_on_loopback(cluster: Cluster, mirrors: Release) -> None:
-    """No Service gets the mirror's hostPort as a nodePort. An older Service with the port can still be deleted."""
-    port = PORT_IN_NODE_PORT_RANGE
-    as_node_port = {"type": "NodePort", "ports": [{"port": FREE_PORT, "nodePort": port}]}
-    as_health_check = {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": port}
-    patch_older = partial(cluster.run, "kubectl", "--as=tenant", "patch", "service/older", "--type=merge", "--patch")
-    apply_service(cluster, "older", port, type="LoadBalancer")
-    mirrors.install_plain(access__hostPort=port, **AT_ONCE)
-
-    for spec in (as_node_port, as_health_check):
-        with pytest.raises(CommandFailed, match=rf"Rykte uses the ports \[{port}\]"):
-            apply_service(cluster, "new", FREE_PORT, **spec)
-    apply_service(cluster, "other", FREE_PORT, type="NodePort", ports=[{"port": port, "nodePort": port + 1}])
-
-    patch_older(json.dumps({"metadata": {"labels": {"a": "b"}, "finalizers": ["a.test/b"]}}))
-    cluster.run("kubectl", "delete", "service/older", "service/other", "--wait=false")
-    patch_older(json.dumps({"metadata": {"finalizers": None}}))
-    assert "NotFound" in error_of(cluster, "get", "service/older")
-    mirrors.install_plain(**AT_ONCE)
+# --- Other values of the chart
 
 
-def test_a_namespace_with_rules(cluster: Cluster, mirrors: Release) -> None:
-    """A LimitRange accepts the mirrors. Under a ResourceQuota, the test passes and the uninstall restores all files."""
-    minimum = {"metadata": {"name": "min"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "10m"}}]}}
-    cluster.api.post(f"{CORE}/namespaces/{NAMESPACE}/limitranges", minimum)
-    mirrors.kubectl("create", "quota", "all", "--hard=requests.cpu=4,requests.memory=8Gi,limits.memory=16Gi")
-    mirrors.restart()
-    mirrors.test()
-    mirrors.uninstall()
-    left = [file for node in cluster.nodes.values() for file in node.certs.glob("*/hosts.toml")]
-    assert [file for file in left if str(REGISTRY_PORT) in file.read_text()] == []
-    assert not cluster.run("kubectl", "get", "validatingadmissionpolicies", "--output=name")
+def test_a_tenant_cannot_take_the_port_on_loopback(cluster: Cluster, rykte: Release) -> None:
+    """kube-proxy serves a nodePort on loopback too, so no Service may have the mirror's hostPort as a nodePort."""
+    host_port = 30020  # in the range of nodePorts, unlike the default
+    rykte.ensure_installed(HOST_PORT_ON_ALL_ADDRESSES)
+    apply_tenants_service(cluster, "older", host_port, type="LoadBalancer")
+
+    rykte.install(BASE_VALUES | {"access.hostPort": host_port})
+
+    as_node_port = {"type": "NodePort", "ports": [{"port": TENANT_PORT, "nodePort": host_port}]}
+    as_health_check = {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": host_port}
+    for spec_fields in (as_node_port, as_health_check):
+        with pytest.raises(CommandFailed, match=rf"Rykte uses the ports \[{host_port}\]"):
+            apply_tenants_service(cluster, "new", TENANT_PORT, **spec_fields)
+
+    # A Service may have that number on its cluster IP, with another nodePort.
+    harmless_ports = [{"port": host_port, "nodePort": host_port + 1}]
+    apply_tenants_service(cluster, "harmless", TENANT_PORT, type="NodePort", ports=harmless_ports)
+
+    # A Service that had the port before the upgrade can still be changed. Otherwise a finalizer would keep it for ever.
+    def patch_older_service(metadata: dict[str, Any]) -> None:
+        patch = json.dumps({"metadata": metadata})
+        cluster.kubectl("--as=tenant", "patch", "service/older", "--type=merge", "--patch", patch)
+
+    patch_older_service({"labels": {"a": "b"}, "finalizers": ["a.test/b"]})
+    cluster.kubectl("delete", "service/older", "service/harmless", "--wait=false")
+    patch_older_service({"finalizers": None})
+    assert "NotFound" in cluster.kubectl_error("get", "service/older")
 
 
-def test_an_air_gap_stays_closed(cluster: Cluster, mirrors: Release) -> None:
-    """No pull gets to the registry while the pods of an air gap are replaced, or while there are none."""
-    mirrors.install_plain(containerd__hosts__upstream=False, **AT_ONCE)
-    image, layer = push_data(cluster, "outside")
-    puller = Puller(cluster.nodes["n2"].socket, [image])
+@contextmanager
+def limit_range_and_quota(cluster: Cluster, rykte: Release) -> Iterator[None]:
+    """During the block, each container in the release's namespace needs requests, a memory limit and some CPU."""
+    limit_range = {"metadata": {"name": "min"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "10m"}}]}}
+    cluster.api.post(f"{NAMESPACE_PATH}/limitranges", limit_range)
+    rykte.kubectl("create", "quota", "all", "--hard=requests.cpu=4,requests.memory=8Gi,limits.memory=16Gi")
     try:
-        mirrors.turn_off()
-        puller.wait_for_pulls(2)  # the second one has begun after the pod has gone
-        mirrors.turn_on()
-        outcomes = puller.finish()
+        yield
     finally:
-        puller.kill()
-    assert [each for each in outcomes if each.ok] == []
-    assert cluster.sent_bytes(layer) == 0
+        rykte.kubectl("delete", "limitrange/min", "quota/all")
 
 
-def test_the_namespace_is_deleted(cluster: Cluster, mirrors: Release, certs_before: dict[str, object]) -> None:
-    """With the default values, no hook is needed to leave certs.d as it was, and no pull fails meanwhile."""
-    mirrors.install_plain(**AT_ONCE)
+def test_a_limit_range_and_a_quota_admit_the_mirrors_the_test_and_the_uninstall(
+    cluster: Cluster, rykte: Release
+) -> None:
+    rykte.ensure_installed(BASE_VALUES)
+
+    with limit_range_and_quota(cluster, rykte):
+        rykte.restart_mirrors()
+        rykte.helm_test()
+        rykte.uninstall()
+
+    hosts_files = [file for node in cluster.nodes.values() for file in node.certs_dir.glob("*/hosts.toml")]
+    assert [file for file in hosts_files if str(MIRROR_PORT) in file.read_text()] == []
+    assert cluster.kubectl("get", "validatingadmissionpolicies", "--output=name") == ""
+
+
+def test_a_limit_range_and_a_quota_admit_a_new_install(cluster: Cluster, rykte: Release) -> None:
+    rykte.ensure_uninstalled()
+
+    with limit_range_and_quota(cluster, rykte):
+        rykte.install(AIR_GAP)  # any values would do, and these save the next test a restart
+
+    assert {pod.node for pod in rykte.mirror_pods() if pod.is_ready} == cluster.nodes.keys()
+
+
+def test_an_air_gap_stays_closed_while_the_mirrors_stop_and_start(cluster: Cluster, rykte: Release) -> None:
+    rykte.ensure_installed(AIR_GAP)
+    image = push_data_image(cluster, "outside")  # only the registry has it
+
+    with pulling_repeatedly(cluster.nodes["n2"], image.name) as puller:
+        rykte.turn_off()
+        puller.wait_for_pulls(2)  # the second pull has begun after the mirror has gone
+        rykte.turn_on()
+        outcomes = puller.finish()
+
+    assert [outcome for outcome in outcomes if outcome.ok] == []
+    assert cluster.sent_bytes(image.layer) == 0
+
+
+def test_deleting_the_namespace_restores_certs_d_and_fails_no_pull(
+    cluster: Cluster, rykte: Release, original_certs_dirs: CertsDirs
+) -> None:
+    """Helm's uninstall hook does not run then. With the default values, each pod cleans up when it stops."""
+    rykte.ensure_installed(BASE_VALUES)
     for node in cluster.nodes.values():
-        wait_until("the registries of the node's images have their files", (node.certs / VENDOR).exists, timeout_s=30)
+        wait_for_hosts_toml(node, VENDOR_REGISTRY)
 
-    puller = Puller(cluster.nodes["n2"].socket, [push_data(cluster, "meanwhile")[0]])
-    try:
-        cluster.run("kubectl", "delete", "namespace", NAMESPACE, "--wait=false")
-        wait_until("all mirrors are gone", lambda: not mirrors.pods(), timeout_s=60)
-        puller.wait_for_pulls(2)
-        outcomes = puller.finish()
-    finally:
-        puller.kill()
-    assert [each for each in outcomes if not each.ok] == []
-    assert {name: files(node.certs) for name, node in cluster.nodes.items()} == {
-        name: certs_before[name] for name in cluster.nodes
-    }
+    with pulling_repeatedly(cluster.nodes["n2"], push_data_image(cluster, "meanwhile").name) as puller:
+        cluster.kubectl("delete", "namespace", NAMESPACE, "--wait=false")
+        rykte.wait_until_mirrors_are_gone()
+        outcomes = finish_pulling(puller)
+
+    assert failures_among(outcomes) == []
+    assert read_certs_dirs(cluster) == {name: original_certs_dirs[name] for name in cluster.nodes}

@@ -4,7 +4,6 @@ This is the presubmit's only test on Kubernetes. The steps build on each other, 
 """
 
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
 
@@ -13,8 +12,8 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.release import Release
 from lab.nodes import leftovers
 from lab.nodes.containerd import LTS
-from lab.waiting import wait_until
-from tests.e2e.test_cluster import assert_nothing_is_left, files, pushed, upstream_blocked
+from tests.e2e.certs_dirs import CertsDirs, assert_uninstall_left_nothing
+from tests.e2e.workloads import push_runnable_image, registry_refusing
 
 NODES = ("n1", "n2")
 
@@ -26,29 +25,47 @@ def cluster() -> Iterator[Cluster]:
     assert leftovers.remains(cluster.name) == {}
 
 
-def test_from_install_to_uninstall(cluster: Cluster) -> None:
-    """With the chart's defaults, a pod starts from a peer's copy, an upgrade keeps the key, and nothing is left."""
-    mirrors = Release(cluster, build_image(cluster.directory))
-    runtimes = mirrors.kubectl("get", "nodes", "--output=jsonpath={..containerRuntimeVersion}").split()
-    assert [each.replace("://", "-").rpartition(".")[0] for each in runtimes] == [LTS] * len(NODES), runtimes
-    certs_before = {name: files(node.certs) for name, node in cluster.nodes.items()}
-    mirrors.install_plain()
-    read_key = partial(mirrors.kubectl, "get", "secret/rykte-gossip", "--output=jsonpath={.data.keys}")
-    key = read_key()
-    assert key
+def assert_nodes_run_the_long_term_release_of_containerd(cluster: Cluster) -> None:
+    runtimes = cluster.kubectl("get", "nodes", "--output=jsonpath={..containerRuntimeVersion}").split()
 
-    image = pushed(cluster, "workload")
+    # The kubelet says `containerd://2.3.8` for the lab's `containerd-2.3`.
+    series = [runtime.replace("://", "-").rpartition(".")[0] for runtime in runtimes]
+    assert series == [LTS] * len(NODES), runtimes
+
+
+def start_a_pod_from_a_peers_copy(cluster: Cluster, rykte: Release) -> None:
+    image = push_runnable_image(cluster, "workload").name
     cluster.run_pod("first", "n1", image)
-    wait_until("the pod on n1 runs", partial(cluster.pod_runs, "first"), timeout_s=60)
-    with upstream_blocked(cluster, refusing=NODES):
+    cluster.wait_for_pod("first")
+
+    with registry_refusing(cluster, NODES):
         cluster.run_pod("second", "n2", image)
-        wait_until("the pod on n2 runs without the registry", partial(cluster.pod_runs, "second"), timeout_s=60)
-    assert mirrors.bytes_from_peers("n2") > 0
+        cluster.wait_for_pod("second")
 
-    pods_before = {pod.name for pod in mirrors.pods()}
-    mirrors.install_plain(podAnnotations={"round": "2"})
-    assert pods_before.isdisjoint(pod.name for pod in mirrors.pods())
-    assert read_key() == key
+    assert rykte.bytes_from_peers("n2") > 0
 
-    mirrors.uninstall()
-    assert_nothing_is_left(cluster, certs_before)
+
+def replace_all_mirrors_by_an_upgrade(rykte: Release) -> None:
+    old_pods = rykte.mirror_pod_names()
+
+    rykte.install({"podAnnotations": {"round": "2"}})
+
+    assert rykte.mirror_pod_names().isdisjoint(old_pods)
+
+
+def test_from_install_to_uninstall(cluster: Cluster, original_certs_dirs: CertsDirs) -> None:
+    """With the chart's defaults, a pod starts from a peer's copy, an upgrade keeps the key, and nothing is left."""
+    assert_nodes_run_the_long_term_release_of_containerd(cluster)
+    rykte = Release(cluster, build_image(cluster.directory))
+
+    rykte.install()
+    keys = rykte.read_gossip_keys()
+    assert keys
+
+    start_a_pod_from_a_peers_copy(cluster, rykte)
+
+    replace_all_mirrors_by_an_upgrade(rykte)
+    assert rykte.read_gossip_keys() == keys
+
+    rykte.uninstall()
+    assert_uninstall_left_nothing(cluster, original_certs_dirs)

@@ -1,4 +1,12 @@
-"""Clients of the API server, tested with a real one: elections by a Lease, missing rights, and `rykte untaint`."""
+"""Rykte's clients of the API server, with a real server but without a cluster. The unit tests use a fake.
+
+- `app/bootstrap/lease.py`: mirrors compete for a Lease. Its holder, the *leader*, writes its address into the Lease,
+  and the others join the gossip through that address.
+- `app/kubernetes/api.py` and `zone.py`: tokens, errors, and a node's zone.
+- `rykte untaint`, the *remover*, which takes the start-up taint off a node once the node's mirror is ready.
+
+The tests share one server, and each uses a namespace or Nodes of its own.
+"""
 
 import os
 import random
@@ -8,7 +16,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 import pytest
@@ -21,334 +29,418 @@ from app.bootstrap.loop import Bootstrap
 from app.kubernetes.api import ACCOUNT, Conflict, KubernetesApi, KubernetesError, Resource
 from app.kubernetes.zone import ZonePoller
 from lab.fakes.kubernetes import lease_path
-from lab.loopback.engines import PORT, fresh_host, make_engine, wait
+from lab.kubernetes.api import CORE
+from lab.loopback.engines import PORT as GOSSIP_PORT
+from lab.loopback.engines import fresh_host, make_engine
+from lab.waiting import wait_until, wait_until_equal
 from tests.contracts.membership import Recorder
-from tests.e2e.api_server import ApiServer
+from tests.e2e.api_server import RBAC, ApiServer
 
-# A test kills a node that is sending a request to the API server. Only the garbage collector closes the node's socket.
+# A test kills a mirror that is sending a request to the API server. Only the garbage collector closes its socket.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket object:ResourceWarning")
 
-_GROUP = "coordination.k8s.io"
-#: The RBAC rules that a node needs for the Lease. The right to create can't be limited to one name.
-_RULES: tuple[dict[str, Any], ...] = (
-    {"apiGroups": [_GROUP], "resources": ["leases"], "verbs": ["create"]},
-    {"apiGroups": [_GROUP], "resources": ["leases"], "resourceNames": ["rykte"], "verbs": ["get", "update"]},
+#: Leaves room for a Lease to expire, or for a client's pause after an error.
+TIMEOUT_S = 30
+LEASE_DURATION_S = 10
+#: The RBAC rules that a mirror needs for the Lease. The right to create can't be limited to one name.
+LEASE_RULES: tuple[dict[str, Any], ...] = (
+    {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["create"]},
+    {
+        "apiGroups": ["coordination.k8s.io"],
+        "resources": ["leases"],
+        "resourceNames": ["rykte"],
+        "verbs": ["get", "update"],
+    },
 )
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[ApiServer]:
-    """One API server for all tests. Each test has its own namespace."""
     with ApiServer() as server:
         yield server
 
 
-class _Line:
-    """A client for the API server that fails while `is_cut` is set."""
+def lease_in(namespace: str) -> Resource:
+    return Resource("leases", "rykte", namespace)
+
+
+def read_lease_spec(server: ApiServer, namespace: str) -> dict[str, Any]:
+    return server.request("GET", lease_path(namespace, "rykte"))["spec"]
+
+
+# --- Elections
+
+
+class DisconnectableApi:
+    """Passes requests on to a real client, or fails them once `is_disconnected` is set."""
 
     def __init__(self, api: KubernetesApi) -> None:
         self._api = api
-        self.is_cut = False
+        self.is_disconnected = False
 
     def get(self, resource: Resource) -> dict[str, Any] | None:
-        self._check()
+        self._raise_if_disconnected()
         return self._api.get(resource)
 
     def create(self, resource: Resource, document: dict[str, Any]) -> dict[str, Any]:
-        self._check()
+        self._raise_if_disconnected()
         return self._api.create(resource, document)
 
     def replace(self, resource: Resource, document: dict[str, Any]) -> dict[str, Any]:
-        self._check()
+        self._raise_if_disconnected()
         return self._api.replace(resource, document)
 
-    def _check(self) -> None:
-        if self.is_cut:
-            raise KubernetesError("the line is cut")
+    def _raise_if_disconnected(self) -> None:
+        if self.is_disconnected:
+            raise KubernetesError("the test has disconnected this client")
 
 
-class _Node:
-    """A node with an engine and a bootstrap loop that uses a Lease."""
+class Candidate:
+    """The parts of a mirror that compete for the Lease and join the gossip. They run inside a `with` block."""
 
-    def __init__(self, name: str, server: ApiServer, account: Path, place: Resource) -> None:
+    def __init__(self, name: str, server: ApiServer, account: Path, namespace: str) -> None:
+        host = fresh_host()
         self.name = name
-        self.host = fresh_host()
-        self.engine = make_engine(name, self.host)
-        self.line = _Line(KubernetesApi(server.url, account))
-        self.election = Election(name, lambda: (self.host, PORT))
-        rng = random.Random(name)
-        self.lease = LeaseBootstrapper(self.line, place, self.election, is_candidate=lambda: True, clock=time.monotonic)
-        self.loop = Bootstrap(self.engine, self.lease, rng=rng, clock=time.monotonic)
+        #: What the candidate writes into the Lease when it leads.
+        self.identity = f"{name}@{host}:{GOSSIP_PORT}"
 
-    def __enter__(self) -> "_Node":
-        self.engine.start(Recorder())
-        self.loop.start()
+        self._api = DisconnectableApi(KubernetesApi(server.url, account))
+        self._election = Election(name, lambda: (host, GOSSIP_PORT))
+        self.bootstrapper = LeaseBootstrapper(
+            self._api, lease_in(namespace), self._election, is_candidate=lambda: True, clock=time.monotonic
+        )
+        self._engine = make_engine(name, host)
+        self._bootstrap = Bootstrap(self._engine, self.bootstrapper, rng=random.Random(name), clock=time.monotonic)
+
+    def __enter__(self) -> Self:
+        self._engine.start(Recorder())
+        self._bootstrap.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self.crash()
 
-    def crash(self) -> None:
-        """Stop the node like a crash: it does not release the Lease."""
-        self.line.is_cut = True
-        self.leave()
+    def __repr__(self) -> str:
+        return self.name
+
+    def is_leader(self) -> bool:
+        return self._election.is_holder
+
+    def member_names(self) -> set[str]:
+        return {member.name for member in self._engine.members() if member.state.takes_part}
 
     def leave(self) -> None:
-        """Stop the node. If it has the Lease, it gives it up."""
-        self.loop.stop()
-        self.engine.stop()
+        """Stop. A leader gives up its Lease."""
+        self._bootstrap.stop()
+        self._engine.stop()
 
-    def sees(self, *nodes: "_Node") -> bool:
-        present = {each.name for each in self.engine.members() if each.state.takes_part}
-        return present == {each.name for each in nodes}
-
-    def leads(self) -> bool:
-        return self.election.is_holder
+    def crash(self) -> None:
+        """Stop without giving up the Lease."""
+        self._api.is_disconnected = True
+        self.leave()
 
 
-def _nodes(stack: ExitStack, server: ApiServer, namespace: str, count: int) -> list[_Node]:
-    account = server.account(namespace, "rykte", *_RULES)
-    place = Resource("leases", "rykte", namespace)
-    return [stack.enter_context(_Node(f"{namespace}-{number}", server, account, place)) for number in range(count)]
+def names_of(candidates: list[Candidate]) -> set[str]:
+    return {candidate.name for candidate in candidates}
 
 
-def _leader(nodes: list[_Node]) -> _Node:
-    wait(lambda: any(each.leads() for each in nodes))
-    (leader,) = (each for each in nodes if each.leads())
+@contextmanager
+def three_joined_candidates(server: ApiServer, namespace: str) -> Iterator[list[Candidate]]:
+    """Start three candidates at the same time, and wait until each of them sees all three."""
+    account = server.create_account(namespace, "rykte", *LEASE_RULES)
+    candidates = [Candidate(f"{namespace}-{number}", server, account, namespace) for number in range(3)]
+    with ExitStack() as stack:
+        for candidate in candidates:
+            stack.enter_context(candidate)
+        wait_until_equal(
+            "the members that each candidate sees",
+            lambda: [candidate.member_names() for candidate in candidates],
+            [names_of(candidates)] * 3,
+            timeout_s=TIMEOUT_S,
+        )
+        yield candidates
+
+
+def wait_for_single_leader(candidates: list[Candidate]) -> Candidate:
+    (leader,) = wait_until(
+        f"one of {candidates} leads",
+        lambda: [candidate for candidate in candidates if candidate.is_leader()],
+        timeout_s=TIMEOUT_S,
+    )
     return leader
 
 
-def test_nodes_find_each_other_by_the_lease(server: ApiServer) -> None:
-    """Three nodes start at the same time. One of them gets the Lease, and all form one cluster."""
-    with ExitStack() as stack:
-        nodes = _nodes(stack, server, "found", 3)
-        wait(lambda: all(each.sees(*nodes) for each in nodes))
-        leader = _leader(nodes)
-        spec = server.admin("GET", lease_path("found", "rykte"))["spec"]
-        assert spec["holderIdentity"] == f"{leader.name}@{leader.host}:{PORT}"
-        assert (spec["leaseDurationSeconds"], spec["leaseTransitions"]) == (10, 0)
+def wait_for_successor(candidates: list[Candidate], old_leader: Candidate) -> Candidate:
+    started_at = time.monotonic()
+    successor = wait_for_single_leader([candidate for candidate in candidates if candidate is not old_leader])
+    print(f"another candidate leads after {time.monotonic() - started_at:.1f} s")
+    return successor
 
 
-def test_leader_crashes(server: ApiServer) -> None:
-    """If the leader crashes, another node gets the Lease, and new nodes join it."""
-    with ExitStack() as stack:
-        nodes = _nodes(stack, server, "lost", 3)
-        wait(lambda: all(each.sees(*nodes) for each in nodes))
-        leader = _leader(nodes)
+def test_mirrors_that_start_together_elect_one_leader_and_form_one_cluster(server: ApiServer) -> None:
+    with three_joined_candidates(server, "found") as candidates:
+        leader = wait_for_single_leader(candidates)
+        lease = read_lease_spec(server, "found")
+
+    assert lease["holderIdentity"] == leader.identity
+    assert lease["leaseDurationSeconds"] == LEASE_DURATION_S
+    assert lease["leaseTransitions"] == 0
+
+
+def test_after_the_leaders_crash_a_new_mirror_joins_through_the_successor(server: ApiServer) -> None:
+    with three_joined_candidates(server, "lost") as candidates:
+        leader = wait_for_single_leader(candidates)
+
         leader.crash()
-        gone_at = time.monotonic()
-        rest = [each for each in nodes if each is not leader]
-        follower = _leader(rest)
-        # How long this takes: the Lease expires after 10 s, and the other nodes read it every 2 s.
-        print(f"another led after {time.monotonic() - gone_at:.1f} s")
-        account = server.account("lost", "late", *_RULES)
-        late = stack.enter_context(_Node("late", server, account, Resource("leases", "rykte", "lost")))
-        wait(lambda: late.sees(late, *rest))
-        assert follower.leads()
+        successor = wait_for_successor(candidates, leader)  # the others read the Lease every 2 s, until it expires
+
+        survivors = names_of(candidates) - {leader.name}
+        with Candidate("late", server, server.create_account("lost", "late", *LEASE_RULES), "lost") as late:
+            wait_until_equal("the new mirror's members", late.member_names, {"late", *survivors}, timeout_s=TIMEOUT_S)
+            assert successor.is_leader()
 
 
-def test_leader_leaves(server: ApiServer) -> None:
-    """A leader that leaves gives up its Lease, so another node gets it at once."""
-    with ExitStack() as stack:
-        nodes = _nodes(stack, server, "left", 3)
-        wait(lambda: all(each.sees(*nodes) for each in nodes))
-        leader = _leader(nodes)
+def test_a_leader_that_leaves_gives_up_its_lease_at_once(server: ApiServer) -> None:
+    with three_joined_candidates(server, "left") as candidates:
+        leader = wait_for_single_leader(candidates)
+
         leader.leave()
-        spec = server.admin("GET", lease_path("left", "rykte"))["spec"]
-        assert spec.get("holderIdentity") != f"{leader.name}@{leader.host}:{PORT}"
-        left_at = time.monotonic()
-        _leader([each for each in nodes if each is not leader])
-        print(f"another led after {time.monotonic() - left_at:.1f} s")
-        spec = server.admin("GET", lease_path("left", "rykte"))["spec"]
-        assert (spec["leaseDurationSeconds"], spec["leaseTransitions"]) == (10, 1)
+
+        assert read_lease_spec(server, "left").get("holderIdentity") != leader.identity
+        wait_for_successor(candidates, leader)
+        lease = read_lease_spec(server, "left")
+        assert lease["leaseDurationSeconds"] == LEASE_DURATION_S
+        assert lease["leaseTransitions"] == 1
 
 
-def test_api_server_is_down(server: ApiServer) -> None:
-    """If the API server is down for longer than a Lease is valid, no member is lost, and the same node leads
-    afterwards.
-    """
-    with ExitStack() as stack:
-        nodes = _nodes(stack, server, "away", 3)
-        wait(lambda: all(each.sees(*nodes) for each in nodes))
-        leader = _leader(nodes)
+def test_an_outage_longer_than_the_lease_changes_neither_the_members_nor_the_leader(server: ApiServer) -> None:
+    with three_joined_candidates(server, "away") as candidates:
+        leader = wait_for_single_leader(candidates)
+
         server.stop()
         try:
-            down_at = time.monotonic()
-            wait(lambda: time.monotonic() - down_at > 12.0)
-            assert all(each.sees(*nodes) for each in nodes)
+            time.sleep(LEASE_DURATION_S + 2)
+            for candidate in candidates:
+                assert candidate.member_names() == names_of(candidates)
             with pytest.raises(BootstrapError, match=r"API server at .* can't be reached \(connection refused\)"):
-                leader.lease.addresses()
+                leader.bootstrapper.addresses()
         finally:
             server.start()
-        wait(leader.leads)
-        assert all(each.sees(*nodes) for each in nodes)
-        assert server.admin("GET", lease_path("away", "rykte"))["spec"]["leaseTransitions"] == 0
+
+        wait_until(f"{leader} leads again", leader.is_leader, timeout_s=TIMEOUT_S)
+        for candidate in candidates:
+            assert candidate.member_names() == names_of(candidates)
+        assert read_lease_spec(server, "away")["leaseTransitions"] == 0
 
 
-def test_missing_rights(server: ApiServer) -> None:
-    """If a right is missing, the log names the rule. When the rule exists, the node continues without a restart."""
-    account = server.account("rights", "rykte")
-    with capture_logs() as lines, _Node("rights-0", server, account, Resource("leases", "rykte", "rights")) as alone:
-        wait(lambda: any(line["event"] == "bootstrap failed" for line in lines))
-        (line,) = [line for line in lines if line["event"] == "bootstrap failed"]
-        assert (
-            'cannot get resource "leases" in API group "coordination.k8s.io" in the namespace "rights"'
-            in (line["reason"])
+def test_the_log_names_a_missing_rule_and_the_mirror_goes_on_once_the_rule_exists(server: ApiServer) -> None:
+    account_without_rules = server.create_account("rights", "rykte")
+
+    with capture_logs() as lines, Candidate("rights-0", server, account_without_rules, "rights") as candidate:
+        (reason,) = wait_until(
+            "the log says `bootstrap failed`",
+            lambda: [line["reason"] for line in lines if line["event"] == "bootstrap failed"],
+            timeout_s=TIMEOUT_S,
         )
-        assert "resources: [leases], resourceNames: [rykte], verbs: [get]}" in line["reason"]
-        roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/rights/roles/rykte"
-        role = server.admin("GET", roles)
-        server.admin("PUT", roles, {**role, "rules": list(_RULES)})
-        wait(alone.leads)
+        assert 'cannot get resource "leases" in API group "coordination.k8s.io" in the namespace "rights"' in reason
+        assert "resources: [leases], resourceNames: [rykte], verbs: [get]}" in reason
+
+        role_path = f"{RBAC}/namespaces/rights/roles/rykte"
+        server.request("PUT", role_path, server.request("GET", role_path) | {"rules": list(LEASE_RULES)})
+        wait_until("the candidate leads", candidate.is_leader, timeout_s=TIMEOUT_S)
 
 
-def test_invalid_token(server: ApiServer) -> None:
-    """With an invalid token, a request fails. The next one reads the file again, since the kubelet replaces it."""
-    account = server.account("token", "rykte", *_RULES)
-    place, good = Resource("leases", "rykte", "token"), (account / "token").read_text()
+# --- The client
+
+
+def test_after_an_invalid_token_the_next_request_reads_the_file_again(server: ApiServer) -> None:
+    """The kubelet replaces a pod's token from time to time."""
+    account = server.create_account("token", "rykte", *LEASE_RULES)
     api = KubernetesApi(server.url, account)
-    (account / "token").write_text("spoilt")
+    token_file = account / "token"
+    valid_token = token_file.read_text()
+
+    token_file.write_text("spoilt")
     with pytest.raises(KubernetesError, match=r"HTTP 401 \(Unauthorized\)"):
-        api.get(place)
-    (account / "token").write_text(good)
-    assert api.get(place) is None
+        api.get(lease_in("token"))
+
+    token_file.write_text(valid_token)
+    assert api.get(lease_in("token")) is None  # the request works, and there is no Lease
 
 
-def test_fake_is_as_strict_as_the_server(server: ApiServer) -> None:
-    """The real API server refuses the same requests as `lab/fakes/kubernetes.py`, with the same status."""
-    account = server.account("strict", "rykte", *_RULES)
-    place = Resource("leases", "rykte", "strict")
-    api = KubernetesApi(server.url, account)
-    kind = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "rykte"}}
-    for time_text in ("2026-11-24T10:00:00Z", "2026-11-24T10:00:00.123Z", "2026-11-24T10:00:00.123456"):
+def test_the_server_refuses_the_same_requests_as_the_fake(server: ApiServer) -> None:
+    """`lab/fakes/kubernetes.py` imitates each of these rules, with the same status."""
+    api = KubernetesApi(server.url, server.create_account("strict", "rykte", *LEASE_RULES))
+    resource = lease_in("strict")
+    new_lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "rykte"}}
+
+    # A time needs six decimals and a time zone.
+    for invalid_time in ("2026-11-24T10:00:00Z", "2026-11-24T10:00:00.123Z", "2026-11-24T10:00:00.123456"):
         with pytest.raises(KubernetesError, match="HTTP 400"):
-            api.create(place, {**kind, "spec": {"renewTime": time_text}})
-    made = api.create(place, {**kind, "spec": {"holderIdentity": "a", "renewTime": "2026-11-24T10:00:00.000000Z"}})
+            api.create(resource, new_lease | {"spec": {"renewTime": invalid_time}})
+    valid_spec = {"holderIdentity": "a", "renewTime": "2026-11-24T10:00:00.000000Z"}
+    stored = api.create(resource, new_lease | {"spec": valid_spec})
+
+    # An object can be created only once.
     with pytest.raises(Conflict):
-        api.create(place, kind)
+        api.create(resource, new_lease)
+
+    # An update needs a `resourceVersion`.
     with pytest.raises(KubernetesError, match="HTTP 422"):
-        api.replace(place, {**kind, "spec": {"holderIdentity": "b"}})
-    assert api.replace(place, made)["metadata"]["resourceVersion"] == made["metadata"]["resourceVersion"]
-    api.replace(place, {**made, "spec": {"holderIdentity": "b"}})
+        api.replace(resource, new_lease | {"spec": {"holderIdentity": "b"}})
+
+    # An update that changes nothing keeps the version.
+    assert api.replace(resource, stored)["metadata"]["resourceVersion"] == stored["metadata"]["resourceVersion"]
+
+    # After a real change, that version is outdated.
+    api.replace(resource, stored | {"spec": {"holderIdentity": "b"}})
     with pytest.raises(Conflict):
-        api.replace(place, {**made, "spec": {"holderIdentity": "c"}})
+        api.replace(resource, stored | {"spec": {"holderIdentity": "c"}})
 
 
-def test_node_labels(server: ApiServer) -> None:
-    """The right to get nodes is enough to read the zone."""
-    account = server.account(
-        "zone", "zone", {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}, cluster=True
+def test_the_right_to_get_nodes_is_enough_to_read_the_zone(server: ApiServer) -> None:
+    get_nodes = {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}
+    account = server.create_account("zone", "zone", get_nodes, cluster_wide=True)
+    server.request(
+        "POST", f"{CORE}/nodes", {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}}
     )
-    server.admin("POST", "/api/v1/nodes", {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}})
-    found = dict[str, str]()
-    follower = ZonePoller(KubernetesApi(server.url, account), Resource("nodes", "n1"), found.update)
-    wait(lambda: follower.poll() > 0 and found == {"zone": "a"})
-    follower.stop()
+    announced_tags: dict[str, str] = {}
+    poller = ZonePoller(KubernetesApi(server.url, account), Resource("nodes", "n1"), announced_tags.update)
+
+    def poll_and_read_tags() -> dict[str, str]:
+        pause_s = poller.poll()
+        assert pause_s > 0
+        return announced_tags
+
+    # The new rule can need a moment to take effect.
+    wait_until_equal("the tags for the gossip", poll_and_read_tags, {"zone": "a"}, timeout_s=TIMEOUT_S)
+    poller.stop()
 
 
-_TAINT = {"key": "rykte.test/not-ready", "effect": "NoSchedule"}
-_OTHER_TAINT = {"key": "other", "effect": "NoSchedule"}
-_READY = {"conditions": [{"type": "Ready", "status": "True"}]}
+# --- The remover
+
+START_UP_TAINT = {"key": "rykte.test/not-ready", "effect": "NoSchedule"}
+OTHER_TAINT = {"key": "other", "effect": "NoSchedule"}
+READY_STATUS = {"conditions": [{"type": "Ready", "status": "True"}]}
 
 
-class _Pool:
-    """Nodes with the start-up taint, and their mirrors. Only the namespace `pool` has pods."""
+class NodePool:
+    """Nodes with the start-up taint, the pods on them, and replicas of the remover. All pods are in `pool`."""
 
     def __init__(self, server: ApiServer) -> None:
         self._server = server
-        rules = {"nodes": ["list", "watch", "patch"], "events": ["create", "list", "watch"], "pods": ["list", "watch"]}
-        granted = ({"apiGroups": [""], "resources": [kind], "verbs": verbs} for kind, verbs in rules.items())
-        self._account = server.account("pool", "untaint", *granted, cluster=True)
+        rules = [
+            {"apiGroups": [""], "resources": ["nodes"], "verbs": ["list", "watch", "patch"]},
+            {"apiGroups": [""], "resources": ["events"], "verbs": ["create", "list", "watch"]},
+            {"apiGroups": [""], "resources": ["pods"], "verbs": ["list", "watch"]},
+        ]
+        self._account = server.create_account("pool", "untaint", *rules, cluster_wide=True)
 
     @contextmanager
-    def remover(self, timeout_s: int) -> Iterator["subprocess.Popen[bytes]"]:
-        """Run `rykte untaint` with the files and variables of a pod."""
+    def running_remover(self, *, timeout_s: int) -> Iterator["subprocess.Popen[bytes]"]:
+        """Run `rykte untaint` with the files and variables of a pod. It waits `timeout_s` for a node's mirror."""
         url = urlsplit(self._server.url)
-        variables = {"KUBERNETES_SERVICE_HOST": url.hostname, "KUBERNETES_SERVICE_PORT": str(url.port)}
-        as_pod = f'mount -t tmpfs run /run && mkdir -p {ACCOUNT.parent} && ln -s "$0" {ACCOUNT} && exec "$@"'
-        words = [f"--key={_TAINT['key']}", "--namespace=pool", "--label=role=mirror", f"--timeout={timeout_s}"]
-        command = [
-            "unshare",
-            "--mount",
-            "sh",
-            "-c",
-            as_pod,
-            self._account,
-            sys.executable,
-            "-m",
-            "app",
-            "untaint",
-            *words,
+        environment = os.environ | {
+            "KUBERNETES_SERVICE_HOST": str(url.hostname),
+            "KUBERNETES_SERVICE_PORT": str(url.port),
+        }
+        # In a mount namespace of its own, the process finds its account at the path that a pod has.
+        script = f'mount -t tmpfs run /run && mkdir -p {ACCOUNT.parent} && ln -s {self._account} {ACCOUNT} && exec "$@"'
+        as_in_pod = ["unshare", "--mount", "sh", "-c", script, "sh"]
+        options = [
+            f"--key={START_UP_TAINT['key']}",
+            "--namespace=pool",
+            "--label=role=mirror",
+            f"--timeout={timeout_s}",
         ]
-        with subprocess.Popen(command, env=os.environ | variables) as process:
+
+        command = [*as_in_pod, sys.executable, "-m", "app", "untaint", *options]
+        with subprocess.Popen(command, env=environment) as process:
             try:
                 yield process
             finally:
                 process.kill()
 
     def add_node(self, name: str) -> None:
-        taints = [_TAINT, _OTHER_TAINT, {**_TAINT, "effect": "NoExecute"}]
-        node = {"metadata": {"name": name}, "spec": {"taints": taints}, "status": _READY}
-        self._server.admin("POST", "/api/v1/nodes", node)
+        """Add a ready node that has the start-up taint with two effects, and another taint."""
+        taints = [START_UP_TAINT, OTHER_TAINT, START_UP_TAINT | {"effect": "NoExecute"}]
+        node = {"metadata": {"name": name}, "spec": {"taints": taints}, "status": READY_STATUS}
+        self._server.request("POST", f"{CORE}/nodes", node)
 
-    def add_pod(self, node: str, role: str = "mirror") -> None:
-        """Add a pod that is ready."""
+    def add_ready_pod(self, node: str, *, role: str) -> None:
+        pods = f"{CORE}/namespaces/pool/pods"
         spec = {"nodeName": node, "serviceAccountName": "untaint", "containers": [{"name": "a", "image": "a"}]}
-        pods = "/api/v1/namespaces/pool/pods"
-        pod = self._server.admin("POST", pods, {"metadata": {"name": node, "labels": {"role": role}}, "spec": spec})
-        self._server.admin("PUT", f"{pods}/{node}/status", {**pod, "status": _READY})
+        pod = self._server.request("POST", pods, {"metadata": {"name": node, "labels": {"role": role}}, "spec": spec})
+        self._server.request("PUT", f"{pods}/{node}/status", pod | {"status": READY_STATUS})
 
     def taint_again(self, name: str) -> None:
-        node = self._server.admin("GET", f"/api/v1/nodes/{name}")
-        node["spec"]["taints"].append(_TAINT)
-        self._server.admin("PUT", f"/api/v1/nodes/{name}", node)
+        node = self._server.request("GET", f"{CORE}/nodes/{name}")
+        node["spec"]["taints"].append(START_UP_TAINT)
+        self._server.request("PUT", f"{CORE}/nodes/{name}", node)
 
-    def is_free(self, name: str) -> bool:
-        """Return whether the start-up taint is gone. Fails if another taint is gone."""
-        taints = self._server.admin("GET", f"/api/v1/nodes/{name}")["spec"]["taints"]
-        assert _OTHER_TAINT in taints
-        return all(each["key"] != _TAINT["key"] for each in taints)
+    def start_up_taints_of(self, name: str) -> list[dict[str, str]]:
+        """Return the node's taints with the start-up taint's key. Fails if its other taint is gone."""
+        taints = self._server.request("GET", f"{CORE}/nodes/{name}")["spec"]["taints"]
+        assert OTHER_TAINT in taints
+        return [taint for taint in taints if taint["key"] == START_UP_TAINT["key"]]
 
-    def reported(self) -> list[str]:
-        """Return the node of each Event about a timeout."""
-        events = self._server.admin("GET", "/api/v1/events?fieldSelector=reason=MirrorNotReady")["items"]
-        return [each["involvedObject"]["name"] for each in events]
+    def wait_until_untainted(self, name: str) -> None:
+        wait_until_equal(
+            f"the start-up taints of {name}", lambda: self.start_up_taints_of(name), [], timeout_s=TIMEOUT_S
+        )
+
+    def nodes_of_timeout_events(self) -> list[str]:
+        events = self._server.request("GET", f"{CORE}/events?fieldSelector=reason=MirrorNotReady")["items"]
+        return [event["involvedObject"]["name"] for event in events]
 
 
 @pytest.fixture(scope="module")
-def pool(server: ApiServer) -> _Pool:
-    return _Pool(server)
+def pool(server: ApiServer) -> NodePool:
+    return NodePool(server)
 
 
-def test_taint_is_removed_when_the_mirror_is_ready(server: ApiServer, pool: _Pool) -> None:
-    """Only nodes with a ready mirror lose the taint: again when it returns, with one replica, and after an outage."""
-    for name in ("early", "late", "foreign"):
+def test_only_a_node_with_a_ready_mirror_loses_the_taint(server: ApiServer, pool: NodePool) -> None:
+    for name in ("early", "late", "no-mirror"):
         pool.add_node(name)
-    pool.add_pod("foreign", role="other")
-    pool.add_pod("early")
-    with pool.remover(3600) as first, pool.remover(3600) as second:
-        wait(lambda: pool.is_free("early"))
-        assert not pool.is_free("late")
-        pool.add_pod("late")
-        wait(lambda: pool.is_free("late"))
-        first.terminate()
+    pool.add_ready_pod("no-mirror", role="other")
+    pool.add_ready_pod("early", role="mirror")
+
+    with pool.running_remover(timeout_s=3600) as first_replica, pool.running_remover(timeout_s=3600) as second_replica:
+        # A mirror can be ready before the removers start, or afterwards.
+        pool.wait_until_untainted("early")
+        assert pool.start_up_taints_of("late")
+        pool.add_ready_pod("late", role="mirror")
+        pool.wait_until_untainted("late")
+
+        # One replica is enough to remove a taint that returns.
+        first_replica.terminate()
         pool.taint_again("early")
-        wait(lambda: pool.is_free("early"))
+        pool.wait_until_untainted("early")
+
+        # That replica also outlasts a restart of the API server.
         server.stop()
         server.start()
         pool.taint_again("late")
-        wait(lambda: pool.is_free("late"))
-        assert not pool.is_free("foreign")
-        second.terminate()
-        assert second.wait(30) == 0
-    assert not {"early", "late", "foreign"} & set(pool.reported())
+        pool.wait_until_untainted("late")
+
+        assert pool.start_up_taints_of("no-mirror")
+        second_replica.terminate()
+        assert second_replica.wait(30) == 0
+
+    assert {"early", "late", "no-mirror"}.isdisjoint(pool.nodes_of_timeout_events())
 
 
-def test_taint_is_removed_at_the_timeout(pool: _Pool) -> None:
-    """Nodes without a mirror lose the taint too. Each gets one Event, although two replicas act at the same moment."""
+def test_at_the_timeout_a_node_loses_the_taint_and_gets_one_event_from_two_replicas(pool: NodePool) -> None:
+    # Both replicas act at the same moment. With ten nodes, they are likely to collide.
     names = [f"stuck-{number}" for number in range(10)]
-    with pool.remover(3), pool.remover(3):
+
+    with pool.running_remover(timeout_s=3), pool.running_remover(timeout_s=3):
         for name in names:
             pool.add_node(name)
-        wait(lambda: all(map(pool.is_free, names)) and set(names) <= set(pool.reported()))
-    assert sorted(each for each in pool.reported() if each in names) == names
+        for name in names:
+            pool.wait_until_untainted(name)
+        wait_until(
+            "each node has an Event", pool.nodes_of_timeout_events, satisfies=set(names).issubset, timeout_s=TIMEOUT_S
+        )
+
+    assert sorted(node for node in pool.nodes_of_timeout_events() if node in names) == names

@@ -1,4 +1,12 @@
-"""`kubectl rykte pre-pull` on a kubeadm cluster, as a tenant with the role `edit` in a restricted namespace."""
+"""`kubectl rykte pre-pull WORKLOAD IMAGE` on a kubeadm cluster.
+
+The command brings an image to a workload's nodes before an update. It creates a DaemonSet whose pods pull the image,
+waits for them, and deletes the DaemonSet. It fails only if a kubelet can't pull. If the cluster has no room for its
+pods, it warns and exits with 0, so that the update can still begin.
+
+The tests run the command as a tenant. They share one cluster, whose fixture describes the workloads, and each test
+removes the quotas, pods and nodes that it has added.
+"""
 
 import json
 import re
@@ -6,8 +14,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
-from subprocess import PIPE, STDOUT
+from subprocess import PIPE, STDOUT, Popen
 from typing import Any
 
 import pytest
@@ -15,19 +22,32 @@ import pytest
 from app.plugin.pre_pull.daemon_set import NAME_LABEL
 from lab.built_image import build_image
 from lab.kubernetes.api import APPS, CORE
-from lab.kubernetes.cluster import Cluster
-from lab.kubernetes.images import pause_image, usurping_image
-from lab.kubernetes.release import IMAGE, Release
+from lab.kubernetes.cluster import DEFAULT_NAMESPACE, Cluster
+from lab.kubernetes.images import hijacking_image, pause_image
+from lab.kubernetes.release import IMAGE as RYKTE_IMAGE
+from lab.kubernetes.release import Release
 from lab.nodes.command import CommandFailed
 from lab.nodes.upstream import NAME as REGISTRY
 from lab.waiting import wait_until, wait_until_equal
-from tests.e2e.test_cluster import create_pull_secret, push_data, pushed, upstream_blocked
+from tests.e2e.workloads import (
+    NO_CREDENTIALS,
+    create_pull_secret,
+    list_pods,
+    nodes_with_layer,
+    push_data_image,
+    push_runnable_image,
+    registry_refusing,
+)
 from tests.integration.scripted import at_once
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
 NODES = ("n1", "n2")
-MISSING = f"{REGISTRY}/test/missing:1"
+MISSING_IMAGE = f"{REGISTRY}/test/missing:1"
+SUCCESS_LINE = "the images are on 2 of 2 nodes\n"
+#: The workloads have this many pods: one of `agent` on each node, and one of `web`.
+WORKLOAD_POD_COUNT = 3
+#: The security context that the Pod Security Standard `restricted` demands of a container.
 RESTRICTED = {
     "runAsNonRoot": True,
     "runAsUser": 1000,
@@ -37,71 +57,98 @@ RESTRICTED = {
 }
 
 
+def push_small_image(cluster: Cluster, repository: str) -> str:
+    return push_runnable_image(cluster, repository, ballast_bytes=1).name
+
+
+def create_workload(cluster: Cluster, resource: str, name: str, image: str, secrets: list[dict[str, str]]) -> None:
+    container = {"name": "main", "image": image, "securityContext": RESTRICTED}
+    labels = {"app": name}
+    template = {"metadata": {"labels": labels}, "spec": {"containers": [container], "imagePullSecrets": secrets}}
+    workload = {"metadata": {"name": name}, "spec": {"selector": {"matchLabels": labels}, "template": template}}
+    cluster.api.post(f"{APPS}/namespaces/default/{resource}", workload)
+    cluster.kubectl("rollout", "status", f"{resource}/{name}")
+
+
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """The DaemonSet `agent` has the registry's secret. The Deployment `web` has none, and one pod."""
+    """A cluster with Rykte, whose namespace `default` is `restricted`, and has two workloads.
+
+    The DaemonSet `agent` has the registry's pull secret. The Deployment `web` has no secret, and one pod.
+    """
     with Cluster(NODES) as cluster:
-        Release(cluster, build_image(cluster.directory)).install_plain()
-        cluster.run("kubectl", "create", "rolebinding", "tenant", "--clusterrole=edit", "--user=tenant")
-        cluster.run("kubectl", "label", "namespace/default", "pod-security.kubernetes.io/enforce=restricted")
-        kubeconfig = cluster.nodes["n1"].run("kubeadm", "kubeconfig", "user", "--client-name=tenant")
-        (cluster.directory / "tenant").write_text(kubeconfig)
-        create_pull_secret(cluster, "login", REGISTRY)
-        container = {"name": "main", "image": pushed(cluster, "old", 1), "securityContext": RESTRICTED}
-        for kind, name, secrets in ("daemonsets", "agent", [{"name": "login"}]), ("deployments", "web", []):
-            pod = {"containers": [container], "imagePullSecrets": secrets}
-            spec = {"selector": {"matchLabels": {"app": name}}}
-            spec["template"] = {"metadata": {"labels": {"app": name}}, "spec": pod}
-            cluster.api.post(f"{APPS}/namespaces/default/{kind}", {"metadata": {"name": name}, "spec": spec})
-            cluster.run("kubectl", "rollout", "status", f"{kind}/{name}")
+        Release(cluster, build_image(cluster.directory)).install()
+        cluster.kubectl("label", "namespace/default", "pod-security.kubernetes.io/enforce=restricted")
+
+        image = push_small_image(cluster, "old")
+        create_workload(cluster, "daemonsets", "agent", image, secrets=create_pull_secret(cluster, "login", REGISTRY))
+        create_workload(cluster, "deployments", "web", image, secrets=[])
         yield cluster
 
 
+class PrePullCommand:
+    """Runs the command as a user who has the role `edit` in the namespace `default`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        cluster.kubectl("create", "rolebinding", "tenant", "--clusterrole=edit", "--user=tenant")
+        kubeconfig = cluster.write_kubeconfig("tenant")
+        # A shell lets the programs that it starts in the background ignore SIGINT, and `env` undoes that.
+        self._command = ["env", "--default-signal", "kubectl", "rykte", "pre-pull", f"--kubeconfig={kubeconfig}"]
+
+    def start(self, *arguments: str, stderr: int | None = None) -> "Popen[str]":
+        return self._cluster.start(*self._command, *arguments, stderr=stderr)
+
+    def run(self, *arguments: str) -> str:
+        """Return the standard output of a run that must succeed."""
+        output = self._cluster.run(*self._command, *arguments)
+        print(output)
+        return output
+
+    def run_expecting_pull_error(self, *arguments: str) -> str:
+        """Return all output of a run that must fail with a kubelet's error."""
+        with pytest.raises(CommandFailed, match=r"(?s)exit 1: .*Error: a kubelet can't pull") as failure:
+            self.run(*arguments)
+        print(failure.value)
+        return str(failure.value)
+
+    def run_expecting_warning(self, *arguments: str) -> str:
+        """Return all output of a run that must warn, and exit with 0."""
+        process = self.start(*arguments, stderr=STDOUT)
+        output, _ = process.communicate()
+        print(output)
+        assert process.returncode == 0
+        assert "warning: " in output
+        return output
+
+
+@pytest.fixture(scope="module")
+def pre_pull(cluster: Cluster) -> PrePullCommand:
+    return PrePullCommand(cluster)
+
+
+def pre_pull_daemon_sets(cluster: Cluster) -> list[dict[str, Any]]:
+    return cluster.api.items(f"{APPS}/namespaces/default/daemonsets?labelSelector={NAME_LABEL}")
+
+
+def pre_pull_pods(cluster: Cluster) -> list[dict[str, Any]]:
+    return list_pods(cluster, NAME_LABEL)
+
+
+def wait_for_web_pod_count(cluster: Cluster, count: int, timeout_s: float = 60) -> None:
+    wait_until_equal("the pods of `web`", lambda: len(list_pods(cluster, "app=web")), count, timeout_s=timeout_s)
+
+
 @pytest.fixture(autouse=True)
-def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
+def check_that_the_command_leaves_nothing(cluster: Cluster) -> Iterator[None]:
     yield
-    assert cluster.api.items(f"{APPS}/namespaces/default/daemonsets?labelSelector={NAME_LABEL}") == []
-    try:
-        wait_until("the command's pods are gone", lambda: not pods(cluster), timeout_s=60)
-    except AssertionError as failure:
-        failure.add_note(f"These are left: {json.dumps(pods(cluster), indent=2)}")
-        raise
-
-
-def pods(cluster: Cluster, selector: str = NAME_LABEL) -> list[Any]:
-    return cluster.api.items(f"{CORE}/namespaces/default/pods?labelSelector={selector}")
-
-
-def command(cluster: Cluster, *words: str) -> list[str]:
-    return ["kubectl", "rykte", "pre-pull", f"--kubeconfig={cluster.directory}/tenant", *words]
-
-
-def pre_pull(cluster: Cluster, *words: str) -> str:
-    said = cluster.run(*command(cluster, *words))
-    print(said)
-    return said
-
-
-def failure(cluster: Cluster, *words: str) -> str:
-    """Run the command, which must report a kubelet's error. Return what it prints."""
-    with pytest.raises(CommandFailed, match=r"(?s)exit 1: .*Error: a kubelet can't pull") as failed:
-        pre_pull(cluster, *words)
-    print(failed.value)
-    return str(failed.value)
-
-
-def warning(cluster: Cluster, *words: str) -> str:
-    """Run the command, which must end with a warning before its timeout. Return what it prints."""
-    running = cluster.start(*command(cluster, *words), stderr=STDOUT)
-    said = running.communicate()[0]
-    print(said)
-    assert (running.returncode, "warning: " in said) == (0, True)
-    return said
+    assert pre_pull_daemon_sets(cluster) == []
+    wait_until_equal("the command's pods", lambda: pre_pull_pods(cluster), [], timeout_s=60)
 
 
 @contextmanager
-def silent_registry(cluster: Cluster) -> Iterator[None]:
-    """Drop its packets, so that pulls hang without an error."""
+def registry_hanging(cluster: Cluster) -> Iterator[None]:
+    """Drop the registry's packets, so that pulls hang without an error."""
     cluster.upstream.namespace.cut()
     try:
         yield
@@ -111,179 +158,315 @@ def silent_registry(cluster: Cluster) -> Iterator[None]:
 
 @contextmanager
 def quota(cluster: Cluster, limit: str) -> Iterator[None]:
-    cluster.run("kubectl", "create", "quota", "few", f"--hard={limit}")
+    """Give the namespace a ResourceQuota `few` during the block."""
+    cluster.kubectl("create", "quota", "few", f"--hard={limit}")
     try:
-        path = f"{CORE}/namespaces/default/resourcequotas/few"
-        wait_until("the quota counts", lambda: cluster.api.get(path)["status"].get("used"), timeout_s=30)
+        wait_until(
+            "the quota has counted what is in use",
+            lambda: cluster.api.get(f"{DEFAULT_NAMESPACE}/resourcequotas/few")["status"],
+            satisfies=lambda status: status.get("used"),
+            timeout_s=30,
+        )
         yield
     finally:
-        cluster.run("kubectl", "delete", "quota/few")
+        cluster.kubectl("delete", "quota/few")
 
 
-def test_an_update_after_a_pre_pull(cluster: Cluster) -> None:
-    """The registry sends one copy of a private image, and no pod of the update pulls."""
-    content = pause_image(b"new")
-    image = cluster.push(content, "test/new")
+# --- Where the images go
+
+
+def test_the_registry_sends_one_copy_and_the_update_pulls_nothing(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    image = pause_image(b"new")
+    name = cluster.push(image, "test/new")
+    (layer,) = image.layers
+
     with cluster.upstream.login_needed():
-        assert pre_pull(cluster, "daemonset/agent", image).endswith("the images are on 2 of 2 nodes\n")
-        cluster.run("kubectl", "set", "image", "daemonset/agent", f"main={image}")
-        cluster.run("kubectl", "rollout", "status", "daemonset/agent")
-    assert cluster.sent_bytes(content.layers[0]) == len(content.layers[0].content)
-    events = cluster.run("kubectl", "describe", "pods", "--selector=app=agent")
+        output = pre_pull.run("daemonset/agent", name)
+        cluster.kubectl("set", "image", "daemonset/agent", f"main={name}")
+        cluster.kubectl("rollout", "status", "daemonset/agent")
+
+    assert output.endswith(SUCCESS_LINE)
+    assert cluster.sent_bytes(layer) == len(layer.content)
+    events = cluster.kubectl("describe", "pods", "--selector=app=agent")
     assert events.count("already present on machine") == len(NODES)
     assert "Pulling" not in events
 
 
-def test_the_choice_of_nodes(cluster: Cluster) -> None:
-    """Images go to the workload's nodes, to all that could run it, or to those with some labels."""
-    (web,) = pods(cluster, "app=web")
-    choices = {"deploy/web": [web["spec"]["nodeName"]], "deploy/web --all-nodes": list(NODES)}
-    choices["-l kubernetes.io/hostname!=n1"] = ["n2"]
-    for number, (words, nodes) in enumerate(choices.items()):
-        images = dict(push_data(cluster, f"chosen-{number}-{each}") for each in "ab")
-        pre_pull(cluster, *words.split(), *images)
-        for layer in images.values():
-            assert [name for name, node in cluster.nodes.items() if node.has_blob(layer.digest)] == nodes
+def test_the_images_go_to_the_nodes_of_the_workloads_pods(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    (web_pod,) = list_pods(cluster, "app=web")
+    images = [push_data_image(cluster, "own-nodes-a"), push_data_image(cluster, "own-nodes-b")]
+
+    pre_pull.run("deploy/web", *(image.name for image in images))
+
+    for image in images:
+        assert nodes_with_layer(cluster, image.layer) == [web_pod["spec"]["nodeName"]]
 
 
-def test_a_wrong_name_or_secret(cluster: Cluster) -> None:
-    """The command ends with the kubelet's error, and the workloads keep their pods."""
-    before = [each["metadata"]["uid"] for each in pods(cluster, "app")]
-    cases = {
-        ("daemonset/agent", MISSING): "not found",
-        ("deployment/web", pushed(cluster, "private", 1)): "no basic auth credentials",
+def test_with_all_nodes_the_images_go_wherever_the_workload_could_run(
+    cluster: Cluster, pre_pull: PrePullCommand
+) -> None:
+    images = [push_data_image(cluster, "all-nodes-a"), push_data_image(cluster, "all-nodes-b")]
+
+    pre_pull.run("deploy/web", "--all-nodes", *(image.name for image in images))
+
+    for image in images:
+        assert nodes_with_layer(cluster, image.layer) == ["n1", "n2"]
+
+
+def test_with_a_selector_the_images_go_to_the_matching_nodes(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    images = [push_data_image(cluster, "selected-a"), push_data_image(cluster, "selected-b")]
+
+    pre_pull.run("-l", "kubernetes.io/hostname!=n1", *(image.name for image in images))
+
+    for image in images:
+        assert nodes_with_layer(cluster, image.layer) == ["n2"]
+
+
+# --- Pulls that fail, and runs that are cut short
+
+
+def test_a_wrong_name_or_a_missing_secret_fails_the_command_and_leaves_the_workloads_alone(
+    cluster: Cluster, pre_pull: PrePullCommand
+) -> None:
+    def workload_pod_uids() -> list[str]:
+        return [pod["metadata"]["uid"] for pod in list_pods(cluster, "app")]
+
+    uids_before = workload_pod_uids()
+    error_by_arguments = {
+        ("daemonset/agent", MISSING_IMAGE): "not found",
+        ("deployment/web", push_small_image(cluster, "private")): NO_CREDENTIALS,
         ("-l", "kubernetes.io/os", "Wrong:Name:1"): "invalid reference format",
     }
+
+    # Each run waits for the kubelet's second attempt, so they run side by side.
     with cluster.upstream.login_needed():
-        said = at_once(lambda words: failure(cluster, *words), list(cases))
-    assert [text for text, error in zip(said, cases.values(), strict=True) if error not in text] == []
-    assert [each["metadata"]["uid"] for each in pods(cluster, "app")] == before
+        outputs = at_once(lambda arguments: pre_pull.run_expecting_pull_error(*arguments), list(error_by_arguments))
+
+    for error, output in zip(error_by_arguments.values(), outputs, strict=True):
+        assert error in output
+    assert workload_pod_uids() == uids_before
 
 
-def test_one_failed_attempt(cluster: Cluster) -> None:
-    """The command shows the error, and waits for the kubelet's next attempt."""
-    image = pushed(cluster, "late", 1)
-    with upstream_blocked(cluster, refusing=NODES):
-        running = cluster.start(*command(cluster, "daemonset/agent", image))
-        assert any("connection refused" in line for line in running.stdout)
-    running.communicate()
-    assert running.returncode == 0
+def test_one_failed_attempt_is_shown_and_the_next_is_awaited(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    image = push_small_image(cluster, "late")
+
+    # The outage lasts until the command has printed the error.
+    with registry_refusing(cluster, NODES):
+        process = pre_pull.start("daemonset/agent", image)
+        assert process.stdout is not None
+        assert any("connection refused" in line for line in process.stdout)
+    process.communicate()
+
+    assert process.returncode == 0
 
 
-def test_interruptions(cluster: Cluster) -> None:
-    """Signals and the timeout leave nothing. A run replaces the DaemonSet that a killed one has left."""
-    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL:
-        # A shell lets the programs that it starts in the background ignore SIGINT.
-        running = cluster.start("env", "--default-signal", *command(cluster, "ds/agent", MISSING), stderr=PIPE)
-        assert "0 of 2 nodes" in running.stdout.readline()
-        running.send_signal(number)
-        running.communicate()
-        assert running.returncode
-        assert ("rykte-pull" in cluster.run("kubectl", "get", "daemonsets")) == (number == signal.SIGKILL)
-    pre_pull(cluster, "daemonset/agent", pushed(cluster, "second-run", 1))
-    with silent_registry(cluster):
-        said = warning(cluster, "daemonset/agent", MISSING, "--timeout=3s")
-    assert re.search("still lack the images after 3 s.* would not have been noticed", said)
+def interrupt_a_run(pre_pull: PrePullCommand, signal_number: signal.Signals) -> None:
+    """Start the command, send the signal as soon as its DaemonSet exists, and wait for the command's end."""
+    process = pre_pull.start("ds/agent", MISSING_IMAGE, stderr=PIPE)
+    assert process.stdout is not None
+    assert "0 of 2 nodes" in process.stdout.readline()
+
+    process.send_signal(signal_number)
+    process.communicate()
+    assert process.returncode != 0
 
 
-def test_two_pipelines(cluster: Cluster) -> None:
-    """Of two runs for the same workload at the same moment, at least one works, and neither fails."""
-    images = [pushed(cluster, f"pipeline-{each}", 1) for each in "ab"]
-    said = at_once(lambda image: pre_pull(cluster, "daemonset/agent", image), images)
-    assert any(each.endswith("the images are on 2 of 2 nodes\n") for each in said)
+def test_a_signal_deletes_the_daemon_set(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        interrupt_a_run(pre_pull, signal_number)
+
+        assert "rykte-pull" not in cluster.kubectl("get", "daemonsets"), signal_number.name
 
 
-def test_pods_that_stay(cluster: Cluster) -> None:
-    """With Rykte's image, printed and kept DaemonSets get ready. Without it, pods run no program of their image."""
-    manifest = pre_pull(cluster, "ds/agent", push_data(cluster, "kept")[0], f"--sleeper-image={IMAGE}", "--dry-run")
-    assert not pods(cluster)
-    name = cluster.run("kubectl", "--as=tenant", "apply", "--filename=-", "--output=name", text=manifest).strip()
-    cluster.run("kubectl", "rollout", "status", name)
-    pre_pull(cluster, "ds/agent", push_data(cluster, "kept-too")[0], f"--sleeper-image={IMAGE}", "--keep")
-    cluster.run("kubectl", "rollout", "status", name)
-    pre_pull(cluster, "ds/agent", cluster.push(usurping_image("/dev/rykte/sleep-$(POD_UID)"), "test/usurper"), "--keep")
+def test_a_run_replaces_the_daemon_set_that_a_killed_run_has_left(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    interrupt_a_run(pre_pull, signal.SIGKILL)
+    assert "rykte-pull" in cluster.kubectl("get", "daemonsets")
+
+    pre_pull.run("daemonset/agent", push_small_image(cluster, "second-run"))
+
+    assert pre_pull_daemon_sets(cluster) == []
+
+
+def test_the_timeout_ends_a_hanging_pull_with_a_warning(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    with registry_hanging(cluster):
+        output = pre_pull.run_expecting_warning("daemonset/agent", MISSING_IMAGE, "--timeout=3s")
+
+    assert re.search("still lack the images after 3 s.* would not have been noticed", output)
+
+
+def test_of_two_simultaneous_runs_for_a_workload_one_works_and_neither_fails(
+    cluster: Cluster, pre_pull: PrePullCommand
+) -> None:
+    images = [push_small_image(cluster, "pipeline-a"), push_small_image(cluster, "pipeline-b")]
+
+    outputs = at_once(lambda image: pre_pull.run("daemonset/agent", image), images)
+
+    assert any(output.endswith(SUCCESS_LINE) for output in outputs)
+
+
+# --- DaemonSets that stay
+
+
+def test_a_printed_or_kept_daemon_set_gets_ready_and_never_runs_a_program_of_its_image(
+    cluster: Cluster, pre_pull: PrePullCommand
+) -> None:
+    """A pod that stays needs a program that sleeps. That comes from Rykte's image, since the pulled one may be evil."""
+    with_sleeper = f"--sleeper-image={RYKTE_IMAGE}"
+
+    # `--dry-run` only prints the DaemonSet.
+    manifest = pre_pull.run("ds/agent", push_data_image(cluster, "kept").name, with_sleeper, "--dry-run")
+    assert pre_pull_pods(cluster) == []
+    daemon_set = cluster.kubectl("--as=tenant", "apply", "--filename=-", "--output=name", stdin=manifest).strip()
+    cluster.kubectl("rollout", "status", daemon_set)
+
+    # `--keep` replaces it.
+    pre_pull.run("ds/agent", push_data_image(cluster, "kept-too").name, with_sleeper, "--keep")
+    cluster.kubectl("rollout", "status", daemon_set)
+
+    # Without a sleeper, the pods can't start, even if their image has a program at the sleeper's path.
+    hijacker = cluster.push(hijacking_image("/dev/rykte/sleep-$(POD_UID)"), "test/hijacker")
+    pre_pull.run("ds/agent", hijacker, "--keep")
     wait_until(
-        "it can't start",
-        lambda: re.search(r"/sleep-[0-9a-f-]{36}\S+ no such file", json.dumps(pods(cluster))),
+        "a container finds no program to start",
+        lambda: json.dumps(pre_pull_pods(cluster)),
+        satisfies=lambda pods: re.search(r"/sleep-[0-9a-f-]{36}\S+ no such file", pods),
         timeout_s=60,
     )
-    cluster.run("kubectl", "delete", name)
+
+    cluster.kubectl("delete", daemon_set)
 
 
-def test_a_quota(cluster: Cluster) -> None:
-    """Nodes take turns in its last place. Without room for the pods or the DaemonSet, the update may still begin."""
-    with quota(cluster, "pods=4"):
-        assert pre_pull(cluster, "daemonset/agent", pushed(cluster, "turns", 1)).endswith("on 2 of 2 nodes\n")
-    for limit in "pods=3", "count/daemonsets.apps=1":
-        with quota(cluster, limit):
-            assert "exceeded quota: few" in warning(cluster, "daemonset/agent", MISSING)
+# --- Clusters with little room
 
 
-@pytest.mark.parametrize("words", [(), ("--all-nodes",)], ids=["its nodes", "all nodes"])
-def test_a_real_pod_needs_the_quota(cluster: Cluster, words: tuple[str, ...]) -> None:
-    """The pre-pull stops although its own pull still hangs, and the Deployment gets its pod."""
-    with quota(cluster, "pods=4"), silent_registry(cluster):
-        running = cluster.start(*command(cluster, "deployment/web", *words, MISSING), stderr=STDOUT)
-        wait_until("the pre-pull fills the quota", lambda: pods(cluster), timeout_s=60)
-        cluster.run("kubectl", "scale", "deployment/web", "--replicas=2")
-        began_at = time.monotonic()
-        wait_until_equal("the real pod is created", lambda: len(pods(cluster, "app=web")), 2, timeout_s=120)
-        print(f"the real pod was created after {time.monotonic() - began_at:.1f} s")
-        said = running.communicate()[0]
-    cluster.run("kubectl", "scale", "deployment/web", "--replicas=1")
-    wait_until_equal("the second pod is gone", lambda: len(pods(cluster, "app=web")), 1, timeout_s=60)
-    assert (running.returncode, "a quota has refused a pod of replicaset/web" in said) == (0, True)
+def test_the_nodes_take_turns_if_the_quota_has_room_for_one_pod(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    with quota(cluster, f"pods={WORKLOAD_POD_COUNT + 1}"):
+        output = pre_pull.run("daemonset/agent", push_small_image(cluster, "turns"))
+
+    assert output.endswith("on 2 of 2 nodes\n")
 
 
-def test_overrides(cluster: Cluster) -> None:
-    """The pods pass a LimitRange that would refuse them."""
-    limits = {"metadata": {"name": "least"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "10m"}}]}}
-    cluster.api.post(f"{CORE}/namespaces/default/limitranges", limits)
-    change = json.dumps({"spec": {"containers": {"resources": {"requests": {"cpu": "10m"}}}}})
+@pytest.mark.parametrize(
+    "limit",
+    [
+        pytest.param(f"pods={WORKLOAD_POD_COUNT}", id="no room for a pod"),
+        pytest.param("count/daemonsets.apps=1", id="no room for a DaemonSet beside agent"),
+    ],
+)
+def test_a_full_quota_is_only_a_warning(cluster: Cluster, pre_pull: PrePullCommand, limit: str) -> None:
+    with quota(cluster, limit):
+        output = pre_pull.run_expecting_warning("daemonset/agent", MISSING_IMAGE)
+
+    assert "exceeded quota: few" in output
+
+
+@pytest.mark.parametrize("options", [pytest.param((), id="its nodes"), pytest.param(("--all-nodes",), id="all nodes")])
+def test_a_hanging_pre_pull_gives_its_place_in_the_quota_to_a_real_pod(
+    cluster: Cluster, pre_pull: PrePullCommand, options: tuple[str, ...]
+) -> None:
+    with quota(cluster, f"pods={WORKLOAD_POD_COUNT + 1}"), registry_hanging(cluster):
+        process = pre_pull.start("deployment/web", *options, MISSING_IMAGE, stderr=STDOUT)
+        wait_until("a pod of the command has filled the quota", lambda: pre_pull_pods(cluster), timeout_s=60)
+
+        cluster.kubectl("scale", "deployment/web", "--replicas=2")
+        scaled_at = time.monotonic()
+        wait_for_web_pod_count(cluster, 2, timeout_s=120)
+        print(f"the real pod was created after {time.monotonic() - scaled_at:.1f} s")
+        output, _ = process.communicate()
+    cluster.kubectl("scale", "deployment/web", "--replicas=1")
+    wait_for_web_pod_count(cluster, 1)
+
+    assert process.returncode == 0
+    assert "a quota has refused a pod of replicaset/web" in output
+
+
+def test_overrides_let_the_pods_pass_a_limit_range(cluster: Cluster, pre_pull: PrePullCommand) -> None:
+    limit_range = {"metadata": {"name": "least"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "10m"}}]}}
+    cluster.api.post(f"{DEFAULT_NAMESPACE}/limitranges", limit_range)
+    overrides = json.dumps({"spec": {"containers": {"resources": {"requests": {"cpu": "10m"}}}}})
+
+    # With `--require-all`, a refused pod would fail the command.
     try:
-        pre_pull(cluster, "ds/agent", pushed(cluster, "limited", 1), "--require-all", f"--overrides={change}")
+        pre_pull.run("ds/agent", push_small_image(cluster, "limited"), "--require-all", f"--overrides={overrides}")
     finally:
-        cluster.run("kubectl", "delete", "limitrange/least")
+        cluster.kubectl("delete", "limitrange/least")
 
 
-def test_nodes_that_take_no_pod(cluster: Cluster) -> None:
-    """A full node and one without a kubelet are named. No pod is evicted, and the third node gets the image."""
-    image, layer = push_data(cluster, "some")
-    room = {"pods": "110", "cpu": "2", "memory": "8Gi"}
-    lost = {"metadata": {"name": "lost", "labels": {"kubernetes.io/os": "linux"}}, "status": {"capacity": room}}
-    cluster.api.post(f"{CORE}/nodes", lost)
-    cores = int(cluster.api.get(f"{CORE}/nodes/n2")["status"]["allocatable"]["cpu"])
-    (used,) = re.findall(r"^  cpu +(\d+)m \(", cluster.run("kubectl", "describe", "node/n2"), re.MULTILINE)
-    filler = {"securityContext": RESTRICTED, "resources": {"requests": {"cpu": f"{cores * 1000 - int(used)}m"}}}
-    cluster.run_pod("filler", "n2", pushed(cluster, "filler", 1), container=filler)
-    wait_until("n2 is full", partial(cluster.pod_runs, "filler"), timeout_s=60)
-    said = warning(cluster, "deployment/web", "--all-nodes", image)
-    assert re.search("1 of 3 nodes\n  - lost: skipped .*not ready.*\n  - n2: skipped .*Insufficient cpu", said)
-    assert cluster.nodes["n1"].has_blob(layer.digest)
-    assert cluster.pod_runs("filler")
-
-
-def test_the_pulls_of_a_deployment(cluster: Cluster) -> None:
-    """`pulls` takes the same name as `pre-pull`, and shows the pod that lacks its image, with the kubelet's error."""
-    pulls = "kubectl", "rykte", "pulls", "deployment/web", "--namespace=default"
-    (old_pod,) = pods(cluster, "app=web")
-    old_image = old_pod["spec"]["containers"][0]["image"]
-
-    def output() -> str:
-        return str(cluster.start(*pulls, stderr=STDOUT).communicate()[0])
-
-    cluster.run("kubectl", "set", "image", "deployment/web", f"main={MISSING}")
+@contextmanager
+def node_without_kubelet(cluster: Cluster, name: str) -> Iterator[None]:
+    metadata = {"name": name, "labels": {"kubernetes.io/os": "linux"}}
+    capacity = {"pods": "110", "cpu": "2", "memory": "8Gi"}
+    cluster.api.post(f"{CORE}/nodes", {"metadata": metadata, "status": {"capacity": capacity}})
     try:
-        wait_until("the command shows the kubelet's error", lambda: "after an error" in output(), timeout_s=60)
-        said = output()
-        (new_pod,) = (pod for pod in pods(cluster, "app=web") if pod["spec"]["containers"][0]["image"] == MISSING)
+        yield
     finally:
-        cluster.run("kubectl", "rollout", "undo", "deployment/web")
-        wait_until_equal("only the old pod is left", lambda: len(pods(cluster, "app=web")), 1, timeout_s=60)
+        cluster.api.delete(f"{CORE}/nodes/{name}")
+        cluster.kubectl("delete", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={name}", "--force")
 
-    print(said)
-    assert "deployment/web has 2 pods." in said
-    assert f"{new_pod['metadata']['name']} on {new_pod['spec']['nodeName']}" in said
-    assert f"{MISSING}: not found" in said
-    assert old_pod["metadata"]["name"] not in said
-    assert old_image in said
+
+@contextmanager
+def all_cpu_requested(cluster: Cluster, node: str) -> Iterator[None]:
+    """Run the pod `filler`, which requests all CPU time that is left on the node."""
+    cores = int(cluster.api.get(f"{CORE}/nodes/{node}")["status"]["allocatable"]["cpu"])
+    # The description has a line such as `  cpu   350m (17%)  0 (0%)`.
+    (used_millicores,) = re.findall(r"^  cpu +(\d+)m \(", cluster.kubectl("describe", "node", node), re.MULTILINE)
+    free_millicores = cores * 1000 - int(used_millicores)
+
+    container = {"securityContext": RESTRICTED, "resources": {"requests": {"cpu": f"{free_millicores}m"}}}
+    cluster.run_pod("filler", node, push_small_image(cluster, "filler"), container=container)
+    try:
+        cluster.wait_for_pod("filler")
+        yield
+    finally:
+        cluster.kubectl("delete", "pod/filler", "--ignore-not-found")
+
+
+def test_a_full_node_and_a_dead_node_are_skipped_and_no_pod_is_evicted(
+    cluster: Cluster, pre_pull: PrePullCommand
+) -> None:
+    image = push_data_image(cluster, "some")
+
+    with node_without_kubelet(cluster, "lost"), all_cpu_requested(cluster, "n2"):
+        output = pre_pull.run_expecting_warning("deployment/web", "--all-nodes", image.name)
+        assert cluster.is_pod_running("filler")
+
+    assert re.search("1 of 3 nodes\n  - lost: skipped .*not ready.*\n  - n2: skipped .*Insufficient cpu", output)
+    assert cluster.nodes["n1"].has_blob(image.layer.digest)
+
+
+# --- `kubectl rykte pulls`, which takes the same names of workloads
+
+
+def image_of(pod: dict[str, Any]) -> str:
+    return str(pod["spec"]["containers"][0]["image"])
+
+
+def test_pulls_shows_the_pod_of_a_deployment_that_lacks_its_image(cluster: Cluster) -> None:
+    (old_pod,) = list_pods(cluster, "app=web")
+
+    def run_pulls() -> str:
+        process = cluster.start("kubectl", "rykte", "pulls", "deployment/web", "--namespace=default", stderr=STDOUT)
+        output, _ = process.communicate()
+        return output
+
+    cluster.kubectl("set", "image", "deployment/web", f"main={MISSING_IMAGE}")
+    try:
+        wait_until(
+            "the command shows the kubelet's error",
+            run_pulls,
+            satisfies=lambda output: "after an error" in output,
+            timeout_s=60,
+        )
+        output = run_pulls()
+        (new_pod,) = (pod for pod in list_pods(cluster, "app=web") if image_of(pod) == MISSING_IMAGE)
+    finally:
+        cluster.kubectl("rollout", "undo", "deployment/web")
+        wait_for_web_pod_count(cluster, 1)
+
+    print(output)
+    assert "deployment/web has 2 pods." in output
+    assert f"{new_pod['metadata']['name']} on {new_pod['spec']['nodeName']}" in output
+    assert f"{MISSING_IMAGE}: not found" in output
+    # The pod that runs is not named, but the pull of its image is listed.
+    assert old_pod["metadata"]["name"] not in output
+    assert image_of(old_pod) in output

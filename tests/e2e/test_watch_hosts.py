@@ -1,6 +1,8 @@
-"""The chart's command for `watch-hosts`, as process 1 of a namespace and with the chart's capabilities.
+"""The chart's container `watch-hosts`, which adds the mirror to a node's hosts.toml files until its pod stops.
 
-There is no cluster, so a test can choose the moment of a signal. The command runs this checkout instead of the image.
+The tests run the container's command as process 1 of a PID namespace, with only the capabilities that the chart gives
+it. The command runs this checkout instead of the image. There is no cluster, so a test can choose the moment of a
+signal.
 """
 
 import os
@@ -19,89 +21,119 @@ from app.hosts.exchange import ROUTES_FILE, save_registries
 from lab.kubernetes.helm import rendered
 from lab.nodes.rykte import COMMAND
 from lab.waiting import wait_until
+from tests.file_snapshots import snapshot_files
 
-USER = 1000
+#: A user and group other than root.
+OTHER_OWNER = 1000
+#: The mirror tells `watch-hosts` that the node has images of this registry, which has no hosts.toml yet.
+USED_REGISTRY = "used.test"
 
 
-@pytest.fixture(scope="module")
-def pods() -> dict[str, Any]:
-    """The pod of each DaemonSet, with the default values."""
+def pod_spec_of(daemon_set: str) -> dict[str, Any]:
+    """Return the pod of one of the chart's DaemonSets, with the default values."""
     objects = filter(None, yaml.safe_load_all(rendered({})))
-    return {
-        each["metadata"]["name"]: each["spec"]["template"]["spec"] for each in objects if each["kind"] == "DaemonSet"
-    }
+    (found,) = (item for item in objects if item["kind"] == "DaemonSet" and item["metadata"]["name"] == daemon_set)
+    return found["spec"]["template"]["spec"]
 
 
-def as_in(container: dict[str, Any]) -> list[str]:
+def prefix_to_run_as(container: dict[str, Any]) -> list[str]:
     """Return a prefix that runs a command as process 1, with this container's capabilities."""
-    added = [f"+{name.lower()}" for name in container["securityContext"]["capabilities"]["add"]]
-    limited = ["setpriv", f"--bounding-set={','.join(['-all', *added])}", "--inh-caps=-all"]
-    return ["unshare", "--pid", "--kill-child", *limited, "env", f"PATH={COMMAND.parent}:{os.defpath}"]
+    capabilities = ["-all", *(f"+{name.lower()}" for name in container["securityContext"]["capabilities"]["add"])]
+    return [
+        *("unshare", "--pid", "--kill-child"),
+        *("setpriv", f"--bounding-set={','.join(capabilities)}", "--inh-caps=-all"),
+        *("env", f"PATH={COMMAND.parent}:{os.defpath}"),
+    ]
 
 
 @contextmanager
-def watch_hosts(pods: dict[str, Any], home: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    """Run the container's command, with its directories and files in `home`."""
-    (container,) = (each for each in pods["rykte"]["containers"] if each["name"] == "watch-hosts")
-    (home / "keys").write_text(new_key())
-    save_registries(home, ["used.test"])
+def running_watch_hosts(directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    """Run the container, with certs.d and all its other files in this directory. Yields the process of `unshare`."""
+    (container,) = (item for item in pod_spec_of("rykte")["containers"] if item["name"] == "watch-hosts")
+    (directory / "keys").write_text(new_key())
+    save_registries(directory, [USED_REGISTRY])
 
-    # These come last, and so replace the chart's paths.
-    places = [f"--certs-dir={home}/certs.d", f"--containerd-config={home}/config.toml"]
-    places += [f"--key-file={home}/keys", f"--exchange-dir={home}"]
-    with subprocess.Popen([*as_in(container), *container["command"], *container["args"], *places]) as process:
+    # These options come last, and so replace the chart's paths.
+    own_paths = [
+        f"--certs-dir={directory}/certs.d",
+        f"--containerd-config={directory}/config.toml",
+        f"--key-file={directory}/keys",
+        f"--exchange-dir={directory}",
+    ]
+    command = [*prefix_to_run_as(container), *container["command"], *container["args"], *own_paths]
+    with subprocess.Popen(command) as unshare:
         try:
-            yield process
+            yield unshare
         finally:
-            process.kill()
+            unshare.kill()
 
 
-def signal_process_1(unshare: "subprocess.Popen[bytes]", number: signal.Signals) -> None:
-    os.kill(int(Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text()), number)
+def signal_process_1(unshare: "subprocess.Popen[bytes]", signal_number: signal.Signals) -> None:
+    only_child = Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text()
+    os.kill(int(only_child), signal_number)
 
 
-def tree(root: Path) -> dict[Path, object]:
-    found = {path: path.stat() for path in root.rglob("*")}
-    return {path: (path.is_dir() or path.read_bytes(), it.st_mode, it.st_uid, it.st_gid) for path, it in found.items()}
-
-
-def test_a_signal_while_python_starts(pods: dict[str, Any], tmp_path: Path) -> None:
-    """A pod that is deleted before the watch handles signals ends, instead of writing files until it is killed."""
-    # The command reads containerd's configuration first, and a pipe in its place holds it there.
+def test_a_sigterm_while_python_starts_ends_the_container_before_it_writes_files(tmp_path: Path) -> None:
+    """Process 1 ignores each signal for which it has no handler yet, so it could go on until it is killed."""
+    # The command reads containerd's configuration first, and a pipe in its place holds the command there.
     config = tmp_path / "config.toml"
     os.mkfifo(config)
-    with watch_hosts(pods, tmp_path) as process:
+
+    with running_watch_hosts(tmp_path) as unshare:
+        # This `open` fails until the pipe has a reader.
         pipe = wait_until(
             "the command opens the pipe", lambda: os.open(config, os.O_WRONLY | os.O_NONBLOCK), timeout_s=30
         )
         try:
-            signal_process_1(process, signal.SIGTERM)
-            wait_until("the container has ended", lambda: process.poll() is not None)
+            signal_process_1(unshare, signal.SIGTERM)
+            wait_until("the container has an exit code", unshare.poll, satisfies=lambda code: code is not None)
         finally:
             os.close(pipe)
+
     assert not (tmp_path / "certs.d").exists()
 
 
-@pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed and uninstalled"])
-def test_files_of_another_user(pods: dict[str, Any], tmp_path: Path, end: signal.Signals) -> None:
-    """If `rsync -a` has given certs.d to a user, the files get the mirror, and are restored with their owner."""
-    certs = tmp_path / "certs.d"
-    file = certs / "_default/hosts.toml"
-    file.parent.mkdir(parents=True)
-    file.write_text('[host."https://cache.test"]\n')
-    for path, mode in (certs, 0o755), (file.parent, 0o700), (file, 0o600):
+@pytest.fixture
+def other_users_certs_dir(tmp_path: Path) -> Path:
+    """A certs.d with a private file `_default/hosts.toml`. All belongs to another user, as after `rsync -a`."""
+    certs_dir = tmp_path / "certs.d"
+    hosts_toml = certs_dir / "_default/hosts.toml"
+    hosts_toml.parent.mkdir(parents=True)
+    hosts_toml.write_text('[host."https://cache.test"]\n')
+
+    for path, mode in {certs_dir: 0o755, hosts_toml.parent: 0o700, hosts_toml: 0o600}.items():
         path.chmod(mode)
-        os.chown(path, USER, USER)
-    before = tree(certs)
+        os.chown(path, OTHER_OWNER, OTHER_OWNER)
+    return certs_dir
 
-    with watch_hosts(pods, tmp_path) as process:
-        wait_until("the watch has written all files", (tmp_path / ROUTES_FILE).exists, timeout_s=30)
-        assert "127.0.0.1" in file.read_text()
-        assert "cache.test" in (certs / "used.test/hosts.toml").read_text()
-        signal_process_1(process, end)
-        process.wait(60)
 
-    if end == signal.SIGKILL:
-        (hook,) = pods["rykte-uninstall"]["initContainers"]
-        subprocess.run([*as_in(hook), "rykte", "mirror", "remove", f"--certs-dir={certs}"], check=True)
-    assert tree(certs) == before
+def add_mirror_and_end_with(signal_number: signal.Signals, certs_dir: Path) -> None:
+    """Run `watch-hosts` until it has written its files, check them, and end it with this signal."""
+    directory = certs_dir.parent
+    with running_watch_hosts(directory) as unshare:
+        wait_until("watch-hosts has written its last file", (directory / ROUTES_FILE).exists, timeout_s=30)
+        assert "127.0.0.1" in (certs_dir / "_default/hosts.toml").read_text()
+        # A registry's own file hides `_default`, so it needs a copy of the user's host.
+        assert "cache.test" in (certs_dir / USED_REGISTRY / "hosts.toml").read_text()
+
+        signal_process_1(unshare, signal_number)
+        unshare.wait(60)
+
+
+def test_a_pod_that_stops_restores_the_files_of_another_user(other_users_certs_dir: Path) -> None:
+    original_files = snapshot_files(other_users_certs_dir)
+
+    add_mirror_and_end_with(signal.SIGTERM, other_users_certs_dir)
+
+    assert snapshot_files(other_users_certs_dir) == original_files
+
+
+def test_after_a_kill_the_uninstall_hook_restores_the_files_of_another_user(other_users_certs_dir: Path) -> None:
+    original_files = snapshot_files(other_users_certs_dir)
+    add_mirror_and_end_with(signal.SIGKILL, other_users_certs_dir)
+
+    (hook,) = pod_spec_of("rykte-uninstall")["initContainers"]
+    remove_mirror = ["rykte", "mirror", "remove", f"--certs-dir={other_users_certs_dir}"]
+    subprocess.run([*prefix_to_run_as(hook), *remove_mirror], check=True)
+
+    assert snapshot_files(other_users_certs_dir) == original_files
