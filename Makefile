@@ -254,7 +254,7 @@ profiles: setup
 	$(SIDE_BY_SIDE) $(PROFILES)
 
 $(PROFILES): root
-	@$(SECTION) "$@" $(PYTEST) "tests/profiles/test_story.py::test_story[$(@:profile-%=%)]"
+	@$(SECTION) "$@" $(PYTEST) "tests/profiles/test_promises.py::test_the_promises_hold_from_install_to_uninstall[$(@:profile-%=%)]"
 
 faults: setup ## break something during each pull; ARGS selects rows of the matrix, --important the main ones
 	@$(SECTION) "fault matrix" $(BIN)/python -m lab.faults $(ARGS)

@@ -1,21 +1,17 @@
-"""Installs the chart on nodes that have a profile's files, without Kubernetes.
+"""Installs the chart on two nodes that look like those of one Kubernetes distribution, but without Kubernetes.
 
-Each containerd and each container has a root directory of its own, so all paths are the real ones. A container gets its
-command, environment, mounts, user, groups and capabilities from the rendered chart. It runs this checkout instead of
-the image, in its node's network, without seccomp and resource limits. `tests/e2e/test_cluster.py` covers these.
+A *profile* in `lab/profiles` has the distribution's files, such as containerd's configuration and its hosts.toml files.
+Each node gets a root directory with these files, and its containerd runs in that directory, so all paths are the real
+ones. `Installation` plays the parts of Helm and the kubelet: it renders the chart, creates the volumes, and starts the
+containers (`containers.py`). They use their node's network.
 """
 
-import os
-import re
 import shutil
 import subprocess
-import sys
 import tempfile
 import tomllib
-from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import yaml
 
@@ -26,225 +22,241 @@ from lab.nodes.cri import record_pod
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process, inside
-from lab.nodes.rykte import COMMAND, PYTHON
 from lab.nodes.upstream import PASSWORDS
 from lab.profiles.profile import PROFILES
 from lab.waiting import wait_until
-from tests.chart.manifests import mirror_pod
+from tests.file_snapshots import FileState, snapshot_files
+from tests.profiles.containers import Spec, chroot_prefix, container_command
 
-#: A registry that needs no settings, and one with a login and a CA of its own. Both have the lab's images.
-PUBLIC, COMPANY = "public.test", "company.test:5443"
-#: The parts of this machine that programs need.
-_SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/proc", "/sys", "/dev")
-_ENTER = 'mount --all --fstab "$1.fstab" && mount -o "remount,bind,$2" "$1" && cd "$1" && shift 2 && exec chroot . "$@"'
-
-Spec = dict[str, Any]
+# Both registries serve the images that a test pushes to the lab's registry, `upstream`.
+#: Needs no settings on a node.
+PUBLIC_REGISTRY = "public.test"
+PUBLIC_PORT = 443
+#: Needs a login, and has a CA of its own. A profile has the files for that.
+COMPANY_PORT = 5443
+COMPANY_REGISTRY = f"company.test:{COMPANY_PORT}"
 
 
 class Installation(Lab):
-    """Two nodes of one distribution."""
+    """The lab with the nodes n1 and n2 of one profile. Call `boot`, and then `install`."""
 
-    def __init__(self, name: str) -> None:
-        self.profile = PROFILES[name]
-        self.registries: dict[str, Process] = {}
+    def __init__(self, profile_name: str) -> None:
+        self.profile = PROFILES[profile_name]
+        self._registries: dict[str, Process] = {}
+        #: The containers of the DaemonSet's pods, by NODE/CONTAINER.
         self.containers: dict[str, Process] = {}
         super().__init__(RELEASES[self.profile.release], ("n1", "n2"))
-        file = CHART / f"distributions/{name}.yaml"
-        values = yaml.safe_load(file.read_text()) if file.exists() else {}
-        values |= {"image.repository": f"{PUBLIC}/rykte", "image.tag": "v1"}
-        self._objects = list(filter(None, yaml.load_all(rendered(values), yaml.CSafeLoader)))
-        self.pod: Spec = mirror_pod(self._objects)
+
+        values_file = CHART / f"distributions/{profile_name}.yaml"
+        values = yaml.safe_load(values_file.read_text()) if values_file.exists() else {}
+        values |= {"image.repository": f"{PUBLIC_REGISTRY}/rykte", "image.tag": "v1"}
+        self._objects: list[Spec] = list(filter(None, yaml.load_all(rendered(values), yaml.CSafeLoader)))
+
+        self._daemon_set_pods = {
+            item["metadata"]["name"]: item["spec"]["template"]["spec"]
+            for item in self._objects
+            if item["kind"] == "DaemonSet"
+        }
+        self.mirror_pod: Spec = self._daemon_set_pods["rykte"]
+
+    def logs(self) -> dict[str, str]:
+        logs = super().logs()  # these include the mirrors' logs
+        for name, process in (self._registries | self.containers).items():
+            if not name.endswith("/mirror"):
+                logs[name] = process.tail(15)
+        return logs
+
+    def close(self) -> None:
+        for process in (self._registries | self.containers).values():
+            process.kill()
+        super().close()
+
+    # --- The registries and the nodes
 
     def boot(self) -> None:
         """Start the registries and the containerds."""
         self.start_upstream()
-        passwords = _write(self.directory / "passwords", PASSWORDS)
-        public_ca = self._start_registry(PUBLIC, {})
-        company_ca = self._start_registry(COMPANY, {"auth": {"htpasswd": {"realm": "test", "path": str(passwords)}}})
+        passwords = self.directory / "passwords"
+        passwords.write_text(PASSWORDS)
+        with_login = {"auth": {"htpasswd": {"realm": "test", "path": str(passwords)}}}
+        public_ca = self._start_tls_registry("public.test", PUBLIC_PORT, settings={})
+        company_ca = self._start_tls_registry("company.test", COMPANY_PORT, settings=with_login)
+
         for node in self.nodes.values():
-            _write(self._path(node, "/etc/ssl/certs/public.crt"), public_ca)
-            _write(self._path(node, "/etc/hosts"), f"{self.upstream.namespace.address} public.test company.test\n")
-            for name, file in self.profile.files.items():
-                path = self._path(node, name)
-                if file.text is None:
-                    path.mkdir(parents=True)
-                else:
-                    _write(path, file.text.replace("$COMPANY_CA", company_ca))
-                path.chmod(file.mode)
-            self._move_containerd(node)
+            self._write_node_files(node, public_ca=public_ca, company_ca=company_ca)
+            self._put_containerd_into_root(node)
         self.start_containerds()
-        # A real node's containerd lists the mirror's pod. Without any pod, the doctor reports `runtime-differs`.
+
+        # A real node's containerd lists the mirror's pod. Without any pod, the doctor reports `runtime-differs`. So we
+        # add the record of a pod, which containerd reads only when it starts.
         for node in self.nodes.values():
             record_pod(node.containerd.socket)
             node.containerd.process.stop()
         self.start_containerds()
 
-    def _start_registry(self, name: str, settings: Spec) -> str:
-        """Start a registry with TLS, and return its certificate."""
-        host, _, port = name.partition(":")
-        certificate, key, config, log = (self.directory / f"{host}.{end}" for end in ("crt", "key", "yml", "log"))
-        words = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
-        words += ["-subj", f"/CN={host}", "-addext", f"subjectAltName=DNS:{host}"]
-        run(*words, "-out", str(certificate), "-keyout", str(key))
-        http = {"addr": f":{port or 443}", "tls": {"certificate": str(certificate), "key": str(key)}}
-        usual = yaml.safe_load((self.directory / "upstream/config.yml").read_text())
-        config.write_text(yaml.dump(usual | settings | {"http": http}))
-        self.registries[name] = Process(["docker-registry", "serve", config], self.upstream.namespace, self._hosts, log)
-        self.registries[name].start()
-        wait_until(f"{name} listens", partial(self.upstream.listens, int(port or 443)))
+    def _start_tls_registry(self, host: str, port: int, settings: Spec) -> str:
+        """Start a further registry on the storage of `upstream`, and return its self-signed certificate."""
+        certificate = self.directory / f"{host}.crt"
+        key = self.directory / f"{host}.key"
+        run(
+            *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"),
+            *("-subj", f"/CN={host}", "-addext", f"subjectAltName=DNS:{host}"),
+            *("-out", str(certificate), "-keyout", str(key)),
+        )
+
+        upstream_config = yaml.safe_load((self.directory / "upstream/config.yml").read_text())
+        http = {"addr": f":{port}", "tls": {"certificate": str(certificate), "key": str(key)}}
+        config_file = self.directory / f"{host}.yml"
+        config_file.write_text(yaml.dump(upstream_config | settings | {"http": http}))
+
+        command = ["docker-registry", "serve", config_file]
+        self._registries[host] = Process(command, self.upstream.namespace, self._hosts, self.directory / f"{host}.log")
+        self._registries[host].start()
+        wait_until(f"{host} listens", partial(self.upstream.listens, port))
         return certificate.read_text()
 
-    def _move_containerd(self, node: Node) -> None:
-        """Let the node's containerd run in the node's root directory, with a small disk."""
-        containerd, binary = node.containerd, self.release.binary.resolve()
-        config = tomllib.loads(self._path(node, self.profile.config).read_text())
-        address = config.get("grpc", {}).get("address", "/run/containerd/containerd.sock")
-        containerd.use_socket(self._path(node, address))
-        containerd.root = self._path(node, config.get("root", "/var/lib/containerd"))
-        containerd.content = containerd.root / containerd.content.name
-        run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=100m,mode=700", "disk", str(containerd.root))
-        self._path(node, "/tmp").mkdir()
-        entered = _enter(self._path(node, "/"), "rw", {}, binary.parent)
-        containerd.process.command = [*entered, str(binary), "--config", self.profile.config]
+    def _write_node_files(self, node: Node, *, public_ca: str, company_ca: str) -> None:
+        _append(self._path_on(node, "/etc/ssl/certs/public.crt"), public_ca)
+        _append(self._path_on(node, "/etc/hosts"), f"{self.upstream.namespace.address} public.test company.test\n")
 
-    def _path(self, node: Node, path: str) -> Path:
+        for name, file in self.profile.files.items():
+            path = self._path_on(node, name)
+            if file.text is None:
+                path.mkdir(parents=True)
+            else:
+                _append(path, file.text.replace("$COMPANY_CA", company_ca))
+            path.chmod(file.mode)
+
+    def _put_containerd_into_root(self, node: Node) -> None:
+        """Let the node's containerd run in the node's root directory, with the profile's configuration."""
+        containerd = node.containerd
+        config = tomllib.loads(self._path_on(node, self.profile.config).read_text())
+        socket = config.get("grpc", {}).get("address", "/run/containerd/containerd.sock")
+        containerd.use_socket(self._path_on(node, socket))
+        containerd.root = self._path_on(node, config.get("root", "/var/lib/containerd"))
+        containerd.content = containerd.root / containerd.content.name
+
+        # A small disk of its own, which a test can fill.
+        run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=100m,mode=700", "disk", str(containerd.root))
+        self._path_on(node, "/tmp").mkdir()
+
+        binary = self.release.binary.resolve()
+        in_root = chroot_prefix(self._path_on(node, "/"), root_access="rw", mounts={}, programs=binary.parent)
+        containerd.process.command = [*in_root, str(binary), "--config", self.profile.config]
+
+    def _path_on(self, node: Node, path: str) -> Path:
+        """Return where the test finds this absolute path of a node."""
         return self.directory / node.name / "fs" / path.lstrip("/")
 
-    def files(self, node: Node) -> dict[Path, object]:
-        """Return the content, mode and owner of all that the pod can change."""
-        mounts = [mount for each in self.pod["containers"] for mount in each["volumeMounts"]]
-        written = {mount["name"] for mount in mounts if not mount.get("readOnly")}
-        volumes = [each for each in self.pod["volumes"] if each["name"] in written and "hostPath" in each]
-        roots = [self._volume(node, self.pod, each) for each in volumes]
-        found = {path: path.stat() for root in roots for path in (root, *root.rglob("*"))}
-        return {p: (p.is_dir() or p.read_bytes(), it.st_mode, it.st_uid, it.st_gid) for p, it in found.items()}
+    # --- What Helm would do
 
     def install(self) -> None:
         """Start the DaemonSet's pods, and wait until the mirrors know each other."""
         for node in self.nodes.values():
-            for container in self.pod["containers"]:
-                name, command = f"{node.name}/{container['name']}", self._command(node, self.pod, container)
+            for container in self.mirror_pod["containers"]:
+                name = f"{node.name}/{container['name']}"
+                command = self._prepare_container(node, self.mirror_pod, container)
                 self.containers[name] = Process(command, node.namespace, self._hosts, self.directory / f"{name}.log")
                 self.containers[name].start()
             node.rykte.process = self.containers[f"{node.name}/mirror"]
         self.start_mirrors()
 
     def helm_test(self) -> dict[str, subprocess.CompletedProcess[str]]:
-        """Run the commands of `helm test` with `--json`, and return their results by name.
-
-        There is no API server, so the doctor does not ask for the number of nodes.
-        """
-        (pod,) = (each["spec"] for each in self._objects if each["kind"] == "Pod")
+        """Run the commands of `helm test` with `--json`. Return their results by their subcommand, such as `doctor`."""
+        (pod,) = (item["spec"] for item in self._objects if item["kind"] == "Pod")
         (container,) = pod["containers"]
+
+        # Each argument of the container is a whole command, such as `rykte doctor …`.
         results = {}
-        for command in container["args"]:
-            words = [word for word in command.split() if not word.startswith("--daemonset=")]
-            results[words[1]] = self._run(self.nodes["n1"], pod, container | {"command": words, "args": []}, "--json")
+        for command_line in container["args"]:
+            # There is no API server, so the doctor can't ask for the DaemonSet's number of nodes.
+            command = [word for word in command_line.split() if not word.startswith("--daemonset=")]
+            subcommand = command[1]
+            only_this_command = container | {"command": [*command, "--json"], "args": []}
+            results[subcommand] = self._run_container(self.nodes["n1"], pod, only_this_command)
         return results
 
     def stop_pods(self) -> None:
-        """Stop all containers with the pod's grace period."""
         for process in self.containers.values():
-            process.stop(self.pod["terminationGracePeriodSeconds"])
+            process.stop(self.mirror_pod["terminationGracePeriodSeconds"])
 
     def run_uninstall_hook(self) -> None:
-        """Run the hook. There is no API server, so it does not ask whether the mirrors are gone."""
-        hooks = [each for each in self._objects if "helm.sh/hook" in each["metadata"].get("annotations", ())]
-        for pod in (each["spec"]["template"]["spec"] for each in hooks if each["kind"] == "DaemonSet"):
-            (hook,) = pod["initContainers"]
-            words = [word for word in hook["args"] if not word.startswith("--mirrors=")]
-            container = hook | {"command": ["rykte", "mirror", "remove"], "args": words}
-            for node in self.nodes.values():
-                self._run(node, pod, container).check_returncode()
+        """Run the hook on each node. With values that let Rykte write no hosts.toml, the chart has no such hook."""
+        pod = self._daemon_set_pods.get("rykte-uninstall")
+        if pod is None:
+            return
 
-    def _run(self, node: Node, pod: Spec, container: Spec, *more: str) -> subprocess.CompletedProcess[str]:
-        command = [*inside(node.namespace, self._hosts), *self._command(node, pod, container), *more]
-        done = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=120, check=False)
-        print(f"{node.name}/{container['name']}: {done.stdout}")
-        return done
+        # There is no API server, so the hook can't ask whether the mirrors are gone.
+        (hook,) = pod["initContainers"]
+        arguments = [argument for argument in hook["args"] if not argument.startswith("--mirrors=")]
+        container = hook | {"command": ["rykte", "mirror", "remove"], "args": arguments}
+        for node in self.nodes.values():
+            self._run_container(node, pod, container).check_returncode()
 
-    def _command(self, node: Node, pod: Spec, container: Spec) -> list[str]:
-        """Create a container's root directory, and return the command that runs the container."""
+    def snapshot_writable_host_paths(self) -> dict[Path, FileState]:
+        """Return the state of all files on the nodes that the mirror's pod can change."""
+        pod = self.mirror_pod
+        mounts = [mount for container in pod["containers"] for mount in container["volumeMounts"]]
+        writable_volumes = {mount["name"] for mount in mounts if not mount.get("readOnly")}
+
+        states: dict[Path, FileState] = {}
+        for node in self.nodes.values():
+            for volume in pod["volumes"]:
+                if volume["name"] in writable_volumes and "hostPath" in volume:
+                    states |= snapshot_files(self._prepare_volume(node, pod, volume))
+        return states
+
+    # --- What the kubelet would do
+
+    def _run_container(self, node: Node, pod: Spec, container: Spec) -> subprocess.CompletedProcess[str]:
+        command = [*inside(node.namespace, self._hosts), *self._prepare_container(node, pod, container)]
+        result = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=120, check=False)
+        print(f"{node.name}/{container['name']}: {result.stdout}")
+        return result
+
+    def _prepare_container(self, node: Node, pod: Spec, container: Spec) -> list[str]:
+        """Create a container's root directory and its volumes. Return the command that runs the container."""
         root = Path(tempfile.mkdtemp(dir=self.directory))
         root.chmod(0o755)
-        _write(root / "etc/hosts", "".join(f"{each.namespace.address} rykte-peers\n" for each in self.nodes.values()))
-        _write(root / "etc/host.conf", "multi on\n")
-        volumes = {each["name"]: self._volume(node, pod, each) for each in pod["volumes"]}
-        mounts = {
-            each["mountPath"]: (volumes[each["name"]], "ro" if each.get("readOnly") else "rw")
-            for each in container["volumeMounts"]
-        }
-        context = pod["securityContext"] | container["securityContext"]
-        assert context["capabilities"]["drop"] == ["ALL"]
-        capabilities = ",".join(["-all", *(f"+{name.lower()}" for name in context["capabilities"].get("add", ()))])
-        groups = ",".join(map(str, [context["runAsGroup"], *context.get("supplementalGroups", ())]))
-        user = [f"--reuid={context['runAsUser']}", f"--regid={context['runAsGroup']}", f"--groups={groups}"]
-        variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", **environment(node, container)}
-        return [
-            *_enter(root, "ro" if context["readOnlyRootFilesystem"] else "rw", mounts, COMMAND.parent),
-            *(f"{name}={value}" for name, value in variables.items()),
-            *("setpriv", *user, f"--bounding-set={capabilities}", "--inh-caps=-all"),
-            *("--no-new-privs", "--pdeathsig=KILL"),
-            *container["command"],
-            *(re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word) for word in container.get("args", ())),
-        ]
 
-    def _volume(self, node: Node, pod: Spec, volume: Spec) -> Path:
+        # There is no DNS server, so these files give the Service `rykte-peers` the addresses of all mirrors.
+        for peer in self.nodes.values():
+            _append(root / "etc/hosts", f"{peer.namespace.address} rykte-peers\n")
+        _append(root / "etc/host.conf", "multi on\n")
+
+        volumes = {volume["name"]: self._prepare_volume(node, pod, volume) for volume in pod["volumes"]}
+        return container_command(node, pod, container, root, volumes)
+
+    def _prepare_volume(self, node: Node, pod: Spec, volume: Spec) -> Path:
         """Return a volume's directory, and create it if the kubelet would."""
-        own = self.directory / node.name / "volumes" / volume["name"]
-        own.mkdir(parents=True, exist_ok=True)
+        directory = self.directory / node.name / "volumes" / volume["name"]
+        directory.mkdir(parents=True, exist_ok=True)
+
         match volume:
             case {"secret": {"defaultMode": mode}}:
-                if not (own / "keys").exists():
-                    shutil.copyfile(self.key_file, own / "keys").chmod(mode)
+                if not (directory / "keys").exists():
+                    shutil.copyfile(self.key_file, directory / "keys").chmod(mode)
             case {"emptyDir": _}:
-                own.chmod(0o777)
-            case {"hostPath": {"path": path, "type": kind}}:
-                if kind == "DirectoryOrCreate":
-                    self._path(node, path).mkdir(parents=True, exist_ok=True)
-                types = self.profile.files[path].selinux_types if path in self.profile.files else ()
-                if not types or pod["securityContext"].get("seLinuxOptions", {}).get("type") in types:
-                    return self._path(node, path)
-                own.chmod(0)  # the lab has no SELinux, but this gives the same error
+                directory.chmod(0o777)
+            case {"hostPath": {"path": path, "type": path_type}}:
+                if path_type == "DirectoryOrCreate":
+                    self._path_on(node, path).mkdir(parents=True, exist_ok=True)
+                if self._would_selinux_allow(pod, path):
+                    return self._path_on(node, path)
+                directory.chmod(0)  # the lab has no SELinux, but an unreadable directory gives the same error
             case _:
                 raise NotImplementedError(volume)
-        return own
+        return directory
 
-    def logs(self) -> dict[str, str]:
-        others = {name: each for name, each in (self.registries | self.containers).items() if "/mirror" not in name}
-        return super().logs() | {name: each.tail(15) for name, each in others.items()}
-
-    def close(self) -> None:
-        for process in (self.registries | self.containers).values():
-            process.kill()
-        super().close()
+    def _would_selinux_allow(self, pod: Spec, path: str) -> bool:
+        file = self.profile.files.get(path)
+        if file is None or not file.selinux_types:
+            return True
+        return pod["securityContext"].get("seLinuxOptions", {}).get("type") in file.selinux_types
 
 
-def environment(node: Node, container: Spec) -> dict[str, str]:
-    """Return a container's variables on this node. The pod has no labels."""
-    address = node.namespace.address
-    fields = {"spec.nodeName": node.name, "status.podIP": address, "status.hostIP": address}
-    return {
-        each["name"]: each["value"] if "value" in each else fields.get(each["valueFrom"]["fieldRef"]["fieldPath"], "")
-        for each in container.get("env", ())
-    }
-
-
-def _enter(root: Path, mode: str, mounts: Mapping[str, tuple[Path, str]], programs: Path) -> list[str]:
-    """Return a prefix that runs a command in `root`. It needs a mount namespace of its own, and variables may follow.
-
-    `mounts` has the source and the mode (`ro` or `rw`) for each path. `programs` comes first in the PATH.
-    """
-    shared = filter(Path.exists, map(Path, (*_SYSTEM, PYTHON.resolve().parents[1], sys.prefix, CHART.parent, programs)))
-    table = {"/": (root, "rw"), **{str(path): (path, "ro") for path in shared}, **mounts}
-    lines = (f"{source} {root}{path} none rbind,{how},X-mount.mkdir\n" for path, (source, how) in sorted(table.items()))
-    _write(Path(f"{root}.fstab"), "".join(lines))
-    return ["sh", "-c", _ENTER, "sh", str(root), mode, "env", "-i", f"PATH={programs}:{os.defpath}"]
-
-
-def _write(path: Path, text: str) -> Path:
+def _append(path: Path, text: str) -> None:
     """Append to a file, which is created with its directories if it is missing."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("a") as file:
         file.write(text)
-    return path
