@@ -1,6 +1,8 @@
 """Builds a release, publishes it to the registry of a real cluster, and uses it as a stranger would.
 
 `make release-check` runs this. Keyless signatures need public services, so the signatures here are made with a key.
+
+All tests share one build and one cluster. A test that installs the chart asks for the state that it needs by a fixture.
 """
 
 import json
@@ -12,8 +14,8 @@ import tarfile
 import zipfile
 from collections.abc import Iterator
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import requests
@@ -25,263 +27,404 @@ from lab.docs.blocks import shell_blocks
 from lab.images import write_layout
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.images import pause_image
-from lab.kubernetes.release import Pod
+from lab.kubernetes.release import MirrorPod
 from lab.loopback.mirrors import LoopbackNode
 from lab.nodes.command import CommandFailed, run
-from lab.nodes.puller import Puller
 from lab.nodes.upstream import LOGIN
-from lab.nodes.upstream import NAME as HOST
-from lab.waiting import wait_until
+from lab.nodes.upstream import NAME as REGISTRY_HOST
+from lab.waiting import wait_until, wait_until_equal
 from release.build import ARCHITECTURES, ROOT, prepare_chart
 from release.pages import switched, users_pages
+from tests.e2e.workloads import failures_among, finish_pulling, pull, pulling_repeatedly
 from tests.requirements import metadata, names, pins
 
 pytestmark = pytest.mark.timeout(3600)  # the first build downloads and compiles all layers
 
-REGISTRY, URL = f"{HOST}/team", "https://git.example/team/rykte"
-IMAGE, CHART = f"{REGISTRY}/rykte:{__version__}", f"{REGISTRY}/charts/rykte"
-WEB_UI = ROOT / "app/admin/http/web_ui"
-SLOW_S = 600
-NAMESPACE = "--namespace=rykte"
-INSTALL = ("install", "rykte", f"oci://{CHART}", f"--version={__version__}", "--plain-http", NAMESPACE)
+REGISTRY = f"{REGISTRY_HOST}/team"
+SOURCE_URL = "https://git.example/team/rykte"
+IMAGE = f"{REGISTRY}/rykte:{__version__}"
+CHART = f"{REGISTRY}/charts/rykte"
 NEXT_VERSION = "99.0.0"
-#: The port of the web server that stands in for GitHub, on the operator's computer.
-SOURCE_PORT = 8000
-#: A command that reads the chart, in a block or in a sentence, with its continuation lines.
-HELM_COMMAND = re.compile(r"helm (?:install|upgrade|template)(?: --install)? rykte (?:\\\n|[^`\n])+")
+#: Ends a command on this machine that hangs.
+COMMAND_TIMEOUT_S = 600
 
 
 @pytest.fixture(scope="module")
-def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of the release."""
+def release_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The files that `make release` builds."""
     output = tmp_path_factory.mktemp("release") / "files"
-    options = [f"--registry={REGISTRY}", f"--url={URL}", f"--output={output}"]
+    options = [f"--registry={REGISTRY}", f"--url={SOURCE_URL}", f"--output={output}"]
     subprocess.run([sys.executable, "-m", "release.build", *options], cwd=ROOT, check=True)
     return output
 
 
 @pytest.fixture(scope="module")
-def cluster(files: Path) -> Iterator[Cluster]:
-    """A cluster whose registry has the release. The push needs a login."""
+def released_image(release_dir: Path) -> str:
+    """The full name of the release's image: NAME:TAG@DIGEST."""
+    return (release_dir / "image.txt").read_text().strip()
+
+
+@pytest.fixture(scope="module")
+def cluster(release_dir: Path) -> Iterator[Cluster]:
+    """A cluster whose registry has the release, which `release/publish.sh` has pushed with a login, and signed."""
     with Cluster(("n1", "n2")) as cluster:
+        key_prefix = cluster.directory / "cosign"
+        cluster.run("env", "COSIGN_PASSWORD=", "cosign", "generate-key-pair", f"--output-key-prefix={key_prefix}")
+
         user, _, password = LOGIN.partition(":")
-        publish = ("env", "PLAIN_HTTP=1", f"REGISTRY_USER={user}", f"REGISTRY_PASSWORD={password}", "COSIGN_PASSWORD=")
-        key = cluster.directory / "cosign"
-        cluster.run("env", "COSIGN_PASSWORD=", "cosign", "generate-key-pair", f"--output-key-prefix={key}")
-        offline = (f"COSIGN_KEY={key}.key", "COSIGN_USE_SIGNING_CONFIG=false", "COSIGN_TLOG_UPLOAD=false")
+        for_registry = ("PLAIN_HTTP=1", f"REGISTRY_USER={user}", f"REGISTRY_PASSWORD={password}")
+        with_key = (f"COSIGN_KEY={key_prefix}.key", "COSIGN_PASSWORD=")
+        offline = ("COSIGN_USE_SIGNING_CONFIG=false", "COSIGN_TLOG_UPLOAD=false")
         with cluster.upstream.login_needed():
-            cluster.run(*publish, *offline, str(ROOT / "release/publish.sh"), str(files))
+            cluster.run("env", *for_registry, *with_key, *offline, str(ROOT / "release/publish.sh"), str(release_dir))
         yield cluster
 
 
-def product() -> set[str]:
-    """Return the paths of all files that Rykte needs when it runs."""
+def crane(cluster: Cluster, *arguments: str) -> str:
+    """Run crane, a client for registries. The lab's registry has no TLS."""
+    return cluster.run("crane", "--insecure", *arguments)
+
+
+# --- The release's files
+
+
+def product_files() -> set[str]:
+    """Return the paths of all files that Rykte needs when it runs, also those that are not Python."""
     return set(run("git", "-C", str(ROOT), "ls-files", "app", "gossip", "wsgi.py").splitlines())
 
 
-def test_checksums(files: Path) -> None:
-    """Each file has the right checksum."""
-    checked = run("env", f"--chdir={files}", "sha256sum", "--check", "SHA256SUMS", timeout_s=SLOW_S)
-    others = {file.name for file in files.iterdir() if not file.name.startswith("SHA256SUMS")}
-    assert set(re.findall(r"(.*): OK", checked)) == others
+def test_each_file_has_the_right_checksum(release_dir: Path) -> None:
+    output = run("env", f"--chdir={release_dir}", "sha256sum", "--check", "SHA256SUMS", timeout_s=COMMAND_TIMEOUT_S)
+
+    all_other_files = {file.name for file in release_dir.iterdir() if not file.name.startswith("SHA256SUMS")}
+    assert set(re.findall(r"(.*): OK", output)) == all_other_files
 
 
-def test_packages_are_complete(files: Path) -> None:
-    """The wheel, the source archive and the image have all files of the product, also those that are not Python."""
-    with zipfile.ZipFile(next(files.glob("*.whl"))) as wheel:
-        assert {name for name in wheel.namelist() if ".dist-info/" not in name} == product()
-    with tarfile.open(next(files.glob("*.tar.gz"))) as source:
-        assert product() - {name.partition("/")[2] for name in source.getnames()} == set()
-    with tarfile.open(files / f"rykte-image-{__version__}.tar") as archive:
+def test_the_wheel_has_just_the_files_of_the_product(release_dir: Path) -> None:
+    with zipfile.ZipFile(next(release_dir.glob("*.whl"))) as wheel:
+        packed_files = {name for name in wheel.namelist() if ".dist-info/" not in name}
 
-        def blob(descriptor):
-            return archive.extractfile(f"./blobs/{descriptor['digest'].replace(':', '/')}")
+    assert packed_files == product_files()
 
-        (index,) = json.load(archive.extractfile("./index.json"))["manifests"]
-        for manifest in json.load(blob(index))["manifests"]:
-            with open_layer(blob(json.load(blob(manifest))["layers"][-1]).read()) as layer:
-                assert product() - {name.partition("/dist-packages/")[2] for name in layer.getnames()} == set()
+
+def test_the_source_archive_has_all_files_of_the_product(release_dir: Path) -> None:
+    with tarfile.open(next(release_dir.glob("*.tar.gz"))) as archive:
+        # All files are in one directory, such as `rykte-1.0.0/`.
+        packed_files = {name.partition("/")[2] for name in archive.getnames()}
+
+    assert product_files() - packed_files == set()
+
+
+def read_member(archive: tarfile.TarFile, name: str) -> bytes:
+    file = archive.extractfile(name)
+    assert file is not None, name
+    return file.read()
+
+
+def read_blob(archive: tarfile.TarFile, descriptor: dict[str, Any]) -> bytes:
+    return read_member(archive, f"./blobs/{descriptor['digest'].replace(':', '/')}")
+
+
+def test_the_top_layer_of_each_architecture_has_all_files_of_the_product(release_dir: Path) -> None:
+    with tarfile.open(release_dir / f"rykte-image-{__version__}.tar") as archive:
+        (index_descriptor,) = json.loads(read_member(archive, "./index.json"))["manifests"]
+        index = json.loads(read_blob(archive, index_descriptor))
+        manifests = [json.loads(read_blob(archive, descriptor)) for descriptor in index["manifests"]]
+        top_layers = [read_blob(archive, manifest["layers"][-1]) for manifest in manifests]
+
+    for top_layer in top_layers:
+        with open_layer(top_layer) as layer:
+            installed_files = {name.partition("/dist-packages/")[2] for name in layer.getnames()}
+        assert product_files() - installed_files == set()
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
-def test_sbom(files: Path, architecture: str) -> None:
-    """The SBOM lists Rykte, Debian's packages of this architecture, and the locked versions of the requirements."""
-    sbom = (files / f"rykte-{__version__}-{architecture}.spdx.json").read_text()
+def test_the_sbom_lists_rykte_debians_packages_and_the_locked_requirements(
+    release_dir: Path, architecture: str
+) -> None:
+    sbom = (release_dir / f"rykte-{__version__}-{architecture}.spdx.json").read_text()
+    requirements = names(metadata()["options"]["install_requires"])
+    locked_versions = pins("run.txt")
+
     assert "pkg:pypi/rykte@" in sbom
     assert re.search(rf"pkg:deb/debian/libssl3t64@[^\"]*arch={architecture}", sbom)
-    for name in names(metadata()["options"]["install_requires"]):
-        assert any(f"pkg:pypi/{name}@{version}" in sbom for version in pins("run.txt")[name]), name
+    for name in requirements:
+        assert any(f"pkg:pypi/{name}@{version}" in sbom for version in locked_versions[name]), name
 
 
-def test_wheel(files: Path, tmp_path: Path) -> None:
-    """The wheel can be installed into a clean environment, and the mirror then starts and serves the web UI."""
-    run(sys.executable, "-m", "venv", str(tmp_path / "venv"), timeout_s=SLOW_S)
-    pip, rykte = (str(tmp_path / "venv/bin" / name) for name in ("pip", "rykte"))
-    run(pip, "install", "--require-hashes", "--requirement", str(files / "requirements.txt"), timeout_s=SLOW_S)
-    run(pip, "install", "--no-index", str(next(files.glob("*.whl"))), timeout_s=SLOW_S)
-    assert run(rykte, "--version", timeout_s=SLOW_S) == f"rykte {__version__}\n"
-    node = LoopbackNode.make(77, tmp_path)
+def install_wheel(release_dir: Path, venv: Path) -> str:
+    """Install the wheel and its locked requirements into a new environment. Return the path of the command `rykte`."""
+    run(sys.executable, "-m", "venv", str(venv), timeout_s=COMMAND_TIMEOUT_S)
+    pip = str(venv / "bin/pip")
+    run(
+        pip, "install", "--require-hashes", f"--requirement={release_dir}/requirements.txt", timeout_s=COMMAND_TIMEOUT_S
+    )
+    run(pip, "install", "--no-index", str(next(release_dir.glob("*.whl"))), timeout_s=COMMAND_TIMEOUT_S)
+    return str(venv / "bin/rykte")
+
+
+def assert_serves_the_web_ui(url: str) -> None:
+    web_ui = ROOT / "app/admin/http/web_ui"
+    assert requests.get(f"{url}/", timeout=60).content == (web_ui / "index.html").read_bytes()
+
+    static_files = [file for file in web_ui.rglob("*") if file.suffix in (".js", ".css", ".svg", ".woff2")]
+    for file in static_files:
+        assert requests.get(f"{url}/static/{file.relative_to(web_ui)}", timeout=60).content == file.read_bytes(), file
+
+
+def test_the_wheel_runs_a_mirror_with_the_web_ui_in_a_clean_environment(release_dir: Path, tmp_path: Path) -> None:
+    rykte = install_wheel(release_dir, tmp_path / "venv")
+    assert run(rykte, "--version", timeout_s=COMMAND_TIMEOUT_S) == f"rykte {__version__}\n"
+
+    # The lab would start the checkout, so we take only the arguments of its command.
+    node = LoopbackNode.make(77, tmp_path)  # on 127.0.0.77, an address that other tests don't use
     write_layout(node.layout, {})
-    command = node.command(None)
-    node.process = subprocess.Popen([rykte, *command[command.index("serve") :]], cwd=tmp_path)
+    checkouts_command = node.command(None)
+    arguments = checkouts_command[checkouts_command.index("serve") :]
+
+    node.process = subprocess.Popen([rykte, *arguments], cwd=tmp_path)
     try:
         wait_until("the mirror is ready", node.is_ready, timeout_s=60)
         assert requests.get(f"{node.registry}/v2/", timeout=60).headers["Rykte-Version"] == __version__
-        assert requests.get(f"{node.metrics}/", timeout=60).content == (WEB_UI / "index.html").read_bytes()
-        for file in (each for each in WEB_UI.rglob("*") if each.suffix in (".js", ".css", ".svg", ".woff2")):
-            served = requests.get(f"{node.metrics}/static/{file.relative_to(WEB_UI)}", timeout=60)
-            assert served.content == file.read_bytes(), file
+        assert_serves_the_web_ui(node.metrics)
     finally:
         node.stop()
 
 
-def test_image(cluster: Cluster, files: Path) -> None:
-    """The version's tag names the built image, which has both architectures and says where it comes from."""
-    digest = cluster.run("crane", "--insecure", "digest", IMAGE)
-    assert f"{IMAGE}@{digest}" == (files / "image.txt").read_text()
-    annotations = json.loads(cluster.run("crane", "--insecure", "manifest", IMAGE))["annotations"]
-    assert annotations["org.opencontainers.image.source"] == URL
+# --- What the registry has
+
+
+def test_the_versions_tag_names_the_built_image(cluster: Cluster, release_dir: Path) -> None:
+    digest_line = crane(cluster, "digest", IMAGE)
+
+    assert f"{IMAGE}@{digest_line}" == (release_dir / "image.txt").read_text()
+
+
+def test_the_image_says_where_it_comes_from(cluster: Cluster) -> None:
+    annotations = json.loads(crane(cluster, "manifest", IMAGE))["annotations"]
+
+    assert annotations["org.opencontainers.image.source"] == SOURCE_URL
     assert annotations["org.opencontainers.image.version"] == __version__
-    for architecture in ARCHITECTURES:
-        config = cluster.run("crane", "--insecure", "config", f"--platform=linux/{architecture}", IMAGE)
-        assert json.loads(config)["architecture"] == architecture
 
 
-def test_signatures(cluster: Cluster, files: Path) -> None:
-    """The image, the chart, the SBOMs and the checksums are signed. Another image is not."""
-    key = (f"--key={cluster.directory}/cosign.pub", "--insecure-ignore-tlog")
-    remote = (*key, "--allow-http-registry")
-    cluster.run("cosign", "verify", *remote, IMAGE)
-    cluster.run("cosign", "verify", *remote, f"{CHART}:{__version__}")
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
+def test_the_image_has_each_architecture(cluster: Cluster, architecture: str) -> None:
+    config = json.loads(crane(cluster, "config", f"--platform=linux/{architecture}", IMAGE))
+
+    assert config["architecture"] == architecture
+
+
+def verify_with_cosign(cluster: Cluster, subcommand: str, *arguments: str) -> None:
+    """Check a signature with the test's public key. Raises `CommandFailed`."""
+    cluster.run("cosign", subcommand, f"--key={cluster.directory}/cosign.pub", "--insecure-ignore-tlog", *arguments)
+
+
+def test_the_image_the_chart_the_sboms_and_the_checksums_are_signed(cluster: Cluster, release_dir: Path) -> None:
+    verify_with_cosign(cluster, "verify", "--allow-http-registry", IMAGE)
+    verify_with_cosign(cluster, "verify", "--allow-http-registry", f"{CHART}:{__version__}")
+
     for architecture in ARCHITECTURES:
-        name = cluster.run("crane", "--insecure", "digest", "--full-ref", f"--platform=linux/{architecture}", IMAGE)
-        cluster.run("cosign", "verify-attestation", *remote, "--type=spdxjson", name.strip())
-    cluster.run("cosign", "verify-blob", *key, f"--bundle={files}/SHA256SUMS.sigstore.json", f"{files}/SHA256SUMS")
+        image = crane(cluster, "digest", "--full-ref", f"--platform=linux/{architecture}", IMAGE).strip()
+        verify_with_cosign(cluster, "verify-attestation", "--allow-http-registry", "--type=spdxjson", image)
+
+    checksums = release_dir / "SHA256SUMS"
+    verify_with_cosign(cluster, "verify-blob", f"--bundle={checksums}.sigstore.json", str(checksums))
+
+
+def test_another_image_fails_the_check_of_the_signature(cluster: Cluster) -> None:
+    unsigned_image = cluster.push(pause_image(), "team/other")
+
     with pytest.raises(CommandFailed, match="no signatures found"):
-        cluster.run("cosign", "verify", *remote, cluster.push(pause_image(), "team/other"))
+        verify_with_cosign(cluster, "verify", "--allow-http-registry", unsigned_image)
 
 
-def published_pages(url: str) -> str:
-    """Return the text of all users' pages after `make release-docs`."""
-    return "\n".join(switched(page.read_text(), REGISTRY, url, __version__) for page in users_pages())
+# --- The states of the cluster
+
+IN_NAMESPACE = "--namespace=rykte"
 
 
-def test_the_downloads_of_the_pages(files: Path) -> None:
-    """The switched pages download the wheel and the requirements by the names that they have in the release."""
-    wanted = re.findall(rf"{URL}/releases/download/v{__version__}/([\w.-]+)", published_pages(URL))
-    assert set(wanted) == {file.name for pattern in ("*.whl", "requirements.txt") for file in files.glob(pattern)}
+def installed_charts(cluster: Cluster) -> list[str]:
+    """Return the chart of the installed release, such as `["rykte-1.0.0"]`, or an empty list."""
+    return [release["chart"] for release in json.loads(cluster.helm("list", IN_NAMESPACE, "--output=json"))]
 
 
-@pytest.fixture
-def source_url(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of a web server that has the repository's files at the same paths as GitHub."""
-    site = tmp_path_factory.mktemp("site")
-    (site / "raw").mkdir()
-    (site / f"raw/v{__version__}").symlink_to(ROOT)
-    options = ("--bind=127.0.0.1", f"--directory={site}", str(SOURCE_PORT))
-    with cluster.start(sys.executable, "-u", "-m", "http.server", *options) as server:
-        try:
-            assert "Serving" in server.stdout.readline()
-            yield f"http://127.0.0.1:{SOURCE_PORT}"
-        finally:
-            server.kill()
-
-
-@pytest.fixture
-def trial(cluster: Cluster) -> Iterator[Cluster]:
-    """The cluster with the `nodeSelector` that two pages remove. No pod starts. Use it before `installed`."""
-    cluster.helm(*INSTALL, "--create-namespace", "--set=nodeSelector.mirror=rykte")
-    yield cluster
-    cluster.helm("uninstall", "rykte", NAMESPACE, "--no-hooks")
-
-
-def test_the_helm_commands_of_the_pages(trial: Cluster, files: Path, source_url: str, tmp_path: Path) -> None:
-    """Without a checkout, a dry run of each Helm command of the pages gives the released image, but in an air gap."""
-    for name in ("values.yaml", "rykte.yaml"):  # the pages tell the reader to write these
-        (tmp_path / name).touch()
-    commands = {each.partition(" | kubectl")[0] for each in HELM_COMMAND.findall(published_pages(source_url))}
-    assert any("gossip.existingSecret" in each for each in commands), "the runbook that locks out a node is missing"
-    (in_air_gap,) = (each for each in commands if "air-gap.yaml" in each)
-    for command in sorted(commands - {in_air_gap}):
-        dry_run = command.replace(" rykte ", " rykte --plain-http --dry-run=server ", 1)
-        assert (files / "image.txt").read_text().strip() in trial.paste(dry_run, directory=tmp_path), command
-
-
-def test_the_released_chart_in_an_air_gap(cluster: Cluster, files: Path, tmp_path: Path) -> None:
-    """With the page's values, the pods name the imported image. With the release's digest, no node would find it."""
-    (chart,) = files.glob("rykte-*.tgz")
-    (block,) = shell_blocks("docs/how-to/air-gap.md", "Install", {"TAG": __version__, "CHART": str(chart)})
-    write_values, _, _ = block.partition("kubectl ")
-    (install,) = HELM_COMMAND.findall(block)
-
-    manifests = cluster.paste(write_values + install.replace("install", "template", 1), directory=tmp_path)
-
-    assert set(re.findall(r'image: "(.*)"', manifests)) == {f"site.example/rykte:{__version__}"}
-
-
-@pytest.fixture(scope="module")
-def installed(cluster: Cluster) -> Cluster:
-    """The cluster after one `helm install` without values."""
-    cluster.helm(*INSTALL, "--create-namespace")
-    wait_for_rollout(cluster)
-    return cluster
+def install_from_scratch(cluster: Cluster, *options: str) -> None:
+    """Run `helm install` with the published chart, after the uninstall of what an earlier test has left."""
+    if installed_charts(cluster):
+        cluster.helm("uninstall", "rykte", IN_NAMESPACE)
+    chart = (f"oci://{CHART}", f"--version={__version__}", "--plain-http")
+    cluster.helm("install", "rykte", *chart, IN_NAMESPACE, "--create-namespace", *options)
 
 
 def wait_for_rollout(cluster: Cluster) -> None:
     wait_until(
-        "the rollout", partial(cluster.run, "kubectl", NAMESPACE, "rollout", "status", "daemonset/rykte"), timeout_s=200
+        "the mirrors are rolled out",
+        lambda: cluster.kubectl(IN_NAMESPACE, "rollout", "status", "daemonset/rykte"),
+        timeout_s=200,
     )
 
 
-def test_helm_install(installed: Cluster, files: Path) -> None:
-    """One `helm install` without values runs the released image on each node, by digest, and `helm test` passes."""
-    images = installed.run("kubectl", NAMESPACE, "get", "pods", "--output=jsonpath={.items[*].spec..image}")
-    assert set(images.split()) == {(files / "image.txt").read_text().strip()}
-    # on a busy machine, the doctor can find a fault for a moment
-    wait_until("helm test passes", partial(installed.helm, "test", "rykte", NAMESPACE), timeout_s=100)
+@pytest.fixture
+def installed_on_no_node(cluster: Cluster) -> Iterator[None]:
+    """The release is installed with a `nodeSelector` that no node matches, so no pod starts.
+
+    The docs' `helm upgrade` commands need a release, and two of them remove just this selector.
+    """
+    install_from_scratch(cluster, "--set=nodeSelector.mirror=rykte")
+    yield
+    cluster.helm("uninstall", "rykte", IN_NAMESPACE, "--no-hooks")
+
+
+@pytest.fixture
+def installed_without_values(cluster: Cluster) -> None:
+    """The release is installed by one `helm install` without values, and its mirrors run."""
+    if installed_charts(cluster) != [f"rykte-{__version__}"]:
+        install_from_scratch(cluster)
+        wait_for_rollout(cluster)
+
+
+# --- The commands of the docs
+
+#: A command that reads the chart, in a block or in a sentence, with its continuation lines.
+HELM_COMMAND = re.compile(r"helm (?:install|upgrade|template)(?: --install)? rykte (?:\\\n|[^`\n])+")
+
+
+def released_docs(source_url: str) -> str:
+    """Return the text of all users' pages after `make release-docs`.
+
+    That step switches their commands from a checkout to the published chart, and to downloads from `source_url`.
+    """
+    return "\n".join(switched(page.read_text(), REGISTRY, source_url, __version__) for page in users_pages())
+
+
+def test_the_docs_download_the_wheel_and_the_requirements_by_their_real_names(release_dir: Path) -> None:
+    downloads = re.findall(rf"{SOURCE_URL}/releases/download/v{__version__}/([\w.-]+)", released_docs(SOURCE_URL))
+
+    real_files = [*release_dir.glob("*.whl"), *release_dir.glob("requirements.txt")]
+    assert set(downloads) == {file.name for file in real_files}
+
+
+@pytest.fixture
+def fake_github_url(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A web server on the operator's computer, which has the repository's files at the same paths as GitHub."""
+    site = tmp_path_factory.mktemp("site")
+    (site / "raw").mkdir()
+    (site / f"raw/v{__version__}").symlink_to(ROOT)
+
+    port = "8000"
+    with cluster.start(
+        sys.executable, "-u", "-m", "http.server", "--bind=127.0.0.1", f"--directory={site}", port
+    ) as server:
+        try:
+            assert server.stdout is not None
+            assert "Serving" in server.stdout.readline()
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            server.kill()
+
+
+@pytest.mark.usefixtures("installed_on_no_node")
+def test_each_helm_command_of_the_docs_gives_the_released_image_without_a_checkout(
+    cluster: Cluster, released_image: str, fake_github_url: str, tmp_path: Path
+) -> None:
+    for name in ("values.yaml", "rykte.yaml"):  # the pages tell the reader to write these
+        (tmp_path / name).touch()
+    # Some commands pipe their output to kubectl, which a dry run must not do.
+    commands = {command.partition(" | kubectl")[0] for command in HELM_COMMAND.findall(released_docs(fake_github_url))}
+    assert any("gossip.existingSecret" in command for command in commands), (
+        "the command that locks out a node is missing"
+    )
+    # The install in an air gap names another image. The next test checks it.
+    (air_gap_install,) = (command for command in commands if "air-gap.yaml" in command)
+
+    for command in sorted(commands - {air_gap_install}):
+        dry_run = command.replace(" rykte ", " rykte --plain-http --dry-run=server ", 1)
+        assert released_image in cluster.run_shell(dry_run, directory=tmp_path), command
+
+
+def test_in_an_air_gap_the_pods_name_the_imported_image_without_the_releases_digest(
+    cluster: Cluster, release_dir: Path, tmp_path: Path
+) -> None:
+    """The kubelet finds an imported image only under the name that its archive gave it."""
+    (chart,) = release_dir.glob("rykte-*.tgz")
+    (block,) = shell_blocks("docs/how-to/air-gap.md", "Install", {"TAG": __version__, "CHART": str(chart)})
+    # The block writes a file of values, and then runs kubectl and `helm install`. We only want to render the chart.
+    write_values, _, _ = block.partition("kubectl ")
+    (helm_install,) = HELM_COMMAND.findall(block)
+    helm_template = helm_install.replace("install", "template", 1)
+
+    manifests = cluster.run_shell(write_values + helm_template, directory=tmp_path)
+
+    assert set(re.findall(r'image: "(.*)"', manifests)) == {f"site.example/rykte:{__version__}"}
+
+
+# --- Install and upgrade
+
+
+def images_of_pods(cluster: Cluster, *selectors: str) -> set[str]:
+    output = cluster.kubectl(IN_NAMESPACE, "get", "pods", *selectors, "--output=jsonpath={.items[*].spec..image}")
+    return set(output.split())
+
+
+@pytest.mark.usefixtures("installed_without_values")
+def test_an_install_without_values_runs_the_released_image_by_digest(cluster: Cluster, released_image: str) -> None:
+    assert images_of_pods(cluster) == {released_image}
+
+    # On a busy machine, the doctor can find a fault for a moment.
+    wait_until("helm test passes", lambda: cluster.helm("test", "rykte", IN_NAMESPACE), timeout_s=100)
 
 
 def publish_next_release(cluster: Cluster, directory: Path) -> str:
     """Publish a second release, and return its image. To save a build, the image only gains the variable RELEASE."""
     name = f"{REGISTRY}/rykte:{NEXT_VERSION}"
-    cluster.run("crane", "--insecure", "mutate", IMAGE, f"--env=RELEASE={NEXT_VERSION}", f"--tag={name}")
-    digest = Digest.parse(cluster.run("crane", "--insecure", "digest", name).strip())
+    crane(cluster, "mutate", IMAGE, f"--env=RELEASE={NEXT_VERSION}", f"--tag={name}")
+    digest = Digest.parse(crane(cluster, "digest", name).strip())
+
     chart = shutil.copytree(ROOT / "helm", directory / "helm")
-    prepare_chart(chart, REGISTRY, digest, URL, "")
+    prepare_chart(chart, REGISTRY, digest, SOURCE_URL, "")
     (chart / "Chart.yaml").write_text((chart / "Chart.yaml").read_text().replace(__version__, NEXT_VERSION))
     cluster.helm("package", f"--destination={directory}", str(chart))
     cluster.helm("push", "--plain-http", f"{directory}/rykte-{NEXT_VERSION}.tgz", f"oci://{REGISTRY}/charts")
     return f"{name}@{digest}"
 
 
-# This test comes last, because the others expect the first release.
-def test_helm_upgrade(installed: Cluster, tmp_path: Path) -> None:
-    """An upgrade to the next release runs its image on each node, even with `--reuse-values`, and no pull fails."""
-    image = publish_next_release(installed, tmp_path)
-    held = {name: installed.push(pause_image(name.encode()), f"team/held-by-{name}") for name in installed.nodes}
-    for name, node in installed.nodes.items():
-        assert node.pull(held[name]).outcome().ok
+def upgrade_to_next_release_while_the_nodes_pull(cluster: Cluster) -> None:
+    """Each node keeps pulling an image that the other node holds. No pull may fail."""
+    image_by_holder = {}
+    for name, node in cluster.nodes.items():
+        image_by_holder[name] = cluster.push(pause_image(name.encode()), f"team/held-by-{name}")
+        pull(node, image_by_holder[name])
+
     with ExitStack() as stack:
         pullers = []
-        for name, node in installed.nodes.items():
-            puller = Puller(node.socket, [held[other] for other in held if other != name])
-            stack.callback(puller.kill)
+        for name, holder in (("n1", "n2"), ("n2", "n1")):
+            puller = stack.enter_context(pulling_repeatedly(cluster.nodes[name], image_by_holder[holder]))
             puller.wait_for_pulls(1)
             pullers.append(puller)
+
         chart = (f"oci://{CHART}", f"--version={NEXT_VERSION}", "--plain-http")
-        installed.helm("upgrade", "rykte", *chart, NAMESPACE, "--reuse-values")
-        wait_for_rollout(installed)
+        cluster.helm("upgrade", "rykte", *chart, IN_NAMESPACE, "--reuse-values")
+        wait_for_rollout(cluster)
+
         for puller in pullers:
-            puller.wait_for_pulls(2)  # the second one has begun after the rollout
-            assert [each for each in puller.finish() if not each.ok] == []
+            assert failures_among(finish_pulling(puller)) == []
 
-    get_mirrors = ("kubectl", NAMESPACE, "get", "pods", "--selector=app.kubernetes.io/component=mirror")
 
-    def get_images() -> set[str]:
-        return set(installed.run(*get_mirrors, "--output=jsonpath={.items[*].spec..image}").split())
+@pytest.mark.usefixtures("installed_without_values")
+def test_an_upgrade_runs_the_next_image_even_with_reuse_values_and_fails_no_pull(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    next_image = publish_next_release(cluster, tmp_path)
 
-    wait_until(f"all mirrors have the image {image}", lambda: get_images() == {image}, timeout_s=30)
-    pods = map(Pod.of, json.loads(installed.run(*get_mirrors, "--output=json"))["items"])
-    script = "import os; print(os.environ['RELEASE'])"
-    running = {pod.node: installed.nodes[pod.node].execute(pod.container, "python3", "-c", script) for pod in pods}
-    assert running == dict.fromkeys(installed.nodes, f"{NEXT_VERSION}\n")
+    upgrade_to_next_release_while_the_nodes_pull(cluster)
+
+    only_mirrors = "--selector=app.kubernetes.io/component=mirror"
+    wait_until_equal("the mirrors' images", lambda: images_of_pods(cluster, only_mirrors), {next_image}, timeout_s=30)
+
+    # The containers really run that image: they have its variable.
+    print_release = ("python3", "-c", "import os; print(os.environ['RELEASE'])")
+    release_by_node = {}
+    for document in json.loads(cluster.kubectl(IN_NAMESPACE, "get", "pods", only_mirrors, "--output=json"))["items"]:
+        pod = MirrorPod.from_document(document)
+        release_by_node[pod.node] = cluster.nodes[pod.node].run_in_container(pod.container_id, *print_release)
+    assert release_by_node == {"n1": f"{NEXT_VERSION}\n", "n2": f"{NEXT_VERSION}\n"}
