@@ -9,8 +9,8 @@ from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
 from lab.programs import cache
 
-_AXE = cache() / "programs/axe-core/axe.min.js"
-_OPTIONS = (
+_ACCESSIBILITY_CHECKER = cache() / "programs/axe-core/axe.min.js"
+_CHROMIUM_FLAGS = (
     "--headless",
     "--no-sandbox",  # Chromium's sandbox refuses root
     "--disable-dev-shm-usage",
@@ -24,7 +24,7 @@ _OPTIONS = (
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*",
 )
 #: The time limit of a script. It is generous, because it only has to end a script that hangs.
-_TIMEOUT_S = 300
+_SCRIPT_TIMEOUT_S = 300
 
 
 class Browser:
@@ -33,29 +33,31 @@ class Browser:
     def __init__(self, *, animations: bool = False) -> None:
         options = ChromeOptions()
         options.binary_location = "/usr/bin/chromium"
-        for option in _OPTIONS:
-            options.add_argument(option)
+        for flag in _CHROMIUM_FLAGS:
+            options.add_argument(flag)
         if not animations:
             options.add_argument("--force-prefers-reduced-motion")
         options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
         # With the path of the driver, Selenium downloads nothing.
         self.driver = Chrome(options, ChromeService("/usr/bin/chromedriver"), keep_alive=False)
-        self.driver.set_script_timeout(_TIMEOUT_S)
+        self.driver.set_script_timeout(_SCRIPT_TIMEOUT_S)
         self.set_viewport(width=1280, height=800)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, problem: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.driver.quit()
 
     def set_viewport(self, width: int, height: int, scheme: str = "light", scale: float = 1) -> None:
         """Set the size of the window, and the colour scheme: `light` or `dark`."""
         size = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": False}
-        self._command("Emulation.setDeviceMetricsOverride", size)
-        self._command("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
+        self._devtools_command("Emulation.setDeviceMetricsOverride", size)
+        self._devtools_command(
+            "Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
+        )
 
     def run(self, script: str, *arguments: object) -> Any:
         """Run the body of a JavaScript function in the page, and return its result. A promise is awaited."""
@@ -63,35 +65,46 @@ class Browser:
 
     def texts(self, selector: str) -> list[str]:
         """Return the visible text of each element that matches, with single spaces."""
-        found = self.run("return [...document.querySelectorAll(arguments[0])].map(each => each.innerText)", selector)
-        return [" ".join(text.split()) for text in found]
+        texts = self.run("return [...document.querySelectorAll(arguments[0])].map(each => each.innerText)", selector)
+        return [" ".join(text.split()) for text in texts]
 
     def shows(self, text: str, selector: str = "main") -> bool:
-        return any(text in each for each in self.texts(selector))
+        return any(text in shown for shown in self.texts(selector))
 
     def screenshot(self, **options: object) -> bytes:
         """Return a PNG of the window. The options are those of the DevTools command `Page.captureScreenshot`."""
-        return base64.b64decode(self._command("Page.captureScreenshot", options)["data"])
+        return base64.b64decode(self._devtools_command("Page.captureScreenshot", options)["data"])
 
     def console_errors(self) -> list[str]:
         """Return the console's errors and warnings since the last call."""
-        return [entry["message"] for entry in self._log("browser") if entry["level"] in ("SEVERE", "WARNING")]
+        return [
+            entry["message"] for entry in self._take_log_entries("browser") if entry["level"] in ("SEVERE", "WARNING")
+        ]
 
     def requests(self) -> list[str]:
         """Return the URLs that the tab has requested since the last call."""
-        events = (json.loads(entry["message"])["message"] for entry in self._log("performance"))
-        return [each["params"]["request"]["url"] for each in events if each["method"] == "Network.requestWillBeSent"]
+        # The message of each log entry is a JSON document, whose own field "message" is a DevTools event.
+        events = (json.loads(entry["message"])["message"] for entry in self._take_log_entries("performance"))
+        requests = (event for event in events if event["method"] == "Network.requestWillBeSent")
+        return [request["params"]["request"]["url"] for request in requests]
 
     def accessibility_violations(self) -> list[str]:
         """Return what axe-core finds serious or critical in the page's accessibility."""
         if not self.run("return 'axe' in window"):
-            self.run(_AXE.read_text())
-        found = self.run("return axe.run({resultTypes: ['violations'], preload: false}).then(all => all.violations)")
-        serious = (each for each in found if each["impact"] in ("serious", "critical"))
-        return [f"{each['id']}: {node['html']}: {node['failureSummary']}" for each in serious for node in each["nodes"]]
+            self.run(_ACCESSIBILITY_CHECKER.read_text())
+        violations = self.run(
+            "return axe.run({resultTypes: ['violations'], preload: false}).then(all => all.violations)"
+        )
 
-    def _command(self, name: str, parameters: dict[str, Any]) -> Any:
+        descriptions = []
+        for violation in violations:
+            if violation["impact"] in ("serious", "critical"):
+                for element in violation["nodes"]:
+                    descriptions.append(f"{violation['id']}: {element['html']}: {element['failureSummary']}")
+        return descriptions
+
+    def _devtools_command(self, name: str, parameters: dict[str, Any]) -> Any:
         return self.driver.execute_cdp_cmd(name, parameters)
 
-    def _log(self, kind: str) -> Any:
+    def _take_log_entries(self, kind: str) -> Any:
         return self.driver.get_log(kind)

@@ -1,4 +1,8 @@
-"""Builds the image with `make image` if the project has changed, and reads it without a container engine."""
+"""Builds Rykte's own container image with `image/build.sh`, and reads its files without a container engine.
+
+The build writes a tar archive of an OCI layout: `index.json` names the manifest, and `blobs/` has the manifest, the
+config and the layers, each under its digest.
+"""
 
 import io
 import json
@@ -13,9 +17,12 @@ from typing import Any
 from lab.nodes.command import run
 
 ROOT = Path(__file__).parents[1]
+#: The name that the image gets in its archive.
 NAME = "registry.test/rykte:built"
-#: The image's Debian release, and the version of its Python.
-SUITE, PYTHON_VERSION = re.findall(r"^\w+=(.*)", (ROOT / "image/versions.sh").read_text(), re.MULTILINE)
+_VERSIONS = dict(re.findall(r"^(\w+)=(.*)", (ROOT / "image/versions.sh").read_text(), re.MULTILINE))
+#: The Debian release on which the image is built, such as `trixie`.
+SUITE = _VERSIONS["suite"]
+PYTHON_VERSION = _VERSIONS["python_version"]
 
 
 @dataclass(frozen=True)
@@ -27,27 +34,27 @@ class BuiltImage:
     @property
     def descriptor(self) -> Any:
         """The descriptor of the only image's manifest."""
-        (found,) = self._json("index.json")["manifests"]
-        return found
+        (descriptor,) = json.loads(self._read_from_archive("index.json"))["manifests"]
+        return descriptor
 
     @property
     def manifest(self) -> Any:
-        return self._blob_json(self.descriptor["digest"])
+        return self._read_json_blob(self.descriptor["digest"])
 
     @property
     def config(self) -> Any:
-        return self._blob_json(self.manifest["config"]["digest"])
+        return self._read_json_blob(self.manifest["config"]["digest"])
 
     def entries(self) -> dict[str, tarfile.TarInfo]:
         """All files, directories and links of the root file system, by path."""
-        found = {}
-        for layer in self._layers():
-            found |= {entry.name.removeprefix("./"): entry for entry in layer.getmembers()}
-        return found
+        entries_by_path: dict[str, tarfile.TarInfo] = {}
+        for layer in self._open_layers():
+            entries_by_path |= {entry.name.removeprefix("./"): entry for entry in layer.getmembers()}
+        return entries_by_path
 
     def content(self, path: str) -> bytes:
         """Return the content of a file in the root file system. Raises `KeyError`."""
-        for layer in reversed(self._layers()):
+        for layer in reversed(self._open_layers()):
             try:
                 file = layer.extractfile(f"./{path}")
             except KeyError:
@@ -56,19 +63,16 @@ class BuiltImage:
                 return file.read()
         raise KeyError(path)
 
-    def _layers(self) -> list[tarfile.TarFile]:
-        return [open_layer(self._blob(each["digest"])) for each in self.manifest["layers"]]
+    def _open_layers(self) -> list[tarfile.TarFile]:
+        return [open_layer(self._read_blob(layer["digest"])) for layer in self.manifest["layers"]]
 
-    def _json(self, path: str) -> Any:
-        return json.loads(self._read(path))
+    def _read_json_blob(self, digest: str) -> Any:
+        return json.loads(self._read_blob(digest))
 
-    def _blob_json(self, digest: str) -> Any:
-        return json.loads(self._blob(digest))
+    def _read_blob(self, digest: str) -> bytes:
+        return self._read_from_archive(f"blobs/{digest.replace(':', '/')}")
 
-    def _blob(self, digest: str) -> bytes:
-        return self._read(f"blobs/{digest.replace(':', '/')}")
-
-    def _read(self, path: str) -> bytes:
+    def _read_from_archive(self, path: str) -> bytes:
         with tarfile.open(self.archive) as archive:
             file = archive.extractfile(f"./{path}")
             assert file is not None
@@ -76,14 +80,21 @@ class BuiltImage:
 
 
 def open_layer(blob: bytes) -> tarfile.TarFile:
-    """Open a layer of the image. Python reads zstd only from 3.14 on."""
+    """Open a layer of the image. The program `unzstd` unpacks it, because Python reads zstd only from 3.14 on."""
     return tarfile.open(fileobj=io.BytesIO(subprocess.check_output(["unzstd"], input=blob)))
 
 
 def build_image(directory: Path, architecture: str = "", cache: Path | None = None) -> BuiltImage:
-    """Run the build, which is fast if nothing has changed. Raises `CalledProcessError`."""
+    """Build the image into an archive in `directory`. Raises `CalledProcessError`.
+
+    `architecture` is Debian's name, such as `arm64`, and by default this machine's. The build keeps its layers in
+    `cache` (default: that of `programs.py`), and so is fast if nothing has changed.
+    """
     archive = directory / f"rykte{architecture}.tar"
-    more = {} if cache is None else {"RYKTE_CACHE": str(cache)}
-    words = [str(ROOT / "image/build.sh"), architecture or run("dpkg", "--print-architecture").strip()]
-    subprocess.run(words, env={**os.environ, "OUTPUT": str(archive), "IMAGE": NAME, **more}, check=True)
+    environment = {**os.environ, "OUTPUT": str(archive), "IMAGE": NAME}
+    if cache is not None:
+        environment["RYKTE_CACHE"] = str(cache)
+
+    command = [str(ROOT / "image/build.sh"), architecture or run("dpkg", "--print-architecture").strip()]
+    subprocess.run(command, env=environment, check=True)
     return BuiltImage(archive)

@@ -22,6 +22,7 @@ from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 OCI_CONFIG = "application/vnd.oci.image.config.v1+json"
 OCI_LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
 REF_NAME = "org.opencontainers.image.ref.name"
+_GZIP_MAGIC = b"\x1f\x8b"
 
 
 @dataclass(frozen=True)
@@ -41,9 +42,9 @@ class TestBlob:
     def descriptor(self) -> Descriptor:
         return Descriptor(self.digest, len(self.content), self.media_type)
 
-    def as_json(self, **more: Any) -> dict[str, Any]:
+    def as_json(self, **extra_fields: Any) -> dict[str, Any]:
         """Return the blob's descriptor for a manifest."""
-        return as_json(self.descriptor, **more)
+        return as_json(self.descriptor, **extra_fields)
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,7 @@ class TestImage:
     manifests: tuple[TestBlob, ...]
     configs: tuple[TestBlob, ...]
     layers: tuple[TestBlob, ...]
+    #: All of the above, by digest.
     blobs: Mapping[Digest, TestBlob] = field(repr=False)
 
     @property
@@ -92,40 +94,40 @@ def build_image(
 
     `config` is the part of the image's config that says how to run it, and `created` its date, if it has one.
     """
-    blobs = tuple(TestBlob(layer, OCI_LAYER) for layer in layers)
+    layer_blobs = tuple(TestBlob(layer, OCI_LAYER) for layer in layers)
+    unpacked_digests = [str(Digest.of(_gunzip_if_compressed(layer.content))) for layer in layer_blobs]
+
     os_name, _, architecture = platform.partition("/")
-    config_blob = TestBlob(
-        _json(
-            {
-                "architecture": architecture,
-                "os": os_name,
-                "config": dict(config),
-                "rootfs": {"type": "layers", "diff_ids": [str(Digest.of(_unpacked(b.content))) for b in blobs]},
-                **({} if created is None else {"created": created}),
-            }
-        ),
-        OCI_CONFIG,
-    )
-    manifest = build_manifest(config_blob, blobs)
+    config_document: dict[str, object] = {
+        "architecture": architecture,
+        "os": os_name,
+        "config": dict(config),
+        "rootfs": {"type": "layers", "diff_ids": unpacked_digests},
+    }
+    if created is not None:
+        config_document["created"] = created
+    config_blob = TestBlob(_encode_json(config_document), OCI_CONFIG)
+
+    manifest = build_manifest(config_blob, layer_blobs)
     return TestImage(
         top=manifest,
         manifests=(manifest,),
         configs=(config_blob,),
-        layers=blobs,
-        blobs=_by_digest(manifest, config_blob, *blobs),
+        layers=layer_blobs,
+        blobs=_by_digest(manifest, config_blob, *layer_blobs),
     )
 
 
-def build_manifest(config: TestBlob, layers: Iterable[TestBlob], **more: Any) -> TestBlob:
-    """Return a manifest. `more` sets or replaces fields; None removes one (`mediaType=None`)."""
+def build_manifest(config: TestBlob, layers: Iterable[TestBlob], **extra_fields: Any) -> TestBlob:
+    """Return a manifest. `extra_fields` sets or replaces fields; None removes one (`mediaType=None`)."""
     document = {
         "schemaVersion": 2,
         "mediaType": OCI_MANIFEST,
         "config": config.as_json(),
         "layers": [layer.as_json() for layer in layers],
-        **more,
+        **extra_fields,
     }
-    return TestBlob(_json({k: v for k, v in document.items() if v is not None}), OCI_MANIFEST)
+    return TestBlob(_encode_json({name: value for name, value in document.items() if value is not None}), OCI_MANIFEST)
 
 
 def build_index(images: Mapping[str, TestImage]) -> TestImage:
@@ -134,7 +136,7 @@ def build_index(images: Mapping[str, TestImage]) -> TestImage:
     for platform, image in images.items():
         os_name, _, architecture = platform.partition("/")
         manifests.append(image.top.as_json(platform={"os": os_name, "architecture": architecture}))
-    index = TestBlob(_json({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests}), OCI_INDEX)
+    index = TestBlob(_encode_json({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests}), OCI_INDEX)
     blobs = {digest: blob for image in images.values() for digest, blob in image.blobs.items()}
     return TestImage(
         top=index,
@@ -145,9 +147,14 @@ def build_index(images: Mapping[str, TestImage]) -> TestImage:
     )
 
 
-def as_json(descriptor: Descriptor, **more: Any) -> dict[str, Any]:
-    """Return the descriptor as it is in a manifest or index, with the fields `more` added."""
-    return {"mediaType": descriptor.media_type, "digest": str(descriptor.digest), "size": descriptor.size, **more}
+def as_json(descriptor: Descriptor, **extra_fields: Any) -> dict[str, Any]:
+    """Return the descriptor as it is in a manifest or index, with the `extra_fields` added."""
+    return {
+        "mediaType": descriptor.media_type,
+        "digest": str(descriptor.digest),
+        "size": descriptor.size,
+        **extra_fields,
+    }
 
 
 def write_layout(directory: Path, images: Mapping[str, TestImage]) -> None:
@@ -172,14 +179,14 @@ def write_blob(directory: Path, content: bytes, algorithm: str = "sha256") -> Di
 def write_index(directory: Path, names: Mapping[str, Descriptor]) -> None:
     """Replace `index.json` by one with these names. Their content may be missing."""
     entries = [as_json(target, annotations={REF_NAME: name}) for name, target in names.items()]
-    replace_file(directory / "index.json", _json({"schemaVersion": 2, "manifests": entries}))
+    replace_file(directory / "index.json", _encode_json({"schemaVersion": 2, "manifests": entries}))
 
 
 def replace_file(path: Path, content: bytes) -> None:
     """Replace a file atomically."""
-    beside = path.with_name(f".{path.name}.new")
-    beside.write_bytes(content)
-    beside.replace(path)
+    draft = path.with_name(f".{path.name}.new")
+    draft.write_bytes(content)
+    draft.replace(path)
 
 
 def write_archive(images: Mapping[str, TestImage]) -> bytes:
@@ -191,7 +198,7 @@ def write_archive(images: Mapping[str, TestImage]) -> bytes:
         image.top.as_json(annotations={"io.containerd.image.name": name, REF_NAME: name})
         for name, image in images.items()
     ]
-    files["index.json"] = _json({"schemaVersion": 2, "manifests": entries})
+    files["index.json"] = _encode_json({"schemaVersion": 2, "manifests": entries})
     return _tar(files)
 
 
@@ -210,13 +217,13 @@ def _tar(files: Mapping[str, bytes]) -> bytes:
     return buffer.getvalue()
 
 
-def _unpacked(layer: bytes) -> bytes:
-    return gzip.decompress(layer) if layer.startswith(b"\x1f\x8b") else layer
+def _gunzip_if_compressed(layer: bytes) -> bytes:
+    return gzip.decompress(layer) if layer.startswith(_GZIP_MAGIC) else layer
 
 
 def _by_digest(*blobs: TestBlob) -> dict[Digest, TestBlob]:
     return {blob.digest: blob for blob in blobs}
 
 
-def _json(document: Mapping[str, Any]) -> bytes:
+def _encode_json(document: Mapping[str, Any]) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()

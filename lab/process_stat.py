@@ -5,6 +5,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+# Positions among the fields that follow the process's name.
+_SESSION_FIELD = 3
+_CPU_TIME_FIELDS = slice(11, 15)
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,9 +24,9 @@ class ProcessStat:
         """Raises `OSError` if the process has gone."""
         # The process's name is in brackets, and may itself contain spaces and brackets.
         fields_after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        user, system, childrens_user, childrens_system = map(int, fields_after_name[11:15])
+        user, system, childrens_user, childrens_system = map(int, fields_after_name[_CPU_TIME_FIELDS])
         return cls(
-            session=int(fields_after_name[3]),
+            session=int(fields_after_name[_SESSION_FIELD]),
             own_cpu_s=(user + system) / _TICKS_PER_S,
             ended_children_cpu_s=(childrens_user + childrens_system) / _TICKS_PER_S,
         )

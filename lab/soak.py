@@ -1,8 +1,9 @@
-"""A long run with pulls, removals, kills and restarts on five nodes, in an order that depends on the seed.
+"""The *soak test*: a long run with pulls, removals, kills and restarts on five nodes, in an order chosen by the seed.
 
   python -m lab.soak [--minutes 10] [--seed 1] [--containerd LABEL] [--web-ui]
 
-It finds what short tests miss: rare races, and leaks. It checks three things:
+Each node runs a containerd, a *mirror* (Rykte), and `watch-hosts`, which keeps the mirror in containerd's hosts.toml
+files. The run finds what short tests miss: rare races, and leaks. It checks three things:
 
 - No pull fails. While a node pulls, its containerd is not restarted and its link is not cut, because such a pull would
   also fail without a mirror.
@@ -39,16 +40,23 @@ STEADY = ("n1", "n2")
 NODES = (*STEADY, "n3", "n4", "n5")
 _MAX_CONCURRENT_PULLS = 3
 #: Pulls choose among this many of the newest images.
-_KEPT_IMAGES = 8
+_CURRENT_IMAGE_COUNT = 8
 _OUTAGE_RANGE_S = (0.2, 3.0)
 #: The memory may still grow by this much in the second half, because of the allocator and new metric labels.
 _MAX_GROWTH_KIB = 6 * 1024
 #: How many more descriptors than at the start a mirror may have at the end.
-_MAX_LEFT_OPEN = 8
+_MAX_EXTRA_DESCRIPTORS = 8
 #: How long to wait for the descriptors to close. A mirror closes connections that are idle for 60 s.
-_REST_S = 90.0
+_IDLE_TIMEOUT_S = 90.0
 #: How often the memory and the descriptors are measured during a run.
 _SAMPLE_COUNT = 20
+#: The memory at some point of the run is the lowest of this many samples in a row.
+_SAMPLES_PER_READING = 5
+#: The share of the pulls before which a new image is pushed.
+_NEW_IMAGE_PROBABILITY = 0.25
+_LAYERS_PER_IMAGE = 4
+_LAYER_SIZES = (1000, 100_000, MEBIBYTE, 5 * MEBIBYTE, 20 * MEBIBYTE)
+_PAUSE_BETWEEN_STEPS_RANGE_S = (0.05, 0.4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +71,12 @@ class RunningPull:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """Something that is broken until `until` (monotonic seconds). `undo` repairs it."""
+    """Something that is broken until `repair_at` (monotonic seconds), when `repair` is called."""
 
     node: Node
-    until: float
-    undo: Callable[[], None]
-    cut_off: bool = False
+    repair_at: float
+    repair: Callable[[], None]
+    cuts_node_off: bool = False
 
 
 class Soak:
@@ -77,7 +85,7 @@ class Soak:
     def __init__(self, lab: Lab, seed: int) -> None:
         self._lab = lab
         self._rng = random.Random(seed)
-        self._images: list[tuple[str, Image]] = []
+        self._current_images: list[tuple[str, Image]] = []
         self._old_images: list[tuple[str, Image]] = []  # images that get no new pulls, and are not deleted yet
         self._running_pulls: list[RunningPull] = []
         self._outages: list[Outage] = []
@@ -90,20 +98,20 @@ class Soak:
         #: The samples of the steady mirrors, each by node.
         self.usage: list[dict[str, Usage]] = []
         #: How many more descriptors each steady mirror has at the end than at the start.
-        self.left_open: dict[str, int] = {}
+        self.extra_descriptors: dict[str, int] = {}
 
     def run(self, seconds: float) -> None:
         """Run until the time is over, then wait for the running pulls."""
-        started = time.monotonic()
-        next_sample = 0.0
-        while (elapsed := time.monotonic() - started) < seconds:
-            if elapsed >= next_sample:
+        started_at = time.monotonic()
+        next_sample_s = 0.0
+        while (elapsed_s := time.monotonic() - started_at) < seconds:
+            if elapsed_s >= next_sample_s:
                 self._sample_usage()
                 print(
-                    f"minute {elapsed / 60:.0f}: {self.step_counts['pull']} pulls, {len(self.failed_pulls)} failed",
+                    f"minute {elapsed_s / 60:.0f}: {self.step_counts['pull']} pulls, {len(self.failed_pulls)} failed",
                     flush=True,
                 )
-                next_sample += seconds / _SAMPLE_COUNT
+                next_sample_s += seconds / _SAMPLE_COUNT
             self._repair_outages(time.monotonic())
             self._collect_pulls(wait=False)
             self._delete_old_images()
@@ -116,27 +124,33 @@ class Soak:
     def _sample_usage(self) -> None:
         self.usage.append({name: usage_of(self._lab.nodes[name]) for name in STEADY})
 
-    def rest(self) -> None:
+    def wait_for_descriptors_to_close(self) -> None:
         """Wait until the steady mirrors have closed idle connections, or the time for this is over."""
-        until = time.monotonic() + _REST_S
+        deadline = time.monotonic() + _IDLE_TIMEOUT_S
         while True:
             for name in STEADY:
-                before = self.usage[0][name].descriptors
-                self.left_open[name] = usage_of(self._lab.nodes[name]).descriptors - before
-            if max(self.left_open.values()) <= _MAX_LEFT_OPEN or time.monotonic() >= until:
+                at_start = self.usage[0][name].descriptors
+                self.extra_descriptors[name] = usage_of(self._lab.nodes[name]).descriptors - at_start
+            if max(self.extra_descriptors.values()) <= _MAX_EXTRA_DESCRIPTORS or time.monotonic() >= deadline:
                 return
             time.sleep(1)
 
     def uninstall(self) -> list[str]:
-        """Remove the mirrors from the hosts.toml files, and return how these differ from the controls."""
+        """Remove the mirrors from the hosts.toml files, and return how these differ from what the operators wrote."""
         return [fault for operator in self._operators.values() for fault in operator.uninstall()]
 
     def _take_random_step(self) -> None:
         # Of 22 steps, 12 are pulls, and 5 break something.
         steps = [self._start_pull] * 12 + [self._remove_image] * 3 + [self._change_hosts_files] * 2
-        steps += [self._kill_mirror, self._stop_mirror, self._end_watch_hosts, self._restart_containerd, self._cut_link]
+        steps += [
+            self._kill_mirror,
+            self._stop_mirror,
+            self._kill_or_stop_watch_hosts,
+            self._restart_containerd,
+            self._cut_link,
+        ]
         self._rng.choice(steps)()
-        time.sleep(self._rng.uniform(0.05, 0.4))
+        time.sleep(self._rng.uniform(*_PAUSE_BETWEEN_STEPS_RANGE_S))
 
     # -- pulls ------------------------------------------------------------------
 
@@ -144,21 +158,21 @@ class Soak:
         if len(self._running_pulls) >= _MAX_CONCURRENT_PULLS:
             return
         node = self._rng.choice([node for node in self._lab.nodes.values() if not self._is_cut_off(node)])
-        if not self._images or self._rng.random() < 0.25:
+        if not self._current_images or self._rng.random() < _NEW_IMAGE_PROBABILITY:
             self._push_image()
-        reference, image = self._rng.choice(self._images)
+        reference, image = self._rng.choice(self._current_images)
         self._running_pulls.append(RunningPull(node, image, reference, node.start_pull(reference, timeout_s=60)))
         self.step_counts["pull"] += 1
 
     def _push_image(self) -> None:
         self._push_count += 1
-        sizes = [self._rng.choice((1000, 100_000, MEBIBYTE, 5 * MEBIBYTE, 20 * MEBIBYTE)) for _ in range(4)]
+        sizes = [self._rng.choice(_LAYER_SIZES) for _ in range(_LAYERS_PER_IMAGE)]
         image = Image.of(f"soak-{self._push_count}", *sizes)
         repository = f"soak/{self._push_count}"
         self._lab.upstream.push(image, repository, "v1")
-        self._images.append((f"{repository}:v1", image))
-        self._old_images += self._images[:-_KEPT_IMAGES]
-        del self._images[:-_KEPT_IMAGES]
+        self._current_images.append((f"{repository}:v1", image))
+        self._old_images += self._current_images[:-_CURRENT_IMAGE_COUNT]
+        del self._current_images[:-_CURRENT_IMAGE_COUNT]
         self.step_counts["push"] += 1
 
     def _delete_old_images(self) -> None:
@@ -174,17 +188,17 @@ class Soak:
         for running in list(self._running_pulls):
             if wait or running.call.is_done():
                 self._running_pulls.remove(running)
-                self._record_failure(running, running.call.outcome())
+                self._record_if_failed(running, running.call.outcome())
 
-    def _record_failure(self, running: RunningPull, outcome: Outcome) -> None:
+    def _record_if_failed(self, running: RunningPull, outcome: Outcome) -> None:
         if not outcome.ok:
             self.failed_pulls.append(f"{running.node.name} {running.reference}: {outcome.status} {outcome.message}")
 
     def _remove_image(self) -> None:
         idle = [node for node in self._lab.nodes.values() if self._is_idle(node)]
-        if idle and self._images:
+        if idle and self._current_images:
             node = self._rng.choice(idle)
-            reference, _ = self._rng.choice(self._images)
+            reference, _ = self._rng.choice(self._current_images)
             node.remove(reference)
             self.step_counts["remove"] += 1
 
@@ -202,7 +216,7 @@ class Soak:
         self._repair_later(node, node.rykte.process.start)
         self.step_counts["mirror stopped"] += 1
 
-    def _end_watch_hosts(self) -> None:
+    def _kill_or_stop_watch_hosts(self) -> None:
         node = self._rng.choice(list(self._lab.nodes.values()))
         watch = node.rykte.watch_hosts
         if self._rng.random() < 0.5:
@@ -229,22 +243,23 @@ class Soak:
         node = self._choose_unsteady_node()
         if self._is_idle(node):
             node.namespace.cut()
-            self._repair_later(node, node.namespace.mend, cut_off=True)
+            self._repair_later(node, node.namespace.mend, cuts_node_off=True)
             self.step_counts["link cut"] += 1
 
     def _choose_unsteady_node(self) -> Node:
         return self._lab.nodes[self._rng.choice(NODES[len(STEADY) :])]
 
-    def _repair_later(self, node: Node, undo: Callable[[], None], *, cut_off: bool = False) -> None:
-        self._outages.append(Outage(node, time.monotonic() + self._rng.uniform(*_OUTAGE_RANGE_S), undo, cut_off))
+    def _repair_later(self, node: Node, repair: Callable[[], None], *, cuts_node_off: bool = False) -> None:
+        repair_at = time.monotonic() + self._rng.uniform(*_OUTAGE_RANGE_S)
+        self._outages.append(Outage(node, repair_at, repair, cuts_node_off))
 
     def _repair_outages(self, now: float) -> None:
-        for outage in [outage for outage in self._outages if outage.until <= now]:
+        for outage in [outage for outage in self._outages if outage.repair_at <= now]:
             self._outages.remove(outage)
-            outage.undo()
+            outage.repair()
 
     def _is_cut_off(self, node: Node) -> bool:
-        return any(outage.cut_off and outage.node is node for outage in self._outages)
+        return any(outage.cuts_node_off and outage.node is node for outage in self._outages)
 
     def _is_idle(self, node: Node) -> bool:
         """Return whether the node is connected and pulls nothing. A fault then breaks no pull of this node."""
@@ -257,9 +272,11 @@ def growth_kib(usage: list[dict[str, Usage]], name: str) -> int:
     It compares the lowest of five samples at each end. A single sample can include 7 MB of buffers that are in use, or
     that the mirror has freed but not yet returned to the kernel. A leak raises the lowest sample too.
     """
-    samples = [each[name].resident_kib for each in usage]
-    middle = len(samples) // 2
-    return min(samples[-5:]) - min(samples[middle - 4 : middle + 1])
+    samples_kib = [sample[name].resident_kib for sample in usage]
+    first_half_end = len(samples_kib) // 2 + 1
+    in_the_middle_kib = min(samples_kib[first_half_end - _SAMPLES_PER_READING : first_half_end])
+    at_the_end_kib = min(samples_kib[-_SAMPLES_PER_READING:])
+    return at_the_end_kib - in_the_middle_kib
 
 
 @contextmanager
@@ -277,38 +294,40 @@ def run_soak(release: Release, minutes: float, seed: int, *, with_web_ui: bool =
     """Run the test, print the result, and return whether everything was right."""
     with Lab(release, NODES) as lab:
         lab.heal()
-        run = Soak(lab, seed)
+        soak = Soak(lab, seed)
         for node in lab.nodes.values():
             node.rykte.start_watch_hosts()
         lab.start_mirrors()
         with open_web_ui(lab.nodes[STEADY[0]]) if with_web_ui else nullcontext():
-            run.run(minutes * 60)
-        run.rest()
-        wrong_files = run.uninstall()
+            soak.run(minutes * 60)
+        soak.wait_for_descriptors_to_close()
+        wrong_files = soak.uninstall()
 
-    print(f"{release.label}, {minutes:g} minutes, seed {seed}: {dict(run.step_counts)}")
+    print(f"{release.label}, {minutes:g} minutes, seed {seed}: {dict(soak.step_counts)}")
     for name in STEADY:
-        _print_usage(run, name)
-    for failure in *run.failed_pulls, *wrong_files:
+        _print_usage(soak, name)
+    for failure in *soak.failed_pulls, *wrong_files:
         print(f"  FAILED {failure}")
-    print(f"{len(run.failed_pulls)} pulls failed of {run.step_counts['pull']}; {len(wrong_files)} faults in the files")
+    print(
+        f"{len(soak.failed_pulls)} pulls failed of {soak.step_counts['pull']}; {len(wrong_files)} faults in the files"
+    )
 
-    has_leak = any(_has_leaked(run, name) for name in STEADY)
-    return not run.failed_pulls and not wrong_files and not has_leak
+    has_leak = any(_has_leaked(soak, name) for name in STEADY)
+    return not soak.failed_pulls and not wrong_files and not has_leak
 
 
-def _print_usage(run: Soak, name: str) -> None:
-    samples = [sample[name] for sample in run.usage[::2]]
+def _print_usage(soak: Soak, name: str) -> None:
+    samples = [sample[name] for sample in soak.usage[::2]]
     print(f"  {name} KiB resident: {' '.join(str(sample.resident_kib) for sample in samples)}")
     print(f"  {name} descriptors: {' '.join(str(sample.descriptors) for sample in samples)}")
     print(
-        f"  {name} grew in the second half by {growth_kib(run.usage, name)} KiB; "
-        f"idle, it has {run.left_open[name]:+d} descriptors compared with the start"
+        f"  {name} grew in the second half by {growth_kib(soak.usage, name)} KiB; "
+        f"idle, it has {soak.extra_descriptors[name]:+d} descriptors compared with the start"
     )
 
 
-def _has_leaked(run: Soak, name: str) -> bool:
-    return growth_kib(run.usage, name) > _MAX_GROWTH_KIB or run.left_open[name] > _MAX_LEFT_OPEN
+def _has_leaked(soak: Soak, name: str) -> bool:
+    return growth_kib(soak.usage, name) > _MAX_GROWTH_KIB or soak.extra_descriptors[name] > _MAX_EXTRA_DESCRIPTORS
 
 
 def main() -> int:
@@ -319,11 +338,8 @@ def main() -> int:
     parser.add_argument("--containerd", choices=RELEASES, default="containerd-2")
     parser.add_argument("--web-ui", action="store_true", help=f"keep the web UI of {STEADY[0]} open in Chromium")
     arguments = parser.parse_args()
-    return (
-        0
-        if run_soak(RELEASES[arguments.containerd], arguments.minutes, arguments.seed, with_web_ui=arguments.web_ui)
-        else 1
-    )
+    passed = run_soak(RELEASES[arguments.containerd], arguments.minutes, arguments.seed, with_web_ui=arguments.web_ui)
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

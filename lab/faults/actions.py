@@ -1,14 +1,21 @@
-"""What the rows of the fault matrix do. An *action* gets a prepared `Trial`, causes a fault, and pulls the image.
+"""The ways in which the fault matrix breaks a pull. `rows.py` says which result each of them must have.
 
-A function that takes a `Trial` is an action itself. The other public functions return an action for their arguments,
-or are the events that these arguments name.
+Each node runs a containerd and a *mirror* (Rykte). Up to two nodes, the *holders*, have an image, and a third, the
+*puller*, pulls it. A `Trial` has set all this up. This module has three sorts of functions:
+
+- An *action* takes a `Trial`, causes a fault, pulls the image, and returns the outcome: `large_packets_are_lost`.
+- A function that returns an `Action` builds one from its arguments: `slow_holder(megabit_per_s=8)`.
+- An *event* does one thing to a node or a file, and is such an argument: `while_holder_sends(kill_mirror)`.
+
+Strings such as "flip" (invert one byte) or "end" (close the connection) are the kinds of faults that
+`lab/nodes/interceptor.py` can put into a response. The number after a kind is usually the offset in the body.
 """
 
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from lab.faults.trial import HOLDERS, LAYER_BYTES, MIDDLE, PULL_TIMEOUT_S, Trial
+from lab.faults.trial import HOLDERS, LAYER_BYTES, MID_LAYER_OFFSET, PULL_TIMEOUT_S, Trial
 from lab.nodes import clock_behind
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.node import Node
@@ -23,59 +30,61 @@ _CLOCK_BEHIND_S = 240
 #: second one starts.
 _HEAD_START_S = 0.1
 #: An offset that even a manifest or a config has.
-_OFFSET_IN_DOCUMENT = 20
+_OFFSET_IN_SMALL_BLOB = 20
 
 
 # -- a holder sends a bad response ----------------------------------------------
 
 
 def bad_response(kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> Action:
-    """The first holder that is asked has this fault. `lab/nodes/interceptor.py` explains `kind` and `value`."""
+    """The holder that is first asked for `path` (default: the layer) responds with a fault of this kind."""
 
     def action(trial: Trial) -> Outcome:
-        trial.spoil_first_asked(kind, value, method=method, path=path)
+        trial.break_first_asked_holder(kind, value, method=method, path=path)
         return trial.pull()
 
     return action
 
 
 def wrong_byte_in_manifest(trial: Trial) -> Outcome:
-    trial.spoil_first_asked("flip", _OFFSET_IN_DOCUMENT, path=trial.image.manifest.digest)
+    trial.break_first_asked_holder("flip", _OFFSET_IN_SMALL_BLOB, path=trial.image.manifest.digest)
     return trial.pull()
 
 
 def wrong_byte_in_config(trial: Trial) -> Outcome:
-    trial.spoil_first_asked("flip", _OFFSET_IN_DOCUMENT, path=trial.image.config.digest)
+    trial.break_first_asked_holder("flip", _OFFSET_IN_SMALL_BLOB, path=trial.image.config.digest)
     return trial.pull()
 
 
 def wrong_byte_in_layer(trial: Trial) -> Outcome:
     holder = trial.holders[0]
-    trial.prefer(holder)
-    trial.spoil_holder(holder, "flip", MIDDLE)
+    trial.make_puller_choose(holder)
+    trial.break_holder(holder, "flip", MID_LAYER_OFFSET)
     return trial.pull()
 
 
 def range_is_ignored(trial: Trial) -> Outcome:
     """One holder's body ends early. The other holder is asked for the rest, but sends the whole layer."""
-    trial.spoil_first_asked_and_others("end", MIDDLE, kind_of_others="range")
+    trial.break_all_holders("end", MID_LAYER_OFFSET, kind_of_others="range")
     return trial.pull()
 
 
 def holder_has_just_failed(trial: Trial) -> Outcome:
-    """The only holder has just failed a request, and works again. The puller must still use it."""
+    """The only holder has just failed a request, and works again. The puller must give it another chance."""
     holder = trial.holders[0]
-    trial.spoil_holder(holder, "status", 500, method="HEAD", path="/")
-    assert trial.puller.rykte.registry("HEAD", f"faults/x/manifests/{trial.image.digest}").status == 404
+    trial.break_holder(holder, "status", 500, method="HEAD", path="/")
+    # The puller's mirror asks the holder and gets the 500. It responds with 404, as always when no peer can help.
+    response = trial.puller.rykte.registry("HEAD", f"faults/x/manifests/{trial.image.digest}")
+    assert response.status == 404
 
-    trial.spoil_holder(holder, "range", path="/nothing")  # replaces the fault by one that matches no request
+    trial.repair_holder(holder)
     return trial.pull()
 
 
 # -- a holder, or the way to it, fails --------------------------------------------
 
 
-def while_holder_sends(event: Callable[[Node], None], *, after_bytes: int = MIDDLE) -> Action:
+def while_holder_sends(event: Callable[[Node], None], *, after_bytes: int = MID_LAYER_OFFSET) -> Action:
     """The event happens to the holder that serves the layer, when it has sent this much."""
     return lambda trial: trial.pull_with_interruption(event, after_bytes=after_bytes)
 
@@ -85,14 +94,16 @@ def kill_mirror(node: Node) -> None:
 
 
 def drop_all_packets(node: Node) -> None:
+    """The node falls silent, and neither side gets an error."""
     node.namespace.cut()
 
 
 def unplug(node: Node) -> None:
+    """The node's link goes down, which its own programs notice."""
     node.namespace.unplug()
 
 
-def holder_is_killed_before(trial: Trial) -> Outcome:
+def holder_is_killed_before_the_pull(trial: Trial) -> Outcome:
     kill_mirror(trial.holders[0])
     return trial.pull()
 
@@ -102,12 +113,13 @@ def holders_containerd_restarts(trial: Trial) -> Outcome:
         holder.containerd.process.kill()
         trial.lab.start_containerds(holder.name)
 
-    return trial.pull_with_interruption(restart_containerd, after_bytes=MIDDLE)
+    return trial.pull_with_interruption(restart_containerd, after_bytes=MID_LAYER_OFFSET)
 
 
 def holder_accepts_no_connection(trial: Trial) -> Outcome:
+    """A firewall drops the first packet of each new connection to a holder's mirror, so connecting hangs."""
     namespace = trial.holders[0].namespace
-    # Remove the redirection to the interceptor's port, since the rule below only drops packets to the registry port.
+    # The trial redirects the mirror's port to the interceptor's, where the rule below would not match. Undo that first.
     namespace.mend()
     namespace.drop_incoming("tcp", REGISTRY_PORT, "--syn")
     return trial.pull()
@@ -125,7 +137,7 @@ def slow_holder(megabit_per_s: int) -> Action:
 
     def action(trial: Trial) -> Outcome:
         holder = trial.holders[0]
-        trial.prefer(holder)
+        trial.make_puller_choose(holder)
         holder.namespace.slow_down(megabit_per_s)
         return trial.pull()
 
@@ -154,7 +166,7 @@ def damaged_layer(damage: Callable[[Path], None], *, then_restart_mirror: bool =
 
     def action(trial: Trial) -> Outcome:
         holder = trial.holders[0]
-        trial.prefer(holder)
+        trial.make_puller_choose(holder)
         file = holder.containerd.blob(trial.layer)
         file.chmod(0o644)
         damage(file)
@@ -168,23 +180,23 @@ def damaged_layer(damage: Callable[[Path], None], *, then_restart_mirror: bool =
     return action
 
 
-def truncate(file: Path) -> None:
+def cut_in_half(file: Path) -> None:
     with file.open("r+b") as opened:
         opened.truncate(LAYER_BYTES // 2)
 
 
 def flip_a_byte(file: Path) -> None:
     with file.open("r+b") as opened:
-        opened.seek(MIDDLE)
+        opened.seek(MID_LAYER_OFFSET)
         (byte,) = opened.read(1)
-        opened.seek(MIDDLE)
+        opened.seek(MID_LAYER_OFFSET)
         opened.write(bytes([byte ^ 0xFF]))
 
 
 def layer_is_unreadable(trial: Trial) -> Outcome:
     holder = trial.holders[0]
-    trial.prefer(holder)
-    trial.break_disk(holder, good_bytes=MIDDLE, how="unreadable")
+    trial.make_puller_choose(holder)
+    trial.break_disk(holder, good_bytes=MID_LAYER_OFFSET, how="unreadable")
     return trial.pull()
 
 
@@ -192,13 +204,13 @@ def layer_is_deleted_while_served(trial: Trial) -> Outcome:
     def delete_layer(holder: Node) -> None:
         holder.containerd.blob(trial.layer).unlink()
 
-    return trial.pull_with_interruption(delete_layer, after_bytes=MIDDLE)
+    return trial.pull_with_interruption(delete_layer, after_bytes=MID_LAYER_OFFSET)
 
 
 def all_files_are_deleted(trial: Trial) -> Outcome:
     """The holder's containerd still lists content whose files are deleted."""
     holder = trial.holders[0]
-    trial.prefer(holder)
+    trial.make_puller_choose(holder)
     for file in (holder.containerd.content / "blobs").glob("*/*"):
         file.unlink()
     holder.containerd.process.stop()
@@ -209,15 +221,17 @@ def all_files_are_deleted(trial: Trial) -> Outcome:
 def holder_starts_with_wrong_clock(trial: Trial) -> Outcome:
     """A power failure has damaged the holder's layer, and its mirror starts with a clock that is behind.
 
-    Some wrong bytes may be sent while they are hashed for the first time. The holder has to detect the damage.
+    A holder checks a blob's digest while it first sends the blob, so some wrong bytes may reach the puller. In spite of
+    its clock, the holder must then count the layer as damaged.
     """
     holder = trial.holders[0]
-    trial.prefer(holder)
+    trial.make_puller_choose(holder)
     holder.rykte.process.stop()
-    holder.rykte.process.start(str(PYTHON), "-P", clock_behind.__file__, str(_CLOCK_BEHIND_S))
-    trial.lab.start_mirrors()
+    with_wrong_clock = (str(PYTHON), "-P", clock_behind.__file__, str(_CLOCK_BEHIND_S))
+    holder.rykte.process.start(*with_wrong_clock)
+    trial.lab.start_mirrors()  # all of them run, so this only waits until they know each other
     trial.wait_until_puller_knows(holder)
-    trial.break_disk(holder, good_bytes=MIDDLE, how="wrong")
+    trial.break_disk(holder, good_bytes=MID_LAYER_OFFSET, how="wrong")
 
     outcome = trial.pull()
 
@@ -230,11 +244,13 @@ def holder_starts_with_wrong_clock(trial: Trial) -> Outcome:
 
 
 def own_mirror_is_killed(trial: Trial) -> Outcome:
-    return trial.pull_with_interruption(lambda _holder: kill_mirror(trial.puller), after_bytes=MIDDLE)
+    return trial.pull_with_interruption(lambda _holder: kill_mirror(trial.puller), after_bytes=MID_LAYER_OFFSET)
 
 
 def own_mirror_is_terminated(trial: Trial) -> Outcome:
-    return trial.pull_with_interruption(lambda _holder: trial.puller.rykte.process.terminate(), after_bytes=MIDDLE)
+    return trial.pull_with_interruption(
+        lambda _holder: trial.puller.rykte.process.terminate(), after_bytes=MID_LAYER_OFFSET
+    )
 
 
 def own_mirror_restarts(trial: Trial) -> Outcome:
@@ -242,7 +258,7 @@ def own_mirror_restarts(trial: Trial) -> Outcome:
         kill_mirror(trial.puller)
         trial.lab.start_mirrors(trial.puller.name)
 
-    return trial.pull_with_interruption(restart_own_mirror, after_bytes=MIDDLE)
+    return trial.pull_with_interruption(restart_own_mirror, after_bytes=MID_LAYER_OFFSET)
 
 
 def registry_has_own_directory(trial: Trial) -> Outcome:
@@ -256,19 +272,21 @@ def registry_has_own_directory(trial: Trial) -> Outcome:
 
 
 def registry_is_down(trial: Trial) -> Outcome:
-    """The pull is by tag, which the cluster resolves when its checks have proved the outage."""
+    """The pull is by tag. The mirrors resolve a tag among themselves once they are sure that the registry is down."""
     trial.lab.upstream.process.stop()
     return trial.pull()
 
 
 def registry_is_down_and_holder_stalls(trial: Trial) -> Outcome:
-    """In an outage, a silent holder gets more time, but not while a good holder has the layer."""
-    trial.spoil_first_asked("stall", MIDDLE)
-    trial.stop_upstream()
+    """Without a registry to fall back on, a mirror is more patient with a silent holder. Here it has a better one."""
+    trial.break_first_asked_holder("stall", MID_LAYER_OFFSET)
+    trial.stop_registry()
     return trial.pull()
 
 
-# -- nobody has the image: a downloader gets it from the registry, and shares it with the puller meanwhile --
+# -- nobody has the image yet -----------------------------------------------------
+# One node, the *downloader*, gets the image from the registry. Its mirror passes the bytes on to other nodes while they
+# arrive, and calls those nodes its *children*. The puller becomes such a child.
 
 
 def while_downloader_shares(event: Callable[[Node, Call], None]) -> Action:
@@ -277,8 +295,8 @@ def while_downloader_shares(event: Callable[[Node, Call], None]) -> Action:
     def action(trial: Trial) -> Outcome:
         downloader = trial.lab.nodes[HOLDERS[0]]
         download = downloader.start_pull(trial.reference, PULL_TIMEOUT_S)
-        config = trial.image.config.digest
-        wait_until(f"{downloader.name} has the config", lambda: downloader.has_file(config), timeout_s=20)
+        config_digest = trial.image.config.digest
+        wait_until(f"{downloader.name} has the config", lambda: downloader.has_file(config_digest), timeout_s=20)
 
         pull = trial.start_pull()
         wait_until(
@@ -294,7 +312,7 @@ def while_downloader_shares(event: Callable[[Node, Call], None]) -> Action:
     return action
 
 
-def restart_mirror(node: Node) -> None:
+def kill_and_restart_mirror(node: Node) -> None:
     node.rykte.kill()
     node.rykte.start()
 
@@ -304,7 +322,7 @@ def registry_fails_downloader(kind: str, value: int, *, path: str) -> Action:
 
     def action(trial: Trial) -> Outcome:
         downloader = trial.lab.nodes[HOLDERS[0]]
-        with trial.lab.upstream.refusing(downloader.namespace, value, path, kind):
+        with trial.lab.upstream.refusing(downloader.namespace, status=value, path=path, kind=kind):
             downloader.start_pull(trial.reference, PULL_TIMEOUT_S)
             time.sleep(_HEAD_START_S)
             return trial.pull()

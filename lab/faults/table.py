@@ -1,4 +1,8 @@
-"""Runs the rows of the fault matrix, judges their results, and formats the table."""
+"""Runs the rows of the fault matrix, judges their results, and formats the table.
+
+A *row* is one way to break a pull, together with what may then happen (`rows.py`). Its result is good if the pull
+succeeds, containerd has the right bytes, and the registry ("upstream") has sent none of them unless the row allows it.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -10,6 +14,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import Request
 
+#: The widths are those of `Result.format_line`.
 _HEADINGS = f"{'fault':30} {'containerd':16} {'outcome':9} {'seconds':>8} {'upstream kB':>12}  verdict"
 
 
@@ -54,23 +59,24 @@ def run_row(lab: Lab, row: Row, *, with_registry: bool = True) -> Result:
     """Run one row in a lab of three nodes. Unless `with_registry`, the registry is stopped during the pull."""
     trial = Trial(lab, row.name, holder_count=row.holders, layer_sizes=row.layer_sizes, may_retry=row.may_retry)
     try:
-        trial.prepare(row.puller_options, row.registry_megabit_per_s if with_registry else None)
-        requests_before = len(lab.upstream.requests())
+        registry_megabit_per_s = row.registry_megabit_per_s if with_registry else None
+        trial.prepare(row.puller_options, registry_megabit_per_s)
+        earlier_request_count = len(lab.upstream.requests())
         if not with_registry:
-            trial.stop_upstream()
+            trial.stop_registry()
 
-        pull = row.action(trial)
+        pull_outcome = row.action(trial)
 
         lab.start_upstream()  # also if the action has stopped it
-        new_requests = lab.upstream.requests()[requests_before:]
+        new_requests = lab.upstream.requests()[earlier_request_count:]
         return Result(
             row=row,
             release_label=lab.release.label,
-            outcome="pulled" if pull.ok else "failed",
-            error_message=pull.message,
-            seconds=pull.seconds,
+            outcome="pulled" if pull_outcome.ok else "failed",
+            error_message=pull_outcome.message,
+            seconds=pull_outcome.seconds,
             bytes_from_registry=_bytes_sent_to(trial.puller, new_requests),
-            is_image_intact=pull.ok and trial.puller.has_whole(trial.image),
+            is_image_intact=pull_outcome.ok and trial.puller.has_whole(trial.image),
         )
     finally:
         trial.clean_up()

@@ -1,11 +1,17 @@
-"""Sets up one row of the fault matrix: an image on its holders, and a node that will pull it.
+"""Sets up one run of a fault test, a *trial*, and has the tools with which the test causes its fault.
 
-Each holder has an interceptor in front of its mirror, which can break its responses. `lab/nodes/interceptor.py`
-lists the kinds of faults, and says what `value` means for each.
+A trial has three nodes, each with a containerd and a *mirror* (Rykte). Up to two of them, the *holders*, already have
+an image. The third, the *puller*, pulls that image, and its mirror should get the content from the holders:
 
-The puller chooses between two holders by their responses to its *probes*, which are HEAD requests. So a row can't know
-which holder will serve a layer. It either gives the fault to the holder that is asked first, or lets one holder win
-with `prefer`.
+    trial.break_first_asked_holder("reset", MID_LAYER_OFFSET)  # resets the connection after this many bytes
+    outcome = trial.pull()
+
+In front of each holder's mirror stands an *interceptor*, a proxy that can break responses. A fault has a `kind`, such
+as "reset", and a `value`, such as an offset. `lab/nodes/interceptor.py` lists both.
+
+The puller chooses between two holders by their responses to its *probes*, which are HEAD requests. So a test can't know
+which holder will serve a layer. It either breaks whichever holder is asked first, or decides the race with
+`make_puller_choose`.
 """
 
 import time
@@ -23,10 +29,11 @@ from lab.waiting import wait_until
 
 HOLDERS = ("n1", "n2")
 PULLER = "n3"
-#: Large enough for the relay's method for large bodies, and for a fault in the middle.
+#: The size of the layer that the faults hit. A mirror passes large bodies on in another way than small ones, and this
+#: layer counts as large. It also takes long enough for a fault to happen while it is being sent.
 LAYER_BYTES = 24 * MEBIBYTE
 #: An offset in the large layer that is far from both of its ends.
-MIDDLE = 8 * MEBIBYTE
+MID_LAYER_OFFSET = 8 * MEBIBYTE
 PULL_TIMEOUT_S = 40.0
 #: In place of a holder's name: a fault belongs to the holder that first gets a matching request.
 _FIRST_ASKED = "first"
@@ -35,7 +42,10 @@ _LATE_PROBE_S = 0.3
 
 
 class Trial:
-    """One run of a row. The rows share a lab, but the puller's mirror is new, and knows nothing of earlier faults."""
+    """One run of a row of `rows.py`.
+
+    The rows share a lab, but the puller's mirror is new for each, and so knows nothing of earlier faults.
+    """
 
     def __init__(
         self, lab: Lab, row_name: str, *, holder_count: int, layer_sizes: Sequence[int], may_retry: bool
@@ -48,7 +58,7 @@ class Trial:
         self.puller = lab.nodes[PULLER]
         self._interceptions = {holder: lab.interception(holder) for holder in self.holders}
         self._may_retry = may_retry
-        self._token_directory = lab.directory / f"tokens-{row_name}"
+        self._claim_directory = lab.directory / f"tokens-{row_name}"
 
     @property
     def layer(self) -> str:
@@ -58,7 +68,7 @@ class Trial:
     def prepare(self, puller_options: tuple[str, ...], registry_megabit_per_s: int | None) -> None:
         """Start everything. Wait until the holders have the image, and the puller's new mirror knows that."""
         self.lab.heal()
-        self._token_directory.mkdir()
+        self._claim_directory.mkdir()
         self.puller.rykte.process.stop()
         self.puller.rykte.options = puller_options
         if registry_megabit_per_s is not None:
@@ -80,8 +90,9 @@ class Trial:
             self.lab.nodes[name].rykte.process.stop()
         self.lab.upstream.namespace.slow_down(megabit_per_s)
 
-        # The oldest mirror keeps the measured speed, so it must not be a holder whose link the row fills. If all its
-        # replies came too late, the deadline would assume a fast registry, and send a layer there.
+        # The puller gives up on slow holders if it expects the registry to be faster. It learns the registry's speed
+        # from the mirror that has run longest. If that were a holder with a full link, its replies could all come too
+        # late, and the puller would assume a fast registry. So a node without the image starts first.
         nodes_without_image = HOLDERS[len(self.holders) :]
         if nodes_without_image:
             self.lab.start_mirrors(*nodes_without_image)
@@ -98,43 +109,56 @@ class Trial:
 
     # -- faults -----------------------------------------------------------------
 
-    def stop_upstream(self) -> None:
-        """Stop the registry, and pull by digest from now on, since a tag would wait 10 s for proof of the outage."""
+    def stop_registry(self) -> None:
+        """Stop the registry, and pull by digest from now on.
+
+        The mirrors resolve a tag among themselves only when they are sure that the registry is down, which takes 10 s.
+        """
         self.lab.upstream.process.stop()
         self.reference = f"{self._repository}@{self.image.digest}"
 
-    def spoil_first_asked(self, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
+    def break_first_asked_holder(self, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
         """Break the responses of the holder that first gets a request for `path` (default: the layer)."""
-        fault = self._fault(kind, value, owner=_FIRST_ASKED, method=method, path=path)
+        fault = self._new_fault(kind, value, owner=_FIRST_ASKED, method=method, path=path)
         for interception in self._interceptions.values():
             interception.spoil([fault])
 
-    def spoil_holder(self, holder: Node, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
+    def break_holder(self, holder: Node, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
         """Break this holder's responses to requests for `path` (default: the layer). Replaces its earlier fault."""
-        self._interceptions[holder].spoil([self._fault(kind, value, owner=holder.name, method=method, path=path)])
+        self._interceptions[holder].spoil([self._new_fault(kind, value, owner=holder.name, method=method, path=path)])
 
-    def spoil_first_asked_and_others(self, kind: str, value: float, *, kind_of_others: str) -> None:
+    def repair_holder(self, holder: Node) -> None:
+        """Let this holder respond correctly again, by replacing its fault with one that matches no request."""
+        self.break_holder(holder, "range", path="/nothing")
+
+    def break_all_holders(self, kind: str, value: float, *, kind_of_others: str) -> None:
         """Give one fault to the holder that is first asked for the layer, and another fault to the other holders."""
-        first_fault = self._fault(kind, value, owner=_FIRST_ASKED)
+        first_fault = self._new_fault(kind, value, owner=_FIRST_ASKED)
         for holder, interception in self._interceptions.items():
-            interception.spoil([first_fault, self._fault(kind_of_others, 0, owner=holder.name)])
+            interception.spoil([first_fault, self._new_fault(kind_of_others, value=0, owner=holder.name)])
 
-    def prefer(self, holder: Node) -> None:
+    def make_puller_choose(self, holder: Node) -> None:
         """Delay the other holders' responses to probes, so that the puller chooses this holder for all content."""
         for other in self.holders:
             if other is not holder:
-                self.spoil_holder(other, "wait", _LATE_PROBE_S, method="HEAD", path="/")
+                self.break_holder(other, "wait", _LATE_PROBE_S, method="HEAD", path="/")
 
     def break_disk(self, holder: Node, *, good_bytes: int, how: str) -> None:
         """Make the holder's file of the layer `unreadable` or `wrong` after this many bytes."""
         self._interceptions[holder].break_file(holder.containerd.blob(self.layer), good_bytes, how)
 
-    def _fault(self, kind: str, value: float, *, owner: str, method: str = "GET", path: str = "") -> Fault:
-        return Fault(kind, self._token(kind, owner), value, method, path or f"/blobs/{self.layer}")
+    def _new_fault(self, kind: str, value: float, *, owner: str, method: str = "GET", path: str = "") -> Fault:
+        return Fault(
+            kind=kind,
+            token=self._claim_file(kind, owner),
+            value=value,
+            method=method,
+            path=path or f"/blobs/{self.layer}",
+        )
 
-    def _token(self, kind: str, owner: str) -> Path:
-        """Return the file that an interceptor creates to claim a fault."""
-        return self._token_directory / f"{kind}-{owner}"
+    def _claim_file(self, kind: str, owner: str) -> Path:
+        """Return the file that decides which holder gets a fault: the one whose interceptor creates the file first."""
+        return self._claim_directory / f"{kind}-{owner}"
 
     # -- pulls ------------------------------------------------------------------
 
@@ -153,15 +177,18 @@ class Trial:
 
     def pull_with_interruption(self, interrupt: Callable[[Node], None], *, after_bytes: int) -> Outcome:
         """Pull the image. When a holder has sent this much of the layer, pause it, call `interrupt(holder)`, go on."""
-        self.spoil_first_asked("pause", after_bytes)
-        token = self._token("pause", _FIRST_ASKED)
-        pull = self.start_pull()
-        wait_until(f"a holder has sent {after_bytes} bytes", token.with_suffix(".reached").exists, timeout_s=20)
+        self.break_first_asked_holder("pause", after_bytes)
+        claim_file = self._claim_file("pause", _FIRST_ASKED)
+        paused_signal = claim_file.with_suffix(".reached")  # the interceptor creates this file
+        resume_signal = claim_file.with_suffix(".go")  # and then waits for this one
 
-        interrupt(self._holder_that_claimed(token))
-        token.with_suffix(".go").touch()
+        pull = self.start_pull()
+        wait_until(f"a holder has sent {after_bytes} bytes", paused_signal.exists, timeout_s=20)
+        interrupt(self._holder_that_claimed(claim_file))
+        resume_signal.touch()
         return pull.outcome()
 
-    def _holder_that_claimed(self, token: Path) -> Node:
-        plan = Path(token.read_text())  # an interceptor writes the path of its plan into the token
+    def _holder_that_claimed(self, claim_file: Path) -> Node:
+        # An interceptor signs its claim with the path of its plan, the file from which it reads its faults.
+        plan = Path(claim_file.read_text())
         return next(holder for holder, interception in self._interceptions.items() if interception.plan == plan)

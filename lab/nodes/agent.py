@@ -1,4 +1,7 @@
-"""A node's Serf agent for `--engine serf`, started as in docs/how-to/serf.md."""
+"""A node's Serf agent, started as in docs/how-to/serf.md.
+
+With `--engine serf`, Rykte does not gossip itself, but leaves that to this separate program and talks to it by RPC.
+"""
 
 import secrets
 from pathlib import Path
@@ -8,6 +11,7 @@ from lab.nodes.network import Namespace
 from lab.nodes.process import Process
 
 RPC_PORT = 7373
+_GOSSIP_PORT = 7946
 
 
 class Agent:
@@ -16,9 +20,10 @@ class Agent:
     def __init__(self, node: str, home: Path, namespace: Namespace, hosts: Path) -> None:
         self._namespace = namespace
         self._config = home / "agent.json"
-        command = ["serf", "agent", f"-node={node}-{secrets.token_hex(3)}", f"-bind={namespace.address}:7946"]
-        command += [f"-config-file={self._config}"]
-        self.process = Process([*command, f"-rpc-addr=127.0.0.1:{RPC_PORT}"], namespace, hosts, home / "agent.log")
+        unique_name = f"{node}-{secrets.token_hex(3)}"
+        command = ["serf", "agent", f"-node={unique_name}", f"-bind={namespace.address}:{_GOSSIP_PORT}"]
+        command += [f"-config-file={self._config}", f"-rpc-addr=127.0.0.1:{RPC_PORT}"]
+        self.process = Process(command, namespace, hosts, log=home / "agent.log")
 
     def start(self, key_file: Path) -> None:
         """Start the agent with the gossip key of this key file. Does nothing if it runs."""

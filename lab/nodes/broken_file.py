@@ -14,8 +14,8 @@ import os
 import struct
 import sys
 
-_REQUEST_HEADER = struct.Struct("<IIQQIIII")  # length, opcode, unique, node, uid, gid, pid, padding
-_REPLY_HEADER = struct.Struct("<IiQ")  # length, negative error number, unique
+_REQUEST_HEADER = struct.Struct("<IIQQIIII")  # length, opcode, request id, node, uid, gid, pid, padding
+_REPLY_HEADER = struct.Struct("<IiQ")  # length, negative error number, request id
 _READ_ARGUMENTS = struct.Struct("<QQI")  # handle, offset, size
 # The opcodes of the kernel's requests.
 _GETATTR = 3
@@ -24,20 +24,23 @@ _READ = 15
 _RELEASE = 18
 _FLUSH = 25
 _INIT = 26
-_NO_REPLY = (2, 42)  # FORGET, BATCH_FORGET
+_OPCODES_WITHOUT_REPLY = (2, 42)  # FORGET, BATCH_FORGET
+_PROTOCOL_MAJOR = 7
 _PROTOCOL_MINOR = 31
-_MAX_WRITE = 1 << 17
+_MAX_WRITE_BYTES = 1 << 17
+#: A `fuse_init_out` that asks for no optional feature. Each `x` is a zero byte.
+_INIT_REPLY = struct.pack("<II12xI40x", _PROTOCOL_MAJOR, _PROTOCOL_MINOR, _MAX_WRITE_BYTES)
 
 
 class BrokenFile:
     """Handles the kernel's requests. It opens the original file before the mount hides it."""
 
     def __init__(self, path: str, good_bytes: int, *, readable: bool) -> None:
-        self._file = os.open(path, os.O_RDONLY)
+        self._original_file = os.open(path, os.O_RDONLY)
         self._good_bytes = good_bytes
         self._readable = readable
-        self._device = os.open("/dev/fuse", os.O_RDWR)
-        options = f"fd={self._device},rootmode=100444,user_id=0,group_id=0,allow_other"
+        self._fuse_device = os.open("/dev/fuse", os.O_RDWR)
+        options = f"fd={self._fuse_device},rootmode=100444,user_id=0,group_id=0,allow_other"
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.mount(b"broken", path.encode(), b"fuse", 0, options.encode()) != 0:
             code = ctypes.get_errno()
@@ -47,23 +50,24 @@ class BrokenFile:
         """Handle requests until the file system is unmounted."""
         while True:
             try:
-                message = os.read(self._device, 2 * _MAX_WRITE)
+                message = os.read(self._fuse_device, 2 * _MAX_WRITE_BYTES)
             except OSError as error:
                 if error.errno == errno.ENODEV:
                     return
                 raise
-            _, opcode, unique, *_ = _REQUEST_HEADER.unpack_from(message)
-            if opcode in _NO_REPLY:
+            _, opcode, request_id, *_ = _REQUEST_HEADER.unpack_from(message)
+            if opcode in _OPCODES_WITHOUT_REPLY:
                 continue
-            status, answer = self._answer(opcode, message[_REQUEST_HEADER.size :])
-            os.write(self._device, _REPLY_HEADER.pack(_REPLY_HEADER.size + len(answer), -status, unique) + answer)
+            error_number, reply_body = self._reply_to(opcode, message[_REQUEST_HEADER.size :])
+            os.write(
+                self._fuse_device,
+                _REPLY_HEADER.pack(_REPLY_HEADER.size + len(reply_body), -error_number, request_id) + reply_body,
+            )
 
-    def _answer(self, opcode: int, body: bytes) -> tuple[int, bytes]:
+    def _reply_to(self, opcode: int, body: bytes) -> tuple[int, bytes]:
         """Return the error number, or 0 and the body of the reply."""
         if opcode == _INIT:
-            return 0, struct.pack(
-                "<IIIIHHIIHH8I", 7, _PROTOCOL_MINOR, 0, 0, 0, 0, _MAX_WRITE, 0, 0, 0, *[0] * 8
-            )  # fuse_init_out
+            return 0, _INIT_REPLY
         if opcode == _GETATTR:
             return 0, struct.pack("<QII", 0, 0, 0) + self._attributes()  # fuse_attr_out
         if opcode == _OPEN:
@@ -72,18 +76,20 @@ class BrokenFile:
             return 0, b""
         if opcode == _READ:
             _, offset, size = _READ_ARGUMENTS.unpack_from(body)
-            content = os.pread(self._file, size, offset)
+            content = os.pread(self._original_file, size, offset)
             if offset + size <= self._good_bytes:
                 return 0, content
-            return (0, bytes(len(content))) if self._readable else (errno.EIO, b"")
+            if self._readable:
+                return 0, bytes(len(content))  # zeros in place of the content
+            return errno.EIO, b""
         return errno.ENOSYS, b""
 
     def _attributes(self) -> bytes:
         """Return the original file's `fuse_attr`."""
-        status = os.fstat(self._file)
+        status = os.fstat(self._original_file)
         times = [int(status.st_atime), int(status.st_mtime), int(status.st_ctime), 0, 0, 0]
-        rest = [status.st_mode, 1, 0, 0, 0, 4096, 0]  # mode, nlink, uid, gid, rdev, blksize, flags
-        return struct.pack("<6Q10I", 1, status.st_size, status.st_blocks, *times, *rest)
+        other_fields = [status.st_mode, 1, 0, 0, 0, 4096, 0]  # mode, nlink, uid, gid, rdev, blksize, flags
+        return struct.pack("<6Q10I", 1, status.st_size, status.st_blocks, *times, *other_fields)
 
 
 def main() -> None:

@@ -7,15 +7,17 @@ class CommandFailed(Exception):
     """A command of the lab has failed. The text contains the command and its output."""
 
 
-def run(*words: str, text: str | None = None, timeout_s: float = 30.0) -> str:
+def run(*command: str, text: str | None = None, timeout_s: float = 30.0) -> str:
     """Run a command and return its output. `text` is its input.
 
     Raises `CommandFailed`, also after `timeout_s`.
     """
     try:
-        done = subprocess.run(words, input=text, capture_output=True, text=True, timeout=timeout_s, check=False)
-    except (FileNotFoundError, subprocess.TimeoutExpired) as problem:
-        raise CommandFailed(f"{' '.join(words)}: {problem} (is it installed? run `make setup`)") from problem
-    if done.returncode:
-        raise CommandFailed(f"{' '.join(words)}: exit {done.returncode}: {(done.stderr or done.stdout).strip()}")
-    return done.stdout
+        completed = subprocess.run(command, input=text, capture_output=True, text=True, timeout=timeout_s, check=False)
+    except (FileNotFoundError, subprocess.TimeoutExpired) as error:
+        raise CommandFailed(f"{' '.join(command)}: {error} (is it installed? run `make setup`)") from error
+    if completed.returncode:
+        raise CommandFailed(
+            f"{' '.join(command)}: exit {completed.returncode}: {(completed.stderr or completed.stdout).strip()}"
+        )
+    return completed.stdout

@@ -1,4 +1,8 @@
-"""The containerd of a node. All its files are in the node's directory, and it shares nothing with the host."""
+"""The containerd of a node. All its files are in the node's directory, and it shares nothing with the host.
+
+`Release` says which build of containerd runs, `ContainerdHome` is its directory, and `Containerd` is the program
+with what tests do to it. A *chunk* is a range of a layer: containerd can be set to download several of them at once.
+"""
 
 import os
 from collections.abc import Iterator
@@ -32,10 +36,10 @@ class Release:
 
     def check(self) -> str:
         """Return the version. Raises `RuntimeError` if the program is missing, or is not what the label says."""
-        series = self.label.split("-")[1]
+        series = self.label.split("-")[1]  # "2.4" for containerd-2.4-chunks
         if not os.access(self.binary, os.X_OK):
             raise RuntimeError(f"no containerd at {self.binary}: get it with lab/setup/programs.sh")
-        version = run(str(self.binary), "--version").split()[2]
+        _program, _package, version, *_ = run(str(self.binary), "--version").split()
         if not version.removeprefix("v").startswith(f"{series}."):
             raise RuntimeError(f"{self.binary} is containerd {version}, but the tests expect {series}")
         return version
@@ -58,8 +62,8 @@ LTS = "containerd-2.3"
 #: The release that the tests use unless they are told otherwise. Plain `make test` and `make demo` set the variable to
 #: Debian's build, so that they need no Go.
 DEFAULT_RELEASE = _release(LTS, "containerd-2")
-if _chosen_binary := os.environ.get("RYKTE_TEST_CONTAINERD2"):
-    DEFAULT_RELEASE = Release("containerd-2", Path(_chosen_binary))
+if _binary_from_environment := os.environ.get("RYKTE_TEST_CONTAINERD2"):
+    DEFAULT_RELEASE = Release("containerd-2", Path(_binary_from_environment))
 #: All releases that `lab/setup/programs.sh` can get, by label.
 RELEASES = {
     release.label: release
@@ -75,7 +79,7 @@ RELEASES = {
 
 
 # The configuration of every containerd here. All its files are in the node's directory.
-_CONFIG = """\
+_CONFIG_TEMPLATE = """\
 version = {version}
 root = "{home}/root"
 state = "{home}/state"
@@ -108,21 +112,21 @@ _CRI_IN_CONFIG_VERSION_3 = """
 """
 
 # The CRI plugin leaves pulls to the transfer service, which has its own settings.
-_CHUNKS = f"""
+_SMALL_CHUNKS = f"""
 [plugins."io.containerd.transfer.v1.local"]
   max_concurrent_downloads = 4
   concurrent_layer_fetch_buffer = {CHUNK_BYTES}
 """
-#: What docs/how-to/large-images.md advises. `_CHUNKS` has smaller ones, so that small test layers have many.
+#: What docs/how-to/large-images.md advises. `_SMALL_CHUNKS` has smaller ones, so that small test layers have many.
 ADVISED_CHUNKS = """\
 [plugins."io.containerd.transfer.v1.local"]
   max_concurrent_downloads = 8
   concurrent_layer_fetch_buffer = 8388608
 """
-_CRI_IMAGES = '[plugins."io.containerd.cri.v1.images"]\n'
+_CRI_IMAGES_HEADING = '[plugins."io.containerd.cri.v1.images"]\n'
 #: What that page advises for nodes that discard layers. There, the CRI plugin pulls without the transfer service.
 ADVISED_CRI_CHUNKS = f"""\
-{_CRI_IMAGES}  max_concurrent_downloads = 8
+{_CRI_IMAGES_HEADING}  max_concurrent_downloads = 8
   concurrent_layer_fetch_buffer = 8388608
 """
 
@@ -141,23 +145,31 @@ class ContainerdHome:
 
     def command(self, version: int, settings: str = "", plugins: str = "") -> list[str]:
         """Write the configuration with these `settings` at its top and `plugins` at its end. Return the command."""
-        self.config.write_text(_CONFIG.format(version=version, home=self.path, settings=settings) + plugins)
+        self.config.write_text(_CONFIG_TEMPLATE.format(version=version, home=self.path, settings=settings) + plugins)
         # containerd finds its shim by the PATH
-        path = f"PATH={self._release.binary.parent}:{os.environ['PATH']}"
-        return ["env", path, str(self._release.binary), "--config", str(self.config)]
+        path_variable = f"PATH={self._release.binary.parent}:{os.environ['PATH']}"
+        return ["env", path_variable, str(self._release.binary), "--config", str(self.config)]
 
     def ctr(self, namespace: str, *words: str) -> list[str]:
         """Return a `ctr` command for this containerd. Its warnings, as about cgroup v1, would mix with the output."""
-        quiet = "env", "CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS=true"
-        return [*quiet, str(self._release.ctr), "--address", str(self.socket), "--namespace", namespace, *words]
+        without_warnings = "env", "CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS=true"
+        return [
+            *without_warnings,
+            str(self._release.ctr),
+            "--address",
+            str(self.socket),
+            "--namespace",
+            namespace,
+            *words,
+        ]
 
 
 class Containerd:
     """A node's containerd. `home` is its own directory."""
 
-    def __init__(self, release: Release, home: Path, namespace: Namespace, hosts: Path) -> None:
+    def __init__(self, release: Release, home: Path, namespace: Namespace, etc_hosts: Path) -> None:
         self._namespace = namespace
-        self._hosts = hosts
+        self._etc_hosts = etc_hosts
         self._home = ContainerdHome(release, home)
         self.socket = self._home.socket
         self.content = self._home.content
@@ -172,9 +184,9 @@ class Containerd:
         template = _CRI_IN_CONFIG_VERSION_2 if version == 2 else _CRI_IN_CONFIG_VERSION_3
         plugins = template.format(certs=self.certs, snapshotter=self.snapshotter)
         if release.in_chunks:
-            plugins += _CHUNKS
+            plugins += _SMALL_CHUNKS
         command = [*self._home.command(version, plugins=plugins), "--log-level", "info"]
-        self.process = Process(command, namespace, hosts, self._home.log)
+        self.process = Process(command, namespace, etc_hosts, self._home.log)
 
     def discard_layers(self) -> None:
         """Configure containerd as on EKS from its next start on: it discards layers, and `config_path` is a list."""
@@ -192,7 +204,7 @@ class Containerd:
     def discard_layers_and_use_chunks(self) -> None:
         """Let containerd discard layers from its next start on, and give it the `ADVISED_CRI_CHUNKS`."""
         self.discard_layers()
-        self.config.write_text(self.config.read_text().replace(_CRI_IMAGES, ADVISED_CRI_CHUNKS))
+        self.config.write_text(self.config.read_text().replace(_CRI_IMAGES_HEADING, ADVISED_CRI_CHUNKS))
 
     def blob(self, digest: str) -> Path:
         """Return the path of a complete blob."""
@@ -200,7 +212,7 @@ class Containerd:
 
     def ctr(self, *words: str, timeout_s: float = 60.0, namespace: str = "k8s.io") -> str:
         """Run `ctr` on this node and return its output."""
-        return run(*inside(self._namespace, self._hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
+        return run(*inside(self._namespace, self._etc_hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
 
     def ctr_command(self, *words: str) -> list[str]:
         """Return a `ctr` command for a caller that runs it in the background, outside the node's namespace."""
@@ -211,15 +223,15 @@ class Containerd:
         archive = self._home.path / "import.tar"
         archive.write_bytes(write_archive({name: image}))
         # k3s does not use the transfer service, which is the default of ctr 2.
-        local = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
-        self.ctr("images", "import", *local, "--all-platforms", "--no-unpack", str(archive))
+        local_flag = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
+        self.ctr("images", "import", *local_flag, "--all-platforms", "--no-unpack", str(archive))
 
         registry, _, repository = name.rpartition(":")[0].partition("/")
         self.ctr("images", "label", name, "io.cattle.k3s.pinned=pinned", "io.cri-containerd.pinned=pinned")
         self.ctr("images", "tag", name, f"{registry}/{repository}@{image.digest}")
-        source = f"containerd.io/distribution.source.{registry.partition(':')[0]}={repository}"
+        source_label = f"containerd.io/distribution.source.{registry.partition(':')[0]}={repository}"
         for digest in image.blobs:
-            self.ctr("content", "label", str(digest), source)
+            self.ctr("content", "label", str(digest), source_label)
 
     @contextmanager
     def locking(self, ref: str) -> Iterator[None]:
@@ -242,5 +254,5 @@ class Containerd:
 
 def snapshotter_for(directory: Path) -> str:
     """Return `overlayfs`, or `native` if the directory is itself on an overlayfs, as in a container."""
-    kind = run("stat", "--file-system", "--format=%T", str(directory)).strip()
-    return "native" if kind == "overlayfs" else "overlayfs"
+    file_system = run("stat", "--file-system", "--format=%T", str(directory)).strip()
+    return "native" if file_system == "overlayfs" else "overlayfs"

@@ -1,5 +1,8 @@
 """Makes containerd pull and remove images, like the kubelet. Also checks whether containerd responds.
 
+The kubelet talks to containerd by gRPC, through the Container Runtime Interface (CRI). The lab needs only a few small
+messages, so it encodes their Protobuf by hand.
+
 The messages follow the Kubernetes CRI API (runtime/v1, Apache-2.0). Both requests have an ImageSpec in field 1, with
 the name in its field 1. The credential of a pull is an AuthConfig in field 2, with the user in field 1 and the password
 in field 2, or an identity token in field 5. The response to a pull has the id of the image.
@@ -21,6 +24,11 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 import grpc
 
 from app.content.containerd.connection import prepare_grpc
+
+#: How long after its deadline a call may take to end.
+_GRACE_S = 20
+#: The wire type of a Protobuf field that has a length and that many bytes.
+_LENGTH_DELIMITED = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +53,8 @@ class Call:
         """`login` is USER:PASSWORD for the registry, or an identity token."""
         self._description = f"{method} {image}"
         self._timeout_s = timeout_s
-        self._outcomes: list[Outcome] = []
-        self._channel = _channel(str(socket))
+        self._outcome: Outcome | None = None
+        self._channel = _open_channel(str(socket))
         self._thread = Thread(target=self._run, args=(method, image, login), daemon=True)
         self._thread.start()
 
@@ -59,48 +67,49 @@ class Call:
 
     def outcome(self) -> Outcome:
         """Wait for the result. The deadline of the call limits this."""
-        self._thread.join(self._timeout_s + 20)
-        if not self._outcomes:
+        self._thread.join(self._timeout_s + _GRACE_S)
+        if self._outcome is None:
             raise RuntimeError(f"{self._description}: no outcome after {self._timeout_s:g} s")
-        return self._outcomes[0]
+        return self._outcome
 
     def _run(self, method: str, image: str, login: str) -> None:
         with self._channel:
-            self._outcomes.append(_call(self._channel, *_request(method, image, login), self._timeout_s))
+            path, request = _encode_request(method, image, login)
+            self._outcome = _call(self._channel, path, request, self._timeout_s)
 
 
-def _request(method: str, image: str, login: str) -> tuple[str, bytes]:
+def _encode_request(method: str, image: str, login: str) -> tuple[str, bytes]:
     """Return the gRPC path of the method, and the encoded request."""
-    image_spec = _field(1, image.encode())
-    message = _field(1, image_spec)
+    image_spec = _encode_field(1, image.encode())
+    message = _encode_field(1, image_spec)
     if login:
-        message += _field(2, _auth_config(login))
+        message += _encode_field(2, _encode_auth_config(login))
     return f"/runtime.v1.ImageService/{method}", message
 
 
-def _auth_config(login: str) -> bytes:
+def _encode_auth_config(login: str) -> bytes:
     user, colon, password = login.partition(":")
     if colon:
-        return _field(1, user.encode()) + _field(2, password.encode())
-    return _field(5, login.encode())  # an identity token
+        return _encode_field(1, user.encode()) + _encode_field(2, password.encode())
+    return _encode_field(5, login.encode())  # an identity token
 
 
-def _field(number: int, payload: bytes) -> bytes:
+def _encode_field(number: int, payload: bytes) -> bytes:
     """Return a length-delimited field of a Protobuf message."""
     length = len(payload)
-    varint = bytearray()
+    varint = bytearray()  # seven bits in each byte, lowest first; the top bit says that more bytes follow
     while length >= 0x80:
         varint.append(length & 0x7F | 0x80)
         length >>= 7
     varint.append(length)
-    return bytes([number << 3 | 2]) + bytes(varint) + payload
+    return bytes([number << 3 | _LENGTH_DELIMITED]) + bytes(varint) + payload
 
 
 def answers(socket: Path) -> bool:
     """Return whether containerd can pull images. Its other services are ready a moment earlier."""
     if not socket.exists():
         return False
-    with _channel(str(socket)) as channel:
+    with _open_channel(str(socket)) as channel:
         return _call(channel, "/runtime.v1.ImageService/ListImages", request=b"", timeout_s=1.0).ok
 
 
@@ -110,33 +119,37 @@ def record_pod(socket: Path) -> None:
     The record is a Container of containerd's containers.proto, with the label and the extension of the CRI plugin.
     """
     pod = {"ID": "pod", "Name": "pod", "Config": {"metadata": {"name": "pod"}}}
-    extension = _field(1, b"github.com/containerd/cri/pkg/store/sandbox/Metadata")
-    extension += _field(2, json.dumps({"Version": "v1", "Metadata": pod}).encode())
-    label = _field(2, _field(1, b"io.cri-containerd.kind") + _field(2, b"sandbox"))
-    runtime = _field(4, _field(1, b"io.containerd.runc.v2"))
-    spec = _field(5, _field(1, b"types.containerd.io/opencontainers/runtime-spec/1/Spec") + _field(2, b"{}"))
-    extensions = _field(10, _field(1, b"io.cri-containerd.sandbox.metadata") + _field(2, extension))
-    container = _field(1, b"pod") + label + runtime + spec + extensions
-    with _channel(str(socket)) as channel:
+    extension = _encode_field(1, b"github.com/containerd/cri/pkg/store/sandbox/Metadata")
+    extension += _encode_field(2, json.dumps({"Version": "v1", "Metadata": pod}).encode())
+    label = _encode_field(2, _encode_field(1, b"io.cri-containerd.kind") + _encode_field(2, b"sandbox"))
+    runtime = _encode_field(4, _encode_field(1, b"io.containerd.runc.v2"))
+    spec = _encode_field(
+        5, _encode_field(1, b"types.containerd.io/opencontainers/runtime-spec/1/Spec") + _encode_field(2, b"{}")
+    )
+    extensions = _encode_field(
+        10, _encode_field(1, b"io.cri-containerd.sandbox.metadata") + _encode_field(2, extension)
+    )
+    container = _encode_field(1, b"pod") + label + runtime + spec + extensions
+    with _open_channel(str(socket)) as channel:
         path = "/containerd.services.containers.v1.Containers/Create"
         create: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(path)
-        create(_field(1, container), timeout=60, metadata=(("containerd-namespace", "k8s.io"),))
+        create(_encode_field(1, container), timeout=60, metadata=(("containerd-namespace", "k8s.io"),))
 
 
-def _channel(socket: str) -> grpc.Channel:
+def _open_channel(socket: str) -> grpc.Channel:
     if monkey.is_module_patched("threading"):
         prepare_grpc()
     return grpc.insecure_channel(f"unix://{socket}")
 
 
 def _call(channel: grpc.Channel, path: str, request: bytes, timeout_s: float) -> Outcome:
-    started = time.monotonic()
+    started_at = time.monotonic()
     call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(path)
     try:
         response = call(request, timeout=timeout_s)
-    except grpc.RpcError as problem:
-        return Outcome(problem.code().name, problem.details() or "", time.monotonic() - started)
+    except grpc.RpcError as error:
+        return Outcome(error.code().name, error.details() or "", time.monotonic() - started_at)
 
     digest = re.search(rb"sha256:[0-9a-f]{64}", response)
     image_id = digest[0].decode() if digest else ""
-    return Outcome(status="OK", message="", seconds=time.monotonic() - started, image_id=image_id)
+    return Outcome(status="OK", message="", seconds=time.monotonic() - started_at, image_id=image_id)

@@ -11,10 +11,12 @@ from lab.nodes.process import Process
 from lab.programs import program
 from lab.waiting import wait_until
 
-# The daemon has fixed paths in /etc and /run. Only it sees these mounts. The overlay hides the lab's /etc/hosts.
+# dockerd has fixed paths in /etc and /run, so this script gives it private versions of both before it starts it. The
+# arguments are the directory of the hosts.toml files, and then dockerd's command.
 _MOUNT_AND_RUN = """set -e
 mount -t tmpfs none /run
 mkdir -p /run/etc/docker /run/work
+# /run/etc will be laid over /etc. That hides the lab's /etc/hosts, which is a mount, so it needs a copy.
 cp /etc/hosts /run/etc/
 ln -s "$1" /run/etc/docker/certs.d
 mount -t overlay none -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
@@ -27,22 +29,21 @@ _CRI_PLUGINS = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images", "io.
 class Docker:
     """The daemon and its client. The constructor turns off containerd's CRI plugin, as Docker's packages do."""
 
-    def __init__(self, containerd: Containerd, namespace: Namespace, hosts: Path) -> None:
+    def __init__(self, containerd: Containerd, namespace: Namespace, etc_hosts: Path) -> None:
         self._containerd = containerd
-        home = containerd.config.parent / "docker"
-        self._home = home
-        self.socket = home / "docker.sock"
-        binaries = program("docker").parent
-        home.mkdir()
-        (home / "cli-plugins").symlink_to(binaries.resolve().parent / "libexec/docker/cli-plugins")
+        self._home = containerd.config.parent / "docker"
+        self.socket = self._home / "docker.sock"
+        bin_directory = program("docker").parent
+        installation = bin_directory.resolve().parent
+        self._home.mkdir()
+        (self._home / "cli-plugins").symlink_to(installation / "libexec/docker/cli-plugins")
+        _disable_cri(containerd)
 
-        containerd.config.write_text(f"disabled_plugins = {json.dumps(_CRI_PLUGINS)}\n{containerd.config.read_text()}")
-
-        path = f"PATH={binaries}:{os.environ['PATH']}"
-        daemon = ["env", path, binaries.resolve().parent / "sbin/dockerd", "--config-file", home / "daemon.json"]
-        self.process = Process(
-            ["sh", "-c", _MOUNT_AND_RUN, "sh", containerd.certs, *daemon], namespace, hosts, home / "log"
-        )
+        with_private_mounts = ["sh", "-c", _MOUNT_AND_RUN, "sh", str(containerd.certs)]  # the second "sh" is $0
+        with_docker_in_path = ["env", f"PATH={bin_directory}:{os.environ['PATH']}"]
+        dockerd = [str(installation / "sbin/dockerd"), "--config-file", str(self._home / "daemon.json")]
+        command = [*with_private_mounts, *with_docker_in_path, *dockerd]
+        self.process = Process(command, namespace, etc_hosts, log=self._home / "log")
 
     def start(self, **settings: object) -> None:
         """Start containerd, and start the daemon anew with these further settings. Does not wait for the daemon."""
@@ -54,16 +55,20 @@ class Docker:
             "features": {"containerd-snapshotter": True},
             "storage-driver": self._containerd.snapshotter,
             "containerd": str(self._containerd.socket),
-            "hosts": [f"unix://{self.socket}"],
+            "hosts": [f"unix://{self.socket}"],  # where the daemon listens
             "data-root": str(self._home / "root"),
+            # The tests need no network for containers, so the daemon leaves the node's network alone.
             "bridge": "none",
             "userland-proxy": False,
-            **dict.fromkeys(("iptables", "ip6tables", "ip-forward"), False),
+            "iptables": False,
+            "ip6tables": False,
+            "ip-forward": False,
         }
         (self._home / "daemon.json").write_text(json.dumps(default_settings | settings))
         self.process.start()
 
     def answers(self) -> bool:
+        """Return whether the daemon responds to its client."""
         try:
             return bool(self.run("version"))
         except CommandFailed:
@@ -73,3 +78,8 @@ class Docker:
         """Run `docker` and return its output. `text` is its input. Raises `CommandFailed`."""
         client = str(program("docker")), "--config", str(self._home), "--host", f"unix://{self.socket}"
         return run(*client, *words, text=text, timeout_s=120)
+
+
+def _disable_cri(containerd: Containerd) -> None:
+    settings = containerd.config.read_text()
+    containerd.config.write_text(f"disabled_plugins = {json.dumps(_CRI_PLUGINS)}\n{settings}")

@@ -56,8 +56,8 @@ def wait_until_served(tag: str, *digests: str, holder: Node, at: Node | Iterable
     for node in _as_list(at):
         wait_until(
             f"{holder.name} confirms {name} to {node.name}",
-            partial(_explained_holders, node, name),
-            satisfies=lambda holders: any(each["node"] == holder.name and each["confirmed"] for each in holders),
+            partial(_holder_entries, node, name),
+            satisfies=lambda holders: any(entry["node"] == holder.name and entry["confirmed"] for entry in holders),
             timeout_s=_CONFIRMATION_TIMEOUT_S,
         )
         wait_until_known(*digests, holder=holder, at=node)
@@ -71,5 +71,5 @@ def _holders_by_mirror(nodes: list[Node], reference: str) -> dict[str, set[str]]
     return {node.name: node.rykte.holders(reference) for node in nodes}
 
 
-def _explained_holders(node: Node, name: str) -> list[dict[str, object]]:
+def _holder_entries(node: Node, name: str) -> list[dict[str, object]]:
     return list(node.rykte.api(f"explain?image={name}")["holders"])

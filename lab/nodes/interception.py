@@ -1,4 +1,9 @@
-"""Breaks a node's responses to other nodes. It controls `interceptor.py` and `broken_file.py`."""
+"""Lets a test break what a node's mirror (Rykte) sends to other nodes. It controls two helper programs:
+
+- `interceptor.py` is a proxy to which a firewall rule leads other nodes' connections. It reads the faults that it is
+  to cause, such as a reset after 1000 bytes, from a JSON file, its *plan*.
+- `broken_file.py` makes one file behave as on a damaged disk.
+"""
 
 import json
 import subprocess
@@ -12,7 +17,7 @@ from lab.nodes.node import Node
 from lab.nodes.process import Process
 from lab.nodes.rykte import REGISTRY_PORT
 
-_PORT = 5999
+_INTERCEPTOR_PORT = 5999
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,22 +38,22 @@ class Fault:
 class Interception:
     """An interceptor in front of one node's mirror, from `start` to `stop`. Existing connections are not affected."""
 
-    def __init__(self, node: Node, home: Path, hosts: Path) -> None:
+    def __init__(self, node: Node, home: Path, etc_hosts: Path) -> None:
         self.node = node
         self.plan = home / "faults.json"
-        words = [sys.executable, interceptor.__file__, str(_PORT), str(REGISTRY_PORT), self.plan]
-        self._process = Process(words, node.namespace, hosts, home / "interceptor.log")
-        self._broken_file: subprocess.Popen[bytes] | None = None
+        command = [sys.executable, interceptor.__file__, str(_INTERCEPTOR_PORT), str(REGISTRY_PORT), str(self.plan)]
+        self._process = Process(command, node.namespace, etc_hosts, home / "interceptor.log")
+        self._broken_file_process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         """Start the interceptor without a fault."""
         self.plan.unlink(missing_ok=True)
         self._process.start()
-        self.node.namespace.redirect(REGISTRY_PORT, _PORT)
+        self.node.namespace.redirect(REGISTRY_PORT, _INTERCEPTOR_PORT)
 
     def listens(self) -> bool:
         """Return True if the interceptor accepts connections. Raises `OSError` if not. The mirror must run."""
-        self.node.namespace.connect(_PORT).close()
+        self.node.namespace.connect(_INTERCEPTOR_PORT).close()
         return True
 
     def spoil(self, faults: Sequence[Fault]) -> None:
@@ -60,20 +65,20 @@ class Interception:
     def break_file(self, file: Path, good_bytes: int, how: str = "unreadable") -> None:
         """Make a file `unreadable` or `wrong` after this many bytes. Affects the mirror if it opens the file later."""
         # The broken file is mounted only in the mirror's mount namespace, so containerd still sees the good one.
-        words = ["nsenter", f"--mount=/proc/{self.node.rykte.process.pid}/ns/mnt"]
-        words += ["setpriv", "--pdeathsig", "KILL"]
-        words += [sys.executable, broken_file.__file__, str(file), str(good_bytes), how]
-        self._broken_file = subprocess.Popen(words, stdout=subprocess.PIPE)
-        assert self._broken_file.stdout is not None
-        if self._broken_file.stdout.readline() != b"ready\n":
+        command = ["nsenter", f"--mount=/proc/{self.node.rykte.process.pid}/ns/mnt"]
+        command += ["setpriv", "--pdeathsig", "KILL"]  # ends with this process
+        command += [sys.executable, broken_file.__file__, str(file), str(good_bytes), how]
+        self._broken_file_process = subprocess.Popen(command, stdout=subprocess.PIPE)
+        assert self._broken_file_process.stdout is not None
+        if self._broken_file_process.stdout.readline() != b"ready\n":
             raise RuntimeError(f"{file} can't be broken: is /dev/fuse there?")
 
     def stop(self) -> None:
         """Stop the interceptor. Idempotent. After `break_file`, it stops the mirror too: only that repairs the file."""
         self._process.kill()
         self.node.namespace.mend()
-        if self._broken_file is not None:
+        if self._broken_file_process is not None:
             self.node.rykte.process.stop()
-            self._broken_file.kill()
-            self._broken_file.wait()
-            self._broken_file = None
+            self._broken_file_process.kill()
+            self._broken_file_process.wait()
+            self._broken_file_process = None

@@ -1,9 +1,14 @@
-"""A proxy in front of a node's mirror, or of the registry, that breaks responses to other nodes.
+"""An HTTP proxy that breaks responses on purpose. It stands in front of a node's mirror (Rykte), or of the registry.
 
   python interceptor.py LISTEN_PORT MIRROR_PORT PLAN
 
 `PLAN` is a JSON file with a list of faults. It is read for each request, and the first fault that matches is used.
-Without the file, all responses pass unchanged. The heads of all requests are written to stdout. The fields of a fault:
+Without the file, all responses pass unchanged. The heads of all requests are written to stdout. For example, this
+fault resets the connection after 1000 bytes of any blob:
+
+  {"method": "GET", "path": "/blobs/", "token": "/tmp/claim", "kind": "reset", "value": 1000}
+
+The fields of a fault:
 
   method  matches requests with this method
   path    matches requests whose path contains this text
@@ -49,7 +54,9 @@ from typing import Any
 #: The address at which the interceptor reaches the mirror. It can be any loopback address that nothing else uses.
 MIRROR_HOST = "127.0.0.9"
 _PIECE_BYTES = 64 * 1024
-_POLL_S = 0.02
+#: How much the fault `longer` sends after the body.
+_SURPLUS_BYTES = 1000
+_POLL_INTERVAL_S = 0.02
 
 Fault = dict[str, Any]
 _NO_FAULT: Fault = {"kind": "none", "value": 0}
@@ -60,7 +67,7 @@ class FaultChooser:
 
     def __init__(self, plan: Path) -> None:
         self._plan = plan
-        self._own_tokens: set[str] = set()
+        self._claimed_tokens: set[str] = set()
 
     def fault_for(self, method: str, path: str) -> Fault:
         """Return the fault for the response to this request, or `_NO_FAULT`."""
@@ -73,7 +80,7 @@ class FaultChooser:
 
     def _try_to_claim(self, token: str) -> bool:
         """Create the token if no other interceptor has done so. Return whether it is ours."""
-        if token in self._own_tokens:
+        if token in self._claimed_tokens:
             return True
         try:
             descriptor = os.open(token, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
@@ -81,7 +88,7 @@ class FaultChooser:
             return False
         os.write(descriptor, str(self._plan).encode())
         os.close(descriptor)
-        self._own_tokens.add(token)
+        self._claimed_tokens.add(token)
         return True
 
 
@@ -103,9 +110,9 @@ class ProxiedConnection:
         """Forward requests one after another until either side disconnects."""
         with contextlib.suppress(OSError), self._client, self._mirror:
             while head := _read_head(self._client):
-                self._exchange(head)
+                self._forward_request(head)
 
-    def _exchange(self, head: bytes) -> None:
+    def _forward_request(self, head: bytes) -> None:
         print(head.decode("latin-1"), flush=True)
         method, path = head.decode("latin-1").split(" ", 2)[:2]
         fault = self._chooser.fault_for(method, path)
@@ -126,28 +133,29 @@ class ProxiedConnection:
         if not response_head:
             raise ConnectionAbortedError
         length = 0 if method == "HEAD" else _content_length(response_head)
-        self._client.sendall(_spoilt_head(response_head, fault))
+        self._client.sendall(_apply_fault_to_head(response_head, fault))
         self._send_body(_read_body(self._mirror, length), fault)
 
     def _send_body(self, body: Iterator[bytes], fault: Fault) -> None:
         kind = fault["kind"]
         offset = 0
         for piece in body:
-            good_bytes = fault["value"] - offset
+            good_bytes = fault["value"] - offset  # how much of this piece comes before the fault
             offset += len(piece)
             if kind in _BODY_FAULTS and 0 <= good_bytes < len(piece):
                 self._client.sendall(piece[:good_bytes])
                 piece = _BODY_FAULTS[kind](self._client, piece[good_bytes:], fault)
             self._client.sendall(piece)
         if kind == "longer":
-            self._client.sendall(bytes(1000))
+            self._client.sendall(bytes(_SURPLUS_BYTES))
 
 
 # Each of the following faults gets the rest of the current piece of the body, and returns what is still to be sent.
 
 
 def _reset(client: socket.socket, rest: bytes, fault: Fault) -> bytes:
-    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    linger_for_no_time = struct.pack("ii", 1, 0)  # makes `close` send a reset
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger_for_no_time)
     client.close()
     raise ConnectionAbortedError
 
@@ -173,7 +181,7 @@ def _pause(client: socket.socket, rest: bytes, fault: Fault) -> bytes:
     token = Path(fault["token"])
     token.with_suffix(".reached").touch()
     while not token.with_suffix(".go").exists():
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     return rest
 
 
@@ -185,7 +193,7 @@ _BODY_FAULTS = {"reset": _reset, "end": _end, "stall": _stall, "trickle": _trick
 KINDS = (*_BODY_FAULTS, "range", "wait", "status", "length", "digest", "longer")
 
 
-def _spoilt_head(head: bytes, fault: Fault) -> bytes:
+def _apply_fault_to_head(head: bytes, fault: Fault) -> bytes:
     if fault["kind"] == "length":
         length = _content_length(head)
         # The first letter is left out, since it may be in either case.
@@ -230,13 +238,15 @@ def _read_body(source: socket.socket, length: int) -> Iterator[bytes]:
 
 def main() -> None:
     """Run until killed."""
-    listen_port, mirror_port, plan = int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])
-    chooser = FaultChooser(plan)
+    listen_port = int(sys.argv[1])
+    mirror_port = int(sys.argv[2])
+    chooser = FaultChooser(plan=Path(sys.argv[3]))
     with socket.create_server(("", listen_port), backlog=64) as listener:
         while True:
             client, (address, _) = listener.accept()
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            threading.Thread(target=ProxiedConnection(client, address, mirror_port, chooser).run, daemon=True).start()
+            connection = ProxiedConnection(client, address, mirror_port, chooser)
+            threading.Thread(target=connection.run, daemon=True).start()
 
 
 if __name__ == "__main__":

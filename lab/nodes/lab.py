@@ -1,10 +1,13 @@
 """The whole lab: a registry and nodes on one network switch, which start and stop together.
 
-with Lab(DEFAULT_RELEASE, ("n1", "n2")) as lab:
-    lab.heal()  # starts the registry and the containerds
-    lab.start_mirrors()
-    lab.upstream.push(Image.of("app", 1000), "team/app", "v1")
-    lab.nodes["n1"].pull("team/app:v1")
+Each node is a network namespace with a real containerd and a *mirror* (Rykte). containerd asks its mirror for content,
+and the mirror gets it from other nodes, its *peers*. What no peer has comes from the registry, the *upstream*.
+
+    with Lab(DEFAULT_RELEASE, ("n1", "n2")) as lab:
+        lab.heal()  # starts the registry and the containerds
+        lab.start_mirrors()
+        lab.upstream.push(Image.of("app", 1000), "team/app", "v1")
+        lab.nodes["n1"].pull("team/app:v1")
 """
 
 import atexit
@@ -31,15 +34,18 @@ from lab.waiting import wait_until, wait_until_equal
 
 _SUBNET = "10.77.0"
 _REGISTRY_ADDRESS = f"{_SUBNET}.250"
+#: The last byte of the first node's address.
+_FIRST_NODE_HOST = 11
+#: A new mirror finds the cluster through the first nodes.
+_SEED_NODE_COUNT = 3
 _CLOSED_PORT = 1
-#: The hosts have no DNS server. The doctor's test registry gets an address at which nobody listens.
+#: The hosts have no DNS server. The made-up registry of `rykte doctor` gets an address at which nobody listens.
 _ETC_HOSTS = f"""\
 127.0.0.1 localhost
 {_REGISTRY_ADDRESS} {NAME.partition(":")[0]}
 127.0.0.2 {DOCTOR_REGISTRY}
 """
-#: A hosts.toml without a mirror.
-_DIRECT_HOSTS = f"""\
+_HOSTS_TOML_WITHOUT_MIRROR = f"""\
 server = "http://{NAME}"
 
 [host."http://{NAME}"]
@@ -66,7 +72,7 @@ class Lab:
         With `more_releases`, the nodes have different containerds. If there are more nodes than engines or releases,
         these repeat.
 
-        The mirrors have the options that ship, unless a test asks for `immutable_tags`.
+        The mirrors run with Rykte's defaults. `immutable_tags`, if set, is the value of their `--immutable-tags`.
         """
         self.name = RunName.own()
         self.release = release
@@ -76,6 +82,7 @@ class Lab:
 
         self.directory = leftovers.directory_of(self.name)
         self.directory.mkdir()
+        #: The file that all programs of the lab see as /etc/hosts.
         self._hosts = self.directory / "hosts"
         self._hosts.write_text(_ETC_HOSTS)
         #: The keys of all mirrors, which serve only clients with a credential.
@@ -92,7 +99,7 @@ class Lab:
         self._engines = engines
         self._releases = (release, *more_releases)
         self._immutable_tags = immutable_tags
-        self._numbers = count()
+        self._node_numbers = count()
         for node in nodes:
             self.add_node(node)
 
@@ -100,7 +107,7 @@ class Lab:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, problem: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
@@ -109,7 +116,7 @@ class Lab:
 
         If it has the name of an existing node, it replaces that node, with another address.
         """
-        number = next(self._numbers)
+        number = next(self._node_numbers)
         label = name if name not in self.nodes else f"{name}-{number}"
         namespace = self._switch.plug_in(label, _node_address(number))
         home = self.directory / label
@@ -124,7 +131,7 @@ class Lab:
             namespace,
             self._hosts,
             containerd,
-            seeds=[_node_address(seed) for seed in range(3)],
+            seeds=[_node_address(seed) for seed in range(_SEED_NODE_COUNT)],
             agent=agent,
             immutable_tags=self._immutable_tags,
             key_file=self.key_file,
@@ -165,7 +172,7 @@ class Lab:
         for name in names or self.nodes:
             directory = self.nodes[name].containerd.certs / NAME
             directory.mkdir(exist_ok=True)
-            (directory / "hosts.toml").write_text(_DIRECT_HOSTS)
+            (directory / "hosts.toml").write_text(_HOSTS_TOML_WITHOUT_MIRROR)
 
     def start_mirrors(self, *names: str) -> None:
         """Start the mirrors of these nodes (default: all), and wait until all running mirrors know each other."""
@@ -226,16 +233,19 @@ class Lab:
             self.upstream.namespace.mend()
 
     def pull_from_peers(self, node: Node, reference: str) -> None:
-        """Pull an image while the registry is stopped. Prefer a digest: a tag waits 10 s for proof of the outage."""
+        """Pull an image while the registry is stopped.
+
+        Prefer a digest: the mirrors resolve a tag only when they are sure that the registry is down, which takes 10 s.
+        """
         with self.without_upstream():
             node.pull(reference)
 
     def logs(self) -> dict[str, str]:
         """Return the last lines of all logs, by title."""
-        found = {"upstream": self.upstream.process.tail(25)}
+        logs_by_title = {"upstream": self.upstream.process.tail(25)}
         for node in self.nodes.values():
-            found |= node.logs
-        return found
+            logs_by_title |= node.logs
+        return logs_by_title
 
     def close(self) -> None:
         """Remove everything. Can be called more than once."""
@@ -250,4 +260,4 @@ class Lab:
 
 
 def _node_address(number: int) -> str:
-    return f"{_SUBNET}.{11 + number}"
+    return f"{_SUBNET}.{_FIRST_NODE_HOST + number}"

@@ -20,13 +20,25 @@ _CLONE_NEWNET = 0x40000000
 #: Each route names Linux's default congestion control, so that results don't depend on the machine's choice. A sysctl
 #: can't do that: in a namespace, it accepts only what the machine allows. Pods and IPv6 keep the machine's choice.
 CUBIC = "congctl cubic"
-_LINK_UP = ("link set eth0 up", *(f"route replace {to} dev eth0 {CUBIC}" for to in ("10.77.0.0/24", "default")))
-_LOOPBACK_UP = ("link set lo up", *(f"route replace local {to} dev lo {CUBIC}" for to in ("127.0.0.0/8", "127.0.0.1")))
-# An interceptor connects to the mirror with another host's address. These rules lead the mirror's responses back to it.
+# The following tuples are commands for `ip`.
+_LINK_UP = (
+    "link set eth0 up",
+    f"route replace 10.77.0.0/24 dev eth0 {CUBIC}",
+    f"route replace default dev eth0 {CUBIC}",
+)
+_LOOPBACK_UP = (
+    "link set lo up",
+    f"route replace local 127.0.0.0/8 dev lo {CUBIC}",
+    f"route replace local 127.0.0.1 dev lo {CUBIC}",
+)
+# The proxy `interceptor.py` connects to its node's Rykte with the address of the host whose request it forwards.
+# Without these rules, the responses would go to that host, and not back to the proxy.
 _ROUTES_TO_INTERCEPTOR = (
     f"rule add from {MIRROR_HOST} lookup 100",
     f"route add local default dev lo table 100 {CUBIC}",
 )
+#: Sizes in bytes, as a range for iptables.
+_LARGE_PACKET_SIZES = "1356:65535"
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -86,14 +98,16 @@ class Namespace:
     def masqueraded(self) -> Iterator[None]:
         """Give this host's new connections another source address and port, as some pod networks do."""
         subnet, _, number = self.address.rpartition(".")
-        other = f"{subnet}.{128 + int(number)}"
-        _run_ip_commands(self.name, f"address add {other}/24 dev eth0")
-        self._iptables("-t", "nat", "-A", "POSTROUTING", "-o", "eth0", "-j", "SNAT", "--to", other, "--random-fully")
+        second_address = f"{subnet}.{128 + int(number)}"  # in the upper half of the subnet, where no node is
+        _run_ip_commands(self.name, f"address add {second_address}/24 dev eth0")
+        self._iptables(
+            "-t", "nat", "-A", "POSTROUTING", "-o", "eth0", "-j", "SNAT", "--to", second_address, "--random-fully"
+        )
         try:
             yield
         finally:
             self._iptables("-t", "nat", "-F", "POSTROUTING")
-            _run_ip_commands(self.name, f"address delete {other}/24 dev eth0")
+            _run_ip_commands(self.name, f"address delete {second_address}/24 dev eth0")
 
     def slow_down(self, megabit_per_s: int, *, both_ways: bool = False, queue_ms: int = 100) -> None:
         """Limit the rate at which this host sends. It can still receive at full speed, unless `both_ways` is set.
@@ -101,7 +115,9 @@ class Namespace:
         While the link is full, packets wait for up to `queue_ms`.
         """
         limit = ("tbf", "rate", f"{megabit_per_s}mbit", "burst", "128kb", "latency", f"{queue_ms}ms")
-        for namespace, device in self._link_ends if both_ways else self._link_ends[:1]:
+        # A limit applies to what an interface sends. The first end of the link is this host's.
+        ends = self._link_ends if both_ways else self._link_ends[:1]
+        for namespace, device in ends:
             run("tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *limit)
             self._limited_ends.add((namespace, device))
 
@@ -131,12 +147,12 @@ class Namespace:
 
     def drop_large_packets_from(self, address: str) -> None:
         """Drop packets from this address that are larger than an overlay's MTU."""
-        self._iptables("-A", "INPUT", "-s", address, "-m", "length", "--length", "1356:65535", "-j", "DROP")
+        self._iptables("-A", "INPUT", "-s", address, "-m", "length", "--length", _LARGE_PACKET_SIZES, "-j", "DROP")
 
     def redirect(self, port: int, to_port: int, source: str = "0.0.0.0/0") -> None:
         """Redirect new connections from other hosts (default: all) for `port` to `to_port`."""
-        where = ("!", "-i", "lo", "-s", source, "-p", "tcp", "--dport", str(port))
-        self._iptables("-t", "nat", "-A", "PREROUTING", *where, "-j", "REDIRECT", "--to-ports", str(to_port))
+        match = ("!", "-i", "lo", "-s", source, "-p", "tcp", "--dport", str(port))
+        self._iptables("-t", "nat", "-A", "PREROUTING", *match, "-j", "REDIRECT", "--to-ports", str(to_port))
 
     def queue_packets(self) -> None:
         """Let `latency.py` decide when the packets of other hosts arrive. If it does not run, they arrive at once."""
@@ -173,15 +189,15 @@ class Namespace:
 
         This moves the whole thread, so no other greenlet may run in the `with` block.
         """
-        own = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-        other = os.open(self.path, os.O_RDONLY)
+        own_namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        target_namespace = os.open(self.path, os.O_RDONLY)
         try:
-            _setns(other)
+            _setns(target_namespace)
             yield
         finally:
-            _setns(own)
-            os.close(own)
-            os.close(other)
+            _setns(own_namespace)
+            os.close(own_namespace)
+            os.close(target_namespace)
 
     def connect(self, port: int, host: str = "127.0.0.1", timeout_s: float = 10.0) -> socket.socket:
         """Open a TCP connection from inside this namespace."""

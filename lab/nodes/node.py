@@ -1,4 +1,7 @@
-"""One node of the lab, as its kubelet and its operator see it."""
+"""One node of the lab: a containerd and its *mirror* (Rykte). Tests pull and remove images here as the kubelet does.
+
+A `reference` is an image's name without the registry: `repository:tag` or `repository@digest`.
+"""
 
 import hashlib
 from contextlib import closing, suppress
@@ -78,7 +81,7 @@ class Node:
 
     def remove(self, reference: str) -> None:
         """Remove an image with all its names by CRI. Raises `RuntimeError`."""
-        outcome = Call(self.containerd.socket, "RemoveImage", f"{NAME}/{reference}", 30).outcome()
+        outcome = Call(self.containerd.socket, "RemoveImage", f"{NAME}/{reference}", timeout_s=30).outcome()
         if not outcome.ok:
             raise RuntimeError(f"{self.name}: remove {reference}: {outcome.status}: {outcome.message}")
 
@@ -94,7 +97,7 @@ class Node:
 
     def has_intact(self, digest: str) -> bool:
         """Return whether the content store has this content with the right bytes."""
-        return self.has_file(digest) and _digest(self.containerd.blob(digest)) == digest
+        return self.has_file(digest) and _sha256_digest_of(self.containerd.blob(digest)) == digest
 
     def has_whole(self, image: Image) -> bool:
         """Return whether the content store has the whole image with the right bytes."""
@@ -109,6 +112,6 @@ class Node:
         return digest
 
 
-def _digest(path: Path) -> str:
+def _sha256_digest_of(path: Path) -> str:
     with path.open("rb") as file:
         return f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"

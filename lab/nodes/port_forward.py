@@ -18,8 +18,8 @@ def forwarded(namespace: Namespace, port: int) -> Iterator[str]:
 
     class Forwarder(BaseRequestHandler):
         def handle(self) -> None:
-            with suppress(OSError), namespace.connect(METRICS_PORT) as inner:
-                _relay(self.request, inner)
+            with suppress(OSError), namespace.connect(METRICS_PORT) as node_connection:
+                _relay(self.request, node_connection)
 
     class Server(ThreadingTCPServer):
         allow_reuse_address = daemon_threads = True

@@ -1,4 +1,7 @@
-"""Runs a program inside a namespace with its output in a file. Stops it together with all that it started."""
+"""Runs a program on one of the lab's hosts, with its output in a file. Stops it together with all that it started.
+
+A *host* is a network namespace. The lab has no DNS server, so each program sees the file `hosts` as /etc/hosts.
+"""
 
 import os
 import signal
@@ -10,24 +13,26 @@ from pathlib import Path
 
 from lab.nodes.network import Namespace
 
-# The program gets its own mount namespace, so that the host does not see its mounts. The hosts file replaces DNS.
-_ENTER = 'mount --bind "$1" /etc/hosts && shift && exec "$@"'
+# A shell script whose arguments are the file for /etc/hosts, and then the command to run.
+_MOUNT_HOSTS_AND_RUN = 'mount --bind "$1" /etc/hosts && shift && exec "$@"'
 
 
 def inside(namespace: Namespace, hosts: Path) -> list[str]:
     """Return a command prefix that runs a program in this namespace, without an additional process."""
-    words = ["nsenter", f"--net={namespace.path}", "unshare", "--mount", "--propagation", "private"]
-    return [*words, "sh", "-c", _ENTER, "sh", str(hosts)]
+    enter_network = ["nsenter", f"--net={namespace.path}"]
+    hide_mounts_from_machine = ["unshare", "--mount", "--propagation", "private"]
+    replace_etc_hosts = ["sh", "-c", _MOUNT_HOSTS_AND_RUN, "sh", str(hosts)]  # the second "sh" is the script's $0
+    return [*enter_network, *hide_mounts_from_machine, *replace_etc_hosts]
 
 
 class Process:
-    """One program, which can be stopped and started again. Its log is continued."""
+    """One program, which can be stopped and started again. Each start appends to the same log."""
 
     def __init__(self, command: Sequence[str | Path], namespace: Namespace, hosts: Path, log: Path) -> None:
         #: A test can change this between two starts.
         self.command = [str(word) for word in command]
         self._namespace = namespace
-        self._hosts = hosts
+        self._etc_hosts = hosts
         self.log = log
         self._popen: subprocess.Popen[bytes] | None = None
 
@@ -46,12 +51,12 @@ class Process:
         if not self.is_running():
             return set()
 
-        found = set()
+        session_pids = set()
         for entry in Path("/proc").glob("[0-9]*"):
             with suppress(ProcessLookupError):
                 if os.getsid(int(entry.name)) == self.pid:
-                    found.add(int(entry.name))
-        return found
+                    session_pids.add(int(entry.name))
+        return session_pids
 
     def start(self, *launcher: str) -> None:
         """Start the program. Does nothing if it runs. It is killed when the process that started it ends.
@@ -60,15 +65,14 @@ class Process:
         """
         if self.is_running():
             return
-        entered = ["setpriv", "--pdeathsig", "KILL", *inside(self._namespace, self._hosts)]
-        with self.log.open("ab") as log:
-            log.write(f"--- {time.strftime('%H:%M:%S')} start: {' '.join(self.command)}\n".encode())
-            log.flush()
+        die_with_parent = ["setpriv", "--pdeathsig", "KILL"]
+        self._append_to_log(f"start: {' '.join(self.command)}")
+        with self.log.open("ab") as log_file:
             self._popen = subprocess.Popen(
-                [*entered, *launcher, *self.command],
+                [*die_with_parent, *inside(self._namespace, self._etc_hosts), *launcher, *self.command],
                 stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
+                stdout=log_file,
+                stderr=log_file,
                 start_new_session=True,  # so that one signal reaches it and its children
             )
 
@@ -78,7 +82,7 @@ class Process:
             self._popen.terminate()
 
     def stop(self, timeout_s: float = 10.0) -> None:
-        """Send SIGTERM, and SIGKILL after `timeout_s`. Does nothing if the program does not run."""
+        """Send SIGTERM, wait for up to `timeout_s`, and kill what is left, children included. Safe to call twice."""
         if self._popen is None:
             return
         if self._popen.poll() is None:

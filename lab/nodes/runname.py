@@ -1,4 +1,8 @@
-"""The name of a run. Its namespaces, directories and processes contain it."""
+"""The name of a *run*, which is one process that has created a lab, such as `rykte-lab-4711-98765`.
+
+The run's namespaces and directories contain this name. So `leftovers.py` can tell whose they are, and whether their
+owner still lives.
+"""
 
 import os
 import re
@@ -6,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-_PATTERN = re.compile(r"rykte-lab-(?P<pid>\d+)-(?P<started>\d+)(?:-|$)")
+_RUN_NAME_PATTERN = re.compile(r"rykte-lab-(?P<pid>\d+)-(?P<started>\d+)(?:-|$)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,22 +22,22 @@ class RunName:
 
     @classmethod
     def own(cls) -> Self:
-        return cls(os.getpid(), _started(os.getpid()) or 0)
+        return cls(os.getpid(), _start_ticks_of(os.getpid()) or 0)
 
     @classmethod
     def of(cls, text: str) -> Self | None:
         """If `text` starts with the name of a run, return that run, else None."""
-        match = _PATTERN.match(text)
+        match = _RUN_NAME_PATTERN.match(text)
         return cls(int(match["pid"]), int(match["started"])) if match else None
 
     def __str__(self) -> str:
         return f"rykte-lab-{self.pid}-{self.started}"
 
     def is_alive(self) -> bool:
-        return _started(self.pid) == self.started
+        return _start_ticks_of(self.pid) == self.started
 
 
-def _started(pid: int) -> int | None:
+def _start_ticks_of(pid: int) -> int | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):

@@ -1,4 +1,8 @@
-"""A node's mirror: runs `rykte serve` like an operator, and sends requests to its ports."""
+"""A node's *mirror*, which is Rykte itself: runs `rykte serve` and other commands, and sends requests to its ports.
+
+The mirror has three ports. On the gossip port, the mirrors of a cluster, its *members*, tell each other what they have.
+On the registry port, containerd and other mirrors ask for content. The metrics port also has the JSON API.
+"""
 
 import io
 import json
@@ -39,7 +43,7 @@ class Rykte:
         node: str,
         home: Path,
         namespace: Namespace,
-        hosts: Path,
+        etc_hosts: Path,
         containerd: Containerd,
         seeds: Sequence[str],
         agent: Agent | None,
@@ -49,7 +53,7 @@ class Rykte:
         self.agent = agent
         self.key_file = key_file
         self._namespace = namespace
-        self._hosts = hosts
+        self._etc_hosts = etc_hosts
         self._containerd = containerd
 
         command: list[str | Path] = [COMMAND, "serve", "--node-name", node, "--advertise-addr", namespace.address]
@@ -61,7 +65,7 @@ class Rykte:
         command += ["--log-level", "debug"]
         if agent is not None:
             command += ["--engine", "serf", "--serf-rpc-addr", f"127.0.0.1:{RPC_PORT}"]
-        self._command = [str(word) for word in command]
+        self._serve_command = [str(word) for word in command]
 
         #: Additional options for the next start.
         self.options: tuple[str, ...] = ()
@@ -69,10 +73,10 @@ class Rykte:
         self.launcher: tuple[str, ...] = ()
         #: If not None, the next start uses `gunicorn -k gevent wsgi:app` with these flags, instead of `rykte serve`.
         self.gunicorn_flags: tuple[str, ...] | None = None
-        self.process = Process([*command, "--key-file", key_file], namespace, hosts, home / "rykte.log")
+        self.process = Process([*command, "--key-file", key_file], namespace, etc_hosts, home / "rykte.log")
         #: The chart's container `watch-hosts`, which keeps the hosts.toml files up to date.
         #: It runs only after `start_watch_hosts`.
-        self.watch_hosts = Process([], namespace, hosts, home / "watch-hosts.log")
+        self.watch_hosts = Process([], namespace, etc_hosts, home / "watch-hosts.log")
 
     @property
     def token(self) -> str:
@@ -85,22 +89,23 @@ class Rykte:
 
     def mirror_add(self, *options: str | Path, registry: str = f"http://{NAME}") -> None:
         """Run `rykte mirror add` with these options."""
-        words = ["--certs-dir", str(self._containerd.certs), "--registry", registry]
+        target_options = ["--certs-dir", str(self._containerd.certs), "--registry", registry]
         # run the command in this process, because starting a new one would take longer than the command itself
         with redirect_stdout(io.StringIO()):  # keep this output out of the benchmarks' tables
-            cli.main(["mirror", "add", *words, *map(str, options)], standalone_mode=False)
+            cli.main(["mirror", "add", *target_options, *map(str, options)], standalone_mode=False)
 
     def start_watch_hosts(self, *options: str) -> None:
         """Let `rykte mirror add --watch` write all files, as in the chart. Call this before the mirror's start."""
-        exchange = self.watch_hosts.log.with_name("exchange")
-        exchange.mkdir(exist_ok=True)
-        exchange.chmod(0o1777)  # like an emptyDir
-        self._command += ["--exchange-dir", str(exchange)]
+        exchange_directory = self.watch_hosts.log.with_name("exchange")
+        exchange_directory.mkdir(exist_ok=True)
+        exchange_directory.chmod(0o1777)  # like an emptyDir
+        self._serve_command += ["--exchange-dir", str(exchange_directory)]
 
-        words = ["mirror", "add", "--watch", "--remove-on-stop", "--replace", "--registry", "_default"]
-        words += ["--mirror", f"http://127.0.0.1:{REGISTRY_PORT}"]
-        paths = "--certs-dir", self._containerd.certs, "--key-file", self.key_file, "--exchange-dir", exchange
-        self.watch_hosts.command = [str(word) for word in (COMMAND, *words, *paths, *options)]
+        arguments = ["mirror", "add", "--watch", "--remove-on-stop", "--replace", "--registry", "_default"]
+        arguments += ["--mirror", f"http://127.0.0.1:{REGISTRY_PORT}"]
+        arguments += ["--certs-dir", str(self._containerd.certs), "--key-file", str(self.key_file)]
+        arguments += ["--exchange-dir", str(exchange_directory)]
+        self.watch_hosts.command = [str(word) for word in (COMMAND, *arguments, *options)]
         self.watch_hosts.start()
 
     def start(self) -> None:
@@ -109,7 +114,7 @@ class Rykte:
             self.agent.start(self.key_file)
             wait_until("the agent listens", self.agent.is_listening, timeout_s=20)
 
-        self.process.command = [*self._command, "--key-file", str(self.key_file), *self.options]
+        self.process.command = [*self._serve_command, "--key-file", str(self.key_file), *self.options]
         if self.gunicorn_flags is not None:
             self.process.command = self._as_gunicorn_command(self.process.command, self.gunicorn_flags)
         self.process.start(*self.launcher)
@@ -147,11 +152,11 @@ class Rykte:
 
     def run(self, name: str, *options: str | Path, before: Sequence[str] = ()) -> tuple[int, Any]:
         """Run a command of `rykte` on the node, and return its exit code and JSON."""
-        command = [*inside(self._namespace, self._hosts), *before, COMMAND, name, "--json", *options]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-        if not done.stdout:
-            raise RuntimeError(f"rykte {name}: exit {done.returncode}: {done.stderr}")
-        return done.returncode, json.loads(done.stdout)
+        command = [*inside(self._namespace, self._etc_hosts), *before, COMMAND, name, "--json", *options]
+        completed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        if not completed.stdout:
+            raise RuntimeError(f"rykte {name}: exit {completed.returncode}: {completed.stderr}")
+        return completed.returncode, json.loads(completed.stdout)
 
     def is_ready(self) -> bool:
         try:
@@ -197,10 +202,10 @@ class Rykte:
         body = ask(self._namespace, METRICS_PORT, "GET", "/metrics").body.decode()
 
         # A line looks like: name{label="value",other="value"} 3.0
-        wanted = [f'{label}="{value}"' for label, value in labels.items()]
+        wanted_labels = [f'{label}="{value}"' for label, value in labels.items()]
         total = 0.0
         for line in body.splitlines():
             series, _, value = line.rpartition(" ")
-            if series.partition("{")[0] == name and all(label in series for label in wanted):
+            if series.partition("{")[0] == name and all(label in series for label in wanted_labels):
                 total += float(value)
         return total

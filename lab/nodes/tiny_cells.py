@@ -1,6 +1,9 @@
 """Runs `rykte` with cells of at most three nodes, so that seven mirrors are enough for a divided cluster.
 
-python -P tiny_cells.py SCRIPT [ARGUMENT...]
+  python -P tiny_cells.py SCRIPT [ARGUMENT...]
+
+A large cluster divides itself into groups of nodes, its *cells*. With the real limit, that would take far more nodes
+than one machine can run.
 """
 
 import runpy

@@ -1,4 +1,4 @@
-"""The lab's registry: Debian's docker-registry under the name `registry.test:5000`.
+"""The lab's registry, which Rykte calls the *upstream*: Debian's docker-registry under the name `registry.test:5000`.
 
 Tests push images to it, make it slow or faulty, and read its access log to see what the nodes have downloaded.
 """
@@ -31,11 +31,11 @@ from lab.waiting import wait_until
 
 NAME = "registry.test:5000"
 PORT = 5000
-_REFUSING_PORT = 5999
+_INTERCEPTOR_PORT = 5999
 _SO_MAX_PACING_RATE = 47  # socket(7)
 _UNLIMITED_RATE = -1
 _libc = ctypes.CDLL(None, use_errno=True)
-_CONFIG = """\
+_CONFIG_TEMPLATE = """\
 version: 0.1
 log:
   level: warn
@@ -73,12 +73,18 @@ class Upstream:
         home.mkdir()
         self._home = home
         config = home / "config.yml"
-        config.write_text(_CONFIG.format(home=home))
+        config.write_text(_CONFIG_TEMPLATE.format(home=home))
         self.namespace = namespace
         self.process = Process(["docker-registry", "serve", config], namespace, hosts, home / "upstream.log")
-        self._plan = home / "refused.json"
-        words = [sys.executable, interceptor.__file__, str(_REFUSING_PORT), str(PORT), self._plan]
-        self._interceptor = Process(words, namespace, hosts, home / "refused.log")
+        self._fault_plan = home / "refused.json"
+        interceptor_command = [
+            sys.executable,
+            interceptor.__file__,
+            str(_INTERCEPTOR_PORT),
+            str(PORT),
+            str(self._fault_plan),
+        ]
+        self._interceptor = Process(interceptor_command, namespace, hosts, home / "refused.log")
         self._latency = Process([sys.executable, latency.__file__], namespace, hosts, home / "latency.log")
 
     def answers(self) -> bool:
@@ -94,18 +100,19 @@ class Upstream:
     @contextmanager
     def login_needed(self) -> Iterator[None]:
         """Refuse all requests without `LOGIN`, including those of the tests."""
-        config, passwords = self._home / "config.yml", self._home / "passwords"
-        before = config.read_text()
+        config = self._home / "config.yml"
+        passwords = self._home / "passwords"
+        original_config = config.read_text()
         passwords.write_text(PASSWORDS)
         self.process.stop()
-        config.write_text(f"{before}auth:\n  htpasswd:\n    realm: test\n    path: {passwords}\n")
+        config.write_text(f"{original_config}auth:\n  htpasswd:\n    realm: test\n    path: {passwords}\n")
         self.process.start()
         wait_until("the registry listens", self.listens)
         try:
             yield
         finally:
             self.process.stop()
-            config.write_text(before)
+            config.write_text(original_config)
             self.process.start()
             wait_until("the upstream registry answers", self.answers)
 
@@ -116,13 +123,13 @@ class Upstream:
         Another `kind` causes another of the faults of `interceptor.py`, and `status` is then that fault's value: with
         `wait`, the response comes after that many seconds.
         """
-        token = self._plan.with_suffix(".token")
+        token = self._fault_plan.with_suffix(".token")
         token.unlink(missing_ok=True)
         fault = {"kind": kind, "value": status, "method": "GET", "path": path, "token": str(token)}
-        self._plan.write_text(json.dumps([fault]))
+        self._fault_plan.write_text(json.dumps([fault]))
         self._interceptor.start()
-        wait_until("the refusing proxy listens", partial(self.listens, _REFUSING_PORT))
-        self.namespace.redirect(PORT, _REFUSING_PORT, client.address)
+        wait_until("the refusing proxy listens", partial(self.listens, _INTERCEPTOR_PORT))
+        self.namespace.redirect(PORT, _INTERCEPTOR_PORT, client.address)
         try:
             yield
         finally:
@@ -147,19 +154,19 @@ class Upstream:
     @contextmanager
     def slow_connections(self, megabit_per_s: int) -> Iterator[None]:
         """Limit each connection, as an object store or a long distance does. Any number of them get this speed."""
-        self._pace(bytes_per_s=megabit_per_s * 1_000_000 // 8)
+        self._limit_socket_rate(bytes_per_s=megabit_per_s * 1_000_000 // 8)
         try:
             yield
         finally:
-            self._pace(_UNLIMITED_RATE)
+            self._limit_socket_rate(_UNLIMITED_RATE)
 
-    def _pace(self, bytes_per_s: int) -> None:
+    def _limit_socket_rate(self, bytes_per_s: int) -> None:
         """Set the pacing rate of the registry's sockets. New connections inherit that of the listener."""
-        process = os.pidfd_open(self.process.pid)
+        process_handle = os.pidfd_open(self.process.pid)
         try:
             for entry in Path(f"/proc/{self.process.pid}/fd").iterdir():
                 # A copy of another process's descriptor refers to the same socket.
-                copy = _libc.pidfd_getfd(process, int(entry.name), 0)
+                copy = _libc.pidfd_getfd(process_handle, int(entry.name), 0)
                 if copy < 0:
                     code = ctypes.get_errno()
                     if code == errno.EBADF:
@@ -170,24 +177,22 @@ class Upstream:
                 _libc.setsockopt(copy, SOL_SOCKET, _SO_MAX_PACING_RATE, ctypes.byref(rate), ctypes.sizeof(rate))
                 os.close(copy)
         finally:
-            os.close(process)
+            os.close(process_handle)
 
     def sent_on_connections(self) -> Counter[tuple[str, str]]:
         """Return the bytes that each open connection has delivered, by its client's address and port."""
         lines = run("ip", "netns", "exec", self.namespace.name, "ss", "--tcp", "--numeric", "--info", "--oneline")
-        found = re.findall(rf":{PORT} +\S*?([0-9.]+)]?:([0-9]+) .* bytes_acked:([0-9]+)", lines)
-        return Counter({(address, port): int(count) for address, port, count in found})
+        # A line has the local address and port, then the client's (perhaps as [::ffff:10.77.0.11]), then the counters.
+        connections = re.findall(rf":{PORT} +\S*?([0-9.]+)]?:([0-9]+) .* bytes_acked:([0-9]+)", lines)
+        return Counter({(address, port): int(count) for address, port, count in connections})
 
     def forget(self, repository: str, digests: Iterable[Digest]) -> None:
         """Delete content of a repository, like a registry does when no tag refers to it."""
         root = self._home / "storage/docker/registry/v2/repositories" / repository
         for digest in digests:
-            for place in (
-                "_manifests/revisions/sha256",
-                "_layers/sha256",
-                *root.glob("_manifests/tags/*/index/sha256"),
-            ):
-                shutil.rmtree(root / place / digest.hex, ignore_errors=True)
+            tag_histories = root.glob("_manifests/tags/*/index/sha256")
+            for links in (root / "_manifests/revisions/sha256", root / "_layers/sha256", *tag_histories):
+                shutil.rmtree(links / digest.hex, ignore_errors=True)
 
     def delete(self, image: Image) -> None:
         """Free the disk space of an image that nobody will request again."""
@@ -202,7 +207,7 @@ class Upstream:
         with suppress(OSError):  # if the registry stalls, wait until it has caught up with its log
             ask(self.namespace, PORT, "GET", "/v2/")
 
-        found = []
+        requests = []
         for line in self.process.log.read_text(errors="replace").splitlines():
             match = _ACCESS_LOG_LINE.match(line)
             if match and not match["client"].startswith("127."):
@@ -213,8 +218,8 @@ class Upstream:
                     status=int(match["status"]),
                     sent_bytes=int(match["bytes"]),
                 )
-                found.append(request)
-        return found
+                requests.append(request)
+        return requests
 
     def requests_during(self, action: Callable[[], object]) -> list[Request]:
         """Call `action`, and return the requests of other hosts that ended meanwhile."""
@@ -238,14 +243,14 @@ class Upstream:
 
     def _push_stored(self, layout: Path, descriptor: dict[str, Any], repository: str, reference: str) -> None:
         """Push a manifest after everything that it refers to."""
-        top = _stored_blob(layout, descriptor)
-        document = json.loads(top.path.read_text())
+        manifest_blob = _stored_blob(layout, descriptor)
+        document = json.loads(manifest_blob.path.read_text())
         for manifest in document.get("manifests", ()):
             self._push_stored(layout, manifest, repository, manifest["digest"])
         if "layers" in document:
             for blob in (document["config"], *document["layers"]):
                 self._push_blob(_stored_blob(layout, blob), repository)
-        self._put(f"/v2/{repository}/manifests/{reference}", top, {"Content-Type": descriptor["mediaType"]})
+        self._put(f"/v2/{repository}/manifests/{reference}", manifest_blob, {"Content-Type": descriptor["mediaType"]})
 
     def _push_blob(self, content: Content, repository: str) -> None:
         answer = ask(self.namespace, PORT, "POST", f"/v2/{repository}/blobs/uploads/")
