@@ -18,9 +18,8 @@ import argparse
 import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import count
 from pathlib import Path
 from statistics import median
@@ -39,18 +38,18 @@ from lab.nodes.upstream import NAME
 from lab.waiting import wait_until
 
 #: A pull should take at most this many times as long as without a mirror.
-_TARGET = 1.5
+_TARGET_RATIO = 1.5
 #: The sizes of the layers, relative to each other.
-_LAYERS = (15, 0.01, 3, 10, 0.01, 0.5, 20, 0.01, 6, 0.1, 5, 0.01)
+_RELATIVE_LAYER_SIZES = (15, 0.01, 3, 10, 0.01, 0.5, 20, 0.01, 6, 0.1, 5, 0.01)
 #: What the pods of a node with one core may request together, in millicores.
-_ALLOCATABLE = 940
+_ALLOCATABLE_MILLICORES = 940
 #: The first node of a case begins its pull this much earlier than the others.
 _LEAD_S = 0.5
 #: The mirrors get this long to finish their work on an earlier pull.
 _SETTLE_S = 1.0
 _PULL_TIMEOUT_S = 600.0
 _CGROUPS = Path("/sys/fs/cgroup")
-_numbers = count()
+_image_numbers = count()
 
 
 @dataclass(frozen=True)
@@ -68,6 +67,14 @@ CASES = {
 }
 
 
+@dataclass(frozen=True)
+class Measurement:
+    #: The time of the slowest pull.
+    seconds: float
+    #: The bytes that the registry has sent, divided by the size of the image.
+    copies: float
+
+
 class BusyNode:
     """Confines the running programs of a node to one core, and divides that core by cgroups of version 1 or 2."""
 
@@ -76,119 +83,145 @@ class BusyNode:
         is_version_1 = (_CGROUPS / "cpu").is_dir()
         self._weight_file = "cpu.shares" if is_version_1 else "cpu.weight"
         # The lab removes the groups whose names begin with its own.
-        self._top = (_CGROUPS / "cpu" if is_version_1 else _CGROUPS) / f"{lab.name}-{node.name}"
-        for group in (self._top, *(self._top / each for each in ("system", "pods", "pods/mirror", "pods/work"))):
+        self._cgroup = (_CGROUPS / "cpu" if is_version_1 else _CGROUPS) / f"{lab.name}-{node.name}"
+        # `system` has containerd. The two pods are the mirror's, and one with an endless loop.
+        subgroups = [self._cgroup / name for name in ("system", "pods", "pods/mirror", "pods/work")]
+        for group in (self._cgroup, *subgroups):
             if not is_version_1:
                 delegate(group.parent)
             group.mkdir()
+
         self._confine(node.containerd.process, "system")
         self._confine(node.rykte.process, "pods/mirror")
         loop = ["sh", "-c", "while :; do :; done"]
-        self._work = Process(loop, node.namespace, Path("/etc/hosts"), lab.directory / "work.log")
+        self._busy_loop = Process(loop, node.namespace, Path("/etc/hosts"), lab.directory / "work.log")
 
     @contextmanager
-    def working(self, millicores: int) -> Iterator[None]:
+    def under_full_load(self, millicores: int) -> Iterator[None]:
         """Keep the core full, while the mirror's pod has this request."""
         # Only the ratio of the weights counts, so millicores serve in both versions.
-        (self._top / "pods/mirror" / self._weight_file).write_text(str(millicores))
-        (self._top / "pods/work" / self._weight_file).write_text(str(_ALLOCATABLE - millicores))
-        self._work.start()
+        (self._cgroup / "pods/mirror" / self._weight_file).write_text(str(millicores))
+        (self._cgroup / "pods/work" / self._weight_file).write_text(str(_ALLOCATABLE_MILLICORES - millicores))
+        self._busy_loop.start()
         try:
-            self._confine(self._work, "pods/work")
+            self._confine(self._busy_loop, "pods/work")
             yield
         finally:
-            self._work.kill()
+            self._busy_loop.kill()
 
     def _confine(self, process: Process, group: str) -> None:
         for pid in process.pids():
             with suppress(ProcessLookupError):
-                (self._top / group / "cgroup.procs").write_text(str(pid))
+                (self._cgroup / group / "cgroup.procs").write_text(str(pid))
             for thread in Path("/proc").glob(f"{pid}/task/*"):
                 with suppress(ProcessLookupError):
                     os.sched_setaffinity(int(thread.name), {self._core})
 
 
-def main() -> None:
-    """Run the benchmark and print the table."""
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="*", metavar="CASE", help="default: all")
     parser.add_argument("--megabytes", type=int, default=60, help="the size of the image")
     parser.add_argument(
-        "--millicores", type=int, nargs="+", default=[_chart_request()], help="the pod's requests; default: the chart's"
+        "--millicores",
+        type=int,
+        nargs="+",
+        default=[_chart_millicores()],
+        help="the pod's requests; default: the chart's",
     )
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     if unknown := [name for name in options.cases if name not in CASES]:
         parser.error(f"there is no case {unknown[0]!r}; choose from {', '.join(CASES)}")
-    if not all(2 <= each <= _ALLOCATABLE - 2 for each in options.millicores):
-        parser.error(f"--millicores {options.millicores}: choose requests from 2 to {_ALLOCATABLE - 2}")
-    core, *other_cores = os.sched_getaffinity(0)
-    if not other_cores:
+    if not all(2 <= each <= _ALLOCATABLE_MILLICORES - 2 for each in options.millicores):
+        parser.error(f"--millicores {options.millicores}: choose requests from 2 to {_ALLOCATABLE_MILLICORES - 2}")
+    if len(os.sched_getaffinity(0)) < 2:
         parser.error("this process may use only one core; run it on a machine with two or more")
+    return options
+
+
+def main() -> None:
+    """Run the benchmark and print the table."""
+    options = _parse_options()
+    busy_core, *other_cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, other_cores)  # the lab's programs inherit this
+
     with Lab(DEFAULT_RELEASE, ("busy", "n2", "n3")) as lab:
         lab.heal()
         for node in lab.nodes.values():
             node.rykte.options = ("--log-level", "info")
         lab.start_mirrors()
-        busy = BusyNode(lab, lab.nodes["busy"], core)
+        busy = BusyNode(lab, lab.nodes["busy"], busy_core)
+
         print(f"{'case':10}{'request':>10}{'seconds':>9}{'range':>16}{'copies':>8}{'ratio':>7}")
         for name in options.cases or CASES:
-            pull = partial(_measure, lab, busy, CASES[name], options.megabytes)
-            requests = [None, *options.millicores]
-            rounds = [[pull(request) for request in requests] for _ in range(options.rounds)]
-            _print_rows(name, dict(zip(requests, zip(*rounds, strict=True), strict=True)))
+            # By the mirror's request in millicores. None stands for the pulls without a mirror.
+            measurements: dict[int | None, list[Measurement]] = {request: [] for request in (None, *options.millicores)}
+            for _ in range(options.rounds):
+                for request in measurements:
+                    measurements[request].append(_measure_pulls(lab, busy, CASES[name], options.megabytes, request))
+            _print_rows(name, measurements)
 
 
-def _chart_request() -> int:
+def _chart_millicores() -> int:
     """Return the millicores that the chart's pod requests."""
     values = yaml.safe_load((ROOT / "helm/values.yaml").read_text())
     return sum(int(values[each]["requests"]["cpu"].removesuffix("m")) for each in ("resources", "helperResources"))
 
 
-def _measure(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millicores: int | None) -> tuple[float, float]:
-    """Return the seconds of the slowest pull, and the copies from the registry. Without a request, use no mirror."""
-    name = f"app{next(_numbers)}"
-    reference = f"{name}:v1"
-    image = Image.of(name, *(int(megabytes * 1e6 * size / sum(_LAYERS)) for size in _LAYERS))
-    lab.upstream.push(image, name, "v1")
-    holders = [lab.nodes[each] for each in case.holders if millicores]
-    pullers = [lab.nodes[each] for each in case.pullers]
+def _measure_pulls(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millicores: int | None) -> Measurement:
+    """Run a case once with a new image, while the busy mirror has this request. With None, use no mirrors."""
+    repository = f"app{next(_image_numbers)}"
+    reference = f"{repository}:v1"
+    layer_sizes = [int(megabytes * 1e6 * share / sum(_RELATIVE_LAYER_SIZES)) for share in _RELATIVE_LAYER_SIZES]
+    image = Image.of(repository, *layer_sizes)
+    lab.upstream.push(image, repository, "v1")
+
+    uses_mirrors = millicores is not None
+    holders = [lab.nodes[name] for name in case.holders] if uses_mirrors else []
+    pullers = [lab.nodes[name] for name in case.pullers]
     for holder in holders:
         holder.pull(reference, _PULL_TIMEOUT_S)
-        for node in pullers:
-            wait_until(f"{node.name} knows the holder", partial(_knows, node, holder, image), timeout_s=15)
+        for puller in pullers:
+            _wait_until_holder_is_known(puller, holder, image)
     time.sleep(_SETTLE_S)
-    sent = sent_bytes(lab, image)
-    with _mirrors(lab, are_used=millicores is not None), busy.working(millicores or _chart_request()):
-        seconds = _pull(pullers, reference)
+
+    sent_before = sent_bytes(lab, image)
+    route = nullcontext() if uses_mirrors else _bypassing_mirrors(lab)
+    with route, busy.under_full_load(millicores or _chart_millicores()):
+        seconds = _time_slowest_pull(pullers, reference)
     time.sleep(0.2)  # the registry logs a request when it has ended
-    copies = (sent_bytes(lab, image) - sent) / sum(layer.size for layer in image.layers)
+    copies = (sent_bytes(lab, image) - sent_before) / sum(layer.size for layer in image.layers)
+
     for node in (*holders, *pullers):
         node.remove(reference)
         node.collect_garbage()
     lab.upstream.delete(image)
-    return seconds, copies
+    return Measurement(seconds, copies)
 
 
-def _knows(node: Node, holder: Node, image: Image) -> bool:
-    return holder.name in node.rykte.holders(image.layers[-1].digest)
+def _wait_until_holder_is_known(puller: Node, holder: Node, image: Image) -> None:
+    wait_until(
+        f"{puller.name} knows the holder {holder.name}",
+        lambda: puller.rykte.holders(image.layers[-1].digest),
+        satisfies=lambda names: holder.name in names,
+        timeout_s=15,
+    )
 
 
 @contextmanager
-def _mirrors(lab: Lab, *, are_used: bool) -> Iterator[None]:
-    """Let all containerds bypass their mirrors for a while, unless `are_used`."""
-    files = [node.containerd.certs / NAME / "hosts.toml" for node in lab.nodes.values()]
-    texts = {file: file.read_text() for file in files}
-    if not are_used:
-        lab.without_mirrors()
+def _bypassing_mirrors(lab: Lab) -> Iterator[None]:
+    """Let all containerds use the registry directly for a while."""
+    hosts_files = [node.containerd.certs / NAME / "hosts.toml" for node in lab.nodes.values()]
+    original_texts = {file: file.read_text() for file in hosts_files}
+    lab.without_mirrors()
     yield
-    for file, text in texts.items():
+    for file, text in original_texts.items():
         file.write_text(text)
 
 
-def _pull(nodes: Sequence[Node], reference: str) -> float:
-    """Return the seconds of the slowest pull. Raises `PullFailed`."""
+def _time_slowest_pull(nodes: Sequence[Node], reference: str) -> float:
+    """Let the first node begin, and then the others. Return the seconds of the slowest pull. Raises `PullFailed`."""
     calls = [nodes[0].start_pull(reference, _PULL_TIMEOUT_S)]
     time.sleep(_LEAD_S)
     calls += [node.start_pull(reference, _PULL_TIMEOUT_S) for node in nodes[1:]]
@@ -199,15 +232,17 @@ def _pull(nodes: Sequence[Node], reference: str) -> float:
     return max(outcome.seconds for outcome in outcomes)
 
 
-def _print_rows(case: str, runs: dict[int | None, Sequence[tuple[float, float]]]) -> None:
-    without_s = median(seconds for seconds, _ in runs[None])
-    for millicores, figures in runs.items():
-        seconds, copies = zip(*figures, strict=True)
+def _print_rows(case_name: str, measurements: dict[int | None, list[Measurement]]) -> None:
+    without_mirror_s = median(measurement.seconds for measurement in measurements[None])
+    for millicores, rounds in measurements.items():
+        times_s = [measurement.seconds for measurement in rounds]
+        copies = median(measurement.copies for measurement in rounds)
+        ratio = median(times_s) / without_mirror_s
+
         request = f"{millicores}m" if millicores else "no mirror"
-        spread = f"{min(seconds):.2f} to {max(seconds):.2f}"
-        ratio = median(seconds) / without_s
-        remark = f"  above the target of {_TARGET}" if ratio > _TARGET else ""
-        row = f"{case:10}{request:>10}{median(seconds):9.2f}{spread:>16}{median(copies):8.2f}{ratio:7.2f}{remark}"
+        spread = f"{min(times_s):.2f} to {max(times_s):.2f}"
+        remark = f"  above the target of {_TARGET_RATIO}" if ratio > _TARGET_RATIO else ""
+        row = f"{case_name:10}{request:>10}{median(times_s):9.2f}{spread:>16}{copies:8.2f}{ratio:7.2f}{remark}"
         print(row, flush=True)
 
 

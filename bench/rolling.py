@@ -19,6 +19,7 @@ import os
 import sys
 import tarfile
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
@@ -30,41 +31,74 @@ from lab.kubernetes.images import pause_image
 from lab.kubernetes.release import Release
 
 _MB = 1_000_000
-_KINDS = ("without", "with", "pre-pulled")
 
 
-def real_layer(directory: str, size: int) -> bytes:
+@dataclass(frozen=True)
+class Update:
+    """The figures of one rolling update."""
+
+    pre_pull_s: float
+    update_s: float
+    #: How often the registry has sent the new layer.
+    copies: float
+
+    def __str__(self) -> str:
+        return f"pre-pull {self.pre_pull_s:.1f} s, update {self.update_s:.1f} s, {self.copies:.2f} copies"
+
+
+def _realistic_layer(directory: str, size: int) -> bytes:
     """Return a compressed layer of about this size, with programs, libraries and source files in this directory."""
-    packed = io.BytesIO()
-    with gzip.open(packed, "wb", compresslevel=1) as plain, tarfile.open(fileobj=plain, mode="w") as archive:
-        for file in filter(Path.is_file, sorted(Path(sys.prefix, "lib").rglob("*"))):
-            if packed.tell() < size:
-                archive.add(file, f"{directory}/{file.relative_to(sys.prefix)}")
-    return packed.getvalue()
+    files = [path for path in sorted(Path(sys.prefix, "lib").rglob("*")) if path.is_file()]
+    compressed = io.BytesIO()
+    with gzip.open(compressed, "wb", compresslevel=1) as plain, tarfile.open(fileobj=plain, mode="w") as archive:
+        for file in files:
+            if compressed.tell() >= size:
+                break
+            archive.add(file, f"{directory}/{file.relative_to(sys.prefix)}")
+    return compressed.getvalue()
 
 
-def update(cluster: Cluster, name: str, size: int, *, pre_pulls: bool) -> tuple[float, float, float]:
-    """Create a DaemonSet and update it. Return the seconds of the pre-pull and of the update, and the copies."""
-    old = pause_image()
-    layers = [old.layers[0].content, real_layer(name, size)]
-    new = build_image(layers, config={"Entrypoint": ["/usr/local/bin/catatonit", "-P"]})
-    image = cluster.push(new, f"{name}/new")
-    pod = {"containers": [{"name": "main", "image": cluster.push(old, f"{name}/old")}]}
+def _create_daemon_set(cluster: Cluster, name: str, image_name: str) -> str:
+    """Create a DaemonSet, and wait until all its pods are available. Return its name for kubectl."""
+    pod = {"containers": [{"name": "main", "image": image_name}]}
     template = {"metadata": {"labels": {"app": name}}, "spec": pod}
     spec = {"minReadySeconds": 5, "selector": {"matchLabels": {"app": name}}, "template": template}
     cluster.api.post(f"{APPS}/namespaces/default/daemonsets", {"metadata": {"name": name}, "spec": spec})
+
     workload = f"daemonset/{name}"
     cluster.run("kubectl", "rollout", "status", workload)
-    os.sync()
+    return workload
+
+
+def _measure_update(cluster: Cluster, name: str, layer_bytes: int, *, pre_pulls: bool) -> Update:
+    """Create a DaemonSet, update it to an image with one more layer, and delete it."""
+    old_image = pause_image()
+    new_layer = _realistic_layer(name, layer_bytes)
+    idle_program = {"Entrypoint": ["/usr/local/bin/catatonit", "-P"]}  # that of the old image
+    new_image = build_image([old_image.layers[0].content, new_layer], config=idle_program)
+    new_image_name = cluster.push(new_image, f"{name}/new")
+    workload = _create_daemon_set(cluster, name, cluster.push(old_image, f"{name}/old"))
+    os.sync()  # the update must not wait for earlier writes
+
     began_at = time.monotonic()
     if pre_pulls:
-        cluster.run("kubectl", "rykte", "pre-pull", workload, image)
+        cluster.run("kubectl", "rykte", "pre-pull", workload, new_image_name)
     pulled_at = time.monotonic()
-    cluster.run("kubectl", "set", "image", workload, f"main={image}")
+    cluster.run("kubectl", "set", "image", workload, f"main={new_image_name}")
     cluster.run("kubectl", "rollout", "status", workload)
     updated_at = time.monotonic()
+
     cluster.run("kubectl", "delete", workload)
-    return pulled_at - began_at, updated_at - pulled_at, cluster.sent_bytes(new.layers[1]) / len(layers[1])
+    copies = cluster.sent_bytes(new_image.layers[1]) / len(new_layer)
+    return Update(pre_pull_s=pulled_at - began_at, update_s=updated_at - pulled_at, copies=copies)
+
+
+def _medians(updates: list[Update]) -> Update:
+    return Update(
+        pre_pull_s=median(update.pre_pull_s for update in updates),
+        update_s=median(update.update_s for update in updates),
+        copies=median(update.copies for update in updates),
+    )
 
 
 def main() -> int:
@@ -73,22 +107,27 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--megabytes", type=int, default=80, help="the size of the new layer, at most about 100")
     options = parser.parse_args()
-    line = "{}: pre-pull {:.1f} s, update {:.1f} s, {:.2f} copies"
-    results: dict[str, list[tuple[float, float, float]]] = {kind: [] for kind in _KINDS}
+
+    updates: dict[str, list[Update]] = {"without": [], "with": [], "pre-pulled": []}
     with Cluster([f"n{number + 1}" for number in range(options.nodes)]) as cluster:
         mirrors = Release(cluster, build_rykte(cluster.directory))
         mirrors.install()
-        for number in range(options.rounds):
+
+        def measure_and_print(kind: str, round_number: int, *, pre_pulls: bool = False) -> None:
+            update = _measure_update(cluster, f"{kind}-{round_number}", options.megabytes * _MB, pre_pulls=pre_pulls)
+            updates[kind].append(update)
+            print(f"{kind}: {update}", flush=True)
+
+        for round_number in range(options.rounds):
             mirrors.turn_off()
-            for kind in _KINDS:
-                if kind == "with":
-                    mirrors.turn_on()
-                found = update(cluster, f"{kind}-{number}", options.megabytes * _MB, pre_pulls=kind == "pre-pulled")
-                results[kind].append(found)
-                print(line.format(kind, *found), flush=True)
-    for kind, runs in results.items():
-        print(line.format(f"{kind}, medians", *map(median, zip(*runs, strict=True))))
-    return 1 if any(copies > 1 for _, _, copies in results["with"] + results["pre-pulled"]) else 0
+            measure_and_print("without", round_number)
+            mirrors.turn_on()
+            measure_and_print("with", round_number)
+            measure_and_print("pre-pulled", round_number, pre_pulls=True)
+
+    for kind in updates:
+        print(f"{kind}, medians: {_medians(updates[kind])}")
+    return 1 if any(update.copies > 1 for update in updates["with"] + updates["pre-pulled"]) else 0
 
 
 if __name__ == "__main__":

@@ -12,178 +12,214 @@ Run it on an idle machine: `make bench NAME=data`, or `make bench NAME=data ARGS
 
 import argparse
 import os
-import statistics
 import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import median, quantiles
 
-from bench.dataplane.bars import Bar, in_turn, quartiles, ratios, spread
-from bench.dataplane.measure import Load, cpu_seconds, proportional_megabytes, run, settle
-from bench.dataplane.servers import Server, Servers, servers_with
+from bench.dataplane import client
+from bench.dataplane.client_process import ClientProcess, run_client
+from bench.dataplane.figures import Claim, format_spread, measure_in_turn, quartiles, ratios_by_round
+from bench.dataplane.measure import cpu_seconds, proportional_megabytes, wait_until_idle
+from bench.dataplane.servers import Server, Servers, running_servers
 from lab.images import TestImage, build_image
 
-MANY = 8
-HEAD_PERIOD_S = 0.002
-SMALL_LAYER_BYTES = 5_000_000  # larger than content that is verified before the first byte is sent
+_MANY_STREAMS = 8
+_HEAD_PERIOD_S = 0.002
+#: A mirror verifies smaller content before it sends the first byte, which would count as latency.
+_SMALL_LAYER_BYTES = 5_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
-    """The result for some bodies: GB/s, and CPU seconds per GB of the server and the client."""
+class Transfers:
+    """How one server has sent the large layer. Each field has a value for each round."""
 
-    rate: float
-    cost: float
-    client_cost: float
+    gb_per_s: Sequence[float]
+    cpu_s_per_gb: Sequence[float]
 
 
-@dataclass(frozen=True, slots=True)
-class Bench:
-    """The servers and the number of rounds. Each method prints its table, and returns figures with their limits."""
+class ServerComparison:
+    """Each `measure_…` method prints a table, and yields the claims that its figures must meet."""
 
-    servers: Servers
-    image: TestImage
-    rounds: int
+    def __init__(self, servers: Servers, image: TestImage, rounds: int) -> None:
+        """`image` is the one that the servers have. It has a large layer and then a small one."""
+        self._servers = servers
+        self._rounds = rounds
+        large_layer, small_layer = image.layers
+        self._large_layer_path = _request_path(f"blobs/{large_layer.digest}")
+        self._small_layer_path = _request_path(f"blobs/{small_layer.digest}")
+        self._manifest_path = _request_path(f"manifests/{image.digest}")
 
-    def serving(self, streams: int) -> Iterator[Bar]:
-        """Measure a node that sends a whole blob from its disk."""
-        contenders = [self.servers.rykte, self.servers.go, self.servers.nginx]
-        rykte, go, nginx = self._transfers("serving", contenders, streams)
-        cost = ratios([each.cost for each in rykte], [each.cost for each in go])
-        rate = ratios([each.rate for each in rykte], [each.rate for each in nginx])
-        print(f"CPU per GB, Rykte / Go: {spread(cost)}; GB/s, Rykte / nginx: {spread(rate)}\n")
-        yield Bar(f"serving {_streams(streams)}: CPU/GB against Go", statistics.median(cost), 1.25, "x")
-        yield Bar(f"serving {_streams(streams)}: GB/s against nginx", statistics.median(rate), 0.9, "x", at_least=True)
+    def measure_all(self) -> Iterator[Claim]:
+        servers = self._servers
+        self._warm_up()
+        yield from self.measure_first_bytes()
+        yield from self.measure_head_cost()
+        yield from self.measure_slow_clients()
+        yield from self.measure_serving(streams=1)
+        yield from self.measure_serving(streams=_MANY_STREAMS)
+        yield from self.measure_relaying(streams=1, max_cpu_ratio=0.7)
+        yield from self.measure_relaying(streams=_MANY_STREAMS, max_cpu_ratio=1.1)
+        yield from self.measure_heads_under_load("serving", servers.rykte, servers.go, max_p99_ms=5.0)
+        yield from self.measure_heads_under_load("relaying", servers.rykte_relay, servers.go_relay, max_p99_ms=10.0)
 
-    def relaying(self, streams: int, bound: float) -> Iterator[Bar]:
-        """Measure a node that gets a whole blob from another node and sends it on."""
-        contenders = [self.servers.rykte_relay, self.servers.go_relay]
-        rykte, go = self._transfers("relaying", contenders, streams)
-        cost = ratios([each.cost for each in rykte], [each.cost for each in go])
-        print(f"CPU per GB, Rykte / Go: {spread(cost)}\n")
-        yield Bar(f"relaying {_streams(streams)}: CPU/GB against Go", statistics.median(cost), bound, "x")
-
-    def beside(self, what: str, rykte: Server, go: Server, bound_ms: float) -> Iterator[Bar]:
-        """Measure a HEAD every 2 ms while eight bodies are being sent."""
-        tails = in_turn([rykte, go], self.rounds, self._tail)
-        print(f"| HEAD beside 8 bodies, {what} | p50 ms | p99 ms |\n| --- | --- | --- |")
-        for server, found in zip((rykte, go), tails, strict=True):
-            print(f"| {server.name} | {spread([p50 for p50, _ in found])} | {spread([p99 for _, p99 in found])} |")
-        ours, theirs = ([p99 for _, p99 in found] for found in tails)
-        print()
-        yield Bar(f"HEAD beside 8 bodies, {what}: p99", statistics.median(ours), bound_ms, "ms")
-        yield Bar(f"HEAD beside 8 bodies, {what}: p99 against Go", statistics.median(ratios(ours, theirs)), 1.0, "x")
-
-    def heads(self) -> Iterator[Bar]:
-        """Measure HEAD requests by digest on 16 keep-alive connections."""
-        contenders = [self.servers.rykte, self.servers.go]
-        found = in_turn(contenders, self.rounds, self._head_cost)
-        print("| HEAD by digest, 16 connections | CPU us | per second |\n| --- | --- | --- |")
-        for server, each in zip(contenders, found, strict=True):
-            print(f"| {server.name} | {spread([cost for cost, _ in each])} | {spread([rate for _, rate in each])} |")
-        print()
-        yield Bar("HEAD by digest: CPU", statistics.median(cost for cost, _ in found[0]), 120, "us")
-
-    def slow_clients(self, clients: int = 200, rate: int = 200_000, seconds: float = 10.0) -> Iterator[Bar]:
-        """Measure many clients that read slowly."""
-        server = self.servers.rykte
-        before = proportional_megabytes(server.pid)
-        load = Load("slow", **server.address, path=self._path(self._blob), clients=clients, rate=rate, seconds=seconds)
-        load.wait_started()
-        more = proportional_megabytes(server.pid) - before
-        share = min(load.result()["bytes"]) / (rate * seconds)
-        print(f"{clients} clients at {rate} bytes/s: {more:.1f} MB more memory, the slowest got {share:.1%}\n")
-        yield Bar(f"{clients} slow clients: more memory", more, 20, "MB")
-        yield Bar(f"{clients} slow clients: share of the slowest", share, 0.9, at_least=True)
-
-    def first_bytes(self, count: int = 300) -> Iterator[Bar]:
+    def measure_first_bytes(self, count: int = 300) -> Iterator[Claim]:
         """Measure the time to the first byte of a response on a keep-alive connection."""
-        small, manifest = (
-            self._path(f"blobs/{self.image.layers[1].digest}"),
-            self._path(f"manifests/{self.image.digest}"),
-        )
-        nowhere = self._path(f"blobs/sha256:{'0' * 64}")
-        here, relay = self.servers.rykte, self.servers.rykte_relay
+        holder = self._servers.rykte
+        relay = self._servers.rykte_relay
         rows = [
-            ("hit here: manifest", here, manifest),
-            ("hit here: layer", here, small),
-            ("hit at a peer: manifest", relay, manifest),
-            ("hit at a peer: layer", relay, small),
-            ("404 without candidates", here, nowhere),
+            ("hit here: manifest", holder, self._manifest_path),
+            ("hit here: layer", holder, self._small_layer_path),
+            ("hit at a peer: manifest", relay, self._manifest_path),
+            ("hit at a peer: layer", relay, self._small_layer_path),
+            ("404 without candidates", holder, _request_path(f"blobs/sha256:{'0' * 64}")),
         ]
+
         print("| first byte | p50 ms | quartiles |\n| --- | --- | --- |")
         for name, server, path in rows:
-            times = run("latency", **server.address, method="GET", path=path, count=count)["times"]
-            low, median, high = quartiles(times)
-            print(f"| {name} | {median:.2f} | {low:.2f}-{high:.2f} |")
-            yield Bar(f"{name}: first byte", median, 1.0, "ms")
+            times_ms = run_client(client.time_first_bytes, server, path=path, count=count)["times_ms"]
+            low_ms, median_ms, high_ms = quartiles(times_ms)
+            print(f"| {name} | {median_ms:.2f} | {low_ms:.2f}-{high_ms:.2f} |")
+            yield Claim(f"{name}: first byte", median_ms, limit=1.0, unit="ms")
         print()
 
-    def warm_up(self) -> None:
+    def measure_head_cost(self) -> Iterator[Claim]:
+        """Measure HEAD requests by digest on 16 keep-alive connections."""
+        servers = [self._servers.rykte, self._servers.go]
+        rounds_of_servers = measure_in_turn(servers, self._rounds, self._head_cpu_us_and_rate)
+
+        print("| HEAD by digest, 16 connections | CPU us | per second |\n| --- | --- | --- |")
+        cpu_us = {}
+        for server, rounds in zip(servers, rounds_of_servers, strict=True):
+            cpu_us[server], per_second = zip(*rounds, strict=True)
+            print(f"| {server.name} | {format_spread(cpu_us[server])} | {format_spread(per_second)} |")
+        print()
+
+        yield Claim("HEAD by digest: CPU", median(cpu_us[self._servers.rykte]), limit=120, unit="us")
+
+    def measure_slow_clients(
+        self, clients: int = 200, bytes_per_s: int = 200_000, seconds: float = 10.0
+    ) -> Iterator[Claim]:
+        """Measure what many slow readers cost in memory, and whether each of them gets the bytes that it asks for."""
+        server = self._servers.rykte
+        before_mb = proportional_megabytes(server.pid)
+        path = self._large_layer_path
+        readers = ClientProcess(
+            client.read_slowly, server, path=path, clients=clients, bytes_per_s=bytes_per_s, seconds=seconds
+        )
+        readers.wait_until_started()
+        growth_mb = proportional_megabytes(server.pid) - before_mb
+        share = min(readers.finish()["bytes_of_clients"]) / (bytes_per_s * seconds)
+
+        readers_text = f"{clients} clients at {bytes_per_s} bytes/s"
+        print(f"{readers_text}: {growth_mb:.1f} MB more memory, the slowest got {share:.1%}\n")
+        yield Claim(f"{clients} slow clients: more memory", growth_mb, limit=20, unit="MB")
+        yield Claim(f"{clients} slow clients: share of the slowest", share, limit=0.9, is_minimum=True)
+
+    def measure_serving(self, streams: int) -> Iterator[Claim]:
+        """Measure a node that sends a whole blob from its disk."""
+        title = f"serving {_format_streams(streams)}"
+        servers = [self._servers.rykte, self._servers.go, self._servers.nginx]
+        rykte, go, nginx = self._measure_and_print_transfers(title, servers, streams)
+
+        cpu_ratios = ratios_by_round(rykte.cpu_s_per_gb, go.cpu_s_per_gb)
+        speed_ratios = ratios_by_round(rykte.gb_per_s, nginx.gb_per_s)
+        print(f"CPU per GB, Rykte / Go: {format_spread(cpu_ratios)}; ", end="")
+        print(f"GB/s, Rykte / nginx: {format_spread(speed_ratios)}\n")
+        yield Claim(f"{title}: CPU/GB against Go", median(cpu_ratios), limit=1.25, unit="x")
+        yield Claim(f"{title}: GB/s against nginx", median(speed_ratios), limit=0.9, unit="x", is_minimum=True)
+
+    def measure_relaying(self, streams: int, max_cpu_ratio: float) -> Iterator[Claim]:
+        """Measure a node that gets a whole blob from another node and sends it on."""
+        title = f"relaying {_format_streams(streams)}"
+        servers = [self._servers.rykte_relay, self._servers.go_relay]
+        rykte, go = self._measure_and_print_transfers(title, servers, streams)
+
+        cpu_ratios = ratios_by_round(rykte.cpu_s_per_gb, go.cpu_s_per_gb)
+        print(f"CPU per GB, Rykte / Go: {format_spread(cpu_ratios)}\n")
+        yield Claim(f"{title}: CPU/GB against Go", median(cpu_ratios), limit=max_cpu_ratio, unit="x")
+
+    def measure_heads_under_load(self, activity: str, rykte: Server, go: Server, max_p99_ms: float) -> Iterator[Claim]:
+        """Measure a HEAD every 2 ms while eight bodies are being sent."""
+        title = f"HEAD beside 8 bodies, {activity}"
+        rounds_of_servers = measure_in_turn([rykte, go], self._rounds, self._head_p50_and_p99_ms)
+
+        print(f"| {title} | p50 ms | p99 ms |\n| --- | --- | --- |")
+        p99_ms = {}
+        for server, rounds in zip([rykte, go], rounds_of_servers, strict=True):
+            p50_ms, p99_ms[server] = zip(*rounds, strict=True)
+            print(f"| {server.name} | {format_spread(p50_ms)} | {format_spread(p99_ms[server])} |")
+        print()
+
+        p99_ratios = ratios_by_round(p99_ms[rykte], p99_ms[go])
+        yield Claim(f"{title}: p99", median(p99_ms[rykte]), limit=max_p99_ms, unit="ms")
+        yield Claim(f"{title}: p99 against Go", median(p99_ratios), limit=1.0, unit="x")
+
+    def _warm_up(self) -> None:
         """Download the content from each server, so that it is hashed and in the page cache."""
-        for server in (self.servers.rykte, self.servers.go, self.servers.nginx):
-            run("bodies", **server.address, path=self._path(self._blob), streams=1)
-        for server in (self.servers.rykte_relay, self.servers.go_relay):
-            run("bodies", **server.address, path=self._path(self._blob), streams=MANY)
-        for server in (self.servers.rykte, self.servers.rykte_relay):
-            settle(server.pid)
+        for server in (self._servers.rykte, self._servers.go, self._servers.nginx):
+            self._download_large_layer(server, streams=1)
+        for server in (self._servers.rykte_relay, self._servers.go_relay):
+            self._download_large_layer(server, streams=_MANY_STREAMS)
 
-    @property
-    def _blob(self) -> str:
-        return f"blobs/{self.image.layers[0].digest}"
+        # A mirror goes on hashing after the first request, which must not be part of a measurement.
+        for server in (self._servers.rykte, self._servers.rykte_relay):
+            wait_until_idle(server.pid)
 
-    def _path(self, what: str) -> str:
-        return f"/v2/library/bench/{what}?ns=docker.io"
+    def _download_large_layer(self, server: Server, streams: int) -> client.Figures:
+        return run_client(client.download_bodies, server, path=self._large_layer_path, streams=streams)
 
-    def _transfers(self, what: str, contenders: Sequence[Server], streams: int) -> list[list[Transfer]]:
-        found = in_turn(contenders, self.rounds, partial(self._transfer, streams=streams))
-        print(f"| {what} {_streams(streams)} | GB/s | CPU-s/GB | client's |\n| --- | --- | --- | --- |")
-        for server, each in zip(contenders, found, strict=True):
-            rate, cost = spread([one.rate for one in each]), spread([one.cost for one in each])
-            print(f"| {server.name} | {rate} | {cost} | {statistics.median(one.client_cost for one in each):.2f} |")
-        return found
+    def _measure_and_print_transfers(self, title: str, servers: Sequence[Server], streams: int) -> list[Transfers]:
+        rounds_of_servers = measure_in_turn(servers, self._rounds, partial(self._measure_transfer, streams=streams))
 
-    def _transfer(self, server: Server, streams: int) -> Transfer:
-        before = cpu_seconds(server.pid)
-        took = run("bodies", **server.address, path=self._path(self._blob), streams=streams)
-        gigabytes = took["bytes"] / 1e9
-        spent = cpu_seconds(server.pid) - before
-        return Transfer(gigabytes / (took["last"] - took["begun"]), spent / gigabytes, took["client_cpu"] / gigabytes)
+        print(f"| {title} | GB/s | CPU-s/GB | client's |\n| --- | --- | --- | --- |")
+        all_transfers = []
+        for server, rounds in zip(servers, rounds_of_servers, strict=True):
+            speeds, costs, client_costs = zip(*rounds, strict=True)
+            print(f"| {server.name} | {format_spread(speeds)} | {format_spread(costs)} | {median(client_costs):.2f} |")
+            all_transfers.append(Transfers(gb_per_s=speeds, cpu_s_per_gb=costs))
+        return all_transfers
 
-    def _tail(self, server: Server) -> tuple[float, float]:
-        """Return the median and 99th percentile, in ms, of HEAD response times while all bodies were being sent."""
-        path = self._path(self._blob)
-        heads = Load("beside", **server.address, path=path, period_s=HEAD_PERIOD_S)
-        heads.wait_started()
-        took = run("bodies", **server.address, path=path, streams=MANY)
-        times = [ms for asked, ms in heads.result()["answers"] if took["begun"] <= asked <= took["first"]]
-        return statistics.median(times), statistics.quantiles(times, n=100, method="inclusive")[98]
+    def _measure_transfer(self, server: Server, streams: int) -> tuple[float, float, float]:
+        """Return the GB per second, and the CPU seconds per GB of the server and of the client."""
+        cpu_before_s = cpu_seconds(server.pid)
+        download = self._download_large_layer(server, streams)
+        cpu_s = cpu_seconds(server.pid) - cpu_before_s
 
-    def _head_cost(self, server: Server, count: int = 8000) -> tuple[float, float]:
+        gigabytes = download["bytes"] / 1e9
+        seconds = download["last_end_at"] - download["began_at"]
+        return gigabytes / seconds, cpu_s / gigabytes, download["client_cpu_s"] / gigabytes
+
+    def _head_p50_and_p99_ms(self, server: Server) -> tuple[float, float]:
+        """Return the median and the 99th percentile of HEAD response times while all bodies were being sent."""
+        path = self._large_layer_path
+        heads = ClientProcess(client.send_heads_periodically, server, path=path, period_s=_HEAD_PERIOD_S)
+        heads.wait_until_started()
+        download = self._download_large_layer(server, streams=_MANY_STREAMS)
+        requests = heads.finish()["requests"]
+
+        times_ms = [ms for sent_at, ms in requests if download["began_at"] <= sent_at <= download["first_end_at"]]
+        percentiles_1_to_99 = quantiles(times_ms, n=100, method="inclusive")
+        return median(times_ms), percentiles_1_to_99[-1]
+
+    def _head_cpu_us_and_rate(self, server: Server) -> tuple[float, float]:
         """Return the CPU microseconds of one HEAD, and the number of responses per second."""
-        before = cpu_seconds(server.pid)
-        took = run("heads", **server.address, path=self._path(self._blob), connections=16, count=count)
-        return (cpu_seconds(server.pid) - before) / took["count"] * 1e6, took["count"] / took["seconds"]
+        cpu_before_s = cpu_seconds(server.pid)
+        heads = run_client(
+            client.send_heads_at_full_speed, server, path=self._large_layer_path, connections=16, count=8000
+        )
+        cpu_s = cpu_seconds(server.pid) - cpu_before_s
+        return cpu_s / heads["responses"] * 1e6, heads["responses"] / heads["seconds"]
 
 
-def _streams(count: int) -> str:
+def _request_path(resource: str) -> str:
+    return f"/v2/library/bench/{resource}?ns=docker.io"
+
+
+def _format_streams(count: int) -> str:
     return "1 stream" if count == 1 else f"{count} streams"
-
-
-def measure(bench: Bench) -> Iterator[Bar]:
-    """Run all measurements."""
-    servers = bench.servers
-    bench.warm_up()
-    yield from bench.first_bytes()
-    yield from bench.heads()
-    yield from bench.slow_clients()
-    for streams in (1, MANY):
-        yield from bench.serving(streams)
-    for streams, bound in ((1, 0.7), (MANY, 1.1)):
-        yield from bench.relaying(streams, bound)
-    yield from bench.beside("serving", servers.rykte, servers.go, 5.0)
-    yield from bench.beside("relaying", servers.rykte_relay, servers.go_relay, 10.0)
 
 
 def main() -> None:
@@ -193,14 +229,18 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=500)
     parser.add_argument("--short", action="store_true", help="3 rounds of 200 MB: fast, but less exact")
     options = parser.parse_args()
-    rounds, megabytes = (3, 200) if options.short else (options.rounds, options.megabytes)
-    image = build_image([os.urandom(1_000_000) * megabytes, os.urandom(SMALL_LAYER_BYTES)])
-    with tempfile.TemporaryDirectory(prefix="rykte-bench-") as root, servers_with(image, Path(root)) as servers:
-        bars = list(measure(Bench(servers, image, rounds)))
+    rounds = 3 if options.short else options.rounds
+    megabytes = 200 if options.short else options.megabytes
+
+    image = build_image([os.urandom(1_000_000) * megabytes, os.urandom(_SMALL_LAYER_BYTES)])
+    with tempfile.TemporaryDirectory(prefix="rykte-bench-") as root, running_servers(image, Path(root)) as servers:
+        claims = list(ServerComparison(servers, image, rounds).measure_all())
+
     print("| claim | figure | bar | |\n| --- | --- | --- | --- |")
-    for bar in bars:
-        print(bar.row())
-    print(f"\n{sum(bar.met for bar in bars)} of {len(bars)} bars met; load average {os.getloadavg()[0]:.1f}")
+    for claim in claims:
+        print(claim.format_row())
+    met_claims = [claim for claim in claims if claim.is_met]
+    print(f"\n{len(met_claims)} of {len(claims)} bars met; load average {os.getloadavg()[0]:.1f}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The servers that are compared. Each has its own processes and its own loopback address."""
+"""Starts the servers that `bench.dataplane` compares. Each has its own processes and its own port on loopback."""
 
 import socket
 import subprocess
@@ -15,7 +15,7 @@ from lab.programs import program
 HOST = "127.0.0.1"
 IMAGE_NAME = "docker.io/library/bench:v1"
 
-_NGINX = """
+_NGINX_CONFIG = """
 daemon off; pid {root}/nginx.pid; error_log {root}/error.log; worker_processes auto; user root;
 events {{ worker_connections 1024; }}
 http {{
@@ -39,80 +39,80 @@ class Server:
     port: int
     pid: int
 
-    @property
-    def address(self) -> dict[str, object]:
-        """Return the host and port as arguments for `measure.Load`."""
-        return {"host": self.host, "port": self.port}
-
 
 @dataclass(frozen=True, slots=True)
 class Servers:
-    """The servers that have the content, and those that get it from `rykte`."""
+    """All running servers."""
 
+    #: These three send the content from their disk.
     rykte: Server
     go: Server
     nginx: Server
+    #: These two have no content. They get it from `rykte`, and send it on.
     rykte_relay: Server
     go_relay: Server
 
 
 @contextmanager
-def servers_with(image: TestImage, root: Path) -> Iterator[Servers]:
-    """Start all servers, with their files below `root`. Wait until they are ready."""
-    with _nodes(image, root) as (holder, other), _nginx(holder.layout, root) as nginx:
-        rykte = _rykte("Rykte", holder)
-        with (
-            _go("Go", root, "-files", str(holder.layout)) as go,
-            _go("Go", root, "-upstream", holder.registry) as relay,
-        ):
-            yield Servers(rykte, go, nginx, _rykte("Rykte", other), relay)
+def running_servers(image: TestImage, root: Path) -> Iterator[Servers]:
+    """Start all servers for this image, with their files below `root`. Wait until they are ready."""
+    with (
+        _running_nodes(image, root) as (holder, relay),
+        _running_nginx(holder.layout, root) as nginx,
+        _running_go_mirror(root, "-files", str(holder.layout)) as go,
+        _running_go_mirror(root, "-upstream", holder.registry) as go_relay,
+    ):
+        yield Servers(rykte=_as_server(holder), go=go, nginx=nginx, rykte_relay=_as_server(relay), go_relay=go_relay)
 
 
 @contextmanager
-def _nodes(image: TestImage, root: Path) -> Iterator[tuple[LoopbackNode, LoopbackNode]]:
-    """Start a node that has the image, and one that knows this holder."""
-    holder, other = (LoopbackNode.make(number, root) for number in (1, 2))
+def _running_nodes(image: TestImage, root: Path) -> Iterator[tuple[LoopbackNode, LoopbackNode]]:
+    """Start two nodes of Rykte: the holder of the image, and an empty node that knows this holder."""
+    holder = LoopbackNode.make(1, root)
+    relay = LoopbackNode.make(2, root)
     write_layout(holder.layout, {IMAGE_NAME: image})
-    write_layout(other.layout, {})
+    write_layout(relay.layout, {})
     try:
         holder.start()
         wait_for("the holder is ready", holder.is_ready)
-        other.start(holder)
-        wait_for("the other node is ready", other.is_ready)
-        wait_for("the other node knows the holder", partial(other.knows_holders, IMAGE_NAME))
-        yield holder, other
+        relay.start(holder)
+        wait_for("the other node is ready", relay.is_ready)
+        wait_for("the other node knows the holder", partial(relay.knows_holders, IMAGE_NAME))
+        yield holder, relay
     finally:
-        other.stop()
+        relay.stop()
         holder.stop()
 
 
-def _rykte(name: str, node: LoopbackNode) -> Server:
+def _as_server(node: LoopbackNode) -> Server:
     assert node.process is not None
-    return Server(name, node.host, node.registry_port, node.process.pid)
+    return Server("Rykte", node.host, node.registry_port, node.process.pid)
 
 
 @contextmanager
-def _go(name: str, root: Path, *options: str) -> Iterator[Server]:
+def _running_go_mirror(root: Path, *options: str) -> Iterator[Server]:
     port = free_port(HOST, 5100)
-    with _process(root / f"go-{port}.log", str(program("gomirror")), "-listen", f"{HOST}:{port}", *options) as pid:
-        server = Server(name, HOST, port, pid)
-        wait_for(f"the Go mirror on port {port} listens", partial(_listens, server))
+    command = [str(program("gomirror")), "-listen", f"{HOST}:{port}", *options]
+    with _running_process(root / f"go-{port}.log", *command) as pid:
+        server = Server("Go", HOST, port, pid)
+        wait_for(f"the Go mirror on port {port} listens", partial(_is_listening, server))
         yield server
 
 
 @contextmanager
-def _nginx(layout: Path, root: Path) -> Iterator[Server]:
+def _running_nginx(layout: Path, root: Path) -> Iterator[Server]:
     port = free_port(HOST, 5200)
-    settings = root / "nginx.conf"
-    settings.write_text(_NGINX.format(root=root, layout=layout, host=HOST, port=port))
-    with _process(root / "nginx.log", "/usr/sbin/nginx", "-p", str(root), "-c", str(settings)) as pid:
+    config = root / "nginx.conf"
+    config.write_text(_NGINX_CONFIG.format(root=root, layout=layout, host=HOST, port=port))
+    with _running_process(root / "nginx.log", "/usr/sbin/nginx", "-p", str(root), "-c", str(config)) as pid:
         server = Server("nginx", HOST, port, pid)
-        wait_for("nginx listens", partial(_listens, server))
+        wait_for("nginx listens", partial(_is_listening, server))
         yield server
 
 
 @contextmanager
-def _process(log: Path, *command: str) -> Iterator[int]:
+def _running_process(log: Path, *command: str) -> Iterator[int]:
+    """Run a command with its output in `log`, and yield its process id."""
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output)
     try:
@@ -122,6 +122,6 @@ def _process(log: Path, *command: str) -> Iterator[int]:
         process.wait()
 
 
-def _listens(server: Server) -> bool:
+def _is_listening(server: Server) -> bool:
     with socket.socket() as connection:
         return connection.connect_ex((server.host, server.port)) == 0

@@ -1,6 +1,7 @@
 """The command: runs the cases, saves the results, and writes the tables and the plot."""
 
 import json
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import asdict, replace
 from itertools import product
@@ -11,19 +12,21 @@ import click
 
 from bench.fleet import plot
 from bench.fleet.cases import CASES, fleet_rows, with_table
-from bench.fleet.clouds import CLOUDS, cloud_rows, measure
+from bench.fleet.clouds import CLOUDS, cloud_rows
 from bench.fleet.large import LARGE, large_rows
 from bench.fleet.outages import OUTAGES, outage_rows
 from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.cloud import CloudRollout
 from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.moved_tag import MovedTag
 
 _FOLDER = Path(__file__).parent
 _DOCS = Path(__file__).parents[2] / "docs"
+_ALL_CASES = (*CASES, *CLOUDS, *LARGE, *OUTAGES)
 
 
 @click.command()
-@click.argument("cases", nargs=-1, type=click.Choice([*CASES, *CLOUDS, *LARGE, *OUTAGES]))
+@click.argument("cases", nargs=-1, type=click.Choice(_ALL_CASES))
 @click.option("--nodes", multiple=True, type=click.IntRange(2), default=(24, 60, 300), show_default=True)
 @click.option("--seeds", type=click.IntRange(1), default=3, show_default=True, help="Runs of each case and size.")
 @click.option("--draw", is_flag=True, help="Only write the table and the plot from the saved results.")
@@ -34,48 +37,90 @@ def main(cases: tuple[str, ...], nodes: tuple[int, ...], seeds: int, draw: bool,
     The rollouts in a cloud or an outage, and those of thousands of nodes have their own sizes and seeds.
     """
 
-    def record(file: str, figures: Any, *keys: str) -> None:
-        """Print the figures, and save them under these keys. Another run may have changed the file meanwhile."""
-        print(*keys, figures, flush=True)
-        if save:
-            table = results = _load(file)
-            for key in keys[:-1]:
-                table = table.setdefault(key, {})
-            table[keys[-1]] = figures
-            (_FOLDER / file).write_text(json.dumps(results, indent=1) + "\n")
+    if not draw:
+        with closing(Simulator()) as simulator:
+            for file, keys, figures in _simulate_cases(simulator, cases or _ALL_CASES, nodes, seeds):
+                print(*keys, figures, flush=True)
+                if save:
+                    _save_figures(file, keys, figures)
 
-    chosen = () if draw else cases or (*CASES, *CLOUDS, *LARGE, *OUTAGES)
-    with closing(Simulator()) as simulator:
-        for case in filter(CLOUDS.__contains__, chosen):
-            record("clouds.json", measure(simulator, case), case)
-        for count, case in product(nodes, filter(CASES.__contains__, chosen)):
-            record("results.json", _run(simulator, replace(CASES[case][1], nodes=count), seeds), case, str(count))
-        for case in filter(LARGE.__contains__, chosen):
-            record("large.json", _run(simulator, *LARGE[case][1:]), case)
-        for case in filter(OUTAGES.__contains__, chosen):
-            record("outages.json", _run(simulator, OUTAGES[case], seeds=1), case)
     if save:
-        _write_page()
+        _write_tables_and_plot()
 
 
-def _run(simulator: Simulator, fleet: Fleet | MovedTag, seeds: int) -> list[dict[str, float]]:
-    """Return the figures of the last rollout for each seed."""
-    fleets = [replace(fleet, seed=seed) for seed in range(seeds)]
-    rollouts = (each.measured(simulator.run(each.scenario()))[-1] for each in fleets)
-    return [{name: round(value, 2) for name, value in asdict(each).items()} for each in rollouts]
+def _simulate_cases(
+    simulator: Simulator, names: Sequence[str], node_counts: Sequence[int], seeds: int
+) -> Iterator[tuple[str, list[str], Any]]:
+    """Simulate the named cases. Yield the name of each one's JSON file, its keys in that file, and its figures."""
+    for name in names:
+        if name in CLOUDS:
+            yield "clouds.json", [name], _simulate_with_and_without_mirrors(simulator, CLOUDS[name].rollout)
+
+    for node_count, name in product(node_counts, names):
+        if name in CASES:
+            fleet = replace(CASES[name].fleet, nodes=node_count)
+            yield "results.json", [name, str(node_count)], _simulate_seeds(simulator, fleet, seeds)
+
+    for name in names:
+        if name in LARGE:
+            yield "large.json", [name], _simulate_seeds(simulator, LARGE[name].fleet, LARGE[name].seeds)
+
+    for name in names:
+        if name in OUTAGES:
+            yield "outages.json", [name], _simulate_seeds(simulator, OUTAGES[name], seeds=1)
 
 
-def _load(file: str) -> Any:
+def _simulate_seeds(simulator: Simulator, fleet: Fleet | MovedTag, seeds: int) -> list[dict[str, float]]:
+    """Return the figures of the fleet's last rollout for each seed."""
+    figures = []
+    for seed in range(seeds):
+        seeded_fleet = replace(fleet, seed=seed)
+        outcome = simulator.run(seeded_fleet.scenario())
+        last_rollout = seeded_fleet.measured(outcome)[-1]
+        figures.append(_rounded(asdict(last_rollout)))
+    return figures
+
+
+def _simulate_with_and_without_mirrors(simulator: Simulator, rollout: CloudRollout) -> dict[str, dict[str, float]]:
+    figures = {}
+    for key, has_mirrors in ("with", True), ("without", False):
+        outcome = simulator.run(replace(rollout.scenario(), has_mirrors=has_mirrors))
+        figures[key] = _rounded(asdict(rollout.measured(outcome)))
+    return figures
+
+
+def _rounded(figures: dict[str, float]) -> dict[str, float]:
+    return {name: round(value, 2) for name, value in figures.items()}
+
+
+def _load_results(file: str) -> Any:
     return json.loads((_FOLDER / file).read_text())
 
 
-def _write_page() -> None:
+def _save_figures(file: str, keys: Sequence[str], figures: Any) -> None:
+    """Put the figures into the file under these nested keys."""
+    results = _load_results(file)  # only now, because another run may have changed the file meanwhile
+
+    *outer_keys, last_key = keys
+    section = results
+    for key in outer_keys:
+        section = section.setdefault(key, {})
+    section[last_key] = figures
+
+    (_FOLDER / file).write_text(json.dumps(results, indent=1) + "\n")
+
+
+def _write_tables_and_plot() -> None:
     page = _DOCS / "explanation/fleets.md"
-    text = with_table(page.read_text(), "fleets", fleet_rows(_load("results.json")))
-    text = with_table(text, "large", large_rows(_load("large.json")))
-    text = with_table(text, "outages", outage_rows(_load("outages.json")))
-    page.write_text(with_table(text, "clouds", cloud_rows(_load("clouds.json"))))
-    plot.draw(_load("results.json"), _DOCS / "images/fleets.svg")
+    text = page.read_text()
+    text = with_table(text, "fleets", fleet_rows(_load_results("results.json")))
+    text = with_table(text, "large", large_rows(_load_results("large.json")))
+    text = with_table(text, "outages", outage_rows(_load_results("outages.json")))
+    text = with_table(text, "clouds", cloud_rows(_load_results("clouds.json")))
+    page.write_text(text)
+
+    plot.draw(_load_results("results.json"), _DOCS / "images/fleets.svg")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,59 +1,93 @@
-"""The fleets, and the table of their results."""
+"""The fleets that are simulated in several sizes, the table of their results, and what all tables share."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from lab.docs.formatting import formatted
 from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.scenario import MB
 
-#: By case and number of nodes: the fields of a `Rollout` for each seed.
-Results = Mapping[str, Mapping[str, Sequence[Mapping[str, float]]]]
+#: The figures of one case by name, once for each seed.
+Runs = Sequence[Mapping[str, float]]
+#: The content of results.json: the fields of a `Rollout`, by the case's name and the number of nodes.
+Results = Mapping[str, Mapping[str, Runs]]
 
-#: Each case has a title, and a fleet whose number of nodes is replaced. Of several rollouts, the last one counts.
+
+@dataclass(frozen=True)
+class FleetCase:
+    """If the fleet has several rollouts, the last one counts."""
+
+    title: str
+    fleet: Fleet
+
+
+#: The option `--nodes` replaces the number of nodes.
+_USUAL = Fleet(nodes=0)
 CASES = {
-    "equal": ("Equal nodes", Fleet(0)),
-    "mixed": ("Each tenth node has a third of the speed", Fleet(0, tenth=1 / 3)),
-    "larger": ("One larger machine has pulled before", Fleet(0, uplink=1250 * MB, larger=4)),
-    "zones": ("Three zones", Fleet(0, zones=3)),
-    "held": ("Three zones, one node has the image", Fleet(0, zones=3, is_held=True)),
-    "slow": ("Links of 40 Mbit/s, 28 MB", Fleet(0, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)),
-    "slower": ("The registry has become three times slower", Fleet(0, registry_share=1 / 3, rollouts=2)),
+    "equal": FleetCase("Equal nodes", _USUAL),
+    "mixed": FleetCase("Each tenth node has a third of the speed", replace(_USUAL, tenth=1 / 3)),
+    "larger": FleetCase("One larger machine has pulled before", replace(_USUAL, uplink=1250 * MB, larger=4)),
+    "zones": FleetCase("Three zones", replace(_USUAL, zones=3)),
+    "held": FleetCase("Three zones, one node has the image", replace(_USUAL, zones=3, is_held=True)),
+    "slow": FleetCase(
+        "Links of 40 Mbit/s, 28 MB", replace(_USUAL, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)
+    ),
+    "slower": FleetCase(
+        "The registry has become three times slower", replace(_USUAL, registry_share=1 / 3, rollouts=2)
+    ),
     # The image of Gantry's benchmark, with a hundredth of its bytes. The links have a tenth of the usual speed.
-    "40-layers": (
+    "40-layers": FleetCase(
         "40 GiB in 40 layers, scaled down",
-        Fleet(0, [10.74] * 40, sends=12.5 * MB, receives=12.5 * MB, uplink=12.5 * MB),
+        replace(_USUAL, layers_mb=[10.74] * 40, sends=12.5 * MB, receives=12.5 * MB, uplink=12.5 * MB),
     ),
 }
 
 
+def fleet_rows(results: Results) -> Iterator[list[str]]:
+    """Yield the rows of the Markdown table: the heading, and then one for each case and size."""
+    yield from heading_rows(
+        "Fleet", "Nodes", "Seeds", "Copies", "Copies across zones", "Last node, s", "One node, s", "Without Rykte, s"
+    )
+    for name, case in CASES.items():
+        for index, (nodes, runs) in enumerate(runs_by_size(results, name).items()):
+            fleet = replace(case.fleet, nodes=nodes)
+            yield [
+                case.title if index == 0 else "",
+                f"{nodes:,}",
+                str(len(runs)),
+                format_range(runs, "copies", digits=2),
+                format_range(runs, "crossed", digits=2) if fleet.zones > 1 else "",
+                format_range(runs, "last_s", digits=1),
+                f"{fleet.alone_s:.1f}",
+                f"{fleet.without_s:,.0f}",
+            ]
+
+
+def runs_by_size(results: Results, case_name: str) -> dict[int, Runs]:
+    """Return the saved runs of a case by their number of nodes, beginning with the smallest."""
+    saved = results.get(case_name, {})
+    return {int(nodes): saved[nodes] for nodes in sorted(saved, key=int)}
+
+
+def heading_rows(*columns: str) -> list[list[str]]:
+    """Return the first two rows of a Markdown table."""
+    return [list(columns), ["---"] * len(columns)]
+
+
+def format_range(runs: Runs, figure: str, *, digits: int) -> str:
+    """Return the lowest and highest value of a figure, such as `1.00 to 1.04`, or one value if they look the same."""
+    values = [run[figure] for run in runs]
+    lowest = f"{min(values):.{digits}f}"
+    highest = f"{max(values):.{digits}f}"
+    return lowest if lowest == highest else f"{lowest} to {highest}"
+
+
 def with_table(page: str, name: str, rows: Iterable[Sequence[str]]) -> str:
     """Return the page with a new table between the two marks that have this name."""
-    begin, end = (f"<!-- {mark}: make bench NAME=fleet, {name} -->\n" for mark in ("begin", "end"))
-    before, after = page.partition(begin)[0], page.partition(end)[2]
-    return formatted("".join([before, begin, *(f"| {' | '.join(row)} |\n" for row in rows), end, after]))
+    begin_mark = f"<!-- begin: make bench NAME=fleet, {name} -->\n"
+    end_mark = f"<!-- end: make bench NAME=fleet, {name} -->\n"
+    text_before = page.partition(begin_mark)[0]
+    text_after = page.partition(end_mark)[2]
 
-
-def fleet_rows(results: Results) -> Iterator[list[str]]:
-    yield [
-        "Fleet",
-        "Nodes",
-        "Seeds",
-        "Copies",
-        "Copies across zones",
-        "Last node, s",
-        "One node, s",
-        "Without Rykte, s",
-    ]
-    yield ["---"] * 8
-    for case, (title, fleet) in CASES.items():
-        for row, (nodes, runs) in enumerate(sorted(results.get(case, {}).items(), key=lambda each: int(each[0]))):
-            crossed = range_of(runs, "crossed", 2) if fleet.zones > 1 else ""
-            figures = range_of(runs, "copies", 2), crossed, range_of(runs, "last_s", 1), f"{fleet.alone_s:.1f}"
-            without_s = replace(fleet, nodes=int(nodes)).without_s
-            yield ["" if row else title, f"{int(nodes):,}", str(len(runs)), *figures, f"{without_s:,.0f}"]
-
-
-def range_of(runs: Sequence[Mapping[str, float]], figure: str, digits: int) -> str:
-    values = [each[figure] for each in runs]
-    return " to ".join(dict.fromkeys(f"{value:.{digits}f}" for value in (min(values), max(values))))
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return formatted(text_before + begin_mark + table + end_mark + text_after)

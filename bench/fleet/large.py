@@ -1,50 +1,73 @@
-"""The fleets of thousands of nodes, and the table of their results."""
+"""The fleets of thousands of nodes, and the table of their results.
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+It takes too long to simulate so many whole nodes. So most cases simulate only a few hosts, the *stand-ins*, which
+together stand for all nodes. A cluster with more than 512 nodes is divided into *cells*. The *root* downloads the image
+from the registry, and a *gate* brings a layer into its zone or cell.
+"""
 
-from bench.fleet.cases import range_of
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from bench.fleet.cases import Runs, format_range, heading_rows
 from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.scenario import MB, Fault, Mishap
 
+
+@dataclass(frozen=True)
+class LargeCase:
+    title: str
+    fleet: Fleet
+    #: How often the case runs, each time with another seed.
+    seeds: int = 1
+
+
 _STAND_INS = 96
-_AT_ONCE = Fleet(5000, [80, 60, 40, 30, 25, 20, 15, 10, 8, 6, 4, 2], zones=3, stand_ins=_STAND_INS)
-#: These hosts begin first, so they are gates. Host 0 is the root, and stays.
+_AT_ONCE = Fleet(nodes=5000, layers_mb=[80, 60, 40, 30, 25, 20, 15, 10, 8, 6, 4, 2], zones=3, stand_ins=_STAND_INS)
+
+# In the case `losses`, these hosts begin first. So the first becomes the root, and the others become gates.
+_ROOT = 0
 _GATES = range(1, 5)
-_LOST = [Fault(Mishap.REBOOT, 2, 30, host) for host in (*_GATES, *range(10, _STAND_INS, 10))]
-#: Each case has a title, a fleet, and the number of its seeds.
+_EVERY_TENTH_HOST = range(10, _STAND_INS, 10)
+_REBOOTS = [Fault(Mishap.REBOOT, at_s=2, for_s=30, host=host) for host in (*_GATES, *_EVERY_TENTH_HOST)]
+
 LARGE = {
-    "at-once": ("All begin within 1 s", _AT_ONCE, 5),
-    "100-a-second": (
+    "at-once": LargeCase("All begin within 1 s", _AT_ONCE, seeds=5),
+    "100-a-second": LargeCase(
         "100 begin each second, and the registry sends 40 Mbit/s",
         replace(_AT_ONCE, spread_s=50, uplink=5 * MB),
-        5,
+        seeds=5,
     ),
-    "by-digest": ("All begin within 1 s, and pull by digest", replace(_AT_ONCE, by_tag=False), 1),
-    "one-holder": ("All begin within 1 s, and one node has the image", replace(_AT_ONCE, is_held=True), 1),
-    "losses": (
+    "by-digest": LargeCase("All begin within 1 s, and pull by digest", replace(_AT_ONCE, by_tag=False)),
+    "one-holder": LargeCase("All begin within 1 s, and one node has the image", replace(_AT_ONCE, is_held=True)),
+    "losses": LargeCase(
         "Gates and a tenth of the nodes vanish after 2 s",
-        replace(_AT_ONCE, first=[0, *_GATES], faults=_LOST),
-        2,
+        replace(_AT_ONCE, first=[_ROOT, *_GATES], faults=_REBOOTS),
+        seeds=2,
     ),
-    "undivided": ("All begin within 1 s, in the largest cluster without cells", replace(_AT_ONCE, nodes=512), 1),
-    "stand-ins": ("All begin within 1 s, and the image has five layers", Fleet(1000, zones=3, stand_ins=_STAND_INS), 1),
-    "whole-nodes": ("The same with whole nodes", Fleet(1000, zones=3), 1),
+    "undivided": LargeCase("All begin within 1 s, in the largest cluster without cells", replace(_AT_ONCE, nodes=512)),
+    # These two show whether stand-ins give the same figures as whole nodes.
+    "stand-ins": LargeCase(
+        "All begin within 1 s, and the image has five layers", Fleet(nodes=1000, zones=3, stand_ins=_STAND_INS)
+    ),
+    "whole-nodes": LargeCase("The same with whole nodes", Fleet(nodes=1000, zones=3)),
 }
 
 
-def large_rows(results: Mapping[str, Sequence[Mapping[str, float]]]) -> Iterator[list[str]]:
-    """Yield the table. `results` has the fields of a `Rollout` for each case and seed."""
-    yield ["Rollout", "Nodes", "Stand-ins", "Seeds", "Copies", "Copies across zones", "Longest pull, s", "One node, s"]
-    yield ["---"] * 8
-    for case, (title, fleet, _) in LARGE.items():
-        if runs := results.get(case):
-            figures = range_of(runs, "copies", 2), range_of(runs, "crossed", 2), range_of(runs, "last_fast_s", 1)
+def large_rows(results: Mapping[str, Runs]) -> Iterator[list[str]]:
+    """Yield the rows of the Markdown table. `results` has the fields of a `Rollout` for each case and seed."""
+    yield from heading_rows(
+        "Rollout", "Nodes", "Stand-ins", "Seeds", "Copies", "Copies across zones", "Longest pull, s", "One node, s"
+    )
+    for name, case in LARGE.items():
+        runs = results.get(name)
+        if runs:
             yield [
-                title,
-                f"{fleet.nodes:,}",
-                str(fleet.stand_ins or ""),
+                case.title,
+                f"{case.fleet.nodes:,}",
+                str(case.fleet.stand_ins or ""),
                 str(len(runs)),
-                *figures,
-                f"{fleet.alone_s:.1f}",
+                format_range(runs, "copies", digits=2),
+                format_range(runs, "crossed", digits=2),
+                format_range(runs, "last_fast_s", digits=1),
+                f"{case.fleet.alone_s:.1f}",
             ]

@@ -1,7 +1,10 @@
-"""Runs the fleet with slow links on real containerds, without and with zones, and then simulates it.
+"""Shows how near the simulation is to reality: runs a rollout on real containerds, and then simulates the same one.
 
-All nodes share this machine's CPUs, so faster links would only measure those. `idle` is the share of the CPU time that
-nothing used. Usage: python -m bench.fleet.real; needs root, `make setup` and 4 GB of memory.
+It uses the fleet with slow links, without and with zones. All nodes share this machine's CPUs, so faster links would
+only measure those. A line has the copies of the image that came from the registry, the copies that crossed a border
+between zones, and the seconds of the longest pull. `idle` is the share of the CPU time that nothing used.
+
+Usage: python -m bench.fleet.real; needs root, `make setup` and 4 GB of memory.
 """
 
 import argparse
@@ -10,7 +13,8 @@ from contextlib import closing
 from dataclasses import replace
 
 from bench.fleet.cases import CASES
-from bench.herd import Case, pull_all
+from bench.herd.cases import Case
+from bench.herd.measurement import measure_pulls
 from lab.nodes.containerd import RELEASES
 from lab.nodes.lab import Lab
 from lab.simulation.pulls import Simulator
@@ -18,32 +22,56 @@ from lab.simulation.pulls.fleet import Fleet
 
 #: On a small machine, more mirrors at once would miss the lab's time limit for a start.
 _STARTED_AT_ONCE = 6
-_MBIT = 125_000
+_BYTES_PER_MBIT = 125_000
 
 
-def _run_real(fleet: Fleet, rounds: int) -> None:
-    names = [f"n{number}" for number in range(fleet.nodes)]
-    case = Case(fleet.nodes, [fleet.layers_mb], uplink=int(fleet.uplink / _MBIT), links=int(fleet.sends / _MBIT))
-    with Lab(RELEASES["containerd-2.4"], names) as lab:
+def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
+    def start_s(node: int, _image: int) -> float:
+        """Spread the starts evenly. All are later than 0, so `Result.late_s` is the longest pull of all."""
+        return fleet.spread_s * (node + 1) / fleet.nodes
+
+    case = Case(
+        nodes=fleet.nodes,
+        images=[fleet.layers_mb],
+        uplink=int(fleet.uplink / _BYTES_PER_MBIT),
+        links=int(fleet.sends / _BYTES_PER_MBIT),
+    )
+    with Lab(RELEASES["containerd-2.4"], [f"n{number}" for number in range(fleet.nodes)]) as lab:
         lab.heal()
-        for number, node in enumerate(lab.nodes.values()):
-            node.rykte.options = ("--zone", f"zone{number % fleet.zones}") if fleet.zones > 1 else ()
-        for first in range(0, fleet.nodes, _STARTED_AT_ONCE):
-            lab.start_mirrors(*names[first : first + _STARTED_AT_ONCE])
-        pull_all(lab, replace(case, nodes=1))  # so that the mirrors know the registry's speed
+        _start_mirrors_in_zones(lab, fleet.zones)
+        measure_pulls(lab, replace(case, nodes=1))  # so that the mirrors know the registry's speed
+
         for _ in range(rounds):
-            before = _crossed_bytes(lab)
-            result = pull_all(lab, replace(case, start_s=lambda node, _: fleet.spread_s * (node + 1) / fleet.nodes))
-            _show("real", fleet, result.uplink, (_crossed_bytes(lab) - before) / fleet.size, result.late_s)
-            print(f"  idle {result.idle:.0%}, {result.failed} failed", flush=True)
+            crossed_before = _cross_zone_bytes(lab)
+            result = measure_pulls(lab, replace(case, start_s=start_s))
+            crossed = (_cross_zone_bytes(lab) - crossed_before) / fleet.size
+
+            _print_rollout("real", fleet, copies=result.copies, crossed=crossed, last_s=result.late_s)
+            print(f"  idle {result.idle_share:.0%}, {result.failures} failed", flush=True)
 
 
-def _crossed_bytes(lab: Lab) -> float:
+def _start_mirrors_in_zones(lab: Lab, zones: int) -> None:
+    for number, node in enumerate(lab.nodes.values()):
+        node.rykte.options = ("--zone", f"zone{number % zones}") if zones > 1 else ()
+
+    names = list(lab.nodes)
+    for first in range(0, len(names), _STARTED_AT_ONCE):
+        lab.start_mirrors(*names[first : first + _STARTED_AT_ONCE])
+
+
+def _cross_zone_bytes(lab: Lab) -> float:
     with ThreadPoolExecutor(len(lab.nodes)) as threads:  # each sample takes a second
         return sum(threads.map(lambda node: node.rykte.sample("rykte_cross_zone_bytes_total"), lab.nodes.values()))
 
 
-def _show(kind: str, fleet: Fleet, copies: float, crossed: float, last_s: float) -> None:
+def _simulate_rollouts(simulator: Simulator, fleet: Fleet, rounds: int) -> None:
+    for seed in range(rounds):
+        seeded_fleet = replace(fleet, seed=seed)
+        (rollout,) = seeded_fleet.measured(simulator.run(seeded_fleet.scenario()))
+        _print_rollout("simulated", fleet, copies=rollout.copies, crossed=rollout.crossed, last_s=rollout.last_s)
+
+
+def _print_rollout(kind: str, fleet: Fleet, *, copies: float, crossed: float, last_s: float) -> None:
     print(f"{kind}, zones={fleet.zones}: {copies=:.2f} {crossed=:.2f} {last_s=:.1f}", flush=True)
 
 
@@ -53,13 +81,13 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=24)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    fleets = [replace(CASES["slow"][1], nodes=options.nodes, zones=zones) for zones in (1, 3)]
+
+    fleets = [replace(CASES["slow"].fleet, nodes=options.nodes, zones=zones) for zones in (1, 3)]
     for fleet in fleets:
-        _run_real(fleet, options.rounds)
+        _run_real_rollouts(fleet, options.rounds)
     with closing(Simulator()) as simulator:
-        for fleet in (replace(each, seed=seed) for each in fleets for seed in range(options.rounds)):
-            (rollout,) = fleet.measured(simulator.run(fleet.scenario()))
-            _show("simulated", fleet, rollout.copies, rollout.crossed, rollout.last_s)
+        for fleet in fleets:
+            _simulate_rollouts(simulator, fleet, options.rounds)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,8 @@
 """Compares the membership engines on a small cluster: resource usage, and how fast changes are known.
 
+An engine tells a mirror who is in the cluster, and carries its broadcasts. `swim` is built into the mirror, and `serf`
+uses a Serf agent beside it.
+
 Method: three nodes (`rykte serve` with layout stores) run on loopback, first with `--engine swim`, then with `--engine
 serf` and a stock `serf agent` for each. `--agents` adds agents without a mirror.
 
@@ -7,12 +10,12 @@ serf` and a stock `serf agent` for each. `--agents` adds agents without a mirror
   agent is listed separately.
 * Change: the time from a new image in one node's layout until both other directories name a holder. The figures are the
   median and maximum of `--changes` images.
-* Leave and crash: the time from SIGTERM to a node, or from SIGKILL to all its processes, until the others no longer
+* Goodbye and crash: the time from SIGTERM to a node, or from SIGKILL to all its processes, until the others no longer
   list it as alive.
 
 A cluster of `--simulated` nodes (500) is too large for one machine, so its times come from the simulator. For `serf` it
 uses memberlist's timing, without the additional 1 to 3 s for which an agent delays events about members. `python -m
-bench.idle` measures the resource usage of one node in such a cluster.
+bench.overhead.idle` measures the resource usage of one node in such a cluster.
 
 Run it on an idle machine: `python -m bench.gossip.engines`.
 """
@@ -23,9 +26,11 @@ import signal
 import statistics
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
+from math import inf
 from pathlib import Path
 
 from bench.dataplane.measure import resident_megabytes
@@ -39,176 +44,242 @@ from lab.simulation.gossip.acquainted import acquaint
 from lab.simulation.gossip.simulate import Simulation
 
 _GOSSIP_PORT = 7946
-_DETECTION_S = 30.0
+_MEMBERSHIP_TIMEOUT_S = 30.0
+#: Simulates Serf agents: unlike `swim`, they send a new event only in the next gossip round.
+_SERF_SETTINGS = replace(LAN, eager_delay_s=inf)
+_SIMULATED_CHANGES = 10
+_CHANGE_BYTES = 280
 
 
-class Cluster:
-    """Three nodes with the same engine. A context manager that stops them all."""
+class RealCluster:
+    """Three nodes with the same engine, which run inside a `with` block.
 
-    def __init__(self, engine: str, folder: Path, others: int) -> None:
-        self.nodes = [LoopbackNode.make(number, folder, host=f"127.0.9.{number}") for number in (1, 2, 3)]
-        self.agents = [
-            SerfAgent(node.name, node.host, _GOSSIP_PORT, watched=False) for node in self.nodes if engine == "serf"
-        ]
-        self._others = [
-            SerfAgent(f"other-{n}", f"127.0.10.{n}", _GOSSIP_PORT, watched=False) for n in range(1, others + 1)
-        ]
-        self._stack = ExitStack()
-        for node in self.nodes:
+    Each `measure_…` method returns lines of the output. The last two end a node each, so call them last and in order.
+    """
+
+    def __init__(self, engine: str, folder: Path, further_agents: int) -> None:
+        self._nodes = [LoopbackNode.make(number, folder, host=f"127.0.9.{number}") for number in (1, 2, 3)]
+        self._own_agents: list[SerfAgent] = []
+        for node in self._nodes:
             write_layout(node.layout, {})
+            node.gossip_port = _GOSSIP_PORT
             node.options = ("--engine", engine)
             if engine == "serf":
                 node.options += ("--serf-rpc-addr", f"{node.host}:7373")
-            node.gossip_port = _GOSSIP_PORT
+                self._own_agents.append(SerfAgent(node.name, node.host, _GOSSIP_PORT, watched=False))
 
-    def __enter__(self) -> "Cluster":
-        for agent in self.agents:
-            self._stack.enter_context(agent)
-        for node in self.nodes:
-            self._stack.callback(node.stop)
-            node.start(None if node is self.nodes[0] else self.nodes[0])
-        names = {each.name for each in (*self.nodes, *self._others)}
-        for node in self.nodes:
+        self._further_agents = [
+            SerfAgent(f"other-{number}", f"127.0.10.{number}", _GOSSIP_PORT, watched=False)
+            for number in range(1, further_agents + 1)
+        ]
+        self._clean_up = ExitStack()
+
+    def __enter__(self) -> "RealCluster":
+        first = self._nodes[0]
+        for agent in self._own_agents:
+            self._clean_up.enter_context(agent)
+        for node in self._nodes:
+            self._clean_up.callback(node.stop)
+            node.start(seed=None if node is first else first)
+        for node in self._nodes:
             wait_for(f"{node.name} is ready", node.is_ready)
-        for agent in self._others:
-            self._stack.enter_context(agent)
-            agent.ask("join", f"{self.nodes[0].host}:{_GOSSIP_PORT}")
-        for node in self.nodes:
-            wait_for(f"{node.name} sees all", lambda node=node: node.nodes_alive() >= names, _DETECTION_S)
+
+        for agent in self._further_agents:
+            self._clean_up.enter_context(agent)
+            agent.ask("join", f"{first.host}:{_GOSSIP_PORT}")
+        for node in self._nodes:
+            wait_for(f"{node.name} sees all", partial(self._sees_all_members, node), _MEMBERSHIP_TIMEOUT_S)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stack.close()
+        self._clean_up.close()
 
-    def idle(self, seconds: int) -> Iterator[str]:
-        """Return the CPU time and memory of an idle node and of its agent."""
-        time.sleep(5)  # wait until the nodes have joined and compared their directories
-        kinds = {"mirror": [node.processes() for node in self.nodes]}
-        if self.agents:
-            kinds["agent"] = [(agent.pid,) for agent in self.agents]
-        before = {kind: [own_cpu_seconds(*pids) for pids in nodes] for kind, nodes in kinds.items()}
-        time.sleep(seconds)
-        for kind, nodes in kinds.items():
-            used_s = [own_cpu_seconds(*pids) - old for pids, old in zip(nodes, before[kind], strict=True)]
-            rate = statistics.median(used_s) * 60 / seconds
-            resident = statistics.median(sum(map(resident_megabytes, pids)) for pids in nodes)
-            yield f"{kind:<9} idle     {rate:.2f} CPU-s/min, {resident:.0f} MB resident"
-
-    def changes(self, count: int) -> str:
-        """Return the times until all nodes know new content."""
-        images, seconds = {}, []
-        first, *others = self.nodes
+    def measure_changes(self, count: int) -> str:
+        """Give the first node new images, and measure the time until both others know each."""
+        holder, *others = self._nodes
+        images = {}
+        times_s = []
         for number in range(count):
             name = f"registry.example/bench/change-{number}:v1"
             images[name] = build_image(layers=[f"{name} {time.time_ns()}".encode()])
-            write_layout(first.layout, images)
-            begun = time.monotonic()
-            for node in others:
-                wait_for(f"{node.name} knows {name}", lambda node=node, name=name: node.knows_holders(name))
-            seconds.append(time.monotonic() - begun)
-            time.sleep(0.5)
-        return f"change    known    {statistics.median(seconds):.2f} s median, {max(seconds):.2f} s largest of {count}"
+            write_layout(holder.layout, images)
 
-    def goodbye(self) -> str:
-        """Return the time until all nodes know that a node was stopped."""
-        last = self.nodes[-1]
-        begun = time.monotonic()
-        assert last.process is not None
-        last.process.terminate()
-        seconds = self._gone(last, self.nodes[:-1], begun)
-        last.stop()
+            began_at = time.monotonic()
+            for node in others:
+                wait_for(f"{node.name} knows {name}", partial(node.knows_holders, name))
+            times_s.append(time.monotonic() - began_at)
+            time.sleep(0.5)
+        return f"change    known    {statistics.median(times_s):.2f} s median, {max(times_s):.2f} s largest of {count}"
+
+    def measure_idle(self, seconds: int) -> Iterator[str]:
+        """Measure the CPU time and memory of an idle mirror, and of its agent. Each is the median of the nodes."""
+        time.sleep(5)  # wait until the nodes have joined and compared their directories
+        # For each program, the process ids on each node.
+        programs: dict[str, list[tuple[int, ...]]] = {"mirror": [node.processes() for node in self._nodes]}
+        if self._own_agents:
+            programs["agent"] = [(agent.pid,) for agent in self._own_agents]
+
+        cpu_before_s = {pids: own_cpu_seconds(*pids) for instances in programs.values() for pids in instances}
+        time.sleep(seconds)
+
+        for program, instances in programs.items():
+            cpu_s = statistics.median(own_cpu_seconds(*pids) - cpu_before_s[pids] for pids in instances)
+            resident_mb = statistics.median(sum(map(resident_megabytes, pids)) for pids in instances)
+            yield f"{program:<9} idle     {cpu_s * 60 / seconds:.2f} CPU-s/min, {resident_mb:.0f} MB resident"
+
+    def measure_goodbye(self) -> str:
+        """Stop the third node, and measure the time until both others know it."""
+        *observers, leaver = self._nodes
+        assert leaver.process is not None
+
+        began_at = time.monotonic()
+        leaver.process.terminate()
+        for observer in observers:
+            _wait_until_gone(leaver, observer=observer)
+        seconds = time.monotonic() - began_at
+
+        leaver.stop()
         return f"goodbye   known    {seconds:.2f} s"
 
-    def crash(self) -> str:
-        """Return the time until the first node knows that the second one and its agent were killed."""
-        first, second, _ = self.nodes
-        begun = time.monotonic()
-        for pid in second.processes():
+    def measure_crash(self) -> str:
+        """Kill the second node and its agent, and measure the time until the first node knows it."""
+        observer, victim, _ = self._nodes
+
+        began_at = time.monotonic()
+        for pid in victim.processes():
             os.kill(pid, signal.SIGKILL)
-        if self.agents:
-            self.agents[1].kill()
-        return f"crash     known    {self._gone(second, [first], begun):.2f} s"
+        if self._own_agents:
+            self._own_agents[1].kill()
+        _wait_until_gone(victim, observer=observer)
+        return f"crash     known    {time.monotonic() - began_at:.2f} s"
 
-    @staticmethod
-    def _gone(node: LoopbackNode, others: list[LoopbackNode], begun: float) -> float:
-        for other in others:
-            wait_for(f"{other.name} knows", lambda other=other: node.name not in other.nodes_alive(), _DETECTION_S)
-        return time.monotonic() - begun
-
-
-#: Simulates Serf agents: unlike `swim`, they send a new event only in the next gossip round.
-_STOCK = replace(LAN, eager_delay_s=float("inf"))
+    def _sees_all_members(self, node: LoopbackNode) -> bool:
+        names = {member.name for member in self._nodes} | {agent.name for agent in self._further_agents}
+        return names <= node.nodes_alive()
 
 
-class Watch:
-    """A listener that records when it first hears of each broadcast, suspicion, leave and failure."""
+def _wait_until_gone(node: LoopbackNode, *, observer: LoopbackNode) -> None:
+    wait_for(
+        f"{observer.name} knows that {node.name} is gone",
+        lambda: node.name not in observer.nodes_alive(),
+        _MEMBERSHIP_TIMEOUT_S,
+    )
+
+
+class EventRecorder:
+    """A membership's listener that records when it first hears of each broadcast, suspicion, leave and failure."""
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
-        self.heard: dict[str, float] = {}
+        #: By the event, such as `left n7`. That of a broadcast is its topic.
+        self.heard_at: dict[str, float] = {}
 
     def joined(self, member: Member) -> None:
         """Ignored."""
 
     def updated(self, member: Member) -> None:
         if member.state is MemberState.SUSPECT:
-            self._note(f"doubt {member.name}")
+            self._record(f"suspect {member.name}")
 
     def left(self, member: Member) -> None:
-        self._note(f"left {member.name}")
+        self._record(f"left {member.name}")
 
     def failed(self, member: Member) -> None:
-        self._note(f"failed {member.name}")
+        self._record(f"failed {member.name}")
 
     def received(self, topic: str, _payload: bytes) -> None:
-        self._note(topic)
+        self._record(topic)
 
     def lost(self) -> None:
         """Never called in a simulation."""
 
-    def _note(self, what: str) -> None:
-        self.heard.setdefault(what, self._simulation.now)
+    def _record(self, event: str) -> None:
+        self.heard_at.setdefault(event, self._simulation.now)
 
 
-def simulated(size: int, settings: Settings) -> Iterator[str]:
-    """Return the simulated times until half, 99 % and all of the other nodes know each event."""
-    simulation = Simulation(seed=1)
-    nodes = [simulation.node(f"n{number}", settings=settings) for number in range(size)]
-    watches = {node.name: Watch(simulation) for node in nodes}
-    for node in nodes:
-        node.start(watches[node.name])
-    acquaint(nodes)
-    simulation.run(10)
+class SimulatedCluster:
+    """Many nodes in virtual time. Each `measure_…` method returns lines of the output, as those of `RealCluster` do."""
 
-    def known(what: str, begun: float) -> tuple[float, float, float]:
-        times = sorted(watch.heard[what] - begun for watch in watches.values() if what in watch.heard)
-        times += [float("inf")] * (len(watches) - 1 - len(times))  # gossip can miss a node
-        return times[len(times) // 2], times[int(len(times) * 0.99) - 1], times[-1]
+    def __init__(self, size: int, settings: Settings) -> None:
+        self._simulation = Simulation(seed=1)
+        self._nodes = [self._simulation.node(f"n{number}", settings=settings) for number in range(size)]
+        #: Those of the nodes that still run, by name.
+        self._recorders = {node.name: EventRecorder(self._simulation) for node in self._nodes}
+        for node in self._nodes:
+            node.start(self._recorders[node.name])
+        acquaint(self._nodes)
+        self._simulation.run(10)
 
-    changes = []
-    for number in range(10):
-        begun = simulation.now
-        nodes[number % size].broadcast(f"change {number}", bytes(280))
-        simulation.run(3)
-        changes.append(known(f"change {number}", begun))
-    medians = (statistics.median(column) for column in zip(*changes, strict=True))
-    yield "change    known    " + _shares(medians)
-    leaver, victim, begun = nodes[-1], nodes[-2], simulation.now
-    del watches[leaver.name]
-    leaver.begin_leave(5.0, lambda _told: None)
-    simulation.run(5)
-    yield "goodbye   known    " + _shares(known(f"left {leaver.name}", begun))
-    leaver.stop()
-    del watches[victim.name]
-    begun = simulation.now
-    victim.stop()
-    simulation.run(60)
-    yield "crash     suspect  " + _shares(known(f"doubt {victim.name}", begun))
-    yield "crash     failed   " + _shares(known(f"failed {victim.name}", begun))
+    def measure_changes(self) -> str:
+        times_of_changes_s = []
+        for number in range(_SIMULATED_CHANGES):
+            topic = f"change {number}"
+            began_at = self._simulation.now
+            self._nodes[number % len(self._nodes)].broadcast(topic, bytes(_CHANGE_BYTES))
+            self._simulation.run(3)
+            times_of_changes_s.append(self._times_until_known_s(topic, since=began_at))
+
+        medians_s = [statistics.median(column) for column in zip(*times_of_changes_s, strict=True)]
+        return "change    known    " + _format_times(medians_s)
+
+    def measure_goodbye(self) -> str:
+        leaver = self._nodes[-1]
+        del self._recorders[leaver.name]
+
+        began_at = self._simulation.now
+        leaver.begin_leave(5.0, lambda _told: None)
+        self._simulation.run(5)
+        times_s = self._times_until_known_s(f"left {leaver.name}", since=began_at)
+
+        leaver.stop()
+        return "goodbye   known    " + _format_times(times_s)
+
+    def measure_crash(self) -> Iterator[str]:
+        victim = self._nodes[-2]
+        del self._recorders[victim.name]
+
+        began_at = self._simulation.now
+        victim.stop()
+        self._simulation.run(60)
+
+        for state in ("suspect", "failed"):
+            times_s = self._times_until_known_s(f"{state} {victim.name}", since=began_at)
+            yield f"crash     {state:9}" + _format_times(times_s)
+
+    def _times_until_known_s(self, event: str, *, since: float) -> tuple[float, float, float]:
+        """Return the seconds until half, 99 % and all of the other nodes have heard of an event."""
+        recorders = self._recorders.values()
+        times_s = sorted(recorder.heard_at[event] - since for recorder in recorders if event in recorder.heard_at)
+
+        # Gossip can miss a node. One missing node is allowed, for the sender of a broadcast.
+        missed_nodes = len(recorders) - 1 - len(times_s)
+        times_s += [inf] * missed_nodes
+        return times_s[len(times_s) // 2], times_s[int(len(times_s) * 0.99) - 1], times_s[-1]
 
 
-def _shares(seconds: Iterable[float]) -> str:
-    return ", ".join(f"{value:.2f} s {share}" for value, share in zip(seconds, ("50 %", "99 %", "all"), strict=True))
+def _format_times(times_s: Sequence[float]) -> str:
+    half_s, most_s, all_s = times_s
+    return f"{half_s:.2f} s 50 %, {most_s:.2f} s 99 %, {all_s:.2f} s all"
+
+
+def _print_simulated_figures(engine: str, settings: Settings, size: int) -> None:
+    print(f"--engine {engine}, {size} nodes, simulated:", flush=True)
+    cluster = SimulatedCluster(size, settings)
+    print(cluster.measure_changes(), flush=True)
+    print(cluster.measure_goodbye(), flush=True)
+    print(*cluster.measure_crash(), sep="\n", flush=True)
+
+
+def _print_real_figures(engine: str, options: argparse.Namespace) -> None:
+    print(f"--engine {engine}, 3 nodes and {options.agents} further agents:", flush=True)
+    with (
+        tempfile.TemporaryDirectory(prefix="rykte-bench-") as directory,
+        RealCluster(engine, Path(directory), further_agents=options.agents) as cluster,
+    ):
+        print(cluster.measure_changes(options.changes), flush=True)
+        print(*cluster.measure_idle(options.seconds), sep="\n", flush=True)
+        print(cluster.measure_goodbye(), flush=True)
+        print(cluster.measure_crash(), flush=True)
 
 
 def main() -> None:
@@ -219,20 +290,12 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=0)
     parser.add_argument("--simulated", type=int, default=500, help="nodes of the simulated cluster; 0 for none")
     options = parser.parse_args()
-    for engine, settings in (("swim", LAN), ("serf", _STOCK)) if options.simulated else ():
-        print(f"--engine {engine}, {options.simulated} nodes, simulated:", flush=True)
-        for line in simulated(options.simulated, settings):
-            print(line, flush=True)
-    for engine in ("swim", "serf"):
-        print(f"--engine {engine}, 3 nodes and {options.agents} further agents:", flush=True)
-        with (
-            tempfile.TemporaryDirectory(prefix="rykte-bench-") as directory,
-            Cluster(engine, Path(directory), options.agents) as cluster,
-        ):
-            print(cluster.changes(options.changes), flush=True)
-            for line in cluster.idle(options.seconds):
-                print(line, flush=True)
-            print(cluster.goodbye(), cluster.crash(), sep="\n", flush=True)
+
+    if options.simulated:
+        _print_simulated_figures("swim", LAN, size=options.simulated)
+        _print_simulated_figures("serf", _SERF_SETTINGS, size=options.simulated)
+    _print_real_figures("swim", options)
+    _print_real_figures("serf", options)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,12 @@
 """Counts the deltas that thousands of nodes broadcast when all of them pull one image.
 
-Method: each node is the product's `Announcer` on a virtual clock, with seed 1. It begins at a random time, and gets 15
-layers within 6 s, and then the tag. A *moved* tag also gives it a tombstone for the old digest.
+A node tells the others about new content in a broadcast, the *delta*, which has a *key* for each layer or tag. If each
+node announced everything at once, a rollout would flood the gossip. The product's `Announcer` decides what to announce
+when, given how many nodes hold a key already.
+
+Method: each node is an `Announcer` on a virtual clock, with seed 1. It begins at a random time, and gets 15 layers
+within 6 s, and then the tag. If the tag has *moved*, the node also announces a *tombstone*: a key which says that the
+tag no longer has its old digest there.
 
 The real gossip protocol is too slow to simulate for so many nodes. So a broadcast reaches a tenth of the nodes every
 20 ms, which is about as fast as `bench.gossip.cluster` measures, and none is lost. There is no anti-entropy. The bytes
@@ -29,6 +34,8 @@ _ONE_PULL_S = 6.0
 #: The nodes of a group receive a broadcast at the same time.
 _GROUPS = 10
 _GROUP_DELAY_S = 0.02
+#: The simulation runs this long after the rollout, for the deltas that nodes have delayed.
+_AFTERMATH_S = 10.0
 
 
 def main() -> None:
@@ -47,6 +54,8 @@ def main() -> None:
 
 
 class _Node:
+    """`holder_counts` says for each key how many nodes have announced it. `tick_at` is the node's next wake-up."""
+
     def __init__(self, number: int, holder_counts: Counter[int], rng: random.Random) -> None:
         own = OwnFilter(origin_of(f"n{number}"), first_epoch=1)
         self.announcer = Announcer(own, rng, now=0.0)
@@ -55,7 +64,7 @@ class _Node:
 
 
 class _Rollout:
-    """A cluster in which all nodes pull one image."""
+    """A cluster in which all nodes pull one image, with a queue of events in virtual time."""
 
     def __init__(self, size: int) -> None:
         self._rng = random.Random(1)
@@ -64,27 +73,29 @@ class _Rollout:
         self._deltas: list[Delta] = []
 
         self._now = 0.0
+        # A heap of the time, a number that keeps events of the same time in their order, and the action.
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._event_numbers = count()
 
     def run(self, duration_s: float, *, has_tag_moved: bool) -> list[Delta]:
-        """Let all nodes pull within this time. Returns their deltas, without refreshes."""
+        """Let all nodes pull within this time. Return their deltas, without the periodic signs of life."""
         layers = [self._rng.getrandbits(64) for _ in range(_LAYERS)]
-        tag, new_pair, old_pair = (self._rng.getrandbits(64) for _ in range(3))
+        # A tag has one key for its name alone, and one for its name with the digest that it points to.
+        tag, tag_with_new_digest, tag_with_old_digest = (self._rng.getrandbits(64) for _ in range(3))
+
         for node in self._nodes:
             begins_at = self._rng.uniform(0.0, duration_s - _ONE_PULL_S)
             for number, layer in enumerate(layers):
                 self._schedule(begins_at + _ONE_PULL_S * number / _LAYERS, partial(self._add_key, node, layer))
 
             ends_at = begins_at + _ONE_PULL_S
-            self._schedule(ends_at, partial(self._add_key, node, new_pair))
+            self._schedule(ends_at, partial(self._add_key, node, tag_with_new_digest))
             if has_tag_moved:
-                self._schedule(ends_at, partial(self._revoke_key, node, old_pair))
+                self._schedule(ends_at, partial(self._add_tombstone, node, tag_with_old_digest))
             else:
                 self._schedule(ends_at, partial(self._add_key, node, tag))
 
-        last_batch_at = duration_s + 10.0
-        while self._events and self._events[0][0] <= last_batch_at:
+        while self._events and self._events[0][0] <= duration_s + _AFTERMATH_S:
             self._now, _, action = heapq.heappop(self._events)
             action()
         return self._deltas
@@ -94,13 +105,13 @@ class _Rollout:
 
     def _add_key(self, node: _Node, key: int) -> None:
         node.announcer.add_key(key, node.holder_counts[key], len(self._nodes), self._now)
-        self._plan_tick(node)
+        self._schedule_next_tick(node)
 
-    def _revoke_key(self, node: _Node, key: int) -> None:
+    def _add_tombstone(self, node: _Node, key: int) -> None:
         node.announcer.add_tombstone(tombstone_of(key), len(self._nodes), self._now)
-        self._plan_tick(node)
+        self._schedule_next_tick(node)
 
-    def _plan_tick(self, node: _Node) -> None:
+    def _schedule_next_tick(self, node: _Node) -> None:
         deadline = node.announcer.next_deadline()
         if deadline < node.tick_at:
             node.tick_at = deadline
@@ -108,14 +119,16 @@ class _Rollout:
 
     def _tick(self, node: _Node) -> None:
         node.tick_at = inf
-        for delta in node.announcer.take_due(len(self._nodes), node.holder_counts.__getitem__, self._now):
+        count_holders = node.holder_counts.__getitem__
+        for delta in node.announcer.take_due(len(self._nodes), count_holders, self._now):
             if not delta.is_refresh:
                 self._broadcast(delta)
-        self._plan_tick(node)
+        self._schedule_next_tick(node)
 
     def _broadcast(self, delta: Delta) -> None:
         self._deltas.append(delta)
-        for turn, group in enumerate(self._rng.sample(range(_GROUPS), _GROUPS), 1):
+        groups_in_random_order = self._rng.sample(range(_GROUPS), _GROUPS)
+        for turn, group in enumerate(groups_in_random_order, start=1):
             self._schedule(self._now + turn * _GROUP_DELAY_S, partial(self._deliver, delta, group))
 
     def _deliver(self, delta: Delta, group: int) -> None:

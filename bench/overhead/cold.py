@@ -1,5 +1,8 @@
 """Measures how much longer the pull of a new image takes because the mirror asks whether other nodes pull it too.
 
+Nodes that pull the same new image are a *herd*, and share one download. Before a mirror downloads an image, it asks the
+image's *coordinator*, one of the members, who else does. `--no-herd` turns that off.
+
 Method: real containerds run in network namespaces. Two nodes pull images in turn, and one of them has the option
 `--no-herd`. After half of the pulls, they change roles. Each image is new, and has an index, a manifest, a config and
 three layers of 100 kB. The other nodes only run mirrors, and are the coordinators of most images. All figures are
@@ -12,7 +15,6 @@ import argparse
 import json
 import random
 import time
-from collections.abc import Iterator
 from itertools import count
 from statistics import median
 
@@ -25,7 +27,10 @@ _LAYER_BYTES = 100_000
 _COLUMNS = ("pull", "index", "manifest", "config", "layers")
 #: After this time, a mirror has no open connection to a coordinator.
 _IDLE_S = 5.0
-_numbers = count()
+_image_numbers = count()
+
+#: The times of one pull in ms, by column.
+PullTimes = dict[str, float]
 
 
 def main() -> None:
@@ -33,55 +38,83 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pairs", type=int, default=60)
     pairs = parser.parse_args().pairs
+
     with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3", "n4", "n5")) as lab:
         lab.heal()
-        nodes = lab.nodes["n1"], lab.nodes["n2"]
-        times: dict[str, list[dict[str, float]]] = {"herd": [], "off": []}
-        for with_herd, without in (nodes, nodes[::-1]):
-            with_herd.rykte.options, without.rykte.options = (), ("--no-herd",)
-            for node in nodes:
-                node.rykte.stop()
-            lab.start_mirrors()
-            for node in nodes:
-                pull(lab, node)  # the first requests of a mirror take longer
-            for _ in range(pairs // 2):
-                for name, node in random.sample([("herd", with_herd), ("off", without)], 2):
-                    times[name].append(pull(lab, node))
+        first, second = lab.nodes["n1"], lab.nodes["n2"]
+        pairs_of_pulls = _time_pairs(lab, pairs // 2, with_herd=first, without_herd=second)
+        pairs_of_pulls += _time_pairs(lab, pairs // 2, with_herd=second, without_herd=first)
+
+        # The node that is cut off is the coordinator of some of the next images, and never responds.
         time.sleep(_IDLE_S)
         lab.nodes["n5"].namespace.cut()
-        after_cut = sorted(pull(lab, with_herd)["pull"] for _ in range(20))
+        after_cut_ms = sorted(_time_pull(lab, second)["pull"] for _ in range(20))
+
     print(f"{'':10}" + "".join(f"{column:>10}" for column in _COLUMNS))
-    pairs_of_rows = list(zip(*times.values(), strict=True))
-    times["longer"] = [{column: on[column] - off[column] for column in _COLUMNS} for on, off in pairs_of_rows]
-    for name, rows in times.items():
-        print(f"{name:10}" + "".join(f"{median(row[column] for row in rows):10.1f}" for column in _COLUMNS))
-    print("the longest of 20 pulls after a coordinator's network was cut:", *(f"{ms:.0f}" for ms in after_cut[-3:]))
+    _print_medians("herd", [herd for herd, _ in pairs_of_pulls])
+    _print_medians("off", [off for _, off in pairs_of_pulls])
+    _print_medians("longer", [_difference(herd, off) for herd, off in pairs_of_pulls])
+    print("the longest of 20 pulls after a coordinator's network was cut:", *(f"{ms:.0f}" for ms in after_cut_ms[-3:]))
 
 
-def pull(lab: Lab, node: Node) -> dict[str, float]:
-    """Let a node pull a new image. Return the times by column, in ms."""
-    name = f"cold/{next(_numbers)}"
-    content = random.Random(name)
-    image = build_index(
-        {"linux/amd64": build_image([tar_layer({"data": content.randbytes(_LAYER_BYTES)}) for _ in range(3)])}
-    )
-    layout = lab.directory / name.replace("/", "-")
+def _time_pairs(lab: Lab, count: int, *, with_herd: Node, without_herd: Node) -> list[tuple[PullTimes, PullTimes]]:
+    """Restart the two mirrors in these roles. Return the times of pairs of pulls, with and without herds."""
+    nodes = [with_herd, without_herd]
+    with_herd.rykte.options = ()
+    without_herd.rykte.options = ("--no-herd",)
+    for node in nodes:
+        node.rykte.stop()
+    lab.start_mirrors()
+    for node in nodes:
+        _time_pull(lab, node)  # the first requests of a mirror take longer
+
+    pairs = []
+    for _ in range(count):
+        random.shuffle(nodes)
+        times = {}
+        for node in nodes:
+            times[node] = _time_pull(lab, node)
+        pairs.append((times[with_herd], times[without_herd]))
+    return pairs
+
+
+def _time_pull(lab: Lab, node: Node) -> PullTimes:
+    """Push a new image, and let the node pull it."""
+    repository = f"cold/{next(_image_numbers)}"
+    rng = random.Random(repository)
+    layers = [tar_layer({"data": rng.randbytes(_LAYER_BYTES)}) for _ in range(3)]
+    image = build_index({"linux/amd64": build_image(layers)})
+    layout = lab.directory / repository.replace("/", "-")
     write_layout(layout, {"v1": image})
-    lab.upstream.push_layout(layout, name, "v1")
-    pull_ms = node.pull(f"{name}:v1") * 1000
-    return {"pull": pull_ms, **dict.fromkeys(_COLUMNS[1:], 0.0), **dict(_waits(node, name, image))}
+    lab.upstream.push_layout(layout, repository, "v1")
+
+    pull_ms = node.pull(f"{repository}:v1") * 1000
+    return _response_times_from_log(node, repository, image) | {"pull": pull_ms}
 
 
-def _waits(node: Node, name: str, image: TestImage) -> Iterator[tuple[str, float]]:
-    """Yield each request's column in the table and its duration in ms. The slowest of a column comes last."""
+def _response_times_from_log(node: Node, repository: str, image: TestImage) -> PullTimes:
+    """Return how long the mirror has needed for the slowest request by digest of each column, or 0 without any."""
     columns = {str(image.digest): "index", str(image.manifest.digest): "manifest", str(image.config.digest): "config"}
-    waits = []
+    times = dict.fromkeys(_COLUMNS, 0.0)
     for line in node.rykte.process.tail(100).splitlines():
-        if name in line:
-            record = json.loads(line)
-            if record["event"] == "request" and "@" in record["key"]:
-                waits.append((columns.get(record["key"].partition("@")[2], "layers"), record["ms"]))
-    return iter(sorted(waits))
+        if repository not in line:
+            continue
+
+        record = json.loads(line)
+        if record["event"] == "request" and "@" in record["key"]:
+            digest = record["key"].partition("@")[2]
+            column = columns.get(digest, "layers")
+            times[column] = max(times[column], record["ms"])
+    return times
+
+
+def _difference(minuend: PullTimes, subtrahend: PullTimes) -> PullTimes:
+    return {column: minuend[column] - subtrahend[column] for column in _COLUMNS}
+
+
+def _print_medians(title: str, pulls: list[PullTimes]) -> None:
+    medians = [median(pull[column] for pull in pulls) for column in _COLUMNS]
+    print(f"{title:10}" + "".join(f"{ms:10.1f}" for ms in medians))
 
 
 if __name__ == "__main__":

@@ -17,7 +17,8 @@ monkey.patch_all()
 import argparse
 import tempfile
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.dataplane.measure import resident_megabytes
@@ -27,80 +28,113 @@ from lab.loopback.mirrors import LoopbackNode, wait_for
 from lab.loopback.serf_agent import SerfAgent
 from lab.process_stat import own_cpu_seconds
 
-_IMAGE_EVERY_S = 600.0
-_SETTLE_S = 20.0
+#: Each of the other members gets a new image at this interval.
+_NEW_IMAGE_INTERVAL_S = 600.0
+#: The node gets this long after its start, alone and in the cluster. The work of a start must not count as idle.
+_SETTLE_ALONE_S = 5
+_SETTLE_IN_CLUSTER_S = 20.0
+
+#: CPU seconds per minute, by the part of the node. The module's docstring explains the parts.
+CpuRates = dict[str, float]
 
 
-def thread_seconds(pid: int) -> dict[int, float]:
-    """Return the CPU seconds that each thread of a process has used so far."""
-    threads = Path(f"/proc/{pid}/task").iterdir()
-    return {int(each.name): int((each / "schedstat").read_text().split()[0]) / 1e9 for each in threads}
+def _cpu_s_by_thread(pid: int) -> dict[int, float]:
+    """Return the CPU seconds that each thread of a process has used so far, by the thread's id."""
+    cpu_s = {}
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        cpu_ns = int((thread / "schedstat").read_text().split()[0])
+        cpu_s[int(thread.name)] = cpu_ns / 1e9
+    return cpu_s
 
 
-def rates(
-    node: LoopbackNode, seconds: float, images: dict[str, TestImage] | None = None, agent: SerfAgent | None = None
-) -> dict[str, float]:
-    """Return the CPU seconds per minute of the node's parts, which the module's docstring explains. After half of the
-    time, the node's images are replaced by `images`.
-    """
+def _measure_cpu(
+    node: LoopbackNode, seconds: float, new_images: dict[str, TestImage] | None = None, agent: SerfAgent | None = None
+) -> CpuRates:
+    """Watch a running node for this long. After half of the time, replace its images by `new_images`, if given."""
     master, worker = node.processes()
-    agents = [agent.pid] if agent is not None else []
-    before, of_master, of_agent = thread_seconds(worker), own_cpu_seconds(master), own_cpu_seconds(*agents)
+    threads_before_s = _cpu_s_by_thread(worker)
+    master_before_s = own_cpu_seconds(master)
+    agent_before_s = own_cpu_seconds(agent.pid) if agent else 0.0
+
     time.sleep(seconds / 2)
-    if images is not None:
-        write_layout(node.layout, images)
+    if new_images is not None:
+        write_layout(node.layout, new_images)
     time.sleep(seconds / 2)
-    used = {tid: now - before.get(tid, 0.0) for tid, now in thread_seconds(worker).items()}
-    web = used.pop(worker)
-    gossip = max(used.values()) if agent is None else 0.0
-    others = sum(used.values()) - gossip + own_cpu_seconds(master) - of_master
-    parts = {"web hub": web, "gossip": gossip, "others": others, "process": web + gossip + others}
-    if agent is not None:
-        parts["agent"] = own_cpu_seconds(agent.pid) - of_agent
-    return {part: value * 60 / seconds for part, value in parts.items()}
+
+    threads_s = {
+        thread: cpu_s - threads_before_s.get(thread, 0.0) for thread, cpu_s in _cpu_s_by_thread(worker).items()
+    }
+    master_s = own_cpu_seconds(master) - master_before_s
+
+    # The web hub is the main thread, which has the id of the process. The busiest other thread is that of the gossip.
+    web_hub_s = threads_s.pop(worker)
+    gossip_s = 0.0 if agent else max(threads_s.values())
+    others_s = sum(threads_s.values()) - gossip_s + master_s
+
+    parts_s = {"web hub": web_hub_s, "gossip": gossip_s, "others": others_s, "process": web_hub_s + gossip_s + others_s}
+    if agent:
+        parts_s["agent"] = own_cpu_seconds(agent.pid) - agent_before_s
+    return {part: cpu_s * 60 / seconds for part, cpu_s in parts_s.items()}
 
 
-def show(title: str, parts: dict[str, float]) -> None:
-    print(f"{title:<22}" + "  ".join(f"{part} {value:.3f}" for part, value in parts.items()), flush=True)
+def _print_cpu(title: str, rates: CpuRates) -> None:
+    print(f"{title:<22}" + "  ".join(f"{part} {rate:.3f}" for part, rate in rates.items()), flush=True)
 
 
-def alone(node: LoopbackNode, seconds: float) -> dict[str, float]:
-    """Start a node without a cluster, and return its `rates`."""
+def _measure_alone(node: LoopbackNode, seconds: float) -> CpuRates:
     node.start()
     try:
         wait_for("the node is ready", node.is_ready)
-        time.sleep(5)
-        return rates(node, seconds)
+        time.sleep(_SETTLE_ALONE_S)
+        return _measure_cpu(node, seconds)
     finally:
         node.stop()
 
 
-def in_crowd(node: LoopbackNode, images: dict[str, TestImage], size: int, engine: str, seconds: float) -> None:
-    """Print the figures of the node in a cluster of `size` members."""
-    by_itself = alone(node, seconds / 3)
-    show("alone", by_itself)
-    crowd = Crowd(size - 1, node, _IMAGE_EVERY_S / (size - 1))
+@contextmanager
+def _idle_cluster(node: LoopbackNode, size: int, engine: str) -> Iterator[tuple[Crowd, SerfAgent | None]]:
+    """Run the node among simulated members. Yield those, and the node's Serf agent if it has one."""
+    other_members = size - 1
+    crowd = Crowd(other_members, node, new_image_interval_s=_NEW_IMAGE_INTERVAL_S / other_members)
     agent = SerfAgent("agent", node.host, node.gossip_port, watched=False) if engine == "serf" else None
     node.options = ("--bootstrap", "static", "--bootstrap-peers", crowd.seed)
+
     with ExitStack() as stack:
-        if agent is not None:
+        if agent:
             stack.enter_context(agent)
             node.options += ("--engine", "serf", "--serf-rpc-addr", f"{agent.host}:{agent.rpc_port}")
         stack.callback(node.stop)
         stack.callback(crowd.stop)
         crowd.start()
         node.start()
-        wait_for("the node sees all", lambda: node.is_ready() and len(node.nodes_alive()) == size, 60)
-        crowd.talk()
-        time.sleep(_SETTLE_S)  # the work after a join must not count as that of an idle node
-        packets, messages = crowd.packets, crowd.messages
-        among = rates(node, seconds, images, agent)
-        packets, messages = crowd.packets - packets, crowd.messages - messages
-        show(f"among {size}", among)
-        print(f"gossip + directory    {among['gossip'] + among['web hub'] - by_itself['web hub']:.3f}")
-        print(f"it was sent           {packets / seconds:.1f} packets a second, {messages / seconds:.1f} messages")
-        print(f"memory                {sum(map(resident_megabytes, node.processes())):.0f} MB", end="")
-        print(f", agent {resident_megabytes(agent.pid):.0f} MB" if agent is not None else "")
+        wait_for("the node sees all", lambda: node.is_ready() and len(node.nodes_alive()) == size, timeout_s=60)
+
+        crowd.start_traffic()
+        time.sleep(_SETTLE_IN_CLUSTER_S)
+        yield crowd, agent
+
+
+def _measure_and_print(
+    node: LoopbackNode, new_images: dict[str, TestImage], size: int, engine: str, seconds: float
+) -> None:
+    """Print the figures of the node alone, and then in a cluster of `size` members."""
+    alone = _measure_alone(node, seconds / 3)
+    _print_cpu("alone", alone)
+
+    with _idle_cluster(node, size, engine) as (crowd, agent):
+        packets_before = crowd.sent_packets
+        messages_before = crowd.sent_messages
+        in_cluster = _measure_cpu(node, seconds, new_images, agent)
+        packets_per_s = (crowd.sent_packets - packets_before) / seconds
+        messages_per_s = (crowd.sent_messages - messages_before) / seconds
+
+        _print_cpu(f"among {size}", in_cluster)
+        directory_rate = in_cluster["web hub"] - alone["web hub"]
+        print(f"gossip + directory    {in_cluster['gossip'] + directory_rate:.3f}")
+        print(f"it was sent           {packets_per_s:.1f} packets a second, {messages_per_s:.1f} messages")
+
+        agent_memory = f", agent {resident_megabytes(agent.pid):.0f} MB" if agent else ""
+        print(f"memory                {sum(map(resident_megabytes, node.processes())):.0f} MB{agent_memory}")
         for metric in ("rykte_directory_deltas_total", "rykte_directory_syncs_total", "rykte_directory_gaps_total"):
             print(f"{metric:<32}{node.sample(metric):.0f}")
 
@@ -113,14 +147,18 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=180)
     parser.add_argument("--engine", choices=("swim", "serf"), default="swim")
     options = parser.parse_args()
+
     with tempfile.TemporaryDirectory(prefix="rykte-bench-") as directory:
         node = LoopbackNode.make(1, Path(directory), host="127.76.0.1")
-        held = range(options.images)
-        images = {f"registry.example/bench/{number}:v1": build_image(layers=[b"layer %d" % number]) for number in held}
+        images = {
+            f"registry.example/bench/{number}:v1": build_image(layers=[b"layer %d" % number])
+            for number in range(options.images)
+        }
         write_layout(node.layout, images)
+
         print(f"CPU seconds per minute, --engine {options.engine}:", flush=True)
-        images["registry.example/bench/new:v1"] = build_image(layers=[b"new"])
-        in_crowd(node, images, options.size, options.engine, options.seconds)
+        with_one_more = images | {"registry.example/bench/new:v1": build_image(layers=[b"new"])}
+        _measure_and_print(node, with_one_more, options.size, options.engine, options.seconds)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,8 @@
-"""The mirrors that are compared. Each runs in the lab with the settings that its users get by default."""
+"""The *candidates*: the mirrors that are compared. Each runs in the lab with the default settings of its users.
+
+A candidate goes through `install`, `start`, the pulls, and `close`. All have the same four nodes, which pull. Some add
+hosts of their own for central parts, such as a cache. Dragonfly is in `dragonfly.py`.
+"""
 
 import re
 import time
@@ -19,9 +23,10 @@ from lab.waiting import wait_until
 
 NODES = ("n1", "n2", "n3", "n4")
 _PORT = 5000
+_START_TIMEOUT_S = 120
 #: Requests for a slice of a blob that is on its way wait for that download. Without slices, they would wait for the
 #: whole blob, and chunks would gain nothing. A tag is kept for a second, and during an outage.
-_NGINX = """\
+_NGINX_CONFIG = """\
 daemon off;
 master_process off;
 user root;
@@ -56,10 +61,10 @@ http {{
 """
 
 
-class NoMirror:
-    """containerd asks the registry. The other candidates are subclasses."""
+class Candidate:
+    """What all candidates share. By itself, it runs nothing, and containerd asks the registry."""
 
-    name = "No mirror"
+    name: str
     #: Whether all cases of a run share one lab, because the candidate takes long to start. Rykte needs a new lab for
     #: each case, since it would expect the registry's speed of the previous one.
     keeps_lab = False
@@ -67,23 +72,25 @@ class NoMirror:
     has_secure_registry = True
 
     def version(self) -> str:
+        """Return the program's name and version for the docs, or nothing if there is no program."""
         return ""
 
     def install(self, lab: Lab) -> None:
         """Configure the containerds, and fill `processes`. Starts nothing."""
         self.lab = lab
         self.nodes = [lab.nodes[name] for name in NODES]
+        #: The candidate's main process on each host that has one.
         self.processes: dict[Node, Process] = {}
         lab.without_mirrors(*NODES)
 
     def start(self) -> None:
         """Start all processes, and wait until they are ready."""
-        self._start(self.processes)
+        self._start_on(self.processes)
 
     def settle(self) -> None:
         """Wait for the work that a node's first pull from a registry causes, which a later rollout would not meet."""
 
-    def check(self) -> None:
+    def check_still_running(self) -> None:
         """Stop the benchmark if a process has ended. Pulls would go on without it, and give false figures."""
         for node in self.processes:
             for process in self.processes_on(node):
@@ -103,32 +110,38 @@ class NoMirror:
         """Return the directory for what the candidate stores on this host, besides containerd's content."""
         return self.lab.directory / node.name / "storage"
 
-    def _start(self, nodes: Collection[Node]) -> None:
+    def _start_on(self, nodes: Collection[Node]) -> None:
         for node in nodes:
             self.processes[node].start()
-        give_up = time.monotonic() + 120
+        give_up_at = time.monotonic() + _START_TIMEOUT_S
         for node in nodes:
             process = self.processes[node]
             while not self._is_ready(node):
-                if not process.is_running() or time.monotonic() > give_up:
+                if not process.is_running() or time.monotonic() > give_up_at:
                     raise SystemExit(f"{self.name} does not start. Its log ends with:\n{process.tail(10)}")
                 time.sleep(0.05)
 
-    def _write_hosts(self, address: str, option: str = "") -> None:
-        """Let each containerd ask this host before the registry."""
-        host = f'[host."http://{address}"]\ncapabilities = ["pull", "resolve"]\n{option}\n'
+    def _write_hosts_toml(self, address: str, extra_line: str = "") -> None:
+        """Let each containerd ask the mirror at this address before the registry."""
+        host = f'[host."http://{address}"]\ncapabilities = ["pull", "resolve"]\n{extra_line}\n'
         for node in self.nodes:
             (node.containerd.certs / NAME / "hosts.toml").write_text(f'server = "http://{NAME}"\n{host}')
 
     def _is_ready(self, node: Node) -> bool:
         raise NotImplementedError
 
-    def _process(self, node: Node, *command: str | Path) -> Process:
+    def _make_process(self, node: Node, *command: str | Path) -> Process:
         directory = self.lab.directory
         return Process(command, node.namespace, directory / "hosts", directory / node.name / "mirror.log")
 
 
-class Cache(NoMirror):
+class NoMirror(Candidate):
+    """containerd asks the registry."""
+
+    name = "No mirror"
+
+
+class Cache(Candidate):
     """nginx as a pull-through cache that merges requests, on a host of its own."""
 
     name = "Cache (nginx)"
@@ -141,15 +154,15 @@ class Cache(NoMirror):
         super().install(lab)
         host = lab.add_node("cache")
         config = lab.directory / "cache/nginx.conf"
-        config.write_text(_NGINX.format(storage=self.storage(host), port=_PORT, registry=NAME))
-        self.processes[host] = self._process(host, "nginx", "-c", config)
-        self._write_hosts(f"{host.namespace.address}:{_PORT}")
+        config.write_text(_NGINX_CONFIG.format(storage=self.storage(host), port=_PORT, registry=NAME))
+        self.processes[host] = self._make_process(host, "nginx", "-c", config)
+        self._write_hosts_toml(f"{host.namespace.address}:{_PORT}")
 
     def _is_ready(self, node: Node) -> bool:
-        return _responds(node.namespace, "/v2/")
+        return _responds_with_ok(node.namespace, "/v2/")
 
 
-class Rykte(NoMirror):
+class Rykte(Candidate):
     """Rykte from this checkout, with the two containers of its chart: the mirror and `watch-hosts`."""
 
     name = "Rykte"
@@ -170,9 +183,8 @@ class Rykte(NoMirror):
         self.lab.start_mirrors(*NODES)
         for node in self.nodes:
             for registry in NAME, SECURE_NAME:
-                wait_until(
-                    "hosts.toml is written", (node.containerd.certs / registry / "hosts.toml").exists, timeout_s=30
-                )
+                hosts_file = node.containerd.certs / registry / "hosts.toml"
+                wait_until(f"{hosts_file} is written", hosts_file.exists, timeout_s=30)
 
     def settle(self) -> None:
         wait_for_quiet_watches([node.rykte.watch_hosts.pid for node in self.nodes])
@@ -181,7 +193,7 @@ class Rykte(NoMirror):
         return [host.rykte.process, host.rykte.watch_hosts]
 
 
-class Spegel(NoMirror):
+class Spegel(Candidate):
     """Spegel as its chart 0.7 or 0.8 runs it. Arguments that have their default are left out."""
 
     name = "Spegel"
@@ -201,27 +213,37 @@ class Spegel(NoMirror):
         with (lab.directory / "hosts").open("a") as hosts:  # in place of the chart's headless Service
             hosts.writelines(f"{node.namespace.address} spegel.test\n" for node in self.nodes)
         for node in self.nodes:
-            containerd = node.containerd
-            certs = f"--containerd-registry-config-path={containerd.certs}"
-            # The chart mirrors all registries. The lab's registry must be named, because it has no TLS.
-            words = [
-                *("--mirrored-registries", f"http://{NAME}", f"https://{SECURE_NAME}"),
-                f"--mirror-targets=http://{node.namespace.address}:{_PORT}",
-            ]
-            run(str(self._binary), "configuration", certs, *words)
-            words = [f"--containerd-sock={containerd.socket}", f"--containerd-content-path={containerd.content}"]
-            words += ["--bootstrap-kind=dns", "--dns-bootstrap-domain=spegel.test"]
-            words += [f"--data-dir={self.storage(node)}"]
-            if "registry-config-path" in run(str(self._binary), "registry", "--help"):  # 0.7 refuses it
-                words.append(certs)
-            command = ["env", "GOMEMLIMIT=128MiB", self._binary, "registry", *words]
-            self.processes[node] = self._process(node, *command)
+            self._configure_containerd(node)
+            command = ["env", "GOMEMLIMIT=128MiB", str(self._binary), "registry", *self._registry_options(node)]
+            self.processes[node] = self._make_process(node, *command)
+
+    def _configure_containerd(self, node: Node) -> None:
+        """Write the hosts.toml files, as the chart's init container does."""
+        # The chart mirrors all registries. The lab's registry must be named, because it has no TLS.
+        registries = ["--mirrored-registries", f"http://{NAME}", f"https://{SECURE_NAME}"]
+        target = f"--mirror-targets=http://{node.namespace.address}:{_PORT}"
+        run(str(self._binary), "configuration", self._config_path_option(node), *registries, target)
+
+    def _registry_options(self, node: Node) -> list[str]:
+        options = [
+            f"--containerd-sock={node.containerd.socket}",
+            f"--containerd-content-path={node.containerd.content}",
+            "--bootstrap-kind=dns",
+            "--dns-bootstrap-domain=spegel.test",
+            f"--data-dir={self.storage(node)}",
+        ]
+        if "registry-config-path" in run(str(self._binary), "registry", "--help"):  # 0.7 refuses this option
+            options.append(self._config_path_option(node))
+        return options
+
+    def _config_path_option(self, node: Node) -> str:
+        return f"--containerd-registry-config-path={node.containerd.certs}"
 
     def _is_ready(self, node: Node) -> bool:
-        return _responds(node.namespace, "/readyz")
+        return _responds_with_ok(node.namespace, "/readyz")
 
 
-def _responds(namespace: Namespace, path: str) -> bool:
+def _responds_with_ok(namespace: Namespace, path: str) -> bool:
     try:
         return ask(namespace, _PORT, "GET", path, timeout_s=2).status == 200
     except OSError:

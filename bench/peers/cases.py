@@ -1,4 +1,4 @@
-"""The cases. Each has an image of its own, so that no candidate has anything from an earlier one.
+"""The cases of `bench.peers`. Each has an image of its own, so that no candidate has anything from an earlier case.
 
 The images are small and the links slow, so that the network decides, although all hosts share the machine's cores.
 """
@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median
 
-from bench.dataplane.measure import cpu_seconds, distinct_megabytes, tree
-from bench.peers.candidates import NODES, NoMirror
+from bench.dataplane.measure import cpu_seconds, distinct_megabytes, process_tree
+from bench.peers.candidates import NODES, Candidate
 from bench.peers.front import SECURE_NAME, secure_front
 from lab.nodes.containerd import Containerd, Release
 from lab.nodes.cri import Call
@@ -23,18 +23,25 @@ from lab.nodes.node import Node
 #: The figures of one measurement by name, and a `remark` if something went wrong.
 Result = dict[str, float | str]
 _TAG = "v1"
+#: The speed of the registry's link, and the round trip to it, in the cases that use `Trial.slow_registry`.
 _UPLINK_MBIT = 80
 _ROUND_TRIP_MS = 20
+#: The speed of each single connection to the registry, in the cases that limit it.
 _CONNECTION_MBIT = 32
 #: On much slower links, the timeouts of Dragonfly's chart would decide.
 _LINK_MBIT = 100
 #: A pull with a fault is stopped after this time, which is five times as long as one download from the registry.
-_FAULT_LIMIT_S = 30.0
+_FAULT_TIMEOUT_S = 30.0
 #: Mirrors get this time after a pull, to tell each other what they have.
-_SPREAD_S = 1.0
+_GOSSIP_DELAY_S = 1.0
 _UPDATE_ROUND_TRIP_MS = 30
 #: A run of `update` is the median of this many versions, because a single pull of less than a second varies too much.
 _UPDATES = 5
+#: nginx keeps a tag for this long.
+_CACHE_TAG_TTL_S = 1
+#: The registry has stopped sending if it sends no more than this in `_QUIET_INTERVAL_S`.
+_MAX_QUIET_BYTES = 100_000
+_QUIET_INTERVAL_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +53,10 @@ class Content:
     size: int
 
 
-class Stage:
-    """A running candidate, whose registry has the image."""
+class Trial:
+    """One case with one running candidate. Creating it pushes the case's image to the registry."""
 
-    def __init__(self, candidate: NoMirror, content: Content) -> None:
+    def __init__(self, candidate: Candidate, content: Content) -> None:
         self.upstream = candidate.lab.upstream
         self.candidate = candidate
         self.nodes = candidate.nodes
@@ -61,176 +68,206 @@ class Stage:
             self.upstream.push_layout(content.source, content.repository, _TAG)
 
     @contextmanager
-    def uplink(self) -> Iterator[None]:
+    def slow_registry(self) -> Iterator[None]:
         """Limit the registry's speed, and delay its packets."""
         self.upstream.namespace.slow_down(_UPLINK_MBIT)
         with self.upstream.far_away(_ROUND_TRIP_MS):
             yield
         self.upstream.namespace.full_speed()
 
-    def seed(self) -> None:
+    def give_first_node_the_image(self) -> None:
         """Let the first node pull the image, if there is a mirror that can profit from it."""
         if self.candidate.processes:
-            self.nodes[0].pull(self.image, 300)
-            time.sleep(_SPREAD_S)
+            self.nodes[0].pull(self.image, timeout_s=300)
+            time.sleep(_GOSSIP_DELAY_S)
 
-    def pull(self, nodes: Sequence[Node], limit_s: float = 600, fault: Callable[[], Node] | None = None) -> Result:
+    def pull(self, nodes: Sequence[Node], timeout_s: float = 600, fault: Callable[[], Node] | None = None) -> Result:
         """Let these nodes pull at the same time.
 
         `fault` is called when the registry has sent half a copy. It returns a host whose pull does not count.
         """
-        size = self.content.size
-        sent = self.upstream.namespace.sent_bytes()
-        cpu_s = self._cpu_s()
-        pulls = {node: node.start_pull(self.image, limit_s) for node in nodes}
-        lost = None
-        while fault and not lost and not all(pull.is_done() for pull in pulls.values()):
-            time.sleep(0.1)
-            if self.upstream.namespace.sent_bytes() - sent > size / 2:
-                lost = fault()
-        outcomes = [pull.outcome() for node, pull in pulls.items() if node is not lost]
-        if not lost:
-            self.candidate.check()
+        sent_before = self.upstream.namespace.sent_bytes()
+        cpu_before_s = self._candidate_cpu_s()
+        pulls = {node: node.start_pull(self.image, timeout_s) for node in nodes}
+
+        lost_host = None
+        if fault and self._wait_for_half_a_copy(list(pulls.values()), sent_before):
+            lost_host = fault()
+
+        outcomes = [pull.outcome() for node, pull in pulls.items() if node is not lost_host]
+        if not lost_host:
+            self.candidate.check_still_running()
+
         for outcome in outcomes:
             if not outcome.ok:
                 print(f"{self.candidate.name}: {outcome.status}: {outcome.message}", file=sys.stderr)
-                is_late = outcome.seconds >= limit_s - 0.5
-                return {"remark": f"not done after {limit_s:g} s" if is_late else "the pull fails"}
+                has_timed_out = outcome.seconds >= timeout_s - 0.5
+                return {"remark": f"not done after {timeout_s:g} s" if has_timed_out else "the pull fails"}
+
         result: Result = {"seconds": max(outcome.seconds for outcome in outcomes)}
         if self.candidate.processes and not fault:
-            result["cpu_s"] = self._cpu_s() - cpu_s
-        return result | {"copies": (self._registry_bytes() - sent) / size}
+            result["cpu_s"] = self._candidate_cpu_s() - cpu_before_s
+        result["copies"] = (self._registry_bytes_when_quiet() - sent_before) / self.content.size
+        return result
 
-    def _cpu_s(self) -> float:
-        processes = (each for host in self.candidate.processes for each in self.candidate.processes_on(host))
-        return sum(cpu_seconds(each.pid) for each in processes if each.is_running())
+    def _wait_for_half_a_copy(self, pulls: Sequence[Call], sent_before: int) -> bool:
+        """Wait until the registry has sent half of the image. Return False if all pulls end before that."""
+        while not all(pull.is_done() for pull in pulls):
+            time.sleep(0.1)
+            if self.upstream.namespace.sent_bytes() - sent_before > self.content.size / 2:
+                return True
+        return False
 
-    def _registry_bytes(self) -> int:
+    def _candidate_cpu_s(self) -> float:
+        processes = [process for host in self.candidate.processes for process in self.candidate.processes_on(host)]
+        return sum(cpu_seconds(process.pid) for process in processes if process.is_running())
+
+    def _registry_bytes_when_quiet(self) -> int:
         """Return the bytes that the registry has sent, when it has stopped. A cache may still download after a pull."""
-        before, now = -1_000_000, self.upstream.namespace.sent_bytes()
-        while now - before > 100_000:
-            time.sleep(0.2)
-            before, now = now, self.upstream.namespace.sent_bytes()
-        return now
+        sent = self.upstream.namespace.sent_bytes()
+        while True:
+            time.sleep(_QUIET_INTERVAL_S)
+            sent_before = sent
+            sent = self.upstream.namespace.sent_bytes()
+            if sent - sent_before <= _MAX_QUIET_BYTES:
+                return sent
 
 
-def _footprint(stage: Stage) -> Result:
-    candidate = stage.candidate
+def _measure_footprint(trial: Trial) -> Result:
+    """Return the memory and the extra disk after a pull: the mean of the nodes, and the sum of the central hosts."""
+    candidate = trial.candidate
     if not candidate.processes:
         return {}
-    if "remark" in (result := stage.pull(stage.nodes)):
-        return result
-    time.sleep(3)
-    result = {}
-    memory = {}
-    for host in candidate.processes:
-        memory[host] = distinct_megabytes(pid for each in candidate.processes_on(host) for pid in tree(each.pid))
-    disk = {host: sum(it.stat().st_size for it in candidate.storage(host).rglob("*")) / 1e6 for host in memory}
-    for name, by_host in ("memory_mb", memory), ("disk_mb", disk):
-        result[name] = mean(by_host.get(node, 0.0) for node in stage.nodes)
-        result[f"central_{name}"] = sum(value for host, value in by_host.items() if host not in stage.nodes)
+
+    pull_result = trial.pull(trial.nodes)
+    if "remark" in pull_result:
+        return pull_result
+
+    time.sleep(3)  # measure the candidate at rest
+    memory_mb = {host: _memory_mb(candidate, host) for host in candidate.processes}
+    disk_mb = {host: _disk_mb(candidate, host) for host in candidate.processes}
+
+    result: Result = {}
+    for name, by_host in ("memory_mb", memory_mb), ("disk_mb", disk_mb):
+        result[name] = mean(by_host.get(node, 0.0) for node in trial.nodes)
+        result[f"central_{name}"] = sum(value for host, value in by_host.items() if host not in trial.nodes)
     return result
 
 
-def _new(stage: Stage) -> Result:
-    with stage.uplink():
-        return stage.pull(stage.nodes)
+def _memory_mb(candidate: Candidate, host: Node) -> float:
+    return distinct_megabytes(pid for process in candidate.processes_on(host) for pid in process_tree(process.pid))
 
 
-def _links(stage: Stage) -> Result:
-    hosts = [each.namespace for each in (stage.upstream, *stage.candidate.lab.nodes.values())]
+def _disk_mb(candidate: Candidate, host: Node) -> float:
+    return sum(path.stat().st_size for path in candidate.storage(host).rglob("*")) / 1e6
+
+
+def _pull_from_slow_registry(trial: Trial) -> Result:
+    with trial.slow_registry():
+        return trial.pull(trial.nodes)
+
+
+def _pull_over_slow_links(trial: Trial) -> Result:
+    hosts = [trial.upstream.namespace, *(node.namespace for node in trial.candidate.lab.nodes.values())]
     for host in hosts:
         host.slow_down(_LINK_MBIT, both_ways=True, queue_ms=20)
-    result = stage.pull(stage.nodes)
+    result = trial.pull(trial.nodes)
     for host in hosts:
         host.full_speed()
     return result
 
 
-def _connections(stage: Stage) -> Result:
-    with stage.upstream.slow_connections(_CONNECTION_MBIT):
-        return stage.pull(stage.nodes)
+def _pull_over_slow_connections(trial: Trial) -> Result:
+    with trial.upstream.slow_connections(_CONNECTION_MBIT):
+        return trial.pull(trial.nodes)
 
 
-def _fast_registry(stage: Stage) -> Result:
-    return stage.pull(stage.nodes)
+def _pull_from_fast_registry(trial: Trial) -> Result:
+    return trial.pull(trial.nodes)
 
 
-def _held(stage: Stage) -> Result:
-    stage.seed()
-    with stage.uplink():
-        return stage.pull(stage.nodes[1:2])
+def _pull_held_image(trial: Trial) -> Result:
+    trial.give_first_node_the_image()
+    with trial.slow_registry():
+        return trial.pull([trial.nodes[1]])
 
 
-def _update(stage: Stage) -> Result:
+def _pull_updates(trial: Trial) -> Result:
     """Replace the image's last layer, and let two nodes pull the new version one after the other."""
-    assert isinstance(stage.content.source, Image)
-    *base, last = stage.content.source.layers
-    repository = stage.content.repository
-    for node in stage.nodes:
-        _pull_securely(node, stage.image)
-    stage.candidate.settle()
+    assert isinstance(trial.content.source, Image)
+    *base, last = trial.content.source.layers
+    repository = trial.content.repository
+    for node in trial.nodes:
+        _pull_securely(node, trial.image)
+    trial.candidate.settle()
 
     first_s = []
     further_s = []
-    with stage.upstream.far_away(_UPDATE_ROUND_TRIP_MS):
+    with trial.upstream.far_away(_UPDATE_ROUND_TRIP_MS):
         for number in range(_UPDATES):
             tag = f"update-{number}"
-            stage.upstream.push(Image((*base, Layer(tag, last.file_size))), repository, tag)
-            first_s.append(_pull_securely(stage.nodes[0], f"{repository}:{tag}"))
-            time.sleep(_SPREAD_S)
-            further_s.append(_pull_securely(stage.nodes[1], f"{repository}:{tag}"))
-    stage.candidate.check()
+            trial.upstream.push(Image((*base, Layer(tag, last.file_size))), repository, tag)
+            first_s.append(_pull_securely(trial.nodes[0], f"{repository}:{tag}"))
+            time.sleep(_GOSSIP_DELAY_S)
+            further_s.append(_pull_securely(trial.nodes[1], f"{repository}:{tag}"))
+    trial.candidate.check_still_running()
     return {"first_s": median(first_s), "further_s": median(further_s)}
 
 
 def _pull_securely(node: Node, image: str) -> float:
     """Pull from the registry with TLS and a login, and return the seconds."""
-    outcome = Call(node.containerd.socket, "PullImage", f"{SECURE_NAME}/{image}", 60).outcome()
+    outcome = Call(node.containerd.socket, "PullImage", f"{SECURE_NAME}/{image}", timeout_s=60).outcome()
     if not outcome.ok:
         raise SystemExit(f"{node.name} can't pull {image}: {outcome.status}: {outcome.message}")
     return outcome.seconds
 
 
-def _moved_tag(stage: Stage) -> Result:
-    stage.seed()
+def _pull_moved_tag(trial: Trial) -> Result:
+    trial.give_first_node_the_image()
     newer = Image.of("newer", 100_000)
-    stage.upstream.push(newer, stage.content.repository, _TAG)
-    time.sleep(1)  # the cache keeps a tag for that long
-    result = stage.pull(stage.nodes[1:2])
+    trial.upstream.push(newer, trial.content.repository, _TAG)
+    time.sleep(_CACHE_TAG_TTL_S)
+
+    puller = trial.nodes[1]
+    result = trial.pull([puller])
     if "remark" in result:
         return result
-    return {"remark": f"gets the {'new' if stage.nodes[1].points_to(stage.image) == newer.digest else 'old'} image"}
+    version = "new" if puller.points_to(trial.image) == newer.digest else "old"
+    return {"remark": f"gets the {version} image"}
 
 
-def _outage(stage: Stage) -> Result:
-    stage.seed()
-    with stage.candidate.lab.without_upstream():
-        time.sleep(1)  # as in `_moved_tag`
-        return stage.pull(stage.nodes[1:2], _FAULT_LIMIT_S)
+def _pull_during_outage(trial: Trial) -> Result:
+    trial.give_first_node_the_image()
+    with trial.candidate.lab.without_upstream():
+        time.sleep(_CACHE_TAG_TTL_S)
+        return trial.pull([trial.nodes[1]], _FAULT_TIMEOUT_S)
 
 
-def _downloader_lost(stage: Stage) -> Result:
-    before = stage.upstream.sent_on_connections()
+def _pull_and_lose_downloader(trial: Trial) -> Result:
+    before = trial.upstream.sent_on_connections()
 
     def lose_downloader() -> Node:
-        (((address, _), _),) = (stage.upstream.sent_on_connections() - before).most_common(1)
-        host = next(each for each in stage.candidate.lab.nodes.values() if each.namespace.address == address)
+        """Destroy the host of the connection on which the registry has sent most."""
+        bytes_by_connection = trial.upstream.sent_on_connections() - before
+        busiest_connection, _ = bytes_by_connection.most_common(1)[0]
+        address, _ = busiest_connection
+        host = next(node for node in trial.candidate.lab.nodes.values() if node.namespace.address == address)
+
         host.namespace.cut()
-        for process in host.containerd.process, *stage.candidate.processes_on(host):
+        for process in host.containerd.process, *trial.candidate.processes_on(host):
             process.kill()
         return host
 
-    with stage.uplink():
-        return stage.pull(stage.nodes, _FAULT_LIMIT_S, lose_downloader)
+    with trial.slow_registry():
+        return trial.pull(trial.nodes, _FAULT_TIMEOUT_S, fault=lose_downloader)
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """What is measured."""
+    """A situation that each candidate goes through. Its `title` and `figures` go into the table of the docs."""
 
     title: str
-    measure: Callable[[Stage], Result]
+    measure: Callable[[Trial], Result]
     #: The figures that the table shows.
     figures: Sequence[str] = ("seconds", "copies")
     #: The sizes of the image's layers. Without any, the image is Rykte's own.
@@ -240,72 +277,95 @@ class Case:
     #: Whether it pulls from the registry with TLS and a login.
     is_secure: bool = False
 
-    def suits(self, candidate: NoMirror) -> bool:
+    def suits(self, candidate: Candidate) -> bool:
         return candidate.has_secure_registry or not self.is_secure
 
 
 #: For a candidate that `keeps_lab`, the first case needs empty disks, and the last one destroys a host.
 CASES = {
     "footprint": Case(
-        "All nodes have pulled one image", _footprint, ("memory_mb", "central_memory_mb", "disk_mb", "central_disk_mb")
+        "All nodes have pulled one image",
+        _measure_footprint,
+        figures=("memory_mb", "central_memory_mb", "disk_mb", "central_disk_mb"),
     ),
-    "new": Case(f"The registry's link has {_UPLINK_MBIT} Mbit/s", _new),
-    "links": Case(f"Each host's link has {_LINK_MBIT} Mbit/s", _links),
-    "connections": Case(f"{_CONNECTION_MBIT} Mbit/s for each connection to the registry", _connections, layers_mb=[60]),
+    "new": Case(f"The registry's link has {_UPLINK_MBIT} Mbit/s", _pull_from_slow_registry),
+    "links": Case(f"Each host's link has {_LINK_MBIT} Mbit/s", _pull_over_slow_links),
+    "connections": Case(
+        f"{_CONNECTION_MBIT} Mbit/s for each connection to the registry", _pull_over_slow_connections, layers_mb=[60]
+    ),
     "chunks": Case(
-        "The same with parallel chunks in containerd", _connections, layers_mb=[60], configure=Containerd.use_chunks
+        "The same with parallel chunks in containerd",
+        _pull_over_slow_connections,
+        layers_mb=[60],
+        configure=Containerd.use_chunks,
     ),
     "cri-chunks": Case(
         "The same with chunks, but containerd discards layers",
-        _connections,
+        _pull_over_slow_connections,
         layers_mb=[60],
         configure=Containerd.discard_layers_and_use_chunks,
     ),
-    "fast-registry": Case("The registry has no limit", _fast_registry, layers_mb=()),
-    "held": Case("One node pulls what another has", _held, ("seconds", "cpu_s")),
-    "discards": Case("The same, but containerd discards layers", _held, configure=Containerd.discard_layers),
+    "fast-registry": Case("The registry has no limit", _pull_from_fast_registry, layers_mb=()),
+    "held": Case("One node pulls what another has", _pull_held_image, figures=("seconds", "cpu_s")),
+    "discards": Case("The same, but containerd discards layers", _pull_held_image, configure=Containerd.discard_layers),
     "update": Case(
         f"A new layer of 2 MB, from a registry {_UPDATE_ROUND_TRIP_MS} ms away with TLS and a login",
-        _update,
-        ("first_s", "further_s"),
+        _pull_updates,
+        figures=("first_s", "further_s"),
         layers_mb=(0.2, 0.2, 0.2, 0.2, 0.2, 2),
         is_secure=True,
     ),
-    "moved-tag": Case("A tag has moved, and another node has the old image", _moved_tag, (), [0.1]),
-    "outage": Case("The registry is down, and another node has the image", _outage, ("seconds",), [5]),
-    "downloader-lost": Case("The machine that downloads dies halfway", _downloader_lost, layers_mb=[60]),
+    "moved-tag": Case(
+        "A tag has moved, and another node has the old image", _pull_moved_tag, figures=(), layers_mb=[0.1]
+    ),
+    "outage": Case(
+        "The registry is down, and another node has the image", _pull_during_outage, figures=("seconds",), layers_mb=[5]
+    ),
+    "downloader-lost": Case("The machine that downloads dies halfway", _pull_and_lose_downloader, layers_mb=[60]),
 }
 
 
-def measure(candidate: NoMirror, contents: Mapping[str, Content], release: Release) -> Iterator[tuple[str, Result]]:
+def measure_candidate(
+    candidate: Candidate, contents: Mapping[str, Content], release: Release
+) -> Iterator[tuple[str, Result]]:
     """Run the named cases with their images, and yield each name with its result. A failed pull is a result too."""
-    suitable = [name for name in contents if CASES[name].suits(candidate)]
-    if not suitable:
-        return
+    suitable = {name: content for name, content in contents.items() if CASES[name].suits(candidate)}
+    if not candidate.keeps_lab:
+        for name, content in suitable.items():
+            yield from _measure_in_one_lab(candidate, {name: content}, release)
+    elif suitable:
+        yield from _measure_in_one_lab(candidate, suitable, release)
 
-    for names in [suitable] if candidate.keeps_lab else [[name] for name in suitable]:
-        is_secure = any(CASES[name].is_secure for name in names)
-        with Lab(release, NODES) as lab, closing(candidate), secure_front(lab) if is_secure else nullcontext():
-            lab.start_upstream()
-            candidate.install(lab)
-            for name in names:
-                with _containerds(candidate, CASES[name]):
-                    if name == names[0]:
-                        candidate.start()
-                    # In a real cluster, a rollout is not the first pull of a node.
-                    Stage(candidate, Content("earlier", Image.of(f"before-{name}", 1000), 1000)).pull(candidate.nodes)
-                    candidate.settle()
-                    yield name, CASES[name].measure(Stage(candidate, contents[name]))
+
+def _measure_in_one_lab(
+    candidate: Candidate, contents: Mapping[str, Content], release: Release
+) -> Iterator[tuple[str, Result]]:
+    is_secure = any(CASES[name].is_secure for name in contents)
+    with Lab(release, NODES) as lab, closing(candidate), secure_front(lab) if is_secure else nullcontext():
+        lab.start_upstream()
+        candidate.install(lab)
+
+        for index, (name, content) in enumerate(contents.items()):
+            with _running_containerds(candidate, CASES[name]):
+                if index == 0:
+                    candidate.start()
+
+                # In a real cluster, a rollout is not the first pull of a node.
+                tiny_image = Content("earlier", Image.of(f"before-{name}", 1000), size=1000)
+                Trial(candidate, tiny_image).pull(candidate.nodes)
+                candidate.settle()
+
+                yield name, CASES[name].measure(Trial(candidate, content))
 
 
 @contextmanager
-def _containerds(candidate: NoMirror, case: Case) -> Iterator[None]:
+def _running_containerds(candidate: Candidate, case: Case) -> Iterator[None]:
     """Run the containerds with the configuration of this case."""
-    defaults = {node.containerd: node.containerd.config.read_text() for node in candidate.nodes}
-    for containerd in defaults:
+    default_configs = {node.containerd: node.containerd.config.read_text() for node in candidate.nodes}
+    for containerd in default_configs:
         case.configure(containerd)
     candidate.lab.start_containerds(*NODES)
     yield
-    for containerd, text in defaults.items():
+    for containerd, text in default_configs.items():
         containerd.process.kill()
         containerd.config.write_text(text)

@@ -1,4 +1,8 @@
-"""Dragonfly as a candidate, with the settings and the replicas of its chart, but without a manager."""
+"""Dragonfly as a candidate, with the settings and the replicas of its chart, but without a manager.
+
+Dragonfly has three roles. A *client* on each node is containerd's mirror. The *seeds* are clients on hosts of their own
+that download from the registry. The *schedulers* tell each client where to get the pieces of a blob.
+"""
 
 import json
 import re
@@ -10,7 +14,7 @@ from typing import Any
 
 import yaml
 
-from bench.peers.candidates import NoMirror
+from bench.peers.candidates import Candidate
 from lab.nodes.command import run
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -25,7 +29,7 @@ _PROXY_PORT = 4001
 _SEED_INTERVAL_S = 30.0
 
 
-class Dragonfly(NoMirror):
+class Dragonfly(Candidate):
     """A client on each node, and a host for each scheduler and each seed."""
 
     name = "Dragonfly"
@@ -34,7 +38,7 @@ class Dragonfly(NoMirror):
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.resolve()
-        self._values = yaml.safe_load((directory / "values.yaml").read_text())
+        self._chart_values = yaml.safe_load((directory / "values.yaml").read_text())
 
     def version(self) -> str:
         found = re.search(r"[0-9]+\.[0-9.]+", run(str(self._directory / "dfdaemon"), "--version"))
@@ -42,18 +46,24 @@ class Dragonfly(NoMirror):
 
     def install(self, lab: Lab) -> None:
         super().install(lab)
-        self._schedulers = [lab.add_node(f"sched{number}") for number in range(self._values["scheduler"]["replicas"])]
-        seeds = [lab.add_node(f"seed{number}") for number in range(self._values["seedClient"]["replicas"])]
-        self.processes |= {node: self._scheduler(node) for node in self._schedulers}
-        self.processes |= {node: self._client(node, "seedClient") for node in seeds}
-        self.processes |= {node: self._client(node, "client") for node in self.nodes}
-        self._write_hosts(f"127.0.0.1:{_PROXY_PORT}", f'header.X-Dragonfly-Registry = "http://{NAME}"')
+        scheduler_count = self._chart_values["scheduler"]["replicas"]
+        seed_count = self._chart_values["seedClient"]["replicas"]
+        self._schedulers = [lab.add_node(f"sched{number}") for number in range(scheduler_count)]
+        seeds = [lab.add_node(f"seed{number}") for number in range(seed_count)]
+
+        self.processes |= {node: self._make_scheduler(node) for node in self._schedulers}
+        self.processes |= {node: self._make_client(node, "seedClient") for node in seeds}
+        self.processes |= {node: self._make_client(node, "client") for node in self.nodes}
+        self._write_hosts_toml(f"127.0.0.1:{_PROXY_PORT}", f'header.X-Dragonfly-Registry = "http://{NAME}"')
 
     def start(self) -> None:
-        self._start(self._schedulers)
-        began = time.monotonic()
+        self._start_on(self._schedulers)
+        schedulers_ready_at = time.monotonic()
         super().start()
-        time.sleep(_SEED_INTERVAL_S - (time.monotonic() - began) % _SEED_INTERVAL_S + 1)
+
+        # Wait until a second after the schedulers have next looked for seeds.
+        since_last_search_s = (time.monotonic() - schedulers_ready_at) % _SEED_INTERVAL_S
+        time.sleep(_SEED_INTERVAL_S - since_last_search_s + 1)
 
     def _is_ready(self, node: Node) -> bool:
         try:
@@ -62,29 +72,36 @@ class Dragonfly(NoMirror):
             return False
         return True
 
-    def _scheduler(self, node: Node) -> Process:
-        config = deepcopy(self._values["scheduler"]["config"])
+    def _make_scheduler(self, node: Node) -> Process:
+        config = deepcopy(self._chart_values["scheduler"]["config"])
         config.pop("seedPeer", None)
         config["server"] |= {"advertiseIP": node.namespace.address, "host": node.name}
         for name in "workHome", "logDir", "cacheDir", "pluginDir", "dataDir":
             config["server"][name] = str(self.storage(node))
-        return self._program(node, "scheduler", config)
+        return self._write_config_and_make_process(node, "scheduler", config)
 
-    def _client(self, node: Node, role: str) -> Process:
+    def _make_client(self, node: Node, role: str) -> Process:
+        """`role` is a section of the chart's values: `client` or `seedClient`."""
         home = self.lab.directory / node.name
-        config = deepcopy(self._values[role]["config"])
+        config = deepcopy(self._chart_values[role]["config"])
         config.pop("manager", None)
         config["host"] |= {"ip": node.namespace.address, "hostname": node.name}
         config["server"] |= {"pluginDir": str(home / "plugins"), "cacheDir": str(home / "cache")}
         config["storage"]["dir"] = str(self.storage(node))
         config["download"]["server"]["socketPath"] = str(home / "dfdaemon.sock")
         config["backend"]["enableHickoryDNS"] = False  # the lab has no name server
+
+        # Without a manager, a client reads the addresses of the schedulers from this file.
         addresses = [f"{each.namespace.address}:{_SCHEDULER_PORT}" for each in self._schedulers]
         (home / "dynconfig.yaml").write_text(json.dumps({"scheduler": {"addrs": addresses}}))
-        return self._program(node, "dfdaemon", config, "--console", "--log-level=info", f"--log-dir={home}/logs")
+        return self._write_config_and_make_process(
+            node, "dfdaemon", config, "--console", "--log-level=info", f"--log-dir={home}/logs"
+        )
 
-    def _program(self, node: Node, name: str, config: Mapping[str, Any], *options: str) -> Process:
+    def _write_config_and_make_process(
+        self, node: Node, name: str, config: Mapping[str, Any], *options: str
+    ) -> Process:
         home = self.lab.directory / node.name
         (home / "dragonfly.yaml").write_text(json.dumps(config))
         files = f"--config={home}/dragonfly.yaml", f"--dynconfig={home}/dynconfig.yaml"
-        return self._process(node, self._directory / name, *files, *options)
+        return self._make_process(node, self._directory / name, *files, *options)

@@ -16,7 +16,7 @@ from lab.waiting import wait_until
 
 SECURE_NAME = "secure.test"
 _STORAGE_NAME = "storage.test"
-_NGINX = """\
+_NGINX_CONFIG = """\
 daemon off;
 master_process off;
 user root;
@@ -68,15 +68,15 @@ def secure_front(lab: Lab) -> Iterator[None]:
         file.write(f"{lab.upstream.namespace.address} {SECURE_NAME} {_STORAGE_NAME}\n")
 
     certificate = home / "certificate.pem"
-    key = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", str(home / "key.pem")
-    names = "-subj", "/CN=lab", "-addext", f"subjectAltName=DNS:{SECURE_NAME},DNS:{_STORAGE_NAME}"
-    run("openssl", "req", "-x509", *key, *names, "-out", str(certificate))
+    key_options = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", str(home / "key.pem")
+    name_options = "-subj", "/CN=lab", "-addext", f"subjectAltName=DNS:{SECURE_NAME},DNS:{_STORAGE_NAME}"
+    run("openssl", "req", "-x509", *key_options, *name_options, "-out", str(certificate))
     for node in lab.nodes.values():
         process = node.containerd.process
         process.command = ["env", f"SSL_CERT_FILE={certificate}", *process.command]
 
     config = home / "nginx.conf"
-    config.write_text(_NGINX.format(home=home, registry=SECURE_NAME, storage=_STORAGE_NAME, port=PORT))
+    config.write_text(_NGINX_CONFIG.format(home=home, registry=SECURE_NAME, storage=_STORAGE_NAME, port=PORT))
     nginx = Process(["nginx", "-c", config], lab.upstream.namespace, hosts, home / "nginx.log")
     nginx.start()
     try:

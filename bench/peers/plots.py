@@ -9,12 +9,21 @@ import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from bench.peers.table import Record, remarks, sample, values
+from bench.peers.table import Record, describe_runs, figure_values, format_remarks
 
-_INK, _OURS, _OTHERS = "#757e89", "#2f81f7", "#9aa4af"
+_TEXT_COLOUR = "#757e89"
+_RYKTE_COLOUR = "#2f81f7"
+_OTHERS_COLOUR = "#9aa4af"
+_RANGE_COLOUR = "#d9730d"
+#: Settings of matplotlib.
 STYLE = {
-    **dict.fromkeys(("text.color", "axes.edgecolor", "axes.labelcolor", "ytick.color"), _INK),
-    **{f"axes.spines.{side}": False for side in ("top", "right", "bottom")},
+    "text.color": _TEXT_COLOUR,
+    "axes.edgecolor": _TEXT_COLOUR,
+    "axes.labelcolor": _TEXT_COLOUR,
+    "ytick.color": _TEXT_COLOUR,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.spines.bottom": False,
     "font.size": 11,
     "svg.hashsalt": "same file for the same results",
 }
@@ -25,32 +34,43 @@ _ROLLOUTS = ("new", "links", "connections", "chunks", "downloader-lost", "fast-r
 def draw(results: Mapping[str, Record], directory: Path) -> None:
     """Write the README's plot, which has a panel for each rollout. All panels have the same scale."""
     records = [results[case] for case in _ROLLOUTS if case in results]
-    times_s = [value for record in records for runs in record["runs"].values() for value in values(runs, "seconds")]
+    all_runs = [run for record in records for runs in record["runs"].values() for run in runs]
+    longest_s = max(figure_values(all_runs, "seconds"), default=1)
     rows = math.ceil(len(records) / 2)
+
     with matplotlib.rc_context(STYLE):
         figure = Figure(figsize=(9.5, 0.8 + 1.8 * rows), layout="constrained")
         for index, record in enumerate(records):
-            axes = figure.add_subplot(rows, 2, index + 1)
-            _bars(axes, record, max(times_s, default=1))
-            if index % 2 and list(record["runs"]) == list(records[index - 1]["runs"]):
-                axes.tick_params(labelleft=False)  # the left neighbour has the same names
-        runs = " or ".join(sorted({sample(record) for record in records}))
+            panel = figure.add_subplot(rows, 2, index + 1)
+            _draw_panel(panel, record, longest_s)
+
+            is_right_column = index % 2 == 1
+            if is_right_column and list(record["runs"]) == list(records[index - 1]["runs"]):
+                panel.tick_params(labelleft=False)  # the left neighbour shows the same candidates
+
+        runs = " or ".join(sorted({describe_runs(record) for record in records}))
         figure.suptitle("Four nodes pull a new image: time of the last node, and copies from the registry", fontsize=12)
         figure.supxlabel(f"Less is better. Bars are medians of {runs}, and lines show the range.", fontsize=9)
         figure.savefig(directory / "comparison.svg", transparent=True, metadata={"Date": None, "Creator": None})
 
 
-def _bars(axes: Axes, record: Record, longest_s: float) -> None:
+def _draw_panel(panel: Axes, record: Record, longest_s: float) -> None:
     """Draw a bar for the median of each candidate, and a line from its lowest to its highest value."""
-    for row, (name, runs) in enumerate(record["runs"].items()):
-        labels = remarks(runs)
-        if found := values(runs, "seconds"):
-            axes.barh(row, median(found), height=0.65, color=_OURS if name == "Rykte" else _OTHERS)
-            axes.plot([min(found), max(found)], [row, row], color="#d9730d", marker="|", linewidth=1.5)
-            labels.insert(0, f"{median(found):.1f} s, {median(values(runs, 'copies')):.1f} copies")
-        size = 10 if len(labels) == 1 else 7
-        axes.text(max(found, default=0) + longest_s / 40, row, "\n".join(labels), va="center", fontsize=size)
-    axes.set_title(f"{record['title']}\n({record['image']})", loc="left", fontsize=10, fontweight="bold")
-    axes.set(xlim=(0, 1.5 * longest_s), ylim=(len(record["runs"]) - 0.4, -0.6), xticks=[])
-    axes.set_yticks(range(len(record["runs"])), list(record["runs"]))
-    axes.tick_params(length=0)
+    for row, (candidate, runs) in enumerate(record["runs"].items()):
+        labels = format_remarks(runs)
+        times_s = figure_values(runs, "seconds")
+        if times_s:
+            colour = _RYKTE_COLOUR if candidate == "Rykte" else _OTHERS_COLOUR
+            panel.barh(row, median(times_s), height=0.65, color=colour)
+            panel.plot([min(times_s), max(times_s)], [row, row], color=_RANGE_COLOUR, marker="|", linewidth=1.5)
+            labels.insert(0, f"{median(times_s):.1f} s, {median(figure_values(runs, 'copies')):.1f} copies")
+
+        right_of_line = max(times_s, default=0) + longest_s / 40
+        panel.text(right_of_line, row, "\n".join(labels), va="center", fontsize=10 if len(labels) == 1 else 7)
+
+    candidates = list(record["runs"])
+    panel.set_title(f"{record['title']}\n({record['image']})", loc="left", fontsize=10, fontweight="bold")
+    # The x axis leaves room for the labels. The y axis points down, so that the first candidate is at the top.
+    panel.set(xlim=(0, 1.5 * longest_s), ylim=(len(candidates) - 0.4, -0.6), xticks=[])
+    panel.set_yticks(range(len(candidates)), candidates)
+    panel.tick_params(length=0)

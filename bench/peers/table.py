@@ -1,4 +1,4 @@
-"""Turns the results into the table of the comparison, with the conditions of the measurements. Pure.
+"""Turns the results into the table of the comparison, with the conditions of the measurements.
 
 The results have a record for each case. It has the `title`, the `image`, the names of the `figures` to show, the
 `conditions`, the share of the CPUs that was `busy` in the pauses of each run, and the `runs` of each candidate. If
@@ -6,14 +6,16 @@ Rykte's runs were repeated without the others, `rykte_alone` has their `conditio
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import mean, median
 from typing import Any
 
 from lab.docs.formatting import formatted
 
 Record = Mapping[str, Any]
+#: One candidate's results in one case: for each run its figures by name, and perhaps a `remark`.
 Runs = Sequence[Mapping[str, Any]]
+#: How the table names each figure.
 FIGURES = {
     "seconds": "seconds",
     "first_s": "seconds of the first node",
@@ -25,59 +27,94 @@ FIGURES = {
     "disk_mb": "MB of extra disk on each node",
     "central_disk_mb": "MB of disk of all central parts",
 }
-BEGIN, END = "<!-- `make bench NAME=peers` writes from here -->\n", "<!-- to here -->\n"
+#: The marks in the page, between which the table stands.
+BEGIN = "<!-- `make bench NAME=peers` writes from here -->\n"
+END = "<!-- to here -->\n"
 #: If other programs use more than this share of the CPUs, times say little.
 _MAX_BUSY = 0.3
 
 
-def number(value: float) -> str:
-    return f"{value:.{2 if value < 10 else 1 if value < 100 else 0}f}"
-
-
-def values(runs: Runs, figure: str) -> list[float]:
+def figure_values(runs: Runs, figure: str) -> list[float]:
     """Return the figure of each run that has it."""
     return [run[figure] for run in runs if figure in run]
 
 
-def remarks(runs: Runs) -> list[str]:
-    """Return the remarks of these runs. One that not all runs have says how many have it."""
+def format_remarks(runs: Runs) -> list[str]:
+    """Return the remarks of these runs. If only some runs have a remark, its text says how many."""
     counts = Counter(run["remark"] for run in runs if "remark" in run)
     return [text if count == len(runs) else f"{text} in {count} of {len(runs)} runs" for text, count in counts.items()]
 
 
-def sample(record: Record) -> str:
+def describe_runs(record: Record) -> str:
     """Return the number of runs, and a warning if the machine was busy."""
-    runs, busy = len(record["busy"]), mean(record["busy"])
-    warning = " on a busy machine, so the times say little" if busy > _MAX_BUSY else ""
-    return f"{runs} run{'s' * (runs > 1)}{warning}"
+    run_count = len(record["busy"])
+    text = f"{run_count} runs" if run_count > 1 else f"{run_count} run"
+    if mean(record["busy"]) > _MAX_BUSY:
+        text += " on a busy machine, so the times say little"
+    return text
 
 
 def with_table(page: str, results: Mapping[str, Record]) -> str:
-    """Return the page with the table of these results between its marks."""
-    names = list(dict.fromkeys(name for record in results.values() for name in record["runs"]))
-    rows = [["Case", "Figure", *names], ["---"] * (2 + len(names))]
-    conditions: dict[str, list[str]] = {}
+    """Return the page with the table of these results between its marks, and their conditions below the table."""
+    text_before = page[: page.index(BEGIN)]
+    text_after = page[page.index(END) :]
+    table_lines = [f"| {' | '.join(row)} |" for row in _table_rows(results)]
+    return formatted(text_before + "\n".join([BEGIN, *table_lines, "", *_condition_notes(results), "", text_after]))
+
+
+def _table_rows(results: Mapping[str, Record]) -> Iterator[list[str]]:
+    """Yield the heading, and a row for each figure of each case. Each candidate has a column."""
+    candidates = list(dict.fromkeys(name for record in results.values() for name in record["runs"]))
+    heading = ["Case", "Figure", *candidates]
+    yield heading
+    yield ["---"] * len(heading)
+
     for case, record in results.items():
-        note = f"{sample(record)}. {record['conditions']}"
-        if later := record.get("rykte_alone"):
-            note += (
-                f" Rykte's figures are from a later measurement of Rykte alone: {sample(later)}. {later['conditions']}"
-            )
-        conditions.setdefault(note, []).append(f"`{case}`")
+        # A case without figures still needs a row for its remarks.
         for index, figure in enumerate(record["figures"] or [""]):
-            cells = [_cell(record["runs"].get(name), figure, with_remarks=not index) for name in names]
-            title = f"`{case}`: {record['title']} ({record['image']})"
-            rows.append(["" if index else title, FIGURES.get(figure, ""), *cells])
-    lines = [f"| {' | '.join(row)} |" for row in rows]
-    notes = [f"- {', '.join(cases)}: {text}" for text, cases in conditions.items()]
-    return formatted(page[: page.index(BEGIN)] + "\n".join([BEGIN, *lines, "", *notes, "", page[page.index(END) :]]))
+            is_first_row = index == 0
+            title = f"`{case}`: {record['title']} ({record['image']})" if is_first_row else ""
+            cells = [_format_cell(record["runs"].get(name), figure, with_remarks=is_first_row) for name in candidates]
+            yield [title, FIGURES.get(figure, ""), *cells]
 
 
-def _cell(runs: Runs | None, figure: str, *, with_remarks: bool) -> str:
+def _condition_notes(results: Mapping[str, Record]) -> list[str]:
+    """Return the items of a Markdown list. Cases that were measured under the same conditions share an item."""
+    cases_by_note: dict[str, list[str]] = {}
+    for case, record in results.items():
+        note = f"{describe_runs(record)}. {record['conditions']}"
+        later = record.get("rykte_alone")
+        if later:
+            note += " Rykte's figures are from a later measurement of Rykte alone: "
+            note += f"{describe_runs(later)}. {later['conditions']}"
+        cases_by_note.setdefault(note, []).append(f"`{case}`")
+    return [f"- {', '.join(cases)}: {note}" for note, cases in cases_by_note.items()]
+
+
+def _format_cell(runs: Runs | None, figure: str, *, with_remarks: bool) -> str:
     if runs is None:
         return "not measured"
+
     parts = []
-    if found := values(runs, figure):
-        low, high = number(min(found)), number(max(found))
-        parts.append(number(median(found)) + (f" ({low} to {high})" if low != high else ""))
-    return "; ".join(parts + (remarks(runs) if with_remarks else [])) or "–"
+    values = figure_values(runs, figure)
+    if values:
+        parts.append(_format_median_and_range(values))
+    if with_remarks:
+        parts += format_remarks(runs)
+    return "; ".join(parts) or "–"
+
+
+def _format_median_and_range(values: Sequence[float]) -> str:
+    middle = _format_number(median(values))
+    lowest = _format_number(min(values))
+    highest = _format_number(max(values))
+    return middle if lowest == highest else f"{middle} ({lowest} to {highest})"
+
+
+def _format_number(value: float) -> str:
+    """Return about three digits, such as 1.23, 12.3 or 123."""
+    if value < 10:
+        return f"{value:.2f}"
+    if value < 100:
+        return f"{value:.1f}"
+    return f"{value:.0f}"

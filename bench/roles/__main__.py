@@ -1,12 +1,19 @@
 """Measures one real mirror in each role that it can have in a large cluster. The other members are simulated.
 
-The mirror has a key, and a real containerd with 60 images. Each other member has as many, and gets a new one every
-hour. The mirror joins them, and is then the coordinator of a layer, the aggregator and the only holder of a tag, for
-clients that all come within one second. It also collects the reports for `status --cluster`, `images --cluster` and the
-web UI. Each line has the mirror's CPU time in that role, and the peak of the pod's memory, in which `watch-hosts` is
-included and each page counts once. The last figure leaves out the pages of files, which the kernel can drop.
+In these roles, many nodes turn to one mirror at the same time:
 
-Lost clients are a result. The benchmark fails if a command prints nothing, or if the mirror refuses a request.
+  coordinator      tells each node that needs a new layer where to get it
+  aggregator       collects the nodes' reports on the speed of a registry
+  holder of a tag  tells the nodes which digest a tag has, while the registry is down
+
+The mirror has a key, and a real containerd with 60 images. Each other member has as many, and gets a new one every
+hour. The mirror joins them, and then takes each role for clients that all come within one second. It also collects the
+reports for `status --cluster`, `images --cluster` and the web UI. Each line has the mirror's CPU time in that role, and
+the peak of the pod's memory, in which `watch-hosts` is included and each page counts once. The last figure leaves out
+the pages of files, which the kernel can drop.
+
+A client is *lost* if it gives up the mirror, for example after a timeout. That is a result, and no failure. The
+benchmark fails if a command prints nothing, or if the mirror refuses a request.
 
 Run it: `make bench NAME=roles`.
 """
@@ -27,8 +34,8 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -41,196 +48,183 @@ from app.peers.probe import request_path
 from app.source import Kind
 from bench.dataplane.measure import cpu_seconds, distinct_megabytes
 from bench.overhead.crowd import Crowd
-from bench.roles.clients import Client, ClientLost, hurry_layer, report_rate, resolve_tag, share_layer
-from bench.roles.reports import HANDLERS, LAYERS, image_name
-from lab.images import build_image, write_archive
+from bench.roles.clients import (
+    Client,
+    ClientLost,
+    Script,
+    prepare_hurried_layer_messages,
+    prepare_layer_download,
+    prepare_rate_reports,
+    prepare_tag_request,
+)
+from bench.roles.pod import running_containerd, running_watch_hosts
+from bench.roles.reports import HANDLERS, image_name
 from lab.loopback.mirrors import LoopbackNode, wait_for
-from lab.programs import program
 
 _MB_PER_MIB = 2**20 / 1e6
 _HELD_IMAGES = 60
-_IMAGE_EVERY_S = 3600.0
+_NEW_IMAGE_INTERVAL_S = 3600.0
 #: The clients of a role come within this time.
 _ARRIVAL_S = 1.0
 #: The cost of a message is the median of this many rounds, each with the clients of a full cell.
 _COST_ROUNDS = 3
 _COST_CLIENTS = 256
 #: The web UI's requests for the cluster, and the seconds between two of them; see `clusterResource` in its `api.js`.
-_FEEDS = {"nodes": 2, "pulls": 1, "images": 5}
-
-#: Signs the requests of a client, and returns the function that sends them.
-Script = Callable[[Client], Callable[[], None]]
-
-
-@contextmanager
-def containerd(root: Path) -> Iterator[tuple[str, ...]]:
-    """Run a containerd that has the mirror's images, and yield the mirror's options for it."""
-    address = root / "containerd.sock"
-    config = root / "containerd.toml"
-    config.write_text(
-        f'version = 3\nroot = "{root}/root"\nstate = "{root}/state"\n'
-        'disabled_plugins = ["io.containerd.nri.v1.nri", "io.containerd.internal.v1.opt"]\n'
-        f'[grpc]\naddress = "{address}"\n'
-    )
-    images = {
-        image_name(number): build_image(b"%d %d" % (number, layer) for layer in range(LAYERS))
-        for number in range(_HELD_IMAGES)
-    }
-    with subprocess.Popen([program("containerd-2.4", "containerd"), "-c", config], stderr=subprocess.DEVNULL) as daemon:
-        try:
-            wait_for("containerd listens", address.exists)
-            ctr = [str(program("containerd-2.4", "ctr")), "-a", str(address), "-n", "k8s.io"]
-            command = [*ctr, "images", "import", "--local", "--no-unpack", "-"]
-            quiet = {"CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS": "true"}
-            subprocess.run(command, input=write_archive(images), stdout=subprocess.DEVNULL, env=quiet, check=True)
-            content = f"{root}/root/io.containerd.content.v1.content"
-            yield "--store", "containerd", "--containerd-socket", str(address), "--containerd-content-path", content
-        finally:
-            daemon.kill()
-
-
-@contextmanager
-def watch_hosts(root: Path, key_file: Path) -> Iterator[tuple[int, tuple[str, ...]]]:
-    """Run the second container of the chart's pod. Yield its process id, and the mirror's options for it."""
-    exchange = root / "exchange"
-    exchange.mkdir()
-    shared = "--certs-dir", str(root / "certs.d"), "--exchange-dir", str(exchange)
-    words = ["mirror", "add", "--watch", "--replace", "--registry", "_default", "--mirror", "http://127.0.0.1:7950"]
-    command = [sys.executable, "-m", "app", *words, "--key-file", str(key_file), *shared]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as watch:
-        try:
-            wait_for("hosts.toml is written", (root / "certs.d/_default/hosts.toml").exists)
-            yield watch.pid, shared
-        finally:
-            watch.kill()
+_WEB_UI_INTERVALS_S = {"nodes": 2, "pulls": 1, "images": 5}
 
 
 class Roles:
-    """Gives the mirror one role after another, and prints a line for each."""
+    """Gives the mirror one role after another. Each public method prints lines of the table."""
 
-    def __init__(self, node: LoopbackNode, crowd: Crowd, watch_pid: int) -> None:
+    def __init__(self, node: LoopbackNode, crowd: Crowd, watch_hosts_pid: int) -> None:
         self._node = node
-        self._watch_pid = watch_pid
+        self._watch_hosts_pid = watch_hosts_pid
         self._crowd = crowd
-        self._began_at = time.monotonic()
-        self._cpu_before_s = 0.0
+        # Each line of the table has the time and the CPU time since these.
+        self._line_began_at = time.monotonic()
+        self._cpu_before_line_s = 0.0
 
-    def join(self) -> None:
-        """Start the mirror, and wait until it has the filters of all members."""
-        others = len(self._crowd.puppets)
-        filters = partial(self._node.sample, "rykte_directory_filters ")
-        self._began_at = time.monotonic()
+    def measure_join(self) -> None:
+        """Start the mirror, and wait until its directory has the filters of all members."""
+        members = len(self._crowd.puppets)
+        count_filters = partial(self._node.sample, "rykte_directory_filters ")
+
+        self._line_began_at = time.monotonic()
         self._node.start()
-        wait_for("the mirror is ready", partial(_after_pause, self._node.is_ready))
-        ready = f"ready after {time.monotonic() - self._began_at:.1f} s with {filters():.0f} of {others} filters"
-        wait_for("the mirror has all filters", partial(_after_pause, lambda: filters() >= others))
-        self._show("join", ready)
+        _wait_with_pauses("the mirror is ready", self._node.is_ready)
+        ready_s = time.monotonic() - self._line_began_at
+        filters_when_ready = count_filters()
 
-    def costs(self) -> None:
+        _wait_with_pauses("the mirror has all filters", lambda: count_filters() >= members)
+        self._print_line("join", f"ready after {ready_s:.1f} s with {filters_when_ready:.0f} of {members} filters")
+
+    def measure_message_costs(self) -> None:
         """Measure the CPU time of a busy coordinator for a message, and what a new connection adds to it."""
-        clients = self._clients(_COST_CLIENTS)
-        self._message_ms(clients, reconnects=False)  # opens the connections
-        rounds = [
-            (self._message_ms(clients, reconnects=False), self._message_ms(clients, reconnects=True))
-            for _ in range(_COST_ROUNDS)
-        ]
+        clients = self._make_clients(_COST_CLIENTS)
+        self._cpu_ms_per_message(clients, reconnects=False)  # opens the connections
+
+        on_open_connection_ms = []
+        on_new_connection_ms = []
+        for _ in range(_COST_ROUNDS):
+            on_open_connection_ms.append(self._cpu_ms_per_message(clients, reconnects=False))
+            on_new_connection_ms.append(self._cpu_ms_per_message(clients, reconnects=True))
         for client in clients:
             client.close()
-        kept_ms, new_ms = map(median, zip(*rounds, strict=True))
-        result = f"a message on an open connection takes {kept_ms:.2f} ms, a new one adds {new_ms - kept_ms:.2f} ms"
-        self._show("costs of a coordinator", result)
 
-    def serve(self, count: int) -> None:
-        """Be the coordinator, the aggregator and a tag's holder for this many clients."""
-        tag = request_path(Kind.MANIFEST, parse_image_name(image_name(0)))
-        self._flood("coordinator", count, partial(share_layer, layer=Digest.of(os.urandom(8))))
-        self._flood("aggregator", count, report_rate)
-        self._flood("holder of a tag", count, partial(resolve_tag, path=tag))
+        message_ms = median(on_open_connection_ms)
+        connection_ms = median(on_new_connection_ms) - message_ms
+        result = f"a message on an open connection takes {message_ms:.2f} ms, a new one adds {connection_ms:.2f} ms"
+        self._print_line("costs of a coordinator", result)
 
-    def command(self, name: str) -> bool:
+    def measure_serving_roles(self, client_count: int) -> None:
+        """Make the mirror the coordinator, the aggregator and a tag's holder for this many clients."""
+        new_layer = Digest.of(os.urandom(8))
+        tag_path = request_path(Kind.MANIFEST, parse_image_name(image_name(0)))
+        self._measure_role("coordinator", client_count, partial(prepare_layer_download, layer=new_layer))
+        self._measure_role("aggregator", client_count, prepare_rate_reports)
+        self._measure_role("holder of a tag", client_count, partial(prepare_tag_request, path=tag_path))
+
+    def measure_cluster_command(self, name: str) -> bool:
         """Run a command for the whole cluster, and return whether it has printed a result."""
         command = [sys.executable, "-m", "app", name, "--cluster", "--api", self._node.metrics]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        lines = (done.stdout + done.stderr).splitlines()
-        self._show(f"{name} --cluster", f"{len(lines)} lines, the last: {lines[-1]}")
-        return bool(done.stdout)  # the exit code of `status` also counts findings, such as a missing hosts.toml
+        process = subprocess.run(command, capture_output=True, text=True, check=False)
+        lines = (process.stdout + process.stderr).splitlines()
+        self._print_line(f"{name} --cluster", f"{len(lines)} lines, the last: {lines[-1]}")
+        return bool(process.stdout)  # the exit code of `status` also counts findings, such as a missing hosts.toml
 
-    def web_ui(self, seconds: float) -> None:
-        """Poll all feeds of the web UI for this long."""
-        feeds = {path: gevent.spawn(self._poll, path, time.monotonic() + seconds) for path in _FEEDS}
-        self._show(
-            "web UI", "slowest responses: " + ", ".join(f"{path} {it.get():.1f} s" for path, it in feeds.items())
-        )
+    def measure_web_ui(self, seconds: float) -> None:
+        """Send the requests of an open web UI for this long."""
+        end_at = time.monotonic() + seconds
+        pollers = {path: gevent.spawn(self._poll_like_browser, path, end_at) for path in _WEB_UI_INTERVALS_S}
+        slowest = [f"{path} {poller.get():.1f} s" for path, poller in pollers.items()]
+        self._print_line("web UI", "slowest responses: " + ", ".join(slowest))
 
-    def _poll(self, path: str, end: float) -> float:
-        """Request a feed as the browser does, and return the seconds of the slowest response."""
+    def _poll_like_browser(self, path: str, end_at: float) -> float:
+        """Request a path of the API again and again. Return the seconds of the slowest response."""
         slowest_s = 0.0
-        while (began_at := time.monotonic()) < end:
+        while (began_at := time.monotonic()) < end_at:
             requests.get(f"{self._node.metrics}/api/v1/{path}?scope=cluster&wait=1", timeout=120).raise_for_status()
             took_s = time.monotonic() - began_at
             slowest_s = max(slowest_s, took_s)
-            time.sleep(max(0, min(max(_FEEDS[path] - took_s, took_s), end - time.monotonic())))
+
+            # The web UI keeps its interval, but pauses at least as long as the response took.
+            pause_s = max(_WEB_UI_INTERVALS_S[path] - took_s, took_s)
+            time.sleep(max(0, min(pause_s, end_at - time.monotonic())))
         return slowest_s
 
-    def _clients(self, count: int) -> list[Client]:
+    def _make_clients(self, count: int) -> list[Client]:
         mirror = (self._node.host, self._node.registry_port)
         return [Client(puppet, mirror, self._crowd.peers) for puppet in self._crowd.puppets[:count]]
 
-    def _message_ms(self, clients: list[Client], *, reconnects: bool) -> float:
-        layer = Digest.of(os.urandom(8))
-        runs = [hurry_layer(client, layer, reconnects=reconnects) for client in clients]
-        responses_before = sum(client.responses for client in clients)
-        cpu_before_s = self._cpu_s()
-        gevent.joinall([gevent.spawn(run) for run in runs], raise_error=True)
-        return 1000 * (self._cpu_s() - cpu_before_s) / (sum(client.responses for client in clients) - responses_before)
+    def _cpu_ms_per_message(self, clients: list[Client], *, reconnects: bool) -> float:
+        new_layer = Digest.of(os.urandom(8))
+        scripts = [prepare_hurried_layer_messages(client, new_layer, reconnects=reconnects) for client in clients]
 
-    def _flood(self, role: str, count: int, script: Script) -> None:
-        clients = self._clients(count)
-        runs = [script(client) for client in clients]
-        self._began_at = time.monotonic()
-        greenlets = [
-            gevent.spawn_later(_ARRIVAL_S * number / count, _outcome, client, run)
-            for number, (client, run) in enumerate(zip(clients, runs, strict=True))
-        ]
-        outcomes = Counter(each.get() for each in greenlets)
+        responses_before = sum(client.responses for client in clients)
+        cpu_before_s = self._mirror_cpu_s()
+        gevent.joinall([gevent.spawn(script) for script in scripts], raise_error=True)
+        cpu_s = self._mirror_cpu_s() - cpu_before_s
+        responses = sum(client.responses for client in clients) - responses_before
+        return 1000 * cpu_s / responses
+
+    def _measure_role(self, role: str, client_count: int, prepare: Callable[[Client], Script]) -> None:
+        clients = self._make_clients(client_count)
+        scripts = [prepare(client) for client in clients]
+
+        self._line_began_at = time.monotonic()
+        greenlets = []
+        for number, (client, script) in enumerate(zip(clients, scripts, strict=True)):
+            delay_s = _ARRIVAL_S * number / client_count
+            greenlets.append(gevent.spawn_later(delay_s, _run_script, client, script))
+        outcomes = Counter(greenlet.get() for greenlet in greenlets)
+
         for client in clients:  # only now, since a node keeps its connection after a response
             client.close()
         # The mirror may still work on the requests of lost clients, which must not delay those of the next role.
         requests.head(f"{self._node.registry}/v2/", headers={"Authorization": self._node.token}, timeout=60)
-        result = ", ".join(f"{number} {outcome}" for outcome, number in outcomes.most_common())
+
+        summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.most_common())
         responses = sum(client.responses for client in clients)
         slowest_s = max(client.longest_s for client in clients)
-        self._show(f"{role}, {count} clients", f"{result}; {responses} responses, the slowest in {slowest_s:.2f} s")
+        self._print_line(
+            f"{role}, {client_count} clients", f"{summary}; {responses} responses, the slowest in {slowest_s:.2f} s"
+        )
 
-    def _cpu_s(self) -> float:
-        return cpu_seconds(self._node.processes()[0])
+    def _mirror_cpu_s(self) -> float:
+        master, _worker = self._node.processes()
+        return cpu_seconds(master)  # includes its child
 
-    def _show(self, role: str, result: str) -> None:
+    def _print_line(self, role: str, result: str) -> None:
         """Print the figures since the previous line."""
-        cpu_s = self._cpu_s()
+        cpu_s = self._mirror_cpu_s()
         now = time.monotonic()
 
         # The kernel records a peak only for each process, so add what they have freed since then to the present pages.
-        pids = [*self._node.processes(), self._watch_pid]
+        pids = [*self._node.processes(), self._watch_hosts_pid]
         freed_mib = sum(map(_take_freed_mib, pids))
         peak_mib = freed_mib + distinct_megabytes(pids) / _MB_PER_MIB
         anonymous_mib = freed_mib + distinct_megabytes(pids, with_files=False) / _MB_PER_MIB
 
-        times = f"{now - self._began_at:8.1f}{cpu_s - self._cpu_before_s:7.1f}"
+        times = f"{now - self._line_began_at:8.1f}{cpu_s - self._cpu_before_line_s:7.1f}"
         print(f"{role:30}{times}{peak_mib:6.0f}{anonymous_mib:10.0f}  {result}", flush=True)
-        self._cpu_before_s = cpu_s
-        self._began_at = time.monotonic()
+        self._cpu_before_line_s = cpu_s
+        self._line_began_at = time.monotonic()
 
 
-def _after_pause(condition: Callable[[], bool]) -> bool:
-    """Check a condition after a pause, since the mirror would otherwise spend much of its time on these checks."""
-    time.sleep(0.2)
-    return condition()
+def _wait_with_pauses(what: str, condition: Callable[[], bool]) -> None:
+    """Wait for a condition, but check it rarely. The mirror would otherwise spend much of its time on the checks."""
+
+    def check_after_pause() -> bool:
+        time.sleep(0.2)
+        return condition()
+
+    wait_for(what, check_after_pause)
 
 
-def _outcome(client: Client, run: Callable[[], None]) -> str:
+def _run_script(client: Client, script: Script) -> str:
+    """Return the client's outcome, in the words of the table."""
     try:
-        run()
+        script()
     except ClientLost as error:
         client.close()
         return f"lost ({error})"
@@ -240,29 +234,33 @@ def _outcome(client: Client, run: Callable[[], None]) -> str:
 def _take_freed_mib(pid: int) -> float:
     """Return how far a process's resident memory is below its peak since the previous call."""
     peak_kib, present_kib = re.findall(r"Vm(?:HWM|RSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
-    Path(f"/proc/{pid}/clear_refs").write_text("5")
+    Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak; see proc_pid_clear_refs(5)
     return (int(peak_kib) - int(present_kib)) / 1024
 
 
-def measure(node: LoopbackNode, crowd: Crowd, watch_pid: int, counts: list[int], seconds: float) -> bool:
-    """Print the figures of all roles, and return whether the commands have succeeded."""
-    print(f"{f'{len(crowd.puppets) + 1} members':30}{'seconds':>8}{'CPU s':>7}{'MiB':>6}{'no files':>10}")
-    roles = Roles(node, crowd, watch_pid)
-    roles.join()
-    crowd.talk()
-    roles.costs()
+def _measure_all_roles(
+    node: LoopbackNode, crowd: Crowd, watch_hosts_pid: int, client_counts: list[int], web_ui_s: float
+) -> bool:
+    """Print the table, and return whether the commands have succeeded."""
+    title = f"{len(crowd.puppets) + 1} members"
+    print(f"{title:30}{'seconds':>8}{'CPU s':>7}{'MiB':>6}{'no files':>10}")
+    roles = Roles(node, crowd, watch_hosts_pid)
+    roles.measure_join()
+    crowd.start_traffic()
+    roles.measure_message_costs()
+
     # The larger numbers come last, because a mirror keeps much of the memory that an overload has taken.
-    fewest, *more = sorted({min(count, len(crowd.puppets)) for count in counts})
-    roles.serve(fewest)
-    succeeded = [roles.command(name) for name in ("status", "images")]
-    roles.web_ui(seconds)
-    for count in more:
-        roles.serve(count)
-    return all(succeeded)
+    smallest_count, *larger_counts = sorted({min(count, len(crowd.puppets)) for count in client_counts})
+    roles.measure_serving_roles(smallest_count)
+    has_status = roles.measure_cluster_command("status")
+    has_images = roles.measure_cluster_command("images")
+    roles.measure_web_ui(web_ui_s)
+    for count in larger_counts:
+        roles.measure_serving_roles(count)
+    return has_status and has_images
 
 
-def main() -> str | None:
-    """Run the benchmark. Return what has failed, or None."""
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.roles", description=__doc__.partition("\n")[0])
     parser.add_argument("--members", type=int, default=5000, help="size of the cluster (default: 5000)")
     parser.add_argument(
@@ -276,7 +274,15 @@ def main() -> str | None:
     options = parser.parse_args()
     if min(options.members - 1, *options.clients) < 1:
         parser.error(f"--members {options.members} must be at least 2, and --clients {options.clients} at least 1")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    return options
+
+
+def main() -> str | None:
+    """Run the benchmark. Return what has failed, or None."""
+    options = _parse_options()
+    _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))  # each client has a socket
+
     with ExitStack() as stack:
         # In memory, because containerd syncs each of the many blobs to the disk, which can take half a minute.
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rykte-bench-", dir="/dev/shm")))
@@ -284,16 +290,21 @@ def main() -> str | None:
         node.key_file = root / "key"
         node.key_file.touch(0o600)
         node.key_file.write_bytes(base64.b64encode(os.urandom(32)))
-        crowd = Crowd(options.members - 1, node, _IMAGE_EVERY_S / options.members, _HELD_IMAGES)
+
+        new_image_interval_s = _NEW_IMAGE_INTERVAL_S / options.members
+        crowd = Crowd(options.members - 1, node, new_image_interval_s=new_image_interval_s, images_each=_HELD_IMAGES)
         crowd.handlers.update(HANDLERS)
         stack.callback(crowd.stop)
         crowd.start()
-        store = stack.enter_context(containerd(root))
-        watch_pid, hosts = stack.enter_context(watch_hosts(root, node.key_file))
-        node.options = (*store, *hosts, "--zone", "zone-0", "--bootstrap", "static", "--bootstrap-peers", crowd.seed)
+
+        store_options = stack.enter_context(running_containerd(root, _HELD_IMAGES))
+        watch_hosts_pid, hosts_options = stack.enter_context(running_watch_hosts(root, node.key_file))
+        bootstrap_options = "--bootstrap", "static", "--bootstrap-peers", crowd.seed
+        node.options = (*store_options, *hosts_options, "--zone", "zone-0", *bootstrap_options)
         stack.callback(node.stop)
+
         gc.disable()  # a collection would stop all clients for a moment, and their requests would then come in a burst
-        has_passed = measure(node, crowd, watch_pid, options.clients, options.seconds)
+        has_passed = _measure_all_roles(node, crowd, watch_hosts_pid, options.clients, web_ui_s=options.seconds)
         node.kill()  # an orderly end would only take time
     return None if has_passed else "a command has printed no result"
 

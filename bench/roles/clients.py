@@ -3,6 +3,9 @@
 They must be much cheaper than the mirror, or they would measure themselves. So their requests are signed in advance,
 and they use plain non-blocking sockets instead of `Peers`. A client ends at its first failure, where a node would turn
 to another mirror or to the registry.
+
+Each `prepare_…` function signs the requests of one client for one role of the mirror, and returns the `Script` that
+sends them. A *long poll* is a request that the mirror may hold back until it has news.
 """
 
 import time
@@ -39,6 +42,9 @@ _LAYER_INTERVALS = 2
 #: A node reports to the aggregator for this long.
 _PULL_S = 5.0
 
+#: Sends the prepared requests of a client. Raises `ClientLost`.
+Script = Callable[[], None]
+
 
 class ClientLost(Exception):
     """The client gives up the mirror. The text says why, in a few words."""
@@ -72,19 +78,27 @@ class Client:
     def sign_for_coordinator(self, message: PeerMessage) -> bytes:
         return self.sign("POST", f"{PREFIX}/{type(message).__name__}", message.to_json())
 
-    def send(self, request: bytes, timeout_s: float, long_poll_s: float = 0.0, connect_s: float | None = None) -> bytes:
-        """Return the body of the response. `connect_s` replaces that of `Peers`. Raises `ClientLost`."""
+    def send(
+        self, request: bytes, timeout_s: float, *, long_poll_s: float = 0.0, connect_timeout_s: float | None = None
+    ) -> bytes:
+        """Return the body of the response. `connect_timeout_s` replaces that of `Peers`. Raises `ClientLost`."""
         began_at = time.monotonic()
-        if began_at - self._idle_since > (MAX_IDLE_BEFORE_LONG_POLL_S if long_poll_s else self._peers.max_idle_s):
-            self.close()
-        body = None
         deadline = began_at + long_poll_s + timeout_s
+
+        max_idle_s = MAX_IDLE_BEFORE_LONG_POLL_S if long_poll_s else self._peers.max_idle_s
+        if began_at - self._idle_since > max_idle_s:
+            self.close()
+
+        # Like `Peers`, try the kept connection first, and replace it if the mirror has closed it.
+        body = None
         if self._socket is not None:
             body = _exchange(self._socket, request, deadline)
-        if body is None:  # like `Peers`, replace a kept connection that the mirror has closed
-            body = _exchange(self._connect(connect_s or self._peers.connect_timeout_s), request, deadline)
+        if body is None:
+            new_connection = self._connect(connect_timeout_s or self._peers.connect_timeout_s)
+            body = _exchange(new_connection, request, deadline)
         if body is None:
             raise TurnedAway("turned away")
+
         self._idle_since = time.monotonic()
         self.responses += 1
         if not long_poll_s:
@@ -98,17 +112,18 @@ class Client:
 
     def _connect(self, timeout_s: float) -> socket:
         self.close()
-        self._socket = opened = socket()
-        opened.setblocking(False)
-        opened.bind((self.puppet.host, 0))  # the mirror limits the connections of each address
-        opened.connect_ex(self._mirror)
+        connection = socket()
+        self._socket = connection
+        connection.setblocking(False)
+        connection.bind((self.puppet.host, 0))  # the mirror limits the connections of each address
+        connection.connect_ex(self._mirror)
         with suppress(TimeoutError):
-            wait_write(opened.fileno(), timeout_s)
+            wait_write(connection.fileno(), timeout_s)
         try:
-            opened.getpeername()
+            connection.getpeername()  # fails unless the connection is established
         except OSError:
             raise ClientLost("no connection") from None
-        return opened
+        return connection
 
 
 def _exchange(connection: socket, request: bytes, deadline: float) -> bytes | None:
@@ -120,11 +135,15 @@ def _exchange(connection: socket, request: bytes, deadline: float) -> bytes | No
             # Read also after the deadline, so that a delay of this process does not count against the mirror.
             with suppress(TimeoutError):
                 wait_read(connection.fileno(), max(0.001, deadline - time.monotonic()))
-            if not (data := connection.recv(65536)):
+            data = connection.recv(65536)
+            if not data:
                 return None
+
             received += data
-            if (response := read_head(received)) is None:
-                continue
+            response = read_head(received)
+            if response is None:
+                continue  # the head is not complete yet
+
             head, body = response
             if head.status == 503:
                 raise TurnedAway("turned away")
@@ -138,45 +157,73 @@ def _exchange(connection: socket, request: bytes, deadline: float) -> bytes | No
         return None
 
 
-# Each of the following functions signs the requests of a client, and returns the function that sends them.
-
-
 def _layer_messages(client: Client, layer: Digest) -> tuple[ParentRequest, list[Report]]:
     """Return a node's request for a parent, and its reports from the first byte to the last."""
-    name = client.puppet.name
-    ask = ParentRequest(layer, name, 0, "", (), "", 0, int(1000 * MAX_LONG_POLL_S), registry=REGISTRY)
-    offsets = range(0, _LAYER_BYTES + 1, _LAYER_BYTES // _LAYER_INTERVALS)
-    return ask, [
-        Report(layer, name, at, _LAYER_BYTES, False, at, at == _LAYER_BYTES, False, registry=REGISTRY)
-        for at in (max(1, each) for each in offsets)
+    parent_request = ParentRequest(
+        layer,
+        node=client.puppet.name,
+        offset=0,
+        root="",
+        avoid=(),
+        holder="",
+        total=0,
+        long_poll_ms=int(1000 * MAX_LONG_POLL_S),
+        registry=REGISTRY,
+    )
+
+    bytes_per_interval = _LAYER_BYTES // _LAYER_INTERVALS
+    offsets = [1, *range(bytes_per_interval, _LAYER_BYTES + 1, bytes_per_interval)]
+    reports = [
+        Report(
+            layer,
+            node=client.puppet.name,
+            offset=offset,
+            total=_LAYER_BYTES,
+            upstream=False,
+            received=offset,
+            complete=offset == _LAYER_BYTES,
+            ended=False,
+            registry=REGISTRY,
+        )
+        for offset in offsets
     ]
+    return parent_request, reports
 
 
-def share_layer(client: Client, layer: Digest) -> Callable[[], None]:
-    """Ask the coordinator until it names a source, and then report the download."""
-    message, progress = _layer_messages(client, layer)
-    ask = client.sign_for_coordinator(message)
-    reports = [client.sign_for_coordinator(each) for each in progress]
+def prepare_layer_download(client: Client, layer: Digest) -> Script:
+    """Ask the coordinator until it names a *parent*, the node that sends the layer. Then report the download."""
+    parent_request, reports = _layer_messages(client, layer)
+    signed_request = client.sign_for_coordinator(parent_request)
+    *progress_reports, last_report = [client.sign_for_coordinator(report) for report in reports]
 
     def run() -> None:
-        began_at = asked_at = time.monotonic()
-        while isinstance(parse_message(client.send(ask, COORDINATOR_TIMEOUT_S, MAX_LONG_POLL_S), Advice), AskAgain):
-            if time.monotonic() > began_at + SHORT_WAIT_TIMEOUT_S:
-                raise ClientLost("no parent")
-            time.sleep(max(0, asked_at + MAX_LONG_POLL_S - time.monotonic()))
-            asked_at = time.monotonic()
-        for report in reports[:-1]:
+        _ask_until_parent_is_named(client, signed_request)
+        for report in progress_reports:
             client.send(report, COORDINATOR_TIMEOUT_S)
             time.sleep(CHILD_REPORT_INTERVAL_S)
-        client.send(reports[-1], COORDINATOR_TIMEOUT_S)
+        client.send(last_report, COORDINATOR_TIMEOUT_S)
 
     return run
 
 
-def hurry_layer(client: Client, layer: Digest, *, reconnects: bool) -> Callable[[], None]:
-    """Send the messages of `share_layer` without any pause, long poll or short timeout, to measure their cost."""
-    ask, reports = _layer_messages(client, layer)
-    requests = [client.sign_for_coordinator(each) for each in (replace(ask, long_poll_ms=0), *reports)]
+def _ask_until_parent_is_named(client: Client, signed_request: bytes) -> None:
+    give_up_at = time.monotonic() + SHORT_WAIT_TIMEOUT_S
+    while True:
+        asked_at = time.monotonic()
+        response = client.send(signed_request, COORDINATOR_TIMEOUT_S, long_poll_s=MAX_LONG_POLL_S)
+        if not isinstance(parse_message(response, Advice), AskAgain):
+            return
+
+        if time.monotonic() > give_up_at:
+            raise ClientLost("no parent")
+        time.sleep(max(0, asked_at + MAX_LONG_POLL_S - time.monotonic()))
+
+
+def prepare_hurried_layer_messages(client: Client, layer: Digest, *, reconnects: bool) -> Script:
+    """Send the messages of a layer's download without any pause, long poll or short timeout, to measure their cost."""
+    parent_request, reports = _layer_messages(client, layer)
+    messages = [replace(parent_request, long_poll_ms=0), *reports]
+    requests = [client.sign_for_coordinator(message) for message in messages]
 
     def run() -> None:
         for request in requests:
@@ -187,7 +234,7 @@ def hurry_layer(client: Client, layer: Digest, *, reconnects: bool) -> Callable[
     return run
 
 
-def report_rate(client: Client) -> Callable[[], None]:
+def prepare_rate_reports(client: Client) -> Script:
     """Report to the aggregator as often as it allows, as a node does while it pulls."""
     report = client.sign("POST", f"{RATES_PREFIX}/report", RateReport(client.puppet.name, REGISTRY).to_json())
 
@@ -203,7 +250,7 @@ def report_rate(client: Client) -> Callable[[], None]:
     return run
 
 
-def resolve_tag(client: Client, path: str) -> Callable[[], None]:
+def prepare_tag_request(client: Client, path: str) -> Script:
     """Ask a holder for the digest of a tag, as a node does while the registry is down."""
     request = client.sign("HEAD", path)
 
@@ -211,7 +258,7 @@ def resolve_tag(client: Client, path: str) -> Callable[[], None]:
         deadline = time.monotonic() + COMPARISON_TIMEOUT_S
         while (left_s := deadline - time.monotonic()) > 0:
             with suppress(TurnedAway):
-                client.send(request, left_s, connect_s=left_s)
+                client.send(request, left_s, connect_timeout_s=left_s)
                 return
             client.close()
             time.sleep(COMPARISON_RETRY_INTERVAL_S)

@@ -1,4 +1,7 @@
-"""The reports that the simulated members send to a mirror that collects them. All have just pulled the same image."""
+"""The reports that the simulated members send when the mirror asks them, as it does for `rykte status --cluster`.
+
+Each member has two reports: the images that it holds, and its state. All members have just pulled the same image.
+"""
 
 import time
 from functools import cache
@@ -16,6 +19,7 @@ from bench.roles.clients import REGISTRY
 LAYERS = 14
 _LAYER_BYTES = 25_000_000
 _IMAGE_BYTES = LAYERS * _LAYER_BYTES
+_PULL_S = 7
 _BEGAN_AT = int(time.time())
 
 
@@ -24,34 +28,41 @@ def image_name(number: int) -> str:
 
 
 @cache
-def _digest(text: str) -> str:
+def _digest_of(text: str) -> str:
     return str(Digest.of(text.encode()))
 
 
 @cache
 def _held_image(number: int) -> HeldImage:
-    digests = _digest(f"index {number}"), _digest(f"manifest {number}")
-    return HeldImage([image_name(number)], *digests, _IMAGE_BYTES, is_complete=True, stored_at=_BEGAN_AT)
+    index_digest = _digest_of(f"index {number}")
+    manifest_digest = _digest_of(f"manifest {number}")
+    return HeldImage(
+        [image_name(number)], index_digest, manifest_digest, _IMAGE_BYTES, is_complete=True, stored_at=_BEGAN_AT
+    )
 
 
-def _is_known(body: bytes) -> bool:
-    """Return whether the collector has the report already, since a member's report never changes."""
+def _collector_has_report(body: bytes) -> bool:
+    """Return whether the request names a report that the mirror has. That is up to date, since none ever changes."""
     request: ReportRequest = parse_message(body, ReportRequest)
     return bool(request.known)
 
 
-def _images(puppet: Puppet, body: bytes) -> bytes:
-    return b"" if _is_known(body) else to_json(ImagesReport("linux/amd64", list(map(_held_image, puppet.images))))
-
-
-def _state(puppet: Puppet, body: bytes) -> bytes:
-    if _is_known(body):
+def _images_report(puppet: Puppet, body: bytes) -> bytes:
+    if _collector_has_report(body):
         return b""
-    size = _LAYER_BYTES
-    parts = [
-        PartInfo(_digest(f"layer {each}")[:19], "layer", size, size, "complete", "peers", size, peers=[puppet.node])
-        for each in range(LAYERS)
-    ]
+    return to_json(ImagesReport("linux/amd64", [_held_image(number) for number in puppet.images]))
+
+
+def _layer_from_peer(number: int, peer: str) -> PartInfo:
+    """Return the record of a layer that has come completely from this peer."""
+    short_digest = _digest_of(f"layer {number}")[:19]
+    return PartInfo(short_digest, "layer", _LAYER_BYTES, _LAYER_BYTES, "complete", "peers", _LAYER_BYTES, peers=[peer])
+
+
+def _state_report(puppet: Puppet, body: bytes) -> bytes:
+    if _collector_has_report(body):
+        return b""
+
     pull = PullInfo(
         id=puppet.name[-6:],
         node=puppet.node,
@@ -59,19 +70,19 @@ def _state(puppet: Puppet, body: bytes) -> bytes:
         digest=_held_image(0).digest,
         state="done",
         began_at=_BEGAN_AT,
-        seconds=7,
+        seconds=_PULL_S,
         size=_IMAGE_BYTES,
         received=_IMAGE_BYTES,
         from_peers=_IMAGE_BYTES,
         from_registry=0,
-        bytes_per_s=_IMAGE_BYTES / 7,
+        bytes_per_s=_IMAGE_BYTES / _PULL_S,
         remaining_s=None,
         fell_back=False,
         slowest_peer=None,
-        parts=parts,
+        parts=[_layer_from_peer(number, peer=puppet.node) for number in range(LAYERS)],
     )
     return to_json(StateReport(__version__, _BEGAN_AT, finished=[pull]))
 
 
-#: For `Crowd.handlers`.
-HANDLERS = {f"{PREFIX}/state": _state, f"{PREFIX}/images": _images}
+#: For `Crowd.handlers`: each gets the member that is asked, and the body of the request.
+HANDLERS = {f"{PREFIX}/state": _state_report, f"{PREFIX}/images": _images_report}

@@ -1,7 +1,8 @@
 """Runs the same pulls without and with mirrors, and checks that the mirrors slow them down only as much as allowed.
 
 Method: real containerds run in network namespaces, with slow links and small images, so that the links are the limit.
-`cases.py` has the cases and their bars, and `stage.py` runs them. Each case prints one line:
+A *bar* is a limit that a case must meet with mirrors. `cases.py` has the cases and their bars, and `trial.py` runs
+them. Each case prints one line:
 
   verdict   ok, or the bars that were missed: FAILED (a pull), SLOW, TRAFFIC, MEMORY. `exempt` is slow, but allowed
   seconds   without > with mirrors, for the pull that is nearest to its bar; `+` means that it was ended unfinished
