@@ -5,14 +5,13 @@ watch. The web UI of the first node is forwarded to 127.0.0.1, as `kubectl port-
 """
 
 import argparse
-import signal
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 
-from demo.loopback import PAUSE_S, say
+from demo.narration import PAUSE_S, clean_up_on_sigterm, say
 from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.cri import Call
 from lab.nodes.image import Image
@@ -21,78 +20,96 @@ from lab.nodes.node import Node, PullFailed
 from lab.nodes.port_forward import forwarded
 from lab.waiting import wait_until
 
-#: The layers of each image, in MB.
-LAYERS = (28, 9, 41, 3, 17, 12)
-#: The links, in Mbit/s. Peers are faster than the registry, as in a real cluster.
-REGISTRY_LINK, NODE_LINK = 48, 96
+LAYERS_MB = (28, 9, 41, 3, 17, 12)
+#: Peers are faster than the registry, as in a real cluster.
+REGISTRY_MBIT_PER_S = 48
+NODE_MBIT_PER_S = 96
+PULL_TIMEOUT_S = 600
+#: A mirror is killed when it has sent more than this of a layer, but not yet all.
+KILL_AT_BYTES = 10e6
+#: The rounds use this many images in turn, so that the registry's disk does not fill.
+IMAGE_VERSIONS = 3
 
 
 @contextmanager
-def cluster(nodes: int, port: int) -> Iterator[tuple[Lab, str]]:
+def running_lab(node_count: int, web_ui_port: int) -> Iterator[tuple[Lab, str]]:
     """Start the lab. Yield it, and the URL of its web UI."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    names = [f"node-{number + 1}" for number in range(nodes)]
-    with Lab(DEFAULT_RELEASE, names) as lab, forwarded(lab.nodes[names[0]].namespace, port) as url:
-        lab.heal()
+    names = [f"node-{number + 1}" for number in range(node_count)]
+    with Lab(DEFAULT_RELEASE, names) as lab, forwarded(lab.nodes[names[0]].namespace, web_ui_port) as url:
+        lab.heal()  # starts the registry and the containerds
         lab.start_mirrors()
-        lab.upstream.namespace.slow_down(REGISTRY_LINK)
+        lab.upstream.namespace.slow_down(REGISTRY_MBIT_PER_S)
         for node in lab.nodes.values():
-            node.namespace.slow_down(NODE_LINK, both_ways=True)
-        say(f"start    {nodes} nodes with {lab.release.label} see each other")
-        say(f"web UI   {url}")
+            node.namespace.slow_down(NODE_MBIT_PER_S, both_ways=True)
+
+        say("start", f"{node_count} nodes with {lab.release.label} see each other")
+        say("web UI", url)
         yield lab, url
 
 
-def roll_out(lab: Lab, name: str, nodes: list[Node], layers: tuple[int, ...] = LAYERS) -> list[Call]:
-    """Push a new image, and start to pull it on these nodes."""
-    lab.upstream.push(Image.of(name, *(size * 10**6 for size in layers)), *name.split(":"))
-    say(f"pull     {len(nodes)} nodes pull {name}, which only the registry has")
-    return [node.start_pull(name, timeout_s=600) for node in nodes]
+def start_rollout(lab: Lab, image_name: str, nodes: list[Node], layers_mb: tuple[int, ...] = LAYERS_MB) -> list[Call]:
+    """Push a new image, and start to pull it on these nodes. Return the running pulls."""
+    repository, tag = image_name.split(":")
+    layer_bytes = [size_mb * 10**6 for size_mb in layers_mb]
+    lab.upstream.push(Image.of(image_name, *layer_bytes), repository, tag)
+
+    say("pull", f"{len(nodes)} nodes pull {image_name}, which only the registry has")
+    return [node.start_pull(image_name, timeout_s=PULL_TIMEOUT_S) for node in nodes]
 
 
-def finish(calls: list[Call]) -> None:
-    """Wait for the pulls. Raises `PullFailed`."""
-    for outcome in (call.outcome() for call in calls):
+def wait_for_pulls(pulls: list[Call]) -> None:
+    """Raises `PullFailed` if one of them fails."""
+    for pull in pulls:
+        outcome = pull.outcome()
         if not outcome.ok:
             raise PullFailed(outcome.message)
 
 
-def fail_over(lab: Lab, name: str) -> Node:
+def find_sender_of_large_layer(puller: Node) -> str:
+    """Return the name of a peer that is in the middle of a large layer for this node, or "" if there is none."""
+    for running_pull in puller.rykte.api("pulls")["running"]:
+        for part in running_pull["parts"]:
+            if part["peers"] and KILL_AT_BYTES < part["received"] < part["size"]:
+                current_peer: str = part["peers"][-1]
+                return current_peer
+    return ""
+
+
+def pull_again_and_kill_sender(lab: Lab, image_name: str) -> Node:
     """Let the first node pull an image again, and kill the mirror that sends a large layer. Return that node."""
-    puller = next(iter(lab.nodes.values()))
-    puller.remove(name)
+    puller = lab.nodes["node-1"]
+    puller.remove(image_name)
     puller.collect_garbage()
-    say(f"pull     {puller.name} has deleted {name}, and pulls it from its peers")
-    call = puller.start_pull(name, timeout_s=600)
+    say("pull", f"{puller.name} has deleted {image_name}, and pulls it from its peers")
+    pull = puller.start_pull(image_name, timeout_s=PULL_TIMEOUT_S)
 
-    def sender() -> str:
-        parts = (part for each in puller.rykte.api("pulls")["running"] for part in each["parts"])
-        return next(
-            (part["peers"][-1] for part in parts if part["size"] > part["received"] > 10e6 and part["peers"]), ""
-        )
+    sender_name = wait_until("a peer sends a large layer", lambda: find_sender_of_large_layer(puller), timeout_s=60)
+    sender = lab.nodes[sender_name]
+    sender.rykte.kill()
+    say("kill", f"the mirror of {sender.name} dies in the middle of a layer")
 
-    holder = lab.nodes[wait_until("a peer sends a large layer", sender, timeout_s=60)]
-    holder.rykte.kill()
-    say(f"kill     the mirror of {holder.name} dies in the middle of a layer")
-    finish([call])
-    return holder
+    wait_for_pulls([pull])
+    return sender
 
 
-def play(lab: Lab, number: int) -> None:
-    """Play one round, and delete its image from the nodes."""
-    name, nodes = f"shop/web:2.{number}", list(lab.nodes.values())
-    before = lab.upstream.namespace.sent_bytes()
-    finish(roll_out(lab, name, nodes))
-    sent = (lab.upstream.namespace.sent_bytes() - before) / 1e6
-    say(f"proof    the nodes received {len(nodes) * sum(LAYERS)} MB, and the registry's link carried {sent:.0f} MB")
+def play_round(lab: Lab, image_name: str) -> None:
+    """Show a shared download and a failover. Then delete the image from the nodes."""
+    nodes = list(lab.nodes.values())
+    sent_before = lab.upstream.namespace.sent_bytes()
+    wait_for_pulls(start_rollout(lab, image_name, nodes))
+    sent_mb = (lab.upstream.namespace.sent_bytes() - sent_before) / 1e6
+    received_mb = len(nodes) * sum(LAYERS_MB)
+    say("proof", f"the nodes received {received_mb} MB, and the registry's link carried {sent_mb:.0f} MB")
     time.sleep(2 * PAUSE_S)
-    holder = fail_over(lab, name)
+
+    killed_node = pull_again_and_kill_sender(lab, image_name)
     time.sleep(2 * PAUSE_S)
-    lab.start_mirrors(holder.name)
-    say(f"start    {holder.name} is back")
+    lab.start_mirrors(killed_node.name)
+    say("start", f"{killed_node.name} is back")
     time.sleep(PAUSE_S)
+
     for node in nodes:
-        node.remove(name)
+        node.remove(image_name)
         node.collect_garbage()
 
 
@@ -102,11 +119,15 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--nodes", type=int, default=4, choices=range(3, 101), metavar="3..100", help="default: 4")
     parser.add_argument("--port", type=int, default=7951, help="of the web UI; default: 7951, or the next free one")
     parser.add_argument("--once", action="store_true", help="end after one round")
-    given = parser.parse_args(arguments)
-    with suppress(KeyboardInterrupt), cluster(given.nodes, given.port) as (lab, _):
-        for number in range(1) if given.once else count():
-            play(lab, number % 3)  # so that the registry's disk does not fill
-    say("end      the lab is removed")
+    options = parser.parse_args(arguments)
+    clean_up_on_sigterm()
+
+    with suppress(KeyboardInterrupt), running_lab(options.nodes, options.port) as (lab, _url):
+        for round_number in count():
+            play_round(lab, f"shop/web:2.{round_number % IMAGE_VERSIONS}")
+            if options.once:
+                break
+    say("end", "the lab is removed")
     return 0
 
 
