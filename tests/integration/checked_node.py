@@ -1,7 +1,8 @@
 """A real containerd, the product's `RegistryChecker`, and a registry that fails in each way that the checker must know.
 
 The mirror does not talk to registries itself. To learn whether a registry works, it lets containerd send a request, and
-reads containerd's error. That request is a *check*. Like each of containerd's requests, it goes to the mirror's port
+reads containerd's error. That request is a *check*. containerd 2 usually makes it with its transfer service, which asks
+the registry directly. With containerd 1.x, a check is the pull of a random name, and so goes to the mirror's port
 first, where the checker must recognize it. No mirror runs here, so a small server at that port does only this.
 """
 

@@ -112,6 +112,7 @@ def test_a_refusal_has_no_challenge(cluster: Cluster) -> None:
     for machine in (cluster.holder, cluster.third):
         refusal = cluster.ask_from_pod(machine, "GET", TAG_PATH)
 
+        assert_refused(refusal)
         assert refusal.headers["WWW-Authenticate"] is None
 
 
