@@ -61,18 +61,26 @@ def wait_until_equal(what: str, observe: Callable[[], T], expected: T, *, timeou
     wait_until(f"{what}\nexpected: {expected!r}", observe, satisfies=lambda seen: seen == expected, timeout_s=timeout_s)
 
 
-def strict_wait_until(what: str, observe: Callable[[], T], *, satisfies: Callable[[T], object] = bool) -> T:
+def strict_wait_until(
+    what: str,
+    observe: Callable[[], T],
+    *,
+    satisfies: Callable[[T], object] = bool,
+    timeout_s: float = DEFAULT_TIMEOUT_S,
+) -> T:
     """Like `wait_until`, but any exception of `observe` fails the test at once.
 
     Use it for code that runs in this process. That has started already, so a reset connection is a bug, even if the
     next attempt works.
     """
-    return wait_until(what, lambda: _observe_or_fail(what, observe), satisfies=satisfies)
+    return wait_until(what, lambda: _observe_or_fail(what, observe), satisfies=satisfies, timeout_s=timeout_s)
 
 
-def strict_wait_until_equal(what: str, observe: Callable[[], T], expected: T) -> None:
+def strict_wait_until_equal(
+    what: str, observe: Callable[[], T], expected: T, *, timeout_s: float = DEFAULT_TIMEOUT_S
+) -> None:
     """Like `wait_until_equal`, but any exception of `observe` fails the test at once."""
-    wait_until_equal(what, lambda: _observe_or_fail(what, observe), expected)
+    wait_until_equal(what, lambda: _observe_or_fail(what, observe), expected, timeout_s=timeout_s)
 
 
 def _observe_or_fail(what: str, observe: Callable[[], T]) -> T:

@@ -32,7 +32,7 @@ from lab.fakes.kubernetes import lease_path
 from lab.kubernetes.api import CORE
 from lab.loopback.engines import PORT as GOSSIP_PORT
 from lab.loopback.engines import fresh_host, make_engine
-from lab.waiting import wait_until, wait_until_equal
+from lab.waiting import strict_wait_until, strict_wait_until_equal
 from tests.contracts.membership import Recorder
 from tests.e2e.api_server import RBAC, ApiServer
 
@@ -152,7 +152,7 @@ def three_joined_candidates(server: ApiServer, namespace: str) -> Iterator[list[
     with ExitStack() as stack:
         for candidate in candidates:
             stack.enter_context(candidate)
-        wait_until_equal(
+        strict_wait_until_equal(
             "the members that each candidate sees",
             lambda: [candidate.member_names() for candidate in candidates],
             [names_of(candidates)] * 3,
@@ -162,7 +162,7 @@ def three_joined_candidates(server: ApiServer, namespace: str) -> Iterator[list[
 
 
 def wait_for_single_leader(candidates: list[Candidate]) -> Candidate:
-    (leader,) = wait_until(
+    (leader,) = strict_wait_until(
         f"one of {candidates} leads",
         lambda: [candidate for candidate in candidates if candidate.is_leader()],
         timeout_s=TIMEOUT_S,
@@ -196,7 +196,9 @@ def test_after_the_leaders_crash_a_new_mirror_joins_through_the_successor(server
 
         survivors = names_of(candidates) - {leader.name}
         with Candidate("late", server, server.create_account("lost", "late", *LEASE_RULES), "lost") as late:
-            wait_until_equal("the new mirror's members", late.member_names, {"late", *survivors}, timeout_s=TIMEOUT_S)
+            strict_wait_until_equal(
+                "the new mirror's members", late.member_names, {"late", *survivors}, timeout_s=TIMEOUT_S
+            )
             assert successor.is_leader()
 
 
@@ -227,7 +229,7 @@ def test_an_outage_longer_than_the_lease_changes_neither_the_members_nor_the_lea
         finally:
             server.start()
 
-        wait_until(f"{leader} leads again", leader.is_leader, timeout_s=TIMEOUT_S)
+        strict_wait_until(f"{leader} leads again", leader.is_leader, timeout_s=TIMEOUT_S)
         for candidate in candidates:
             assert candidate.member_names() == names_of(candidates)
         assert read_lease_spec(server, "away")["leaseTransitions"] == 0
@@ -237,7 +239,7 @@ def test_the_log_names_a_missing_rule_and_the_mirror_goes_on_once_the_rule_exist
     account_without_rules = server.create_account("rights", "rykte")
 
     with capture_logs() as lines, Candidate("rights-0", server, account_without_rules, "rights") as candidate:
-        (reason,) = wait_until(
+        (reason,) = strict_wait_until(
             "the log says `bootstrap failed`",
             lambda: [line["reason"] for line in lines if line["event"] == "bootstrap failed"],
             timeout_s=TIMEOUT_S,
@@ -247,7 +249,7 @@ def test_the_log_names_a_missing_rule_and_the_mirror_goes_on_once_the_rule_exist
 
         role_path = f"{RBAC}/namespaces/rights/roles/rykte"
         server.request("PUT", role_path, server.request("GET", role_path) | {"rules": list(LEASE_RULES)})
-        wait_until("the candidate leads", candidate.is_leader, timeout_s=TIMEOUT_S)
+        strict_wait_until("the candidate leads", candidate.is_leader, timeout_s=TIMEOUT_S)
 
 
 # --- The client
@@ -313,7 +315,7 @@ def test_the_right_to_get_nodes_is_enough_to_read_the_zone(server: ApiServer) ->
         return announced_tags
 
     # The new rule can need a moment to take effect.
-    wait_until_equal("the tags for the gossip", poll_and_read_tags, {"zone": "a"}, timeout_s=TIMEOUT_S)
+    strict_wait_until_equal("the tags for the gossip", poll_and_read_tags, {"zone": "a"}, timeout_s=TIMEOUT_S)
     poller.stop()
 
 
@@ -385,7 +387,7 @@ class NodePool:
         return [taint for taint in taints if taint["key"] == START_UP_TAINT["key"]]
 
     def wait_until_untainted(self, name: str) -> None:
-        wait_until_equal(
+        strict_wait_until_equal(
             f"the start-up taints of {name}", lambda: self.start_up_taints_of(name), [], timeout_s=TIMEOUT_S
         )
 
@@ -439,7 +441,7 @@ def test_at_the_timeout_a_node_loses_the_taint_and_gets_one_event_from_two_repli
             pool.add_node(name)
         for name in names:
             pool.wait_until_untainted(name)
-        wait_until(
+        strict_wait_until(
             "each node has an Event", pool.nodes_of_timeout_events, satisfies=set(names).issubset, timeout_s=TIMEOUT_S
         )
 

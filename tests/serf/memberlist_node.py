@@ -25,7 +25,7 @@ from gossip.wire.keyring import ClusterKey
 from lab.loopback.engines import PORT
 from lab.loopback.serf_agent import MemberlistLog
 from lab.programs import program
-from lab.waiting import wait_until
+from lab.waiting import strict_wait_until
 
 #: Only ends a test that hangs.
 _REPORT_TIMEOUT_S = 30.0
@@ -142,7 +142,7 @@ class MemberlistNode(MemberlistLog):
 
     def _wait_for_report(self, kind: str, earlier_count: int) -> dict[str, Any]:
         """Return the next report of this kind. Fails with the log if the program ends."""
-        new_reports = wait_until(
+        new_reports = strict_wait_until(
             f"{self.name} reports {kind!r}",
             lambda: self.reports(kind)[earlier_count:],
             satisfies=lambda reports: reports or self._has_ended(),

@@ -21,7 +21,7 @@ from gossip.swim.settings import LAN
 from gossip.wire.keyring import ClusterKey, Keyring
 from lab.loopback.engines import PORT, Notices, fresh_host
 from lab.loopback.serf_agent import MemberlistLog, SerfAgent
-from lab.waiting import wait_until_equal
+from lab.waiting import strict_wait_until_equal
 from tests.contracts.membership import Recorder, states
 
 #: Some changes spread only with a *push/pull*, in which two members exchange their whole state twice a minute.
@@ -95,7 +95,7 @@ class RykteNode:
 
 
 def wait_for_gossip(what: str, observe: Callable[[], object], expected: object) -> None:
-    wait_until_equal(what, observe, expected, timeout_s=GOSSIP_TIMEOUT_S)
+    strict_wait_until_equal(what, observe, expected, timeout_s=GOSSIP_TIMEOUT_S)
 
 
 def wait_at_each(

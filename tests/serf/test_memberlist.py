@@ -16,7 +16,7 @@ from gossip.wire.keyring import ClusterKey
 from gossip.wire.messages import SerfState, UserEvent
 from gossip.wire.serf import decode_serf, encode_serf, encode_tags
 from lab.loopback.engines import fresh_host
-from lab.waiting import wait_until
+from lab.waiting import strict_wait_until
 from tests.contracts.membership import states
 from tests.gossip.wire.encryption import KEYS
 from tests.serf.memberlist_node import MemberlistNode
@@ -133,7 +133,7 @@ def test_each_node_sends_its_serf_state_when_it_joins(cluster: GoCluster) -> Non
 def test_our_events_continue_from_the_lamport_time_of_the_go_node(cluster: GoCluster) -> None:
     cluster.nodes[0].membership.broadcast("delta", b"after")
 
-    (event,) = wait_until(
+    (event,) = strict_wait_until(
         "the Go node has an event", lambda: events_received_by(cluster.go), timeout_s=GOSSIP_TIMEOUT_S
     )
     assert event.name == "delta"

@@ -15,7 +15,7 @@ from gossip.wire.serf import encode_serf, encode_tags
 from lab.loopback.engines import PORT, fresh_host
 from lab.loopback.serf_agent import SerfAgent
 from lab.programs import program
-from lab.waiting import wait_until
+from lab.waiting import strict_wait_until
 from tests.gossip.wire.encryption import KEYS
 from tests.serf.memberlist_node import MemberlistNode
 from tests.serf.serf_cluster import (
@@ -65,7 +65,7 @@ class MixedCluster:
 
         # The Go node does not announce its leave in Serf's way. So the agents see it as failed, until a push/pull with
         # one of our nodes says that it has left.
-        wait_until(
+        strict_wait_until(
             "both agents see the Go node as failed or left",
             lambda: {agent.statuses()["go"] for agent in self.agents},
             satisfies=lambda statuses: statuses <= {"failed", "left"},

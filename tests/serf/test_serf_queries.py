@@ -11,7 +11,7 @@ import pytest
 
 from lab.loopback.engines import PORT, fresh_host
 from lab.loopback.serf_agent import SerfAgent
-from lab.waiting import wait_until
+from lab.waiting import strict_wait_until
 from tests.serf.serf_cluster import GOSSIP_TIMEOUT_S, AgentCluster, RykteNode, running_agent_cluster
 
 ALL_MEMBERS = {"agent", "rykte1", "rykte2", "rykte3"}
@@ -52,7 +52,7 @@ def test_an_agent_with_the_name_of_our_node_loses_the_vote(cluster: AgentCluster
 
     with SerfAgent(namesake.name, fresh_host(), PORT) as impostor:
         impostor.ask("join", f"{cluster.agent.host}:{PORT}")
-        wait_until(
+        strict_wait_until(
             "the impostor logs that it has lost the vote",
             impostor.log,
             satisfies=lambda log: "minority in name conflict resolution" in log,
@@ -69,7 +69,7 @@ def test_a_node_with_the_name_of_the_agent_logs_the_conflict_and_displaces_nobod
     try:
         impostor.membership.join([(cluster.nodes[0].host, PORT)])
 
-        wait_until(
+        strict_wait_until(
             "the impostor logs the conflict",
             impostor.notices.events,
             satisfies=lambda events: "two nodes have the same name" in events,

@@ -21,7 +21,7 @@ from app.directory.antientropy import encode_wanted
 from app.directory.versions import Version
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
 
-#: An attack holds this many connections, which is more than the usual limit of 1024 descriptors.
+#: An attack holds this many connections, which is more than the 1,000 for which the registry port has room.
 _HELD_CONNECTIONS = 1100
 #: Decoding the versions of this many members costs the mirror far more than sending them costs the attacker.
 _MEMBERS_IN_HUGE_REQUEST = 131_000
