@@ -180,8 +180,8 @@ class Served:
         return write_head(status, headers), body
 
 
-def good(content: bytes, **details: object) -> Behaviour:
-    """Return a behaviour that serves `content` correctly. `details` are attributes of `Served`."""
+def serving(content: bytes, **details: object) -> Behaviour:
+    """Return a behaviour that serves `content`. `details` are attributes of `Served`; a wrong `digest` makes a liar."""
     served = Served(content, **details)  # type: ignore[arg-type]  # passed through to the dataclass
 
     def behave(_peer: FakePeer, connection: socket.socket, request: Request) -> bool:

@@ -1,6 +1,6 @@
 """A node that gets content from fake peers over real sockets, and relays it to its client.
 
-    with relaying_node(status(503), good(content)) as node:
+    with relaying_node(status(503), serving(content)) as node:
         body = node.open(content)
 
 Each argument is the behaviour of one *holder*: a peer that the directory lists for all content. They are called

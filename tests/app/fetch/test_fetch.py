@@ -12,7 +12,7 @@ from app.oci.key import Digest
 from app.peers.cells import MAX_CELL_NODES
 from app.source import Kind
 from gossip.membership import Member, MemberState
-from lab.fakes.peers import good, query_for, status
+from lab.fakes.peers import query_for, serving, status
 from tests.app.fetch.behaviours import at_first
 from tests.app.fetch.clients import receive
 from tests.app.fetch.relaying_node import relaying_node_with_herd
@@ -37,7 +37,7 @@ def test_a_request_that_falls_back_logs_the_rule_that_has_ended_its_wait() -> No
 
 def test_a_wait_that_ends_again_and_again_is_logged_only_once() -> None:
     """After each refusal of a busy holder, the request waits until it may try the holder again."""
-    busy_holder = at_first(status(503), times=3, then=good(CONTENT))
+    busy_holder = at_first(status(503), times=3, then=serving(CONTENT))
 
     with relaying_node_with_herd(busy_holder) as node, capture_logs() as lines:
         assert receive(node.open(CONTENT)) == (CONTENT, None)

@@ -1,7 +1,7 @@
 """`Peers` is the HTTP client for other mirrors. These tests drive `client.py` with `connection.py` and `pool.py`.
 
-A `FakePeer` is a real server on loopback, with one *behaviour*, such as `good` or `silent`. A failed request raises a
-`PeerError`, whose `reason` is one word. After a complete response, the connection stays in `peers.pool.idle`.
+A `FakePeer` is a real server on loopback, with one *behaviour*, such as `serving` or `silent`. A failed request raises
+a `PeerError`, whose `reason` is one word. After a complete response, the connection stays in `peers.pool.idle`.
 
 If the cluster has a key, a peer's successful response must carry a *proof* of that key. With `demands_proof`, the
 client even tests a member with an empty request before it sends a real one.
@@ -65,7 +65,7 @@ def read_body(peers: Peers, member: Member) -> bytes:
 
 
 def test_a_request_has_the_path_the_headers_and_this_nodes_name(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         head = peers.head(peer.member, "/v2/a/blobs/b?ns=c", {"Accept": "x/y"}, LONG_S)
     assert head.content_length == len(CONTENT)
 
@@ -102,7 +102,7 @@ def test_a_request_fails_if_the_members_http_tag_is_no_port(peers: Peers, port: 
 
 def test_a_member_can_not_name_another_host(peers: Peers) -> None:
     """A host in the `http` tag would let a member direct our requests to a third machine."""
-    with FakePeer(fake_peers.good(CONTENT)) as third_machine:
+    with FakePeer(fake_peers.serving(CONTENT)) as third_machine:
         address = f"{third_machine.member.host}:{third_machine.member.tags['http']}"
         member = replace(third_machine.member, host="127.0.0.2", tags={"http": address})
         with pytest.raises(PeerError):
@@ -112,7 +112,7 @@ def test_a_member_can_not_name_another_host(peers: Peers) -> None:
 
 
 def test_a_path_with_a_line_break_is_refused_before_anything_is_sent(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         with pytest.raises(PeerError, match="the request is not valid"):
             peers.head(peer.member, "/ HTTP/1.1\r\nX: y", {}, LONG_S)
         assert peer.connections == 0
@@ -176,7 +176,7 @@ def test_a_stranger_is_told_nothing(status: int) -> None:
 def test_a_member_is_tested_only_before_the_first_request(peers: Peers) -> None:
     peers.demands_proof = True
 
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         assert read_body(peers, peer.member) == read_body(peers, peer.member) == CONTENT
 
     assert [each.method for each in peer.requests] == ["HEAD", "GET", "GET"]
@@ -242,7 +242,7 @@ def test_the_timeout_covers_the_whole_head_even_if_single_bytes_arrive_in_time(
 def test_a_peer_is_asked_again_if_our_own_process_was_frozen_during_the_timeout(peers: Peers) -> None:
     def freeze_us_during_first_request(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
         if len(peer.requests) > 1:
-            return fake_peers.good(CONTENT)(peer, connection, request)
+            return fake_peers.serving(CONTENT)(peer, connection, request)
         get_original("time", "sleep")(2.0)  # blocks all greenlets for twice the timeout
         return fake_peers.silent(peer, connection, request)
 
@@ -305,7 +305,7 @@ def test_a_refused_message_raises_declined_with_the_status(peers: Peers) -> None
 
 
 def test_the_response_to_a_message_must_fit_the_callers_limit(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT)) as peer, pytest.raises(PeerError, match="the limit is 10"):
+    with FakePeer(fake_peers.serving(CONTENT)) as peer, pytest.raises(PeerError, match="the limit is 10"):
         peers.post(peer.member, "/", b"x", limit=10)
 
 
@@ -319,7 +319,7 @@ def test_the_timeout_of_a_message_covers_the_body_of_the_response(peers: Peers) 
 
 
 def test_head_get_and_post_follow_each_other_on_one_connection(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         peers.head(peer.member, "/", {}, LONG_S)
         assert read_body(peers, peer.member) == CONTENT
         assert peers.post(peer.member, "/x", b"question", limit=len(CONTENT)) == CONTENT
@@ -330,7 +330,7 @@ def test_head_get_and_post_follow_each_other_on_one_connection(peers: Peers) -> 
 
 
 def test_an_idle_connection_that_the_peer_has_closed_is_replaced(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         peers.head(peer.member, "/", {}, LONG_S)
         peer.drop_connections()
 
@@ -346,7 +346,7 @@ def test_an_idle_connection_that_the_peer_has_closed_is_replaced(peers: Peers) -
     ],
 )
 def test_a_request_is_repeated_once_if_its_reused_connection_ends(peers: Peers, behaviour: Behaviour) -> None:
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         peers.head(peer.member, "/", {}, LONG_S)
         peer.behave = behaviour
         with pytest.raises(PeerError) as caught:
@@ -358,7 +358,7 @@ def test_a_request_is_repeated_once_if_its_reused_connection_ends(peers: Peers, 
 
 
 def test_a_connection_is_closed_if_its_body_was_not_read_to_the_end(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT * 100)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT * 100)) as peer:
         stream = peers.get(peer.member, "/", {}, LONG_S)
         stream.close()
         stream.close()  # a second call does no harm
@@ -377,13 +377,13 @@ def test_a_connection_is_kept_after_an_error_response_that_was_read_to_the_end(p
 
 
 def test_a_connection_is_not_kept_if_the_response_says_close(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT, extra={"Connection": "close"})) as peer:
+    with FakePeer(fake_peers.serving(CONTENT, extra={"Connection": "close"})) as peer:
         peers.head(peer.member, "/", {}, LONG_S)
         assert len(peers.pool.idle) == 0
 
 
 def test_closing_one_members_connections_keeps_those_of_others(peers: Peers) -> None:
-    with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (leaving, staying):
+    with fake_peers.fake_peers(fake_peers.serving(CONTENT), fake_peers.serving(CONTENT)) as (leaving, staying):
         peers.head(leaving.member, "/", {}, LONG_S)
         peers.head(staying.member, "/", {}, LONG_S)
         peers.close_idle_connections(leaving.member)
@@ -395,7 +395,7 @@ def test_closing_one_members_connections_keeps_those_of_others(peers: Peers) -> 
 
 def test_a_request_to_any_peer_closes_the_connections_that_were_idle_too_long() -> None:
     client = make_client(max_idle_s=0.02)
-    with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (first, second):
+    with fake_peers.fake_peers(fake_peers.serving(CONTENT), fake_peers.serving(CONTENT)) as (first, second):
         client.head(first.member, "/", {}, LONG_S)
         gevent.sleep(0.03)  # longer than the idle time
         client.head(second.member, "/", {}, LONG_S)
@@ -406,7 +406,7 @@ def test_a_request_to_any_peer_closes_the_connections_that_were_idle_too_long() 
 
 def test_a_connection_that_was_idle_too_long_is_not_used_again() -> None:
     client = make_client(max_idle_s=0.02)
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         client.head(peer.member, "/", {}, LONG_S)
         gevent.sleep(0.03)  # longer than the idle time
         client.head(peer.member, "/", {}, LONG_S)
@@ -424,7 +424,7 @@ def test_a_connection_that_was_idle_too_long_is_not_used_again() -> None:
 )
 def test_above_the_limit_the_connection_that_was_idle_longest_is_closed(limits: dict[str, int], kept: int) -> None:
     client = make_client(max_idle_s=LONG_S, **limits)
-    with fake_peers.fake_peers(fake_peers.good(b""), fake_peers.good(b"")) as (first, second):
+    with fake_peers.fake_peers(fake_peers.serving(b""), fake_peers.serving(b"")) as (first, second):
         streams = [client.get(each.member, "/", {}, LONG_S) for each in (first, first, second)]
         for stream in streams:
             stream.close()
@@ -440,7 +440,7 @@ def test_above_the_limit_the_connection_that_was_idle_longest_is_closed(limits: 
 
 def test_the_connection_that_was_used_last_is_used_first(peers: Peers) -> None:
     """The peer has most probably kept that one open."""
-    with FakePeer(fake_peers.good(b"")) as peer:
+    with FakePeer(fake_peers.serving(b"")) as peer:
         streams = [peers.get(peer.member, "/", {}, LONG_S) for _ in range(2)]
         for stream in streams:
             stream.close()
@@ -452,7 +452,7 @@ def test_the_connection_that_was_used_last_is_used_first(peers: Peers) -> None:
 
 def test_after_close_no_connection_is_kept() -> None:
     client = make_client()
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         client.close()
         client.head(peer.member, "/", {}, LONG_S)
         assert len(client.pool.idle) == 0
@@ -469,7 +469,7 @@ def test_a_killed_request_closes_its_connection(peers: Peers) -> None:
 
 
 def test_a_caller_can_close_the_connections_that_have_been_idle_for_some_time(peers: Peers) -> None:
-    with FakePeer(fake_peers.good(CONTENT)) as peer:
+    with FakePeer(fake_peers.serving(CONTENT)) as peer:
         read_body(peers, peer.member)
 
         peers.close_idle_connections(peer.member, LONG_S)

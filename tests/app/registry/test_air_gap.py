@@ -6,7 +6,7 @@ The real `RelayService` asks a fake peer here. `tests/app/fetch/search/test_buil
 from gevent import socket
 
 from app.hosts.registries import DEFAULT
-from lab.fakes.peers import Behaviour, FakePeer, Request, good, status
+from lab.fakes.peers import Behaviour, FakePeer, Request, serving, status
 from lab.fakes.permissive import make_air_gaps
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image
@@ -18,7 +18,7 @@ def _holder_that_fails_to_send_the_config(image: TestImage) -> Behaviour:
     def behave(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
         if str(image.config.digest) in request.target:
             return status(500)(peer, connection, request)
-        return good(image.manifest.content, media_type=image.manifest.media_type)(peer, connection, request)
+        return serving(image.manifest.content, media_type=image.manifest.media_type)(peer, connection, request)
 
     return behave
 

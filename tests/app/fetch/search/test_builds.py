@@ -19,7 +19,7 @@ from app.fetch.search.tag_comparison import TagComparison
 from app.oci.key import parse_image_name
 from app.oci.platform import runnable_platforms
 from app.peers.probe import Hit
-from lab.fakes.peers import FakePeer, Request, good, status
+from lab.fakes.peers import FakePeer, Request, serving, status
 from lab.images import TestBlob, TestImage, build_image, build_index, build_manifest
 from tests.app.fetch.relaying_node import relaying_node
 
@@ -68,7 +68,7 @@ def _choose(
             return status(404)(peer, connection, request)
         if blob in failing:
             return status(500)(peer, connection, request)
-        return good(blob.content)(peer, connection, request)
+        return serving(blob.content)(peer, connection, request)
 
     first_hit, *other_hits = (Hit(held.image.target, held.arrived_s_ago) for held in images)
     comparison = TagComparison(first_hit, [], [], lambda _digest: {}, time.monotonic())
