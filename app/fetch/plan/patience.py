@@ -128,7 +128,7 @@ class Patience:
             return breaks_too_often or cause is SourceFailure.UNREACHABLE
 
         # While the registry is down, keep a holder whose bodies break off. Dropping it could fail the pull.
-        # Case: `test_a_holder_breaks_off`.
+        # Case: `test_a_holder_is_dropped_for_repeated_breaks_except_in_an_outage`.
         return cause is SourceFailure.CLOSED and breaks_too_often and not self._context.registry_has_failed
 
     def check_is_hopeless(self, holder: RemoteSource, *, is_body_open: bool) -> bool:

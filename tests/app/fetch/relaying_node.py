@@ -1,10 +1,15 @@
-"""A node that gets content from fake peers over real sockets, and relays it to its client.
+"""One node's mirror, which gets content from fake peers over real sockets and relays it to its client.
+
+The *mirror* is the registry that Rykte runs on each node, and its *peers* are the mirrors on the other nodes. If the
+mirror lacks a blob, it asks its *directory* which peers may have the blob, and downloads it from a *holder*: a peer
+that has all of it. Here the first holder is busy, and the second one sends the blob:
 
     with relaying_node(status(503), serving(content)) as node:
         body = node.open(content)
 
-Each argument is the behaviour of one *holder*: a peer that the directory lists for all content. They are called
-`peer-0`, `peer-1` and so on, and the node tries them in this order.
+Each argument is the behaviour of one fake peer. The peers are called `peer-0`, `peer-1` and so on. The directory lists
+them for all content, and the node asks them one at a time, in this order. Unless a test changes it, the node's own
+store is empty, all registries work, and the node does not share its running downloads with other nodes.
 """
 
 import time
@@ -42,12 +47,12 @@ LONG_TIMEOUT_S = 20.0
 
 
 class FixedDirectory:
-    """A directory that returns `members` as the candidates for each key. They are the node's gossip members too."""
+    """A directory that lists all `members` for any content. They are also all the other nodes of the cluster."""
 
     def __init__(self, candidates: Sequence[Member]) -> None:
         self.members = list(candidates)
         self.cluster_size = len(candidates) + 1
-        #: The peers that were reported for lacking a key, each with the key's fingerprint.
+        #: The listed peers that turned out to lack some content, each with the hash under which it was looked up.
         self.misses: list[tuple[str, int]] = []
         own = Member("node-x", "127.0.0.1", 7946, MemberState.ALIVE, {})
         self.membership: Any = SimpleNamespace(local=lambda: own, members=lambda: self.members)
@@ -66,14 +71,14 @@ class FixedDirectory:
 
 
 class NoShuffle(Random):
-    """Leaves equal peers in the order of the directory."""
+    """The mirror orders equally good peers at random. With this generator, they stay in the directory's order."""
 
     def random(self) -> float:
         return 0.0
 
 
 class FakeRegistries:
-    """Says of each registry that it `works`, or that it is down."""
+    """Stands in for the checks of the upstream registries. All of them are up while `works` is true, and else down."""
 
     def __init__(self) -> None:
         self.works = True
@@ -86,9 +91,15 @@ class FakeRegistries:
 
 
 class RelayingNode(PullingNode):
-    """A real `RelayService` (`source`) with all its parts. The registry `strict.test` is strict.
+    """A real `RelayService` with all its parts. Tests mostly use these attributes:
 
-    The peers' time limits run on the real clock. The pulls and their deadlines have the fake one.
+    - `source` is the service itself. `source.find(query)` returns content that a peer has, or None.
+    - `holders` are the fake peers, which keep the requests that they get.
+    - `health` is what the node remembers of each peer's speed and faults.
+    - `store` is a fake of containerd's content store. It comes from `PullingNode`, as do `clock` and `metric`.
+
+    The registry `strict.test` is *strict*: it must see each request for a manifest itself. Time limits for peers run on
+    the real clock, while pulls and their deadlines run on the fake `clock`.
     """
 
     def __init__(self, holders: Sequence[FakePeer], **body_options: Any) -> None:
@@ -99,7 +110,7 @@ class RelayingNode(PullingNode):
         membership = self.directory.membership
         rng = NoShuffle()
 
-        no_keys = Access((), lambda: 0.0)
+        no_keys = Access((), lambda: 0.0)  # the fake peers don't sign their responses
         self.peers = Peers(
             "node-x", no_keys, connect_timeout_s=LONG_TIMEOUT_S, max_idle_s=LONG_TIMEOUT_S, demands_proof=False
         )
@@ -147,6 +158,7 @@ class RelayingNode(PullingNode):
         )
 
     def make_herd(self, *, is_on: bool) -> HerdService:
+        """Return the service by which nodes that need the same new content, a *herd*, share one download of it."""
         return HerdService(
             self.peers,
             self.directory.membership,
@@ -160,7 +172,11 @@ class RelayingNode(PullingNode):
         )
 
     def open(self, content: bytes, span: Span | None = None, **query_fields: Any) -> Body:
-        """Find a blob, and open all of it. With a `span`, find it as for a HEAD request, and open only these bytes."""
+        """Find a holder of the blob `content`, and return the body for the client, still unsent.
+
+        Without a `span`, this is containerd's usual GET of the whole blob. With one, the node first finds the blob as
+        for a HEAD request, and then opens only these bytes. `query_fields` replace fields of the `Query`.
+        """
         query = replace(query_for(content), download_start=None if span else 0)
         found = self.source.find(replace(query, **query_fields))
         assert found is not None, "the node has found no holder"
@@ -197,7 +213,10 @@ def relaying_node(*behaviours: Behaviour, node_class: type[Node] = RelayingNode,
 
 @contextmanager
 def relaying_node_with_herd(*behaviours: Behaviour) -> Iterator[RelayingNode]:
-    """Yield a node that shares downloads. No member coordinates them, unless the test gives it the tag `herd`."""
+    """Yield a node that may get a blob from a peer that is still downloading it.
+
+    A *coordinator* assigns such peers. There is none, unless the test gives some member the gossip tag `herd`.
+    """
     with relaying_node(*behaviours) as node:
         node.source.herd = node.make_herd(is_on=True)
         try:

@@ -1,7 +1,12 @@
-"""Tests for which requests wait for a shared download, and for what they log when that wait ends.
+"""Tests for which requests wait for another node's download, and for what they log when that wait ends.
 
-If no holder can send the content now, a request asks a *coordinator* for a *parent*: a node that is downloading the
-content too. `plan/` has the tests of the rules for this wait, and `bodies/` those of the transfer.
+When many nodes pull a new image at once, no node is a *holder* yet: none has a whole layer that it could send to the
+others. So that they don't all go to the registry, each node's mirror asks a *coordinator*, a node that is in charge of
+this layer, for a node whose running download it can share. If that fails, the request *falls back*: it gets a 404, and
+containerd asks the registry. Operators learn the reason from one log line.
+
+`relaying_node_with_herd` yields a mirror that shares downloads, with one fake holder for each argument, and without any
+coordinator. `plan/` has the tests of the rules for the wait, and `bodies/` those of the transfer.
 """
 
 from dataclasses import replace
@@ -14,7 +19,7 @@ from app.source import Kind
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import query_for, serving, status
 from tests.app.fetch.behaviours import at_first
-from tests.app.fetch.clients import receive
+from tests.app.fetch.clients import Received, receive
 from tests.app.fetch.relaying_node import relaying_node_with_herd
 
 CONTENT = b"layer" * 1000
@@ -25,8 +30,12 @@ END_OF_WAIT_LINE = {
 }
 
 
-def test_a_request_that_falls_back_logs_the_rule_that_has_ended_its_wait() -> None:
-    download = replace(query_for(CONTENT), download_start=0)
+def _node_that_shares_downloads(name: str) -> Member:
+    return Member(name, "127.0.0.1", 7946, MemberState.ALIVE, tags={"herd": "1"})
+
+
+def test_a_request_that_falls_back_logs_why_its_wait_has_ended() -> None:
+    download = replace(query_for(CONTENT), download_start=0)  # a GET of the whole blob
 
     with relaying_node_with_herd() as node, capture_logs() as lines:
         found = node.source.find(download)
@@ -36,24 +45,26 @@ def test_a_request_that_falls_back_logs_the_rule_that_has_ended_its_wait() -> No
 
 
 def test_a_wait_that_ends_again_and_again_is_logged_only_once() -> None:
-    """After each refusal of a busy holder, the request waits until it may try the holder again."""
+    """Each of the holder's three refusals begins a wait, which ends as soon as the holder may be asked again."""
     busy_holder = at_first(status(503), times=3, then=serving(CONTENT))
 
     with relaying_node_with_herd(busy_holder) as node, capture_logs() as lines:
-        assert receive(node.open(CONTENT)) == (CONTENT, None)
+        assert receive(node.open(CONTENT)) == Received(CONTENT, error=None)
 
     assert lines == [END_OF_WAIT_LINE | {"reason": "holder_available", "fell_back": False}]
 
 
-def test_in_a_large_cluster_a_head_request_joins_a_herd_only_for_a_manifest() -> None:
-    """A HEAD request for a blob opens no body. Nothing would end its wait, and the mirror would keep it for ever."""
-    # Only a cluster that is divided into cells lets HEAD requests wait at all, and that takes over two cells' nodes.
+def test_a_head_request_may_wait_for_a_shared_manifest_but_not_for_a_blob() -> None:
+    """A wait ends when its body is closed. A HEAD request for a blob opens no body, so its wait would never end."""
+    # HEAD requests wait only in a cluster that is large enough to be divided into groups of nodes, called cells. That
+    # takes more nodes than two full cells have. And even there, only the first request of a pull waits.
     names = [f"n{number}" for number in range(3 * MAX_CELL_NODES)]
     head_of_manifest = replace(query_for(CONTENT, Kind.MANIFEST), begins_pull=True)
     head_of_blob = replace(query_for(CONTENT, Kind.BLOB), begins_pull=True)
 
     with relaying_node_with_herd() as node:
-        node.directory.members = [Member(name, "127.0.0.1", 7946, MemberState.ALIVE, {"herd": "1"}) for name in names]
+        node.directory.members = [_node_that_shares_downloads(name) for name in names]
 
+        # A request can only wait through a link to its coordinator.
         assert node.source.herd.link_for(head_of_manifest)
         assert not node.source.herd.link_for(head_of_blob)

@@ -1,12 +1,19 @@
-"""Runs the `Plan` of a request in virtual time, with peers and a coordinator that do what the test says.
+"""Runs the `Plan` of one request in virtual time, among other nodes that do what the test says.
 
-A plan names one action at a time, and `FakeFetch` carries it out. The terms:
+containerd asks the *mirror* (Rykte on its node) for a layer, and the mirror must find the layer on a *peer*, another
+node. The `Plan` makes all decisions for this request, but does no I/O: it names one action at a time, such as "request
+the body from a", and is told the result. `FakeFetch` makes up these results. Here the first peer is busy:
 
-- A *holder* has the whole content. A *parent* is still downloading it, and is assigned by a *coordinator*, whose reply
-  is an *advice*. A large cluster has *cells*, and a request asks the coordinator of its cell first.
-- A request *falls back* if it gets a 404, so that containerd asks the registry.
-- containerd has three download *slots*. A waiting request frees its slot with an *empty response*, after which
-  containerd asks again. A request that waits long gets its headers ahead, because containerd waits only 30 s for those.
+    fetch = FakeFetch(holders={"a": SourceFailure.BUSY, "b": Sending.WELL})
+    assert fetch.run() == "b"
+
+A *holder* is a peer that has the whole content. Without a usable holder, the request asks a *coordinator*, the node in
+charge of this content. Its reply is an *advice*: to use a *parent*, which is a peer that is still downloading the
+content, to use the registry, or to ask again. A large cluster is divided into *cells* with coordinators of their own.
+
+If no peer sends the body, the request ends in one of two ways. It *falls back*: it gets a 404, and containerd asks the
+registry. Or it gets an *empty response*, which has headers but no body. containerd then frees the request's download
+*slot*, of which it has three, and repeats the request later.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -48,8 +55,10 @@ from app.peers.health import NoResponseCause, PeerHealth
 from app.pulls.record import FallbackReason
 from gossip.membership import Member, MemberState
 
+# What containerd may request.
 SIZE = 10_000_000
 LAYER = ContentRequest(SIZE, is_layer=True, may_use_parent=True)
+#: A layer on a node that shares no running downloads, and so asks no coordinator.
 LAYER_WITHOUT_HERD = replace(LAYER, may_use_parent=False)
 MANIFEST = ContentRequest(is_manifest=True, may_use_parent=True)
 #: A blob that no known manifest lists, as after a restart of the mirror.
@@ -57,25 +66,36 @@ UNKNOWN_BLOB = ContentRequest(may_use_parent=True)
 #: A HEAD request for a manifest.
 LOOKUP = ContentRequest(is_manifest=True, is_lookup=True)
 
-#: The request falls back because its holders have failed, or because it has waited for a parent in vain.
+#: In place of an advice: no coordinator responds.
+NO_COORDINATOR = None
+
+#: Two results of `run`: the request falls back because its holders have failed, or after a wait for a parent in vain.
 HOLDERS_FAILED = FallBack(FallbackReason.PEERS_FAILED)
 WAIT_GIVEN_UP = FallBack(FallbackReason.PEERS_FAILED, WaitEnd.GIVEN_UP)
 
-#: The virtual time that each action takes, and that a coordinator's reply takes on top of it.
+#: containerd goes to the registry if the headers of a response take this long. So a waiting layer gets them early.
+CONTAINERD_HEADER_TIMEOUT_S = 30
+
+#: The virtual time that each action takes.
 ACTION_S = 0.001
+#: The further time that a coordinator's reply takes.
 ADVICE_S = 0.05
 #: The time until a connection to an unreachable peer fails.
 CONNECT_FAILURE_S = 0.3
+#: Only ends a plan that would run for ever.
 _MAX_REQUEST_S = 1000
+#: What a faulty peer sends before it breaks off, and in each second that it crawls. The plan counts both as too little.
+_BYTES_BEFORE_BREAK = 1000
+_BYTES_PER_CRAWL = 50_000
 
 
 class Sending(Enum):
     """How a peer sends the body, once it has accepted the request."""
 
     WELL = auto()
-    CRAWLS = auto()
-    STALLS = auto()
-    BREAKS_OFF = auto()
+    CRAWLS = auto()  # keeps sending, but too slowly
+    STALLS = auto()  # stops sending, and leaves the connection open
+    BREAKS_OFF = auto()  # closes the connection
 
 
 #: A peer either sends a body in some way, or fails before it.
@@ -84,6 +104,7 @@ ALL_FAULTS: list[PeerBehaviour] = [*SourceFailure, Sending.STALLS, Sending.BREAK
 
 
 def in_cell(content: ContentRequest) -> ContentRequest:
+    """Return the same request in a large cluster, where it tries the nodes of its own cell first."""
     return replace(content, begins_in_cell=True)
 
 
@@ -93,7 +114,11 @@ def _member(name: str) -> Member:
 
 @dataclass
 class FakeFetch:
-    """Stands in for both `Fetch` and `FetchContext`. Several requests on one object are for the same content."""
+    """The surroundings of a plan. A test sets the first two groups of fields, calls `run`, and reads the third group.
+
+    Several calls of `run` are repeated requests for the same content. In the product, `Fetch` carries out the actions,
+    and `FetchContext` supplies the facts.
+    """
 
     # -- the cluster --
     #: By name. The holder "far" is in another zone.
@@ -102,20 +127,23 @@ class FakeFetch:
     parent: PeerBehaviour = SourceFailure.ABSENT
     #: From this time on, all peers send well.
     heals_at: float = inf
-    #: The coordinator's replies. None: no coordinator responds.
+    #: The coordinator's replies, one for each time that it is asked.
     advice: Iterator[Advice | None] = field(default_factory=lambda: repeat(AskAgain()))
     #: A check has shown that the registry works, or that it is down. While the check runs, neither is true.
     registry_works: bool = True
     registry_has_failed: bool = False
 
     # -- containerd --
+    #: The first byte that containerd requests.
     offset: int = 0
     content_size: int = SIZE
+    #: Whether containerd requests this layer too early, ahead of layers that come before it in the manifest.
     timing: LayerTiming = LayerTiming.ON_TIME
     #: Says whether containerd needs this request's slot for another download at a given time.
     needs_slot_at: Callable[[float], bool] = lambda _now: False
     #: Another slot has a download from the registry.
     has_own_download: bool = False
+    #: containerd has closed the request's connection.
     has_client_left: bool = False
     #: The pull's other layers get bytes until this time.
     other_layers_arrive_until: float = 0.0
@@ -132,7 +160,7 @@ class FakeFetch:
         self.health = PeerHealth(lambda: self.now)
         self._empty_responses = EmptyResponses()
 
-    def run(self, content: ContentRequest = LAYER, excluded: tuple[str, ...] = ()) -> FallBack | SendEmpty | str:
+    def run(self, content: ContentRequest = LAYER, *, excluded: tuple[str, ...] = ()) -> FallBack | SendEmpty | str:
         """Run one request. Return its last action, or the name of the peer that sends the body well.
 
         The `excluded` peers have sent wrong bytes before.
@@ -152,7 +180,10 @@ class FakeFetch:
         pytest.fail(f"the request has not ended in {_MAX_REQUEST_S} s; its last actions: {self.actions[-5:]}")
 
     def count_responses_without_a_byte(self, content: ContentRequest) -> int:
-        """Repeat a request after each empty response, as containerd does. Headers without a body count as one too."""
+        """Repeat a request after each empty response, as containerd does, and return how many it has got.
+
+        If the last request falls back after its headers were sent, containerd sees one more response without a byte.
+        """
         count = 0
         while isinstance(self.run(content), SendEmpty):
             count += 1
@@ -242,11 +273,11 @@ class FakeFetch:
     def _copy_faulty_body(self, source: RemoteSource) -> PlanEvent:
         behaviour = self._behaviour_of(source)
         if behaviour is Sending.BREAKS_OFF:
-            return Failed(SourceFailure.CLOSED, had_body=True, new_bytes=1000)
+            return Failed(SourceFailure.CLOSED, had_body=True, new_bytes=_BYTES_BEFORE_BREAK)
 
         self.now += source.max_pause_s
         if behaviour is Sending.CRAWLS:
             self.health.record_delivery(source.name)
-            return Slow(50_000)
+            return Slow(new_bytes=_BYTES_PER_CRAWL)
         self.health.record_failure(source.name, source.max_pause_s)
         return Slow()

@@ -1,6 +1,15 @@
-"""Tests for how a request goes through the holders of its content: which one is next, and when it gives up on them.
+"""Tests for how a request goes through the nodes that have its content: which one is next, and when it gives up.
 
-`fake_fetch.py` explains the terms. `FakeFetch.run` returns the name of the peer that sends the body, or a `FallBack`.
+containerd asks the *mirror* (Rykte on its node) for a layer, and the mirror tries the *holders*, the other nodes that
+have it, in turn. A holder gets only a second if another one is left. But the last holder is worth a wait of up to 20 s,
+because after it the request *falls back*: it gets a 404, and containerd asks the registry. Meanwhile the request may
+ask a *coordinator* node for a *parent*, a node that is still downloading the layer. `LAYER` does so, and
+`LAYER_WITHOUT_HERD` does not.
+
+`FakeFetch` runs a request in virtual time (`fetch.now`), by default for `LAYER`. `run` returns the name of the node
+that sends the body, or the `FallBack`. A holder either fails before the body (a `SourceFailure`, where `SLOW` means no
+response and `ABSENT` a 404), or sends the body in some way (`Sending`). From `heals_at` seconds on, all send well. By
+default the registry works, and the coordinator always replies `AskAgain`.
 """
 
 from dataclasses import replace
@@ -24,11 +33,13 @@ from app.pulls.record import FallbackReason
 from tests.app.fetch.plan.fake_fetch import (
     ALL_FAULTS,
     CONNECT_FAILURE_S,
+    CONTAINERD_HEADER_TIMEOUT_S,
     HOLDERS_FAILED,
     LAYER,
     LAYER_WITHOUT_HERD,
     LOOKUP,
     MANIFEST,
+    NO_COORDINATOR,
     WAIT_GIVEN_UP,
     FakeFetch,
     PeerBehaviour,
@@ -39,8 +50,11 @@ from tests.app.fetch.plan.fake_fetch import (
 MARGIN_S = 0.1
 
 
+# -- A faulty holder costs at most one timeout if there is another holder --
+
+
 @pytest.mark.parametrize("first_holder", [*ALL_FAULTS, Sending.CRAWLS])
-def test_the_next_holder_takes_over_within_one_timeout_and_without_a_coordinator(first_holder: PeerBehaviour) -> None:
+def test_the_next_holder_takes_over_within_one_timeout(first_holder: PeerBehaviour) -> None:
     fetch = FakeFetch(holders={"a": first_holder, "b": Sending.WELL})
 
     assert fetch.run() == "b"
@@ -66,50 +80,68 @@ def test_one_healthy_holder_is_found_whatever_the_others_do(
     assert fetch.now < len(behaviours) * settings.HOLDER_TIMEOUT_S + MARGIN_S
 
 
-# -- the only holder --
+# -- The last holders are awaited as long as they may recover --
+
+
+#: The try that is running when a time limit passes may still take its 2 s, after a pause of up to 0.2 s.
+LAST_TRY_S = 2.2
 
 
 @pytest.mark.parametrize(
     ("holder", "reason", "after_s"),
     [
-        (SourceFailure.ABSENT, FallbackReason.NO_HOLDER, 0),
-        (SourceFailure.WRONG, FallbackReason.PEERS_FAILED, 0),
-        (SourceFailure.CLOSED, FallbackReason.PEERS_FAILED, 0),
-        (Sending.BREAKS_OFF, FallbackReason.PEERS_FAILED, 0),
-        (SourceFailure.UNREACHABLE, FallbackReason.PEERS_FAILED, 2 * CONNECT_FAILURE_S),
-        (SourceFailure.SLOW, FallbackReason.PEERS_FAILED, UNRESPONSIVE_TIMEOUT_S),
-        (Sending.STALLS, FallbackReason.PEERS_FAILED, UNRESPONSIVE_TIMEOUT_S),
-        (SourceFailure.BUSY, FallbackReason.BUSY, UNRESPONSIVE_TIMEOUT_S),
+        pytest.param(SourceFailure.ABSENT, FallbackReason.NO_HOLDER, 0, id="404: at once"),
+        pytest.param(SourceFailure.WRONG, FallbackReason.PEERS_FAILED, 0, id="wrong response: at once"),
+        pytest.param(SourceFailure.CLOSED, FallbackReason.PEERS_FAILED, 0, id="closed connection: at once"),
+        pytest.param(Sending.BREAKS_OFF, FallbackReason.PEERS_FAILED, 0, id="broken body: at once"),
+        pytest.param(
+            SourceFailure.UNREACHABLE, FallbackReason.PEERS_FAILED, 2 * CONNECT_FAILURE_S, id="unreachable: two tries"
+        ),
     ],
 )
-def test_a_request_falls_back_at_once_after_a_refusal_but_waits_for_a_slow_or_busy_holder(
+def test_a_request_soon_falls_back_if_its_only_holder_fails_outright(
     holder: PeerBehaviour, reason: FallbackReason, after_s: float
 ) -> None:
     fetch = FakeFetch(holders={"a": holder})
 
     assert fetch.run(LAYER_WITHOUT_HERD) == FallBack(reason)
 
-    assert after_s <= fetch.now < after_s + 2.2  # the last try may run over the limit
+    assert after_s <= fetch.now < after_s + LAST_TRY_S
 
 
 @pytest.mark.parametrize(
-    ("holder", "keeps_first_response"),
-    [(SourceFailure.SLOW, False), (SourceFailure.BUSY, False), (Sending.STALLS, True)],
+    ("holder", "reason"),
+    [
+        pytest.param(SourceFailure.SLOW, FallbackReason.PEERS_FAILED, id="no response"),
+        pytest.param(Sending.STALLS, FallbackReason.PEERS_FAILED, id="stalled body"),
+        pytest.param(SourceFailure.BUSY, FallbackReason.BUSY, id="busy"),
+    ],
 )
+def test_a_slow_or_busy_only_holder_gets_the_full_timeout(holder: PeerBehaviour, reason: FallbackReason) -> None:
+    fetch = FakeFetch(holders={"a": holder})
+
+    assert fetch.run(LAYER_WITHOUT_HERD) == FallBack(reason)
+
+    assert UNRESPONSIVE_TIMEOUT_S <= fetch.now < UNRESPONSIVE_TIMEOUT_S + LAST_TRY_S
+
+
+@pytest.mark.parametrize("holder", [SourceFailure.SLOW, SourceFailure.BUSY, Sending.STALLS])
 @pytest.mark.parametrize(
     ("content", "named_to_coordinator"),
-    [pytest.param(LAYER_WITHOUT_HERD, set(), id="without a herd"), pytest.param(LAYER, {"a"}, id="with a herd")],
+    [pytest.param(LAYER_WITHOUT_HERD, set(), id="no coordinator"), pytest.param(LAYER, {"a"}, id="with a coordinator")],
 )
 def test_a_request_waits_until_its_only_holder_recovers(
-    holder: PeerBehaviour, keeps_first_response: bool, content: ContentRequest, named_to_coordinator: set[str]
+    holder: PeerBehaviour, content: ContentRequest, named_to_coordinator: set[str]
 ) -> None:
-    """A coordinator hears of the holder, and so sends nobody to the registry."""
-    fetch = FakeFetch(holders={"a": holder}, heals_at=10)
+    fetch = FakeFetch(holders={"a": holder}, heals_at=UNRESPONSIVE_TIMEOUT_S / 2)
 
     assert fetch.run(content) == "a"
 
+    # A coordinator that has heard of a holder sends no node to the registry.
     assert {ask.holder for ask in fetch.actions_of(AskCoordinator)} == named_to_coordinator
-    assert (fetch.requested_peers == ["a"]) is keeps_first_response
+    # A stalled body stays open and goes on later. After the other faults, the holder must be asked again.
+    was_asked_only_once = fetch.requested_peers == ["a"]
+    assert was_asked_only_once == (holder is Sending.STALLS)
 
 
 @pytest.mark.parametrize(
@@ -119,16 +151,17 @@ def test_a_request_waits_until_its_only_holder_recovers(
         pytest.param(True, UNRESPONSIVE_TIMEOUT_S, id="the registry is down"),
     ],
 )
-def test_an_unreachable_holder_is_awaited_unless_the_registry_is_known_to_work(
+def test_an_unreachable_holder_is_awaited_longer_if_the_registry_may_be_down(
     registry_has_failed: bool, after_s: float
 ) -> None:
+    """Falling back to a registry that is down would fail the pull."""
     fetch = FakeFetch(
         holders={"a": SourceFailure.UNREACHABLE}, registry_works=False, registry_has_failed=registry_has_failed
     )
 
     assert fetch.run(LAYER_WITHOUT_HERD) == HOLDERS_FAILED
 
-    assert after_s <= fetch.now < after_s + 2
+    assert after_s <= fetch.now < after_s + 2  # the last try may run over the limit
 
 
 @pytest.mark.parametrize("holder", [SourceFailure.SLOW, Sending.STALLS, SourceFailure.UNREACHABLE])
@@ -136,79 +169,78 @@ def test_an_unreachable_holder_is_awaited_unless_the_registry_is_known_to_work(
 def test_unresponsive_holders_delay_only_one_request_unless_the_registry_is_down(
     holder: PeerBehaviour, names: list[str]
 ) -> None:
+    # The first request waits for the holders in vain.
     fetch = FakeFetch(holders=dict.fromkeys(names, holder))
     fetch.run(LAYER_WITHOUT_HERD)
     first_ended_at = fetch.now
 
+    # The node remembers that, so the second request spends at most one short try of a second on them.
     assert fetch.run(LAYER_WITHOUT_HERD) == HOLDERS_FAILED
     assert fetch.now - first_ended_at < 1 + MARGIN_S
 
+    # Without a registry, the holders are the only hope. The third request asks them, and they have just recovered.
     fetch.registry_has_failed = True
     fetch.heals_at = fetch.now
     assert fetch.run(LAYER_WITHOUT_HERD) == "a"
 
 
-@pytest.mark.parametrize(
-    ("registry_works", "result"), [(True, HOLDERS_FAILED), (False, "a")], ids=["the registry works", "not known"]
-)
-def test_a_lookup_waits_for_a_slow_holder_only_while_the_registry_is_not_known_to_work(
-    registry_works: bool, result: FallBack | str
-) -> None:
-    """A lookup has no deadline that would send it to the registry."""
-    fetch = FakeFetch(holders={"a": SourceFailure.SLOW}, heals_at=5, registry_works=registry_works)
+def test_a_head_request_does_not_wait_for_a_slow_holder_if_the_registry_works() -> None:
+    """Waiting would save next to no traffic, and a HEAD request has no deadline that would send it to the registry."""
+    fetch = FakeFetch(holders={"a": SourceFailure.SLOW}, heals_at=5, registry_works=True)
 
-    assert fetch.run(LOOKUP) == result
+    assert fetch.run(LOOKUP) == HOLDERS_FAILED
 
 
-@pytest.mark.parametrize(
-    ("heals_at", "is_outage", "result"),
-    [
-        pytest.param(0.01, False, "a", id="once"),
-        pytest.param(5, False, HOLDERS_FAILED, id="again and again"),
-        pytest.param(5, True, "a", id="again and again in an outage"),
-    ],
-)
-def test_a_holder_breaks_off(heals_at: float, is_outage: bool, result: FallBack | str) -> None:
-    """One broken body does not send the request to the registry. More do so at once, unless the registry is down."""
-    fetch = FakeFetch(
-        holders={"a": Sending.BREAKS_OFF},
-        heals_at=heals_at,
-        registry_works=not is_outage,
-        registry_has_failed=is_outage,
-    )
+def test_a_head_request_waits_for_a_slow_holder_if_the_registry_may_be_down() -> None:
+    fetch = FakeFetch(holders={"a": SourceFailure.SLOW}, heals_at=5, registry_works=False)
 
-    assert fetch.run(LAYER_WITHOUT_HERD) == result
-
-    if not is_outage:
-        assert fetch.now < 1
+    assert fetch.run(LOOKUP) == "a"
 
 
-def test_a_request_waits_for_a_busy_holder_as_long_as_that_sends_other_content() -> None:
-    fetch = FakeFetch(holders={"a": SourceFailure.BUSY}, heals_at=100)
-    fetch.health.is_delivering = lambda _name: True
+def test_a_holder_is_dropped_for_repeated_breaks_except_in_an_outage() -> None:
+    holders = {"a": Sending.BREAKS_OFF}
+
+    breaks_once = FakeFetch(holders=holders, heals_at=0.01)  # right after its first body
+    assert breaks_once.run(LAYER_WITHOUT_HERD) == "a"
+    assert breaks_once.now < 1
+
+    keeps_breaking = FakeFetch(holders=holders, heals_at=5)
+    assert keeps_breaking.run(LAYER_WITHOUT_HERD) == HOLDERS_FAILED
+    assert keeps_breaking.now < 1  # long before the holder would heal
+
+    # Falling back to a registry that is down would fail the pull, so the request keeps trying.
+    in_an_outage = FakeFetch(holders=holders, heals_at=5, registry_works=False, registry_has_failed=True)
+    assert in_an_outage.run(LAYER_WITHOUT_HERD) == "a"
+
+
+def test_a_busy_holder_is_awaited_beyond_the_timeout_while_it_sends_other_layers() -> None:
+    fetch = FakeFetch(holders={"a": SourceFailure.BUSY}, heals_at=5 * UNRESPONSIVE_TIMEOUT_S)
+    fetch.health.is_delivering = lambda _name: True  # other requests of this node get bytes from the holder
 
     assert fetch.run(LAYER_WITHOUT_HERD) == "a"
 
-    assert settings.HEADERS_DELAY_S < fetch.headers_sent_at < 30  # containerd's timeout
+    # containerd has got the headers ahead of the body, or it would not have waited so long.
+    assert settings.HEADERS_DELAY_S < fetch.headers_sent_at < CONTAINERD_HEADER_TIMEOUT_S
 
 
-# -- holders and the coordinator --
+# -- The coordinator is told about the holders, and decides who may use a scarce one --
 
 
-@pytest.mark.parametrize(("advice", "is_forced"), [(AskAgain(), False), (None, True)], ids=["coordinator", "none"])
-def test_a_node_forces_a_busy_holder_by_itself_only_without_a_coordinator(
-    advice: Advice | None, is_forced: bool
-) -> None:
-    """A holder must accept a forced request. Usually the coordinator decides which node may send one."""
+@pytest.mark.parametrize(
+    "advice", [pytest.param(AskAgain(), id="with a coordinator"), pytest.param(NO_COORDINATOR, id="no coordinator")]
+)
+def test_a_node_forces_a_busy_holder_by_itself_only_without_a_coordinator(advice: Advice | None) -> None:
+    """Even a busy holder must accept a *forced* request. Usually the coordinator decides which node may send one."""
     fetch = FakeFetch(holders={"a": SourceFailure.BUSY}, heals_at=10, advice=repeat(advice))
 
     assert fetch.run() == "a"
 
-    assert fetch.actions_of(OpenBody)[-1].is_forced == is_forced
+    last_request = fetch.actions_of(OpenBody)[-1]
+    assert last_request.is_forced == (advice is NO_COORDINATOR)
 
 
-def test_the_coordinator_hears_of_a_busy_holder_and_is_told_to_avoid_a_dead_one() -> None:
-    """The coordinator may still count on the dead holder."""
+def test_the_coordinator_is_told_which_holder_is_busy_and_which_is_dead() -> None:
+    """The coordinator may not have noticed the death yet, and would assign the dead holder as a parent."""
     holders = {"dead": SourceFailure.UNREACHABLE, "busy": SourceFailure.BUSY}
     fetch = FakeFetch(holders=holders, heals_at=1, advice=repeat(UseParent("busy")))
 
@@ -221,11 +253,15 @@ def test_the_coordinator_hears_of_a_busy_holder_and_is_told_to_avoid_a_dead_one(
 
 
 @pytest.mark.parametrize(
-    ("advice", "sender"), [(UseParent("near"), "near"), (None, "far")], ids=["coordinator", "none"]
+    ("advice", "sender"),
+    [
+        pytest.param(UseParent("near"), "near", id="the coordinator has a parent"),
+        pytest.param(NO_COORDINATOR, "far", id="no coordinator"),
+    ],
 )
-def test_a_holder_in_another_zone_is_only_named_to_the_coordinator_unless_none_responds(
-    advice: Advice | None, sender: str
-) -> None:
+def test_the_coordinator_is_asked_before_a_holder_in_another_zone(advice: Advice | None, sender: str) -> None:
+    """Traffic between zones costs money, and a node in this zone may be downloading the layer already."""
+    # `FakeFetch` puts the holder with the name "far" into another zone.
     fetch = FakeFetch(holders={"far": Sending.WELL}, parent=Sending.WELL, advice=repeat(advice))
 
     assert fetch.run(replace(LAYER, own_zone="here")) == sender
@@ -233,11 +269,12 @@ def test_a_holder_in_another_zone_is_only_named_to_the_coordinator_unless_none_r
     assert fetch.actions_of(AskCoordinator)[0].holder == "far"
 
 
-def test_a_peer_that_has_sent_wrong_bytes_is_not_asked_even_if_the_coordinator_names_it() -> None:
-    excluded = tuple(f"n{number}" for number in range(12))
+def test_a_known_liar_is_not_asked_even_if_the_coordinator_assigns_it() -> None:
+    # "n0" and eleven others have sent wrong bytes before. That is more names than a message has room for.
+    liars = tuple(f"n{number}" for number in range(12))
     fetch = FakeFetch(holders={"n0": Sending.WELL}, advice=repeat(UseParent("n0")))
 
-    assert fetch.run(excluded=excluded) == WAIT_GIVEN_UP
+    assert fetch.run(excluded=liars) == WAIT_GIVEN_UP
 
     assert fetch.requested_peers == []
-    assert len(fetch.actions_of(AskCoordinator)[0].avoid) == MAX_NAMES  # a message has no room for all twelve
+    assert len(fetch.actions_of(AskCoordinator)[0].avoid) == MAX_NAMES
