@@ -2,7 +2,7 @@
 
 Each peer has a *behaviour*, a function that responds to one request, and returns whether the connection stays open:
 
-    with fake_peers(silent, status(503), good(b"layer")) as peers:
+    with fake_peers(silent, status(503), serving(b"layer")) as peers:
         ...  # let the code under test fetch `query_for(b"layer")` from `members(peers)`
         assert len(peers[0].requests) == 1
 
