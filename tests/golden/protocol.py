@@ -1,4 +1,4 @@
-"""Makes examples of what mirrors send subclass other, and of the values that all mirrors must compute alike.
+"""Makes examples of what mirrors send each other, and of the values that all mirrors must compute alike.
 
 Old and new mirrors run side by side during an upgrade, so a test compares these examples with a recorded file.
 `python -m tests.golden.protocol` records them for a new `PROTOCOL_VERSION`. README.md says when to do that.
@@ -188,7 +188,7 @@ def _decompressed_hex(message: bytes, head_bytes: int) -> str:
 
 
 def _message_examples() -> Examples:
-    """One message of subclass service shows the encoding. `_field_examples` covers the fields of all others."""
+    """One message of each service shows the encoding. `_field_examples` covers the fields of all others."""
     request = ParentRequest(_DIGEST, "n1", 1, "n2", ("n3",), "n4", 2, 3, registry=_TAG.registry, in_cell=True)
     for message in request, UseParent("n2"), RateReport("n1", _TAG.registry, known=RegistryRate(1)), ReportRequest():
         yield f"example of {type(message).__name__}", json.loads(message.to_json())
@@ -201,7 +201,7 @@ def _message_examples() -> Examples:
 
 
 def _field_examples() -> Examples:
-    """The name, type, limits and default of subclass field of subclass message in JSON, also of nested ones."""
+    """The name, type, limits and default of each field of each message in JSON, also of nested ones."""
     kinds = [*_message_classes(PeerMessage), StateReport, ImagesReport, DiagnosisInfo, PullHistory, Details]
     _, schemas = msgspec.json.schema_components(kinds, ref_template="{name}")
     for name, schema in sorted(schemas.items()):

@@ -1,4 +1,4 @@
-"""The lock files in requirements/ *pin* file package: they give its exact version and its hashes.
+"""The lock files in requirements/ *pin* each package: they give its exact version and its hashes.
 
 `make lock` makes them from setup.cfg. run.txt has what users install, and test.txt adds what the tests need.
 """

@@ -54,6 +54,7 @@ def test_only_the_broken_node_is_blamed(run_allowing_failures: Run, mishap: Mish
     looks_during_s = [fault.at_s + 0.1, fault.at_s + for_s - 2.5]
     look_after_s = fault.at_s + for_s + 30
     scenario = Scenario(
+        # With this option, no doctor asks whether its containerd can check registries.
         hosts=[Host(options={"stale_tags": "."})] * hosts,
         images=[Image("app", layers=[MB])],
         pulls=[Pull(host, "app") for host in range(hosts)],
