@@ -1,11 +1,17 @@
-"""Tests for `Announcer`, which decides when this node broadcasts the new keys of its Bloom filter.
+"""Tests for `Announcer`, which decides when this node tells the other nodes, its *peers*, about new content.
 
-A broadcast is a *delta*, and carries several keys. A key is urgent if it has few *holders* (peers that have it too),
-and causes no delta if it is *common* (very many have it). Instead of many keys, the node can announce a new *epoch*,
-which makes the peers fetch its whole filter.
+Each node keeps a Bloom filter with a *key* for each blob or tag that it has, and its peers keep copies of that
+filter. The node broadcasts new keys by gossip, in messages called *deltas*. A delta for each key would overload the
+gossip in a rollout, so the announcer looks at how many peers have the key too (its *holders*):
 
-Each new key raises the filter's *revision* by one. A delta *covers* the revisions above `since` up to `revision`: it
-promises to have all of their keys.
+  - With fewer than `ENOUGH_HOLDERS` (3), the key is *urgent*, and is sent at once.
+  - With more, it waits `BATCH_DELAY_S` (2 s) for other keys.
+  - From `SUPPRESS_HOLDERS` (16) on, it is *common*, and is sent only together with a *rare* key, which has fewer.
+
+A key that is never sent is not lost, since the nodes also compare their copies regularly.
+
+By default, the cluster has three nodes, the filter is empty, and no peer has any key. Keys are small numbers, and
+`now` is in seconds.
 """
 
 import random
@@ -32,12 +38,15 @@ from app.directory.announcer import (
 from app.directory.own_filter import REBUILD_DELAY_S, OwnFilter
 from app.directory.versions import MAX_DELTA_KEYS, Delta, Version
 
+#: The ID of this node in its deltas.
 ORIGIN = b"\0" * 8
+#: An *epoch* numbers the builds of a filter.
 FIRST_EPOCH = 100
+#: Any delta of a peer. The tests use it to make the gossip busy.
 PEERS_DELTA = Delta(b"\1" * 8, epoch=7, sequence=1, revision=1, since=0, keys=(2**40,))
-#: A *tombstone* is a key that revokes another key.
+#: Any key serves as a tombstone; see the section on these.
 TOMBSTONE = 2**50
-#: One key more than the smallest filter has room for.
+#: The smallest filter has 2**14 bits, which is room for 1024 keys.
 KEYS_FOR_LARGER_FILTER = 1025
 
 
@@ -69,7 +78,8 @@ class AnnouncingNode:
         )
 
     def has_only_refresh_planned(self) -> bool:
-        return self.announcer.next_deadline() > 100.0  # the first refresh is due after several minutes
+        """Return whether nothing is planned but the sign of life that an idle node sends after some minutes."""
+        return self.announcer.next_deadline() > 100.0
 
 
 def _keys_of(deltas: list[Delta]) -> list[tuple[int, ...]]:
@@ -93,23 +103,25 @@ def test_new_keys_are_sent_at_once_in_one_delta() -> None:
     assert node.has_only_refresh_planned()
 
 
-def test_a_node_without_peers_sends_no_keys_since_a_new_peer_fetches_the_whole_filter() -> None:
+def test_a_node_without_peers_plans_no_delta_for_new_keys() -> None:
+    """A peer that joins later fetches the whole filter anyway."""
     node = AnnouncingNode(cluster_size=1)
 
     node.add_keys([0, 1, 2], now=1.0)
 
     assert node.has_only_refresh_planned()
-    assert node.own_filter.revision == 3
+    assert node.own_filter.revision == 3  # the filter has counted all three keys
 
 
 @pytest.mark.parametrize(
     ("cluster_size", "seconds"), [(1, 0.005), (50, 0.005), (525, 0.1275), (1000, 0.25), (5000, 0.25)]
 )
-def test_the_pause_between_batches_grows_from_50_to_1000_members(cluster_size: int, seconds: float) -> None:
+def test_the_pause_between_batches_grows_from_50_to_1000_nodes(cluster_size: int, seconds: float) -> None:
+    """A *batch* is the deltas that are sent at one time. 525 nodes are halfway, and so is their pause."""
     assert min_batch_interval_s(cluster_size) == pytest.approx(seconds)
 
 
-def test_only_a_key_that_closely_follows_a_batch_waits_for_the_pause() -> None:
+def test_a_key_waits_only_for_the_rest_of_the_pause_after_a_batch() -> None:
     node = AnnouncingNode(cluster_size=1000)
     pause_s = 0.25
 
@@ -125,7 +137,7 @@ def test_only_a_key_that_closely_follows_a_batch_waits_for_the_pause() -> None:
     assert node.announcer.next_deadline() == 9.0
 
 
-def test_keys_with_enough_holders_wait_until_an_urgent_key_takes_them_along() -> None:
+def test_an_urgent_key_takes_the_waiting_keys_along() -> None:
     node = AnnouncingNode(cluster_size=10)
 
     node.add_keys([0], now=5.0, holders=ENOUGH_HOLDERS)
@@ -151,7 +163,7 @@ def test_no_key_is_urgent_while_the_gossip_is_busy() -> None:
     assert node.announcer.next_deadline() == 8.0
 
 
-def test_keys_that_have_waited_too_long_are_left_to_anti_entropy() -> None:
+def test_a_key_that_has_waited_too_long_is_dropped_from_the_queue() -> None:
     node = AnnouncingNode()
     node.add_keys([0], now=0.0)
     node.add_keys([1], now=1.0)
@@ -159,10 +171,13 @@ def test_keys_that_have_waited_too_long_are_left_to_anti_entropy() -> None:
     (delta,) = node.take_deltas(now=QUEUED_KEY_TTL_S)
 
     assert delta.keys == (1,)
-    assert delta.since == 1
+    assert delta.since == 1  # the delta does not claim to have the first key
 
 
 # -- what a delta has, and what it covers --
+# Each new key raises the filter's *revision* by one. A delta *covers* the revisions above `since`, up to `revision`: it
+# claims to have all of their keys. A false claim would keep the peers from repairing their copies. `sequence` numbers
+# the deltas.
 
 
 def test_many_keys_fill_several_deltas_that_cover_all_revisions() -> None:
@@ -204,7 +219,7 @@ def test_the_next_delta_does_not_cover_common_keys_that_were_never_sent() -> Non
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=200))
-def test_each_rare_key_is_sent_once_in_deltas_that_have_all_that_they_cover(are_common: list[bool]) -> None:
+def test_any_mix_of_keys_gives_truthful_deltas_with_each_rare_key_once(are_common: list[bool]) -> None:
     keys = range(1, len(are_common) + 1)  # so each key equals its revision
     common_keys = {key for key, is_common in zip(keys, are_common, strict=True) if is_common}
     node = AnnouncingNode()
@@ -221,6 +236,9 @@ def test_each_rare_key_is_sent_once_in_deltas_that_have_all_that_they_cover(are_
 
 
 # -- tombstones --
+# A Bloom filter can't remove a key. So when a tag moves to a new digest, the node adds a *tombstone*, a key that
+# revokes the old one. In a rollout, all nodes add the same tombstone, and a few broadcasts are enough. But only recent
+# ones count, since the tag may have moved back and forth after an earlier rollout.
 
 
 @pytest.mark.parametrize(
@@ -232,7 +250,7 @@ def test_each_rare_key_is_sent_once_in_deltas_that_have_all_that_they_cover(are_
         pytest.param(range(SUPPRESS_HOLDERS), RECENT_DELTA_TTL_S, True, id="an earlier rollout"),
     ],
 )
-def test_a_common_tombstone_is_sent_unless_many_peers_have_just_sent_it(
+def test_a_tombstone_is_sent_unless_many_peers_have_just_sent_the_same(
     senders: Iterable[int], age_s: float, is_sent: bool
 ) -> None:
     node = AnnouncingNode()
@@ -244,10 +262,10 @@ def test_a_common_tombstone_is_sent_unless_many_peers_have_just_sent_it(
 
 
 @pytest.mark.parametrize("other_keys", [0, MAX_DELTA_KEYS], ids=["alone", "behind a full delta"])
-def test_a_tombstone_needs_no_rare_key_in_its_delta(other_keys: int) -> None:
-    """A tombstone of an earlier rollout is sent at once, also if the new digest's key has gone in another delta."""
+def test_a_tombstone_from_an_earlier_rollout_is_sent_without_a_rare_key(other_keys: int) -> None:
+    """Many peers have the tombstone, so an ordinary key would be sent only together with a rare one."""
     node = AnnouncingNode()
-    node.receive_tombstone(range(SUPPRESS_HOLDERS), now=1.0)
+    node.receive_tombstone(range(SUPPRESS_HOLDERS), now=1.0)  # long before the rollout at 60 s
     node.add_keys(range(other_keys), now=60.0)
 
     node.announcer.add_tombstone(TOMBSTONE, node.cluster_size, now=60.0)
@@ -255,7 +273,9 @@ def test_a_tombstone_needs_no_rare_key_in_its_delta(other_keys: int) -> None:
     assert node.take_deltas(now=60.0, common_keys={TOMBSTONE})[-1].keys == (TOMBSTONE,)
 
 
-# -- the token bucket: each delta takes a token, and each quiet second adds one --
+# -- the rate limit --
+# Each delta takes a token from a bucket of `MAX_BURST_DELTAS` (64). Each second adds a token, unless the gossip is
+# *busy*, which means that the node receives 20 deltas a second or more.
 
 
 def _use_up_tokens(node: AnnouncingNode, *, start_at: float) -> None:
@@ -266,7 +286,7 @@ def _use_up_tokens(node: AnnouncingNode, *, start_at: float) -> None:
         assert len(node.take_deltas(now=now)) == 1
 
 
-def test_without_a_token_keys_wait_for_a_second_and_then_share_a_delta() -> None:
+def test_without_a_token_keys_wait_a_second_for_a_shared_delta() -> None:
     node = AnnouncingNode()
     _use_up_tokens(node, start_at=1.0)
 
@@ -292,33 +312,44 @@ def test_while_the_gossip_is_busy_no_tokens_are_added() -> None:
     assert len([delta for delta in sent if delta.keys]) == MAX_BURST_DELTAS
 
 
-def test_a_delta_covers_only_the_revisions_after_a_key_that_found_the_queue_full() -> None:
+def test_a_delta_does_not_cover_a_key_that_found_the_queue_full() -> None:
+    """The last delta has the keys before and after the dropped one, but may claim only the revision after it."""
     node = AnnouncingNode()
     _use_up_tokens(node, start_at=0.0)  # from now on, keys stay in the queue
 
-    # The first full queue begins an epoch, so that the next one does not.
-    node.add_keys(range(1000, 1001 + MAX_QUEUED_KEYS), now=1.0)
-    node.take_deltas(now=1.0)
+    # 1. Overfill the queue. That makes the peers fetch the whole filter, but only once in ten seconds.
+    began_at = 1.0
+    node.add_keys(range(1000, 1001 + MAX_QUEUED_KEYS), now=began_at)
+    node.take_deltas(now=began_at)
 
-    # Fill the queue again, so that the last of these keys is left out.
-    node.add_keys([2000], now=1.0)
+    # 2. Overfill it again, which now drops a key. A placeholder takes one place, so the last of `many_keys` is lost.
+    placeholder = 2000
+    node.add_keys([placeholder], now=began_at)
+    overfilled_at = 5.0
     many_keys = range(3000, 3000 + MAX_QUEUED_KEYS)
-    node.add_keys(many_keys, now=5.0)
+    node.add_keys(many_keys, now=overfilled_at)
+    key_before_dropped = many_keys[-2]
 
-    # Make room: the key 2000 expires, and the few tokens of a mostly busy gossip send some of the others.
-    for second in range(5, 12):
+    # 3. Wait until the placeholder expires, which leaves one free place in the queue's last delta. A busy gossip adds
+    # no tokens meanwhile, so only the front of the queue is sent.
+    placeholder_expires_at = began_at + QUEUED_KEY_TTL_S
+    for second in range(int(overfilled_at), int(placeholder_expires_at) + 1):
         node.receive_deltas(100, now=second)
-    node.take_deltas(now=11.0)
+    node.take_deltas(now=placeholder_expires_at)
 
-    node.add_keys([4000], now=11.0)
-    last_delta = node.take_deltas(now=14.9)[-1]
+    # 4. Add a key for that place, and collect tokens until just before `many_keys` would expire.
+    key_after_dropped = 4000
+    node.add_keys([key_after_dropped], now=placeholder_expires_at)
+    last_delta = node.take_deltas(now=overfilled_at + QUEUED_KEY_TTL_S - 0.1)[-1]
 
-    assert last_delta.keys[-2:] == (many_keys[-2], 4000)
+    assert last_delta.keys[-2:] == (key_before_dropped, key_after_dropped)
     assert last_delta.revision == node.own_filter.revision
     assert last_delta.since == node.own_filter.revision - 1
 
 
 # -- new epochs --
+# A node rebuilds its filter to make it larger, or to remove keys. It then announces a new epoch in a delta without
+# keys, and each peer fetches the whole filter.
 
 
 @pytest.mark.parametrize("cluster_size", [1, 3])
@@ -328,7 +359,7 @@ def test_a_filter_that_is_too_small_grows_in_a_new_epoch(cluster_size: int) -> N
     node.add_keys(range(KEYS_FOR_LARGER_FILTER), now=1.0)
 
     assert node.take_deltas(now=1.001) == [_announcement_of_next_epoch(revision=KEYS_FOR_LARGER_FILTER)]
-    assert node.own_filter.filter.log2 == 15
+    assert node.own_filter.filter.log2 == 15  # 2**15 bits, twice as many as before
 
 
 def test_further_keys_do_not_delay_a_new_epoch() -> None:
@@ -340,7 +371,8 @@ def test_further_keys_do_not_delay_a_new_epoch() -> None:
     assert node.announcer.next_deadline() == 1.0
 
 
-def test_a_full_queue_is_replaced_by_a_new_epoch_which_costs_less() -> None:
+def test_a_full_queue_is_replaced_by_a_new_epoch() -> None:
+    """With so many new keys, fetching the filter costs the peers less than receiving the deltas."""
     node = AnnouncingNode()
 
     node.add_keys(range(MAX_QUEUED_KEYS + 1), now=1.0)
@@ -350,6 +382,7 @@ def test_a_full_queue_is_replaced_by_a_new_epoch_which_costs_less() -> None:
 
 
 def test_a_second_full_queue_soon_after_the_first_begins_no_epoch() -> None:
+    """Each epoch makes all peers fetch the filter, so a full queue begins one at most every ten seconds."""
     node = AnnouncingNode()
     node.add_keys(range(MAX_QUEUED_KEYS + 1), now=1.0)
     node.take_deltas(now=1.001)
@@ -359,6 +392,7 @@ def test_a_second_full_queue_soon_after_the_first_begins_no_epoch() -> None:
         assert delta.epoch == FIRST_EPOCH + 1
         assert delta.keys
 
+    # Ten seconds later, a full queue could begin an epoch again, but a single key does not.
     node.add_keys([5000], now=1.0 + QUEUED_KEY_TTL_S)
     assert node.own_filter.epoch == FIRST_EPOCH + 1
 
@@ -375,7 +409,8 @@ def test_a_removed_key_causes_a_new_epoch_after_a_delay() -> None:
     assert 1 not in node.own_filter.filter
 
 
-def test_queued_keys_are_not_sent_after_a_new_epoch_since_its_filter_has_them() -> None:
+def test_a_new_epoch_empties_the_queue_of_keys() -> None:
+    """The peers get these keys with the new filter."""
     node = AnnouncingNode()
     node.add_keys([0], now=1.0)
     node.own_filter.remove(0, now=1.0)
@@ -388,8 +423,11 @@ def test_queued_keys_are_not_sent_after_a_new_epoch_since_its_filter_has_them() 
     assert node.take_deltas(now=rebuild_at + 0.1) == []
 
 
-def test_a_higher_epoch_that_a_peer_knows_is_overtaken() -> None:
-    """The first epoch comes from the wall clock, which may have been set back since the node's last run."""
+def test_a_node_overtakes_a_higher_epoch_that_a_peer_remembers() -> None:
+    """The first epoch comes from the wall clock, which may have been set back since the node's last run.
+
+    A peer that still has the filter of that run would ignore all deltas with a lower epoch.
+    """
     node = AnnouncingNode()
 
     node.announcer.overtake_epoch(Version(epoch=FIRST_EPOCH - 1, revision=7), now=1.0)
@@ -399,7 +437,8 @@ def test_a_higher_epoch_that_a_peer_knows_is_overtaken() -> None:
     assert [delta.epoch for delta in node.take_deltas(now=1.0)] == [501]
 
 
-def test_the_highest_epoch_is_not_overtaken_so_that_no_peer_can_use_them_up() -> None:
+def test_the_highest_possible_epoch_is_not_overtaken() -> None:
+    """An epoch has 32 bits. If a peer could make the node adopt the last one, the node could never rebuild again."""
     node = AnnouncingNode()
 
     node.announcer.overtake_epoch(Version(epoch=0xFFFFFFFF, revision=0), now=1.0)
@@ -408,7 +447,9 @@ def test_the_highest_epoch_is_not_overtaken_so_that_no_peer_can_use_them_up() ->
     assert node.own_filter.epoch == FIRST_EPOCH
 
 
-# -- refreshes: deltas without keys, which show that the node still runs --
+# -- refreshes --
+# Peers stop using a filter after ten minutes without news. So an idle node sends a *refresh*, a delta without keys. The
+# times are random, because all nodes of a cluster may have started together.
 
 
 def test_a_node_that_has_nothing_else_to_say_sends_a_refresh() -> None:
@@ -426,4 +467,5 @@ def test_any_delta_postpones_the_refresh() -> None:
     node.add_keys([0], now=200.0)
     node.take_deltas(now=200.0)
 
+    # The interval is shortened by up to 5 % at random.
     assert 200.0 + 0.95 * REFRESH_INTERVAL_S <= node.announcer.next_deadline() <= 200.0 + REFRESH_INTERVAL_S

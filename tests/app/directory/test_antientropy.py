@@ -1,8 +1,16 @@
-"""Tests for the messages of *anti-entropy*, by which a node gets the Bloom filters that gossip has not brought it.
+"""Tests for the HTTP messages by which a node repairs its copies of the other nodes' Bloom filters (*anti-entropy*).
 
-Each filter belongs to one node, its *origin*. A *vector* lists the version of each filter that a node has. With the
-request `compare`, a node finds out whether a peer's vector differs from its own. With `filters`, it gets the newer
-filters. Each message begins with a byte for the version of the format.
+Each node has a Bloom filter of its content, and keeps a copy of every other node's filter. Gossip spreads the
+changes, but loses some. So a node regularly asks another one, the *responder*, in two steps:
+
+  - `compare` (`encode_compare`) sends a hash of the node's *vector*, which lists the version of each filter that it
+  has. If the responder's vector differs, the response has that vector.
+  - `filters` (`encode_wanted`) lists filters with the versions that the node has, and gets the newer ones. With
+  `everything`, it also gets all filters that it has not listed.
+
+A filter is known by the 8-byte ID of its node, its *origin*. Its `Version` is an `epoch`, which rises when the
+filter is rebuilt, and a `revision`, which counts the added keys. It has `2**log2` bits, and `sequence` counts its
+broadcasts. By default, the responder has the two `FILTERS` of the nodes A and B.
 """
 
 import random
@@ -38,9 +46,13 @@ FILTERS = {
 VECTOR = {origin: snapshot.version for origin, snapshot in FILTERS.items()}
 OLDER_VERSION_OF_A = Version(epoch=1, revision=4)
 
+#: The first byte of each message.
 FORMAT_VERSION = b"\x01"
-FLAG_OFF = b"\x00"
-FLAG_ON = b"\x01"
+#: The second byte of a `filters` request.
+ONLY_LISTED = b"\x00"
+EVERYTHING = b"\x01"
+#: The second byte of a response to `compare`, if no vector follows.
+VECTORS_ARE_EQUAL = b"\x01"
 REQUEST_FOR_ALL = encode_wanted({}, everything=True)
 MIB = 1 << 20
 
@@ -55,8 +67,8 @@ def _origins_in(response: bytes) -> list[Origin]:
     return [snapshot.origin for snapshot in decode_filters(response)]
 
 
-def _large_vector(members: int) -> dict[Origin, Version]:
-    return {number.to_bytes(8): Version(epoch=1, revision=1) for number in range(members)}
+def _large_vector(node_count: int) -> dict[Origin, Version]:
+    return {number.to_bytes(8): Version(epoch=1, revision=1) for number in range(node_count)}
 
 
 def _snapshot_of(origin: Origin, filter_: Bloom) -> FilterSnapshot:
@@ -105,12 +117,12 @@ def test_the_response_has_the_requested_filters_that_are_newer(
     assert list(decode_filters(response)) == [FILTERS[origin] for origin in expected_origins]
 
 
-def test_a_request_for_some_filters_does_not_go_through_all_versions() -> None:
-    """With 5,000 members, each of them requests the filter of a node that has restarted, and nothing else."""
+def test_a_request_for_listed_filters_does_not_iterate_over_the_whole_vector() -> None:
+    """When one of 5,000 nodes restarts, all others request its filter. A pass over the vector for each is too slow."""
 
     class VectorWithoutIteration(dict[Origin, Version]):
         def __iter__(self) -> Iterator[Origin]:
-            raise AssertionError("this takes a millisecond with 5,000 members")
+            raise AssertionError("the responder has iterated over its vector")
 
         items = values = keys = __iter__  # type: ignore[assignment]
 
@@ -129,14 +141,14 @@ def test_equal_filters_take_less_than_100_bytes_each() -> None:
     """Nodes often have the same images, and thousands of their filters should fit into one response."""
     rng = random.Random(1)
     snapshot = _snapshot_of(A, Bloom.of([rng.getrandbits(64) for _ in range(1000)], log2=15))  # 4 KiB
-    members = 100
+    node_count = 100
 
-    response = _respond_with_filters(REQUEST_FOR_ALL, _large_vector(members), lambda _origin: snapshot)
+    response = _respond_with_filters(REQUEST_FOR_ALL, _large_vector(node_count), lambda _origin: snapshot)
 
-    assert len(response) < members * 100
+    assert len(response) < node_count * 100
 
 
-def test_a_large_response_is_decoded_without_having_all_filters_in_memory() -> None:
+def test_a_large_response_is_decoded_one_filter_at_a_time() -> None:
     vector = _large_vector(1000)
     filter_ = Bloom.of(range(500), log2=14)  # 2 KiB, so all of them have 2 MB
     response = _respond_with_filters(REQUEST_FOR_ALL, vector, lambda origin: _snapshot_of(origin, filter_))
@@ -147,11 +159,11 @@ def test_a_large_response_is_decoded_without_having_all_filters_in_memory() -> N
     tracemalloc.stop()
 
     assert origins == list(vector)
-    assert peak_bytes < 1_000_000
+    assert peak_bytes < 1_000_000  # half of what all filters would take
 
 
-def test_a_response_ends_before_it_exceeds_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    limit_bytes = 320 * 1024
+def test_a_response_leaves_out_the_filters_that_exceed_its_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    limit_bytes = 320 * 1024  # room for about ten of the 40 filters
     monkeypatch.setattr(antientropy, "MAX_RESPONSE_BYTES", limit_bytes)
     vector = _large_vector(40)
 
@@ -179,15 +191,20 @@ def test_the_bytes_of_a_request_for_filters() -> None:
     request = encode_wanted({A: Version(epoch=1, revision=5)}, everything=True)
 
     assert zlib.decompress(request[2:]) == A + bytes.fromhex("00000001 00000005")
-    assert REQUEST_FOR_ALL[:2] == FORMAT_VERSION + FLAG_ON
+    assert REQUEST_FOR_ALL[:2] == FORMAT_VERSION + EVERYTHING
 
 
 def test_the_bytes_of_a_response_with_a_filter() -> None:
     response = _respond_with_filters(REQUEST_FOR_ALL, {A: VECTOR[A]})
 
-    epoch_revision_sequence_and_length = bytes.fromhex("00000001 00000005 00000003 0803")
+    header = bytes.fromhex(
+        "00000001"  # epoch
+        "00000005"  # revision
+        "00000003"  # sequence
+        "0803"  # the length of the encoded filter: 3 bytes of header, and 2048 of bits
+    )
     assert response[:1] == FORMAT_VERSION
-    assert zlib.decompress(response[1:]) == A + epoch_revision_sequence_and_length + FILTERS[A].filter.encode()
+    assert zlib.decompress(response[1:]) == A + header + FILTERS[A].filter.encode()
 
 
 # -- invalid messages --
@@ -213,16 +230,18 @@ def test_a_later_version_of_the_format_is_refused(read_message: Callable[[bytes]
     [b" no zlib", zlib.compress(bytes(5000 * VECTOR_ENTRY.size + 1))],
     ids=["not compressed", "one byte after many entries"],
 )
-def test_an_invalid_request_is_refused_before_the_first_byte_of_the_response(vector_bytes: bytes) -> None:
+def test_an_invalid_request_is_refused_before_the_response_begins(vector_bytes: bytes) -> None:
+    """The response is produced in pieces, and an error in the middle would leave a part of it behind."""
     pieces: list[bytes] = []
 
     with pytest.raises(DirectoryError):
-        pieces.extend(answer_filters(FORMAT_VERSION + FLAG_OFF + vector_bytes, VECTOR, FILTERS.get))
+        pieces.extend(answer_filters(FORMAT_VERSION + ONLY_LISTED + vector_bytes, VECTOR, FILTERS.get))
 
     assert not any(pieces)
 
 
-def test_a_vector_may_have_32768_members_but_no_more() -> None:
+def test_a_vector_may_have_32768_filters_but_no_more() -> None:
+    # An entry has 16 bytes, so this vector has 524,288.
     largest = _large_vector(32_768)
     response = _respond_with_filters(encode_wanted(largest, everything=False), {**largest, A: VECTOR[A]})
     assert _origins_in(response) == []
@@ -239,11 +258,11 @@ def test_bytes_after_a_request_for_filters_are_refused(valid_request: bytes) -> 
         _respond_with_filters(valid_request + b"x")
 
 
-def test_bytes_after_either_message_of_a_comparison_are_refused() -> None:
+def test_trailing_bytes_in_a_compare_request_or_response_are_refused() -> None:
     with pytest.raises(DirectoryError):
         answer_compare(encode_compare(VECTOR, sender=A) + b"x", VECTOR)
     with pytest.raises(DirectoryError):
-        decode_comparison(FORMAT_VERSION + FLAG_ON + b"x")
+        decode_comparison(FORMAT_VERSION + VECTORS_ARE_EQUAL + b"x")
 
 
 @pytest.mark.parametrize("missing_bytes", [1, 10, 100])
@@ -256,7 +275,8 @@ def test_a_truncated_response_is_an_error(missing_bytes: int) -> None:
 
 def test_the_filters_before_an_invalid_one_are_used() -> None:
     unknown_format = b"\x02 the next version"
-    invalid_entry = antientropy._FILTER_HEADER.pack(A, *VECTOR[A], 3, len(unknown_format)) + unknown_format
+    header = antientropy._FILTER_HEADER.pack(A, *VECTOR[A], FILTERS[A].sequence, len(unknown_format))
+    invalid_entry = header + unknown_format
 
     filters = decode_filters(FORMAT_VERSION + zlib.compress(encode_filter(FILTERS[B]) + invalid_entry))
 
@@ -265,7 +285,8 @@ def test_the_filters_before_an_invalid_one_are_used() -> None:
         next(filters)
 
 
-def test_a_filter_with_the_epoch_zero_is_refused_since_that_means_no_filter() -> None:
+def test_a_filter_with_the_epoch_zero_is_refused() -> None:
+    """A node uses that epoch to say that it has no copy of a filter."""
     entry = encode_filter(replace(FILTERS[A], version=Version(epoch=0, revision=5)))
 
     with pytest.raises(DirectoryError, match="epoch 0"):
@@ -275,7 +296,7 @@ def test_a_filter_with_the_epoch_zero_is_refused_since_that_means_no_filter() ->
 def test_a_decompression_bomb_is_refused_with_little_memory() -> None:
     compressor = zlib.compressobj(level=9)
     bomb = b"".join(compressor.compress(bytes(MIB)) for _ in range(64)) + compressor.flush()
-    request = FORMAT_VERSION + FLAG_OFF + bomb
+    request = FORMAT_VERSION + ONLY_LISTED + bomb
     assert len(request) < antientropy.MAX_REQUEST_BYTES
 
     tracemalloc.start()
@@ -286,4 +307,4 @@ def test_a_decompression_bomb_is_refused_with_little_memory() -> None:
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 
-    assert peak_bytes < 10 * MIB
+    assert peak_bytes < 10 * MIB  # the bomb expands to 64 MiB

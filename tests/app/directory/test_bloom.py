@@ -1,6 +1,8 @@
-"""Tests for the Bloom filter: its false positives, its sizes and its bytes.
+"""Tests for the Bloom filter, in which a node tells the other nodes what content it has.
 
-A filter has `2**log2` bits. Each key is a *fingerprint* of 64 bits, and sets `HASHES` of the filter's bits.
+Each blob or tag has a *key*, which is a hash of 64 bits, also called its *fingerprint*. Adding a key sets `HASHES`
+(11) of the filter's `2**log2` bits, at the key's *positions*. A key is found if all of these bits are set. So an
+added key is always found, and another key is sometimes found by mistake, which is a *false positive*.
 """
 
 import random
@@ -23,6 +25,9 @@ def _header(*, format_version: int = 1, log2: int = 14, hashes: int = 11) -> byt
     return bytes([format_version, log2, hashes])
 
 
+# -- finding keys --
+
+
 @given(st.sets(FINGERPRINTS, max_size=50), st.integers(MIN_LOG2, MAX_LOG2))
 def test_every_added_key_is_found(keys: set[int], log2: int) -> None:
     filter_ = Bloom.of(keys, log2)
@@ -39,10 +44,11 @@ def test_false_positives_are_about_as_rare_as_in_theory() -> None:
 
     false_positives = [key for key in other_keys if key in filter_]
 
-    assert len(false_positives) / len(other_keys) < 1.5 * theoretical_rate
+    assert len(false_positives) / len(other_keys) < 1.5 * theoretical_rate  # 23 are expected, so allow for chance
 
 
-def test_the_lower_half_of_a_fingerprint_gives_the_first_position_and_the_upper_half_the_steps() -> None:
+def test_the_upper_half_of_a_fingerprint_changes_only_the_later_positions() -> None:
+    """The lower half gives the first position, and the upper half the first step from one position to the next."""
     one = positions(0x00000000_12345678)
     other = positions(0x00000001_12345678)
 
@@ -52,13 +58,18 @@ def test_the_lower_half_of_a_fingerprint_gives_the_first_position_and_the_upper_
     assert all(0 <= position < 2**MAX_LOG2 for position in (*one, *other))
 
 
-def test_the_positions_differ_even_if_the_upper_half_is_zero() -> None:
-    """The steps between the positions grow, so only the first step is zero."""
+def test_a_fingerprint_of_zero_repeats_at_most_one_position() -> None:
+    """The first step is then zero. But the steps grow, so the key does not set the same bit eleven times."""
     assert len(set(positions(0))) >= HASHES - 1
 
 
+# -- sizes and estimates --
+# A filter has at least 16 bits for each key, so 2**14 bits hold 1024 keys. A lookup searches the filters of all nodes,
+# whose false positives add up. So above 500 nodes, a key gets 20 bits, and 2**14 bits hold 819 keys.
+
+
 @pytest.mark.parametrize(
-    ("keys", "members", "log2"),
+    ("key_count", "cluster_size", "log2"),
     [
         pytest.param(0, 3, 14, id="the smallest size"),
         pytest.param(1024, 500, 14, id="16 bits per key"),
@@ -70,8 +81,8 @@ def test_the_positions_differ_even_if_the_upper_half_is_zero() -> None:
         pytest.param(1_000_000, 5000, 18, id="far more"),
     ],
 )
-def test_the_size_depends_on_the_number_of_keys_and_members(keys: int, members: int, log2: int) -> None:
-    assert log2_for(keys, members) == log2
+def test_the_size_depends_on_the_number_of_keys_and_nodes(key_count: int, cluster_size: int, log2: int) -> None:
+    assert log2_for(key_count, cluster_size) == log2
 
 
 def test_the_number_of_keys_is_estimated_within_two_percent() -> None:
@@ -81,7 +92,8 @@ def test_the_number_of_keys_is_estimated_within_two_percent() -> None:
     assert Bloom(MIN_LOG2).estimated_keys() == 0
 
 
-def test_the_estimate_for_a_filter_with_all_bits_set_is_large_and_no_error() -> None:
+def test_a_filter_with_all_bits_set_gives_a_large_estimate() -> None:
+    """The usual formula would take the logarithm of zero here."""
     filter_ = Bloom(MIN_LOG2)
     filter_.bits[:] = b"\xff" * len(filter_.bits)
 
@@ -97,6 +109,9 @@ def test_the_expected_share_of_set_bits_is_close_to_the_real_one() -> None:
     assert fill_ratio(1000, size_bits) == pytest.approx(real_share, abs=0.01)
 
 
+# -- the encoding --
+
+
 def test_the_bytes_of_a_filter_are_fixed() -> None:
     """If they change, the format needs a new version."""
     encoded = Bloom.of([0x0123456789ABCDEF], log2=14).encode()
@@ -104,8 +119,8 @@ def test_the_bytes_of_a_filter_are_fixed() -> None:
     assert encoded[:3] == _header(format_version=1, log2=14, hashes=11)
     bits = int.from_bytes(encoded[3:], "little")
     set_positions = [position for position in range(2**14) if bits & (1 << position)]
-    # The first bit is 0xDEF, the key modulo 2^14. The others follow in steps of 0x567, 0x568, 0x56A, 0x56D, and so on,
-    # also modulo 2^14.
+    # The first position is 3567 (0xDEF), the key modulo 2**14. The others follow in steps of 1383 (0x567), 1384, 1386,
+    # 1389, and so on. The last of them wraps around to 1178.
     assert set_positions == [1178, 3567, 4950, 6334, 7720, 9109, 10502, 11900, 13304, 14715, 16134]
 
 
@@ -119,7 +134,7 @@ def test_decoding_reverses_encoding(keys: set[int], log2: int) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        # The default header is followed by 2048 bytes.
+        # The default header announces 2**14 bits, which are 2048 bytes.
         pytest.param(_header(format_version=2) + bytes(2048), id="another version"),
         pytest.param(_header(hashes=7) + bytes(2048), id="another number of hashes"),
         pytest.param(_header(log2=13) + bytes(1024), id="too small"),

@@ -1,8 +1,14 @@
-"""Tests for `Directory`: this node's copies of the peers' Bloom filters, and the lookup of keys in them.
+"""Tests for `Directory`, which tells a node which other nodes may have a blob, without asking any of them.
 
-A peer is a *candidate* for a key if its filter matches the key. A filter arrives whole, as a *snapshot*, and further
-keys arrive in numbered *deltas*. A rebuilt filter has a higher *epoch*. A filter *expires* if nothing new is heard of
-it for ten minutes. The *vector* lists the filters that the node can pass on to others.
+Each node has a Bloom filter with a *key* for each blob or tag that it has. The directory holds a copy of the filter
+of each other *member* of the cluster. A member is a *candidate* for a key if its filter matches the key.
+
+A filter arrives whole, as a *snapshot*. Later keys arrive in numbered broadcasts, the *deltas*. For example, a
+snapshot of A has the keys 8 and 9, and the third delta of A adds the key 1. A filter's version is its `epoch`, which
+rises when the owner rebuilds it, and its `revision`, which counts the added keys. Messages name the owner by a short
+ID, its *origin*.
+
+By default, a filter has the epoch `EPOCH` and the smallest size (`2**14` bits), and arrives at the time 0.
 """
 
 import random
@@ -89,36 +95,40 @@ def test_filters_of_different_sizes_are_searched_together() -> None:
     assert _names_of(directory.candidates(KEY)) == {"a", "b"}
 
 
-def _forty_holders_with_three_in_zone_here() -> Directory:
-    holders = [member(f"m{number}", zone="here" if number < 3 else "there") for number in range(40)]
-    directory = _directory_of(*holders)
-    for holder in holders:
-        directory.load_filter(_snapshot_of(holder, [KEY]), now=0.0)
+def _forty_candidates_with_three_in_zone_here() -> Directory:
+    candidates = [member(f"m{number}", zone="here" if number < 3 else "there") for number in range(40)]
+    directory = _directory_of(*candidates)
+    for candidate in candidates:
+        directory.load_filter(_snapshot_of(candidate, [KEY]), now=0.0)
     return directory
 
 
-def test_a_sample_of_the_candidates_begins_with_those_in_the_own_zone() -> None:
-    sample = _forty_holders_with_three_in_zone_here().sample(KEY, maximum=10, rng=random.Random(1), own_zone="here")
+def test_a_sample_begins_with_the_candidates_in_the_nodes_own_zone() -> None:
+    """Clouds charge for traffic between availability zones."""
+    sample = _forty_candidates_with_three_in_zone_here().sample(KEY, maximum=10, rng=random.Random(1), own_zone="here")
 
     assert len(sample) == 10
-    assert [holder.tags["zone"] for holder in sample[:3]] == ["here"] * 3
+    assert [candidate.tags["zone"] for candidate in sample[:3]] == ["here"] * 3
 
 
 def test_a_node_without_a_zone_gets_a_full_sample_too() -> None:
-    sample = _forty_holders_with_three_in_zone_here().sample(KEY, maximum=10, rng=random.Random(1), own_zone="")
+    sample = _forty_candidates_with_three_in_zone_here().sample(KEY, maximum=10, rng=random.Random(1), own_zone="")
 
     assert len(sample) == 10
 
 
 def test_a_member_that_moves_into_the_own_zone_is_preferred() -> None:
-    directory = _forty_holders_with_three_in_zone_here()
+    directory = _forty_candidates_with_three_in_zone_here()
 
     directory.set_member(member("m39", zone="here"), now=1.0)
 
+    # The sample has room for exactly the four members in the zone.
     assert "m39" in _names_of(directory.sample(KEY, maximum=4, rng=random.Random(1), own_zone="here"))
 
 
 # -- deltas and snapshots --
+# A copy has a *gap* if a delta's number shows that earlier ones are missing. The *vector* lists the versions of the
+# copies that this node can pass on to other nodes.
 
 
 def test_deltas_and_filters_of_unknown_nodes_are_ignored() -> None:
@@ -129,7 +139,7 @@ def test_deltas_and_filters_of_unknown_nodes_are_ignored() -> None:
     assert directory.candidates(KEY) == []
 
 
-def test_the_key_of_a_delta_is_found_before_the_whole_filter_has_arrived() -> None:
+def test_a_deltas_key_is_found_before_the_whole_filter_arrives() -> None:
     directory = _directory_of(A)
 
     assert directory.apply_delta(_delta_of(A, number=3, key=KEY), now=0.0)
@@ -137,11 +147,11 @@ def test_the_key_of_a_delta_is_found_before_the_whole_filter_has_arrived() -> No
     assert directory.candidates(KEY) == [A]
 
 
-def test_a_filter_has_a_gap_until_a_snapshot_includes_the_early_delta() -> None:
+def test_a_gap_stays_until_a_snapshot_includes_the_early_delta() -> None:
     directory = _directory_of(A)
     directory.apply_delta(_delta_of(A, number=3, key=KEY), now=0.0)
 
-    directory.load_filter(_snapshot_of(A, [8, 9]), now=0.0)
+    directory.load_filter(_snapshot_of(A, [8, 9]), now=0.0)  # as of the second delta
     assert list(directory.origins_with_gaps()) == [ORIGIN_OF_A]
 
     directory.load_filter(_snapshot_of(A, [8, 9, KEY]), now=0.0)
@@ -149,9 +159,10 @@ def test_a_filter_has_a_gap_until_a_snapshot_includes_the_early_delta() -> None:
     assert directory.candidates(KEY) == [A]
 
 
-def test_after_a_new_epoch_is_announced_the_old_filter_is_used_until_the_new_one_arrives() -> None:
+def test_the_old_filter_is_used_until_the_announced_new_one_arrives() -> None:
     directory = _directory_in_which_a_has(KEY)
 
+    # A announces that it has rebuilt its filter.
     directory.apply_delta(Delta(ORIGIN_OF_A, epoch=EPOCH + 1, sequence=1, revision=1, since=1), now=1.0)
     assert directory.candidates(KEY) == [A]
 
@@ -168,7 +179,7 @@ def test_a_filter_of_another_size_is_accepted_within_an_epoch() -> None:
     assert directory.candidates(OTHER_KEY) == [A]
 
 
-def test_a_copy_with_later_deltas_can_be_passed_on_to_another_directory() -> None:
+def test_a_copy_is_passed_on_with_the_keys_of_later_deltas() -> None:
     first = _directory_in_which_a_has(1, 2)
     first.apply_delta(_delta_of(A, number=3, key=3), now=0.0)
     second = _directory_of(A)
@@ -195,7 +206,7 @@ def test_an_unknown_node_has_no_snapshot() -> None:
 
 
 def test_outdated_versions_take_no_memory() -> None:
-    """Each layer that a peer pulls makes a new version of its filter."""
+    """Each layer that a member pulls makes a new version of its filter, and each comparison hashes the versions."""
     directory = _directory_in_which_a_has()
 
     def apply_deltas_and_compare() -> None:
@@ -203,12 +214,14 @@ def test_outdated_versions_take_no_memory() -> None:
             assert directory.apply_delta(_delta_of(A, number=number, key=number), now=0.0)
             hash_vector(directory.vector())
 
-    grown_bytes = growth(apply_deltas_and_compare)
+    peak_bytes = growth(apply_deltas_and_compare)
 
-    assert grown_bytes < 50_000
+    assert peak_bytes < 50_000  # 25 bytes for each of the 2,000 versions, less than any record of them would take
 
 
 # -- members that fail or leave --
+# The gossip first *suspects* a silent member, and later declares it *failed*. A failed member may return, so its filter
+# is kept. `directory.present` has the members that can be asked, and `directory.peers` also the failed ones.
 
 
 def test_a_suspected_member_is_still_a_candidate() -> None:
@@ -230,13 +243,13 @@ def test_a_leaving_member_is_no_candidate() -> None:
     assert not directory.present
 
 
-def test_a_failed_member_is_no_candidate_until_it_returns() -> None:
+def test_a_failed_member_is_a_candidate_again_only_after_returning() -> None:
     directory = _directory_in_which_a_has(KEY)
 
     directory.mark_failed(FAILED_A)
     assert directory.candidates(KEY) == []
     assert directory.vector() == {}
-    assert directory.cluster_size == 1
+    assert directory.cluster_size == 1  # only this node
 
     has_arrived = directory.set_member(A, now=1.0)
     assert has_arrived is True
@@ -271,7 +284,7 @@ def test_a_member_that_has_left_is_forgotten_at_once() -> None:
     assert ORIGIN_OF_A not in directory.peers
 
 
-def test_an_unknown_member_may_leave_or_fail() -> None:
+def test_the_departure_or_failure_of_an_unknown_member_is_ignored() -> None:
     directory = _directory_of()
 
     directory.remove_member(B)
@@ -281,6 +294,8 @@ def test_an_unknown_member_may_leave_or_fail() -> None:
 
 
 # -- expiry --
+# A running node broadcasts at least every nine minutes. So a filter without news for `FILTER_TTL_S` (ten minutes) is no
+# longer used.
 
 
 def test_an_expired_filter_is_not_used_until_the_next_delta() -> None:
@@ -311,7 +326,7 @@ def test_the_same_version_from_another_node_does_not_revive_an_expired_filter() 
 # -- the status for operators --
 
 
-def test_the_status_has_the_estimated_keys_and_the_age_of_the_latest_delta() -> None:
+def test_the_status_shows_a_filters_estimated_keys_and_age() -> None:
     rng = random.Random(1)
     directory = _directory_in_which_a_has(*(rng.getrandbits(64) for _ in range(100)), now=10.0)
     directory.apply_delta(_delta_of(A, number=101, key=rng.getrandbits(64)), now=20.0)
@@ -319,24 +334,27 @@ def test_the_status_has_the_estimated_keys_and_the_age_of_the_latest_delta() -> 
     status = directory.filter_status(A, now=25.0)
 
     assert status is not None
-    assert status.age_s == 5.0
+    assert status.age_s == 5.0  # since the delta
     assert status.keys is not None
-    assert abs(status.keys - 101) <= 2
+    assert abs(status.keys - 101) <= 2  # the number is estimated from the set bits
 
 
-def test_the_status_of_a_member_without_a_filter_has_its_age_until_it_fails() -> None:
+def test_a_member_without_a_filter_has_a_status_until_failing() -> None:
     directory = _directory_of(A)
 
     status = directory.filter_status(A, now=25.0)
     assert status is not None
     assert status.keys is None
-    assert status.age_s == 25.0
+    assert status.age_s == 25.0  # since the member became known
 
     directory.mark_failed(A)
     assert directory.filter_status(A, now=25.0) is None
 
 
-# -- misses: a candidate has responded with 404, and a metric says later whether its filter was stale --
+# -- misses --
+# A *miss* is a 404 from a candidate, and a metric counts its cause. If the candidate has deleted the blob, the filter
+# was *stale*, and its next epoch lacks the key. If the key still matches then, or no epoch comes within
+# `MISS_TIMEOUT_S`, the match was a *false positive* of the Bloom filter.
 
 
 def _directory_after_misses_for(*keys: int) -> Directory:
@@ -360,7 +378,7 @@ def test_the_next_epoch_shows_the_cause_of_a_miss() -> None:
     assert status.misses == {MissCause.STALE: 1, MissCause.FALSE_POSITIVE: 1}
 
 
-def test_a_miss_that_no_new_epoch_follows_is_one_false_positive_however_often_it_repeats() -> None:
+def test_a_repeated_miss_without_a_new_epoch_is_one_false_positive() -> None:
     directory = _directory_after_misses_for(KEY)
     directory.record_miss(A, KEY, now=MISS_TIMEOUT_S - 1.0)
 
@@ -368,7 +386,7 @@ def test_a_miss_that_no_new_epoch_follows_is_one_false_positive_however_often_it
     assert directory.take_miss_causes(now=MISS_TIMEOUT_S) == [MissCause.FALSE_POSITIVE]
 
 
-def test_a_miss_has_no_cause_without_a_filter_that_matches_the_key() -> None:
+def test_a_miss_without_a_matching_filter_gets_no_cause() -> None:
     directory = _directory_after_misses_for(KEY)
 
     directory.record_miss(A, 3, now=0.0)  # not in the filter
@@ -378,7 +396,7 @@ def test_a_miss_has_no_cause_without_a_filter_that_matches_the_key() -> None:
     assert directory.take_miss_causes(now=MISS_TIMEOUT_S) == []
 
 
-def test_the_number_of_misses_that_wait_for_their_cause_is_limited() -> None:
+def test_only_a_limited_number_of_misses_wait_for_their_cause() -> None:
     directory = _directory_after_misses_for(*range(MAX_OPEN_MISSES + 10))
 
     assert len(directory.take_miss_causes(now=MISS_TIMEOUT_S)) == MAX_OPEN_MISSES

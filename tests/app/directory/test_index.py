@@ -1,7 +1,17 @@
-"""Tests for `FilterIndex`, which searches the Bloom filters of all peers at once.
+"""Tests for `FilterIndex`, which searches the Bloom filters of thousands of nodes at once.
 
-Each filter has an *owner*, and only *live* owners are found. The filters of one size share a *matrix*, in which each
-has a column, its *slot*. The matrix is stored in blocks, which become wider as owners are added.
+Each node has a Bloom filter of `2**log2` bits, with a *key* for each blob that it has. To test 5,000 filters in turn
+would take milliseconds. So the index stores the filters of one size as the columns of a bit *matrix*, and a lookup
+combines the rows of the key's bits with AND:
+
+    slot     3 2 1 0
+    row 2    1 0 1 1
+    row 5    1 1 0 1
+    AND      1 0 0 1    the filters in the slots 3 and 0 match a key with the bits 2 and 5
+
+A filter's column is its *slot*, and its node is its *owner*, for which the tests use numbers or texts. An owner
+whose filter matches a key is a *holder* of the key. Lookups find only owners that are marked as *live*. By default,
+a filter is live, has the smallest size, and is in no availability zone.
 """
 
 import random
@@ -78,8 +88,9 @@ class IndexAndPlainFilters(RuleBasedStateMachine):
             assert set(self.index.match(key)) == holders
             assert self.index.count(key) == len(holders)
 
+            # 30 is more than there are owners.
             for maximum in (1, 3, 30):
-                sample = self.index.sample(key, maximum, random.Random(key), "a")
+                sample = self.index.sample(key, maximum, random.Random(key), zone="a")
                 assert set(sample) <= holders
                 assert len(set(sample)) == len(sample) == min(maximum, len(holders))
 
@@ -109,6 +120,7 @@ TestIndexEqualsPlainFilters = IndexAndPlainFilters.TestCase
     neighbours=st.integers(0, 20),
 )
 def test_a_filter_is_stored_exactly_whatever_its_neighbours_have(keys: set[int], log2: int, neighbours: int) -> None:
+    """Eight slots share each byte of the matrix."""
     rng = random.Random(neighbours)
     index: FilterIndex[int] = FilterIndex()
     for neighbour in range(neighbours):
@@ -133,7 +145,7 @@ def test_merging_keeps_the_old_keys_unless_the_size_differs() -> None:
 
 def test_filters_stay_unchanged_while_the_matrix_grows() -> None:
     index: FilterIndex[int] = FilterIndex()
-    owners = range(150)
+    owners = range(150)  # a new matrix has room for 64
     shared_key = 1000
 
     for owner in owners:
@@ -146,8 +158,12 @@ def test_filters_stay_unchanged_while_the_matrix_grows() -> None:
 
 
 def test_a_new_slot_widens_at_most_one_block_of_the_matrix() -> None:
-    """Widening all blocks at once would stall the node."""
-    matrix: SlicedFilters[int] = SlicedFilters(15)
+    """Copying the whole matrix to make room for more columns would stall the node.
+
+    So its rows are stored in blocks, which are widened one at a time, each before its room runs out.
+    """
+    matrix: SlicedFilters[int] = SlicedFilters(15)  # the matrix for filters of 2**15 bits, which has eight blocks
+    # Each filter gets one bit, and these bits are spread over all blocks.
     position_of_slot = {slot: slot * 1000 for slot in range(600)}
 
     for slot, position in position_of_slot.items():
@@ -158,14 +174,16 @@ def test_a_new_slot_widens_at_most_one_block_of_the_matrix() -> None:
 
         widened_blocks = [new for old, new in zip(old_widths, matrix._strides, strict=True) if new > old]
         assert len(widened_blocks) <= 1
-        assert min(matrix._strides) * 8 > slot
+        assert min(matrix._strides) * 8 > slot  # each block has room for the new slot
 
+    # No bit was lost by the widening. And no filter has the bit 999, so none was added there.
     for slot, position in position_of_slot.items():
         assert matrix.match([position], matrix.live_mask) & (1 << slot)
     assert matrix.match([999], matrix.live_mask) == 0
 
 
-def test_slots_are_used_again_so_that_restarts_do_not_make_the_matrix_grow() -> None:
+def test_the_slot_of_a_removed_filter_is_used_again() -> None:
+    """A node is a new owner after each restart, which must not make the matrix grow."""
     index: FilterIndex[str] = FilterIndex()
     _put_filter(index, "stays", _filter_of([]))
 
@@ -203,6 +221,8 @@ def test_the_matrix_of_an_unused_size_is_deleted() -> None:
 
 
 # -- random samples of a key's holders --
+# A node asks only a few holders. A fair sample spreads the load, and holders in the node's own availability zone come
+# first, because clouds charge for traffic between zones.
 
 KEY = 1
 
@@ -214,7 +234,7 @@ def test_all_holders_are_sampled_about_equally_often() -> None:
     for owner in range(600):
         keys = [KEY] if owner in holders else []
         _put_filter(index, owner, _filter_of(keys, log2=15 if owner < 150 else 14))
-    expected_draws = 400
+    expected_draws = 400  # for each holder; a quarter of this is five standard deviations
 
     for sample_size in (1, 24, 100):
         rng = random.Random(1)
@@ -227,21 +247,22 @@ def test_all_holders_are_sampled_about_equally_often() -> None:
         assert max(draws.values()) < 1.25 * expected_draws
 
 
+OWNER_COUNT = 200
 NEAR_OWNERS = set(range(10))
 
 
 @pytest.fixture
 def zoned_index() -> FilterIndex[int]:
-    """200 holders of `KEY`, of which the `NEAR_OWNERS` are in the zone "here"."""
+    """An index in which all owners hold `KEY`. The `NEAR_OWNERS` are in the zone "here", and the others are far."""
     index: FilterIndex[int] = FilterIndex()
-    for owner in range(200):
+    for owner in range(OWNER_COUNT):
         _put_filter(index, owner, _filter_of([KEY]), zone="here" if owner in NEAR_OWNERS else "there")
     return index
 
 
-def test_a_sample_takes_other_holders_only_after_those_in_the_own_zone(zoned_index: FilterIndex[int]) -> None:
-    small_sample = zoned_index.sample(KEY, 5, random.Random(1), "here")
-    large_sample = zoned_index.sample(KEY, 32, random.Random(1), "here")
+def test_a_sample_takes_near_holders_before_far_ones(zoned_index: FilterIndex[int]) -> None:
+    small_sample = zoned_index.sample(KEY, 5, random.Random(1), zone="here")
+    large_sample = zoned_index.sample(KEY, 32, random.Random(1), zone="here")
 
     assert set(small_sample) <= NEAR_OWNERS
     assert set(large_sample[: len(NEAR_OWNERS)]) == NEAR_OWNERS
@@ -253,10 +274,10 @@ def test_a_reused_slot_does_not_keep_the_zone_of_its_former_owner(zoned_index: F
     staying_owner, *leaving_owners = sorted(NEAR_OWNERS)
     for owner in leaving_owners:
         zoned_index.remove(owner)
-        _put_filter(zoned_index, 200 + owner, _filter_of([KEY]))
+        _put_filter(zoned_index, OWNER_COUNT + owner, _filter_of([KEY]))
 
     rng = random.Random(1)
-    first_choices = {zoned_index.sample(KEY, 1, rng, "here")[0] for _ in range(20)}
+    first_choices = {zoned_index.sample(KEY, 1, rng, zone="here")[0] for _ in range(20)}
 
     assert first_choices == {staying_owner}
 
@@ -264,8 +285,9 @@ def test_a_reused_slot_does_not_keep_the_zone_of_its_former_owner(zoned_index: F
 def test_a_sample_has_far_holders_if_no_near_one_is_left(zoned_index: FilterIndex[int]) -> None:
     for owner in sorted(NEAR_OWNERS):
         zoned_index.remove(owner)
-        _put_filter(zoned_index, 200 + owner, _filter_of([KEY]))
+        _put_filter(zoned_index, OWNER_COUNT + owner, _filter_of([KEY]))
 
-    sample = zoned_index.sample(KEY, 32, random.Random(1), "here")
+    sample = zoned_index.sample(KEY, 32, random.Random(1), zone="here")
 
-    assert min(sample) < 200
+    # The newcomers have the numbers from `OWNER_COUNT` on, so a lower one is a holder in the other zone.
+    assert min(sample) < OWNER_COUNT

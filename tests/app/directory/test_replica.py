@@ -1,8 +1,16 @@
-"""Tests for `Replica`, which knows how complete our copy of a peer's Bloom filter is.
+"""Tests for `Replica`, which knows how complete this node's copy of another node's Bloom filter is.
 
-The peer broadcasts its new keys in *deltas*, which may be lost, repeated or reordered. A delta's `sequence` shows
-whether a broadcast is missing. The copy then has a *gap*, until that delta or a whole filter arrives. The delta has the
-keys of the revisions above `since`, up to `revision`. A rebuilt filter has a higher *epoch*.
+The other node, the *peer*, adds a *key* to its filter for each new blob, and broadcasts the new keys in *deltas*.
+Gossip may lose, repeat or reorder these, so each delta has three kinds of numbers:
+
+  - `sequence` counts the broadcasts. If one is missing, the copy has a *gap*, and the node fetches the whole filter.
+  - `revision` counts the keys. A delta has those above `since`, up to `revision`. The peer does not broadcast keys
+  that many nodes have, so a missing revision is no gap.
+  - `epoch` rises when the peer rebuilds its filter.
+
+For example, `sequence=4, since=10, revision=12` is the fourth broadcast, with the 11th and the 12th key. The copy's
+`version` is the epoch and revision up to which it has all keys. `record_delta` and `record_filter` return whether
+the message was new.
 """
 
 import random
@@ -45,6 +53,7 @@ def _assert_complete(replica: Replica, version: Version, *, sequence: int) -> No
 
 
 def test_a_new_replica_has_a_gap_that_no_delta_closes() -> None:
+    """Only a whole filter has the keys that the peer had before its first broadcast."""
     replica = Replica()
     assert replica.has_gap
 
@@ -100,7 +109,8 @@ def test_a_missing_delta_is_a_gap_until_it_arrives(replica: Replica) -> None:
     _assert_complete(replica, Version(EPOCH, revision=13), sequence=5)
 
 
-def test_a_filter_with_the_sequence_of_a_missing_delta_closes_the_gap_at_the_same_revision(replica: Replica) -> None:
+def test_a_filter_with_only_a_later_sequence_closes_a_gap(replica: Replica) -> None:
+    # The fourth delta is missing. The filter that includes it has the same version as the copy.
     replica.record_delta(_delta(sequence=5, since=11, revision=11))
 
     assert replica.record_filter(FIRST_VERSION, sequence=4)
@@ -109,16 +119,17 @@ def test_a_filter_with_the_sequence_of_a_missing_delta_closes_the_gap_at_the_sam
     assert replica.sequence == 5
 
 
-def test_revisions_that_were_never_broadcast_are_no_gap_but_hold_the_version_back(replica: Replica) -> None:
+def test_skipped_revisions_hold_the_version_back_without_a_gap(replica: Replica) -> None:
     assert replica.record_delta(_delta(sequence=4, since=15, revision=16))
     assert not replica.has_gap
     assert replica.version == FIRST_VERSION
 
+    # A filter brings the keys 11 to 15, and the copy has the 16th from the delta.
     assert replica.record_filter(Version(EPOCH, revision=15), sequence=3)
     assert replica.version == Version(EPOCH, revision=16)
 
 
-def test_a_delta_of_a_newer_epoch_is_a_gap_until_that_filter_arrives(replica: Replica) -> None:
+def test_a_new_epoch_is_a_gap_until_its_filter_arrives(replica: Replica) -> None:
     assert replica.record_delta(_delta(sequence=2, since=20, revision=21, epoch=EPOCH + 1))
     assert replica.has_gap
     assert replica.version == FIRST_VERSION
@@ -138,7 +149,7 @@ def test_only_the_filter_of_the_newest_known_epoch_closes_the_gap(replica: Repli
     assert not replica.has_gap
 
 
-def test_the_number_of_deltas_that_wait_behind_a_gap_is_limited() -> None:
+def test_only_a_limited_number_of_deltas_wait_behind_a_gap() -> None:
     replica = Replica()
     assert replica.record_filter(Version(EPOCH, revision=0), sequence=0)
 
@@ -148,12 +159,14 @@ def test_the_number_of_deltas_that_wait_behind_a_gap_is_limited() -> None:
         replica.record_delta(_delta(sequence=10 + number, since=0, revision=1, epoch=EPOCH + 1))
     assert len(replica._pending) == MAX_PENDING_DELTAS
 
+    # A filter that is newer than all of these deltas still repairs the copy.
     replica.record_filter(Version(EPOCH + 1, revision=5000), sequence=5000)
     assert not replica.has_gap
 
 
 # -- random histories, from a real `OwnFilter` to a real `Directory` --
 
+#: What the peer does. A silent key is added to the filter, but not broadcast. A refresh is a delta without keys.
 Change = Literal["broadcast key", "silent key", "refresh", "rebuild"]
 
 
@@ -231,9 +244,10 @@ def test_all_deltas_twice_and_in_any_order_give_the_peers_filter(changes: list[C
     rng=st.randoms(use_true_random=False),
     arrivals=st.lists(st.booleans(), min_size=80, max_size=80),  # more than there can be messages
 )
-def test_despite_losses_a_copy_claims_no_keys_that_it_lacks_and_the_latest_filter_repairs_it(
+def test_a_copy_never_claims_a_version_whose_keys_are_missing(
     changes: list[Change], rng: random.Random, arrivals: list[bool]
 ) -> None:
+    """Other nodes compare versions to find outdated copies, so a false version would never be repaired."""
     history = PeerHistory(changes)
     directory = _directory_with_empty_filter_of_peer()
     messages: list[Delta | FilterSnapshot] = [*history.deltas, *history.snapshots]
@@ -244,13 +258,14 @@ def test_despite_losses_a_copy_claims_no_keys_that_it_lacks_and_the_latest_filte
             _deliver(directory, message)
             _assert_copy_has_all_keys_of_its_version(directory, history)
 
+    # Whatever was lost, the latest filter makes the copy complete.
     _deliver(directory, history.snapshots[-1])
     assert directory.snapshot(ORIGIN) == history.snapshots[-1]
     assert not directory.peers[ORIGIN].replica.has_gap
 
 
 @given(_any_changes("broadcast key", "rebuild"), st.integers(0, 24))
-def test_a_later_delta_shows_that_one_was_lost(changes: list[Change], lost_index: int) -> None:
+def test_a_later_delta_reveals_any_lost_delta(changes: list[Change], lost_index: int) -> None:
     *earlier_deltas, last_delta = PeerHistory([*changes, "broadcast key"]).deltas
     del earlier_deltas[lost_index % len(earlier_deltas)]
     directory = _directory_with_empty_filter_of_peer()

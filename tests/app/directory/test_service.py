@@ -1,8 +1,12 @@
-"""Tests for `DirectoryService`, which runs the directory's protocol in a node, in real time.
+"""Tests for `DirectoryService`, which tells a running node what content the other nodes have.
 
-Each node *announces* the keys of its content. On the other nodes, it is then a *candidate* for these keys. The keys
-travel by broadcasts of a fake gossip, and by requests, which here are direct calls instead of HTTP. A new node is
-*synchronised* when one peer has sent it the filters of all nodes.
+A node *announces* a *key* for each of its blobs and tags, which adds the key to its Bloom filter. The other nodes,
+its *peers*, keep copies of that filter, and so find the node as a *candidate* for the key. A new key travels in a
+gossip broadcast, a *delta*. A new node requests all filters from one peer, and is then *synchronised*. Later, the
+nodes regularly *compare* their copies, to repair what the gossip has lost.
+
+These tests run whole services in real time. The gossip is fake and delivers at once, and a request is a direct call
+instead of HTTP. The fixture `cluster` is empty at first, and `holder` adds a node that has announced `KEY`.
 """
 
 import random
@@ -26,6 +30,7 @@ from lab.fakes.membership import FakeCluster, FakeMembership
 from lab.waiting import wait_until, wait_until_equal
 
 KEY = 0x0123456789ABCDEF
+#: The gossip tags of a node that runs our process, the *mirror*: the version of the protocol, and the port.
 MIRROR_TAGS = {"v": "1", "http": "5000"}
 EMPTY_COMPARISON = encode_compare({}, sender=bytes(8))
 
@@ -88,6 +93,7 @@ class Cluster:
         )
 
     def post(self, member: Member, path: str, body: bytes, _max_bytes: int) -> bytes:
+        """Stand in for the HTTP client of all nodes, and hand the request to the service of `member`."""
         gevent.sleep(0)  # like real I/O, this lets other greenlets run
         self.delivers_requests.wait()
         if member.name in self.refusing_nodes:
@@ -115,6 +121,8 @@ def holder(cluster: Cluster) -> Node:
 
 
 # -- a new node --
+# A node waits for the filters before it reports that it is ready. `wait_synchronised` returns True when that wait is
+# over, which is also the case after two failed requests, since all peers may have only just started.
 
 
 def test_a_new_node_gets_the_existing_keys(cluster: Cluster, holder: Node) -> None:
@@ -128,7 +136,7 @@ def test_a_new_node_gets_the_existing_keys(cluster: Cluster, holder: Node) -> No
     assert status.keys == 1
 
 
-def test_a_service_learns_at_its_start_of_the_members_that_joined_before(cluster: Cluster, holder: Node) -> None:
+def test_a_service_learns_of_members_that_joined_before_its_start(cluster: Cluster, holder: Node) -> None:
     late = cluster.create_node("late")
     late.membership.start(late.service)
     late.membership.join([holder.membership.address])
@@ -191,7 +199,7 @@ def test_the_wait_for_filters_ends_after_invalid_responses(cluster: Cluster) -> 
 # -- broadcasts --
 
 
-def test_a_new_key_reaches_all_nodes_by_a_broadcast_that_both_sides_count(cluster: Cluster) -> None:
+def test_a_new_key_reaches_all_nodes_in_one_broadcast(cluster: Cluster) -> None:
     a, b, c = (cluster.add_node(name) for name in "abc")
     cluster.wait_until_all_are_synchronised()
 
@@ -204,7 +212,8 @@ def test_a_new_key_reaches_all_nodes_by_a_broadcast_that_both_sides_count(cluste
     wait_until_equal("the number of filters on a", lambda: a.read_metric("rykte_directory_filters"), 2)
 
 
-def test_a_new_key_wakes_the_background_task_so_that_it_is_sent_at_once(cluster: Cluster) -> None:
+def test_a_new_key_wakes_the_background_task(cluster: Cluster) -> None:
+    """The task sends the broadcasts. If it slept on, the key would wait for its next timer."""
     node = cluster.add_node("a")
     cluster.add_node("b")
     cluster.wait_until_all_are_synchronised()
@@ -216,11 +225,11 @@ def test_a_new_key_wakes_the_background_task_so_that_it_is_sent_at_once(cluster:
     assert wake_requested.is_set()
 
 
-def test_a_broadcast_counts_as_refused_only_if_it_has_our_topic(cluster: Cluster) -> None:
+def test_an_invalid_broadcast_is_counted_only_under_the_directorys_topic(cluster: Cluster) -> None:
     receiver = cluster.add_node("receiver")
     sender = cluster.add_node("sender")
 
-    sender.membership.broadcast("deploy", b"v2")
+    sender.membership.broadcast("deploy", b"v2")  # another program's broadcast
     sender.membership.broadcast(TOPIC, b"\x02 the next version")
 
     assert receiver.read_metric("rykte_directory_deltas_total", direction="refused") == 1
@@ -249,7 +258,8 @@ def seeker(cluster: Cluster, holder: Node) -> Node:
     return node
 
 
-def test_a_suspected_member_stays_a_candidate_until_it_leaves(seeker: Node, holder: Node) -> None:
+def test_a_suspected_member_stays_a_candidate_until_leaving(seeker: Node, holder: Node) -> None:
+    """The gossip suspects a member that has missed a probe, which may well be alive."""
     seeker.membership.suspect(holder.name)
     assert [member.state for member in seeker.service.candidates(KEY)] == [MemberState.SUSPECT]
 
@@ -271,9 +281,8 @@ def test_the_metrics_show_the_fill_ratio_and_age_of_the_filters(seeker: Node) ->
     assert seeker.read_metric("rykte_directory_filter_age_seconds", of="mean") is not None
 
 
-def test_a_404_is_not_counted_before_its_cause_is_known_and_the_member_stays_a_candidate(
-    seeker: Node, holder: Node
-) -> None:
+def test_a_404_has_no_immediate_effect(seeker: Node, holder: Node) -> None:
+    """Only the peer's next filter shows whether the blob was deleted, or the match was a false positive."""
     (candidate,) = seeker.service.candidates(KEY)
 
     seeker.service.record_miss(candidate, KEY)
@@ -284,7 +293,7 @@ def test_a_404_is_not_counted_before_its_cause_is_known_and_the_member_stays_a_c
     assert [member.name for member in seeker.service.sample(KEY, maximum=24)] == ["holder"]
 
 
-def test_a_zone_that_the_node_learns_after_its_start_is_preferred(cluster: Cluster) -> None:
+def test_a_zone_learned_after_the_start_makes_near_candidates_preferred(cluster: Cluster) -> None:
     seeker, far, near = (cluster.add_node(name) for name in ("seeker", "far", "near"))
     far.service.announce(KEY)
     near.service.announce(KEY)
@@ -309,7 +318,7 @@ def test_both_kinds_of_requests_are_answered(cluster: Cluster) -> None:
     assert service.answer(FILTERS, encode_wanted({}, everything=True)).startswith(format_version)
 
 
-def test_an_unknown_kind_of_request_and_an_invalid_body_are_refused(cluster: Cluster) -> None:
+def test_invalid_requests_are_refused(cluster: Cluster) -> None:
     service = cluster.add_node("a").service
 
     with pytest.raises(DirectoryError, match="compare, filters"):
@@ -318,12 +327,13 @@ def test_an_unknown_kind_of_request_and_an_invalid_body_are_refused(cluster: Clu
         service.answer(COMPARE, b"nonsense")
 
 
-def test_requests_before_the_start_are_refused_so_that_the_peer_tries_again(cluster: Cluster) -> None:
+def test_a_request_before_the_start_is_refused(cluster: Cluster) -> None:
+    """The peer then tries again, whereas an empty response would look as if there were no filters."""
     with pytest.raises(DirectoryError, match="not started"):
         cluster.create_node("a").service.answer(COMPARE, EMPTY_COMPARISON)
 
 
-def test_a_bug_during_a_request_is_logged_and_the_request_is_repeated(cluster: Cluster, holder: Node) -> None:
+def test_a_request_that_hits_a_bug_is_logged_and_repeated(cluster: Cluster, holder: Node) -> None:
     bugs = [ZeroDivisionError("bug")]
 
     def post_with_one_bug(member: Member, path: str, body: bytes, max_bytes: int) -> bytes:
@@ -342,7 +352,7 @@ def test_a_bug_during_a_request_is_logged_and_the_request_is_repeated(cluster: C
 
 
 @pytest.mark.usefixtures("holder")
-def test_stop_ends_running_requests_and_may_be_called_twice(cluster: Cluster) -> None:
+def test_stop_ends_a_hanging_request(cluster: Cluster) -> None:
     requested_paths = []
 
     def post_and_hang(_member: Member, path: str, _body: bytes, _max_bytes: int) -> bytes:
@@ -356,7 +366,7 @@ def test_stop_ends_running_requests_and_may_be_called_twice(cluster: Cluster) ->
     wait_until("the new node sends a request", lambda: requested_paths)
 
     joiner.service.stop()
-    joiner.service.stop()
+    joiner.service.stop()  # a second call does no harm
 
     assert len(joiner.service._requests) == 0
 
@@ -379,7 +389,7 @@ def _record_gone_members(node: Node) -> list[Member]:
 
 
 @pytest.mark.parametrize(("event", "expected_gone"), [("joined", []), ("left", [MEMBER]), ("failed", [MEMBER])])
-def test_a_change_of_the_membership_is_counted_and_logged_with_names_and_address(
+def test_a_change_of_the_membership_is_logged_and_counted(
     unstarted: Node, event: str, expected_gone: list[Member]
 ) -> None:
     gone_members = _record_gone_members(unstarted)
@@ -401,7 +411,9 @@ def test_a_change_of_the_membership_is_counted_and_logged_with_names_and_address
     assert gone_members == expected_gone
 
 
-def test_in_a_large_cluster_where_members_change_all_the_time_that_is_only_a_debug_line(unstarted: Node) -> None:
+def test_above_200_nodes_a_change_of_the_membership_is_only_a_debug_line(unstarted: Node) -> None:
+    """A rolling update would otherwise write millions of lines in the cluster."""
+    # Pretend that the node has 200 peers.
     unstarted.service._directory.present = {str(number).encode(): None for number in range(200)}
 
     with capture_logs() as logs:
@@ -410,7 +422,8 @@ def test_in_a_large_cluster_where_members_change_all_the_time_that_is_only_a_deb
     assert [line["log_level"] for line in logs] == ["debug"]
 
 
-def test_an_update_is_only_a_debug_line_and_reports_a_stopped_mirror_as_gone(unstarted: Node) -> None:
+def test_an_update_reports_a_member_as_gone_only_if_its_mirror_has_stopped(unstarted: Node) -> None:
+    """A separate process may gossip for the mirror. The member then stays when the mirror stops, without its port."""
     gone_members = _record_gone_members(unstarted)
     without_mirror = Member("agent", "fd00::1", 7946, MemberState.ALIVE, {"bye": "1"})
 
@@ -423,7 +436,7 @@ def test_an_update_is_only_a_debug_line_and_reports_a_stopped_mirror_as_gone(uns
     assert gone_members == [without_mirror]
 
 
-def test_lost_broadcasts_are_a_warning_and_received_ones_are_not_logged(unstarted: Node) -> None:
+def test_only_lost_broadcasts_are_logged(unstarted: Node) -> None:
     with capture_logs() as logs:
         unstarted.service.received(TOPIC, b"payload")
         unstarted.service.lost()

@@ -1,8 +1,15 @@
-"""Tests for `SyncSchedule`, which decides when a node asks which peer for the filters that gossip has not brought.
+"""Tests for `SyncSchedule`, which decides when a node asks which other node for Bloom filters.
 
-There are three reasons for a request. A new node *joins*: it asks one peer for all filters, and is then *synchronised*.
-After that it regularly starts a *comparison* with a random peer. And it *fetches* a single filter from its owner if it
-has missed a broadcast. The tests take the requests that are due, and report their ends.
+Each node has a Bloom filter of its content, and keeps a copy of the filter of each other node, its *peers*. Gossip
+spreads the changes, but loses some. So a node also sends HTTP requests, for three reasons:
+
+  - A new node *joins*: it asks one peer for all filters, and is then *synchronised*.
+  - After that, it regularly starts a *comparison* of all copies with a random peer.
+  - It *fetches* a single filter from its owner, for example after a lost broadcast.
+
+The schedule does no I/O. `next_deadline` says when the next request is due, or is infinite if none is planned.
+`take_due(peers, now)` starts the due requests, given the peers that are there now. A request then runs until the
+test calls `record_success` or `record_failure`. Times are in seconds, and a peer is known by an ID of 8 bytes.
 """
 
 import random
@@ -26,7 +33,9 @@ from app.directory.versions import Origin
 
 A = b"a" * 8
 B = b"b" * 8
+#: Ten further peers, which don't include A and B.
 PEERS = [bytes([number]) * 8 for number in range(10)]
+NO_PEERS: list[Origin] = []
 
 
 class Request(NamedTuple):
@@ -76,10 +85,10 @@ def test_a_node_without_peers_plans_no_request() -> None:
     schedule = _new_schedule()
 
     assert schedule.next_deadline() == inf
-    assert schedule.take_due([], now=100.0) == {}
+    assert schedule.take_due(NO_PEERS, now=100.0) == {}
 
 
-def test_a_new_node_sends_one_request_and_is_synchronised_by_its_success() -> None:
+def test_one_successful_request_synchronises_a_new_node() -> None:
     schedule = _new_schedule(PEERS, now=5.0)
     assert _next_deadline(schedule) == 5.0 + FIRST_SYNC_DELAY_S
 
@@ -110,7 +119,7 @@ def test_a_new_node_keeps_trying_with_growing_pauses() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_new_node_tries_all_peers_before_it_repeats_one(seed: int) -> None:
+def test_a_new_node_tries_all_peers_before_asking_one_again(seed: int) -> None:
     peers = PEERS[:3]
     schedule = _new_schedule(peers, seed=seed)
 
@@ -125,13 +134,17 @@ def test_a_new_node_tries_all_peers_before_it_repeats_one(seed: int) -> None:
     assert asked_peers[3] in peers
 
 
-def test_a_new_node_fetches_no_single_filter_since_its_first_request_brings_all() -> None:
+def test_a_new_node_fetches_no_single_filter() -> None:
+    """Its first request brings all filters anyway."""
     schedule = _new_schedule([A])
 
     assert schedule.schedule_fetch(A, cluster_size=3, now=0.0) is False
 
 
 # -- comparisons --
+# After a comparison that has found a difference, the next follows in `SHORT_SYNC_INTERVAL_S` (2 s). Otherwise the
+# interval doubles, up to `SYNC_INTERVAL_S` (10 s). `record_difference` says that a peer's own request has shown a
+# difference. That request has updated only the peer, so this node should compare with it too.
 
 
 def _assert_about(seconds: float, expected_s: float) -> None:
@@ -146,7 +159,7 @@ def _pause_after_comparison(schedule: SyncSchedule, *, differs: bool) -> float:
     return _next_deadline(schedule) - now
 
 
-def test_the_interval_of_comparisons_doubles_up_to_a_limit_and_is_reset_by_a_difference() -> None:
+def test_the_interval_grows_until_a_comparison_finds_a_difference() -> None:
     schedule = _synchronised_schedule()
 
     _assert_about(_pause_after_comparison(schedule, differs=True), 2)
@@ -168,14 +181,14 @@ def test_a_failed_comparison_is_followed_by_another_after_the_short_interval() -
 def test_comparisons_pause_while_there_is_no_peer() -> None:
     schedule = _synchronised_schedule()
 
-    assert schedule.take_due([], _next_deadline(schedule)) == {}
+    assert schedule.take_due(NO_PEERS, _next_deadline(schedule)) == {}
     assert schedule.next_deadline() == inf
 
     schedule.add_peer(B, cluster_size=2, now=100.0)
     assert schedule.take_due([B], now=100.0 + FIRST_SYNC_DELAY_S) == {B: SyncReason.COMPARISON}
 
 
-def test_lost_broadcasts_bring_the_next_comparison_forward_to_within_half_a_second() -> None:
+def test_lost_broadcasts_cause_a_comparison_within_half_a_second() -> None:
     schedule = _synchronised_schedule()
 
     schedule.compare_soon(now=1.0)
@@ -191,14 +204,14 @@ def test_lost_broadcasts_cause_no_comparison_without_peers() -> None:
     assert schedule.next_deadline() == inf
 
 
-def test_a_node_soon_compares_back_with_a_peer_whose_request_has_shown_a_difference() -> None:
+def test_a_node_soon_compares_with_a_peer_that_has_shown_a_difference() -> None:
     # After an equal comparison, the next regular one is 4 s away.
     schedule = _synchronised_schedule(PEERS)
     now = _next_deadline(schedule)
     schedule.record_success(_only_request(schedule.take_due(PEERS, now)).peer, differs=False, now=now)
 
     schedule.record_difference(B, now)
-    schedule.record_difference(B, now)
+    schedule.record_difference(B, now)  # a repetition does no harm
 
     compared_at = _next_deadline(schedule)
     assert now <= compared_at <= now + SHORT_SYNC_INTERVAL_S
@@ -211,13 +224,13 @@ def test_a_node_soon_compares_back_with_a_peer_whose_request_has_shown_a_differe
     assert _next_deadline(schedule) == planned_at
 
 
-def test_another_peer_is_asked_if_the_one_with_the_difference_has_left() -> None:
+def test_another_peer_is_asked_if_the_differing_peer_has_left() -> None:
     schedule = _synchronised_schedule(PEERS)
     schedule.add_peer(PEERS[0], cluster_size=2, now=0.0)
     request = _only_request(schedule.take_due(PEERS, _next_deadline(schedule)))
     schedule.record_success(request.peer, differs=False, now=100.0)
 
-    schedule.record_difference(B, now=100.0)
+    schedule.record_difference(B, now=100.0)  # B is not among the `PEERS` that are still there
 
     assert _only_request(schedule.take_due(PEERS, _next_deadline(schedule))).peer in PEERS
 
@@ -236,7 +249,7 @@ def test_a_difference_causes_no_comparison_while_the_node_is_joining() -> None:
     [pytest.param(0.5, 4.5, id="nine times as long"), pytest.param(5.0, SYNC_INTERVAL_S, id="at most one interval")],
 )
 def test_after_a_long_comparison_the_node_rests_despite_a_new_difference(took_s: float, rest_s: float) -> None:
-    """A comparison takes long if thousands of filters have changed."""
+    """A comparison takes long if thousands of filters have changed, and must not take most of the node's time."""
     schedule = _synchronised_schedule()
     began_at = _next_deadline(schedule)
     ended_at = began_at + took_s
@@ -248,7 +261,9 @@ def test_after_a_long_comparison_the_node_rests_despite_a_new_difference(took_s:
     assert _next_deadline(schedule) == pytest.approx(ended_at + rest_s)
 
 
-# -- fetches. In a small cluster, each is due within half a second. --
+# -- fetches --
+# A fetch is due after a random delay, which is at most 0.5 s in a small cluster. `schedule_fetch` returns whether it
+# has added a fetch to the plan.
 
 
 @pytest.mark.parametrize(("cluster_size", "seconds"), [(3, 0.5), (50, 0.5), (100, 1.0), (500, 5.0), (5000, 15.0)])
@@ -257,7 +272,7 @@ def test_a_larger_cluster_spreads_its_fetches_over_more_time(cluster_size: int, 
     assert fetch_spread_s(cluster_size) == seconds
 
 
-def test_a_filter_is_fetched_once_however_often_it_is_missed_before_the_response() -> None:
+def test_repeated_reasons_for_a_fetch_cause_only_one_request() -> None:
     schedule = _synchronised_schedule([A, B])
 
     assert schedule.schedule_fetch(A, cluster_size=3, now=1.0) is True
@@ -296,7 +311,7 @@ def test_nothing_is_fetched_from_a_peer_that_has_left() -> None:
 
     schedule.remove_peer(A)
 
-    assert schedule.take_due([], now=2.0) == {}
+    assert schedule.take_due(NO_PEERS, now=2.0) == {}
 
 
 def _fail_next_fetch(schedule: SyncSchedule) -> float:
@@ -307,7 +322,8 @@ def _fail_next_fetch(schedule: SyncSchedule) -> float:
     return now
 
 
-def test_a_failed_fetch_is_repeated_after_each_delay_and_then_left_to_the_comparisons() -> None:
+def test_a_failed_fetch_is_given_up_after_the_last_retry_delay() -> None:
+    """A later comparison brings the filter from some other peer."""
     schedule, now = _schedule_with_hanging_comparison()
     schedule.schedule_fetch(A, cluster_size=3, now=now)
 
@@ -320,18 +336,24 @@ def test_a_failed_fetch_is_repeated_after_each_delay_and_then_left_to_the_compar
     assert schedule.schedule_fetch(A, cluster_size=3, now=last_failed_at) is True
 
 
-def test_a_new_reason_for_a_failed_fetch_brings_its_retry_forward_but_never_postpones_it() -> None:
+def test_a_new_reason_for_a_failed_fetch_only_brings_its_retry_forward() -> None:
+    """A new broadcast of the peer suggests that it can be reached again."""
     schedule, _ = _schedule_with_hanging_comparison()
     schedule.schedule_fetch(A, cluster_size=3, now=100.0)
-    for _ in range(len(SYNC_RETRY_DELAYS_S) - 1):  # the last of these failures at 100 s causes a delay of 2 s
-        assert schedule.take_due([A], now=110.0) == {A: SyncReason.FETCH}
+
+    # The fetch fails four times. Each try is taken at a time when it is surely due, and each failure is dated 100 s.
+    surely_due_at = 110.0
+    for _ in range(len(SYNC_RETRY_DELAYS_S) - 1):
+        assert schedule.take_due([A], now=surely_due_at) == {A: SyncReason.FETCH}
         schedule.record_failure(A, now=100.0)
-    assert _next_deadline(schedule) == 102.0
+    assert _next_deadline(schedule) == 102.0  # the fourth delay is 2 s
     latest_retry_at = 101.0 + fetch_spread_s(cluster_size=3)
 
+    # A new reason at 101 s brings the retry forward.
     assert not schedule.schedule_fetch(A, cluster_size=3, now=101.0)
     assert 101.0 <= _next_deadline(schedule) <= latest_retry_at
 
+    # A later reason does not postpone it again.
     assert not schedule.schedule_fetch(A, cluster_size=3, now=101.9)
     assert _next_deadline(schedule) <= latest_retry_at
 
@@ -339,14 +361,14 @@ def test_a_new_reason_for_a_failed_fetch_brings_its_retry_forward_but_never_post
 # -- limits --
 
 
-def test_requests_beyond_the_limit_wait_without_a_timer_until_one_has_ended() -> None:
+def test_requests_beyond_the_limit_wait_until_a_running_one_ends() -> None:
     schedule = _synchronised_schedule(PEERS)
     for peer in PEERS:
         schedule.schedule_fetch(peer, cluster_size=11, now=1.0)
 
     asked_peers = list(schedule.take_due(PEERS, now=2.0))
     assert len(asked_peers) == MAX_REQUESTS
-    assert schedule.next_deadline() == inf
+    assert schedule.next_deadline() == inf  # a deadline in the past would make the caller spin
     assert schedule.take_due(PEERS, now=3.0) == {}
 
     schedule.record_success(asked_peers[0], differs=True, now=3.0)
@@ -355,6 +377,7 @@ def test_requests_beyond_the_limit_wait_without_a_timer_until_one_has_ended() ->
 
 
 def test_a_comparison_waits_while_the_only_peer_has_another_request() -> None:
+    """A peer gets one request at a time. The fetch never ends here, so the schedule tries again after a short delay."""
     schedule = _synchronised_schedule([A])
     schedule.schedule_fetch(A, cluster_size=2, now=0.0)
     schedule.take_due([A], now=1.0)
@@ -374,6 +397,7 @@ class FetchesThatCountSearches(dict[Origin, tuple[float, int]]):
 
 
 def _uncached_deadline(schedule: SyncSchedule, fetches: FetchesThatCountSearches) -> float:
+    """Compute from the schedule's tables what `next_deadline` should return."""
     if len(schedule.running) >= MAX_REQUESTS:
         return inf
     due_times = [due_at for peer, (due_at, _failures) in fetches.items() if peer not in schedule.running]
@@ -381,8 +405,8 @@ def _uncached_deadline(schedule: SyncSchedule, fetches: FetchesThatCountSearches
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_cached_deadline_is_always_right_and_a_new_fetch_causes_no_search(seed: int) -> None:
-    """After a partition, thousands of peers return at once. A search for each of them would take too long."""
+def test_the_cached_deadline_stays_right_without_a_search_for_each_new_fetch(seed: int) -> None:
+    """After a network partition, thousands of peers return at once. A search of all fetches for each is too slow."""
     rng = random.Random(seed)
     schedule = _synchronised_schedule(PEERS)
     fetches = FetchesThatCountSearches(schedule._fetches)

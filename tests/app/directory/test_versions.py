@@ -1,7 +1,13 @@
-"""Tests for the bytes of a *delta*, which broadcasts a node's new keys, and for the hash of all filters' versions.
+"""Tests for the messages and numbers by which nodes keep their copies of each other's Bloom filters up to date.
 
-A delta names its sender (the *origin*) and the *epoch* of the sender's filter. `sequence` numbers the broadcasts, and
-the delta has the keys of the filter's revisions above `since`, up to `revision`.
+Each node has a Bloom filter with a *key* of 8 bytes for each of its blobs and tags. It broadcasts new keys by
+gossip, in a *delta* with these fields:
+
+  - `origin` is the sender's ID, and `sequence` numbers its broadcasts.
+  - `epoch` rises when the sender rebuilds its filter.
+  - `revision` counts the filter's keys. The delta *covers* those above `since`: `DELTA` has the 299th and the 300th.
+
+A filter's `Version` is its epoch and its revision.
 """
 
 from dataclasses import replace
@@ -35,6 +41,7 @@ KEY_BYTES = 8
 
 @st.composite
 def any_delta(draw: st.DrawFn) -> Delta:
+    # One byte holds `revision - since`, and the revision must fit into four bytes.
     since = draw(st.integers(0, 2**32 - 256))
     return Delta(
         origin=draw(st.binary(min_size=8, max_size=8)),
@@ -44,6 +51,9 @@ def any_delta(draw: st.DrawFn) -> Delta:
         since=since,
         keys=tuple(draw(st.lists(st.integers(0, 2**64 - 1), max_size=MAX_DELTA_KEYS))),
     )
+
+
+# -- the encoding of a delta --
 
 
 def test_the_bytes_of_a_delta_are_fixed() -> None:
@@ -69,10 +79,10 @@ def test_the_largest_delta_fills_a_broadcast() -> None:
     free_bytes = MAX_PAYLOAD_BYTES - len(TOPIC) - len(encode_delta(LARGEST_DELTA))
 
     assert 0 <= free_bytes < KEY_BYTES
-    assert MAX_DELTA_KEYS >= 50
+    assert MAX_DELTA_KEYS >= 50  # so that the keys of a typical image fit into one delta
 
 
-def test_the_error_for_a_later_version_of_the_format_names_it() -> None:
+def test_the_error_for_a_later_format_names_its_version() -> None:
     with pytest.raises(DirectoryError, match="version 2"):
         decode_delta(b"\x02" + b"whatever comes")
 
@@ -95,7 +105,8 @@ def test_an_invalid_delta_is_refused(payload: bytes) -> None:
         decode_delta(payload)
 
 
-def test_a_truncated_delta_is_refused_or_has_fewer_keys_but_never_a_wrong_one() -> None:
+def test_a_truncated_delta_never_yields_a_wrong_key() -> None:
+    """A delta has no field for its length, so one that is cut between two keys is valid, and has fewer keys."""
     payload = encode_delta(DELTA)
 
     for length in range(len(payload)):
@@ -106,12 +117,17 @@ def test_a_truncated_delta_is_refused_or_has_fewer_keys_but_never_a_wrong_one() 
         assert keys == DELTA.keys[: len(keys)]
 
 
+# -- names in the gossip --
+# A broadcast's *topic* tells the receivers what kind of message it is.
+
+
 def test_the_topic_of_deltas_is_fixed() -> None:
-    """If it changed, mirrors of different versions would ignore each other's deltas."""
+    """If it changed, nodes with different releases would ignore each other's deltas."""
     assert TOPIC == "rykte"
 
 
 def test_only_a_refresh_has_a_topic_of_its_own() -> None:
+    """A *refresh* only shows that its sender still runs. Its own topic lets the gossip delay it."""
     new_epoch = Delta(ORIGIN, epoch=2, sequence=1, revision=9, since=9)
     refresh = Delta(ORIGIN, epoch=2, sequence=1, revision=0, since=0)
 
@@ -120,13 +136,15 @@ def test_only_a_refresh_has_a_topic_of_its_own() -> None:
     assert refresh.topic == REFRESH_TOPIC
 
 
-def test_an_origin_is_the_start_of_the_sha256_of_the_members_name() -> None:
+def test_an_origin_is_the_start_of_the_names_sha256() -> None:
     assert origin_of("node-1-x7q2").hex() == "3e660e4895557df8"
     assert origin_of("node-1") != origin_of("node-2")
     assert origin_of("n\udcff") != origin_of("n\udcfe")  # a name can have any bytes
 
 
-# -- a *vector* has the version of each filter that a node has --
+# -- the hash of a vector --
+# A *vector* has the version of each filter that a node has. Two nodes compare hashes, to learn whether their copies
+# differ.
 
 A = b"a" * 8
 B = b"b" * 8

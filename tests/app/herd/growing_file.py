@@ -1,4 +1,9 @@
-"""A running download of containerd: a real file that grows when the test says so, and its entry in a fake store."""
+"""Plays containerd while it downloads a blob, for tests of the code that watches such a download.
+
+containerd writes a download into a temporary file, which it calls an *ingest*, and renames the file when the blob is
+complete. Here the file is real, and grows only when the test says so. A fake of containerd's content store lists the
+download.
+"""
 
 from pathlib import Path
 from typing import BinaryIO

@@ -1,8 +1,20 @@
-"""Nodes with real coordinators, and with real clients for them, on a fake network in one process.
+"""A cluster in one process, in which nodes agree on who downloads a new blob from the registry.
 
-A node that needs a new blob asks the blob's *coordinator* where to get it. The answer is the registry, a *parent* that
-is downloading the blob already, or to ask again. Any node may be a coordinator; the digest decides which. The *root* of
-an image is the node that should download all of its blobs from the registry.
+In a rollout, many nodes need the same new blob at once, and the registry should send it only once. So each node
+first asks the blob's *coordinator*, a node that is chosen by a hash of the digest. The coordinator gives one of
+these kinds of advice:
+
+  - `UseRegistry`: download the blob from the registry. The first node that asks gets this advice.
+  - `UseParent`: copy the blob from the named node, the *parent*, which has some of the bytes already.
+  - `AskAgain`: no node can send the blob yet.
+  - `RootLost`: don't wait for the image's *root*, the node that was meant to download all blobs of the image.
+
+Each node has the real client and server for these messages. The gossip, by which nodes know each other, is fake, and
+a message is a direct call instead of an HTTP request. For example:
+
+    network = Network("a", "b")
+    network.ask("a")  # UseRegistry
+    network.ask("b")  # AskAgain, until "a" reports its first bytes
 """
 
 import time
@@ -28,6 +40,7 @@ from app.peers.messages import BadMessage
 from gossip.membership import Member, Membership
 from lab.fakes.membership import FakeCluster
 
+#: The blob that all messages are about, unless a test names another digest.
 DIGEST = Digest.of(b"layer")
 MIB = 1024 * 1024
 #: Enough nodes for most tests.
@@ -47,11 +60,15 @@ def registry_report(node: str, offset: int, **fields: object) -> Report:
 
 
 class NullListener:
+    """Ignores the events of the gossip, such as that a node has joined."""
+
     def __getattr__(self, _name: str) -> Callable[..., None]:
         return lambda *_: None
 
 
 class Node:
+    """One node, which sends its own messages with `client`, and answers those of other nodes with `server`."""
+
     def __init__(self, membership: Membership, peers: "FakePeers", clock: Callable[[], float]) -> None:
         self.membership = membership
         #: What this node says if a coordinator asks whether it will download a blob as the root.
@@ -72,6 +89,8 @@ class SentMessage(NamedTuple):
 
 
 class Network:
+    """Nodes with these names, which all know each other and have started at the same time."""
+
     def __init__(self, *names: str, clock: Callable[[], float] = time.monotonic) -> None:
         #: A message to one of these nodes fails at once, for the `failure_reason`.
         self.down: set[str] = set()
@@ -80,7 +99,7 @@ class Network:
         self.sent: list[SentMessage] = []
 
         self.cluster = FakeCluster()
-        # The tag `herd` says that a member shares downloads, and when it has started.
+        # The gossip tag `herd` says that a node takes part in shared downloads. Its value is the node's start time.
         memberships = {
             name: self.cluster.started(name, {"http": "7950", "herd": "0"}, NullListener()) for name in names
         }
@@ -92,7 +111,7 @@ class Network:
 
 
 class FakePeers:
-    """Stands in for the `Peers` of one node, and delivers its messages through the network."""
+    """Stands in for the HTTP client of one node, and hands each message to the receiver's server."""
 
     def __init__(self, network: Network, sender: str, clock: Callable[[], float]) -> None:
         self.health = PeerHealth(clock)

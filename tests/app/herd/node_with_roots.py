@@ -1,4 +1,13 @@
-"""A node that knows its pulls and their *roots*: for each image, the node that downloads it from the registry."""
+"""A node that keeps track of containerd's image pulls, and of which node is the *root* of each.
+
+If many nodes pull a new image at once, only one of them downloads it from the registry, and the others copy it. That
+node is the image's root. containerd never announces a pull, so the node infers each `Pull` from the requests that
+containerd sends, and from the blobs that it stores. A test plays containerd:
+
+    node = NodeWithRoots()
+    pull = node.begin_pull(image)
+    node.roots.set_root(pull, "n2")
+"""
 
 from random import Random
 
@@ -19,7 +28,10 @@ from lab.images import TestImage
 
 
 class NodeWithRoots:
-    """The real `Roots` and table of pulls, on a fake store. The test plays containerd."""
+    """The real `Roots` and `Pulls`, with a fake clock and an empty fake of containerd's content store.
+
+    `admission` decides which images may be shared with other nodes. By default, all may.
+    """
 
     def __init__(self, admission: Admission | None = None) -> None:
         self.store = FakeStore()
@@ -27,28 +39,31 @@ class NodeWithRoots:
         self.metrics = Metrics()
         admission = admission or make_admission()
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission, make_air_gaps(), Random(1))
+        # Here a test records that a pull is too slow.
         self.paces = PullPaces()
         self.roots = Roots(self.pulls, self.paces, self.clock)
 
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:
-        """Record a request of containerd, and return its pull."""
+        """Record a request of containerd. Return the newest pull, which the request has begun or belongs to."""
         key = Key(registry, REPOSITORY, digest)
         self.pulls.record_request(Query(kind, key, download_start=0, client=Client(acts_like_containerd=True)))
         return self.pulls.running[-1]
 
     def store_blob(self, content: bytes) -> None:
+        """Let containerd complete a blob, and let the node notice that."""
         self.pulls.record_blob(self.store.put_blob(content))
 
     def begin_pull(self, image: TestImage) -> Pull:
         """Let containerd request and store the image's manifest."""
         pull = self.request(image.digest, Kind.MANIFEST)
         self.store_blob(image.manifest.content)
+        # Make sure that the node has read the manifest, and so knows which blobs belong to the pull.
         assert self.roots.pull_of(image.config.digest, REGISTRY) is pull
         return pull
 
 
 class DirectoryWithoutHolders:
-    """Says that no peer has any blob."""
+    """Stands in for the directory, which knows what content other nodes have. Here none has any blob."""
 
     def candidates(self, _fingerprint: int) -> list[Member]:
         return []

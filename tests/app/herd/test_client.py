@@ -1,4 +1,14 @@
-"""Tests that the requests of a node reach the right coordinator, or the next one. `network.py` explains the terms."""
+"""Tests for `CoordinatorClient`, which finds the node that says where to get a new blob.
+
+In a rollout, the registry should send each blob only once. So a node first asks the blob's *coordinator*, which
+sends the first node to the registry (`UseRegistry`), and lets the others wait (`AskAgain`). That works only if all
+nodes ask the same coordinator. Each node therefore ranks the nodes by a hash of the digest, and tries the first
+three in turn.
+
+`Network` connects real clients and servers in one process. `network.ask("a")` lets the node "a" ask about one fixed
+blob, and returns None if no coordinator responds. `network.sent` lists the messages between nodes. A node that is
+its own coordinator sends no message, and gets an answer even if it is in `network.down`.
+"""
 
 from collections import Counter
 
@@ -18,7 +28,7 @@ def _let_all_ask_and_find_their_coordinator(network: Network) -> str:
     return coordinator
 
 
-def test_all_nodes_ask_the_same_coordinator_so_that_only_one_uses_the_registry() -> None:
+def test_all_nodes_ask_the_same_coordinator_so_only_one_uses_the_registry() -> None:
     network = Network(*NAMES)
 
     replies = [network.ask(name) for name in NAMES]
@@ -30,57 +40,64 @@ def test_all_nodes_ask_the_same_coordinator_so_that_only_one_uses_the_registry()
 def test_each_node_is_the_coordinator_of_some_digests() -> None:
     network = Network(*NAMES)
 
-    for number in range(200):
+    digest_count = 200
+    equal_share = digest_count / len(NAMES)
+
+    for number in range(digest_count):
         network.ask("a", digest=Digest.of(bytes([number])))
 
     requests_to = Counter(message.receiver for message in network.sent)
     for other_node in "b", "c", "d":
-        assert requests_to[other_node] > 25  # half of an equal share
+        assert requests_to[other_node] > equal_share / 2
 
 
-def test_dead_coordinators() -> None:
-    """If a coordinator does not respond, the next one is asked. After three, a node goes on without any."""
+def test_a_node_tries_up_to_three_coordinators_in_turn() -> None:
     network = Network(*SIX_NAMES)
     coordinator = _let_all_ask_and_find_their_coordinator(network)
     first_to_ask, *others = (name for name in SIX_NAMES if name != coordinator)
 
+    # The first coordinator is down. The second node must wait, so both nodes have reached the same successor.
     network.down = {coordinator}
     assert type(network.ask(first_to_ask)) is UseRegistry
     assert type(network.ask(others[0])) is AskAgain
 
+    # All are down. Only the second and the third coordinator still get an answer, since they answer themselves.
     network.down = set(SIX_NAMES)
     replies = [network.ask(name) for name in others]
-    assert replies.count(None) >= len(others) - 2  # up to two are the next coordinators, and answer themselves
+    assert replies.count(None) >= len(others) - 2
 
 
-def test_a_node_that_has_reached_no_coordinator_of_its_cell_still_asks_those_of_the_cluster() -> None:
+def test_a_node_that_cannot_reach_its_cell_still_asks_the_clusters_coordinators() -> None:
+    """A large cluster is divided into *cells*, each of which has coordinators of its own.
+
+    A node that has reached no coordinator asks none for 30 s, or each blob would wait for the same timeouts again.
+    That pause must hold for the cell and for the cluster separately.
+    """
     network = Network(*SIX_NAMES)
     network.down = set(SIX_NAMES)
-    for name in SIX_NAMES:
-        if network.ask(name, in_cell=True) is None:  # this node is not one of the coordinators itself
-            break
+    isolated_node = next(name for name in SIX_NAMES if network.ask(name, in_cell=True) is None)
 
     network.down = set()
 
-    assert network.ask(name, in_cell=True) is None
-    assert network.ask(name) is not None
+    assert network.ask(isolated_node, in_cell=True) is None
+    assert network.ask(isolated_node) is not None
 
 
-def test_a_silent_coordinator_is_asked_again_after_some_seconds_unless_the_gossip_suspects_it() -> None:
+def test_a_silent_coordinator_gets_further_requests_until_the_gossip_suspects_its_death() -> None:
     clock = FakeClock()
     network = Network(*NAMES, clock=clock)
     coordinator = _let_all_ask_and_find_their_coordinator(network)
     node = next(name for name in NAMES if name != coordinator)
     network.down = {coordinator}
 
-    def ask_later_and_list_the_asked() -> list[str]:
-        clock.now += 10
+    def receivers_of_next_request() -> list[str]:
+        clock.now += 10  # a node avoids a silent coordinator for a few seconds in any case
         network.sent.clear()
         network.ask(node)
         return [message.receiver for message in network.sent if message.kind == "ParentRequest"]
 
-    assert coordinator in ask_later_and_list_the_asked()  # the first request that gets no response
-    assert coordinator in ask_later_and_list_the_asked()
+    assert coordinator in receivers_of_next_request()  # the first request that gets no response
+    assert coordinator in receivers_of_next_request()
 
     network.nodes[node].membership.suspect(coordinator)
-    assert coordinator not in ask_later_and_list_the_asked()
+    assert coordinator not in receivers_of_next_request()

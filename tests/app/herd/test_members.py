@@ -1,6 +1,10 @@
-"""Tests for `SharingMembers`: the members that share downloads, and the coordinators among them.
+"""Tests for `SharingMembers`, which knows the nodes that take part in shared downloads, and picks their coordinators.
 
-Such a member has the gossip tag `herd`, whose value is the time of its start.
+If many nodes need the same new blob, one of them, the blob's *coordinator*, tells each where to get it. There is no
+election: each node picks the coordinator from its own list of *members*, which are the nodes that it knows by
+gossip. A member takes part only if it has the gossip tag `herd`, whose value is the time of its start.
+
+`member_name(node)` returns the member that runs on a Kubernetes node, or "" if none there takes part.
 """
 
 from app.herd.members import SharingMembers
@@ -17,8 +21,8 @@ def _member(name: str, **tags: str) -> Member:
     return Member(name, "10.1.0.1", 7946, MemberState.ALIVE, tags)
 
 
-def test_with_5000_members_a_change_is_noticed_only_after_a_tenth_of_a_second() -> None:
-    """The members change all the time in a rolling update, and each change would rebuild the tables."""
+def test_among_5000_members_a_change_is_noticed_after_a_tenth_of_a_second() -> None:
+    """Members change all the time in a rolling update, so the tables stay as they are for 20 ms per 1,000 members."""
     clock = FakeClock()
     all_members = [_member(f"n{number}", herd="0") for number in range(5001)]
     membership = FakeCluster().started("a", {}, NullListener())
@@ -26,7 +30,7 @@ def test_with_5000_members_a_change_is_noticed_only_after_a_tenth_of_a_second() 
     sharing = SharingMembers(membership, clock)
     assert sharing.member_name("n5000")
 
-    all_members.pop()
+    all_members.pop()  # "n5000" leaves
     assert sharing.member_name("n5000")
 
     clock.now += 0.1
@@ -36,10 +40,11 @@ def test_with_5000_members_a_change_is_noticed_only_after_a_tenth_of_a_second() 
 def test_the_oldest_members_coordinate() -> None:
     """All nodes know the members that started first, whereas new ones may not know each other yet."""
     node = Network("a").nodes["a"]  # started at 0
-    for number in range(50):
+    for number in range(50):  # "m0" started at 1, "m1" at 2, and so on
         node.membership.learn(_member(f"m{number}", http="7950", node=f"node-{number}", herd=str(number + 1)))
     node.membership.learn(_member("not sharing", http="7950", node="not sharing"))
 
+    # With this many digests, each member that may coordinate is the first choice for some.
     digests = [Digest.of(b"%d" % number) for number in range(500)]
     coordinators = {node.members.coordinators(digest)[0].name for digest in digests}
 
@@ -49,10 +54,10 @@ def test_the_oldest_members_coordinate() -> None:
     assert not node.members.member_name("not sharing")
 
 
-def test_only_members_of_a_cell_coordinate_it() -> None:
-    """A large cluster is divided into cells, so that no mirror gets the requests of all nodes."""
+def test_a_cell_is_coordinated_only_by_its_own_members() -> None:
+    """A large cluster is divided into groups of nodes, the *cells*, so that no node gets the requests of all."""
     node = Network("a").nodes["a"]
-    for number in range(3 * MAX_CELL_NODES):
+    for number in range(3 * MAX_CELL_NODES):  # only clusters above twice that size are divided
         node.membership.learn(_member(f"m{number}", herd="1"))
 
     coordinators = {member.name for member in node.members.coordinators(Digest.of(b"layer"), in_cell=True)}

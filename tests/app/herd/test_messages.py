@@ -1,4 +1,12 @@
-"""Tests for the messages between mirrors about shared downloads. A *herd* is the nodes that need one blob at once."""
+"""Tests for the JSON messages by which nodes share the download of a new blob.
+
+The nodes that need one blob at the same time are a *herd*. One node, the *coordinator*, tells each of them where to
+get the blob. For example, a node sends a `ParentRequest`, and the reply `UseParent("n1")` means "copy it from n1".
+The messages come from other machines, so the receiver checks each field.
+
+A coordinator keeps its herds apart by the `herd_key` of the messages. The tests use `RootQuery` for that, because
+this message has no further fields.
+"""
 
 import json
 
@@ -24,6 +32,7 @@ from app.oci.key import Digest
 from app.peers.messages import BadMessage, PeerMessage, parse_message
 
 DIGEST = Digest.of(b"layer")
+#: A valid request of the node "n1", which has 1 of the blob's 10 bytes.
 PARENT_REQUEST = ParentRequest(
     DIGEST, "n1", offset=1, root="n2", avoid=("n3", "n4"), holder="n5", total=10, long_poll_ms=2000
 )
@@ -41,6 +50,9 @@ ONE_OF_EACH_KIND = [
     RootQueryReply(is_pulled=True, size=0),
 ]
 AnyMessage = ToCoordinator | RootQuery | Advice | CurrentRoot | ReportReply | RootQueryReply
+
+
+# -- encoding and checking --
 
 
 @pytest.mark.parametrize("message", ONE_OF_EACH_KIND, ids=lambda message: type(message).__name__)
@@ -73,7 +85,11 @@ def test_the_error_names_the_field_with_an_invalid_value(field: str, value: obje
         parse_message(json.dumps(document).encode(), ParentRequest)
 
 
+# -- which messages belong to one herd --
+
+
 def test_a_digest_has_one_herd_for_each_registry() -> None:
+    """Anybody can pull a digest from a registry of their own, which must not get to send wrong bytes to other nodes."""
     herd_of_a = RootQuery(DIGEST, registry="a.example").herd_key
     herd_of_b = RootQuery(DIGEST, registry="b.example").herd_key
     herd_without_registry = RootQuery(DIGEST).herd_key
@@ -84,7 +100,7 @@ def test_a_digest_has_one_herd_for_each_registry() -> None:
 
 
 def test_a_cell_has_its_own_herd() -> None:
-    """One mirror may coordinate a digest both for its cell and for the whole cluster."""
+    """A large cluster is divided into *cells*, and one node may coordinate a blob for its cell and for the cluster."""
     in_cell = RootQuery(DIGEST, registry="a.example", in_cell=True)
     in_cluster = RootQuery(DIGEST, registry="a.example")
 

@@ -1,7 +1,15 @@
-"""Tests for a coordinator's server: it holds requests, asks roots, and refuses messages that no mirror would send.
+"""Tests for `CoordinatorServer`, which answers the nodes that ask where to get a new blob.
 
-`network.py` explains the terms. A *long poll* is a request that the coordinator may hold until it has a parent. A
-mirror gets a new member name at each start, such as "b-1" and "b-2", and its tag `node` says on which node it runs.
+In a rollout, the registry should send each blob only once, so each node first asks the blob's *coordinator*. For
+example, "a" asks first and gets `UseRegistry`. "b" gets `AskAgain`, until "a" has reported its first bytes. From
+then on, "b" gets `UseParent("a")`, and copies the blob from "a" as its *child*.
+
+A request may name the image's *root*, the node that should download all blobs of the image. The asking node then
+waits for the root, or gets `RootLost` if that would be in vain.
+
+`Network` connects real clients and servers in one process, and the fixture has the nodes "a" to "d". All messages
+are about the blob `DIGEST`, and are answered at once unless they have `long_poll_ms`. By default, a node that is
+asked as the root says that it will not download the blob.
 """
 
 from itertools import count
@@ -34,22 +42,25 @@ def network() -> Network:
     return Network(*NAMES)
 
 
-def _send_directly(network: Network, message: PeerMessage, *, from_host: str) -> PeerMessage:
-    """Give a message to the server of "a", whichever node coordinates the digest. Return the reply."""
+def _send_to_a(network: Network, message: PeerMessage, *, from_host: str = "") -> PeerMessage:
+    """Use "a" as the coordinator, and return its reply. By default, the message comes from its sender's address."""
+    from_host = from_host or network.nodes[message.node].host
     reply = network.nodes["a"].server.answer(type(message).__name__, message.to_json(), from_host)
     return parse_message(reply, Advice | ReportReply | CurrentRoot)
 
 
 def _offer_as_root(network: Network, node: str, *, lost: str = "", registry: str = "") -> CurrentRoot:
+    """Let a node offer to replace the root `lost`, or to be the first root. The reply names the root from now on."""
     return network.nodes[node].client.replace_root(ReplaceRoot(DIGEST, node, lost, registry=registry))
 
 
-def _run_on_node(network: Network, member: str, *, node: str, started_at: int) -> None:
+def _place_member(network: Network, member: str, *, node: str, started_at: int) -> None:
+    """Let a member say on which Kubernetes node it runs, and since when."""
     network.nodes[member].membership.set_tags({"http": "7950", "node": node, "herd": str(started_at)})
 
 
 def test_different_registries_are_not_shared(network: Network) -> None:
-    """Nodes that pull a digest from different registries don't share it, since one registry could send wrong bytes."""
+    """Anybody can pull a digest from a registry of their own, which must not get to send wrong bytes to other nodes."""
     evil = "attacker.example"
     real = "registry.example"
     assert type(network.ask("a", registry=evil)) is UseRegistry
@@ -58,19 +69,22 @@ def test_different_registries_are_not_shared(network: Network) -> None:
     assert type(network.ask("b", registry=real)) is UseRegistry
     network.nodes["b"].client.report(registry_report("b", 1000, registry=real))
 
+    # "a" has more bytes, and would be the better parent if its download counted.
     advice = network.ask("c", registry=real)
     assert isinstance(advice, UseParent)
     assert advice.node == "b"
 
+    # Each registry also has a root of its own: the first node that offers itself.
     assert _offer_as_root(network, "a", registry=evil) == CurrentRoot("a")
     assert _offer_as_root(network, "b", registry=real) == CurrentRoot("b")
     assert _offer_as_root(network, "c", registry=real) == CurrentRoot("b")
 
 
 # -- long polls --
+# A request with `long_poll_ms` stays open for that long, unless the coordinator finds a parent sooner.
 
 
-def test_a_long_poll_ends_as_soon_as_the_downloading_node_has_its_first_bytes() -> None:
+def test_a_long_poll_ends_as_soon_as_a_parent_has_bytes() -> None:
     clock = FakeClock()
     network = Network(*NAMES, clock=clock)
     network.ask("a")
@@ -80,9 +94,11 @@ def test_a_long_poll_ends_as_soon_as_the_downloading_node_has_its_first_bytes() 
 
     network.nodes["a"].client.report(registry_report("a", MIB))
     gevent.idle()
+    # The clock stands still, so the report has ended a poll. "a" takes only one of the two nodes at first.
     assert any(poll.ready() for poll in polls)
 
-    clock.now += 2 * FORK_DELAY_S  # only then does a parent get a second child
+    # A second child shares the parent's link, so the other node first waits `FORK_DELAY_S` for a childless parent.
+    clock.now += 2 * FORK_DELAY_S
     for poll in polls:
         advice = poll.get(timeout=10)
         assert type(advice) is UseParent
@@ -91,21 +107,20 @@ def test_a_long_poll_ends_as_soon_as_the_downloading_node_has_its_first_bytes() 
 
 def test_long_polls_beyond_the_limit_get_their_reply_at_once() -> None:
     network = Network("a", "b", clock=FakeClock())
-    _send_directly(network, parent_request("a"), from_host=network.nodes["a"].host)
+    _send_to_a(network, parent_request("a"))  # "a" goes to the registry, so "b" has to wait
+    excess_polls = 10
     long_poll = parent_request("b", long_poll_ms=2000)
 
-    polls = [
-        gevent.spawn(_send_directly, network, long_poll, from_host=network.nodes["b"].host)
-        for _ in range(MAX_LONG_POLLS + 10)
-    ]
-    answered = gevent.joinall(polls, timeout=20, count=10)
+    polls = [gevent.spawn(_send_to_a, network, long_poll) for _ in range(MAX_LONG_POLLS + excess_polls)]
+    answered = gevent.joinall(polls, timeout=20, count=excess_polls)
 
     assert answered == polls[MAX_LONG_POLLS:]
     assert {type(poll.get()) for poll in answered} == {AskAgain}
     gevent.killall(polls)
 
 
-def test_long_polls_for_different_roots_do_not_wake_each_other_in_a_loop(network: Network) -> None:
+def test_long_polls_for_different_roots_cause_no_endless_root_queries(network: Network) -> None:
+    """A coordinator remembers only one root's answer. If each answer woke the other poll, both would ask forever."""
     network.nodes["a"].reply_as_root = WILL_DOWNLOAD
     network.nodes["b"].reply_as_root = WILL_DOWNLOAD
 
@@ -116,21 +131,23 @@ def test_long_polls_for_different_roots_do_not_wake_each_other_in_a_loop(network
     gevent.joinall(polls, raise_error=True)
 
     root_queries = [message for message in network.sent if message.kind == "RootQuery"]
-    assert len(root_queries) < 10
+    assert len(root_queries) < 10  # each poll asks a few times at most, whereas a loop would ask hundreds of times
 
 
 # -- roots --
+# A root sends no reports about a blob that it has not begun. So the coordinator sends it a `RootQuery`, to learn
+# whether other nodes should wait for it.
 
 
 @pytest.mark.parametrize(
     ("reply_of_root", "advice_type"),
     [
-        pytest.param(WILL_DOWNLOAD, AskAgain, id="it will download the blob"),
-        pytest.param(RootQueryReply(is_pulled=True, size=10 * MIB), UseParent, id="it has the blob"),
-        pytest.param(RootQueryReply(is_pulled=False), RootLost, id="it will not download the blob"),
+        pytest.param(WILL_DOWNLOAD, AskAgain, id="the root will download the blob"),
+        pytest.param(RootQueryReply(is_pulled=True, size=10 * MIB), UseParent, id="the root has the blob"),
+        pytest.param(RootQueryReply(is_pulled=False), RootLost, id="the root will not download the blob"),
     ],
 )
-def test_the_coordinator_asks_the_root_before_a_node_waits_for_it(
+def test_the_advice_depends_on_what_the_root_says_about_the_blob(
     network: Network, reply_of_root: RootQueryReply, advice_type: type
 ) -> None:
     network.nodes["a"].reply_as_root = reply_of_root
@@ -139,7 +156,8 @@ def test_the_coordinator_asks_the_root_before_a_node_waits_for_it(
 
 
 @pytest.mark.parametrize("long_poll_ms", [0, 20])
-def test_a_coordinator_that_asks_a_frozen_root_replies_before_the_node_gives_up(long_poll_ms: int) -> None:
+def test_a_frozen_root_does_not_make_the_nodes_request_time_out(long_poll_ms: int) -> None:
+    """If the coordinator waited for the root too long, the asking node would take the coordinator for dead."""
     network = Network("a", "b", "c")
     coordinator, root, node = (member.name for member in network.nodes["a"].members.coordinators(DIGEST))
     network.down = {root}
@@ -150,82 +168,87 @@ def test_a_coordinator_that_asks_a_frozen_root_replies_before_the_node_gives_up(
     assert (request.receiver, request.kind) == (coordinator, "ParentRequest")
     assert (root_query.receiver, root_query.kind) == (root, "RootQuery")
     latest_reply_s = long_poll_ms / 1000 + root_query.timeout_s  # if the root is asked at the end of the long poll
-    assert latest_reply_s + 0.1 < request.timeout_s
+    margin_for_network_s = 0.1
+    assert latest_reply_s + margin_for_network_s < request.timeout_s
 
 
-def test_all_nodes_get_the_same_new_root_if_the_old_one_is_no_member(network: Network) -> None:
+def test_all_nodes_get_the_same_successor_for_a_root_that_has_left(network: Network) -> None:
     assert type(network.ask("b", root="gone")) is RootLost
 
-    for node in "b", "c", "d":
+    for node in "b", "c", "d":  # the first offer wins
         assert _offer_as_root(network, node, lost="gone") == CurrentRoot("b")
 
 
-@pytest.mark.parametrize(
-    ("failure", "restarts", "later_advice_type"),
-    [
-        pytest.param("timeout", False, RootLost, id="frozen"),
-        pytest.param("refused", False, RootLost, id="stopped"),
-        pytest.param("refused", True, AskAgain, id="restarted"),
-    ],
-)
-def test_a_root_whose_mirror_does_not_respond_is_lost_unless_it_restarts_within_seconds(
-    failure: Reason, restarts: bool, later_advice_type: type
-) -> None:
-    clock = FakeClock()
+# -- roots whose mirror restarts --
+# The *mirror* is our process on a node. containerd goes on downloading while the mirror restarts, so nodes wait
+# `PROGRESS_TTL_S` for a root that does not respond. The gossip knows each run of a mirror as a *member* with a new
+# name, such as "b-1" and "b-2" on the node "b".
+
+REQUEST_WITH_ROOT_B = parent_request("a", root="b")
+
+
+def _network_that_waits_for_root_b(clock: FakeClock, *, failure: Reason) -> Network:
+    """Return a network whose coordinator has just failed to reach "b". The member "successor" is not used yet."""
     network = Network("a", "b", "successor", clock=clock)
     network.down = {"b"}
     network.failure_reason = failure
     network.nodes["successor"].reply_as_root = WILL_DOWNLOAD
-    request = parent_request("a", root="b")
-    assert type(_send_directly(network, request, from_host=network.nodes["a"].host)) is AskAgain
+    assert type(_send_to_a(network, REQUEST_WITH_ROOT_B)) is AskAgain
+    return network
 
-    if restarts:
-        _run_on_node(network, "successor", node="b", started_at=1)
+
+@pytest.mark.parametrize("failure", [pytest.param("timeout", id="frozen"), pytest.param("refused", id="stopped")])
+def test_a_root_is_lost_if_its_mirror_stays_unreachable(failure: Reason) -> None:
+    clock = FakeClock()
+    network = _network_that_waits_for_root_b(clock, failure=failure)
+
     clock.now += PROGRESS_TTL_S
 
-    assert type(_send_directly(network, request, from_host=network.nodes["a"].host)) is later_advice_type
+    assert type(_send_to_a(network, REQUEST_WITH_ROOT_B)) is RootLost
 
 
-def test_only_the_latest_member_of_a_node_coordinates_and_any_earlier_name_leads_to_it() -> None:
+def test_nodes_keep_waiting_for_a_root_whose_mirror_restarts_in_time() -> None:
+    clock = FakeClock()
+    network = _network_that_waits_for_root_b(clock, failure="refused")
+
+    _place_member(network, "successor", node="b", started_at=1)
+    clock.now += PROGRESS_TTL_S
+
+    assert type(_send_to_a(network, REQUEST_WITH_ROOT_B)) is AskAgain
+
+
+def test_the_latest_member_of_a_node_replaces_the_earlier_ones() -> None:
     network = Network("a", "b-1", "b-2")
-    _run_on_node(network, "b-1", node="b", started_at=1)
-    _run_on_node(network, "b-2", node="b", started_at=2)
+    _place_member(network, "b-1", node="b", started_at=1)
+    _place_member(network, "b-2", node="b", started_at=2)
     network.nodes["b-2"].reply_as_root = WILL_DOWNLOAD
 
     assert {member.name for member in network.nodes["a"].members.coordinators(DIGEST)} == {"a", "b-2"}
-    assert type(network.ask("a", root="b-0")) is AskAgain  # an even earlier name, which the gossip has forgotten
+    # The gossip has forgotten "b-0". "a" is told to wait, so the coordinator has asked "b-2" in its place.
+    assert type(network.ask("a", root="b-0")) is AskAgain
 
 
-def test_a_node_that_was_the_root_under_an_earlier_name_does_not_wait_for_itself() -> None:
+def test_a_restarted_root_does_not_wait_for_its_own_earlier_member() -> None:
     network = Network("a", "b-2")
-    _run_on_node(network, "b-2", node="b", started_at=2)
+    _place_member(network, "b-2", node="b", started_at=2)
     network.nodes["b-2"].reply_as_root = WILL_DOWNLOAD
 
     assert type(network.ask("b-2", root="b-1")) is RootLost
 
 
 # -- who may send a message --
+# A coordinator remembers only nodes that it knows by gossip. Otherwise invented names could fill its tables.
 
 
-def test_the_messages_of_a_member_are_answered_also_if_nat_has_changed_their_address(network: Network) -> None:
+def test_a_known_node_is_answered_even_if_nat_changes_its_address(network: Network) -> None:
     messages = [parent_request("b"), registry_report("b", offset=1), ReplaceRoot(DIGEST, "b", lost="")]
 
-    replies = [_send_directly(network, message, from_host="192.0.2.1") for message in messages]
+    replies = [_send_to_a(network, message, from_host="192.0.2.1") for message in messages]
 
     assert [type(reply) for reply in replies] == [UseRegistry, ReportReply, CurrentRoot]
 
 
-@pytest.mark.parametrize(
-    "message",
-    [
-        parent_request("nobody"),
-        registry_report("nobody", offset=1),
-        ReplaceRoot(DIGEST, "nobody", lost=""),
-        CurrentRoot("c"),
-    ],
-    ids=lambda message: type(message).__name__,
-)
-def test_a_message_of_an_unknown_node_is_refused_and_so_is_a_reply(message: PeerMessage) -> None:
+def _assert_refused(message: PeerMessage) -> None:
     # The clock jumps at each reading, so that the server does not wait for the gossip to make the node known.
     times = count(step=SETTLE_TIMEOUT_S)
     network = Network(*NAMES, clock=lambda: next(times))
@@ -234,15 +257,33 @@ def test_a_message_of_an_unknown_node_is_refused_and_so_is_a_reply(message: Peer
         network.nodes["a"].server.answer(type(message).__name__, message.to_json(), network.nodes["c"].host)
 
 
-def test_an_unknown_holder_is_ignored_so_that_it_cannot_fill_the_tables(network: Network) -> None:
+@pytest.mark.parametrize(
+    "message",
+    [
+        parent_request("nobody"),
+        registry_report("nobody", offset=1),
+        ReplaceRoot(DIGEST, "nobody", lost=""),
+    ],
+    ids=lambda message: type(message).__name__,
+)
+def test_a_message_of_an_unknown_node_is_refused(message: PeerMessage) -> None:
+    _assert_refused(message)
+
+
+def test_a_reply_that_is_sent_as_a_request_is_refused() -> None:
+    _assert_refused(CurrentRoot("c"))
+
+
+def test_an_unknown_holder_does_not_become_a_parent(network: Network) -> None:
+    """A request may name a *holder*, a node that has the whole blob. A known holder would become the parent."""
     request = parent_request("b", holder="nobody", total=9 * MIB)
 
-    assert type(_send_directly(network, request, from_host=network.nodes["b"].host)) is UseRegistry
+    assert type(_send_to_a(network, request)) is UseRegistry
 
 
 def test_the_coordinator_waits_a_moment_for_a_node_that_has_just_joined(network: Network) -> None:
     host = "10.0.0.99"
-    response = gevent.spawn(_send_directly, network, parent_request("new"), from_host=host)
+    response = gevent.spawn(_send_to_a, network, parent_request("new"), from_host=host)
     gevent.sleep(0)
 
     newcomer = network.cluster.node("new", {"http": "7950"}, host=host)
