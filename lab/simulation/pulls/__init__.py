@@ -1,21 +1,30 @@
-"""Simulates clusters that pull images, with the real code of the mirrors. CONTRIBUTING.md says how to run it.
+"""Simulates clusters that pull images, with Rykte's real code. CONTRIBUTING.md says how to run it.
 
-Each mirror is a whole `Node`, built from its options, behind the real `Listener`. So the simulation knows nothing of
-the node's parts. It replaces only what is outside:
+Each host of a cluster runs containerd and a *mirror*, which is Rykte's process. Real clusters are slow to start, and
+their races can't be repeated. Here the clock is simulated, so waiting costs nothing, and a scenario always gives the
+same run:
+
+    with closing(Simulator()) as simulator:
+        outcome = simulator.run(Scenario(hosts=[Host(), Host()], images=[...], pulls=[...]))
+        assert simulator.problems(outcome) == []
+
+Start with `scenario.py`, which describes what goes into a run and what comes out.
+
+**The run.** `world.py` carries out a scenario, with a `computer.py` for each host. Its `mirror.py` is a whole, real
+`Node` behind the real `Listener`. Only what is outside the mirror is replaced by a model:
 
 - `kernel.py`: the clock, the event loop and processes
 - `network.py`: sockets and links
-- `containerd.py`: containerd's pulls, with its HTTP client (`client.py`), its hosts.toml files (`hosts.py`) and its
-  gRPC API (`containerd_api.py`)
+- `containerd.py`: containerd's pulls, with its HTTP client (`client.py`), its hosts.toml files (`hosts.py`), its
+  running downloads (`ingest.py`) and its gRPC API (`containerd_api.py`)
 - `registry.py`: the registry and its images
-- `membership.py`: the gossip engine, since the real one needs a thread
+- `membership.py`: the gossip by which mirrors find each other, since the real one needs a thread
 
-`scenario.py` describes a run, and `world.py` carries it out. Code takes no time here, and a scenario always gives the
-same run. `truth.py` compares the images that the pulls have got, and the mirrors' lists of pulls, with what has really
-happened. `judge.py` adds the limits on time and copies, and decides whether a run of seeds has passed.
+**The verdict.** `truth/` checks that each pull has got the right image, and that the mirrors list their pulls
+correctly. `judge.py` adds limits on the time and on the registry's traffic.
 
-Three modules build larger scenarios from a few figures: `fleet.py` for rollouts on many hosts, `cloud.py` for rollouts
-in a cloud, and `moved_tag.py` for outages. `fleet_world.py` runs them, and `load.py` has what their requests cost.
+**Large clusters.** Three modules build a scenario from a few figures: `fleet.py` for rollouts on many hosts, `cloud.py`
+for rollouts in a cloud, and `moved_tag.py` for outages. `fleet_world.py` runs them, with the CPU costs of `load.py`.
 """
 
 import os
@@ -34,7 +43,7 @@ Run = Callable[[Scenario], Outcome]
 
 
 class Simulator:
-    """Runs scenarios in another interpreter, because they need their own clock and sockets."""
+    """Runs scenarios in another interpreter (`server.py`), because a run replaces the clock and the sockets."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
@@ -51,7 +60,11 @@ class Simulator:
         return pickle.load(self._process.stdout)
 
     def run_with_options(self, scenario: Scenario, options: Mapping[str, str]) -> Outcome:
-        """Change these options of all mirrors. The outcome has the original scenario, so the same limits apply."""
+        """Run a scenario with these options changed in all mirrors.
+
+        The outcome still has the original scenario, so the judge applies the original limits. That shows whether the
+        limits would notice a feature that has stopped working.
+        """
         hosts = [replace(host, options={**host.options, **options}) for host in scenario.hosts]
         return replace(self.run(replace(scenario, hosts=hosts)), scenario=scenario)
 
@@ -60,7 +73,7 @@ class Simulator:
         return judge_outcome(outcome, self.run(replace(outcome.scenario, has_mirrors=False)))
 
     def problems(self, outcome: Outcome) -> list[str]:
-        """Return all failures and misses. A test always gives the same run, so it need not allow any miss."""
+        """Return all that the judge objects to, even what a run of random seeds would tolerate now and then."""
         judgement = self.judge(outcome)
         return [*judgement.failures, *(text for _, text in judgement.misses)]
 

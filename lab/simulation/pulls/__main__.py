@@ -1,4 +1,14 @@
-"""Runs seeds of the simulation: `python -m lab.simulation.pulls --help`."""
+"""Runs random scenarios from the command line: `python -m lab.simulation.pulls --help`.
+
+A *seed* is a number that chooses a cluster, its pulls and its faults, and always gives the same run. So a long run can
+search for a defect, and the seed that has found one repeats it:
+
+    python -m lab.simulation.pulls --count 1000
+    python -m lab.simulation.pulls 4711 --log
+
+Each seed prints a line with its slowest pull, and its *copies*: how often the registry has sent the images. `judge.py`
+explains the lines that may follow it, MISSED and FAILED.
+"""
 
 import random
 import sys
@@ -10,7 +20,7 @@ import click
 
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.judge import Judgement, SeedRun
-from lab.simulation.pulls.scenario import Outcome, scenario_of
+from lab.simulation.pulls.scenario import MB, Outcome, scenario_of
 
 #: A run without a first seed starts below this number, so that two runs almost never share a seed.
 _MAX_RANDOM_SEED = 1_000_000_000
@@ -58,11 +68,12 @@ def main(first: int, count: int, log: bool, mirrors: bool, options: tuple[tuple[
 
 def _print_seed(outcome: Outcome, judgement: Judgement) -> None:
     scenario = outcome.scenario
-    cluster = f"{len(scenario.hosts)} hosts, {scenario.size / 1e6:.0f} MB"
+    cluster = f"{len(scenario.hosts)} hosts, {scenario.size / MB:.0f} MB"
     if scenario.broken_pulls:
         cluster += f", {len(scenario.broken_pulls)} with a broken pod"
     faults = ", ".join(scenario.troubles) or "no fault"
     figures = f"{max(outcome.seconds, default=0):.1f} s, {outcome.copies:.2f} copies"
+
     misses = [f"  MISSED: {text}" for _, text in judgement.misses]
     failures = [f"  FAILED: {text}" for text in judgement.failures]
     print(f"seed {scenario.seed}: {cluster}, {faults}: {figures}", *misses, *failures, sep="\n", flush=True)

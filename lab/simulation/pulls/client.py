@@ -1,7 +1,11 @@
 """The HTTP client of the model of containerd. Pulls and registry checks both use it, as in the real releases.
 
-A *host* is here what containerd calls so: an entry of the hosts.toml, such as the mirror or the registry. The mirror
-depends on the following habits of containerd, so the model copies them:
+A hosts.toml lists the servers that containerd asks for an image, in order: usually the *mirror* (Rykte's process on the
+same machine), and then the registry. As in containerd, *host* here means such a server, and `HostEntry` describes one.
+Only the class `Host` is a simulated machine. In a *check*, the mirror lets containerd send a request to the registry,
+and reads the error's text to learn whether the registry is down.
+
+The mirror depends on the following habits of containerd, so the model copies them:
 
 - It follows redirects, but the run fails if one leads to another host or scheme, which the mirror must never ask for.
   A `Location` that is no URL is only an error of that request. The model has no TLS.
@@ -106,10 +110,16 @@ class HostClient:
     @property
     def error(self) -> str:
         """The error that containerd reports if no host resolves the name."""
-        # An error without a response has the status None. Of several errors with the highest priority, the first wins.
-        priority_by_status = {None: 1, 404: 2} if self._is_containerd_2 else {404: 0}
-        highest_priority = 3
-        return str(max(self._errors, key=lambda error: priority_by_status.get(error.status, highest_priority)))
+
+        def priority(error: _RequestFailed) -> int:
+            if not self._is_containerd_2:
+                return 0 if error.status == 404 else 1
+            if error.status is None:  # there was no response
+                return 0
+            return 1 if error.status == 404 else 2
+
+        # Of several errors with the same priority, `max` returns the first.
+        return str(max(self._errors, key=priority))
 
     def places_to_resolve(self) -> Iterator[tuple[HostEntry, str]]:
         """Yield each host and path at which containerd tries to resolve the name.
@@ -130,11 +140,11 @@ class HostClient:
 
     def request(self, entry: HostEntry, method: str, path: str, header_lines: str = "") -> Response | None:
         """Ask one host, and read the head of the response. Return None unless the host has the content."""
+        # Any other host than the registry itself must be told which registry is meant.
         query = "" if self._registry in entry.api_url else f"?ns={self._registry}"
+        url = f"{entry.api_url}/{self._repository}/{path}{query}"
         try:
-            return self._request_with_retries(
-                entry, method, f"{entry.api_url}/{self._repository}/{path}{query}", header_lines
-            )
+            return self._request_with_retries(entry, method, url, header_lines)
         except _RequestFailed as error:
             self._errors.append(error.with_traceback(None))
             return None
@@ -154,7 +164,7 @@ class HostClient:
                 self._log_in(entry, challenge)
             elif status in (500, 503, 504) and repeats_server_errors and status != last_server_error:
                 last_server_error = status
-            elif status != 429:
+            elif status != 429:  # a rate limit is simply tried again
                 break
 
         if status == 404:
@@ -162,7 +172,7 @@ class HostClient:
         raise _RequestFailed(f"unexpected status from {method} request to {url}: {response.status_text}", status)
 
     def _log_in(self, entry: HostEntry, challenge: str) -> None:
-        """Prepare the answer to a 401. The mirror sends a Bearer challenge, and the registry a Basic one."""
+        """Prepare the login for the next request, after a 401. The mirror wants Bearer, and the registry Basic."""
         if realm := re.match('Bearer realm="([^"]*)"', challenge):
             self.tokens[entry] = self.tokens.get(entry) or self._fetch_token(entry, realm[1])
         elif self._secret is Secret.NONE:
@@ -171,7 +181,8 @@ class HostClient:
             self._entries_with_login.add(entry)
 
     def _fetch_token(self, entry: HostEntry, realm: str) -> str:
-        """Exchange the pull's secret for a token. Go sends the "user:password@" of the realm's URL as a header."""
+        """Exchange the pull's secret for a token at `realm`, which is the URL in the mirror's challenge."""
+        # That URL has the form "http://user:password@place". Go moves the part before the "@" into a header.
         user_info, _, place = realm.removeprefix("http://").partition("@")
         realm = f"http://{place}"
         header_lines = f"Authorization: Basic {b64encode(user_info.encode()).decode()}\r\n"
@@ -224,15 +235,10 @@ class HostClient:
 
         idle_connections = self._idle_connections[entry, address]
         is_reused = bool(idle_connections)
-        with ExitStack() as cleanup:
+        with ExitStack() as cleanup:  # closes the connection, unless `pop_all` is called
             connection = cleanup.enter_context(idle_connections.pop() if is_reused else socket())
             if not is_reused:
-                try:
-                    connection.settimeout(self._dial_timeout_s(entry))
-                    connection.connect(address)
-                except OSError as error:
-                    reason = "i/o timeout" if isinstance(error, TimeoutError) else "connect: connection refused"
-                    raise _no_response(method, url, f"dial tcp {authority}: {reason}") from error
+                self._connect(connection, entry, address, method, url)
 
             try:
                 connection.settimeout(_RESPONSE_TIMEOUT_S if self._host.release >= (2, 3) else None)
@@ -254,6 +260,16 @@ class HostClient:
                 cleanup.pop_all()
                 response.release()
         return response
+
+    def _connect(self, connection: socket, entry: HostEntry, address: tuple[str, int], method: str, url: str) -> None:
+        """Connect, or raise `_RequestFailed` with Go's text, which names the request's method and URL."""
+        ip, port = address
+        try:
+            connection.settimeout(self._dial_timeout_s(entry))
+            connection.connect(address)
+        except OSError as error:
+            reason = "i/o timeout" if isinstance(error, TimeoutError) else "connect: connection refused"
+            raise _no_response(method, url, f"dial tcp {ip}:{port}: {reason}") from error
 
     def _dial_timeout_s(self, entry: HostEntry) -> float:
         if self._is_containerd_2 and entry.dial_timeout_s:

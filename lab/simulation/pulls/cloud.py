@@ -1,4 +1,10 @@
-"""Rollouts in a cloud. The registry can feed all nodes at once, and a pod also waits for the disk and the unpacking.
+"""Builds and measures *rollouts* in a cloud: many nodes pull the same image at about the same time.
+
+A cloud's registry is backed by an object store, which can feed all nodes at once. A pod there also waits for the node's
+disk and for the unpacking, which Rykte can't speed up. So these scenarios model both, and measure when pods can start:
+
+    rollout = CloudRollout(hosts=[USUAL] * 50, layers_mb=WEB_MB)
+    pod_starts = rollout.measured(simulator.run(rollout.scenario()))
 
 Speeds are in bytes per second. docs/explanation/fleets.md says which of these figures are published, and which guessed.
 """
@@ -24,22 +30,33 @@ GB_MB = 30, 120, 15, 450, 0.3, 260, 100, 25
 TEN_GB_MB = 30, 60, 1400, 0.01, 2600, 700, 3900, 1100, 200, 10
 
 _ZONES = 3
-#: The registry's object store: the speed of one connection, its time to the first byte, and the speed of all together.
+#: The speed of one connection to the registry's object store.
 _STREAM = 90 * MB
 _FIRST_BYTE_S = 0.05
+#: The speed of all these connections together, which is practically unlimited.
 _UPLINK = 4000 * GBIT
-#: The sockets between mirrors have buffers for this speed.
+#: The sockets have buffers for this speed. Those for the full 10 Gbit/s would swallow whole layers.
 _BUFFERED_FOR = 200 * MB
 #: A new node first pulls the images of the cluster's agents, and its first workload a few seconds later.
 _AGENTS_MB = {"cni": (30, 12), "proxy": (25, 3), "logs": (40, 20, 0.2)}
 _WORKLOAD_DELAY_S = 5.0
 
+#: Rykte compares other nodes with the registry's speed, which a real cluster knows from earlier pulls. So the last host
+#: pulls this image at the time 0.
+_EARLIER_IMAGE = Image("earlier", layers=[150 * MB, 90 * MB, 40 * MB])
+#: The hosts that are to have the image before the rollout pull it at this time.
+_HOLDERS_PULL_AT_S = 5.0
+#: The rollout begins at this time, or later if it must wait for those hosts.
+_EARLIEST_ROLLOUT_AT_S = 12.0
+
 
 @dataclass(frozen=True)
 class PodStarts:
-    """The copies from the registry, and the seconds until the pod can start on the median and on the last node."""
+    """What was measured in one rollout."""
 
+    #: How often the registry has sent the images.
     copies: float
+    #: The time until the pod can start: on the median node, and on the slowest one.
     median_s: float
     last_s: float
 
@@ -64,15 +81,13 @@ class CloudRollout:
     def scenario(self) -> Scenario:
         layers_mb = {**_AGENTS_MB, "app": self.layers_mb} if self.are_new else {"app": self.layers_mb}
         images = [Image(name, [round(mb * MB) for mb in sizes], has_index=True) for name, sizes in layers_mb.items()]
+        pulls = [Pull(host=len(self.hosts) - 1, image=_EARLIER_IMAGE.name, by_tag=True)]
 
-        # The last host pulls another image first, so that the mirrors know a speed of the registry.
-        earlier = Image("earlier", layers=[150 * MB, 90 * MB, 40 * MB])
-        pulls = [Pull(len(self.hosts) - 1, earlier.name, by_tag=True)]
-        rollout_at_s = 12.0
-
-        # Then the holders pull. They get 25 s, and a further second for each 25 MB.
+        rollout_at_s = _EARLIEST_ROLLOUT_AT_S
         if self.holders:
-            pulls += [Pull(host, image.name, 5.0, by_tag=True) for host in range(self.holders) for image in images]
+            for host in range(self.holders):
+                pulls += [Pull(host, image.name, _HOLDERS_PULL_AT_S, by_tag=True) for image in images]
+            # That is ample time for them: 25 s, and a further second for each 25 MB.
             total_mb = sum(map(sum, layers_mb.values()))
             rollout_at_s += 25 + total_mb / 25
 
@@ -86,7 +101,7 @@ class CloudRollout:
                 replace(host, options={"bootstrap_peers": "10.0.0.1", "zone": f"zone{number % _ZONES}"})
                 for number, host in enumerate(self.hosts)
             ],
-            "images": [earlier, *images],
+            "images": [_EARLIER_IMAGE, *images],
             "pulls": pulls,
             "uplink": _UPLINK,
             "stream": _STREAM,
@@ -98,7 +113,7 @@ class CloudRollout:
         if self.vanishes is None:
             return FleetScenario(**settings, buffered_for=_BUFFERED_FOR)
 
-        # The cheaper gossip of a `FleetScenario` would not notice the loss.
+        # In a `FleetScenario`, the other hosts would never notice that one is gone. So this needs the full simulation.
         lost_host, after_s = self.vanishes
         power_loss = Fault(Mishap.REBOOT, at_s=rollout_at_s + after_s, for_s=60.0, host=lost_host)
         return Scenario(**settings, faults=[power_loss])
@@ -113,7 +128,9 @@ class CloudRollout:
         results = [result for result in in_rollout if result.pull.host != lost_host]
 
         _earlier, *images = outcome.scenario.images
-        copies = sum(result.registry_bytes for result in results) / sum(sum(image.layers) for image in images)
+        image_bytes = sum(sum(image.layers) for image in images)
+        copies = sum(result.registry_bytes for result in results) / image_bytes
+
         seconds = [result.seconds for result in results if result.pull.image == "app"]
         return PodStarts(copies, median_s=median(seconds), last_s=max(seconds))
 
@@ -123,6 +140,7 @@ class CloudRollout:
         pulling_hosts = range(self.holders, len(self.hosts))
         wave_interval_s = 5 + sum(self.layers_mb) / 40  # a wave gets 5 s, and a further second for each 40 MB
 
+        # The first host has a head start of at least 50 ms, so a test knows which host downloads for all others.
         start_times_s = {pulling_hosts[0]: 0.0}
         for position, host in enumerate(pulling_hosts[1:], start=1):
             wave = position * self.waves // len(pulling_hosts)

@@ -1,7 +1,8 @@
 """The gRPC API of the simulated containerd, as far as the mirror uses it.
 
-The mirror's real client gets a `Channel` in place of a gRPC channel. Each call reads or changes the `Containerd` of the
-same machine directly, so nothing is serialized, and a call takes no time.
+The *mirror* is Rykte's process. It asks containerd which images and blobs the host has, and which pulls are running.
+Its real client gets a `Channel` in place of a gRPC channel. Each call reads or changes the `Containerd` of the same
+machine directly, so nothing is serialized, and a call takes no time.
 
 The exception is a *registry check*: the mirror lets containerd begin a pull or a transfer that must fail, and learns
 from the error what the registry has responded. A check sends real requests, so it runs in containerd's process.
@@ -23,7 +24,8 @@ from google.protobuf.wrappers_pb2 import StringValue
 
 from app.content.containerd import containerd_pb2 as pb
 from lab.simulation.pulls import registry
-from lab.simulation.pulls.containerd import NAMESPACE, Containerd, Lease, timestamp_now
+from lab.simulation.pulls.containerd import Containerd, Lease, timestamp_now
+from lab.simulation.pulls.ingest import NAMESPACE
 from lab.simulation.pulls.kernel import LOOP
 from lab.simulation.pulls.scenario import Secret
 
@@ -41,12 +43,15 @@ grpc.Call.register(_RpcError)
 
 @dataclass
 class Channel:
-    """Replaces the gRPC channel to a containerd. Its methods run in the mirror's process."""
+    """Replaces `grpc.Channel`, which dictates the public methods. They run in the mirror's simulated process."""
 
     containerd: Containerd
+    #: The open streams on which a transfer can ask for a pull secret, by their names.
     _streams: dict[str, "_AuthStream"] = field(default_factory=dict)
 
     def unary_unary(self, method: str, **_: object) -> Callable[..., Any]:
+        """Return the function that calls a method, such as "/containerd.services.images.v1.Images/List"."""
+
         def call(request: Any, metadata: Sequence[tuple[str, str]] = (), **_: object) -> Any:
             # All images are in Kubernetes' namespace.
             if method.endswith("Images/List") and ("containerd-namespace", NAMESPACE) not in metadata:
@@ -70,6 +75,7 @@ class Channel:
         if isinstance(request, pb.CriPullRequest):
             secret = _secret_of(request.auth.username, request.auth.password)
             return partial(self.containerd.check_by_pull, request.image.value, secret)
+
         source = pb.OCIRegistry.FromString(request.source.value)
         stream = source.resolver.auth_stream
         secret = self._streams[stream].ask() if stream else Secret.NONE
@@ -88,8 +94,8 @@ class Channel:
         check = self._prepare_check(request)
 
         def run() -> None:
-            error = _RpcError(grpc.StatusCode.DEADLINE_EXCEEDED, "")
-            with gevent.Timeout(timeout, False):
+            error = _RpcError(grpc.StatusCode.DEADLINE_EXCEEDED, "")  # unless the check ends in time
+            with gevent.Timeout(timeout, exception=False):
                 error = _RpcError(grpc.StatusCode.UNKNOWN, check())
             mirror_process.call_later(0.0, final_error.set, error)
 
@@ -108,7 +114,11 @@ class Channel:
         )
 
     def _respond(self, method: str, request: Any) -> Any:
-        """Return the response to a call. Our protobuf file uses one message type for all that have the same bytes."""
+        """Return the response to a call, or raise `_RpcError`.
+
+        Some types look wrong, because Rykte's short protobuf file reuses a message wherever the bytes are the same. A
+        request with only a name is a `StringValue`, and the response with one image is a list of one.
+        """
         containerd = self.containerd
         match method:
             case "Version/Version":
@@ -120,10 +130,14 @@ class Channel:
             case "ImageService/ImageFsInfo":
                 directory = f"/var/lib/containerd/io.containerd.snapshotter.v1.{containerd.host.snapshotter}"
                 return pb.CriFilesystemsResponse(image_filesystems=[{"fs_id": {"value": directory}}])
+
             case "Images/List":
                 return pb.ListImagesResponse(images=containerd.images.values())
             case "Images/Get" if request.value in containerd.images:
                 return pb.ListImagesResponse(images=[containerd.images[request.value]])
+            case "Events/Subscribe":
+                return _ImageEvents(containerd)
+
             case "Leases/Create":
                 containerd.leases[request.id] = Lease(timestamp_now())
                 return None
@@ -136,6 +150,7 @@ class Channel:
             case "Leases/ListResources" if request.value in containerd.leases:
                 resources = containerd.leases[request.value].resources
                 return pb.ListResourcesResponse(resources=[{"value": resource} for resource in resources])
+
             case "Content/List":
                 return [pb.ListContentResponse(info=containerd.contents.values())]
             case "Content/ListStatuses":
@@ -145,19 +160,24 @@ class Channel:
             case "Content/Info" if request.value in containerd.contents:
                 return pb.ListContentResponse(info=[containerd.contents[request.value]])
             case "Content/Update" if request.info.digest in containerd.contents:
-                info = containerd.contents[request.info.digest]
-                kept = [label for label in info.labels if f"labels.{label.key}" not in request.update_mask.paths]
-                new = pb.Info(digest=info.digest, size=info.size, created_at=info.created_at)
-                new.labels.extend([*kept, *request.info.labels])
-                containerd.contents[info.digest] = new
+                self._update_labels(request)
                 return None
+
+            # The cases above have not found what the request names.
             case "Content/Update":
                 raise _RpcError(grpc.StatusCode.NOT_FOUND, request.info.digest)
             case "Images/Get" | "Content/Info" | "Leases/ListResources":
                 raise _RpcError(grpc.StatusCode.NOT_FOUND, request.value)
-            case "Events/Subscribe":
-                return _ImageEvents(containerd)
         raise _RpcError(grpc.StatusCode.UNIMPLEMENTED, method)
+
+    def _update_labels(self, request: Any) -> None:
+        """Replace those labels of a blob that the request's mask names, and keep the others."""
+        old = self.containerd.contents[request.info.digest]
+        kept = [label for label in old.labels if f"labels.{label.key}" not in request.update_mask.paths]
+
+        new = pb.Info(digest=old.digest, size=old.size, created_at=old.created_at)
+        new.labels.extend([*kept, *request.info.labels])
+        self.containerd.contents[old.digest] = new
 
 
 def _secret_of(user: str, password: str) -> Secret:
@@ -193,7 +213,7 @@ class _AuthStream:
 
 
 class _ImageEvents:
-    """The stream of events about images."""
+    """The stream that tells the mirror the name of each image that containerd has stored or removed."""
 
     def __init__(self, containerd: Containerd) -> None:
         self._names: Queue[str] = Queue()

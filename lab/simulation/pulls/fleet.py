@@ -1,7 +1,15 @@
-"""Builds and measures rollouts in fleets: many hosts pull the same image at about the same time.
+"""Builds and measures *rollouts* in large clusters: many hosts pull the same new image at about the same time.
 
-A `Fleet` has a few figures, such as the number of nodes and the speed of their links. `Fleet.scenario` turns them into
-hosts and pulls, and `Fleet.measured` turns the outcome into a `Rollout`. Speeds are in bytes per second.
+Each host runs a *mirror*, which is Rykte's process. Ideally one host, the *root*, downloads the image from the
+registry, and the mirrors pass it on so quickly that all hosts finish soon after the root.
+
+A `Fleet` describes such a cluster by a few figures. `scenario` turns them into hosts and pulls, and `measured` turns
+the outcome into figures again:
+
+    fleet = Fleet(nodes=100, zones=3)
+    (rollout,) = fleet.measured(simulator.run(fleet.scenario()))
+
+Here `rollout.copies` should be near 1, where it would be 100 without mirrors. Speeds are in bytes per second.
 """
 
 from collections.abc import Sequence
@@ -14,19 +22,24 @@ from lab.simulation.pulls.scenario import MB, NEW, Fault, Host, Image, Mishap, O
 
 #: The pulls of `Fleet.first` begin at this interval.
 _FIRST_PULLS_INTERVAL_S = 0.2
-#: The hosts have time until then to learn the registry's speed from an earlier image.
+#: Mirrors compare each other's speed with the registry's, which a real cluster knows from earlier pulls. So one host
+#: pulls another image first, and nothing else happens until this time.
 _WARM_UP_S = 6.0
+#: That host needs this long for each of the earlier image's two layers.
+_WARM_UP_LAYER_S = 0.8
+#: With `Fleet.is_held`, the rollout begins this long after the first node should have its images.
+_PAUSE_AFTER_HOLDER_S = 12
 
 
 @dataclass(frozen=True)
 class FleetScenario(Scenario):
-    """Runs in a `FleetWorld`."""
+    """A scenario for a `FleetWorld`, which simplifies the gossip, and charges CPU time for requests."""
 
     #: Limits the sockets' buffers to what this speed needs. Those for 10 Gbit/s would swallow whole layers.
     buffered_for: float = inf
     #: Each host stands for this many nodes; see `load.py`.
     weight: float = 1.0
-    #: All nodes know all keys from before this time, as after anti-entropy.
+    #: All mirrors know of all images that were pulled before this time, as in a cluster that has run for long.
     synchronised_at_s: float = 0.0
 
 
@@ -47,7 +60,7 @@ class Rollout:
 
 @dataclass(frozen=True)
 class Fleet:
-    """Before the first rollout, the last node pulls another image. So the mirrors know a speed of the registry."""
+    """A cluster and its rollouts. By default, an image of 300 MB reaches all nodes over links of 1 Gbit/s."""
 
     nodes: int
     layers_mb: Sequence[float] = (150, 80, 40, 20, 10)
@@ -63,10 +76,12 @@ class Fleet:
     larger: float = 1.0
     #: In the rollouts, the registry has this share of `uplink`.
     registry_share: float = 1.0
-    #: Each rollout has a new image. With `is_held`, the first node has the image already.
+    #: The number of rollouts, which follow each other. Each has a new image.
     rollouts: int = 1
+    #: Whether the first node has the images already, so that the others need no registry.
     is_held: bool = False
-    #: These nodes begin first, in this order. So the first one is the root, and the next of each zone its zone gate.
+    #: These nodes begin first, in this order. So the first one is the root, and the first of each other zone brings the
+    #: image into that zone.
     first: Sequence[int] = ()
     containerd: str = NEW
     by_tag: bool = True
@@ -77,7 +92,7 @@ class Fleet:
     spread_s: float = 1.0
     #: If this is set, only so many hosts are simulated, and together they stand for all `nodes`.
     stand_ins: int = 0
-    #: In place of the product's limit, which is also the default.
+    #: A large cluster is divided into *cells* of this many nodes, each of which fetches a blob from outside only once.
     cell_nodes: float = MAX_CELL_NODES
 
     @property
@@ -107,32 +122,32 @@ class Fleet:
         layers = [round(size_mb * MB) for size_mb in self.layers_mb]
         images = [Image(f"app{self.seed}-{number}", layers) for number in range(self.rollouts)]
 
-        # The last host needs 0.8 s for each of the earlier image's two layers.
         last_hosts_speed = min(self.larger * self.receives, self.uplink)
-        earlier = Image("earlier", layers=[round(0.8 * last_hosts_speed)] * 2)
-        pulls = [Pull(self.hosts - 1, earlier.name, by_tag=True)]
+        earlier = Image("earlier", layers=[round(_WARM_UP_LAYER_S * last_hosts_speed)] * 2)
+        pulls = [Pull(host=self.hosts - 1, image=earlier.name, by_tag=True)]
 
-        at_s = _WARM_UP_S
+        first_rollout_at_s = _WARM_UP_S
         pulling_hosts = range(self.hosts)
         if self.is_held:
-            pulls += [Pull(0, image.name, at_s, by_tag=True) for image in images]
-            at_s += self.rollouts * self.alone_s + 12  # the holder's downloads, and a pause
+            pulls += [Pull(host=0, image=image.name, at_s=_WARM_UP_S, by_tag=True) for image in images]
+            first_rollout_at_s += self.rollouts * self.alone_s + _PAUSE_AFTER_HOLDER_S
             pulling_hosts = range(1, self.hosts)
 
         rollout_interval_s = 4 * self.alone_s + 10  # enough for one rollout to end before the next
         for number, image in enumerate(images):
-            begin_s = at_s + number * rollout_interval_s
-            pulls += [Pull(host, image.name, begin_s + self._start_s(host, rng), self.by_tag) for host in pulling_hosts]
+            rollout_at_s = first_rollout_at_s + number * rollout_interval_s
+            for host in pulling_hosts:
+                pulls.append(Pull(host, image.name, at_s=rollout_at_s + self._start_s(host, rng), by_tag=self.by_tag))
 
         return FleetScenario(
             hosts=[self._host(number) for number in range(self.hosts)],
             images=[earlier, *images],
             pulls=pulls,
-            faults=[replace(fault, at_s=at_s + fault.at_s) for fault in self.faults],
+            faults=[replace(fault, at_s=first_rollout_at_s + fault.at_s) for fault in self.faults],
             uplink=self.uplink,
             seed=self.seed,
             later_uplink=self.uplink * self.registry_share,
-            rollout_at_s=at_s,
+            rollout_at_s=first_rollout_at_s,
             weight=self.nodes / self.hosts,
             cell_hosts=self.cell_nodes * self.hosts / self.nodes,
         )
@@ -151,7 +166,8 @@ class Fleet:
         ]
 
     def _measure_rollout(self, outcome: Outcome, results: list[PullResult]) -> Rollout:
-        # A `FleetWorld` has no anti-entropy, so a new mirror knows no holders. Its copy says nothing about the product.
+        # In a `FleetWorld`, a restarted mirror never learns who has the image, and so uses the registry. That is due to
+        # the model and not to the product, so its bytes don't count.
         rebooted = {fault.host for fault in self.faults if fault.mishap is Mishap.REBOOT}
         registry_bytes = sum(result.registry_bytes for result in results if result.pull.host not in rebooted)
         return Rollout(
@@ -175,7 +191,7 @@ class Fleet:
         return self.tenth if number % 10 == 5 else 1.0
 
     def _host(self, number: int) -> Host:
-        options = {"bootstrap_peers": "10.0.0.1"}
+        options = {"bootstrap_peers": "10.0.0.1"}  # all join through host 0
         if self.zones > 1:
             options["zone"] = f"zone{number % self.zones}"
 

@@ -1,10 +1,14 @@
-"""Runs a `FleetScenario`. It leaves out work that would make a thousand nodes unaffordable:
+"""Runs a `FleetScenario`: a cluster of up to about a thousand hosts, each with a real *mirror* (Rykte's process).
 
-- All members know each other from the start, and the gossip finds no failures.
-- No broadcast is lost, so the directories need no anti-entropy. No doctor runs.
-- All mirrors share one inotify instance, since a user may have only 128.
+The ordinary `World` is too slow for that, because each mirror regularly deals with each other one. So a `FleetWorld`
+leaves out the work that does not shape a rollout:
 
-But here a request from another machine takes CPU time, so that a thousand nodes can overwhelm one (`load.py`).
+- All mirrors know each other from the start, and the gossip finds no failures.
+- No broadcast is lost. So the mirrors need no *anti-entropy*, in which they would compare what they know of each
+  other's images. They don't run their periodic self-tests (`NodeDoctor`) either.
+- All mirrors watch their files through one inotify instance, since Linux allows a user only 128.
+
+It adds one thing: a request from another machine takes CPU time, so a thousand nodes can overwhelm one (`load.py`).
 """
 
 import select
@@ -38,6 +42,8 @@ _GOSSIP_INTERVAL_S = 0.15
 
 
 class FleetWorld(World):
+    """Patches the product as described above, before `World` starts the mirrors."""
+
     def __init__(self, scenario: FleetScenario, folder: Path) -> None:
         app.content.watch.open_inotify = _SharedInotify
         app.content.growth.open_inotify = _SharedInotify
@@ -45,8 +51,10 @@ class FleetWorld(World):
 
         set_constant(app.directory.sync_schedule, "MAX_REQUESTS", 0)  # no anti-entropy
         NodeDoctor.start = lambda _self: None
-        Config.encrypts_gossip = True  # as with the real engine; otherwise each new peer would first get a HEAD request
+
+        # The real gossip is encrypted. Without that, a mirror would send an extra HEAD request to each new peer.
         self.engine = _CalmEngine
+        Config.encrypts_gossip = True
 
         fastest_link = max(host.receives or host.link for host in scenario.hosts)
         network.allow_speed(min(scenario.buffered_for, fastest_link))
@@ -59,16 +67,26 @@ class FleetWorld(World):
 
         super().__init__(scenario, folder)
 
-        # A mirror does not broadcast a key that many nodes have, and leaves that to anti-entropy. So, to imitate
-        # anti-entropy, all keys are broadcast until the given time.
         if scenario.synchronised_at_s:
-            delay_s = scenario.synchronised_at_s - self.now_s()
-            KERNEL.call_later(delay_s, set_constant, announcer, "SUPPRESS_HOLDERS", announcer.SUPPRESS_HOLDERS)
-            set_constant(announcer, "SUPPRESS_HOLDERS", inf)
+            self._broadcast_everything_until(scenario.synchronised_at_s)
+
+    def _broadcast_everything_until(self, at_s: float) -> None:
+        """Make up for the missing anti-entropy.
+
+        A mirror does not broadcast an image that `SUPPRESS_HOLDERS` hosts have already, and leaves that news to
+        anti-entropy. Without that limit, all mirrors learn of all pulls.
+        """
+        real_limit = announcer.SUPPRESS_HOLDERS
+        KERNEL.call_later(at_s - self.now_s(), set_constant, announcer, "SUPPRESS_HOLDERS", real_limit)
+        set_constant(announcer, "SUPPRESS_HOLDERS", inf)
 
 
 class _CalmEngine(ModelEngine):
-    """A gossip engine without probes. All engines share one list of members, and one log of broadcasts."""
+    """A gossip engine for which no member ever fails.
+
+    All engines share one list of members, and one log of broadcasts. Each reads the new part of that log at intervals,
+    so a broadcast to a thousand mirrors needs no thousand timers.
+    """
 
     _all_members: ClassVar[dict[str, Member]] = {}
     #: The result of `members`, which is costly to build for each call. It is empty after a change.
@@ -112,8 +130,9 @@ class _CalmEngine(ModelEngine):
 class _SharedInotify:
     """One mirror's view of the only real inotify instance, with the events of that mirror's watches.
 
-    The event loop treats each object like a simulated socket (`watchers`, `notify`), and the class itself like the
-    watcher of the real descriptor (`schedule`).
+    Events take two hops. When the real instance has some, the event loop calls the class method `schedule`, which sorts
+    them into the queues of the objects. To its mirror, each object looks like a simulated socket, which becomes
+    readable when its queue has events (`watchers`, `notify`).
     """
 
     _open_real = app.content.watch.open_inotify
@@ -137,6 +156,7 @@ class _SharedInotify:
                 owner._events.append(event)
                 owner.notify()
 
+        # The loop expects a watcher here, but only ever calls its `schedule`. So the class itself will do.
         LOOP.polled[cls._real.fileno()] = cls
         LOOP.poll.register(cls._real.fileno(), select.POLLIN)
 
@@ -144,6 +164,8 @@ class _SharedInotify:
         while self._events and self.watchers:
             watcher, _ = self.watchers.popitem()
             watcher.schedule()
+
+    # -- the interface of `inotify_simple.INotify` --
 
     def add_watch(self, path: str | Path, mask: int) -> int:
         watch = self._real.add_watch(path, mask)

@@ -1,8 +1,16 @@
 """Writes and reads the hosts.toml files of the simulated containerds.
 
-A hosts.toml lists the servers that containerd asks for a registry's images, in order. Each of them is an *entry* here,
-because a `Host` is a simulated machine. The product's own code writes the files, and the model reads them as containerd
-does, so a mistake in a file shows in the simulation. The files for the mirror's registry checks are read likewise.
+A hosts.toml lists the servers that containerd asks for a registry's images, in order. Rykte writes one that begins with
+the *mirror*, its own process on the same machine:
+
+    server = "https://10.1.0.1:5000"
+
+    [host."http://127.0.0.1:7950"]
+    capabilities = ["pull", "resolve"]
+
+This shortened file has two *entries*: the mirror, and then the registry. (containerd says "hosts", but here a `Host` is
+a simulated machine.) The product's own code writes the files, and the model reads them as containerd does, so a mistake
+in a file shows in the simulation. That includes the further files with which a mirror checks whether a registry is up.
 """
 
 import tomllib
@@ -22,7 +30,7 @@ from lab.simulation.pulls.scenario import Host, Layout
 #: The address at which each containerd reaches the mirror of its own machine.
 MIRROR = "127.0.0.1", 7950
 _MIRROR_URL = "http://{}:{}".format(*MIRROR)
-#: Bottlerocket writes this file itself, and none for checks; see `lab/profiles/bottlerocket.toml`.
+#: The file of `Layout.SINGLE`. Bottlerocket writes it in place of Rykte; see `lab/profiles/bottlerocket.toml`.
 _SINGLE_FILE = f'[host."{_MIRROR_URL}/single/v2"]\ncapabilities = ["pull", "resolve"]\noverride_path = true\n'
 
 
@@ -40,7 +48,10 @@ class HostEntry:
 
 
 def ensure_hosts_files(certs_dir: Path, host: Host, token: str) -> None:
-    """Write the files for this host's layout, unless another host that shares `certs_dir` has done so."""
+    """Write the files for this host's layout, unless another host that shares `certs_dir` has done so.
+
+    containerd will send `token` to its mirror, which thereby knows that a request does not come from a pod.
+    """
     if certs_dir.exists():
         return
 
@@ -49,7 +60,8 @@ def ensure_hosts_files(certs_dir: Path, host: Host, token: str) -> None:
         (certs_dir / "_default").mkdir()
         (certs_dir / "_default/hosts.toml").write_text(_SINGLE_FILE)
     else:
-        mirrors = Mirrors((_MIRROR_URL,), containerd=host.release[0], token=token)
+        major_version, _ = host.release
+        mirrors = Mirrors((_MIRROR_URL,), containerd=major_version, token=token)
         HostsFiles(certs_dir).add([Registry.parse(f"https://{registry.NAME}")], mirrors, with_checks=True)
 
 
@@ -79,6 +91,7 @@ def _find_hosts_file(certs_dir: str, registry_name: str) -> Path | None:
 
 
 def _parse_entry(url: str, settings: Mapping[str, Any]) -> HostEntry:
+    # containerd appends "/v2" to a URL, unless `override_path` says that the path is complete.
     return HostEntry(
         api_url=url if settings.get("override_path") else f"{url.removesuffix('/v2')}/v2",
         resolves_tags="resolve" in settings.get("capabilities", ["resolve"]),

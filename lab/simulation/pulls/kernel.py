@@ -1,9 +1,14 @@
 """The simulated operating system: a clock that jumps to the next event, and processes that can be frozen or killed.
 
-All greenlets run on one gevent hub, whose event loop is `LOOP`. A callback belongs to the process that has started it.
-So processes must not share gevent's events or queues: they use sockets, or `Process.call_later`.
+Rykte uses gevent, so whenever its code waits, it leaves a callback with gevent's event loop. `LOOP` replaces that loop.
+It never really waits: if nothing is ready, it sets the clock to the next timer. So `gevent.sleep(60)` returns at once,
+but only after all that the other greenlets would have done in that minute, and always in the same order.
 
-Files and inotify are real. The kernel reports a change before the system call returns, so they are deterministic.
+All programs of a simulated cluster run on this one loop. Each callback belongs to the `Process` that has created it,
+and the loop holds it back while that process is frozen or killed. Therefore processes must not share gevent's events or
+queues, which would wake one process's greenlet in the name of another. They use sockets, or `Process.call_later`.
+
+Files and inotify are real. Linux reports a change before the system call returns, so they are deterministic too.
 """
 
 import gc
@@ -27,7 +32,7 @@ import gevent.hub
 import gevent.pool
 from gevent._hub_local import set_hub
 
-#: Each event takes this long, so that a loop that waits for a deadline reaches it.
+#: Even a timer of 0 s takes this long. Otherwise code that polls until a deadline would stop the clock for ever.
 _EVENT_S = 1e-6
 #: The wall clock is this far ahead of the monotonic one.
 _EPOCH_S = 1_800_000_000
@@ -43,10 +48,11 @@ class Process:
     name: str
     #: The `Machine` whose network it uses.
     machine: Any = None
+    #: False while it is frozen, and after it was killed.
     runs: bool = True
     #: The callbacks that became due while it did not run.
     postponed: list[tuple["Watcher", int]] = field(default_factory=list)
-    #: What the kernel closes when the process ends.
+    #: Its open sockets, as an ordered set. The kernel closes them when the process is killed.
     sockets: dict[Any, None] = field(default_factory=dict)
 
     @contextmanager
@@ -64,7 +70,7 @@ class Process:
             return gevent.spawn(function, *args)
 
     def call_later(self, after_s: float, function: Callable[..., object], *args: object) -> None:
-        """Call a function that does not block."""
+        """Call a function in this process, after this time. It runs in the event loop, so it must not block."""
         with self.current():
             LOOP.timer(after_s).start(function, *args)
 
@@ -95,7 +101,8 @@ class Watcher:
         self.after_s = after_s
         self.callback: Callable[..., object] | None = None
         self.args: tuple[object, ...] = ()
-        #: Changes with each `start` and `stop`, which makes the older entries in the loop's queues invalid.
+        #: Removing a stopped timer from the loop's heap would be slow. So each entry there has the generation at which
+        #: it was queued, each `start` and `stop` raises this number, and the loop skips the entries that are behind.
         self.generation = 0
 
     def arm(self, callback: Callable[..., object], args: tuple[object, ...]) -> None:
@@ -111,6 +118,7 @@ class Watcher:
         self.schedule()
 
     def schedule(self) -> None:
+        """Let the loop call `fire` after `after_s`."""
         due_at = LOOP.time + max(self.after_s, _EVENT_S)
         heapq.heappush(LOOP.timers, (due_at, next(LOOP.order), self, self.generation))
 
@@ -154,7 +162,7 @@ class IoWatcher(Watcher):
             LOOP.poll.register(self.descriptor, select.POLLIN)
         else:
             self.socket.watchers[self] = None
-            self.socket.notify()
+            self.socket.notify()  # it may be ready already
 
     def stop(self) -> None:
         super().stop()
@@ -176,6 +184,7 @@ class Loop:
     approx_timer_resolution = _EVENT_S
 
     def __init__(self) -> None:
+        #: The monotonic clock. As on a real machine, it does not begin at 0.
         self.time = 1000.0
         self.iteration = 0
         #: Numbers the timers, so that two with the same time fire in the order of their starts.
@@ -233,6 +242,7 @@ class Loop:
 
     def _advance_clock(self) -> bool:
         """Make the next event ready. Return False if there is none."""
+        # The last callbacks may have changed files. Their inotify events must come before any later timer.
         for descriptor, _ in self.poll.poll(0):
             self.poll.unregister(descriptor)
             self.polled.pop(descriptor).schedule()
@@ -248,6 +258,8 @@ class Loop:
 
 
 class _Callback(Watcher):
+    """A function that gevent wants to run as soon as possible, such as the start of a greenlet."""
+
     def __bool__(self) -> bool:
         """gevent takes a callback for true until it has run to its end."""
         return self.callback is not None
@@ -274,10 +286,17 @@ KERNEL = Process("kernel")
 LOOP = Loop()
 
 
+def wait_for_greenlets(greenlets: list[gevent.Greenlet], poll_interval_s: float = 0.05) -> None:
+    """Wait for greenlets of another process. It polls, since `join` would resume the caller as part of that process."""
+    while not all(greenlet.ready() for greenlet in greenlets):
+        gevent.sleep(poll_interval_s)
+
+
 def install() -> None:
     """Give this interpreter the simulated clock and event loop. Call this before the product is imported."""
     hub = gevent.hub.Hub(loop=LOOP)
     set_hub(hub)
+    # Real threads would finish in any order, so their work is done on the spot.
     hub.threadpool = SimpleNamespace(apply=lambda function, args=(), kwds=None: function(*args, **kwds or {}))
 
     time.monotonic = LOOP.now
@@ -285,16 +304,23 @@ def install() -> None:
     time.perf_counter = lambda: LOOP.time + next(LOOP.order) * 1e-12  # the real one never returns a value twice
     time.time = lambda: _EPOCH_S + LOOP.time
 
-    # The collector would end the greenlets of a killed process, and so run their code.
+    # The garbage collector would end the greenlets of a killed process, and so run their code.
     gc.disable()
 
-    # Every file counts as cached: the flag RWF_NOWAIT would show the state of the real machine.
+    _hide_real_machine()
+
+
+def _hide_real_machine() -> None:
+    """Remove the ways in which the state of the real machine could change a run."""
+    # With the flag RWF_NOWAIT, a read fails unless the file is in the real page cache. So we drop the flags.
     real_preadv = os.preadv
     os.preadv = lambda file, buffers, offset, flags=0: real_preadv(file, buffers, offset)
 
-    # Nothing may depend on the order of a directory, or on the addresses of greenlets.
+    # The order of a directory depends on the file system.
     real_listdir = os.listdir
     os.listdir = lambda path=".": sorted(real_listdir(path))
+
+    # A `Group` keeps its greenlets in a set, whose order depends on their addresses in memory.
     real_group_init = gevent.pool.Group.__init__
 
     def new_ordered_group(group: gevent.pool.Group) -> None:

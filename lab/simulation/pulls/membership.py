@@ -1,7 +1,12 @@
 """Replaces the gossip engine, which needs a thread, with a model that has the same delays.
 
+Each host runs a *mirror*, which is Rykte's process. By gossip (the SWIM protocol), a mirror learns which other mirrors
+exist and which have failed, and broadcasts short news to them. Each mirror is a *member*, and has a few *tags*, which
+are labels such as its zone. The engine reports each change to the rest of its mirror through a `MembershipListener`.
+
 The model sends no packets. An engine calls the other engines that its machine can reach, after a random delay. Twice a
-second it looks at which of them still run, and so finds failures. `lab/simulation/gossip` tests the real protocol.
+second it looks at which of them still run. So if a mirror is killed at 10 s, the others suspect it at about 11.5 s, and
+count it as failed at about 16 s. `lab/simulation/gossip` tests the real protocol.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,15 +21,16 @@ from lab.simulation.pulls.kernel import LOOP
 _MIN_NEWS_DELAY_S = 0.01
 _MAX_NEWS_DELAY_S = 0.15
 _PROBE_INTERVAL_S = 0.5
-#: A silent member is suspected after the first of these times, and counts as failed after the second.
+#: A member that has been silent for this long is suspected. It still counts as present.
 _SUSPECT_AFTER_S = 1.5
+#: A member that has been silent for this long has failed.
 _FAILED_AFTER_S = 6.0
 
 
 class ModelEngine:
     """One mirror's gossip engine. All mirrors share `engines`, which has each engine that was ever started, by name."""
 
-    # The interface of an engine has these two for faults that the model does not have.
+    # A real engine reports here whose packets it rejects, and whom it reaches only by TCP. Neither happens here.
     refused: Mapping[str, int] = {}
     by_stream_only: frozenset[str] = frozenset()
 
@@ -37,8 +43,11 @@ class ModelEngine:
         self._name = node.name
         self._rng = rng
         self._process = LOOP.process  # the mirror's simulated process
+        #: What this engine believes about each member, including itself, by name.
         self._members = {node.name: Member(node.name, node.host, node.port, MemberState.ALIVE, node.tags)}
         self._last_heard_at: dict[str, float] = {}
+
+    # -- the interface of an engine --
 
     def start(self, listener: MembershipListener) -> None:
         self.alive = True
@@ -56,6 +65,8 @@ class ModelEngine:
                 is_given_up = known is not None and known.state.absent
                 if not is_given_up or member == contact.local():
                     self._learn(member)
+
+            # The exchange goes both ways.
             contact._process.call_later(0.0, contact._learn, self.local())
 
         self._announce()
@@ -72,6 +83,7 @@ class ModelEngine:
         return tuple(self._members.values())
 
     def local(self) -> Member:
+        """Return this engine's own member."""
         return self._members[self._name]
 
     def leave(self, timeout_s: float) -> bool:
@@ -81,6 +93,8 @@ class ModelEngine:
 
     def stop(self) -> None:
         self.alive = False
+
+    # -- how news spread --
 
     def _reachable_peers(self) -> list["ModelEngine"]:
         running = [peer for peer in self._engines.values() if peer is not self and peer.alive and peer._process.runs]
@@ -115,8 +129,8 @@ class ModelEngine:
 
     def _learn(self, member: Member) -> None:
         """Take in news about another member."""
-        # A member that has left stays gone; in SWIM, incarnation numbers see to that. Otherwise old news would let it
-        # join and leave again with each exchange, and a lone node searches for peers anew after each leave.
+        # A member that has left stays gone, since a restarted mirror has a new name. Without this rule, old news could
+        # bring it back, and it would join and leave again with each exchange. SWIM has incarnation numbers for that.
         known = self._members.get(member.name)
         if known is not None and known.state is MemberState.LEFT:
             return
@@ -126,6 +140,7 @@ class ModelEngine:
             self._store_and_notify(member)
 
     def _store_and_notify(self, member: Member) -> None:
+        """Store the member's new state, and tell the listener if that is a change."""
         before = self._members.get(member.name)
         self._members[member.name] = member
 

@@ -1,7 +1,12 @@
-"""Builds a scenario in which a fleet pulls a tag in an outage, just after the tag has moved.
+"""Builds a scenario in which a large cluster pulls a tag while the registry is down, just after the tag has moved.
 
-Nearly all nodes have the tag's old image, and only a few have the new one. Since the registry is down, the mirrors must
-resolve the tag among themselves. Each node should find the few holders of the new image, although it can't ask all.
+     0 s  Within five seconds, nearly all nodes pull app:v1, and get the old image.
+    12 s  The tag moves to the new image.
+    13 s  A few further nodes pull app:v1, and so become the only *holders* of the new image.
+    15 s  The registry goes down. Within a second, all nodes with the old image pull app:v1 again.
+
+Rykte must now resolve the tag by asking other nodes, and each node should get the new image. That is hard in a large
+cluster: a node can ask only a few others, and nearly all of them have the old image.
 """
 
 from dataclasses import dataclass
@@ -13,6 +18,9 @@ from lab.simulation.pulls.scenario import MB, Host, Image, Outcome, Pull, Regist
 
 _MOVED_AT_S = 12.0
 _OUTAGE_AT_S = 15.0
+#: The outage lasts longer than any run.
+_OUTAGE_S = 1000
+_ZONES = 3
 
 
 @dataclass(frozen=True)
@@ -29,6 +37,8 @@ class OutageRollout:
 
 @dataclass(frozen=True)
 class MovedTag:
+    """Builds the scenario, and measures its outcome."""
+
     #: The nodes that have the old image. In the outage, they all pull the tag within a second.
     nodes: int
     #: Further nodes, which have only the new image.
@@ -53,15 +63,16 @@ class MovedTag:
         in_outage = [Pull(host, "new", at_s=_OUTAGE_AT_S + rng.random(), by_tag=True) for host in old_holders]
 
         return FleetScenario(
-            hosts=[Host(options={"bootstrap_peers": "10.0.0.1", "zone": f"zone{host % 3}"}) for host in all_hosts],
+            hosts=[Host(options={"bootstrap_peers": "10.0.0.1", "zone": f"zone{host % _ZONES}"}) for host in all_hosts],
             images=[
                 Image("old", layers=[1000], pushed_to="app"),
                 Image("new", layers=[5 * MB], pushed_to="app", pushed_at_s=_MOVED_AT_S),
             ],
             pulls=[*before_move, *after_move, *in_outage],
             seed=self.seed,
-            registry_faults=[RegistryFault(503, at_s=_OUTAGE_AT_S, for_s=1000)],
+            registry_faults=[RegistryFault(status=503, at_s=_OUTAGE_AT_S, for_s=_OUTAGE_S)],
             patience_s=100,
+            # With stand-ins, the cells into which Rykte divides a large cluster shrink, so that their number stays.
             weight=self.nodes / self.hosts,
             cell_hosts=MAX_CELL_NODES * self.hosts / self.nodes,
             synchronised_at_s=_MOVED_AT_S,
@@ -71,7 +82,7 @@ class MovedTag:
         """Return the figures of the one rollout. Raises `AssertionError` after an error in a mirror."""
         assert not outcome.errors, outcome.errors[:3]
 
-        in_outage = outcome.pulls[-self.hosts :]
+        in_outage = outcome.pulls[-self.hosts :]  # `scenario` lists these last
         with_new_image = [result for result in in_outage if result.attempts[-1].image == "new" and not result.failures]
         with_old_image = [result for result in in_outage if result.attempts[-1].image == "old"]
         last_s = max(result.seconds for result in in_outage)

@@ -1,7 +1,10 @@
 """The simulated network: TCP sockets with buffers, FIN and RST, between machines whose links can be slow or cut.
 
-A small message takes the machines' latency. Other bytes move in steps, in which all connections share each link fairly.
-Bytes are passed on as views and not copied, so the cost of a transfer does not depend on its size.
+There are no packets. Bytes move in *steps* of 20 ms, in which all connections share each link fairly. For example, a
+link of 125 MB/s moves 2.5 MB in a step, so each of two downloads from that machine gets 1.25 MB. A step would be far
+too slow for a request, so a small *message* moves on its own, and takes only the latency of the two machines.
+
+Bytes are passed on as views and not copied, and simulated layers are nearly all zeros. So gigabytes cost little.
 
 From the top down: gevent's socket wraps a `Socket`, which has the interface of the system calls. Its `Endpoint` has
 what the kernel would keep: the buffers and the state of the connection. `NETWORK` moves bytes between the endpoints.
@@ -30,21 +33,25 @@ _ROUNDS = 3
 _BUFFER_BYTES = 3 << 20
 #: Up to this size, unsent bytes count as a message, which does not wait for the next step.
 _MESSAGE_BYTES = 16 << 10
-#: Only this many bytes at the end of a file may be other than zero; see `Blob`.
+#: Only this many bytes at the end of a blob, its *tail*, may be other than zero; see `registry.py`.
 TAIL_BYTES = 8 << 10
 #: All layers are sent as views of this buffer, except for their tails.
 ZEROS = memoryview(bytes(128 << 20))
 #: The descriptors of simulated sockets are larger than all real ones.
 DESCRIPTORS = count(1_000_000)
 _PORTS = count(20_000)
+#: Linux repeats a SYN that has got no response after this time.
+_SYN_RETRY_S = 1.0
 
 
 @dataclass(eq=False)
 class Machine:
-    """It sends `link` bytes per second. It receives `receives`, or as many if that is None."""
+    """A host or the registry, as the network sees it. Faults change these fields during a run."""
 
     address: str
+    #: The bytes per second that it can send.
     link: float
+    #: The bytes per second that it can receive, if that is not `link`.
     receives: float | None = None
     zone: str = ""
     latency_s: float = 0.0002
@@ -52,7 +59,9 @@ class Machine:
     stream: float = inf
     #: The share of its speed that the link has at the moment.
     quality: float = 1.0
+    #: It has no network at all.
     is_cut: bool = False
+    #: Other machines can't connect to it, but it can connect to them.
     has_firewall: bool = False
     #: The address of a machine to which there is no route.
     blocked: str = ""
@@ -60,15 +69,18 @@ class Machine:
     is_refused: bool = False
     #: The last byte of each file that it sends is wrong.
     lies: bool = False
-    #: The connections that its mirror has had no time to accept; see `load.py`.
+    #: The connections that wait for its CPU, and so fill its backlog. Only `load.py` changes this.
     unaccepted: float = 0.0
+    #: Its listening sockets, by port.
     listeners: dict[int, "Endpoint"] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         NETWORK.machines[self.address] = self
 
     def rate(self, direction: str) -> float:
-        return self.quality * (self.link if direction == "out" else self.receives or self.link)
+        """Return the present bytes per second in a direction, which is "in" or "out"."""
+        full_rate = self.link if direction == "out" else self.receives or self.link
+        return self.quality * full_rate
 
     def reaches(self, other: "Machine") -> bool:
         is_blocked = self.blocked == other.address or other.blocked == self.address
@@ -121,6 +133,7 @@ class Endpoint:
 
         self.unsent = Buffer()
         self.arrived = Buffer()
+        #: The greenlets' waits for this socket, as an ordered set.
         self.watchers: dict[IoWatcher, None] = {}
         #: A reader wakes up only when so many bytes have arrived (`SO_RCVLOWAT`).
         self.min_readable_bytes = 1
@@ -143,21 +156,27 @@ class Endpoint:
 
     def _is_ready(self, events: int) -> bool:
         if events == READ:
-            return bool(self.error or self.is_at_eof or self.backlog) or self.arrived.size >= self.min_readable_bytes
+            has_enough_bytes = self.arrived.size >= self.min_readable_bytes
+            return has_enough_bytes or bool(self.error or self.is_at_eof or self.backlog)
 
+        # As in Linux, a writer wakes up only when a good part of the buffer is free, or when writing would fail.
         has_room = self.peer is not None and self.unsent.size < _BUFFER_BYTES // 2
         return bool(self.error or self.sends_fin) or has_room
+
+    # -- opening a connection --
 
     def connect(self, host: str, port: int) -> None:
         """Send a SYN. Like the kernel, repeat it each second until it arrives."""
         other = self.machine if host.startswith("127.") else NETWORK.machines.get(host)
         self.is_connecting = True
         if self.is_closed or other is None or (other.has_firewall and other is not self.machine):
-            return
+            return  # nobody will ever respond, so the caller runs into its timeout
+
         if self.machine.reaches(other):
-            KERNEL.call_later(2 * self._latency_s(other), self._establish, other, (host, port))
+            round_trip_s = 2 * self._latency_s(other)
+            KERNEL.call_later(round_trip_s, self._establish, other, (host, port))
         else:
-            KERNEL.call_later(1.0, self.connect, host, port)
+            KERNEL.call_later(_SYN_RETRY_S, self.connect, host, port)
 
     def _establish(self, other: Machine, address: tuple[str, int]) -> None:
         """Complete the handshake, if the other machine listens at this address and its backlog has room."""
@@ -166,7 +185,7 @@ class Endpoint:
         if listener is None:
             self.error = errno.ECONNREFUSED
         elif other is not self.machine and other.unaccepted > listener.max_backlog:
-            KERNEL.call_later(1.0, self.connect, ip, port)
+            KERNEL.call_later(_SYN_RETRY_S, self.connect, ip, port)
         elif not self.is_closed:
             self.peer = Endpoint(other)
             self.peer.peer = self
@@ -179,6 +198,8 @@ class Endpoint:
 
     def _latency_s(self, other: Machine) -> float:
         return 0.0 if other is self.machine else self.machine.latency_s + other.latency_s
+
+    # -- what the program does with an open connection --
 
     def room(self) -> int:
         """Return how many bytes can be sent now. Raises `OSError` if none can."""
@@ -227,6 +248,8 @@ class Endpoint:
             unaccepted.close()
         self.shut_down(socket.SHUT_WR)
 
+    # -- moving bytes to the peer --
+
     def _start_transmission(self) -> None:
         if self.peer.machine is self.machine:
             self.transmit(_BUFFER_BYTES)
@@ -244,6 +267,7 @@ class Endpoint:
         if not self.machine.reaches(peer.machine):
             return
 
+        # Bytes for a closed socket are answered by RST too. Either reset discards what both sides have not yet sent.
         if self.sends_rst or (peer.is_closed and self.unsent.size):
             for endpoint in self, peer:
                 endpoint.error = errno.ECONNRESET
@@ -290,7 +314,8 @@ class Network:
         """Return how many bytes each sender may move in this step.
 
         A connection uses two links: the way out of its own machine, and the way into its peer's. In each round, it gets
-        an equal share of what is left of the tighter one.
+        an equal share of what is left of the tighter one. If one connection can't use its share, the others get the
+        rest in the next round.
         """
         links_of = {
             sender: ((sender.machine, "out"), (sender.peer.machine, "in"))
@@ -410,6 +435,9 @@ class Socket:
         self._endpoint.close()
 
 
+# -- the system calls with which a mirror moves bytes without copying them --
+
+
 def _readv(descriptor: int, buffers: list[memoryview]) -> int:
     (buffer,) = buffers
     size = 0
@@ -426,8 +454,10 @@ def _sendfile(target: int, file: int, offset: int, max_bytes: int) -> int:
     zeros = max(0, size - TAIL_BYTES)
     tail = os.pread(file, size - zeros, offset + zeros)
 
-    # A blob's last byte is never zero. That tells it from the present end of a file that is still growing.
-    if endpoint.machine.lies and tail and offset + size == os.fstat(file).st_size and tail[-1] != 0:
+    # A lying machine changes the last byte of a blob. That byte is never zero, which tells it from the present end of a
+    # file that is still growing.
+    reaches_end_of_file = offset + size == os.fstat(file).st_size
+    if endpoint.machine.lies and reaches_end_of_file and tail and tail[-1] != 0:
         tail = tail[:-1] + b"?"
 
     pieces = ZEROS[:zeros], memoryview(tail)
@@ -439,7 +469,10 @@ _PIPES: dict[int, Buffer] = {}
 
 
 def _splice(source: int, target: int, max_bytes: int, flags: int = 0) -> int:
-    """Replaces `os.splice`, from a simulated socket into a real pipe, or the other way round."""
+    """Replaces `os.splice`, from a simulated socket into a real pipe, or the other way round.
+
+    The bytes never enter the real pipe. They wait in `_PIPES`, where they can stay views.
+    """
     pipe_descriptor = min(source, target)  # real descriptors are the smaller ones
     pipe = _PIPES.setdefault(os.fstat(pipe_descriptor).st_ino, Buffer())
     if source in LOOP.sockets:
@@ -453,14 +486,19 @@ def _splice(source: int, target: int, max_bytes: int, flags: int = 0) -> int:
     return end.send(pipe.take(max_bytes))
 
 
+# -- the set-up --
+
+
 def _look_up(host: str, port: int | None, *_: object, **__: object) -> list[tuple[object, ...]]:
+    """Replaces `getaddrinfo`. There is no DNS, since all simulated names are IP addresses."""
     return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port or 0))]
 
 
 def allow_speed(bytes_per_s: float) -> None:
     """Make the buffers large enough for this speed. A connection moves at most one buffer in each step."""
     global _BUFFER_BYTES
-    _BUFFER_BYTES = max(_BUFFER_BYTES, int(1.25 * bytes_per_s * _STEP_S))
+    headroom = 1.25
+    _BUFFER_BYTES = max(_BUFFER_BYTES, int(headroom * bytes_per_s * _STEP_S))
 
 
 def install() -> None:

@@ -1,7 +1,10 @@
 """The simulated registry, and the images in it.
 
-The registry speaks real HTTP on the simulated sockets, and fails as the scenario's `RegistryFault`s say. Its layers
-have real digests, since the mirrors verify them. To keep that cheap, a layer is all zeros except for a short *tail*.
+The registry speaks real HTTP on the simulated sockets, and fails as the scenario's `RegistryFault`s say.
+
+Its layers need real digests, since Rykte verifies them. To keep that cheap, a layer is all zeros except for a short
+*tail*, which is its name. For example, the first layer of "app" may be 60 MB of zeros that end in "app 0 amd64". The
+hash of the zeros is computed only once for all layers, and their files are sparse.
 """
 
 import base64
@@ -61,6 +64,7 @@ class Blob:
 
     @classmethod
     def of(cls, media_type: str, tail: bytes, size: int = 0, children: Sequence["Blob"] = ()) -> "Blob":
+        """Return the blob that has zeros before `tail`, up to `size`. A JSON document is all tail."""
         assert len(tail) <= TAIL_BYTES, "the image has too many layers"
         size = max(size, len(tail))
         state = hash_of_zeros(size - len(tail))
@@ -69,10 +73,12 @@ class Blob:
 
     @property
     def zeros(self) -> int:
+        """The number of bytes before the tail."""
         return self.size - len(self.tail)
 
     @property
     def path(self) -> str:
+        """Its path below the repository. Only an index or a manifest has children."""
         return f"{'manifests' if self.children else 'blobs'}/{self.digest}"
 
     @property
@@ -103,6 +109,7 @@ def build(image: Image) -> Blob:
         return Blob.of(media_type, text.encode(), children=children)
 
     def manifest(platform: str) -> Blob:
+        # The author gives each image its own digest, and a copy that of its original.
         settings = {"os": "linux", "architecture": platform, "author": image.copy_of or image.name}
         config = Blob.of(_CONFIG, json.dumps(settings).encode())
         layers = [
@@ -112,6 +119,7 @@ def build(image: Image) -> Blob:
 
     if not image.has_index:
         return manifest(PLATFORMS[0])
+
     manifests = {platform: manifest(platform) for platform in PLATFORMS}
     listed = [
         blob.descriptor() | {"platform": {"os": "linux", "architecture": platform}}
@@ -136,8 +144,9 @@ class Registry:
         self.faults: dict[RegistryFault, int] = {}
         #: When this number rises, the running bodies end early.
         self.breaks = 0
+        #: The index or the manifest of each image, by `Image.name`.
         self.images = {image.name: build(image) for image in scenario.images}
-        self._paths = {
+        self._blobs_by_path = {
             f"/v2/{image.repository}/{blob.path}": blob
             for image in scenario.images
             for blob in self.images[image.name].walk()
@@ -152,10 +161,13 @@ class Registry:
     def push(self, image: Image) -> None:
         """Let the tags of this image point to it."""
         for tag in image.tags:
-            self._paths[f"/v2/{image.repository}/manifests/{tag}"] = self.images[image.name]
+            self._blobs_by_path[f"/v2/{image.repository}/manifests/{tag}"] = self.images[image.name]
 
     def become_lazy(self) -> None:
-        """Forget all blobs. Like Quay's proxy, get each back only when a manifest that lists it is downloaded."""
+        """Turn into an empty pull-through cache, like Quay's proxy.
+
+        Such a *lazy cache* responds 404 for a layer until somebody has downloaded a manifest that lists the layer.
+        """
         self._cached = set()
 
     def _accept(self) -> None:
@@ -172,7 +184,7 @@ class Registry:
 
     def _look_up(self, method: str, path: str) -> Blob | None:
         """Return the content of a request. A lazy cache also gets what that content lists."""
-        blob = self._paths.get(path)
+        blob = self._blobs_by_path.get(path)
         if blob is None or self._cached is None:
             return blob
         if "/blobs/" in path and blob.digest not in self._cached:
@@ -183,7 +195,8 @@ class Registry:
         return blob
 
     def _respond(self, client: socket, request: str) -> None:
-        method, path, _ = request.split(" ", 2)
+        """Respond to one request. Faults come first, then the login, and then the content."""
+        _method, path, _ = request.split(" ", 2)
         assert "rykte_" not in request, "the registry has received the mirror's token"
         if self._first_byte_s:
             gevent.sleep(self._first_byte_s)
@@ -194,7 +207,7 @@ class Registry:
             if fault.status == STALLS_BODY:
                 stall = fault
                 continue
-            if fault.status is None:  # the request hangs, and then ends like a gateway's timeout
+            if fault.hangs:  # when the fault heals, the request ends like a gateway's timeout
                 self._wait_until_healed(fault)
             _send_empty_response(client, f"{fault.status or 504} Fault")
             return
@@ -203,13 +216,20 @@ class Registry:
             _send_empty_response(client, "401 Unauthorized", header_lines="WWW-Authenticate: Basic\r\n")
             return
 
+        self._send_content(client, request, stall)
+
+    def _send_content(self, client: socket, request: str, stall: RegistryFault | None) -> None:
+        """Respond to a request that has passed the login. With `stall`, the body's tail waits until that has healed."""
+        method, path, _ = request.split(" ", 2)
         blob = self._look_up(method, path)
-        if blob is None and path.replace("/manifests/", "/blobs/") in self._paths:
-            # Like distribution 2.8, it tries to read this layer or config as a manifest.
+        clients_machine = LOOP.sockets[client.fileno()].peer.machine
+
+        if blob is None and path.replace("/manifests/", "/blobs/") in self._blobs_by_path:
+            # The client asks for a layer or a config as if it were a manifest. distribution 2.8 fails to parse it.
             _send_empty_response(client, "500 Internal Server Error")
         elif blob is None:
             _send_empty_response(client, "200 OK" if path == "/v2/" else "404 No")
-        elif "/blobs/" in path and LOOP.sockets[client.fileno()].peer.machine.is_refused:
+        elif "/blobs/" in path and clients_machine.is_refused:
             _send_empty_response(client, "403 Forbidden")
         else:
             offset = _send_head(client, blob, request)

@@ -1,6 +1,8 @@
-"""The interpreter of a `Simulator`: reads scenarios from its input, and writes their outcomes.
+"""The process in which a `Simulator` runs its scenarios. It reads them from stdin, and writes the outcomes to stdout.
 
-It imports the product once, and forks for each scenario. So no run depends on an earlier one.
+A run replaces Python's clock and sockets, and patches the product, so it can't share a process with pytest or with
+another run. But importing the product is slow. So this process imports it once, and then forks a child for each
+scenario. Scenarios and outcomes are pickled.
 """
 
 import os
@@ -17,7 +19,8 @@ from lab.simulation.pulls.fleet import FleetScenario
 from lab.simulation.pulls.registry import build
 from lab.simulation.pulls.scenario import Outcome, Scenario
 
-#: These limits end a run in which the code loops without waiting. The larger of the two applies.
+#: Code that loops without waiting stops the simulated clock, so only a limit on real CPU time can end such a run.
+#: The larger of these two applies.
 _MAX_CPU_S = 120
 _MAX_CPU_S_PER_HOST = 5
 
@@ -25,20 +28,25 @@ _MAX_CPU_S_PER_HOST = 5
 def main() -> None:
     kernel.install()
     network.install()
-    # All simulated mirrors open their files in one real process.
+
+    # All simulated hosts open their files in one real process, which therefore needs as many as it can get.
     _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))
 
-    # These import the product, which must find the simulated clock and sockets.
+    # These modules import the product, which must find the simulated clock and sockets. So they can't be at the top.
     from lab.simulation.pulls.fleet_world import FleetWorld
     from lab.simulation.pulls.world import World
 
     while sys.stdin.buffer.peek():
         scenario = pickle.load(sys.stdin.buffer)
-        # Hashing the layers is slow. If it happens before the fork, later runs can use the cached states too.
+
+        # Building an image hashes its layers, which is slow the first time. A child would take that cache with it when
+        # it exits, so we fill the cache here.
         for image in scenario.images:
             build(image)
-        _run_in_child(FleetWorld if isinstance(scenario, FleetScenario) else World, scenario)
+
+        world_class = FleetWorld if isinstance(scenario, FleetScenario) else World
+        _run_in_child(world_class, scenario)
 
 
 def _run_in_child(world_class: type, scenario: Scenario) -> None:
@@ -55,7 +63,7 @@ def _run_in_child(world_class: type, scenario: Scenario) -> None:
 
 
 def _run_and_exit(world_class: type, scenario: Scenario, folder: Path) -> NoReturn:
-    """Ends by `os._exit`, so that the child never returns into its parent's loop."""
+    """Run the scenario in the child. It ends by `os._exit`, so that it never returns into its parent's loop."""
     try:
         max_cpu_s = max(_MAX_CPU_S, _MAX_CPU_S_PER_HOST * len(scenario.hosts))
         resource.setrlimit(resource.RLIMIT_CPU, (max_cpu_s, max_cpu_s))

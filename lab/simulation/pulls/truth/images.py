@@ -1,0 +1,259 @@
+"""Checks that each pull of a simulated run has got the image that docs/explanation/tags.md promises.
+
+Each host runs a *mirror*, through which its containerd pulls. Normally the registry resolves a tag, and the only right
+image is the one that the tag points to. While the registry is down, the host's mirror resolves the tag instead: it asks
+the *holders*, which are the hosts that have pulled this tag before.
+
+Holders disagree if the tag has moved. So each one remembers when the registry last returned its image for the tag. That
+is a *confirmation*, and the image with the latest confirmation must win. For example, with the hosts n0, n1 and n2:
+
+     0 s  n0 pulls app:v1, and the registry returns image A.
+    20 s  The tag moves to image B.
+    25 s  n1 pulls app:v1, and the registry returns B.
+    35 s  The tag moves to image C, which nobody pulls.
+    40 s  The registry goes down.
+    55 s  n2 pulls app:v1, and its mirror resolves the tag.
+
+n2 must get B. That image is *stale*, since the tag has moved on, but no host has C. Image A would be wrong, unless n1's
+mirror was *away*: stopped, frozen or without a network.
+
+So there are three questions about a tag that a mirror has resolved, and this file has a section for each:
+
+1. Was the mirror allowed to respond, or should containerd have asked the registry first?
+2. Was a stale image allowed?
+3. If so, has the latest confirmation won?
+
+All times are seconds on the scenario's clock. The time of an event that has never happened is `inf`.
+"""
+
+import re
+from collections.abc import Iterator
+from math import inf
+
+from lab.simulation.pulls.scenario import (
+    STOPS_MIRROR,
+    TINY_SAMPLE,
+    Attempt,
+    Ending,
+    Layout,
+    Mishap,
+    Outcome,
+    Pull,
+    RegistryFault,
+    Secret,
+)
+
+#: The faults during which a host's requests to the registry get no response.
+_CUTS_OFF_REGISTRY = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
+#: A registry that fails briefly may just be restarting. A mirror must wait this long before it calls that an outage.
+_MIN_OUTAGE_S = 10.0
+#: A failure must be this old before the next attempt counts as the kubelet's retry, which comes after 10 s. A younger
+#: failure may belong to the same try, since the kubelet goes through a pod's pull secrets without a pause.
+_MIN_FAILURE_AGE_S = 5.0
+#: A mirror broadcasts each new image of its host. All running mirrors have got that broadcast after this time.
+_BROADCAST_S = 3.0
+#: Mirrors also compare their knowledge regularly. After this time, they know even what no broadcast has told them.
+_CATCH_UP_S = 25.0
+
+
+def wrong_digests(outcome: Outcome) -> Iterator[str]:
+    """Yield a message for each attempt whose name was resolved to an image that it should not have got."""
+    # These pulls name an image that does not exist, or have a wrong secret. So any image is wrong for them.
+    for result in outcome.broken_pulls:
+        if any(attempt.has_digest for attempt in result.attempts):
+            yield f"wrong image: the broken {result.pull} has got an image"
+
+    for result in outcome.pulls:
+        for attempt in result.attempts:
+            if attempt.has_digest:
+                yield from _problems_with_image(outcome, result.pull, attempt)
+
+
+def _problems_with_image(outcome: Outcome, pull: Pull, attempt: Attempt) -> Iterator[str]:
+    host = pull.host
+    problem = f"wrong image: n{host} gets {attempt.image} in the pull of {attempt.name} at {attempt.began_s:.2f} s"
+    is_tag_from_mirror = pull.by_tag and attempt.is_resolved_by_mirror
+
+    if is_tag_from_mirror and not _may_mirror_respond(outcome, host, attempt):
+        yield f"{problem} from the cluster, although this request has not failed at the registry"
+
+    if is_tag_from_mirror and _may_be_stale(outcome, host, attempt):
+        for objection in _objections_to_stale_image(outcome, host, attempt):
+            yield f"{problem}, but {objection}"
+    elif not _has_current_image(outcome, pull, attempt):
+        yield problem
+
+
+def _has_current_image(outcome: Outcome, pull: Pull, attempt: Attempt) -> bool:
+    """Return whether the attempt has got the registry's image. If the tag has moved meanwhile, both images count."""
+    current_images = outcome.scenario.tagged(pull, from_s=attempt.began_s, to_s=attempt.resolved_s)
+    # A copy has the same digest as its original, so the attempt may have recorded the original's name.
+    return any(attempt.image in (image.name, image.copy_of) for image in current_images)
+
+
+# -- 1. Was the mirror allowed to respond? --
+
+
+def _may_mirror_respond(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether this attempt has failed at the registry first, or had a reason to skip the registry."""
+    has_failed_at_registry = attempt.refused_s < inf
+
+    settings = outcome.scenario.hosts[host]
+    has_immutable_tags = "immutable_tags" in settings.options
+    # Usually a hosts.toml lists the mirror again after the registry. With a single entry, it gets no second chance.
+    is_asked_only_once = settings.layout is Layout.SINGLE
+    # If the registry is known to hang, a request to it would only make the pod wait.
+    has_registry_hung = _first_hang_s(outcome, host) <= attempt.resolved_s - _MIN_OUTAGE_S
+
+    return has_failed_at_registry or has_immutable_tags or is_asked_only_once or has_registry_hung
+
+
+def _first_hang_s(outcome: Outcome, host: int) -> float:
+    """Return when the registry has first stopped responding to this host."""
+    cut_off_at_s = [fault.from_s for fault in outcome.faults_of(host, mishaps=_CUTS_OFF_REGISTRY)]
+    hung_at_s = [fault.at_s for fault in outcome.scenario.registry_faults if fault.hangs]
+    return min([*cut_off_at_s, *hung_at_s], default=inf)
+
+
+# -- 2. Was a stale image allowed? --
+
+
+def _may_be_stale(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the attempt may get a holder's image, even if the registry's tag has moved on.
+
+    By default that needs an outage. The option `stale_tags` also allows it after repeated errors of any kind, such as a
+    rate limit, and `immutable_tags` always does.
+    """
+    options = outcome.scenario.hosts[host].options
+    if "immutable_tags" in options:
+        return True
+    if "stale_tags" in options and _is_repeated_failure(outcome, host, attempt):
+        return True
+    return _is_during_outage(outcome, host, attempt)
+
+
+def _is_repeated_failure(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the registry has failed this attempt and an earlier one, with no success between the two."""
+    others = [other for other in outcome.attempts_of(host) if other.name == attempt.name and other is not attempt]
+    resolved_earlier = [other for other in others if other.resolved_s < attempt.resolved_s]
+    last_success_s = max(
+        (other.resolved_s for other in resolved_earlier if not other.is_resolved_by_mirror), default=-inf
+    )
+
+    latest_failure_s = attempt.resolved_s - _MIN_FAILURE_AGE_S
+    has_failed_before = any(last_success_s < other.refused_s <= latest_failure_s for other in others)
+    has_failed_now = attempt.refused_s <= attempt.resolved_s
+    return has_failed_before and has_failed_now
+
+
+def _is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the registry was down for this host while the attempt was resolving its name."""
+    outages = [(fault.from_s, fault.to_s) for fault in outcome.faults_of(host, mishaps=_CUTS_OFF_REGISTRY)]
+    for fault in outcome.scenario.registry_faults:
+        if _is_outage_for(attempt, fault):
+            outages.append((fault.at_s, fault.at_s + fault.for_s))
+
+    # Two different faults may meet these two conditions. A mirror checks the registry only now and then, so it can't
+    # tell several short faults from a single long one.
+    began_long_ago = any(from_s <= attempt.resolved_s - _MIN_OUTAGE_S for from_s, _ in outages)
+    overlaps_attempt = any(from_s <= attempt.resolved_s and attempt.began_s <= to_s for from_s, to_s in outages)
+    return began_long_ago and overlaps_attempt
+
+
+def _is_outage_for(attempt: Attempt, fault: RegistryFault) -> bool:
+    """Return whether this fault gives each request for the attempt's tag a 5xx, or no response."""
+    # With a wrong secret, a request ends at the login with a 401, and never reaches such a fault.
+    if fault.is_behind_login and attempt.secret is not Secret.RIGHT:
+        return False
+
+    _registry, _, repository_and_tag = attempt.name.partition("/")
+    repository, _, tag = repository_and_tag.partition(":")
+    matches_tag = re.search(fault.path, f"/v2/{repository}/manifests/{tag}") is not None
+    hits_each_request = fault.every == 1
+    return matches_tag and hits_each_request and (fault.hangs or fault.status >= 500)
+
+
+# -- 3. Has the latest confirmation won? --
+
+
+def _objections_to_stale_image(outcome: Outcome, host: int, attempt: Attempt) -> Iterator[str]:
+    """Yield a message for each holder whose image should have won over the one that this attempt has got."""
+    confirmations = _confirmations_of_image(outcome, attempt)
+    if not confirmations:
+        yield "the registry has never returned that for this tag"
+        return
+    last_confirmed_s = max(confirmation.resolved_s for _, confirmation in confirmations)
+
+    for holder in range(len(outcome.scenario.hosts)):
+        holders_pull = _last_known_pull(outcome, holder, attempt)
+        if holders_pull is None or holders_pull.image == attempt.image:
+            continue
+
+        is_confirmed_later = _remembered_confirmation_s(outcome, holder, holders_pull) > last_confirmed_s
+        if is_confirmed_later and _could_ask(outcome, host, holder, attempt):
+            yield f"n{holder} has {holders_pull.image}, which the registry has confirmed later"
+
+
+def _confirmations_of_image(outcome: Outcome, attempt: Attempt) -> list[tuple[int, Attempt]]:
+    """Return all attempts so far in which the registry gave the same image for the same tag, each with its host."""
+    confirmations = []
+    for result in outcome.pulls:
+        for other in result.attempts:
+            has_same_result = other.name == attempt.name and other.image == attempt.image
+            if has_same_result and not other.is_resolved_by_mirror and other.resolved_s <= attempt.resolved_s:
+                confirmations.append((result.pull.host, other))
+    return confirmations
+
+
+def _last_known_pull(outcome: Outcome, holder: int, attempt: Attempt) -> Attempt | None:
+    """Return the holder's last pull of the attempt's tag that all mirrors must have known of when the attempt began."""
+    pulls = [other for other in outcome.attempts_of(holder) if other.name == attempt.name]
+    successes = [pull for pull in pulls if pull.ending is Ending.DONE]
+    known = [success for success in successes if _known_to_all_s(outcome, success) < attempt.began_s]
+    return max(known, key=lambda success: success.ended_s, default=None)
+
+
+def _known_to_all_s(outcome: Outcome, success: Attempt) -> float:
+    """Return the time by which all mirrors must know of this successful pull."""
+    # A mirror saves its broadcast if many hosts have the image already. "Many" is more than any seed has, unless the
+    # scenario lowers that limit to `TINY_SAMPLE`.
+    is_common = outcome.scenario.has_tiny_samples and len(_confirmations_of_image(outcome, success)) > TINY_SAMPLE
+    may_lack_broadcast = is_common or success.is_resolved_by_mirror
+    return success.ended_s + (_CATCH_UP_S if may_lack_broadcast else _BROADCAST_S)
+
+
+def _remembered_confirmation_s(outcome: Outcome, holder: int, success: Attempt) -> float:
+    """Return the time of confirmation that the holder's mirror must at least have stored for the image of this pull.
+
+    The result is `-inf` if any time is excusable. Such a holder need not win against anybody.
+    """
+    # A mirror that was away during the pull finds the image later, and can only guess when it was confirmed.
+    if _was_away(outcome, holder, from_s=success.began_s - _BROADCAST_S, to_s=success.ended_s + _BROADCAST_S):
+        return -inf
+
+    if not success.is_resolved_by_mirror:
+        return success.began_s
+
+    # This holder has got the image in an outage itself, and has copied the time from an earlier holder. We don't know
+    # from which, so the earliest of their times counts. They all had it from the registry, so the recursion ends there.
+    earlier_holders_times_s = [
+        _remembered_confirmation_s(outcome, earlier_holder, confirmation)
+        for earlier_holder, confirmation in _confirmations_of_image(outcome, success)
+    ]
+    return min(earlier_holders_times_s, default=-inf)
+
+
+def _could_ask(outcome: Outcome, host: int, holder: int, attempt: Attempt) -> bool:
+    """Return whether the host's mirror must have known of the holder, and could reach it during this attempt."""
+    if holder == host:
+        return True
+
+    # After an absence of either mirror, the two need some time to learn of each other's images again.
+    from_s = attempt.began_s - _CATCH_UP_S
+    return not any(_was_away(outcome, either, from_s=from_s, to_s=attempt.resolved_s) for either in (host, holder))
+
+
+def _was_away(outcome: Outcome, host: int, *, from_s: float, to_s: float) -> bool:
+    """Return whether the host's mirror was stopped, frozen or without a network at some time between these two."""
+    absences = outcome.faults_of(host, mishaps=(*STOPS_MIRROR, Mishap.CUT))
+    return any(absence.from_s <= to_s and from_s <= absence.to_s for absence in absences)
