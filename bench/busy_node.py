@@ -1,14 +1,21 @@
 """Measures pulls on a node whose pods use all its CPU time. There, the mirror's CPU request acts as a limit.
 
+When a node's CPUs are full, the kernel divides them among the pods in proportion to their requests. A mirror that
+requests 125 millicores then gets no more than that, while containerd runs outside of the pods and gets much more. So a
+pull through the mirror could be slower than a pull from the registry.
+
 Method: real containerds run in network namespaces. The busy node has one core, and two other nodes and the registry
 share the remaining ones. It has the cgroups that the kubelet would create with cgroup v1: containerd has the same
 weight as all pods together, and each pod has the weight of its request. One pod requests all that the mirror leaves,
-and never sleeps. Each pull has a new image of 12 layers, and no link has a limit. The pulls without a mirror and those
-with each request take turns. Seconds are those of the slowest node: the median of the rounds, and their range.
+and never sleeps. Each pull has a new image of 12 layers, and no link has a limit.
+
+The pulls without a mirror and those with each CPU request take turns. `seconds` is the time of the slowest node, as the
+median of the rounds, and `ratio` compares it with the time without a mirror. The cases are named for the busy node:
 
   receiver   the busy node pulls an image that an idle node has
   holder     an idle node pulls an image that only the busy node has
-  root       all three nodes pull a new image, and the busy one begins half a second earlier
+  root       all three nodes pull a new image, and the busy one begins half a second earlier, so that it downloads
+             the image from the registry for all three
 
 Usage: python -m bench.busy_node [CASE...] [--megabytes 60] [--millicores 125 250]; needs root, two cores
 and `make setup`.
@@ -44,7 +51,7 @@ _RELATIVE_LAYER_SIZES = (15, 0.01, 3, 10, 0.01, 0.5, 20, 0.01, 6, 0.1, 5, 0.01)
 #: What the pods of a node with one core may request together, in millicores.
 _ALLOCATABLE_MILLICORES = 940
 #: The first node of a case begins its pull this much earlier than the others.
-_LEAD_S = 0.5
+_HEAD_START_S = 0.5
 #: The mirrors get this long to finish their work on an earlier pull.
 _SETTLE_S = 1.0
 _PULL_TIMEOUT_S = 600.0
@@ -75,6 +82,10 @@ class Measurement:
     copies: float
 
 
+#: The rounds of a case, by the mirror's CPU request in millicores. None stands for the pulls without a mirror.
+MeasurementsByRequest = dict[int | None, list[Measurement]]
+
+
 class BusyNode:
     """Confines the running programs of a node to one core, and divides that core by cgroups of version 1 or 2."""
 
@@ -84,6 +95,7 @@ class BusyNode:
         self._weight_file = "cpu.shares" if is_version_1 else "cpu.weight"
         # The lab removes the groups whose names begin with its own.
         self._cgroup = (_CGROUPS / "cpu" if is_version_1 else _CGROUPS) / f"{lab.name}-{node.name}"
+
         # `system` has containerd. The two pods are the mirror's, and one with an endless loop.
         subgroups = [self._cgroup / name for name in ("system", "pods", "pods/mirror", "pods/work")]
         for group in (self._cgroup, *subgroups):
@@ -91,8 +103,8 @@ class BusyNode:
                 delegate(group.parent)
             group.mkdir()
 
-        self._confine(node.containerd.process, "system")
-        self._confine(node.rykte.process, "pods/mirror")
+        self._move_to_cgroup_and_core(node.containerd.process, "system")
+        self._move_to_cgroup_and_core(node.rykte.process, "pods/mirror")
         loop = ["sh", "-c", "while :; do :; done"]
         self._busy_loop = Process(loop, node.namespace, Path("/etc/hosts"), lab.directory / "work.log")
 
@@ -104,12 +116,12 @@ class BusyNode:
         (self._cgroup / "pods/work" / self._weight_file).write_text(str(_ALLOCATABLE_MILLICORES - millicores))
         self._busy_loop.start()
         try:
-            self._confine(self._busy_loop, "pods/work")
+            self._move_to_cgroup_and_core(self._busy_loop, "pods/work")
             yield
         finally:
             self._busy_loop.kill()
 
-    def _confine(self, process: Process, group: str) -> None:
+    def _move_to_cgroup_and_core(self, process: Process, group: str) -> None:
         for pid in process.pids():
             with suppress(ProcessLookupError):
                 (self._cgroup / group / "cgroup.procs").write_text(str(pid))
@@ -126,13 +138,14 @@ def _parse_options() -> argparse.Namespace:
         "--millicores",
         type=int,
         nargs="+",
-        default=[_chart_millicores()],
+        default=[_read_chart_millicores()],
         help="the pod's requests; default: the chart's",
     )
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     if unknown := [name for name in options.cases if name not in CASES]:
         parser.error(f"there is no case {unknown[0]!r}; choose from {', '.join(CASES)}")
+    # Each of the two pods needs a weight of at least 2, the minimum of cgroup v1.
     if not all(2 <= each <= _ALLOCATABLE_MILLICORES - 2 for each in options.millicores):
         parser.error(f"--millicores {options.millicores}: choose requests from 2 to {_ALLOCATABLE_MILLICORES - 2}")
     if len(os.sched_getaffinity(0)) < 2:
@@ -155,15 +168,14 @@ def main() -> None:
 
         print(f"{'case':10}{'request':>10}{'seconds':>9}{'range':>16}{'copies':>8}{'ratio':>7}")
         for name in options.cases or CASES:
-            # By the mirror's request in millicores. None stands for the pulls without a mirror.
-            measurements: dict[int | None, list[Measurement]] = {request: [] for request in (None, *options.millicores)}
+            measurements: MeasurementsByRequest = {request: [] for request in (None, *options.millicores)}
             for _ in range(options.rounds):
                 for request in measurements:
                     measurements[request].append(_measure_pulls(lab, busy, CASES[name], options.megabytes, request))
             _print_rows(name, measurements)
 
 
-def _chart_millicores() -> int:
+def _read_chart_millicores() -> int:
     """Return the millicores that the chart's pod requests."""
     values = yaml.safe_load((ROOT / "helm/values.yaml").read_text())
     return sum(int(values[each]["requests"]["cpu"].removesuffix("m")) for each in ("resources", "helperResources"))
@@ -177,6 +189,7 @@ def _measure_pulls(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millico
     image = Image.of(repository, *layer_sizes)
     lab.upstream.push(image, repository, "v1")
 
+    # Give the holders the image. Without mirrors, a holder would be of no use.
     uses_mirrors = millicores is not None
     holders = [lab.nodes[name] for name in case.holders] if uses_mirrors else []
     pullers = [lab.nodes[name] for name in case.pullers]
@@ -186,13 +199,15 @@ def _measure_pulls(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millico
             _wait_until_holder_is_known(puller, holder, image)
     time.sleep(_SETTLE_S)
 
+    # The node is just as busy without mirrors. Its mirror then has the chart's request, but nothing to do.
     sent_before = sent_bytes(lab, image)
     route = nullcontext() if uses_mirrors else _bypassing_mirrors(lab)
-    with route, busy.under_full_load(millicores or _chart_millicores()):
+    with route, busy.under_full_load(millicores or _read_chart_millicores()):
         seconds = _time_slowest_pull(pullers, reference)
     time.sleep(0.2)  # the registry logs a request when it has ended
     copies = (sent_bytes(lab, image) - sent_before) / sum(layer.size for layer in image.layers)
 
+    # Free the disks for the next round.
     for node in (*holders, *pullers):
         node.remove(reference)
         node.collect_garbage()
@@ -223,7 +238,7 @@ def _bypassing_mirrors(lab: Lab) -> Iterator[None]:
 def _time_slowest_pull(nodes: Sequence[Node], reference: str) -> float:
     """Let the first node begin, and then the others. Return the seconds of the slowest pull. Raises `PullFailed`."""
     calls = [nodes[0].start_pull(reference, _PULL_TIMEOUT_S)]
-    time.sleep(_LEAD_S)
+    time.sleep(_HEAD_START_S)
     calls += [node.start_pull(reference, _PULL_TIMEOUT_S) for node in nodes[1:]]
     outcomes = [call.outcome() for call in calls]
     for node, outcome in zip(nodes, outcomes, strict=True):
@@ -232,7 +247,7 @@ def _time_slowest_pull(nodes: Sequence[Node], reference: str) -> float:
     return max(outcome.seconds for outcome in outcomes)
 
 
-def _print_rows(case_name: str, measurements: dict[int | None, list[Measurement]]) -> None:
+def _print_rows(case_name: str, measurements: MeasurementsByRequest) -> None:
     without_mirror_s = median(measurement.seconds for measurement in measurements[None])
     for millicores, rounds in measurements.items():
         times_s = [measurement.seconds for measurement in rounds]

@@ -1,5 +1,8 @@
 """Measures where the first pod of a new node gets its image, and when it runs.
 
+When an autoscaler adds a node, its first pod can start before the node's mirror does, and then pulls from the registry.
+A taint can hold the pod back until the mirror is ready, but that takes time. This benchmark shows both effects.
+
 Method: a kubeadm cluster has one node, which holds an image of 61 MB (`--megabytes`, and a small program). One registry
 has that image, and another has Rykte's own. Each sends 200 Mbit/s. A pod with the image waits for a blank node, and the
 time runs from the start of `kubeadm join` until the pod is ready. Three kinds of nodes join in turns:
@@ -51,6 +54,7 @@ def _time_first_pod(cluster: Cluster, node_name: str, kind: str, image_name: str
     if kind == "preloaded":
         assert node.pull(IMAGE).outcome().ok
 
+    # The pod is there first and stays pending, like the pod that makes an autoscaler add a node.
     pod_name = node_name
     cluster.run_pod(pod_name, node=node_name, image=image_name)
     os.sync()  # otherwise the join would wait while the node's own files are written
@@ -71,7 +75,7 @@ def main() -> int:
     parser.add_argument("--megabytes", type=int, default=60, help="the size of the pod's image")
     options = parser.parse_args()
 
-    kind_of_node = {f"{kind}-{number}": kind for number in range(options.joins) for kind in _KINDS}
+    kinds_by_node_name = {f"{kind}-{number}": kind for number in range(options.joins) for kind in _KINDS}
     times_s: dict[str, list[float]] = {kind: [] for kind in _KINDS}
     registry_bytes = dict.fromkeys(_KINDS, 0)
     with Cluster(["n1"], KUBEADM) as cluster:
@@ -79,11 +83,11 @@ def main() -> int:
         image_name = cluster.push(image, "shop/web")
         assert cluster.nodes["n1"].pull(image_name).outcome().ok
 
-        _install_rykte(cluster, except_on=[name for name, kind in kind_of_node.items() if kind == "without"])
+        _install_rykte(cluster, except_on=[name for name, kind in kinds_by_node_name.items() if kind == "without"])
         for registry in (cluster.upstream, cluster.system):
             registry.namespace.slow_down(_REGISTRY_MEGABIT_PER_S)
 
-        for name, kind in kind_of_node.items():
+        for name, kind in kinds_by_node_name.items():
             sent_before = cluster.sent_bytes(image.layers[0])
             seconds = _time_first_pod(cluster, name, kind, image_name)
             sent = cluster.sent_bytes(image.layers[0]) - sent_before

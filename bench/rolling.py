@@ -1,5 +1,8 @@
 """Measures a DaemonSet's rolling update from a fast registry: without a mirror, with Rykte, and after a pre-pull.
 
+A rolling update replaces one pod at a time, so each node's pull adds to its duration. A *pre-pull*
+(`kubectl rykte pre-pull`) lets all nodes pull the new image at once, before the update begins.
+
 Method: on a kubeadm cluster, the new image has one new gzip layer with the files of this Python environment, which each
 node really unpacks. The update replaces one pod at a time, and a pod counts as available 5 s after its start. The three
 kinds take turns. Without a mirror, the mirrors are turned off as in docs/how-to/turn-it-off.md.
@@ -34,7 +37,7 @@ _MB = 1_000_000
 
 
 @dataclass(frozen=True)
-class Update:
+class UpdateFigures:
     """The figures of one rolling update."""
 
     pre_pull_s: float
@@ -46,8 +49,11 @@ class Update:
         return f"pre-pull {self.pre_pull_s:.1f} s, update {self.update_s:.1f} s, {self.copies:.2f} copies"
 
 
-def _realistic_layer(directory: str, size: int) -> bytes:
-    """Return a compressed layer of about this size, with programs, libraries and source files in this directory."""
+def _build_realistic_layer(directory: str, size: int) -> bytes:
+    """Return a compressed layer of about this size, with the files of this Python environment below `directory`.
+
+    Random bytes would not do: unpacking real programs and source files is a large part of a pull from a fast registry.
+    """
     files = [path for path in sorted(Path(sys.prefix, "lib").rglob("*")) if path.is_file()]
     compressed = io.BytesIO()
     with gzip.open(compressed, "wb", compresslevel=1) as plain, tarfile.open(fileobj=plain, mode="w") as archive:
@@ -70,11 +76,11 @@ def _create_daemon_set(cluster: Cluster, name: str, image_name: str) -> str:
     return workload
 
 
-def _measure_update(cluster: Cluster, name: str, layer_bytes: int, *, pre_pulls: bool) -> Update:
+def _measure_update(cluster: Cluster, name: str, layer_bytes: int, *, pre_pulls: bool) -> UpdateFigures:
     """Create a DaemonSet, update it to an image with one more layer, and delete it."""
     old_image = pause_image()
-    new_layer = _realistic_layer(name, layer_bytes)
-    idle_program = {"Entrypoint": ["/usr/local/bin/catatonit", "-P"]}  # that of the old image
+    new_layer = _build_realistic_layer(name, layer_bytes)
+    idle_program = {"Entrypoint": ["/usr/local/bin/catatonit", "-P"]}  # only sleeps, as in the old image
     new_image = build_image([old_image.layers[0].content, new_layer], config=idle_program)
     new_image_name = cluster.push(new_image, f"{name}/new")
     workload = _create_daemon_set(cluster, name, cluster.push(old_image, f"{name}/old"))
@@ -83,18 +89,20 @@ def _measure_update(cluster: Cluster, name: str, layer_bytes: int, *, pre_pulls:
     began_at = time.monotonic()
     if pre_pulls:
         cluster.run("kubectl", "rykte", "pre-pull", workload, new_image_name)
-    pulled_at = time.monotonic()
+    pre_pull_ended_at = time.monotonic()
     cluster.run("kubectl", "set", "image", workload, f"main={new_image_name}")
     cluster.run("kubectl", "rollout", "status", workload)
     updated_at = time.monotonic()
 
     cluster.run("kubectl", "delete", workload)
     copies = cluster.sent_bytes(new_image.layers[1]) / len(new_layer)
-    return Update(pre_pull_s=pulled_at - began_at, update_s=updated_at - pulled_at, copies=copies)
+    return UpdateFigures(
+        pre_pull_s=pre_pull_ended_at - began_at, update_s=updated_at - pre_pull_ended_at, copies=copies
+    )
 
 
-def _medians(updates: list[Update]) -> Update:
-    return Update(
+def _medians(updates: list[UpdateFigures]) -> UpdateFigures:
+    return UpdateFigures(
         pre_pull_s=median(update.pre_pull_s for update in updates),
         update_s=median(update.update_s for update in updates),
         copies=median(update.copies for update in updates),
@@ -108,10 +116,10 @@ def main() -> int:
     parser.add_argument("--megabytes", type=int, default=80, help="the size of the new layer, at most about 100")
     options = parser.parse_args()
 
-    updates: dict[str, list[Update]] = {"without": [], "with": [], "pre-pulled": []}
+    updates: dict[str, list[UpdateFigures]] = {"without": [], "with": [], "pre-pulled": []}
     with Cluster([f"n{number + 1}" for number in range(options.nodes)]) as cluster:
-        mirrors = Release(cluster, build_rykte(cluster.directory))
-        mirrors.install()
+        release = Release(cluster, build_rykte(cluster.directory))
+        release.install()
 
         def measure_and_print(kind: str, round_number: int, *, pre_pulls: bool = False) -> None:
             update = _measure_update(cluster, f"{kind}-{round_number}", options.megabytes * _MB, pre_pulls=pre_pulls)
@@ -119,15 +127,17 @@ def main() -> int:
             print(f"{kind}: {update}", flush=True)
 
         for round_number in range(options.rounds):
-            mirrors.turn_off()
+            release.turn_off()
             measure_and_print("without", round_number)
-            mirrors.turn_on()
+            release.turn_on()
             measure_and_print("with", round_number)
             measure_and_print("pre-pulled", round_number, pre_pulls=True)
 
     for kind in updates:
         print(f"{kind}, medians: {_medians(updates[kind])}")
-    return 1 if any(update.copies > 1 for update in updates["with"] + updates["pre-pulled"]) else 0
+
+    updates_with_rykte = updates["with"] + updates["pre-pulled"]
+    return 1 if any(update.copies > 1 for update in updates_with_rykte) else 0
 
 
 if __name__ == "__main__":

@@ -1,11 +1,17 @@
 """Compares the speed of downloads with Go and nginx.
 
-Method: two nodes of Rykte run on loopback with layout stores, and one of them has the content. The other servers are a
-Go file server with the same files, a Go reverse proxy to the same node (`gomirror`), and nginx with sendfile.
-All content is verified and in the page cache before the measurement. The servers are measured in turn, and each round
-starts with another one. Figures are medians over the rounds with quartiles, and ratios are calculated within each
-round. CPU time is that of all processes of a server, including the kernel's work for its sockets. The client's CPU time
-is listed separately. The client discards bodies in the kernel. For relaying, only the relaying node's CPU time counts.
+A mirror *serves* content that is on its own disk, and *relays* content that it gets from another node while it sends.
+For both, Rykte has *claims*, such as "at most 1.25 times the CPU time of Go". The last table says which are met.
+
+Method: two nodes of Rykte run on loopback, with their images in OCI layouts. One has the content, and the other relays
+it. The other servers are a Go file server with the same files, a Go reverse proxy to the same node (`gomirror`), and
+nginx with sendfile. All content is verified and in the page cache before the measurement.
+
+The servers are measured in turn, and each round starts with another one. Figures are medians over the rounds with
+quartiles, and ratios are calculated within each round.
+
+CPU time is that of all processes of a server, including the kernel's work for its sockets. For relaying, only the
+relaying node's CPU time counts. The client discards bodies in the kernel, and its CPU time is listed separately.
 
 Run it on an idle machine: `make bench NAME=data`, or `make bench NAME=data ARGS=--short` for a quick run.
 """
@@ -88,7 +94,7 @@ class ServerComparison:
     def measure_head_cost(self) -> Iterator[Claim]:
         """Measure HEAD requests by digest on 16 keep-alive connections."""
         servers = [self._servers.rykte, self._servers.go]
-        rounds_of_servers = measure_in_turn(servers, self._rounds, self._head_cpu_us_and_rate)
+        rounds_of_servers = measure_in_turn(servers, self._rounds, self._measure_head_cpu_us_and_rate)
 
         print("| HEAD by digest, 16 connections | CPU us | per second |\n| --- | --- | --- |")
         cpu_us = {}
@@ -111,12 +117,12 @@ class ServerComparison:
         )
         readers.wait_until_started()
         growth_mb = proportional_megabytes(server.pid) - before_mb
-        share = min(readers.finish()["bytes_of_clients"]) / (bytes_per_s * seconds)
+        slowest_share = min(readers.finish()["bytes_of_clients"]) / (bytes_per_s * seconds)
 
         readers_text = f"{clients} clients at {bytes_per_s} bytes/s"
-        print(f"{readers_text}: {growth_mb:.1f} MB more memory, the slowest got {share:.1%}\n")
+        print(f"{readers_text}: {growth_mb:.1f} MB more memory, the slowest got {slowest_share:.1%}\n")
         yield Claim(f"{clients} slow clients: more memory", growth_mb, limit=20, unit="MB")
-        yield Claim(f"{clients} slow clients: share of the slowest", share, limit=0.9, is_minimum=True)
+        yield Claim(f"{clients} slow clients: share of the slowest", slowest_share, limit=0.9, is_minimum=True)
 
     def measure_serving(self, streams: int) -> Iterator[Claim]:
         """Measure a node that sends a whole blob from its disk."""
@@ -144,7 +150,7 @@ class ServerComparison:
     def measure_heads_under_load(self, activity: str, rykte: Server, go: Server, max_p99_ms: float) -> Iterator[Claim]:
         """Measure a HEAD every 2 ms while eight bodies are being sent."""
         title = f"HEAD beside 8 bodies, {activity}"
-        rounds_of_servers = measure_in_turn([rykte, go], self._rounds, self._head_p50_and_p99_ms)
+        rounds_of_servers = measure_in_turn([rykte, go], self._rounds, self._measure_head_p50_and_p99_ms)
 
         print(f"| {title} | p50 ms | p99 ms |\n| --- | --- | --- |")
         p99_ms = {}
@@ -177,9 +183,10 @@ class ServerComparison:
         print(f"| {title} | GB/s | CPU-s/GB | client's |\n| --- | --- | --- | --- |")
         all_transfers = []
         for server, rounds in zip(servers, rounds_of_servers, strict=True):
-            speeds, costs, client_costs = zip(*rounds, strict=True)
-            print(f"| {server.name} | {format_spread(speeds)} | {format_spread(costs)} | {median(client_costs):.2f} |")
-            all_transfers.append(Transfers(gb_per_s=speeds, cpu_s_per_gb=costs))
+            gb_per_s, cpu_s_per_gb, client_cpu_s_per_gb = zip(*rounds, strict=True)
+            server_cells = f"{format_spread(gb_per_s)} | {format_spread(cpu_s_per_gb)}"
+            print(f"| {server.name} | {server_cells} | {median(client_cpu_s_per_gb):.2f} |")
+            all_transfers.append(Transfers(gb_per_s, cpu_s_per_gb))
         return all_transfers
 
     def _measure_transfer(self, server: Server, streams: int) -> tuple[float, float, float]:
@@ -192,7 +199,7 @@ class ServerComparison:
         seconds = download["last_end_at"] - download["began_at"]
         return gigabytes / seconds, cpu_s / gigabytes, download["client_cpu_s"] / gigabytes
 
-    def _head_p50_and_p99_ms(self, server: Server) -> tuple[float, float]:
+    def _measure_head_p50_and_p99_ms(self, server: Server) -> tuple[float, float]:
         """Return the median and the 99th percentile of HEAD response times while all bodies were being sent."""
         path = self._large_layer_path
         heads = ClientProcess(client.send_heads_periodically, server, path=path, period_s=_HEAD_PERIOD_S)
@@ -200,11 +207,12 @@ class ServerComparison:
         download = self._download_large_layer(server, streams=_MANY_STREAMS)
         requests = heads.finish()["requests"]
 
+        # The load is only full until the first of the downloads ends.
         times_ms = [ms for sent_at, ms in requests if download["began_at"] <= sent_at <= download["first_end_at"]]
         percentiles_1_to_99 = quantiles(times_ms, n=100, method="inclusive")
         return median(times_ms), percentiles_1_to_99[-1]
 
-    def _head_cpu_us_and_rate(self, server: Server) -> tuple[float, float]:
+    def _measure_head_cpu_us_and_rate(self, server: Server) -> tuple[float, float]:
         """Return the CPU microseconds of one HEAD, and the number of responses per second."""
         cpu_before_s = cpu_seconds(server.pid)
         heads = run_client(

@@ -20,7 +20,7 @@ from lab.waiting import wait_until
 
 _LAYER_BYTES = 96 * MEBIBYTE
 #: Each row of the table has the speed of each holder, in Mbit/s.
-_ROWS = ((200,), (200, 200), (200, 200, 200), (50, 200, 200))
+_HOLDER_SPEEDS_MBIT = ((200,), (200, 200), (200, 200, 200), (50, 200, 200))
 _HOLDERS = ("n1", "n2", "n3")
 _PULLER = "n4"
 #: Counts the bodies that a mirror has taken from several holders.
@@ -39,7 +39,7 @@ def main() -> None:
         lab.heal()
         lab.start_mirrors()
         mirror = lab.nodes[_PULLER].rykte
-        for speeds_mbit in _ROWS:
+        for speeds_mbit in _HOLDER_SPEEDS_MBIT:
             striped_before = mirror.sample(_STRIPED_METRIC)
             seconds = [_time_pull(lab, speeds_mbit, round_number) for round_number in range(rounds)]
             striped = mirror.sample(_STRIPED_METRIC) - striped_before

@@ -1,9 +1,14 @@
-"""The command: runs the cases, saves the results, and writes the tables and the plot."""
+"""The command that simulates rollouts, in which all nodes of a large cluster pull the same image.
+
+A *case* is one such cluster with its image. There are four groups of cases, and each group has a JSON file with its
+results. The command updates the cases that it has run there, and then writes the tables and the plot of
+docs/explanation/fleets.md from those files.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -25,6 +30,16 @@ _DOCS = Path(__file__).parents[2] / "docs"
 _ALL_CASES = (*CASES, *CLOUDS, *LARGE, *OUTAGES)
 
 
+@dataclass(frozen=True)
+class _CaseResult:
+    """The figures of one case, and where they are saved."""
+
+    file_name: str
+    #: The nested keys in that JSON file: the case's name, and in results.json also the number of nodes.
+    keys: list[str]
+    figures: Any
+
+
 @click.command()
 @click.argument("cases", nargs=-1, type=click.Choice(_ALL_CASES))
 @click.option("--nodes", multiple=True, type=click.IntRange(2), default=(24, 60, 300), show_default=True)
@@ -39,10 +54,10 @@ def main(cases: tuple[str, ...], nodes: tuple[int, ...], seeds: int, draw: bool,
 
     if not draw:
         with closing(Simulator()) as simulator:
-            for file, keys, figures in _simulate_cases(simulator, cases or _ALL_CASES, nodes, seeds):
-                print(*keys, figures, flush=True)
+            for result in _simulate_cases(simulator, cases or _ALL_CASES, nodes, seeds):
+                print(*result.keys, result.figures, flush=True)
                 if save:
-                    _save_figures(file, keys, figures)
+                    _save_result(result)
 
     if save:
         _write_tables_and_plot()
@@ -50,30 +65,34 @@ def main(cases: tuple[str, ...], nodes: tuple[int, ...], seeds: int, draw: bool,
 
 def _simulate_cases(
     simulator: Simulator, names: Sequence[str], node_counts: Sequence[int], seeds: int
-) -> Iterator[tuple[str, list[str], Any]]:
-    """Simulate the named cases. Yield the name of each one's JSON file, its keys in that file, and its figures."""
+) -> Iterator[_CaseResult]:
+    """Simulate the named cases. Each result is yielded at once, so that it can be saved before the next case."""
     for name in names:
         if name in CLOUDS:
-            yield "clouds.json", [name], _simulate_with_and_without_mirrors(simulator, CLOUDS[name].rollout)
+            both_figures = _simulate_with_and_without_mirrors(simulator, CLOUDS[name].rollout)
+            yield _CaseResult("clouds.json", [name], both_figures)
 
     for node_count, name in product(node_counts, names):
         if name in CASES:
             fleet = replace(CASES[name].fleet, nodes=node_count)
-            yield "results.json", [name, str(node_count)], _simulate_seeds(simulator, fleet, seeds)
+            figures = _simulate_seeds(simulator, fleet, seeds)
+            yield _CaseResult("results.json", [name, str(node_count)], figures)
 
     for name in names:
         if name in LARGE:
-            yield "large.json", [name], _simulate_seeds(simulator, LARGE[name].fleet, LARGE[name].seeds)
+            figures = _simulate_seeds(simulator, LARGE[name].fleet, LARGE[name].seeds)
+            yield _CaseResult("large.json", [name], figures)
 
     for name in names:
         if name in OUTAGES:
-            yield "outages.json", [name], _simulate_seeds(simulator, OUTAGES[name], seeds=1)
+            figures = _simulate_seeds(simulator, OUTAGES[name], seed_count=1)
+            yield _CaseResult("outages.json", [name], figures)
 
 
-def _simulate_seeds(simulator: Simulator, fleet: Fleet | MovedTag, seeds: int) -> list[dict[str, float]]:
+def _simulate_seeds(simulator: Simulator, fleet: Fleet | MovedTag, seed_count: int) -> list[dict[str, float]]:
     """Return the figures of the fleet's last rollout for each seed."""
     figures = []
-    for seed in range(seeds):
+    for seed in range(seed_count):
         seeded_fleet = replace(fleet, seed=seed)
         outcome = simulator.run(seeded_fleet.scenario())
         last_rollout = seeded_fleet.measured(outcome)[-1]
@@ -93,21 +112,21 @@ def _rounded(figures: dict[str, float]) -> dict[str, float]:
     return {name: round(value, 2) for name, value in figures.items()}
 
 
-def _load_results(file: str) -> Any:
-    return json.loads((_FOLDER / file).read_text())
+def _load_results(file_name: str) -> Any:
+    return json.loads((_FOLDER / file_name).read_text())
 
 
-def _save_figures(file: str, keys: Sequence[str], figures: Any) -> None:
-    """Put the figures into the file under these nested keys."""
-    results = _load_results(file)  # only now, because another run may have changed the file meanwhile
+def _save_result(result: _CaseResult) -> None:
+    """Replace the figures of one case in its file, and keep those of the others."""
+    results = _load_results(result.file_name)  # only now, because another run may have changed the file meanwhile
 
-    *outer_keys, last_key = keys
+    *outer_keys, last_key = result.keys
     section = results
     for key in outer_keys:
         section = section.setdefault(key, {})
-    section[last_key] = figures
+    section[last_key] = result.figures
 
-    (_FOLDER / file).write_text(json.dumps(results, indent=1) + "\n")
+    (_FOLDER / result.file_name).write_text(json.dumps(results, indent=1) + "\n")
 
 
 def _write_tables_and_plot() -> None:

@@ -1,4 +1,12 @@
-"""The fleets that are simulated in several sizes, the table of their results, and what all tables share."""
+"""The fleets that are simulated in several sizes, the table of their results, and what all tables share.
+
+A *fleet* is a simulated cluster, and in a *rollout* all its nodes pull one image. By default the image has 300 MB, and
+each node and the registry have 1 Gbit/s. The main figure is the number of *copies*: the bytes that the registry has
+sent, divided by the size of the image. A case is run several times, each with another random *seed*.
+
+`lab/simulation/pulls/fleet.py` explains the fields of a `Fleet`. Speeds are in bytes per second, and `uplink` is that
+of the registry.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,30 +23,32 @@ Results = Mapping[str, Mapping[str, Runs]]
 
 @dataclass(frozen=True)
 class FleetCase:
-    """If the fleet has several rollouts, the last one counts."""
+    """A fleet, and its title in the table. If the fleet has several rollouts, the table shows the last one."""
 
     title: str
     fleet: Fleet
 
 
 #: The option `--nodes` replaces the number of nodes.
-_USUAL = Fleet(nodes=0)
+_DEFAULT_FLEET = Fleet(nodes=0)
 CASES = {
-    "equal": FleetCase("Equal nodes", _USUAL),
-    "mixed": FleetCase("Each tenth node has a third of the speed", replace(_USUAL, tenth=1 / 3)),
-    "larger": FleetCase("One larger machine has pulled before", replace(_USUAL, uplink=1250 * MB, larger=4)),
-    "zones": FleetCase("Three zones", replace(_USUAL, zones=3)),
-    "held": FleetCase("Three zones, one node has the image", replace(_USUAL, zones=3, is_held=True)),
+    "equal": FleetCase("Equal nodes", _DEFAULT_FLEET),
+    "mixed": FleetCase("Each tenth node has a third of the speed", replace(_DEFAULT_FLEET, tenth=1 / 3)),
+    "larger": FleetCase("One larger machine has pulled before", replace(_DEFAULT_FLEET, uplink=1250 * MB, larger=4)),
+    "zones": FleetCase("Three zones", replace(_DEFAULT_FLEET, zones=3)),
+    "held": FleetCase("Three zones, one node has the image", replace(_DEFAULT_FLEET, zones=3, is_held=True)),
     "slow": FleetCase(
-        "Links of 40 Mbit/s, 28 MB", replace(_USUAL, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)
+        "Links of 40 Mbit/s, 28 MB",
+        replace(_DEFAULT_FLEET, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB),
     ),
     "slower": FleetCase(
-        "The registry has become three times slower", replace(_USUAL, registry_share=1 / 3, rollouts=2)
+        "The registry has become three times slower", replace(_DEFAULT_FLEET, registry_share=1 / 3, rollouts=2)
     ),
-    # The image of Gantry's benchmark, with a hundredth of its bytes. The links have a tenth of the usual speed.
+    # The image in the benchmark of Gantry, another mirror, with a hundredth of its bytes.
+    # The links have a tenth of the usual speed.
     "40-layers": FleetCase(
         "40 GiB in 40 layers, scaled down",
-        replace(_USUAL, layers_mb=[10.74] * 40, sends=12.5 * MB, receives=12.5 * MB, uplink=12.5 * MB),
+        replace(_DEFAULT_FLEET, layers_mb=[10.74] * 40, sends=12.5 * MB, receives=12.5 * MB, uplink=12.5 * MB),
     ),
 }
 

@@ -1,8 +1,11 @@
 """The fleets of thousands of nodes, and the table of their results.
 
 It takes too long to simulate so many whole nodes. So most cases simulate only a few hosts, the *stand-ins*, which
-together stand for all nodes. A cluster with more than 512 nodes is divided into *cells*. The *root* downloads the image
-from the registry, and a *gate* brings a layer into its zone or cell.
+together stand for all nodes.
+
+When all nodes pull a new image, one of them, the *root*, downloads it from the registry, and the nodes pass it on to
+each other. A cluster with more than 512 nodes is divided into *cells* for that. A *gate* is the node that brings a
+layer into its zone or cell. So a lost root or gate hurts most.
 """
 
 from collections.abc import Iterator, Mapping
@@ -22,7 +25,9 @@ class LargeCase:
 
 
 _STAND_INS = 96
-_AT_ONCE = Fleet(nodes=5000, layers_mb=[80, 60, 40, 30, 25, 20, 15, 10, 8, 6, 4, 2], zones=3, stand_ins=_STAND_INS)
+_ALL_BEGIN_AT_ONCE = Fleet(
+    nodes=5000, layers_mb=[80, 60, 40, 30, 25, 20, 15, 10, 8, 6, 4, 2], zones=3, stand_ins=_STAND_INS
+)
 
 # In the case `losses`, these hosts begin first. So the first becomes the root, and the others become gates.
 _ROOT = 0
@@ -31,20 +36,24 @@ _EVERY_TENTH_HOST = range(10, _STAND_INS, 10)
 _REBOOTS = [Fault(Mishap.REBOOT, at_s=2, for_s=30, host=host) for host in (*_GATES, *_EVERY_TENTH_HOST)]
 
 LARGE = {
-    "at-once": LargeCase("All begin within 1 s", _AT_ONCE, seeds=5),
+    "at-once": LargeCase("All begin within 1 s", _ALL_BEGIN_AT_ONCE, seeds=5),
     "100-a-second": LargeCase(
         "100 begin each second, and the registry sends 40 Mbit/s",
-        replace(_AT_ONCE, spread_s=50, uplink=5 * MB),
+        replace(_ALL_BEGIN_AT_ONCE, spread_s=50, uplink=5 * MB),
         seeds=5,
     ),
-    "by-digest": LargeCase("All begin within 1 s, and pull by digest", replace(_AT_ONCE, by_tag=False)),
-    "one-holder": LargeCase("All begin within 1 s, and one node has the image", replace(_AT_ONCE, is_held=True)),
+    "by-digest": LargeCase("All begin within 1 s, and pull by digest", replace(_ALL_BEGIN_AT_ONCE, by_tag=False)),
+    "one-holder": LargeCase(
+        "All begin within 1 s, and one node has the image", replace(_ALL_BEGIN_AT_ONCE, is_held=True)
+    ),
     "losses": LargeCase(
         "Gates and a tenth of the nodes vanish after 2 s",
-        replace(_AT_ONCE, first=[_ROOT, *_GATES], faults=_REBOOTS),
+        replace(_ALL_BEGIN_AT_ONCE, first=[_ROOT, *_GATES], faults=_REBOOTS),
         seeds=2,
     ),
-    "undivided": LargeCase("All begin within 1 s, in the largest cluster without cells", replace(_AT_ONCE, nodes=512)),
+    "undivided": LargeCase(
+        "All begin within 1 s, in the largest cluster without cells", replace(_ALL_BEGIN_AT_ONCE, nodes=512)
+    ),
     # These two show whether stand-ins give the same figures as whole nodes.
     "stand-ins": LargeCase(
         "All begin within 1 s, and the image has five layers", Fleet(nodes=1000, zones=3, stand_ins=_STAND_INS)

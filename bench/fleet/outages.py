@@ -1,7 +1,9 @@
 """The fleets that pull a moved tag while the registry is down, and the table of their results.
 
-Many nodes hold the tag's old image, and only a few hold the new one. The pulls should still get the new image.
-`large.py` explains stand-ins.
+A tag has *moved* if it was pushed again, and now names another image. Many nodes hold the tag's old image, and only a
+few hold the new one. The registry can't say which is right, but the pulls should still get the new image.
+
+In the larger fleets only a few hosts are simulated, the *stand-ins*, which together stand for all nodes.
 """
 
 from collections.abc import Iterator, Mapping

@@ -21,20 +21,20 @@ from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.fleet import Fleet
 
 #: On a small machine, more mirrors at once would miss the lab's time limit for a start.
-_STARTED_AT_ONCE = 6
+_MAX_MIRRORS_STARTING = 6
 _BYTES_PER_MBIT = 125_000
 
 
 def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
-    def start_s(node: int, _image: int) -> float:
-        """Spread the starts evenly. All are later than 0, so `Result.late_s` is the longest pull of all."""
+    def evenly_spread_start_s(node: int, _image: int) -> float:
+        """No node starts at 0 s. `Result.late_s`, the longest pull that starts later, then covers all pulls."""
         return fleet.spread_s * (node + 1) / fleet.nodes
 
     case = Case(
         nodes=fleet.nodes,
         images=[fleet.layers_mb],
-        uplink=int(fleet.uplink / _BYTES_PER_MBIT),
-        links=int(fleet.sends / _BYTES_PER_MBIT),
+        registry_mbit=int(fleet.uplink / _BYTES_PER_MBIT),
+        node_mbit=int(fleet.sends / _BYTES_PER_MBIT),
     )
     with Lab(RELEASES["containerd-2.4"], [f"n{number}" for number in range(fleet.nodes)]) as lab:
         lab.heal()
@@ -43,7 +43,7 @@ def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
 
         for _ in range(rounds):
             crossed_before = _cross_zone_bytes(lab)
-            result = measure_pulls(lab, replace(case, start_s=start_s))
+            result = measure_pulls(lab, replace(case, start_s=evenly_spread_start_s))
             crossed = (_cross_zone_bytes(lab) - crossed_before) / fleet.size
 
             _print_rollout("real", fleet, copies=result.copies, crossed=crossed, last_s=result.late_s)
@@ -55,8 +55,8 @@ def _start_mirrors_in_zones(lab: Lab, zones: int) -> None:
         node.rykte.options = ("--zone", f"zone{number % zones}") if zones > 1 else ()
 
     names = list(lab.nodes)
-    for first in range(0, len(names), _STARTED_AT_ONCE):
-        lab.start_mirrors(*names[first : first + _STARTED_AT_ONCE])
+    for first in range(0, len(names), _MAX_MIRRORS_STARTING):
+        lab.start_mirrors(*names[first : first + _MAX_MIRRORS_STARTING])
 
 
 def _cross_zone_bytes(lab: Lab) -> float:

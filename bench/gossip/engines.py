@@ -1,10 +1,11 @@
 """Compares the membership engines on a small cluster: resource usage, and how fast changes are known.
 
-An engine tells a mirror who is in the cluster, and carries its broadcasts. `swim` is built into the mirror, and `serf`
-uses a Serf agent beside it.
+An *engine* tells a mirror who is in the cluster, and carries its broadcasts. `swim` is built into the mirror, and
+`serf` uses an *agent* beside it: a process of HashiCorp's Serf. A mirror broadcasts each new image, so that the others
+can note it as a *holder* in their *directories*, the tables of who has which content.
 
-Method: three nodes (`rykte serve` with layout stores) run on loopback, first with `--engine swim`, then with `--engine
-serf` and a stock `serf agent` for each. `--agents` adds agents without a mirror.
+Method: three nodes run `rykte serve` on loopback, first with `--engine swim`, then with `--engine serf` and a stock
+`serf agent` for each. Their images are in OCI layouts, so no containerd runs. `--agents` adds agents without a mirror.
 
 * Idle: the CPU seconds of a node's processes during `--seconds`, from /proc, and the resident memory at the end. The
   agent is listed separately.
@@ -48,7 +49,7 @@ _MEMBERSHIP_TIMEOUT_S = 30.0
 #: Simulates Serf agents: unlike `swim`, they send a new event only in the next gossip round.
 _SERF_SETTINGS = replace(LAN, eager_delay_s=inf)
 _SIMULATED_CHANGES = 10
-_CHANGE_BYTES = 280
+_BROADCAST_BYTES = 280
 
 
 class RealCluster:
@@ -59,16 +60,16 @@ class RealCluster:
 
     def __init__(self, engine: str, folder: Path, further_agents: int) -> None:
         self._nodes = [LoopbackNode.make(number, folder, host=f"127.0.9.{number}") for number in (1, 2, 3)]
-        self._own_agents: list[SerfAgent] = []
+        self._agents_of_mirrors: list[SerfAgent] = []
         for node in self._nodes:
             write_layout(node.layout, {})
             node.gossip_port = _GOSSIP_PORT
             node.options = ("--engine", engine)
             if engine == "serf":
                 node.options += ("--serf-rpc-addr", f"{node.host}:7373")
-                self._own_agents.append(SerfAgent(node.name, node.host, _GOSSIP_PORT, watched=False))
+                self._agents_of_mirrors.append(SerfAgent(node.name, node.host, _GOSSIP_PORT, watched=False))
 
-        self._further_agents = [
+        self._agents_without_mirror = [
             SerfAgent(f"other-{number}", f"127.0.10.{number}", _GOSSIP_PORT, watched=False)
             for number in range(1, further_agents + 1)
         ]
@@ -76,7 +77,7 @@ class RealCluster:
 
     def __enter__(self) -> "RealCluster":
         first = self._nodes[0]
-        for agent in self._own_agents:
+        for agent in self._agents_of_mirrors:
             self._clean_up.enter_context(agent)
         for node in self._nodes:
             self._clean_up.callback(node.stop)
@@ -84,7 +85,7 @@ class RealCluster:
         for node in self._nodes:
             wait_for(f"{node.name} is ready", node.is_ready)
 
-        for agent in self._further_agents:
+        for agent in self._agents_without_mirror:
             self._clean_up.enter_context(agent)
             agent.ask("join", f"{first.host}:{_GOSSIP_PORT}")
         for node in self._nodes:
@@ -116,8 +117,8 @@ class RealCluster:
         time.sleep(5)  # wait until the nodes have joined and compared their directories
         # For each program, the process ids on each node.
         programs: dict[str, list[tuple[int, ...]]] = {"mirror": [node.processes() for node in self._nodes]}
-        if self._own_agents:
-            programs["agent"] = [(agent.pid,) for agent in self._own_agents]
+        if self._agents_of_mirrors:
+            programs["agent"] = [(agent.pid,) for agent in self._agents_of_mirrors]
 
         cpu_before_s = {pids: own_cpu_seconds(*pids) for instances in programs.values() for pids in instances}
         time.sleep(seconds)
@@ -148,13 +149,13 @@ class RealCluster:
         began_at = time.monotonic()
         for pid in victim.processes():
             os.kill(pid, signal.SIGKILL)
-        if self._own_agents:
-            self._own_agents[1].kill()
+        if self._agents_of_mirrors:
+            self._agents_of_mirrors[1].kill()
         _wait_until_gone(victim, observer=observer)
         return f"crash     known    {time.monotonic() - began_at:.2f} s"
 
     def _sees_all_members(self, node: LoopbackNode) -> bool:
-        names = {member.name for member in self._nodes} | {agent.name for agent in self._further_agents}
+        names = {member.name for member in self._nodes} | {agent.name for agent in self._agents_without_mirror}
         return names <= node.nodes_alive()
 
 
@@ -171,11 +172,11 @@ class EventRecorder:
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
-        #: By the event, such as `left n7`. That of a broadcast is its topic.
+        #: The times by the event's name, such as `left n7`. A broadcast is named by its topic.
         self.heard_at: dict[str, float] = {}
 
     def joined(self, member: Member) -> None:
-        """Ignored."""
+        pass
 
     def updated(self, member: Member) -> None:
         if member.state is MemberState.SUSPECT:
@@ -203,22 +204,24 @@ class SimulatedCluster:
     def __init__(self, size: int, settings: Settings) -> None:
         self._simulation = Simulation(seed=1)
         self._nodes = [self._simulation.node(f"n{number}", settings=settings) for number in range(size)]
-        #: Those of the nodes that still run, by name.
+        #: The recorder of each node that still runs, by the node's name.
         self._recorders = {node.name: EventRecorder(self._simulation) for node in self._nodes}
         for node in self._nodes:
             node.start(self._recorders[node.name])
         acquaint(self._nodes)
-        self._simulation.run(10)
+        self._simulation.run(10)  # the measurements begin in a cluster at rest
 
     def measure_changes(self) -> str:
+        """Let one node after another broadcast, and return the median times until the others have heard of it."""
         times_of_changes_s = []
         for number in range(_SIMULATED_CHANGES):
             topic = f"change {number}"
             began_at = self._simulation.now
-            self._nodes[number % len(self._nodes)].broadcast(topic, bytes(_CHANGE_BYTES))
+            self._nodes[number % len(self._nodes)].broadcast(topic, bytes(_BROADCAST_BYTES))
             self._simulation.run(3)
             times_of_changes_s.append(self._times_until_known_s(topic, since=began_at))
 
+        # Each change has three times: for half, 99 % and all of the nodes. Take the median of each kind.
         medians_s = [statistics.median(column) for column in zip(*times_of_changes_s, strict=True)]
         return "change    known    " + _format_times(medians_s)
 
@@ -251,7 +254,8 @@ class SimulatedCluster:
         recorders = self._recorders.values()
         times_s = sorted(recorder.heard_at[event] - since for recorder in recorders if event in recorder.heard_at)
 
-        # Gossip can miss a node. One missing node is allowed, for the sender of a broadcast.
+        # Gossip can miss a node, whose time is then infinite. The sender of a broadcast does not hear it, so one node
+        # without a time does not count as missed.
         missed_nodes = len(recorders) - 1 - len(times_s)
         times_s += [inf] * missed_nodes
         return times_s[len(times_s) // 2], times_s[int(len(times_s) * 0.99) - 1], times_s[-1]
@@ -262,7 +266,7 @@ def _format_times(times_s: Sequence[float]) -> str:
     return f"{half_s:.2f} s 50 %, {most_s:.2f} s 99 %, {all_s:.2f} s all"
 
 
-def _print_simulated_figures(engine: str, settings: Settings, size: int) -> None:
+def _measure_simulated_cluster(engine: str, settings: Settings, size: int) -> None:
     print(f"--engine {engine}, {size} nodes, simulated:", flush=True)
     cluster = SimulatedCluster(size, settings)
     print(cluster.measure_changes(), flush=True)
@@ -270,7 +274,7 @@ def _print_simulated_figures(engine: str, settings: Settings, size: int) -> None
     print(*cluster.measure_crash(), sep="\n", flush=True)
 
 
-def _print_real_figures(engine: str, options: argparse.Namespace) -> None:
+def _measure_real_cluster(engine: str, options: argparse.Namespace) -> None:
     print(f"--engine {engine}, 3 nodes and {options.agents} further agents:", flush=True)
     with (
         tempfile.TemporaryDirectory(prefix="rykte-bench-") as directory,
@@ -285,17 +289,17 @@ def _print_real_figures(engine: str, options: argparse.Namespace) -> None:
 def main() -> None:
     """Run the benchmark and print the figures."""
     parser = argparse.ArgumentParser(prog="python -m bench.gossip.engines", description=__doc__.partition("\n")[0])
-    parser.add_argument("--seconds", type=int, default=60)
-    parser.add_argument("--changes", type=int, default=20)
-    parser.add_argument("--agents", type=int, default=0)
+    parser.add_argument("--seconds", type=int, default=60, help="how long the idle nodes are measured")
+    parser.add_argument("--changes", type=int, default=20, help="number of new images")
+    parser.add_argument("--agents", type=int, default=0, help="number of Serf agents without a mirror")
     parser.add_argument("--simulated", type=int, default=500, help="nodes of the simulated cluster; 0 for none")
     options = parser.parse_args()
 
     if options.simulated:
-        _print_simulated_figures("swim", LAN, size=options.simulated)
-        _print_simulated_figures("serf", _SERF_SETTINGS, size=options.simulated)
-    _print_real_figures("swim", options)
-    _print_real_figures("serf", options)
+        _measure_simulated_cluster("swim", LAN, size=options.simulated)
+        _measure_simulated_cluster("serf", _SERF_SETTINGS, size=options.simulated)
+    _measure_real_cluster("swim", options)
+    _measure_real_cluster("serf", options)
 
 
 if __name__ == "__main__":

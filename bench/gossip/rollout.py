@@ -9,8 +9,9 @@ within 6 s, and then the tag. If the tag has *moved*, the node also announces a 
 tag no longer has its old digest there.
 
 The real gossip protocol is too slow to simulate for so many nodes. So a broadcast reaches a tenth of the nodes every
-20 ms, which is about as fast as `bench.gossip.cluster` measures, and none is lost. There is no anti-entropy. The bytes
-are those of the deltas' payloads, each counted once; the gossip delivers each of them to a node about 16 times.
+20 ms, which is about as fast as `bench.gossip.cluster` measures, and none is lost. So the nodes need not compare their
+knowledge by HTTP, as real ones do. The bytes are those of the deltas' payloads, each counted once; the gossip delivers
+each of them to a node about 16 times.
 
 Usage: python -m bench.gossip.rollout [--nodes N] [SECONDS ...]
 """
@@ -35,7 +36,7 @@ _ONE_PULL_S = 6.0
 _GROUPS = 10
 _GROUP_DELAY_S = 0.02
 #: The simulation runs this long after the rollout, for the deltas that nodes have delayed.
-_AFTERMATH_S = 10.0
+_EXTRA_TIME_S = 10.0
 
 
 def main() -> None:
@@ -54,13 +55,15 @@ def main() -> None:
 
 
 class _Node:
-    """`holder_counts` says for each key how many nodes have announced it. `tick_at` is the node's next wake-up."""
+    """A node's announcer, and what the node has heard from the others."""
 
     def __init__(self, number: int, holder_counts: Counter[int], rng: random.Random) -> None:
-        own = OwnFilter(origin_of(f"n{number}"), first_epoch=1)
-        self.announcer = Announcer(own, rng, now=0.0)
-        self.holder_counts = holder_counts  # shared with the other nodes of its group
-        self.tick_at = inf
+        own_filter = OwnFilter(origin_of(f"n{number}"), first_epoch=1)
+        self.announcer = Announcer(own_filter, rng, now=0.0)
+        #: For each key, how many nodes have announced it. A group hears the same, so its nodes share one counter.
+        self.holder_counts = holder_counts
+        #: When the announcer is next asked for the deltas that are due.
+        self.wake_at = inf
 
 
 class _Rollout:
@@ -68,8 +71,8 @@ class _Rollout:
 
     def __init__(self, size: int) -> None:
         self._rng = random.Random(1)
-        self._holder_counts: list[Counter[int]] = [Counter() for _ in range(_GROUPS)]
-        self._nodes = [_Node(number, self._holder_counts[number % _GROUPS], self._rng) for number in range(size)]
+        self._counts_of_groups: list[Counter[int]] = [Counter() for _ in range(_GROUPS)]
+        self._nodes = [_Node(number, self._counts_of_groups[number % _GROUPS], self._rng) for number in range(size)]
         self._deltas: list[Delta] = []
 
         self._now = 0.0
@@ -95,7 +98,8 @@ class _Rollout:
             else:
                 self._schedule(ends_at, partial(self._add_key, node, tag))
 
-        while self._events and self._events[0][0] <= duration_s + _AFTERMATH_S:
+        # Run the events in the order of their times. An action may schedule further events.
+        while self._events and self._events[0][0] <= duration_s + _EXTRA_TIME_S:
             self._now, _, action = heapq.heappop(self._events)
             action()
         return self._deltas
@@ -105,25 +109,25 @@ class _Rollout:
 
     def _add_key(self, node: _Node, key: int) -> None:
         node.announcer.add_key(key, node.holder_counts[key], len(self._nodes), self._now)
-        self._schedule_next_tick(node)
+        self._schedule_wake_up(node)
 
     def _add_tombstone(self, node: _Node, key: int) -> None:
         node.announcer.add_tombstone(tombstone_of(key), len(self._nodes), self._now)
-        self._schedule_next_tick(node)
+        self._schedule_wake_up(node)
 
-    def _schedule_next_tick(self, node: _Node) -> None:
+    def _schedule_wake_up(self, node: _Node) -> None:
         deadline = node.announcer.next_deadline()
-        if deadline < node.tick_at:
-            node.tick_at = deadline
-            self._schedule(deadline, partial(self._tick, node))
+        if deadline < node.wake_at:
+            node.wake_at = deadline
+            self._schedule(deadline, partial(self._broadcast_due_deltas, node))
 
-    def _tick(self, node: _Node) -> None:
-        node.tick_at = inf
+    def _broadcast_due_deltas(self, node: _Node) -> None:
+        node.wake_at = inf
         count_holders = node.holder_counts.__getitem__
         for delta in node.announcer.take_due(len(self._nodes), count_holders, self._now):
             if not delta.is_refresh:
                 self._broadcast(delta)
-        self._schedule_next_tick(node)
+        self._schedule_wake_up(node)
 
     def _broadcast(self, delta: Delta) -> None:
         self._deltas.append(delta)
@@ -132,7 +136,7 @@ class _Rollout:
             self._schedule(self._now + turn * _GROUP_DELAY_S, partial(self._deliver, delta, group))
 
     def _deliver(self, delta: Delta, group: int) -> None:
-        self._holder_counts[group].update(delta.keys)
+        self._counts_of_groups[group].update(delta.keys)
         for node in self._nodes[group::_GROUPS]:
             node.announcer.record_received_delta(delta, self._now)
 

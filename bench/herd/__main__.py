@@ -1,4 +1,9 @@
-"""The command: starts a lab for each case, and prints the table that the package's docstring explains."""
+"""The command that measures *herds*: nodes that pull the same new image at once, and share one download.
+
+Each *case* of `cases.py` gets a *lab* of its own, which is a registry and some nodes with real containerds. A case
+prints several rows: `alone` is a single node without a mirror, and `herd` is all nodes with their mirrors. Options add
+more rows to compare with. The package's docstring explains the columns.
+"""
 
 import argparse
 from collections.abc import Sequence
@@ -15,8 +20,9 @@ from lab.nodes.rykte import PYTHON
 
 #: Each of these rows is measured only if the option of its name is given.
 _OPTIONAL_ROWS = {"without": "without mirrors", "ideal": "with an uplink for each node", "off": "with --no-herd"}
-#: Many cases have the same row `alone`, which is measured only once. This has the `repr` of those single-node cases.
-_measured_alone: set[str] = set()
+#: Many cases have the same row `alone`, which is measured only once. A `Case` has lists and can't be in a set, so this
+#: set has the `repr` of each single-node case that was measured.
+_cases_measured_alone: set[str] = set()
 
 
 def main() -> None:
@@ -55,7 +61,7 @@ def _parse_options() -> argparse.Namespace:
 
 def _run_case(name: str, case: Case, releases: Sequence[Release], *, rounds: int, optional_rows: Sequence[str]) -> int:
     """Run one case in a lab of its own, and print its rows. Return the number of failures."""
-    # With chunks, even a single node makes the registry send a layer several times.
+    # If containerd downloads a layer in parallel chunks, even a single node makes the registry send it several times.
     max_copies = inf if any(release.in_chunks for release in releases) else case.max_copies
 
     node_names = [f"n{number}" for number in range(1, case.nodes + 1)]
@@ -65,34 +71,44 @@ def _run_case(name: str, case: Case, releases: Sequence[Release], *, rounds: int
                 node.containerd.discard_layers()
         lab.heal()
         lab.without_mirrors()
-        rows = _CaseRows(lab, name, rounds)
+        runner = _CaseRunner(lab, name, rounds)
 
-        alone = Case(1, case.images, case.base, uplink=case.uplink, links=case.links, queue_ms=case.queue_ms)
-        if repr(alone) not in _measured_alone:
-            _measured_alone.add(repr(alone))
-            rows.measure("alone", alone)
+        # The rows without mirrors come first.
+        alone = Case(
+            nodes=1,
+            images=case.images,
+            base_layers_mb=case.base_layers_mb,
+            registry_mbit=case.registry_mbit,
+            node_mbit=case.node_mbit,
+            queue_ms=case.queue_ms,
+        )
+        if repr(alone) not in _cases_measured_alone:
+            _cases_measured_alone.add(repr(alone))
+            runner.measure_and_print("alone", alone)
         if "without" in optional_rows:
-            rows.measure("without", case)
+            runner.measure_and_print("without", case)
         if "ideal" in optional_rows:
-            rows.measure("ideal", replace(case, uplink=0, links=case.links or case.uplink))
+            runner.measure_and_print(
+                "ideal", replace(case, registry_mbit=0, node_mbit=case.node_mbit or case.registry_mbit)
+            )
 
         _stop_and_configure_mirrors(lab, case)
-        rows.measure("herd", case, with_mirrors=True, max_copies=max_copies)
+        runner.measure_and_print("herd", case, with_mirrors=True, max_copies=max_copies)
 
         if "off" in optional_rows:
             _stop_and_configure_mirrors(lab, case, "--no-herd")
-            rows.measure("off", case, with_mirrors=True)
-    return rows.failures
+            runner.measure_and_print("off", case, with_mirrors=True)
+    return runner.failures
 
 
 def _stop_and_configure_mirrors(lab: Lab, case: Case, *more_options: str) -> None:
     for node in lab.nodes.values():
         node.rykte.stop()
-        node.rykte.options = (*case.options, *more_options)
+        node.rykte.options = (*case.mirror_options, *more_options)
         node.rykte.launcher = (str(PYTHON), "-P", tiny_cells.__file__) if case.has_cells else ()
 
 
-class _CaseRows:
+class _CaseRunner:
     """Measures and prints the rows of one case, and counts their failures."""
 
     def __init__(self, lab: Lab, case_name: str, rounds: int) -> None:
@@ -101,7 +117,9 @@ class _CaseRows:
         self._rounds = rounds
         self.failures = 0
 
-    def measure(self, row_name: str, case: Case, *, with_mirrors: bool = False, max_copies: float = inf) -> None:
+    def measure_and_print(
+        self, row_name: str, case: Case, *, with_mirrors: bool = False, max_copies: float = inf
+    ) -> None:
         """Print one row for each round."""
         for _ in range(self._rounds):
             result = self._measure_round(case, with_mirrors=with_mirrors)
@@ -123,7 +141,7 @@ class _CaseRows:
         if with_mirrors:
             self._lab.start_mirrors()
             if case.has_earlier_pull:
-                measure_pulls(self._lab, Case(1, case.images, uplink=case.uplink))
+                measure_pulls(self._lab, Case(nodes=1, images=case.images, registry_mbit=case.registry_mbit))
 
         return measure_pulls(self._lab, case)
 

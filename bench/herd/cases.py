@@ -1,5 +1,8 @@
 """The cases of `bench.herd`: which nodes pull which images, over which links, and what goes wrong meanwhile.
 
+A *herd* is a group of nodes that pull the same new image at the same time, and share one download from the registry.
+By default, a case passes if the registry sends at most 1.1 *copies* of its images, and all measured pulls succeed.
+
 The *root* is the node that downloads an image from the registry for all others, and its *children* get the image from
 it. A large cluster is divided into *cells*, and a *gate* is the node that brings a layer into its cell.
 """
@@ -19,7 +22,7 @@ PULL_TIMEOUT_S = 900.0
 #: `Case.fault` happens this long after the start, when about a third of the usual image has arrived.
 FAULT_AT_S = 4
 
-#: The sizes of the layers of two images, in MB.
+#: The sizes of the layers of two images, in MB. The usual one has 300 MB, and takes 12 s from the default registry.
 _USUAL_IMAGE = [25.0] * 12
 _SMALL_IMAGE = [5 / 3] * 3
 
@@ -59,16 +62,16 @@ class Case:
     #: For each image the sizes of its layers in MB.
     images: Sequence[Sequence[float]]
     #: The sizes of base layers, which every second image has in addition.
-    base: Sequence[float] = ()
+    base_layers_mb: Sequence[float] = ()
     #: The images that the idle node has already, as indexes of `images`.
-    held: Sequence[int] = ()
+    held_by_idle_node: Sequence[int] = ()
 
     #: The speed of the registry's link in Mbit/s; 0 is unlimited.
-    uplink: int = 200
-    #: Whether the registry had no limit when the `held` images were pulled. The mirrors then overrate it.
-    was_unlimited: bool = False
+    registry_mbit: int = 200
+    #: Whether the registry had no limit when the idle node pulled its images. The mirrors then overrate it.
+    registry_was_unlimited: bool = False
     #: The speed of each node's link in Mbit/s; 0 is unlimited.
-    links: int = 0
+    node_mbit: int = 0
     #: How long packets wait at most if a node's link is full. A long queue also delays the acknowledgements for the
     #: other direction, so a node that receives at full speed sends more slowly.
     queue_ms: int = 10
@@ -86,7 +89,7 @@ class Case:
     #: Whether the first node pulls another image before, so that the usual speed of the registry is known.
     has_earlier_pull: bool = False
     #: Further options of the mirrors.
-    options: Sequence[str] = ()
+    mirror_options: Sequence[str] = ()
     #: Whether the mirrors are divided into tiny cells. `fault` then hits a gate in place of the root.
     has_cells: bool = False
 
@@ -105,8 +108,14 @@ class Case:
     def scaled(self, divisor: int) -> "Case":
         """Return this case with slower links, and with smaller layers except for the small image."""
         images = [sizes if sizes is _SMALL_IMAGE else [size / divisor for size in sizes] for sizes in self.images]
-        base = [size / divisor for size in self.base]
-        return replace(self, images=images, base=base, uplink=self.uplink // divisor, links=self.links // divisor)
+        base = [size / divisor for size in self.base_layers_mb]
+        return replace(
+            self,
+            images=images,
+            base_layers_mb=base,
+            registry_mbit=self.registry_mbit // divisor,
+            node_mbit=self.node_mbit // divisor,
+        )
 
 
 # Faults, for `Case.fault`.
@@ -148,7 +157,7 @@ def _kill_idle_mirror(targets: FaultTargets) -> None:
 # Schedules, for `Case.start_s`.
 
 
-def _in_turn(node: int, _image: int) -> float:
+def _first_node_becomes_root(node: int, _image: int) -> float:
     """Start the first three nodes 50 ms apart, so that the first becomes the root, and the second its first child."""
     return min(node, 2) / 20
 
@@ -157,13 +166,13 @@ def _every_second_node_later(node: int, _image: int) -> float:
     return 5 if node % 2 else 0
 
 
-def _each_on_another_node(node: int, image: int) -> float:
+def _each_image_has_another_root(node: int, image: int) -> float:
     """Start the images 25 s apart, each first on a different node, and 20 s later on the others."""
     delay_s = 0 if node == image else 20
     return 25 * image + delay_s
 
 
-def _first_is_occupied(node: int, image: int) -> float:
+def _root_is_busy_with_other_image(node: int, image: int) -> float:
     """Let only the first node pull the first image. It is also the first to request the second image."""
     if image == 0:
         return 0 if node == 0 else inf
@@ -178,39 +187,65 @@ CASES = {
     "many-layers": Case(nodes=4, images=[[3] * 100]),
     "small": Case(nodes=4, images=[_SMALL_IMAGE]),
     "two-images": Case(nodes=4, images=[_USUAL_IMAGE] * 2),
-    "four-images": Case(nodes=4, images=[[5] * 6] * 4, base=[10] * 3),
-    "eight-images": Case(nodes=4, images=[[5] * 4] * 8, base=[10] * 3),
-    "three-long": Case(nodes=4, images=[[10] * 12, [5] * 12, [2] * 12], uplink=16, start_s=_each_on_another_node),
-    "small-held": Case(nodes=4, images=[_USUAL_IMAGE, _SMALL_IMAGE], held=[1], start_s=lambda _, image: 4 * image),
+    "four-images": Case(nodes=4, images=[[5] * 6] * 4, base_layers_mb=[10] * 3),
+    "eight-images": Case(nodes=4, images=[[5] * 4] * 8, base_layers_mb=[10] * 3),
+    "three-long": Case(
+        nodes=4, images=[[10] * 12, [5] * 12, [2] * 12], registry_mbit=16, start_s=_each_image_has_another_root
+    ),
+    "small-held": Case(
+        nodes=4, images=[_USUAL_IMAGE, _SMALL_IMAGE], held_by_idle_node=[1], start_s=lambda _, image: 4 * image
+    ),
     # Speeds of the registry and of the nodes.
-    "slow": Case(nodes=4, images=[_SMALL_IMAGE], uplink=10),
-    "slow-24": Case(nodes=4, images=[[8] * 3], uplink=10),
-    "long": Case(nodes=4, images=[_USUAL_IMAGE], uplink=8),
-    "links": Case(nodes=4, images=[_USUAL_IMAGE], uplink=0, links=1000),
-    "slow-links": Case(nodes=4, images=[_USUAL_IMAGE], uplink=0, links=200),
-    "long-queues": Case(nodes=4, images=[_USUAL_IMAGE], uplink=0, links=200, queue_ms=100),
-    "hit": Case(nodes=1, images=[_USUAL_IMAGE], held=[0], uplink=0, links=1000),
-    "one": Case(nodes=1, images=[_USUAL_IMAGE], uplink=1000),
-    "relay": Case(nodes=2, images=[_USUAL_IMAGE], uplink=1000),
+    "slow": Case(nodes=4, images=[_SMALL_IMAGE], registry_mbit=10),
+    "slow-24": Case(nodes=4, images=[[8] * 3], registry_mbit=10),
+    "long": Case(nodes=4, images=[_USUAL_IMAGE], registry_mbit=8),
+    "links": Case(nodes=4, images=[_USUAL_IMAGE], registry_mbit=0, node_mbit=1000),
+    "slow-links": Case(nodes=4, images=[_USUAL_IMAGE], registry_mbit=0, node_mbit=200),
+    "long-queues": Case(nodes=4, images=[_USUAL_IMAGE], registry_mbit=0, node_mbit=200, queue_ms=100),
+    "hit": Case(nodes=1, images=[_USUAL_IMAGE], held_by_idle_node=[0], registry_mbit=0, node_mbit=1000),
+    "one": Case(nodes=1, images=[_USUAL_IMAGE], registry_mbit=1000),
+    "relay": Case(nodes=2, images=[_USUAL_IMAGE], registry_mbit=1000),
     # Nodes that start late, or have some of the content already.
     "half-later": Case(nodes=4, images=[_USUAL_IMAGE], start_s=_every_second_node_later),
     "staggered": Case(nodes=4, images=[_USUAL_IMAGE], start_s=lambda node, _: 10 / 3 * node),
-    "seeded": Case(nodes=7, images=[_USUAL_IMAGE], held=[0], links=400),
-    "seeded-overrated": Case(nodes=7, images=[_USUAL_IMAGE], held=[0], links=400, was_unlimited=True, max_copies=1.5),
-    "seeded-small-layers": Case(nodes=7, images=[[3] * 20], held=[0], links=200),
+    "seeded": Case(nodes=7, images=[_USUAL_IMAGE], held_by_idle_node=[0], node_mbit=400),
+    "seeded-overrated": Case(
+        nodes=7,
+        images=[_USUAL_IMAGE],
+        held_by_idle_node=[0],
+        node_mbit=400,
+        registry_was_unlimited=True,
+        max_copies=1.5,
+    ),
+    "seeded-small-layers": Case(nodes=7, images=[[3] * 20], held_by_idle_node=[0], node_mbit=200),
     "discarded": Case(nodes=4, images=[_USUAL_IMAGE], start_s=_every_second_node_later, discards_layers=True),
-    "base-unpacked": Case(nodes=4, images=[_USUAL_IMAGE], start_s=_in_turn, unpacked_layers=6),
+    "base-unpacked": Case(nodes=4, images=[_USUAL_IMAGE], start_s=_first_node_becomes_root, unpacked_layers=6),
     "root-is-new": Case(
-        nodes=4, images=[[*_USUAL_IMAGE, 2, 2]], links=100, start_s=_in_turn, layers_on_others=12, ignores_root=True
+        nodes=4,
+        images=[[*_USUAL_IMAGE, 2, 2]],
+        node_mbit=100,
+        start_s=_first_node_becomes_root,
+        layers_on_others=12,
+        ignores_root=True,
     ),
     # Options of the mirrors, and roots that are occupied or that the registry refuses.
-    "strict": Case(nodes=4, images=[_USUAL_IMAGE], options=("--strict-registry", NAME)),
-    "root-occupied": Case(nodes=4, images=[[50] * 12, _SMALL_IMAGE], start_s=_first_is_occupied, ignores_root=True),
+    "strict": Case(nodes=4, images=[_USUAL_IMAGE], mirror_options=("--strict-registry", NAME)),
+    "root-occupied": Case(
+        nodes=4, images=[[50] * 12, _SMALL_IMAGE], start_s=_root_is_busy_with_other_image, ignores_root=True
+    ),
     "unauthorized": Case(
-        nodes=4, images=[_USUAL_IMAGE], start_s=_in_turn, refusal=Refusal(401, "/blobs/"), ignores_root=True
+        nodes=4,
+        images=[_USUAL_IMAGE],
+        start_s=_first_node_becomes_root,
+        refusal=Refusal(401, "/blobs/"),
+        ignores_root=True,
     ),
     "rate-limited": Case(
-        nodes=4, images=[_USUAL_IMAGE], start_s=_in_turn, refusal=Refusal(429, "/manifests/"), ignores_root=True
+        nodes=4,
+        images=[_USUAL_IMAGE],
+        start_s=_first_node_becomes_root,
+        refusal=Refusal(429, "/manifests/"),
+        ignores_root=True,
     ),
     # Faults in the middle of the download.
     "cancelled": Case(nodes=4, images=[_USUAL_IMAGE], fault=_cancel_root_pulls, ignores_root=True),
@@ -220,7 +255,7 @@ CASES = {
     "root-slow": Case(
         nodes=4,
         images=[_USUAL_IMAGE],
-        start_s=_in_turn,
+        start_s=_first_node_becomes_root,
         slow_link=SlowLink(node=0),
         has_earlier_pull=True,
         max_copies=1.3,
@@ -228,13 +263,15 @@ CASES = {
     "root-slows": Case(
         nodes=4,
         images=[_USUAL_IMAGE],
-        start_s=_in_turn,
+        start_s=_first_node_becomes_root,
         slow_link=SlowLink(node=0, from_s=4),
         has_earlier_pull=True,
         max_copies=1.3,
     ),
-    "child-slow": Case(nodes=4, images=[_USUAL_IMAGE], start_s=_in_turn, slow_link=SlowLink(node=1)),
-    "child-slows": Case(nodes=4, images=[[100] * 3], start_s=_in_turn, slow_link=SlowLink(node=1, from_s=4)),
+    "child-slow": Case(nodes=4, images=[_USUAL_IMAGE], start_s=_first_node_becomes_root, slow_link=SlowLink(node=1)),
+    "child-slows": Case(
+        nodes=4, images=[[100] * 3], start_s=_first_node_becomes_root, slow_link=SlowLink(node=1, from_s=4)
+    ),
     "mirror-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_root_mirror, max_copies=2.05),
     "mirror-restarted": Case(nodes=4, images=[_USUAL_IMAGE], fault=_restart_root_mirror, max_copies=1.3),
     "coordinator-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_idle_mirror),

@@ -1,4 +1,10 @@
-"""Lets the nodes of a running lab pull the images of one case, and measures them. `measure_pulls` has the steps."""
+"""Lets the nodes of a running lab pull the images of one case, and measures them. `measure_pulls` has the steps.
+
+Nodes that pull the same new image share one download. The *root* gets it from the registry, and passes it on to its
+*children*. If the cluster is divided into *cells*, a *gate* brings each layer into its cell. Many cases break the root
+or a gate in mid-download, and the mirrors' logs tell which node that is. The *idle node* pulls nothing during the
+measurement, but may hold an image from before.
+"""
 
 import os
 import time
@@ -34,12 +40,16 @@ _run_numbers = count()
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The figures of one row. The package's docstring explains them; `copies` is its column `uplink`."""
+    """The figures of one row."""
 
+    #: The bytes that the registry has sent, divided by the size of the images. Its column is `uplink`.
     copies: float
+    #: The time until the last node has the last blob, and until the last pull has ended.
     on_disk_s: float
     done_s: float
+    #: The longest pull of those that were planned later than the start.
     late_s: float
+    #: The longest time in which no node got a part of a layer.
     still_s: float
     mirrors_cpu_s: float
     containerds_cpu_s: float
@@ -60,10 +70,10 @@ def measure_pulls(lab: Lab, case: Case) -> Result:
     rollout = _Rollout(lab, case)
     rollout.give_nodes_their_content()
     rollout.limit_links()
-    earlier_requests = len(lab.upstream.requests())
+    earlier_request_count = len(lab.upstream.requests())
 
     with ExitStack() as conditions:
-        if case.uplink:
+        if case.registry_mbit:
             conditions.enter_context(lab.upstream.far_away(_REGISTRY_ROUND_TRIP_MS))
         if case.refusal:
             first_node = rollout.nodes[0].namespace
@@ -80,14 +90,16 @@ def measure_pulls(lab: Lab, case: Case) -> Result:
         mirrors_after_s, containerds_after_s = _cpu_s_of_mirrors_and_containerds(lab)
         idle_share = idle_meter.idle_share()
 
+    # A blob's file was last written when its download ended. Unpacking, which comes later, does not count for that.
     blobs = rollout.expected_blobs(measured_pulls)
     stored_at = [node.containerd.blob(digest).stat().st_mtime for node, digest in blobs if node.has_file(digest)]
     on_disk_s = max(stored_at, default=began_at) - began_at
     damaged_nodes = {node.name for node, digest in blobs if not _is_intact(node, digest, may_lack=case.discards_layers)}
 
+    # Pulls that are not measured may still run. End them first, so that their bytes are in the registry's log too.
     rollout.cancel_pulls_and_heal_lab()
     time.sleep(0.5)  # the registry logs a request when it has ended
-    registry_bytes = sum(request.sent_bytes for request in lab.upstream.requests()[earlier_requests:])
+    registry_bytes = sum(request.sent_bytes for request in lab.upstream.requests()[earlier_request_count:])
     rollout.remove_images()
 
     problems = [str(outcome) for outcome in outcomes.values() if not outcome.ok]
@@ -124,8 +136,8 @@ class _Rollout:
     def give_nodes_their_content(self) -> None:
         """Store the images and layers that some nodes have before the case begins."""
         case = self._case
-        for index in case.held:
-            self._give_idle_node(self._image_names[index])
+        for index in case.held_by_idle_node:
+            self._pull_on_idle_node(self._image_names[index])
 
         if case.unpacked_layers:
             unpack_and_discard(self._lab, self.nodes[0], Image(self._first_image.layers[: case.unpacked_layers]))
@@ -139,13 +151,13 @@ class _Rollout:
 
     def limit_links(self) -> None:
         case = self._case
-        if case.uplink:
-            self._lab.upstream.namespace.slow_down(case.uplink)
-        if case.links:
+        if case.registry_mbit:
+            self._lab.upstream.namespace.slow_down(case.registry_mbit)
+        if case.node_mbit:
             for node in self._lab.nodes.values():
-                node.namespace.slow_down(case.links, both_ways=True, queue_ms=case.queue_ms)
+                node.namespace.slow_down(case.node_mbit, both_ways=True, queue_ms=case.queue_ms)
         if case.slow_link and case.slow_link.from_s == 0:
-            self._slow_down(self.nodes[case.slow_link.node])
+            self._slow_to_tenth_of_registry(self.nodes[case.slow_link.node])
 
     def start_pulls_and_faults(self, began_at: float) -> list[_PlannedPull]:
         """Start each pull and each fault at its time after `began_at`. Return the pulls that are to be measured."""
@@ -155,13 +167,14 @@ class _Rollout:
             _sleep_until(began_at + pull.start_s)
             self.calls[pull.node][pull.image_name] = pull.node.start_pull(pull.image_name, PULL_TIMEOUT_S)
 
+        # The pulls of a node that the case breaks or slows down say nothing about the herd, so they may be left out.
         ignored_node = self.nodes[0] if case.ignores_root else None
 
         if case.slow_link:
             ignored_node = self.nodes[case.slow_link.node]
             if case.slow_link.from_s > 0:
                 _sleep_until(began_at + case.slow_link.from_s)
-                self._slow_down(ignored_node)
+                self._slow_to_tenth_of_registry(ignored_node)
 
         if case.fault:
             _sleep_until(began_at + FAULT_AT_S)
@@ -195,9 +208,9 @@ class _Rollout:
             for image_name in self._image_names:
                 node.remove(image_name)
 
-    def _give_idle_node(self, image_name: str) -> None:
-        if self._case.uplink and not self._case.was_unlimited:
-            self._lab.upstream.namespace.slow_down(self._case.uplink)
+    def _pull_on_idle_node(self, image_name: str) -> None:
+        if self._case.registry_mbit and not self._case.registry_was_unlimited:
+            self._lab.upstream.namespace.slow_down(self._case.registry_mbit)
         self._lab.nodes[IDLE_NODE].pull(image_name)
 
         first_mirror = self.nodes[0].rykte
@@ -219,8 +232,8 @@ class _Rollout:
                     pulls.append(_PlannedPull(node, image_name, start_s))
         return sorted(pulls, key=lambda pull: pull.start_s)
 
-    def _slow_down(self, node: Node) -> None:
-        node.namespace.slow_down(self._case.uplink // 10, both_ways=True)
+    def _slow_to_tenth_of_registry(self, node: Node) -> None:
+        node.namespace.slow_down(self._case.registry_mbit // 10, both_ways=True)
 
     def _find_root(self) -> Node:
         """Return the root of the first image. Without mirrors there is none, and the first node takes its place."""
@@ -245,12 +258,12 @@ class _Rollout:
 def _push_new_images(lab: Lab, case: Case) -> dict[str, Image]:
     """Push images that no node has seen before. Return them by name."""
     prefix = f"herd/{os.getpid()}-{next(_run_numbers)}"
-    base = Image.of(f"{prefix}-base", *(int(size * _MB) for size in case.base))
+    base = Image.of(f"{prefix}-base", *(int(size * _MB) for size in case.base_layers_mb))
     images = {}
     for index, sizes_mb in enumerate(case.images):
         repository = f"{prefix}-{index}"
         image = Image.of(repository, *(int(size * _MB) for size in sizes_mb))
-        if index % 2:
+        if index % 2:  # every second image has the base layers
             image = Image((*base.layers, *image.layers))
         lab.upstream.push(image, repository, "v1")
         images[f"{repository}:v1"] = image

@@ -1,12 +1,18 @@
 """Measures how much longer the pull of a new image takes because the mirror asks whether other nodes pull it too.
 
-Nodes that pull the same new image are a *herd*, and share one download. Before a mirror downloads an image, it asks the
-image's *coordinator*, one of the members, who else does. `--no-herd` turns that off.
+A pull is *cold* if no node has the image yet. Nodes that pull the same new image are a *herd*, and share one download.
+To find each other, their mirrors all ask one node, the image's *coordinator*, before they download. A node that pulls
+alone pays for that question and gains nothing. `--no-herd` turns the question off.
 
 Method: real containerds run in network namespaces. Two nodes pull images in turn, and one of them has the option
 `--no-herd`. After half of the pulls, they change roles. Each image is new, and has an index, a manifest, a config and
-three layers of 100 kB. The other nodes only run mirrors, and are the coordinators of most images. All figures are
-medians in ms. `index` to `layers` is the time until the mirror has responded to containerd (for layers: the slowest).
+three layers of 100 kB. Three more nodes only run mirrors, and are the coordinators of most images.
+
+All figures are medians in ms. The row `herd` is with the question, `off` is without, and `longer` is the difference
+within a pair of pulls. The column `pull` is the whole pull. The other columns say how long the mirror has needed to
+respond to containerd's request for that part of the image (for layers: the slowest).
+
+At the end, one node is cut off the network. The last line shows how long a pull waits for such a silent coordinator.
 
 Usage: python -m bench.overhead.cold [--pairs 60]; needs root and `make setup`.
 """
@@ -26,7 +32,11 @@ from lab.nodes.node import Node
 _LAYER_BYTES = 100_000
 _COLUMNS = ("pull", "index", "manifest", "config", "layers")
 #: After this time, a mirror has no open connection to a coordinator.
-_IDLE_S = 5.0
+_CONNECTIONS_CLOSED_AFTER_S = 5.0
+#: Only some images have the node that is cut off as their coordinator, so many pulls are needed to meet it.
+_PULLS_AFTER_CUT = 20
+#: The lines of one pull are among this many at the end of the mirror's log.
+_RECENT_LOG_LINES = 100
 _image_numbers = count()
 
 #: The times of one pull in ms, by column.
@@ -36,28 +46,27 @@ PullTimes = dict[str, float]
 def main() -> None:
     """Run the benchmark and print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pairs", type=int, default=60)
-    pairs = parser.parse_args().pairs
+    parser.add_argument("--pairs", type=int, default=60, help="how many images each of the two nodes pulls")
+    pair_count = parser.parse_args().pairs
 
     with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3", "n4", "n5")) as lab:
         lab.heal()
         first, second = lab.nodes["n1"], lab.nodes["n2"]
-        pairs_of_pulls = _time_pairs(lab, pairs // 2, with_herd=first, without_herd=second)
-        pairs_of_pulls += _time_pairs(lab, pairs // 2, with_herd=second, without_herd=first)
+        pairs_of_pulls = _time_pairs(lab, pair_count // 2, with_herd=first, without_herd=second)
+        pairs_of_pulls += _time_pairs(lab, pair_count // 2, with_herd=second, without_herd=first)
 
-        # The node that is cut off is the coordinator of some of the next images, and never responds.
-        time.sleep(_IDLE_S)
-        lab.nodes["n5"].namespace.cut()
-        after_cut_ms = sorted(_time_pull(lab, second)["pull"] for _ in range(20))
+        after_cut_ms = _time_pulls_with_silent_coordinator(lab, puller=second)  # `second` now has no `--no-herd`
 
     print(f"{'':10}" + "".join(f"{column:>10}" for column in _COLUMNS))
     _print_medians("herd", [herd for herd, _ in pairs_of_pulls])
     _print_medians("off", [off for _, off in pairs_of_pulls])
     _print_medians("longer", [_difference(herd, off) for herd, off in pairs_of_pulls])
-    print("the longest of 20 pulls after a coordinator's network was cut:", *(f"{ms:.0f}" for ms in after_cut_ms[-3:]))
+
+    three_longest = [f"{ms:.0f}" for ms in sorted(after_cut_ms)[-3:]]
+    print(f"the longest of {_PULLS_AFTER_CUT} pulls after a coordinator's network was cut:", *three_longest)
 
 
-def _time_pairs(lab: Lab, count: int, *, with_herd: Node, without_herd: Node) -> list[tuple[PullTimes, PullTimes]]:
+def _time_pairs(lab: Lab, pair_count: int, *, with_herd: Node, without_herd: Node) -> list[tuple[PullTimes, PullTimes]]:
     """Restart the two mirrors in these roles. Return the times of pairs of pulls, with and without herds."""
     nodes = [with_herd, without_herd]
     with_herd.rykte.options = ()
@@ -69,13 +78,20 @@ def _time_pairs(lab: Lab, count: int, *, with_herd: Node, without_herd: Node) ->
         _time_pull(lab, node)  # the first requests of a mirror take longer
 
     pairs = []
-    for _ in range(count):
-        random.shuffle(nodes)
+    for _ in range(pair_count):
+        random.shuffle(nodes)  # neither role may always be the first
         times = {}
         for node in nodes:
             times[node] = _time_pull(lab, node)
         pairs.append((times[with_herd], times[without_herd]))
     return pairs
+
+
+def _time_pulls_with_silent_coordinator(lab: Lab, puller: Node) -> list[float]:
+    """Cut off a node, which stays the coordinator of some new images. Return the ms of each of the next pulls."""
+    time.sleep(_CONNECTIONS_CLOSED_AFTER_S)
+    lab.nodes["n5"].namespace.cut()
+    return [_time_pull(lab, puller)["pull"] for _ in range(_PULLS_AFTER_CUT)]
 
 
 def _time_pull(lab: Lab, node: Node) -> PullTimes:
@@ -96,10 +112,11 @@ def _response_times_from_log(node: Node, repository: str, image: TestImage) -> P
     """Return how long the mirror has needed for the slowest request by digest of each column, or 0 without any."""
     columns = {str(image.digest): "index", str(image.manifest.digest): "manifest", str(image.config.digest): "config"}
     times = dict.fromkeys(_COLUMNS, 0.0)
-    for line in node.rykte.process.tail(100).splitlines():
+    for line in node.rykte.process.tail(_RECENT_LOG_LINES).splitlines():
         if repository not in line:
             continue
 
+        # The mirror logs each request as JSON. If the request names a digest, its `key` ends with `@` and that digest.
         record = json.loads(line)
         if record["event"] == "request" and "@" in record["key"]:
             digest = record["key"].partition("@")[2]

@@ -4,15 +4,17 @@ Each simulated member is a `Puppet`, with a loopback address of its own. One `Cr
 the node the same traffic as an idle cluster of that size would:
 
 - one *probe* per second, which is a ping that checks whether the node is alive;
-- each *delta*, as often as memberlist sends a broadcast to a member. A delta announces the keys of a member's new
-  image. Later copies of deltas, and signs of life, are *piggybacked*: they ride on packets that are sent anyway;
+- *deltas*. A delta is a broadcast that announces a member's new image by its *keys*, one number for each piece of
+  content. Gossip delivers each broadcast several times. The first copies are *urgent*, and get packets of their own.
+  The later copies are *piggybacked*: they ride on packets that are sent anyway;
+- *signs of life*, which a member broadcasts if it has had nothing to announce for long. All copies are piggybacked;
 - *push/pulls*, in which two members exchange their complete tables of members by TCP;
 - *comparisons* of directories by HTTP. A directory has each member's Bloom *filter*, which contains that member's keys.
 
 The node's own probes, push/pulls and comparisons get responses. If the node has a key file, the members use it too.
 
-The numbers come from the simulator. With 500 nodes and a new image somewhere every 1.2 s, a node gets 5.8 packets per
-second with 17 to 19 messages. Two of the packets are a probe and its response.
+The rates come from a simulation of the real gossip. With 500 nodes and a new image somewhere every 1.2 s, a
+node gets 5.8 packets per second with 17 to 19 messages. Two of the packets are a probe and its response.
 """
 
 import math
@@ -74,24 +76,25 @@ _IP_PKTINFO = 8  # chooses the source address of a datagram; Python names it onl
 
 
 class Puppet:
-    """A simulated member: an address, the numbers of its images, their filter, and a row in the member table."""
+    """A simulated member: an address, the numbers of its images, their filter, and an entry in the member table."""
 
     def __init__(
-        self, number: int, images: list[int], keys: bloom.Bloom, *, gossip_port: int, registry_port: int
+        self, number: int, images: list[int], key_filter: bloom.Bloom, *, gossip_port: int, registry_port: int
     ) -> None:
         now = int(time.time())
         start_id = f"{number:06x}"  # a real mirror gets a new one at each start
-        self.node = f"puppet-{number:05}.region-1.compute.example"  # as long as the names of a cloud's nodes
-        self.name = f"{self.node}-{start_id}"
+        self.node_name = f"puppet-{number:05}.region-1.compute.example"  # as long as the names of a cloud's nodes
+        self.name = f"{self.node_name}-{start_id}"
         self.host = f"127.77.{number // 256}.{number % 256}"
 
         self.images = images
         self.filter = OwnFilter(origin_of(self.name), now)
-        self.filter.filter = keys
+        self.filter.filter = key_filter
         self.filter.revision = len(images) * _KEYS_PER_IMAGE
 
+        # What a real mirror tells the others about itself; see `app/peers/tags.py`.
         tags = {
-            "node": self.node,
+            "node": self.node_name,
             "v": PROTOCOL_VERSION,
             "http": str(registry_port),
             "start": start_id,
@@ -99,7 +102,9 @@ class Puppet:
             "herd": str(now),
             "zone": f"zone-{number % 3}",
         }
-        self.row = NodeEntry(self.name, socket.inet_aton(self.host), gossip_port, encode_tags(tags), 1, WireState.ALIVE)
+        self.table_entry = NodeEntry(
+            self.name, socket.inet_aton(self.host), gossip_port, encode_tags(tags), 1, WireState.ALIVE
+        )
 
 
 def _make_puppets(
@@ -119,10 +124,10 @@ def _make_puppets(
         random_images = rng.sample(range(common_images, CLUSTER_IMAGES), images_each - common_images)
         images = [*range(common_images), *random_images]
 
-        keys = bloom.Bloom(log2_of_bits)
+        key_filter = bloom.Bloom(log2_of_bits)
         union_of_bits = reduce(or_, (bits_of_image[image] for image in images))
-        keys.bits[:] = union_of_bits.to_bytes(len(keys.bits))
-        yield Puppet(number, images, keys, gossip_port=gossip_port, registry_port=registry_port)
+        key_filter.bits[:] = union_of_bits.to_bytes(len(key_filter.bits))
+        yield Puppet(number, images, key_filter, gossip_port=gossip_port, registry_port=registry_port)
 
 
 def _bind_loopback(kind: int, port: int) -> socket.socket:
@@ -143,12 +148,12 @@ class Crowd:
     def __init__(self, size: int, node: LoopbackNode, *, new_image_interval_s: float, images_each: int = 12) -> None:
         self._rng = random.Random(1)
 
-        # The real node. Its row and the version of its filter are known once it has sent them.
+        # The real node. Its table entry and the version of its filter are known once it has sent them.
         self._node_address = (node.host, node.gossip_port)
         self._node_as_member = Member(
             node.name, node.host, node.gossip_port, MemberState.ALIVE, {"http": str(node.registry_port)}
         )
-        self._node_row: NodeEntry | None = None
+        self._node_entry: NodeEntry | None = None
         self._node_filter_version: dict[Origin, Version] = {}
         self._http_keys = read_http_keys(node.key_file) if node.key_file else ()
         self._security = Security(Keyring(read_gossip_keys(node.key_file))) if node.key_file else PLAIN
@@ -165,8 +170,8 @@ class Crowd:
         self._by_name = {puppet.name: puppet for puppet in self.puppets}
         self._by_host = {puppet.host: puppet for puppet in self.puppets}
         self._by_origin = {puppet.filter.origin: puppet for puppet in self.puppets}
-        self.peers = Peers(self.puppets[0].node, Access(self._http_keys, time.time), demands_proof=False)
-        #: Makes the responses to other requests than those of the directory, by their path. Gets the request's body.
+        self.peers = Peers(self.puppets[0].node_name, Access(self._http_keys, time.time), demands_proof=False)
+        #: A benchmark can add HTTP paths here. A handler gets the puppet and the request's body, and returns a body.
         self.handlers: dict[str, Callable[[Puppet, bytes], bytes]] = {}
 
         # How much traffic a cluster of this size has. The urgent copies of a delta get packets of their own.
@@ -183,7 +188,7 @@ class Crowd:
         self.sent_messages = 0
         self._ping_numbers = count(1)
         self._lamport_time = 1  # Serf's clock for broadcasts
-        self._to_piggyback: deque[bytes] = deque()
+        self._piggyback_queue: deque[bytes] = deque()
         self._greenlets = Group()
         self._servers: list[StreamServer] = []
 
@@ -204,11 +209,11 @@ class Crowd:
 
     def start_traffic(self) -> None:
         """Start to send the node probes, deltas, push/pulls and comparisons."""
-        self._greenlets.spawn(self._repeat, self._probe, LAN.probe_interval_s)
-        self._greenlets.spawn(self._repeat, self._announce_new_image, self._new_image_interval_s)
-        self._greenlets.spawn(self._repeat, self._send_sign_of_life, self._sign_of_life_interval_s)
-        self._greenlets.spawn(self._repeat, self._push_pull, self._push_pull_interval_s)
-        self._greenlets.spawn(self._repeat, self._compare_directories, _COMPARE_INTERVAL_S)
+        self._greenlets.spawn(self._repeat_with_jitter, self._send_probe, LAN.probe_interval_s)
+        self._greenlets.spawn(self._repeat_with_jitter, self._announce_new_image, self._new_image_interval_s)
+        self._greenlets.spawn(self._repeat_with_jitter, self._send_sign_of_life, self._sign_of_life_interval_s)
+        self._greenlets.spawn(self._repeat_with_jitter, self._send_push_pull, self._push_pull_interval_s)
+        self._greenlets.spawn(self._repeat_with_jitter, self._compare_directories, _COMPARE_INTERVAL_S)
 
     def stop(self) -> None:
         self._greenlets.kill()
@@ -217,7 +222,7 @@ class Crowd:
         self._udp.close()
         self.peers.close()
 
-    def _repeat(self, action: Callable[[], None], mean_interval_s: float) -> None:
+    def _repeat_with_jitter(self, action: Callable[[], None], mean_interval_s: float) -> None:
         while True:
             gevent.sleep(self._rng.uniform(0.5, 1.5) * mean_interval_s)
             action()
@@ -232,19 +237,19 @@ class Crowd:
                 if isinstance(message, Ping):
                     self._send_packet(self._by_name[message.node], codec.encode(Ack(message.seq_no)))
 
-    def _probe(self) -> None:
-        if self._node_row is not None:
+    def _send_probe(self) -> None:
+        if self._node_entry is not None:
             puppet = self._rng.choice(self.puppets)
             addr = socket.inet_aton(puppet.host)
             sequence_number = next(self._ping_numbers) & 0xFFFFFFFF
-            ping = Ping(sequence_number, self._node_row.name, addr, self._gossip_port, puppet.name)
+            ping = Ping(sequence_number, self._node_entry.name, addr, self._gossip_port, puppet.name)
             self._send_packet(puppet, codec.encode(ping))
 
     def _send_packet(self, puppet: Puppet, message: bytes) -> None:
         """Send a message to the node, with some of the messages that can be piggybacked."""
         messages = [message]
-        for _ in range(min(len(self._to_piggyback), _MAX_PIGGYBACKED)):
-            messages.append(self._to_piggyback.popleft())
+        for _ in range(min(len(self._piggyback_queue), _MAX_PIGGYBACKED)):
+            messages.append(self._piggyback_queue.popleft())
 
         # A `struct in_pktinfo` of ip(7): any interface, the puppet's address as the source, and an unused field.
         packet_info = bytes(4) + socket.inet_aton(puppet.host) + bytes(4)
@@ -272,27 +277,27 @@ class Crowd:
 
         # A sign of life is not urgent, so all its copies are piggybacked.
         if delta.topic == REFRESH_TOPIC:
-            self._to_piggyback.extend([data] * self._copies_per_delta)
+            self._piggyback_queue.extend([data] * self._copies_per_delta)
             return
 
-        self._to_piggyback.extend([data] * (self._copies_per_delta - self._urgent_copies))
+        self._piggyback_queue.extend([data] * (self._copies_per_delta - self._urgent_copies))
         for puppet in self._rng.choices(self.puppets, k=self._urgent_copies):
             if self._rng.random() < _PIGGYBACKED_SHARE:
-                self._to_piggyback.appendleft(data)
+                self._piggyback_queue.appendleft(data)
                 continue
             delayed_copy = Greenlet(self._send_packet, puppet, data)
             self._greenlets.add(delayed_copy)
             delayed_copy.start_later(self._rng.uniform(0.0, _COPIES_ARRIVE_WITHIN_S))
 
     def _encode_member_table(self) -> bytes:
-        rows = [puppet.row for puppet in self.puppets]
-        if self._node_row is not None:
-            rows.append(self._node_row)
-        serf = SerfState(1, {row.name: 1 for row in rows}, event_ltime=self._lamport_time, query_ltime=1)
+        entries = [puppet.table_entry for puppet in self.puppets]
+        if self._node_entry is not None:
+            entries.append(self._node_entry)
+        serf = SerfState(1, {entry.name: 1 for entry in entries}, event_ltime=self._lamport_time, query_ltime=1)
         is_join = False
-        return self._security.wrap_stream(encode_stream(PushPull(is_join, tuple(rows), encode_serf(serf))))
+        return self._security.wrap_stream(encode_stream(PushPull(is_join, tuple(entries), encode_serf(serf))))
 
-    def _push_pull(self) -> None:
+    def _send_push_pull(self) -> None:
         with socket.create_connection(self._node_address, timeout=10) as stream:
             stream.sendall(self._encode_member_table())
             self._read_member_table(stream)
@@ -303,7 +308,7 @@ class Crowd:
             stream.sendall(self._encode_member_table())
 
     def _read_member_table(self, stream: socket.socket) -> None:
-        """Read the node's half of a push/pull, and remember the node's own row."""
+        """Read the node's half of a push/pull, and remember the node's own entry."""
         decoder = StreamDecoder(security=self._security)
         message = None
         while message is None and (data := stream.recv(65536)):
@@ -311,7 +316,7 @@ class Crowd:
             while message is None and decoder.is_decompressing:
                 message = decoder.feed(b"")
         if isinstance(message, PushPull):
-            self._node_row = next(row for row in message.nodes if not row.name.startswith("puppet-"))
+            self._node_entry = next(entry for entry in message.nodes if not entry.name.startswith("puppet-"))
 
     # -- directories --
 

@@ -1,10 +1,18 @@
 """Measures the resource usage of an idle node in a large cluster. `crowd` simulates the other members.
 
-Method: the node (with a layout store of `--images` images) is measured alone first. Then it is measured in a cluster of
-`--size` members. Each of the others gets a new image every ten minutes, and the node gets one halfway through. The CPU
-time of each thread comes from /proc. `web hub` contains the directory, the store and HTTP, `gossip` the engine, and
-`others` gevent's helper threads and the master process. The CPU time of the directory is the difference between the two
-measurements of the web hub. With `--engine serf`, the node uses a Serf agent.
+Even a node that serves no pull has work: it takes part in the gossip, and keeps its *directory* up to date, the table
+of which member holds which content.
+
+Method: the node has `--images` images in an OCI layout, and is measured alone first. Then it is measured in a cluster
+of `--size` members. Each of the others gets a new image every ten minutes, and the node gets one halfway through. With
+`--engine serf`, a Serf agent does the node's gossip. The CPU time of each thread comes from /proc:
+
+  web hub   the main thread of the worker process, which runs the directory, the store and the HTTP server
+  gossip    the thread of the gossip
+  others    gevent's helper threads, and the master process
+  process   the sum of these three
+
+The directory has no thread of its own. Its CPU time is what the web hub needs more in the cluster than alone.
 
 Run it: `python -m bench.overhead.idle`.
 """
@@ -92,7 +100,7 @@ def _measure_alone(node: LoopbackNode, seconds: float) -> CpuRates:
 
 
 @contextmanager
-def _idle_cluster(node: LoopbackNode, size: int, engine: str) -> Iterator[tuple[Crowd, SerfAgent | None]]:
+def _running_in_idle_cluster(node: LoopbackNode, size: int, engine: str) -> Iterator[tuple[Crowd, SerfAgent | None]]:
     """Run the node among simulated members. Yield those, and the node's Serf agent if it has one."""
     other_members = size - 1
     crowd = Crowd(other_members, node, new_image_interval_s=_NEW_IMAGE_INTERVAL_S / other_members)
@@ -114,14 +122,14 @@ def _idle_cluster(node: LoopbackNode, size: int, engine: str) -> Iterator[tuple[
         yield crowd, agent
 
 
-def _measure_and_print(
+def _compare_alone_with_cluster(
     node: LoopbackNode, new_images: dict[str, TestImage], size: int, engine: str, seconds: float
 ) -> None:
     """Print the figures of the node alone, and then in a cluster of `size` members."""
     alone = _measure_alone(node, seconds / 3)
     _print_cpu("alone", alone)
 
-    with _idle_cluster(node, size, engine) as (crowd, agent):
+    with _running_in_idle_cluster(node, size, engine) as (crowd, agent):
         packets_before = crowd.sent_packets
         messages_before = crowd.sent_messages
         in_cluster = _measure_cpu(node, seconds, new_images, agent)
@@ -142,9 +150,9 @@ def _measure_and_print(
 def main() -> None:
     """Run the benchmark and print the figures."""
     parser = argparse.ArgumentParser(prog="python -m bench.overhead.idle", description=__doc__.partition("\n")[0])
-    parser.add_argument("--size", type=int, default=500)
+    parser.add_argument("--size", type=int, default=500, help="members of the cluster, with the real node")
     parser.add_argument("--images", type=int, default=12)
-    parser.add_argument("--seconds", type=int, default=180)
+    parser.add_argument("--seconds", type=int, default=180, help="time in the cluster; a third of it alone")
     parser.add_argument("--engine", choices=("swim", "serf"), default="swim")
     options = parser.parse_args()
 
@@ -157,8 +165,8 @@ def main() -> None:
         write_layout(node.layout, images)
 
         print(f"CPU seconds per minute, --engine {options.engine}:", flush=True)
-        with_one_more = images | {"registry.example/bench/new:v1": build_image(layers=[b"new"])}
-        _measure_and_print(node, with_one_more, options.size, options.engine, options.seconds)
+        images_after_change = images | {"registry.example/bench/new:v1": build_image(layers=[b"new"])}
+        _compare_alone_with_cluster(node, images_after_change, options.size, options.engine, options.seconds)
 
 
 if __name__ == "__main__":

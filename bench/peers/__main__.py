@@ -1,4 +1,11 @@
-"""The command: runs the candidates in turn, saves the results, and writes the table and the plot."""
+"""The command that compares Rykte with other image mirrors, and writes the results into the docs.
+
+A *candidate* is one way to pull images: no mirror, a cache, Rykte, or its peer-to-peer rivals Spegel and Dragonfly. A
+*case* is one situation, such as a slow registry. In a *run*, each candidate goes through all cases once. That gives
+*figures*, such as the seconds of the slowest pull.
+
+results.json has one *record* for each case, with the figures of all runs. `table.py` describes its fields.
+"""
 
 import argparse
 import json
@@ -15,10 +22,10 @@ from bench import peers
 from bench.idle_share import IdleMeter
 from bench.peers import dragonfly, plots, table
 from bench.peers.candidates import Cache, Candidate, NoMirror, Rykte, Spegel
-from bench.peers.cases import CASES, Content, measure_candidate
+from bench.peers.cases import CASES, CaseImage, measure_candidate
 from lab.built_image import ROOT, build_image
 from lab.nodes.command import run
-from lab.nodes.containerd import RELEASES
+from lab.nodes.containerd import RELEASES, Release
 from lab.nodes.image import Image
 
 _RESULTS = Path(__file__).with_name("results.json")
@@ -26,7 +33,6 @@ _PAGE = ROOT / "docs/explanation/comparison.md"
 
 
 def main() -> None:
-    """Measure the chosen cases, and write the results."""
     options = _parse_options()
     try:
         if not options.draw:
@@ -35,11 +41,16 @@ def main() -> None:
     except KeyboardInterrupt:
         raise SystemExit("stopped; the complete runs are saved") from None
     finally:
+        # The file has only complete runs, so the docs can follow it even after an error or Ctrl-C.
         if options.save:
-            results = json.loads(_RESULTS.read_text())
-            _PAGE.write_text(table.with_table(_PAGE.read_text(), results))
-            plots.draw(results, ROOT / "docs/images")
-            print(f"wrote {_PAGE.relative_to(ROOT)} and its plot")
+            _write_table_and_plot()
+
+
+def _write_table_and_plot() -> None:
+    results = json.loads(_RESULTS.read_text())
+    _PAGE.write_text(table.with_table(_PAGE.read_text(), results))
+    plots.draw(results, ROOT / "docs/images")
+    print(f"wrote {_PAGE.relative_to(ROOT)} and its plot")
 
 
 def _parse_options() -> argparse.Namespace:
@@ -71,40 +82,56 @@ def _parse_options() -> argparse.Namespace:
 
 
 def _measure_cases(options: argparse.Namespace, directory: Path) -> None:
-    """Measure the chosen cases, and save the results after each run. `table.py` describes their format."""
+    """Measure the chosen cases, and save the results after each run."""
     candidates = _choose_candidates(options)
     release = RELEASES["containerd-2.4"]
     containerd_version = release.check()
     case_names = [name for name in CASES if name in (options.cases or CASES)]
-    contents = {name: _make_content(name, options.scale, directory) for name in case_names}
+    images = {name: _make_image(name, options.scale, directory) for name in case_names}
 
-    # All records of this measurement share one list, which gets a value after each run.
-    busy_shares: list[float] = []
     results = json.loads(_RESULTS.read_text())
     for name in case_names:
         suitable = [candidate for candidate in candidates if CASES[name].suits(candidate)]
-        circumstances = {"conditions": _describe_conditions(containerd_version, suitable), "busy": busy_shares}
+        conditions = _describe_conditions(containerd_version, suitable)
         if options.only_rykte:
-            results[name]["rykte_alone"] = circumstances
+            results[name]["rykte_alone"] = {"conditions": conditions, "busy": []}
         else:
-            results[name] = _new_record(name, contents[name], circumstances)
+            results[name] = _new_record(name, images[name], conditions)
         for candidate in suitable:
             results[name]["runs"][candidate.name] = []
 
     began_at = time.monotonic()
     for run_number in range(options.runs):
         first = run_number % len(candidates)  # each run begins with another candidate
-        highest_busy_share = 0.0
-        for candidate in candidates[first:] + candidates[:first]:
-            highest_busy_share = max(highest_busy_share, _measure_busy_share())
-            for name, result in measure_candidate(candidate, contents, release):
-                figures = {key: value if isinstance(value, str) else round(value, 3) for key, value in result.items()}
-                results[name]["runs"][candidate.name].append(figures)
-                print(f"{time.monotonic() - began_at:5.0f} s  {name:17}{candidate.name:15}{figures}", flush=True)
+        busy_share = _run_candidates(candidates[first:] + candidates[:first], images, release, results, began_at)
 
-        busy_shares.append(highest_busy_share)
+        # The table warns of times that were measured on a busy machine.
+        for name in case_names:
+            record = results[name]["rykte_alone"] if options.only_rykte else results[name]
+            record["busy"].append(busy_share)
         if options.save:
             _save_results(results)
+
+
+def _run_candidates(
+    candidates: Sequence[Candidate],
+    images: dict[str, CaseImage],
+    release: Release,
+    results: dict[str, Any],
+    began_at: float,
+) -> float:
+    """Do one run: print its figures, and add them to `results`. `images` has the image of each chosen case.
+
+    Return the highest share of the CPUs that other programs have used before any candidate's turn.
+    """
+    highest_busy_share = 0.0
+    for candidate in candidates:
+        highest_busy_share = max(highest_busy_share, _measure_busy_share())
+        for name, result in measure_candidate(candidate, images, release):
+            figures = {key: value if isinstance(value, str) else round(value, 3) for key, value in result.items()}
+            results[name]["runs"][candidate.name].append(figures)
+            print(f"{time.monotonic() - began_at:5.0f} s  {name:17}{candidate.name:15}{figures}", flush=True)
+    return highest_busy_share
 
 
 def _choose_candidates(options: argparse.Namespace) -> list[Candidate]:
@@ -119,34 +146,36 @@ def _choose_candidates(options: argparse.Namespace) -> list[Candidate]:
     return [*candidates, Rykte()]
 
 
-def _make_content(case_name: str, scale: int, directory: Path) -> Content:
+def _make_image(case_name: str, scale: int, directory: Path) -> CaseImage:
     """Return the image of a case: random layers, or Rykte's own image, which is built in `directory`."""
     layers_mb = CASES[case_name].layers_mb
     if layers_mb:
         image = Image.of(case_name, *(round(size_mb * 1e6 / scale) for size_mb in layers_mb))
-        return Content(case_name, image, size=sum(layer.size for layer in image.layers))
+        return CaseImage(case_name, image, size=sum(layer.size for layer in image.layers))
 
+    # A case without layer sizes needs a real image. The archive of Rykte's own unpacks to an OCI layout.
     built = build_image(directory)
     run("tar", "--extract", "--file", str(built.archive), "--directory", str(directory))
-    return Content(case_name, directory, size=sum(layer["size"] for layer in built.manifest["layers"]))
+    return CaseImage(case_name, directory, size=sum(layer["size"] for layer in built.manifest["layers"]))
 
 
-def _new_record(case_name: str, content: Content, circumstances: dict[str, Any]) -> dict[str, Any]:
+def _new_record(case_name: str, image: CaseImage, conditions: str) -> dict[str, Any]:
     case = CASES[case_name]
     return {
         "title": case.title,
-        "image": _describe_image(content),
+        "image": _describe_image(image),
         "figures": case.figures,
-        **circumstances,
+        "conditions": conditions,
+        "busy": [],
         "runs": {},
     }
 
 
-def _describe_image(content: Content) -> str:
-    size = f"{content.size / 1e6:.2g} MB"
-    if not isinstance(content.source, Image):
+def _describe_image(image: CaseImage) -> str:
+    size = f"{image.size / 1e6:.2g} MB"
+    if not isinstance(image.source, Image):
         return f"a real image of {size}"
-    layer_count = len(content.source.layers)
+    layer_count = len(image.source.layers)
     return f"one layer of {size}" if layer_count == 1 else f"{size} in {layer_count} layers"
 
 
@@ -170,7 +199,7 @@ def _describe_conditions(containerd_version: str, candidates: Sequence[Candidate
 
 def _measure_busy_share() -> float:
     """Return the share of the CPUs that other programs use now."""
-    time.sleep(0.5)  # the kernel still deletes the last lab
+    time.sleep(0.5)  # the kernel's removal of the previous lab must not count as another program
     idle_meter = IdleMeter()
     time.sleep(0.5)
     return round(1 - idle_meter.idle_share(), 2)

@@ -24,8 +24,9 @@ from lab.waiting import wait_until
 NODES = ("n1", "n2", "n3", "n4")
 _PORT = 5000
 _START_TIMEOUT_S = 120
-#: Requests for a slice of a blob that is on its way wait for that download. Without slices, they would wait for the
-#: whole blob, and chunks would gain nothing. A tag is kept for a second, and during an outage.
+#: The cache downloads a blob in slices of 8 MB, and requests for a slice that is on its way wait for that download.
+#: Without slices they would wait for the whole blob, and containerd's parallel range requests would gain nothing.
+#: The cache keeps a tag for a second, or for as long as the registry is down.
 _NGINX_CONFIG = """\
 daemon off;
 master_process off;
@@ -67,9 +68,9 @@ class Candidate:
     name: str
     #: Whether all cases of a run share one lab, because the candidate takes long to start. Rykte needs a new lab for
     #: each case, since it would expect the registry's speed of the previous one.
-    keeps_lab = False
+    shares_lab_between_cases = False
     #: Whether our settings for the candidate also cover the registry with TLS and a login.
-    has_secure_registry = True
+    supports_tls_and_login = True
 
     def version(self) -> str:
         """Return the program's name and version for the docs, or nothing if there is no program."""
@@ -85,12 +86,12 @@ class Candidate:
 
     def start(self) -> None:
         """Start all processes, and wait until they are ready."""
-        self._start_on(self.processes)
+        self._start_and_wait_until_ready(self.processes)
 
-    def settle(self) -> None:
+    def wait_until_settled(self) -> None:
         """Wait for the work that a node's first pull from a registry causes, which a later rollout would not meet."""
 
-    def check_still_running(self) -> None:
+    def exit_if_crashed(self) -> None:
         """Stop the benchmark if a process has ended. Pulls would go on without it, and give false figures."""
         for node in self.processes:
             for process in self.processes_on(node):
@@ -110,7 +111,7 @@ class Candidate:
         """Return the directory for what the candidate stores on this host, besides containerd's content."""
         return self.lab.directory / node.name / "storage"
 
-    def _start_on(self, nodes: Collection[Node]) -> None:
+    def _start_and_wait_until_ready(self, nodes: Collection[Node]) -> None:
         for node in nodes:
             self.processes[node].start()
         give_up_at = time.monotonic() + _START_TIMEOUT_S
@@ -145,7 +146,7 @@ class Cache(Candidate):
     """nginx as a pull-through cache that merges requests, on a host of its own."""
 
     name = "Cache (nginx)"
-    has_secure_registry = False
+    supports_tls_and_login = False
 
     def version(self) -> str:
         return f"nginx {run('sh', '-c', 'nginx -v 2>&1').strip().rpartition('/')[2]}"
@@ -186,7 +187,7 @@ class Rykte(Candidate):
                 hosts_file = node.containerd.certs / registry / "hosts.toml"
                 wait_until(f"{hosts_file} is written", hosts_file.exists, timeout_s=30)
 
-    def settle(self) -> None:
+    def wait_until_settled(self) -> None:
         wait_for_quiet_watches([node.rykte.watch_hosts.pid for node in self.nodes])
 
     def processes_on(self, host: Node) -> list[Process]:

@@ -1,4 +1,9 @@
-"""The cases of `bench.peers`. Each has an image of its own, so that no candidate has anything from an earlier case.
+"""The situations in which `bench.peers` compares the mirrors, and how each is measured.
+
+A *candidate* is one of the compared mirrors, or none at all. A *case* is a situation, such as a slow registry. Each
+case has a function that gets a `Trial`, which is the running candidate with four nodes, and returns the figures. The
+main figures are `seconds`, the time of the slowest pull, and `copies`: the bytes that the registry has sent, divided by
+the size of the image. Each case has an image of its own, so that no candidate has anything from an earlier case.
 
 The images are small and the links slow, so that the network decides, although all hosts share the machine's cores.
 """
@@ -24,19 +29,19 @@ from lab.nodes.node import Node
 Result = dict[str, float | str]
 _TAG = "v1"
 #: The speed of the registry's link, and the round trip to it, in the cases that use `Trial.slow_registry`.
-_UPLINK_MBIT = 80
+_REGISTRY_LINK_MBIT = 80
 _ROUND_TRIP_MS = 20
 #: The speed of each single connection to the registry, in the cases that limit it.
 _CONNECTION_MBIT = 32
-#: On much slower links, the timeouts of Dragonfly's chart would decide.
-_LINK_MBIT = 100
+#: The speed of each host in the case `links`. On much slower links, the timeouts of Dragonfly's chart would decide.
+_HOST_LINK_MBIT = 100
 #: A pull with a fault is stopped after this time, which is five times as long as one download from the registry.
 _FAULT_TIMEOUT_S = 30.0
 #: Mirrors get this time after a pull, to tell each other what they have.
 _GOSSIP_DELAY_S = 1.0
 _UPDATE_ROUND_TRIP_MS = 30
 #: A run of `update` is the median of this many versions, because a single pull of less than a second varies too much.
-_UPDATES = 5
+_UPDATES_PER_RUN = 5
 #: nginx keeps a tag for this long.
 _CACHE_TAG_TTL_S = 1
 #: The registry has stopped sending if it sends no more than this in `_QUIET_INTERVAL_S`.
@@ -45,32 +50,34 @@ _QUIET_INTERVAL_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
-    """An image: random bytes, or the directory of an OCI layout."""
+class CaseImage:
+    """The image that the nodes pull in one case."""
 
     repository: str
+    #: Layers of random bytes, or the directory of an OCI layout with a real image.
     source: Image | Path
+    #: The bytes of all layers.
     size: int
 
 
 class Trial:
     """One case with one running candidate. Creating it pushes the case's image to the registry."""
 
-    def __init__(self, candidate: Candidate, content: Content) -> None:
+    def __init__(self, candidate: Candidate, image: CaseImage) -> None:
         self.upstream = candidate.lab.upstream
         self.candidate = candidate
         self.nodes = candidate.nodes
-        self.content = content
-        self.image = f"{content.repository}:{_TAG}"
-        if isinstance(content.source, Image):
-            self.upstream.push(content.source, content.repository, _TAG)
+        self.image = image
+        self.reference = f"{image.repository}:{_TAG}"
+        if isinstance(image.source, Image):
+            self.upstream.push(image.source, image.repository, _TAG)
         else:
-            self.upstream.push_layout(content.source, content.repository, _TAG)
+            self.upstream.push_layout(image.source, image.repository, _TAG)
 
     @contextmanager
     def slow_registry(self) -> Iterator[None]:
         """Limit the registry's speed, and delay its packets."""
-        self.upstream.namespace.slow_down(_UPLINK_MBIT)
+        self.upstream.namespace.slow_down(_REGISTRY_LINK_MBIT)
         with self.upstream.far_away(_ROUND_TRIP_MS):
             yield
         self.upstream.namespace.full_speed()
@@ -78,7 +85,7 @@ class Trial:
     def give_first_node_the_image(self) -> None:
         """Let the first node pull the image, if there is a mirror that can profit from it."""
         if self.candidate.processes:
-            self.nodes[0].pull(self.image, timeout_s=300)
+            self.nodes[0].pull(self.reference, timeout_s=300)
             time.sleep(_GOSSIP_DELAY_S)
 
     def pull(self, nodes: Sequence[Node], timeout_s: float = 600, fault: Callable[[], Node] | None = None) -> Result:
@@ -88,15 +95,15 @@ class Trial:
         """
         sent_before = self.upstream.namespace.sent_bytes()
         cpu_before_s = self._candidate_cpu_s()
-        pulls = {node: node.start_pull(self.image, timeout_s) for node in nodes}
+        pulls = {node: node.start_pull(self.reference, timeout_s) for node in nodes}
 
         lost_host = None
         if fault and self._wait_for_half_a_copy(list(pulls.values()), sent_before):
             lost_host = fault()
 
         outcomes = [pull.outcome() for node, pull in pulls.items() if node is not lost_host]
-        if not lost_host:
-            self.candidate.check_still_running()
+        if not lost_host:  # a fault kills processes on purpose
+            self.candidate.exit_if_crashed()
 
         for outcome in outcomes:
             if not outcome.ok:
@@ -107,14 +114,14 @@ class Trial:
         result: Result = {"seconds": max(outcome.seconds for outcome in outcomes)}
         if self.candidate.processes and not fault:
             result["cpu_s"] = self._candidate_cpu_s() - cpu_before_s
-        result["copies"] = (self._registry_bytes_when_quiet() - sent_before) / self.content.size
+        result["copies"] = (self._wait_for_final_registry_bytes() - sent_before) / self.image.size
         return result
 
     def _wait_for_half_a_copy(self, pulls: Sequence[Call], sent_before: int) -> bool:
         """Wait until the registry has sent half of the image. Return False if all pulls end before that."""
         while not all(pull.is_done() for pull in pulls):
             time.sleep(0.1)
-            if self.upstream.namespace.sent_bytes() - sent_before > self.content.size / 2:
+            if self.upstream.namespace.sent_bytes() - sent_before > self.image.size / 2:
                 return True
         return False
 
@@ -122,7 +129,7 @@ class Trial:
         processes = [process for host in self.candidate.processes for process in self.candidate.processes_on(host)]
         return sum(cpu_seconds(process.pid) for process in processes if process.is_running())
 
-    def _registry_bytes_when_quiet(self) -> int:
+    def _wait_for_final_registry_bytes(self) -> int:
         """Return the bytes that the registry has sent, when it has stopped. A cache may still download after a pull."""
         sent = self.upstream.namespace.sent_bytes()
         while True:
@@ -170,7 +177,7 @@ def _pull_from_slow_registry(trial: Trial) -> Result:
 def _pull_over_slow_links(trial: Trial) -> Result:
     hosts = [trial.upstream.namespace, *(node.namespace for node in trial.candidate.lab.nodes.values())]
     for host in hosts:
-        host.slow_down(_LINK_MBIT, both_ways=True, queue_ms=20)
+        host.slow_down(_HOST_LINK_MBIT, both_ways=True, queue_ms=20)
     result = trial.pull(trial.nodes)
     for host in hosts:
         host.full_speed()
@@ -194,49 +201,51 @@ def _pull_held_image(trial: Trial) -> Result:
 
 def _pull_updates(trial: Trial) -> Result:
     """Replace the image's last layer, and let two nodes pull the new version one after the other."""
-    assert isinstance(trial.content.source, Image)
-    *base, last = trial.content.source.layers
-    repository = trial.content.repository
+    assert isinstance(trial.image.source, Image)
+    *base, last = trial.image.source.layers
+    repository = trial.image.repository
     for node in trial.nodes:
-        _pull_securely(node, trial.image)
-    trial.candidate.settle()
+        _pull_securely(node, trial.reference)
+    trial.candidate.wait_until_settled()
 
     first_s = []
     further_s = []
     with trial.upstream.far_away(_UPDATE_ROUND_TRIP_MS):
-        for number in range(_UPDATES):
+        for number in range(_UPDATES_PER_RUN):
             tag = f"update-{number}"
             trial.upstream.push(Image((*base, Layer(tag, last.file_size))), repository, tag)
             first_s.append(_pull_securely(trial.nodes[0], f"{repository}:{tag}"))
             time.sleep(_GOSSIP_DELAY_S)
             further_s.append(_pull_securely(trial.nodes[1], f"{repository}:{tag}"))
-    trial.candidate.check_still_running()
+    trial.candidate.exit_if_crashed()
     return {"first_s": median(first_s), "further_s": median(further_s)}
 
 
-def _pull_securely(node: Node, image: str) -> float:
+def _pull_securely(node: Node, reference: str) -> float:
     """Pull from the registry with TLS and a login, and return the seconds."""
-    outcome = Call(node.containerd.socket, "PullImage", f"{SECURE_NAME}/{image}", timeout_s=60).outcome()
+    outcome = Call(node.containerd.socket, "PullImage", f"{SECURE_NAME}/{reference}", timeout_s=60).outcome()
     if not outcome.ok:
-        raise SystemExit(f"{node.name} can't pull {image}: {outcome.status}: {outcome.message}")
+        raise SystemExit(f"{node.name} can't pull {reference}: {outcome.status}: {outcome.message}")
     return outcome.seconds
 
 
 def _pull_moved_tag(trial: Trial) -> Result:
+    """Point the tag to a new image while one node has the old image, and report which of them another node gets."""
     trial.give_first_node_the_image()
     newer = Image.of("newer", 100_000)
-    trial.upstream.push(newer, trial.content.repository, _TAG)
+    trial.upstream.push(newer, trial.image.repository, _TAG)
     time.sleep(_CACHE_TAG_TTL_S)
 
     puller = trial.nodes[1]
     result = trial.pull([puller])
     if "remark" in result:
         return result
-    version = "new" if puller.points_to(trial.image) == newer.digest else "old"
+    version = "new" if puller.points_to(trial.reference) == newer.digest else "old"
     return {"remark": f"gets the {version} image"}
 
 
 def _pull_during_outage(trial: Trial) -> Result:
+    """Stop the registry, and let a node pull an image that another node has."""
     trial.give_first_node_the_image()
     with trial.candidate.lab.without_upstream():
         time.sleep(_CACHE_TAG_TTL_S)
@@ -244,11 +253,12 @@ def _pull_during_outage(trial: Trial) -> Result:
 
 
 def _pull_and_lose_downloader(trial: Trial) -> Result:
-    before = trial.upstream.sent_on_connections()
+    """Let all nodes pull, and destroy the host that downloads for the others when it has half of the image."""
+    sent_before = trial.upstream.sent_on_connections()
 
     def lose_downloader() -> Node:
         """Destroy the host of the connection on which the registry has sent most."""
-        bytes_by_connection = trial.upstream.sent_on_connections() - before
+        bytes_by_connection = trial.upstream.sent_on_connections() - sent_before
         busiest_connection, _ = bytes_by_connection.most_common(1)[0]
         address, _ = busiest_connection
         host = next(node for node in trial.candidate.lab.nodes.values() if node.namespace.address == address)
@@ -275,21 +285,22 @@ class Case:
     #: Changes the configuration of each containerd.
     configure: Callable[[Containerd], None] = lambda _containerd: None
     #: Whether it pulls from the registry with TLS and a login.
-    is_secure: bool = False
+    needs_tls_and_login: bool = False
 
     def suits(self, candidate: Candidate) -> bool:
-        return candidate.has_secure_registry or not self.is_secure
+        return candidate.supports_tls_and_login or not self.needs_tls_and_login
 
 
-#: For a candidate that `keeps_lab`, the first case needs empty disks, and the last one destroys a host.
+#: The order matters, since some candidates go through all cases in one lab. The first case needs empty disks,
+#: and the last case destroys a host.
 CASES = {
     "footprint": Case(
         "All nodes have pulled one image",
         _measure_footprint,
         figures=("memory_mb", "central_memory_mb", "disk_mb", "central_disk_mb"),
     ),
-    "new": Case(f"The registry's link has {_UPLINK_MBIT} Mbit/s", _pull_from_slow_registry),
-    "links": Case(f"Each host's link has {_LINK_MBIT} Mbit/s", _pull_over_slow_links),
+    "new": Case(f"The registry's link has {_REGISTRY_LINK_MBIT} Mbit/s", _pull_from_slow_registry),
+    "links": Case(f"Each host's link has {_HOST_LINK_MBIT} Mbit/s", _pull_over_slow_links),
     "connections": Case(
         f"{_CONNECTION_MBIT} Mbit/s for each connection to the registry", _pull_over_slow_connections, layers_mb=[60]
     ),
@@ -313,7 +324,7 @@ CASES = {
         _pull_updates,
         figures=("first_s", "further_s"),
         layers_mb=(0.2, 0.2, 0.2, 0.2, 0.2, 2),
-        is_secure=True,
+        needs_tls_and_login=True,
     ),
     "moved-tag": Case(
         "A tag has moved, and another node has the old image", _pull_moved_tag, figures=(), layers_mb=[0.1]
@@ -326,36 +337,37 @@ CASES = {
 
 
 def measure_candidate(
-    candidate: Candidate, contents: Mapping[str, Content], release: Release
+    candidate: Candidate, images: Mapping[str, CaseImage], release: Release
 ) -> Iterator[tuple[str, Result]]:
     """Run the named cases with their images, and yield each name with its result. A failed pull is a result too."""
-    suitable = {name: content for name, content in contents.items() if CASES[name].suits(candidate)}
-    if not candidate.keeps_lab:
-        for name, content in suitable.items():
-            yield from _measure_in_one_lab(candidate, {name: content}, release)
+    suitable = {name: image for name, image in images.items() if CASES[name].suits(candidate)}
+    if not candidate.shares_lab_between_cases:
+        for name, image in suitable.items():
+            yield from _measure_in_one_lab(candidate, {name: image}, release)
     elif suitable:
         yield from _measure_in_one_lab(candidate, suitable, release)
 
 
 def _measure_in_one_lab(
-    candidate: Candidate, contents: Mapping[str, Content], release: Release
+    candidate: Candidate, images: Mapping[str, CaseImage], release: Release
 ) -> Iterator[tuple[str, Result]]:
-    is_secure = any(CASES[name].is_secure for name in contents)
-    with Lab(release, NODES) as lab, closing(candidate), secure_front(lab) if is_secure else nullcontext():
+    needs_tls_and_login = any(CASES[name].needs_tls_and_login for name in images)
+    with Lab(release, NODES) as lab, closing(candidate), secure_front(lab) if needs_tls_and_login else nullcontext():
         lab.start_upstream()
         candidate.install(lab)
 
-        for index, (name, content) in enumerate(contents.items()):
+        for index, (name, image) in enumerate(images.items()):
             with _running_containerds(candidate, CASES[name]):
                 if index == 0:
                     candidate.start()
 
-                # In a real cluster, a rollout is not the first pull of a node.
-                tiny_image = Content("earlier", Image.of(f"before-{name}", 1000), size=1000)
+                # In a real cluster, a rollout is not the first pull of a node. So the extra work of a first pull is
+                # done before the measurement.
+                tiny_image = CaseImage("earlier", Image.of(f"before-{name}", 1000), size=1000)
                 Trial(candidate, tiny_image).pull(candidate.nodes)
-                candidate.settle()
+                candidate.wait_until_settled()
 
-                yield name, CASES[name].measure(Trial(candidate, content))
+                yield name, CASES[name].measure(Trial(candidate, image))
 
 
 @contextmanager

@@ -33,8 +33,8 @@ class Dragonfly(Candidate):
     """A client on each node, and a host for each scheduler and each seed."""
 
     name = "Dragonfly"
-    keeps_lab = True
-    has_secure_registry = False
+    shares_lab_between_cases = True
+    supports_tls_and_login = False
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.resolve()
@@ -57,7 +57,7 @@ class Dragonfly(Candidate):
         self._write_hosts_toml(f"127.0.0.1:{_PROXY_PORT}", f'header.X-Dragonfly-Registry = "http://{NAME}"')
 
     def start(self) -> None:
-        self._start_on(self._schedulers)
+        self._start_and_wait_until_ready(self._schedulers)
         schedulers_ready_at = time.monotonic()
         super().start()
 

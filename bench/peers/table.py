@@ -1,8 +1,13 @@
 """Turns the results into the table of the comparison, with the conditions of the measurements.
 
-The results have a record for each case. It has the `title`, the `image`, the names of the `figures` to show, the
-`conditions`, the share of the CPUs that was `busy` in the pauses of each run, and the `runs` of each candidate. If
-Rykte's runs were repeated without the others, `rykte_alone` has their `conditions` and `busy`.
+A *case* is one situation, and a *candidate* is one of the compared mirrors. The results have a record for each case:
+
+  title, image   texts for the first column
+  figures        the names of the figures that the table shows, such as `seconds`
+  runs           for each candidate a list, with the figures of each repetition
+  conditions     a sentence with the date, the machine and the versions
+  busy           for each repetition, the share of the CPUs that other programs have used
+  rykte_alone    only if Rykte was measured again without the others: `conditions` and `busy` of that measurement
 """
 
 from collections import Counter
@@ -16,7 +21,7 @@ Record = Mapping[str, Any]
 #: One candidate's results in one case: for each run its figures by name, and perhaps a `remark`.
 Runs = Sequence[Mapping[str, Any]]
 #: How the table names each figure.
-FIGURES = {
+_FIGURE_TITLES = {
     "seconds": "seconds",
     "first_s": "seconds of the first node",
     "further_s": "seconds of a further node",
@@ -31,7 +36,7 @@ FIGURES = {
 BEGIN = "<!-- `make bench NAME=peers` writes from here -->\n"
 END = "<!-- to here -->\n"
 #: If other programs use more than this share of the CPUs, times say little.
-_MAX_BUSY = 0.3
+_MAX_BUSY_SHARE = 0.3
 
 
 def figure_values(runs: Runs, figure: str) -> list[float]:
@@ -49,7 +54,7 @@ def describe_runs(record: Record) -> str:
     """Return the number of runs, and a warning if the machine was busy."""
     run_count = len(record["busy"])
     text = f"{run_count} runs" if run_count > 1 else f"{run_count} run"
-    if mean(record["busy"]) > _MAX_BUSY:
+    if mean(record["busy"]) > _MAX_BUSY_SHARE:
         text += " on a busy machine, so the times say little"
     return text
 
@@ -75,7 +80,7 @@ def _table_rows(results: Mapping[str, Record]) -> Iterator[list[str]]:
             is_first_row = index == 0
             title = f"`{case}`: {record['title']} ({record['image']})" if is_first_row else ""
             cells = [_format_cell(record["runs"].get(name), figure, with_remarks=is_first_row) for name in candidates]
-            yield [title, FIGURES.get(figure, ""), *cells]
+            yield [title, _FIGURE_TITLES.get(figure, ""), *cells]
 
 
 def _condition_notes(results: Mapping[str, Record]) -> list[str]:

@@ -6,11 +6,14 @@ In these roles, many nodes turn to one mirror at the same time:
   aggregator       collects the nodes' reports on the speed of a registry
   holder of a tag  tells the nodes which digest a tag has, while the registry is down
 
-The mirror has a key, and a real containerd with 60 images. Each other member has as many, and gets a new one every
-hour. The mirror joins them, and then takes each role for clients that all come within one second. It also collects the
-reports for `status --cluster`, `images --cluster` and the web UI. Each line has the mirror's CPU time in that role, and
-the peak of the pod's memory, in which `watch-hosts` is included and each page counts once. The last figure leaves out
-the pages of files, which the kernel can drop.
+Method: the mirror has a cluster key, and a real containerd with 60 images. Each other member has as many, and gets a
+new one every hour. Those members are *puppets*: one `Crowd` in this process sends the traffic of all of them. The
+mirror joins them, and downloads each one's *filter*, the summary of its content. Then it takes each role for clients
+that all come within one second. It also collects the reports for `status --cluster`, `images --cluster` and the web UI.
+
+Each line has the mirror's CPU time in that role, and the peak of the pod's memory. That includes the pod's second
+container, `watch-hosts`, and counts each page once. `no files` leaves out the pages of files, which the kernel can
+drop.
 
 A client is *lost* if it gives up the mirror, for example after a timeout. That is a result, and no failure. The
 benchmark fails if a command prints nothing, or if the mirror refuses a request.
@@ -65,15 +68,16 @@ _MB_PER_MIB = 2**20 / 1e6
 _HELD_IMAGES = 60
 _NEW_IMAGE_INTERVAL_S = 3600.0
 #: The clients of a role come within this time.
-_ARRIVAL_S = 1.0
-#: The cost of a message is the median of this many rounds, each with the clients of a full cell.
+_CLIENTS_ARRIVE_WITHIN_S = 1.0
+#: The cost of a message is the median of this many rounds, each with the clients of a full *cell*. A large cluster
+#: is divided into cells, so that no coordinator has to serve all nodes.
 _COST_ROUNDS = 3
 _COST_CLIENTS = 256
 #: The web UI's requests for the cluster, and the seconds between two of them; see `clusterResource` in its `api.js`.
 _WEB_UI_INTERVALS_S = {"nodes": 2, "pulls": 1, "images": 5}
 
 
-class Roles:
+class RoleRunner:
     """Gives the mirror one role after another. Each public method prints lines of the table."""
 
     def __init__(self, node: LoopbackNode, crowd: Crowd, watch_hosts_pid: int) -> None:
@@ -96,25 +100,25 @@ class Roles:
         filters_when_ready = count_filters()
 
         _wait_with_pauses("the mirror has all filters", lambda: count_filters() >= members)
-        self._print_line("join", f"ready after {ready_s:.1f} s with {filters_when_ready:.0f} of {members} filters")
+        self._finish_line("join", f"ready after {ready_s:.1f} s with {filters_when_ready:.0f} of {members} filters")
 
     def measure_message_costs(self) -> None:
         """Measure the CPU time of a busy coordinator for a message, and what a new connection adds to it."""
         clients = self._make_clients(_COST_CLIENTS)
-        self._cpu_ms_per_message(clients, reconnects=False)  # opens the connections
+        self._measure_cpu_ms_per_message(clients, reconnects=False)  # opens the connections
 
         on_open_connection_ms = []
         on_new_connection_ms = []
         for _ in range(_COST_ROUNDS):
-            on_open_connection_ms.append(self._cpu_ms_per_message(clients, reconnects=False))
-            on_new_connection_ms.append(self._cpu_ms_per_message(clients, reconnects=True))
+            on_open_connection_ms.append(self._measure_cpu_ms_per_message(clients, reconnects=False))
+            on_new_connection_ms.append(self._measure_cpu_ms_per_message(clients, reconnects=True))
         for client in clients:
             client.close()
 
         message_ms = median(on_open_connection_ms)
         connection_ms = median(on_new_connection_ms) - message_ms
         result = f"a message on an open connection takes {message_ms:.2f} ms, a new one adds {connection_ms:.2f} ms"
-        self._print_line("costs of a coordinator", result)
+        self._finish_line("costs of a coordinator", result)
 
     def measure_serving_roles(self, client_count: int) -> None:
         """Make the mirror the coordinator, the aggregator and a tag's holder for this many clients."""
@@ -129,7 +133,7 @@ class Roles:
         command = [sys.executable, "-m", "app", name, "--cluster", "--api", self._node.metrics]
         process = subprocess.run(command, capture_output=True, text=True, check=False)
         lines = (process.stdout + process.stderr).splitlines()
-        self._print_line(f"{name} --cluster", f"{len(lines)} lines, the last: {lines[-1]}")
+        self._finish_line(f"{name} --cluster", f"{len(lines)} lines, the last: {lines[-1]}")
         return bool(process.stdout)  # the exit code of `status` also counts findings, such as a missing hosts.toml
 
     def measure_web_ui(self, seconds: float) -> None:
@@ -137,7 +141,7 @@ class Roles:
         end_at = time.monotonic() + seconds
         pollers = {path: gevent.spawn(self._poll_like_browser, path, end_at) for path in _WEB_UI_INTERVALS_S}
         slowest = [f"{path} {poller.get():.1f} s" for path, poller in pollers.items()]
-        self._print_line("web UI", "slowest responses: " + ", ".join(slowest))
+        self._finish_line("web UI", "slowest responses: " + ", ".join(slowest))
 
     def _poll_like_browser(self, path: str, end_at: float) -> float:
         """Request a path of the API again and again. Return the seconds of the slowest response."""
@@ -156,7 +160,7 @@ class Roles:
         mirror = (self._node.host, self._node.registry_port)
         return [Client(puppet, mirror, self._crowd.peers) for puppet in self._crowd.puppets[:count]]
 
-    def _cpu_ms_per_message(self, clients: list[Client], *, reconnects: bool) -> float:
+    def _measure_cpu_ms_per_message(self, clients: list[Client], *, reconnects: bool) -> float:
         new_layer = Digest.of(os.urandom(8))
         scripts = [prepare_hurried_layer_messages(client, new_layer, reconnects=reconnects) for client in clients]
 
@@ -168,13 +172,14 @@ class Roles:
         return 1000 * cpu_s / responses
 
     def _measure_role(self, role: str, client_count: int, prepare: Callable[[Client], Script]) -> None:
+        """Let the clients come evenly spread, each with the requests that `prepare` has signed for it."""
         clients = self._make_clients(client_count)
         scripts = [prepare(client) for client in clients]
 
         self._line_began_at = time.monotonic()
         greenlets = []
         for number, (client, script) in enumerate(zip(clients, scripts, strict=True)):
-            delay_s = _ARRIVAL_S * number / client_count
+            delay_s = _CLIENTS_ARRIVE_WITHIN_S * number / client_count
             greenlets.append(gevent.spawn_later(delay_s, _run_script, client, script))
         outcomes = Counter(greenlet.get() for greenlet in greenlets)
 
@@ -185,8 +190,8 @@ class Roles:
 
         summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.most_common())
         responses = sum(client.responses for client in clients)
-        slowest_s = max(client.longest_s for client in clients)
-        self._print_line(
+        slowest_s = max(client.slowest_response_s for client in clients)
+        self._finish_line(
             f"{role}, {client_count} clients", f"{summary}; {responses} responses, the slowest in {slowest_s:.2f} s"
         )
 
@@ -194,14 +199,14 @@ class Roles:
         master, _worker = self._node.processes()
         return cpu_seconds(master)  # includes its child
 
-    def _print_line(self, role: str, result: str) -> None:
-        """Print the figures since the previous line."""
+    def _finish_line(self, role: str, result: str) -> None:
+        """Print a line with the time, CPU time and peak memory since the previous line, and begin to count anew."""
         cpu_s = self._mirror_cpu_s()
         now = time.monotonic()
 
         # The kernel records a peak only for each process, so add what they have freed since then to the present pages.
         pids = [*self._node.processes(), self._watch_hosts_pid]
-        freed_mib = sum(map(_take_freed_mib, pids))
+        freed_mib = sum(map(_read_and_reset_freed_mib, pids))
         peak_mib = freed_mib + distinct_megabytes(pids) / _MB_PER_MIB
         anonymous_mib = freed_mib + distinct_megabytes(pids, with_files=False) / _MB_PER_MIB
 
@@ -231,7 +236,7 @@ def _run_script(client: Client, script: Script) -> str:
     return "served"
 
 
-def _take_freed_mib(pid: int) -> float:
+def _read_and_reset_freed_mib(pid: int) -> float:
     """Return how far a process's resident memory is below its peak since the previous call."""
     peak_kib, present_kib = re.findall(r"Vm(?:HWM|RSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
     Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak; see proc_pid_clear_refs(5)
@@ -244,20 +249,20 @@ def _measure_all_roles(
     """Print the table, and return whether the commands have succeeded."""
     title = f"{len(crowd.puppets) + 1} members"
     print(f"{title:30}{'seconds':>8}{'CPU s':>7}{'MiB':>6}{'no files':>10}")
-    roles = Roles(node, crowd, watch_hosts_pid)
-    roles.measure_join()
+    runner = RoleRunner(node, crowd, watch_hosts_pid)
+    runner.measure_join()
     crowd.start_traffic()
-    roles.measure_message_costs()
+    runner.measure_message_costs()
 
     # The larger numbers come last, because a mirror keeps much of the memory that an overload has taken.
     smallest_count, *larger_counts = sorted({min(count, len(crowd.puppets)) for count in client_counts})
-    roles.measure_serving_roles(smallest_count)
-    has_status = roles.measure_cluster_command("status")
-    has_images = roles.measure_cluster_command("images")
-    roles.measure_web_ui(web_ui_s)
+    runner.measure_serving_roles(smallest_count)
+    status_has_printed = runner.measure_cluster_command("status")
+    images_has_printed = runner.measure_cluster_command("images")
+    runner.measure_web_ui(web_ui_s)
     for count in larger_counts:
-        roles.measure_serving_roles(count)
-    return has_status and has_images
+        runner.measure_serving_roles(count)
+    return status_has_printed and images_has_printed
 
 
 def _parse_options() -> argparse.Namespace:

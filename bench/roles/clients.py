@@ -1,8 +1,12 @@
 """Thousands of nodes that send requests to one mirror, with the product's messages and timeouts.
 
-They must be much cheaper than the mirror, or they would measure themselves. So their requests are signed in advance,
-and they use plain non-blocking sockets instead of `Peers`. A client ends at its first failure, where a node would turn
-to another mirror or to the registry.
+A node that needs a new layer asks a *coordinator* for its *parent*, the node from which to download, and then reports
+its progress. While it pulls, it also reports to an *aggregator*, which estimates the registry's speed. If the registry
+is down, it asks a *holder* of a tag for the tag's digest. In `bench.roles`, one real mirror has all three roles.
+
+The clients must be much cheaper than the mirror, or they would measure themselves. So their requests are signed in
+advance, and they use plain non-blocking sockets instead of the product's HTTP client, `Peers`. A client ends at its
+first failure, where a node would turn to another mirror or to the registry.
 
 Each `prepare_…` function signs the requests of one client for one role of the mirror, and returns the `Script` that
 sends them. A *long poll* is a request that the mirror may hold back until it has news.
@@ -38,7 +42,7 @@ from bench.overhead.crowd import Puppet
 REGISTRY = "registry.example"
 _LAYER_BYTES = 150_000_000
 #: A node receives the layer in this many report intervals.
-_LAYER_INTERVALS = 2
+_REPORT_INTERVALS_PER_LAYER = 2
 #: A node reports to the aggregator for this long.
 _PULL_S = 5.0
 
@@ -60,7 +64,7 @@ class Client:
     def __init__(self, puppet: Puppet, mirror: Address, peers: Peers) -> None:
         self.puppet = puppet
         self.responses = 0
-        self.longest_s = 0.0  # the longest wait for a response, without long polls
+        self.slowest_response_s = 0.0  # the longest wait for a response, without long polls
         self._mirror = mirror
         self._peers = peers
         self._socket: socket | None = None
@@ -69,7 +73,7 @@ class Client:
     def sign(self, method: str, path: str, body: bytes = b"") -> bytes:
         """Return a whole request."""
         host = host_port(*self._mirror)
-        headers = {FORWARDED_BY: self.puppet.node}
+        headers = {FORWARDED_BY: self.puppet.node_name}
         if body:
             headers |= {"Content-Type": "application/octet-stream", CONTENT_DIGEST: content_digest(body)}
         headers["Authorization"] = self._peers.access.sign(method, host, path, headers)
@@ -92,17 +96,17 @@ class Client:
         # Like `Peers`, try the kept connection first, and replace it if the mirror has closed it.
         body = None
         if self._socket is not None:
-            body = _exchange(self._socket, request, deadline)
+            body = _send_and_receive(self._socket, request, deadline)
         if body is None:
             new_connection = self._connect(connect_timeout_s or self._peers.connect_timeout_s)
-            body = _exchange(new_connection, request, deadline)
+            body = _send_and_receive(new_connection, request, deadline)
         if body is None:
             raise TurnedAway("turned away")
 
         self._idle_since = time.monotonic()
         self.responses += 1
         if not long_poll_s:
-            self.longest_s = max(self.longest_s, self._idle_since - began_at)
+            self.slowest_response_s = max(self.slowest_response_s, self._idle_since - began_at)
         return body
 
     def close(self) -> None:
@@ -126,7 +130,7 @@ class Client:
         return connection
 
 
-def _exchange(connection: socket, request: bytes, deadline: float) -> bytes | None:
+def _send_and_receive(connection: socket, request: bytes, deadline: float) -> bytes | None:
     """Send a request, and return the response's body, or None if the connection is closed. Raises `ClientLost`."""
     received = b""
     try:
@@ -151,7 +155,7 @@ def _exchange(connection: socket, request: bytes, deadline: float) -> bytes | No
                 raise ValueError(f"the mirror has responded to {request[:60]!r} with {head.status}: {body!r}")
             if request.startswith(b"HEAD") or len(body) == head.content_length:
                 return body
-    except BlockingIOError:
+    except BlockingIOError:  # the deadline has passed, and there is still nothing to read
         raise ClientLost("timeout") from None
     except ConnectionError:
         return None
@@ -171,7 +175,7 @@ def _layer_messages(client: Client, layer: Digest) -> tuple[ParentRequest, list[
         registry=REGISTRY,
     )
 
-    bytes_per_interval = _LAYER_BYTES // _LAYER_INTERVALS
+    bytes_per_interval = _LAYER_BYTES // _REPORT_INTERVALS_PER_LAYER
     offsets = [1, *range(bytes_per_interval, _LAYER_BYTES + 1, bytes_per_interval)]
     reports = [
         Report(

@@ -41,14 +41,14 @@ def _held_image(number: int) -> HeldImage:
     )
 
 
-def _collector_has_report(body: bytes) -> bool:
-    """Return whether the request names a report that the mirror has. That is up to date, since none ever changes."""
+def _mirror_has_report(body: bytes) -> bool:
+    """Return whether the asking mirror has this report already. Ours never change, so it then gets an empty body."""
     request: ReportRequest = parse_message(body, ReportRequest)
     return bool(request.known)
 
 
 def _images_report(puppet: Puppet, body: bytes) -> bytes:
-    if _collector_has_report(body):
+    if _mirror_has_report(body):
         return b""
     return to_json(ImagesReport("linux/amd64", [_held_image(number) for number in puppet.images]))
 
@@ -60,12 +60,12 @@ def _layer_from_peer(number: int, peer: str) -> PartInfo:
 
 
 def _state_report(puppet: Puppet, body: bytes) -> bytes:
-    if _collector_has_report(body):
+    if _mirror_has_report(body):
         return b""
 
     pull = PullInfo(
         id=puppet.name[-6:],
-        node=puppet.node,
+        node=puppet.node_name,
         image=image_name(0),
         digest=_held_image(0).digest,
         state="done",
@@ -79,7 +79,7 @@ def _state_report(puppet: Puppet, body: bytes) -> bytes:
         remaining_s=None,
         fell_back=False,
         slowest_peer=None,
-        parts=[_layer_from_peer(number, peer=puppet.node) for number in range(LAYERS)],
+        parts=[_layer_from_peer(number, peer=puppet.node_name) for number in range(LAYERS)],
     )
     return to_json(StateReport(__version__, _BEGAN_AT, finished=[pull]))
 

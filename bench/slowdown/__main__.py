@@ -1,4 +1,9 @@
-"""The command: chooses the cases, and runs each without and with mirrors. `verdict.py` compares the two runs."""
+"""The command that checks how much the mirrors delay a pull when links are slow, or mirrors are frozen.
+
+A *case* is a small cluster with one image and its faults (`cases.py`). Each case runs twice. The run without mirrors is
+the *baseline*. It sets the *bar* for the run with mirrors: a pull may take twice as long, plus 10 s. Some cases also
+have bars for traffic and memory. `verdict.py` compares the two runs.
+"""
 
 import argparse
 import json
@@ -16,9 +21,9 @@ from bench.slowdown.verdict import HEADING, Baseline, Comparison, format_title
 from lab.nodes.containerd import RELEASES, Release
 from lab.nodes.lab import Lab
 
-_HUGE = "huge-layer"
+_HUGE_CASE = "huge-layer"
 #: A pull is ended this long after its bar, so that a miss costs little time.
-_OVERTIME_S = 3.0
+_WAIT_BEYOND_BAR_S = 3.0
 #: A pull without a bar is ended after this long, plus one second for each MB.
 _BASE_TIMEOUT_S = 60.0
 
@@ -31,7 +36,7 @@ _IMAGE_COPIES_IN_LAB = 20
 
 def main() -> None:
     """Run the chosen cases and print the table."""
-    parser = _parser()
+    parser = _build_parser()
     options = parser.parse_args()
     cases = _choose_cases(parser, options)
     releases = [RELEASES[label] for label in options.containerd or ("containerd-1.7", "containerd-2.4")]
@@ -47,11 +52,11 @@ def main() -> None:
         raise SystemExit(f"{misses} of {len(cases) * len(releases)} runs have missed a bar")
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "python -m bench.slowdown", description=slowdown.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    names = f"{', '.join(CASES)}, random-SEED; {_HUGE} runs only if it is named"
+    names = f"{', '.join(CASES)}, random-SEED; {_HUGE_CASE} runs only if it is named"
     parser.add_argument("patterns", nargs="*", default=["*"], metavar="PATTERN", help=f"such as 'root-*'. {names}")
     parser.add_argument("--containerd", action="append", choices=RELEASES, help="default: 1.7 and 2.4")
     parser.add_argument("--seeds", type=int, default=8, metavar="N", help="the random cases have the seeds 1 to N")
@@ -68,7 +73,7 @@ def _parser() -> argparse.ArgumentParser:
         "--cache", type=Path, metavar="FILE", help="reuse the times without mirrors; fill it on a quiet machine"
     )
     parser.add_argument(
-        "--huge-gb", type=float, default=10, help=f"the size of {_HUGE} (default: 10); needs 7 times that on disk"
+        "--huge-gb", type=float, default=10, help=f"the size of {_HUGE_CASE} (default: 10); needs 7 times that on disk"
     )
     return parser
 
@@ -76,8 +81,8 @@ def _parser() -> argparse.ArgumentParser:
 def _choose_cases(parser: argparse.ArgumentParser, options: argparse.Namespace) -> dict[str, Case]:
     """Return the cases whose names match a pattern. A pattern that matches none ends the program."""
     available = CASES | {f"random-{seed}": random_case(seed) for seed in range(1, options.seeds + 1)}
-    if _HUGE in options.patterns:
-        available[_HUGE] = huge_layer(options.huge_gb)
+    if _HUGE_CASE in options.patterns:
+        available[_HUGE_CASE] = huge_layer(options.huge_gb)
 
     for pattern in options.patterns:
         if not any(fnmatch(name, pattern) for name in available):
@@ -145,7 +150,7 @@ def _run_with_mirrors(lab: Lab, case: Case, baseline: Baseline | None, mirror_op
     timeouts_s = _default_timeouts_s(case)
     if baseline and case.time_bar == "holds":
         for node, without_mirrors_s in baseline.seconds.items():
-            timeouts_s[node] = allowed_s(without_mirrors_s) + _OVERTIME_S
+            timeouts_s[node] = allowed_s(without_mirrors_s) + _WAIT_BEYOND_BAR_S
 
     trial = Trial(lab, case, repository="with")
     trial.start_mirrors(mirror_options)

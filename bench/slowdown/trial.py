@@ -1,4 +1,9 @@
-"""Runs a case of `bench.slowdown` once in a lab: starts its pulls and events on time, and measures the pulls."""
+"""Runs a case of `bench.slowdown` once in a lab: starts its pulls and events on time, and measures the pulls.
+
+A case has one image. Its *holders* are the nodes that have the image from the start. Its *events* are what goes wrong,
+such as a link that becomes slow or a mirror that freezes. A trial ends when the *judged* pulls have ended, which are
+those whose time counts. Most cases get two trials, and `start_mirrors` is called only in the second.
+"""
 
 import os
 import signal
@@ -28,7 +33,7 @@ _EARLIER_PULL_S = 1.5
 #: The mirrors get this long to tell each other about the earlier pull.
 _SETTLE_S = 1.0
 #: The kubelet waits this long before it repeats a failed pull.
-_BACK_OFF_S = 10.0
+_KUBELET_BACK_OFF_S = 10.0
 _CGROUPS = Path("/sys/fs/cgroup")
 
 
@@ -67,7 +72,7 @@ class Trial:
         lab.upstream.push(self._image, repository, "v1")
 
     def start_mirrors(self, options: Sequence[str]) -> None:
-        """Give the holders the image, start the mirrors, and let them go through the history of the case."""
+        """Give the holders the image, start the mirrors, and do the earlier pull and restarts of the case."""
         holders = [self._nodes[number] for number in self._case.holders]
         for node in holders:
             node.pull(self._reference)
@@ -93,7 +98,7 @@ class Trial:
         with self._clean_up:
             for event in self._case.events:
                 if event.at_s == 0:
-                    self._apply(event)
+                    self._apply_event(event)
 
             sent_before = sent_bytes(self._lab, self._image)
             idle_meter = IdleMeter()
@@ -104,14 +109,7 @@ class Trial:
             outcomes = self._follow_schedule(timeouts_s)
             idle_share = idle_meter.idle_share()
 
-            attempts = 1
-            while attempts < self._case.attempts and not all(outcome.ok for outcome in outcomes.values()):
-                attempts += 1
-                time.sleep(_BACK_OFF_S)
-                for number, outcome in outcomes.items():
-                    if not outcome.ok:
-                        outcomes[number] = self._nodes[number].try_pull(self._reference, timeouts_s[number])
-
+            attempts = self._repeat_failed_pulls(outcomes, timeouts_s)
             growth_mb = max(_peak_memory_mb(node) - memory_before_mb[node] for node in self._nodes)
 
         time.sleep(0.2)  # the registry logs a request when it has ended
@@ -119,11 +117,23 @@ class Trial:
         copies = registry_bytes / sum(layer.size for layer in self._image.layers)
         return Result(outcomes, attempts, copies, growth_mb, idle_share)
 
+    def _repeat_failed_pulls(self, outcomes: dict[int, Outcome], timeouts_s: Mapping[int, float]) -> int:
+        """Try again like the kubelet, if the case allows it, and update `outcomes`. Return the number of attempts."""
+        attempts = 1
+        while attempts < self._case.attempts and not all(outcome.ok for outcome in outcomes.values()):
+            attempts += 1
+            time.sleep(_KUBELET_BACK_OFF_S)
+            for number, outcome in outcomes.items():
+                if not outcome.ok:
+                    outcomes[number] = self._nodes[number].try_pull(self._reference, timeouts_s[number])
+        return attempts
+
     def _pull_earlier_image(self) -> None:
         """Let the last node pull another image, from which the mirrors learn the registry's speed."""
         self._limit_links()
         slowest_link_mbit = min(mbit for mbit in (self._case.uplink, self._case.links) if mbit)
-        size = int(slowest_link_mbit * _MB / 8 * _EARLIER_PULL_S)
+        bytes_per_s = slowest_link_mbit * _MB / 8
+        size = int(bytes_per_s * _EARLIER_PULL_S)
         self._lab.upstream.push(Image.of("earlier", size), "earlier", "v1")
         self._nodes[-1].pull("earlier:v1")
         time.sleep(_SETTLE_S)
@@ -137,7 +147,7 @@ class Trial:
                 timeout_s=15,
             )
 
-    def _apply(self, event: Event) -> None:
+    def _apply_event(self, event: Event) -> None:
         """Let an event happen. An event for a mirror does nothing if the mirror does not run."""
         node = self._nodes[event.node]
         match event.action:
@@ -148,7 +158,7 @@ class Trial:
             case "refuse":
                 self._clean_up.enter_context(self._lab.upstream.refusing(node.namespace, event.value, "/blobs/"))
             case _ if not node.rykte.process.is_running():
-                pass
+                pass  # the actions below need a running mirror
             case "cpu":
                 _limit_cpu(f"{self._lab.name}-{node.name}", node.rykte.process.pids(), millicores=event.value)
             case "freeze" | "thaw":
@@ -177,7 +187,7 @@ class Trial:
                 if isinstance(step, Pull):
                     calls[step.node] = self._start_pull(step, timeouts_s[step.node])
                 else:
-                    self._apply(step)
+                    self._apply_event(step)
             self._complete_restarts()
             time.sleep(_POLL_INTERVAL_S)
         return {node: calls[node].outcome() for node in judged_nodes}

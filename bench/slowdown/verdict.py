@@ -1,4 +1,9 @@
-"""Compares a case's run with mirrors with its bars, and formats the line that the package's docstring explains."""
+"""Decides whether the mirrors have slowed a case down too much, and formats the case's line of the table.
+
+A case runs without mirrors first, which is its *baseline*, and then with them. A *bar* is a limit for the second run.
+For example, a pull that took 4 s in the baseline has a bar of 2 * 4 + 10 = 18 s. If it takes 20 s, its *overtime* is
+2 s, and the verdict is SLOW. Other bars limit the registry's traffic and the mirrors' memory.
+"""
 
 from dataclasses import dataclass
 from math import inf
@@ -11,16 +16,16 @@ from lab.nodes.containerd import Release
 _TIMED_OUT = "DEADLINE_EXCEEDED"
 
 
-def _title_columns(case: str, containerd: str) -> str:
+def _format_title_columns(case: str, containerd: str) -> str:
     return f"{case:31}{containerd:11}"
 
 
-HEADING = _title_columns("case", "containerd") + f"{'seconds':>14}  allowed  {'copies':13}{'idle':12}verdict"
+HEADING = _format_title_columns("case", "containerd") + f"{'seconds':>14}  allowed  {'copies':13}{'idle':12}verdict"
 
 
 def format_title(case_name: str, release: Release) -> str:
     """Return the first two columns of a line."""
-    return _title_columns(case_name, release.label.removeprefix("containerd-"))
+    return _format_title_columns(case_name, release.label.removeprefix("containerd-"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +46,8 @@ class Comparison:
     with_mirrors: Result
 
     def missed_bars(self) -> list[str]:
+        """Return the table's word for each bar that the run with mirrors has missed."""
+        # Only with `holds` is the bar on time binding. An `exempt` case may be slower.
         is_too_slow = self.case.time_bar == "holds" and self._has_overtime()
 
         failures = [outcome for outcome in self.with_mirrors.outcomes.values() if not outcome.ok]
@@ -58,7 +65,7 @@ class Comparison:
 
     def format_columns(self) -> str:
         """Return the columns from `seconds` on."""
-        return self._format_times() + self._format_copies_and_idle() + self._verdict() + self._remarks()
+        return self._format_times() + self._format_copies_and_idle() + self._format_verdict() + self._format_remarks()
 
     def _overtimes_s(self) -> dict[int, float]:
         """Return by how much each node's pull has exceeded its bar; negative if it was in time."""
@@ -94,13 +101,13 @@ class Comparison:
         idle_without = f"{self.baseline.idle_share:.0%}" if self.baseline else "-"
         return f"{copies:13}{idle_without:>3} >{self.with_mirrors.idle_share:4.0%}   "
 
-    def _verdict(self) -> str:
+    def _format_verdict(self) -> str:
         missed_bars = self.missed_bars()
         if missed_bars:
             return " ".join(missed_bars)
         return "exempt" if self._has_overtime() else "ok"
 
-    def _remarks(self) -> str:
+    def _format_remarks(self) -> str:
         """Return the figures that only some cases have, and the errors of failed pulls."""
         text = ""
         if self.case.attempts > 1:

@@ -36,7 +36,7 @@ def parse_row(line: str) -> Row:
 
 def repeatable_figures(seed: int) -> Row:
     """Return the row of a run, without the figures that depend on the machine."""
-    row = parse_row(Run(size=12, loss=0.05, seed=seed, storm=True, kills=1).row())
+    row = parse_row(Run(size=12, loss=0.05, seed=seed, storm=True, kills=1).measure().format_row())
     return row._replace(cpu_s="", memory_mb="")
 
 
@@ -62,7 +62,7 @@ def test_all_times_are_measured_even_if_only_some_nodes_have_a_directory(storm: 
     """Simulations of more than 1,000 nodes need that to save memory."""
     run = Run(size=12, loss=0.0, seed=1, storm=storm, kills=1, directories=4)
 
-    row = parse_row(run.row())
+    row = parse_row(run.measure().format_row())
 
     assert 0 < float(row.all_know_key_s) < 5
     assert 0 < float(row.leave_seen_s) < 5
