@@ -1,8 +1,12 @@
-"""Records the messages of stock `serf agent`s. README.md explains how to run it; its output is committed.
+"""Records the messages of real `serf agent`s. README.md explains how to run it; its output is committed.
+
+Rykte's nodes find each other with the gossip protocol of HashiCorp's Serf, which we have written again in Python. The
+tests check our decoder and encoder against the bytes that the original sends, and this program collects those bytes.
 
 It starts three agents on 127.0.9.1 to .3, and a *recorder* on 127.0.9.9. The recorder poses as a fourth member: it
-responds to pings and push/pulls. Then the agents are made to send each kind of message, and the recorder writes the
-first of each kind to a file, in hex. If the command line has a key after the folder, all four use it.
+responds to pings, and to *push/pulls*, in which two members exchange their tables of members over TCP. Then the agents
+are made to send each kind of message, and the recorder writes the first of each kind to a file, in hex. If the command
+line has a key after the folder, all four encrypt with that key.
 """
 
 import signal
@@ -22,20 +26,22 @@ from lab.fakes.streams import encode_stream
 from lab.waiting import wait_until
 
 RECORDER_HOST = "127.0.9.9"
-PORT = 7946
-#: The name of the recorder in the recorded files.
+GOSSIP_PORT = 7946
+#: Here an agent takes the commands of the program `serf`.
+RPC_PORT = 7373
+#: The recorder's name as a member. The recorded files contain it, so it must stay.
 RECORDER_NAME = "ear"
 #: A type byte and the checksum.
 CRC_HEADER_BYTES = 5
 
-# The names of Serf's messages in the names of the files.
-LEAVE_INTENT = "user0"
-USER_EVENT = "user3"
-QUERY = "user4"
+# Serf's own messages travel inside a gossip message of the type "user". A file's name has `userN` for Serf's type N.
+LEAVE_INTENT = "user0"  # a member announces that it is going to leave
+USER_EVENT = "user3"  # a broadcast
+QUERY = "user4"  # a broadcast that asks for replies
 
 
 class Recorder:
-    """A member that records its received messages."""
+    """Listens as a member from its creation on, and saves the first message of each kind in `folder`."""
 
     def __init__(self, folder: Path, key: str) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -43,8 +49,8 @@ class Recorder:
         self._security = Security(Keyring([ClusterKey.parse(key)]) if key else None)
         self.answers_datagrams = True
         self._udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self._udp.bind((RECORDER_HOST, PORT))
-        self._tcp = socket.create_server((RECORDER_HOST, PORT))
+        self._udp.bind((RECORDER_HOST, GOSSIP_PORT))
+        self._tcp = socket.create_server((RECORDER_HOST, GOSSIP_PORT))
         for loop in (self._record_datagrams, self._record_streams):
             threading.Thread(target=loop, daemon=True).start()
 
@@ -57,7 +63,7 @@ class Recorder:
         )
 
     def join(self, host: str) -> None:
-        with socket.create_connection((host, PORT), timeout=5) as stream:
+        with socket.create_connection((host, GOSSIP_PORT), timeout=5) as stream:
             stream.sendall(self._encode_for_stream(self._own_member_table(join=True)))
             _reply, data = self._read_message(stream)
             self._save("stream-push-pull-reply", data)
@@ -66,9 +72,9 @@ class Recorder:
         return self._security.wrap_stream(encode_stream(message))
 
     def _own_member_table(self, *, join: bool) -> PushPull:
-        tags = encode_tags({"role": "ear"})
+        tags = encode_tags({"role": RECORDER_NAME})
         row = NodeEntry(
-            RECORDER_NAME, socket.inet_aton(RECORDER_HOST), PORT, tags, incarnation=1, state=WireState.ALIVE
+            RECORDER_NAME, socket.inet_aton(RECORDER_HOST), GOSSIP_PORT, tags, incarnation=1, state=WireState.ALIVE
         )
         return PushPull(join, (row,))
 
@@ -77,6 +83,8 @@ class Recorder:
             data, sender = self._udp.recvfrom(65536)
             plain = self._security.unwrap(data)
             self._save(f"datagram-{describe_datagram(plain)}", data)
+
+            # Without acks, the agents would declare the recorder dead. A ping may leave its receiver's name empty.
             for message in map(decode, unpack(plain)):
                 if isinstance(message, Ping) and message.node in ("", RECORDER_NAME) and self.answers_datagrams:
                     self._udp.sendto(self._security.wrap(encode(Ack(message.seq_no))), sender)
@@ -93,6 +101,7 @@ class Recorder:
                     stream.sendall(self._encode_for_stream(Ack(message.seq_no)))
 
     def _read_message(self, stream: socket.socket) -> tuple[object, bytes]:
+        """Return the next message, or None if the stream ends before, and the bytes that were received."""
         decoder = StreamDecoder(security=self._security)
         data = b""
         while piece := stream.recv(65536):
@@ -130,12 +139,15 @@ def agent_host(number: int) -> str:
 
 
 def tell_agent(number: int, command: str, *arguments: str) -> "subprocess.CompletedProcess[bytes]":
-    return subprocess.run(["serf", command, f"-rpc-addr={agent_host(number)}:7373", *arguments], capture_output=True)
+    """Run a command of `serf` for this agent. A failure raises nothing here, but the wait for its message runs out."""
+    return subprocess.run(
+        ["serf", command, f"-rpc-addr={agent_host(number)}:{RPC_PORT}", *arguments], capture_output=True
+    )
 
 
 def start_agent(number: int, key: str) -> "subprocess.Popen[bytes]":
     host = agent_host(number)
-    options = [f"-node=stock{number}", f"-bind={host}:{PORT}", f"-rpc-addr={host}:7373", "-tag=role=web"]
+    options = [f"-node=stock{number}", f"-bind={host}:{GOSSIP_PORT}", f"-rpc-addr={host}:{RPC_PORT}", "-tag=role=web"]
     if key:
         options.append(f"-encrypt={key}")
 
@@ -152,10 +164,12 @@ def main(folder: Path, key: str = "") -> None:
     recorder = Recorder(folder, key)
     agents = {number: start_agent(number, key) for number in (1, 2, 3)}
     try:
+        # Joins give `stream-push-pull-reply`, `stream-pushpull`, and datagrams that announce the new members.
         recorder.join(agent_host(1))
         tell_agent(1, "join", RECORDER_HOST, agent_host(2), agent_host(3))
         recorder.wait_for("alive")
 
+        # Broadcasts: a small one, a compressed one, and a query.
         tell_agent(1, "event", "deploy", "version 7")
         recorder.wait_for(USER_EVENT)
         tell_agent(1, "event", "zeros", "0" * 400)  # repeated text, so the agent sends it compressed
@@ -163,13 +177,16 @@ def main(folder: Path, key: str = "") -> None:
         tell_agent(1, "query", "-timeout=500ms", "uptime", "-")
         recorder.wait_for(QUERY)
 
+        # A change of the keys is another query, and one of the tags another "alive". They may share a datagram with
+        # other messages, and so have no file name to wait for.
         if key:
             tell_agent(1, "keys", f"-install={key}")
         tell_agent(1, "tags", "-set", "zone=north")
+
         tell_agent(3, "leave")
         recorder.wait_for(LEAVE_INTENT)
 
-        # Agent 1 asks the recorder to ping the frozen agent, and then suspects that agent.
+        # Agent 2 freezes. Agent 1 asks the recorder to ping it, then suspects it, and finally declares it dead.
         agents[2].send_signal(signal.SIGSTOP)
         recorder.wait_for("indirect-ping")
         recorder.wait_for("suspect")

@@ -1,4 +1,7 @@
-"""Reads the recorded messages. README.md lists the origin of each file."""
+"""Reads the *golden* files: messages that were recorded from other programs, such as Serf, and are known to be right.
+
+README.md lists the origin of each file.
+"""
 
 from pathlib import Path
 

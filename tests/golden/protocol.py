@@ -1,7 +1,12 @@
 """Makes examples of what mirrors send each other, and of the values that all mirrors must compute alike.
 
-Old and new mirrors run side by side during an upgrade, so a test compares these examples with a recorded file.
-`python -m tests.golden.protocol` records them for a new `PROTOCOL_VERSION`. README.md says when to do that.
+Each node runs a *mirror*, which serves images to containerd and to the other mirrors, its *peers*. During an upgrade,
+old and new mirrors run side by side. If a new one signed its requests differently, for example, the old ones would
+refuse them all. Tests in which all mirrors have the same code can't notice that.
+
+So this module feeds fixed inputs to today's code, and gives each result a name, such as "signature of a GET". The
+inputs are arbitrary, but must never change. `tests/app/peers/test_protocol_version.py` compares the results with a
+recorded file. `python -m tests.golden.protocol` records them for a new `PROTOCOL_VERSION`. README.md says when.
 """
 
 import base64
@@ -16,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-import app.node.node  # defines all subclasses of `PeerMessage`
+import app.node.node  # loads the whole mirror, so that `_message_classes` finds all messages
 from app.access import access
 from app.access.headers import content_digest
 from app.access.key_file import read_gossip_keys, read_http_keys
@@ -50,7 +55,7 @@ _TAG = Key.parse("registry.example:5000", "team/app", "main")
 _HOST = "192.0.2.1:7950"
 _NOW = 1_800_000_000
 
-#: Pairs of a name and a value.
+#: Pairs of an example's name and its value. A name is a key in the recorded file.
 Examples = Iterator[tuple[str, Any]]
 
 
@@ -61,7 +66,8 @@ def examples() -> dict[str, Any]:
         _credential_examples,
         _http_examples,
         _gossip_tag_examples,
-        _directory_examples,
+        _filter_examples,
+        _catch_up_examples,
         _message_examples,
         _field_examples,
     ):
@@ -69,18 +75,24 @@ def examples() -> dict[str, Any]:
     return json.loads(json.dumps(by_name))  # turns tuples into lists, as in the recorded file
 
 
+# -- HTTP between mirrors -----------------------------------------------------
+
+
 def _credential_examples() -> Examples:
-    """A signature covers even the signed fields that a request lacks, so a new one changes these examples."""
+    """Yield the keys that mirrors derive from the cluster's key file, and the signatures that they make with them.
+
+    A signature covers a fixed list of fields, even those that a request lacks. So any addition to that list shows here.
+    """
     with TemporaryDirectory() as directory:
         key_file = Path(directory, "keys")
         key_file.touch(mode=0o600)
         key_file.write_bytes(base64.b64encode(bytes(range(32))))
-        (key,) = read_http_keys(key_file)
+        (http_key,) = read_http_keys(key_file)
         yield "gossip key", read_gossip_keys(key_file)[0].secret.hex()
-    yield "HTTP key", key.hex()
-    yield "token", access.bearer_header(key)
+    yield "HTTP key", http_key.hex()
+    yield "token", access.bearer_header(http_key)
 
-    signer = access.Access([key], lambda: _NOW)
+    signer = access.Access([http_key], lambda: _NOW)
     body_hash = content_digest(b"body")
     signature = signer.sign("GET", _HOST, "/path?ns=registry.example", {})
     yield "hash of a body", body_hash
@@ -90,8 +102,12 @@ def _credential_examples() -> Examples:
 
 
 def _response_to_signed_get(signer: access.Access, signature: str) -> tuple[str, dict[str, str]]:
-    """Return the status and the headers, to which the access layer has added the proof that it knows the key."""
-    header_names = [
+    """Return the status and the headers of a mirror's response to a signed request.
+
+    `AccessLayer` adds a *proof*, a signature of the response, which shows the requester that the mirror knows the key.
+    The response has each header that the proof covers, with a different value in each.
+    """
+    covered_headers = [
         "Docker-Content-Digest",
         "Content-Length",
         "Content-Type",
@@ -102,7 +118,7 @@ def _response_to_signed_get(signer: access.Access, signature: str) -> tuple[str,
     ]
 
     def respond(_environ: Any, start_response: Any) -> tuple[()]:
-        start_response("206 Partial Content", [(name, str(number)) for number, name in enumerate(header_names)])
+        start_response("206 Partial Content", [(name, str(number)) for number, name in enumerate(covered_headers)])
         return ()
 
     request = {
@@ -124,14 +140,18 @@ def _response_to_signed_get(signer: access.Access, signature: str) -> tuple[str,
 
 
 def _http_examples() -> Examples:
-    """Headers and paths are searched in the source, so that a new one can't be forgotten here."""
+    """Yield the headers and paths of the requests between mirrors.
+
+    They are searched in the product's source, so that a new one can't be forgotten here. For most of them, only the
+    name matters, so the value is just `True`.
+    """
     source = "".join(path.read_text() for path in Path(app.__file__).parent.glob("**/*.py"))
     for header in sorted(set(re.findall(r'"(Rykte-[\w-]+)"', source))):
         yield f"header {header}", True
     for prefix in sorted(set(re.findall(r'"(/_rykte/[\w/]+)"', source))):
         yield f"path {prefix}", True
 
-    # The source writes these as `f"{PREFIX}/name"` or `Collector(name="name"`.
+    # The source writes the last part of a path as `f"{PREFIX}/name"` or `Collector(name="name"`.
     names = re.findall(r'(?:PREFIX}/|Collector\(\s*name=")(\w+)"', source)
     for name in sorted({*names, *antientropy.KINDS}):
         yield f"end of a path /{name}", True
@@ -140,60 +160,112 @@ def _http_examples() -> Examples:
     yield "request for a layer", request_path(Kind.BLOB, Key(_TAG.registry, _TAG.repository, _DIGEST))
 
 
+# -- Who runs, and who has what -----------------------------------------------
+
+
 def _gossip_tag_examples() -> Examples:
+    """Yield the labels, such as the zone, that a mirror shows its peers through gossip. Serf calls them *tags*."""
     options = {"node_name": "n1", "advertise_addr": "192.0.2.1", "zone": "zone-a", "open": "true"}
     tags = local_tags(Config.from_options(options), Random(1))
-    for name in "since", "herd":  # these are times, whose length shows their unit
+    # These two hold the current time. Only its number of digits is kept, which still shows a change of the unit.
+    for name in "since", "herd":
         tags[name] = re.sub(r"\d", "9", tags[name])
     for name in sorted({*tags, *TAG_NAMES}):
         yield f"gossip tag {name}", tags.get(name)
 
 
-def _directory_examples() -> Examples:
-    keys = {"digest": _DIGEST.fingerprint, "tag": _TAG.fingerprint, "tag with a digest": _TAG.fingerprint_with(_DIGEST)}
-    keys["tombstone"] = tombstone_of(keys["tag with a digest"])
-    for name, key in keys.items():
-        yield f"key of a {name}", f"{key:016x}"
+#: The *directory* tells a mirror which peers have an image. Each mirror hashes its digests and image tags to 64-bit
+#: *fingerprints*, and puts them in a Bloom filter, of which all peers keep a copy. A filter can't forget, so a mirror
+#: takes a fingerprint back by adding a second one, its *tombstone*.
+_FINGERPRINTS = {
+    "digest": _DIGEST.fingerprint,
+    "tag": _TAG.fingerprint,
+    "tag with a digest": _TAG.fingerprint_with(_DIGEST),
+    "tombstone": tombstone_of(_TAG.fingerprint_with(_DIGEST)),
+}
+#: An *origin* is the short id of the mirror that owns a filter.
+_ORIGIN = origin_of("n1-abcdef")
+
+
+def _filter_examples() -> Examples:
+    """Yield fingerprints, their place in a filter, and the broadcasts about a filter.
+
+    A *delta* announces new fingerprints. A *refresh* has none, and only shows that its sender still runs.
+    """
+    for name, fingerprint in _FINGERPRINTS.items():
+        yield f"key of a {name}", f"{fingerprint:016x}"
     yield "bits of a key", positions(_DIGEST.fingerprint)
     yield "sizes of filters", (MIN_LOG2, MAX_LOG2)
 
-    origin = origin_of("n1-abcdef")
     deltas = {
-        "delta": Delta(origin, epoch=2, sequence=3, revision=9, since=5, keys=tuple(keys.values())),
-        "refresh": Delta(origin, epoch=2, sequence=4, revision=0, since=0),
+        "delta": Delta(_ORIGIN, epoch=2, sequence=3, revision=9, since=5, keys=tuple(_FINGERPRINTS.values())),
+        "refresh": Delta(_ORIGIN, epoch=2, sequence=4, revision=0, since=0),
     }
     for name, delta in deltas.items():
         yield name, (delta.topic, encode_delta(delta).hex())
 
-    vector = {origin: Version(2, 9), origin_of("n2-abcdef"): Version(6, 7)}
-    compare = antientropy.encode_compare(vector, origin)
-    yield "compare", compare.hex()
-    older_vector = {origin: Version(2, 8)}
-    response_if_equal = antientropy.answer_compare(compare, vector)[0]
-    response_if_different = antientropy.answer_compare(compare, older_vector)[0]
+
+def _catch_up_examples() -> Examples:
+    """Yield the two requests with which a mirror catches up after missed deltas, and their responses.
+
+    `compare` asks whether a peer has the same *vector*, the versions of all filters. `filters` fetches the newer ones.
+    """
+    vector = {_ORIGIN: Version(epoch=2, revision=9), origin_of("n2-abcdef"): Version(epoch=6, revision=7)}
+    older_vector = {_ORIGIN: Version(epoch=2, revision=8)}
+
+    compare_request = antientropy.encode_compare(vector, sender=_ORIGIN)
+    response_if_equal = antientropy.answer_compare(compare_request, own_vector=vector).response
+    response_if_different = antientropy.answer_compare(compare_request, own_vector=older_vector).response
+    yield "compare", compare_request.hex()
     yield "compare: equal", response_if_equal.hex()
     yield "compare: different", _decompressed_hex(response_if_different, head_bytes=2)
 
+    bloom = Bloom.of(_FINGERPRINTS.values(), MIN_LOG2)
+    snapshots = {_ORIGIN: FilterSnapshot(_ORIGIN, vector[_ORIGIN], sequence=3, filter=bloom)}
     filters_request = antientropy.encode_wanted(older_vector, everything=True)
-    snapshots = {origin: FilterSnapshot(origin, vector[origin], sequence=3, filter=Bloom.of(keys.values(), MIN_LOG2))}
     filters_response = b"".join(antientropy.answer_filters(filters_request, vector, snapshots.get))
     yield "filters", _decompressed_hex(filters_request, head_bytes=2)
     yield "filters: response", _decompressed_hex(filters_response, head_bytes=1)
 
 
 def _decompressed_hex(message: bytes, head_bytes: int) -> str:
-    """Return a message in hex, without its compression, which depends on zlib's build. `(N)` stands for N zeros."""
+    """Return a message in hex, with its body decompressed, since each build of zlib may compress differently.
+
+    The head is not compressed: a byte for the format's version, and in some messages one for a flag. In the result,
+    `(N)` stands for N zeros.
+    """
     text = f"{message[:head_bytes].hex()} {zlib.decompress(message[head_bytes:]).hex()}"
     return re.sub("0{9,}", lambda zeros: f"({len(zeros[0])})", text)
 
 
+# -- Messages in JSON ---------------------------------------------------------
+
+
 def _message_examples() -> Examples:
-    """One message of each service shows the encoding. `_field_examples` covers the fields of all others."""
-    request = ParentRequest(_DIGEST, "n1", 1, "n2", ("n3",), "n4", 2, 3, registry=_TAG.registry, in_cell=True)
-    for message in request, UseParent("n2"), RateReport("n1", _TAG.registry, known=RegistryRate(1)), ReportRequest():
+    """Yield a few whole messages, which show the encoding. `_field_examples` covers the fields of all others.
+
+    Mirrors that need the same blob at once form a *herd*, and pass it on while it downloads. Each asks the herd's
+    *coordinator* for a *parent* to get the bytes from. So all must agree on a herd's name, and on who coordinates it.
+    """
+    request = ParentRequest(
+        _DIGEST,
+        node="n1",
+        offset=1,
+        root="n2",
+        avoid=("n3",),
+        holder="n4",
+        total=2,
+        long_poll_ms=3,
+        registry=_TAG.registry,
+        in_cell=True,
+    )
+    rate_report = RateReport(node="n1", registry=_TAG.registry, known=RegistryRate(alone=1))
+    for message in request, UseParent(node="n2"), rate_report, ReportRequest():
         yield f"example of {type(message).__name__}", json.loads(message.to_json())
-    image = HeldImage([str(_TAG)], str(_DIGEST), "", 1, is_complete=True)
+
+    image = HeldImage(names=[str(_TAG)], digest=str(_DIGEST), manifest="", size=1, is_complete=True)
     yield "example of ImagesReport", json.loads(to_json(ImagesReport("linux/amd64", [image])))
+
     yield "digest in a rejection", str(_DIGEST)
     yield "name of a herd", str(request.herd_key)
     yield "rank of a coordinator", coordinator_rank(_DIGEST, "n1-abcdef").hex()
@@ -201,16 +273,18 @@ def _message_examples() -> Examples:
 
 
 def _field_examples() -> Examples:
-    """The name, type, limits and default of each field of each message in JSON, also of nested ones."""
-    kinds = [*_message_classes(PeerMessage), StateReport, ImagesReport, DiagnosisInfo, PullHistory, Details]
-    _, schemas = msgspec.json.schema_components(kinds, ref_template="{name}")
+    """Yield the JSON schema of each message and nested class, and of each field: its type, limits and default."""
+    classes = [*_message_classes(PeerMessage), StateReport, ImagesReport, DiagnosisInfo, PullHistory, Details]
+    _, schemas = msgspec.json.schema_components(classes, ref_template="{name}")
     for name, schema in sorted(schemas.items()):
+        # The title and the description are not sent, and each of the properties gets an example of its own.
         yield name, {key: value for key, value in schema.items() if key not in ("title", "description", "properties")}
-        for field, description in schema.get("properties", {}).items():
-            yield f"{name}.{field}", description
+        for field, field_schema in schema.get("properties", {}).items():
+            yield f"{name}.{field}", field_schema
 
 
 def _message_classes(base: type) -> Iterator[type]:
+    """Yield the product's public subclasses of `base`, at any depth."""
     for subclass in base.__subclasses__():
         if subclass.__module__.startswith("app.") and not subclass.__name__.startswith("_"):
             yield subclass
