@@ -1,8 +1,11 @@
-"""The fuzz targets of the directory, each with its seeds. `targets.py` explains these terms.
+"""Fuzz targets for the messages by which nodes learn who has which content.
 
-The *directory* knows which node has which content: each node has a Bloom *filter*, and broadcasts changes as *deltas*.
-A node that has missed some uses the *anti-entropy*: it compares its *vector*, the versions of all its filters, with a
-peer's, and requests the newer filters.
+A *target* passes any bytes to a decoder, and raises an exception only if it finds a bug. Its *seeds* are valid inputs.
+
+Each node puts a 64-bit *key* for each of its blobs and tags in a Bloom *filter*. All other nodes, its *peers*, keep a
+copy, filed under the owner's id, the *origin*. These copies are the *directory*. After a pull, a node broadcasts its
+new keys as a *delta*. A node that has missed deltas catches up by two HTTP requests, the *anti-entropy*: `compare` asks
+whether a peer has the same *vector*, the versions of all filters, and `filters` fetches the newer ones.
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,8 +25,9 @@ from lab.simulation.gossip.directory_cluster import member
 _METRICS = Metrics()  # creating one for each input would take most of the time
 _PEER = member("peer")
 _PEER_ORIGIN = origin_of("peer")
-_FILTER_LOG2 = 14
+_FILTER_LOG2 = 14  # a filter has 2**14 bits
 
+#: The node that responds to requests has one filter, in this version.
 VECTOR = {_PEER_ORIGIN: Version(epoch=3, revision=4)}
 
 
@@ -34,13 +38,16 @@ def snapshot_of(origin: bytes) -> FilterSnapshot:
 
 # A valid message of each kind. The responses are for a node that has no filters yet.
 DELTA = encode_delta(Delta(_PEER_ORIGIN, epoch=3, sequence=2, revision=10, since=8, keys=(1, 2)))
-FILTER = Bloom.of(range(0, 2**60, 2**55), _FILTER_LOG2).encode()
+FILTER = Bloom.of(range(0, 2**60, 2**55), _FILTER_LOG2).encode()  # 32 keys that lie far apart
 COMPARE_REQUEST = antientropy.encode_compare(VECTOR, _PEER_ORIGIN)
-COMPARE_RESPONSE = antientropy.answer_compare(antientropy.encode_compare({}, _PEER_ORIGIN), VECTOR)[0]
+COMPARE_RESPONSE = antientropy.answer_compare(antientropy.encode_compare({}, _PEER_ORIGIN), VECTOR).response
 FILTERS_REQUEST = antientropy.encode_wanted(VECTOR, everything=True)
 FILTERS_RESPONSE = b"".join(
     antientropy.answer_filters(antientropy.encode_wanted({}, everything=True), VECTOR, snapshot_of)
 )
+
+
+# -- Single messages ----------------------------------------------------------
 
 
 def fuzz_delta_and_filter(data: bytes) -> None:
@@ -69,6 +76,9 @@ def fuzz_anti_entropy(data: bytes) -> None:
 ANTI_ENTROPY_SEEDS = [COMPARE_REQUEST, FILTERS_REQUEST, COMPARE_RESPONSE, FILTERS_RESPONSE]
 
 
+# -- A series of messages to one node -----------------------------------------
+
+
 class Channel(IntEnum):
     """The ways in which a peer's bytes reach a node."""
 
@@ -78,9 +88,9 @@ class Channel(IntEnum):
 
 
 def protocol_after(messages: Iterable[tuple[Channel, bytes]]) -> DirectoryProtocol:
-    """Return a node that has got these messages from its only peer, one each second. Checks that it still works."""
+    """Return a node that has got these messages from its only peer, one each second."""
     now = 0.0
-    protocol = DirectoryProtocol(member("here"), 1, Random(1), _METRICS, now)
+    protocol = DirectoryProtocol(member("here"), first_epoch=1, rng=Random(1), metrics=_METRICS, now=now)
     protocol.add_member(_PEER, now)
 
     for channel, payload in messages:
@@ -90,22 +100,27 @@ def protocol_after(messages: Iterable[tuple[Channel, bytes]]) -> DirectoryProtoc
             case Channel.BROADCAST:
                 protocol.receive_delta(payload, now)
             case Channel.RESPONSE:
+                # The payload poses as the response to `compare` and to `filters`, whatever the node has requested.
                 for kind in KINDS:
                     reason = protocol.schedule.running.get(_PEER_ORIGIN, SyncReason.COMPARISON)
-                    list(protocol.handle_response(DirectoryRequest(_PEER, reason, kind, b""), payload, now))
+                    request = DirectoryRequest(_PEER, reason, kind, body=b"")
+                    list(protocol.handle_response(request, payload, now))
             case Channel.REQUEST:
                 for kind in KINDS:
                     with suppress(DirectoryError):
                         b"".join(protocol.answer(kind, payload, now))
-        protocol.take_effects()
-
-    any_key = 77
-    protocol.add_key(any_key, now)
-    assert any_key in protocol.own.filter
+        protocol.take_effects()  # drops what the node wants to send
     return protocol
 
 
+def assert_can_still_add_a_key(protocol: DirectoryProtocol, now: float) -> None:
+    any_key = 77
+    protocol.add_key(any_key, now)
+    assert any_key in protocol.own.filter
+
+
 def _encode_message(channel: Channel, payload: bytes) -> bytes:
+    """A fuzzer makes only one string of bytes. So in its input, each message begins with its channel and its length."""
     return bytes([channel]) + len(payload).to_bytes(2, "big") + payload
 
 
@@ -118,8 +133,10 @@ def _decode_messages(data: bytes) -> Iterator[tuple[Channel, bytes]]:
 
 
 def fuzz_protocol(data: bytes) -> None:
-    """Pass a series of messages to a node."""
-    protocol_after(_decode_messages(data))
+    """Pass a series of messages to a node, which must still work afterwards."""
+    messages = list(_decode_messages(data))
+    protocol = protocol_after(messages)
+    assert_can_still_add_a_key(protocol, now=float(len(messages)))
 
 
 def protocol_seeds() -> list[bytes]:

@@ -1,4 +1,11 @@
-"""The fuzz targets for JSON documents and key files, each with its seeds. `targets.py` explains these terms."""
+"""Fuzz targets for JSON documents and key files.
+
+A *target* passes any bytes to a decoder, and raises an exception only if it finds a bug. Its *seeds* are valid inputs.
+
+Each node runs a *mirror*, which reads files, and exchanges JSON with the other mirrors, its *peers*. A document can be
+valid and still break the code that uses it, for example by a zero that becomes a divisor. So these targets also pass
+what they have decoded on to that code.
+"""
 
 from contextlib import suppress
 from typing import Any
@@ -45,7 +52,7 @@ def fuzz_files(data: bytes) -> None:
     """Parse the input as a manifest, as the index of an OCI layout, and as a key file."""
     digest = Digest.of(b"target")
     manifests = {digest: to_manifest(data)}
-    walk(Descriptor(digest, 1, ""), manifests.get)
+    walk(Descriptor(digest, size=1, media_type=""), manifests.get)  # lists the blobs that the manifest refers to
 
     with suppress(MalformedManifest):
         parse_index(data)
@@ -57,24 +64,41 @@ FILE_SEEDS = [build_image([b"a"]).manifest.content, SECRETS[0].hex().encode(), b
 
 
 # -- Small messages between mirrors -------------------------------------------
+#
+# Mirrors that need the same layer at once share one download, and a *coordinator* tells each where to get the bytes.
+# Mirrors also tell an *aggregator* how fast a registry is. Any mirror can have these two roles.
 
 _LAYER = Digest.of(b"layer")
-#: An example of each message: about shared downloads, about a registry's speed, and the request for a report.
+#: A valid example of each message. The values are arbitrary.
 PEER_MESSAGES = (
-    ParentRequest(_LAYER, "n1", 1, "n2", ("n3",), "n4", 10, 2000, registry="docker.io"),
-    Report(_LAYER, "n1", 5, 10, upstream=True, received=2, complete=False, ended=False),
-    ReplaceRoot(_LAYER, "n1", "n2"),
+    # Requests about a shared download
+    ParentRequest(
+        _LAYER,
+        node="n1",
+        offset=1,
+        root="n2",
+        avoid=("n3",),
+        holder="n4",
+        total=10,
+        long_poll_ms=2000,
+        registry="docker.io",
+    ),
+    Report(_LAYER, node="n1", offset=5, total=10, upstream=True, received=2, complete=False, ended=False),
+    ReplaceRoot(_LAYER, node="n1", lost="n2"),
     RootQuery(_LAYER),
+    # Their replies
     UseRegistry(),
-    UseParent("n1"),
-    AskAgain("n1", 10),
-    RootLost("n1"),
-    CurrentRoot("n1"),
+    UseParent(node="n1"),
+    AskAgain(root="n1", total=10),
+    RootLost(root="n1"),
+    CurrentRoot(root="n1"),
     ReportReply(waiting=("n1",)),
     RootQueryReply(is_pulled=True, size=10),
-    RateReport("n1", "docker.io", 1, 10_000_000, 1000, known=RegistryRate(5, 9)),
-    RegistryRate(5, 9, 2, 500),
-    ReportRequest("a" * 64, 5),
+    # A registry's speed, and the aggregator's reply
+    RateReport("n1", "docker.io", sample=1, received=10_000_000, sample_ms=1000, known=RegistryRate(alone=5, shared=9)),
+    RegistryRate(alone=5, shared=9, nodes=2, pause_ms=500),
+    # The request for a report of the next section
+    ReportRequest(known="a" * 64, max_finished=5),
 )
 _AnyPeerMessage = (
     ToCoordinator
@@ -114,7 +138,7 @@ def fuzz_peer_message(data: bytes) -> None:
             reply = RateAggregator(_stopped_clock).reply_to(message)
             parse_message(reply.to_json(), RegistryRate)
         case RegistryRate():
-            assert message.expected_rate > 0
+            assert message.expected_rate > 0  # so that the time for a download can be computed
 
 
 PEER_MESSAGE_SEEDS = [message.to_json() for message in PEER_MESSAGES]
@@ -122,13 +146,21 @@ PEER_MESSAGE_SEEDS = [message.to_json() for message in PEER_MESSAGES]
 
 # -- Reports ------------------------------------------------------------------
 #
-# For a command such as `rykte status --cluster`, a mirror collects a *report* from each peer, and merges them.
+# For a command such as `rykte status --cluster`, a mirror collects a *report* from each peer, and merges them into
+# one response. A `StateReport` has a node's traffic and pulls, and an `ImagesReport` its images.
 
 _NOW = 1000.0
 _MAX_LISTED = 10
-_PULL = msgspec.structs.replace(fake_pull("n1", "a.test/app:1", 0.5, layers=1), began_at=_NOW - 10)
+_PULL = msgspec.structs.replace(fake_pull("n1", "a.test/app:1", share=0.5, layers=1), began_at=_NOW - 10)
 REPORTS = (
-    reports.StateReport("1", 5.0, samples=[Sample(995, 1, 2)], outages=["a.test"], running=[_PULL], finished=[_PULL]),
+    reports.StateReport(
+        version="1",
+        started_at=5.0,
+        samples=[Sample(at=995, from_peers=1, from_registries=2)],
+        outages=["a.test"],
+        running=[_PULL],
+        finished=[_PULL],
+    ),
     own_images.ImagesReport("linux/amd64", [held_image("a.test/app:1")]),
 )
 
@@ -146,6 +178,7 @@ def _merge_state_reports(entries: list[ReportEntry[Any]], pull_ids: list[str]) -
 
 def fuzz_report(data: bytes) -> None:
     """Decode a report, and merge it as if two peers had sent it. The commands must be able to decode the responses."""
+    # A real mirror knows which type it has requested. Here, a field that only an `ImagesReport` has must tell.
     report_type = own_images.ImagesReport if b'"platform"' in data else reports.StateReport
     try:
         report = read_document(data, report_type)

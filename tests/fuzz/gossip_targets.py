@@ -1,6 +1,11 @@
-"""The fuzz targets of the package `gossip`, each with its seeds. `targets.py` explains these terms.
+"""Fuzz targets for the package `gossip`, by which nodes find each other and notice failures.
 
-The seeds are messages that were recorded from stock Serf agents (`tests/golden`), and samples of our own.
+A *target* passes any bytes to a decoder, and raises an exception only if it finds a bug. Its *seeds* are valid inputs:
+here, messages that were recorded from real Serf agents (`tests/golden`), and samples of our own.
+
+The package speaks the protocol of HashiCorp's Serf, which has two layers. The lower one, *SWIM*, keeps the list of
+members. It sends pings and news in UDP *datagrams*, and whole tables of members (a *push/pull*) over TCP *streams*.
+The upper one adds broadcasts, and *tags*, which are a member's labels. A cluster with a key encrypts all of that.
 """
 
 from collections.abc import Iterator
@@ -30,6 +35,7 @@ from tests.gossip.wire.encryption import encryption
 from tests.gossip.wire.samples import DATAGRAMS, PUSH_PULL, SERF, STREAMS
 
 _ENCRYPTED = Security(encryption())
+# These limits are far below the defaults, so that the fuzzer's short inputs can reach them.
 _STREAM_LIMITS = StreamLimits(nodes=100, message_bytes=1 << 18, compressed_bytes=1 << 16)
 _MAX_DECOMPRESSED_BYTES = 1 << 18
 
@@ -51,6 +57,7 @@ def _split_off_piece_size(data: bytes) -> tuple[int, bytes]:
 
 
 def _with_piece_size(piece_bytes: int, data: bytes) -> bytes:
+    """Return the input that makes a target read `data` in pieces of this size, as TCP might deliver it."""
     return bytes([piece_bytes - 1]) + data
 
 
@@ -100,7 +107,7 @@ LZW_SEEDS = _recorded("lzw/")
 
 
 def fuzz_stream(data: bytes) -> None:
-    """Decode a stream. Neither the size of its pieces nor an encryption may change the result."""
+    """Decode a stream. The result must be the same in one piece, in many pieces, and with encryption."""
     piece_bytes, stream = _split_off_piece_size(data)
 
     result = read_stream_in_pieces(stream, _STREAM_LIMITS, PLAIN, piece_bytes=len(stream) + 1)
@@ -112,7 +119,7 @@ def fuzz_stream(data: bytes) -> None:
     if isinstance(result, PushPull):
         assert StreamDecoder(_STREAM_LIMITS, security=PLAIN).feed(encode_stream(result)) == result
 
-    # A node with keys gets the same bytes from a stranger.
+    # A stranger can send these bytes to a node that expects encryption. Any result will do, except for a crash.
     read_stream_in_pieces(stream, _STREAM_LIMITS, _ENCRYPTED, piece_bytes=piece_bytes)
 
 
@@ -196,7 +203,7 @@ def fuzz_swim(data: bytes) -> None:
 
 
 def swim_seeds() -> list[bytes]:
-    peer = 2
+    peer = 2  # at 10.0.0.2
     one_second = _encode_swim_event(_SwimEvent.TICK, 16)
     longest_tick = _encode_swim_event(_SwimEvent.TICK, 255)
 
@@ -210,14 +217,20 @@ def swim_seeds() -> list[bytes]:
 
     # The node joins, learns of a member, and then waits in vain for that member's acks.
     no_tags = serf.encode_tags({})
-    silent_member = NodeEntry("m1", bytes([10, 0, 1, 2]), 7946, no_tags, 1, PUSH_PULL.nodes[0].state)
+    silent_member = NodeEntry(
+        "m1", addr=bytes([10, 0, 1, 2]), port=7946, meta=no_tags, incarnation=1, state=PUSH_PULL.nodes[0].state
+    )
     reply = encode_stream(PushPull(join=True, nodes=(silent_member,)))
-    join = _encode_swim_event(_SwimEvent.JOIN, peer) + _encode_swim_event(_SwimEvent.REPLY, 0, reply) + longest_tick * 9
+    over_two_minutes = longest_tick * 9
+    join = _encode_swim_event(_SwimEvent.JOIN, peer) + _encode_swim_event(_SwimEvent.REPLY, 0, reply) + over_two_minutes
 
     return [*two_datagrams, *incoming_streams, *serf_messages, join]
 
 
 # -- The RPC of a Serf agent --------------------------------------------------
+#
+# A node can leave the gossip to a real `serf agent`, and send it commands over TCP. Each reply is a header in msgpack,
+# with the sequence number of its request, and perhaps a body.
 
 #: The requests that wait for replies. Their sequence numbers begin at 1.
 _AGENT_REQUESTS = ("stream", "members", "join", "tags", "stats")
@@ -246,7 +259,8 @@ def fuzz_agent_rpc(data: bytes) -> None:
 def agent_rpc_seeds() -> list[bytes]:
     def reply_to(command: str, *bodies: dict[str, Any]) -> bytes:
         header = {"Seq": 1 + _AGENT_REQUESTS.index(command), "Error": ""}
-        return _with_piece_size(33, b"".join(msgpack.packb(part) for part in (header, *bodies)))
+        reply = b"".join(msgpack.packb(part) for part in (header, *bodies))
+        return _with_piece_size(piece_bytes=33, data=reply)  # any size that splits the longer replies
 
     member_row = {"Name": "n", "Addr": bytes(4), "Port": 7946, "Tags": {"a": "b"}, "Status": "alive"}
     return [

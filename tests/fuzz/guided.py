@@ -1,5 +1,8 @@
 """Runs one target of `targets` under a coverage-guided fuzzer: `python -m tests.fuzz.guided NAME SECONDS`.
 
+A *target* passes bytes to a decoder. The fuzzer starts with the target's *seeds*, which are valid inputs, changes them
+at random, and keeps each variant that reaches new code.
+
 It needs atheris (libFuzzer for Python), which `make fuzz` installs. It stops with an error if an input raises an
 exception, uses more than `_MEMORY_MB`, or takes longer than `_TIMEOUT_S`. Then it prints the name of a file with the
 input. To make a test of this input, add it to the target's seeds.

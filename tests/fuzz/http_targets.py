@@ -1,4 +1,7 @@
-"""The fuzz targets for HTTP from peers and clients, each with its seeds. `targets.py` explains these terms."""
+"""Fuzz targets for the HTTP that a mirror receives from containerd, other mirrors (its *peers*), and strangers.
+
+A *target* passes any bytes to a decoder, and raises an exception only if it finds a bug. Its *seeds* are valid inputs.
+"""
 
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
@@ -21,32 +24,43 @@ def fuzz_http_parsers(data: bytes) -> None:
     """Parse the input as the head of a response, the head of a request, a registry's path, and a `Range` header."""
     with suppress(MessageError):
         read_head(data)
-    parse_plain_head(data, base_environ(("127.0.0.2", 40000), ("127.0.0.1", 5000)))
+
+    # This parser has no error of its own. It returns None for a request that it leaves to gunicorn.
+    client_address = ("127.0.0.2", 40000)
+    server_address = ("127.0.0.1", 5000)
+    parse_plain_head(data, base_environ(client_address, server_address))
 
     text = data.decode("latin-1")
     with suppress(OciError):
-        parse_path(text, [], default_registry="docker.io")
+        parse_path(text, ns=[], default_registry="docker.io")
     with suppress(OciError):
-        requested_span(text, None, Digest.of(b""), 1000)
+        requested_span(text, if_range=None, digest=Digest.of(b""), size=1000)
 
 
 HTTP_SEEDS = [
+    # Two responses
     b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\nContent-Range: bytes 0-2/9\r\n\r\nabc",
     b"HTTP/1.1 200 OK\r\nRykte-Node: a\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\n\r\n",
+    # A tag's path, a request for that tag, and a blob's path
     b"library/nginx/manifests/1.27",
     b"HEAD /v2/library/nginx/manifests/1.27?ns=docker.io HTTP/1.1\r\nHost: a\r\nAccept: */*\r\n\r\n",
     f"a/blobs/{Digest.of(b'')}".encode(),
+    # A `Range` header
     b"bytes=5-9",
 ]
 
 
 # -- Access -------------------------------------------------------------------
 #
-# A mirror accepts three credentials, which are all derived from the cluster's key: a peer's signature of the request,
-# and a client's token, either as a bearer token or as the password of a login.
+# `AccessLayer` is the WSGI middleware that keeps strangers from a mirror's images. It accepts three credentials, which
+# are all derived from the cluster's key:
+#
+# - a peer's signature of the request,
+# - the clients' token as a bearer token,
+# - the same token as the password of a login, with any user name.
 
 _HTTP_KEY = http_key(b"MTExMTExMTExMTExMTExMQ==")
-_ACCESS = Access([_HTTP_KEY], lambda: 1000.0)
+_ACCESS = Access([_HTTP_KEY], lambda: 1000.0)  # the time stands still, so a signature never expires
 
 
 class _Request(NamedTuple):
@@ -80,7 +94,9 @@ def _signed(request: _Request) -> _Request:
     return request._replace(authorization=signature)
 
 
-_UNSIGNED_REQUEST = _Request("GET", "10.0.0.1:7950", "/v2/a/manifests/1", "ns=docker.io", "sha-256=:AA==:")
+_UNSIGNED_REQUEST = _Request(
+    method="GET", host="10.0.0.1:7950", path="/v2/a/manifests/1", query="ns=docker.io", content_digest="sha-256=:AA==:"
+)
 _SIGNED_REQUEST = _signed(_UNSIGNED_REQUEST)
 
 
@@ -108,6 +124,7 @@ def _protected_app(_environ: dict[str, Any], start_response: Any) -> Iterable[by
     return [b"secret"]
 
 
+# With `is_open=True`, it would need no credential.
 _ACCESS_LAYER = AccessLayer(
     _ACCESS, _protected_app, Metrics(), clock=lambda: 0.0, own_address=lambda: "", node_name="node", is_open=False
 )

@@ -1,6 +1,8 @@
-"""Makes variants of a valid JSON document, in which one value after another is extreme.
+"""Makes variants of a valid JSON document that are as large as a message may be, for tests of memory.
 
-So the tests try a new field of a message as soon as it has a value in their examples.
+Each variant fills all the room with one field. From `{"node": "n1", "avoid": ["n3"]}`, for example, come a message with
+a huge `node`, one with a huge list `avoid`, and one in which both share the room. So the tests try a new field of a
+message as soon as it has a value in their examples.
 """
 
 import json
@@ -33,6 +35,7 @@ def _variants(value: Any, replacements_of: Callable[[Any], list[Any]]) -> Iterat
 
 
 def _long_texts(value: Any, free_bytes: int) -> list[str]:
+    """Return a text of `free_bytes` to replace `value`, or nothing if `value` is no text."""
     if not isinstance(value, str):
         return []
     # The emoji has four bytes in UTF-8, and makes Python store each other character in four bytes too.
@@ -55,7 +58,9 @@ def _long_lists(value: Any, free_bytes: int, free_values: int) -> list[list[Any]
     if not isinstance(value, list) or not value:
         return []
     largest_entry = to_compact_json(_numbered_copy(value[0], free_values))
-    max_length = min(free_bytes // (len(largest_entry) + 1), free_values // (count_values(largest_entry) + 1))
+    bytes_per_entry = len(largest_entry) + 1  # with its comma
+    values_per_entry = count_values(largest_entry) + 1  # with the entry itself
+    max_length = min(free_bytes // bytes_per_entry, free_values // values_per_entry)
     lengths = {max_length, min(max_length, _MODEST_LIST_LENGTH)}
     return [[_numbered_copy(value[0], number) for number in range(length)] for length in lengths]
 
@@ -70,8 +75,8 @@ def oversized_variants(valid: dict[str, Any], max_bytes: int) -> Iterator[bytes]
     for variant in _variants(valid, lambda value: _long_lists(value, free_bytes, free_values)):
         yield to_compact_json(variant)
 
-    # A response may repeat a text for each entry of a list, so each gets half of the room. JSON needs six bytes for a
-    # control character.
+    # A response that is made from the message may repeat a text for each entry of a list, which multiplies their sizes.
+    # So here, a text and a list get half of the room each. The text's character takes six bytes in JSON: `\u0001`.
     half = free_bytes // 2
     long_text = "\x01" * min(MAX_CHARACTERS, half // 6)
     text_fields = [name for name, field in valid.items() if isinstance(field, str)]

@@ -1,7 +1,9 @@
-"""Invariant: no input makes a target raise an error.
+"""The table of all fuzz targets. No input may make a target raise an error.
 
-A *target* is a function that passes any bytes to a decoder. It catches the error with which that decoder may refuse an
-input, so any other exception is a bug. Its *seeds* are valid inputs, which a fuzzer varies.
+A node decodes bytes from other machines, and any of those may be broken or hostile. A decoder may refuse such input
+with its own error, such as `WireError`, which its callers expect. Any other exception, such as an `IndexError`, is a
+bug. A *target* is a function that passes any bytes to a decoder, and catches only the expected error. Its *seeds* are
+valid inputs, which a fuzzer varies.
 
 `guided.py` runs a target under a coverage-guided fuzzer (`make fuzz`), and `test_targets.py` runs each with its seeds.
 """
@@ -16,10 +18,11 @@ from tests.fuzz import directory_targets, document_targets, gossip_targets, http
 class Target:
     run: Callable[[bytes], object]
     seeds: Sequence[bytes]
-    #: The fuzzer makes no longer input.
+    #: The fuzzer's inputs have at most this size. Short ones run faster, but each seed must fit.
     max_input_bytes: int = 4096
 
 
+#: The targets by the names that `guided.py` takes on its command line.
 TARGETS = {
     "datagram": Target(gossip_targets.fuzz_datagram, gossip_targets.DATAGRAM_SEEDS),
     "inflate": Target(gossip_targets.fuzz_lzw, gossip_targets.LZW_SEEDS, max_input_bytes=12 << 10),

@@ -1,7 +1,15 @@
-"""Invariant: no input makes a decoder use much more memory than its limits allow.
+"""No input makes a decoder use much more memory than its limits allow.
 
-A *bomb* is a hand-made input that tries that: it decompresses to a huge size, announces a huge length, never ends, or
-has many values that are small on the wire and large in memory. A decoder may accept or refuse it.
+One small message must not get a node killed for lack of memory. A *bomb* is a hand-made input that tries that: it
+decompresses to a huge size, announces a huge length, never ends, or has many values that are small on the wire and
+large in memory. A decoder may accept or refuse a bomb. Only the peak of its memory counts, which `growth` returns.
+
+The bombs aim at three receivers:
+
+- The gossip between nodes, in Serf's protocol: UDP *datagrams*, and TCP *streams*. A stream usually has a *push/pull*,
+  which is a table of members followed by Serf's state.
+- The client of a real Serf *agent*, which a node can use instead of its own gossip.
+- The decoders of the Bloom *filters* in which nodes list their content.
 """
 
 import struct
@@ -49,7 +57,11 @@ from tests.memory import growth
 LIMIT_BYTES = 1 << 20
 LIMITS = StreamLimits(nodes=1000, message_bytes=LIMIT_BYTES, compressed_bytes=LIMIT_BYTES)
 WITH_KEY = Security(encryption())
+#: A stream arrives in pieces of this size, as from a socket.
 PIECE_BYTES = 1 << 16
+
+
+# -- The ways to a decoder ----------------------------------------------------
 
 
 def decode_datagram(data: bytes) -> None:
@@ -80,29 +92,35 @@ def decode_filters(data: bytes) -> None:
     list(antientropy.decode_filters(data))
 
 
+# -- The bombs ----------------------------------------------------------------
+
+
 def empty_arrays(count: int) -> bytes:
-    """Each takes one byte on the wire and 56 in memory."""
+    """Return arrays that each take one byte on the wire, but 56 in memory."""
     return EMPTY_ARRAY * count
 
 
+#: A decoder that kept all of these would exceed its limit by far.
 ZEROS = bytes(40 << 20)
 INFLATES_TO_TWICE_THE_LIMIT = compressed(USER + bytes(2 * LIMIT_BYTES))
-INFLATES_TO_A_FULL_DATAGRAM = compressed(USER + bytes(60_000))
+INFLATES_TO_A_FULL_DATAGRAM = compressed(USER + bytes(60_000))  # UDP carries up to 64 KiB
 ALIVE_UP_TO_ITS_NAME = ALIVE + start_of_field("Node")
 STATE_UP_TO_ITS_EVENTS = SERF_STATE + start_of_field("Events")
 AGENTS_HEADER = msgpack.packb({"Seq": 1, "Error": ""})
-FILTER_HEAD = bytes([14, 4])
+FILTER_HEAD = bytes([14, 4])  # two bytes in the place of a filter's header
 FILTERS_HEAD = b"\x01"  # the version of the format
 
 BOMBS_BY_DECODER: dict[Callable[[bytes], object], dict[str, bytes]] = {
     decode_datagram: {
         "compressed datagram": INFLATES_TO_TWICE_THE_LIMIT,
+        # A datagram has at most 255 parts. Even 90 of these would inflate to over five times the limit.
         "datagram with many compressed ones": codec.pack([INFLATES_TO_A_FULL_DATAGRAM] * 255),
         "compressed datagrams in a compressed datagram": compressed(codec.pack([INFLATES_TO_A_FULL_DATAGRAM] * 90)),
         "array with a false length": ALIVE_UP_TO_ITS_NAME + ARRAY_32 + LARGEST_LENGTH,
         "map with a false length": ALIVE + MAP_32 + LARGEST_LENGTH,
         "bytes with a false length": ALIVE_UP_TO_ITS_NAME + STRING_32 + LARGEST_LENGTH,
         "nested arrays": ALIVE_UP_TO_ITS_NAME + ARRAY_OF_ONE * 60_000,
+        # Here, an array may have 1,024 entries.
         "many empty arrays": ALIVE_UP_TO_ITS_NAME + ARRAY_16 + struct.pack(">H", 1024) + empty_arrays(1024),
     },
     decode_stream_without_and_with_key: {
@@ -118,6 +136,7 @@ BOMBS_BY_DECODER: dict[Callable[[bytes], object], dict[str, bytes]] = {
     },
     encrypt_and_decode_stream: {"encrypted compressed stream": INFLATES_TO_TWICE_THE_LIMIT},
     serf.decode_serf: {
+        # In Serf's state, an array may have about 65,000 entries.
         "many empty events": STATE_UP_TO_ITS_EVENTS + ARRAY_32 + struct.pack(">I", 65_535) + empty_arrays(65_535),
         "events with a false length": STATE_UP_TO_ITS_EVENTS + ARRAY_32 + LARGEST_LENGTH,
     },
@@ -132,14 +151,18 @@ BOMBS_BY_DECODER: dict[Callable[[bytes], object], dict[str, bytes]] = {
         "compressed filters with a false length": FILTERS_HEAD + LARGEST_LENGTH + zlib.compress(ZEROS),
     },
 }
-CASES = [
+BOMBS = [
     pytest.param(decode, bomb, id=name) for decode, bombs in BOMBS_BY_DECODER.items() for name, bomb in bombs.items()
 ]
 
 
-@pytest.mark.parametrize(("decode", "bomb"), CASES)
+# -- The tests ----------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("decode", "bomb"), BOMBS)
 def test_a_bomb_takes_only_a_small_multiple_of_the_limit(decode: Callable[[bytes], object], bomb: bytes) -> None:
-    # The RPC of a Serf agent has a limit of its own.
+    # A decoder holds a few copies of a message at once: as received, decrypted, decompressed and decoded. The client of
+    # a Serf agent has fewer such steps, and a limit of its own.
     allowed_bytes = 3 * MAX_OBJECT_BYTES if decode is decode_agents_reply else 6 * LIMIT_BYTES
 
     def decode_or_refuse() -> None:

@@ -1,4 +1,9 @@
-"""Manifests and layout indexes with any bytes give a result of limited size, or `MalformedManifest`."""
+"""Whatever bytes a manifest or an `index.json` has, reading it raises at most `MalformedManifest`.
+
+Anybody who may start a pod can put any manifest on a node, and one bad image must not stop the node from serving the
+others. To learn which blobs an image consists of, its *parts*, `walk` starts at the top manifest and follows the
+digests. A node can also serve a *layout*: a directory in OCI's format, whose `index.json` lists images by name.
+"""
 
 import json
 
@@ -11,9 +16,11 @@ from app.content.walk import MalformedManifest, media_type_of, to_manifest, walk
 from app.oci.key import Digest
 from lab.images import build_image
 
-TARGET = Descriptor(Digest.of(b"target"), 1, "")
-#: The first two let a document list itself and the other manifest of a walk. The rest are invalid.
-_DIGESTS = [str(Digest.of(b"target")), str(Digest.of(b"other")), "sha256:short", "", 7]
+TOP_MANIFEST = Descriptor(Digest.of(b"target"), size=1, media_type="")
+_OTHER_DIGEST = Digest.of(b"other")
+_INVALID_DIGESTS = ["sha256:short", "", 7]
+#: With the valid digests, the two manifests of a walk can list each other or themselves.
+_DIGESTS = [str(TOP_MANIFEST.digest), str(_OTHER_DIGEST), *_INVALID_DIGESTS]
 _MEDIA_TYPES = ["application/vnd.oci.image.index.v1+json", "application/vnd.oci.image.manifest.v1+json", "", "x", None]
 
 _ANY_JSON = st.recursive(
@@ -44,12 +51,12 @@ _CONTENTS = st.binary(max_size=200) | _DOCUMENTS.map(lambda document: json.dumps
 
 
 @given(_CONTENTS, _CONTENTS)
-def test_the_first_part_of_an_image_is_its_top_manifest_whatever_its_bytes_are(content: bytes, child: bytes) -> None:
-    manifests = {Digest.of(b"target"): to_manifest(content), Digest.of(b"other"): to_manifest(child)}
+def test_a_walk_of_any_bytes_lists_the_top_manifest_first(content: bytes, child: bytes) -> None:
+    manifests = {TOP_MANIFEST.digest: to_manifest(content), _OTHER_DIGEST: to_manifest(child)}
 
-    first_part, *_ = walk(TARGET, manifests.get).parts
+    first_part, *_ = walk(TOP_MANIFEST, manifests.get).parts
 
-    assert first_part == TARGET.digest
+    assert first_part == TOP_MANIFEST.digest
 
 
 @given(_CONTENTS)
@@ -64,6 +71,7 @@ def test_a_layouts_index_is_refused_or_gives_complete_image_names(content: bytes
     except MalformedManifest:
         return
 
+    # An invalid entry has a reason instead of a descriptor. A complete name has a registry, and so a slash.
     valid_names = [name for name, target in names.items() if isinstance(target, Descriptor)]
     assert all("/" in name for name in valid_names)
 
@@ -71,6 +79,6 @@ def test_a_layouts_index_is_refused_or_gives_complete_image_names(content: bytes
 @given(st.integers(0, 400))
 def test_a_truncated_manifest_has_no_media_type(length: int) -> None:
     content = build_image([b"a", b"b"]).manifest.content
-    truncated = content[: min(length, len(content) - 1)]
+    truncated = content[: min(length, len(content) - 1)]  # lacks at least the last byte
 
     assert media_type_of(truncated) == ""

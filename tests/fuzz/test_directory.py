@@ -1,7 +1,11 @@
-"""Invariant: for any bytes from a peer, the directory's decoders return values or raise `DirectoryError`.
+"""Whatever bytes another node sends about its content, they are decoded or refused with a `DirectoryError`.
 
-`DirectoryProtocol`, which uses the decoders, still works after any invalid input. `directory_targets.py` explains the
-messages, and has a valid example of each.
+Each node lists its content in a Bloom *filter*, and the *directory* is a node's copy of all these filters. A node
+broadcasts additions as *deltas*. One that has missed some sends a peer two requests: `compare` asks whether both have
+the same versions of all filters, and `filters` fetches the newer ones.
+
+Each test damages a valid example of one of these messages. A test without an `assert` fails by any other exception.
+`VECTOR` and `snapshot_of` describe the node that responds: it has one filter.
 """
 
 import zlib
@@ -22,6 +26,7 @@ from tests.fuzz.directory_targets import (
     FILTERS_RESPONSE,
     VECTOR,
     Channel,
+    assert_can_still_add_a_key,
     protocol_after,
     snapshot_of,
 )
@@ -55,13 +60,13 @@ def test_a_delta_is_decoded_or_refused(data: bytes) -> None:
 
 
 @given(variations_of(FILTER))
-def test_a_filter_is_refused_or_has_an_allowed_size_and_the_same_encoding(data: bytes) -> None:
+def test_an_accepted_filter_has_an_allowed_size_and_encodes_to_the_same_bytes(data: bytes) -> None:
     try:
         bloom = Bloom.decode(data)
     except DirectoryError:
         return
 
-    assert MIN_LOG2 <= bloom.log2 <= MAX_LOG2
+    assert MIN_LOG2 <= bloom.log2 <= MAX_LOG2  # the filter has 2**log2 bits
     assert bloom.encode() == data
 
 
@@ -85,11 +90,12 @@ def test_a_request_for_filters_is_answered_or_refused(request: bytes) -> None:
 
 
 @given(variations_of(FILTERS_RESPONSE))
-def test_a_response_with_filters_is_decoded_up_to_the_first_error(response: bytes) -> None:
+def test_a_response_with_filters_is_decoded_or_refused(response: bytes) -> None:
     with suppress(DirectoryError):
         list(antientropy.decode_filters(response))
 
 
+#: A damaged message, together with the way in which it reaches a node.
 MESSAGES = st.one_of(
     st.tuples(st.just(Channel.BROADCAST), variations_of(DELTA)),
     st.tuples(st.just(Channel.RESPONSE), variations_of(FILTERS_RESPONSE) | variations_of(COMPARE_RESPONSE)),
@@ -101,4 +107,5 @@ MESSAGES = st.one_of(
 def test_the_protocol_still_works_after_any_mix_of_invalid_messages(messages: list[tuple[Channel, bytes]]) -> None:
     protocol = protocol_after(messages)
 
-    assert protocol.directory.cluster_size == 2  # the node and its peer
+    assert_can_still_add_a_key(protocol, now=float(len(messages)))  # each message took a second
+    assert protocol.directory.cluster_size == 2  # the node and its peer: no message has added or removed a member

@@ -1,4 +1,8 @@
-"""Invariant: whatever headers a peer's response has, `rykte doctor` can read the peer's name, version and clock."""
+"""Whatever headers a response has, `rykte doctor` can read the sender's name, version and clock.
+
+The doctor looks for faults in a cluster, and calls the port of each other node for that. On a faulty node, any program
+may respond there, so the doctor can't trust the headers.
+"""
 
 from email.message import Message
 
@@ -7,6 +11,7 @@ from hypothesis import strategies as st
 
 from app.doctor.network import read_identity
 
+#: The doctor cuts a name or a version to this length.
 MAX_CHARACTERS = 128
 #: Texts in the form of a `Date` header, whose numbers are often out of range.
 DATES = st.from_regex(
@@ -18,7 +23,7 @@ DATES = st.from_regex(
 @example({"date": "Thu, 01 Jan 1970 00:00:00 +99999999999999999999"})
 @example({"date": "Mon, 01 Jan 0001 00:00:00 -0000"})
 @example({"date": ""})
-def test_any_headers_give_a_short_name_and_version_and_perhaps_a_clock_difference(headers: dict[str, str]) -> None:
+def test_any_headers_give_an_identity_with_short_texts(headers: dict[str, str]) -> None:
     message = Message()
     for name, value in headers.items():
         message[name] = value

@@ -1,4 +1,7 @@
-"""Invariant: for any key file, the parser returns keys, or raises ValueError with a text that shows no key."""
+"""Any key file gives keys, or a `ValueError` whose text reveals no key.
+
+The file has the cluster's secret keys in base64, one on each line. It may also have blank lines and `#` comments.
+"""
 
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -6,6 +9,7 @@ from hypothesis import strategies as st
 from app.access.key_file import parse_keys
 from gossip.wire.keyring import MAX_KEYS, ClusterKey
 
+#: A key has one of the three sizes of AES.
 SECRETS = st.sampled_from((16, 24, 32)).flatmap(lambda size: st.binary(min_size=size, max_size=size))
 LINES = (
     st.text(max_size=60)
@@ -15,7 +19,7 @@ LINES = (
 
 
 @given(st.lists(LINES, max_size=6))
-@example(["A" * 42 + "\ud800"])
+@example(["A" * 42 + "\ud800"])  # as long as a key, with a character that UTF-8 can't encode
 def test_a_file_gives_keys_or_an_error_that_quotes_no_line(lines: list[str]) -> None:
     """Any line could be a key, and errors are logged."""
     try:
@@ -32,9 +36,7 @@ def test_a_file_gives_keys_or_an_error_that_quotes_no_line(lines: list[str]) -> 
 
 
 @given(st.lists(SECRETS, min_size=1, max_size=MAX_KEYS), st.sampled_from(("\n", "\r\n", "\n\n", " # why\n")))
-def test_keys_are_returned_in_order_whatever_comments_and_blank_lines_are_between_them(
-    secrets: list[bytes], separator: str
-) -> None:
+def test_keys_keep_their_order_between_comments_and_blank_lines(secrets: list[bytes], separator: str) -> None:
     keys = tuple(map(ClusterKey, secrets))
     text = separator.join(key.text() for key in keys)
 

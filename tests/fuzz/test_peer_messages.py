@@ -1,6 +1,8 @@
-"""Invariant: any bytes from another mirror are a `BadMessage`, or a message that its receiver can use and encode again.
+"""Any JSON message from another node is refused, or its receiver can use it.
 
-`fuzz_peer_message` has the assertions.
+Nodes send each other small messages about shared downloads and the speed of registries. `PEER_MESSAGES` has a valid
+example of each. The assertions are in `fuzz_peer_message`: it decodes the bytes, and accepts a `BadMessage`. A decoded
+message must survive another encoding, and the code that receives it must not raise an exception.
 """
 
 import json
@@ -11,7 +13,8 @@ from hypothesis import strategies as st
 from app.peers.messages import PeerMessage
 from tests.fuzz.document_targets import PEER_MESSAGES, fuzz_peer_message
 
-#: Values at the edges of their types, and objects with the fields of the messages' nested values.
+#: Values at the edges of their types, also in lists and objects. An object's keys are those of a digest or a rate,
+#: which are nested in some messages. A list can have nine entries, one more than a message allows.
 EXTREME_VALUES = st.recursive(
     st.sampled_from([None, True, -1, 0, 1, 2**62, 2**64, 1.5, "\ud800", "n" * 256]) | st.text(max_size=5),
     lambda inner: st.lists(inner, max_size=9) | st.dictionaries(st.sampled_from(["algorithm", "hex", "alone"]), inner),
@@ -25,9 +28,7 @@ def test_random_bytes_are_refused_or_usable(data: bytes) -> None:
 
 
 @given(st.sampled_from(PEER_MESSAGES), st.data())
-def test_a_message_with_extreme_values_in_up_to_two_fields_is_refused_or_usable(
-    message: PeerMessage, data: st.DataObject
-) -> None:
+def test_a_message_with_extreme_values_is_refused_or_usable(message: PeerMessage, data: st.DataObject) -> None:
     document = json.loads(message.to_json())
     field_names = st.sampled_from(sorted(document))
     changes = data.draw(st.dictionaries(field_names, EXTREME_VALUES, max_size=2))

@@ -1,7 +1,10 @@
-"""Invariant: if the fast parser reads a request, gunicorn's parser reads the same request.
+"""If our fast parser reads an HTTP request, gunicorn's parser reads the same request.
 
-`parse_plain_head` is a shortcut for simple requests without a body. For any other, it returns None, and gunicorn's
-parser takes over. If the two ever disagreed, a client could smuggle a request past gunicorn's checks.
+`parse_plain_head` is a shortcut for simple requests without a body, such as containerd's. For any other, it returns
+None, and gunicorn's parser takes over. If the two ever disagreed, a client could smuggle a request past gunicorn's
+checks. Both parsers return a WSGI environment, so the test compares those.
+
+The requests are put together from ordinary parts and from odd ones, on which HTTP parsers tend to disagree.
 """
 
 from typing import Any
@@ -24,7 +27,7 @@ for name, value in PARSER_SETTINGS.items():
 
 ORDINARY_METHODS = ["GET", "HEAD"]
 ODD_METHODS = ["POST", "get", "GET ", ""]
-TARGETS = [
+URLS = [
     "/v2/library/nginx/blobs/sha256:00",
     "/v2/",
     "/v2//a",
@@ -65,9 +68,10 @@ HEADER_LINES = st.builds(
 REQUEST_LINES = st.builds(
     lambda method, target, version: f"{method} {target}{version}",
     st.sampled_from(ORDINARY_METHODS + ODD_METHODS),
-    st.sampled_from(TARGETS),
+    st.sampled_from(URLS),
     st.sampled_from(VERSIONS),
 )
+# The usual value is repeated in these two lists, so that it is drawn more often.
 LINE_ENDS = st.sampled_from(["\r\n", "\r\n", "\r\n", "\n", "\r", "\r\n\r\n"])
 BYTES_AFTER_THE_HEAD = st.sampled_from(["", "", "", "x", "GET /v2/ HTTP/1.1\r\n\r\n"])
 
@@ -84,7 +88,7 @@ ODD_REQUESTS = st.builds(
 #: The fast parser can read most of these, but few of the odd ones.
 ORDINARY_REQUESTS = st.builds(
     encode_request,
-    st.builds("{} {} HTTP/1.1".format, st.sampled_from(ORDINARY_METHODS), st.sampled_from(TARGETS)),
+    st.builds("{} {} HTTP/1.1".format, st.sampled_from(ORDINARY_METHODS), st.sampled_from(URLS)),
     st.lists(
         st.builds("{}: {}".format, st.sampled_from(HEADER_NAMES), st.sampled_from(ORDINARY_VALUES)),
         unique=True,
@@ -117,8 +121,11 @@ def test_gunicorn_reads_the_same_request(received: bytes) -> None:
 
     gunicorns_environ = parse_with_gunicorn(received)
 
+    # The fast parser has invented nothing. The two streams are objects, which can't be compared.
     without_streams = {key: value for key, value in fast_environ.items() if key not in ("wsgi.input", "wsgi.errors")}
     assert without_streams == {key: gunicorns_environ[key] for key in without_streams}
+
+    # The fast parser has dropped no header, and gives the request no body.
     gunicorns_headers = {key for key in gunicorns_environ if key.startswith(("HTTP_", "CONTENT_"))}
     assert gunicorns_headers <= fast_environ.keys()
     assert fast_environ["wsgi.input"].read() == b""

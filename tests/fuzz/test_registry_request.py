@@ -1,6 +1,8 @@
-"""Invariant: any request to the registry port is parsed into a valid value, or refused with an OCI error.
+"""Any path and any `Range` header of a pull is parsed into a valid value, or refused with an `OciError`.
 
-A path is `REPOSITORY/manifests/TAG`, for example. containerd names the registry in the query parameter `ns`.
+containerd pulls from a mirror as from a registry, for example `/v2/library/nginx/manifests/1.27?ns=docker.io`. The
+parameter `ns` names the real registry. `parse_path` gets what follows `/v2/`, and all values of `ns`. It returns the
+*kind* (manifest or blob), and the *key*: the registry, the repository, and the tag or digest.
 """
 
 import json
@@ -61,6 +63,7 @@ def test_a_path_names_content_or_is_refused(path: str, ns: list[str]) -> None:
         assert_is_client_error_with_json_body(error)
         return
 
+    # The key is valid, and its repository can't lead out of a directory.
     assert Key.parse(key.registry, key.repository, str(key.reference)) == key
     assert set(key.repository.split("/")).isdisjoint({"..", "", "."})
 
@@ -75,11 +78,11 @@ def test_a_path_names_content_or_is_refused(path: str, ns: list[str]) -> None:
 @given(header=RANGES, if_range=st.one_of(st.none(), st.text()), size=st.integers(min_value=0, max_value=10**7))
 @example(header="bytes=-0", if_range=None, size=0)
 @example(header="bytes=0-0", if_range=None, size=0)
-def test_a_range_is_refused_or_lies_within_the_content_and_is_not_empty(
-    header: str, if_range: str | None, size: int
-) -> None:
+def test_an_accepted_range_is_a_non_empty_part_of_the_content(header: str, if_range: str | None, size: int) -> None:
     try:
         span = requested_span(header, if_range, CONTENT_DIGEST, size)
     except OciError:
         return
-    assert span is None or 0 <= span.start < span.stop <= size
+
+    if span is not None:  # None means that the header is ignored, and all content is sent
+        assert 0 <= span.start < span.stop <= size

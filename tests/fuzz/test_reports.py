@@ -1,6 +1,10 @@
-"""Invariant: any report of another mirror is refused, or gives responses that the commands can decode.
+"""No value in one node's report can break a command such as `rykte status --cluster`.
 
-A mirror merges the *reports* of its peers for commands such as `rykte status`. `fuzz_report` has the assertions.
+For such a command, one node collects a *report* in JSON from each other node, and merges them into a response. If one
+node reported a number too large for that response, for example, the operator would see nothing of the whole cluster.
+
+`REPORTS` has a valid example of each type. The assertions are in `fuzz_report`: a report must be refused, or give
+responses that the commands can decode.
 """
 
 import json
@@ -19,13 +23,13 @@ EXTREME_VALUES = (
     0,
     MAX_NUMBER,
     MAX_NUMBER + 1,
-    10**400,
-    1e308,
-    5e-324,
+    10**400,  # too large for a float
+    1e308,  # the sum of two is infinite
+    5e-324,  # a division by this is infinite
     "",
-    "\ud800",
+    "\ud800",  # UTF-8 can't encode this
     "\0\x1b",
-    "running",
+    "running",  # a valid state of a pull, which may contradict its other fields
     [],
     [[]],
     {},
@@ -44,7 +48,7 @@ def with_one_extreme_value(value: Any) -> Iterator[Any]:
             yield [variant, *value]
 
 
-@pytest.mark.parametrize("valid", REPORTS, ids=lambda report: type(report).__name__)
-def test_no_extreme_value_in_any_field_breaks_the_merged_responses(valid: Document) -> None:
-    for document in with_one_extreme_value(json.loads(to_json(valid))):
+@pytest.mark.parametrize("report", REPORTS, ids=lambda report: type(report).__name__)
+def test_no_extreme_value_in_any_field_breaks_the_merged_responses(report: Document) -> None:
+    for document in with_one_extreme_value(json.loads(to_json(report))):
         fuzz_report(json.dumps(document).encode())

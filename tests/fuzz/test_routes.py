@@ -1,6 +1,8 @@
-"""Invariant: any hosts.toml gives a route, and a valid file for each of its hosts.
+"""No hosts.toml makes `parse_route` raise an exception, or write an invalid file.
 
-A *route* is the list of hosts that containerd would ask for a registry's images, according to the operator's file.
+An operator's hosts.toml lists the hosts that containerd asks for a registry's images, such as a cache and then the
+registry itself. We call that list the *route*. To find out whether one of these hosts is down, Rykte lets containerd
+try it alone. So `parse_route` also returns, for each host, a hosts.toml that names only this host.
 """
 
 import tomllib
@@ -12,7 +14,9 @@ from hypothesis import strategies as st
 
 from app.hosts.routes import parse_route
 
+#: Invalid URLs, a valid one, and one in the form that Rykte itself adds at the end of a file.
 URLS = st.sampled_from(["", "a.test", "http://[", "http://127.0.0.1:1", "http://127.0.0.1:1/last/v2"])
+#: containerd ignores the case of a key, so some are capitalized.
 KEYS = st.sampled_from(["server", "Server", "Host", "ca", "CA", "client", "header", "Capabilities", "rewrite"])
 VALUES = st.recursive(URLS | st.booleans(), lambda inner: st.lists(inner) | st.dictionaries(URLS, inner), max_leaves=3)
 TABLES = st.dictionaries(KEYS, VALUES, max_size=2)

@@ -1,7 +1,10 @@
-"""Invariant: for any data from a Serf agent's RPC, only `WireError` is raised.
+"""Whatever a Serf agent sends, our client raises no other exception than `WireError`.
 
-A reply is a header in msgpack, and perhaps a body.
-The inputs are random bytes, and valid replies with random values, which reach more code.
+A node can leave its gossip to a real `serf agent`, and send it commands over TCP. Each reply is a header in msgpack,
+with the sequence number of its request, and perhaps a body. After the command `stream`, events arrive as such replies.
+
+Random bytes are refused at once. So most inputs have the real names of the fields, each with a valid value or with
+anything at all. The tests need no `assert`, since any other exception fails them.
 """
 
 from collections.abc import Callable
@@ -23,7 +26,7 @@ _ANYTHING = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5) | st.binary(max_size=5), inner),
     max_leaves=12,
 )
-_SEQUENCE_NUMBER = st.integers(0, 4) | _ANYTHING
+_SEQUENCE_NUMBER = st.integers(0, 4) | _ANYTHING  # the test's four requests have the numbers 1 to 4
 _HEADER = st.fixed_dictionaries(
     {}, optional={"Seq": _SEQUENCE_NUMBER, "Error": st.sampled_from(["", "no"]) | _ANYTHING}
 )

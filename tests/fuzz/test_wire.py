@@ -1,4 +1,10 @@
-"""Invariant: for any bytes, a wire decoder returns a value or raises WireError. It can decode what we encode."""
+"""The decoders of the gossip protocol survive any bytes, and read back whatever our encoders write.
+
+Nodes find each other with the protocol of HashiCorp's Serf. A message is a byte for its type, followed by a map in
+msgpack. It travels in a UDP *datagram*, perhaps packed together with others, or over a TCP *stream*. Either can be
+compressed with LZW, and encrypted with the cluster's key. A *member* of the cluster has that key, and a stranger has
+not. A decoder refuses invalid input with `WireError`. Any other exception is a bug, and fails the test.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,6 +26,7 @@ from tests.fuzz.pieces import read_stream_in_pieces
 from tests.gossip.wire.compression import compress
 from tests.gossip.wire.encryption import KEYS, encryption
 
+#: The names that the protocol's messages have in their maps.
 FIELD_NAMES = st.sampled_from(
     """
     SeqNo Node SourceAddr SourcePort Target Port Nack Payload Incarnation From Addr Meta Vsn Nodes UserStateLen Join
@@ -40,7 +47,7 @@ MSGPACK_VALUES = st.recursive(
 #: Random bytes are refused at once. These get further: a type byte, a map with known names, and perhaps some junk.
 PLAUSIBLE_MESSAGES = st.builds(
     lambda kind, fields, new_format, junk: bytes((kind,)) + msgpack.packb(fields, use_bin_type=new_format) + junk,
-    st.integers(0, 14),
+    st.integers(0, 14),  # the types 0 to 13, and an unknown one
     st.dictionaries(FIELD_NAMES, MSGPACK_VALUES, max_size=8),
     st.booleans(),
     st.binary(max_size=20),
@@ -48,11 +55,16 @@ PLAUSIBLE_MESSAGES = st.builds(
 BYTES = st.binary(max_size=200) | PLAUSIBLE_MESSAGES
 NAMES = st.text(st.characters(codec="utf-8"), min_size=1, max_size=40)
 ADDRESSES = st.binary(min_size=4, max_size=4)
+PORTS = st.integers(0, 65535)
+#: A member's encoded tags, which are its labels.
 META = st.binary(max_size=100)
 
+#: Encrypts and decrypts with the first of `KEYS`.
 KEYRING = encryption()
-
 SMALL_LIMITS = StreamLimits(nodes=100, message_bytes=1 << 16)
+
+
+# -- Any bytes give a value or a `WireError` ----------------------------------
 
 
 def decode_datagram(data: bytes) -> None:
@@ -65,6 +77,7 @@ def decrypt_and_decode_datagram(data: bytes) -> None:
 
 
 def decode_datagram_of_a_member(data: bytes) -> None:
+    """Random bytes fail at the decryption, so these are encrypted properly to reach the code behind it."""
     decrypt_and_decode_datagram(KEYRING.encrypt(data))
 
 
@@ -93,7 +106,7 @@ def test_a_decoder_returns_or_raises_wire_error(decoder: Callable[[bytes], objec
 
 
 @pytest.mark.parametrize("security", [PLAIN, Security(KEYRING)], ids=["plain", "encrypted"])
-@given(BYTES, st.booleans(), st.integers(1, 7))
+@given(data=BYTES, is_from_a_member=st.booleans(), piece_bytes=st.integers(1, 7))
 def test_the_result_does_not_depend_on_how_a_stream_is_split(
     security: Security, data: bytes, is_from_a_member: bool, piece_bytes: int
 ) -> None:
@@ -106,10 +119,14 @@ def test_the_result_does_not_depend_on_how_a_stream_is_split(
     assert in_pieces == at_once
 
 
+# -- Only an unchanged message can be decrypted -------------------------------
+
+
 @given(st.binary(max_size=2000), st.binary(max_size=40), st.sampled_from(KEYS))
 def test_decrypting_needs_the_right_key_and_the_same_associated_data(
     message: bytes, associated: bytes, key: ClusterKey
 ) -> None:
+    """*Associated data*, such as a stream's header, is not encrypted, but is protected against changes."""
     data = encryption(key).encrypt(message, associated)
     other_keys = [other for other in KEYS if other != key]
 
@@ -129,12 +146,17 @@ def test_an_encrypted_message_with_a_changed_byte_is_refused(message: bytes, pos
         KEYRING.decrypt(bytes(data))
 
 
+# -- Decoding undoes encoding -------------------------------------------------
+
+#: These compress well, unlike random bytes.
 REPETITIVE_BYTES = st.builds(lambda unit, count: unit * count, st.binary(max_size=7), st.integers(0, 5000))
 
 
 @given(st.binary(max_size=3000) | REPETITIVE_BYTES)
-def test_decompressing_undoes_compressing_with_a_limit_of_exactly_the_length(data: bytes) -> None:
-    assert lzw.decompress(compress(data), len(data)) == data
+def test_decompressing_undoes_compressing(data: bytes) -> None:
+    tightest_limit = len(data)
+
+    assert lzw.decompress(compress(data), tightest_limit) == data
 
 
 #: `unpack` would also open a message of these types.
@@ -147,7 +169,7 @@ def test_packed_messages_are_unpacked_in_order(messages: list[bytes]) -> None:
     assert codec.unpack(codec.pack(messages)) == messages
 
 
-@given(st.integers(0, 2**32 - 1), NAMES, ADDRESSES, st.integers(0, 65535), META)
+@given(st.integers(0, 2**32 - 1), NAMES, ADDRESSES, PORTS, META)
 def test_any_alive_message_is_decoded_as_it_was_encoded(
     incarnation: int, name: str, addr: bytes, port: int, meta: bytes
 ) -> None:
@@ -155,13 +177,18 @@ def test_any_alive_message_is_decoded_as_it_was_encoded(
     assert codec.decode(codec.encode(message)) == message
 
 
-@given(
-    st.lists(
-        st.builds(
-            NodeEntry, NAMES, ADDRESSES, st.integers(0, 65535), META, st.integers(0, 9), st.sampled_from(WireState)
-        )
-    )
+MEMBER_ROWS = st.builds(
+    NodeEntry,
+    name=NAMES,
+    addr=ADDRESSES,
+    port=PORTS,
+    meta=META,
+    incarnation=st.integers(0, 9),
+    state=st.sampled_from(WireState),
 )
+
+
+@given(st.lists(MEMBER_ROWS))
 def test_any_member_table_is_decoded_as_it_was_encoded(nodes: list[NodeEntry]) -> None:
     message = PushPull(join=False, nodes=tuple(nodes), user_state=b"state")
     assert StreamDecoder(security=PLAIN).feed(encode_stream(message)) == message
