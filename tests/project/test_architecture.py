@@ -1,5 +1,7 @@
 """Rules for the source code that neither ruff nor mypy can check.
 
+Most are about the *product*, the code that users install: `app`, `gossip` and `wsgi.py`.
+
 `make lint` checks the import rules of setup.cfg too. They are repeated here, so that `pytest` alone finds violations.
 """
 
@@ -46,9 +48,13 @@ def test_imports_follow_the_rules_of_setup_cfg():
 
 def test_no_file_imports_from_a_test_file():
     """Code that several files share belongs in a module of its own, where its readers look for it."""
-    # Finds `import a.test_b`, `from a.test_b import c` and `from a import test_b`. Parsing would take seconds.
+    # Parsing all files would take seconds, so this searches their text.
     import_of_a_test = re.compile(
-        r"^ *(?:from [\w.]*\btest_\w+ import|(?:from [\w.]+ )?import (?:\([^)]*|[\w., ]*)\btest_\w+).*", re.MULTILINE
+        r"^ *(?:"
+        r"from [\w.]*\btest_\w+ import"  # from a.test_b import c
+        r"|(?:from [\w.]+ )?import (?:\([^)]*|[\w., ]*)\btest_\w+"  # import a.test_b, or: from a import (c, test_b)
+        r").*",
+        re.MULTILINE,
     )
     paths = [path for folder in ("tests", "lab", "bench", "demo", "release") for path in (ROOT / folder).rglob("*.py")]
 
@@ -61,12 +67,16 @@ def test_no_file_imports_from_a_test_file():
 
 @pytest.mark.parametrize("path", PRODUCT_FILES, ids=relative_path)
 def test_the_product_uses_no_global_randomness(path: Path):
-    """Random choices use a source that the caller passes, so that a run can be repeated."""
+    """A simulation must be repeatable from its seed. So take a `Random` from the caller instead of `random.choice`."""
     attributes = [node for node in ast.walk(parse_module(path)) if isinstance(node, ast.Attribute)]
-    of_random = [node for node in attributes if isinstance(node.value, ast.Name) and node.value.id == "random"]
+    uses_of_the_random_module = [
+        node for node in attributes if isinstance(node.value, ast.Name) and node.value.id == "random"
+    ]
 
     global_uses = [
-        f"line {node.lineno}: random.{node.attr}" for node in of_random if node.attr not in ("Random", "SystemRandom")
+        f"line {node.lineno}: random.{node.attr}"
+        for node in uses_of_the_random_module
+        if node.attr not in ("Random", "SystemRandom")
     ]
 
     assert global_uses == []
@@ -81,6 +91,7 @@ def test_each_product_module_has_a_docstring():
 
 
 def test_no_two_product_classes_have_the_same_name():
+    """A name in a comment or a traceback should mean one thing. If this fails, give your class a more exact name."""
     class_names = Counter(
         node.name.lstrip("_")  # private classes count too
         for path in PRODUCT_FILES
@@ -92,14 +103,19 @@ def test_no_two_product_classes_have_the_same_name():
 
 
 def test_each_test_that_a_product_comment_cites_exists():
-    """The comment of a heuristic ends with "Case: `test_name`", which names the test that needs it."""
+    """A comment on a special rule may end with "Case: `test_name`", the test that shows why the rule is needed.
+
+    If you have renamed such a test, change the comment too.
+    """
+    citation = re.compile(r"`(test_\w+)[`\[]")  # `test_name` or `test_name[row]`
     defined = {name for path in TEST_FILES for name in re.findall(r"def (\w+)", path.read_text())}
-    cited = {name for path in PRODUCT_FILES for name in re.findall(r"`(test_\w+)[`\[]", path.read_text())}
+    cited = {name for path in PRODUCT_FILES for name in citation.findall(path.read_text())}
 
     assert cited - defined == set()
 
 
 def test_only_tests_with_real_programs_sleep():
+    """A fixed sleep makes a test slow, and fails on a busy machine. Use a fake clock, or `lab/waiting.py`."""
     sleep_call = re.compile(r"^\s*\w*\.?sleep\((?P<seconds>\d[\d.]*)\)")
     paths = [path for path in TEST_FILES if FOLDERS_THAT_MAY_SLEEP.isdisjoint(path.parents)]
 

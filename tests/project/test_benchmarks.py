@@ -1,4 +1,7 @@
-"""The table of benchmarks is complete, and their measure of CPU time loses nothing."""
+"""Checks of the benchmarks in `bench/`, whose mistakes would only show as missing or too good numbers.
+
+Each benchmark is a module with a `main`. `make bench` finds it through its row in the table `BENCHMARKS`.
+"""
 
 import os
 import re
@@ -17,7 +20,7 @@ def module_to_run(file: Path) -> str:
 
 
 def test_each_benchmark_is_in_the_table():
-    """The periodic job `release` only runs the benchmarks that have a row."""
+    """CI only runs the benchmarks that have a row, so one without a row would break unnoticed."""
     files = (ROOT / "bench").rglob("*.py")
     programs = {module_to_run(file) for file in files if re.search(r"^def main\(", file.read_text(), re.MULTILINE)}
     programs.discard("bench")  # the command that starts the others
@@ -26,7 +29,7 @@ def test_each_benchmark_is_in_the_table():
 
 
 def test_the_cpu_time_of_a_process_includes_its_ended_children() -> None:
-    """The process that watches hosts.toml does its work in short runs of `rykte mirror add`."""
+    """The process that watches hosts.toml does its work in short-lived children. Without them, it would seem idle."""
     use_300_ms_of_cpu = "import time\nwhile time.process_time() < 0.3: pass"
     before_s = cpu_seconds(os.getpid())
 

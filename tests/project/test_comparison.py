@@ -1,4 +1,8 @@
-"""The table of docs/explanation/comparison.md shows the results of `make bench NAME=peers`."""
+"""The table of docs/explanation/comparison.md shows the results of `make bench NAME=peers`.
+
+That benchmark compares Rykte with similar tools. It runs each tool several times in each *case*, a scenario of pulls,
+and saves what it has measured. `with_table` returns a page with a new table of such results between two marks.
+"""
 
 import json
 from pathlib import Path
@@ -9,13 +13,13 @@ ROOT = Path(__file__).parents[2]
 
 
 def draw_table(runs_by_tool: dict[str, list[dict[str, float | str]]], busy_share: float = 0.0) -> str:
-    """Return the table for one case. `busy_share` says how much other programs have used the CPUs meanwhile."""
+    """Return the table for a case of three runs. `busy_share` is the part of the CPUs that other programs have used."""
     case = {
         "title": "A case",
         "figures": ["seconds"],
         "conditions": "Here.",
         "image": "1 MB",
-        "busy": [busy_share] * 3,
+        "busy": [busy_share] * 3,  # one value for each run
         "runs": runs_by_tool,
     }
     empty_page = BEGIN + END
@@ -30,7 +34,7 @@ def test_the_page_shows_the_saved_results():
     assert with_table(page, results) == page
 
 
-def test_a_cell_has_the_median_and_range_of_the_good_runs_and_counts_the_failed_ones():
+def test_a_cell_shows_the_median_the_range_and_the_failed_runs():
     failed = {"remark": "fails"}
 
     table = draw_table({"A": [{"seconds": 1}, failed, {"seconds": 3}], "B": [failed, failed, failed]})

@@ -1,4 +1,8 @@
-"""The tables of docs/explanation/fleets.md show the results of `make bench NAME=fleet`."""
+"""The tables of docs/explanation/fleets.md show the results of `make bench NAME=fleet`.
+
+That benchmark saves its results as JSON. Each table stands between two marks with its name, and `with_table` returns
+the page with new rows there. So the page is up to date if drawing a table again changes nothing.
+"""
 
 import json
 from pathlib import Path
@@ -28,7 +32,7 @@ def test_a_table_shows_the_saved_results(table_name, make_rows, results_file) ->
     results = json.loads((ROOT / "bench/fleet" / results_file).read_text())
 
     redrawn_page = with_table(page, table_name, make_rows(results))
-    emptied_page = with_table(page, table_name, ())
+    emptied_page = with_table(page, table_name, rows=())
 
     assert redrawn_page == page
     assert emptied_page != page, "the page has no table of this name"

@@ -1,6 +1,8 @@
-"""The lab sometimes shrinks a limit of the product, and must do that with `set_constant`.
+"""Code outside the product must change a constant of the product with `set_constant`.
 
-After a rename, a plain assignment would create an unused name, and the lab would run with the real limit.
+The simulations, benchmarks and demos sometimes shrink a limit, so that a few nodes can reach it. Suppose one did that
+by `cells.MAX_CELL_NODES = 3`, and the product later renamed the constant. The assignment would create an unused name,
+and the run would silently have the real limit. `set_constant` raises an error instead.
 """
 
 import ast
@@ -35,7 +37,7 @@ def test_an_unknown_constant_is_refused_and_not_created(settings) -> None:
 
 
 def test_nothing_assigns_to_a_constant_of_another_module() -> None:
-    """Finds lines such as `cells.MAX_CELL_NODES = 3`."""
+    """Finds each assignment to an attribute in capitals, such as `cells.MAX_CELL_NODES = 3`."""
     paths = [path for folder in ("lab", "bench", "demo") for path in (_ROOT / folder).rglob("*.py")]
 
     assignments = [

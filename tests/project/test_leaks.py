@@ -1,6 +1,8 @@
 """After each test, the suite looks for leaks: greenlets, threads and file descriptors that the test has left behind.
 
-`tests/leaks.py` takes a *census* of them before the test, and reports in one line each what is new afterwards.
+A leak could make a later test fail, far from its cause. So `tests/leaks.py` takes a *census* of these things before a
+test, and reports in one line each what is new afterwards. The tests here leak on purpose, look at the report, and clean
+up before their assertions, so that the suite's own check finds nothing.
 """
 
 import os
@@ -18,7 +20,7 @@ _new_native_lock = monkey.get_original("_thread", "allocate_lock")
 
 @pytest.fixture
 def find_leaks(greenlet_register: GreenletRegister):
-    """Take a census, and return a function that lists what is new since then."""
+    """Take a census, and return a function that lists what is new since then and does not end within `timeout_s`."""
     census = Census.take(greenlet_register)
     return lambda timeout_s=0.0: census.what_is_new(greenlet_register, timeout_s)
 
@@ -27,7 +29,7 @@ def test_nothing_is_reported_without_a_leak(find_leaks):
     assert find_leaks() == []
 
 
-def test_a_waiting_greenlet_is_reported_with_the_place_where_it_waits(find_leaks):
+def test_a_leaked_greenlet_is_reported_with_its_waiting_place(find_leaks):
     greenlet = gevent.spawn(gevent.sleep, 60)
     gevent.idle()  # lets it start
 
@@ -54,7 +56,7 @@ def test_an_open_descriptor_is_reported_with_its_file(find_leaks):
     os.close(read_end)
     os.close(write_end)
 
-    assert len(leaks) == 2
+    assert len(leaks) == 2  # the two ends
     assert all("pipe:" in leak for leak in leaks)
 
 
@@ -72,7 +74,8 @@ class NativeEvent:
         self._lock.acquire()
 
 
-def test_a_thread_that_threading_does_not_know_is_reported_with_its_function(find_leaks):
+def test_a_native_thread_is_reported_with_its_function(find_leaks):
+    """This thread is started without the module `threading`, so `threading.enumerate` would miss it."""
     has_started = NativeEvent()
     may_end = NativeEvent()
     has_ended = NativeEvent()

@@ -1,4 +1,8 @@
-"""The committed protobuf code matches proto/containerd.proto."""
+"""The committed protobuf code matches proto/containerd.proto. If it does not, run `make proto`.
+
+That file describes the part of containerd's gRPC API that Rykte calls. The test compares *descriptors*, protobuf's own
+description of the messages, since the generated text differs between versions of the compiler.
+"""
 
 import os
 import subprocess

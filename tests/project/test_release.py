@@ -1,4 +1,8 @@
-"""The quick parts of `make release`: the version, the notes and the chart. `make release-check` tests the rest."""
+"""The quick parts of `make release`: the version, the notes and the chart. `make release-check` tests the rest.
+
+A release is built from a git tag such as `v1.1.0`, which must match the version in `app/__init__.py`. Its *notes* are
+that version's section of CHANGELOG.md. A *candidate* is a trial release such as `1.0.0-rc.1`.
+"""
 
 import configparser
 import re
@@ -63,6 +67,7 @@ def test_the_version_has_a_form_that_helm_pip_and_registries_accept():
 
 
 def test_the_classifiers_name_the_oldest_and_the_newest_tested_python():
+    """PyPI shows the classifiers of setup.cfg as the supported versions."""
     setup_cfg = configparser.ConfigParser()
     setup_cfg.read(ROOT / "setup.cfg")
     oldest = setup_cfg["options"]["python_requires"].removeprefix(">=")
@@ -107,12 +112,15 @@ def test_the_notes_of_this_version_have_headings():
         pytest.param("1.3.0", "", r"no section '## \[1.3.0\]", id="no section"),
     ],
 )
-def test_a_release_is_refused_if_its_tag_its_version_and_the_changelog_disagree(version, tag, error):
+def test_a_release_is_refused_if_tag_version_and_changelog_disagree(version, tag, error):
     with pytest.raises(ClickException, match=error):
         release_notes(CHANGELOG, version, tag)
 
 
 # -- The chart ----------------------------------------------------------------
+#
+# The repository's chart names no image. A release fills in the published one, and adds links and the notes.
+# `make_released_chart` does that to a copy, for the registry `registry.example/team`, with `IMAGE_DIGEST` and `NOTES`.
 
 
 @pytest.mark.parametrize("registry", ["", "team", "https://registry.example", "registry.example/", "a.example/b:1"])
@@ -124,7 +132,7 @@ def test_a_registry_that_is_not_a_host_with_a_path_is_refused(registry, tmp_path
 
 
 def test_a_release_changes_no_value_but_the_images_repository(tmp_path: Path):
-    """`helm upgrade --reuse-values` would keep a tag or a digest, and so the old image."""
+    """`helm upgrade --reuse-values` keeps the old chart's values. With a tag among them, the old image would stay."""
     values = read_yaml(ROOT / "helm/values.yaml")
     assert values["image"]["repository"] == ""
 
@@ -155,7 +163,7 @@ def test_the_readme_of_a_released_chart_works_outside_the_repository(tmp_path: P
     readme = (chart / "README.md").read_text()
     assert f"helm install rykte oci://registry.example/team/charts/rykte --version {__version__} " in readme
     assert f"]({SOURCE_URL}/blob/v{__version__}/docs/" in readme
-    assert "](.." not in readme
+    assert "](.." not in readme  # no relative link
 
 
 def test_without_a_source_url_the_chart_has_no_links(tmp_path: Path):

@@ -1,7 +1,9 @@
 """`make release-docs` *switches* the users' pages to a release.
 
 Before the first release, the pages tell users to build the image and to install the chart from a checkout. The switch
-makes them name the published image and chart. `make release-check` runs the Helm commands of the switched pages.
+makes them name the published image and chart: `helm install rykte ./helm` becomes `helm install rykte oci://…`, for
+example. It works by rules for the pages' text, which an edit of a page can break unnoticed. So these tests switch the
+real pages in memory, to two invented releases. `make release-check` runs the Helm commands of the switched pages.
 """
 
 import re
@@ -48,7 +50,7 @@ def test_no_page_installs_another_version_than_this_one() -> None:
 
 
 def test_only_the_page_about_upgrades_changes_the_installed_version() -> None:
-    """Pages that only change a value, such as the runbooks, ask `helm get` for the installed version."""
+    """`helm upgrade` also changes the version. A page that only sets a value must pass the version from `helm get`."""
     changes_the_version = re.compile(r'helm upgrade rykte \S+ (?!--version "\$\(helm get)')
 
     names = [
@@ -58,21 +60,25 @@ def test_only_the_page_about_upgrades_changes_the_installed_version() -> None:
     assert names == ["upgrade.md"]
 
 
-def helm_commands_in_the_lab(page_text: str) -> list[str]:
-    """Return the Helm commands of a page as the cluster tests run them. They skip the recipe for kind."""
+def helm_commands_as_tested(page_text: str) -> list[str]:
+    """Return a page's Helm commands as the tests on real clusters run them: with the checkout's chart.
+
+    Those tests skip the recipe for a kind cluster, which is the command with `--create-namespace`.
+    """
     return re.findall(r"^ *helm (?!.*--create-namespace).*", for_checkout(page_text), re.MULTILINE)
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/start/kubernetes.md", "docs/how-to/runbooks.md"])
-def test_the_cluster_tests_still_install_the_checkouts_chart_after_the_switch(page: str) -> None:
+def test_the_switch_does_not_change_the_tested_helm_commands(page: str) -> None:
     before = (ROOT / page).read_text()
 
     after = switched(before, **FIRST_RELEASE)
 
-    assert helm_commands_in_the_lab(after) == helm_commands_in_the_lab(before)
+    assert helm_commands_as_tested(after) == helm_commands_as_tested(before)
 
 
-def test_the_start_page_builds_the_image_with_the_commands_that_the_cluster_tests_run() -> None:
+def test_the_start_page_builds_the_image_with_the_tested_commands() -> None:
+    """The tests on real clusters only run the build of the how-to, so the start page must have an exact copy."""
     tested_build = shell_blocks("docs/how-to/build-image.md", "Build the image")[-1]
 
     *builds, _install = shell_blocks("docs/start/kubernetes.md", "Install")

@@ -1,6 +1,7 @@
 """The lock files in requirements/ *pin* each package: they give its exact version and its hashes.
 
-`make lock` makes them from setup.cfg. run.txt has what users install, and test.txt adds what the tests need.
+`make lock` makes them from setup.cfg, so run that if a test fails after you have changed a requirement there. run.txt
+has what users install, and test.txt adds what the tests need. `pins` returns a file's versions by package.
 """
 
 import re
@@ -34,7 +35,7 @@ def test_every_pin_has_a_hash(lock):
     assert [entry.split()[0] for entry in entries if "--hash=sha256:" not in entry] == []
 
 
-def test_run_txt_pins_each_requirement_of_the_program():
+def test_each_requirement_of_the_program_is_pinned():
     required = names(metadata()["options"]["install_requires"])
 
     assert required - pins("run.txt").keys() == set()
@@ -55,7 +56,7 @@ def test_pins_are_within_the_bounds_of_setup_cfg():
     assert outside == []
 
 
-def test_test_txt_pins_each_requirement_of_the_tests():
+def test_each_requirement_of_the_tests_is_pinned():
     required = names(metadata()["options.extras_require"]["test"])
 
     assert required - pins("test.txt").keys() == set()

@@ -1,6 +1,7 @@
-"""SECURITY.md and decision 11 back their claims with tests and code, which must exist under the cited names.
+"""SECURITY.md and docs/decisions/0011-tags.md back their claims with tests and code, which must exist as cited.
 
 SECURITY.md has tables with a row for each attack: what the attacker tries, what stops it, and the tests that show that.
+If you have renamed a cited test, change the page too.
 """
 
 import re
@@ -21,7 +22,8 @@ def attack_rows() -> list[list[str]]:
     """Return the cells of each row, without the tables' heads."""
     table_lines = [line for line in security_section("Attackers").splitlines() if line.startswith("|")]
     rows = [line.strip("| ").split("|") for line in table_lines]
-    return [cells for cells in rows if cells[-1].strip() not in ("Test", "--")]
+    last_cells_of_a_head = ("Test", "--")  # the column's title, and the rule below it
+    return [cells for cells in rows if cells[-1].strip() not in last_cells_of_a_head]
 
 
 def test_the_tables_of_attacks_are_found():
@@ -34,12 +36,12 @@ def test_each_protection_cites_tests_that_exist(cells: list[str]):
     protection = cells[1].strip()
     cited_tests = re.findall(r"`(tests/\S+\.py)::(test_\w+)`", cells[-1])
 
-    assert cited_tests or protection.startswith("**Nothing")
+    assert cited_tests or protection.startswith("**Nothing")  # a row may admit that nothing stops the attack
     for file, function in cited_tests:
         assert f"\ndef {function}(" in (ROOT / file).read_text()
 
 
-def test_the_page_lists_exactly_the_grpc_calls_that_the_mirror_makes_to_containerd():
+def test_the_page_lists_exactly_the_grpc_calls_to_containerd():
     client_source = "".join(path.read_text() for path in ROOT.glob("app/content/containerd/*.py"))
     calls_in_the_code = set(re.findall(r'\.v1\.(\w+/\w+)"', client_source))  # such as Images/List
 
@@ -49,8 +51,8 @@ def test_the_page_lists_exactly_the_grpc_calls_that_the_mirror_makes_to_containe
     assert f"these {len(calls_in_the_code)} calls" in section
 
 
-def test_each_undocumented_behaviour_of_containerd_cites_tests_with_a_real_containerd():
-    """Decision 11 has a table of the behaviours on which the mirror relies."""
+def test_each_undocumented_behaviour_cites_tests_with_a_real_containerd():
+    """The decision lists what Rykte relies on without containerd's promise. A fake would not notice a change there."""
     decision = (ROOT / "docs/decisions/0011-tags.md").read_text()
     _head, _rule, *rows = re.findall(r"^\|.*", decision, re.MULTILINE)
     files = [*ROOT.glob("tests/integration/test_*.py"), *ROOT.glob("tests/versions/test_*.py")]
