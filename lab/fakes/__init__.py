@@ -1,1 +1,4 @@
-"""Stand-ins for one part of Rykte or its surroundings. A fake with a contract passes its suite in `tests/contracts`."""
+"""Stand-ins for one part of Rykte or its surroundings, such as containerd's store or the Kubernetes API.
+
+To keep a fake true to life, `tests/contracts` runs the same tests against some fakes and against their originals.
+"""

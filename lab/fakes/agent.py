@@ -1,4 +1,10 @@
-"""A fake `serf agent`, for tests of the engine `serf`. It has the real RPC port, but does not gossip.
+"""A fake `serf agent`. It has the real RPC port, but does not gossip.
+
+Nodes find each other by gossip. A node can leave that to HashiCorp's program Serf, and control it over its RPC port.
+Our client for that is the *engine* `serf`. Its tests need an agent that misbehaves on demand, for example:
+
+    agent = FakeAgents().agent("a", "127.0.0.2")
+    agent.silent.add("members")     # the command `members` now gets no reply
 
 The RPC protocol is a stream of msgpack objects. A request is a header with a `Command` and a number `Seq`, and for some
 commands a body. A reply is a header with that `Seq` and an `Error`, and again maybe a body. After the command `stream`,
@@ -20,7 +26,8 @@ from gevent.server import StreamServer
 
 RPC_PORT = 7373
 GOSSIP_PORT = 7946
-_MAX_META_BYTES = 512
+#: Serf's limit for a member's *tags*, which are its labels, after their encoding.
+_MAX_TAGS_BYTES = 512
 #: Go keeps an IPv4 address as an IPv6 address with this prefix, and Serf sends it so.
 _IPV4_PREFIX = bytes(10) + b"\xff\xff"
 _COMMANDS_WITH_BODY = frozenset({"handshake", "auth", "event", "join", "tags", "stream"})
@@ -95,7 +102,7 @@ class FakeAgent:
         #: The command and the body of each request so far.
         self.asked: list[tuple[str, Any]] = []
         self._network = network
-        #: The members that it knows, by name.
+        #: A *row* for each member that this agent knows, by name. It has the form of the RPC: see `row`.
         self._rows: dict[str, dict[str, Any]] = {}
         self._sessions: list[_Session] = []
         self._server = StreamServer((host, RPC_PORT), self._serve)
@@ -209,6 +216,8 @@ class FakeAgent:
             return "Authentication required"
         return ""
 
+    # -- one handler for each command --
+
     def _handshake(self, session: _Session, seq: int, body: Any) -> None:
         session.has_handshake = body["Version"] == 1
         session.reply(seq, error="" if session.has_handshake else "Unsupported IPC version")
@@ -233,7 +242,7 @@ class FakeAgent:
 
     def _set_tags(self, session: _Session, seq: int, body: Any) -> None:
         tags = {name: value for name, value in self.tags.items() if name not in body["DeleteTags"]} | body["Tags"]
-        if len(msgpack.packb(tags)) >= _MAX_META_BYTES:
+        if len(msgpack.packb(tags)) >= _MAX_TAGS_BYTES:
             session.reply(seq, error="Encoded length of tags exceeds limit of 512 bytes")
             return
         self.tags = tags
@@ -245,7 +254,8 @@ class FakeAgent:
     def _join(self, session: _Session, seq: int, body: Any) -> None:
         reached = 0
         for address in body["Existing"]:
-            other = self._network.running.get(address.rpartition(":")[0].strip("[]"))
+            host = address.rpartition(":")[0].strip("[]")  # of `host:port` or `[IPv6]:port`
+            other = self._network.running.get(host)
             if other is not None:
                 reached += 1
                 self._meet(other)
@@ -263,6 +273,6 @@ class FakeAgent:
                     there.learn(here.row(), "member-join")
 
     def _stream(self, session: _Session, seq: int, body: Any) -> None:
-        assert "user" in body["Type"]
+        assert "user" in body["Type"], "the fake can't filter events, so a client must also subscribe to broadcasts"
         session.streams.append(seq)
         session.reply(seq)

@@ -2,7 +2,7 @@
 
 
 class FakeClock:
-    """Returns the time that the test has set."""
+    """Stands in for `time.monotonic` or `time.time`. The time stands still until a test changes `now`."""
 
     def __init__(self) -> None:
         self.now = 100.0

@@ -1,8 +1,15 @@
-"""A fake Kubernetes API server. It is as strict as the real one about mistakes that a client could make.
+"""A fake Kubernetes API server, and the certificates with which a test can serve it by TLS.
 
-It refuses times in another format than MicroTime (400), writes without a resource version (422) or with an old one
-(409), and names that exist already (409). A write that changes nothing creates no new version. RBAC rules are checked
-by verb. `tests/e2e/test_kubernetes.py` runs the same client against the real API server.
+Rykte's nodes use the API for a few small objects, such as the Lease through which they first find each other. Several
+nodes write that at once, so the fake is as strict as the real server about the mistakes that a client could make:
+
+- A write without a resource version gets 422, and one with an old version 409.
+- Creating a name that exists already gets 409.
+- A time in another format than MicroTime (with six decimals) gets 400.
+- A request whose RBAC verb is not allowed gets 403. By default, that is only `delete`.
+
+A write that changes nothing creates no new version. `tests/e2e/test_kubernetes.py` runs the same client against the
+real API server.
 """
 
 import json
@@ -23,14 +30,16 @@ _MAX_BODY_BYTES = 1024 * 1024
 _TOKEN = "good"
 
 
-class _Identity(NamedTuple):
+class _CertifiedKey(NamedTuple):
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
 def lease_path(namespace: str, name: str) -> str:
-    """Return the API path of a Lease."""
     return f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}"
+
+
+# -- The files of a service account -------------------------------------------
 
 
 def write_account(
@@ -38,9 +47,11 @@ def write_account(
 ) -> None:
     """Write the files of a pod's service account, and those with which a test serves the fake by TLS.
 
-    The former are `token` and a new `ca.crt`, the latter `server.crt` and `server.key` for this host. Two arguments
-    imitate real clusters: with `is_intermediate`, a company's CA has signed that of the cluster; without `has_key_ids`,
-    the certificates lack the extensions that a strict verification demands.
+    The client reads `token` and `ca.crt`. The server needs `server.crt` and `server.key`, which are valid for `host`.
+    Each call makes a new CA. Two arguments imitate what some real clusters have:
+
+    - `is_intermediate=True`: the cluster's CA is not self-signed, but signed by a company's CA that the pod lacks.
+    - `has_key_ids=False`: the certificates lack the key identifiers that a strict verification demands.
     """
     company_ca = _issue("company", issuer=None, has_key_ids=has_key_ids) if is_intermediate else None
     cluster_ca = _issue("kubernetes", issuer=company_ca, has_key_ids=has_key_ids)
@@ -54,7 +65,7 @@ def write_account(
     (folder / "server.key").write_bytes(server_key)
 
 
-def _issue(name: str, *, issuer: _Identity | None, has_key_ids: bool, host: str = "") -> _Identity:
+def _issue(name: str, *, issuer: _CertifiedKey | None, has_key_ids: bool, host: str = "") -> _CertifiedKey:
     """Create the certificate of a server at `host`, or else of a CA. Without an `issuer`, it is self-signed."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -77,7 +88,10 @@ def _issue(name: str, *, issuer: _Identity | None, has_key_ids: bool, host: str 
         extensions.append(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()))
     for extension in extensions:
         builder = builder.add_extension(extension, critical=False)
-    return _Identity(builder.sign(signing_key, hashes.SHA256()), key)
+    return _CertifiedKey(builder.sign(signing_key, hashes.SHA256()), key)
+
+
+# -- The server ---------------------------------------------------------------
 
 
 class FakeKubernetes:
@@ -97,32 +111,33 @@ class FakeKubernetes:
         """Handle a request without checking a token. Return the status and the document of the response."""
         self.asked[method] = self.asked.get(method, 0) + 1
         if _VERBS[method] not in self.verbs:
-            return _status(403, f"{path} is forbidden: cannot {_VERBS[method]}")
+            return _error(403, f"{path} is forbidden: cannot {_VERBS[method]}")
 
         if method == "POST":
             return self._create(path, body)
         if method == "GET":
             return self._get(path)
         if path not in self.objects:
-            return _status(404, "not found")
+            return _error(404, "not found")
         if method == "DELETE":
             return 200, self.objects.pop(path)
         return self._update(path, body)
 
     def wsgi(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         """The WSGI application, which also checks tokens."""
-        status, document = _status(401, "Unauthorized")
         if environ.get("HTTP_AUTHORIZATION") == f"Bearer {self.token}":
             body = environ["wsgi.input"].read(_MAX_BODY_BYTES)
             parsed = json.loads(body) if body else None
             status, document = self.answer(environ["REQUEST_METHOD"], environ["PATH_INFO"], parsed)
-        start_response(f"{status} X", [("Content-Type", "application/json")])
+        else:
+            status, document = _error(401, "Unauthorized")
+        start_response(f"{status} X", [("Content-Type", "application/json")])  # WSGI wants some word after the number
         return [json.dumps(document).encode()]
 
     def _create(self, collection_path: str, document: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         path = f"{collection_path}/{document['metadata']['name']}"
         if path in self.objects:
-            return _status(409, "AlreadyExists")
+            return _error(409, "AlreadyExists")
         return self._write(path, document, status=201)
 
     def _get(self, path: str) -> tuple[int, dict[str, Any]]:
@@ -132,30 +147,31 @@ class FakeKubernetes:
         items = [item for item_path, item in self.objects.items() if item_path.rpartition("/")[0] == path]
         if items:
             return 200, {"items": items}
-        return _status(404, "not found")
+        return _error(404, "not found")
 
     def _update(self, path: str, document: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         version = document["metadata"].get("resourceVersion")
         if version is None:
-            return _status(422, "metadata.resourceVersion: must be specified for an update")
+            return _error(422, "metadata.resourceVersion: must be specified for an update")
         if version != self.objects[path]["metadata"]["resourceVersion"]:
-            return _status(409, "the object has been modified")
+            return _error(409, "the object has been modified")
         return self._write(path, document, status=200)
 
     def _write(self, path: str, document: dict[str, Any], status: int) -> tuple[int, dict[str, Any]]:
         for name in ("acquireTime", "renewTime"):
             time = document.get("spec", {}).get(name)
             if time is not None and not _MICRO_TIME.fullmatch(time):
-                return _status(400, f"{name} can't be parsed as MicroTime")
+                return _error(400, f"{name} can't be parsed as MicroTime")
 
         stored = json.loads(json.dumps(document))  # a copy, with only the types that JSON has
-        if document != self.objects.get(path):
+        is_changed = document != self.objects.get(path)
+        if is_changed:
             self._version += 1
             stored["metadata"]["resourceVersion"] = str(self._version)
         self.objects[path] = stored
         return status, self.objects[path]
 
 
-def _status(code: int, message: str) -> tuple[int, dict[str, Any]]:
+def _error(code: int, message: str) -> tuple[int, dict[str, Any]]:
     """Return an error in the form of Kubernetes."""
     return code, {"kind": "Status", "code": code, "message": message}

@@ -1,7 +1,15 @@
 """A gossip cluster in memory, for tests of code that uses a `gossip.membership.Membership`.
 
+Through its `Membership`, a node knows the other *members* of the cluster and their *tags* (labels, such as the zone),
+and can send a broadcast to all. It hears of changes through a *listener*. For example:
+
+    cluster = FakeCluster()
+    a = cluster.started("a", {"zone": "north"}, listener_of_a)
+    b = cluster.started("b", {}, listener_of_b)     # calls `joined` on both listeners
+    b.stop()                                        # without a `leave` before, calls `listener_of_a.failed`
+
 There is no network and no delay: when a call on one node returns, the listeners of all nodes have been called, in the
-order of the events. The fake passes `tests/contracts/membership.py`, like the real engines.
+order of the events. The fake passes `tests/contracts/membership.py`, like the real implementations.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -20,15 +28,15 @@ class FakeCluster:
 
     def __init__(self) -> None:
         self._running: dict[tuple[str, int], FakeMembership] = {}
-        self._hosts = count(1)
-        self._pending: list[Callable[[], None]] = []
+        self._host_numbers = count(1)
+        self._pending_calls: list[Callable[[], None]] = []
         self._delivering = False
         #: All broadcasts so far, as (sender, topic, payload).
         self.broadcasts: list[tuple[str, str, bytes]] = []
 
     def node(self, name: str, tags: Mapping[str, str] | None = None, *, host: str = "") -> "FakeMembership":
         """Return a node that has not been started."""
-        return FakeMembership(self, name, host or f"10.0.0.{next(self._hosts)}", dict(tags or {}))
+        return FakeMembership(self, name, host or f"10.0.0.{next(self._host_numbers)}", dict(tags or {}))
 
     def started(self, name: str, tags: Mapping[str, str], listener: MembershipListener) -> "FakeMembership":
         """Return a node that runs and has joined all running nodes."""
@@ -52,19 +60,19 @@ class FakeCluster:
         self._running.pop(node.address, None)
 
     def others(self, node: "FakeMembership") -> "list[FakeMembership]":
-        """Return the running nodes that `node` sees as present."""
+        """Return the other running nodes that `node` knows, unless it takes them to have left or failed."""
         present = [member.name for member in node.members() if not member.state.absent]
         return [other for other in self._running.values() if other is not node and other.name in present]
 
     def enqueue(self, call: Callable[[], None]) -> None:
-        """Call a listener now, or else after the running call. As with a real engine, calls are never nested."""
-        self._pending.append(call)
+        """Call a listener now, or after the call that is running. As in real gossip, these calls are never nested."""
+        self._pending_calls.append(call)
         if self._delivering:
             return
         self._delivering = True
         try:
-            while self._pending:
-                self._pending.pop(0)()
+            while self._pending_calls:
+                self._pending_calls.pop(0)()
         finally:
             self._delivering = False
 
@@ -130,7 +138,7 @@ class FakeMembership:
     # -- for tests, to cause what a real network would --
 
     def suspect(self, name: str) -> None:
-        """Make this node suspect a member."""
+        """Make this node suspect that a member has failed, as after a ping without an answer."""
         self.learn(replace(self._members[name], state=MemberState.SUSPECT))
 
     def lose(self) -> None:

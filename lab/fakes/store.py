@@ -1,8 +1,11 @@
 """A content store in memory, in place of containerd's. It passes `tests/contracts/content_store.py`.
 
-A store has *blobs* by their digests, and *images*, which are names for a manifest. Tests change it with the `put_…` and
-`drop_…` methods, which return after the store's watcher has been called. Only the bytes and containerd's running pulls
-are faked: the indexes are those of the real base class.
+A store has *blobs* by their digests, and *images*, which are names for a manifest. A new `FakeStore` is empty. A test
+plays containerd: `store.put_image("a.test/app:1", image)` is a finished pull, and `store.drop_image(…)` a removal.
+
+The product hears of such changes through a *watcher*, which it passes to `start`. Each `put_…` and `drop_…` returns
+only after the watcher has been called, so a test need not wait. Only the bytes and containerd's running pulls are
+faked. The `inventory`, which knows which blobs belong to which image, is that of the real base class.
 """
 
 import os
@@ -51,7 +54,7 @@ class MemoryBlob:
 
 
 class MemoryContents:
-    """A `ContentReader` that reads from a dictionary."""
+    """Stands in for containerd's directory of blobs: a `ContentReader` that reads from a dictionary."""
 
     def __init__(self, *, has_files: bool) -> None:
         self._has_files = has_files
@@ -95,13 +98,16 @@ class FakeStore(ContentStore):
     def __init__(self, *, has_files: bool = True) -> None:
         self._memory = MemoryContents(has_files=has_files)
         super().__init__(self._memory, _UNREAD_METRICS)
-        self.problem = None
-        #: The blobs that containerd is downloading.
+        self.problem = None  # a real store is unusable until it has reached containerd
+
+        # A test fills these to simulate running pulls.
+        #: The blobs that containerd is downloading. It calls such a download an *ingest*.
         self.downloads: dict[Digest, Ingest] = {}
-        #: The leases of running pulls: when each was created, and what it holds.
+        #: containerd makes a *lease* for each pull. By its id, this has the time of its creation and its blobs.
         self.pulls: dict[str, tuple[float, set[Digest]]] = {}
-        #: The results of `locked_manifests` and `is_unshared`.
+        #: The manifests that containerd is downloading, so that other pulls of them must wait.
         self.locked: set[Digest] = set()
+        #: The blobs whose download must not be passed on to other nodes, for example because of its namespace.
         self.unshared: set[Digest] = set()
 
     # -- methods for tests ----------------------------------------------------
@@ -145,7 +151,7 @@ class FakeStore(ContentStore):
 
     def drop_blob(self, digest: Digest) -> None:
         del self._memory.contents[digest]
-        self._quarantine.pop(digest, None)  # a new file with this digest is not quarantined
+        self._quarantine.pop(digest, None)  # forgets that the file was found damaged, since a new one may be sound
         self.inventory.drop_blob(digest)
         self.report_changes()
 
@@ -161,6 +167,7 @@ class FakeStore(ContentStore):
         self.listed.set()
 
     def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
+        """Record that at this time, the registry still had this manifest for the tag."""
         content = self.contents.get(manifest)
         if content is not None:
             confirmations = dict(content.confirmations) | {tag.fingerprint: at}
