@@ -21,7 +21,7 @@ import msgpack
 import pytest
 
 from app.directory import DirectoryError, antientropy
-from app.directory.bloom import Bloom
+from app.directory.bloom import HASHES, Bloom
 from gossip.errors import WireError
 from gossip.serf_agent.rpc import MAX_OBJECT_BYTES, AgentRpc
 from gossip.wire import codec, lzw, serf
@@ -107,7 +107,8 @@ INFLATES_TO_A_FULL_DATAGRAM = compressed(USER + bytes(60_000))  # UDP carries up
 ALIVE_UP_TO_ITS_NAME = ALIVE + start_of_field("Node")
 STATE_UP_TO_ITS_EVENTS = SERF_STATE + start_of_field("Events")
 AGENTS_HEADER = msgpack.packb({"Seq": 1, "Error": ""})
-FILTER_HEAD = bytes([14, 4])  # two bytes in the place of a filter's header
+#: Version 1 of the format, and a claim of 2^32 bits, which would take 512 MiB.
+HUGE_FILTER_HEAD = bytes([1, 32, HASHES])
 FILTERS_HEAD = b"\x01"  # the version of the format
 
 BOMBS_BY_DECODER: dict[Callable[[bytes], object], dict[str, bytes]] = {
@@ -145,7 +146,7 @@ BOMBS_BY_DECODER: dict[Callable[[bytes], object], dict[str, bytes]] = {
         "agent's reply without an end": AGENTS_HEADER + STRING_32 + struct.pack(">I", 2**31 - 1) + ZEROS,
         "agent's array with a false length": AGENTS_HEADER + ARRAY_32 + LARGEST_LENGTH,
     },
-    Bloom.decode: {"compressed filter": FILTER_HEAD + zlib.compress(ZEROS)},
+    Bloom.decode: {"filter with a false size": HUGE_FILTER_HEAD},
     decode_filters: {
         "compressed filters": FILTERS_HEAD + zlib.compress(ZEROS),
         "compressed filters with a false length": FILTERS_HEAD + LARGEST_LENGTH + zlib.compress(ZEROS),
