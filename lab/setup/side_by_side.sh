@@ -22,7 +22,7 @@ longest=(
     tests/fuzz
     app-{a-d,e-o,p-z}
     chart
-    tests/simulation/test_{pulls,fleets,seeing,herd_rules,cells}.py
+    tests/simulation/test_{pulls,fleets,seeing,cells}.py
     tests/integration/test_{tags,faults,image,pull}.py{,@containerd-1.7}
 )
 

@@ -9,6 +9,11 @@ def pull_of(outcome: Outcome, host: int, image: str = "app") -> PullResult:
     return result
 
 
+def pull_of_last_host(outcome: Outcome) -> PullResult:
+    """Return the pull of "app" on the host with the highest number."""
+    return pull_of(outcome, host=len(outcome.scenario.hosts) - 1)
+
+
 def received_images(result: PullResult) -> list[str]:
     """Return the image to which each attempt of this pull has resolved its name, or "" if it has got no digest."""
     return [attempt.image for attempt in result.attempts]
