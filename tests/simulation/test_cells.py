@@ -1,11 +1,16 @@
 """Simulated rollouts in fleets that are divided into cells.
 
-For each blob, one mirror, its *coordinator*, tells all others where to get it. That mirror can't serve thousands of
-nodes. So a large cluster is divided into *cells*, each with coordinators of its own. One node of a cell, its *gate*,
-fetches the blob from outside. The *root* downloads it from the registry, unless a *holder* has it already.
+Each node runs a *mirror*, from which its containerd pulls. One node, the *root*, downloads a new image from the
+registry, unless a *holder* has it already. For each blob, one mirror, its *coordinator*, tells all others from whom to
+copy. But if 5,000 nodes asked one mirror at once, they would wait so long that they take it for dead. So a large
+cluster is divided into *cells*, each with coordinators of its own. Only one node of a cell, its *gate*, fetches the
+blob from outside. Most tests shrink the cells with `cell_nodes`.
 
-Most tests shrink the cells with `cell_nodes`. `copies` counts how often the registry has sent the image, and `alone_s`
-is the time of a single download. `make bench NAME=fleet` runs 5,000 nodes with more simulated hosts and layers.
+A `Fleet` describes the nodes and the image, with speeds in bytes per second; `uplink` is the registry's. `first` lists
+the nodes that begin first, and with `is_held`, node 0 has the image already. In the resulting `Rollout`, `copies` says
+how often the registry has sent the image, and `crossed` how often it has passed between zones. `last_s` is the longest
+pull, `last_fast_s` the longest on a node with full speed and no fault, and `alone_s` the time of a single download, for
+comparison. `make bench NAME=fleet` runs larger cases.
 """
 
 from dataclasses import replace
@@ -24,6 +29,9 @@ _FLEET = Fleet(nodes=16, cell_nodes=4, layers_mb=[150], sends=50 * MB, receives=
 def measure_rollout(run: Run, fleet: Fleet) -> Rollout:
     (rollout,) = fleet.measured(run(fleet.scenario()))
     return rollout
+
+
+# -- cells keep a large rollout at one copy --
 
 
 @pytest.mark.parametrize("by_tag", [True, False], ids=["by tag", "by digest"])
@@ -46,11 +54,13 @@ def test_without_cells_thousands_of_nodes_overwhelm_the_coordinator(run: Run) ->
 
     rollout = measure_rollout(run, fleet)
 
-    assert rollout.copies > 5
+    assert rollout.copies > 5  # nodes have given up the coordinator, and gone to the registry
 
 
-@pytest.mark.parametrize(("is_held", "max_copies"), [(False, 1.01), (True, 0.01)], ids=["new", "held"])
-def test_a_layer_enters_each_zone_once_although_each_has_two_cells(run: Run, is_held: bool, max_copies: float) -> None:
+@pytest.mark.parametrize(
+    ("is_held", "max_copies"), [pytest.param(False, 1.01, id="new"), pytest.param(True, 0.01, id="held")]
+)
+def test_a_layer_enters_a_zone_with_two_cells_only_once(run: Run, is_held: bool, max_copies: float) -> None:
     fleet = replace(_FLEET, nodes=18, zones=3, layers_mb=[50, 30, 20], first=(), is_held=is_held)
 
     rollout = measure_rollout(run, fleet)
@@ -62,6 +72,7 @@ def test_a_layer_enters_each_zone_once_although_each_has_two_cells(run: Run, is_
 def test_hosts_that_are_alone_in_their_cells_share_one_download(run: Run) -> None:
     fleet = replace(_FLEET, layers_mb=[20, 10], cell_nodes=1)
     scenario = fleet.scenario()
+    # A fleet begins with the pull of another image, which shows the mirrors the speed of the registry.
     earlier_pull, *rollout_pulls = scenario.pulls
     only_five_pods = replace(scenario, pulls=[earlier_pull, *rollout_pulls[:5]])
 
@@ -70,7 +81,10 @@ def test_hosts_that_are_alone_in_their_cells_share_one_download(run: Run) -> Non
     assert rollout.copies < 1.01
 
 
-def test_another_host_of_the_cell_takes_over_if_its_gate_vanishes(run: Run) -> None:
+# -- no cell waits for a gate or root that has failed or is waiting itself --
+
+
+def test_another_host_takes_over_from_a_vanished_gate(run: Run) -> None:
     gate_loses_power = Fault(Mishap.REBOOT, at_s=2, for_s=20, host=1)
 
     rollout = measure_rollout(run, replace(_FLEET, faults=[gate_loses_power]))
@@ -115,9 +129,9 @@ def test_the_root_skips_its_cell(run: Run) -> None:
         cell_hosts=2.9,  # a cluster is divided only if it has more hosts than two cells
         images=[Image("base", layers=[1 * MB], base=base), Image("app", layers=[8 * MB], base=base)],
         pulls=[
-            *(Pull(host, "base") for host in others),
-            Pull(root, "app", at_s=5),
-            *(Pull(host, "app", at_s=5.05) for host in others),
+            *(Pull(host=host, image="base") for host in others),
+            Pull(host=root, image="app", at_s=5),
+            *(Pull(host=host, image="app", at_s=5.05) for host in others),
         ],
     )
 

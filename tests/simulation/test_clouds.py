@@ -1,10 +1,13 @@
 """Simulated pulls in a cloud, where a machine can vanish without closing its connections.
 
-Its peers only see silence. They should soon give it up, but not if it is merely slow to respond.
+Each host runs a *mirror*, from which its containerd pulls. A mirror copies an image from a *holder*, a host that has it
+already. If there is none, the *root* downloads it from the registry, and each further host, a *child*, copies from the
+one before it in a *chain*. When one of these machines vanishes, the others see only silence. They should give it up
+within about 2 s, but not if it is merely slow to respond.
 
-A *holder* has the image already. If there is none, the *root* downloads it from the registry. Other hosts copy from
-these, and from each other, in a *chain*. A *gate* brings a layer into its zone. A scenario always gives the same run,
-so a limit can be close to the figure that its comment gives as "measured". `run` asserts that no attempt has failed.
+`Mishap.CUT` takes a host's network away, and `REBOOT` its power. Speeds are in bytes per second, and `uplink` is the
+registry's. `OLD` and `NEW` are containerd 1.7 and 2.4. `run` asserts that no attempt has failed. A scenario always
+gives the same run, so a limit can be close to the "measured" figure.
 """
 
 from dataclasses import replace
@@ -17,12 +20,12 @@ from lab.simulation.pulls.scenario import MB, NEW, NO_DEADLINE, OLD, Fault, Host
 from tests.simulation.outcomes import pull_of
 
 #: The holder has pulled the image by this time, and the other hosts begin.
-_AT_S = 30.0
+_START_S = 30.0
 #: One download takes 6 s, from the registry as from a peer.
 _IMAGE = Image("app", layers=[20 * MB] * 3)
-_HOST = Host(NEW, link=10 * MB)
-#: Manifests and configs have fewer bytes.
-_NO_LAYER = 10_000
+_HOST = Host(containerd=NEW, link=10 * MB)
+#: A pull that gets only its manifest and config from the registry stays below this many bytes.
+_LESS_THAN_A_LAYER = 10_000
 
 
 def hosts_in_zones(*zones: str) -> list[Host]:
@@ -30,11 +33,18 @@ def hosts_in_zones(*zones: str) -> list[Host]:
 
 
 def rollout(hosts: list[Host], *faults: Fault, is_held: bool = False) -> Scenario:
-    """Return a scenario in which the hosts begin in turn, and so form a chain. The first one may have the image."""
-    holders_pulls = [Pull(0, "app", by_tag=True)] if is_held else []
+    """Return a scenario in which the hosts begin in turn, and so form a chain. With `is_held`, host 0 is a holder."""
+    holders_pulls = [Pull(host=0, image="app", by_tag=True)] if is_held else []
     clients = range(len(holders_pulls), len(hosts))
-    clients_pulls = [Pull(host, "app", at_s=_AT_S + 0.2 * turn, by_tag=True) for turn, host in enumerate(clients)]
-    return Scenario(hosts, [_IMAGE], [*holders_pulls, *clients_pulls], faults, uplink=1000 * MB)
+    clients_pulls = [
+        Pull(host=host, image="app", at_s=_START_S + 0.2 * turn, by_tag=True) for turn, host in enumerate(clients)
+    ]
+    return Scenario(
+        hosts=hosts, images=[_IMAGE], pulls=[*holders_pulls, *clients_pulls], faults=faults, uplink=1000 * MB
+    )
+
+
+# -- a silent machine is given up soon, but a slow one is not --
 
 
 @pytest.mark.parametrize(
@@ -47,7 +57,7 @@ def rollout(hosts: list[Host], *faults: Fault, is_held: bool = False) -> Scenari
 )
 def test_the_only_holder_vanishes(run: Run, hosts: list[Host], max_s: float) -> None:
     """The only holder's machine vanishes 2 s into a rollout. The pulls soon notice, and the registry sends the rest."""
-    holder_vanishes = Fault(Mishap.CUT, at_s=_AT_S + 2, for_s=60, host=0)
+    holder_vanishes = Fault(Mishap.CUT, at_s=_START_S + 2, for_s=60, host=0)
     scenario = rollout(hosts, holder_vanishes, is_held=True)
 
     _holder_pull, *client_pulls = run(scenario).pulls
@@ -59,8 +69,8 @@ def test_the_only_holder_vanishes(run: Run, hosts: list[Host], max_s: float) -> 
 
 
 @pytest.mark.parametrize("lost_host", [0, 1], ids=["root", "child"])
-def test_a_chain_soon_continues_without_a_host_that_has_lost_its_power(run: Run, lost_host: int) -> None:
-    power_loss = Fault(Mishap.REBOOT, at_s=_AT_S + 2, for_s=20, host=lost_host)
+def test_a_chain_soon_bypasses_a_host_without_power(run: Run, lost_host: int) -> None:
+    power_loss = Fault(Mishap.REBOOT, at_s=_START_S + 2, for_s=20, host=lost_host)
 
     outcome = run(rollout([_HOST] * 4, power_loss))
 
@@ -74,44 +84,56 @@ def test_a_chain_soon_continues_without_a_host_that_has_lost_its_power(run: Run,
 def test_a_holder_behind_a_long_queue(run: Run) -> None:
     """A holder is silent for 5 s, and a new connection to it takes over a second. It is still not taken for dead."""
     holder, client = range(2)
-    slow_connections = Fault(Mishap.QUEUE, at_s=_AT_S + 1, for_s=8, host=client)
-    holder_pauses = Fault(Mishap.FREEZE, at_s=_AT_S + 2, for_s=5, host=holder)
+    slow_connections = Fault(Mishap.QUEUE, at_s=_START_S + 1, for_s=8, host=client)
+    holder_pauses = Fault(Mishap.FREEZE, at_s=_START_S + 2, for_s=5, host=holder)
     scenario = rollout([Host(link=10 * MB)] * 2, slow_connections, holder_pauses, is_held=True)
 
-    client_pull = pull_of(run(scenario), client)
+    client_pull = pull_of(run(scenario), host=client)
 
-    assert client_pull.registry_bytes < _NO_LAYER
+    assert client_pull.registry_bytes < _LESS_THAN_A_LAYER
 
 
 @pytest.mark.parametrize(
     ("gap_s", "max_registry_bytes"),
     [
-        pytest.param(1.2, _NO_LAYER, id="a short gap costs nothing"),
+        pytest.param(1.2, _LESS_THAN_A_LAYER, id="a short gap costs nothing"),
         pytest.param(3.0, 50 * MB, id="a longer one costs the remaining 40 MB once"),
     ],
 )
 def test_a_gap_in_the_holders_network_costs_at_most_one_copy(run: Run, gap_s: float, max_registry_bytes: int) -> None:
-    gap = Fault(Mishap.CUT, at_s=_AT_S + 2, for_s=gap_s, host=0)
+    gap = Fault(Mishap.CUT, at_s=_START_S + 2, for_s=gap_s, host=0)
 
     _holder_pull, *client_pulls = run(rollout([_HOST] * 4, gap, is_held=True)).pulls
 
     assert sum(pull.registry_bytes for pull in client_pulls) < max_registry_bytes
 
 
+# -- thin links and slow disks --
+
+
 def test_a_gate_below_a_holder(run: Run) -> None:
-    """A holder with a thin link sends the layer once, although two zones need it."""
+    """A holder with a thin link sends the layer once, although two zones need it.
+
+    The first client is the *gate* of zone b: it copies from the holder for its whole zone. When a client of zone a
+    comes, the gate must move behind that client.
+    """
     holder = Host(link=10 * MB, options={"zone": "a"})
     clients = [Host(link=25 * MB, options={"zone": zone}) for zone in ("b", "a", "b")]
     # By then, the mirror that assigns the parents has forgotten the holder's own download, and with it its speed.
     start_s = 60
-    pulls = [Pull(0, "app"), *(Pull(host, "app", at_s=start_s + 0.2 * host) for host in (1, 2, 3))]
-    scenario = Scenario([holder, *clients], [Image("app", layers=[120 * MB])], pulls, uplink=1000 * MB)
+    pulls = [
+        Pull(host=0, image="app"),
+        *(Pull(host=host, image="app", at_s=start_s + 0.2 * host) for host in (1, 2, 3)),
+    ]
+    scenario = Scenario(
+        hosts=[holder, *clients], images=[Image("app", layers=[120 * MB])], pulls=pulls, uplink=1000 * MB
+    )
 
     _holder_pull, *client_pulls = run(scenario).pulls
 
     # The holder needs 12 s for one copy, and 24 s for two. Measured: 13.1 s, and 23.9 s without either rule.
     assert max(pull.seconds for pull in client_pulls) < 15
-    assert sum(pull.registry_bytes for pull in client_pulls) < _NO_LAYER
+    assert sum(pull.registry_bytes for pull in client_pulls) < _LESS_THAN_A_LAYER
 
 
 def test_a_root_waits_for_its_disk(run: Run) -> None:
@@ -119,11 +141,11 @@ def test_a_root_waits_for_its_disk(run: Run) -> None:
     root, child = range(2)
     # The root receives the layer in 5 s. Its disk needs 15 s for it, and the copy for its child 19 s.
     slow_disk = Host(link=8 * MB, receives=30 * MB, disk=10 * MB, cached=200 * MB, waits_for_fsync=True)
-    shows_registry_speed = Pull(child, "earlier")
+    shows_registry_speed = Pull(host=child, image="earlier")
     scenario = Scenario(
         hosts=[slow_disk, Host(options=NO_DEADLINE)],
         images=[Image("earlier", layers=[36 * MB]), Image("app", layers=[150 * MB])],
-        pulls=[shows_registry_speed, Pull(root, "app", at_s=5), Pull(child, "app", at_s=5.5)],
+        pulls=[shows_registry_speed, Pull(host=root, image="app", at_s=5), Pull(host=child, image="app", at_s=5.5)],
         uplink=30 * MB,
     )
 
@@ -133,7 +155,8 @@ def test_a_root_waits_for_its_disk(run: Run) -> None:
     assert outcome.copies < 1.01
 
 
-def test_on_usual_machines_pods_start_as_soon_as_without_mirrors_but_from_one_copy(run: Run) -> None:
+def test_mirrors_save_copies_without_delaying_pods(run: Run) -> None:
+    """Three typical cloud machines pull and unpack a web application, once with mirrors and once without."""
     cloud = CloudRollout([USUAL] * 3, WEB_MB)
 
     with_mirrors = cloud.measured(run(cloud.scenario()))

@@ -1,7 +1,12 @@
 """Tests for the gossip protocol in whole clusters: nodes join, fail and leave, and the network is split and repaired.
 
-The nodes are called `n0`, `n1` and so on, and all times are virtual. A cluster is *complete* when every running node
-sees every other one alive.
+There is no central list of members. Each node pings others with datagrams (UDP), tries a stream (TCP) if that fails,
+and passes on what it learns. So each has a view of its own, in which it *sees* a member as alive, as failed, or as
+having left on purpose. A cluster is *complete* when every running node sees every other one alive.
+
+The nodes are called `n0`, `n1` and so on, and run the real protocol on a virtual clock; `simulation.run` advances it by
+some seconds. Each `wait_…` method fails the test at its timeout, and otherwise returns the seconds that it took. So a
+test may end with a wait instead of an `assert`.
 """
 
 import pytest
@@ -26,13 +31,13 @@ def node_names(numbers: range) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_hundred_nodes_that_start_at_once_know_each_other_within_five_seconds(seed: int) -> None:
+def test_a_hundred_new_nodes_know_each_other_within_five_seconds(seed: int) -> None:
     cluster = Cluster(100, seed=seed)
 
     assert cluster.wait_until_complete(timeout_s=10) < 5
 
 
-def test_nodes_find_each_other_and_none_fails_although_datagrams_are_lost() -> None:
+def test_lost_datagrams_make_no_node_fail() -> None:
     cluster = Cluster(60, loss=0.05, spread_s=1.0)
 
     cluster.wait_until_complete(timeout_s=30)
@@ -42,7 +47,7 @@ def test_nodes_find_each_other_and_none_fails_although_datagrams_are_lost() -> N
     assert cluster.members_ever_reported_as("failed") == set()
 
 
-def test_a_node_with_the_name_of_a_member_logs_the_conflict_and_does_not_disturb_the_cluster() -> None:
+def test_a_node_with_a_members_name_does_not_disturb_the_cluster() -> None:
     cluster = complete_cluster(20)
     impostors_log: list[Notice] = []
     impostor = cluster.simulation.node("n5", notify=impostors_log.append)
@@ -61,7 +66,7 @@ def test_a_node_with_the_name_of_a_member_logs_the_conflict_and_does_not_disturb
 # -- broadcasts --
 
 
-def test_a_broadcast_reaches_nearly_all_nodes_in_half_a_second_and_each_of_them_once() -> None:
+def test_a_broadcast_reaches_each_node_quickly_and_only_once() -> None:
     cluster = complete_cluster(100)
     cluster.simulation.run(5)  # the gossip about the joins ends
 
@@ -70,11 +75,11 @@ def test_a_broadcast_reaches_nearly_all_nodes_in_half_a_second_and_each_of_them_
     assert cluster.wait_for_receivers(b"news", at_least=97, timeout_s=5) < 0.5
     assert cluster.wait_for_receivers(b"news", at_least=99, timeout_s=5) < 2.0
     cluster.simulation.run(5)
-    assert cluster.recorders["n7"].payloads == []
+    assert cluster.recorders["n7"].payloads == []  # the sender does not get its own broadcast
     assert max(len(recorder.payloads) for recorder in cluster.recorders.values()) == 1
 
 
-def test_99_percent_of_a_burst_of_broadcasts_arrive_although_datagrams_are_lost() -> None:
+def test_99_percent_of_many_broadcasts_arrive_despite_losses() -> None:
     size = 50
     cluster = Cluster(size, loss=0.05)
     cluster.wait_until_complete(timeout_s=30)
@@ -100,7 +105,7 @@ def test_all_nodes_see_a_crash_within_twenty_seconds() -> None:
     assert cluster.is_complete()
 
 
-def test_if_a_third_of_the_nodes_crash_at_once_the_others_see_exactly_these_as_failed() -> None:
+def test_the_survivors_see_that_a_third_has_crashed() -> None:
     cluster = complete_cluster(45)
     crashed = node_names(range(0, 45, 3))
 
@@ -111,7 +116,7 @@ def test_if_a_third_of_the_nodes_crash_at_once_the_others_see_exactly_these_as_f
     cluster.wait_until_complete(timeout_s=30)
 
 
-def test_all_see_within_two_seconds_that_a_node_has_left_and_none_ever_sees_it_as_failed() -> None:
+def test_a_leaving_node_is_seen_as_left_and_never_as_failed() -> None:
     cluster = complete_cluster(60)
 
     cluster.leave_and_stop("n10")
@@ -121,7 +126,7 @@ def test_all_see_within_two_seconds_that_a_node_has_left_and_none_ever_sees_it_a
     assert "n10" not in cluster.members_ever_reported_as("failed")
 
 
-def test_a_crashed_node_that_returns_under_a_new_name_is_a_member_at_once_and_its_old_name_fails() -> None:
+def test_a_crashed_node_can_return_at_once_under_a_new_name() -> None:
     cluster = complete_cluster(40)
     host = cluster.host_of("n20")
 
@@ -146,7 +151,7 @@ def test_no_node_counts_as_failed_during_a_rolling_restart() -> None:
     assert cluster.members_ever_reported_as("failed") == set()
 
 
-def test_all_nodes_agree_on_the_members_after_a_series_of_crashes_and_joins() -> None:
+def test_all_views_agree_after_many_crashes_and_joins() -> None:
     cluster = complete_cluster(30, seed=5)
     crashed = node_names(range(0, 30, 2))
     survivors = node_names(range(1, 30, 2))
@@ -174,7 +179,7 @@ def test_two_halves_become_one_cluster_again_after_a_short_partition() -> None:
     cluster.wait_until_complete(timeout_s=60)
 
 
-def test_two_halves_that_see_each_other_as_failed_become_one_cluster_again() -> None:
+def test_halves_that_see_each_other_as_failed_reunite() -> None:
     cluster = complete_cluster(30)
     first_half = node_names(range(15))
     second_half = node_names(range(15, 30))
@@ -188,7 +193,7 @@ def test_two_halves_that_see_each_other_as_failed_become_one_cluster_again() -> 
     cluster.wait_until_complete(timeout_s=60)
 
 
-def test_a_node_that_was_cut_off_until_it_counted_as_failed_returns_by_itself() -> None:
+def test_a_node_that_counts_as_failed_returns_with_its_network() -> None:
     cluster = complete_cluster(20)
     cluster.cut_off(["n4"])
     cluster.wait_until_all_see(["n4"], MemberState.FAILED, seen_by=["n0", "n1", "n19"], timeout_s=60)
@@ -199,7 +204,7 @@ def test_a_node_that_was_cut_off_until_it_counted_as_failed_returns_by_itself() 
     cluster.wait_until_complete(timeout_s=60)
 
 
-def test_a_node_that_only_streams_reach_for_six_seconds_does_not_count_as_failed() -> None:
+def test_streams_keep_a_node_without_datagrams_alive() -> None:
     cluster = complete_cluster(10)
     cluster.simulation.run(3)
     hosts_without_datagrams = cluster.simulation.network.conditions.muted
@@ -213,7 +218,7 @@ def test_a_node_that_only_streams_reach_for_six_seconds_does_not_count_as_failed
     assert cluster.is_complete()
 
 
-def test_no_node_counts_as_failed_if_one_stalls_for_two_of_every_three_seconds() -> None:
+def test_repeated_stalls_of_two_seconds_make_no_node_fail() -> None:
     cluster = complete_cluster(10)
 
     for _ in range(10):

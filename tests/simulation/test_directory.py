@@ -1,11 +1,15 @@
 """Tests for the directories of a whole cluster (`app/directory`), on a simulated network without the gossip protocol.
 
-Each node has a Bloom filter with a *key* for each content that it holds, and its *directory* has copies of all other
-nodes' filters. A node broadcasts new keys in a *delta*, unless `SUPPRESS_HOLDERS` nodes have them already. A node that
-has missed something asks a peer for it.
+A node must know which other nodes, its *peers*, have a layer or a tag. So each node lists its content as *keys* in a
+Bloom filter, and its *directory* has copies of all peers' filters. A node broadcasts new keys in a *delta*. If 1,000
+nodes pull one image, that would flood the cluster, so a node keeps quiet about a key that `SUPPRESS_HOLDERS` nodes have
+already. From time to time, and after a lost delta, it asks a peer for what it has missed.
 
-A Bloom filter can't delete. So a *removed* key stays until the node rebuilds its filter, which starts a new *epoch*.
-When a tag moves, its key is *revoked* instead: the node adds a second key, the *tombstone*, which cancels the first.
+A Bloom filter can't delete. So a *removed* key stays until the node rebuilds its filter, which starts a new *epoch*. A
+tag that has moved can't wait for that, so its key is *revoked* instead: the node adds a second key, the *tombstone*,
+which cancels the first.
+
+`cluster.run` advances the virtual clock by some seconds, and `loss` is the share of lost messages.
 """
 
 import random
@@ -54,6 +58,9 @@ def cluster_of(size: int, seed: int, loss: float) -> DirectoryCluster:
     return cluster
 
 
+# -- all copies of a filter become equal --
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_all_directories_are_equal_after_changes_with_loss(seed: int) -> None:
     cluster = cluster_of(20, seed, loss=0.05)
@@ -98,7 +105,7 @@ def test_a_new_node_gets_the_complete_directory_with_one_request(seed: int) -> N
     assert not [line for line in cluster.find_wrong_copies() if line.startswith("joiner")]
 
 
-def test_nodes_that_start_at_once_with_many_keys_have_all_filters_within_half_a_minute() -> None:
+def test_nodes_that_start_together_have_all_filters_within_30_s() -> None:
     cluster = DirectoryCluster(seed=5, loss=0.02)
     rng = random.Random(5)
     for number in range(15):
@@ -111,7 +118,10 @@ def test_nodes_that_start_at_once_with_many_keys_have_all_filters_within_half_a_
     assert cluster.find_wrong_copies() == []
 
 
-def test_if_all_nodes_pull_one_image_only_the_first_ones_broadcast_its_keys() -> None:
+# -- common keys are not broadcast, unless they tell of a moved tag --
+
+
+def test_only_the_first_holders_broadcast_an_images_keys() -> None:
     cluster = cluster_of(60, seed=7, loss=0.0)
     cluster.run(20.0)
     image = random_keys(random.Random(7), 15)
@@ -151,7 +161,11 @@ def test_a_late_tombstone_is_broadcast(has_moved_back: bool) -> None:
 
 
 def test_a_new_digest_takes_its_tombstone_along() -> None:
-    """If a tag moves twice within seconds, the first node with the latest digest no longer seems to have the oldest."""
+    """A delta with a new key also carries a tombstone that would be too common for a broadcast of its own.
+
+    The other nodes have just revoked a tag's old digest. The last node does so too, and adds a newer digest. Without
+    the tombstone, it would seem to have both.
+    """
     cluster = cluster_of(SUPPRESS_HOLDERS + 2, seed=8, loss=0.0)
     old_digest_key, new_digest_key = random_keys(random.Random(8), 2)
     for name in cluster.nodes:
@@ -170,7 +184,7 @@ def test_a_new_digest_takes_its_tombstone_along() -> None:
         assert find_valid_holders(cluster, old_digest_key, known_to=name) == []
 
 
-def test_if_a_tag_moves_on_all_nodes_only_the_first_ones_broadcast_its_tombstone() -> None:
+def test_only_the_first_nodes_broadcast_a_common_tombstone() -> None:
     cluster = cluster_of(60, seed=7, loss=0.0)
     (key,) = random_keys(random.Random(7), 1)
     for name in cluster.nodes:
@@ -186,7 +200,10 @@ def test_if_a_tag_moves_on_all_nodes_only_the_first_ones_broadcast_its_tombstone
     assert SUPPRESS_HOLDERS <= delta_count <= MAX_DELTAS_FOR_A_COMMON_KEY
 
 
-def test_a_revoked_key_causes_no_rebuild_but_the_next_rebuild_drops_it_with_its_tombstone() -> None:
+# -- a rebuild drops removed and revoked keys --
+
+
+def test_a_tombstone_stays_until_a_removal_causes_a_rebuild() -> None:
     cluster = cluster_of(3, seed=9, loss=0.0)
     revoked, removed = random_keys(random.Random(9), 2)
     cluster.add_key("node-0", revoked)
@@ -225,6 +242,9 @@ def test_removed_content_is_out_of_all_filters_within_ninety_seconds() -> None:
     assert count_holders(cluster, kept, known_to="node-1") == 1
 
 
+# -- idle and disconnected nodes, and the simulation itself --
+
+
 def test_an_idle_cluster_sends_little_and_keeps_its_copies_valid() -> None:
     size = 10
     idle_s = 600.0
@@ -247,7 +267,7 @@ def test_an_idle_cluster_sends_little_and_keeps_its_copies_valid() -> None:
     assert cluster.find_wrong_copies() == []
 
 
-def test_a_node_that_was_disconnected_and_its_peers_get_each_others_changes() -> None:
+def test_changes_during_a_disconnection_arrive_after_the_reconnection() -> None:
     cluster = cluster_of(8, seed=17, loss=0.0)
     key_of_all, key_of_node_3, key_of_node_4 = 1, 2, 3
     for name in cluster.nodes:

@@ -1,5 +1,8 @@
 """Tests that simulated clusters find crashed nodes quickly, and do not declare living ones dead.
 
+In the gossip protocol, SWIM, each node *probes* others with a ping. A member that sends no ack is *suspected*, and
+is declared dead unless it objects in time. All times here are virtual.
+
 A slow node misses acks, and so tends to accuse healthy members. *Lifeguard* is an extension of SWIM against that: a
 node that seems to be slow gives its probes more time, and a suspicion lasts longer while few members confirm it.
 """
@@ -36,7 +39,7 @@ def find_false_deaths(
 
 
 @pytest.mark.parametrize("size", [3, 5, 10])
-def test_in_a_small_cluster_half_of_the_nodes_see_a_crash_within_8_s(size: int) -> None:
+def test_a_small_cluster_usually_sees_a_crash_within_8_s(size: int) -> None:
     delays_s: list[float] = []
 
     for seed in range(12):
@@ -45,7 +48,7 @@ def test_in_a_small_cluster_half_of_the_nodes_see_a_crash_within_8_s(size: int) 
     assert median(delays_s) < 8
 
 
-def test_of_a_hundred_nodes_half_see_a_crash_within_12_s_and_99_percent_within_18_s() -> None:
+def test_a_hundred_nodes_usually_see_a_crash_within_12_s() -> None:
     cluster = WatchedCluster(100, seed=1)
 
     sorted_delays_s = cluster.detection_times(["n5", "n23", "n41", "n59", "n77"], interval_s=20.0)
@@ -72,7 +75,7 @@ def test_node_with_little_cpu_time_declares_nobody_dead(timers_first: bool) -> N
     assert dead == set()
 
 
-def test_only_lifeguard_keeps_a_node_whose_messages_are_late_from_declaring_others_dead() -> None:
+def test_only_lifeguard_prevents_false_deaths_from_late_messages() -> None:
     """The node's timers run on time. This is the slow node of the Lifeguard paper."""
     hold_messages = SimulatedMembership.hold_messages
 

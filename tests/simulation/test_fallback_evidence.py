@@ -1,9 +1,13 @@
-"""Simulated pulls from a very slow holder: which evidence may keep a late pull from falling back to the registry?
+"""Simulated pulls from a very slow host: which evidence may keep a late pull from falling back to the registry?
 
-At its deadline, a pull leaves its peers for the registry, and so takes no longer than `promised_s`. But if the registry
-then fails, the pull fails too. So the mirror first lets containerd *check* the registry, and stays with the holder if
-that fails. Only evidence about this very pull, or a proved outage, may count. In particular, a *broken pod* on the same
-node, which fails again and again with a wrong name or secret, must not cost other pulls their deadline.
+Each host runs a *mirror*, from which its containerd pulls. The mirror of the `CLIENT` copies an image from the
+`HOLDER`, which has it already but would need 48 s. At its *deadline*, such a pull *falls back* to the registry, and so
+takes at most twice its time without mirrors, plus 10 s. But if the registry then fails, the pull fails too. So the
+mirror first lets containerd *check* the registry with a request, and stays with the holder if that fails.
+
+Only evidence about this very pull, or a proved outage, may count. In particular, a *broken pod* on the same host, which
+fails again and again with a wrong name or secret, must not make the registry look broken. A pull that ends within
+`PROMISED_S` has fallen back. `run` asserts that no attempt has failed. `OLD` and `NEW` are containerd 1.7 and 2.4.
 """
 
 from dataclasses import replace
@@ -31,7 +35,7 @@ from tests.simulation.outcomes import has_logged, pull_of
 
 HOLDER, CLIENT = range(2)
 #: The holder has the image by this time, and the client begins.
-AT_S = 30.0
+START_S = 30.0
 #: The registry needs 2.4 s for this image, and the slow holder 48 s.
 IMAGE = Image("app", layers=[2 * MB] * 12)
 PROMISED_S = promised_s(without_s=2.4)
@@ -41,12 +45,12 @@ both_releases = pytest.mark.parametrize("release", [OLD, NEW])
 
 def with_slow_holder(client: Host, *, by_tag: bool, clients: int = 1) -> Scenario:
     """Return a scenario in which clients pull a private image that only one slow host has."""
-    pulls = [Pull(CLIENT + number, "app", AT_S, by_tag) for number in range(clients)]
+    pulls = [Pull(host=CLIENT + number, image="app", at_s=START_S, by_tag=by_tag) for number in range(clients)]
     return Scenario(
         hosts=[Host(link=50 * MB), *[client] * clients],
         images=[IMAGE],
-        pulls=[Pull(HOLDER, "app"), *pulls],
-        faults=[Fault(Mishap.CRAWL, at_s=AT_S - 1, for_s=300, host=HOLDER)],
+        pulls=[Pull(host=HOLDER, image="app"), *pulls],
+        faults=[Fault(Mishap.CRAWL, at_s=START_S - 1, for_s=300, host=HOLDER)],
         uplink=10 * MB,
         needs_login=True,
     )
@@ -56,29 +60,28 @@ def with_slow_holder(client: Host, *, by_tag: bool, clients: int = 1) -> Scenari
 @pytest.mark.parametrize("by_tag", [True, False], ids=["by tag", "by digest"])
 @pytest.mark.parametrize("mistake", list(Mistake), ids=lambda mistake: mistake.name)
 def test_a_broken_pod_leaves_others_their_deadline(run: Run, release: str, by_tag: bool, mistake: Mistake) -> None:
-
-    scenario = with_slow_holder(Host(release), by_tag=by_tag)
+    scenario = with_slow_holder(Host(containerd=release), by_tag=by_tag)
     # The broken pod tries every 10 s, so its third attempt fails just after the pull has begun.
-    scenario = with_broken_pod(scenario, CLIENT, mistake, at_s=AT_S - 19.5)
+    scenario = with_broken_pod(scenario, CLIENT, mistake, at_s=START_S - 19.5)
 
     outcome = run(scenario)
 
     (broken_pull,) = outcome.broken_pulls
     assert len(broken_pull.failures) >= 3
-    assert pull_of(outcome, CLIENT).seconds < PROMISED_S
+    assert pull_of(outcome, host=CLIENT).seconds < PROMISED_S
 
 
 @both_releases
 def test_a_broken_repository_leaves_others_their_deadline(run: Run, release: str) -> None:
     """Another pod's repository has given server errors for so long that they look like an outage."""
-    scenario = with_slow_holder(Host(release), by_tag=False)
+    scenario = with_slow_holder(Host(containerd=release), by_tag=False)
     scenario = with_broken_pod(scenario, CLIENT, Mistake.MISSING_REPOSITORY)
-    server_errors = RegistryFault(500, at_s=0, for_s=300, path="/broken")
+    server_errors = RegistryFault(status=500, at_s=0, for_s=300, path="/broken")
 
     outcome = run(replace(scenario, registry_faults=[server_errors]))
 
     assert has_logged(outcome, "n1 warning: registry is down")
-    assert pull_of(outcome, CLIENT).seconds < PROMISED_S
+    assert pull_of(outcome, host=CLIENT).seconds < PROMISED_S
 
 
 def test_a_registry_that_hides_the_repository(run: Run) -> None:
@@ -87,7 +90,7 @@ def test_a_registry_that_hides_the_repository(run: Run) -> None:
 
     outcome = run(with_slow_holder(client, by_tag=True))
 
-    assert pull_of(outcome, CLIENT).seconds < PROMISED_S
+    assert pull_of(outcome, host=CLIENT).seconds < PROMISED_S
 
 
 def test_a_mirror_starts_during_the_pull(run: Run) -> None:
@@ -97,14 +100,14 @@ def test_a_mirror_starts_during_the_pull(run: Run) -> None:
     """
     scenario = replace(with_slow_holder(Host(), by_tag=True), needs_login=False)
     # containerd gets the manifest without a mirror, and the new mirror meets the holder while the config is late.
-    absence = Fault(Mishap.CRASH, at_s=AT_S - 1, for_s=1.5, host=CLIENT)
-    late_config = RegistryFault(STALLS_BODY, at_s=AT_S - 1, for_s=11, path="/blobs/")
+    absence = Fault(Mishap.CRASH, at_s=START_S - 1, for_s=1.5, host=CLIENT)
+    late_config = RegistryFault(status=STALLS_BODY, at_s=START_S - 1, for_s=11, path="/blobs/")
 
     outcome = run(replace(scenario, faults=[*scenario.faults, absence], registry_faults=[late_config]))
 
     assert not has_logged(outcome, "registry is down")
     assert has_logged(outcome, "n1 info: pull fell back to the registry")
-    assert pull_of(outcome, CLIENT).seconds < late_config.for_s + PROMISED_S
+    assert pull_of(outcome, host=CLIENT).seconds < late_config.for_s + PROMISED_S
 
 
 @pytest.mark.parametrize(
@@ -116,10 +119,10 @@ def test_a_mirror_starts_during_the_pull(run: Run) -> None:
         pytest.param(NEW, 404, id="image lost, 2.4"),
     ],
 )
-def test_no_pull_by_digest_leaves_for_a_registry_that_just_failed(run: Run, release: str, status: int | None) -> None:
+def test_no_pull_leaves_for_a_registry_that_has_just_failed(run: Run, release: str, status: int | None) -> None:
     """No outage is proved yet, so each of the late pulls has only its own check."""
-    scenario = with_slow_holder(Host(release), by_tag=False, clients=6)
-    failure = RegistryFault(status, at_s=AT_S + 1, for_s=1000)
+    scenario = with_slow_holder(Host(containerd=release), by_tag=False, clients=6)
+    failure = RegistryFault(status=status, at_s=START_S + 1, for_s=1000)
 
     outcome = run(replace(scenario, registry_faults=[failure], needs_login=False))
 

@@ -163,10 +163,11 @@ def test_a_frozen_holder_of_the_manifest(run: Run) -> None:
 
 
 def test_a_congested_holder(simulator: Simulator) -> None:
-    """A client that has lost the registry gets the image even from a holder that is too slow for a probe.
+    """A client that has lost the registry grows patient enough for a very slow holder.
 
-    A round trip to the holder takes 2.4 s, and a probe times out after 1 s. The mirror waits longer only when its own
-    check has proved that the registry is unreachable. The pull's first attempt fails, so this test does not use `run`.
+    A round trip to the holder takes 2.4 s, while a holder normally gets 1 s to respond. So the time limit must grow
+    with the time that the request has lost already. The pull's first attempt fails, which is why this test does not use
+    `run`.
     """
     _holder, client = range(2)
     start_s = 30
@@ -181,6 +182,6 @@ def test_a_congested_holder(simulator: Simulator) -> None:
 
     client_pull = pull_of(simulator.run(scenario), host=client)
 
-    # containerd dials the registry twice for a digest, so the proof takes 65 s, and the first attempt fails after 74 s.
-    # The kubelet begins the second one 10 s later. Measured: 91.5 s, so the limit allows no third attempt.
+    # containerd dials the registry twice for a digest, so the mirror is sure of the outage only after 65 s. The first
+    # attempt fails after 74 s, and the kubelet begins the second 10 s later. Measured: 91.5 s.
     assert client_pull.seconds < 93

@@ -1,12 +1,16 @@
 """Simulated rollouts in fleets of about a dozen nodes. `make bench NAME=fleet` runs large ones.
 
-The *root* downloads a new image from the registry, unless a *holder* has it already. The other nodes copy it in a tree,
-or in a *chain*, where each has only one child. A *zone gate* brings a layer into its zone. If nodes are late, one of
-them, the *canary*, tries the registry, and the others follow only if it does clearly better there.
+Each node runs a *mirror*, from which its containerd pulls. One node, the *root*, downloads a new image from the
+registry, unless a *holder* has it already. Each other node is a *child* that copies from a *parent*, in a tree, or in a
+*chain* if each parent has one child. Only one node of a zone, its *gate*, copies from another zone. A tree is slower
+than one download, so its nodes can look late. If they all left for the registry, they would overload it. So only one,
+the *canary*, tries it, and the others follow if it does clearly better there.
 
-The limits are in copies from the registry, and in multiples of `alone_s`, the time of a single download. `last_s` is
-the longest pull, and `last_fast_s` the longest on a node with full speed and no fault. `first` lists the nodes that
-begin first, so its first one is the root.
+A `Fleet` describes the nodes and the image, with speeds in bytes per second; `uplink` is the registry's. `first` lists
+the nodes that begin first, and with `is_held`, node 0 has the image already. In the resulting `Rollout`, `copies` says
+how often the registry has sent the image, and `crossed` how often it has passed between zones. `last_s` is the longest
+pull, `last_fast_s` the longest on a node with full speed and no fault, and `alone_s` the time of a single download, for
+comparison. A scenario always gives the same run, so a limit can be close to the "measured" figure.
 """
 
 from collections.abc import Callable
@@ -36,6 +40,9 @@ def run_fleet(simulator: Simulator) -> RunFleet:
     return lambda fleet: fleet.measured(simulator.run(fleet.scenario()))
 
 
+# -- differences in speed send no crowd to the registry --
+
+
 @pytest.mark.parametrize(
     "fleet",
     [
@@ -44,22 +51,23 @@ def run_fleet(simulator: Simulator) -> RunFleet:
         pytest.param(replace(_TWO_SLOW_NODES, first=[0]), id="each tenth node is slow"),
     ],
 )
-def test_one_download(run_fleet: RunFleet, fleet: Fleet) -> None:
-    """The registry sends the image once, although the tree is slower than the speed that the mirrors know."""
+def test_the_registry_sends_one_copy_although_the_tree_is_slower(run_fleet: RunFleet, fleet: Fleet) -> None:
+    """The mirrors know the registry's speed from an earlier pull, and none of these trees reaches it."""
     (rollout,) = run_fleet(fleet)
 
     assert rollout.copies < 1.15
     assert rollout.last_fast_s < 3 * fleet.alone_s
 
 
-def test_only_one_canary_leaves_if_a_fast_root_makes_all_others_look_late(run_fleet: RunFleet) -> None:
+def test_only_one_canary_leaves_a_root_that_is_faster_than_all(run_fleet: RunFleet) -> None:
+    """The root is the larger node, so all others look late beside it. The registry is no faster for them."""
     (rollout,) = run_fleet(replace(_ONE_LARGER_NODE, first=[15]))
 
     assert rollout.copies < 2.1  # the root's copy, and at most one for the canary
     assert rollout.last_s < 3 * rollout.alone_s
 
 
-def test_a_root_with_a_third_of_the_speed_stays_and_sets_the_pace(run_fleet: RunFleet) -> None:
+def test_a_root_with_a_third_of_the_speed_is_not_replaced(run_fleet: RunFleet) -> None:
     (rollout,) = run_fleet(replace(_TWO_SLOW_NODES, first=[5]))
 
     assert rollout.copies < 1.15
@@ -68,7 +76,10 @@ def test_a_root_with_a_third_of_the_speed_stays_and_sets_the_pace(run_fleet: Run
 
 
 def test_one_holder_on_slow_links(run_fleet: RunFleet) -> None:
-    """The tree needs seconds to grow. Meanwhile, the nodes that wait leave the holder's link to its first children."""
+    """The tree below the holder needs seconds to grow. The waiting nodes must not go to the registry meanwhile.
+
+    They also leave the holder's link to its first children.
+    """
     fleet = Fleet(nodes=16, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
 
     (rollout,) = run_fleet(fleet)
@@ -78,10 +89,13 @@ def test_one_holder_on_slow_links(run_fleet: RunFleet) -> None:
     assert rollout.last_s < 3 * rollout.alone_s
 
 
-def test_a_node_with_a_tenth_of_the_speed_hardly_delays_the_others(run_fleet: RunFleet) -> None:
-    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], tenth=0.1))
+def test_one_very_slow_node_hardly_delays_the_others(run_fleet: RunFleet) -> None:
+    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], tenth=0.1))  # node 5 has a tenth of the speed
 
     assert rollout.last_fast_s < 3 * rollout.alone_s  # a child of the slow node would need ten downloads
+
+
+# -- a chain repairs itself --
 
 
 @pytest.mark.parametrize(
@@ -150,6 +164,9 @@ def test_a_slow_sender_in_a_chain(simulator: Simulator) -> None:
     assert rollout.last_s < 1.8 * rollout.alone_s
 
 
+# -- a layer enters each zone once --
+
+
 @pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
 def test_zones(run_fleet: RunFleet, is_held: bool) -> None:
     """Each layer enters each other zone once, whether it comes from the registry or from a holder."""
@@ -176,8 +193,11 @@ def test_one_node_takes_over_from_a_zone_gate_that_fails(run_fleet: RunFleet, mi
     assert rollout.last_fast_s < 3 * rollout.alone_s
 
 
-def test_the_mirrors_learn_in_one_rollout_that_the_registry_has_become_slower(run_fleet: RunFleet) -> None:
-    """Measured against the old speed, each node would look late, and leave for the registry."""
+# -- the registry's speed decides whether nodes leave --
+
+
+def test_one_rollout_teaches_the_mirrors_a_slower_registry_speed(run_fleet: RunFleet) -> None:
+    """The registry drops to a third of its speed. By the old speed, each node would look late, and leave for it."""
     fleet = replace(_USUAL, nodes=4, sends=125 * MB, receives=125 * MB, registry_share=1 / 3, rollouts=2)
 
     _first_rollout, second_rollout = run_fleet(fleet)
@@ -185,11 +205,12 @@ def test_the_mirrors_learn_in_one_rollout_that_the_registry_has_become_slower(ru
     assert second_rollout.copies < 1.01
 
 
-def test_all_nodes_follow_the_canaries_from_a_slow_holder_to_a_registry_that_can_feed_them(run_fleet: RunFleet) -> None:
+def test_all_nodes_leave_a_slow_holder_for_a_fast_registry(run_fleet: RunFleet) -> None:
     holder_is_slow = Fault(Mishap.SLOW, at_s=-1, for_s=60, host=0)  # from a second before the rollout
     unlimited = 1e6 * MB
 
     (rollout,) = run_fleet(replace(_USUAL, uplink=unlimited, is_held=True, faults=[holder_is_slow]))
 
-    # This is what the deadline promises for 12 nodes. The holder alone would need over 40 s.
+    # A pull may take twice its time without mirrors plus 10 s, and a large rollout somewhat more: 2.6 times for 12
+    # nodes. The holder alone would need over 40 s.
     assert rollout.last_s < 2.6 * rollout.alone_s + 10

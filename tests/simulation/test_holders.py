@@ -1,12 +1,16 @@
 """Simulated pulls of an image that some hosts have already.
 
-These *holders* pull first, and the *clients* then copy from them. If a holder is slow or fails, a client must choose
-between waiting and the registry. It *falls back* to the registry at its *deadline*, which is set so that the pull keeps
-its *promise*: at most twice its time without mirrors, plus 10 s. But before it leaves, the mirror lets containerd
-*check* that the registry works. containerd downloads three layers at once, each in a download *slot*.
+Each host runs a *mirror*, from which its containerd pulls. The *holders* pull first, and the mirrors of the *clients*
+then copy from them. If a holder is slow or fails, a client must choose between waiting and the registry. It *falls
+back* to the registry at its *deadline*, which is set so that the pull takes at most twice its time without mirrors,
+plus 10 s (`promised_s`). For example, if the registry needs 6 s and the holder 60 s, the pull must finish within 22 s.
+But before it leaves, the mirror lets containerd *check* that the registry works. containerd downloads three layers at
+once, each in a download *slot*.
 
-`Mishap.SLOW` leaves a link a tenth of its speed, and `CRAWL` a hundredth. A scenario always gives the same run, so a
-limit can be close to the figure that its comment gives as "measured". `run` also asserts that no attempt has failed.
+A `Host` has a `link` of 125 MB/s by default, and `uplink` is the registry's speed. `Mishap.SLOW` leaves a link a tenth
+of its speed, and `CRAWL` a hundredth. `BLOCK` cuts a host off from the registry, and `CUT` from everything. `FREEZE`
+stops its mirror without closing connections. `OLD` and `NEW` are containerd 1.7 and 2.4. `run` asserts that no attempt
+has failed. A scenario always gives the same run, so a limit can be close to the "measured" figure.
 """
 
 from collections.abc import Sequence
@@ -34,9 +38,9 @@ from lab.simulation.pulls.scenario import (
 from tests.simulation.outcomes import pull_of
 
 #: The holders have pulled the image by this time, and the other hosts begin.
-AT_S = 30.0
-#: Manifests and configs have fewer bytes.
-NO_LAYER = 10_000
+START_S = 30.0
+#: A pull that gets only its manifest and config from the registry stays below this many bytes.
+LESS_THAN_A_LAYER = 10_000
 IMAGE = Image("app", layers=[10 * MB] * 6)
 #: The numbers of the hosts if there is one of each kind.
 HOLDER, CLIENT = range(2)
@@ -45,39 +49,41 @@ HOLDER, CLIENT = range(2)
 def pull_from_holders(
     *, holders: Sequence[Host], clients: Sequence[Host], faults: Sequence[Fault] = (), image: Image = IMAGE
 ) -> Scenario:
-    """Return a scenario in which the holders pull first, and the clients at `AT_S`. The registry needs 6 s for `IMAGE`.
+    """Return a scenario in which the holders pull first, and the clients at `START_S`.
 
-    The hosts are numbered from 0, beginning with the holders.
+    The hosts are numbered from 0, beginning with the holders. The registry needs 6 s for `IMAGE`.
     """
     hosts = [*holders, *clients]
-    pulls = [Pull(number, image.name) for number in range(len(holders))]
-    pulls += [Pull(number, image.name, at_s=AT_S) for number in range(len(holders), len(hosts))]
-    return Scenario(hosts, [image], pulls, faults, uplink=10 * MB)
+    pulls = [Pull(host=number, image=image.name) for number in range(len(holders))]
+    pulls += [Pull(host=number, image=image.name, at_s=START_S) for number in range(len(holders), len(hosts))]
+    return Scenario(hosts=hosts, images=[image], pulls=pulls, faults=faults, uplink=10 * MB)
 
 
-# -- slow holders and the deadline --
+# -- a pull leaves a slow holder in time, if the registry works --
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_a_pull_stays_with_a_slow_holder_if_the_registry_is_unreachable(run: Run, release: str) -> None:
-    holder_is_slow = Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=60, host=HOLDER)
-    client_loses_registry = Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=CLIENT)
+def test_a_pull_without_a_registry_stays_with_a_slow_holder(run: Run, release: str) -> None:
+    holder_is_slow = Fault(Mishap.SLOW, at_s=START_S - 1, for_s=60, host=HOLDER)
+    client_loses_registry = Fault(Mishap.BLOCK, at_s=START_S - 9, for_s=90, host=CLIENT)
     scenario = pull_from_holders(
-        holders=[Host(link=25 * MB)], clients=[Host(release)], faults=[holder_is_slow, client_loses_registry]
+        holders=[Host(link=25 * MB)], clients=[Host(containerd=release)], faults=[holder_is_slow, client_loses_registry]
     )
 
-    client_pull = pull_of(run(scenario), CLIENT)
+    client_pull = pull_of(run(scenario), host=CLIENT)
 
     assert client_pull.seconds < 26  # the slow holder needs 24 s
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_a_pull_falls_back_in_time_although_a_slow_holder_occupies_all_slots(run: Run, release: str) -> None:
-    """The check before the fallback needs no download slot."""
-    holder_is_slow = Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=60, host=HOLDER)
-    scenario = pull_from_holders(holders=[Host(link=10 * MB)], clients=[Host(release)], faults=[holder_is_slow])
+def test_a_pull_from_a_slow_holder_falls_back_in_time(run: Run, release: str) -> None:
+    """The slow layers take all three download slots, so the check before the fallback must work without one."""
+    holder_is_slow = Fault(Mishap.SLOW, at_s=START_S - 1, for_s=60, host=HOLDER)
+    scenario = pull_from_holders(
+        holders=[Host(link=10 * MB)], clients=[Host(containerd=release)], faults=[holder_is_slow]
+    )
 
-    client_pull = pull_of(run(scenario), CLIENT)
+    client_pull = pull_of(run(scenario), host=CLIENT)
 
     assert client_pull.seconds < promised_s(without_s=6)  # the slow holder would need 60 s
 
@@ -87,12 +93,16 @@ def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
     scenario = Scenario(
         hosts=[Host(link=10 * MB), Host()],
         images=[Image("app", layers=[10 * MB] * 6), Image("huge", layers=[700 * MB])],
-        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S), Pull(CLIENT, "huge", at_s=AT_S - 2)],
-        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=HOLDER)],
+        pulls=[
+            Pull(host=HOLDER, image="app"),
+            Pull(host=CLIENT, image="app", at_s=START_S),
+            Pull(host=CLIENT, image="huge", at_s=START_S - 2),
+        ],
+        faults=[Fault(Mishap.SLOW, at_s=START_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
     )
 
-    app_pull = pull_of(run(scenario), CLIENT, image="app")
+    app_pull = pull_of(run(scenario), host=CLIENT, image="app")
 
     # At half of the uplink, "app" takes 12 s, for which 34 s are promised. The slow holder would need 60 s.
     # Measured: 30.6 s.
@@ -106,16 +116,16 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
         hosts=[Host(link=10 * MB), Host()],
         images=[Image("first", layers=[4 * MB] * 3), Image("queued", layers=[4 * MB] * 3)],
         pulls=[
-            Pull(HOLDER, "first"),
-            Pull(HOLDER, "queued"),
-            Pull(CLIENT, "first", at_s=AT_S),
-            Pull(CLIENT, "queued", at_s=AT_S + 0.5, by_tag=by_tag),
+            Pull(host=HOLDER, image="first"),
+            Pull(host=HOLDER, image="queued"),
+            Pull(host=CLIENT, image="first", at_s=START_S),
+            Pull(host=CLIENT, image="queued", at_s=START_S + 0.5, by_tag=by_tag),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=HOLDER)],
+        faults=[Fault(Mishap.SLOW, at_s=START_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
     )
 
-    queued_pull = pull_of(run(scenario), CLIENT, image="queued")
+    queued_pull = pull_of(run(scenario), host=CLIENT, image="queued")
 
     # Without mirrors, the queued pull takes about 2 s, for which 14 s are promised. Measured: 10.3 s, of which it
     # waits 7 s for its first slot.
@@ -124,22 +134,26 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
 
 @pytest.mark.parametrize("by_tag", [False, True])
 def test_a_queued_pull_with_a_fast_holder(run_allowing_failures: Run, by_tag: bool) -> None:
-    """A small pull is late already when a large one leaves its slow holder. But its own holder beats the registry."""
+    """A pull that is already late when it gets its first slot still tries its holder.
+
+    The small image waits behind a large one from a slow holder, and so misses its deadline. But its own holder is
+    faster than the registry.
+    """
     slow_holder, client, fast_holder = range(3)
     scenario = Scenario(
         hosts=[Host(link=10 * MB), Host(), Host(link=25 * MB, latency_s=0.01)],
         images=[Image("first", layers=[20 * MB] * 3), Image("queued", layers=[4 * MB] * 3)],
         pulls=[
-            Pull(slow_holder, "first"),
-            Pull(fast_holder, "queued", at_s=10),
-            Pull(client, "first", at_s=AT_S),
-            Pull(client, "queued", at_s=AT_S + 0.5, by_tag=by_tag),
+            Pull(host=slow_holder, image="first"),
+            Pull(host=fast_holder, image="queued", at_s=10),
+            Pull(host=client, image="first", at_s=START_S),
+            Pull(host=client, image="queued", at_s=START_S + 0.5, by_tag=by_tag),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=100, host=slow_holder)],
+        faults=[Fault(Mishap.SLOW, at_s=START_S - 1, for_s=100, host=slow_holder)],
         uplink=10 * MB,
     )
 
-    queued_pull = pull_of(run_allowing_failures(scenario), client, image="queued")
+    queued_pull = pull_of(run_allowing_failures(scenario), host=client, image="queued")
 
     assert queued_pull.failures == []
     assert queued_pull.registry_bytes == 0
@@ -156,12 +170,12 @@ def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
     The only fast download ends before the holder's next report of its speed is due. It must be reported all the same.
     """
     client = 2
-    slow_download = Pull(holder, "before")
-    fast_download = Pull(holder, "app", at_s=15)  # the registry has become 400 times as fast by then
+    slow_download = Pull(host=holder, image="before")
+    fast_download = Pull(host=holder, image="app", at_s=15)  # the registry has become 400 times as fast by then
     scenario = Scenario(
         hosts=[Host(link=100 * MB)] * 3,
         images=[Image("before", layers=[2 * MB]), Image("app", layers=[10 * MB] * 3)],
-        pulls=[slow_download, fast_download, Pull(client, "app", at_s=20)],
+        pulls=[slow_download, fast_download, Pull(host=client, image="app", at_s=20)],
         faults=[Fault(Mishap.CRAWL, at_s=19, for_s=90, host=holder)],
         uplink=MB / 4,
         later_uplink=100 * MB,
@@ -169,7 +183,7 @@ def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
         seed=seed,
     )
 
-    client_pull = pull_of(run(scenario), client)
+    client_pull = pull_of(run(scenario), host=client)
 
     # The fast registry needs 0.4 s, for which 10.8 s are promised. The holder would need 30 s. Measured: 7.2 s.
     assert client_pull.seconds < promised_s(without_s=0.4)
@@ -177,16 +191,19 @@ def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
 
 # -- a registry that refuses the fallback --
 
-REGISTRY_REFUSES_LAYERS = Fault(Mishap.REFUSE, at_s=AT_S - 1, for_s=120, host=CLIENT)
+REGISTRY_REFUSES_LAYERS = Fault(Mishap.REFUSE, at_s=START_S - 1, for_s=120, host=CLIENT)
 
 
 def private_image_with_slow_holder(*faults: Fault, release: str = NEW, wrong_secrets: int = 0) -> Scenario:
     """Return a scenario with a private image that takes 6 s from the registry, and 60 s from its holder."""
     return Scenario(
-        hosts=[Host(link=10 * MB), Host(release)],
+        hosts=[Host(link=10 * MB), Host(containerd=release)],
         images=[IMAGE],
-        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S, wrong_secrets=wrong_secrets)],
-        faults=[*faults, Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=90, host=HOLDER)],
+        pulls=[
+            Pull(host=HOLDER, image="app"),
+            Pull(host=CLIENT, image="app", at_s=START_S, wrong_secrets=wrong_secrets),
+        ],
+        faults=[*faults, Fault(Mishap.SLOW, at_s=START_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
         needs_login=True,
     )
@@ -197,15 +214,16 @@ def test_a_wrong_secret_fails_no_pull(run: Run, release: str, wrong_secrets: int
     """A pull by digest first needs its secret when it falls back. If that is wrong, the slow holder sends the rest."""
     scenario = private_image_with_slow_holder(release=release, wrong_secrets=wrong_secrets)
 
-    client_pull = pull_of(run(scenario), CLIENT)
+    client_pull = pull_of(run(scenario), host=CLIENT)
 
     assert client_pull.seconds < 70  # the holder needs 60 s
 
 
-def test_the_next_secret_stays_with_the_holder_after_the_registry_has_refused_one(run: Run) -> None:
+def test_after_a_refused_secret_the_next_attempt_stays_with_the_holder(run: Run) -> None:
+    """The kubelet tries a pod's secrets in turn. Here even the right one would fail, as the registry refuses layers."""
     scenario = private_image_with_slow_holder(REGISTRY_REFUSES_LAYERS, wrong_secrets=2)
 
-    client_pull = pull_of(run(scenario), CLIENT)
+    client_pull = pull_of(run(scenario), host=CLIENT)
 
     assert client_pull.registry_bytes == 0
     assert client_pull.seconds < 90  # the holder needs 60 s
@@ -213,8 +231,10 @@ def test_the_next_secret_stays_with_the_holder_after_the_registry_has_refused_on
 
 def test_a_refusal_fails_only_one_pod(run_allowing_failures: Run) -> None:
     """The registry resolves the tag, but refuses the layers. So a second pod goes back to the holder at once."""
-    two_pods = [Pull(CLIENT, "app", at_s=at_s, by_tag=True) for at_s in (AT_S, AT_S + 1)]
-    scenario = replace(private_image_with_slow_holder(REGISTRY_REFUSES_LAYERS), pulls=[Pull(HOLDER, "app"), *two_pods])
+    two_pods = [Pull(host=CLIENT, image="app", at_s=at_s, by_tag=True) for at_s in (START_S, START_S + 1)]
+    scenario = replace(
+        private_image_with_slow_holder(REGISTRY_REFUSES_LAYERS), pulls=[Pull(host=HOLDER, image="app"), *two_pods]
+    )
 
     outcome = run_allowing_failures(scenario)
 
@@ -230,10 +250,14 @@ def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
     scenario = Scenario(
         hosts=[Host(link=10 * MB), Host(), Host()],
         images=[Image("app", layers=[60 * MB])],
-        pulls=[Pull(holder, "app"), Pull(first_client, "app", at_s=AT_S), Pull(second_client, "app", at_s=AT_S + 17)],
+        pulls=[
+            Pull(host=holder, image="app"),
+            Pull(host=first_client, image="app", at_s=START_S),
+            Pull(host=second_client, image="app", at_s=START_S + 17),
+        ],
         faults=[
-            Fault(Mishap.SLOW, at_s=AT_S - 1, for_s=17, host=holder),
-            Fault(Mishap.CRASH, at_s=AT_S + 16, for_s=30, host=holder),
+            Fault(Mishap.SLOW, at_s=START_S - 1, for_s=17, host=holder),
+            Fault(Mishap.CRASH, at_s=START_S + 16, for_s=30, host=holder),
         ],
         uplink=10 * MB,
     )
@@ -241,23 +265,26 @@ def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
     outcome = run(scenario)
 
     # The first client really has fallen back. Measured: 46 of the 60 MB.
-    assert pull_of(outcome, first_client).registry_bytes > 40 * MB
-    assert pull_of(outcome, second_client).registry_bytes < NO_LAYER
+    assert pull_of(outcome, host=first_client).registry_bytes > 40 * MB
+    assert pull_of(outcome, host=second_client).registry_bytes < LESS_THAN_A_LAYER
 
 
 @pytest.mark.parametrize(("mishap", "clients"), [(Mishap.SLOW, 1), (Mishap.FREEZE, 2)])
-def test_clients_stay_with_the_registry_if_it_breaks_a_body_after_the_fallback(
+def test_clients_that_fell_back_resume_a_broken_download_at_the_registry(
     run: Run, mishap: Mishap, clients: int
 ) -> None:
-    """They neither return to the bad holder, nor wait for each other."""
+    """The registry closes its connections after the fallback. The clients must not return to the bad holder.
+
+    Two clients must not wait for each other either.
+    """
     breaks_after_s = 16
     scenario = pull_from_holders(
         holders=[Host(link=10 * MB)],
         clients=[Host()] * clients,
-        faults=[Fault(mishap, at_s=AT_S + 0.3, for_s=90, host=HOLDER)],
+        faults=[Fault(mishap, at_s=START_S + 0.3, for_s=90, host=HOLDER)],
         image=Image("app", layers=[60 * MB]),
     )
-    broken_bodies = RegistryFault(BREAKS_BODIES, at_s=AT_S + breaks_after_s, for_s=0)
+    broken_bodies = RegistryFault(status=BREAKS_BODIES, at_s=START_S + breaks_after_s, for_s=0)
 
     slowest_pull_s = max(run(replace(scenario, registry_faults=[broken_bodies])).seconds)
 
@@ -266,7 +293,7 @@ def test_clients_stay_with_the_registry_if_it_breaks_a_body_after_the_fallback(
 
 
 @pytest.mark.parametrize("holders", [1, 2], ids=["from one holder", "in stripes from two"])
-def test_a_slow_disk(run: Run, holders: int) -> None:
+def test_a_slow_disk_causes_no_fallback(run: Run, holders: int) -> None:
     """The time in which containerd does not read makes no pull late, since the registry would be no faster."""
     # The disk needs over 20 s for the layer, while the registry could send it in less than one.
     scenario = pull_from_holders(
@@ -277,19 +304,22 @@ def test_a_slow_disk(run: Run, holders: int) -> None:
 
     *_, client_pull = run(replace(scenario, uplink=125 * MB)).pulls
 
-    assert client_pull.registry_bytes < NO_LAYER
+    assert client_pull.registry_bytes < LESS_THAN_A_LAYER
 
 
-def test_the_registrys_speed_outlives_the_mirror_that_has_measured_it(run: Run) -> None:
-    """The mirrors need that speed to notice a slow root, which is the host that downloads a new image for all."""
+def test_the_registrys_measured_speed_survives_a_restart(run: Run) -> None:
+    """The only mirror that has measured the registry restarts, and the others still know that speed.
+
+    They need it to notice a slow *root*, the host that downloads a new image for its *children*.
+    """
     witness, slow_root, *children = range(4)
     scenario = Scenario(
         hosts=[Host(), Host(link=1 * MB), Host(), Host()],
         images=[Image("earlier", layers=[20 * MB]), Image("app", layers=[5 * MB] * 8)],
         pulls=[
-            Pull(witness, "earlier"),
-            Pull(slow_root, "app", at_s=10),
-            *(Pull(child, "app", at_s=10.1) for child in children),
+            Pull(host=witness, image="earlier"),
+            Pull(host=slow_root, image="app", at_s=10),
+            *(Pull(host=child, image="app", at_s=10.1) for child in children),
         ],
         faults=[Fault(Mishap.RESTART, at_s=6, for_s=1, host=witness)],
         uplink=10 * MB,
@@ -298,7 +328,7 @@ def test_the_registrys_speed_outlives_the_mirror_that_has_measured_it(run: Run) 
     outcome = run(scenario)
 
     # The registry needs 8 s for both children, and the slow root would need 40 s.
-    assert max(pull_of(outcome, child).seconds for child in children) < promised_s(without_s=8)
+    assert max(pull_of(outcome, host=child).seconds for child in children) < promised_s(without_s=8)
 
 
 # -- which holder sends --
@@ -319,24 +349,29 @@ def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
     "mishap", [Mishap.REMOVE, Mishap.RESTART, Mishap.CRASH, Mishap.CUT], ids=lambda mishap: mishap.name
 )
 def test_the_zone_gate_is_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
-    """The gate has brought the image into zone b, and then loses it or fails. Its neighbour does not wait for it.
+    """A host does not wait for a neighbour that has had the image, but has lost it or has failed.
 
-    The coordinator, which tells the neighbour where to get each layer, still remembers that the gate had the image.
+    Only one host of a zone, its *gate*, copies a layer from another zone, and its neighbours copy from the gate. The
+    mirror that arranges this still remembers that the gate had the image.
     """
     holder, gate, neighbour = range(3)
     scenario = Scenario(
         hosts=[Host(options={"zone": zone, **NO_DEADLINE}) for zone in ("a", "b", "b")],
         images=[Image("app", layers=[10 * MB] * 6)],
-        pulls=[Pull(holder, "app"), Pull(gate, "app", at_s=AT_S), Pull(neighbour, "app", at_s=AT_S + 2)],
-        faults=[Fault(mishap, at_s=AT_S + 1.5, for_s=30, host=gate)],
+        pulls=[
+            Pull(host=holder, image="app"),
+            Pull(host=gate, image="app", at_s=START_S),
+            Pull(host=neighbour, image="app", at_s=START_S + 2),
+        ],
+        faults=[Fault(mishap, at_s=START_S + 1.5, for_s=30, host=gate)],
         uplink=10 * MB,
     )
 
-    neighbours_pull = pull_of(run(scenario), neighbour)
+    neighbours_pull = pull_of(run(scenario), host=neighbour)
 
     # A copy from the holder takes 0.5 s. Measured: just that, or 1.1 s if the gate has lost its network.
     assert neighbours_pull.seconds < 2
-    assert neighbours_pull.registry_bytes < NO_LAYER
+    assert neighbours_pull.registry_bytes < LESS_THAN_A_LAYER
 
 
 def test_a_filtered_download_is_not_shared(run: Run) -> None:
@@ -346,18 +381,18 @@ def test_a_filtered_download_is_not_shared(run: Run) -> None:
     scenario = Scenario(
         hosts=[Host(options={"registry_filter": ["/secret$"]})] * 2,
         images=[Image("secret", layers=[], base=shared_layer), Image("app", layers=[], base=shared_layer)],
-        pulls=[Pull(secret_host, "secret"), Pull(client, "app", at_s=3)],
+        pulls=[Pull(host=secret_host, image="secret"), Pull(host=client, image="app", at_s=3)],
         # The new mirror finds a running download whose request it has not seen.
         faults=[Fault(Mishap.RESTART, at_s=0.5, for_s=0.3, host=secret_host)],
         uplink=10 * MB,
     )
 
-    client_pull = pull_of(run(scenario), client)
+    client_pull = pull_of(run(scenario), host=client)
 
-    assert client_pull.registry_bytes > 60 * MB
+    assert client_pull.registry_bytes > 60 * MB  # so no byte of the layer has come from the other host
 
 
-# -- holders that fail --
+# -- a pull waits for a holder that may return, and leaves one that is dead --
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
@@ -365,7 +400,7 @@ def test_a_filtered_download_is_not_shared(run: Run) -> None:
     "outage",
     [
         pytest.param([], id="with a registry"),
-        pytest.param([Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=CLIENT)], id="in an outage"),
+        pytest.param([Fault(Mishap.BLOCK, at_s=START_S - 9, for_s=90, host=CLIENT)], id="in an outage"),
     ],
 )
 @pytest.mark.parametrize(
@@ -376,15 +411,15 @@ def test_a_filtered_download_is_not_shared(run: Run) -> None:
         pytest.param(0.3, 5.0, id="during the layers"),
     ],
 )
-def test_a_pull_waits_for_a_holder_whose_pause_ends_before_the_deadline(
+def test_a_pull_waits_for_a_briefly_frozen_holder(
     run: Run, release: str, outage: list[Fault], after_s: float, for_s: float
 ) -> None:
-    pause = Fault(Mishap.FREEZE, at_s=AT_S + after_s, for_s=for_s, host=HOLDER)
-    scenario = pull_from_holders(holders=[Host()], clients=[Host(release)], faults=[pause, *outage])
+    pause = Fault(Mishap.FREEZE, at_s=START_S + after_s, for_s=for_s, host=HOLDER)
+    scenario = pull_from_holders(holders=[Host()], clients=[Host(containerd=release)], faults=[pause, *outage])
 
-    client_pull = pull_of(run(scenario), CLIENT)
+    client_pull = pull_of(run(scenario), host=CLIENT)
 
-    assert client_pull.registry_bytes < NO_LAYER
+    assert client_pull.registry_bytes < LESS_THAN_A_LAYER
     assert client_pull.seconds < for_s + 1.5  # the copy itself takes 0.5 s
 
 
@@ -399,17 +434,17 @@ def test_a_pull_waits_for_a_holder_whose_pause_ends_before_the_deadline(
 )
 def test_the_only_holder_fails_in_an_outage(run: Run, mishap: Mishap, after_s: float, for_s: float) -> None:
     """Without a registry, the first attempt waits for the holder, even if the gossip has given it up."""
-    holder_is_away = Fault(mishap, at_s=AT_S + after_s, for_s=for_s, host=HOLDER)
-    client_loses_registry = Fault(Mishap.BLOCK, at_s=AT_S - 9, for_s=90, host=CLIENT)
+    holder_is_away = Fault(mishap, at_s=START_S + after_s, for_s=for_s, host=HOLDER)
+    client_loses_registry = Fault(Mishap.BLOCK, at_s=START_S - 9, for_s=90, host=CLIENT)
     scenario = Scenario(
         hosts=[Host(), Host()],
         images=[Image("app", layers=[10 * MB] * 6)],
-        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S)],
+        pulls=[Pull(host=HOLDER, image="app"), Pull(host=CLIENT, image="app", at_s=START_S)],
         faults=[holder_is_away, client_loses_registry],
         uplink=10 * MB,
     )
 
-    client_pull = pull_of(run(scenario), CLIENT)  # `run` asserts that no attempt has failed
+    client_pull = pull_of(run(scenario), host=CLIENT)  # `run` asserts that no attempt has failed
 
     # The copy itself takes 0.5 s. Measured: 0.4 to 0.9 s longer than the holder is away.
     assert client_pull.seconds < for_s + 2.5
@@ -421,23 +456,23 @@ def test_the_only_holder_fails_in_an_outage(run: Run, mishap: Mishap, after_s: f
     [pytest.param(Mishap.CRASH, 0.2, id="its port closes"), pytest.param(Mishap.REBOOT, 2.2, id="it falls silent")],
 )
 def test_another_holder_sends_the_rest_if_one_dies(run: Run, mishap: Mishap, max_lost_s: float, seed: int) -> None:
-    death = Fault(mishap, at_s=AT_S + 0.6, for_s=30, host=0)
+    death = Fault(mishap, at_s=START_S + 0.6, for_s=30, host=0)
     scenario = pull_from_holders(holders=[Host(link=25 * MB)] * 2, clients=[Host()], faults=[death])
 
     *_, client_pull = run(replace(scenario, seed=seed)).pulls
 
-    assert client_pull.registry_bytes < NO_LAYER
+    assert client_pull.registry_bytes < LESS_THAN_A_LAYER
     from_one_holder_s = 60 / 25
     assert client_pull.seconds < from_one_holder_s + max_lost_s
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_the_registry_takes_over_at_once_if_the_only_holder_is_killed(run: Run, release: str) -> None:
+def test_a_killed_holder_causes_a_fallback_at_once(run: Run, release: str) -> None:
     """A closed port is reason enough, even though the holder has delivered a moment ago."""
-    death = Fault(Mishap.CRASH, at_s=AT_S + 2.5, for_s=30, host=HOLDER)
-    scenario = pull_from_holders(holders=[Host(link=10 * MB)], clients=[Host(release)], faults=[death])
+    death = Fault(Mishap.CRASH, at_s=START_S + 2.5, for_s=30, host=HOLDER)
+    scenario = pull_from_holders(holders=[Host(link=10 * MB)], clients=[Host(containerd=release)], faults=[death])
 
-    client_pull = pull_of(run(scenario), CLIENT)
+    client_pull = pull_of(run(scenario), host=CLIENT)
 
     assert client_pull.seconds < 6 + 1  # the image takes 6 s from either source
 
@@ -455,22 +490,23 @@ def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], max_s: 
     scenario = Scenario(
         hosts=[Host(), Host(options=options)],
         images=[Image("app", layers=[10 * MB] * 6)],
-        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S)],
-        faults=[Fault(Mishap.FREEZE, at_s=AT_S + 0.1, for_s=60, host=HOLDER)],
+        pulls=[Pull(host=HOLDER, image="app"), Pull(host=CLIENT, image="app", at_s=START_S)],
+        faults=[Fault(Mishap.FREEZE, at_s=START_S + 0.1, for_s=60, host=HOLDER)],
         uplink=10 * MB,
     )
 
-    client_pull = pull_of(run(scenario), CLIENT)
+    client_pull = pull_of(run(scenario), host=CLIENT)
 
     # The registry needs 6 s for the whole image, so the lower bound shows that the pull has waited for the holder.
     assert 6 < client_pull.seconds < max_s
 
 
-def test_without_a_deadline_clients_wait_for_an_upload_slot_however_fast_the_registry_is(run: Run) -> None:
+def test_without_a_deadline_clients_queue_at_a_busy_holder(run: Run) -> None:
+    """With `ONE_SLOT`, the holder sends one layer at a time. The registry would be ten times as fast."""
     # Without shared downloads, the clients can't copy from each other while they wait.
     host = Host(link=12 * MB, options=NO_DEADLINE | ONE_SLOT | {"herd": "false"})
     scenario = replace(pull_from_holders(holders=[host], clients=[host] * 2), uplink=125 * MB)
 
     _holder_pull, *client_pulls = run(scenario).pulls
 
-    assert max(pull.registry_bytes for pull in client_pulls) < NO_LAYER
+    assert max(pull.registry_bytes for pull in client_pulls) < LESS_THAN_A_LAYER

@@ -1,8 +1,12 @@
-"""Tests for the judge of the simulation's seeds, `lab/simulation/pulls/judge.py` and `truth.py`.
+"""Tests for the judge of the simulation's random scenarios, `lab/simulation/pulls/judge.py` and `truth.py`.
 
-The judge compares a run with its *baseline*, which is the same scenario without mirrors. A *failure*, such as a wrong
-image, fails the seed. A *miss* only costs time or copies, and counts towards a rate. Most tests here make up an outcome
-instead of running a scenario. In their baseline, each pull takes one second.
+A *seed* chooses a random cluster with pulls and faults. Nobody writes assertions for it, so the judge compares its
+outcome with the *baseline*: the same scenario without Rykte's mirrors. A *failure*, such as a wrong image, fails the
+seed at once. A *miss* only costs time or extra copies from the registry. Bad luck causes a few of those, so a `SeedRun`
+of many seeds fails only if too many have one.
+
+Most tests here make up an outcome instead of running a scenario. In their baseline, each pull takes one second. A
+*holder* is a host that has an image already.
 """
 
 from dataclasses import replace
@@ -36,11 +40,16 @@ from lab.simulation.pulls.truth import wrong_digests
 
 _IMAGE = Image("app", layers=[10 * MB])
 #: Four hosts pull a new image at once. A single download takes a second.
-_ROLLOUT = Scenario([Host(link=12 * MB)] * 4, [_IMAGE], [Pull(host, "app") for host in range(4)], uplink=10 * MB)
+_ROLLOUT = Scenario(
+    hosts=[Host(link=12 * MB)] * 4,
+    images=[_IMAGE],
+    pulls=[Pull(host=host, image="app") for host in range(4)],
+    uplink=10 * MB,
+)
 #: Host 1 pulls an image that only host 0 has, whose link has become very slow.
 _SLOW_HOLDER = replace(
     _ROLLOUT,
-    pulls=[Pull(0, "app"), Pull(1, "app", at_s=5)],
+    pulls=[Pull(host=0, image="app"), Pull(host=1, image="app", at_s=5)],
     faults=[Fault(Mishap.CRAWL, at_s=4, for_s=90, host=0)],
 )
 
@@ -71,11 +80,12 @@ def _verdict_on(outcome: Outcome) -> Verdict:
 @pytest.mark.parametrize(
     ("attempts", "expected"),
     [
-        pytest.param([], _PASSES, id="it only fails"),
-        pytest.param([Attempt("app:broken", began_s=1, image="app")], _FAILS, id="it gets an image"),
+        pytest.param([], _PASSES, id="the pod only fails"),
+        pytest.param([Attempt("app:broken", began_s=1, image="app")], _FAILS, id="the pod gets an image"),
     ],
 )
-def test_a_broken_pod_may_fail_but_must_get_no_image(attempts: list[Attempt], expected: Verdict) -> None:
+def test_a_broken_pod_must_get_no_image(attempts: list[Attempt], expected: Verdict) -> None:
+    """This pod's tag does not exist, so its failures are expected."""
     scenario = with_broken_pod(_ROLLOUT, host=0, mistake=Mistake.MISSING_TAG)
     broken_pull = PullResult(scenario.broken_pulls[0], failures=["not found"], attempts=attempts)
 
@@ -92,7 +102,7 @@ def test_a_broken_pod_may_fail_but_must_get_no_image(attempts: list[Attempt], ex
         pytest.param(_ROLLOUT, "registry_bytes", 10.5 * MB, MissKind.COPIES, id="1.05 copies without a fault"),
     ],
 )
-def test_a_value_above_its_limit_is_a_miss_and_fails_above_three_times_the_limit(
+def test_a_miss_becomes_a_failure_above_three_times_its_limit(
     scenario: Scenario, field: str, limit: float, kind: MissKind
 ) -> None:
     def verdict_at(value: float) -> Verdict:
@@ -128,14 +138,17 @@ def test_a_failure_fails_the_seed(outcome: Outcome) -> None:
     ("cut_at_s", "failed_attempts", "expected"),
     [
         pytest.param(2, 1, _PASSES, id="the cut explains the failure"),
-        pytest.param(2, 2, _FAILS, id="it explains only one of two"),
+        pytest.param(2, 2, _FAILS, id="the cut explains only one of two"),
         pytest.param(0.5, 1, _FAILS, id="the baseline has met the cut too"),
         pytest.param(4, 1, _FAILS, id="the cut comes after the attempt"),
     ],
 )
-def test_an_attempt_may_fail_if_its_machine_has_lost_the_network_after_the_baselines_pull(
-    cut_at_s: float, failed_attempts: int, expected: Verdict
-) -> None:
+def test_a_lost_network_excuses_one_failed_attempt(cut_at_s: float, failed_attempts: int, expected: Verdict) -> None:
+    """The last host's attempt begins at 3 s and fails.
+
+    A cut of its network excuses that if it has hit the attempt, but would have missed the baseline's pull, which ends
+    at 1 s.
+    """
     attempt = Attempt("app", began_s=3, ending=Ending.FAILED)
     outcome = _made_up_outcome(_ROLLOUT, failures=["timeout"] * failed_attempts, attempts=[attempt])
     outcome.applied_faults.append(AppliedFault(Mishap.CUT, host=3, from_s=cut_at_s))
@@ -145,9 +158,18 @@ def test_an_attempt_may_fail_if_its_machine_has_lost_the_network_after_the_basel
 
 @pytest.mark.parametrize(
     ("image", "fails"),
-    [pytest.param("app", False, id="it has failed in a fallback"), pytest.param("", True, id="it has got no digest")],
+    [
+        pytest.param("app", False, id="the attempt had its digest"),
+        pytest.param("", True, id="the attempt got no digest"),
+    ],
 )
-def test_a_very_slow_pull_is_only_a_miss_if_a_wrong_secret_has_cost_it_the_deadline(image: str, fails: bool) -> None:
+def test_a_wrong_secret_at_the_registry_excuses_a_very_slow_pull(image: str, fails: bool) -> None:
+    """The pull takes 60 s, over three times its limit of 12 s, which would normally fail the seed.
+
+    An attempt that has an `image` got its digest from a holder, and so needed its secret only when it left that slow
+    holder for the registry. After such a failure, the mirror deliberately keeps the next attempt with the holder. An
+    attempt without an image never got that far, and is no excuse.
+    """
     with_wrong_secret = Attempt("app", began_s=5, ending=Ending.NEXT_SECRET, image=image)
 
     outcome = _made_up_outcome(_SLOW_HOLDER, seconds=60, attempts=[with_wrong_secret])
@@ -178,16 +200,21 @@ def test_the_judge_notices_a_feature_that_is_turned_off(
 def _pull_of_tag(host: int, image: str, at_s: float, **attempt_fields: object) -> PullResult:
     """Return a pull that has got this image at its first attempt, and has taken no time."""
     attempt = Attempt("a.test/app:v1", began_s=at_s, resolved_s=at_s, ended_s=at_s, ending=Ending.DONE, image=image)
-    return PullResult(Pull(host, "app", at_s, by_tag=True), attempts=[replace(attempt, **attempt_fields)])
+    return PullResult(
+        Pull(host=host, image="app", at_s=at_s, by_tag=True), attempts=[replace(attempt, **attempt_fields)]
+    )
 
 
 def _outage_after_moves(history: list[str], crashed_hosts: list[int], last_pull: PullResult) -> Outcome:
     """Return an outcome in which the tag moves each second, and another host pulls each of its images.
 
-    The registry fails at 20 s, and the hosts crash at 40 s.
+    Host 0 pulls the first image of `history` at 0 s, host 1 the second at 1 s, and so on. The registry fails at 20 s,
+    and the `crashed_hosts` crash at 40 s.
     """
     pushed = [replace(_IMAGE, name=name, pushed_to="app", pushed_at_s=at_s) for at_s, name in enumerate(history)]
-    scenario = replace(_ROLLOUT, images=[_IMAGE, *pushed], registry_faults=[RegistryFault(503, at_s=20, for_s=100)])
+    scenario = replace(
+        _ROLLOUT, images=[_IMAGE, *pushed], registry_faults=[RegistryFault(status=503, at_s=20, for_s=100)]
+    )
     holders_pulls = [_pull_of_tag(host, image, at_s=host) for host, image in enumerate(history)]
     crashes = [AppliedFault(Mishap.CRASH, host, from_s=40) for host in crashed_hosts]
     return Outcome(scenario, [*holders_pulls, last_pull], applied_faults=crashes)
@@ -202,9 +229,13 @@ def _outage_after_moves(history: list[str], crashed_hosts: list[int], last_pull:
         pytest.param(["old", "new"], [1], {"old", "new"}, id="the new holder is away"),
     ],
 )
-def test_the_cluster_must_give_the_latest_image_of_a_running_holder_and_only_after_the_registry_has_failed(
+def test_only_the_latest_image_of_a_running_holder_is_right(
     history: list[str], crashed_hosts: list[int], right_images: set[str], image: str
 ) -> None:
+    """In an outage, the mirrors resolve a tag themselves. Host 3 gets `image` from them at 50 s.
+
+    No image is right if the registry has not failed a request of that attempt first.
+    """
     after_failed_request = _pull_of_tag(3, image, at_s=50, is_resolved_by_mirror=True, refused_s=50)
     without_failed_request = _pull_of_tag(3, image, at_s=50, is_resolved_by_mirror=True)
 
@@ -218,7 +249,7 @@ def test_the_cluster_must_give_the_latest_image_of_a_running_holder_and_only_aft
 
 
 @pytest.mark.parametrize("seeds", [200, 500, 1000])
-def test_a_run_passes_if_misses_are_rare_and_fails_if_they_are_common(seeds: int) -> None:
+def test_the_allowed_misses_separate_a_rare_rate_from_a_common_one(seeds: int) -> None:
     def chance_to_pass(miss_rate: float) -> float:
         """Sum the binomial distribution up to the allowed number of misses."""
         allowed = range(max_misses(seeds) + 1)
@@ -229,7 +260,7 @@ def test_a_run_passes_if_misses_are_rare_and_fails_if_they_are_common(seeds: int
 
 
 def _run_at_its_limits() -> SeedRun:
-    """Return a run that allows five seeds for each kind of miss. Five have missed both time and copies."""
+    """Return a run in which five seeds have missed both time and copies. That is the most that 200 seeds allow."""
     run = SeedRun(count=200)
     for seed in range(5):
         run.record(seed, Judgement(misses=[(MissKind.TIME, "a"), (MissKind.TIME, "b"), (MissKind.COPIES, "c")]))
@@ -237,6 +268,7 @@ def _run_at_its_limits() -> SeedRun:
 
 
 def test_a_seed_counts_once_for_each_kind_of_miss() -> None:
+    """Each of the five seeds has two misses of time. If both counted, the run would be over its limit."""
     assert _run_at_its_limits().can_pass
 
 
@@ -246,6 +278,7 @@ def test_one_seed_too_many_of_one_kind_fails_a_run() -> None:
     run.record(5, Judgement(misses=[(MissKind.TIME, "a")]))
 
     assert not run.can_pass
+    # The summary still counts the copies separately: they are at their limit, and not above it.
     assert "copies: missed in 5 of 6 seeds (83.3%), the limit is 5 of 200: [0, 1, 2, 3, 4]" in run.summary()
 
 

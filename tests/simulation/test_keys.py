@@ -1,7 +1,12 @@
 """Tests for simulated clusters whose gossip is encrypted, and for the replacement of their key.
 
-A node's *keyring* encrypts with its first key, and decrypts with any of them. A change never reaches all nodes at the
-same time, so a *rotation* has three steps: add the new key, put it first, and remove the old key.
+The nodes `n0`, `n1` and so on ping each other, and take a node whose messages they can't decrypt for dead. A node's
+*keyring* encrypts with its first key, and decrypts with any of them. A change of the Secret never reaches all nodes at
+the same time, so simply replacing the key would split the cluster. Therefore a *rotation* has three steps: add the new
+key, put it first, and remove the old key.
+
+A cluster is *complete* when every node sees every other one alive. Time is virtual. Each `wait_…` method fails the test
+at its timeout, and otherwise returns the seconds that it took.
 """
 
 from collections.abc import Callable, Sequence
@@ -61,7 +66,7 @@ def change_each_node_and_check_broadcasts(cluster: Cluster, change_node: Callabl
         recorder.payloads.clear()
 
 
-def test_a_hundred_nodes_with_a_key_find_each_other_and_receive_a_broadcast() -> None:
+def test_an_encrypted_broadcast_reaches_a_hundred_nodes_quickly() -> None:
     cluster = Cluster(100, keys=[OLD_KEY])
     assert cluster.wait_until_complete(timeout_s=10) < 5
     cluster.simulation.run(5)
@@ -73,7 +78,7 @@ def test_a_hundred_nodes_with_a_key_find_each_other_and_receive_a_broadcast() ->
     assert cluster.recorders["n7"].payloads == []
 
 
-def test_a_rotation_disturbs_no_node_and_afterwards_the_new_key_is_enough_to_join() -> None:
+def test_a_rotation_replaces_the_key_without_disturbing_any_node() -> None:
     cluster = complete_cluster(20)
 
     def use_keys(keys: Sequence[ClusterKey], name: str) -> None:
@@ -116,7 +121,7 @@ def test_a_rotation_through_a_mounted_secret_disturbs_no_node(tmp_path: Path) ->
             assert keyring.keys == read_gossip_keys(tmp_path / name / "keys")
 
 
-def test_a_node_that_uses_the_new_key_too_early_fails_and_returns_with_the_old_key() -> None:
+def test_a_node_that_switched_too_early_returns_with_the_old_key() -> None:
     cluster = complete_cluster(8)
     others = [name for name in cluster.nodes if name != "n3"]
 
@@ -127,7 +132,7 @@ def test_a_node_that_uses_the_new_key_too_early_fails_and_returns_with_the_old_k
     cluster.wait_until_complete(timeout_s=60)
 
 
-def test_a_node_without_the_clusters_key_reaches_nobody_and_is_listed_by_nobody() -> None:
+def test_a_node_without_the_clusters_key_cannot_join() -> None:
     cluster = complete_cluster(5)
     addresses = [node.address for node in cluster.nodes.values()]
     strangers_log: list[Notice] = []
@@ -135,7 +140,7 @@ def test_a_node_without_the_clusters_key_reaches_nobody_and_is_listed_by_nobody(
     for name, keyring in (("plain", None), ("other", Keyring([FOREIGN_KEY]))):
         stranger = cluster.simulation.node(name, keyring=keyring, notify=strangers_log.append)
         stranger.start(Recorder())
-        assert stranger.join(addresses) == 0
+        assert stranger.join(addresses) == 0  # the number of nodes that it has reached
         assert [member.name for member in stranger.members()] == [name]
         stranger.stop()
 

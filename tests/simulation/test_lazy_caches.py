@@ -1,11 +1,13 @@
-"""Simulated pulls of an image of which a peer has the manifests, but no layer.
+"""Simulated pulls of an image of which another host, the *peer*, has the manifests, but no layer.
 
-That is so on nodes whose containerd has discarded the unpacked layers. The peer then serves the manifest, and the
-layers must come from the registry. But a *lazy cache*, such as Quay's proxy, has a layer only after it has been asked
-for the manifest, and so refuses. After such a failure, the mirror leaves the next attempt's manifest to the registry.
+Each host runs a *mirror*, from which its containerd pulls. If containerd discards layers after unpacking them, its
+mirror can still serve the manifest, but the layers must come from the registry. A *lazy cache*, such as Quay's proxy,
+has a layer only after it has been asked for the manifest, and so refuses. Each retry would fail the same way. So after
+such a failure, the mirror leaves the next attempt's manifest to the registry.
 
-With `Layout.WRAP`, containerd asks the mirror once more if the registry fails. With `Layout.SINGLE`, it does not.
-The random seeds of the simulation have no lazy caches, so these tests are the only ones.
+With `Layout.WRAP`, the default, containerd asks the mirror once more if the registry fails. With `Layout.SINGLE`, it
+does not. From `lazy_from_s` on, the registry is an empty lazy cache. `OLD` and `NEW` are containerd 1.7 and 2.4. The
+random seeds of the simulation have no lazy caches, so these tests are the only ones.
 """
 
 from collections.abc import Sequence
@@ -39,12 +41,14 @@ _PULL_AT_S = 10.0
 def peer_without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_index: bool = False) -> Scenario:
     """Return a scenario in which these hosts pull an image of which host 0 has all but the layers."""
     pulling = [replace(host, deletes_unused_blobs=True) for host in hosts]
-    later_pulls = [Pull(number, "app", _PULL_AT_S, by_tag) for number in range(1, len(hosts) + 1)]
+    later_pulls = [
+        Pull(host=number, image="app", at_s=_PULL_AT_S, by_tag=by_tag) for number in range(1, len(hosts) + 1)
+    ]
     return Scenario(
         hosts=[Host(), *pulling],
-        images=[Image("app", [_LAYER_BYTES, _LAYER_BYTES], has_index=has_index)],
-        pulls=[Pull(0, "app", by_tag=by_tag), *later_pulls],
-        faults=[Fault(Mishap.DISCARD, _DISCARD_AT_S, for_s=0, host=0)],
+        images=[Image("app", layers=[_LAYER_BYTES, _LAYER_BYTES], has_index=has_index)],
+        pulls=[Pull(host=0, image="app", by_tag=by_tag), *later_pulls],
+        faults=[Fault(Mishap.DISCARD, at_s=_DISCARD_AT_S, for_s=0, host=0)],
         patience_s=90,
     )
 
@@ -60,10 +64,11 @@ def test_a_lazy_cache(run_allowing_failures: Run, release: str, layout: Layout, 
 
     outcome = run_allowing_failures(replace(scenario, lazy_from_s=_DISCARD_AT_S))
 
-    assert len(pull_of(outcome, client).failures) == 1
+    assert len(pull_of(outcome, host=client).failures) == 1
 
 
-def test_the_retries_share_the_layers_although_each_downloads_its_own_manifest(run_allowing_failures: Run) -> None:
+def test_the_retries_of_five_hosts_share_the_layers(run_allowing_failures: Run) -> None:
+    """Each host downloads its own manifest in its second attempt, but not its own layers."""
     scenario = peer_without_layers([Host()] * 5, has_index=True)
 
     _peer_pull, *client_pulls = run_allowing_failures(replace(scenario, lazy_from_s=_DISCARD_AT_S)).pulls
@@ -75,7 +80,7 @@ def test_the_retries_share_the_layers_although_each_downloads_its_own_manifest(r
 
 def test_a_usual_registry_sends_only_the_layers(run: Run) -> None:
     # Docker Hub's limit counts manifests. Here it would fail any pull that asked the registry for one.
-    pull_limit = RegistryFault(429, at_s=_DISCARD_AT_S, for_s=1000, path="/manifests/")
+    pull_limit = RegistryFault(status=429, at_s=_DISCARD_AT_S, for_s=1000, path="/manifests/")
     scenario = peer_without_layers([Host(), Host(layout=Layout.SINGLE)], has_index=True)
 
     _peer_pull, *client_pulls = run(replace(scenario, registry_faults=[pull_limit])).pulls
@@ -91,18 +96,18 @@ def test_a_usual_registry_sends_only_the_layers(run: Run) -> None:
         pytest.param(Layout.SINGLE, 2, id="in the third attempt, with a single entry"),
     ],
 )
-def test_the_peer_serves_the_manifest_after_all_if_the_registry_refuses_it(
+def test_the_peer_serves_a_manifest_that_the_registry_refuses(
     run_allowing_failures: Run, status: int, layout: Layout, failed_attempts: int
 ) -> None:
     """The registry only looks like a lazy cache, since its layers fail during the first attempt."""
     client = 1
-    layers_fail = RegistryFault(status, at_s=_DISCARD_AT_S, for_s=10, path="/blobs/")
-    manifests_fail = RegistryFault(status, at_s=_DISCARD_AT_S, for_s=1000, path="/manifests/")
+    layers_fail = RegistryFault(status=status, at_s=_DISCARD_AT_S, for_s=10, path="/blobs/")
+    manifests_fail = RegistryFault(status=status, at_s=_DISCARD_AT_S, for_s=1000, path="/manifests/")
     scenario = peer_without_layers([Host(layout=layout)], has_index=True)
 
     outcome = run_allowing_failures(replace(scenario, registry_faults=[layers_fail, manifests_fail]))
 
-    assert len(pull_of(outcome, client).failures) == failed_attempts
+    assert len(pull_of(outcome, host=client).failures) == failed_attempts
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
@@ -117,12 +122,12 @@ def test_a_silent_registry(run_allowing_failures: Run, release: str) -> None:
     scenario = replace(
         scenario,
         hosts=[*scenario.hosts, Host()],
-        pulls=[Pull(full_holder, "app"), *scenario.pulls],
+        pulls=[Pull(host=full_holder, image="app"), *scenario.pulls],
         faults=[*scenario.faults, holder_restarts],
         registry_faults=[registry_fails, registry_hangs],
     )
 
-    client_pull = pull_of(run_allowing_failures(scenario), client)
+    client_pull = pull_of(run_allowing_failures(scenario), host=client)
 
     assert len(client_pull.failures) == 1
     # The kubelet's back-off takes 10 s, so both attempts together must take less than 2 s. Measured: 10.2 s.

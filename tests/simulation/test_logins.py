@@ -1,12 +1,18 @@
 """Simulated pulls by tag from a registry that needs a login, and fails only after it.
 
-If the registry is down, the mirrors resolve a tag themselves, to an image that some node has. A mirror first wants a
-*proof* of the outage: it lets containerd repeat the pod's request (a *check*), and the checks must fail for 10 s.
-But a registry that fails *behind the login* looks healthy to a check without a secret, which only gets a 401. So after
-a failed request, the mirror asks containerd for the pod's secret, and checks with that.
+Each host runs a *mirror*, from which its containerd pulls. If the registry is down, the mirrors resolve a tag
+themselves, to an image that some host has. That image may be old, so a mirror first wants a *proof* of the outage: it
+lets containerd repeat the pod's request (a *check*), and the checks must fail for 10 s. But a registry that fails
+*behind the login* looks healthy to a check without a secret, which only gets a 401. So after a failed request, the
+mirror asks containerd for the pod's secret, and checks with that.
 
-All tests have two hosts. The holder has pulled the image "old", and then the tag has moved to "new". The pods run on
-the client. So a pod that gets "new" was served by the registry, and one that gets "old" by the cluster.
+All tests have two hosts. The `HOLDER` has pulled the image "old", and then the tag has moved to "new". The pods run on
+the `CLIENT`. So a pod that gets "new" was served by the registry, and one that gets "old" by the cluster. The kubelet
+retries a failed attempt after 10 s.
+
+In containerd's hosts.toml, the mirror stands before and after the registry (`Layout.WRAP`, the default), or only before
+it (`SINGLE`). At each of `looks_s`, an operator reads the mirror's status. `first_byte_s` delays each response of the
+registry. `OLD` and `NEW` are containerd 1.7 and 2.4.
 """
 
 from collections.abc import Sequence
@@ -34,15 +40,19 @@ from tests.simulation.outcomes import has_logged, received_images
 
 HOLDER, CLIENT = range(2)
 #: When the client's first pod begins to pull.
-AT_S = 200.0
+START_S = 200.0
 FOREVER_S = 2000.0
+#: As the status of a `RegistryFault`: the registry hangs.
+NO_RESPONSE = None
+#: A `RegistryFault` hits the first matching request, and then each `every`th. No test here makes 1000.
+ONLY_THE_FIRST_REQUEST = 1000
 OLD_IMAGE = Image("old", layers=[1000], pushed_to="app")
-NEW_IMAGE = Image("new", layers=[1000], pushed_to="app", pushed_at_s=AT_S - 10)
-HOLDERS_PULL = Pull(HOLDER, "old", by_tag=True)
+NEW_IMAGE = Image("new", layers=[1000], pushed_to="app", pushed_at_s=START_S - 10)
+HOLDERS_PULL = Pull(host=HOLDER, image="old", by_tag=True)
 #: A pod with the right secret. It is deleted after three failed attempts.
-POD = Pull(CLIENT, "new", at_s=AT_S, by_tag=True, max_failures=3)
+POD = Pull(host=CLIENT, image="new", at_s=START_S, by_tag=True, max_failures=3)
 #: Each request that passes the login gets a server error.
-OUTAGE = RegistryFault(500, at_s=AT_S - 1, for_s=FOREVER_S, is_behind_login=True)
+OUTAGE = RegistryFault(status=500, at_s=START_S - 1, for_s=FOREVER_S, is_behind_login=True)
 #: The result of an attempt that has got no image, and that of a pod whose three attempts all have got none.
 NO_IMAGE = ""
 REFUSED = [NO_IMAGE] * 3
@@ -71,7 +81,7 @@ def run_pods(
     assert outcome.errors == []
     assert list(wrong_digests(outcome)) == []
     holders_pull, *pods_pulls = outcome.pulls
-    assert holders_pull.seconds < AT_S
+    assert holders_pull.seconds < START_S
 
     shown = str([outcome.log, outcome.seen, outcome.inspected])
     assert Secret.RIGHT.value not in shown
@@ -101,27 +111,31 @@ def registry_states(outcome: Outcome) -> list[str]:
         pytest.param(Layout.SINGLE, False, id="the mirror never hears of the refusal"),
     ],
 )
-def test_a_pull_that_works_never_gives_the_mirror_its_secret(
+def test_the_mirror_asks_only_refused_pulls_for_their_secret(
     simulator: Simulator, release: str, layout: Layout, asks_refused_pod: bool
 ) -> None:
-    refused_pod = replace(POD, at_s=AT_S + 10, secret=Secret.WRONG)
-    just_after_a_refusal = replace(POD, at_s=AT_S + 21)
-    host = Host(release, layout=layout, options=STALE_TAGS)
+    refused_pod = replace(POD, at_s=START_S + 10, secret=Secret.WRONG)
+    just_after_a_refusal = replace(POD, at_s=START_S + 21)
+    host = Host(containerd=release, layout=layout, options=STALE_TAGS)
 
     outcome = run_pods(simulator, host, [POD, refused_pod, just_after_a_refusal])
 
     assert images_by_pod(outcome) == [["new"], REFUSED, ["new"]]
-    was_asked_for_secret = [result.attempts[0].has_mirror_login for result in outcome.pulls]
-    assert was_asked_for_secret == [False, asks_refused_pod, False]
+    first, refused, last = (result.attempts[0] for result in outcome.pulls)
+    assert not first.has_mirror_login
+    assert refused.has_mirror_login == asks_refused_pod
+    assert not last.has_mirror_login
 
 
 @pytest.mark.parametrize(
     "host",
     [
-        pytest.param(Host(OLD, check_error="unexpected status: 503 Service Unavailable"), id="server error"),
-        pytest.param(Host(NEW, check_error=f"dial tcp {registry.NAME}: connect: connection refused"), id="refused"),
+        pytest.param(Host(containerd=OLD, check_error="unexpected status: 503 Service Unavailable"), id="server error"),
         pytest.param(
-            Host(NEW, check_error=f"dial tcp {registry.NAME}: i/o timeout", options=STALE_TAGS),
+            Host(containerd=NEW, check_error=f"dial tcp {registry.NAME}: connect: connection refused"), id="refused"
+        ),
+        pytest.param(
+            Host(containerd=NEW, check_error=f"dial tcp {registry.NAME}: i/o timeout", options=STALE_TAGS),
             id="timeout, with stale tags",
         ),
     ],
@@ -153,10 +167,10 @@ def test_a_false_outage_gives_no_pod_an_old_image(run_allowing_failures: Run, ho
 def test_the_first_attempt_works_in_an_outage_behind_the_login(simulator: Simulator, release: str) -> None:
     """The status shows the outage until a pull has worked again."""
     short_outage = replace(OUTAGE, for_s=30)
-    later_pod = replace(POD, at_s=AT_S + 60)
-    looks_s = [AT_S + 12, later_pod.at_s - 5, later_pod.at_s + 5]
+    later_pod = replace(POD, at_s=START_S + 60)
+    looks_s = [START_S + 12, later_pod.at_s - 5, later_pod.at_s + 5]
 
-    outcome = run_pods(simulator, Host(release), [POD, later_pod], short_outage, looks_s=looks_s)
+    outcome = run_pods(simulator, Host(containerd=release), [POD, later_pod], short_outage, looks_s=looks_s)
 
     assert images_by_pod(outcome) == [["old"], ["new"]]
     assert 10 < outcome.pulls[0].seconds < 12  # the proof takes 10 s
@@ -170,7 +184,7 @@ def test_the_first_attempt_works_in_an_outage_behind_the_login(simulator: Simula
         pytest.param(Host(options={"check_with_secret": "false"}), id="the option is off"),
     ],
 )
-def test_a_mirror_that_does_not_ask_for_the_secret_misses_the_outage(simulator: Simulator, host: Host) -> None:
+def test_a_mirror_without_the_secret_misses_the_outage(simulator: Simulator, host: Host) -> None:
     outcome = run_pods(simulator, host, [POD], OUTAGE)
 
     assert images_by_pod(outcome) == [REFUSED]
@@ -181,9 +195,9 @@ def test_a_mirror_that_does_not_ask_for_the_secret_misses_the_outage(simulator: 
 @pytest.mark.parametrize("secret", [Secret.WRONG, Secret.NONE])
 def test_a_proof_holds_only_for_its_secret(simulator: Simulator, release: str, secret: Secret) -> None:
     """The other pod's first attempt comes during the proof, and its later ones after it. Each is refused at once."""
-    other_pod = replace(POD, at_s=AT_S + 2, secret=secret)
+    other_pod = replace(POD, at_s=START_S + 2, secret=secret)
 
-    outcome = run_pods(simulator, Host(release), [POD, other_pod], OUTAGE)
+    outcome = run_pods(simulator, Host(containerd=release), [POD, other_pod], OUTAGE)
 
     assert images_by_pod(outcome) == [["old"], REFUSED]
     for attempt in outcome.pulls[1].attempts:
@@ -192,9 +206,9 @@ def test_a_proof_holds_only_for_its_secret(simulator: Simulator, release: str, s
 
 
 def test_pulls_with_the_same_secret_share_one_proof(simulator: Simulator) -> None:
-    pods = [replace(POD, at_s=AT_S + number / 10) for number in range(20)]
+    pods = [replace(POD, at_s=START_S + number / 10) for number in range(20)]
 
-    outcome = run_pods(simulator, Host(NEW), pods, OUTAGE)
+    outcome = run_pods(simulator, Host(containerd=NEW), pods, OUTAGE)
 
     assert images_by_pod(outcome) == [["old"]] * 20
     assert max(outcome.seconds) < 12  # one proof takes 10 s
@@ -209,10 +223,10 @@ def test_pulls_with_the_same_secret_share_one_proof(simulator: Simulator) -> Non
 def test_a_proof_holds_for_ten_seconds(simulator: Simulator, later_s: float, expected_image: str) -> None:
     """The first pod's proof is complete after 10 s. A later pod meets errors that are too short to be an outage."""
     outage = replace(OUTAGE, for_s=13)
-    later_pod = replace(POD, at_s=AT_S + later_s)
+    later_pod = replace(POD, at_s=START_S + later_s)
     short_errors = replace(OUTAGE, at_s=later_pod.at_s - 1, for_s=5)
 
-    outcome = run_pods(simulator, Host(NEW), [POD, later_pod], outage, short_errors)
+    outcome = run_pods(simulator, Host(containerd=NEW), [POD, later_pod], outage, short_errors)
 
     assert images_by_pod(outcome) == [["old"], [expected_image]]
 
@@ -223,11 +237,11 @@ def test_a_proof_holds_for_ten_seconds(simulator: Simulator, later_s: float, exp
 @both_releases
 @pytest.mark.parametrize("status", [401, 403])
 def test_a_revoked_secret_gets_no_stale_tag(simulator: Simulator, release: str, status: int) -> None:
-    """The first attempt meets a rate limit, after which the cluster could serve the second."""
+    """After the rate limit, the cluster could serve the second attempt. But by then, the secret is revoked."""
     rate_limit = replace(OUTAGE, status=429, for_s=5)
-    revocation = replace(OUTAGE, status=status, at_s=AT_S + 4)
+    revocation = replace(OUTAGE, status=status, at_s=START_S + 4)
 
-    outcome = run_pods(simulator, Host(release, options=STALE_TAGS), [POD], rate_limit, revocation)
+    outcome = run_pods(simulator, Host(containerd=release, options=STALE_TAGS), [POD], rate_limit, revocation)
 
     assert images_by_pod(outcome) == [REFUSED]
 
@@ -236,9 +250,9 @@ def test_a_revoked_secret_gets_no_stale_tag(simulator: Simulator, release: str, 
 def test_only_the_right_secret_gets_a_stale_tag(simulator: Simulator, status: int) -> None:
     """Each time that the kubelet pulls for these pods, it tries a wrong secret first, and then the right one."""
     incident = replace(OUTAGE, status=status, for_s=15)
-    pods = [replace(POD, at_s=at_s, wrong_secrets=1) for at_s in (AT_S, AT_S + 20)]
+    pods = [replace(POD, at_s=at_s, wrong_secrets=1) for at_s in (START_S, START_S + 20)]
 
-    outcome = run_pods(simulator, Host(NEW, options=STALE_TAGS), pods, incident)
+    outcome = run_pods(simulator, Host(containerd=NEW, options=STALE_TAGS), pods, incident)
 
     during_incident, after_incident = images_by_pod(outcome)
     assert during_incident == [NO_IMAGE, NO_IMAGE, NO_IMAGE, "old"]  # wrong, right, and after the back-off again
@@ -252,10 +266,10 @@ def test_only_the_right_secret_gets_a_stale_tag(simulator: Simulator, status: in
 @pytest.mark.parametrize("response_s", [15, 22])
 def test_a_slow_registry_is_not_down(simulator: Simulator, release: str, response_s: float) -> None:
     """Both a single error and a wrong secret make the mirror check. The slow checks prove no outage."""
-    single_error = replace(OUTAGE, every=1000)
-    pods = [POD, replace(POD, at_s=AT_S + 1, wrong_secrets=1), replace(POD, at_s=AT_S + 40)]
+    single_error = replace(OUTAGE, every=ONLY_THE_FIRST_REQUEST)
+    pods = [POD, replace(POD, at_s=START_S + 1, wrong_secrets=1), replace(POD, at_s=START_S + 40)]
 
-    outcome = run_pods(simulator, Host(release), pods, single_error, first_byte_s=response_s)
+    outcome = run_pods(simulator, Host(containerd=release), pods, single_error, first_byte_s=response_s)
 
     assert images_by_pod(outcome) == [["new"], [NO_IMAGE, "new"], ["new"]]
     assert outcome.pulls[0].attempts[0].has_mirror_login  # so the first pod really has met the error
@@ -266,7 +280,7 @@ def test_the_mirror_waits_for_its_checks_for_two_minutes(simulator: Simulator, r
     """containerd 2 would wait only 30 s for a response, so the mirror keeps it busy with redirects."""
     refused_pod = replace(POD, secret=Secret.WRONG, max_failures=1)
 
-    outcome = run_pods(simulator, Host(release), [refused_pod], first_byte_s=22)
+    outcome = run_pods(simulator, Host(containerd=release), [refused_pod], first_byte_s=22)
 
     assert images_by_pod(outcome) == [[NO_IMAGE]]
     assert outcome.pulls[0].attempts[0].mirror_wait_s == pytest.approx(120, abs=0.1)
@@ -274,21 +288,25 @@ def test_the_mirror_waits_for_its_checks_for_two_minutes(simulator: Simulator, r
 
 def test_a_hang_behind_the_login_costs_each_pull_a_minute(simulator: Simulator) -> None:
     """The status shows the hang until a pull has worked again."""
-    hang = replace(OUTAGE, status=None, for_s=150)
-    pods = [replace(POD, at_s=AT_S + later_s) for later_s in (0, 70, 200)]
+    hang = replace(OUTAGE, status=NO_RESPONSE, for_s=150)
+    pods = [replace(POD, at_s=START_S + later_s) for later_s in (0, 70, 200)]
 
-    outcome = run_pods(simulator, Host(NEW), pods, hang, looks_s=[AT_S + 65, AT_S + 195, AT_S + 205])
+    outcome = run_pods(
+        simulator, Host(containerd=NEW), pods, hang, looks_s=[START_S + 65, START_S + 195, START_S + 205]
+    )
 
     assert images_by_pod(outcome) == [["old"], ["old"], ["new"]]
     assert max(outcome.seconds) < 61  # 30 s for the registry, and 30 s for the check
     assert registry_states(outcome) == ["down", "down", "up"]
 
 
-def test_containerd_1_waits_for_the_end_of_a_hang_behind_the_login(simulator: Simulator) -> None:
-    """It has no time limit for a response. The status shows the hang until the pull works."""
-    hang = replace(OUTAGE, status=None, for_s=500)
+def test_containerd_1_waits_for_the_end_of_a_hang(simulator: Simulator) -> None:
+    """containerd 1 has no time limit for a response. The status shows the hang until the pull works."""
+    hang = replace(OUTAGE, status=NO_RESPONSE, for_s=500)
 
-    outcome = run_pods(simulator, Host(OLD), [POD], hang, looks_s=[AT_S + 105, AT_S + 490, AT_S + 510])
+    outcome = run_pods(
+        simulator, Host(containerd=OLD), [POD], hang, looks_s=[START_S + 105, START_S + 490, START_S + 510]
+    )
 
     assert images_by_pod(outcome) == [["new"]]
     assert registry_states(outcome) == ["down", "down", "up"]
@@ -303,15 +321,15 @@ slow_responses = pytest.mark.parametrize("response_s", [3, 7])
 @slow_responses
 def test_a_tenants_hanging_repository(simulator: Simulator, response_s: float) -> None:
     """While one repository of a slow registry hangs, others give their new image, and only to pods with a secret."""
-    hang = RegistryFault(status=None, at_s=AT_S - 1, for_s=FOREVER_S, path="/tenant/")
-    tenant = Pull(CLIENT, "tenant", at_s=AT_S, by_tag=True, max_failures=1)
+    hang = RegistryFault(status=NO_RESPONSE, at_s=START_S - 1, for_s=FOREVER_S, path="/tenant/")
+    tenant = Pull(host=CLIENT, image="tenant", at_s=START_S, by_tag=True, max_failures=1)
     # Both pods come after the hang has been proved. They come together, since any response of the registry ends it.
-    without_secret = replace(POD, at_s=AT_S + 50, secret=Secret.NONE, max_failures=1)
-    neighbour = replace(POD, at_s=AT_S + 50)
+    without_secret = replace(POD, at_s=START_S + 50, secret=Secret.NONE, max_failures=1)
+    neighbour = replace(POD, at_s=START_S + 50)
 
     outcome = run_pods(
         simulator,
-        Host(NEW),
+        Host(containerd=NEW),
         [tenant, without_secret, neighbour],
         hang,
         images=[OLD_IMAGE, NEW_IMAGE, Image("tenant", layers=[1000])],
@@ -325,11 +343,13 @@ def test_a_tenants_hanging_repository(simulator: Simulator, response_s: float) -
 @slow_responses
 def test_a_hang_ends_and_the_registry_is_slow(simulator: Simulator, response_s: float) -> None:
     """Each pod that starts after a proved hang gets the new image, although the registry is still slow."""
-    hang = RegistryFault(status=None, at_s=AT_S - 1, for_s=101)
+    hang = RegistryFault(status=NO_RESPONSE, at_s=START_S - 1, for_s=101)
     ends_at_s = hang.at_s + hang.for_s
     later_pods = [replace(POD, at_s=ends_at_s + 1 + 5 * number) for number in range(8)]
 
-    outcome = run_pods(simulator, Host(NEW), [POD, *later_pods], hang, first_byte_s=response_s, looks_s=[ends_at_s - 1])
+    outcome = run_pods(
+        simulator, Host(containerd=NEW), [POD, *later_pods], hang, first_byte_s=response_s, looks_s=[ends_at_s - 1]
+    )
 
     assert registry_states(outcome) == ["down"]
     during_hang, *after_hang = images_by_pod(outcome)

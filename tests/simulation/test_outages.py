@@ -1,13 +1,16 @@
 """Simulated pulls by tag from a registry that fails in many ways: when does the cluster resolve a tag, and when not?
 
-The mirrors normally leave tags to the registry. They resolve a tag themselves only after a *proof* of an outage: the
-mirror lets containerd repeat the request (a *check*), and the checks must fail for 10 s, or one must time out.
+Each host runs a *mirror*, from which its containerd pulls. A tag can move, so the mirrors normally leave it to the
+registry. If the registry is down, the *cluster* resolves the tag instead, to an image that some host has. That image
+may be old, so one error is not enough. The mirror wants a *proof* of an outage: it lets containerd repeat the request
+(a *check*), and the checks must fail for 10 s, or one must time out.
 
-With `Layout.WRAP`, containerd asks the mirror again after the registry has failed, so the same attempt can still work.
-With `Layout.SINGLE`, the mirror has only an entry before the registry, so a pod's first attempt in an outage fails.
+The `Layout` is the order of the entries in containerd's hosts.toml. With `WRAP`, the default, the mirror stands before
+and after the registry, so the attempt that meets the outage can still work. With `SINGLE`, it stands only before, so
+that attempt fails, and the kubelet retries after 10 s.
 
-In most tests, a holder pulls first, and a client pulls the same tags later. `RegistryFault(None, ...)` is a hang.
-`test_moved_tags.py` shows which image the cluster chooses if its nodes disagree.
+In most tests, the `HOLDER` pulls first, and the `CLIENT` pulls the same tags at `START_S`. `OLD` and `NEW` are
+containerd 1.7 and 2.4. `test_moved_tags.py` shows which image the cluster chooses if its hosts disagree.
 """
 
 from collections.abc import Mapping, Sequence
@@ -38,8 +41,12 @@ from tests.simulation.outcomes import has_logged, pull_of, received_images
 
 HOLDER, CLIENT = range(2)
 #: When the client begins to pull. By then, the holder has all images.
-AT_S = 20.0
+START_S = 20.0
 FOREVER_S = 1000.0
+#: As the status of a `RegistryFault`: the registry hangs.
+NO_RESPONSE = None
+#: A `RegistryFault` hits the first matching request, and then each `every`th. No test here makes 1000.
+ONLY_THE_FIRST_REQUEST = 1000
 
 all_layouts = pytest.mark.parametrize("layout", list(Layout))
 both_releases = pytest.mark.parametrize("release", [OLD, NEW])
@@ -61,7 +68,7 @@ FIRST_IN_OUTAGE = {Layout.WRAP: FROM_CLUSTER, Layout.SINGLE: FROM_CLUSTER_AT_RET
 
 def holder_and_client(
     *registry_faults: RegistryFault,
-    starts_s: Sequence[float] = (AT_S,),
+    starts_s: Sequence[float] = (START_S,),
     faults: Sequence[Fault] = (),
     containerd: str = NEW,
     layout: Layout = Layout.WRAP,
@@ -70,11 +77,13 @@ def holder_and_client(
 ) -> Scenario:
     """Return a scenario in which the holder pulls "app0", "app1", ... at once, and the client one at each start."""
     images = [Image(f"app{number}", layers=[1000]) for number in range(len(starts_s))]
-    pulls = [Pull(HOLDER, image.name, by_tag=True) for image in images]
+    pulls = [Pull(host=HOLDER, image=image.name, by_tag=True) for image in images]
     for image, at_s in zip(images, starts_s, strict=True):
-        pulls.append(Pull(CLIENT, image.name, at_s, by_tag=True, secret=secret))
-    hosts = [Host(containerd, options=options, layout=layout)] * 2
-    return Scenario(hosts, images, pulls, faults, patience_s=120, registry_faults=registry_faults)
+        pulls.append(Pull(host=CLIENT, image=image.name, at_s=at_s, by_tag=True, secret=secret))
+    hosts = [Host(containerd=containerd, options=options, layout=layout)] * 2
+    return Scenario(
+        hosts=hosts, images=images, pulls=pulls, faults=faults, patience_s=120, registry_faults=registry_faults
+    )
 
 
 def client_pulls(outcome: Outcome) -> list[PullResult]:
@@ -90,6 +99,9 @@ def successes(results: Sequence[PullResult]) -> list[Success]:
     return [success_of(result) for result in results]
 
 
+# -- the cluster resolves a tag after the proof of an outage, and until the registry is back --
+
+
 @all_layouts
 def test_a_healthy_registry_is_never_checked(run_allowing_failures: Run, layout: Layout) -> None:
     """Pulls of new and of held images, also of one that the node has, cause no check of the registry."""
@@ -97,12 +109,12 @@ def test_a_healthy_registry_is_never_checked(run_allowing_failures: Run, layout:
     images = [Image("app", layers=[20 * MB] * 3), Image("other", layers=[1000], has_index=True)]
     starts_by_host_s = {HOLDER: (0, 3, 9, 30), CLIENT: (1, 3, 9, 30)}
     pulls_by_tag = [
-        Pull(host, image.name, at_s=at_s, by_tag=True)
+        Pull(host=host, image=image.name, at_s=at_s, by_tag=True)
         for host, starts_s in starts_by_host_s.items()
         for image in images
         for at_s in starts_s
     ]
-    pull_by_digest = Pull(HOLDER, "app", at_s=60)
+    pull_by_digest = Pull(host=HOLDER, image="app", at_s=60)
     scenario = Scenario(
         hosts=[Host(containerd=OLD, layout=layout), Host(containerd=NEW, layout=layout)],
         images=images,
@@ -119,11 +131,11 @@ def test_a_healthy_registry_is_never_checked(run_allowing_failures: Run, layout:
     ("failing_path", "pods", "release"),
     [pytest.param("", 1, OLD, id="all requests fail"), pytest.param("manifests", 20, NEW, id="manifests fail")],
 )
-def test_the_first_pulls_in_an_outage_wait_only_for_the_proof(
+def test_first_pulls_in_an_outage_wait_only_for_the_proof(
     run_allowing_failures: Run, failing_path: str, pods: int, release: str
 ) -> None:
-    outage = RegistryFault(503, at_s=10, for_s=FOREVER_S, path=failing_path)
-    scenario = holder_and_client(outage, starts_s=[AT_S] * pods, containerd=release, layout=Layout.WRAP)
+    outage = RegistryFault(status=503, at_s=10, for_s=FOREVER_S, path=failing_path)
+    scenario = holder_and_client(outage, starts_s=[START_S] * pods, containerd=release, layout=Layout.WRAP)
 
     pulls = client_pulls(run_allowing_failures(scenario))
 
@@ -135,11 +147,11 @@ def test_the_first_pulls_in_an_outage_wait_only_for_the_proof(
     ("failing_path", "pods"),
     [pytest.param("", 1, id="all requests fail"), pytest.param("manifests", 20, id="manifests fail")],
 )
-def test_a_single_entry_costs_the_first_pulls_in_an_outage_one_attempt(
+def test_with_a_single_entry_first_pulls_lose_one_attempt(
     run_allowing_failures: Run, failing_path: str, pods: int
 ) -> None:
-    outage = RegistryFault(503, at_s=10, for_s=FOREVER_S, path=failing_path)
-    scenario = holder_and_client(outage, starts_s=[AT_S] * pods, layout=Layout.SINGLE)
+    outage = RegistryFault(status=503, at_s=10, for_s=FOREVER_S, path=failing_path)
+    scenario = holder_and_client(outage, starts_s=[START_S] * pods, layout=Layout.SINGLE)
 
     pulls = client_pulls(run_allowing_failures(scenario))
 
@@ -158,22 +170,25 @@ def test_a_single_entry_costs_the_first_pulls_in_an_outage_one_attempt(
 def test_pulls_are_quick_in_a_known_outage(
     run_allowing_failures: Run, layout: Layout, last_success: Success, is_last_quick: bool
 ) -> None:
-    outage = RegistryFault(502, at_s=10, for_s=FOREVER_S)
+    outage = RegistryFault(status=502, at_s=10, for_s=FOREVER_S)
 
-    outcome = run_allowing_failures(holder_and_client(outage, starts_s=[AT_S, 100, 300, 500], layout=layout))
+    outcome = run_allowing_failures(holder_and_client(outage, starts_s=[START_S, 100, 300, 500], layout=layout))
 
     pulls = client_pulls(outcome)
     assert successes(pulls) == [FIRST_IN_OUTAGE[layout], FROM_CLUSTER, FROM_CLUSTER, last_success]
-    are_quick = [pull.seconds < 1 for pull in pulls]
-    assert are_quick == [False, True, True, is_last_quick]
+    first, second, third, last = pulls
+    assert first.seconds >= 1  # it has waited for the proof
+    assert second.seconds < 1
+    assert third.seconds < 1
+    assert (last.seconds < 1) is is_last_quick
     assert outcome.checks < 70  # in eight minutes, so the checks don't flood the registry
 
 
-def test_with_containerd_1_all_tags_wait_for_the_end_of_a_hang(run_allowing_failures: Run) -> None:
-    """With containerd 1, a check can only ask for a random tag. That may be the only one that hangs."""
-    hang = RegistryFault(None, at_s=10, for_s=260)
+def test_containerd_1_waits_for_the_end_of_a_hang(run_allowing_failures: Run) -> None:
+    """With containerd 1, a check can only ask for a random tag. If that hangs, it proves nothing about real tags."""
+    hang = RegistryFault(status=NO_RESPONSE, at_s=10, for_s=260)
 
-    outcome = run_allowing_failures(holder_and_client(hang, starts_s=[AT_S, 160], containerd=OLD))
+    outcome = run_allowing_failures(holder_and_client(hang, starts_s=[START_S, 160], containerd=OLD))
 
     assert successes(client_pulls(outcome)) == [FROM_REGISTRY] * 2
 
@@ -183,14 +198,14 @@ def test_with_containerd_1_all_tags_wait_for_the_end_of_a_hang(run_allowing_fail
     ("release", "check_timeout_s"),
     [pytest.param("2.1.9", 100, id="containerd would wait for ever"), pytest.param(NEW, 30, id="containerd times out")],
 )
-def test_a_registry_that_hangs(
+def test_a_check_that_times_out_proves_an_outage(
     run_allowing_failures: Run, release: str, check_timeout_s: float, layout: Layout
 ) -> None:
-    """While the first pull hangs, the timeout of a check proves the outage. The cluster then serves the later pulls."""
-    hang = RegistryFault(None, at_s=10, for_s=260)
-    just_after_proof_s = AT_S + check_timeout_s + 6
+    """While the first pull hangs, the cluster serves the next two. The last one comes after the hang."""
+    hang = RegistryFault(status=NO_RESPONSE, at_s=10, for_s=260)
+    just_after_proof_s = START_S + check_timeout_s + 6
     just_after_hang_s = 271
-    starts_s = [AT_S, just_after_proof_s, 160, just_after_hang_s]
+    starts_s = [START_S, just_after_proof_s, 160, just_after_hang_s]
 
     outcome = run_allowing_failures(holder_and_client(hang, starts_s=starts_s, containerd=release, layout=layout))
 
@@ -208,14 +223,14 @@ def test_a_cache_that_syncs_another_image(run_allowing_failures: Run, syncing_im
     old = Image("old", layers=[1000], pushed_to="app")
     new = Image("new", layers=[1000], pushed_to="app", pushed_at_s=30)
     large_images = [Image(f"large{number}", layers=[1000]) for number in range(syncing_images)]
-    large_images_hang = RegistryFault(status=None, at_s=29, for_s=150, path="/large./manifests/v1")
+    large_images_hang = RegistryFault(status=NO_RESPONSE, at_s=29, for_s=150, path="/large./manifests/v1")
     scenario = Scenario(
         hosts=[Host()] * 2,
         images=[old, new, *large_images],
         pulls=[
-            Pull(HOLDER, "old", by_tag=True),
-            *(Pull(CLIENT, image.name, at_s=30, by_tag=True) for image in large_images),
-            Pull(CLIENT, "new", at_s=100, by_tag=True),
+            Pull(host=HOLDER, image="old", by_tag=True),
+            *(Pull(host=CLIENT, image=image.name, at_s=30, by_tag=True) for image in large_images),
+            Pull(host=CLIENT, image="new", at_s=100, by_tag=True),
         ],
         registry_faults=[large_images_hang],
         first_byte_s=7,
@@ -226,30 +241,30 @@ def test_a_cache_that_syncs_another_image(run_allowing_failures: Run, syncing_im
 
     # The hanging names have made the client's mirror declare an outage. Its pod still does not get the holder's image.
     assert has_logged(outcome, "registry is down")
-    assert received_images(pull_of(outcome, CLIENT, image="new")) == ["new"]
+    assert received_images(pull_of(outcome, host=CLIENT, image="new")) == ["new"]
 
 
 @all_layouts
 @both_releases
-@pytest.mark.parametrize("status", [500, None], ids=["fails", "hangs"])
+@pytest.mark.parametrize("status", [500, NO_RESPONSE], ids=["fails", "hangs"])
 def test_a_cache_whose_upstream_is_down(
     run_allowing_failures: Run, status: int | None, release: str, layout: Layout
 ) -> None:
     """A cache serves "app", but fails for names that it lacks. Those failures give no pod the old image of "app"."""
     # The cache also lacks the random tags that checks ask for.
-    upstream_is_down = RegistryFault(status, at_s=10, for_s=260, path="/gone/|/manifests/rykte-check")
+    upstream_is_down = RegistryFault(status=status, at_s=10, for_s=260, path="/gone/|/manifests/rykte-check")
     scenario = Scenario(
-        hosts=[Host(release, layout=layout)] * 2,
+        hosts=[Host(containerd=release, layout=layout)] * 2,
         images=[
             Image("old", layers=[1000], pushed_to="app"),
             Image("new", layers=[1000], pushed_to="app", pushed_at_s=5),
             Image("gone", layers=[1000]),
         ],
         pulls=[
-            Pull(HOLDER, "old", by_tag=True),
-            Pull(HOLDER, "gone", by_tag=True),
-            Pull(CLIENT, "gone", at_s=AT_S, by_tag=True),
-            Pull(CLIENT, "new", at_s=150, by_tag=True),
+            Pull(host=HOLDER, image="old", by_tag=True),
+            Pull(host=HOLDER, image="gone", by_tag=True),
+            Pull(host=CLIENT, image="gone", at_s=START_S, by_tag=True),
+            Pull(host=CLIENT, image="new", at_s=150, by_tag=True),
         ],
         registry_faults=[upstream_is_down],
         patience_s=300,
@@ -258,15 +273,15 @@ def test_a_cache_whose_upstream_is_down(
     outcome = run_allowing_failures(scenario)
 
     assert outcome.checks > 0
-    assert received_images(pull_of(outcome, CLIENT, image="new")) == ["new"]
+    assert received_images(pull_of(outcome, host=CLIENT, image="new")) == ["new"]
 
 
 @all_layouts
-def test_pulls_that_begin_before_the_proof_of_a_hang_are_served_too(run_allowing_failures: Run, layout: Layout) -> None:
+def test_pulls_that_begin_before_a_hang_is_proved_are_served(run_allowing_failures: Run, layout: Layout) -> None:
     """containerd 2 gives up the registry after 30 s, and then asks the mirror."""
-    hang = RegistryFault(None, at_s=10, for_s=150)
+    hang = RegistryFault(status=NO_RESPONSE, at_s=10, for_s=150)
 
-    outcome = run_allowing_failures(holder_and_client(hang, starts_s=[AT_S, AT_S + 7], layout=layout))
+    outcome = run_allowing_failures(holder_and_client(hang, starts_s=[START_S, START_S + 7], layout=layout))
 
     assert successes(client_pulls(outcome)) == [FIRST_IN_OUTAGE[layout]] * 2
 
@@ -276,7 +291,7 @@ def test_pulls_that_begin_before_the_proof_of_a_hang_are_served_too(run_allowing
 def test_dropped_packets_are_an_outage(run_allowing_failures: Run, release: str, layout: Layout) -> None:
     """The first pull waits for containerd's timeout, and a later one only for a short check."""
     no_route = Fault(Mishap.BLOCK, at_s=10, for_s=200, host=CLIENT)
-    scenario = holder_and_client(starts_s=[AT_S, 150], faults=[no_route], containerd=release, layout=layout)
+    scenario = holder_and_client(starts_s=[START_S, 150], faults=[no_route], containerd=release, layout=layout)
 
     first_pull, later_pull = client_pulls(run_allowing_failures(scenario))
 
@@ -287,7 +302,7 @@ def test_dropped_packets_are_an_outage(run_allowing_failures: Run, release: str,
 
 def test_mirrors_that_have_all_restarted_still_find_the_outage(run_allowing_failures: Run) -> None:
     """A mirror needs no memory of the time before the outage, and no other mirror's word."""
-    outage = RegistryFault(503, at_s=10, for_s=FOREVER_S)
+    outage = RegistryFault(status=503, at_s=10, for_s=FOREVER_S)
     restarts = [Fault(Mishap.CRASH, at_s=12, for_s=1, host=host) for host in (HOLDER, CLIENT)]
 
     outcome = run_allowing_failures(holder_and_client(outage, faults=restarts))
@@ -303,14 +318,14 @@ def test_the_outage_returns(run_allowing_failures: Run, back_for_s: float, layou
     first_outage = RegistryFault(status=503, at_s=10, for_s=50)
     second_outage = RegistryFault(status=503, at_s=back_at_s + back_for_s, for_s=FOREVER_S)
     # One pull begins in the first outage, one between the two, and one in the second.
-    starts_s = [AT_S, back_at_s + 0.5, second_outage.at_s + 1]
+    starts_s = [START_S, back_at_s + 0.5, second_outage.at_s + 1]
 
     outcome = run_allowing_failures(holder_and_client(first_outage, second_outage, starts_s=starts_s, layout=layout))
 
     assert successes(client_pulls(outcome)) == [FIRST_IN_OUTAGE[layout], FROM_REGISTRY, FIRST_IN_OUTAGE[layout]]
 
 
-# -- failures that are no outage --
+# -- short faults and refusals are no outage, so the tag stays with the registry --
 
 
 @both_releases
@@ -318,7 +333,7 @@ def test_the_outage_returns(run_allowing_failures: Run, back_for_s: float, layou
 def test_a_single_server_error_costs_no_time(
     run_allowing_failures: Run, release: str, options: Mapping[str, str]
 ) -> None:
-    single_error = RegistryFault(503, at_s=10, for_s=FOREVER_S, every=1000)
+    single_error = RegistryFault(status=503, at_s=10, for_s=FOREVER_S, every=ONLY_THE_FIRST_REQUEST)
 
     (pull,) = client_pulls(run_allowing_failures(holder_and_client(single_error, containerd=release, options=options)))
 
@@ -329,27 +344,29 @@ def test_a_single_server_error_costs_no_time(
 @pytest.mark.parametrize(
     "faults",
     [
-        pytest.param([RegistryFault(502, at_s=AT_S, for_s=0.5)], id="a moment of errors"),
-        pytest.param([RegistryFault(503, at_s=AT_S, for_s=9.9)], id="errors for just under 10 s"),
-        pytest.param([RegistryFault(None, at_s=AT_S, for_s=29)], id="a hang of just under 30 s"),
-        pytest.param([RegistryFault(500, at_s=AT_S, for_s=FOREVER_S, every=3)], id="each third request fails"),
+        pytest.param([RegistryFault(status=502, at_s=START_S, for_s=0.5)], id="a moment of errors"),
+        pytest.param([RegistryFault(status=503, at_s=START_S, for_s=9.9)], id="errors for just under 10 s"),
+        pytest.param([RegistryFault(status=NO_RESPONSE, at_s=START_S, for_s=29)], id="a hang of just under 30 s"),
+        pytest.param(
+            [RegistryFault(status=500, at_s=START_S, for_s=FOREVER_S, every=3)], id="each third request fails"
+        ),
         pytest.param(
             [
-                RegistryFault(502, at_s=AT_S, for_s=6),
-                RegistryFault(502, at_s=AT_S + 15, for_s=3),
-                RegistryFault(502, at_s=AT_S + 59.9, for_s=1),
+                RegistryFault(status=502, at_s=START_S, for_s=6),
+                RegistryFault(status=502, at_s=START_S + 15, for_s=3),
+                RegistryFault(status=502, at_s=START_S + 59.9, for_s=1),
             ],
             id="each pull meets a short fault",
         ),
-        pytest.param([RegistryFault(401, at_s=10, for_s=80)], id="unauthorized"),
-        pytest.param([RegistryFault(403, at_s=10, for_s=80)], id="forbidden"),
-        pytest.param([RegistryFault(404, at_s=10, for_s=80)], id="not found"),
-        pytest.param([RegistryFault(429, at_s=10, for_s=80)], id="rate limit"),
+        pytest.param([RegistryFault(status=401, at_s=10, for_s=80)], id="unauthorized"),
+        pytest.param([RegistryFault(status=403, at_s=10, for_s=80)], id="forbidden"),
+        pytest.param([RegistryFault(status=404, at_s=10, for_s=80)], id="not found"),
+        pytest.param([RegistryFault(status=429, at_s=10, for_s=80)], id="rate limit"),
     ],
 )
 def test_no_outage(run_allowing_failures: Run, faults: list[RegistryFault]) -> None:
     """Short faults, single errors and refusals leave every tag to the registry."""
-    starts_s = [AT_S + later_s for later_s in (0.1, 1.5, 7, 16, 60)]
+    starts_s = [START_S + later_s for later_s in (0.1, 1.5, 7, 16, 60)]
 
     outcome = run_allowing_failures(holder_and_client(*faults, starts_s=starts_s))
 
@@ -358,10 +375,10 @@ def test_no_outage(run_allowing_failures: Run, faults: list[RegistryFault]) -> N
 
 def test_a_broken_repository(run_allowing_failures: Run) -> None:
     """The cluster resolves the tag that fails, but not one that the registry refuses at the same time."""
-    app0_fails = RegistryFault(500, at_s=10, for_s=FOREVER_S, path="app0/")
-    app1_is_refused = RegistryFault(401, at_s=10, for_s=80, path="app1/")
+    app0_fails = RegistryFault(status=500, at_s=10, for_s=FOREVER_S, path="app0/")
+    app1_is_refused = RegistryFault(status=401, at_s=10, for_s=80, path="app1/")
 
-    outcome = run_allowing_failures(holder_and_client(app0_fails, app1_is_refused, starts_s=[AT_S, AT_S + 3]))
+    outcome = run_allowing_failures(holder_and_client(app0_fails, app1_is_refused, starts_s=[START_S, START_S + 3]))
 
     app0_pull, app1_pull = client_pulls(outcome)
     assert success_of(app0_pull) == FROM_CLUSTER
@@ -374,17 +391,19 @@ def test_a_broken_repository(run_allowing_failures: Run) -> None:
     [
         pytest.param(STALE_TAGS, FROM_CLUSTER_AT_RETRY, id="usual registry"),
         # The attempts begin at 20, 30, 40 and 50 s, and the refusals end at 45 s.
-        pytest.param(STALE_TAGS | {"strict_registry": ["*"]}, Success(4, "registry"), id="strict registry"),
+        pytest.param(
+            STALE_TAGS | {"strict_registry": ["*"]}, Success(attempt=4, resolved_by="registry"), id="strict registry"
+        ),
     ],
 )
-def test_stale_tags(
+def test_stale_tags_serve_a_retry_unless_the_registry_is_strict(
     run_allowing_failures: Run, status: int, options: Mapping[str, str | list[str]], expected: Success
 ) -> None:
     """With `--stale-tags`, the cluster serves the second attempt of a pod without a secret, after any refusal.
 
     But `--strict-registry` says that the registry must approve each pull.
     """
-    refusals = RegistryFault(status, at_s=10, for_s=35)
+    refusals = RegistryFault(status=status, at_s=10, for_s=35)
 
     outcome = run_allowing_failures(holder_and_client(refusals, options=options, secret=Secret.NONE))
 
@@ -396,24 +415,25 @@ def test_stale_tags(
 
 @both_releases
 @pytest.mark.parametrize(("status", "cause"), [(404, "app0:v1: not found"), (429, ": 429 Fault"), (503, ": 503 Fault")])
-def test_the_error_ends_with_the_status_of_the_registry_and_not_of_the_mirror(
+def test_the_pods_error_ends_with_the_registrys_status(
     run_allowing_failures: Run, release: str, status: int, cause: str
 ) -> None:
-    during_first_pull = RegistryFault(status, at_s=0, for_s=5)
+    """containerd reports one error for all entries of hosts.toml. The mirror's own refusal must not hide the cause."""
+    during_first_pull = RegistryFault(status=status, at_s=0, for_s=5)
 
     outcome = run_allowing_failures(holder_and_client(during_first_pull, containerd=release))
 
-    first_error = pull_of(outcome, HOLDER, image="app0").failures[0]
+    first_error = pull_of(outcome, host=HOLDER, image="app0").failures[0]
     assert first_error.endswith(cause)
 
 
 @both_releases
-def test_the_error_ends_with_the_timeout_and_not_with_a_hint(run_allowing_failures: Run, release: str) -> None:
+def test_the_pods_error_ends_with_the_registrys_timeout(run_allowing_failures: Run, release: str) -> None:
     during_first_pull = Fault(Mishap.BLOCK, at_s=0, for_s=70, host=HOLDER)
 
     outcome = run_allowing_failures(holder_and_client(faults=[during_first_pull], starts_s=[100], containerd=release))
 
-    first_error = pull_of(outcome, HOLDER, image="app0").failures[0]
+    first_error = pull_of(outcome, host=HOLDER, image="app0").failures[0]
     assert first_error.endswith("timeout")
 
 
@@ -421,18 +441,21 @@ def test_the_error_ends_with_the_timeout_and_not_with_a_hint(run_allowing_failur
 
 
 @pytest.mark.parametrize("status", [404, 429, 503])
-def test_a_late_pull_stays_with_a_slow_holder_if_the_registry_fails(run_allowing_failures: Run, status: int) -> None:
+def test_a_late_pull_does_not_leave_for_a_failing_registry(run_allowing_failures: Run, status: int) -> None:
+    """A pull from a slow holder normally goes to the registry at some point. Here that would make it fail."""
     healthy_registry = Scenario(
         hosts=[Host()] * 2,
         images=[Image("app", layers=[40 * MB] * 4)],
-        pulls=[Pull(HOLDER, "app"), Pull(CLIENT, "app", at_s=AT_S)],
+        pulls=[Pull(host=HOLDER, image="app"), Pull(host=CLIENT, image="app", at_s=START_S)],
         faults=[Fault(Mishap.SLOW, at_s=10, for_s=60, host=HOLDER)],
         uplink=125 * MB,
     )
-    failing_registry = replace(healthy_registry, registry_faults=[RegistryFault(status, at_s=10, for_s=FOREVER_S)])
+    failing_registry = replace(
+        healthy_registry, registry_faults=[RegistryFault(status=status, at_s=10, for_s=FOREVER_S)]
+    )
 
-    control_pull = pull_of(run_allowing_failures(healthy_registry), CLIENT)
-    pull = pull_of(run_allowing_failures(failing_registry), CLIENT)
+    control_pull = pull_of(run_allowing_failures(healthy_registry), host=CLIENT)
+    pull = pull_of(run_allowing_failures(failing_registry), host=CLIENT)
 
     assert control_pull.registry_bytes > 0  # so the pull is late enough to leave its holder
     assert pull.failures == []
@@ -440,15 +463,20 @@ def test_a_late_pull_stays_with_a_slow_holder_if_the_registry_fails(run_allowing
 
 def test_a_pull_waits_for_a_restarting_holder_in_a_known_outage(run_allowing_failures: Run) -> None:
     """A holder that refuses connections is usually given up at once."""
-    proves_outage = Pull(CLIENT, "earlier", at_s=10, by_tag=True)
+    proves_outage = Pull(host=CLIENT, image="earlier", at_s=10, by_tag=True)
     scenario = Scenario(
         hosts=[Host()] * 2,
         images=[Image("earlier", layers=[1000]), Image("app", layers=[10 * MB] * 6)],
-        pulls=[Pull(HOLDER, "earlier", by_tag=True), Pull(HOLDER, "app"), proves_outage, Pull(CLIENT, "app", at_s=30)],
+        pulls=[
+            Pull(host=HOLDER, image="earlier", by_tag=True),
+            Pull(host=HOLDER, image="app"),
+            proves_outage,
+            Pull(host=CLIENT, image="app", at_s=30),
+        ],
         faults=[Fault(Mishap.CRASH, at_s=30.1, for_s=5, host=HOLDER)],
-        registry_faults=[RegistryFault(503, at_s=9, for_s=FOREVER_S)],
+        registry_faults=[RegistryFault(status=503, at_s=9, for_s=FOREVER_S)],
     )
 
     outcome = run_allowing_failures(scenario)
 
-    assert pull_of(outcome, CLIENT).failures == []
+    assert pull_of(outcome, host=CLIENT).failures == []

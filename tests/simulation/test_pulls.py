@@ -1,10 +1,16 @@
-"""Simulated rollouts of new images: the scenarios of some seeds, and named cases with tighter limits.
+"""Simulated rollouts of new images: random scenarios, and named cases with tighter limits.
 
-If several hosts pull a new image at once, one of them, the *root*, downloads it from the registry. Its *children* copy
-the layers while these still grow. If the root fails, a *successor* continues the download.
+Each host runs a *mirror*, from which its containerd pulls. If four hosts pull a new image at once, only one of them,
+the *root*, downloads it from the registry. The others, its *children*, copy the layers while these still grow. If the
+root fails, a child becomes its *successor*, and continues the download. If a pull becomes too slow, it reaches its
+*deadline* and goes to the registry. That promises each pull at most twice its time without mirrors, plus 10 s
+(`promised_s`). containerd downloads three layers at once, each in a *slot*.
 
-`outcome.copies` says how often the registry has sent the images, where 1 is ideal, and `scenario.fastest_s` is the time
-of a single download. `OLD` and `NEW` are releases of containerd. `run` also asserts that no attempt has failed.
+By default, `rollout` has an image of 40 MB and a registry that sends 10 MB/s (`uplink`), so one download takes 4 s
+(`scenario.fastest_s`). Links have 125 MB/s. `outcome.copies` says how often the registry has sent the images, where 1
+is ideal. The mirrors know the registry's speed only after a download, so some tests first pull the image "earlier".
+`OLD` and `NEW` are containerd 1.7 and 2.4. `run` asserts that no attempt has failed. A scenario always gives the same
+run, so a limit can be close to the "measured" figure.
 """
 
 from collections.abc import Sequence
@@ -34,25 +40,31 @@ from tests.simulation.outcomes import pull_of
 
 _IMAGE = Image("app", layers=[5 * MB] * 8)
 #: A late pull would fall back to the registry at its deadline, and so hide what the shared download itself does.
-#: These *patient* hosts have no deadline, unlike a plain `Host()`.
-_PATIENT_OLD = Host(OLD, options=NO_DEADLINE)
-_PATIENT_NEW = Host(NEW, options=NO_DEADLINE)
-_PATIENT_CHUNKS = replace(_PATIENT_NEW, chunks=True)
+#: So these hosts have no deadline, unlike a plain `Host()`.
+_OLD_HOST = Host(containerd=OLD, options=NO_DEADLINE)
+_NEW_HOST = Host(containerd=NEW, options=NO_DEADLINE)
+_CHUNKING_HOST = replace(_NEW_HOST, chunks=True)  # its containerd splits a layer into range requests
 #: The children begin so much later than the root.
 _HEAD_START_S = 0.05
 
-both_releases = pytest.mark.parametrize("host", [_PATIENT_OLD, _PATIENT_NEW], ids=[OLD, NEW])
+both_releases = pytest.mark.parametrize("host", [_OLD_HOST, _NEW_HOST], ids=[OLD, NEW])
 
 
 def rollout(hosts: Sequence[Host], *faults: Fault, image: Image = _IMAGE, uplink: float = 10 * MB) -> Scenario:
     """Return a scenario in which all hosts pull an image, with host 0 as the root. By default, a download takes 4 s."""
-    childrens_pulls = [Pull(child, image.name, at_s=_HEAD_START_S) for child in range(1, len(hosts))]
-    return Scenario(hosts, [image], [Pull(0, image.name), *childrens_pulls], faults, uplink)
+    childrens_pulls = [Pull(host=child, image=image.name, at_s=_HEAD_START_S) for child in range(1, len(hosts))]
+    return Scenario(
+        hosts=hosts,
+        images=[image],
+        pulls=[Pull(host=0, image=image.name), *childrens_pulls],
+        faults=faults,
+        uplink=uplink,
+    )
 
 
 def fault_of_root(mishap: Mishap, *, at_s: float, for_s: float) -> Fault:
     """Return a fault of the host that is the root at that time."""
-    return Fault(mishap, at_s, for_s, host=None)
+    return Fault(mishap, at_s=at_s, for_s=for_s)  # without a host, it hits the one that has downloaded most
 
 
 def count_downloaders(results: Sequence[PullResult]) -> int:
@@ -82,9 +94,10 @@ def count_downloaders(results: Sequence[PullResult]) -> int:
     ],
 )
 def test_seed(simulator: Simulator, seed: int) -> None:
-    """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults.
+    """In a random scenario, the mirrors make no pull fail or miss its promised time.
 
-    Each pull also gets the right image, and is listed truthfully.
+    The seed chooses the hosts, images and faults. Each pull must also get the right image, finish soon after the
+    faults, and be listed truthfully by the mirror's API. The comments above say what makes a seed worth keeping.
     """
     problems = simulator.problems(simulator.run(scenario_of(seed)))
 
@@ -93,7 +106,7 @@ def test_seed(simulator: Simulator, seed: int) -> None:
 
 def test_only_the_scenario_and_its_seed_decide_the_log(simulator: Simulator) -> None:
     scenario = rollout(
-        [_PATIENT_OLD, _PATIENT_NEW, _PATIENT_CHUNKS],
+        [_OLD_HOST, _NEW_HOST, _CHUNKING_HOST],
         fault_of_root(Mishap.RESTART, at_s=0.5, for_s=0.3),
         uplink=25 * MB,
     )
@@ -105,19 +118,19 @@ def test_only_the_scenario_and_its_seed_decide_the_log(simulator: Simulator) -> 
     assert simulator.run(replace(scenario, seed=1)).log != log
 
 
-def test_without_mirrors_each_host_downloads_the_image_through_the_shared_uplink(run: Run) -> None:
-    outcome = run(replace(rollout([_PATIENT_OLD, _PATIENT_NEW, _PATIENT_CHUNKS]), has_mirrors=False))
+def test_without_mirrors_each_host_downloads_its_own_copy(run: Run) -> None:
+    outcome = run(replace(rollout([_OLD_HOST, _NEW_HOST, _CHUNKING_HOST]), has_mirrors=False))
 
     assert [result.registry_bytes for result in outcome.pulls] == pytest.approx([40 * MB] * 3, rel=0.001)
-    assert max(outcome.seconds) == pytest.approx(3 * 4, rel=0.1)
+    assert max(outcome.seconds) == pytest.approx(3 * 4, rel=0.1)  # three downloads of 4 s share the uplink
 
 
 # -- healthy rollouts --
 
 
 @pytest.mark.parametrize("uplink", [10 * MB, 250 * MB])
-def test_a_rollout_takes_one_copy_and_hardly_longer_than_a_single_pull(run: Run, uplink: float) -> None:
-    scenario = rollout([_PATIENT_OLD, _PATIENT_NEW, _PATIENT_CHUNKS, _PATIENT_OLD], uplink=uplink)
+def test_a_rollout_costs_about_as_much_as_a_single_pull(run: Run, uplink: float) -> None:
+    scenario = rollout([_OLD_HOST, _NEW_HOST, _CHUNKING_HOST, _OLD_HOST], uplink=uplink)
 
     outcome = run(scenario)
 
@@ -129,11 +142,11 @@ def test_roots_of_different_images_do_not_block_each_other(run: Run) -> None:
     """A host has three download slots. Its requests that wait for the other roots must not take all of them."""
     images = [Image(f"app{number}", layers=[5 * MB] * 4) for number in range(3)]
     pulls = [
-        Pull(host, image.name, at_s=0 if host == root else 0.02)
+        Pull(host=host, image=image.name, at_s=0 if host == root else 0.02)
         for host in range(3)
         for root, image in enumerate(images)
     ]
-    scenario = Scenario([_PATIENT_NEW] * 3, images, pulls)
+    scenario = Scenario(hosts=[_NEW_HOST] * 3, images=images, pulls=pulls)
 
     outcome = run(scenario)
 
@@ -149,10 +162,10 @@ def test_images_with_the_same_base(run: Run) -> None:
         hosts=[Host(containerd=OLD, options=NO_DEADLINE)] * 2,
         images=[Image("a", layers=[1 * MB], base=base), Image("b", layers=[1 * MB], base=base)],
         pulls=[
-            Pull(root_of_a, "a"),
-            Pull(root_of_b, "b"),
-            Pull(root_of_a, "b", at_s=0.02),
-            Pull(root_of_b, "a", at_s=0.02),
+            Pull(host=root_of_a, image="a"),
+            Pull(host=root_of_b, image="b"),
+            Pull(host=root_of_a, image="b", at_s=0.02),
+            Pull(host=root_of_b, image="a", at_s=0.02),
         ],
         uplink=25 * MB,
         patience_s=1,
@@ -169,9 +182,9 @@ def test_images_with_the_same_base(run: Run) -> None:
 @pytest.mark.parametrize("has_index", [False, True])
 def test_nobody_waits_for_a_remote_snapshotter(run: Run, has_index: bool) -> None:
     """A host whose snapshotter gets the layers itself is no root, although it begins first."""
-    soci_host = replace(_PATIENT_NEW, snapshotter="soci")
+    soci_host = replace(_NEW_HOST, snapshotter="soci")
     image = Image("app", layers=[5 * MB] * 8, has_index=has_index)
-    scenario = rollout([soci_host, _PATIENT_NEW, _PATIENT_OLD], image=image, uplink=250 * MB)
+    scenario = rollout([soci_host, _NEW_HOST, _OLD_HOST], image=image, uplink=250 * MB)
 
     outcome = run(scenario)
 
@@ -182,8 +195,9 @@ def test_nobody_waits_for_a_remote_snapshotter(run: Run, has_index: bool) -> Non
     assert slowest_pull_s < scenario.fastest_s + 0.7
 
 
-def test_hosts_share_a_download_if_their_remote_snapshotter_leaves_the_layers_to_containerd(run: Run) -> None:
-    scenario = rollout([replace(host, snapshotter="stargz") for host in (_PATIENT_NEW, _PATIENT_NEW, _PATIENT_OLD)])
+def test_hosts_with_an_unused_remote_snapshotter_share_a_download(run: Run) -> None:
+    """The image is not made for stargz, so that snapshotter leaves the layers to containerd."""
+    scenario = rollout([replace(host, snapshotter="stargz") for host in (_NEW_HOST, _NEW_HOST, _OLD_HOST)])
 
     outcome = run(scenario)
 
@@ -191,21 +205,22 @@ def test_hosts_share_a_download_if_their_remote_snapshotter_leaves_the_layers_to
     assert max(outcome.seconds) < scenario.fastest_s + 1
 
 
-def test_containerd_2_stays_with_its_mirror_although_layers_take_over_30_seconds_to_begin(run: Run) -> None:
+def test_containerd_2_waits_for_layers_that_begin_late(run: Run) -> None:
+    """containerd 2 would go to the registry after 30 s without response headers, so the mirror sends those early."""
     # The root needs 37 s for the large layers, and only then begins the small ones.
     image = Image("app", layers=[5 * MB] * 3 + [100_000] * 3)
 
-    outcome = run(rollout([_PATIENT_OLD, _PATIENT_NEW], image=image, uplink=0.4 * MB))
+    outcome = run(rollout([_OLD_HOST, _NEW_HOST], image=image, uplink=0.4 * MB))
 
     assert outcome.copies < 1.005  # a second copy of one small layer would add 0.0065
 
 
-# -- roots that fail --
+# -- roots that fail: the others wait for a short fault, and otherwise choose one successor --
 
 
 @both_releases
-def test_the_root_dies(run: Run, host: Host) -> None:
-    """The root's machine loses its power 1 s into a download of 4 s. A successor continues for the other host."""
+def test_a_successor_continues_the_download_of_a_dead_root(run: Run, host: Host) -> None:
+    """The root's machine loses its power 1 s into a download of 4 s."""
     scenario = rollout([host] * 3, fault_of_root(Mishap.REBOOT, at_s=1, for_s=20))
 
     outcome = run(scenario)
@@ -218,7 +233,7 @@ def test_the_root_dies(run: Run, host: Host) -> None:
 @pytest.mark.parametrize("seed", range(4))  # the seed decides which hosts assign the parents
 def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
     """The root's containerd goes on while its mirror restarts, so no other host downloads the image."""
-    scenario = rollout([_PATIENT_NEW] * 3, fault_of_root(Mishap.CRASH, at_s=1, for_s=1))
+    scenario = rollout([_NEW_HOST] * 3, fault_of_root(Mishap.CRASH, at_s=1, for_s=1))
 
     outcome = run(replace(scenario, seed=seed))
 
@@ -241,21 +256,24 @@ def test_the_mirror_of_the_root_restarts_slowly(run: Run, restart_s: float) -> N
 
 
 def test_a_short_download_does_not_await_a_restart(run: Run) -> None:
-    """A successor takes over after some seconds, even without a deadline."""
-    outcome = run(rollout([_PATIENT_NEW] * 3, fault_of_root(Mishap.CRASH, at_s=1, for_s=30)))
+    """The root's mirror is killed. For a download of only 4 s, a successor takes over soon, even without a deadline."""
+    outcome = run(rollout([_NEW_HOST] * 3, fault_of_root(Mishap.CRASH, at_s=1, for_s=30)))
 
     assert max(outcome.seconds) < 12  # the download takes 4 s, and the root's mirror returns after 31 s
 
 
 @pytest.mark.parametrize("seed", [4, 5])  # with these, each child takes over some layers
 def test_two_successors_on_a_thin_uplink_still_share_their_layers(run: Run, seed: int) -> None:
-    """Their files show no byte for many seconds. They still wait for each other, and don't both get all layers."""
+    """Two successors wait for each other's layers, although their files show no byte for many seconds.
+
+    containerd writes 1 MiB at a time, which takes long on this uplink.
+    """
     crash = fault_of_root(Mishap.CRASH, at_s=8, for_s=60)
-    scenario = rollout([_PATIENT_NEW] * 3, crash, image=Image("app", layers=[4 * MB] * 3), uplink=MB / 2)
+    scenario = rollout([_NEW_HOST] * 3, crash, image=Image("app", layers=[4 * MB] * 3), uplink=MB / 2)
 
     outcome = run(replace(scenario, seed=seed))
 
-    assert outcome.copies < 2
+    assert outcome.copies < 2  # so the two have not both downloaded all layers
 
 
 def test_a_short_pause_of_the_roots_mirror_costs_no_second_copy(run: Run) -> None:
@@ -269,11 +287,11 @@ def test_a_short_pause_of_the_roots_mirror_costs_no_second_copy(run: Run) -> Non
 
 def test_only_one_child_tries_the_registry_if_all_look_late(run: Run) -> None:
     """The registry limits each connection. The mirrors expect the speed of three, but the image has only one layer."""
-    shows_registry_speed = Pull(0, "earlier")
+    shows_registry_speed = Pull(host=0, image="earlier")
     scenario = Scenario(
         hosts=[Host()] * 4,
         images=[Image("earlier", layers=[10 * MB] * 3), Image("app", layers=[120 * MB])],
-        pulls=[shows_registry_speed, *(Pull(host, "app", at_s=6 + host / 10) for host in range(4))],
+        pulls=[shows_registry_speed, *(Pull(host=host, image="app", at_s=6 + host / 10) for host in range(4))],
         stream=3 * MB,
     )
 
@@ -284,7 +302,7 @@ def test_only_one_child_tries_the_registry_if_all_look_late(run: Run) -> None:
 
 def test_the_root_loses_the_registry(run: Run) -> None:
     """A child gives up all downloads of a root at once if that root has got no byte for 15 s."""
-    scenario = rollout([_PATIENT_NEW] * 2, fault_of_root(Mishap.BLOCK, at_s=1, for_s=40))
+    scenario = rollout([_NEW_HOST] * 2, fault_of_root(Mishap.BLOCK, at_s=1, for_s=40))
 
     child_s, _root_s = run(scenario).seconds  # the shortest comes first
 
@@ -295,7 +313,10 @@ def test_the_root_loses_the_registry(run: Run) -> None:
 
 @both_releases
 def test_a_silent_root_has_one_successor(run: Run, host: Host) -> None:
-    """The successor has got no byte for as long as the old root. That is no reason to give it up too."""
+    """The root loses the registry, and one of its three children takes over.
+
+    At that moment, the successor has got no byte for as long as the old root. The others must not give it up for that.
+    """
     loses_registry = fault_of_root(Mishap.BLOCK, at_s=1, for_s=20)
     scenario = rollout([host] * 4, loses_registry, image=Image("app", layers=[8 * MB]), uplink=2 * MB)
 
@@ -309,26 +330,30 @@ def test_hosts_still_share_a_download_after_two_roots_were_cancelled(run: Run) -
     first_root_is_cancelled = fault_of_root(Mishap.CANCEL, at_s=0.7, for_s=8)
     successor_is_cancelled = fault_of_root(Mishap.CANCEL, at_s=2.2, for_s=8)
 
-    outcome = run(rollout([_PATIENT_NEW] * 5, first_root_is_cancelled, successor_is_cancelled))
+    outcome = run(rollout([_NEW_HOST] * 5, first_root_is_cancelled, successor_is_cancelled))
 
-    assert outcome.copies < 1.2
+    assert outcome.copies < 1.2  # one copy, and what the cancelled roots had not yet passed on
 
 
-# -- slow hosts --
+# -- a slow host must not slow down the hosts that copy from it --
 
 
 def test_a_slow_child(run: Run) -> None:
     """If a host in the middle of a chain becomes slow, the host behind it soon gets another parent."""
     root, middle, last = range(3)
     scenario = Scenario(
-        hosts=[_PATIENT_OLD, replace(_PATIENT_OLD, link=12 * MB), _PATIENT_OLD],
+        hosts=[_OLD_HOST, replace(_OLD_HOST, link=12 * MB), _OLD_HOST],
         images=[Image("app", layers=[60 * MB])],
-        pulls=[Pull(root, "app"), Pull(middle, "app", at_s=0.3), Pull(last, "app", at_s=0.6)],
+        pulls=[
+            Pull(host=root, image="app"),
+            Pull(host=middle, image="app", at_s=0.3),
+            Pull(host=last, image="app", at_s=0.6),
+        ],
         faults=[Fault(Mishap.SLOW, at_s=1, for_s=15, host=middle)],
         uplink=10 * MB,
     )
 
-    last_hosts_pull = pull_of(run(scenario), last)
+    last_hosts_pull = pull_of(run(scenario), host=last)
 
     # One download (`fastest_s`) takes 6 s. Measured: 5.5 s, which ends with the root's, and 18.6 s for the middle host.
     assert last_hosts_pull.seconds < scenario.fastest_s + 1
@@ -336,38 +361,41 @@ def test_a_slow_child(run: Run) -> None:
 
 @both_releases
 @pytest.mark.parametrize("layers", [[6 * MB], [4 * MB] * 3, [200_000] * 9], ids=["large", "buffered", "many"])
-def test_without_a_deadline_the_registry_is_not_used_while_a_peer_delivers(
-    run: Run, host: Host, layers: list[int]
-) -> None:
+def test_without_a_deadline_a_pull_stays_with_a_very_slow_host(run: Run, host: Host, layers: list[int]) -> None:
+    """The holder has pulled the image earlier, and sends it at 100 kB/s. The registry would be 250 times as fast."""
     holder, client = range(2)
     slow_link = 100_000
     holder_is_done_s = sum(layers) / slow_link + 10
     scenario = Scenario(
         hosts=[replace(host, link=slow_link), host],
-        images=[Image("app", layers)],
-        pulls=[Pull(holder, "app"), Pull(client, "app", at_s=holder_is_done_s)],
+        images=[Image("app", layers=layers)],
+        pulls=[Pull(host=holder, image="app"), Pull(host=client, image="app", at_s=holder_is_done_s)],
         patience_s=60,
     )
 
-    client_pull = pull_of(run(scenario), client)
+    client_pull = pull_of(run(scenario), host=client)
 
     assert client_pull.registry_bytes < 10_000  # less than any layer
 
 
-def test_children_keep_the_promise_of_the_deadline_behind_a_slow_root(run: Run) -> None:
+def test_children_of_a_slow_root_finish_in_the_promised_time(run: Run) -> None:
     root, *children = range(3)
-    shows_registry_speed = Pull(children[0], "earlier")
+    shows_registry_speed = Pull(host=children[0], image="earlier")
     scenario = Scenario(
         hosts=[Host(link=1 * MB), Host(), Host()],
         images=[Image("earlier", layers=[20 * MB]), _IMAGE],
-        pulls=[shows_registry_speed, Pull(root, "app", at_s=5), *(Pull(child, "app", at_s=5.1) for child in children)],
+        pulls=[
+            shows_registry_speed,
+            Pull(host=root, image="app", at_s=5),
+            *(Pull(host=child, image="app", at_s=5.1) for child in children),
+        ],
         uplink=10 * MB,
     )
 
     outcome = run(scenario)
 
     # The registry needs 8 s for both children, and the root would need 40 s.
-    assert max(pull_of(outcome, child).seconds for child in children) < promised_s(without_s=8)
+    assert max(pull_of(outcome, host=child).seconds for child in children) < promised_s(without_s=8)
 
 
 # -- several images at once, and the order of the layers --
@@ -377,11 +405,11 @@ def several_images(hosts: Sequence[Host], *, sizes_mb: Sequence[int], uplink: fl
     """Return a scenario in which all hosts pull images of 12 layers, in the same order. Host 0 is the root of all."""
     images = [Image(f"app{number}", layers=[size_mb * MB // 12] * 12) for number, size_mb in enumerate(sizes_mb)]
     pulls = [
-        Pull(host, image.name, at_s=host / 100 + position / 500)
+        Pull(host=host, image=image.name, at_s=host / 100 + position / 500)
         for host in range(len(hosts))
         for position, image in enumerate(images)
     ]
-    return Scenario(hosts, images, pulls, uplink=uplink)
+    return Scenario(hosts=hosts, images=images, pulls=pulls, uplink=uplink)
 
 
 @pytest.mark.parametrize(
@@ -397,7 +425,7 @@ def test_images_that_queue_behind_a_thin_uplink_are_still_shared(
     run: Run, releases: list[str], sizes_mb: list[int]
 ) -> None:
     """While the root downloads one image, the others wait. That makes neither the root look slow, nor a pull late."""
-    scenario = several_images([Host(release) for release in releases], sizes_mb=sizes_mb, uplink=6 * MB)
+    scenario = several_images([Host(containerd=release) for release in releases], sizes_mb=sizes_mb, uplink=6 * MB)
 
     outcome = run(scenario)
 
@@ -406,11 +434,15 @@ def test_images_that_queue_behind_a_thin_uplink_are_still_shared(
 
 
 @pytest.mark.parametrize("release", [OLD, NEW])
-def test_the_waits_of_several_pulls_for_a_stuck_root_do_not_add_up(run: Run, release: str) -> None:
-    """That holds although some of the pulls get a download slot only when the others have left the root."""
+def test_waits_for_a_stuck_root_do_not_add_up_over_images(run: Run, release: str) -> None:
+    """The root of three images loses the registry.
+
+    A child's later pulls get a download slot only when its first pull has left the root. They must not begin a new wait
+    then.
+    """
     root = 0
-    three_images = several_images([Host(release, link=12 * MB)] * 3, sizes_mb=[24, 24, 24], uplink=125 * MB)
-    shows_registry_speed = Pull(2, "earlier")
+    three_images = several_images([Host(containerd=release, link=12 * MB)] * 3, sizes_mb=[24, 24, 24], uplink=125 * MB)
+    shows_registry_speed = Pull(host=2, image="earlier")
     scenario = replace(
         three_images,
         images=[Image("earlier", layers=[12 * MB]), *three_images.images],
@@ -425,19 +457,23 @@ def test_the_waits_of_several_pulls_for_a_stuck_root_do_not_add_up(run: Run, rel
     assert slowest_child_s < promised_s(without_s=6)
 
 
-def test_a_child_keeps_up_with_a_root_that_requests_the_first_layers_last(run: Run) -> None:
-    """The child needs the first layers first, and would begin only at the root's end. The image is pulled thrice."""
+def test_a_child_keeps_up_with_a_root_that_begins_with_late_layers(run: Run) -> None:
+    """The child needs the first layers first, which the root's containerd requests last.
+
+    Unless the root's mirror corrects that order, the child can begin only at the root's end. The image is pulled three
+    times, and removed in between.
+    """
     root, child = range(2)
     first_layers_last = ORDERS[11]  # recorded from a real containerd
     starts_s = [0, 20, 40]
     pulls = []
     for at_s in starts_s:
-        pulls += [Pull(root, "app", at_s), Pull(child, "app", at_s + _HEAD_START_S)]
+        pulls += [Pull(host=root, image="app", at_s=at_s), Pull(host=child, image="app", at_s=at_s + _HEAD_START_S)]
     scenario = Scenario(
-        hosts=[Host(NEW, link=25 * MB, order=first_layers_last), Host(OLD, link=25 * MB)],
+        hosts=[Host(containerd=NEW, link=25 * MB, order=first_layers_last), Host(containerd=OLD, link=25 * MB)],
         images=[Image("app", layers=[4 * MB] * 18)],
         pulls=pulls,
-        faults=[Fault(Mishap.REMOVE, at_s, for_s=0, host=host) for at_s in (10, 30) for host in (root, child)],
+        faults=[Fault(Mishap.REMOVE, at_s=at_s, for_s=0, host=host) for at_s in (10, 30) for host in (root, child)],
         uplink=25 * MB,
     )
 

@@ -1,9 +1,14 @@
 """What the mirrors' API tells an operator about a simulated cluster in which something has gone wrong.
 
-At each of a scenario's `looks_s`, an operator asks each mirror about the whole cluster. `outcome.seen[at_s, "n1"]` has
-the response of host 1: the state of all `nodes`, the `traffic` figures, the `finished` pulls, and the latest `rollout`.
-A slow pull has a `cause`, which says in words where its time has gone. The tests compare all that with what the
-scenario has really done. The *root* is the host that downloads a new image from the registry for all others.
+Each host runs a *mirror*, from which its containerd pulls. One host, the *root*, downloads a new image from the
+registry for all others, unless a *holder* has it already. If a pull is slow, an operator wants to know why, and must
+not be sent to a healthy node. These tests plant a fault, and compare what the API says with what has really happened.
+
+At each of a scenario's `looks_s`, an operator asks each mirror about the whole cluster. Host 1 is called "n1", and
+`outcome.seen[at_s, "n1"]` has its response: the state of all `nodes`, the `traffic` figures, the `finished` pulls, and
+the latest `rollout`. The `saved_share` is the share of bytes that did not come from the registry. A slow pull has a
+`cause`, which says in words where its time has gone. Links have 125 MB/s by default, and the registry (`uplink`) 25
+MB/s, or `later_uplink` from `rollout_at_s` on.
 """
 
 import re
@@ -57,7 +62,7 @@ def test_only_the_broken_node_is_blamed(run_allowing_failures: Run, mishap: Mish
         # With this option, no doctor asks whether its containerd can check registries.
         hosts=[Host(options={"stale_tags": "."})] * hosts,
         images=[Image("app", layers=[MB])],
-        pulls=[Pull(host, "app") for host in range(hosts)],
+        pulls=[Pull(host=host, image="app") for host in range(hosts)],
         faults=[fault],
         looks_s=[*looks_during_s, look_after_s],
     )
@@ -82,7 +87,7 @@ def test_only_the_broken_node_is_blamed(run_allowing_failures: Run, mishap: Mish
 
 def _rollout_from_host_0(hosts: int) -> list[Pull]:
     """Return a pull of "app" for each host. Host 0 begins a moment earlier, and so is the root."""
-    return [Pull(0, "app"), *(Pull(host, "app", at_s=0.05) for host in range(1, hosts))]
+    return [Pull(host=0, image="app"), *(Pull(host=host, image="app", at_s=0.05) for host in range(1, hosts))]
 
 
 def _two_rolling_upgrades(hosts: int, *, at_once: int, apart_s: float) -> list[Fault]:
@@ -137,13 +142,13 @@ def test_the_figures_outlive_the_mirrors(run_allowing_failures: Run, hosts: int,
 @pytest.mark.parametrize("loss", [Mishap.CRASH, Mishap.RESTART], ids=["killed", "stopped"])
 @pytest.mark.parametrize(
     ("unseen_pulls", "is_share_right", "incomplete_at_each_look"),
-    [
+    [  # The three looks come after the upgrade, while the mirror of n0 is lost, and after its return.
         pytest.param([], True, [0, 1, 0], id="no pull is missed"),
-        pytest.param([Pull(2, "other", at_s=22)], False, [1, 2, 1], id="n2 pulls during its upgrade"),
-        pytest.param([Pull(0, "other", at_s=47)], False, [0, 1, 1], id="n0 pulls while its mirror is lost"),
+        pytest.param([Pull(host=2, image="other", at_s=22)], False, [1, 2, 1], id="n2 pulls during its upgrade"),
+        pytest.param([Pull(host=0, image="other", at_s=47)], False, [0, 1, 1], id="n0 pulls while its mirror is lost"),
     ],
 )
-def test_the_saved_share_is_right_unless_a_node_counts_as_incomplete(
+def test_the_saved_share_is_wrong_only_with_an_incomplete_node(
     run_allowing_failures: Run,
     loss: Mishap,
     unseen_pulls: list[Pull],
@@ -171,12 +176,12 @@ def test_the_saved_share_is_right_unless_a_node_counts_as_incomplete(
     assert [outcome.seen[at_s, "n1"]["incomplete_nodes"] for at_s in looks_s] == incomplete_at_each_look
 
 
-def test_a_pull_stays_listed_if_its_mirror_restarts_right_after_it(run_allowing_failures: Run) -> None:
+def test_a_restart_right_after_a_pull_keeps_the_pull_listed(run_allowing_failures: Run) -> None:
     """The mirror stops before it is sure that no further request will come."""
     scenario = Scenario(
         hosts=[Host()] * 2,
         images=[Image("app", layers=[MB])],
-        pulls=[Pull(0, "app")],
+        pulls=[Pull(host=0, image="app")],
         faults=[Fault(Mishap.RESTART, at_s=1, for_s=1, host=0)],
         looks_s=[15],
     )
@@ -192,7 +197,7 @@ def test_a_restart_during_a_pull_makes_the_node_incomplete(run_allowing_failures
     scenario = Scenario(
         hosts=[Host()] * 2,
         images=[Image("app", layers=[30 * MB])],  # its download takes 15 s
-        pulls=[Pull(0, "app")],
+        pulls=[Pull(host=0, image="app")],
         faults=[Fault(mishap, at_s=9, for_s=1, host=0)],
         uplink=2 * MB,
         looks_s=[30],
@@ -213,43 +218,53 @@ def _text_of_cause(cause: dict[str, Any]) -> str:
     return " ".join([f"{cause['kind']}: {cause['headline']}.", *cause["evidence"], cause["hint"] or ""])
 
 
-_PATIENT = Host(options=NO_DEADLINE)
-_SLOW = replace(_PATIENT, link=2 * MB)
+#: Its slow pulls never leave for the registry.
+_WITHOUT_DEADLINE = Host(options=NO_DEADLINE)
+_SLOW = replace(_WITHOUT_DEADLINE, link=2 * MB)
 #: n0 has the image. Then n1 pulls it.
-_LATER = Scenario(
-    hosts=[_PATIENT] * 2,
+_FROM_A_HOLDER = Scenario(
+    hosts=[_WITHOUT_DEADLINE] * 2,
     images=[Image("app", layers=[20 * MB])],
-    pulls=[Pull(0, "app"), Pull(1, "app", at_s=15)],
+    pulls=[Pull(host=0, image="app"), Pull(host=1, image="app", at_s=15)],
     looks_s=[45],
 )
 #: n0 is the root, and n1 copies from it. The registry needs 10 s.
-_TOGETHER = replace(_LATER, pulls=_rollout_from_host_0(2), uplink=2 * MB)
+_FROM_A_ROOT = replace(_FROM_A_HOLDER, pulls=_rollout_from_host_0(2), uplink=2 * MB)
 #: For each reason why the pull of n1 is slow: a scenario, and a pattern for the text of its cause.
 _CAUSES = {
     "slow registry": (
-        replace(_TOGETHER, pulls=[Pull(1, "app")]),
+        replace(_FROM_A_ROOT, pulls=[Pull(host=1, image="app")]),
         r"^registry: .* sent 20.0 MB at 2.\d MB/s to n1.* no other node",
     ),
     "slow holder": (
-        replace(_LATER, hosts=[_SLOW, _PATIENT]),
+        replace(_FROM_A_HOLDER, hosts=[_SLOW, _WITHOUT_DEADLINE]),
         r"^peers: .* of 10.\ds. n1 received 20.0 MB at 2.\d MB/s from n0. The limit can",
     ),
-    "wait for the root": (_TOGETHER, r"^shared_download: .* from n0. The registry sent 20.0 MB at 2.\d MB/s to n0"),
+    "wait for the root": (_FROM_A_ROOT, r"^shared_download: .* from n0. The registry sent 20.0 MB at 2.\d MB/s to n0"),
     "killed holder": (
         replace(
-            _LATER, hosts=[_SLOW, _PATIENT], faults=[Fault(Mishap.CRASH, at_s=17, for_s=60, host=0)], uplink=2 * MB
+            _FROM_A_HOLDER,
+            hosts=[_SLOW, _WITHOUT_DEADLINE],
+            faults=[Fault(Mishap.CRASH, at_s=17, for_s=60, host=0)],
+            uplink=2 * MB,
         ),
         r"^failover: .* n0 to n1 broke off after [23].\ds. Then the registry sent 1[3-6].\d MB of that layer",
     ),
     "fallback": (
-        replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, at_s=14, for_s=60, host=0)]),
+        replace(
+            _FROM_A_HOLDER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, at_s=14, for_s=60, host=0)]
+        ),
         r"^deadline: .* it had received .* from n0\b.* The registry sent .* to n1",
     ),
     "slower registry": (
         replace(
-            _LATER,
-            images=[Image("old", [20 * MB]), Image("app", [20 * MB])],
-            pulls=[Pull(0, "old"), Pull(0, "app", at_s=15), Pull(1, "app", at_s=15.05)],
+            _FROM_A_HOLDER,
+            images=[Image("old", layers=[20 * MB]), Image("app", layers=[20 * MB])],
+            pulls=[
+                Pull(host=0, image="old"),
+                Pull(host=0, image="app", at_s=15),
+                Pull(host=1, image="app", at_s=15.05),
+            ],
             uplink=10 * MB,
             later_uplink=2 * MB,
             rollout_at_s=10,
@@ -257,7 +272,7 @@ _CAUSES = {
         r"^slow_registry: .* 20.0 MB at 2.\d MB/s to n0. In earlier pulls, the registry sent (9|10).\d MB/s",
     ),
     "slow unpacking": (
-        replace(_LATER, hosts=[_PATIENT, replace(_PATIENT, unpacks_s=13)]),
+        replace(_FROM_A_HOLDER, hosts=[_WITHOUT_DEADLINE, replace(_WITHOUT_DEADLINE, unpacks_s=13)]),
         r"^unpacking: .* took 1[23].\ds of 13.\ds",
     ),
 }
@@ -273,14 +288,13 @@ def test_the_true_cause_is_named(run_allowing_failures: Run, scenario: Scenario,
 
 
 @pytest.mark.parametrize("layout", list(Layout))
-def test_the_cause_in_an_outage_names_the_cluster_and_the_age_of_the_digest(
-    run_allowing_failures: Run, layout: Layout
-) -> None:
+def test_the_cause_says_that_the_cluster_resolved_the_tag(run_allowing_failures: Run, layout: Layout) -> None:
+    """The registry is down, so n1 gets the digest that n0 has. The cause also says how old that digest is."""
     scenario = Scenario(
         hosts=[Host(layout=layout)] * 2,
         images=[Image("app", layers=[MB])],
-        pulls=[Pull(0, "app", by_tag=True), Pull(1, "app", at_s=15, by_tag=True)],
-        registry_faults=[RegistryFault(503, at_s=10, for_s=100)],
+        pulls=[Pull(host=0, image="app", by_tag=True), Pull(host=1, image="app", at_s=15, by_tag=True)],
+        registry_faults=[RegistryFault(status=503, at_s=10, for_s=100)],
         looks_s=[45],
     )
 
@@ -295,11 +309,11 @@ def test_the_cause_in_an_outage_names_the_cluster_and_the_age_of_the_digest(
 
 
 @pytest.mark.parametrize("for_s", [1, 15, 100], ids=["back at once", "back later", "gone"])
-def test_a_rollout_names_its_killed_root_and_the_gap_in_its_figures(run_allowing_failures: Run, for_s: float) -> None:
+def test_a_rollout_names_its_killed_root(run_allowing_failures: Run, for_s: float) -> None:
     scenario = Scenario(
         hosts=[Host()] * 3,
         images=[Image("app", layers=[8 * MB])],
-        pulls=[Pull(host, "app", at_s=0.05 * host, by_tag=True) for host in range(3)],
+        pulls=[Pull(host=host, image="app", at_s=0.05 * host, by_tag=True) for host in range(3)],
         faults=[Fault(Mishap.CRASH, at_s=3, for_s=for_s, host=0)],
         uplink=1 * MB,
         looks_s=[35],
@@ -311,8 +325,18 @@ def test_a_rollout_names_its_killed_root_and_the_gap_in_its_figures(run_allowing
     assert re.search(r"from n0 to n\d broke off", _text_of_cause(rollout["cause"])), rollout["cause"]
 
 
-#: None stands for a registry that gets ten times slower.
-_PLANTED = None, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.BLOCK, Mishap.SLOW, Mishap.REBOOT, Mishap.RESTART
+#: In place of a host's mishap: the registry gets ten times slower.
+_SLOWER_REGISTRY = None
+_PLANTED_MISHAPS = (
+    _SLOWER_REGISTRY,
+    Mishap.CRASH,
+    Mishap.FREEZE,
+    Mishap.CUT,
+    Mishap.BLOCK,
+    Mishap.SLOW,
+    Mishap.REBOOT,
+    Mishap.RESTART,
+)
 #: The words that blame a node, or the way between two nodes.
 _BLAME = re.compile(
     r"(?:fail over from|wrong bytes from|slowest sender was|slow for|containerd on|mirror on) n\d"
@@ -325,30 +349,32 @@ def _rollout_with_random_fault(rng: Random, mishap: Mishap | None) -> tuple[Scen
 
     Without the fault, each pull takes about 3 s. n0 is the root, or has the image already.
     """
-    host = Host(rng.choice([OLD, NEW]), link=8 * MB, options=rng.choice([{}, NO_DEADLINE]))
+    host = Host(containerd=rng.choice([OLD, NEW]), link=8 * MB, options=rng.choice([{}, NO_DEADLINE]))
     hosts = [host] * rng.randint(3, 4)
     images = [Image("old", layers=[5 * MB]), Image("app", layers=rng.choice([[12 * MB], [6 * MB, 5 * MB, MB]]))]
 
-    shows_registry_speed = Pull(0, "old")
-    first_pull = Pull(0, "app", at_s=rng.choice([3, 10, 10]) if mishap else 10)
-    other_pulls = [Pull(number, "app", at_s=rng.uniform(10.05, 10.3)) for number in range(1, len(hosts))]
-    scenario = Scenario(hosts, images, [shows_registry_speed, first_pull, *other_pulls], uplink=5 * MB, looks_s=[70])
+    shows_registry_speed = Pull(host=0, image="old")
+    first_pull = Pull(host=0, image="app", at_s=rng.choice([3, 10, 10]) if mishap else 10)
+    other_pulls = [Pull(host=number, image="app", at_s=rng.uniform(10.05, 10.3)) for number in range(1, len(hosts))]
+    scenario = Scenario(
+        hosts=hosts, images=images, pulls=[shows_registry_speed, first_pull, *other_pulls], uplink=5 * MB, looks_s=[70]
+    )
 
     broken_host = rng.choice([0, 0, 1])
     at_s = rng.uniform(10.1, 11.5)
-    if mishap is None:
+    if mishap is _SLOWER_REGISTRY:
         return replace(scenario, later_uplink=MB / 2, rollout_at_s=at_s), "registry"
-    return replace(scenario, faults=[Fault(mishap, at_s, for_s=20, host=broken_host)]), f"n{broken_host}"
+    return replace(scenario, faults=[Fault(mishap, at_s=at_s, for_s=20, host=broken_host)]), f"n{broken_host}"
 
 
 # `case` chooses the cluster and the fault, and `seed` the mirrors' own draws. In case 20, the root loses the registry,
 # and the seed decides whether one node takes over all its layers.
 @pytest.mark.parametrize(
-    ("case", "seed"), [*((case, case) for case in range(len(_PLANTED))), (20, 20), (40, 40), (20, 0), (20, 3)]
+    ("case", "seed"), [*((case, case) for case in range(len(_PLANTED_MISHAPS))), (20, 20), (40, 40), (20, 0), (20, 3)]
 )
 def test_a_random_fault_is_named(run_allowing_failures: Run, case: int, seed: int) -> None:
     """If one fault costs a pull of another node much time, its cause names that fault. None blames a healthy node."""
-    mishap = _PLANTED[case % len(_PLANTED)]
+    mishap = _PLANTED_MISHAPS[case % len(_PLANTED_MISHAPS)]
     scenario, culprit = _rollout_with_random_fault(Random(case), mishap)
 
     outcome = run_allowing_failures(replace(scenario, seed=seed))
@@ -388,7 +414,7 @@ def test_a_slower_registry_is_not_blamed_on_a_root(
     """If the registry gets so slow that healthy roots are replaced, each cause names the registry, and no node."""
     look_at_s = 150  # all pulls have finished by then
     shows_registry_speed = Pull(host=0, image="old")
-    rollout = [Pull(host, "app", at_s=10 + 0.05 * host, by_tag=True) for host in range(4)]
+    rollout = [Pull(host=host, image="app", at_s=10 + 0.05 * host, by_tag=True) for host in range(4)]
     scenario = Scenario(
         hosts=[Host(containerd=containerd, link=12 * MB)] * 4,
         images=[Image("old", layers=[20 * MB]), Image("app", layers=layers)],

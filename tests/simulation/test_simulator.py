@@ -40,14 +40,14 @@ def repeatable_figures(seed: int) -> Row:
     return row._replace(cpu_s="", memory_mb="")
 
 
-def test_the_figures_and_the_trace_of_a_run_depend_only_on_its_options() -> None:
+def test_the_same_options_give_the_same_figures() -> None:
     figures = repeatable_figures(seed=3)
 
     assert repeatable_figures(seed=3) == figures
     assert repeatable_figures(seed=4) != figures
 
 
-def test_each_size_gets_a_row_and_without_losses_no_living_member_is_declared_dead(
+def test_each_size_gets_a_row_without_false_deaths(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     main(["--nodes", "4", "8", "--kills", "1"])
@@ -58,8 +58,8 @@ def test_each_size_gets_a_row_and_without_losses_no_living_member_is_declared_de
 
 
 @pytest.mark.parametrize("storm", [False, True])
-def test_all_times_are_measured_even_if_only_some_nodes_have_a_directory(storm: bool) -> None:
-    """Simulations of more than 1,000 nodes need that to save memory."""
+def test_a_run_with_few_directories_measures_all_times(storm: bool) -> None:
+    """To save memory, simulations of over 1,000 nodes let only a few nodes keep a directory of the others' keys."""
     run = Run(size=12, loss=0.0, seed=1, storm=storm, kills=1, directories=4)
 
     row = parse_row(run.measure().format_row())

@@ -1,11 +1,13 @@
-"""Simulated rollouts in which one host receives wrong bytes. That may cost the others one attempt, but not each one.
+"""Simulated rollouts in which one host receives wrong bytes. That may cost the others one attempt, but no more.
 
-The *root* downloads a new image for all hosts, and its *children* copy the layers while these still grow. So they copy
-wrong bytes too, and all pulls fail. The bad host's pull fails a moment before the others, so it also retries first, and
-would be the root again. To prevent that, a mirror whose containerd has rejected a download hands its role over, and
-logs a warning.
+Each host runs a *mirror*, from which its containerd pulls. The *root* downloads a new image for all hosts, and its
+*children* copy the layers while these still grow, each from a *parent* in a chain. containerd verifies a digest only at
+the end, so the children copy wrong bytes too, and all pulls fail. The bad host's pull fails a moment before the others,
+so the kubelet retries it first, and it would be the root again, for ever. To prevent that, a mirror whose containerd
+has rejected a download *hands over*: it stops sharing that image, and logs a warning.
 
-`Mishap.GARBLE` damages only what a host gets from the registry, and `Mishap.DAMAGE` all that it gets.
+`Mishap.GARBLE` damages only what a host gets from the registry, and `Mishap.DAMAGE` all that it gets. The log calls
+host 0 "n0". `OLD` and `NEW` are containerd 1.7 and 2.4.
 """
 
 from collections.abc import Sequence
@@ -31,6 +33,8 @@ from lab.simulation.pulls.scenario import (
 
 #: A host that handles rejected bytes as a real containerd does.
 HOST = Host(writes_wrong_bytes=True, deletes_unused_blobs=True)
+#: Its page cache takes the whole layer at once, but containerd stores it only after 20 s.
+SLOW_TO_FSYNC = replace(HOST, disk=1 * MB, cached=20 * MB, waits_for_fsync=True)
 APP = Image("app", layers=[20 * MB])
 #: Long enough for four attempts.
 BAD_FOR_S = 50
@@ -38,8 +42,8 @@ BAD_FOR_S = 50
 
 def rollout(hosts: Sequence[Host], *faults: Fault, image: Image = APP) -> Scenario:
     """Return a scenario in which the hosts begin in the order of their numbers. So they form a chain below host 0."""
-    pulls = [Pull(number, image.name, at_s=0.2 * number) for number in range(len(hosts))]
-    return Scenario(hosts, [image], pulls, faults, uplink=10 * MB, patience_s=60)
+    pulls = [Pull(host=number, image=image.name, at_s=0.2 * number) for number in range(len(hosts))]
+    return Scenario(hosts=hosts, images=[image], pulls=pulls, faults=faults, uplink=10 * MB, patience_s=60)
 
 
 def garbled_registry(*, host: int) -> Fault:
@@ -74,13 +78,18 @@ def hosts_that_hand_over(outcome: Outcome) -> list[str]:
 @pytest.mark.parametrize("deletes_manifest", [True, False])
 @pytest.mark.parametrize(
     "image",
-    [APP, replace(APP, has_index=True), Image("app", [8 * MB] * 5), Image("app", [20 * MB, 5 * MB, 300_000])],
+    [
+        APP,
+        replace(APP, has_index=True),
+        Image("app", layers=[8 * MB] * 5),
+        Image("app", layers=[20 * MB, 5 * MB, 300_000]),
+    ],
     ids=["one layer", "an index", "many layers", "mixed sizes"],
 )
 def test_a_root_gets_wrong_bytes(
     run_allowing_failures: Run, image: Image, deletes_manifest: bool, containerd: str
 ) -> None:
-    """The root leads no further attempt, and says so in its log."""
+    """A root that has passed on wrong bytes hands over, so that the retries of the others work."""
     host = replace(HOST, containerd=containerd, deletes_unused_blobs=deletes_manifest)
 
     outcome = run_allowing_failures(rollout([host] * 4, garbled_registry(host=0), image=image))
@@ -91,7 +100,8 @@ def test_a_root_gets_wrong_bytes(
     assert set(hosts_that_hand_over(outcome)) == {"n0"}
 
 
-def test_a_bad_host_that_has_replaced_a_lost_root_hands_over_too(run_allowing_failures: Run) -> None:
+def test_a_bad_successor_of_the_root_hands_over_too(run_allowing_failures: Run) -> None:
+    """Host 0 loses its power, so host 1 continues the download, and gets wrong bytes."""
     root_is_lost = Fault(Mishap.REBOOT, at_s=1, for_s=BAD_FOR_S, host=0)
     hosts = [replace(HOST, deletes_unused_blobs=False)] * 4
 
@@ -102,7 +112,7 @@ def test_a_bad_host_that_has_replaced_a_lost_root_hands_over_too(run_allowing_fa
     assert complaints_in_retries(outcome, about_host=1) == []
 
 
-def test_each_of_two_bad_hosts_costs_the_others_one_attempt_at_most(run_allowing_failures: Run) -> None:
+def test_two_bad_hosts_cost_the_others_at_most_two_attempts(run_allowing_failures: Run) -> None:
     outcome = run_allowing_failures(rollout([HOST] * 4, garbled_registry(host=0), garbled_registry(host=1)))
 
     _first_bad, _second_bad, *healthy = failures_by_host(outcome)
@@ -112,7 +122,7 @@ def test_each_of_two_bad_hosts_costs_the_others_one_attempt_at_most(run_allowing
 
 @pytest.mark.parametrize("image", [APP, Image("app", layers=[8 * MB] * 5)], ids=["one layer", "many layers"])
 def test_a_parent_damages_what_it_copies(run_allowing_failures: Run, image: Image) -> None:
-    """The hosts behind it in the chain lose one attempt. Neither they nor the sound root are blamed."""
+    """A host in the middle of the chain has bad memory. Only that host hands over, and those behind it fail once."""
     bad_memory = Fault(Mishap.DAMAGE, at_s=0, for_s=BAD_FOR_S, host=1)
 
     outcome = run_allowing_failures(rollout([HOST] * 4, bad_memory, image=image))
@@ -125,14 +135,15 @@ def test_a_parent_damages_what_it_copies(run_allowing_failures: Run, image: Imag
 
 
 def test_the_healthy_hosts_still_share(run_allowing_failures: Run) -> None:
-    """They have rejected the same bytes as the root, but those came from a peer. So one of them can be the new root."""
+    """The children have rejected the same bytes as the root. But they got them from a parent, and so go on sharing."""
     outcome = run_allowing_failures(rollout([HOST] * 6, garbled_registry(host=0)))
 
     _bad, *healthy = outcome.pulls
     assert sum(result.registry_bytes for result in healthy) == pytest.approx(20 * MB, rel=0.01)  # one copy
 
 
-def test_a_repaired_host_can_be_the_root_of_a_later_rollout(run_allowing_failures: Run) -> None:
+def test_a_repaired_host_can_be_the_root_again(run_allowing_failures: Run) -> None:
+    """Host 0 hands over in the first rollout. All hosts then remove the image, and pull it again at 150 s."""
     garbles_first_attempt = Fault(Mishap.GARBLE, at_s=0, for_s=5, host=0)
     removals = [Fault(Mishap.REMOVE, at_s=40, for_s=1, host=host) for host in range(3)]
     scenario = rollout([HOST] * 3, garbles_first_attempt, *removals)
@@ -146,20 +157,19 @@ def test_a_repaired_host_can_be_the_root_of_a_later_rollout(run_allowing_failure
 
 
 @pytest.mark.parametrize(
-    ("root", "faults", "registry_faults"),
+    "scenario",
     [
-        pytest.param(replace(HOST, disk=1 * MB, cached=20 * MB, waits_for_fsync=True), [], [], id="slow fsync"),
-        pytest.param(HOST, [Fault(Mishap.CANCEL, at_s=1, for_s=1, host=0)], [], id="cancelled"),
-        pytest.param(HOST, [Fault(Mishap.REBOOT, at_s=1, for_s=1, host=0)], [], id="reboot"),
-        pytest.param(HOST, [], [RegistryFault(503, at_s=0, for_s=25, path="blobs")], id="the registry fails"),
+        pytest.param(rollout([SLOW_TO_FSYNC, HOST, HOST]), id="slow fsync"),
+        pytest.param(rollout([HOST] * 3, Fault(Mishap.CANCEL, at_s=1, for_s=1, host=0)), id="cancelled"),
+        pytest.param(rollout([HOST] * 3, Fault(Mishap.REBOOT, at_s=1, for_s=1, host=0)), id="reboot"),
+        pytest.param(
+            replace(rollout([HOST] * 3), registry_faults=[RegistryFault(status=503, at_s=0, for_s=25, path="blobs")]),
+            id="the registry fails",
+        ),
     ],
 )
-def test_a_sound_root_is_not_blamed(
-    run_allowing_failures: Run, root: Host, faults: list[Fault], registry_faults: list[RegistryFault]
-) -> None:
+def test_a_sound_root_is_not_blamed(run_allowing_failures: Run, scenario: Scenario) -> None:
     """A download that is slow to be stored, or ends before its last byte, is no reason to hand over."""
-    scenario = replace(rollout([root, HOST, HOST], *faults), registry_faults=registry_faults)
-
     outcome = run_allowing_failures(scenario)
 
     assert hosts_that_hand_over(outcome) == []
