@@ -1,4 +1,4 @@
-"""Tests for the judge of the simulation's random scenarios, `lab/simulation/pulls/judge.py` and `truth.py`.
+"""Tests for the judge of the simulation's random scenarios, `lab/simulation/pulls/judge.py` and `truth/`.
 
 A *seed* chooses a random cluster with pulls and faults. Nobody writes assertions for it, so the judge compares its
 outcome with the *baseline*: the same scenario without Rykte's mirrors. A *failure*, such as a wrong image, fails the
