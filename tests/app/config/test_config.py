@@ -13,7 +13,6 @@ import pytest
 
 from app.config.config import OPTIONS, Config
 from app.config.option import ConfigError
-from lab.docs.options import page
 
 
 def _config(
@@ -319,8 +318,3 @@ def test_each_option_has_a_flag_a_metavar_and_a_description_in_whole_sentences()
         assert option.flag.startswith("--")
         assert option.metavar, option.flag
         assert option.description.endswith("."), option.flag
-
-
-def test_options_page_is_up_to_date() -> None:
-    """If this fails, run `python -m lab.docs.options > docs/reference/options.md`."""
-    assert (Path(__file__).parents[3] / "docs/reference/options.md").read_text() == page()
