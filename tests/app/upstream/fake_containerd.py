@@ -10,6 +10,7 @@ an error, and the text of that error tells the result. containerd offers two way
 """
 
 import tomllib
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from app.hosts.routes import Routes
 from app.oci.key import Key, parse_image_name
 from app.upstream.check import RegistryChecker
 from app.upstream.error_texts import OWN_TIMEOUT
+from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
 from tests.app.hosts.certs_dir import write_hosts
 
@@ -30,6 +32,11 @@ TAG = parse_image_name("a.test/team/app:v1")
 SECRET = PullSecret("id", "user", "swordfish")
 REGISTRY_API = "https://a.test/v2"
 CACHE_API = "http://cache/v2"
+# Two hosts.toml files for the registry of `TAG`.
+ONLY_REGISTRY = "[host]"
+WITH_CACHE = f'[host."{CACHE_API}"]'
+#: The time limit of a check.
+TIMEOUT_S = 0.02
 _FAILED = "failed to resolve image"
 
 
@@ -62,7 +69,7 @@ class FakeContainerd:
     def __init__(
         self,
         certs_dir: Path,
-        hosts_toml: str = "[host]",
+        hosts_toml: str = ONLY_REGISTRY,
         *,
         major_version: int = 2,
         mirror_address: str = MIRROR_ADDRESS,
@@ -87,6 +94,16 @@ class FakeContainerd:
         self.transfers: list[tuple[str, PullSecret | None]] = []
         #: The random name and the secret of each pull.
         self.pulls: list[tuple[Key, PullSecret | None]] = []
+
+    def check(self, key: Key = TAG, *, secret: PullSecret | None = None) -> CheckResult:
+        """Let the checker make one check through this containerd, and return the result."""
+        return self.checker(key, TIMEOUT_S, secret).result
+
+    def forget_headers_of_config_toml(self) -> None:
+        """Leave the mirror in doubt about the headers that containerd's config.toml adds to each request."""
+        self.routes = replace(self.routes, knows_headers=False)
+
+    # -- the calls that the checker makes --
 
     def try_resolve(self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
         """Make a transfer, and return its error."""

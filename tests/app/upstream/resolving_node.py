@@ -124,7 +124,7 @@ class ResolvingNode:
         self.create_lease(is_lasting=is_lasting)
         return self.request_tag(tag, Entry.PLAIN)
 
-    def failing_attempt(self, tag: Key = TAG, *, is_lasting: bool = False, pod: Pod | None = None) -> str:
+    def attempt_pull(self, tag: Key = TAG, *, is_lasting: bool = False, pod: Pod | None = None) -> str:
         """Make an attempt that gets no digest from the registry, if it goes there. Return the resolver."""
         resolver = self.begin_attempt(tag, is_lasting=is_lasting)
         if resolver != "registry":
@@ -151,19 +151,32 @@ class ResolvingNode:
         self.pulls.poll_leases()
         return query
 
-    def store_tag(self, image: TestImage, *, is_imported: bool = False) -> None:
-        """Let containerd store the image under `TAG`, as it does at the end of a pull or of an import."""
+    def miss_manifest(self, image: TestImage) -> None:
+        """Request the manifest by its digest, and let no node deliver it."""
+        self.rule.record_decline(self.request_manifest(image))
+
+    def finish_pull(self, image: TestImage) -> None:
+        self._store_tag(image, is_imported=False)
+
+    def import_image(self, image: TestImage, *, is_marked: bool = False) -> None:
+        """Import the image under `TAG`. Without containerd's mark, that looks just like the end of a pull."""
+        self._store_tag(image, is_imported=is_marked)
+
+    def _store_tag(self, image: TestImage, *, is_imported: bool) -> None:
         record = Image(NAME, image.target, self.clock.now, is_imported=is_imported)
         self.pulls.record_image(TAG, record)
         self.rule.record_image(TAG, record)
         self._stored_record = record
 
     def confirmation_age_s(self) -> float | None:
-        """Return how long ago, as the mirror thinks, the registry resolved `TAG` to the image of `store_tag`."""
-        assert self._stored_record is not None, "call `store_tag` first"
+        """Return how long ago, as the mirror thinks, the registry resolved `TAG` to the image stored last."""
+        assert self._stored_record is not None, "call `finish_pull` or `import_image` first"
         return self.rule.confirmations.age_s(TAG, self._stored_record)
 
-    def pass_time(self, seconds: float = RETRY_PAUSE_S) -> None:
+    def wait_until_kubelet_retries(self) -> None:
+        self.pass_time(RETRY_PAUSE_S)
+
+    def pass_time(self, seconds: float) -> None:
         """End the attempts that are not lasting, advance the clock, and let the watcher make its checks."""
         while self._brief_leases:
             self.store.pulls.pop(self._brief_leases.pop(), None)

@@ -5,15 +5,12 @@ the registry has named most recently. So each node's mirror (Rykte) notes when t
 image: the tag's *confirmation*. If a pull begins at 12:00 and ends at 12:05, the confirmation is 12:00, because the tag
 may have moved during the download.
 
-The mirror never sees the registry's response. It sees only that containerd stores the tag, which an import does
-too, and not always with a mark. So the mirror must find the pull, if any, that has led to the stored image.
+The mirror never sees the registry's response. It sees a pull begin, sees its request for the manifest unless the node
+has the image already, and sees containerd store the tag. But an import stores a tag too, and not always with a mark. So
+the mirror must find the pull, if any, that has led to the stored image.
 
-The node starts with `OLD_IMAGE` under `TAG`, never confirmed. The tests play containerd with these steps:
-
-- `begin_attempt`: a pull asks the mirror for the tag, and is sent on to the registry.
-- `request_manifest`: the pull has got a digest and asks for the manifest. A pull of a present image skips this step.
-- `store_tag`: a pull or an import ends. `confirmation_age_s` then gives seconds, or None for "never confirmed".
-- `pass_time`: time passes, and all pulls end unless they are slow or `is_lasting`. `clock.now += 1` ends no pull.
+The node starts with `OLD_IMAGE` under `TAG`, never confirmed. An attempt to pull ends at the next `pass_time`, unless
+it is slow or `is_lasting`.
 """
 
 from dataclasses import replace
@@ -25,6 +22,11 @@ from app.oci.key import Key, parse_image_name
 from app.source import Kind, Query
 from app.upstream.result import CheckResult
 from lab.images import TestImage
+from tests.app.upstream.check_results import (
+    GOT_401,
+    GOT_404,
+    GOT_DIGEST,
+)
 from tests.app.upstream.resolving_node import (
     HOLDER_AGE_S,
     NAME,
@@ -35,6 +37,8 @@ from tests.app.upstream.resolving_node import (
     MakeNode,
     ResolvingNode,
 )
+
+NEVER_CONFIRMED = None
 
 
 @pytest.fixture
@@ -53,43 +57,43 @@ def test_a_running_pull_confirms_only_its_own_image_and_from_its_beginning(
 
     node.pass_time(100)
 
-    node.store_tag(OLD_IMAGE)  # an import, while the pull still runs
-    assert node.confirmation_age_s() is None
+    node.import_image(OLD_IMAGE)
+    assert node.confirmation_age_s() is NEVER_CONFIRMED
 
-    node.store_tag(NEW_IMAGE)  # the end of the pull
+    node.finish_pull(NEW_IMAGE)
     assert node.confirmation_age_s() == 100
 
 
 def test_a_later_import_does_not_renew_the_confirmation_by_a_pull(node: ResolvingNode) -> None:
     node.begin_attempt()  # needs no download, since the node has the image
     node.clock.now += 1
-    node.store_tag(OLD_IMAGE)
+    node.finish_pull(OLD_IMAGE)
     assert node.confirmation_age_s() == 1
 
     node.pass_time(100)
-    node.store_tag(OLD_IMAGE)  # the import
+    node.import_image(OLD_IMAGE)
     assert node.confirmation_age_s() == 1 + 100
 
 
 @pytest.mark.parametrize(
     ("result", "image"),
     [
-        pytest.param(CheckResult.LACKS, OLD_IMAGE, id="404, the same image"),
-        pytest.param(CheckResult.LACKS, NEW_IMAGE, id="404, a new image"),
-        pytest.param(CheckResult.DENIES, OLD_IMAGE, id="a wrong password"),
-        pytest.param(CheckResult.WORKS, OLD_IMAGE, id="only the pull gets an error, and the registry works again"),
+        pytest.param(GOT_404, OLD_IMAGE, id="404, the same image"),
+        pytest.param(GOT_404, NEW_IMAGE, id="404, a new image"),
+        pytest.param(GOT_401, OLD_IMAGE, id="a wrong password"),
+        pytest.param(GOT_DIGEST, OLD_IMAGE, id="only the pull gets an error, and the registry works again"),
     ],
 )
 def test_an_import_after_a_failed_pull_confirms_nothing(
     node: ResolvingNode, result: CheckResult, image: TestImage
 ) -> None:
     node.upstream.result = result  # what the mirror finds when it checks the registry after the failed pull
-    node.failing_attempt()
+    node.attempt_pull()  # gets no digest
 
-    node.pass_time()
+    node.wait_until_kubelet_retries()
 
-    node.store_tag(image)  # the import
-    assert node.confirmation_age_s() is None
+    node.import_image(image)
+    assert node.confirmation_age_s() is NEVER_CONFIRMED
 
 
 def test_a_marked_import_is_not_mistaken_for_the_end_of_a_running_pull(node: ResolvingNode) -> None:
@@ -97,8 +101,8 @@ def test_a_marked_import_is_not_mistaken_for_the_end_of_a_running_pull(node: Res
 
     node.clock.now += 1
 
-    node.store_tag(OLD_IMAGE, is_imported=True)
-    assert node.confirmation_age_s() is None
+    node.import_image(OLD_IMAGE, is_marked=True)
+    assert node.confirmation_age_s() is NEVER_CONFIRMED
 
 
 # -- outages: the cluster takes the digest from a node that has the image (a holder), not from the registry --
@@ -107,11 +111,11 @@ def test_a_marked_import_is_not_mistaken_for_the_end_of_a_running_pull(node: Res
 
 def test_a_pull_in_an_outage_inherits_the_confirmation_of_the_holder(node: ResolvingNode) -> None:
     node.upstream.go_down(TAG)
-    assert node.failing_attempt() == "outage"
+    assert node.attempt_pull() == "outage"
 
     node.pass_time(5)
 
-    node.store_tag(OLD_IMAGE)
+    node.finish_pull(OLD_IMAGE)
     assert node.confirmation_age_s() == HOLDER_AGE_S + 5
 
 
@@ -119,12 +123,12 @@ def test_a_download_in_an_outage_inherits_the_confirmation_of_the_holder(
     node: ResolvingNode,
 ) -> None:
     node.upstream.go_down(TAG)
-    assert node.failing_attempt(is_lasting=True) == "outage"
+    assert node.attempt_pull(is_lasting=True) == "outage"
 
     node.request_manifest(OLD_IMAGE)
     node.pass_time(10)
 
-    node.store_tag(OLD_IMAGE)
+    node.finish_pull(OLD_IMAGE)
     assert node.confirmation_age_s() == HOLDER_AGE_S + 10
 
 
@@ -139,7 +143,7 @@ def test_the_download_of_another_tag_does_not_prevent_the_confirmation(node: Res
 
     node.clock.now += 1
 
-    node.store_tag(OLD_IMAGE)
+    node.finish_pull(OLD_IMAGE)
     assert node.confirmation_age_s() == 1
 
 
@@ -151,7 +155,7 @@ def test_the_second_tag_of_one_image_is_confirmed_by_its_own_pull(
 
     node.pass_time(50)
 
-    node.store_tag(NEW_IMAGE)
+    node.finish_pull(NEW_IMAGE)
     assert node.confirmation_age_s() == 10 + 50
 
 
@@ -163,7 +167,7 @@ def test_a_pull_by_digest_at_the_same_time_does_not_prevent_the_confirmation(nod
 
     node.pass_time(10)
 
-    node.store_tag(NEW_IMAGE)
+    node.finish_pull(NEW_IMAGE)
     assert node.confirmation_age_s() == 10
 
 
@@ -175,7 +179,7 @@ def test_a_pull_that_waits_for_a_locked_manifest_confirms_from_its_own_beginning
     # Another pull finishes the download, so the pull of `TAG` never requests the manifest.
     node.store.put_blob(NEW_IMAGE.manifest.content, [(TAG.registry, TAG.repository)], committed_at=node.clock.now)
 
-    node.store_tag(NEW_IMAGE)
+    node.finish_pull(NEW_IMAGE)
     assert node.confirmation_age_s() == 10 + 90
 
 
@@ -203,14 +207,14 @@ def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
     node.begin_attempt()
     node.request_manifest(OLD_IMAGE)
     node.clock.now += 1
-    node.store_tag(OLD_IMAGE)
+    node.finish_pull(OLD_IMAGE)
     assert node.confirmation_age_s() == 10 + 90 + 1
 
     # When the slow pull is over, the next attempt confirms the tag anew.
     node.end_all_leases()
     node.pass_time(1)
     node.begin_attempt()
-    node.store_tag(OLD_IMAGE)
+    node.finish_pull(OLD_IMAGE)
     assert node.confirmation_age_s() == 0
 
 
@@ -234,5 +238,5 @@ def test_an_earlier_slow_pull_does_not_make_a_new_image_look_old(
     node.store.locked = {NEW_IMAGE.digest}
     node.pass_time(3)
 
-    node.store_tag(NEW_IMAGE)
+    node.finish_pull(NEW_IMAGE)
     assert node.confirmation_age_s() == 3

@@ -9,9 +9,6 @@ the tag from a *holder*, a node that has it. Or it may first *check* the registr
 `decide_after_check` then gives the next action. For example, a request at `LAST` is checked, the checks get 503 for 10
 s, and the cluster resolves the tag because of this *outage*.
 
-A check's result is `WORKS` (a digest), `DENIES` (401), `LACKS` (404), `RESPONDS` (404 for a random name), `LIMITS`
-(429), or a *failure* such as `FAILS` (5xx) or `SILENT` (a timeout). The first check has no pull secret.
-
 Two options need no outage: the cluster resolves an *immutable* tag at once, and a *stale* tag when the kubelet retries.
 By default, a `TagRequest` begins a pull of an ordinary tag that has a holder, and nothing is known against the
 registry.
@@ -36,6 +33,15 @@ from app.upstream.decision import (
 )
 from app.upstream.result import CheckReport, CheckResult
 from app.upstream.rule import RESOLVER_BY_ACTION
+from tests.app.upstream.check_results import (
+    GOT_5XX,
+    GOT_401,
+    GOT_404,
+    GOT_404_FOR_RANDOM_NAME,
+    GOT_429,
+    GOT_DIGEST,
+    TIMED_OUT,
+)
 
 FAILED_PULL = TagRequest(Entry.LAST)
 FAILED_PULL_OF_STALE_TAG = TagRequest(Entry.LAST, TagSetting.STALE)
@@ -56,7 +62,7 @@ def _facts_of_retry(result: CheckResult, secret: SecretState = SecretState.NOT_A
     return _facts(result, secret, earlier_attempt_age_s=RETRY_AGE_S, **fields)
 
 
-# -- an example of each rule --
+# -- on arrival --
 
 
 @pytest.mark.parametrize(
@@ -96,33 +102,38 @@ def test_a_request_is_checked_only_after_a_sign_of_trouble(tag_request: TagReque
     assert decide_on_arrival(tag_request) is action
 
 
+# -- after a check. The first check has no pull secret, and the mirror may then ask for the pod's --
+
+
 @pytest.mark.parametrize(
     ("tag_request", "facts", "action"),
     [
-        pytest.param(FAILED_PULL, _facts(CheckResult.RESPONDS), TagAction.ASK_FOR_SECRET, id="404 for a random name"),
-        pytest.param(FAILED_PULL, _facts(CheckResult.DENIES), TagAction.ASK_FOR_SECRET, id="401"),
-        pytest.param(FAILED_PULL, _facts(CheckResult.LACKS), TagAction.ASK_FOR_SECRET, id="404"),
+        pytest.param(
+            FAILED_PULL, _facts(GOT_404_FOR_RANDOM_NAME), TagAction.ASK_FOR_SECRET, id="404 for a random name"
+        ),
+        pytest.param(FAILED_PULL, _facts(GOT_401), TagAction.ASK_FOR_SECRET, id="401"),
+        pytest.param(FAILED_PULL, _facts(GOT_404), TagAction.ASK_FOR_SECRET, id="404"),
         pytest.param(
             FAILED_PULL,
-            _facts_of_retry(CheckResult.LIMITS, SecretState.PRESENT),
+            _facts_of_retry(GOT_429, SecretState.PRESENT),
             TagAction.DECLINE,
             id="429 with the secret",
         ),
         pytest.param(
             FAILED_PULL,
-            _facts(CheckResult.FAILS, SecretState.PRESENT, has_outage=True),
+            _facts(GOT_5XX, SecretState.PRESENT, has_outage=True),
             TagAction.RESOLVE_OUTAGE,
             id="outage",
         ),
         pytest.param(
             TagRequest(Entry.PLAIN),
-            _facts(CheckResult.SILENT, has_outage=True),
+            _facts(TIMED_OUT, has_outage=True),
             TagAction.RESOLVE_OUTAGE,
             id="outage, before the registry",
         ),
         pytest.param(
             replace(BEFORE_HANGING_REGISTRY, setting=TagSetting.STALE),
-            _facts_of_retry(CheckResult.DENIES),
+            _facts_of_retry(GOT_401),
             TagAction.DECLINE,
             id="a stale tag that has not been at the registry",
         ),
@@ -138,29 +149,23 @@ def test_a_check_leads_to_the_cluster_only_in_an_outage(
 @pytest.mark.parametrize(
     ("facts", "action"),
     [
+        pytest.param(_facts_of_retry(GOT_DIGEST, has_outage=True), TagAction.DECLINE, id="a digest in an outage"),
+        pytest.param(_facts_of_retry(GOT_5XX), TagAction.REPEAT_CHECK, id="a failure, but no outage yet"),
+        pytest.param(_facts_of_retry(GOT_429), TagAction.ASK_FOR_SECRET, id="429 without the secret"),
+        pytest.param(_facts_of_retry(GOT_429, SecretState.PRESENT), TagAction.RESOLVE_STALE, id="429 with the secret"),
         pytest.param(
-            _facts_of_retry(CheckResult.WORKS, has_outage=True), TagAction.DECLINE, id="a digest in an outage"
-        ),
-        pytest.param(_facts_of_retry(CheckResult.FAILS), TagAction.REPEAT_CHECK, id="a failure, but no outage yet"),
-        pytest.param(_facts_of_retry(CheckResult.LIMITS), TagAction.ASK_FOR_SECRET, id="429 without the secret"),
-        pytest.param(
-            _facts_of_retry(CheckResult.LIMITS, SecretState.PRESENT), TagAction.RESOLVE_STALE, id="429 with the secret"
-        ),
-        pytest.param(
-            _facts(CheckResult.LIMITS, SecretState.PRESENT, earlier_attempt_age_s=RETRY_AGE_S - 0.1),
+            _facts(GOT_429, SecretState.PRESENT, earlier_attempt_age_s=RETRY_AGE_S - 0.1),
             TagAction.DECLINE_UNTIL_RETRY,
             id="429, but too early for a retry",
         ),
+        pytest.param(_facts_of_retry(GOT_401, SecretState.PRESENT), TagAction.DECLINE, id="the secret is refused"),
         pytest.param(
-            _facts_of_retry(CheckResult.DENIES, SecretState.PRESENT), TagAction.DECLINE, id="the secret is refused"
-        ),
-        pytest.param(
-            _facts_of_retry(CheckResult.DENIES, SecretState.PRESENT, has_failing_host=True),
+            _facts_of_retry(GOT_401, SecretState.PRESENT, has_failing_host=True),
             TagAction.RESOLVE_STALE,
             id="the secret is refused, and another host is down",
         ),
         pytest.param(
-            _facts_of_retry(CheckResult.DENIES, SecretState.ABSENT),
+            _facts_of_retry(GOT_401, SecretState.ABSENT),
             TagAction.RESOLVE_STALE,
             id="401 for a pod without a secret",
         ),
@@ -212,8 +217,8 @@ def _inputs_that_lead_to(*actions: TagAction) -> list[tuple[TagRequest, CheckFac
 
 def test_the_cluster_never_overrules_a_digest_or_the_refusal_of_a_secret() -> None:
     for _, facts in _inputs_that_lead_to(TagAction.RESOLVE_OUTAGE, TagAction.RESOLVE_STALE):
-        assert facts.report.result is not CheckResult.WORKS
-        if facts.report.result is CheckResult.DENIES and not facts.report.has_failing_host:
+        assert facts.report.result is not GOT_DIGEST
+        if facts.report.result is GOT_401 and not facts.report.has_failing_host:
             # The 401 was not for the pod's secret: the pod has none, or the mirror may not ask for it.
             assert facts.secret_state in (SecretState.ABSENT, SecretState.OFF_LIMITS)
 
@@ -238,7 +243,7 @@ def test_a_secret_is_requested_only_when_the_check_of_a_failed_pull_needs_one() 
         assert request.begins_pull
         assert request.has_holder
         assert facts.secret_state is SecretState.NOT_ASKED  # so the mirror never asks twice
-        assert facts.report.result in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.RESPONDS, CheckResult.LIMITS)
+        assert facts.report.result in (GOT_401, GOT_404, GOT_404_FOR_RANDOM_NAME, GOT_429)
 
 
 def test_a_mutable_tag_skips_the_registry_only_in_two_kinds_of_outage() -> None:

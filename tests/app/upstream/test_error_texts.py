@@ -5,43 +5,27 @@ that comes back is a text, which names the steps and then the *cause*:
 
     failed to resolve image: failed to do request: dial tcp 10.0.0.1:443: connect: connection refused
 
-`read_result` turns such a text into a result, and `make_report` adds the words that a pod's events may show. Four
-results are *failures*, which count towards an outage:
-
-- `FAILS` is a 5xx, and `EXPIRED` an expired certificate.
-- `UNREACHABLE` is no connection or a broken one, and `SILENT` no response in time.
-
-In an outage, pods get possibly old images from other nodes. So a text must never be a failure unless we are sure:
-
-- `WORKS` is a digest, `DENIES` a 401 or 403, `LACKS` a 404, `LIMITS` a 429, and `UNTRUSTED` a bad certificate.
-- `ERRS` is a cause that we don't understand. `UNKNOWN` is a text that does not even show a request to the registry.
+`read_result` turns such a text into a result, which reads as "the registry …": `FAILS` with a 5xx, is `UNREACHABLE`,
+and so on. Some results are *failures*, and count towards an outage. In an outage, pods get possibly old images from
+other nodes, so a text must never be a failure unless we are sure.
 
 `tests/integration/test_check.py` has the errors that the lab can cause in a real containerd.
 """
 
 import pytest
 
-from app.content.values import PullSecret
-from app.upstream.error_texts import OWN_TIMEOUT, make_report, may_deny_secret, read_result
-from app.upstream.result import CheckReport, CheckResult
+from app.upstream.error_texts import make_report, may_deny_secret, read_result
+from app.upstream.result import CheckResult
+from tests.app.upstream.containerd_errors import (
+    DNS_LOOKUP,
+    INVALID_DATES,
+    PREFIXES,
+    UNEXPECTED_STATUS,
+    failed_request,
+    request_error,
+)
 
-# Pieces of containerd's errors.
-# `_request_error` puts the tag in place of the `{}`. Where the tag does not matter, the braces may stay.
-FAILED_REQUEST = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
-DNS_LOOKUP = "dial tcp: lookup a.test on [::1]:53"
-UNEXPECTED_STATUS = "unexpected status from HEAD request to https://a.test/v2/app/manifests/v1"
-ACCESS_DENIED = "pull access denied, repository does not exist or may require authorization"
-INVALID_DATES = "x509: certificate has expired or is not yet valid: current time 2026-06-01T00:00:00Z"
-#: The first steps in the text depend on the API that makes the check: containerd's transfer service, or a pull by CRI.
-PREFIXES = ["failed to resolve image", 'failed to pull and unpack image "x": failed to resolve reference "x"']
-
-
-def _request_error(cause: str, tag: str = "v1") -> str:
-    """Return containerd's whole text for a request that has failed with this cause."""
-    return f"{FAILED_REQUEST.format(tag)}: {cause}"
-
-
-# -- the result of each known cause --
+# -- the result of each known cause. The failures are `UNREACHABLE`, `SILENT`, `FAILS` and `EXPIRED` --
 
 
 @pytest.mark.parametrize(
@@ -65,7 +49,7 @@ def _request_error(cause: str, tag: str = "v1") -> str:
     ],
 )
 def test_a_missing_or_broken_connection_means_unreachable(cause: str) -> None:
-    assert read_result(_request_error(cause)) is CheckResult.UNREACHABLE
+    assert read_result(request_error(cause)) is CheckResult.UNREACHABLE
 
 
 @pytest.mark.parametrize(
@@ -80,7 +64,7 @@ def test_a_missing_or_broken_connection_means_unreachable(cause: str) -> None:
     ],
 )
 def test_a_timeout_in_dns_connecting_or_responding_means_silent(cause: str) -> None:
-    assert read_result(_request_error(cause)) is CheckResult.SILENT
+    assert read_result(request_error(cause)) is CheckResult.SILENT
 
 
 @pytest.mark.parametrize(
@@ -91,7 +75,7 @@ def test_a_timeout_in_dns_connecting_or_responding_means_silent(cause: str) -> N
     ],
 )
 def test_the_status_of_the_response_decides_and_not_its_message(cause: str, result: CheckResult) -> None:
-    assert read_result(_request_error(cause)) is result
+    assert read_result(request_error(cause)) is result
 
 
 @pytest.mark.parametrize(
@@ -105,7 +89,7 @@ def test_the_status_of_the_response_decides_and_not_its_message(cause: str, resu
 )
 def test_a_bad_certificate_is_a_failure_only_if_it_has_expired(cause: str, result: CheckResult) -> None:
     """A certificate that is not valid yet points to a wrong clock, and an unknown authority to a wrong setting."""
-    assert read_result(_request_error(cause)) is result
+    assert read_result(request_error(cause)) is result
 
 
 @pytest.mark.parametrize(
@@ -117,7 +101,7 @@ def test_a_bad_certificate_is_a_failure_only_if_it_has_expired(cause: str, resul
     ],
 )
 def test_a_wrong_tls_setting_or_an_unknown_cause_is_no_failure(cause: str) -> None:
-    assert read_result(_request_error(cause)) is CheckResult.ERRS
+    assert read_result(request_error(cause)) is CheckResult.ERRS
 
 
 @pytest.mark.parametrize("prefix", PREFIXES)
@@ -146,6 +130,7 @@ def test_a_response_means_the_same_through_both_apis_of_containerd(
 
 
 # -- texts that only look like a failure --
+# `ERRS` is for a cause that we don't understand, and `UNKNOWN` for a text that shows no request to the registry.
 
 
 @pytest.mark.parametrize(
@@ -165,13 +150,13 @@ def test_a_response_means_the_same_through_both_apis_of_containerd(
     ],
 )
 @pytest.mark.parametrize("step", ["dial tcp 10.0.0.1:443", "proxyconnect tcp: dial tcp 10.0.0.1:3128"])
-def test_these_errnos_are_a_failure_from_connect_but_not_from_socket(step: str, words: str) -> None:
+def test_a_network_errno_is_a_failure_from_connect_but_not_from_socket(step: str, words: str) -> None:
     """From `connect`, each means that something blocks the way to the host. `socket` involves only the node."""
-    text = _request_error(f"{step}: connect: {words}")
+    text = request_error(f"{step}: connect: {words}")
 
     assert read_result(text) is CheckResult.UNREACHABLE
     assert make_report(CheckResult.UNREACHABLE, text, secret=None).error.endswith(words)
-    assert read_result(_request_error(f"{step}: socket: {words}")) is CheckResult.ERRS
+    assert read_result(request_error(f"{step}: socket: {words}")) is CheckResult.ERRS
 
 
 @pytest.mark.parametrize(
@@ -189,16 +174,16 @@ def test_these_errnos_are_a_failure_from_connect_but_not_from_socket(step: str, 
 )
 def test_a_shortage_on_the_node_or_an_odd_proxy_error_is_no_failure(error: str) -> None:
     """Any pod can use up the node's ports or files, and so could fake an outage while the registry works."""
-    assert read_result(_request_error(error)) is CheckResult.ERRS
+    assert read_result(request_error(error)) is CheckResult.ERRS
 
 
 @pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])
 def test_a_pod_cannot_choose_the_result_by_the_name_of_its_image(tag: str) -> None:
     """The text quotes the image's name, whose port and tag here look like a status or an error."""
-    assert read_result(_request_error(f"a.test:{tag}/app:{tag}", tag)) is CheckResult.ERRS
+    assert read_result(request_error(f"a.test:{tag}/app:{tag}", tag)) is CheckResult.ERRS
 
 
-@pytest.mark.parametrize("prefix", [*PREFIXES, FAILED_REQUEST, f"{PREFIXES[0]}: failed to do request"])
+@pytest.mark.parametrize("prefix", [*PREFIXES, failed_request(), f"{PREFIXES[0]}: failed to do request"])
 @pytest.mark.parametrize(
     "error",
     [
@@ -255,82 +240,3 @@ def test_only_an_error_in_the_step_of_resolving_is_blamed_on_the_registry(error:
 def test_a_broken_connection_may_only_be_a_way_to_deny_a_secret(error: str) -> None:
     """A proxy may hang up on a pod's invented password, which must not count as an outage."""
     assert may_deny_secret(f'failed to resolve reference "x": Head "https://a.test/v2/app/manifests/v1": {error}')
-
-
-# -- the report, whose words a pod's events may show --
-
-
-@pytest.mark.parametrize(
-    ("error", "reported"),
-    [
-        ("unexpected status: 502 Visit evil.test", "502 Bad Gateway"),
-        ("unexpected status: 522 ", "522"),
-        ("unexpected status: 403 Forbidden - Server message: upstream: 502 Bad Gateway", "403 Forbidden"),
-        ("Proxy Authentication Required", "Proxy Authentication Required"),
-        ("unexpected status: 304 Visit evil", "304 Not Modified"),
-        ("failed to authorize: failed to fetch anonymous token: unexpected status: 404 Not Found", "status 404"),
-        ("a.test/app:v1: not found", ""),  # the image is really missing, so there is nothing to explain
-        (f"{ACCESS_DENIED}: server message: insufficient_scope: authorization failed", "pull access denied"),
-        (f"{ACCESS_DENIED}: authorization failed: no basic auth credentials", "no basic auth credentials"),
-        ("EOF", "EOF"),
-        ("net/http: TLS handshake timeout", "net/http: TLS handshake timeout"),
-        ("dial tcp 10.0.0.1:443: connect: connection refused", "dial tcp ... connect: connection refused"),
-        ("words of a later release", "words of a later release"),
-        ("a limit of a later release: 100 redirects", "a limit of a later release: 100 redirects"),
-    ],
-)
-def test_a_report_names_the_cause_in_standard_or_plain_words(error: str, reported: str) -> None:
-    """A registry chooses the words behind its status, so the report uses the standard ones.
-
-    It never says "not found", because programs such as Airflow then give up, although the image may exist.
-    """
-    text = _request_error(error)
-
-    assert make_report(read_result(text), text, secret=None).error == reported
-
-
-def test_the_time_limit_of_a_check_is_reported_as_a_timeout() -> None:
-    report = make_report(read_result(OWN_TIMEOUT), OWN_TIMEOUT, secret=None)
-
-    assert report == CheckReport(CheckResult.SILENT, "timeout")
-
-
-@pytest.mark.parametrize(
-    ("error", "flags"),
-    [
-        pytest.param(
-            "dial tcp 192.0.2.1:443: i/o timeout",
-            {"accepts_no_connection": True, "is_host_usable": True},
-            id="timeout in connecting",
-        ),
-        pytest.param(
-            f"{DNS_LOOKUP}: read udp [::1]:4->[::1]:53: i/o timeout",
-            {"accepts_no_connection": True, "is_host_usable": True},
-            id="timeout in DNS",
-        ),
-        pytest.param(
-            "read tcp 10.0.0.2:1->10.0.0.1:443: i/o timeout",
-            {"accepts_no_connection": False, "is_host_usable": True},
-            id="timeout in reading",
-        ),
-        pytest.param(
-            "http: server gave HTTP response to HTTPS client",
-            {"accepts_no_connection": False, "is_host_usable": False},
-            id="no TLS",
-        ),
-        pytest.param(
-            "unexpected status: 502 upstream: server gave HTTP response to HTTPS client",
-            {"accepts_no_connection": False, "is_host_usable": True},
-            id="no TLS behind a gateway",
-        ),
-    ],
-)
-def test_the_flags_of_a_report_do_not_depend_on_its_visible_words(error: str, flags: dict[str, bool]) -> None:
-    """A report hides all words of the check's password, so a pod could otherwise change the flags by its password."""
-    text = _request_error(error)
-    secret_that_hides_the_cause = PullSecret("id", "user", password=error)
-
-    report = make_report(read_result(text), text, secret_that_hides_the_cause)
-
-    assert report.accepts_no_connection is flags["accepts_no_connection"]
-    assert report.is_host_usable is flags["is_host_usable"]

@@ -4,12 +4,8 @@ In an outage, pods get their tags from other nodes, and so perhaps an old image.
 after a pull has failed, the mirror (Rykte on this node) *checks* the registry every 2 s, and only 10 s of failures in a
 row are an *outage*. If checks fail at 5, 7, 9, 11, 13 and 15 s, the outage begins at 15 s.
 
-The failures are `FAILS` (5xx), `SILENT` (a timeout) and the like. Any response, even `DENIES` (401), ends a row of
-failures, and `UNKNOWN` (no result) is ignored. A failure counts for the checked name and for the whole registry, but
-only for the pull secret that the check has used.
-
-Two further questions decide whether a pull skips the registry. A name is *suspect* if checks are failing and the latest
-real pull has failed too. An outage is *slow* if its checks hang.
+A 5xx or a timeout is a failure, and any other response, even a 401, ends the row. A failure counts for the checked name
+and for the whole registry, but only for the pull secret that the check has used.
 
 All times are seconds after a failed pull. By default, a check is for `TAG`, has no secret (`ANONYMOUS`), and takes no
 time.
@@ -24,6 +20,12 @@ from hypothesis import strategies as st
 from app.oci.key import Digest, Key, parse_image_name
 from app.upstream.health import ANONYMOUS, ATTEMPT_TTL_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, RegistryHealth
 from app.upstream.result import CheckReport, CheckResult
+from tests.app.upstream.check_results import (
+    GOT_5XX,
+    GOT_401,
+    NO_RESULT,
+    TIMED_OUT,
+)
 
 TAG = parse_image_name("a.test/app:v1")
 OTHER_TAG = parse_image_name("a.test/other:v1")
@@ -52,7 +54,7 @@ def _after_failed_pull(
     health = RegistryHealth()
     health.unresolved_at = 0.0  # the pull began at 0 s, and got no digest
     for at in failed_checks_at:
-        _record_check(health, CheckResult.FAILS, at=at, name=name, secret_id=secret_id)
+        _record_check(health, GOT_5XX, at=at, name=name, secret_id=secret_id)
     return health
 
 
@@ -95,17 +97,29 @@ def test_a_tag_has_no_outage_within_ten_seconds_of_its_last_response(
     now = 0.0
     responded_at = 0.0
     for pause_s, name, result in checks:
-        lasting_s = CHECK_TIMEOUT_S if result is CheckResult.SILENT else 0.0
+        lasting_s = CHECK_TIMEOUT_S if result is TIMED_OUT else 0.0
         _record_check(health, result, at=now + pause_s, lasting_s=lasting_s, name=name)
         now = now + pause_s + lasting_s
-        if name == TAG and not result.is_failure and result is not CheckResult.UNKNOWN:
+        if name == TAG and not result.is_failure and result is not NO_RESULT:
             responded_at = now
 
         if health.has_outage(TAG, ANONYMOUS, now):
             assert now - responded_at >= MIN_OUTAGE_S - 1e-6  # allows for rounding
 
 
-@pytest.mark.parametrize(("result", "is_outage"), [(CheckResult.FAILS, False), (CheckResult.SILENT, True)])
+def test_checks_without_a_result_prove_no_outage() -> None:
+    health = _after_failed_pull(failed_checks_at=[5])
+
+    for at in range(6, 30):
+        _record_check(health, NO_RESULT, at=at)
+
+    assert not health.has_outage(TAG, ANONYMOUS, now=30)
+
+
+# -- an outage is *slow* if its checks hang. Pulls may then skip the registry, where they would hang too --
+
+
+@pytest.mark.parametrize(("result", "is_outage"), [(GOT_5XX, False), (TIMED_OUT, True)])
 def test_one_long_check_is_an_outage_only_after_a_timeout(result: CheckResult, is_outage: bool) -> None:
     """A timeout shows that the registry has failed all that time, while a late 503 shows only one moment."""
     health = _after_failed_pull()
@@ -133,7 +147,7 @@ def test_a_hanging_random_name_counts_for_other_tags_only_without_any_connection
     A cache may hang just for names that it lacks, and still serve the other tags.
     """
     health = _after_failed_pull()
-    report = CheckReport(CheckResult.SILENT, is_for_random_name=True, accepts_no_connection=accepts_no_connection)
+    report = CheckReport(TIMED_OUT, is_for_random_name=True, accepts_no_connection=accepts_no_connection)
 
     health.record_check(TAG, ANONYMOUS, report, began_at=0, now=60)
 
@@ -141,13 +155,7 @@ def test_a_hanging_random_name_counts_for_other_tags_only_without_any_connection
     assert health.has_slow_outage(OTHER_TAG, now=60) is accepts_no_connection
 
 
-def test_checks_without_a_result_prove_no_outage() -> None:
-    health = _after_failed_pull(failed_checks_at=[5])
-
-    for at in range(6, 30):
-        _record_check(health, CheckResult.UNKNOWN, at=at)
-
-    assert not health.has_outage(TAG, ANONYMOUS, now=30)
+# -- a name is *suspect* if checks are failing, and the latest real pull has failed too --
 
 
 def test_failed_checks_make_no_tag_suspect_without_a_failed_pull() -> None:
@@ -155,7 +163,7 @@ def test_failed_checks_make_no_tag_suspect_without_a_failed_pull() -> None:
     health = RegistryHealth()
 
     for at in range(0, 20, 2):
-        _record_check(health, CheckResult.FAILS, at=at, name=MANIFEST)
+        _record_check(health, GOT_5XX, at=at, name=MANIFEST)
 
     assert health.has_outage(MANIFEST, ANONYMOUS, now=20)
     assert not health.is_suspect(TAG, now=20)
@@ -174,7 +182,7 @@ def test_a_failed_pull_makes_a_tag_suspect_only_for_some_minutes() -> None:
 def test_a_check_without_a_result_ends_no_outage() -> None:
     health = _in_outage_at_15()
 
-    _record_check(health, CheckResult.UNKNOWN, at=16)
+    _record_check(health, NO_RESULT, at=16)
 
     assert health.has_outage(TAG, ANONYMOUS, now=16)
 
@@ -182,7 +190,7 @@ def test_a_check_without_a_result_ends_no_outage() -> None:
 def test_a_response_for_another_tag_leaves_only_the_failing_tag_in_the_outage() -> None:
     health = _in_outage_at_15(TAG)
 
-    _record_check(health, CheckResult.DENIES, at=16, name=OTHER_TAG)
+    _record_check(health, GOT_401, at=16, name=OTHER_TAG)
 
     assert health.has_outage(TAG, ANONYMOUS, now=16)
     assert health.is_suspect(TAG, now=16)
@@ -195,7 +203,7 @@ def test_a_check_from_before_a_successful_pull_cannot_bring_the_outage_back() ->
     health = _in_outage_at_15(OTHER_TAG)
 
     health.record_pull(TAG, began_at=17)
-    _record_check(health, CheckResult.SILENT, at=16, lasting_s=LONG_HANG_S, name=OTHER_TAG)
+    _record_check(health, TIMED_OUT, at=16, lasting_s=LONG_HANG_S, name=OTHER_TAG)
 
     assert not health.has_outage(TAG, ANONYMOUS, now=16 + LONG_HANG_S)
 
@@ -211,14 +219,14 @@ def test_a_successful_pull_from_before_the_failed_pull_ends_no_outage() -> None:
 
 def test_a_pull_whose_digest_arrives_late_no_longer_counts_as_failed() -> None:
     health = _after_failed_pull()
-    _record_check(health, CheckResult.SILENT, at=5, lasting_s=LONG_HANG_S)
+    _record_check(health, TIMED_OUT, at=5, lasting_s=LONG_HANG_S)
     assert health.has_slow_outage(TAG, now=5 + LONG_HANG_S)
 
     health.record_pull(TAG, began_at=0.0)  # the very pull that seemed to have failed
     assert not health.has_outage(TAG, ANONYMOUS, now=21)
 
     # Checks hang again, but a tag is suspect only after a failed pull.
-    _record_check(health, CheckResult.SILENT, at=21, lasting_s=LONG_HANG_S)
+    _record_check(health, TIMED_OUT, at=21, lasting_s=LONG_HANG_S)
     assert not health.is_suspect(TAG, now=21 + LONG_HANG_S)
 
 
@@ -240,7 +248,7 @@ def test_an_outage_with_a_secret_expires_ten_seconds_after_its_last_check(pause_
     """Background checks have no secret, so nothing would notice the end of such an outage."""
     health = _in_outage_at_15(secret_id="a")
 
-    _record_check(health, CheckResult.FAILS, at=15 + pause_s, secret_id="a")
+    _record_check(health, GOT_5XX, at=15 + pause_s, secret_id="a")
 
     assert health.has_outage(TAG, "a", now=15 + pause_s) is is_outage
 
@@ -250,7 +258,7 @@ def test_only_a_refusal_of_the_same_secret_ends_its_outage(refused_secret: str, 
     """A registry that fails behind its login still refuses wrong secrets."""
     health = _in_outage_at_15(secret_id="a")
 
-    _record_check(health, CheckResult.DENIES, at=16, secret_id=refused_secret)
+    _record_check(health, GOT_401, at=16, secret_id=refused_secret)
 
     assert health.has_outage(TAG, "a", now=16) is is_outage
 
@@ -264,7 +272,7 @@ def test_two_seconds_of_failures_with_a_secret_are_not_reported_as_an_outage() -
 def test_an_outage_with_a_secret_is_reported_for_a_limited_time() -> None:
     """The report is for the mirror's status, which should show the outage until the kubelet's next attempt."""
     health = _in_outage_at_15(secret_id="a")
-    assert health.outage_report(now=15 + ATTEMPT_TTL_S - 1) == CheckReport(CheckResult.FAILS)
+    assert health.outage_report(now=15 + ATTEMPT_TTL_S - 1) == CheckReport(GOT_5XX)
     assert health.outage_report(now=15 + ATTEMPT_TTL_S) is None
 
     # A successful pull ends the report at once.

@@ -34,13 +34,11 @@ class NodeBehindCache(PullingNode):
         self.upstream = FakeUpstream(clock=self.clock)
         self.rule = LazyCacheRule(self.pulls, self.upstream.registries, NoPeers())
 
-    def fail_attempt(
-        self, *, manifest_from: Origin = Origin.PEERS, layer_from: Origin = Origin.REGISTRY, layer_bytes: int = 0
-    ) -> None:
-        """Let an attempt fail at its first layer, of which it has got `layer_bytes`.
+    def fail_attempt_as_behind_a_lazy_cache(self) -> None:
+        self.fail_attempt(manifest_from=Origin.PEERS, layer_from=Origin.REGISTRY, layer_bytes=0)
 
-        The defaults are the signs of a lazy cache: peers have sent the manifest, and the registry no byte of the layer.
-        """
+    def fail_attempt(self, *, manifest_from: Origin, layer_from: Origin, layer_bytes: int) -> None:
+        """Let an attempt fail at its first layer, of which it has got `layer_bytes`."""
         pull = self.begin_pull()
         pull.parts[IMAGE.manifest.digest].origin = manifest_from
 
@@ -78,7 +76,7 @@ def test_a_refused_layer_puts_the_registry_first_while_the_kubelet_may_retry(
 ) -> None:
     _assert_manifest_is_served(node)
 
-    node.fail_attempt()
+    node.fail_attempt_as_behind_a_lazy_cache()
     _assert_manifest_is_served_only_after_the_registry(node)
 
     node.clock.now += PULL_RETRY_TIMEOUT_S
@@ -86,19 +84,19 @@ def test_a_refused_layer_puts_the_registry_first_while_the_kubelet_may_retry(
 
 
 @pytest.mark.parametrize(
-    "difference",
+    ("manifest_from", "layer_from", "layer_bytes"),
     [
-        pytest.param({"manifest_from": Origin.REGISTRY}, id="the cache has seen the manifest"),
-        pytest.param({"layer_from": Origin.PEERS}, id="the cache was not asked for the layer"),
-        pytest.param({"layer_bytes": MB}, id="the cache has sent some bytes"),
+        pytest.param(Origin.REGISTRY, Origin.REGISTRY, 0, id="the cache has seen the manifest"),
+        pytest.param(Origin.PEERS, Origin.PEERS, 0, id="the cache was not asked for the layer"),
+        pytest.param(Origin.PEERS, Origin.REGISTRY, MB, id="the cache has sent some bytes"),
     ],
 )
 def test_the_rule_ends_after_an_attempt_without_the_signs_of_a_lazy_cache(
-    node: NodeBehindCache, difference: dict[str, object]
+    node: NodeBehindCache, manifest_from: Origin, layer_from: Origin, layer_bytes: int
 ) -> None:
-    node.fail_attempt()
+    node.fail_attempt_as_behind_a_lazy_cache()
 
-    node.fail_attempt(**difference)
+    node.fail_attempt(manifest_from=manifest_from, layer_from=layer_from, layer_bytes=layer_bytes)
 
     _assert_manifest_is_served(node)
 
@@ -107,13 +105,13 @@ def test_the_rule_does_not_apply_in_an_air_gap(node: NodeBehindCache) -> None:
     """An air gap has no registry, so the declined attempt would fail even if a peer had the layers by then."""
     node.upstream.is_air_gap = True
 
-    node.fail_attempt()
+    node.fail_attempt_as_behind_a_lazy_cache()
 
     _assert_manifest_is_served(node)
 
 
 def test_the_rule_does_not_apply_while_the_registry_is_down(node: NodeBehindCache) -> None:
-    node.fail_attempt()
+    node.fail_attempt_as_behind_a_lazy_cache()
 
     node.upstream.go_down(TAG)
 
@@ -132,6 +130,6 @@ def test_the_rule_does_not_apply_while_the_registry_is_down(node: NodeBehindCach
     ],
 )
 def test_only_containerds_download_of_the_manifest_is_declined(node: NodeBehindCache, other_request: Query) -> None:
-    node.fail_attempt()
+    node.fail_attempt_as_behind_a_lazy_cache()
 
     assert not node.rule.needs_registry_first(other_request)

@@ -1,13 +1,12 @@
 """Tests for `PullWatcher`, which learns from containerd's pulls whether their registry works.
 
-The mirror (Rykte on this node) leaves a tag to the registry, and never sees the response. If the registry hangs,
-containerd may not come back either. So the watcher looks at the pull's *lease*, which containerd holds during the pull,
-and to which it adds the digest as soon as it has one. A digest shows that the registry is up. If there is none after
-`CHECK_DELAY_S` (5 s), the watcher lets containerd ask the registry again to see the error: a *check*.
+The mirror (Rykte on this node) declines containerd's request for a tag, and containerd goes on to the registry. The
+mirror never sees what happens there. So the watcher looks at the pull's *lease*, a record that containerd holds during
+the pull, and to which it adds the digest as soon as it has one. A digest shows that the registry is up. If there is
+none after `CHECK_DELAY_S` (5 s), the watcher makes a *check*: it lets containerd ask the registry again, to see the
+error. A check that times out marks the registry as down.
 
-Each check gets `node.upstream.result`: `WORKS` by default, `DENIES` (401), or `SILENT`, which hangs long enough to show
-an outage. `upstream.checked` lists the checked names. By default, the pull's lease is called "own", and the tag has a
-*holder*: some node has its image.
+Each check gets `node.upstream.result`, by default a digest, and `node.upstream.checked` lists the checked names.
 """
 
 from collections.abc import Callable, Iterator
@@ -20,47 +19,59 @@ from app.pulls.record import TagResolution
 from app.pulls.resolve import ResolveRequest
 from app.pulls.settings import ABANDONED_TIMEOUT_S
 from app.upstream.health import ANONYMOUS, CHECK_TIMEOUT_S
-from app.upstream.result import CheckResult
 from app.upstream.watch import CHECK_DELAY_S, PullWatcher
 from lab.fakes.upstream import FakeUpstream
 from tests.app.pulls.pulling_node import IMAGE, REGISTRY, TAG, PullingNode
+from tests.app.upstream.check_results import (
+    GOT_401,
+    GOT_DIGEST,
+    TIMED_OUT,
+)
 
 #: Long enough for a pull without a digest to get its check.
 UNTIL_CHECK_S = CHECK_DELAY_S + 1
 
 
 class WatchingNode(PullingNode):
+    """A node with a real `watcher`, on which the test plays containerd's pull of `TAG`."""
+
     def __init__(self) -> None:
         super().__init__()
         self.upstream = FakeUpstream(clock=self.clock)
-        self.watcher = PullWatcher(self.upstream.registries, self.clock)
+        self.registries = self.upstream.registries
+        self.watcher = PullWatcher(self.registries, self.clock)
 
-    def leave_tag_to_registry(self, lease: str | None = "own", *, has_holder: bool = True) -> None:
-        """Begin a pull of `TAG`, whose first request the mirror declines."""
+    def begin_pull_at_registry(self, lease: str | None = "own", *, has_holder: bool = True) -> None:
+        """Begin a pull with this lease, and let the mirror decline it. A *holder* is a node that has the tag."""
         self.watcher.record_decline(self.resolve(TAG, lease), has_holder=has_holder)
 
-    def wait_for_slot(self) -> None:
-        """Let the pull have its digest, but wait because of containerd's limit on concurrent downloads."""
+    def add_digest_to_lease(self) -> None:
         self.add_to_lease("own", IMAGE.digest)
 
-    def wait_for_manifest(self) -> None:
-        """Let another pull download the manifest. The lease of a pull that waits for it stays empty."""
+    def let_another_pull_download_manifest(self) -> None:
+        """A pull that waits for this download keeps an empty lease, although it has its digest."""
         self.store.locked.add(IMAGE.digest)
 
-    def wait_for_verifier(self) -> None:
-        """An image verifier runs before the pull's lease gets the digest, so nothing shows this wait."""
+    def resolve_tag_from_cluster(self) -> None:
+        """Let the mirror give the pull a digest from another node, as it does in an outage."""
+        self.pulls.record_resolution(TAG, TagResolution(resolver="outage"))
 
     def run_watcher(self, after_s: float) -> None:
         """Let time pass. Then let the watcher start its checks, and see their results."""
         self.pass_time(after_s)
         self.watcher.update()
-        gevent.idle()
+        gevent.idle()  # the checks run
         self.watcher.update()
 
-    def end_pulls(self) -> None:
-        """End all pulls, and give the watcher time for any check that they may cause."""
+    def end_pulls_and_run_watcher(self) -> None:
         self.end_all_leases()
         self.run_watcher(after_s=UNTIL_CHECK_S)
+
+    def registry_status(self) -> str:
+        """Return what the operator sees: "up", "down", or "unreachable" if it is down and has never worked."""
+        summary = self.registries.summary()
+        assert list(summary) == [REGISTRY]
+        return summary[REGISTRY]
 
 
 @pytest.fixture
@@ -74,27 +85,33 @@ def node() -> Iterator[WatchingNode]:
 # -- only a pull without a digest causes a check, and only one --
 
 
-@pytest.mark.parametrize("begin_wait", [WatchingNode.wait_for_slot, WatchingNode.wait_for_manifest])
-def test_a_pull_that_only_waits_for_downloads_causes_no_check(
-    node: WatchingNode, begin_wait: Callable[[WatchingNode], None]
-) -> None:
-    node.leave_tag_to_registry()
+#: Two ways in which containerd shows that a pull has its digest, and only waits for a download.
+with_each_sign_of_a_digest = pytest.mark.parametrize(
+    "show_digest", [WatchingNode.add_digest_to_lease, WatchingNode.let_another_pull_download_manifest]
+)
 
-    begin_wait(node)
+
+@with_each_sign_of_a_digest
+def test_a_pull_that_only_waits_for_downloads_causes_no_check(
+    node: WatchingNode, show_digest: Callable[[WatchingNode], None]
+) -> None:
+    node.begin_pull_at_registry()
+
+    show_digest(node)
     node.run_watcher(after_s=4 * CHECK_DELAY_S)
     node.store_image()
-    node.end_pulls()
+    node.end_pulls_and_run_watcher()
 
     assert node.upstream.checked == []
-    assert node.upstream.registries.summary() == {REGISTRY: "up"}
+    assert node.registry_status() == "up"
 
 
 @pytest.mark.parametrize("lease", ["own", None], ids=["with a lease", "without a lease"])
 def test_a_pull_that_ends_without_a_digest_causes_exactly_one_check(node: WatchingNode, lease: str | None) -> None:
-    node.upstream.result = CheckResult.DENIES
-    node.leave_tag_to_registry(lease=lease)
+    node.upstream.result = GOT_401
+    node.begin_pull_at_registry(lease=lease)
 
-    node.end_pulls()
+    node.end_pulls_and_run_watcher()
     node.run_watcher(after_s=UNTIL_CHECK_S)  # must not check again
 
     assert node.upstream.checked == [TAG]
@@ -103,39 +120,39 @@ def test_a_pull_that_ends_without_a_digest_causes_exactly_one_check(node: Watchi
 @pytest.mark.parametrize("has_holder", [True, False])
 def test_a_pull_that_hangs_causes_a_check_after_a_delay(node: WatchingNode, has_holder: bool) -> None:
     """containerd 1.x never comes back to the mirror from a registry that hangs."""
-    node.upstream.result = CheckResult.SILENT
-    node.leave_tag_to_registry(has_holder=has_holder)
+    node.upstream.result = TIMED_OUT
+    node.begin_pull_at_registry(has_holder=has_holder)
     node.run_watcher(after_s=CHECK_DELAY_S - 1)
     assert node.upstream.checked == []
 
     node.run_watcher(after_s=2)  # now a second past the delay
     assert node.upstream.checked == [TAG]
-    assert node.upstream.registries.hangs(TAG)
+    assert node.registries.hangs(TAG)
 
 
 def test_the_late_success_of_a_checked_pull_ends_the_outage(node: WatchingNode) -> None:
-    node.upstream.result = CheckResult.SILENT
-    node.leave_tag_to_registry()
+    node.upstream.result = TIMED_OUT
+    node.begin_pull_at_registry()
     node.run_watcher(after_s=UNTIL_CHECK_S)
     node.run_watcher(after_s=UNTIL_CHECK_S)  # must not check again
     assert node.upstream.checked == [TAG]
-    assert node.upstream.registries.is_down(TAG)
+    assert node.registries.is_down(TAG)
 
     node.store_image()
-    node.end_pulls()
+    node.end_pulls_and_run_watcher()
 
-    assert not node.upstream.registries.is_down(TAG)
+    assert not node.registries.is_down(TAG)
 
 
 def test_a_refused_secret_causes_no_check_if_the_next_secret_works(node: WatchingNode) -> None:
     """The kubelet tries a pod's pull secrets one after the other, each in a pull of its own."""
-    node.leave_tag_to_registry(lease="first")
+    node.begin_pull_at_registry(lease="first")
     node.end_all_leases()
     node.pass_time(0.2)
 
-    node.leave_tag_to_registry(lease="second")
+    node.begin_pull_at_registry(lease="second")
     node.store_image()
-    node.end_pulls()
+    node.end_pulls_and_run_watcher()
 
     assert node.upstream.checked == []
 
@@ -144,14 +161,14 @@ def test_a_refused_secret_causes_no_check_if_the_next_secret_works(node: Watchin
 
 
 def test_a_pull_that_the_cluster_has_resolved_does_not_end_the_outage(node: WatchingNode) -> None:
-    node.leave_tag_to_registry()
+    node.begin_pull_at_registry()
     node.upstream.go_down(TAG)
 
-    node.pulls.record_resolution(TAG, TagResolution("outage"))
+    node.resolve_tag_from_cluster()
     node.store_image()
-    node.end_pulls()
+    node.end_pulls_and_run_watcher()
 
-    assert node.upstream.registries.summary() == {REGISTRY: "unreachable"}  # means "down, and has never worked"
+    assert node.registry_status() == "unreachable"
 
 
 def test_a_pull_that_hangs_on_a_busy_node(node: WatchingNode) -> None:
@@ -159,69 +176,78 @@ def test_a_pull_that_hangs_on_a_busy_node(node: WatchingNode) -> None:
 
     If the cluster then resolves its tag, the stored image must not end the outage.
     """
-    node.upstream.result = CheckResult.SILENT
-    node.leave_tag_to_registry()
+    node.upstream.result = TIMED_OUT
+    node.begin_pull_at_registry()
     node.run_watcher(after_s=UNTIL_CHECK_S)
-    node.wait_for_manifest()
+    node.let_another_pull_download_manifest()
     node.run_watcher(after_s=1)
 
     # containerd gives up on the registry, and asks the mirror again. Another pull has just created a lease, and since
     # leases name no image, the mirror can't tell to which of the two this request belongs.
     node.resolve(TAG, lease="of another pull")
-    node.pulls.record_resolution(TAG, TagResolution("outage"))
+    node.resolve_tag_from_cluster()
     node.store_image()
-    node.end_pulls()
+    node.end_pulls_and_run_watcher()
 
-    assert node.upstream.registries.is_down(TAG)
+    assert node.registries.is_down(TAG)
 
 
-# -- a pull that waits for longer than a check may (`CHECK_TIMEOUT_S`) --
+# -- a pull that hangs for `CHECK_TIMEOUT_S` (100 s) is itself a sign of trouble, if nothing else explains the wait --
 
 
 def test_a_very_long_wait_marks_the_registry_as_down_only_in_the_status(node: WatchingNode) -> None:
     """The registry hangs only for pulls that log in, so the check, which has no secret, gets a 401.
 
-    The operator should see that. But without a failed check, the cluster must not resolve tags (`has_outage`), and
-    pulls must not skip the registry (`hangs`).
+    The operator should see the trouble. But as no check has failed, the mirror must not change the way of any pull.
     """
-    registries = node.upstream.registries
-    node.upstream.result = CheckResult.DENIES
-    node.leave_tag_to_registry()
+    node.upstream.result = GOT_401
+    node.begin_pull_at_registry()
     node.run_watcher(after_s=CHECK_TIMEOUT_S - 1)
-    assert registries.summary() == {REGISTRY: "up"}
+    assert node.registry_status() == "up"
 
     node.run_watcher(after_s=2)  # now a second past the time limit
-    assert registries.summary() == {REGISTRY: "down"}
-    assert not registries.health_of(TAG).has_outage(TAG, ANONYMOUS, node.clock())
-    assert not registries.hangs(TAG)
+    assert node.registry_status() == "down"
+    cluster_may_resolve_tag = node.registries.health_of(TAG).has_outage(TAG, secret_id=ANONYMOUS, now=node.clock())
+    assert not cluster_may_resolve_tag
+    pulls_may_skip_registry = node.registries.hangs(TAG)
+    assert not pulls_may_skip_registry
 
     # A later pull works, while the first still hangs.
-    registries.record_pull(TAG, began_at=node.clock())
+    node.registries.record_pull(TAG, began_at=node.clock())
     node.run_watcher(after_s=UNTIL_CHECK_S)
-    assert registries.summary() == {REGISTRY: "up"}
+    assert node.registry_status() == "up"
 
 
-@pytest.mark.parametrize(
-    "begin_wait", [WatchingNode.wait_for_slot, WatchingNode.wait_for_manifest, WatchingNode.wait_for_verifier]
-)
-def test_a_long_wait_for_anything_but_the_registry_is_no_outage(
-    node: WatchingNode, begin_wait: Callable[[WatchingNode], None]
+@with_each_sign_of_a_digest
+def test_a_very_long_wait_for_a_download_is_no_outage(
+    node: WatchingNode, show_digest: Callable[[WatchingNode], None]
 ) -> None:
-    """The first two waits show in containerd. The verifier's does not, but there the check gets a digest."""
-    node.leave_tag_to_registry()
+    node.begin_pull_at_registry()
 
-    begin_wait(node)
+    show_digest(node)
     node.run_watcher(after_s=UNTIL_CHECK_S)
     node.run_watcher(after_s=CHECK_TIMEOUT_S)
 
-    assert not node.upstream.registries.is_down(TAG)
+    assert not node.registries.is_down(TAG)
+
+
+def test_a_very_long_wait_is_no_outage_if_the_check_gets_a_digest(node: WatchingNode) -> None:
+    """containerd may wait for a plugin that verifies images, before it adds the digest to the lease."""
+    node.upstream.result = GOT_DIGEST
+    node.begin_pull_at_registry()
+
+    node.run_watcher(after_s=UNTIL_CHECK_S)
+    node.run_watcher(after_s=CHECK_TIMEOUT_S)
+
+    assert not node.registries.is_down(TAG)
 
 
 # -- limits on what is watched --
 
 
 def test_invented_names_do_not_displace_the_pull_of_a_tag_with_a_holder(node: WatchingNode) -> None:
-    node.leave_tag_to_registry(has_holder=True)
+    """Any pod can pull made-up names. They must not hide an outage for a tag with which the cluster could help."""
+    node.begin_pull_at_registry(has_holder=True)
 
     for number in range(600):  # more than the 512 pulls that are watched
         invented = ResolveRequest(parse_image_name(f"r{number}.test/app:v1"), node.clock())
@@ -231,12 +257,16 @@ def test_invented_names_do_not_displace_the_pull_of_a_tag_with_a_holder(node: Wa
     assert TAG in node.upstream.checked
 
 
+def _is_watching_any_pull(watcher: PullWatcher) -> bool:
+    """A watcher with a pull asks for its next update soon, and an idle watcher never."""
+    next_update_in_s = watcher.update()
+    return next_update_in_s < ABANDONED_TIMEOUT_S
+
+
 def test_a_pull_whose_lease_is_left_behind_is_not_watched_for_ever(node: WatchingNode) -> None:
-    node.leave_tag_to_registry(has_holder=False)
-    next_update_in_s = node.watcher.update()
-    assert next_update_in_s < ABANDONED_TIMEOUT_S  # the watcher wants to look at the pull again
+    node.begin_pull_at_registry(has_holder=False)
+    assert _is_watching_any_pull(node.watcher)
 
     node.clock.now += ABANDONED_TIMEOUT_S + 1
 
-    next_update_in_s = node.watcher.update()
-    assert next_update_in_s > ABANDONED_TIMEOUT_S  # it has nothing left to watch
+    assert not _is_watching_any_pull(node.watcher)

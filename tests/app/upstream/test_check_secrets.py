@@ -1,0 +1,155 @@
+"""Tests for how `RegistryChecker` uses a pod's pull secret.
+
+The mirror (Rykte on this node) *checks* whether a registry works by letting containerd ask it for an image. A registry
+may fail only after the login, so some checks carry the secret of the pod whose pull has failed. That has two dangers:
+the secret could leak, and a pod could fake an outage with a wrong secret, to get a private image from other nodes.
+
+containerd 2 checks with a *transfer*, which asks one host for the real name. The other way, and the only one for
+containerd 1, is an ordinary *pull* of a random name. A result reads as "the registry …", for example `DENIES` for 401.
+"""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from app.content.values import PullSecret
+from app.upstream.result import CheckResult
+from lab.fakes.upstream import MIRROR_ADDRESS
+from tests.app.upstream.fake_containerd import (
+    ONLY_REGISTRY,
+    REGISTRY_API,
+    SECRET,
+    TAG,
+    TIMEOUT_S,
+    FakeContainerd,
+    Reply,
+)
+
+#: What containerd hands over for a pod without a pull secret: an ID, but no user and no password.
+NO_CREDENTIALS = PullSecret("id")
+
+
+# -- a pod without a secret --
+
+
+@pytest.mark.parametrize(
+    ("reply_to_pull", "result"),
+    [
+        pytest.param(Reply.HTTP_502, CheckResult.FAILS, id="the pull's 502 counts"),
+        pytest.param(Reply.NO_CONNECTION_TO_MIRROR, CheckResult.DENIES, id="no result, so the transfer's 401 counts"),
+    ],
+)
+def test_a_pull_is_preferred_to_a_transfer_for_a_pod_without_a_secret(
+    tmp_path: Path, reply_to_pull: Reply, result: CheckResult
+) -> None:
+    """Such a pod uses the credentials of config.toml, which containerd sends only in a pull."""
+    containerd = FakeContainerd(tmp_path)
+    containerd.replies_for_tag[REGISTRY_API] = Reply.HTTP_401
+    containerd.reply_for_random_name = reply_to_pull
+
+    assert containerd.check(secret=NO_CREDENTIALS) is result
+
+    assert [secret for _name, secret in containerd.pulls] == [NO_CREDENTIALS]
+
+
+# -- errors: `FAILS`, `SILENT` and `UNREACHABLE` count towards an outage, and `DENIES` and `ERRS` don't --
+
+#: Errors whose meaning does not depend on the password, with their results.
+CLEAR_ERRORS = {
+    Reply.HTTP_502: CheckResult.FAILS,
+    Reply.HTTP_401: CheckResult.DENIES,
+    Reply.NO_HEADERS_IN_TIME: CheckResult.SILENT,
+}
+#: Errors that a wrong password may have caused, with their results in a check without a secret.
+AMBIGUOUS_ERRORS = {
+    Reply.TOKEN_SERVICE_502: CheckResult.FAILS,
+    Reply.CHECK_TIMED_OUT: CheckResult.SILENT,
+    Reply.BROKEN_CONNECTION: CheckResult.UNREACHABLE,
+    Reply.MALFORMED_HEADER: CheckResult.ERRS,
+}
+with_both_versions = pytest.mark.parametrize("major_version", [1, 2])
+
+
+def _containerd_that_always_gets(reply: Reply, certs_dir: Path, major_version: int) -> FakeContainerd:
+    containerd = FakeContainerd(certs_dir, major_version=major_version)
+    containerd.replies_for_tag[REGISTRY_API] = reply
+    containerd.reply_for_random_name = reply
+    return containerd
+
+
+@with_both_versions
+@pytest.mark.parametrize(("reply", "result"), CLEAR_ERRORS.items())
+def test_a_clear_error_means_the_same_with_and_without_a_secret(
+    tmp_path: Path, major_version: int, reply: Reply, result: CheckResult
+) -> None:
+    containerd = _containerd_that_always_gets(reply, tmp_path, major_version)
+
+    assert containerd.check(secret=SECRET) is result
+    assert containerd.check(secret=None) is result
+
+
+@with_both_versions
+@pytest.mark.parametrize(("reply", "result_without_secret"), AMBIGUOUS_ERRORS.items())
+def test_an_ambiguous_error_is_no_outage_in_a_check_with_a_secret(
+    tmp_path: Path, major_version: int, reply: Reply, result_without_secret: CheckResult
+) -> None:
+    """Some token services respond 500 to a wrong password, and some proxies hang up."""
+    containerd = _containerd_that_always_gets(reply, tmp_path, major_version)
+
+    assert containerd.check(secret=SECRET) is CheckResult.ERRS
+    assert containerd.check(secret=None) is result_without_secret
+
+
+@with_both_versions
+@pytest.mark.parametrize("reply", [*CLEAR_ERRORS, *AMBIGUOUS_ERRORS])
+def test_the_password_appears_in_no_log_line_and_no_report(tmp_path: Path, major_version: int, reply: Reply) -> None:
+    """The texts of several of these errors quote the password."""
+    containerd = _containerd_that_always_gets(reply, tmp_path, major_version)
+
+    with capture_logs() as lines:
+        report = containerd.checker(TAG, TIMEOUT_S, SECRET)
+
+    assert lines
+    assert SECRET.password not in repr((lines, report, SECRET))
+
+
+# -- a secret must not leave the node --
+# hosts.toml lists the mirror again behind the registry, with a loopback address. Only at this *last entry* may the
+# mirror ask containerd for the secret.
+
+
+@pytest.mark.parametrize(
+    ("address", "may_receive_secret"),
+    [
+        pytest.param(MIRROR_ADDRESS, True, id="the last entry of hosts.toml"),
+        pytest.param("127.0.0.1:30021", False, id="a NodePort"),
+        pytest.param("10.0.0.2:7950", False, id="another node's mirror"),
+        pytest.param("", False, id="unknown"),
+    ],
+)
+def test_a_secret_may_go_only_to_the_address_of_the_last_entry(
+    tmp_path: Path, address: str, may_receive_secret: bool
+) -> None:
+    checker = FakeContainerd(tmp_path, hosts_toml=f'ca = "a.crt"\n{ONLY_REGISTRY}').checker
+
+    assert checker.may_receive_secret(TAG, address) is may_receive_secret
+
+
+@pytest.mark.parametrize(
+    ("registry", "mirror_address"),
+    [
+        pytest.param("a.test", "10.0.0.2:7950", id="not on loopback"),
+        pytest.param("other.test", MIRROR_ADDRESS, id="no file of its own"),
+    ],
+)
+def test_no_secret_is_used_without_a_last_entry_on_loopback(tmp_path: Path, registry: str, mirror_address: str) -> None:
+    """The secret would leave the node. A registry without a hosts.toml of its own has no last entry at all."""
+    containerd = FakeContainerd(tmp_path, mirror_address=mirror_address)
+    key = replace(TAG, registry=registry)
+
+    assert not containerd.checker.may_receive_secret(key, mirror_address)
+    assert containerd.check(key, secret=SECRET) is CheckResult.UNKNOWN
+    assert containerd.transfers == []
+    assert containerd.pulls == []

@@ -1,0 +1,111 @@
+"""Tests for when `TagRule` asks for a pod's pull secret, to find an outage that begins only after the login.
+
+If a pull gets no digest from the registry, containerd comes back to the mirror (Rykte on this node), at `Entry.LAST` of
+its hosts.toml. The mirror then *checks* the registry, at first without a secret. But a registry whose storage is down
+may still respond 401 to strangers. So the mirror asks containerd for the pod's secret, and checks again.
+
+`node.attempt_pull()` plays such a pull, and returns "outage" if the cluster resolves the tag in the registry's place,
+or else "registry". A check gets the result that `upstream.logins` has for its password, or else `upstream.result`.
+"""
+
+import pytest
+
+from app.content.values import PullSecret
+from app.oci.entry import Entry
+from app.oci.key import Key
+from app.source import Kind, Query
+from app.upstream.decision import MAX_WAIT_S
+from app.upstream.result import CheckResult
+from lab.fakes.upstream import MIRROR_ADDRESS
+from tests.app.upstream.check_results import GOT_5XX, GOT_401, GOT_404, GOT_429, TIMED_OUT
+from tests.app.upstream.resolving_node import (
+    NO_PASSWORD,
+    TAG,
+    UNHELD_TAG,
+    MakeNode,
+    Pod,
+    ResolvingNode,
+)
+
+OTHER_NODES_MIRROR = "10.0.0.2:7950"
+
+
+@pytest.mark.parametrize("result_without_secret", [GOT_401, GOT_404, GOT_429])
+def test_an_outage_behind_the_login_helps_only_pods_with_a_valid_secret(
+    make_node: MakeNode, result_without_secret: CheckResult
+) -> None:
+    node = make_node()
+    node.upstream.result = result_without_secret
+    node.upstream.logins["right"] = TIMED_OUT
+
+    assert node.attempt_pull(pod=Pod("right")) == "outage"
+    assert node.attempt_pull(pod=Pod("wrong")) == "registry"
+    assert node.attempt_pull(pod=Pod(NO_PASSWORD)) == "registry"
+    assert node.upstream.registries.summary() == {"docker.io": "down"}
+
+
+def _assert_401_leads_to_no_request_for_secret(
+    node: ResolvingNode, pod: Pod, *, tag: Key = TAG, entry: Entry = Entry.LAST
+) -> None:
+    node.upstream.result = GOT_401
+
+    assert node.request_tag(tag, entry, pod) == "registry"
+    assert not pod.was_asked
+
+
+def test_no_secret_is_requested_if_the_operator_has_turned_that_off(make_node: MakeNode) -> None:
+    node = make_node(checks_with_secret=False)
+
+    _assert_401_leads_to_no_request_for_secret(node, Pod("right"))
+
+
+@pytest.mark.parametrize("address", [OTHER_NODES_MIRROR, ""], ids=["another node", "unknown address"])
+def test_no_secret_is_requested_unless_containerd_has_come_over_loopback(make_node: MakeNode, address: str) -> None:
+    """On any other way, the secret could leave the node."""
+    _assert_401_leads_to_no_request_for_secret(make_node(), Pod("right", mirror_address=address))
+
+
+@pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SINGLE])
+def test_no_secret_is_requested_before_the_pull_has_been_at_the_registry(make_node: MakeNode, entry: Entry) -> None:
+    _assert_401_leads_to_no_request_for_secret(make_node(), Pod("right"), entry=entry)
+
+
+def test_no_secret_is_requested_for_a_tag_that_no_node_has(make_node: MakeNode) -> None:
+    """Even in an outage, the cluster could not help this pod."""
+    _assert_401_leads_to_no_request_for_secret(make_node(), Pod("right"), tag=UNHELD_TAG)
+
+
+def test_a_request_that_runs_out_of_time_is_left_to_the_registry(make_node: MakeNode) -> None:
+    """A 5xx proves an outage only if repeated checks fail for 10 s. Here the secret comes too late for that."""
+    node = make_node()
+    node.upstream.result = GOT_401
+    node.upstream.logins["right"] = GOT_5XX
+
+    class SlowPod(Pod):
+        def ask_for_secret(self) -> PullSecret:
+            node.clock.now += MAX_WAIT_S
+            return super().ask_for_secret()
+
+    assert node.attempt_pull(pod=SlowPod("right")) == "registry"
+    assert node.upstream.passwords == ["right"]  # the check was not repeated
+
+
+@pytest.mark.parametrize(
+    ("address", "expected_cause"), [(MIRROR_ADDRESS, "401 Unauthorized"), (OTHER_NODES_MIRROR, "")]
+)
+@pytest.mark.parametrize("tag", [TAG, UNHELD_TAG], ids=["held", "not held"])
+def test_a_401_is_named_as_the_cause_only_if_the_check_had_the_secret(
+    make_node: MakeNode, tag: Key, address: str, expected_cause: str
+) -> None:
+    """The cause appears in the pod's events. A check without the pod's secret may get a 401 that the pod never got.
+
+    The mirror can't ask for the secret at another node's address.
+    """
+    node = make_node()
+    node.upstream.result = GOT_401
+    node.upstream.error = "401 Unauthorized"
+    query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.LAST, containerd_major=2)
+
+    _action, cause = node.rule.choose(query, Pod("wrong", mirror_address=address))
+
+    assert cause == expected_cause
