@@ -49,15 +49,16 @@ class ReportingNodes:
     def __init__(self) -> None:
         self.clock = FakeClock()
         self.aggregator = RateAggregator(self.clock)
-        #: The expected rate just before the end of the latest `download`.
+        #: The expected rate just before the end of the latest `download`, and after it.
         self.rate_during_download = 0.0
+        self.rate_after_download = 0.0
         self._sample_number = 0
 
     def ask_for_expected_rate(self, node: str = "later") -> float:
         return self.aggregator.reply_to(RateReport(node, REGISTRY)).expected_rate
 
-    def download(self, *speeds: float, seconds: float = 4.0) -> float:
-        """Let one node for each speed download at the same time, and return the expected rate afterwards."""
+    def download(self, *speeds: float, seconds: float = 4.0) -> None:
+        """Let one node for each speed download at the same time, and wait until the aggregator sees them as done."""
         self._sample_number += 1
         last_round = round(seconds / RATE_REPORT_PAUSE_S)
         for rounds in range(1, last_round + 1):
@@ -75,7 +76,7 @@ class ReportingNodes:
                 self.rate_during_download = self.ask_for_expected_rate()
 
         self.clock.now += 10  # by now, the aggregator no longer counts these nodes as downloading
-        return self.ask_for_expected_rate()
+        self.rate_after_download = self.ask_for_expected_rate()
 
     def count_canaries(self, *, late_nodes: int, speed_of_each: Callable[[int], float], seconds: float) -> int:
         """Let nodes be late, and return how many become canaries. `speed_of_each` gets the number of canaries."""
@@ -105,36 +106,36 @@ def nodes() -> ReportingNodes:
 
 
 def test_without_a_sample_the_expected_rate_is_10_mb_per_second(nodes: ReportingNodes) -> None:
-    rate = nodes.download()  # without any speed, only time passes
+    nodes.clock.now += 14  # no node reports meanwhile
 
-    assert rate == 10 * MB
+    assert nodes.ask_for_expected_rate() == 10 * MB
 
 
 def test_only_the_third_slow_download_lowers_the_expected_rate(nodes: ReportingNodes) -> None:
     """One or two nodes may just have slow links."""
     nodes.download(20 * MB)
 
-    rates = [nodes.download(2 * MB) for _ in range(3)]
-
-    assert rates == pytest.approx([20 * MB, 20 * MB, 2 * MB], rel=0.01)
+    for expected_rate in 20 * MB, 20 * MB, 2 * MB:
+        nodes.download(2 * MB)
+        assert nodes.rate_after_download == pytest.approx(expected_rate, rel=0.01)
 
 
 def test_short_downloads_do_not_lower_the_expected_rate(nodes: ReportingNodes) -> None:
     """A download of less than 2 s may be slow only because of its round trips."""
     nodes.download(20 * MB)
 
-    rates = [nodes.download(8 * MB, seconds=1.2) for _ in range(5)]
-
-    assert rates == pytest.approx([20 * MB] * 5, rel=0.01)
+    for _ in range(5):
+        nodes.download(8 * MB, seconds=1.2)
+        assert nodes.rate_after_download == pytest.approx(20 * MB, rel=0.01)
 
 
 def test_two_slow_nodes_at_once_do_not_lower_the_expected_rate(nodes: ReportingNodes) -> None:
     nodes.download(20 * MB)
 
-    rate_afterwards = nodes.download(2 * MB, 2 * MB)
+    nodes.download(2 * MB, 2 * MB)
 
     assert nodes.rate_during_download == pytest.approx(20 * MB, rel=0.05)
-    assert rate_afterwards == pytest.approx(20 * MB, rel=0.05)
+    assert nodes.rate_after_download == pytest.approx(20 * MB, rel=0.05)
 
 
 @pytest.mark.parametrize(
@@ -146,7 +147,7 @@ def test_two_slow_nodes_at_once_do_not_lower_the_expected_rate(nodes: ReportingN
         pytest.param([20, 20, 20, 2], 20, 20, id="one of four nodes has a slow link"),
     ],
 )
-def test_concurrent_downloads_count_singly_while_they_run_and_together_afterwards(
+def test_concurrent_speeds_are_added_up_only_after_the_downloads(
     nodes: ReportingNodes, speeds_mb: list[int], during_mb: int, afterwards_mb: int
 ) -> None:
     """Three or more nodes that download at once may be slow only because they share the uplink.
@@ -156,10 +157,10 @@ def test_concurrent_downloads_count_singly_while_they_run_and_together_afterward
     """
     nodes.download(20 * MB)
 
-    rate_afterwards = nodes.download(*(speed * MB for speed in speeds_mb))
+    nodes.download(*(speed * MB for speed in speeds_mb))
 
     assert nodes.rate_during_download == pytest.approx(during_mb * MB, rel=0.05)
-    assert rate_afterwards == pytest.approx(afterwards_mb * MB, rel=0.05)
+    assert nodes.rate_after_download == pytest.approx(afterwards_mb * MB, rel=0.05)
 
 
 @pytest.mark.parametrize(
@@ -187,14 +188,16 @@ def test_three_slow_nodes_in_quick_succession_lower_the_expected_rate(
 def test_a_sample_that_ends_without_bytes_is_forgotten(nodes: ReportingNodes) -> None:
     """A download that ends without a byte was refused by the registry, and says nothing about its speed.
 
-    While a download runs, `received` includes the 3 MB that containerd may have buffered. The reply's `alone` is the
-    speed that was measured for a single node, or 0 if there is no sample.
+    While a download runs, `received` includes the 3 MB that containerd may have buffered.
     """
     running = RateReport("n1", REGISTRY, sample=1, received=3 * MB, sample_ms=9000, is_downloading=True)
     ended = RateReport("n1", REGISTRY, sample=1, received=0, sample_ms=9000)
 
-    assert nodes.aggregator.reply_to(running).alone
-    assert not nodes.aggregator.reply_to(ended).alone
+    measured_speed_while_running = nodes.aggregator.reply_to(running).alone
+    measured_speed_afterwards = nodes.aggregator.reply_to(ended).alone
+
+    assert measured_speed_while_running > 0
+    assert measured_speed_afterwards == 0
 
 
 # -- One late node becomes a canary at once. Three more may follow each canary that gets the speed they want. --

@@ -4,8 +4,9 @@ If many nodes need a new image, one of them downloads it from the registry and p
 download, so another node takes over if it is *slow*.
 
 The registry is expected to deliver 10 MB/s here, and a quarter of that is the minimum. Below the minimum, a download
-*loses time*: a whole second for each second without bytes, and 0.6 s for each second at 1 MB/s. The download is slow
-when it has lost about 3.3 s, plus 5 % of its expected duration.
+*loses time*: a whole second for each second without bytes, and 0.6 s for each second at 1 MB/s, since the minimum would
+deliver that megabyte in 0.4 s. The download is slow when it has lost about 3.3 s, plus 5 % of its expected duration. Of
+the 3.3 s, 2 s are `MAX_LOST_S`, and the rest allows for 3 MiB that containerd may have received but not yet written.
 """
 
 from dataclasses import replace
@@ -33,26 +34,29 @@ def _make_pull(size: int, name: str = "app") -> Pull:
     )
 
 
+def _seconds_until_slow(pace: RegistryPace, *, bytes_per_s: int) -> int | None:
+    """Download at this rate until the download counts as slow, but for less than 100 s."""
+    for second in range(1, 100):
+        pace.record_download(seconds=1, new_bytes={pace.pull: bytes_per_s}, expected_rate=EXPECTED_RATE)
+        if pace.is_slow(EXPECTED_RATE):
+            return second
+    return NEVER
+
+
 @pytest.mark.parametrize(
-    ("speed", "slow_after_s"),
+    ("rate", "slow_after_s"),
     [
         # A pull of 50 MB may lose about 3.5 s, and loses 0.6 s in each second.
         pytest.param(MB, 6, id="a tenth of the expected rate"),
         pytest.param(2_500_000, NEVER, id="a quarter is enough"),
     ],
 )
-def test_a_download_becomes_slow_below_a_quarter_of_the_expected_rate(speed: int, slow_after_s: int | None) -> None:
+def test_a_download_becomes_slow_below_a_quarter_of_the_expected_rate(rate: int, slow_after_s: int | None) -> None:
     """The download begins with 10 s at full speed, which must earn no credit for later."""
     pace = RegistryPace(_make_pull(50 * MB))
-    pace.record_download(seconds=10, new_bytes={pace.pull: 100 * MB}, expected_rate=EXPECTED_RATE)
+    pace.record_download(seconds=10, new_bytes={pace.pull: 10 * EXPECTED_RATE}, expected_rate=EXPECTED_RATE)
 
-    slow_seconds = []
-    for second in range(1, 99):
-        pace.record_download(seconds=1, new_bytes={pace.pull: speed}, expected_rate=EXPECTED_RATE)
-        if pace.is_slow(EXPECTED_RATE):
-            slow_seconds.append(second)
-
-    assert min(slow_seconds, default=NEVER) == slow_after_s
+    assert _seconds_until_slow(pace, bytes_per_s=rate) == slow_after_s
 
 
 @pytest.mark.parametrize(
@@ -69,16 +73,16 @@ def test_a_pause_of_8_seconds_makes_only_a_short_download_slow(size: int, is_slo
 
 
 @pytest.mark.parametrize(
-    ("requests_at_peers", "is_slow"),
+    ("waiting_requests", "is_slow"),
     [pytest.param(0, False, id="bytes from the registry"), pytest.param(1, True, id="bytes from peers")],
 )
-def test_another_pull_excuses_a_pause_only_with_bytes_from_the_registry(requests_at_peers: int, is_slow: bool) -> None:
+def test_another_pull_excuses_a_pause_only_with_bytes_from_the_registry(waiting_requests: int, is_slow: bool) -> None:
     """containerd may be busy with another image, whose bytes show that the connection to the registry is healthy.
 
-    A pull with open requests to other nodes (peers) gets its bytes from there, and so shows nothing of the kind.
+    A pull with `waiting_requests` gets its bytes from other nodes (peers), and so shows nothing of the kind.
     """
     pace = RegistryPace(_make_pull(100 * MB))
-    other_pull = replace(_make_pull(900 * MB, "other"), waiting_requests=requests_at_peers)
+    other_pull = replace(_make_pull(900 * MB, "other"), waiting_requests=waiting_requests)
 
     pace.record_download(seconds=20, new_bytes={pace.pull: 0, other_pull: 200 * MB}, expected_rate=EXPECTED_RATE)
 
@@ -86,7 +90,10 @@ def test_another_pull_excuses_a_pause_only_with_bytes_from_the_registry(requests
 
 
 def test_a_brief_spike_of_the_expected_rate_makes_no_download_slow() -> None:
-    """Only 1.2 s are lost. If the loss were counted in bytes, the spike would leave a deficit of 100 MB."""
+    """The download gets nothing for 3 * 0.4 s, and so loses only 1.2 s.
+
+    If the loss were counted in bytes, 0.4 s at a minimum of 250 MB/s would leave a deficit of 100 MB.
+    """
     pace = RegistryPace(_make_pull(100 * MB))
 
     for expected_rate in 1000 * MB, 6 * MB, 6 * MB:
