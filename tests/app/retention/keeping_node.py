@@ -3,11 +3,10 @@
 The mirror (Rykte on this node) can serve a layer to other nodes only while containerd still has the layer's blob.
 containerd's garbage collector keeps a blob only while a label of a manifest refers to it. Such a label is a *link*, and
 the labels are in the manifest's *record* in containerd's database. With `discard_unpacked_layers`, containerd links
-only the config. So the mirror links the layers, which are then *kept*. To *drop* a layer is to remove those links
+only the config. So the mirror links the layers, which are then *protected*. To *drop* a layer is to remove those links
 again, which frees its space.
 
-The mirror's background task does not run here. The test calls `retention.catch_up()` for one round of it, which returns
-the seconds until the next round.
+The mirror's background task runs only when the test calls `run_background_task`.
 """
 
 from collections.abc import Collection
@@ -32,6 +31,7 @@ from lab.images import TestImage, build_image
 
 REPOSITORY = ("registry.test", "team/app")
 IMAGE = build_image([b"one", b"three"])
+CONFIG = IMAGE.config.digest
 LAYERS = frozenset(layer.digest for layer in IMAGE.layers)
 #: One percent of the disk, in bytes.
 PERCENT = 10_000
@@ -43,12 +43,13 @@ _MEMBER = SimpleNamespace(name="node")
 
 
 class StoreOnDisk(FakeStore):
-    """A store whose blobs take space on a disk of `DISK_BYTES`."""
+    """A store whose blobs take space on a disk."""
 
     def __init__(self) -> None:
         super().__init__()
-        #: What else is on the disk. None if the disk can't be measured.
-        self.other_bytes: int | None = 0
+        self.disk_bytes = DISK_BYTES
+        self.is_disk_measurable = True
+        self._bytes_of_other_files = 0
         #: The blobs that only another namespace of containerd had, and to which the mirror has given a record in ours.
         self.adopted: set[Digest] = set()
 
@@ -56,13 +57,14 @@ class StoreOnDisk(FakeStore):
         self.adopted.add(digest)
 
     def disk(self) -> Disk | None:
-        if self.other_bytes is None:
+        if not self.is_disk_measurable:
             return None
-        return Disk(DISK_BYTES, DISK_BYTES - self.other_bytes - self._blob_bytes())
+        return Disk(self.disk_bytes, self.disk_bytes - self._bytes_of_other_files - self._blob_bytes())
 
     def fill_disk(self, *, free_percent: int) -> None:
         """Add or remove other files, until so much of the disk is free."""
-        self.other_bytes = DISK_BYTES - self._blob_bytes() - free_percent * PERCENT
+        free_bytes = self.disk_bytes * free_percent // 100
+        self._bytes_of_other_files = self.disk_bytes - self._blob_bytes() - free_bytes
 
     def _blob_bytes(self) -> int:
         return sum(blob.size for blob in self.contents.values())
@@ -125,31 +127,35 @@ class KeepingNode:
     def __init__(self) -> None:
         self.store = StoreOnDisk()
         self.clock = FakeClock()
-        self.api = FakeContainerdApi(self.store)
+        self.containerd = FakeContainerdApi(self.store)
         self._other_holders: dict[int, int] = {}  # by a layer's fingerprint
-        self.start_mirror()
+        self.restart_mirror()
 
-    def start_mirror(self, admission: Admission | None = None, *, is_on: bool = True) -> None:
-        """Start or restart the mirror, which then looks at all blobs of the store.
+    def restart_mirror(self, admission: Admission | None = None, *, keep_layers: bool = True) -> None:
+        """Start a new mirror, which then looks at all blobs of the store.
 
-        `admission` says which repositories it may serve, and `is_on` is the option `--keep-layers`.
+        `admission` says which repositories it may serve, and `keep_layers` is the option `--keep-layers`.
         """
         self.pulls = Pulls(self.store, self.clock, Metrics(), make_admission(), make_air_gaps(), Random(1), self.clock)
         directory = SimpleNamespace(candidates=self._list_holders, membership=SimpleNamespace(local=lambda: _MEMBER))
         self.retention = LayerRetention(
-            self.api,
+            self.containerd,
             self.store,
             self.pulls,
             admission or make_admission(),
             self.clock,
-            is_on=is_on,
+            is_on=keep_layers,
             min_free_percent=MIN_FREE_PERCENT,
             directory=directory,
             metrics=Metrics(),
         )
         for digest in self.store.contents:
             self.retention.queue_blob(digest)
-        self.retention.catch_up()
+        self.run_background_task()
+
+    def run_background_task(self) -> float:
+        """Run one round of the task that links layers and makes room. Return its pause until the next, in seconds."""
+        return self.retention.catch_up()
 
     def set_other_holders(self, image: TestImage, count: int) -> None:
         """Let so many other nodes have the image's layers."""
@@ -175,16 +181,18 @@ class KeepingNode:
     def store_layer(self, content: bytes) -> None:
         self.pulls.record_blob(self.store.put_blob(content))
 
-    def create_record(self, image: TestImage = IMAGE, *, linked: Collection[Digest] | None = None) -> None:
-        """Give the manifest a new record, in which containerd has linked these blobs, or by default the config."""
-        by_containerd = frozenset([image.config.digest] if linked is None else linked)
-        self.api.records[image.digest] = Links(by_containerd, by_mirror=frozenset(), sources=frozenset({REPOSITORY}))
+    def create_record(self, image: TestImage = IMAGE, *, links: Collection[Digest]) -> None:
+        """Give the manifest a new record, in which containerd has linked these blobs."""
+        by_containerd = frozenset(links)
+        self.containerd.records[image.digest] = Links(
+            by_containerd, by_mirror=frozenset(), sources=frozenset({REPOSITORY})
+        )
 
     def begin_pull(self, image: TestImage = IMAGE) -> None:
         """Make the steps of a pull up to its request for the config."""
         self.request(Kind.MANIFEST, image.digest)
         self.store_manifest(image)
-        self.create_record(image)
+        self.create_record(image, links=[image.config.digest])
         self.request(Kind.BLOB, image.config.digest)
 
     def begin_retry(self, first_download: Digest) -> None:
@@ -192,7 +200,7 @@ class KeepingNode:
         resolve = Query(Kind.MANIFEST, Key(*REPOSITORY, IMAGE.digest))
         self.pulls.record_request(resolve)
         self.retention.hold_until_linked(resolve)
-        self.create_record()
+        self.create_record(links=[CONFIG])
         self.request(Kind.BLOB, first_download)
 
     def pull(self, *layers: bytes, other_holders: int = 0, repository: str = "") -> TestImage:
@@ -209,15 +217,32 @@ class KeepingNode:
 
         self.clock.now += 10  # long enough for the mirror to regard the pull as over
         self.pulls.update()
-        self.retention.catch_up()
+        self.run_background_task()
         return image
+
+    def store_image_from_shared_files(self) -> None:
+        """End a pull of `IMAGE` that has downloaded nothing, because another namespace had all files."""
+        self.store.put_image("registry.test/team/app:1", IMAGE)
+        self.create_record(links=[CONFIG])
+        self.retention.queue_blob(IMAGE.digest)
+
+    def remove_and_store_image_again(self) -> None:
+        """Replace our records of `IMAGE`. Another namespace keeps the files, so the only event is the new name."""
+        self.store.adopted.clear()
+        self.create_record(links=[CONFIG])
+        self.retention.queue_if_tracked(IMAGE.digest)
+
+    def remove_image(self, image: TestImage) -> None:
+        """Delete the image's manifest."""
+        self.store.drop_blob(image.digest)
 
     # -- the result --
 
-    def kept_layers(self, image: TestImage = IMAGE) -> frozenset[Digest]:
-        return self.api.records[image.digest].by_mirror
+    def protected_layers(self, image: TestImage = IMAGE) -> frozenset[Digest]:
+        """Return the layers that the mirror has linked, whether or not they are on the disk."""
+        return self.containerd.records[image.digest].by_mirror
 
-    def has_layer_of(self, image: TestImage) -> bool:
+    def has_layer_on_disk(self, image: TestImage) -> bool:
         """Return whether the only layer of this image is still on the disk."""
         (layer,) = image.layers
         return layer.digest in self.store.contents

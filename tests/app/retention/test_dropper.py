@@ -11,8 +11,7 @@ order:
 
 Unless a test says otherwise, an image has a repository of its own and one layer, which takes 10 % of the disk and has
 no holder. So with 20 % free, exactly one layer must go. `fill_disk` adds other files until only so much is free, so a
-second call with 20 % takes away the room that the first drop has made. `catch_up` runs the mirror's background task
-once, and returns the seconds until its next run.
+second call with 20 % takes away the room that the first drop has made.
 """
 
 import pytest
@@ -27,14 +26,14 @@ def _layer(letter: bytes, percent_of_disk: float = 10) -> bytes:
     return letter * int(percent_of_disk * PERCENT)
 
 
-def _fill_disk_and_catch_up(node: KeepingNode, *, free_percent: int) -> None:
+def _fill_disk_and_let_mirror_drop(node: KeepingNode, *, free_percent: int) -> None:
     node.store.fill_disk(free_percent=free_percent)
-    node.retention.catch_up()
+    node.run_background_task()
 
 
-def _images_with_layer(node: KeepingNode, *images: TestImage) -> list[TestImage]:
+def _still_on_disk(node: KeepingNode, *images: TestImage) -> list[TestImage]:
     """Return those of the images whose layer is still on the disk."""
-    return [image for image in images if node.has_layer_of(image)]
+    return [image for image in images if node.has_layer_on_disk(image)]
 
 
 # -- the order --
@@ -45,17 +44,17 @@ def test_layers_with_more_holders_go_first_until_the_reserve_is_free(node: Keepi
     common = node.pull(_layer(b"b"), other_holders=5)
     last_copy = node.pull(_layer(b"c"), other_holders=0)
 
-    _fill_disk_and_catch_up(node, free_percent=26)  # above the reserve
-    assert _images_with_layer(node, rare, common, last_copy) == [rare, common, last_copy]
+    _fill_disk_and_let_mirror_drop(node, free_percent=26)  # above the reserve
+    assert _still_on_disk(node, rare, common, last_copy) == [rare, common, last_copy]
 
-    _fill_disk_and_catch_up(node, free_percent=24)  # one layer makes that 34 %
-    assert _images_with_layer(node, rare, common, last_copy) == [rare, last_copy]
+    _fill_disk_and_let_mirror_drop(node, free_percent=24)  # one layer makes that 34 %
+    assert _still_on_disk(node, rare, common, last_copy) == [rare, last_copy]
 
-    _fill_disk_and_catch_up(node, free_percent=16)  # one layer makes that 26 %
-    assert _images_with_layer(node, rare, common, last_copy) == [last_copy]
+    _fill_disk_and_let_mirror_drop(node, free_percent=16)  # one layer makes that 26 %
+    assert _still_on_disk(node, rare, common, last_copy) == [last_copy]
 
-    _fill_disk_and_catch_up(node, free_percent=0)
-    assert _images_with_layer(node, rare, common, last_copy) == []
+    _fill_disk_and_let_mirror_drop(node, free_percent=0)
+    assert _still_on_disk(node, rare, common, last_copy) == []
 
 
 def test_a_replaced_image_goes_before_an_older_image_with_more_holders(node: KeepingNode) -> None:
@@ -64,12 +63,12 @@ def test_a_replaced_image_goes_before_an_older_image_with_more_holders(node: Kee
     replaced = node.pull(_layer(b"b"), repository="shop")
     latest = node.pull(_layer(b"c"), repository="shop")
 
-    _fill_disk_and_catch_up(node, free_percent=20)
-    assert _images_with_layer(node, without_successor, replaced, latest) == [without_successor, latest]
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+    assert _still_on_disk(node, without_successor, replaced, latest) == [without_successor, latest]
     assert node.retention.summary()["dropped_layers"] == 0
 
-    _fill_disk_and_catch_up(node, free_percent=20)
-    assert _images_with_layer(node, without_successor, replaced, latest) == [latest]
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+    assert _still_on_disk(node, without_successor, replaced, latest) == [latest]
     assert node.retention.summary()["dropped_layers"] == 1
 
 
@@ -78,9 +77,9 @@ def test_an_old_release_that_is_pulled_again_is_no_longer_replaced(node: Keeping
     rolled_back = node.pull(_layer(b"b"), repository="shop")
     node.pull(_layer(b"a"), repository="shop")  # the old release again
 
-    _fill_disk_and_catch_up(node, free_percent=20)
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
 
-    assert _images_with_layer(node, old_release, rolled_back) == [old_release]
+    assert _still_on_disk(node, old_release, rolled_back) == [old_release]
 
 
 def test_a_small_layer_goes_first_so_that_the_kubelet_still_removes_unused_images(
@@ -89,19 +88,21 @@ def test_a_small_layer_goes_first_so_that_the_kubelet_still_removes_unused_image
     """The kubelet removes unused images only below 26 % free, so a drop should leave less than that.
 
     From 25 %, dropping the small layer leads to 25.7 %, which is enough for the reserve. Dropping the large layer,
-    although it has more holders, would lead to 35 %.
+    although it has more holders, would lead to 35 %. Both belong to replaced images.
     """
     large = node.pull(_layer(b"a"), other_holders=5, repository="shop")
     small = node.pull(_layer(b"b", percent_of_disk=0.7), repository="shop")
     latest = node.pull(_layer(b"c", percent_of_disk=0.7), repository="shop")
 
-    _fill_disk_and_catch_up(node, free_percent=25)
+    _fill_disk_and_let_mirror_drop(node, free_percent=25)
 
-    assert _images_with_layer(node, large, small, latest) == [large, latest]
+    assert _still_on_disk(node, large, small, latest) == [large, latest]
 
 
 # -- running pulls: the mirror makes room for their downloads in advance --
 # A download needs twice its size because of the unpacked files, so a layer of 10 % needs 20 % of the disk.
+# containerd deletes nothing of a running pull. So a drop shows only in `protected_layers`: those that the mirror would
+# keep, even if they have not arrived yet.
 
 
 def test_concurrent_pulls_get_their_room_before_they_download_a_layer(node: KeepingNode) -> None:
@@ -109,10 +110,10 @@ def test_concurrent_pulls_get_their_room_before_they_download_a_layer(node: Keep
     node.store.fill_disk(free_percent=60)
 
     node.begin_pull(build_image([_layer(b"b")]))  # leaves 40 %
-    assert node.has_layer_of(old_image)
+    assert node.has_layer_on_disk(old_image)
 
     node.begin_pull(build_image([_layer(b"c")]))  # would leave 20 %
-    assert not node.has_layer_of(old_image)
+    assert not node.has_layer_on_disk(old_image)
 
 
 def test_a_base_layer_that_is_unpacked_already_needs_no_room(node: KeepingNode) -> None:
@@ -120,12 +121,12 @@ def test_a_base_layer_that_is_unpacked_already_needs_no_room(node: KeepingNode) 
     base_layer = _layer(b"a", percent_of_disk=20)
     base = node.pull(base_layer, other_holders=1)
     other = node.pull(_layer(b"b"))
-    _fill_disk_and_catch_up(node, free_percent=24)  # drops the base, which leaves 44 % free
+    _fill_disk_and_let_mirror_drop(node, free_percent=24)  # drops the base, which leaves 44 % free
 
     node.begin_pull(build_image([base_layer, b"new"]))
 
     # A download of the base would need 40 %, and so the other layer would have gone too.
-    assert _images_with_layer(node, base, other) == [other]
+    assert _still_on_disk(node, base, other) == [other]
 
 
 def test_a_running_pull_loses_no_layer_to_make_room_for_its_downloads(node: KeepingNode) -> None:
@@ -134,9 +135,9 @@ def test_a_running_pull_loses_no_layer_to_make_room_for_its_downloads(node: Keep
     node.begin_pull(image)
     node.store_layer(_layer(b"a"))
 
-    node.retention.catch_up()
+    node.run_background_task()
 
-    assert len(node.kept_layers(image)) == len(image.layers)
+    assert len(node.protected_layers(image)) == len(image.layers)
 
 
 def test_the_layer_of_a_running_pull_goes_last_despite_more_holders(node: KeepingNode) -> None:
@@ -146,19 +147,19 @@ def test_the_layer_of_a_running_pull_goes_last_despite_more_holders(node: Keepin
     node.begin_pull(running)
     node.store_layer(_layer(b"b"))
 
-    _fill_disk_and_catch_up(node, free_percent=20)
-    assert not node.kept_layers(finished)
-    assert len(node.kept_layers(running)) == len(running.layers)
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+    assert not node.protected_layers(finished)
+    assert len(node.protected_layers(running)) == len(running.layers)
 
-    _fill_disk_and_catch_up(node, free_percent=20)
-    assert not node.kept_layers(finished)
-    assert not node.kept_layers(running)
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+    assert not node.protected_layers(finished)
+    assert not node.protected_layers(running)
 
 
 @pytest.mark.parametrize("is_image_stored", [False, True], ids=["the pull runs", "the pull is just ending"])
 def test_a_drop_that_frees_nothing_yet_causes_no_further_drops(node: KeepingNode, is_image_stored: bool) -> None:
     """containerd deletes no layer of a pull until it has ended, so each round still measures only 20 % free."""
-    node.api.collect_garbage = lambda: None  # frees nothing
+    node.containerd.collect_garbage = lambda: None  # frees nothing
     layers = [_layer(b"a"), _layer(b"b"), _layer(b"c")]
     image = build_image(layers)
     node.begin_pull(image)
@@ -170,9 +171,9 @@ def test_a_drop_that_frees_nothing_yet_causes_no_further_drops(node: KeepingNode
     node.store.fill_disk(free_percent=20)
 
     for _ in range(3):
-        node.retention.catch_up()
+        node.run_background_task()
 
-    assert len(node.kept_layers(image)) == len(layers) - 1  # three rounds have dropped only one layer
+    assert len(node.protected_layers(image)) == len(layers) - 1  # three rounds have dropped only one layer
 
 
 # -- the metrics tell the operator of a dropped layer for as long as an image lacks it --
@@ -180,13 +181,15 @@ def test_a_drop_that_frees_nothing_yet_causes_no_further_drops(node: KeepingNode
 
 def test_a_dropped_layer_is_reported_across_restarts_until_its_images_are_removed(node: KeepingNode) -> None:
     images = [node.pull(_layer(b"a"), top_layer) for top_layer in (b"1", b"2")]
-    _fill_disk_and_catch_up(node, free_percent=20)  # drops the shared layer, and keeps the two top layers of 1 byte
+    _fill_disk_and_let_mirror_drop(
+        node, free_percent=20
+    )  # drops the shared layer, and keeps the two top layers of 1 byte
 
-    node.start_mirror()
+    node.restart_mirror()
     assert node.retention.summary() == {"kept_bytes": 2, "dropped_layers": 1, "incomplete_images": 2}
 
     for image in images:
-        node.store.drop_blob(image.digest)
+        node.remove_image(image)
     assert node.retention.summary()["dropped_layers"] == 0
 
 
@@ -197,10 +200,10 @@ def test_a_dropped_base_layer_is_still_reported_after_the_old_release_is_removed
     node.store.fill_disk(free_percent=20)
     node.begin_pull(new_release)  # the mirror makes room, and drops the base layer
     node.store.put_name("registry.test/team/app:2", new_release.target)  # the pull ends
-    node.retention.catch_up()
+    node.run_background_task()
 
-    node.store.drop_blob(old_release.digest)  # its manifest, whose labels have recorded the drop
-    node.start_mirror()
+    node.remove_image(old_release)  # the drop was recorded in the labels of its manifest
+    node.restart_mirror()
 
     assert node.retention.summary()["dropped_layers"] == 1
 
@@ -211,32 +214,32 @@ def test_a_dropped_base_layer_is_still_reported_after_the_old_release_is_removed
 def test_a_small_disk_is_measured_often_only_while_some_layer_is_kept(node: KeepingNode) -> None:
     """The fake disk has 1 MB, and could be full at any moment. With nothing left to drop, the task pauses for 30 s."""
     node.pull(_layer(b"a"))
-    next_round_in_s = node.retention.catch_up()
-    assert next_round_in_s < 0.1
+    pause_s = node.run_background_task()
+    assert pause_s < 0.1
 
-    _fill_disk_and_catch_up(node, free_percent=0)
-    next_round_in_s = node.retention.catch_up()
-    assert next_round_in_s > 10
+    _fill_disk_and_let_mirror_drop(node, free_percent=0)
+    pause_s = node.run_background_task()
+    assert pause_s > 10
 
 
 def test_no_layer_is_kept_on_a_disk_that_cannot_be_measured(node: KeepingNode) -> None:
     """Any kept layer might be the one that fills the disk."""
-    node.store.other_bytes = None
+    node.store.is_disk_measurable = False
 
     image = node.pull(b"one")
 
-    assert not node.has_layer_of(image)
+    assert not node.has_layer_on_disk(image)
 
 
 @pytest.mark.parametrize("failing_call", ["write_links", "collect_garbage"])
 def test_a_drop_that_containerd_refuses_is_tried_again_within_a_second(node: KeepingNode, failing_call: str) -> None:
     image = node.pull(_layer(b"a"))
     node.store.fill_disk(free_percent=0)
-    node.api.failing_calls = [failing_call]
-    next_round_in_s = node.retention.catch_up()
-    assert next_round_in_s <= 1
+    node.containerd.failing_calls = [failing_call]
+    pause_s = node.run_background_task()
+    assert pause_s <= 1
 
-    node.api.failing_calls = ()
-    node.retention.catch_up()
+    node.containerd.failing_calls = ()
+    node.run_background_task()
 
-    assert not node.has_layer_of(image)
+    assert not node.has_layer_on_disk(image)

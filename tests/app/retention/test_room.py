@@ -18,6 +18,10 @@ from app.retention.room import measurement_interval_s, shortage_bytes, spareness
 GB = 10**9
 MIN_FREE_PERCENT = 15
 RESERVE_GB = 15.5
+#: The most room that is made for downloads in advance.
+MAX_ADVANCE_GB = 0.2
+#: Rykte assumes that no disk fills faster than this.
+FASTEST_WRITER_GB_PER_S = 2
 
 
 def _disk(free_gb: int) -> Disk:
@@ -31,7 +35,10 @@ def _disk(free_gb: int) -> Disk:
         pytest.param(15, 0, RESERVE_GB - 15, id="below the reserve"),
         pytest.param(15, 0.05, RESERVE_GB + 2 * 0.05 - 15, id="a download counts twice, for its unpacked files"),
         pytest.param(
-            16, 1e6, RESERVE_GB + 0.2 - 16, id="a manifest can claim any size, so downloads count 0.2 GB at most"
+            16,
+            1_000_000,
+            RESERVE_GB + MAX_ADVANCE_GB - 16,
+            id="a manifest can claim any size, so the advance is limited",
         ),
     ],
 )
@@ -44,12 +51,12 @@ def test_the_shortage_is_the_reserve_plus_the_downloads_minus_the_free_space(
 
 
 @pytest.mark.parametrize("free_gb", [16, 30, 100])
-def test_the_next_measurement_comes_just_before_the_fastest_writer_causes_evictions(free_gb: int) -> None:
+def test_the_disk_is_measured_again_when_the_fastest_writer_could_cause_evictions(free_gb: int) -> None:
+    """Nothing tells Rykte that the disk fills, so it polls the free space, and more often the less is left."""
     interval_s = measurement_interval_s(_disk(free_gb), MIN_FREE_PERCENT)
 
-    fastest_writer_gb_per_s = 2
-    free_gb_at_next_measurement = free_gb - fastest_writer_gb_per_s * interval_s
-    assert free_gb_at_next_measurement == pytest.approx(15)
+    free_gb_at_next_measurement = free_gb - FASTEST_WRITER_GB_PER_S * interval_s
+    assert free_gb_at_next_measurement == pytest.approx(MIN_FREE_PERCENT)  # on this disk, 1 % is 1 GB
 
 
 def test_no_layer_is_lost_if_all_nodes_drop_half_their_layers_at_once() -> None:
